@@ -59,6 +59,14 @@ class SnapshotError(NodestateError):
     """A snapshot cannot be written or cannot be trusted."""
 
 
+class HistoryError(NodestateError):
+    """The history file cannot be used; that costs history and nothing else."""
+
+
+class DamagedHistoryError(HistoryError):
+    """What the history file holds cannot be trusted."""
+
+
 class StateDisagreementError(NodestateError):
     """The local replica differs from the majority's; the server must stop."""
 

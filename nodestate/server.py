@@ -29,6 +29,8 @@ from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.config.settings import ServerConfig
 from nodestate.config.sources import OPEN_TO_ALL, advice_if_open, warning_about_agents
 from nodestate.errors import ConfigError, NodestateError
+from nodestate.history.file import HistoryFile
+from nodestate.history.recorder import History
 from nodestate.leader.services import LeaderServices
 from nodestate.logs import LogFeed, configure_logging
 from nodestate.model.encoding import encode_json
@@ -119,6 +121,16 @@ class Server:
         )
         self._watch = Watch()
         self._disk = SystemDisk(Path(config.data_dir))
+        self._history_file = HistoryFile(Path(config.data_dir))
+        history = None
+        if config.history_enabled:
+            history = History(
+                config,
+                self._history_file,
+                clock=clock,
+                metrics=metrics,
+                logger=self._logger,
+            )
         self.replica = Replica(
             config,
             disk=self._disk,
@@ -129,6 +141,7 @@ class Server:
             watch=self._watch,
             metrics=metrics,
             logger=self._logger,
+            history=history,
         )
         self._timekeeper = Timekeeper(
             clock,
@@ -176,7 +189,8 @@ class Server:
                 is_in_dispute=self.replica.is_in_dispute,
                 receive_snapshot=lambda: DiskUpload(self._disk),
                 watch=self._watch,
-                history=self.replica.history,
+                event_buffer=self.replica.event_buffer,
+                history=history,
                 keyring=self._keyring,
                 clock=clock,
                 ids=ids,
@@ -257,6 +271,7 @@ class Server:
         # Before the disk is closed: a snapshot may be under way, and has to be given up.
         await self._spawner.end_all()
         await self.replica.stop()
+        self._history_file.close()
         self._disk.close()
         self._stop_watching_gc()
 

@@ -10,9 +10,10 @@ import heapq
 
 from nodestate import __version__
 from nodestate.errors import NoLeaderError, RequestError
+from nodestate.event_buffer import EventBuffer, attribution_of
 from nodestate.fsm import machine
 from nodestate.fsm.state import State
-from nodestate.history import EventHistory, attribution_of
+from nodestate.history.recorder import HISTORY_KEY
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.outcome import Origin, Request
 from nodestate.ports import (
@@ -213,7 +214,8 @@ class FakeReplica:
 
     def __init__(self, watch=None, first_index=10):
         self.watch = watch or Watch()
-        self.history = EventHistory(events_max=1000, bytes_max=1 << 20)
+        self.event_buffer = EventBuffer(events_max=1000, bytes_max=1 << 20)
+        self.history = None
         self.leadership = None
         self.caught_up = True
         self.recovery_stage = Recovery.DONE
@@ -255,8 +257,10 @@ class FakeReplica:
         applied = machine.apply(self._state, self._index, command, request)
         if applied.events:
             attribution = attribution_of(self._state, command)
-            self.history.add(self._index, applied.events, 100, attribution)
-        self.watch.wake(applied.keys)
+            self.event_buffer.add(self._index, applied.events, 100, attribution)
+            if self.history is not None:
+                self.history.record(self._index, command, attribution)
+        self.watch.wake((*applied.keys, HISTORY_KEY))
         return applied.outcome
 
 

@@ -12,9 +12,9 @@ from cluster.flaws.catalogue import Patches, WallClock, flaw, instead_of
 from cluster.simulation.consumers import EVENTS
 from nodestate.calls import waiting
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
+from nodestate.event_buffer import EventBuffer
 from nodestate.fsm import machine, rules
 from nodestate.fsm.state import NODES
-from nodestate.history import EventHistory
 from nodestate.model.event import NodePurged
 from nodestate.model.outcome import Accepted
 from nodestate.replication.attempts import PendingProposals, Resolved
@@ -180,7 +180,7 @@ def forgets_the_second_watcher(real: Any, self: Any, waiter: Any, keys: Any) -> 
 
 
 @flaw(EVENTS, "members", 600)
-@instead_of(EventHistory, "begin")
+@instead_of(EventBuffer, "begin")
 def skips_events_silently(real: Any, self: Any, wanted_index: int, **known: Any) -> Any:
     """A stream that asks for dropped events starts at the oldest kept, with no gap line."""
     next_index, _ = real(self, wanted_index, **known)
@@ -190,4 +190,4 @@ def skips_events_silently(real: Any, self: Any, wanted_index: int, **known: Any)
 @flaw(EVENTS, "members", 120)
 def remembers_over_snapshots(patch: Patches) -> None:
     """The event history records no gap when a snapshot is installed."""
-    patch.put(EventHistory, "skip_to", lambda *_: None)
+    patch.put(EventBuffer, "skip_to", lambda *_: None)

@@ -20,7 +20,7 @@ from nodestate.api import events
 from nodestate.api.event_lines import NOTHING, EventLines, select
 from nodestate.api.replies import EndlessReply
 from nodestate.errors import NoLeaderError
-from nodestate.history import Recorded
+from nodestate.event_buffer import Recorded
 from nodestate.model.event import Event, StateRestored
 
 EVENTS: Final = "every event once, in order, or a gap is told"

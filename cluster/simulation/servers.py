@@ -254,7 +254,7 @@ class SimulatedServer:
                 is_in_dispute=self.replica.is_in_dispute,
                 receive_snapshot=lambda: DiskUpload(cluster.disks[name]),
                 watch=self.watch,
-                history=self.replica.history,
+                event_buffer=self.replica.event_buffer,
                 keyring=keyring,
                 clock=self.clock,
                 ids=self.ids,

@@ -106,10 +106,7 @@ class Services(Backend):
     def __init__(self, dependencies: Dependencies) -> None:
         super().__init__(dependencies)
         self.bare_read = api_request.bare_read(dependencies.config)
-        self.nodes: RecordCache[NodeKey] = RecordCache()
-        self.jobs: RecordCache[JobKey] = RecordCache()
-        self.allocations = AllocationCache()
-        self.lists = Lists(dependencies.clock)
+        self.renew_caches()
         self.event_lines = EventLines()
         self.streams_ended = self.metrics.counter(
             "nodestate_api_event_streams_ended_total",
@@ -126,6 +123,14 @@ class Services(Backend):
         self.dry_run_count = 0
         self.preview_count = 0
         self.restore_count = 0
+        self.history_read_count = 0
+        self.past_read_count = 0
+
+    def renew_caches(self) -> None:
+        self.nodes: RecordCache[NodeKey] = RecordCache()
+        self.jobs: RecordCache[JobKey] = RecordCache()
+        self.allocations = AllocationCache()
+        self.lists = Lists(self.clock)
 
 
 class HttpCall(Caller):
@@ -325,7 +330,10 @@ class HttpCall(Caller):
 
     async def prepare_write(self) -> None:
         """Check the idempotency key and the region, and wait until a leader is known."""
-        self._key = api_request.read_key(self.request.headers)
+        headers = self.request.headers
+        self._key = api_request.read_key(headers)
+        if api_request.REASON in headers:
+            self.reason = api_request.read_reason(headers)
         if self.query:
             api_request.check_region(self.query, self.services.config)
             self.is_pretty()

@@ -17,11 +17,11 @@ from nodestate.api.views import VIEWS
 from nodestate.calls.options import ALL_NAMESPACES
 from nodestate.calls.permissions import Need
 from nodestate.errors import RequestError
+from nodestate.event_buffer import Gap, Recorded
 from nodestate.fsm.nodes import availability
 from nodestate.fsm.state import (
     State,
 )
-from nodestate.history import Gap, Recorded
 from nodestate.model.allocation import Allocation
 from nodestate.model.event import (
     Availability,

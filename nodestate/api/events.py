@@ -29,9 +29,9 @@ from nodestate.calls.problems import ProblemError, too_many
 from nodestate.calls.waiting import is_fresh, wait_until_fresh, wait_until_linearizable
 from nodestate.clock import TIMER_GRAIN_S, Pace
 from nodestate.errors import PermissionDeniedError, RequestError
+from nodestate.event_buffer import Gap, Recorded
 from nodestate.fsm.acl import permit_of
 from nodestate.fsm.state import ACL_POLICIES, ACL_ROLES, ACL_TOKENS
-from nodestate.history import Gap, Recorded
 from nodestate.watch import Waiter, table_key
 from nodestate.wire.events import EventsStreamed
 
@@ -68,12 +68,12 @@ class Consumer:
     ) -> None:
         self._call = call
         self._services = services = call.services
-        self._history = services.history
+        self._buffer = services.event_buffer
         self._selection = selection
         self._is_stale = is_stale
         self._kinds = selection.kinds()
         state = services.view.state()
-        self._next_index, gap = self._history.begin(
+        self._next_index, gap = self._buffer.begin(
             wanted_index,
             applied_index=services.view.applied_index(),
             kinds=self._kinds,
@@ -103,7 +103,7 @@ class Consumer:
                         return
                     if piece := self._next_piece():
                         yield piece
-                    if self._history.next_entry(self._next_index) is None:
+                    if self._buffer.next_entry(self._next_index) is None:
                         await self._wait(waiter)
                     else:
                         await pace.pause_if_due()
@@ -135,7 +135,7 @@ class Consumer:
 
     def _is_left_behind(self) -> bool:
         """Say whether the history has dropped a selected entry before it was sent."""
-        history = self._history
+        history = self._buffer
         if self._next_index > history.missing_index:
             return False
         lost_index = history.missing_index_of(self._kinds)
@@ -170,7 +170,7 @@ class Consumer:
         permissions = self._namespace_filter()
         byte_count = 0
         for _ in range(PIECE_ENTRIES_MAX):
-            entry = self._history.next_entry(self._next_index)
+            entry = self._buffer.next_entry(self._next_index)
             if entry is None or byte_count >= PIECE_BYTES:
                 break
             line = self._line(entry, permissions)
@@ -186,7 +186,7 @@ class Consumer:
         if now_s >= self._beat_at_s:
             self._beat_at_s = now_s + HEARTBEAT_S
             lines.append(HEARTBEAT)
-        skipped_index = self._history.skipped_index
+        skipped_index = self._buffer.skipped_index
         if self._next_index <= skipped_index:
             # A snapshot replaced these entries: report a gap, but keep the stream.
             state = self._services.view.state()
@@ -203,7 +203,7 @@ class Consumer:
             self._services.logger.warning(
                 "event history cannot be read", index=entry.index, error=str(error)
             )
-            self._history.forget_up_to(entry.index)
+            self._buffer.forget_up_to(entry.index)
             return gap_line(Gap(entry.index, entry.index + 1))
 
     def _namespace_filter(self) -> Permissions | None:

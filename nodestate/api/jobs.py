@@ -984,6 +984,10 @@ _ACTIONS: Final = ("/revert", "/stable", "/dispatch", "/periodic/force")
 NAMESAKE_ROUTES: Final = (
     *(_with_ending("job.read", one) for one in _ACTIONS),
     *(_with_ending("job.deregister", one) for one in (*_ACTIONS, "/scale")),
-    *(_with_ending(name, "/submission") for name in ("job.register", "job.deregister")),
+    *(
+        _with_ending(name, ending)
+        for name in ("job.register", "job.deregister")
+        for ending in ("/submission", "/history")
+    ),
 )
 """A job called `web/stable` can be read and stopped, though its path ends like an action."""

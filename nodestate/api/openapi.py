@@ -30,7 +30,7 @@ from nodestate.model.job import Job, MigrateStrategy, ReschedulePolicy
 from nodestate.model.text import Timestamp
 from nodestate.secret import Secret
 from nodestate.wire import MAY_BE_ABSENT
-from nodestate.wire.nodes import DrainSpec, NodeStub
+from nodestate.wire.nodes import REASON_CHARACTERS_MAX, DrainSpec, NodeStub
 
 # JSON Schemas. A record has one for each direction. Responses have every field except
 # opt-in ones. Requests may omit any field or set it to `null`, and unknown fields are
@@ -402,6 +402,7 @@ def _parameters(route: Route, about: Operation) -> Iterable[Schema]:
     yield _REQUEST_ID
     if about.takes_key:
         yield _IDEMPOTENCY_KEY
+        yield _REASON
 
 
 def _query_parameter(parameter: Parameter) -> Schema:
@@ -437,6 +438,12 @@ _IDEMPOTENCY_KEY: Final = {
     "in": "header",
     "description": "A unique key: a write that is repeated with it is applied once.",
     "schema": {**TEXT, "pattern": "^[!-~]{1,255}$"},
+}
+_REASON: Final = {
+    "name": "X-Nodestate-Reason",
+    "in": "header",
+    "description": "Why the write is made, for the history; it may be percent-encoded.",
+    "schema": {**TEXT, "pattern": "^[ -~]*$", "maxLength": REASON_CHARACTERS_MAX},
 }
 _SECURITY_SCHEMES: Final = {
     "token": {

@@ -6,7 +6,7 @@ import re
 from collections.abc import AsyncIterator, Mapping
 from hashlib import sha256
 from typing import Any, Final, NoReturn
-from urllib.parse import unquote_plus
+from urllib.parse import unquote_plus, unquote_to_bytes
 
 import msgspec
 from aiohttp import StreamReader, web
@@ -34,6 +34,7 @@ from nodestate.model.encoding import MSGPACK
 from nodestate.model.job import DEFAULT_NAMESPACE
 from nodestate.model.text import parse_duration_ns
 from nodestate.texts import BYTE_ORDER_MARK, is_utf16, json_misfit
+from nodestate.wire.nodes import REASON_CHARACTERS_MAX
 
 # Query parameters: split, decoded, and validated in the same order as in Nomad.
 
@@ -365,6 +366,7 @@ def _misfit(where: str, found: str, expected: str) -> RequestError:
 # that only affect the answer (`_IGNORED`).
 
 IDEMPOTENCY_KEY: Final = istr("Idempotency-Key")
+REASON: Final = istr("X-Nodestate-Reason")
 INVALID_KEY: Final = "Idempotency-Key must be 1 to 255 visible ASCII characters, once"
 REPLAYED: Final = b"Idempotency-Replayed: true\r\n"
 
@@ -373,6 +375,17 @@ _IGNORED: Final = frozenset(
     {"consistent", "index", "pretty", "region", "stale", "wait"}
 )
 _KEY: Final = re.compile("[!-~]{1,255}")
+
+
+def read_reason(headers: CIMultiDictProxy[str]) -> str:
+    """Return `X-Nodestate-Reason`: UTF-8, which a browser can only send percent-encoded."""
+    reason = unquote_to_bytes(_bytes(headers[REASON])).decode(errors="replace")
+    if len(reason) > REASON_CHARACTERS_MAX:
+        raise RequestError(
+            f"{REASON} has {len(reason)} characters, at most {REASON_CHARACTERS_MAX} are"
+            " allowed"
+        )
+    return reason
 
 
 def read_key(headers: CIMultiDictProxy[str]) -> str:

@@ -17,6 +17,7 @@ from nodestate.api import (
     deployments,
     drains,
     events,
+    history,
     job_files,
     jobs,
     namespaces,
@@ -31,6 +32,7 @@ from nodestate.api import (
 )
 from nodestate.api.call import HttpCall
 from nodestate.api.openapi import describe
+from nodestate.api.past import with_past
 from nodestate.api.replies import Reply
 from nodestate.api.request import DOUBLED_SLASHES
 from nodestate.api.route import ID, LONG_ID, PRETTY, READS, Operation, Route
@@ -50,11 +52,11 @@ def _document() -> bytes:
 
 
 ROUTES: Final[tuple[Route, ...]] = (
-    *nodes.ROUTES,
+    *map(with_past, nodes.ROUTES),
     *drains.ROUTES,
     *agents.ROUTES,
-    *allocations.ROUTES,
-    *jobs.ROUTES,
+    *map(with_past, allocations.ROUTES),
+    *map(with_past, jobs.ROUTES),
     *job_files.ROUTES,
     *children.ROUTES,
     *deployments.ROUTES,
@@ -63,6 +65,7 @@ ROUTES: Final[tuple[Route, ...]] = (
     *namespaces.ROUTES,
     *variables.ROUTES,
     *events.ROUTES,
+    *history.ROUTES,
     *search.ROUTES,
     *acl.ROUTES,
     *operator.ROUTES,

@@ -51,7 +51,8 @@ _FILE_HEADERS: Final = (
 _PREFLIGHT_HEADERS: Final = (
     b"Access-Control-Allow-Methods: GET, HEAD, PUT, DELETE\r\n"
     b"Access-Control-Allow-Headers: "
-    b"Content-Type, Idempotency-Key, X-Nodestate-Page, X-Nomad-Token\r\n"
+    b"Content-Type, Idempotency-Key, X-Nodestate-Page, X-Nodestate-Reason, "
+    b"X-Nomad-Token\r\n"
     b"Access-Control-Max-Age: 600\r\n"
 )
 _EXPOSED_HEADERS: Final = (

@@ -44,6 +44,7 @@ from nodestate.errors import (
     PermissionDeniedError,
     RequestError,
 )
+from nodestate.event_buffer import EventBuffer
 from nodestate.fsm.acl import knows_permit, permit_of
 from nodestate.fsm.settings import refuse_unknown
 from nodestate.fsm.state import (
@@ -54,7 +55,7 @@ from nodestate.fsm.state import (
     NODES,
     State,
 )
-from nodestate.history import EventHistory
+from nodestate.history.recorder import History
 from nodestate.logs import LogFeed
 from nodestate.metrics import MetricsRegistry
 from nodestate.model.acl import (
@@ -120,7 +121,7 @@ class Dependencies(msgspec.Struct, frozen=True, kw_only=True):
     is_in_dispute: Callable[[], bool]
     receive_snapshot: Callable[[], SnapshotUpload]
     watch: Watch
-    history: EventHistory
+    event_buffer: EventBuffer
     keyring: Keyring
     clock: Clock
     ids: IdSource
@@ -129,6 +130,7 @@ class Dependencies(msgspec.Struct, frozen=True, kw_only=True):
     logger: FilteringBoundLogger
     agents: AgentRouter | None = None
     clock_warning: Callable[[], str] = lambda: ""
+    history: History | None = None
 
 
 class WaiterCounts:
@@ -168,6 +170,7 @@ class Backend:
         self.is_in_dispute = dependencies.is_in_dispute
         self.receive_snapshot = dependencies.receive_snapshot
         self.watch = dependencies.watch
+        self.event_buffer = dependencies.event_buffer
         self.history = dependencies.history
         self.keyring = dependencies.keyring
         self.clock = dependencies.clock
@@ -239,6 +242,7 @@ class Caller(ABC):
         "id_text",
         "is_replayed",
         "query",
+        "reason",
         "services",
         "started_at_s",
     )
@@ -251,6 +255,7 @@ class Caller(ABC):
         self.query = query
         self.started_at_s = started_at_s
         self.is_replayed = False
+        self.reason = ""
         self._checks: tuple[Callable[[Any], None], ...] = ()
         self._identity = services.unasked
         self._need: Need | None = None
@@ -338,6 +343,11 @@ class Caller(ABC):
         self.permit(self._need)
         for check in self._checks:
             check(self)
+
+    def settle_permissions(self) -> None:
+        """Check for the last time: a read of the past goes on in a state without ACLs."""
+        self.permit_again()
+        self._need = None
 
     def permit_if_changed(self) -> None:
         """Repeat the checks if the token, or any policy or role, has changed."""
@@ -451,6 +461,8 @@ class Caller(ABC):
         try:
             if refuse_unknown(services.view.state(), command) is not None:
                 await self._wait_for_version(command.version_needed)
+            if self.reason:
+                command = msgspec.structs.replace(command, note=self.reason)
             while True:
                 if self._need is not None:
                     if self._identity.token.is_expired(command.at_ns):

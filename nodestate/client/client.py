@@ -4,11 +4,13 @@ import ssl
 from collections.abc import Callable, Sequence
 from types import TracebackType
 from typing import Self
+from urllib.parse import quote
 
 from typing_extensions import override
 
 from nodestate.client.acl import Acl
 from nodestate.client.events import Events
+from nodestate.client.history import History
 from nodestate.client.nodes import Agents, Nodes
 from nodestate.client.operator import Namespaces, NodePools, Operator, Search, Status
 from nodestate.client.services import Services
@@ -70,6 +72,7 @@ class Client:
         tls: ssl.SSLContext | None = None,
         tls_server_name: str = "",
         on_warning: Callable[[str], None] = log_warning,
+        reason: str = "",
         on_attempt: Callable[[str, NodestateError | None], None] | None = None,
         stale: bool = False,
     ) -> None:
@@ -87,6 +90,8 @@ class Client:
             raise ConfigError("token: has a line end or another control character")
         if token:
             headers["X-Nomad-Token"] = token
+        if reason:
+            headers["X-Nodestate-Reason"] = quote(reason, errors="replace")
         self._connections = (_ToldConnections if on_attempt else Connections)(
             headers=headers,
             everywhere=written_out(region=region, namespace=namespace, stale=stale),
@@ -111,6 +116,7 @@ class Client:
         self.deployments = Deployments(calls)
         self.evaluations = Evaluations(calls)
         self.events = Events(calls)
+        self.history = History(calls)
         self.jobs = Jobs(calls)
         self.namespaces = Namespaces(calls)
         self.node_pools = NodePools(calls)

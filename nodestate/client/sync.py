@@ -21,6 +21,7 @@ from typing_extensions import override
 from nodestate.client.acl import Acl
 from nodestate.client.client import Client
 from nodestate.client.events import Events
+from nodestate.client.history import History
 from nodestate.client.nodes import Agents, Nodes
 from nodestate.client.operator import Namespaces, NodePools, Operator, Search, Status
 from nodestate.client.services import Services
@@ -531,6 +532,13 @@ class SyncSearch(_SyncPart):
     fuzzy = _blocking(Search.fuzzy)
 
 
+class SyncHistory(_SyncPart):
+    """The changes that the asked server knows of, the newest first."""
+
+    list = SyncRead(History.list)
+    of = SyncRead(History.of)
+
+
 class SyncServices(_SyncPart):
     """The services that allocations offer."""
 
@@ -591,6 +599,7 @@ class SyncClient:
         tls: ssl.SSLContext | None = None,
         tls_server_name: str = "",
         on_warning: Callable[[str], None] = log_warning,
+        reason: str = "",
     ) -> None:
         self.asynchronous = client = Client(
             addresses,
@@ -602,6 +611,7 @@ class SyncClient:
             tls=tls,
             tls_server_name=tls_server_name,
             on_warning=on_warning,
+            reason=reason,
         )
         self._loop = loop = LoopThread(
             client.__aenter__, functools.partial(client.__aexit__, None, None, None)
@@ -612,6 +622,7 @@ class SyncClient:
         self.deployments = SyncDeployments(client.deployments, loop)
         self.evaluations = SyncEvaluations(client.evaluations, loop)
         self.events = SyncEvents(client.events, loop)
+        self.history = SyncHistory(client.history, loop)
         self.jobs = SyncJobs(client.jobs, loop)
         self.namespaces = SyncNamespaces(client.namespaces, loop)
         self.node_pools = SyncNodePools(client.node_pools, loop)

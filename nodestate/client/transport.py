@@ -56,13 +56,16 @@ class Query(msgspec.Struct, frozen=True, kw_only=True):
     """Blocking and consistency options of a read.
 
     With `index`, the server waits up to `wait_s` seconds for a newer one. `consistent`
-    sees every acknowledged write. `stale` is answered even without a leader.
+    sees every acknowledged write. `stale` is answered even without a leader. `at`, an
+    RFC 3339 time, or `at_index` reads nodes, jobs and allocations as they were then.
     """
 
     index: int = 0
     wait_s: float = 0.0
     stale: bool = False
     consistent: bool = False
+    at: str = ""
+    at_index: int | None = None
 
     def parameters(self) -> dict[str, str]:
         """Return the URL's query parameters."""
@@ -71,6 +74,8 @@ class Query(msgspec.Struct, frozen=True, kw_only=True):
             wait=f"{ceil(self.wait_s * 1000)}ms" if self.wait_s > 0 else "",
             stale=self.stale,
             consistent=self.consistent,
+            at=self.at,
+            at_index="" if self.at_index is None else str(self.at_index),
         )
 
     def longest_wait_s(self) -> float:

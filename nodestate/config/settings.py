@@ -263,6 +263,15 @@ class ServerConfig(
             le=1 << 30,
         ),
     ] = 16 << 20
+    history_enabled: Annotated[
+        bool, _switch("keep a history of changes, which time travel needs too")
+    ] = True
+    history_bytes_max: Annotated[
+        int, _number("most bytes of the history file", ge=_MIB, le=1 << 36)
+    ] = 1 << 30
+    history_age_s_max: Annotated[
+        float, _number("age at which history is dropped", ge=1, le=_TEN_YEARS_S)
+    ] = 30 * 86_400.0
     proposals_max: Annotated[
         int, _number("most writes under way at once", ge=1, le=1_000_000)
     ] = 4096

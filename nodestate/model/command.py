@@ -74,6 +74,8 @@ class _Command(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_default
     at_ns: int
     asked_by: str = ANONYMOUS
     permit: Permit | None = None
+    note: Annotated[str, Since(5, is_optional=True)] = ""
+    """Why it was asked for; only for the history, and for event streams."""
 
     @property
     def version_needed(self) -> int:

@@ -485,7 +485,8 @@ class Engine(SyncObjBase):
         self._serve_members(are_leaving_kept=is_change_open)
         self._transfer = None
         self._uncommitted_bytes = 0
-        self._noop_index, _ = self._append(entries.NOOP_BODY)
+        election = entries.encode_election(self._server_id, self._clock.now_ns())
+        self._noop_index, _ = self._append(election)
         self._uncommitted_mark = self._noop_index
         if self._contact_commit_index is None:
             self._contact_commit_index = self._noop_index
@@ -867,7 +868,8 @@ class Engine(SyncObjBase):
         if self.configuration_index() > self._commit_index:
             raise RequestError("another change of the members is under way")
         check_change(self.configuration(), configuration)
-        index, term = self._append(entries.encode_configuration(configuration))
+        body = entries.encode_configuration(configuration, self._clock.now_ns())
+        index, term = self._append(body)
         self._configurations.append(index, configuration)
         self._serve_members(are_leaving_kept=True)
         # Send it to everyone now. A follower that owes an answer would get it with its next

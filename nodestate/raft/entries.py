@@ -29,6 +29,7 @@ COMPRESSED_BYTES_MIN: Final = 16 << 10
 """The log since the last snapshot is in memory, and a large plan shrinks to a tenth."""
 
 NOOP_BODY: Final = bytes([NOOP])
+ELECTION_BOOT_ID: Final = ""
 CONFIGURATION_MARK: Final = bytes([CONFIGURATION])
 
 
@@ -87,14 +88,30 @@ def encode_barrier(origin: Origin) -> bytes:
     return NOOP_BODY + MSGPACK.encode(origin)
 
 
+def encode_election(leader_id: str, at_ns: int) -> bytes:
+    """Return the body of a term's first entry: a barrier that nobody waits for.
+
+    Its time, like that of a configuration, is a further item, which `decode_body` skips in
+    every release.
+    """
+    return NOOP_BODY + MSGPACK.encode((leader_id, ELECTION_BOOT_ID, 0, at_ns))
+
+
+def time_of(body: bytes) -> int:
+    """Return when an election or a configuration was appended; 0 if it does not say."""
+    items = msgspec.msgpack.decode(body[1:])
+    has_time = len(items) == {NOOP: 4, CONFIGURATION: 2}.get(body[0])
+    return items[-1] if has_time and type(items[-1]) is int else 0
+
+
 def encode_formation(formation: Formation) -> bytes:
     """Return the body of the first entry."""
     return bytes([FORMATION]) + MSGPACK.encode(formation)
 
 
-def encode_configuration(configuration: Configuration) -> bytes:
+def encode_configuration(configuration: Configuration, at_ns: int = 0) -> bytes:
     """Return the body of an entry that says who the members are from there on."""
-    return bytes([CONFIGURATION]) + MSGPACK.encode(configuration)
+    return bytes([CONFIGURATION]) + MSGPACK.encode((configuration.members, at_ns))
 
 
 def decode_body(body: bytes) -> Body:

@@ -43,6 +43,7 @@ METRICS: Final = 3
 TUNNELS: Final = 4
 CLOCK: Final = 5
 KEYRING: Final = 6
+HISTORY: Final = 7
 """Kinds of request that followers answer, too."""
 
 Answerer = Callable[[bytes], Awaitable[bytes]]
@@ -154,7 +155,7 @@ class PeerRequests:
             return
         is_leader = self._engine is not None and self._engine.is_leader()
         is_answered = (
-            is_leader or request.kind in {TUNNELS, KEYRING}
+            is_leader or request.kind in {TUNNELS, KEYRING, HISTORY}
         ) and request.kind in self._answerers
         reason = "" if is_answered else NO_LEADER
         if self._answering_count >= PEER_REQUESTS_MAX:

@@ -10,6 +10,7 @@ import asyncio
 import heapq
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 import structlog
@@ -17,10 +18,11 @@ import structlog
 from nodestate.clock import Clock, IdSource, Timer, Wakeup
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import JournalError, NodestateError
+from nodestate.event_buffer import EventBuffer, attribution_of
 from nodestate.fsm import machine, requests
 from nodestate.fsm.digests import Digester
 from nodestate.fsm.state import State
-from nodestate.history import EventHistory, attribution_of
+from nodestate.history.recorder import HISTORY_KEY, History
 from nodestate.model.event import Event
 from nodestate.model.outcome import Origin, Request
 from nodestate.ports import (
@@ -36,7 +38,12 @@ from nodestate.ports import (
 from nodestate.raft import entries
 from nodestate.raft.core import Engine, EngineConfig, EnginePorts, Timeouts
 from nodestate.raft.entries import Envelope, Noop
-from nodestate.raft.members import ConfigurationLog, decode_image, initial_configuration
+from nodestate.raft.members import (
+    Configuration,
+    ConfigurationLog,
+    decode_image,
+    initial_configuration,
+)
 from nodestate.raft.messages import (
     AppendReply,
     DigestVerdict,
@@ -53,6 +60,7 @@ from nodestate.raft.messages import (
 )
 from nodestate.replication.agreement import Agreement, Electorate
 from nodestate.replication.attempts import Appender, PendingProposals, Resolved
+from nodestate.replication.cluster_changes import leader_change, member_changes
 from nodestate.replication.formation import (
     FormationState,
     first_entry,
@@ -60,14 +68,20 @@ from nodestate.replication.formation import (
     read_first_entry,
     record_cluster,
 )
-from nodestate.replication.leader_calls import PeerRequests, Reads
+from nodestate.replication.leader_calls import HISTORY, PeerRequests, Reads
 from nodestate.replication.peers import Peers
 from nodestate.replication.recovery import RecoveryTracker
 from nodestate.replication.snapshotting import SnapshotOwner, Snapshotting
 from nodestate.storage.applied import AppliedFile
 from nodestate.storage.journal import Journal
 from nodestate.storage.records import LogBase
-from nodestate.storage.snapshots import EventFile, SnapshotInfo, SnapshotStore, release
+from nodestate.storage.snapshots import (
+    EventFile,
+    SnapshotInfo,
+    SnapshotMeta,
+    SnapshotStore,
+    release,
+)
 from nodestate.watch import Watch, WatchKey
 
 STATUS_S_MAX: Final = 0.01
@@ -198,6 +212,7 @@ def _set(future: asyncio.Future[bool], *, value: bool) -> None:
 
 
 TICKS_PER_HEARTBEAT: Final = 4
+HISTORY_ANSWER_S_MAX: Final = 10.0
 STAMP_SEARCH_ENTRIES_MAX: Final = 64
 ENTRIES_PER_TIMING: Final = 16
 """One entry in this many is timed: timing each would cost a tenth of applying it."""
@@ -226,8 +241,10 @@ class Replica:
         watch: Watch,
         metrics: Metrics,
         logger: structlog.stdlib.BoundLogger,
+        history: History | None = None,
     ) -> None:
         self._config = config
+        self._history = history
         self._disk = disk
         self._network = network
         self._clock = clock
@@ -263,10 +280,10 @@ class Replica:
         self._change_waiters = ChangeWaiters(clock)
         self._touched: list[WatchKey] = []
         self._on_change: list[Callable[[], None]] = []
-        self.history = EventHistory(
+        self.event_buffer = EventBuffer(
             config.event_history_max, config.event_history_bytes_max
         )
-        self._event_file = EventFile(disk, clock, self.history, logger)
+        self._event_file = EventFile(disk, clock, self.event_buffer, logger)
         self._on_applied: list[AppliedCallback] = []
         self._status = StatusCache(
             config.name, clock, lambda: self.engine, self.peers.is_refused_as_no_member
@@ -402,6 +419,7 @@ class Replica:
             self._recovery.advance(engine, index, is_caught_up=self._is_caught_up)
 
     def _tell_applied(self, engine: Engine) -> None:
+        self._touched.append(HISTORY_KEY)
         self._watch.wake(dict.fromkeys(self._touched))
         self._touched.clear()
         self._applied_waiters.wake(engine.applied_index())
@@ -442,6 +460,10 @@ class Replica:
                 self._apply_command(index, body, byte_count)
             elif isinstance(body, Noop) and body.origin is not None:
                 self.proposals.resolve(body.origin, Resolved(index, None))
+                if body.origin.boot_id == entries.ELECTION_BOOT_ID:
+                    self._record_election(index, body.origin.server_id, encoded)
+            elif isinstance(body, Configuration):
+                self._record_members(index, body, encoded)
             self._applied_bytes += byte_count
             if index % self._config.digest_entries == 0 and self._is_caught_up:
                 self._agreement.on_applied_index(index, self._state)
@@ -463,11 +485,46 @@ class Replica:
         self._touched += applied.keys
         if applied.events:
             attribution = attribution_of(state, command)
-            self.history.add(index, applied.events, byte_count, attribution)
+            self.event_buffer.add(index, applied.events, byte_count, attribution)
+            if self._history is not None:
+                self._history.record(index, command, attribution)
             for callback in self._on_applied:
                 callback(index, applied.events)
         if envelope.origin.server_id == self._server_id:
             self.proposals.resolve(envelope.origin, Resolved(index, applied.outcome))
+
+    def _record_election(self, index: int, leader_id: str, encoded: bytes) -> None:
+        if self._history is not None and self._journal is not None:
+            changes = leader_change(leader_id, self._journal.term_at(index))
+            at_ns = entries.time_of(encoded)
+            self._history.record_of_cluster(index, at_ns, "leader.elect", changes)
+
+    def _record_members(self, index: int, after: Configuration, encoded: bytes) -> None:
+        if self._history is not None and self.engine is not None:
+            _, before = self.engine.configuration_as_of(index - 1)
+            changes, at_ns = member_changes(before, after), entries.time_of(encoded)
+            self._history.record_of_cluster(index, at_ns, "member.change", changes)
+
+    def _begin_history(self, history: History, index: int, cluster_id: str) -> None:
+        def peer_ids() -> list[str]:
+            ids = (one.server_id for one in self.servers())
+            return [one for one in ids if one != self._server_id]
+
+        ask = partial(
+            self.peer_requests.ask, deadline_s=HISTORY_ANSWER_S_MAX, kind=HISTORY
+        )
+        history.cluster_id = cluster_id
+        history.begin(self._state, index)
+        self.peer_requests.answer_with(history.answer, kind=HISTORY)
+        self._spawner.spawn(history.write_behind(), name="history")
+        self._spawner.spawn(history.keep_up(), name="history upkeep")
+        self._spawner.spawn(history.fill_gaps(peer_ids, ask), name="history gaps")
+
+    async def _save_before_snapshot(self, meta: SnapshotMeta) -> None:
+        """Save what the log would otherwise give again at the next start."""
+        await self._event_file.save(meta)
+        if self._history is not None:
+            await self._history.save(meta.index)
 
     def on_applied(self, callback: AppliedCallback) -> None:
         """Call back with the index and events of each entry that had any.
@@ -483,7 +540,9 @@ class Replica:
         old = self._state.shallow_copy()
         self._state = state
         self._spawner.spawn(release(old, self._clock), name="release old state")
-        self.history.skip_to(index)
+        self.event_buffer.skip_to(index)
+        if self._history is not None:
+            self._history.begin(state, index)
         self._status.forget()
         self.proposals.on_installed(index, self._find_remembered)
         self._touched.clear()
@@ -646,7 +705,7 @@ class Replica:
             config,
             self._store,
             self._journal,
-            save_events=self._event_file.save,
+            save_events=self._save_before_snapshot,
             send=send,
             clock=clock,
             spawner=spawner,
@@ -700,6 +759,8 @@ class Replica:
             logger=logger,
         )
         self.engine = engine
+        if self._history is not None:
+            self._begin_history(self._history, applied_index, formation.cluster_id)
         self._advance_recovery()
         self.appender.attach(engine, self._journal)
         self.peer_requests.attach(engine)

@@ -33,9 +33,9 @@ import zstandard
 
 from nodestate.clock import Clock, Pace
 from nodestate.errors import JournalError, RequestError, SnapshotError
+from nodestate.event_buffer import EventBuffer, Recorded, decode_entry, encode_entry
 from nodestate.fsm.snapshot import StateLoader, encode_pieces
 from nodestate.fsm.state import State
-from nodestate.history import EventHistory, Recorded, decode_entry, encode_entry
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
 from nodestate.model.job import JOB_COUNT_MAX
 from nodestate.ports import Disk, SavedSnapshot, StagedFile, UploadedSnapshot
@@ -735,7 +735,7 @@ class EventFile:
         self,
         disk: Disk,
         clock: Clock,
-        history: EventHistory,
+        history: EventBuffer,
         logger: structlog.stdlib.BoundLogger,
     ) -> None:
         self._disk = disk

@@ -19,6 +19,8 @@ from nodestate.calls.keyring import Keyring
 from nodestate.config.settings import ServerConfig
 from nodestate.fsm.namespaces import all_namespaces
 from nodestate.fsm.state import State
+from nodestate.history.file import HistoryFile
+from nodestate.history.recorder import History
 from nodestate.logs import LogFeed
 from nodestate.metrics import MetricsRegistry
 from nodestate.model.command import UpdateNodeStatus
@@ -249,9 +251,20 @@ async def running_api(**settings):
         ask_peer=ask_peer,
         logger=logger_into(logs),
     )
+    config = ServerConfig(**settings)
+    if config.history_enabled:
+        replica.history = History(
+            config,
+            HistoryFile(None),
+            clock=clock,
+            metrics=metrics,
+            logger=logger_into(logs),
+        )
+        replica.history.begin(replica.state(), replica.applied_index())
     services = Services(
         Dependencies(
-            config=ServerConfig(**settings),
+            config=config,
+            history=replica.history,
             proposer=proposer,
             view=replica,
             leadership=leadership,
@@ -260,7 +273,7 @@ async def running_api(**settings):
             is_in_dispute=lambda: admin.in_dispute,
             receive_snapshot=lambda: DiskUpload(disk),
             watch=replica.watch,
-            history=replica.history,
+            event_buffer=replica.event_buffer,
             keyring=keyring,
             clock=clock,
             ids=ids,

@@ -19,6 +19,12 @@ ROUTE = {route.name: route for route in ROUTES}
 VALUES = {
     "eval_priority": "80",
     "address": "127.0.0.1:4647",
+    "at": "",
+    "by": "",
+    "kind": "node",
+    "since": "2001-01-01T00:00:00Z",
+    "text": "",
+    "until": "2201-01-01T00:00:00Z",
     "cas": "1",
     "choose": "1|a",
     "deadline": "1h",
@@ -78,7 +84,7 @@ class Asked(NamedTuple):
         return {
             one.name: VALUES.get(one.name, "true")
             for one in self.operation.parameters
-            if one.name not in self.without
+            if one.name not in {*self.without, "at_index"}
         }
 
 
@@ -201,6 +207,8 @@ def particular_requests(state, allocation):
         Asked("node.report_allocations", NODE_ID, reported),
         Asked("node.services", NODE_ID, {"SecretID": SECRET, "Services": [instance]}),
         Asked("services.list"),
+        Asked("history.list", without=("id",)),
+        Asked("deployment.history", deployment),
         Asked("service.read", "http"),
         Asked("service.delete", f"http/{instance['ID']}"),
         Asked("node.evaluate", NODE_ID),

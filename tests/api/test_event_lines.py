@@ -19,8 +19,8 @@ from nodestate.api.event_lines import (
     streamed,
 )
 from nodestate.errors import RequestError
+from nodestate.event_buffer import UNTOLD, Recorded, decode_entry, encode_entry
 from nodestate.fsm.state import State
-from nodestate.history import UNTOLD, Recorded, decode_entry, encode_entry
 from nodestate.model.acl import ACLPolicy, ACLRole, ACLToken
 from nodestate.model.allocation import Allocation
 from nodestate.model.deployment import Deployment

@@ -15,7 +15,7 @@ from nodestate.api.events import (
     TOO_SLOW,
 )
 from nodestate.errors import NoLeaderError
-from nodestate.history import Recorded, StoredEvents, decode_entry, encode_entry
+from nodestate.event_buffer import Recorded, StoredEvents, decode_entry, encode_entry
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.event import StateRestored
 from nodestate.model.settings import VERSION, StateVersion
@@ -97,7 +97,7 @@ async def test_it_begins_with_the_index_that_is_asked_for(api):
 
 
 async def test_who_comes_too_late_is_told_and_goes_on_with_what_there_is(api):
-    api.replica.history._events_max = 3
+    api.replica.event_buffer._events_max = 3
     indexes = [(await api.register()).index for _ in range(5)]
 
     async with streaming(api, f"{TOPIC}&index={indexes[0]}") as stream:
@@ -272,7 +272,7 @@ async def test_a_restored_state_is_a_gap_and_the_stream_goes_on(api):
         await stream.events()
 
         api.replica.state().indexes["nodes"] = index + 5
-        api.replica.history.add(index + 5, (StateRestored("r"),), 100)
+        api.replica.event_buffer.add(index + 5, (StateRestored("r"),), 100)
         api.replica.watch.wake_all()
 
         gap = await stream.line()
@@ -284,7 +284,7 @@ async def test_it_is_none_where_nothing_that_is_wanted_has_changed(api):
     async with streaming(api, f"{TOPIC}&index={index}") as stream:
         await stream.events()
 
-        api.replica.history.skip_to(index + 5)
+        api.replica.event_buffer.skip_to(index + 5)
         api.replica.watch.wake_all()
         await api.clock.step(HEARTBEAT_S + 1)
 
@@ -293,7 +293,7 @@ async def test_it_is_none_where_nothing_that_is_wanted_has_changed(api):
 
 async def test_what_others_wanted_pushes_nobody_out(api):
     """The history has moved on, but not over anything that this one was to be sent."""
-    api.replica.history._events_max = 2
+    api.replica.event_buffer._events_max = 2
     async with streaming(api, "topic=Job") as stream:
         assert await stream.raw_line() == b"{}"
         for _ in range(5):
@@ -305,7 +305,7 @@ async def test_what_others_wanted_pushes_nobody_out(api):
 
 async def test_one_that_was_left_behind_is_told_and_cut_off(api, monkeypatch):
     """The history has moved on over what it was still to be sent."""
-    api.replica.history._events_max = 2
+    api.replica.event_buffer._events_max = 2
     async with streaming(api, TOPIC) as stream:
         assert await stream.raw_line() == b"{}"
         monkeypatch.setattr(api.replica.watch, "wake", lambda _: None)
@@ -369,7 +369,7 @@ async def test_what_another_version_wrote_down_is_a_gap(api):
     index = (await api.register()).index
     stored = StoredEvents(msgspec.msgpack.encode([{"a": 1}]), 1)
     broken = Recorded(index - 1, stored, len(stored.raw))
-    api.replica.history._entries.appendleft(broken)
+    api.replica.event_buffer._entries.appendleft(broken)
 
     async with streaming(api, TOPIC) as stream:
         assert await stream.raw_line() == b"{}"
@@ -552,7 +552,7 @@ async def test_details_name_the_job_version_of_an_allocation(api):
 async def test_details_are_stored_and_entries_without_them_are_read(api):
     await api.register()
     done = await api.put(f"{NODE_PATH}/eligibility", {**CLOSE, "Reason": "fan"})
-    history = api.replica.history
+    history = api.replica.event_buffer
     entry = history.next_entry(done.index)
 
     stored = decode_entry(encode_entry(entry))

@@ -93,7 +93,7 @@ async def test_variables_are_secrets_in_the_journal_and_in_stored_events(api):
 
     command, events = (
         api.proposer.commands[-1],
-        api.replica.history.up_to(99)[-1].events,
+        api.replica.event_buffer.up_to(99)[-1].events,
     )
 
     assert b"hunter2" in MSGPACK.encode(command)

@@ -126,6 +126,7 @@ def test_every_setting_can_be_set_by_the_environment(setting):
         "audit_requests": "all",
         "audit_enforced": "true",
         "join": "true",
+        "history_enabled": "false",
     }
     default = getattr(ServerConfig(), setting)
     text = samples.get(setting)

@@ -302,7 +302,7 @@ async def test_events_are_remembered_over_a_restart_from_a_snapshot(cluster, lea
     again = await cluster.start("server1")
     await until(lambda: again.replica.applied_index() >= told[-1])
 
-    assert again.replica.history.missing_index == 0
+    assert again.replica.event_buffer.missing_index == 0
     assert event_indexes(again) == told
 
 
@@ -322,8 +322,8 @@ async def test_a_server_that_was_sent_a_snapshot_knows_that_it_lacks_events(
     await until(lambda: again.replica.applied_index() >= last_index)
 
     history, missing = (
-        again.replica.history,
-        again.replica.history.missing_index,
+        again.replica.event_buffer,
+        again.replica.event_buffer.missing_index,
     )
     assert missing == history.skipped_index > 10
     assert event_indexes(again) == [
@@ -332,7 +332,7 @@ async def test_a_server_that_was_sent_a_snapshot_knows_that_it_lacks_events(
 
 
 def event_indexes(server):
-    return [entry.index for entry in server.replica.history.up_to(1 << 60)]
+    return [entry.index for entry in server.replica.event_buffer.up_to(1 << 60)]
 
 
 @with_cluster()

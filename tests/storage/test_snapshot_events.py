@@ -4,7 +4,7 @@ import errno
 
 import pytest
 
-from nodestate.history import EventHistory
+from nodestate.event_buffer import EventBuffer
 from nodestate.model.event import NodePurged
 from nodestate.model.node import Node, NodeKey
 from nodestate.storage import snapshots
@@ -17,7 +17,7 @@ class Start:
     """One start of a server: a history and its file."""
 
     def __init__(self, disk, *indexes):
-        self.history = EventHistory(1000, bytes_max=1 << 20)
+        self.history = EventBuffer(1000, bytes_max=1 << 20)
         self.logger = RecordingLogger()
         self.file = EventFile(disk, FakeClock(), self.history, self.logger)
         for index in indexes:

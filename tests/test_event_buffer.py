@@ -4,10 +4,10 @@ from typing import get_args
 
 import pytest
 
-from nodestate.history import (
+from nodestate.event_buffer import (
     SIFTED_EVENTS_MIN,
     UNTOLD,
-    EventHistory,
+    EventBuffer,
     Gap,
     decode_entry,
     encode_entry,
@@ -33,7 +33,7 @@ PURGED = NodePurged(KEY, Node(name="alpha"))
 
 
 def history_of(*indexes, events_max=100, bytes_max=1 << 20):
-    history = EventHistory(events_max, bytes_max)
+    history = EventBuffer(events_max, bytes_max)
     for index in indexes:
         history.add(index, (PURGED,), 100)
     return history
@@ -56,7 +56,7 @@ def test_entries_come_in_order_from_any_index_on():
     assert indexes_from(history, 5) == [7, 9]
     assert indexes_from(history, 9) == [9]
     assert indexes_from(history, 10) == []
-    assert indexes_from(EventHistory(1, bytes_max=1 << 20), 0) == []
+    assert indexes_from(EventBuffer(1, bytes_max=1 << 20), 0) == []
 
 
 def test_the_oldest_are_let_go_of_and_that_is_known():
@@ -86,7 +86,7 @@ def test_it_is_bounded_in_bytes_too():
 def test_what_was_on_disk_counts_as_it_was_there():
     stored = [decode_entry(encode_entry(one)) for one in history_of(1, 2, 3).up_to(3)]
     byte_count = stored[0].byte_count
-    history = EventHistory(100, bytes_max=2 * byte_count)
+    history = EventBuffer(100, bytes_max=2 * byte_count)
 
     history.restore(stored, missing_index=0, up_to_index=3)
 
@@ -137,7 +137,7 @@ def test_a_state_from_elsewhere_leaves_nothing_of_what_was_before():
 def test_a_consumer_begins_where_it_wants_or_is_told_of_the_gap(
     wanted, changed, expected
 ):
-    history = EventHistory(100, bytes_max=1 << 20)
+    history = EventBuffer(100, bytes_max=1 << 20)
     history.skip_to(5)
     history.add(7, (PURGED,), 100)
 
@@ -149,7 +149,7 @@ def test_a_consumer_begins_where_it_wants_or_is_told_of_the_gap(
 
 
 def test_what_nobody_wanted_is_no_loss():
-    history = EventHistory(2, bytes_max=1 << 20)
+    history = EventBuffer(2, bytes_max=1 << 20)
     history.add(3, (PURGED,), 100)
     for index in (4, 5, 6, 7):
         history.add(index, (JobRegistered(Job()),), 100)
@@ -168,7 +168,7 @@ def test_what_nobody_wanted_is_no_loss():
 
 def test_of_what_was_read_from_the_disk_nobody_knows_what_it_was():
     stored = [decode_entry(encode_entry(one)) for one in history_of(3).up_to(9)]
-    history = EventHistory(1, bytes_max=1 << 20)
+    history = EventBuffer(1, bytes_max=1 << 20)
     history.restore(stored, missing_index=2, up_to_index=5)
 
     history.add(6, (PURGED,), 100)
@@ -187,7 +187,7 @@ def test_what_cannot_be_read_is_forgotten_and_what_follows_is_not():
 
 
 def test_an_entry_comes_back_from_the_disk_as_it_was_but_without_secrets():
-    history = EventHistory(100, bytes_max=1 << 20)
+    history = EventBuffer(100, bytes_max=1 << 20)
     token = ACLToken(accessor_id="x", name="for tests")
     secret = "6f8d9c11-0000-4000-8000-000000000001"
     registered = NodeRegistered(KEY, Node(name="beta"), b"digest of a secret")
@@ -211,7 +211,7 @@ def test_an_entry_comes_back_from_the_disk_as_it_was_but_without_secrets():
 
 def test_what_was_written_down_is_taken_up_to_where_the_log_goes_on():
     stored = [decode_entry(encode_entry(one)) for one in history_of(3, 5, 8).up_to(9)]
-    history = EventHistory(100, bytes_max=1 << 20)
+    history = EventBuffer(100, bytes_max=1 << 20)
 
     history.restore(stored, missing_index=2, up_to_index=5)
     history.add(6, (PURGED,), 100)

@@ -15,7 +15,7 @@ import msgspec
 
 from nodestate.fsm.drains import reason_key
 from nodestate.fsm.state import State
-from nodestate.model.command import Command, PurgeNodes, SetDrain, SetEligibility
+from nodestate.model.command import Command, SetDrain
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
 from nodestate.model.event import (
     ACLBootstrapped,
@@ -89,18 +89,18 @@ class Attribution(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 def attribution_of(state: State, command: Command) -> Attribution:
     """Return it for a command that was just applied; the token may be gone later."""
-    reason = ""
-    if type(command) is SetEligibility or type(command) is PurgeNodes:
-        reason = command.reason
-    elif type(command) is SetDrain:
-        reason = command.reason or (command.meta or {}).get(reason_key(command), "")
+    reason = command.note
+    if "reason" in command.__struct_fields__:
+        reason = command.reason or reason  # type: ignore[union-attr]  # see above
+    if not reason and type(command) is SetDrain:
+        reason = (command.meta or {}).get(reason_key(command), "")
     token = state.acl_tokens.get(command.asked_by)
     name = "" if token is None else token.name
     return Attribution(command.at_ns, command.asked_by, name, reason)
 
 
 class Recorded(msgspec.Struct, frozen=True, gc=False):
-    """An entry that changed something; `byte_count` is what it counts for in a history."""
+    """An entry that changed something; `byte_count` is what it counts for in a buffer."""
 
     index: int
     events: Sequence[Event] | StoredEvents
@@ -125,7 +125,7 @@ class Gap(NamedTuple):
     next_index: int
 
 
-class EventHistory:
+class EventBuffer:
     """The newest entries that changed something, up to so many events and bytes in all.
 
     The bytes are those of the entries, in the log or as read from a disk: what they brought

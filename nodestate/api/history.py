@@ -1,0 +1,239 @@
+"""The history of all records, and of one."""
+
+import json
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from nodestate.acl.permissions import Permissions
+from nodestate.acl.policies import POOL_READ, READ_JOB, VARIABLE_LIST
+from nodestate.api import jobs, request
+from nodestate.api.call import (
+    HttpCall,
+    begin_read,
+    next_page_line,
+    read,
+    read_headers,
+)
+from nodestate.api.past import TIME, history_of, parse_time, timeline_of
+from nodestate.api.replies import Reply
+from nodestate.api.route import (
+    NAMESPACE,
+    NAMESPACES,
+    NEXT_TOKEN,
+    OF_READ,
+    READING,
+    READS,
+    Operation,
+    Parameter,
+    Route,
+    integer,
+)
+from nodestate.calls.options import ALL_NAMESPACES
+from nodestate.calls.permissions import (
+    ANY_TOKEN,
+    DEPLOYMENT_READ,
+    NAMESPACE_READ_JOB,
+    NODE_READ,
+    Need,
+)
+from nodestate.errors import RequestError
+from nodestate.fsm.state import (
+    ALLOCATIONS,
+    DEPLOYMENTS,
+    EVALUATIONS,
+    JOBS,
+    NODES,
+    VARIABLES,
+    State,
+)
+from nodestate.history.kinds import KINDS, TABLE_OF_WORD
+from nodestate.history.reading import Subject, Wanted
+from nodestate.history.recorder import HISTORY_KEY
+from nodestate.model.node_id import node_key, record_id
+from nodestate.query.paging import parse_per_page
+from nodestate.wire.history import HistoryPage
+
+PER_PAGE_DEFAULT: Final = 20
+PER_PAGE_MAX: Final = 200
+WORD_SHOWN_MAX: Final = 64
+
+_MAY_SEE: Final[dict[str, Callable[[Permissions, Subject], bool]]] = {
+    "node": lambda may, _: may.allows_node_read,
+    **dict.fromkeys(
+        ("job", "allocation", "evaluation", "deployment", "service"),
+        lambda may, one: may.allows_namespace(one.namespace, READ_JOB),
+    ),
+    "variable": lambda may, one: may.allows_variable(
+        one.namespace, one.id, VARIABLE_LIST
+    ),
+    "namespace": lambda may, one: may.allows_any_in_namespace(one.id),
+    "node_pool": lambda may, one: may.allows_node_pool(one.id, POOL_READ),
+    **dict.fromkeys(
+        ("setting", "leader", "member", "restore"),
+        lambda may, _: may.allows_operator_read,
+    ),
+}
+"""Who sees the changes of a kind; any other kind is for management tokens."""
+
+
+async def list_history(call: HttpCall) -> Reply:
+    """Answer `GET /v1/history`."""
+    words = [word for word in call.query.get("kind", "").split(",") if word]
+    for word in words:
+        if word not in TABLE_OF_WORD:
+            raise RequestError(
+                f"unknown kind {json.dumps(word[:WORD_SHOWN_MAX])}: it is one of"
+                f" {', '.join(TABLE_OF_WORD)}"
+            )
+    tables = [one for word, one in TABLE_OF_WORD.items() if word in words or not words]
+    if not call.query.get("id", ""):
+        return await _answer(call, tables, None)
+    if len(tables) != 1:
+        raise RequestError("`id` needs one `kind`")
+    return await _answer(call, tables, _key(call, tables[0], call.query["id"]))
+
+
+async def list_record_history(table: str, call: HttpCall) -> Reply:
+    """Answer `GET /v1/node/:id/history` and its like; the record need not exist any more."""
+    if table != JOBS:
+        return await _answer(call, [table], _key(call, table, call.id_text))
+    namespace, id_ = key = jobs.key_of(call)
+    if (namespace, f"{id_}/history") in call.services.view.state().jobs:
+        call.id_text = f"{id_}/history"
+        return await jobs.read_job(call)
+    return await _answer(call, [table], key)
+
+
+def _key(call: HttpCall, table: str, id_: str) -> Any:
+    if table == NODES:
+        return node_key(id_)
+    if table in {ALLOCATIONS, EVALUATIONS, DEPLOYMENTS}:
+        return record_id(id_, KINDS[table].word)
+    id_ = id_.encode(errors="replace").decode()
+    return (
+        (request.read_namespace(call.query), id_) if table in {JOBS, VARIABLES} else id_
+    )
+
+
+def _sees(call: HttpCall, namespace: str) -> Callable[[Subject], bool] | None:
+    """Return the check of a changed record, by what the caller may read today."""
+    may = call.identity().permissions
+    if may.is_management and namespace == ALL_NAMESPACES:
+        return None
+
+    def sees(one: Subject) -> bool:
+        if one.namespace and namespace not in {ALL_NAMESPACES, one.namespace}:
+            return False
+        allows = _MAY_SEE.get(KINDS[one.table].word)
+        return may.is_management or (allows is not None and allows(may, one))
+
+    return sees
+
+
+async def _answer(call: HttpCall, tables: list[str], key: Any) -> Reply:
+    history, query = history_of(call), call.query
+    namespace = ALL_NAMESPACES
+    if key is None and query.get("namespace", ""):
+        namespace = request.read_namespace(query, may_be_all=True)
+    token = query.get("next_token", "")
+    if token and not (token.isascii() and token.isdigit() and len(token) < 20):
+        raise RequestError("`next_token` is not one that was sent from here")
+    wanted = partial(
+        Wanted,
+        tables=tables,
+        key=key,
+        count=min(
+            parse_per_page(query.get("per_page", "")) or PER_PAGE_DEFAULT, PER_PAGE_MAX
+        ),
+        last_index=int(token or 0) or None,
+        actor=query.get("by", ""),
+        text=query.get("text", "").lower(),
+        since_ns=parse_time(query, "since") or 0,
+        until_ns=parse_time(query, "until"),
+    )
+
+    def index(state: State) -> int:
+        """Return the index of the last change that may be on the page."""
+        if key is None or KINDS[tables[0]].table is None:
+            return history.changed_index
+        record, sees = getattr(state, tables[0]).get(key), _sees(call, namespace)
+        id_, own = KINDS[tables[0]].id_of_key(key), getattr(record, "namespace", "")
+        is_seen = sees is None or sees(Subject(tables[0], key, id_, "", own))
+        return state.record_index(tables[0], record if is_seen else None)
+
+    options = await begin_read(call)
+    await read(call, options, index, HISTORY_KEY)
+    async with timeline_of(call) as timeline:
+        headers = read_headers(call, options, index(call.services.view.state()))
+        page, next_index = await timeline.page(wanted(sees=_sees(call, namespace)))
+    return call.json(page, headers=headers + next_page_line(str(next_index or "")))
+
+
+def _operation(summary: str, *parameters: Parameter) -> Operation:
+    return Operation(
+        summary=summary,
+        parameters=(
+            *READING,
+            *parameters,
+            Parameter("by", "Only entries of this actor, or of tokens with this name."),
+            Parameter(
+                "text",
+                "Only entries with this text in the operation, actor or reason, or in a"
+                " record's id or name; case does not matter.",
+            ),
+            Parameter("since", "Only entries from this time on.", TIME),
+            Parameter("until", "Only entries up to this time.", TIME),
+            Parameter(
+                "per_page",
+                f"The most entries on a page: {PER_PAGE_DEFAULT} if left out, and never"
+                f" more than {PER_PAGE_MAX}.",
+                integer(minimum=0, maximum=PER_PAGE_MAX),
+            ),
+            Parameter("next_token", "The previous page's `X-Nomad-NextToken`."),
+        ),
+        answer=HistoryPage,
+        answer_headers=(*OF_READ, NEXT_TOKEN),
+        errors=(501, 503),
+    )
+
+
+def _of_record(table: str, path: str, need: Need, *parameters: Parameter) -> Route:
+    word = KINDS[table].word
+    return Route(
+        READS,
+        f"/v1/{word}/{path}/history",
+        f"{word}.history",
+        partial(list_record_history, table),
+        need,
+        _operation(f"List the changes of one {word}", *parameters),
+    )
+
+
+ROUTES: Final = (
+    Route(
+        READS,
+        "/v1/history",
+        "history.list",
+        list_history,
+        ANY_TOKEN,
+        _operation(
+            "List who changed what, the newest first",
+            Parameter(
+                "kind",
+                f"Only these kinds, with commas between: {', '.join(TABLE_OF_WORD)}.",
+            ),
+            Parameter("id", "Only the record of that `kind` with this id."),
+            Parameter(
+                "namespace",
+                "Leave out the records of other namespaces; with `id`, the record's.",
+                NAMESPACES.schema,
+            ),
+        ),
+    ),
+    _of_record(NODES, ":id", NODE_READ),
+    _of_record(JOBS, "*id", NAMESPACE_READ_JOB, NAMESPACE),
+    _of_record(ALLOCATIONS, ":id", DEPLOYMENT_READ),
+    _of_record(EVALUATIONS, ":id", DEPLOYMENT_READ),
+    _of_record(DEPLOYMENTS, ":id", DEPLOYMENT_READ),
+)

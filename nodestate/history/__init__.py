@@ -1,0 +1,36 @@
+"""History: who changed what, when and why, and the tables as they were at an earlier index.
+
+It is an undo log. For each change the server keeps the record as it was *before*. The record
+after a change is the next change's "before", or else the one in the state; the tables at an
+old index are today's with the later changes undone. So a new record costs no encoding, and
+old changes can be dropped without a checkpoint.
+
+- `recorder` takes references from `state.observers`, and a task writes them in chunks.
+- `chunks` is the format, `file` the SQLite file, `kinds` the list of what is recorded.
+- `reading` answers pages of entries and old tables; `differences` compares two records.
+
+Nothing here may delay or fail a write: what cannot be kept becomes a gap, which is named in
+answers and filled from peers. The newest changes are only in memory; after a crash the log's
+replay records them again, so they are written before each snapshot.
+"""
+
+# Released under this path; they are the event streams' buffer, not this history.
+from nodestate.event_buffer import (
+    UNTOLD,
+    EventBuffer as EventHistory,
+    Gap,
+    Recorded,
+    StoredEvents,
+    decode_entry,
+    encode_entry,
+)
+
+__all__ = [
+    "UNTOLD",
+    "EventHistory",
+    "Gap",
+    "Recorded",
+    "StoredEvents",
+    "decode_entry",
+    "encode_entry",
+]

@@ -1,0 +1,262 @@
+"""The SQLite file of one server's history; only this module talks to SQLite.
+
+A row is a chunk. `postings` says which chunks have changes of a record. It is divided into
+generations, so that insertions touch a few hot pages however large the file is.
+
+The `sqlite3` module gives up the interpreter lock at every row, and getting it back from a
+busy event loop takes milliseconds. So many values go in and out as one JSON text.
+"""
+
+import asyncio
+import os
+import sqlite3
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+import msgspec
+from msgspec.structs import astuple
+
+from nodestate.errors import DamagedHistoryError, HistoryError, system_reason
+from nodestate.history.chunks import Packed, Span
+from nodestate.portable import started_pool
+
+T = TypeVar("T")
+
+FILE_NAME: Final = "history.sqlite"
+FORMAT: Final = 1
+FILE_MODE: Final = 0o600
+GENERATION_POSTINGS: Final = 1 << 14
+WAL_BYTES_MAX: Final = 8 << 20
+
+_SCHEMA: Final = """
+BEGIN;
+CREATE TABLE IF NOT EXISTS owner (cluster_id TEXT NOT NULL, format INTEGER NOT NULL);
+CREATE TABLE IF NOT EXISTS spans (
+    first INTEGER PRIMARY KEY, last INTEGER NOT NULL, earliest_ns INTEGER NOT NULL,
+    latest_ns INTEGER NOT NULL, tables TEXT NOT NULL, generation INTEGER NOT NULL);
+CREATE INDEX IF NOT EXISTS spans_by_generation ON spans (generation);
+CREATE TABLE IF NOT EXISTS chunks (
+    first INTEGER PRIMARY KEY, head BLOB NOT NULL, frames BLOB NOT NULL);
+CREATE TABLE IF NOT EXISTS generations (generation INTEGER PRIMARY KEY);
+CREATE TABLE IF NOT EXISTS postings (
+    generation INTEGER, hash INTEGER, first INTEGER,
+    PRIMARY KEY (generation, hash, first)) WITHOUT ROWID;
+COMMIT;
+"""
+_PASSING: Final = frozenset(
+    {
+        sqlite3.SQLITE_BUSY,
+        sqlite3.SQLITE_CANTOPEN,
+        sqlite3.SQLITE_FULL,
+        sqlite3.SQLITE_IOERR,
+        sqlite3.SQLITE_LOCKED,
+        sqlite3.SQLITE_NOMEM,
+        sqlite3.SQLITE_PERM,
+        sqlite3.SQLITE_READONLY,
+    }
+)
+"""Errors that say nothing against what the file holds."""
+
+
+class HistoryFile:
+    """The file in a directory, used on a thread of its own, which starts at the first call.
+
+    Without a directory it is in memory and used on the event loop, as simulations need it.
+    Calls raise `HistoryError`, or `DamagedHistoryError` if only `discard` can help.
+    """
+
+    def __init__(self, directory: Path | None) -> None:
+        self._path = None if directory is None else directory / FILE_NAME
+        self._thread: ThreadPoolExecutor | None = None
+        self._connection: sqlite3.Connection | None = None
+        self._inode = 0
+        self._generation = 0
+        self._posting_count = 0
+        self.byte_count = 0
+        """The bytes in use, as of the last write."""
+
+    async def open(self, cluster_id: str) -> list[Span]:
+        """Open or create the file, and return the spans of its chunks in order."""
+        return await self._run(self._open, cluster_id)
+
+    async def add(self, chunks: Sequence[tuple[Packed, list[int]]]) -> None:
+        """Store chunks with the hashes of their keys, all or none."""
+        await self._run(self._add, chunks)
+
+    async def read(self, spans: Sequence[Span]) -> list[Packed]:
+        """Return the chunks of these spans, without those that were removed meanwhile."""
+        return await self._run(self._read, spans)
+
+    async def find(self, hashes: Sequence[int]) -> dict[int, list[int]]:
+        """Return, for each hash, the first indexes of the chunks that have it, in order."""
+        return await self._run(self._find, hashes)
+
+    async def trim(self, last_first: int) -> None:
+        """Remove the chunks that begin at or before an index."""
+        await self._run(self._trim, last_first)
+
+    async def sync(self) -> None:
+        """Have all chunks on the disk."""
+        await self._run(self._execute, "PRAGMA wal_checkpoint(PASSIVE)")
+
+    async def discard(self) -> None:
+        """Delete the file; `open` makes a new one."""
+        await self._run(self._discard)
+
+    def close(self) -> None:
+        """Wait for the thread, and close the file; one in memory keeps what it has."""
+        if self._thread is not None:
+            self._thread.submit(self._disconnect)
+            self._thread.shutdown()
+            self._thread = None
+
+    async def _run(self, work: Callable[..., T], *arguments: Any) -> T:
+        try:
+            if self._path is None:
+                return work(*arguments)
+            self._thread = self._thread or started_pool(1, "history")
+            loop = asyncio.get_running_loop()
+            return await loop.run_in_executor(self._thread, work, *arguments)
+        except (sqlite3.Error, msgspec.MsgspecError, UnicodeError) as error:
+            code = getattr(error, "sqlite_errorcode", 0) & 0xFF
+            kind = HistoryError if code in _PASSING else DamagedHistoryError
+            raise kind(str(error)) from error
+        except OSError as error:
+            raise HistoryError(system_reason(error)) from error
+        except (MemoryError, RuntimeError) as error:  # no thread can be started
+            raise HistoryError(repr(error)) from error
+
+    # These run on the thread.
+
+    def _execute(self, statement: str, *values: object) -> Any:
+        """Return the first column of a statement's first row."""
+        row = self._connected().execute(statement, values).fetchone()
+        return None if row is None else row[0]
+
+    def _connected(self) -> sqlite3.Connection:
+        if self._connection is None:
+            raise HistoryError("the file is not open")
+        return self._connection
+
+    def _check_in_place(self) -> None:
+        """Notice a deleted file, which SQLite would go on using."""
+        with suppress(FileNotFoundError):
+            if self._path is None or self._path.stat().st_ino == self._inode:
+                return
+        raise DamagedHistoryError("the file was deleted or replaced")
+
+    def _open(self, cluster_id: str) -> list[Span]:
+        if self._path is not None:
+            self._disconnect()
+            # SQLite would let everybody read it. It gives its other files this one's mode.
+            os.close(os.open(self._path, os.O_CREAT | os.O_RDWR, FILE_MODE))
+            self._inode = self._path.stat().st_ino
+        if self._connection is None:
+            self._connection = sqlite3.connect(
+                self._path or ":memory:", isolation_level=None
+            )
+        self._execute("PRAGMA journal_mode = WAL")
+        self._execute("PRAGMA synchronous = NORMAL")
+        self._execute(f"PRAGMA journal_size_limit = {WAL_BYTES_MAX}")
+        self._connection.executescript(_SCHEMA)
+        owner = self._connection.execute("SELECT * FROM owner").fetchone()
+        if owner is None:
+            self._execute("INSERT INTO owner VALUES (?, ?)", cluster_id, FORMAT)
+        elif owner != (cluster_id, FORMAT):
+            raise DamagedHistoryError("the file is of another cluster or format")
+        self._posting_count = GENERATION_POSTINGS
+        self._generation = self._execute("SELECT max(generation) FROM generations") or 0
+        self._measure()
+        listed = self._execute(
+            "SELECT json_group_array(json_array(first, last, earliest_ns, latest_ns,"
+            " tables)) FROM spans"
+        )
+        spans = msgspec.json.decode(listed, type=list[Span])
+        return sorted(spans, key=lambda span: span.first)
+
+    def _add(self, chunks: Sequence[tuple[Packed, list[int]]]) -> None:
+        self._check_in_place()
+        if self._posting_count >= GENERATION_POSTINGS:
+            self._generation, self._posting_count = self._generation + 1, 0
+        spans = [(*astuple(one.span), self._generation) for one, _ in chunks]
+        with self._connected() as connection:
+            connection.execute("BEGIN")
+            self._execute(
+                "INSERT OR IGNORE INTO generations VALUES (?)", self._generation
+            )
+            self._insert("spans", spans)
+            self._insert(
+                "chunks", [(one.span.first, one.head, one.frames) for one, _ in chunks]
+            )
+            self._execute(
+                "INSERT OR IGNORE INTO postings SELECT ?, hash.value, CAST(chunk.key AS"
+                " INTEGER) FROM json_each(?) AS chunk, json_each(chunk.value) AS hash",
+                self._generation,
+                _json({one.span.first: hashes for one, hashes in chunks}),
+            )
+        self._posting_count += sum(len(hashes) for _, hashes in chunks)
+        self._measure()
+
+    def _insert(self, table: str, rows: list[tuple[Any, ...]]) -> None:
+        marks = ", ".join([f"({', '.join('?' * len(rows[0]))})"] * len(rows))
+        values = [value for row in rows for value in row]
+        self._execute(f"INSERT OR REPLACE INTO {table} VALUES {marks}", *values)  # noqa: S608  constants
+
+    def _read(self, spans: Sequence[Span]) -> list[Packed]:
+        self._check_in_place()
+        by_first = {span.first: span for span in spans}
+        rows = self._connected().execute(
+            "SELECT * FROM chunks WHERE first IN (SELECT value FROM json_each(?))",
+            (_json([*by_first]),),
+        )
+        return [Packed(by_first[first], head, frames) for first, head, frames in rows]
+
+    def _find(self, hashes: Sequence[int]) -> dict[int, list[int]]:
+        self._check_in_place()
+        listed = self._execute(
+            "SELECT json_group_object(wanted.value || '', json((SELECT"
+            " json_group_array(first) FROM postings WHERE hash = wanted.value AND"
+            " generation IN (SELECT generation FROM generations))))"
+            " FROM json_each(?) AS wanted",
+            _json(hashes),
+        )
+        found = msgspec.json.decode(listed, type=dict[int, list[int]])
+        return {hash_: sorted(set(firsts)) for hash_, firsts in found.items()}
+
+    def _trim(self, last_first: int) -> None:
+        unused = (
+            "SELECT generation FROM generations WHERE NOT EXISTS (SELECT 1 FROM spans"
+            " WHERE spans.generation = generations.generation)"
+        )
+        with self._connected() as connection:
+            connection.execute("BEGIN")
+            self._execute("DELETE FROM spans WHERE first <= ?", last_first)
+            self._execute("DELETE FROM chunks WHERE first <= ?", last_first)
+            for table in ("postings", "generations"):
+                self._execute(f"DELETE FROM {table} WHERE generation IN ({unused})")  # noqa: S608  constants
+        self._measure()
+
+    def _measure(self) -> None:
+        self.byte_count = self._execute(
+            "SELECT (page_count - freelist_count) * page_size FROM pragma_page_count,"
+            " pragma_freelist_count, pragma_page_size"
+        )
+
+    def _discard(self) -> None:
+        self._disconnect()
+        self.byte_count = 0
+        for suffix in ("", "-wal", "-shm") if self._path else ():
+            Path(f"{self._path}{suffix}").unlink(missing_ok=True)
+
+    def _disconnect(self) -> None:
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            with suppress(sqlite3.Error):
+                connection.close()
+
+
+def _json(value: object) -> str:
+    return msgspec.json.encode(value).decode()

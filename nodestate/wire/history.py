@@ -1,0 +1,75 @@
+"""The history: entries of the log, with who asked for them and what they changed."""
+
+from typing import Any, Literal
+
+from nodestate.model.node import Record
+from nodestate.model.text import NO_TIME, Timestamp
+
+
+class FieldChange(Record, frozen=True, kw_only=True):
+    """A field before and after; `Name` is a path, such as `Meta.rack` or `Tasks[web].Driver`."""
+
+    name: str = ""
+    before: Any = None
+    after: Any = None
+
+
+class RecordChange(Record, frozen=True, kw_only=True):
+    """What an entry did to one record.
+
+    `Fields` is empty for a record that was created or removed, and `null` if the record after
+    the change is lost in a gap.
+    """
+
+    kind: str = ""
+    id: str = ""
+    namespace: str = ""
+    name: str = ""
+    action: Literal["created", "updated", "removed"] = "updated"
+    fields: tuple[FieldChange, ...] | None = ()
+
+
+class HistoryEntry(Record, frozen=True, kw_only=True):
+    """One entry of the log: when, by whom, why, what was asked, and what changed.
+
+    `Actor` is a token's accessor, `anonymous`, `client:` and a node's id, or `server`;
+    `ActorName` is the token's name at that time. `Counts` has the number of changed records
+    by kind, of which `Changes` may show only the first.
+    """
+
+    index: int = 0
+    time: Timestamp = NO_TIME
+    actor: str = ""
+    actor_name: str = ""
+    reason: str = ""
+    operation: str = ""
+    counts: dict[str, int] | None = None
+    changes: tuple[RecordChange, ...] = ()
+
+
+class Moment(Record, frozen=True, kw_only=True):
+    """An index of the log, and its time."""
+
+    index: int = 0
+    time: Timestamp = NO_TIME
+
+
+class HistoryGap(Record, frozen=True, kw_only=True):
+    """Entries that this server has no history of, both ends included."""
+
+    first_index: int = 0
+    last_index: int = 0
+
+
+class HistoryPage(Record, frozen=True, kw_only=True):
+    """A page of entries, the newest first, and how much this server knows.
+
+    It knows the entries after `Begins`, except `Gaps`. `at` and `at_index` reach back to
+    `TravelBegins`. `Problem` says why the server's file cannot be used, if it cannot.
+    """
+
+    entries: tuple[HistoryEntry, ...] = ()
+    begins: Moment = Moment()
+    travel_begins: Moment = Moment()
+    gaps: tuple[HistoryGap, ...] = ()
+    problem: str = ""
