@@ -49,6 +49,7 @@ _NODE_GETTERS: Final[dict[str, Callable[[Node], Any]]] = {
     },
     "Capacity": lambda node: _amounts(totals_of(node)),
     "ForeignIndex": lambda node: node.foreign_index or 0,
+    "Holds": lambda node: node.holds or None,
 }
 
 

@@ -32,8 +32,11 @@ from nodestate.api.route import (
     READS,
     WITH_META,
     WRITES,
+    Operation,
+    Parameter,
     Route,
     flag,
+    integer,
     list_of,
     read_of,
     write_of,
@@ -66,8 +69,10 @@ from nodestate.model.command import (
     DeleteNodePools,
     EvaluateNode,
     PurgeNodes,
+    ReleaseHold,
     SetDrain,
     SetEligibility,
+    SetHold,
     UpsertNodePools,
 )
 from nodestate.model.node import (
@@ -82,7 +87,7 @@ from nodestate.model.node import (
     is_pool_name,
 )
 from nodestate.model.node_id import node_key, node_key_prefix
-from nodestate.model.outcome import NODE_NOT_FOUND, NODE_POOL_NOT_FOUND, Accepted
+from nodestate.model.outcome import NODE_CHANGED, NODE_NOT_FOUND, NODE_POOL_NOT_FOUND
 from nodestate.query.paging import parse_token
 from nodestate.watch import record_key
 from nodestate.wire.nodes import (
@@ -178,7 +183,7 @@ async def _list_fields(
 # Writing
 
 
-def _checked_reason(reason: str) -> str:
+def checked_reason(reason: str) -> str:
     if len(reason) > REASON_CHARACTERS_MAX:
         expected = f"at most {REASON_CHARACTERS_MAX} (REASON_CHARACTERS_MAX)"
         raise RequestError(misfit_text("Reason", f"{len(reason)} characters", expected))
@@ -216,11 +221,15 @@ async def purge_node(call: HttpCall) -> Reply:
     await call.prepare_write()
     command = PurgeNodes(
         keys=(call.node_key(),),
-        reason=_checked_reason(reason),
+        reason=checked_reason(reason),
+        cas_index=request.read_cas(call.query),
         at_ns=call.services.clock.now_ns(),
         seed=call.services.ids.new_seed(),
     )
-    accepted = await call.propose(command)
+    try:
+        accepted = await call.propose(command)
+    except ProblemError as error:
+        return _conflict(call, error)
     written = NodeWritten(
         eval_create_index=accepted.eval_create_index,
         eval_ids=accepted.eval_ids or None,
@@ -259,12 +268,12 @@ async def drain_node(call: HttpCall) -> Reply:
         mark_eligible=sent.mark_eligible,
         accessor_id=_accessor_text(call),
         meta=sent.meta,
-        reason=_checked_reason(sent.reason),
+        reason=checked_reason(sent.reason),
+        cas_index=request.read_cas(call.query),
         at_ns=call.services.clock.now_ns(),
         seed=call.services.ids.new_seed(),
     )
-    accepted = await call.propose(command)
-    return _updated(call, accepted)
+    return await write_node(call, command)
 
 
 def _accessor_text(call: HttpCall) -> str:
@@ -302,12 +311,12 @@ async def set_eligibility(call: HttpCall) -> Reply:
     command = SetEligibility(
         key=key,
         eligibility=sent.eligibility,
-        reason=_checked_reason(sent.reason),
+        reason=checked_reason(sent.reason),
+        cas_index=request.read_cas(call.query),
         at_ns=call.services.clock.now_ns(),
         seed=call.services.ids.new_seed(),
     )
-    accepted = await call.propose(command)
-    return _updated(call, accepted)
+    return await write_node(call, command)
 
 
 def _check_same_node(sent_id: str, key: NodeKey) -> None:
@@ -320,9 +329,34 @@ def _check_same_node(sent_id: str, key: NodeKey) -> None:
         raise RequestError("NodeID in the body is not the node in the path")
 
 
-def _updated(call: HttpCall, accepted: Accepted) -> Reply:
-    answer = describe_update(accepted)
-    return call.json(answer, headers=index_line(accepted.index))
+async def write_node(
+    call: HttpCall, command: SetDrain | SetEligibility | SetHold | ReleaseHold
+) -> Reply:
+    """Propose a change of the node in the path, and answer."""
+    try:
+        accepted = await call.propose(command)
+    except ProblemError as error:
+        return _conflict(call, error)
+    return call.json(describe_update(accepted), headers=index_line(accepted.index))
+
+
+def _conflict(call: HttpCall, error: ProblemError) -> Reply:
+    """Answer a write whose `cas` failed with the node as it is now; raise any other error."""
+    node = call.services.view.state().node(call.node_key())
+    if error.problem.text != NODE_CHANGED or node is None:
+        raise error
+    headers = index_line(node.modify_index) + b"X-Nodestate-Outcome: none\r\n"
+    return call.encoded(encode_node(node), headers=headers, status=409)
+
+
+def unless_changed(operation: Operation) -> Operation:
+    """Describe a write of a node that takes `cas`."""
+    cas = Parameter(
+        "cas",
+        "Only if the node's `ModifyIndex` is this. Else 409 with the node as it is now.",
+        integer(minimum=0),
+    )
+    return replace(operation, parameters=(*operation.parameters, cas), conflict=Node)
 
 
 # Node pools: listed, read, written, deleted, and what is in one.
@@ -483,12 +517,16 @@ ROUTES: Final = (
         "node.drain",
         drain_node,
         NODE_WRITE_OR_OWN_AGENT,
-        write_of(
-            "Start, change or stop a drain",
-            NodeUpdated,
-            flag("enable", "Legacy form: start or stop a drain, and ignore the body."),
-            body=DrainSent,
-            is_body_required=False,
+        unless_changed(
+            write_of(
+                "Start, change or stop a drain",
+                NodeUpdated,
+                flag(
+                    "enable", "Legacy form: start or stop a drain, and ignore the body."
+                ),
+                body=DrainSent,
+                is_body_required=False,
+            )
         ),
     ),
     Route(
@@ -497,7 +535,11 @@ ROUTES: Final = (
         "node.purge",
         purge_node,
         NODE_WRITE,
-        write_of("Purge a node", NodeWritten, body=PurgeSent, is_body_required=False),
+        unless_changed(
+            write_of(
+                "Purge a node", NodeWritten, body=PurgeSent, is_body_required=False
+            )
+        ),
     ),
     Route(
         WRITES,
@@ -505,8 +547,10 @@ ROUTES: Final = (
         "node.eligibility",
         set_eligibility,
         NODE_WRITE,
-        write_of(
-            "Open or close a node for placements", NodeUpdated, body=EligibilitySent
+        unless_changed(
+            write_of(
+                "Open or close a node for placements", NodeUpdated, body=EligibilitySent
+            )
         ),
     ),
     Route(

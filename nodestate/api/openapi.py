@@ -1,5 +1,6 @@
 """The OpenAPI 3.1 document, generated from the routes and the types of their bodies."""
 
+import re
 from collections.abc import Callable, Iterable
 from http import HTTPStatus
 from typing import Any, Final
@@ -16,6 +17,7 @@ from nodestate.api.route import (
     NO_CONTENT,
     NOTHING,
     OF_READ,
+    OWNER,
     TEXT,
     WARNING,
     Header,
@@ -215,14 +217,18 @@ _JOB: Final = "JobInput"
 _JOB_HOLDERS: Final = ("JobSent", "PlanSent")
 
 
+def path_template(route: Route) -> str:
+    """Return a route's path as the document writes it: `/v1/node/{id}`."""
+    return re.sub(r"[:*](\w+)", r"{\1}", route.path)
+
+
 def describe(routes: Iterable[Route]) -> dict[str, Any]:
     sent, received = JsonSchemas(are_received=False), JsonSchemas(are_received=True)
     shared = _Shared()
     writer = _Writer(sent, received, shared)
     paths: dict[str, dict[str, Any]] = {}
     for route in routes:
-        path = route.path.replace(":id", "{id}").replace("*id", "{id}")
-        methods = paths.setdefault(path, {})
+        methods = paths.setdefault(path_template(route), {})
         for method in route.methods:
             methods[method.lower()] = writer.operation(route, method)
     _complete(sent, received)
@@ -395,6 +401,14 @@ def _parameters(route: Route, about: Operation) -> Iterable[Schema]:
             "in": "path",
             "required": True,
             "description": f"The id.{may_have}",
+            "schema": {**TEXT, "minLength": 1},
+        }
+    if OWNER in route.path:
+        yield {
+            "name": "owner",
+            "in": "path",
+            "required": True,
+            "description": "Who holds the node.",
             "schema": {**TEXT, "minLength": 1},
         }
     for parameter in about.parameters:

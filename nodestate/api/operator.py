@@ -23,7 +23,7 @@ from nodestate.api.replies import (
     Reply,
     StreamReply,
 )
-from nodestate.api.request import parse_index
+from nodestate.api.request import read_cas
 from nodestate.api.route import (
     DELETES,
     FILE,
@@ -530,17 +530,6 @@ async def _abandon(call: HttpCall, restore_id: str) -> None:
 
 NOT_IMPLEMENTED: Final = 501
 SHOWN_MAX: Final = 64
-
-
-def read_cas(query: Query) -> int | None:
-    """Parse `?cas`; `None` makes the write unconditional."""
-    text = query.get("cas", "")
-    if not text:
-        return None
-    try:
-        return parse_index(text)
-    except RequestError:
-        raise RequestError("Error parsing cas value: expected an index") from None
 
 
 async def update_setting(

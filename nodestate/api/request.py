@@ -176,6 +176,17 @@ def _parse_wait(text: str, config: ServerConfig) -> float:
     return min(duration_ns / 1e9, config.blocking_wait_s_max)
 
 
+def read_cas(query: Query) -> int | None:
+    """Parse `?cas`; `None` makes the write unconditional."""
+    text = query.get("cas", "")
+    if not text:
+        return None
+    try:
+        return parse_index(text)
+    except RequestError:
+        raise RequestError("Error parsing cas value: expected an index") from None
+
+
 def parse_index(text: str) -> int:
     """Return an index, 0 for none."""
     if not text:

@@ -40,6 +40,8 @@ ID: Final = ":id"
 """A path segment for an id without slashes."""
 LONG_ID: Final = "*id"
 """An id that may contain slashes, escaped or not, up to the route's suffix."""
+OWNER: Final = ":owner"
+"""A last path segment that names who holds; the handler reads it from the path."""
 READS: Final = ("GET", "HEAD")
 WRITES: Final = ("POST", "PUT")
 PUTS: Final = ("PUT",)

@@ -18,6 +18,7 @@ from nodestate.api import (
     drains,
     events,
     history,
+    holds,
     job_files,
     jobs,
     namespaces,
@@ -35,7 +36,7 @@ from nodestate.api.openapi import describe
 from nodestate.api.past import with_past
 from nodestate.api.replies import Reply
 from nodestate.api.request import DOUBLED_SLASHES
-from nodestate.api.route import ID, LONG_ID, PRETTY, READS, Operation, Route
+from nodestate.api.route import ID, LONG_ID, OWNER, PRETTY, READS, Operation, Route
 from nodestate.api.shapes import encode
 from nodestate.calls.permissions import OPEN
 
@@ -54,6 +55,7 @@ def _document() -> bytes:
 ROUTES: Final[tuple[Route, ...]] = (
     *map(with_past, nodes.ROUTES),
     *drains.ROUTES,
+    *holds.ROUTES,
     *agents.ROUTES,
     *map(with_past, allocations.ROUTES),
     *map(with_past, jobs.ROUTES),
@@ -140,7 +142,10 @@ class PrefixRoutes:
         id_text, _, tail = rest.partition("/")
         if not tail:
             return self._base(id_text)
-        resource = self.by_tail.get(f"/{tail.removesuffix('/')}")
+        tail = tail.removesuffix("/")
+        resource = self.by_tail.get(f"/{tail}")
+        if resource is None:
+            resource = self.by_tail.get(f"/{tail.rpartition('/')[0]}/{OWNER}")
         return NOWHERE if resource is None else Match(resource, id_text)
 
     def _find_long(self, rest: str) -> Match:

@@ -147,6 +147,7 @@ def encode_stub(
         reserved_resources=(node.reserved_resources or _NOTHING_RESERVED)
         if shows_resources
         else ABSENT,
+        holds=node.holds or ABSENT,
     )
     return encode(stub)
 

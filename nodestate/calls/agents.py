@@ -117,11 +117,15 @@ REPORTABLE: Final = tuple(status for status in CLIENT_STATUSES if status != LOST
 # Registration
 
 
-async def register(caller: Caller, sent: NodeSent | None) -> NodeWritten:
+async def register(
+    caller: Caller, sent: NodeSent | None, *, is_restart: bool = False
+) -> NodeWritten:
     """Register a node; the answer has the TTL for its first heartbeat."""
     if sent is None:
         raise RequestError("missing node for client registration")
     registration = registration_of(sent)
+    if is_restart:
+        registration = replace(registration, is_restart=True)
     accepted, (ttl_ns,) = await _propose_registrations(caller, (registration,))
     (result,) = accepted.registrations
     if result.refused is not None:

@@ -43,6 +43,7 @@ MODULES: Final = {
     "node agent": "node_agent",
     "node pool": "node_pools",
     "node drain": "drains",
+    "node hold": "holds",
     "job": "jobs",
     "job allocs": "batch",
     "job dispatch": "batch",

@@ -6,6 +6,7 @@ from typing import Any
 
 import msgspec
 
+from nodestate.cli.holds import hold_table
 from nodestate.cli.lookup import (
     find_node,
     named_node,
@@ -141,6 +142,8 @@ async def _rows(
     header += ["Address", "Version"] if args.verbose else []
     header += ["Drain", "Eligibility", "Status"]
     header += ["Running Allocs"] if args.allocs else []
+    is_any_held = any(stub.holds for stub in stubs)
+    header += ["Held By"] if is_any_held else []
     rows = [header]
     for stub in stubs:
         row = [short_id(stub.id, verbose=args.verbose), stub.node_pool]
@@ -152,6 +155,7 @@ async def _rows(
             with failing(_ALLOCATIONS):
                 allocations = await client.nodes.allocations(stub.id)
             row.append(str(len(_running(allocations))))
+        row += [",".join(one.owner for one in stub.holds)] if is_any_held else []
         rows.append(row)
     return rows
 
@@ -188,6 +192,9 @@ async def _show_node(session: Session, client: Client) -> int:
     with failing(_ALLOCATIONS):
         allocations = await client.nodes.allocations(node.id)
     console.output(pairs(_basics(session, node)))
+    if node.holds:
+        console.heading("Holds")
+        console.output(hold_table(node.holds))
     if not args.short:
         if args.verbose:
             _show_volumes_and_drivers(session, node)

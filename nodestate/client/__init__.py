@@ -20,6 +20,7 @@ The client bounds every wait, follows no redirect, and imports nothing of the se
 """
 
 from nodestate.client.client import Client
+from nodestate.client.nodes import NodeChangedError
 from nodestate.client.sync import SyncClient
 from nodestate.client.transport import (
     DEFAULT_ADDRESS,
@@ -37,6 +38,7 @@ __all__ = [
     "NOW",
     "ONCE",
     "Client",
+    "NodeChangedError",
     "Query",
     "Read",
     "Reading",

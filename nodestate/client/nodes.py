@@ -17,7 +17,9 @@ from nodestate.client.transport import (
     path_of,
     written_out,
 )
+from nodestate.errors import ResponseError
 from nodestate.model.node import Node
+from nodestate.model.text import NO_TIME, Timestamp
 from nodestate.wire.nodes import (
     DrainShown,
     DrainSpec,
@@ -36,6 +38,15 @@ Entries = list[dict[str, Any]]
 
 PREVIEW_TIMEOUT_S: Final = 60.0
 """A busy server may take long to reach its limit of work."""
+
+
+class NodeChangedError(ResponseError):
+    """A write with `cas` came too late; `node` is the record as it is now."""
+
+    def __init__(self, node: Node) -> None:
+        text = f"cas conflict: the node has ModifyIndex {node.modify_index}"
+        super().__init__(409, text, outcome="none")
+        self.node = node
 
 
 class NodeListOptions(ListOptions, total=False):
@@ -82,6 +93,7 @@ class Nodes(Part):
         mark_eligible: bool = False,
         meta: Mapping[str, str] | None = None,
         reason: str = "",
+        cas: int | None = None,
         idempotency_key: str = "",
     ) -> NodeWritten:
         """Start or change a drain, or stop it with `None`."""
@@ -92,7 +104,7 @@ class Nodes(Part):
             **written_out(Reason=reason),
         }
         path = path_of("node", node_id, "drain")
-        return await self._calls.write(path, body, NodeWritten, idempotency_key)
+        return await self._change("POST", path, body, cas, idempotency_key)
 
     def drain_view(
         self,
@@ -136,12 +148,42 @@ class Nodes(Part):
         eligibility: str,
         *,
         reason: str = "",
+        cas: int | None = None,
         idempotency_key: str = "",
     ) -> NodeWritten:
         """Make a node `eligible` or `ineligible`."""
         body = {"Eligibility": eligibility, **written_out(Reason=reason)}
         path = path_of("node", node_id, "eligibility")
-        return await self._calls.write(path, body, NodeWritten, idempotency_key)
+        return await self._change("POST", path, body, cas, idempotency_key)
+
+    async def hold(
+        self,
+        node_id: str,
+        owner: str,
+        *,
+        reason: str = "",
+        until: Timestamp = NO_TIME,
+        drain: DrainSpec | None = None,
+        meta: Mapping[str, str] | None = None,
+        cas: int | None = None,
+        idempotency_key: str = "",
+    ) -> NodeWritten:
+        """Keep a node closed for `owner`, or replace that owner's hold."""
+        body = {"Reason": reason, "Until": until, "Drain": drain, "Meta": meta}
+        path = path_of("node", node_id, "hold", owner)
+        return await self._change("PUT", path, body, cas, idempotency_key)
+
+    async def release_hold(
+        self,
+        node_id: str,
+        owner: str,
+        *,
+        cas: int | None = None,
+        idempotency_key: str = "",
+    ) -> NodeWritten:
+        """Remove an owner's hold, if it has one; the node opens when the last one goes."""
+        path = path_of("node", node_id, "hold", owner)
+        return await self._change("DELETE", path, None, cas, idempotency_key)
 
     async def evaluate(self, node_id: str, *, idempotency_key: str = "") -> NodeWritten:
         """Create evaluations for the jobs that concern a node."""
@@ -149,12 +191,35 @@ class Nodes(Part):
         return await self._calls.write(path, {}, NodeWritten, idempotency_key)
 
     async def purge(
-        self, node_id: str, *, reason: str = "", idempotency_key: str = ""
+        self,
+        node_id: str,
+        *,
+        reason: str = "",
+        cas: int | None = None,
+        idempotency_key: str = "",
     ) -> NodeWritten:
         """Remove a node."""
         body = written_out(Reason=reason)
         path = path_of("node", node_id, "purge")
-        return await self._calls.write(path, body, NodeWritten, idempotency_key)
+        return await self._change("POST", path, body, cas, idempotency_key)
+
+    async def _change(
+        self, method: str, path: str, body: object, cas: int | None, key: str
+    ) -> NodeWritten:
+        """Send a write; `NodeChangedError` if `cas` is not the node's `ModifyIndex`."""
+        reply = await self._calls.change(
+            path,
+            body,
+            method=method,
+            parameters={} if cas is None else {"cas": str(cas)},
+            key=key,
+            answers=frozenset({200} if cas is None else {200, 409}),
+        )
+        if reply.status != 409:
+            return reply.decoded(NodeWritten)
+        if not reply.body.startswith(b"{"):
+            raise reply.error()
+        raise NodeChangedError(reply.decoded(Node))
 
 
 # Agents' calls, authenticated by the node's SecretID.

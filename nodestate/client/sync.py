@@ -361,6 +361,8 @@ class SyncNodes(_SyncPart):
     drain_view = SyncRead(Nodes.drain_view)
     preview = _blocking(Nodes.preview)
     set_eligibility = _blocking(Nodes.set_eligibility)
+    hold = _blocking(Nodes.hold)
+    release_hold = _blocking(Nodes.release_hold)
     evaluate = _blocking(Nodes.evaluate)
     purge = _blocking(Nodes.purge)
 

@@ -636,11 +636,12 @@ def is_deployment_spent(state: State, id_: str) -> bool:
 
 
 def is_seen_node_gone(state: State, seen: SeenNode) -> bool:
-    """Say whether the node is unchanged, down, and without live allocations."""
+    """Say whether the node is unchanged, down, not held, and without live allocations."""
     node = state.node(seen.key)
     return (
         node is not None
         and node.modify_index == seen.modify_index
         and node.status is NodeStatus.DOWN
+        and not node.holds
         and all(item.is_terminal for item in state.allocations_on(seen.key))
     )

@@ -5,11 +5,25 @@ from typing import Final
 from msgspec.structs import replace
 
 from nodestate.fsm.evaluations import Cause, decide_node_evaluations
-from nodestate.fsm.nodes import add_node_events, availability, reason_details
+from nodestate.fsm.nodes import (
+    add_node_events,
+    availability,
+    new_hold,
+    reason_details,
+    refuse_changed,
+)
 from nodestate.fsm.rules import decides
 from nodestate.fsm.state import State
-from nodestate.model.command import CompleteDrains, SetDrain
+from nodestate.model.command import AGENT_PREFIX, CompleteDrains, SetDrain
 from nodestate.model.event import Event, NodeDrainUpdated
+from nodestate.model.holds import (
+    AGENT,
+    ELIGIBILITY,
+    joint_drain,
+    refuse_held,
+    with_hold,
+    without_drains,
+)
 from nodestate.model.node import (
     ELIGIBLE,
     INELIGIBLE,
@@ -49,24 +63,46 @@ def decide_set_drain(
     node = state.node(command.key)
     if node is None:
         return Refused(RefusalCode.NOT_FOUND, NODE_NOT_FOUND)
+    if (refused := refuse_changed(node, command.cas_index)) is not None:
+        return refused
+    if node.holds and command.strategy is None and command.mark_eligible:
+        return refuse_held(node)
     details = reason_details(state, command)
     if details is not None:
         command = replace(command, meta=_meta_with_reason(node, command))
     if command.strategy is None:
         return _decide_stop(state, node, command, index, details)
+    strategy = strategy_from(node, command.strategy, command.at_ns)
+    if node.holds:
+        # An agent that drains its node as it shuts down, say for a reboot under a hold,
+        # does not keep the node closed after that hold.
+        owner = AGENT if command.accessor_id.startswith(AGENT_PREFIX) else ELIGIBILITY
+        node = with_hold(node, replace(new_hold(state, command, owner), drain=strategy))
+        strategy = joint_drain(node.holds or ()) or strategy
+    updated = started(node, strategy, command, index, details)
+    return [NodeDrainUpdated(command.key, updated, previous=availability(node))]
+
+
+def started(
+    node: Node,
+    strategy: DrainStrategy,
+    command: SetDrain,
+    index: int,
+    details: dict[str, str] | None = None,
+) -> Node:
+    """Return the node with a drain that begins, or that replaces the one under way."""
     message = CHANGED if node.is_draining else STARTED
     event = drain_event(message, command.at_ns, index, details)
-    updated = replace(
+    return replace(
         node,
         drain=True,
-        drain_strategy=_strategy(node, command.strategy, command.at_ns),
+        drain_strategy=strategy,
         scheduling_eligibility=INELIGIBLE,
         last_drain=_draining(node, command),
         status_updated_at=command.at_ns // NANOSECONDS,
         events=add_node_events(node, event),
         modify_index=index,
     )
-    return [NodeDrainUpdated(command.key, updated, previous=availability(node))]
 
 
 def reason_key(command: SetDrain) -> str:
@@ -81,7 +117,7 @@ def _meta_with_reason(node: Node, command: SetDrain) -> dict[str, str]:
     return dict(sorted(meta.items()))
 
 
-def _strategy(node: Node, asked: DrainStrategy, at_ns: int) -> DrainStrategy:
+def strategy_from(node: Node, asked: DrainStrategy, at_ns: int) -> DrainStrategy:
     """Count the deadline from now, and keep the start of a drain that goes on."""
     started_at = Timestamp(at_ns)
     if node.drain_strategy is not None:
@@ -124,6 +160,26 @@ def _decide_stop(
     index: int,
     details: dict[str, str] | None,
 ) -> list[Event]:
+    """Stop the drain, whoever asked for it; holds go on keeping the node closed."""
+    updated = stopped(without_drains(node), command, index, details)
+    is_opened = command.mark_eligible and node.scheduling_eligibility != ELIGIBLE
+    if is_opened:
+        updated = replace(updated, scheduling_eligibility=ELIGIBLE)
+    decided: list[Event] = [
+        NodeDrainUpdated(command.key, updated, previous=availability(node))
+    ]
+    if is_opened:
+        cause = Cause(index, command.at_ns, command.seed)
+        decided += decide_node_evaluations(
+            state, command.key, updated, cause, node_modify_index=index
+        )
+    return decided
+
+
+def stopped(
+    node: Node, command: SetDrain, index: int, details: dict[str, str] | None = None
+) -> Node:
+    """Return the node with its drain cancelled, if it has one."""
     events = node.events
     last_drain = node.last_drain
     if node.is_draining:
@@ -137,26 +193,15 @@ def _decide_stop(
                 accessor_id=command.accessor_id or last_drain.accessor_id,
                 meta=command.meta or last_drain.meta,
             )
-    is_opened = command.mark_eligible and node.scheduling_eligibility != ELIGIBLE
-    updated = replace(
+    return replace(
         node,
         drain=False,
         drain_strategy=None,
-        scheduling_eligibility=ELIGIBLE if is_opened else node.scheduling_eligibility,
         last_drain=last_drain,
         status_updated_at=command.at_ns // NANOSECONDS,
         events=events,
         modify_index=index,
     )
-    decided: list[Event] = [
-        NodeDrainUpdated(command.key, updated, previous=availability(node))
-    ]
-    if is_opened:
-        cause = Cause(index, command.at_ns, command.seed)
-        decided += decide_node_evaluations(
-            state, command.key, updated, cause, node_modify_index=index
-        )
-    return decided
 
 
 @decides(CompleteDrains)
@@ -187,7 +232,7 @@ def _completed(
         now = _whole_seconds(command.at_ns)
         last_drain = replace(last_drain, updated_at=now, status="complete")
     return replace(
-        node,
+        without_drains(node),
         drain=False,
         drain_strategy=None,
         last_drain=last_drain,

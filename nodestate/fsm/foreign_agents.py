@@ -30,7 +30,8 @@ from nodestate.model.event import (
     NodeEligibilityUpdated,
     NodeEventsAdded,
 )
-from nodestate.model.node import INELIGIBLE
+from nodestate.model.holds import ELIGIBILITY, hold_of, with_hold
+from nodestate.model.node import INELIGIBLE, Hold
 from nodestate.model.outcome import Refused
 
 HELD_OFF: Final = (
@@ -64,6 +65,10 @@ def decide_set_foreign_index(
     if not command.foreign_index:
         return [NodeEventsAdded(key, marked, previous=availability(node))]
     closed = replace(marked, scheduling_eligibility=INELIGIBLE)
+    if hold_of(node, ELIGIBILITY) is None:
+        # The node must stay closed when its holds go.
+        hold = Hold(owner=ELIGIBILITY, reason=HELD_OFF, since=event.timestamp)
+        closed = with_hold(closed, hold)
     events: list[Event] = [
         AllocationUpdated(
             replace(

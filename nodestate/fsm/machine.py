@@ -13,6 +13,7 @@ from nodestate.fsm import (
     deployments,  # noqa: F401  it enters its functions in the rules
     drains,  # noqa: F401  it enters its functions in the rules
     foreign_agents,  # noqa: F401  it enters its functions in the rules
+    holds,  # noqa: F401  it enters its functions in the rules
     nodes,
     plans,
     requests,

@@ -24,6 +24,7 @@ from nodestate.model.command import (
     Registration,
     SetDrain,
     SetEligibility,
+    SetHold,
     UpdateNodeStatus,
     UpsertNodePools,
 )
@@ -41,6 +42,13 @@ from nodestate.model.event import (
     NodeRegistered,
     NodeStatusUpdated,
 )
+from nodestate.model.holds import (
+    ELIGIBILITY,
+    hold_of,
+    marked_ready,
+    refuse_held,
+    with_hold,
+)
 from nodestate.model.job import Job, JobStatus
 from nodestate.model.node import (
     ALL_POOLS,
@@ -51,6 +59,7 @@ from nodestate.model.node import (
     UNIQUE_PREFIX,
     DrainStrategy,
     Driver,
+    Hold,
     Node,
     NodeEvent,
     NodeKey,
@@ -61,6 +70,7 @@ from nodestate.model.node import (
 from nodestate.model.outcome import (
     ELIGIBLE_WHILE_DRAINING,
     INVALID_ELIGIBILITY,
+    NODE_CHANGED,
     NODE_NOT_FOUND,
     NODE_POOL_HAS_JOBS,
     NODE_POOL_HAS_NODES,
@@ -283,11 +293,36 @@ def reason_details(
     details = {"reason": command.reason}
     if command.asked_by != ANONYMOUS:
         details["actor"] = command.asked_by
-    token = state.acl_tokens.get(command.asked_by)
-    if token is not None and token.name:
-        details["actor_name"] = token.name
+    if name := actor_name(state, command.asked_by):
+        details["actor_name"] = name
     # Sorted, as a server has it that has read the record from a snapshot.
     return dict(sorted(details.items()))
+
+
+def actor_name(state: State, asked_by: str) -> str:
+    """Return the name of the token that asked, if there is one."""
+    token = state.acl_tokens.get(asked_by)
+    return "" if token is None else token.name
+
+
+def new_hold(
+    state: State, command: SetEligibility | SetDrain | SetHold, owner: str
+) -> Hold:
+    """Return a hold that begins with the command, and says who asked and why."""
+    return Hold(
+        owner=owner,
+        reason=command.reason,
+        since=Timestamp(command.at_ns),
+        actor="" if command.asked_by == ANONYMOUS else command.asked_by,
+        actor_name=actor_name(state, command.asked_by),
+    )
+
+
+def refuse_changed(node: Node, cas_index: int | None) -> Refused | None:
+    """Refuse a write that was meant for another record than the node has now."""
+    if cas_index is None or cas_index == node.modify_index:
+        return None
+    return Refused(RefusalCode.CONFLICT, NODE_CHANGED)
 
 
 def cluster_event(
@@ -321,6 +356,9 @@ def decide_register(
         is_of_interest = calls_for_evaluations(NodeStatus.INITIALIZING, node.status)
     else:
         node = _registered_again(known, sent, cause)
+        is_back = registration.is_restart or known.status is not NodeStatus.READY
+        if is_back and node.holds and node.status is NodeStatus.READY:
+            node = marked_ready(node, cause.entry_index)
         is_of_interest = calls_for_evaluations(known.status, node.status)
         is_of_interest = is_of_interest or _matches_differently(known, node)
     previous = None if known is None else availability(known)
@@ -382,6 +420,7 @@ def _registered_again(known: Node, sent: Node, cause: Cause) -> Node:
         drain_strategy=known.drain_strategy,
         last_drain=known.last_drain,
         foreign_index=known.foreign_index,
+        holds=known.holds,
         events=events,
         create_index=known.create_index,
         modify_index=cause.entry_index,
@@ -463,6 +502,8 @@ def _decide_status(
         events=add_node_events(node, *events),
         modify_index=cause.entry_index,
     )
+    if node.holds and status is NodeStatus.READY:
+        updated = marked_ready(updated, cause.entry_index)
     decided: list[Event] = [
         NodeStatusUpdated(key, updated, previous=availability(node))
     ]
@@ -529,16 +570,23 @@ def refuse_agent(state: State, key: NodeKey, secret_sha256: bytes) -> Refused | 
 def decide_set_eligibility(
     state: State, command: SetEligibility, index: int
 ) -> list[Event] | Refused:
-    """Refuse to reopen a draining node: the drain closed it and must end first."""
+    """Refuse to reopen a node that is held or drains: what closed it must end first."""
     node, wanted = state.nodes.get(command.key), command.eligibility
     if node is None:
         return UNKNOWN_NODE
     is_opening = wanted == ELIGIBLE
     if not is_opening and wanted != INELIGIBLE:
         return Refused(RefusalCode.INVALID, INVALID_ELIGIBILITY)
+    if (refused := refuse_changed(node, command.cas_index)) is not None:
+        return refused
+    if is_opening and node.holds:
+        return refuse_held(node)
     if is_opening and node.drain_strategy is not None:
         return Refused(RefusalCode.CONFLICT, ELIGIBLE_WHILE_DRAINING)
-    if node.scheduling_eligibility == wanted:
+    if node.holds and hold_of(node, ELIGIBILITY) is None:
+        # It is closed already, but now stays so when its holds go.
+        node = with_hold(node, new_hold(state, command, ELIGIBILITY))
+    elif node.scheduling_eligibility == wanted:
         return []
     message = MARKED_ELIGIBLE if is_opening else MARKED_INELIGIBLE
     details = reason_details(state, command) if command.reason else None
@@ -595,6 +643,11 @@ def decide_purge(
         node = state.node(key)
         if node is None:
             return UNKNOWN_NODE
+        if (refused := refuse_changed(node, command.cas_index)) is not None:
+            return refused
+        if node.holds:
+            # Its agent would register it again, open and without its holds.
+            return refuse_held(node)
         decided.append(NodePurged(key, node))
         decided += decide_node_evaluations(
             state, key, node, cause, node_modify_index=index

@@ -12,6 +12,7 @@ from nodestate.config.settings import ServerConfig
 from nodestate.leader.deployments import DeploymentWatcher
 from nodestate.leader.drainer import Drainer, DrainMetrics
 from nodestate.leader.heartbeats import HeartbeatMetrics, Heartbeats
+from nodestate.leader.holds import HoldExpiry
 from nodestate.leader.housekeeping import (
     GarbageCollector,
     GarbageMetrics,
@@ -177,6 +178,7 @@ class LeaderServices:
                     "timers": heartbeats.watch_timers,
                     "missed": heartbeats.run,
                     "drainer": drainer.run,
+                    "holds": HoldExpiry(term).run,
                     "deployments": DeploymentWatcher(term).run,
                     "launcher": Launcher(term).run,
                     "garbage": collector.run,

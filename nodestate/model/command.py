@@ -29,6 +29,7 @@ from nodestate.model.settings import ChosenSetting
 from nodestate.model.variable import Variable, VariableKey
 from nodestate.model.versions import (
     DEPLOYMENTS_VERSION,
+    HOLDS_VERSION,
     JOB_KINDS_VERSION,
     LATEST_VERSION,
     NAMESPACES_VERSION,
@@ -99,6 +100,8 @@ class Registration(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     node: Node
     secret_sha256: SecretBytes
     is_known: bool = False
+    is_restart: Annotated[bool, Since(5, is_optional=True)] = False
+    """The agent has just started, though its node stays ready."""
 
 
 class RegisterNodes(_Command, frozen=True, kw_only=True, tag="node.register"):
@@ -168,6 +171,8 @@ class SetDrain(_Command, frozen=True, kw_only=True, tag="node.drain"):
     meta: dict[str, str] | None = None
     seed: bytes
     reason: str = ""
+    cas_index: Annotated[int | None, Since(5)] = None
+    """Refuse unless this is the node's `modify_index`; so in all commands for a node."""
 
 
 class CompletedDrain(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
@@ -195,6 +200,46 @@ class SetEligibility(_Command, frozen=True, kw_only=True, tag="node.eligibility"
     eligibility: str
     seed: bytes
     reason: str = ""
+    cas_index: Annotated[int | None, Since(5)] = None
+
+
+class SetHold(_Command, frozen=True, kw_only=True, tag="node.hold"):
+    """Keep a node closed for an owner, until `until_ns` unless that is 0.
+
+    `drain` is as the `strategy` of `SetDrain`.
+    """
+
+    since: ClassVar[int] = HOLDS_VERSION
+
+    key: NodeKey
+    owner: str
+    seed: bytes
+    reason: str = ""
+    until_ns: int = 0
+    drain: DrainStrategy | None = None
+    meta: dict[str, str] | None = None
+    cas_index: int | None = None
+
+
+class ReleaseHold(_Command, frozen=True, kw_only=True, tag="node.release_hold"):
+    """Remove an owner's hold on a node."""
+
+    since: ClassVar[int] = HOLDS_VERSION
+
+    key: NodeKey
+    owner: str
+    seed: bytes
+    reason: str = ""
+    cas_index: int | None = None
+
+
+class EndHolds(_Command, frozen=True, kw_only=True, tag="node.end_holds"):
+    """Remove those holds of the nodes that have ended at `at_ns`."""
+
+    since: ClassVar[int] = HOLDS_VERSION
+
+    keys: tuple[NodeKey, ...]
+    seed: bytes
 
 
 class EvaluateNode(_Command, frozen=True, kw_only=True, tag="node.evaluate"):
@@ -210,6 +255,7 @@ class PurgeNodes(_Command, frozen=True, kw_only=True, tag="node.purge"):
     keys: tuple[NodeKey, ...]
     seed: bytes
     reason: str = ""
+    cas_index: Annotated[int | None, Since(5)] = None
 
 
 class BeginRestore(_Command, frozen=True, kw_only=True, tag="restore.begin"):
@@ -698,6 +744,9 @@ Command = (
     | SetDrain
     | CompleteDrains
     | SetEligibility
+    | SetHold
+    | ReleaseHold
+    | EndHolds
     | EvaluateNode
     | PurgeNodes
     | BeginRestore

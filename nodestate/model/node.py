@@ -300,6 +300,25 @@ class LastDrain(Record, frozen=True, kw_only=True):
     meta: dict[str, str] | None = None
 
 
+class Hold(Record, frozen=True, kw_only=True):
+    """One owner's claim that a node stays closed.
+
+    `until` is its end, if it has one. `drain` is the drain that it waits for, `None` once
+    that is over. `actor` is the accessor of the token that wrote it. `ready_index` is the
+    last entry with which the node came back while it was held. `meta` is for the owner's use.
+    """
+
+    owner: str = ""
+    reason: str = ""
+    since: Timestamp = NO_TIME
+    until: Timestamp = NO_TIME
+    drain: DrainStrategy | None = None
+    actor: str = ""
+    actor_name: str = ""
+    ready_index: int = 0
+    meta: dict[str, str] | None = None
+
+
 class Node(Record, frozen=True, kw_only=True):
     """A client machine. `secret_id` is always empty: the secret is kept elsewhere."""
 
@@ -335,6 +354,8 @@ class Node(Record, frozen=True, kw_only=True):
     cgroup_parent: Annotated[str, Since(4)] = ""
     foreign_index: Annotated[int | msgspec.UnsetType, Since(5)] = msgspec.UNSET
     """Another cluster's index that its agent asks with; the agent is held off meanwhile."""
+    holds: Annotated[tuple[Hold, ...] | msgspec.UnsetType, Since(5)] = msgspec.UNSET
+    """Who keeps it closed, sorted by owner; see `holds`."""
 
     @property
     def node_networks(self) -> Sequence[NodeNetwork]:

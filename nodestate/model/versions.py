@@ -54,6 +54,8 @@ JOB_KINDS_VERSION: Final = 5
 """Adds sysbatch, periodic and parameterized jobs."""
 COMPRESSED_ENTRIES_VERSION: Final = 5
 """Large plans and reports are compressed in the log."""
+HOLDS_VERSION: Final = 5
+"""Adds holds on nodes, and `cas` to the writes of a node."""
 LATEST_VERSION: Final = 5
 """The newest version of the state that this code knows."""
 

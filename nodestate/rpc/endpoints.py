@@ -112,6 +112,7 @@ async def ping(_: RpcCall) -> Message:
 
 async def register(call: RpcCall) -> Message:
     sent, cut = fit(call.body, RegistrationSent).node, {}
+    is_restart = sent is not None and sent.status == NodeStatus.INITIALIZING
     if sent is not None and sent.id:
         call.id_text = sent.id
         await _check_certificate(call)
@@ -131,7 +132,7 @@ async def register(call: RpcCall) -> Message:
     if call.services.view.state().version < DEPLOYMENTS_VERSION:
         # A new or half-upgraded cluster cannot store the node's networks yet.
         raise NoLeaderError(NO_LEADER)
-    written = await agents.register(call, sent)
+    written = await agents.register(call, sent, is_restart=is_restart)
     assert sent is not None
     call.note_proven(sent.secret_id)
     if cut:

@@ -7,6 +7,7 @@ import msgspec
 from nodestate.model.node import (
     DrainStrategy,
     Driver,
+    Hold,
     HostNetwork,
     HostVolume,
     LastDrain,
@@ -53,10 +54,11 @@ class NodeStub(Record, frozen=True, kw_only=True):
     attributes: Annotated[dict[str, str] | None, MAY_BE_ABSENT] = None
     node_resources: Annotated[NodeResources | None, MAY_BE_ABSENT] = None
     reserved_resources: Annotated[ReservedResources | None, MAY_BE_ABSENT] = None
+    holds: Annotated[tuple[Hold, ...], MAY_BE_ABSENT] = ()
 
 
 class NodeUpdated(Record, frozen=True, kw_only=True):
-    """The result of changing a node's drain or eligibility."""
+    """The result of changing a node's drain, eligibility or holds."""
 
     eval_create_index: int
     eval_ids: tuple[str, ...] | None
@@ -136,6 +138,15 @@ class DrainSent(Handwritten, frozen=True, kw_only=True):
     mark_eligible: bool = False
     meta: dict[str, str] | None = None
     reason: str = ""
+
+
+class HoldSent(Handwritten, frozen=True, kw_only=True):
+    """A hold on a node; without `Until` it has no end, and with `Drain` the work leaves."""
+
+    reason: str = ""
+    until: Timestamp = NO_TIME
+    drain: DrainSpec | None = None
+    meta: dict[str, str] | None = None
 
 
 class PurgeSent(Record, frozen=True, kw_only=True):

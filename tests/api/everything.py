@@ -77,6 +77,7 @@ class Asked(NamedTuple):
     def path(self, parameters):
         path = ROUTE[self.name].path
         path = path.replace(":id", self.id).replace("*id", quote(self.id))
+        path = path.replace(":owner", "oncall")
         pairs = {**self.query, **parameters}.items()
         return path + "?" + "&".join(f"{name}={quote(text)}" for name, text in pairs)
 
@@ -215,11 +216,15 @@ def particular_requests(state, allocation):
         Asked("node.heartbeat", NODE_ID, {"SecretID": SECRET, "Status": "ready"}),
         Asked("node.connect", NODE_ID),
         Asked("node.events", NODE_ID, {"SecretID": SECRET, "NodeEvents": EVENTS}),
-        Asked("node.eligibility", NODE_ID, {"Eligibility": "eligible"}),
+        Asked("node.eligibility", NODE_ID, {"Eligibility": "eligible"}, without=("cas",)),
+        Asked("node.hold", NODE_ID, {"Reason": "disks", "Until": "2200-01-01T00:00:00Z", "Meta": {"a": "b"}}, without=("cas",)),
+        Asked("node.read", NODE_ID),
+        Asked("nodes.list"),
+        Asked("node.release_hold", NODE_ID, without=("cas",)),
         Asked("node.read", NODE_ID),
         Asked("node.read_drain", NODE_ID),
         Asked("nodes.preview", body={"NodeIDs": [NODE_ID]}),
-        Asked("node.drain", NODE_ID, {"DrainSpec": {"Deadline": 10**9}, "Meta": {"a": "b"}}),
+        Asked("node.drain", NODE_ID, {"DrainSpec": {"Deadline": 10**9}, "Meta": {"a": "b"}}, without=("cas",)),
         Asked("node.read_drain", NODE_ID),
         Asked("node.read", NODE_ID),
         Asked("jobs.register", body=job),
@@ -285,7 +290,7 @@ def particular_requests(state, allocation):
         Asked("system.gc"),
         Asked("system.reconcile_summaries"),
         Asked("job.deregister", "web"),
-        Asked("node.purge", NODE_ID),
+        Asked("node.purge", NODE_ID, without=("cas",)),
         Asked("operator.restore_snapshot", body=snapshot_of(state)),
     ]  # fmt: skip
 

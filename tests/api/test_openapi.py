@@ -11,7 +11,7 @@ import pytest
 from msgspec import UNSET, UnsetType
 
 from nodestate.api import middleware, request
-from nodestate.api.openapi import JsonSchemas, describe, nullable
+from nodestate.api.openapi import JsonSchemas, describe, nullable, path_template
 from nodestate.api.request import INVALID_KEY
 from nodestate.api.route import ID, LONG_ID, NEVER, READS
 from nodestate.api.routes import ROUTES
@@ -32,7 +32,7 @@ PATH = "/v1/openapi.json"
 def operation_of(name, method):
     """Return what the document has for a method of a route."""
     route = next(route for route in ROUTES if route.name == name)
-    path = route.path.replace(":id", "{id}").replace("*id", "{id}")
+    path = path_template(route)
     return DOCUMENT["paths"][path][method.lower()]
 
 
@@ -110,9 +110,7 @@ def test_every_method_of_every_route_is_in_the_document():
     }
 
     assert found == {
-        (route.path.replace(":id", "{id}").replace("*id", "{id}"), method)
-        for route in ROUTES
-        for method in route.methods
+        (path_template(route), method) for route in ROUTES for method in route.methods
     }
 
 
@@ -143,7 +141,7 @@ def test_each_operation_says_what_it_needs_and_whether_its_path_has_an_id():
             in_path = [
                 (one["name"], "slashes" in one["description"])
                 for one in parameters
-                if one["in"] == "path"
+                if one["in"] == "path" and one["name"] != "owner"
             ]
             is_open = route.need.name == "open"
 

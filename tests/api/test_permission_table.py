@@ -70,6 +70,8 @@ EXPECTED = {
     (WRITE, "/v1/node/:id/drain"): "node write, or the node's secret",
     (WRITE, "/v1/node/:id/purge"): "node write",
     (WRITE, "/v1/node/:id/eligibility"): "node write",
+    (WRITE, "/v1/node/:id/hold/:owner"): "node write",
+    (DELETE, "/v1/node/:id/hold/:owner"): "node write",
     (WRITE, "/v1/node/:id/heartbeat"): "the node's secret in the body",
     (READ, "/v1/node/:id/connect"): "the node's secret",
     (WRITE, "/v1/node/:id/services"): "the node's secret in the body",

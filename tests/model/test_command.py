@@ -52,6 +52,9 @@ COMMANDS = {
         at_ns=1, key=KEY, eligibility="eligible", seed=b"s"
     ),
     "node.evaluate": c.EvaluateNode(at_ns=1, key=KEY, seed=b"s"),
+    "node.hold": c.SetHold(at_ns=1, key=KEY, owner="oncall", until_ns=2, seed=b"s"),
+    "node.release_hold": c.ReleaseHold(at_ns=1, key=KEY, owner="oncall", seed=b"s"),
+    "node.end_holds": c.EndHolds(at_ns=1, keys=(KEY,), seed=b"s"),
     "node.purge": c.PurgeNodes(at_ns=1, keys=(KEY,), seed=b"s"),
     "restore.begin": c.BeginRestore(at_ns=1, restore_id="r", byte_count=7, sha256=b"d"),
     "restore.piece": c.AddRestorePiece(at_ns=1, restore_id="r", number=0, piece=b"p"),

@@ -1,0 +1,106 @@
+"""Holds: several owners keep a node closed, each with a reason and an end."""
+
+import json
+from typing import Final
+from urllib.parse import unquote
+
+from nodestate.api.call import HttpCall
+from nodestate.api.nodes import (
+    WORD_SHOWN_MAX,
+    checked_reason,
+    unless_changed,
+    write_node,
+)
+from nodestate.api.replies import Reply
+from nodestate.api.request import read_cas
+from nodestate.api.route import DELETES, WRITES, Route, write_of
+from nodestate.api.shapes import encode
+from nodestate.calls.decoding import misfit_text
+from nodestate.calls.permissions import NODE_WRITE
+from nodestate.errors import RequestError
+from nodestate.model.command import ReleaseHold, SetHold
+from nodestate.model.holds import OWNER_RULE, is_owner_name
+from nodestate.model.node import DrainStrategy
+from nodestate.wire.nodes import HoldSent, NodeUpdated
+
+HOLD_META_BYTES_MAX: Final = 1024
+"""Holds are in every list of nodes, so their metadata is small."""
+
+
+async def set_hold(call: HttpCall) -> Reply:
+    """Answer `PUT /v1/node/:id/hold/:owner`."""
+    body = await call.body()
+    sent = call.parsed(body, HoldSent) if body else HoldSent()
+    byte_count = len(encode(sent.meta))
+    if byte_count > HOLD_META_BYTES_MAX:
+        expected = f"at most {HOLD_META_BYTES_MAX} (HOLD_META_BYTES_MAX)"
+        raise RequestError(misfit_text("Meta", f"{byte_count} bytes", expected))
+    # The fingerprint has no method: without this, an empty PUT would be taken for a DELETE.
+    call.stand_for(b"hold" + body)
+    await call.prepare_write()
+    spec = sent.drain
+    command = SetHold(
+        key=call.node_key(),
+        owner=_owner(call),
+        reason=checked_reason(sent.reason),
+        until_ns=sent.until.ns,
+        drain=None
+        if spec is None
+        else DrainStrategy(
+            deadline=spec.deadline, ignore_system_jobs=spec.ignore_system_jobs
+        ),
+        meta=sent.meta,
+        cas_index=read_cas(call.query),
+        at_ns=call.services.clock.now_ns(),
+        seed=call.services.ids.new_seed(),
+    )
+    return await write_node(call, command)
+
+
+async def release_hold(call: HttpCall) -> Reply:
+    """Answer `DELETE /v1/node/:id/hold/:owner`."""
+    await call.prepare_write()
+    command = ReleaseHold(
+        key=call.node_key(),
+        owner=_owner(call),
+        cas_index=read_cas(call.query),
+        at_ns=call.services.clock.now_ns(),
+        seed=call.services.ids.new_seed(),
+    )
+    return await write_node(call, command)
+
+
+def _owner(call: HttpCall) -> str:
+    path = call.request.raw_path.partition("?")[0]
+    owner = unquote(path.rstrip("/").rpartition("/")[2])
+    if not is_owner_name(owner):
+        shown = json.dumps(owner[:WORD_SHOWN_MAX])
+        raise RequestError(f"invalid owner {shown}: must be {OWNER_RULE}")
+    return owner
+
+
+ROUTES: Final = (
+    Route(
+        WRITES,
+        "/v1/node/:id/hold/:owner",
+        "node.hold",
+        set_hold,
+        NODE_WRITE,
+        unless_changed(
+            write_of(
+                "Keep a node closed, or change this owner's hold",
+                NodeUpdated,
+                body=HoldSent,
+                is_body_required=False,
+            )
+        ),
+    ),
+    Route(
+        DELETES,
+        "/v1/node/:id/hold/:owner",
+        "node.release_hold",
+        release_hold,
+        NODE_WRITE,
+        unless_changed(write_of("Release this owner's hold", NodeUpdated)),
+    ),
+)

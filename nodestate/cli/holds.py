@@ -1,0 +1,173 @@
+"""`node hold add`, `release` and `list`: who keeps a node closed, why, and until when."""
+
+from collections.abc import Sequence
+from typing import Final
+
+from nodestate.cli.lookup import find_node, one_node_id
+from nodestate.cli.session import CommandError, Flags, Session, command, failing
+from nodestate.cli.terminal import columns, point_in_time, short_id, yes_no
+from nodestate.model.holds import ELIGIBILITY, hold_of, hold_text
+from nodestate.model.node import ELIGIBLE, Hold, Node
+from nodestate.model.text import NO_TIME, Timestamp, parse_duration_ns, parse_rfc3339
+from nodestate.wire.nodes import DrainSpec
+
+_HEADER: Final = ("Owner", "Since", "Until", "Draining", "Token", "Reason")
+
+
+def hold_table(holds: Sequence[Hold]) -> str:
+    return columns([_HEADER, *map(_row, holds)])
+
+
+def _row(hold: Hold) -> list[str]:
+    return [
+        hold.owner,
+        point_in_time(hold.since.ns),
+        point_in_time(hold.until.ns) or "released",
+        yes_no(hold.drain is not None),
+        hold.actor_name or short_id(hold.actor, verbose=False),
+        hold.reason,
+    ]
+
+
+def duration_ns(session: Session, flag: str) -> int:
+    """Return the value of a flag that takes a positive duration, 0 if it is not given."""
+    text = getattr(session.args, flag.replace("-", "_"))
+    if text is None:
+        return 0
+    try:
+        value_ns = parse_duration_ns(text)
+    except ValueError as error:
+        raise session.refuse(f'Failed to parse -{flag} "{text}": {error}') from error
+    if value_ns <= 0:
+        raise session.refuse(f"-{flag} must be a positive duration")
+    return value_ns
+
+
+def _declare_owner(flags: Flags) -> None:
+    flags.value("owner", "<name>", "whose hold it is; else USER")
+    flags.value("cas", "<index>", "only if the node has this ModifyIndex", kind=int)
+
+
+def _owner(session: Session) -> str:
+    owner: str = session.args.owner or session.environment.get("USER", "")
+    if not owner:
+        raise session.refuse("-owner must say whose hold it is")
+    return owner
+
+
+def _declare_add(flags: Flags) -> None:
+    _declare_owner(flags)
+    flags.value("m", "<text>", "why the node is held")
+    flags.value("for", "<duration>", "end the hold after this long")
+    flags.value("until", "<time>", "end it then, such as 2030-01-31T18:00:00Z")
+    flags.switch("drain", "also move the node's work away")
+    flags.value("deadline", "<duration>", "with -drain: stop what is left by then")
+    flags.switch("ignore-system", "with -drain: leave system jobs alone")
+
+
+@command(
+    "node hold add",
+    "Keep a node closed, or change your hold on it.",
+    "nodestate node hold add -owner oncall -for 2h -m 'packet loss' web1",
+    arguments="<node>",
+    shows_json=True,
+    flags=_declare_add,
+)
+async def _add(session: Session) -> None:
+    args, doing = session.args, "Error holding node"
+    owner, until, drain = _owner(session), _until(session), None
+    if args.drain:
+        deadline_ns = duration_ns(session, "deadline")
+        drain = DrainSpec(deadline=deadline_ns, ignore_system_jobs=args.ignore_system)
+    elif args.deadline or args.ignore_system:
+        raise session.refuse("-deadline and -ignore-system need -drain")
+    async with session.client() as client:
+        node = (await find_node(client, one_node_id(session), doing=doing)).value
+        with failing(doing):
+            written = await client.nodes.hold(
+                node.id,
+                owner,
+                reason=args.m or "",
+                until=until,
+                drain=drain,
+                cas=args.cas,
+            )
+            node = await client.nodes.read(node.id)
+    if not session.wrote_json(written):
+        session.console.output(_standing(node))
+
+
+def _until(session: Session) -> Timestamp:
+    text, for_ns = session.args.until, duration_ns(session, "for")
+    if text is None:
+        return Timestamp(session.clock.now_ns() + for_ns) if for_ns else NO_TIME
+    if for_ns:
+        raise session.refuse("-for and -until are mutually exclusive")
+    try:
+        return Timestamp(parse_rfc3339(text))
+    except ValueError as error:
+        raise session.refuse(f"Failed to parse -until: {error}") from error
+
+
+@command(
+    "node hold release",
+    "Release a hold; the node opens when the last one goes.",
+    "nodestate node hold release -owner oncall web1",
+    arguments="<node>",
+    shows_json=True,
+    flags=_declare_owner,
+)
+async def _release(session: Session) -> None:
+    owner, doing = _owner(session), "Error releasing hold"
+    async with session.client() as client:
+        node = (await find_node(client, one_node_id(session), doing=doing)).value
+        if hold_of(node, owner) is None:
+            raise CommandError(f"{owner} has no hold. {_standing(node)}")
+        with failing(doing):
+            written = await client.nodes.release_hold(
+                node.id, owner, cas=session.args.cas
+            )
+            node = await client.nodes.read(node.id)
+    if not session.wrote_json(written):
+        session.console.output(_standing(node))
+
+
+def _standing(node: Node) -> str:
+    """Say whether the node is open, and if not, who keeps it closed."""
+    if node.holds:
+        return f'Node "{node.id}" is held by {"; ".join(map(hold_text, node.holds))}'
+    if node.scheduling_eligibility == ELIGIBLE:
+        return f'Node "{node.id}" is open'
+    opens = "drain -disable" if node.is_draining else f"{ELIGIBILITY} -enable"
+    return f"Node \"{node.id}\" is closed without a hold: 'nodestate node {opens}' opens it"
+
+
+def _declare_list(flags: Flags) -> None:
+    flags.value("owner", "<name>", "only the holds of this owner")
+
+
+@command(
+    "node hold list",
+    "List the holds on all nodes.",
+    "nodestate node hold list",
+    shows_json=True,
+    flags=_declare_list,
+)
+async def _list(session: Session) -> None:
+    owner = session.args.owner
+    stubs = await session.asked("Error listing holds", lambda one: one.nodes.list())
+    held = [
+        (stub, hold)
+        for stub in sorted(stubs, key=lambda stub: stub.name)
+        for hold in stub.holds
+        if owner in {None, hold.owner}
+    ]
+    if session.wrote_json([*{stub.id: stub for stub, _ in held}.values()]):
+        return
+    rows = [
+        [short_id(stub.id, verbose=False), stub.name, *_row(hold)]
+        for stub, hold in held
+    ]
+    session.console.output(
+        columns([("ID", "Name", *_HEADER), *rows]) if rows else "No node is held"
+    )

@@ -1,0 +1,239 @@
+"""Holds on nodes: place, change, release and end them. `model/holds.py` has the rules."""
+
+from collections.abc import Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from nodestate.fsm import drains
+from nodestate.fsm.evaluations import Cause, decide_node_evaluations
+from nodestate.fsm.foreign_agents import HELD_OFF
+from nodestate.fsm.nodes import (
+    MARKED_INELIGIBLE,
+    UNKNOWN_NODE,
+    actor_name,
+    add_node_events,
+    availability,
+    cluster_event,
+    new_hold,
+    refuse_changed,
+)
+from nodestate.fsm.rules import decides
+from nodestate.fsm.settings import refuse_unknown
+from nodestate.fsm.state import State
+from nodestate.model.command import (
+    ANONYMOUS,
+    EndHolds,
+    ReleaseHold,
+    SetDrain,
+    SetHold,
+)
+from nodestate.model.event import Event, NodeDrainUpdated, NodeEligibilityUpdated
+from nodestate.model.holds import (
+    BUILT_IN_OWNERS,
+    ELIGIBILITY,
+    HOLDS_MAX,
+    hold_of,
+    joint_drain,
+    placed_holds,
+    with_holds,
+)
+from nodestate.model.node import (
+    ELIGIBLE,
+    INELIGIBLE,
+    DrainStrategy,
+    Hold,
+    Node,
+    NodeEvent,
+    NodeKey,
+)
+from nodestate.model.outcome import RefusalCode, Refused
+from nodestate.model.text import NANOSECONDS, Timestamp, format_rfc3339
+
+PLACED: Final = "Node hold placed"
+CHANGED: Final = "Node hold updated"
+RELEASED: Final = "Node hold released"
+ENDED: Final = "Node hold ended"
+_CLOSINGS: Final = frozenset(
+    {MARKED_INELIGIBLE, HELD_OFF, drains.STARTED, drains.CHANGED}
+)
+
+
+@decides(SetHold)
+def decide_set_hold(
+    state: State, command: SetHold, index: int
+) -> list[Event] | Refused:
+    """Place a hold, or replace its owner's; the same hold again changes nothing."""
+    node = state.node(command.key)
+    if node is None:
+        return UNKNOWN_NODE
+    refused = refuse_unknown(state, command) or refuse_changed(node, command.cas_index)
+    refused = refused or _refuse_hold(node, command)
+    if refused is not None:
+        return refused
+    known = hold_of(node, command.owner)
+    hold = replace(
+        new_hold(state, command, command.owner),
+        until=Timestamp(command.until_ns),
+        drain=_drain_of(node, known, command),
+        meta=dict(sorted(command.meta.items())) if command.meta else None,
+    )
+    if known is not None:
+        hold = replace(hold, since=known.since, ready_index=known.ready_index)
+    if hold == known:
+        return []
+    others = [one for one in _holders(node) if one.owner != hold.owner]
+    message = PLACED if known is None else CHANGED
+    details = _details(state, command, hold) | _until(hold)
+    event = cluster_event(message, command.at_ns, index, dict(sorted(details.items())))
+    return _decide_holds(command, command.key, node, [*others, hold], [event])
+
+
+def _refuse_hold(node: Node, command: SetHold) -> Refused | None:
+    if command.owner in BUILT_IN_OWNERS:
+        text = f'the owner "{command.owner}" is built in: choose another name'
+        return Refused(RefusalCode.INVALID, text)
+    if command.until_ns and command.until_ns <= command.at_ns:
+        text = f"Until is not in the future: it is {format_rfc3339(command.at_ns)} now"
+        return Refused(RefusalCode.INVALID, text)
+    is_full = len(placed_holds(node.holds or ())) >= HOLDS_MAX
+    if is_full and hold_of(node, command.owner) is None:
+        text = f"node has {HOLDS_MAX} holds already (HOLDS_MAX)"
+        return Refused(RefusalCode.CONFLICT, text)
+    return None
+
+
+def _drain_of(node: Node, known: Hold | None, command: SetHold) -> DrainStrategy | None:
+    """Return the hold's drain; renewing a hold does not put off its drain's deadline."""
+    asked, running = command.drain, None if known is None else known.drain
+    if asked is None:
+        return None
+    if running is not None and running.deadline == asked.deadline:
+        return replace(running, ignore_system_jobs=asked.ignore_system_jobs)
+    return drains.strategy_from(node, asked, command.at_ns)
+
+
+def _holders(node: Node) -> Sequence[Hold]:
+    """Return all who keep the node closed, also where only its eligibility says so."""
+    if node.holds or node.scheduling_eligibility == ELIGIBLE:
+        return node.holds or ()
+    closings = (one for one in reversed(node.events) if one.message in _CLOSINGS)
+    closing = next(closings, NodeEvent())
+    details = closing.details or {}
+    closed = Hold(
+        owner=ELIGIBILITY,
+        reason=details.get("reason", ""),
+        since=closing.timestamp,
+        drain=node.drain_strategy,
+        actor=details.get("actor", ""),
+        actor_name=details.get("actor_name", ""),
+    )
+    return (closed,)
+
+
+@decides(ReleaseHold)
+def decide_release_hold(
+    state: State, command: ReleaseHold, index: int
+) -> list[Event] | Refused:
+    """Remove an owner's hold; one that has ended or never was is not an error."""
+    node = state.node(command.key)
+    if node is None:
+        return UNKNOWN_NODE
+    refused = refuse_unknown(state, command) or refuse_changed(node, command.cas_index)
+    if refused is not None:
+        return refused
+    hold = hold_of(node, command.owner)
+    if hold is None:
+        return []
+    details = dict(sorted(_details(state, command, hold).items()))
+    event = cluster_event(RELEASED, command.at_ns, index, details)
+    others = [one for one in node.holds or () if one is not hold]
+    decided = _decide_holds(command, command.key, node, others, [event])
+    return _with_evaluations(state, decided, Cause(index, command.at_ns, command.seed))
+
+
+@decides(EndHolds)
+def decide_end_holds(state: State, command: EndHolds, index: int) -> list[Event]:
+    """Remove the holds whose end has come; one that was renewed meanwhile stays."""
+    decided: list[Event] = []
+    for key in dict.fromkeys(command.keys):
+        node = state.node(key)
+        if node is None or not node.holds:
+            continue
+        ended = [one for one in node.holds if 0 < one.until.ns <= command.at_ns]
+        events = [
+            cluster_event(
+                ENDED, command.at_ns, index, {"owner": one.owner} | _until(one)
+            )
+            for one in ended
+        ]
+        if ended:
+            kept = [one for one in node.holds if one not in ended]
+            decided += _decide_holds(command, key, node, kept, events)
+    return _with_evaluations(state, decided, Cause(index, command.at_ns, command.seed))
+
+
+def _decide_holds(
+    command: SetHold | ReleaseHold | EndHolds,
+    key: NodeKey,
+    node: Node,
+    holds: Sequence[Hold],
+    events: Sequence[NodeEvent],
+) -> list[Event]:
+    """Write the node with these holds, and the eligibility and drain that follow from them."""
+    index = events[0].create_index
+    updated = replace(
+        with_holds(node, holds),
+        scheduling_eligibility=INELIGIBLE if holds else ELIGIBLE,
+        status_updated_at=command.at_ns // NANOSECONDS,
+        events=add_node_events(node, *events),
+        modify_index=index,
+    )
+    strategy = joint_drain(sorted(holds, key=lambda one: one.owner))
+    if strategy == node.drain_strategy:
+        return [NodeEligibilityUpdated(key, updated, previous=availability(node))]
+    reason = command.reason if isinstance(command, SetHold) and command.drain else ""
+    as_drain = SetDrain(
+        at_ns=command.at_ns,
+        key=key,
+        strategy=strategy,
+        accessor_id=""
+        if isinstance(command, EndHolds)
+        else f"token:{command.asked_by}",
+        meta={"message": reason} if reason else None,
+        seed=command.seed,
+    )
+    if strategy is None:
+        updated = drains.stopped(updated, as_drain, index)
+    else:
+        updated = drains.started(updated, strategy, as_drain, index)
+    return [NodeDrainUpdated(key, updated, previous=availability(node))]
+
+
+def _with_evaluations(state: State, decided: list[Event], cause: Cause) -> list[Event]:
+    """Add the evaluations for the nodes that open."""
+    evaluations: list[Event] = []
+    for event in decided:
+        assert isinstance(event, NodeEligibilityUpdated | NodeDrainUpdated)
+        if event.node.scheduling_eligibility == ELIGIBLE:
+            evaluations += decide_node_evaluations(
+                state, event.key, event.node, cause, node_modify_index=cause.entry_index
+            )
+    return decided + evaluations
+
+
+def _details(
+    state: State, command: SetHold | ReleaseHold, hold: Hold
+) -> dict[str, str]:
+    details = {
+        "owner": hold.owner,
+        "reason": command.reason,
+        "actor": "" if command.asked_by == ANONYMOUS else command.asked_by,
+        "actor_name": actor_name(state, command.asked_by),
+    }
+    return {name: text for name, text in details.items() if text}
+
+
+def _until(hold: Hold) -> dict[str, str]:
+    until = format_rfc3339(hold.until.ns)
+    return {"until": until} if until else {}

@@ -1,0 +1,51 @@
+"""Ends the holds on nodes when their time has come."""
+
+from typing import Final
+
+from typing_extensions import override
+
+from nodestate.fsm.state import NODES
+from nodestate.leader.term import LeaderService
+from nodestate.model.command import SERVER, EndHolds
+from nodestate.model.outcome import Accepted
+from nodestate.model.text import NANOSECONDS
+from nodestate.watch import WatchKey, table_key
+
+NODES_PER_COMMAND_MAX: Final = 256
+REST_S: Final = 0.5
+"""The pause after a pass. Each reads all nodes: an index would cost every write of a node."""
+IDLE_S_MAX: Final = 60.0
+
+
+class HoldExpiry(LeaderService):
+    """The ends are in the nodes' records, so a new leader ends what the last one did not."""
+
+    @override
+    def watched(self) -> tuple[WatchKey, ...]:
+        return (table_key(NODES),)
+
+    @override
+    async def look(self) -> float | None:
+        # A clock that jumps ahead must not open a node that is being worked on.
+        term, now_ns = self._term, self.trusted_now_ns()
+        ends = sorted(
+            (hold.until.ns, key)
+            for key, node in term.view.state().nodes.items()
+            if node.holds
+            for hold in node.holds
+            if hold.until.ns
+        )
+        due = dict.fromkeys(key for until_ns, key in ends if until_ns <= now_ns)
+        if due:
+            keys = tuple(due)[:NODES_PER_COMMAND_MAX]
+            command = EndHolds(
+                at_ns=now_ns, asked_by=SERVER, keys=keys, seed=term.ids.new_seed()
+            )
+            outcome = await self.try_to_propose(command, "holds not ended")
+            if not isinstance(outcome, Accepted) or not outcome.index:
+                return None
+            self._logger.info("holds ended", index=outcome.index, node_count=len(keys))
+            return 0.0
+        left_s = (ends[0][0] - now_ns) / NANOSECONDS if ends else IDLE_S_MAX
+        await term.clock.sleep(min(REST_S, left_s))
+        return max(0.0, min(IDLE_S_MAX, left_s) - REST_S)
