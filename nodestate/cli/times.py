@@ -1,0 +1,88 @@
+"""Points in time as people type them: `14:00`, `yesterday 14:00`, `2h ago`, RFC 3339.
+
+The libraries for this guess at what they do not understand, and take longer to import than
+a command to run. Dates and times of day are left to `datetime`.
+"""
+
+import re
+from datetime import date, datetime, time, timedelta, tzinfo
+from typing import Final
+
+from nodestate.cli.session import Session
+from nodestate.model.text import NANOSECONDS, parse_duration_ns, parse_rfc3339
+
+_FORMS: Final = '14:00, "yesterday 14:00", "2026-01-31 14:00", "2h ago", or RFC 3339'
+_FORMS_AHEAD: Final = '18:00, "tomorrow 9:00", "2030-01-31 18:00", "in 2h", or RFC 3339'
+_YEARS: Final = range(1971, 2262)
+"""What nanoseconds since 1970 can say, in any zone."""
+_DAYS_AWAY: Final = {"yesterday": -1, "today": 0, "tomorrow": 1}
+_DURATION: Final = re.compile(
+    r"(in )?(?=\d)(?:(\d{1,5})d)?(\d[\d.hms]*[hms])?( ago)?", re.ASCII
+)
+_DAY_AND_TIME: Final = re.compile(
+    r"(yesterday|today|tomorrow|\d{4}-\d\d-\d\d)?(?:(?:^|[ t])(\d\d?:\d\d(?::\d\d)?))?"
+    r" ?(z|utc|[-+]\d\d:\d\d)?",
+    re.ASCII,
+)
+
+
+def time_flag(session: Session, flag: str, *, is_ahead: bool = False) -> int | None:
+    """Return the time that a flag names, in Unix nanoseconds; `None` if it is not given."""
+    text = getattr(session.args, flag, None)
+    if text is None:
+        return None
+    try:
+        return parse_time(text, session.clock.now_ns(), is_ahead=is_ahead)
+    except (ValueError, OverflowError) as error:
+        forms = _FORMS_AHEAD if is_ahead else _FORMS
+        raise session.refuse(f'-{flag} "{text}" is no time, such as {forms}') from error
+
+
+def parse_time(text: str, now_ns: int, *, is_ahead: bool = False) -> int:
+    """Return Unix nanoseconds, or raise `ValueError`; a time without a zone is local.
+
+    A bare duration or time of day lies in the past, or with `is_ahead` in the future: at
+    nine in the morning `14:00` is yesterday's.
+    """
+    words = " ".join(text.lower().split())
+    if words == "now":
+        return now_ns
+    if found := _DURATION.fullmatch(words):
+        has_in, days, rest, has_ago = found.groups()
+        if has_in and has_ago:
+            raise ValueError(text)
+        away_ns = parse_duration_ns(f"{int(days or 0) * 24}h{rest or ''}")
+        at_ns = now_ns + (away_ns if has_in or (is_ahead and not has_ago) else -away_ns)
+    elif (found := _DAY_AND_TIME.fullmatch(words)) and (found[1] or found[2]):
+        at_ns = _on_day(found, now_ns // NANOSECONDS, is_ahead=is_ahead) * NANOSECONDS
+    else:
+        at_ns = parse_rfc3339(words.upper())
+    if datetime.fromtimestamp(at_ns // NANOSECONDS).astimezone().year not in _YEARS:
+        raise ValueError(text)
+    return at_ns
+
+
+def _on_day(found: re.Match[str], now_s: int, *, is_ahead: bool) -> int:
+    """Return the Unix seconds of a day, a time of day and a zone; each may be missing."""
+    day_text, time_text, zone_text = found.groups("")
+    zone: tzinfo | None = None
+    if zone_text:
+        offset = zone_text if zone_text[0] in "+-" else "Z"
+        zone = time.fromisoformat(f"00:00{offset}").tzinfo
+    hour, minute, second, *_ = map(int, f"{time_text or 0}:0:0".split(":"))
+    time_of_day = time(hour, minute, second, tzinfo=zone)
+    today = datetime.fromtimestamp(now_s, zone).date()
+
+    def on(day: date, days_away: int = 0) -> int:
+        # By the calendar, not by 24 hours: a day on which clocks change has more or fewer.
+        return int(
+            datetime.combine(day + timedelta(days_away), time_of_day).timestamp()
+        )
+
+    if day_text in _DAYS_AWAY:
+        return on(today, _DAYS_AWAY[day_text])
+    if day_text:
+        return on(date.fromisoformat(day_text))
+    if is_ahead:
+        return on(today, on(today) <= now_s)
+    return on(today, -(on(today) > now_s))

@@ -1,0 +1,56 @@
+"""Points in time as people type them."""
+
+import time
+
+import pytest
+
+from nodestate.cli.times import parse_time
+from nodestate.model.text import format_rfc3339, parse_rfc3339
+
+NOW_NS = parse_rfc3339("2026-03-29T09:00:00+02:00")
+"""Clocks in Berlin were put forward in the night before."""
+
+
+@pytest.fixture(autouse=True)
+def in_berlin():
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("TZ", "CET-1CEST,M3.5.0,M10.5.0/3")
+        time.tzset()
+        yield
+    time.tzset()
+
+
+@pytest.mark.parametrize(
+    ("text", "back", "ahead"),
+    [
+        ("now", "03-29T07:00:00", None),
+        ("2h", "03-29T05:00:00", "03-29T09:00:00"),
+        ("1d1h30m ago", "03-28T05:30:00", None),
+        ("in 2d", "03-31T07:00:00", None),
+        ("8:15", "03-29T06:15:00", "03-30T06:15:00"),
+        ("14:00:05", "03-28T13:00:05", "03-29T12:00:05"),
+        ("14:00 UTC", "03-28T14:00:00", "03-29T14:00:00"),
+        (" Yesterday  14:00", "03-28T13:00:00", None),
+        ("tomorrow", "03-29T22:00:00", None),
+        ("2026-01-31", "01-30T23:00:00", None),
+        ("2026-01-31 14:00", "01-31T13:00:00", None),
+        ("2026-01-31T14:00-05:00", "01-31T19:00:00", None),
+        ("2026-01-31T14:00:00.25Z", "01-31T14:00:00.25", None),
+    ],
+)
+def test_a_time_is_read_in_the_local_zone(text, back, ahead):
+    assert format_rfc3339(parse_time(text, NOW_NS)) == f"2026-{back}Z"
+    later_ns = parse_time(text, NOW_NS, is_ahead=True)
+    assert format_rfc3339(later_ns) == f"2026-{ahead or back}Z"
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        *("", "14", "ago", "in", "utc", "25:00", "2026-02-30", "in 2h ago", "-2h"),
+        *("99999d", "0001-01-01T00:00:00Z", "9999-01-01", "yesterday14:00", "٢h"),
+    ],
+)
+def test_what_is_no_time_is_refused(text):
+    with pytest.raises(ValueError):  # noqa: PT011  the flag has the message
+        parse_time(text, NOW_NS)
