@@ -93,6 +93,7 @@ class _PackedPart(msgspec.Struct, frozen=True, gc=False, array_like=True):
 class _Head(msgspec.Struct, frozen=True, gc=False, array_like=True):
     entries: bytes
     parts: dict[str, _PackedPart]
+    table_indexes: dict[str, int]
 
 
 _HEAD: Final = msgpack_decoder(_Head)
@@ -118,6 +119,7 @@ class Batch:
     """A chunk in memory, which holds the records themselves.
 
     `ends` has, for each entry, the number of changes up to and including its own.
+    `table_indexes` are `State.indexes` before the first entry.
     """
 
     def __init__(
@@ -127,6 +129,7 @@ class Batch:
         entries: list[Entry],
         ends: list[int],
         changes: list[Change],
+        table_indexes: dict[str, int],
     ) -> None:
         self.first = first
         self.last = last
@@ -134,6 +137,7 @@ class Batch:
         self._ends = ends
         self._changes = changes
         self.change_count = len(changes)
+        self.table_indexes = table_indexes
 
     @cached_property
     def span(self) -> Span:
@@ -177,7 +181,9 @@ class Batch:
                     yield
                 else:
                     frames.append(b"")
-        head = _compress(_encode(_Head(_encode(self.entries), parts)))
+        head = _compress(
+            _encode(_Head(_encode(self.entries), parts, self.table_indexes))
+        )
         return Packed(self.span, head, _encode(frames)), [*hashes]
 
 
@@ -229,6 +235,7 @@ class Stored:
         self._frame: tuple[int, list[bytes]] = -1, []
         with _unpacking:
             self._head = _HEAD.decode(_decompress(packed.head))
+        self.table_indexes = self._head.table_indexes
 
     @cached_property
     def entries(self) -> list[Entry]:

@@ -85,6 +85,7 @@ class History:
         """The last entry that changed something, or else `began_index`."""
         self.cluster_id = ""
         self._first = 1
+        self._table_indexes: dict[str, int] = {}  # before entry `_first`
         self._entries: list[Entry] = []
         self._ends: list[int] = []
         self._changes: list[Change] = []
@@ -115,7 +116,7 @@ class History:
             self._close_batch(self.changed_index)
         self.state = state
         state.observers.append(self._changes.append)
-        self._first = index + 1
+        self._first, self._table_indexes = index + 1, state.indexes.copy()
         self.began_index = self.changed_index = index
         self.began_ns = self.clock.now_ns()
         if index:
@@ -160,11 +161,12 @@ class History:
     def _open_batch(self, last: int) -> Batch:
         # Entries without events may have written tables that are not recorded.
         changes = self._changes[: self._ends[-1]] if self._ends else []
-        return Batch(self._first, last, self._entries[:], self._ends[:], changes)
+        entries, ends = self._entries[:], self._ends[:]
+        return Batch(self._first, last, entries, ends, changes, self._table_indexes)
 
     def _close_batch(self, last: int) -> None:
         batch = self._open_batch(last)
-        self._first = last + 1
+        self._first, self._table_indexes = last + 1, self.state.indexes.copy()
         for column in (self._entries, self._ends, self._changes):
             column.clear()
         self._queue.append(batch)
