@@ -49,7 +49,7 @@ from nodestate.api.route import (
     write_of,
 )
 from nodestate.api.shapes import encode_allocation_stub, job_as_run
-from nodestate.calls.agents import allocations_of
+from nodestate.calls.agents import allocations_of, refuse_former_agent
 from nodestate.calls.options import Query, ReadOptions
 from nodestate.calls.permissions import (
     ALLOCATION_LIFECYCLE,
@@ -225,6 +225,8 @@ async def list_node_allocations(call: HttpCall) -> Reply:
     omits_jobs = request.read_word_flag(call.query, "omit_finished_jobs")
     options = await begin_read(call)
     state, index, allocations = await allocations_of(call, options)
+    if call.services.config.real_agents_refused:
+        refuse_former_agent(call, state)
     headers = JSON_TYPE + read_headers(call, options, index)
     omitted = (COMPLETE, FAILED) if omits_jobs else ()
     # The state may change while the list is sent, so the jobs are picked now.

@@ -42,6 +42,8 @@ from nodestate.fsm.nodes import (
     refuse_registration,
 )
 from nodestate.fsm.state import State
+from nodestate.jobspec.agent_support import is_own_agent, is_simulated, runs_real_tasks
+from nodestate.model.acl import secret_digest
 from nodestate.model.allocation import (
     CLIENT_STATUSES,
     LOST,
@@ -98,6 +100,9 @@ from nodestate.wire.work import AllocationSent, AllocationsReported, ReportSent
 INVALID_STATUS: Final = "invalid status for node"
 MISSING_SECRET: Final = "missing node secret ID for client status update"  # noqa: S105  a text
 MALFORMED_SECRET: Final = "SecretID must be a UUID"  # noqa: S105  a text
+NO_REAL_AGENTS: Final = (
+    "this cluster is a rehearsal, and takes only simulated agents (real_agents_refused)"
+)
 NO_EVENTS: Final = "no node events given"
 FORCED_DEADLINE_NS: Final = -1_000_000_000
 """The deadline of an old agent's drain flag without a strategy: forced at once."""
@@ -123,7 +128,7 @@ async def register(
     """Register a node; the answer has the TTL for its first heartbeat."""
     if sent is None:
         raise RequestError("missing node for client registration")
-    registration = registration_of(sent)
+    registration = _admitted(caller, sent)
     if is_restart:
         registration = replace(registration, is_restart=True)
     accepted, (ttl_ns,) = await _propose_registrations(caller, (registration,))
@@ -144,7 +149,7 @@ async def register(
 
 async def register_many(caller: Caller, sent: Sequence[NodeSent]) -> NodesRegistered:
     """Register nodes in one log entry; each is accepted or refused on its own."""
-    judged = [_judge(node) for node in sent]
+    judged = [_judge(caller, node) for node in sent]
     good = tuple(one for one in judged if isinstance(one, Registration))
     accepted = Accepted()
     ttls_ns: tuple[int, ...] = ()
@@ -162,10 +167,18 @@ async def register_many(caller: Caller, sent: Sequence[NodeSent]) -> NodesRegist
     return NodesRegistered(index=accepted.index, results=tuple(answers))
 
 
-def _judge(sent: NodeSent) -> Registration | str:
+def _admitted(caller: Caller, sent: NodeSent) -> Registration:
+    registration = registration_of(sent)
+    is_closed = caller.services.config.real_agents_refused
+    if is_closed and runs_real_tasks(registration.node):
+        raise RequestError(NO_REAL_AGENTS)
+    return registration
+
+
+def _judge(caller: Caller, sent: NodeSent) -> Registration | str:
     """Return the registration, or why it is refused."""
     try:
-        return registration_of(sent)
+        return _admitted(caller, sent)
     except RequestError as error:
         return str(error)
 
@@ -365,8 +378,11 @@ def _status(word: str) -> NodeStatus:
 async def heartbeat(caller: Caller, sent: HeartbeatSent) -> NodeWritten:
     """Pass a heartbeat to the leader, and return the new TTL."""
     caller.check_id_given()
-    status = _status(sent.status) if sent.status else None
     services = caller.services
+    if sent.status == NodeStatus.DISCONNECTED and _is_simulated(caller):
+        status: NodeStatus | None = NodeStatus.DISCONNECTED  # its TTL ends now
+    else:
+        status = _status(sent.status) if sent.status else None
     question = Heartbeat(
         key=caller.node_key(),
         status=status,
@@ -394,6 +410,11 @@ async def heartbeat(caller: Caller, sent: HeartbeatSent) -> NodeWritten:
         num_nodes=len(services.view.state().nodes),
         servers=services.servers_listed(),
     )
+
+
+def _is_simulated(caller: Caller) -> bool:
+    node = caller.services.view.state().node(caller.node_key())
+    return node is not None and is_simulated(node)
 
 
 async def _ask_until_answered(caller: Caller, question: Heartbeat) -> HeartbeatAnswer:
@@ -610,6 +631,20 @@ async def allocations_of(
         one for one in state.allocations_on(key) if caller.may(READ_JOB, one.namespace)
     ]
     return state, index(state), in_order_of_nodes(seen)
+
+
+def refuse_former_agent(caller: Caller, state: State) -> None:
+    """Give no work to our agent that ran a node before a simulated one adopted it.
+
+    It goes on reading while its heartbeats are refused, and without ACLs nothing else
+    checks the secret that it shows.
+    """
+    key, secret = caller.node_key(), caller.token()
+    node = state.node(key)
+    if caller.services.config.acl_enabled or not secret or node is None:
+        return
+    if is_own_agent(node) and refuse_agent(state, key, secret_digest(secret)):
+        raise RequestError(f"{NO_REAL_AGENTS}; a tool must send no token")
 
 
 def in_order_of_nodes(allocations: Iterable[Allocation]) -> list[Allocation]:

@@ -27,7 +27,7 @@ from nodestate.cli.session import (
 from nodestate.cli.terminal import shell_quoted
 from nodestate.client import DEFAULT_ADDRESS, Client
 from nodestate.errors import NodestateError
-from nodestate.jobspec.agent_support import is_simulated
+from nodestate.jobspec.agent_support import ADOPTED, is_simulated
 from nodestate.model.encoding import encode_json
 from nodestate.model.node import DEFAULT_POOL, Node, NodeStatus
 from nodestate.model.text import NANOSECONDS, format_duration, parse_duration_ns
@@ -44,6 +44,7 @@ _DEFAULT: Final = Behaviour()
 _TELLING_FIELDS: Final = (
     *("Name", "NodePool", "Status"),
     *("Attributes.nodestate.version", "Attributes.nomad.advertise.address"),
+    f"Attributes.{ADOPTED}",
 )
 """What tells a real node in the simulator's pool."""
 

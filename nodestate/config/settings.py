@@ -345,6 +345,9 @@ class ServerConfig(
         bool,
         _switch("refuse a job whose namespace does not exist, rather than create it"),
     ] = False
+    real_agents_refused: Annotated[
+        bool, _switch("refuse Nomad's agent and ours, so that no task really runs")
+    ] = False
     # ACLs; all servers of a cluster should say the same
     acl_enabled: Annotated[bool, _switch("require ACL tokens")] = False
     acl_token_ttl_s_min: Annotated[

@@ -30,6 +30,8 @@ REVISION: Final = "nomad.revision"
 """The attribute that only Nomad's agents have; `Node.Register` adds it if a build lacks it."""
 OWN_BUILD: Final = "+nodestate"
 """How the `nomad.version` of our own agent ends."""
+ADOPTED: Final = "unique.nodestate.adopted"
+"""The attribute of a snapshot's node that a simulated agent runs; it changes no class."""
 REASON_LENGTH_MAX: Final = 256
 """Reasons quote the job, and are stored in evaluations."""
 BLOCKS_MAX: Final = 1_000
@@ -56,14 +58,20 @@ def is_nomad_agent(node: Node) -> bool:
 
 
 def is_simulated(node: Node) -> bool:
-    """Say whether `simulate-agents` runs the node; our own agent advertises no address."""
+    """Say whether a simulated agent runs the node; our own agent advertises no address."""
     attributes = node.attributes or ()
-    return "nodestate.version" in attributes and "nomad.advertise.address" in attributes
+    return ADOPTED in attributes or (
+        "nodestate.version" in attributes and "nomad.advertise.address" in attributes
+    )
 
 
 def is_own_agent(node: Node) -> bool:
     """Say whether `nodestate node agent` runs the node."""
     return (node.attributes or {}).get("nomad.version", "").endswith(OWN_BUILD)
+
+
+def runs_real_tasks(node: Node) -> bool:
+    return (is_nomad_agent(node) or is_own_agent(node)) and not is_simulated(node)
 
 
 def refusals_of(job: Job, nodes: Iterable[Node]) -> list[str]:

@@ -247,7 +247,7 @@ class Heartbeats(LeaderService):
         if node is None or not _has_secret(state, question):
             return None
         status = _wanted_status(node, question.status)
-        if status is not node.status or status is NodeStatus.DOWN:
+        if status is not node.status or node.is_silent:
             return None
         if question.key in self._proposed:
             # It may yet be marked down, and must be written ready after that.
@@ -270,6 +270,10 @@ class Heartbeats(LeaderService):
             return _refused(RefusalCode.NOT_FOUND, NODE_NOT_FOUND)
         if not _has_secret(state, question):
             return _refused(RefusalCode.FORBIDDEN, NODE_SECRET_MISMATCH)
+        if question.status is NodeStatus.DISCONNECTED:
+            # A simulated agent falls silent, and nobody is to wait for its TTL.
+            self._timers.start(question.key, self._term.clock.monotonic_s())
+            return HeartbeatAnswer(Accepted(node_count=len(state.nodes)), ttl_ns=0)
         return await self._write_status(question, _wanted_status(node, question.status))
 
     def start_timers(self, question: StartTimers) -> TimersAnswer:

@@ -887,3 +887,49 @@ async def test_a_stranger_is_refused(api):
         await agent_calls.heartbeat(stranger, HeartbeatSent())
 
     assert caught.value.problem.status == 403
+
+
+# Rehearsals
+
+OF_NOMAD = {"nomad.revision": "ca1fb85"}
+OF_OURS = {"nomad.version": "1.6.3+nodestate"}
+IS_ADOPTED = {"unique.nodestate.adopted": "true"}
+
+
+@pytest.mark.parametrize("attributes", [OF_NOMAD, OF_OURS])
+async def test_a_rehearsal_registers_no_real_agent(make_api, attributes):
+    api = await make_api(real_agents_refused=True)
+    real = node_body(Attributes=attributes)
+
+    alone = await api.put("/v1/nodes", {"Node": real})
+    batch = await api.put("/v1/nodes", {"Nodes": [real]})
+
+    assert told(alone) == (400, agent_calls.NO_REAL_AGENTS)
+    assert batch.json["Results"][0]["Error"] == agent_calls.NO_REAL_AGENTS
+    assert (await api.get("/v1/nodes")).json == []
+    await api.register(Attributes=attributes | IS_ADOPTED)
+
+
+async def test_a_rehearsal_gives_no_work_to_a_nodes_former_agent(make_api):
+    api = await make_api(real_agents_refused=True)
+    await api.register(Attributes=OF_OURS | IS_ADOPTED)
+    path = f"{NODE_PATH}/allocations"
+
+    former = await api.get(path, {"X-Nomad-Token": OTHER_SECRET})
+
+    assert former.status == 400
+    assert agent_calls.NO_REAL_AGENTS in former.text
+    assert (await api.get(path, {"X-Nomad-Token": SECRET})).status == 200
+    assert (await api.get(path)).status == 200
+
+
+async def test_only_a_simulated_node_may_say_that_it_is_disconnected(api):
+    body = {"SecretID": SECRET, "Status": "disconnected"}
+    await api.register(Attributes=OF_NOMAD)
+    refused = await api.put(f"{NODE_PATH}/heartbeat", body)
+    await api.register(Attributes=OF_NOMAD | IS_ADOPTED)
+
+    await api.put(f"{NODE_PATH}/heartbeat", body)
+
+    assert told(refused) == (400, "invalid status for node")
+    assert api.questions[-1].status == "disconnected"

@@ -119,6 +119,7 @@ def test_every_setting_can_be_set_by_the_environment(setting):
         "http_tls_verify_client": "true",
         "acl_enabled": "true",
         "namespaces_required": "true",
+        "real_agents_refused": "true",
         "http_hosts_allowed": "nodes.example, nodes",
         "http_origins_allowed": "https://nodes.example",
         "requests_per_second_max": "0.5",

@@ -459,3 +459,18 @@ def test_a_rate_of_next_to_nothing_counts_as_none(rate, base):
     rules = HeartbeatRules(10.0, rate, grace_s=10.0, failover_ttl_s=300.0)
 
     assert base_ttl_s(100, rules) == pytest.approx(base)
+
+
+async def test_a_heartbeat_that_says_disconnected_is_a_missed_one(
+    world, services, timer
+):
+    wrong = heartbeat_of(1, status=NodeStatus.DISCONNECTED, secret_sha256=bytes(32))
+    assert isinstance((await ask(services, wrong)).outcome, Refused)
+    await world.clock.step(2 * TICK_S)
+    assert world.down() == set()
+
+    await ask(services, heartbeat_of(1, status=NodeStatus.DISCONNECTED))
+    await world.clock.step(2 * TICK_S)
+
+    assert world.down() == {1}
+    assert world.node(1).events[-1].message == "Node heartbeat missed"
