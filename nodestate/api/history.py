@@ -146,6 +146,7 @@ async def _answer(call: HttpCall, tables: list[str], key: Any) -> Reply:
         count=min(
             parse_per_page(query.get("per_page", "")) or PER_PAGE_DEFAULT, PER_PAGE_MAX
         ),
+        after_index=request.parse_index(query.get("after_index", "")),
         last_index=int(token or 0) or None,
         actor=query.get("by", ""),
         text=query.get("text", "").lower(),
@@ -181,6 +182,11 @@ def _operation(summary: str, *parameters: Parameter) -> Operation:
                 "text",
                 "Only entries with this text in the operation, actor or reason, or in a"
                 " record's id or name; case does not matter.",
+            ),
+            Parameter(
+                "after_index",
+                "Only entries after this index; with `index`, it follows the history.",
+                integer(minimum=0),
             ),
             Parameter("since", "Only entries from this time on.", TIME),
             Parameter("until", "Only entries up to this time.", TIME),

@@ -59,6 +59,7 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True):
     tables: Collection[str]
     count: int
     key: Any = None
+    after_index: int = 0
     last_index: int | None = None
     actor: str = ""
     text: str = ""
@@ -352,6 +353,7 @@ class Timeline:
             span.within(0, last_index)
             for span in reversed(spans)
             if span.first <= last_index
+            and span.last > wanted.after_index
             and wanted.has_time(span.earliest_ns, span.latest_ns)
             and any(map(span.has, wanted.tables))
         )
@@ -431,7 +433,8 @@ def _positions(indexes: list[int], first: int, span: Span) -> range:
 def _entries_of(span: Span, chunk: Chunk, wanted: Wanted | None = None) -> list[Entry]:
     """Return the entries within a span; with `wanted`, those that it may be about."""
     entries, index_of = chunk.entries, attrgetter("index")
-    start = bisect_left(entries, span.first, key=index_of)
+    first = max(span.first, wanted.after_index + 1) if wanted else span.first
+    start = bisect_left(entries, first, key=index_of)
     entries = entries[start : bisect_right(entries, span.last, key=index_of)]
     if wanted is None:
         return entries

@@ -26,6 +26,16 @@ async def test_a_nodes_history_tells_why_and_what_changed(api):
     assert registered["Changes"][0]["Action"] == "created"
 
 
+async def test_a_follower_of_the_history_gets_only_what_is_new(api):
+    await add_node(api)
+    seen = (await api.get("/v1/history")).headers["x-nomad-index"]
+    assert (await api.get(f"/v1/history?after_index={seen}")).json["Entries"] == []
+    await api.put(f"{NODE_PATH}/eligibility", CLOSE)
+    answer = await api.get(f"/v1/history?after_index={seen}&index={seen}&per_page=1")
+    assert [one["Operation"] for one in answer.json["Entries"]] == ["node.eligibility"]
+    assert "x-nomad-nexttoken" not in answer.headers
+
+
 @pytest.mark.parametrize("is_written", [False, True])
 async def test_a_read_at_an_index_is_the_read_of_then(api, is_written):
     paths = ["/v1/nodes", NODE_PATH, f"{NODE_PATH}/allocations", "/v1/allocations"]
