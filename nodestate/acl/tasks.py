@@ -3,11 +3,17 @@
 A token names an allocation and a task, and is signed with the digest of the SecretID of the
 allocation's node. So nothing is stored for it, every server can verify it, and only the agent
 that is sent the token anyway could forge it.
+
+A task that was taken over from Nomad keeps the JWT that Nomad signed: its templates hold that
+token, and Nomad accepts no other if the cluster goes back. The JWT is valid if it is the very
+text that was imported with the allocation, so Nomad's key is not needed.
 """
 
 import hmac
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from typing import Final, NamedTuple
+
+import msgspec
 
 from nodestate.fsm.state import State
 from nodestate.model.acl import JobACL
@@ -16,6 +22,16 @@ from nodestate.model.job import Job
 
 _FORMAT: Final = "task1"
 """The first of a token's four parts; then the allocation's id, the task and the signature."""
+_JWT_START: Final = "eyJ"
+"""The base64 of `{"`, with which the header of a JWT begins."""
+
+
+class _JwtPayload(msgspec.Struct):
+    nomad_allocation_id: str
+    nomad_task: str
+
+
+_JWT_PAYLOAD: Final = msgspec.json.Decoder(_JwtPayload)
 
 
 class Claims(NamedTuple):
@@ -44,7 +60,7 @@ class Claims(NamedTuple):
 
 def is_task_token(secret: str) -> bool:
     """Say whether the text has the form of a task's token, valid or not."""
-    return secret.startswith(f"{_FORMAT}.")
+    return secret.startswith((f"{_FORMAT}.", _JWT_START))
 
 
 def task_tokens(node_digest: bytes, allocation: Allocation, job: Job) -> dict[str, str]:
@@ -76,11 +92,11 @@ def is_of_unended_task(state: State, secret: str) -> bool:
 
 
 def _signed_task(state: State, secret: str) -> tuple[Allocation, str] | None:
-    """Return the allocation and task that a token is signed for.
-
-    Only this function and `is_task_token` know the format: tokens of another signer, such
-    as Nomad's JWTs, would be recognised here.
-    """
+    """Return the allocation and task that a token is signed for."""
+    if not secret.isascii():
+        return None
+    if secret.startswith(_JWT_START):
+        return _imported_task(state, secret)
     try:
         _, allocation_id, encoded_task, _ = secret.split(".")
         task = urlsafe_b64decode(encoded_task + "==").decode()
@@ -88,10 +104,25 @@ def _signed_task(state: State, secret: str) -> tuple[Allocation, str] | None:
         return None
     allocation = state.allocations.get(allocation_id)
     node_digest = state.node_secrets.get(allocation.node_key) if allocation else None
-    if allocation is None or not node_digest or not secret.isascii():
+    if allocation is None or not node_digest:
         return None
     is_signed = hmac.compare_digest(secret, _token(node_digest, allocation_id, task))
     return (allocation, task) if is_signed else None
+
+
+def _imported_task(state: State, secret: str) -> tuple[Allocation, str] | None:
+    try:
+        _, payload, _ = secret.split(".")
+        named = _JWT_PAYLOAD.decode(urlsafe_b64decode(payload + "=="))
+    except (ValueError, RecursionError, msgspec.MsgspecError):
+        return None
+    allocation_id, task = named.nomad_allocation_id, named.nomad_task
+    known = state.nomad_task_tokens.get(allocation_id, {}).get(task)
+    if known is None or not hmac.compare_digest(
+        secret.encode(), known.reveal().encode()
+    ):
+        return None
+    return state.allocations[allocation_id], task
 
 
 def _token(node_digest: bytes, allocation_id: str, task: str) -> str:

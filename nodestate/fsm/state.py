@@ -105,6 +105,11 @@ def _check_secret(state: "State", accessor_id: str, _: Secret) -> None:
         raise SnapshotError(f"there is no token {accessor_id}, but its secret")
 
 
+def _check_task_tokens(state: "State", allocation_id: str, _: object) -> None:
+    if allocation_id not in state.allocations:
+        raise SnapshotError(f"there is no allocation {allocation_id}, but its tokens")
+
+
 def _check_deployment(state: "State", id_: str, deployment: Deployment) -> None:
     if deployment.job_key not in state.jobs:
         raise SnapshotError(f"the job of deployment {id_} is missing")
@@ -239,6 +244,11 @@ class State(Tables):
     variable_keys = Sorted(variables)
 
     root_keys = Table[str, RootKey](lambda one: one.key_id, since=5)
+
+    # By allocation and task, the tokens that Nomad signed. Only an import adds any.
+    nomad_task_tokens = Table[str, dict[str, Secret]](
+        since=5, has_index=False, check=_check_task_tokens
+    )
 
     def __init__(self) -> None:
         super().__init__()

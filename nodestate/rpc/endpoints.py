@@ -66,6 +66,7 @@ from nodestate.model.versions import DEPLOYMENTS_VERSION
 from nodestate.rpc.call import RpcCall
 from nodestate.rpc.codec import CALL_BYTES_MAX, LongList, Message, encode
 from nodestate.rpc.connection import TOO_MANY_STREAMS
+from nodestate.secret import Secret
 from nodestate.watch import WatchKey, prefix_key, record_key, table_key
 from nodestate.wire.agent_allocation import for_agent
 from nodestate.wire.nodes import (
@@ -429,6 +430,7 @@ async def get_allocs(call: RpcCall) -> Message:
                 state, _as_reconnect(one) if is_unconfirmed(state, one) else one
             ),
             state.node_secrets.get(one.node_key, b""),
+            state.nomad_task_tokens.get(one.id, {}),
         )
         for one in found
         if one.id in wanted
@@ -436,8 +438,11 @@ async def get_allocs(call: RpcCall) -> Message:
     return {**reply, "Allocs": LongList(len(picked), starmap(_with_tokens, picked))}
 
 
-def _with_tokens(allocation: Allocation, job: Job, node_digest: bytes) -> Message:
+def _with_tokens(
+    allocation: Allocation, job: Job, node_digest: bytes, imported: dict[str, Secret]
+) -> Message:
     tokens = task_tokens(node_digest, allocation, job)
+    tokens |= {task: token.reveal() for task, token in imported.items()}
     return for_agent(allocation, job) | {"SignedIdentities": tokens}
 
 

@@ -1,8 +1,10 @@
 """A state with a record in every table, every field of a node among them."""
 
 from nodestate.fsm import machine
+from nodestate.fsm.state import State
 from nodestate.model.command import Restoring
 from nodestate.model.outcome import IdempotencyKey, Origin, Request
+from nodestate.secret import Secret
 from tests.fsm.acls import acl_commands
 from tests.fsm.deploying import deployment_commands
 from tests.fsm.entries import N1, N2, drain, evaluate, register, registration
@@ -12,7 +14,7 @@ from tests.fsm.work import Working, work
 
 
 def full_state(observer=None):
-    """Return a state made by entries alone, but for jobs and allocations."""
+    """Return a state made by entries alone, but for jobs, allocations and their tokens."""
     log = Working()
     log.state.observers += [observer] if observer else []
     log.put_system_job()
@@ -35,6 +37,8 @@ def full_state(observer=None):
     ]
     for index, (command, key, boot_id) in enumerate(requests, 5000):
         machine.apply(log.state, index, command, _request(index, key, boot_id))
+    tokens = {"web": Secret("eyJ.b.c"), "log": Secret("eyJ.a.c")}
+    log.state.put_at(State.nomad_task_tokens, min(log.state.allocations), tokens)
     log.state.observers.clear()
     return log.state
 

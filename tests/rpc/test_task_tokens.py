@@ -1,12 +1,18 @@
 """The token of a task: who gets it, what it opens, and when it ends."""
 
 import asyncio
+import json
+from base64 import urlsafe_b64encode
 
 import pytest
 
 from nodestate.acl.permissions import Permissions
 from nodestate.acl.policies import VARIABLE_READ, VARIABLE_WRITE, parse_policy
 from nodestate.acl.tasks import Claims, claims_of, task_tokens
+from nodestate.fsm.allocations import evolve_allocation_removed
+from nodestate.fsm.state import State
+from nodestate.model.event import AllocationRemoved
+from nodestate.secret import Secret
 from tests.api.conftest import OTHER_ID
 from tests.api.guarding import DENIED, KINDS, NOT_FOUND, OTHER_SECRET, guard
 
@@ -66,6 +72,37 @@ async def test_a_changed_or_foreign_token_is_void(task):
 
     assert claims_of(state, token) is not None
     assert [claims_of(state, one) for one in forged] == [None] * len(forged)
+
+
+def jwt(allocation_id, task="app", signature="signed"):
+    claims = {"nomad_allocation_id": allocation_id, "nomad_task": task}
+    payload = urlsafe_b64encode(json.dumps(claims).encode()).decode().rstrip("=")
+    return f"eyJhbGciOiJFZERTQSJ9.{payload}.{signature}"
+
+
+async def test_a_task_from_nomad_keeps_its_token_and_no_other_jwt_counts(task):
+    guarded, agent, _ = task
+    state, id_ = guarded.api.replica.state(), guarded.allocation_of("web")
+    (other_id,) = set(state.allocations) - {id_}
+    state.put_at(State.nomad_task_tokens, id_, {"app": Secret(jwt(id_))})
+    await grant(guarded, JobID="web")
+    nested = urlsafe_b64encode(b'{"a":' + b"[" * 9000).decode()
+    forged = [
+        *(jwt(id_, signature=one) for one in ("", "other", "é", "signed.x")),
+        *(jwt(id_, "other"), jwt(other_id), jwt("gone"), jwt(1)),
+        *("eyJ", "eyJ..", "eyJ._w.x", "eyJ.A.x", f"eyJ.{nested}.x"),
+    ]
+
+    assert await token_of(agent, id_) == jwt(id_)
+    assert (await guarded.get("/v1/nodes", jwt(id_))).status == 200
+    assert [claims_of(state, one) for one in forged] == [None] * len(forged)
+    assert jwt(id_) not in repr(await agent.call("Alloc.GetAlloc", AllocID=id_))
+
+    await agent.call("Node.UpdateAlloc", Alloc=[{"ID": id_, "ClientStatus": "failed"}])
+    assert claims_of(state, jwt(id_)) is None
+
+    evolve_allocation_removed(state, AllocationRemoved(state.allocations[id_]))
+    assert state.nomad_task_tokens == {}
 
 
 @pytest.mark.parametrize(
