@@ -7,7 +7,7 @@ from urllib.parse import unquote
 from nodestate.api.call import HttpCall
 from nodestate.api.nodes import (
     WORD_SHOWN_MAX,
-    checked_reason,
+    reason_for,
     unless_changed,
     write_node,
 )
@@ -42,7 +42,7 @@ async def set_hold(call: HttpCall) -> Reply:
     command = SetHold(
         key=call.node_key(),
         owner=_owner(call),
-        reason=checked_reason(sent.reason),
+        reason=reason_for(call, sent.reason),
         until_ns=sent.until.ns,
         drain=None
         if spec is None
@@ -63,6 +63,7 @@ async def release_hold(call: HttpCall) -> Reply:
     command = ReleaseHold(
         key=call.node_key(),
         owner=_owner(call),
+        reason=call.reason,
         cas_index=read_cas(call.query),
         at_ns=call.services.clock.now_ns(),
         seed=call.services.ids.new_seed(),

@@ -183,11 +183,12 @@ async def _list_fields(
 # Writing
 
 
-def checked_reason(reason: str) -> str:
+def reason_for(call: HttpCall, reason: str) -> str:
+    """Return the body's reason, or else the header's; call after `prepare_write`."""
     if len(reason) > REASON_CHARACTERS_MAX:
         expected = f"at most {REASON_CHARACTERS_MAX} (REASON_CHARACTERS_MAX)"
         raise RequestError(misfit_text("Reason", f"{len(reason)} characters", expected))
-    return reason
+    return reason or call.reason
 
 
 async def evaluate_node(call: HttpCall) -> Reply:
@@ -221,7 +222,7 @@ async def purge_node(call: HttpCall) -> Reply:
     await call.prepare_write()
     command = PurgeNodes(
         keys=(call.node_key(),),
-        reason=checked_reason(reason),
+        reason=reason_for(call, reason),
         cas_index=request.read_cas(call.query),
         at_ns=call.services.clock.now_ns(),
         seed=call.services.ids.new_seed(),
@@ -268,7 +269,7 @@ async def drain_node(call: HttpCall) -> Reply:
         mark_eligible=sent.mark_eligible,
         accessor_id=_accessor_text(call),
         meta=sent.meta,
-        reason=checked_reason(sent.reason),
+        reason=reason_for(call, sent.reason),
         cas_index=request.read_cas(call.query),
         at_ns=call.services.clock.now_ns(),
         seed=call.services.ids.new_seed(),
@@ -311,7 +312,7 @@ async def set_eligibility(call: HttpCall) -> Reply:
     command = SetEligibility(
         key=key,
         eligibility=sent.eligibility,
-        reason=checked_reason(sent.reason),
+        reason=reason_for(call, sent.reason),
         cas_index=request.read_cas(call.query),
         at_ns=call.services.clock.now_ns(),
         seed=call.services.ids.new_seed(),

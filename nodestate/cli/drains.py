@@ -9,9 +9,9 @@ from nodestate.cli.node_choice import (
     NodeChoice,
     check_choice,
     choose_nodes,
-    declare_filter,
+    declare_choice,
 )
-from nodestate.cli.previews import lacks, preview_text
+from nodestate.cli.previews import preview_text, warn_of_room
 from nodestate.cli.session import (
     EXIT_OK,
     CommandError,
@@ -22,7 +22,7 @@ from nodestate.cli.session import (
 )
 from nodestate.cli.terminal import bar, columns, counted, go_time, point_in_time
 from nodestate.client import Client, Query
-from nodestate.errors import NodestateError, ResponseError
+from nodestate.errors import NodestateError
 from nodestate.model.node import ELIGIBLE, INELIGIBLE, DrainStrategy, Node
 from nodestate.model.text import format_duration, parse_duration_ns
 from nodestate.wire.nodes import (
@@ -68,25 +68,6 @@ async def _show_preview(client: Client, choice: NodeChoice, spec: DrainSpec) -> 
     if not session.wrote_json(preview):
         what = f"{'Loss' if is_lost else 'Drain'} of {counted(len(names), 'node')}"
         session.console.output(f"{what}\n\n{preview_text(preview, names)}")
-
-
-PREVIEW_WAIT_S: Final = 5.0
-"""How long a drain is put off for the sake of a warning."""
-
-
-async def _warn_of_room(client: Client, choice: NodeChoice, spec: DrainSpec) -> None:
-    """Warn of work that would find no room; without a preview the drain goes on."""
-    lines = ["Whether other nodes have room is not known: the server gave no preview"]
-    try:
-        async with asyncio.timeout(PREVIEW_WAIT_S):
-            preview = await client.nodes.preview([one.id for one in choice.nodes], spec)
-        lines = list(lacks(preview))
-    except (NodestateError, TimeoutError) as error:
-        # Nomad's servers lack the endpoint, and an agent's secret may drain but not ask.
-        if isinstance(error, ResponseError) and error.status in {403, 404, 405}:
-            return
-    for line in lines:
-        choice.session.console.error(f"Warning: {line}")
 
 
 def _spec_text(spec: DrainSpec, view: DrainShown) -> str:
@@ -339,7 +320,7 @@ def _declare(flags: Flags) -> None:
     flags.switch("monitor", "watch the drain under way, and change nothing")
     flags.switch("plan", "show what a drain would do now, and change nothing")
     flags.switch("lost", "with -plan: show what the loss of the nodes would do")
-    declare_filter(flags)
+    declare_choice(flags)
     flags.value(
         "deadline", "<duration>", "stop what is left after this long (default 1h)"
     )
@@ -379,7 +360,7 @@ async def _drain(session: Session) -> int:
                 await monitor_only(session, client, found.value, found.index)
         else:
             if args.enable:
-                await _warn_of_room(client, choice, spec)
+                await warn_of_room(client, choice, spec)
             verb = "disable" if args.disable else "enable"
             code = choice.confirm(f"{verb} drain mode for", "Canceling drain toggle")
             if code is not None:
@@ -409,6 +390,7 @@ async def _toggle(client: Client, choice: NodeChoice, spec: DrainSpec | None) ->
             mark_eligible=not args.keep_ineligible,
             meta=_meta(session, node),
             reason=reason,
+            cas=args.cas,
         ),
         "" if is_monitored else done,
     )

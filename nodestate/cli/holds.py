@@ -1,15 +1,32 @@
 """`node hold add`, `release` and `list`: who keeps a node closed, why, and until when."""
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
-from nodestate.cli.lookup import find_node, one_node_id
-from nodestate.cli.session import CommandError, Flags, Session, command, failing
+from msgspec.structs import replace
+
+from nodestate.cli.node_choice import (
+    NODES_OR_FILTER,
+    NodeChoice,
+    check_choice,
+    choose_nodes,
+    declare_choice,
+)
+from nodestate.cli.previews import warn_of_room
+from nodestate.cli.session import (
+    EXIT_OK,
+    CommandError,
+    Flags,
+    Session,
+    command,
+    failing,
+)
 from nodestate.cli.terminal import columns, point_in_time, short_id, yes_no
+from nodestate.client import Client
 from nodestate.model.holds import ELIGIBILITY, hold_of, hold_text
 from nodestate.model.node import ELIGIBLE, Hold, Node
 from nodestate.model.text import NO_TIME, Timestamp, parse_duration_ns, parse_rfc3339
-from nodestate.wire.nodes import DrainSpec
+from nodestate.wire.nodes import DrainSpec, NodeWritten
 
 _HEADER: Final = ("Owner", "Since", "Until", "Draining", "Token", "Reason")
 
@@ -45,7 +62,8 @@ def duration_ns(session: Session, flag: str) -> int:
 
 def _declare_owner(flags: Flags) -> None:
     flags.value("owner", "<name>", "whose hold it is; else USER")
-    flags.value("cas", "<index>", "only if the node has this ModifyIndex", kind=int)
+    declare_choice(flags)
+    flags.switch("yes", "with -filter: do not ask whether the right nodes were found")
 
 
 def _owner(session: Session) -> str:
@@ -67,14 +85,15 @@ def _declare_add(flags: Flags) -> None:
 
 @command(
     "node hold add",
-    "Keep a node closed, or change your hold on it.",
+    "Keep nodes closed, or change your hold on them.",
     "nodestate node hold add -owner oncall -for 2h -m 'packet loss' web1",
-    arguments="<node>",
+    arguments="<node>...",
     shows_json=True,
     flags=_declare_add,
 )
-async def _add(session: Session) -> None:
+async def _add(session: Session) -> int:
     args, doing = session.args, "Error holding node"
+    check_choice(session, NODES_OR_FILTER)
     owner, until, drain = _owner(session), _until(session), None
     if args.drain:
         deadline_ns = duration_ns(session, "deadline")
@@ -82,9 +101,14 @@ async def _add(session: Session) -> None:
     elif args.deadline or args.ignore_system:
         raise session.refuse("-deadline and -ignore-system need -drain")
     async with session.client() as client:
-        node = (await find_node(client, one_node_id(session), doing=doing)).value
-        with failing(doing):
-            written = await client.nodes.hold(
+        choice = await choose_nodes(session, client, doing)
+        if args.filter:
+            code = choice.confirm("hold", "Canceling hold")
+            if code is not None:
+                return code
+
+        def hold(node: Node, drain: DrainSpec | None) -> Awaitable[NodeWritten]:
+            return client.nodes.hold(
                 node.id,
                 owner,
                 reason=args.m or "",
@@ -92,9 +116,35 @@ async def _add(session: Session) -> None:
                 drain=drain,
                 cas=args.cas,
             )
-            node = await client.nodes.read(node.id)
-    if not session.wrote_json(written):
-        session.console.output(_standing(node))
+
+        if drain is not None:
+            await warn_of_room(client, choice, drain)
+        if drain is not None and len(choice.nodes) > 1:
+            # Or the work of the first node would move to the last, and then move again.
+            for node in choice.nodes:
+                if node.scheduling_eligibility == ELIGIBLE:
+                    with failing(f'Error closing node "{node.id}" before the drains'):
+                        await hold(node, None)
+        await _write(client, choice, doing, lambda node: hold(node, drain))
+    return EXIT_OK
+
+
+async def _write(
+    client: Client,
+    choice: NodeChoice,
+    doing: str,
+    write: Callable[[Node], Awaitable[NodeWritten]],
+) -> None:
+    """Write to each node, and say who holds it then."""
+    session = choice.session
+
+    async def write_and_tell(node: Node) -> NodeWritten:
+        written = await write(node)
+        if not session.args.json:
+            session.console.output(_standing(await client.nodes.read(node.id)))
+        return written
+
+    await choice.write(doing, write_and_tell, "")
 
 
 def _until(session: Session) -> Timestamp:
@@ -109,27 +159,44 @@ def _until(session: Session) -> Timestamp:
         raise session.refuse(f"Failed to parse -until: {error}") from error
 
 
+def _declare_release(flags: Flags) -> None:
+    _declare_owner(flags)
+    flags.value("m", "<text>", "why, kept in the node's events")
+
+
 @command(
     "node hold release",
-    "Release a hold; the node opens when the last one goes.",
+    "Release a hold; a node opens when its last one goes.",
     "nodestate node hold release -owner oncall web1",
-    arguments="<node>",
+    arguments="<node>...",
     shows_json=True,
-    flags=_declare_owner,
+    flags=_declare_release,
 )
-async def _release(session: Session) -> None:
-    owner, doing = _owner(session), "Error releasing hold"
+async def _release(session: Session) -> int:
+    args, owner, doing = session.args, _owner(session), "Error releasing hold"
+    check_choice(session, NODES_OR_FILTER)
     async with session.client() as client:
-        node = (await find_node(client, one_node_id(session), doing=doing)).value
-        if hold_of(node, owner) is None:
-            raise CommandError(f"{owner} has no hold. {_standing(node)}")
-        with failing(doing):
-            written = await client.nodes.release_hold(
-                node.id, owner, cas=session.args.cas
-            )
-            node = await client.nodes.read(node.id)
-    if not session.wrote_json(written):
-        session.console.output(_standing(node))
+        choice = await choose_nodes(session, client, doing)
+        held = [one for one in choice.reads if hold_of(one.value, owner)]
+        if args.filter and not held:
+            raise CommandError(f"{owner} has no hold on a node that matches the filter")
+        for node in () if args.filter else choice.nodes:
+            if hold_of(node, owner) is None:
+                raise CommandError(f"{owner} has no hold. {_standing(node)}")
+        choice = replace(choice, reads=held)
+        if args.filter:
+            code = choice.confirm("release", "Canceling release")
+            if code is not None:
+                return code
+        await _write(
+            client,
+            choice,
+            doing,
+            lambda node: client.nodes.release_hold(
+                node.id, owner, reason=args.m or "", cas=args.cas
+            ),
+        )
+    return EXIT_OK
 
 
 def _standing(node: Node) -> str:

@@ -1,6 +1,7 @@
 """The nodes that a command acts on: one, several, or those that match `-filter`."""
 
 from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
 
 import msgspec
 
@@ -18,9 +19,12 @@ from nodestate.model.encoding import encode_json
 from nodestate.model.node import Node
 from nodestate.wire.nodes import NodeWritten
 
+NODES_OR_FILTER: Final = "This command takes one or more nodes, or -filter"
 
-def declare_filter(flags: Flags) -> None:
+
+def declare_choice(flags: Flags) -> None:
     flags.value("filter", "<expression>", "all nodes that match, in place of <node>")
+    flags.value("cas", "<index>", "only if the node has this ModifyIndex", kind=int)
 
 
 def check_choice(session: Session, missing: str) -> None:
@@ -31,6 +35,8 @@ def check_choice(session: Session, missing: str) -> None:
         raise session.refuse("-filter cannot be combined with naming a node")
     if not args.filter and bool(args.arguments) == is_self:
         raise session.refuse(missing)
+    if args.cas is not None and (args.filter or len(args.arguments) > 1):
+        raise session.refuse("-cas is the index of one node: name only that node")
 
 
 class NodeChoice(msgspec.Struct, frozen=True):

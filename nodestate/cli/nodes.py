@@ -13,7 +13,12 @@ from nodestate.cli.lookup import (
     newest_first,
     one_node_id,
 )
-from nodestate.cli.node_choice import check_choice, choose_nodes, declare_filter
+from nodestate.cli.node_choice import (
+    NODES_OR_FILTER,
+    check_choice,
+    choose_nodes,
+    declare_choice,
+)
 from nodestate.cli.session import (
     CommandError,
     Flags,
@@ -535,7 +540,7 @@ def _declare_eligibility(flags: Flags) -> None:
     flags.switch("enable", "let new allocations be placed on the node")
     flags.switch("disable", "let none be placed; those that run stay")
     flags.value("m", "<text>", "why, kept in the node's events")
-    declare_filter(flags)
+    declare_choice(flags)
     flags.switch("yes", "with -filter: do not ask whether the right nodes were found")
     flags.switch("self", "the node of the agent that is asked")
     flags.switch("json", "write the server's answer")
@@ -565,7 +570,7 @@ async def _set_eligibility(session: Session) -> int:
         await choice.write(
             doing,
             lambda node: client.nodes.set_eligibility(
-                node.id, eligibility, reason=args.m or ""
+                node.id, eligibility, reason=args.m or "", cas=args.cas
             ),
             f"scheduling eligibility set: {eligibility} for scheduling",
         )
@@ -594,7 +599,7 @@ async def _evaluate(session: Session) -> None:
 
 def _declare_purge(flags: Flags) -> None:
     flags.value("m", "<text>", "why, shown in the event stream")
-    declare_filter(flags)
+    declare_choice(flags)
     flags.switch("yes", "do not ask whether the right nodes were found")
     flags.switch("json", "write the server's answer")
 
@@ -608,7 +613,7 @@ def _declare_purge(flags: Flags) -> None:
 )
 async def _purge(session: Session) -> int:
     doing = "Error purging node"
-    check_choice(session, "This command takes one or more nodes, or -filter")
+    check_choice(session, NODES_OR_FILTER)
     reason = session.args.m or ""
     async with session.client() as client:
         choice = await choose_nodes(session, client, doing)
@@ -616,7 +621,11 @@ async def _purge(session: Session) -> int:
         if code is not None:
             return code
         await choice.write(
-            doing, lambda node: client.nodes.purge(node.id, reason=reason), "purged"
+            doing,
+            lambda node: client.nodes.purge(
+                node.id, reason=reason, cas=session.args.cas
+            ),
+            "purged",
         )
     return 0
 

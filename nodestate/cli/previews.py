@@ -1,11 +1,15 @@
 """A preview as text: where each allocation would go, and which would find no room."""
 
+import asyncio
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from typing import Final
 
+from nodestate.cli.node_choice import NodeChoice
 from nodestate.cli.terminal import columns, counted, short_id
-from nodestate.wire.nodes import PreviewShown, ProspectShown
+from nodestate.client import Client
+from nodestate.errors import NodestateError, ResponseError
+from nodestate.wire.nodes import DrainSpec, PreviewShown, ProspectShown
 
 ROWS_MAX: Final = 50
 _NO_ROOM: Final = "no_room"
@@ -66,3 +70,22 @@ def lacks(preview: PreviewShown) -> Iterator[str]:
             "The preview reached its limit of work, and says nothing of "
             f"{counted(unknown, 'allocation')}"
         )
+
+
+PREVIEW_WAIT_S: Final = 5.0
+"""How long a drain is put off for the sake of a warning."""
+
+
+async def warn_of_room(client: Client, choice: NodeChoice, spec: DrainSpec) -> None:
+    """Warn of work that would find no room; without a preview the drain goes on."""
+    lines = ["Whether other nodes have room is not known: the server gave no preview"]
+    try:
+        async with asyncio.timeout(PREVIEW_WAIT_S):
+            preview = await client.nodes.preview([one.id for one in choice.nodes], spec)
+        lines = list(lacks(preview))
+    except (NodestateError, TimeoutError) as error:
+        # Nomad's servers lack the endpoint, and an agent's secret may drain but not ask.
+        if isinstance(error, ResponseError) and error.status in {403, 404, 405}:
+            return
+    for line in lines:
+        choice.session.console.error(f"Warning: {line}")

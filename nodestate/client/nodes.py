@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, TypeVar, Unpack
+from urllib.parse import quote
 
 import aiohttp
 
@@ -131,6 +132,7 @@ class Nodes(Part):
         *,
         filter: str = "",  # noqa: A002  the API's word
         lost: bool = False,
+        query: Query = NOW,
     ) -> PreviewShown:
         """Say where the work of nodes would go if all were drained, or `lost`, at once."""
         body = PreviewSent(
@@ -138,7 +140,11 @@ class Nodes(Part):
         )
         path = path_of("nodes", "preview")
         reply = await self._calls.change(
-            path, body, repeat=Repeat.HARMLESS, timeout_s=PREVIEW_TIMEOUT_S
+            path,
+            body,
+            parameters=query.parameters(),
+            repeat=Repeat.HARMLESS,
+            timeout_s=PREVIEW_TIMEOUT_S,
         )
         return reply.decoded(PreviewShown)
 
@@ -178,12 +184,14 @@ class Nodes(Part):
         node_id: str,
         owner: str,
         *,
+        reason: str = "",
         cas: int | None = None,
         idempotency_key: str = "",
     ) -> NodeWritten:
         """Remove an owner's hold, if it has one; the node opens when the last one goes."""
         path = path_of("node", node_id, "hold", owner)
-        return await self._change("DELETE", path, None, cas, idempotency_key)
+        why = {"X-Nodestate-Reason": quote(reason, errors="replace")} if reason else {}
+        return await self._change("DELETE", path, None, cas, idempotency_key, why)
 
     async def evaluate(self, node_id: str, *, idempotency_key: str = "") -> NodeWritten:
         """Create evaluations for the jobs that concern a node."""
@@ -204,7 +212,13 @@ class Nodes(Part):
         return await self._change("POST", path, body, cas, idempotency_key)
 
     async def _change(
-        self, method: str, path: str, body: object, cas: int | None, key: str
+        self,
+        method: str,
+        path: str,
+        body: object,
+        cas: int | None,
+        key: str,
+        headers: Mapping[str, str] | None = None,
     ) -> NodeWritten:
         """Send a write; `NodeChangedError` if `cas` is not the node's `ModifyIndex`."""
         reply = await self._calls.change(
@@ -212,6 +226,7 @@ class Nodes(Part):
             body,
             method=method,
             parameters={} if cas is None else {"cas": str(cas)},
+            headers=headers,
             key=key,
             answers=frozenset({200} if cas is None else {200, 409}),
         )

@@ -36,6 +36,7 @@ from nodestate.model.holds import (
     hold_of,
     joint_drain,
     placed_holds,
+    with_hold,
     with_holds,
 )
 from nodestate.model.node import (
@@ -54,6 +55,7 @@ PLACED: Final = "Node hold placed"
 CHANGED: Final = "Node hold updated"
 RELEASED: Final = "Node hold released"
 ENDED: Final = "Node hold ended"
+_OF_HOLDS: Final = frozenset({PLACED, CHANGED, RELEASED, ENDED})
 _CLOSINGS: Final = frozenset(
     {MARKED_INELIGIBLE, HELD_OFF, drains.STARTED, drains.CHANGED}
 )
@@ -82,6 +84,10 @@ def decide_set_hold(
         hold = replace(hold, since=known.since, ready_index=known.ready_index)
     if hold == known:
         return []
+    if known is not None and replace(hold, meta=known.meta) == known:
+        # A tool's notes would push all else out of the node's ten events.
+        noted = replace(with_hold(node, hold), modify_index=index)
+        return [NodeEligibilityUpdated(command.key, noted, previous=availability(node))]
     others = [one for one in _holders(node) if one.owner != hold.owner]
     message = PLACED if known is None else CHANGED
     details = _details(state, command, hold) | _until(hold)
@@ -117,7 +123,13 @@ def _holders(node: Node) -> Sequence[Hold]:
     """Return all who keep the node closed, also where only its eligibility says so."""
     if node.holds or node.scheduling_eligibility == ELIGIBLE:
         return node.holds or ()
-    closings = (one for one in reversed(node.events) if one.message in _CLOSINGS)
+    # The drain of an earlier hold is not why the node is closed.
+    of_holds = {one.create_index for one in node.events if one.message in _OF_HOLDS}
+    closings = (
+        one
+        for one in reversed(node.events)
+        if one.message in _CLOSINGS and one.create_index not in of_holds
+    )
     closing = next(closings, NodeEvent())
     details = closing.details or {}
     closed = Hold(

@@ -5,6 +5,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from nodestate.fsm.allocations import is_seen_node_gone
+from nodestate.fsm.machine import check
 from nodestate.model.command import (
     CompletedDrain,
     EndHolds,
@@ -130,6 +131,24 @@ def test_eligibility_keeps_its_reason_and_can_be_released_under_a_hold():
     assert is_open(log)
 
 
+def test_eligibility_keeps_its_reason_past_the_drain_of_an_earlier_hold():
+    closing = replace(eligibility("ineligible"), reason="scale in")
+
+    log = log_of(closing, hold(deadline=0), release(), hold())
+
+    assert log.node().holds[0].reason == "scale in"
+
+
+def test_a_change_of_meta_alone_moves_the_index_and_adds_no_node_event():
+    log = log_of(hold(deadline=0))
+    before = log.node()
+
+    log.accept(hold(deadline=0, meta={"step": "2"}, at_ns=START_NS + 1))
+
+    holds = (replace(before.holds[0], meta={"step": "2"}),)
+    assert log.node() == replace(before, holds=holds, modify_index=log.index)
+
+
 def test_the_earliest_deadline_counts_for_as_long_as_its_hold_is_there():
     log = log_of(
         hold("a", deadline=0, ignores=True),
@@ -232,3 +251,14 @@ def test_cas_takes_only_the_index_that_the_node_has(write):
     for wrong in (0, index - 1, index + 1):
         assert log.refuse(replace(write, cas_index=wrong)).reason == NODE_CHANGED
     log.accept(replace(write, cas_index=index))
+
+
+@pytest.mark.parametrize(
+    "write", [eligibility("ineligible"), drain(), purge(), hold(), release()]
+)
+def test_no_hold_and_no_cas_enters_the_log_while_an_old_server_is_left(write):
+    log = Log(RaiseVersion(at_ns=START_NS, version=4), register())
+    guarded = replace(write, cas_index=log.node().modify_index)
+
+    assert check(log.state, guarded).reason == NOT_YET
+    assert (check(log.state, write) is None) == (write.since < 5)

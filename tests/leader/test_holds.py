@@ -1,16 +1,30 @@
 """The leader ends a hold when its time has come, and writes nothing before or after."""
 
+import pytest
+
+from nodestate.config.settings import ServerConfig
+from nodestate.errors import OutcomeUnknownError
 from nodestate.leader.holds import IDLE_S_MAX
 from nodestate.model.command import EndHolds, RaiseVersion, SetHold
+from nodestate.model.node import NodeStatus
 from tests.build import SECOND_NS
-from tests.leader.worlds import Clients, key_of
+from tests.leader.worlds import Clients, World, key_of
+
+
+@pytest.fixture
+def world():
+    return World(config=ServerConfig(gc_interval_s=1, gc_nodes_after_s=2))
+
+
+def hold_for(world, seconds, status=NodeStatus.READY):
+    world.register(1, status=status)
+    world.replica.apply(RaiseVersion(at_ns=1, version=5))
+    until_ns = world.clock.now_ns() + seconds * SECOND_NS
+    Clients(world).do(SetHold, key=key_of(1), owner="oncall", until_ns=until_ns)
 
 
 async def test_a_hold_ends_on_time(world, services):
-    world.register(1)
-    world.replica.apply(RaiseVersion(at_ns=1, version=5))
-    until_ns = world.clock.now_ns() + 5 * SECOND_NS
-    Clients(world).do(SetHold, key=key_of(1), owner="oncall", until_ns=until_ns)
+    hold_for(world, 5)
 
     await world.clock.step(4.9)
     assert world.node(1).holds
@@ -18,4 +32,47 @@ async def test_a_hold_ends_on_time(world, services):
     assert world.node(1).scheduling_eligibility == "eligible"
 
     await world.clock.step(2 * IDLE_S_MAX)
-    assert sum(type(one) is EndHolds for one in world.proposer.commands) == 1
+    assert len(world.proposed(EndHolds)) == 1
+
+
+async def test_the_next_leader_ends_what_came_due_without_one(world, services):
+    hold_for(world, 5)
+    await world.clock.step(1)
+    world.leadership.lose(None)
+    await world.clock.step(9)
+    assert world.node(1).holds
+
+    world.leadership.gain()
+    await world.clock.step(0.1)
+
+    assert world.node(1).scheduling_eligibility == "eligible"
+
+
+async def test_an_end_that_was_lost_is_proposed_again(world, services):
+    hold_for(world, 5)
+    await world.clock.step(4.9)
+    world.proposer.errors.append(OutcomeUnknownError("lost"))
+
+    await world.clock.step(2)
+
+    assert (world.proposer.errors, bool(world.node(1).holds)) == ([], False)
+
+
+async def test_a_clock_that_jumps_ahead_ends_no_hold(world, services):
+    hold_for(world, 3600)
+    await world.clock.step(1)
+
+    world.clock.suspend(7200)
+    world.register(2)
+    await world.clock.step(1)
+
+    assert world.node(1).holds
+
+
+async def test_a_node_that_is_down_is_collected_only_after_its_hold(world, services):
+    hold_for(world, 10, NodeStatus.DOWN)
+
+    await world.clock.step(9.9)
+    assert world.node(1).holds
+    await world.clock.step(4)
+    assert world.replica.state().nodes == {}

@@ -211,6 +211,24 @@ async def test_an_agent_begins_a_drain_and_ends_none(served):
     assert (await agent.call("Node.GetNode"))["Node"]["DrainStrategy"]["Deadline"] == 5
 
 
+async def test_an_agent_that_drains_itself_and_restarts_keeps_the_nodes_holds(served):
+    agent = await served.join(Status="ready")
+    await served.api.put(f"/v1/node/{NODE_ID}/hold/oncall")
+
+    async def ready_indexes():
+        holds = (await served.api.read())["Holds"]
+        return {one["Owner"]: one["ReadyIndex"] for one in holds}
+
+    await agent.call("Node.UpdateDrain", DrainStrategy={"Deadline": 5})
+    await served.join(Status="ready", Meta={"new": "fingerprint"})
+    assert await ready_indexes() == {"agent": 0, "oncall": 0}
+
+    agent = await served.join(Status="initializing", SchedulingEligibility="eligible")
+    assert (await ready_indexes())["oncall"] == agent.registered["NodeModifyIndex"]
+    shown = (await agent.call("Node.GetNode"))["Node"]
+    assert (shown["Status"], shown["SchedulingEligibility"]) == ("ready", "ineligible")
+
+
 async def test_whatever_fails_is_answered(served, monkeypatch):
     monkeypatch.setitem(ENDPOINTS, "Node.GetNode", lambda _: 1 / 0)
     agent = await served.join()

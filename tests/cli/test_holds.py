@@ -1,0 +1,96 @@
+"""`node hold`, and `-cas` on the writes of a node, against the real API."""
+
+import asyncio
+
+import pytest
+
+from tests.api.conftest import NODE_ID, OTHER_ID, running_api
+from tests.cli.conftest import cells, run_command
+
+
+@pytest.fixture
+async def api():
+    async with running_api() as running:
+        await running.register(Name="web1")
+        await running.register(OTHER_ID, Name="web2")
+        yield running
+
+
+@pytest.fixture
+def run(api):
+    async def run_it(line, *words, **options):
+        environment = {"NODESTATE_ADDR": f"127.0.0.1:{api.port}", "USER": "ann"}
+        return await asyncio.to_thread(
+            run_command, [*line.split(), *words], environment=environment, **options
+        )
+
+    return run_it
+
+
+async def owners(api):
+    nodes = [await api.read(id_) for id_ in (NODE_ID, OTHER_ID)]
+    return [[one["Owner"] for one in node.get("Holds", ())] for node in nodes]
+
+
+async def test_status_says_who_holds_a_node_why_and_until_when(run):
+    added = await run("node hold add -for 2h web1 -m", "packet loss")
+    await run("node hold add -owner ci web1")
+
+    assert added.out == (
+        f'Node "{NODE_ID}" is held by ann until 2023-11-15T00:13:20Z (packet loss)\n'
+    )
+    row = "ann|2023-11-14T22:13:20Z|2023-11-15T00:13:20Z|false|<none>|packet loss"
+    assert row in cells((await run("node status web1")).out)
+    assert f"{NODE_ID[:8]}|web1|{row}" in cells((await run("node hold list")).out)
+    assert "ann,ci" in (await run("node status")).out
+    assert "held by ann until" in (await run("node eligibility -enable web1")).err
+
+
+async def test_a_release_keeps_its_reason_and_says_what_is_left(api, run):
+    await run("node eligibility -disable web1")
+    await run("node hold add web1 web2")
+
+    ran = await run("node hold release web1 web2 -m", "câble mended")
+
+    assert "is closed without a hold" in ran.out
+    assert f'"{OTHER_ID}" is open' in ran.out
+    assert (await api.read())["Events"][-1]["Details"]["reason"] == "câble mended"
+
+
+async def test_a_release_needs_a_hold_on_each_node_that_is_named(api, run):
+    await run("node hold add web1")
+
+    assert "ann has no hold" in (await run("node hold release web1 web2")).err
+    assert await owners(api) == [["ann"], []]
+    ran = await run("node hold release -filter", "Name != x", typed="y\n")
+    assert "release 1 node?" in ran.out
+    assert await owners(api) == [[], []]
+
+
+async def test_all_nodes_are_closed_before_a_hold_drains_one(api, run):
+    await run("node hold add -drain -yes -filter", "Name != x")
+
+    drains = [one.drain is not None for one in api.proposer.commands[-4:]]
+    assert drains == [False, False, True, True]
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "node eligibility -disable",
+        "node drain -enable -detach -yes",
+        "node purge -yes",
+        "node hold add",
+    ],
+)
+async def test_cas_guards_the_write_of_one_node(api, run, line):
+    before = await api.read()
+    index = before["ModifyIndex"]
+
+    late = await run(f"{line} -cas {index - 1} web1")
+    several = await run(f"{line} -cas {index} web1 web2")
+
+    assert (late.code, several.code) == (1, 1)
+    assert f"the node has ModifyIndex {index}" in late.err
+    assert await api.read() == before
+    assert (await run(f"{line} -cas {index} web1")).code == 0
