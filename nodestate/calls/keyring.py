@@ -208,8 +208,8 @@ class Keyring:
     def _keep(self, lines: bytes) -> None:
         """Make memory and file both have their own keys, the other's, and these."""
         content = self._disk.read_file(KEYRING_FILE) or b""
-        stored = _ciphers_in(content)
-        ciphers = stored | self._ciphers | _ciphers_in(lines)
+        stored = ciphers_in(content)
+        ciphers = stored | self._ciphers | ciphers_in(lines)
         if added := [one.line for id_, one in ciphers.items() if id_ not in stored]:
             # What is no key stays too: it may be a key with a typing error.
             kept = [line + b"\n" for line in content.splitlines()]
@@ -220,7 +220,7 @@ class Keyring:
         return b"".join(one.line for one in self._ciphers.values())
 
 
-def _ciphers_in(content: bytes) -> dict[str, Cipher]:
+def ciphers_in(content: bytes) -> dict[str, Cipher]:
     """Return the keys among the words of a text, by id."""
     ciphers = []
     for word in content.split():

@@ -64,6 +64,7 @@ MODULES: Final = {
     "monitor": "operator",
     "system": "operator",
     "operator": "operator",
+    "operator import": "importing",
     "tls": "tls",
     "simulate-agents": "simulate_agents",
     "ui": "page",

@@ -64,11 +64,11 @@ def _policy(job: Job, scaling: Scaling) -> Scaling:
 def decide_policies(state: State, known: Job | None, job: Job | None) -> list[Event]:
     """Return the changes of policies when `job` replaces `known`; `None` is no job."""
     stored = state.scaling_policies
-    wanted = _policies_of(job)
+    wanted = policies_of(job)
     return [
         *(
             ScalingPolicyRemoved(stored[id_])
-            for id_ in _policies_of(known)
+            for id_ in policies_of(known)
             if id_ in stored and id_ not in wanted
         ),
         *(
@@ -79,7 +79,7 @@ def decide_policies(state: State, known: Job | None, job: Job | None) -> list[Ev
     ]
 
 
-def _policies_of(job: Job | None) -> dict[str, Scaling]:
+def policies_of(job: Job | None) -> dict[str, Scaling]:
     if job is None:
         return {}
     blocks = (group.scaling for group in job.task_groups)

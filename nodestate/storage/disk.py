@@ -72,7 +72,7 @@ class SystemDisk:
                 ) from error
             self._lock = lock
             _close_to_others(self._path)
-            _sync_directory(self._path)
+            sync_directory(self._path)
             for leftover in self._path.glob(f"*{UNFINISHED_SUFFIX}"):
                 leftover.unlink()
 
@@ -130,7 +130,7 @@ class SystemDisk:
         path = self._path_of(name)
         with _as_journal_error("remove", path):
             path.unlink(missing_ok=True)
-            _sync_directory(self._path)
+            sync_directory(self._path)
 
     async def discard_file(self, name: str) -> None:
         """Remove a file without blocking the event loop: a whole segment takes long."""
@@ -357,7 +357,7 @@ class StagedSystemFile:
         with self._working() as descriptor:
             sync_all(descriptor)
             self._unfinished.replace(self._path)
-            _sync_directory(self._path.parent)
+            sync_directory(self._path.parent)
         self._close()
 
     def _abandon(self) -> None:
@@ -440,7 +440,7 @@ def _create_unfinished(unfinished: Path) -> int:
 
 def _finish(path: Path) -> None:
     _unfinished(path).replace(path)
-    _sync_directory(path.parent)
+    sync_directory(path.parent)
 
 
 def _allocate(path: Path, bytes_allocated: int) -> int:
@@ -496,7 +496,7 @@ def _write_all(descriptor: int, data: bytes, offset: int) -> None:
         offset += written
 
 
-def _sync_directory(path: Path) -> None:
+def sync_directory(path: Path) -> None:
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         sync_all(descriptor)

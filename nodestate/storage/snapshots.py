@@ -48,7 +48,7 @@ OWN_FRAME_BYTES_MAX: Final = 2 << 30
 size, and a server that cannot read its snapshot does not start."""
 HEADER_BYTES_MAX: Final = 1 << 20
 
-_MAGIC: Final = b"nodesnap"
+MAGIC: Final = b"nodesnap"
 _PREAMBLE: Final = struct.Struct("<8sIII")
 _FRAME: Final = struct.Struct("<II")
 _END: Final = struct.Struct("<IQQ")
@@ -97,7 +97,7 @@ def encode_opening(meta: SnapshotMeta) -> bytes:
     """Return the preamble and the header."""
     header = MSGPACK.encode(meta)
     assert len(header) <= HEADER_BYTES_MAX
-    return _PREAMBLE.pack(_MAGIC, FORMAT, len(header), crc32(header)) + header
+    return _PREAMBLE.pack(MAGIC, FORMAT, len(header), crc32(header)) + header
 
 
 def decode_opening(content: bytes) -> SnapshotMeta:
@@ -244,7 +244,7 @@ def decode_frame(payload: bytes, *, bytes_max: int = FRAME_BYTES_MAX) -> list[by
 def _check_preamble(content: bytes | bytearray) -> int:
     """Return the length of the header."""
     magic, version, length, _ = _PREAMBLE.unpack_from(content)
-    if magic != _MAGIC:
+    if magic != MAGIC:
         raise SnapshotError("it does not begin as a snapshot does")
     if version > FORMAT:
         raise SnapshotError(f"{NEWER}: it has format {version}, known is {FORMAT}")
@@ -638,7 +638,7 @@ class DiskUpload:
         """Return what was uploaded; `RequestError` if it cannot be restored."""
         with _naming_upload():
             meta = self._scanner.finish()
-            misfit = _find_misfit(self._loader.finish())
+            misfit = find_misfit(self._loader.finish())
             if misfit:
                 raise SnapshotError(misfit)
         return UploadedSnapshot(
@@ -676,7 +676,7 @@ class DiskUpload:
         return pieces
 
 
-def _find_misfit(state: State) -> str:
+def find_misfit(state: State) -> str:
     """Return why a state cannot be restored though it can be read, or ""."""
     if not state.node_secrets.keys() <= state.nodes.keys():
         return "it has the secret of a node that it does not have"

@@ -26,8 +26,8 @@ from nodestate.storage.snapshots import (
     SnapshotEncoder,
     SnapshotMeta,
     SnapshotStore,
-    _find_misfit,
     decode_frame,
+    find_misfit,
     release,
     snapshot_name,
 )
@@ -655,11 +655,11 @@ async def test_a_state_that_no_server_could_go_on_from_is_refused(state, misfit)
 def test_a_secret_without_its_node_is_noticed():
     """No server writes such a file, and none could read what it would make of it."""
     state = full_state()
-    assert _find_misfit(state) == ""
+    assert find_misfit(state) == ""
 
     state.node_secrets[NodeKey("f" * 32)] = bytes(32)
 
-    assert "the secret of a node" in _find_misfit(state)
+    assert "the secret of a node" in find_misfit(state)
 
 
 @pytest.mark.slow

@@ -119,7 +119,7 @@ def test_a_power_cut_undoes_names_until_the_directory_is_synced(
 ):
     data.replace_file("old", b"before")
     data.replace_file("gone", b"still here")
-    monkeypatch.setattr(disk, "_sync_directory", lambda _: None)
+    monkeypatch.setattr(disk, "sync_directory", lambda _: None)
     data.replace_file("old", b"after")
     data.replace_file("new", b"never was")
     data.remove_file("gone")

@@ -1,0 +1,157 @@
+"""`operator import`: found a new cluster on a snapshot of Nomad or of nodestate."""
+
+import asyncio
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from nodestate.cli.session import (
+    CommandError,
+    Flags,
+    Session,
+    as_json,
+    command,
+    failing,
+)
+from nodestate.cli.terminal import Console, bar, columns, counted, short_id
+from nodestate.config.settings import ServerConfig
+from nodestate.config.sources import load_config
+from nodestate.model.encoding import encode_json
+
+if TYPE_CHECKING:
+    from nodestate.takeover.report import Finding, Report
+
+ROWS_MAX: Final = 20
+NAMES_MAX: Final = 3
+"""How many rows of a list, and names in a row, are shown without `-json`."""
+
+
+def _declare(flags: Flags) -> None:
+    flags.value("config", "<file>", "the settings of the server whose name sorts first")
+    flags.value(
+        "keystore",
+        "<path>",
+        "what opens the variables: Nomad's keystore, or nodestate's file 'keyring'",
+    )
+    flags.switch("check", "only say what would come along, and what would not")
+    flags.switch("force", "import although something is lost or at risk")
+    flags.switch("json", "write the whole report as JSON")
+
+
+@command(
+    "operator import",
+    "Write a new cluster's data directory from a snapshot of Nomad or nodestate.",
+    "nodestate operator import -config server1.toml -check backup.snap",
+    asks_server=False,
+    arguments="<file>",
+    flags=_declare,
+)
+def _import(session: Session) -> None:
+    # Imported late: help and completion do not need the server's storage.
+    from nodestate.takeover import reading, report as reports, seeding  # noqa: PLC0415
+
+    args, console = session.args, session.console
+    path = Path(session.one_argument("file"))
+    if not (args.config or args.check):
+        raise session.refuse("-config names the server whose data directory is written")
+    config = None
+    with failing("Error in configuration"):
+        if args.config:
+            config = load_config(Path(args.config), session.environment, {})
+    with failing("Nothing was imported"):
+        if config is not None:
+            seeding.check_target(config)
+    with failing(f"Error reading {path}"):
+        imported = reading.read_snapshot(
+            path,
+            Path(args.keystore) if args.keystore else None,
+            now_ns=session.clock.now_ns(),
+            progress=lambda done, total: console.progress(
+                f"Reading {bar(done, total)}"
+            ),
+        )
+    console.progress("")
+    report = imported.report
+    if config is not None:
+        report = reports.with_settings(report, imported.state, config)
+    if args.json:
+        console.output(as_json(encode_json(report)))
+    else:
+        _show(console, report)
+    if not (report.is_safe or args.force):
+        raise CommandError(
+            f"{'An import would be refused' if args.check else 'Nothing was imported'}:"
+            f" {_objections(report)}",
+            hint="settle that first, or accept it with -force",
+        )
+    say = console.error if args.json else console.heading
+    if config is None or args.check:
+        say("The snapshot can be imported. Nothing was written.")
+        return
+    console.progress("Writing …")
+    with failing("Nothing was imported"):
+        asyncio.run(seeding.seed_directory(config, imported))
+    console.progress("")
+    say(
+        f"Wrote {Path(config.data_dir).absolute()}; its log begins at {imported.index}."
+    )
+    (console.error if args.json else console.output)(_next_steps(config, args.config))
+
+
+def _objections(report: "Report") -> str:
+    found = ["something would be lost"] if report.losses else []
+    if report.risks:
+        found.append(f"{counted(len(report.risks), 'live allocation')} at risk")
+    return ", with ".join(found)
+
+
+def _next_steps(config: ServerConfig, file: str) -> str:
+    lines = [
+        "Stop all servers of the old cluster, then start this one:",
+        f"  nodestate agent -config {file}",
+    ]
+    if others := [one.name for one in config.servers if one.name != config.name]:
+        lines.append(
+            f"Start {', '.join(others)} with empty data directories, and import nothing there."
+        )
+    return "\n".join(lines)
+
+
+def _show(console: Console, report: "Report") -> None:
+    console.output(f"A snapshot of {report.source} at index {report.snapshot_index}")
+    console.heading("Comes along")
+    counts = [[noun, str(count)] for noun, count in report.counts.items() if count]
+    console.output(columns(counts) or "nothing")
+    _show_findings(console, "Would be lost", report.losses)
+    risks = [
+        [
+            short_id(one.id, verbose=False),
+            one.namespace,
+            one.name,
+            one.node_name,
+            one.why,
+        ]
+        for one in report.risks[:ROWS_MAX]
+    ]
+    if risks:
+        console.heading("Live allocations at risk")
+        console.output(columns([["ID", "Namespace", "Name", "Node", "Why"], *risks]))
+        _show_rest(console, len(report.risks))
+    _show_findings(console, "Good to know", report.notes)
+
+
+def _show_findings(console: Console, title: str, findings: Sequence["Finding"]) -> None:
+    if findings:
+        console.heading(title)
+    for one in findings[:ROWS_MAX]:
+        count = f" ({one.count})" if one.count > 1 or one.names else ""
+        console.output(f"{one.what}{count}: {one.why}")
+        if one.names:
+            more = ", …" if one.count > NAMES_MAX else ""
+            console.output(f"  {', '.join(one.names[:NAMES_MAX])}{more}")
+    _show_rest(console, len(findings))
+
+
+def _show_rest(console: Console, count: int) -> None:
+    if count > ROWS_MAX:
+        console.output(f"… and {count - ROWS_MAX} more: -json lists them all")

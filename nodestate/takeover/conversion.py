@@ -1,0 +1,573 @@
+"""Puts a state together from the records of Nomad's snapshot.
+
+Each record is written as it comes. What depends on records of other types is settled by
+`finish`, so the order of types does not matter.
+"""
+
+import re
+import secrets
+from base64 import b64encode
+from collections.abc import Callable
+from hashlib import sha256
+from typing import Any, Final, TypeVar
+
+import cramjam
+import msgspec
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from nodestate.calls.keyring import KEY_BYTES, Cipher
+from nodestate.errors import RequestError, SnapshotError
+from nodestate.fsm.jobs import prune_versions
+from nodestate.fsm.nodes import canonical
+from nodestate.fsm.scaling import policies_of
+from nodestate.fsm.sharing import share_loaded
+from nodestate.fsm.state import State
+from nodestate.fsm.tables import Table
+from nodestate.jobspec.defaults import complete_job
+from nodestate.jobspec.keys import read_keys
+from nodestate.jobspec.shown import as_written
+from nodestate.model.acl import ACLBootstrap, ACLToken, RoleLink
+from nodestate.model.allocation import Allocation
+from nodestate.model.batch import PAYLOAD_BYTES_MAX, LaunchCursor
+from nodestate.model.deployment import ScalingEvent, ScalingHistory
+from nodestate.model.evaluation import Evaluation
+from nodestate.model.job import (
+    DEFAULT_NAMESPACE,
+    GroupSummary,
+    Job,
+    JobKey,
+    JobSource,
+    JobStatus,
+    JobSummary,
+    JobType,
+    JobVersionKey,
+    Scaling,
+    job_text,
+    version_key,
+)
+from nodestate.model.namespace import Namespace
+from nodestate.model.node import (
+    BUILT_IN_POOLS,
+    DEFAULT_POOL,
+    Node,
+    NodeKey,
+    NodePool,
+    NodeStatus,
+    Record,
+    compute_class,
+)
+from nodestate.model.node_id import node_key
+from nodestate.model.service import ServiceInstance
+from nodestate.model.settings import SchedulerSettings
+from nodestate.model.text import NANOSECONDS, NO_TIME, Timestamp, format_duration
+from nodestate.model.variable import RootKey, Variable
+from nodestate.secret import Secret
+from nodestate.takeover.keystore import decrypt
+from nodestate.takeover.records import (
+    Fields,
+    RecordError,
+    as_json,
+    convert,
+    split,
+    take,
+    unpack,
+)
+from nodestate.takeover.report import Review
+
+R = TypeVar("R")
+
+ALLOCATION: Final = 4
+LEFT_OUT: Final = {
+    8: ("Vault accessors", "there is no Vault here: revoke the tokens in Vault"),
+    15: ("Consul accessors", "Consul Connect is not supported"),
+    17: ("CSI plugins", "CSI is not supported"),
+    18: ("CSI volumes", "CSI is not supported"),
+    20: ("event sinks", "Nomad has dropped them, too"),
+    26: ("ACL auth methods", "single sign-on is not supported"),
+    27: ("ACL binding rules", "single sign-on is not supported"),
+    31: ("dynamic host volumes", "they are not supported"),
+}
+"""The types of record that have no table here: what they are, and why."""
+BOOKKEEPING: Final = frozenset({5, 14, 23, 24})
+"""Nomad's time table, cluster id, quota use and key descriptions: nobody misses them."""
+UNKNOWN_TYPE: Final = "only a later Nomad or Nomad Enterprise writes them"
+NO_KEY: Final = "they are encrypted: give Nomad's keystore with -keystore"
+
+_NOT_NEEDED: Final = frozenset({
+    "Node.LastAllocUpdateIndex", "Node.LastMissedHeartbeatIndex", "Node.CSINodePlugins",
+    "Node.CSIControllerPlugins", "NodePool.Hash", "TaskState.TaskHandle",
+    "Allocation.SigningKeyID", "Evaluation.LeaderACL", "Job.NomadTokenID",
+})  # fmt: skip
+"""Fields of Nomad 1.6 that are its own bookkeeping, or are reported in another way."""
+_DERIVED: Final = ("Resources", "SharedResources", "TaskResources", "SignedIdentities")
+"""Fields of an allocation that are made anew whenever it is sent."""
+_KEY_WARNING: Final = re.compile(r"(Job\.\S+) (?:has no effect|is unknown)")
+_POSITION: Final = re.compile(r"\[[^]]*\]")
+
+
+class _JobHead(Record, frozen=True, kw_only=True):
+    """What Nomad's servers set in a job, but for its payload."""
+
+    namespace: str = DEFAULT_NAMESPACE
+    id: str = ""
+    create_index: int = 0
+    version: int = 0
+    job_modify_index: int = 0
+    modify_index: int = 0
+    submit_time: int = 0
+    status: str = JobStatus.PENDING
+    status_description: str = ""
+    stable: bool = False
+    dispatched: bool = False
+    dispatch_idempotency_token: str = ""
+
+
+_JOB_HEAD: Final = msgspec.msgpack.Decoder(_JobHead)
+_ITEMS: Final = msgspec.json.Decoder(dict[str, str])
+
+
+class Conversion:
+    """Takes records by `add`, and makes a state of them by `finish`."""
+
+    def __init__(self, nomad_keys: dict[str, bytes] | None, review: Review) -> None:
+        """`nomad_keys` is `None` if no keystore was given."""
+        self.state = State()
+        self.root_keys: list[Cipher] = []
+        self._has_keystore = nomad_keys is not None
+        self._nomad_keys = dict(nomad_keys or {})
+        self._review = review
+        self._unknown: set[str] = set()
+        self._specifications: dict[tuple[JobVersionKey, int], Job] = {}
+        self._versions_in_use: dict[JobVersionKey, Job] = {}
+        self._launches: dict[JobKey, int] = {}
+        self._policies: dict[str, Scaling] = {}
+        self._sources: dict[tuple[JobKey, int], JobSource] = {}
+        self._variables: list[Variable] = []
+        self._bootstrap_index = 0
+        self._readers: dict[int, tuple[str, Callable[[Any], object]]] = {
+            0: ("node", self._node),
+            1: ("job", self._current_job),
+            2: ("index", self._index),
+            3: ("evaluation", self._evaluation),
+            ALLOCATION: ("allocation", self._allocation),
+            6: ("periodic launch", self._launch),
+            7: ("job summary", self._plain(State.job_summaries)),
+            9: ("job version", self._job_version),
+            10: ("deployment", self._plain(State.deployments)),
+            11: ("ACL policy", self._plain(State.acl_policies)),
+            12: ("ACL token", self._token),
+            13: ("scheduler configuration", self._scheduler),
+            16: ("scaling policy", self._scaling_policy),
+            19: ("scaling history", self._scaling_events),
+            21: ("service", self._plain(State.services)),
+            22: ("variable", self._variable),
+            25: ("ACL role", self._plain(State.acl_roles)),
+            28: ("node pool", self._pool),
+            29: ("job source", self._source),
+            30: ("root key", self._root_key),
+            64: ("namespace", self._namespace),
+        }
+
+    def add(self, kind: int, encoded: bytes) -> None:
+        """Take a record; `SnapshotError` if it cannot be decoded."""
+        if kind in BOOKKEEPING:
+            return
+        if kind not in self._readers:
+            unknown = f"records of type {kind}", UNKNOWN_TYPE
+            self._review.losses.add(*LEFT_OUT.get(kind, unknown))
+            return
+        noun, read = self._readers[kind]
+        try:
+            read(encoded)
+        except RecordError as error:
+            raise SnapshotError(
+                f"a record of type {kind} ({noun}) cannot be read: {error.text()}"
+            ) from None
+        for name in sorted(self._unknown - _NOT_NEEDED) if self._unknown else ():
+            self._review.losses.add(f"field {name}", "it is not understood")
+        self._unknown.clear()
+
+    def _convert(self, fields: Fields, kind: type[R]) -> R:
+        return convert(fields, kind, self._unknown)
+
+    def _put(self, table: Table[Any, R], record: R, key: object = None) -> None:
+        if key is None and table.key_of is not None:
+            key = table.key_of(record)
+        if key in getattr(self.state, table.name):
+            raise RecordError("is there twice")
+        self.state.put_at(table, key, record)
+
+    def _plain(self, table: Table[Any, Any]) -> Callable[[bytes], None]:
+        """Return the reader of a table whose records are the same in Nomad."""
+        kind = table.types[1]
+        return lambda encoded: self._put(table, self._convert(unpack(encoded), kind))
+
+    # Nodes
+
+    def _node(self, encoded: bytes) -> None:
+        fields = unpack(encoded)
+        secret = take(fields, "SecretID", bytes, b"")
+        node = self._convert(fields, Node)
+        node = replace(node, node_pool=node.node_pool or DEFAULT_POOL)
+        key = _node_key(node.id)
+        node = canonical(replace(node, computed_class=compute_class(node)))
+        self._put(State.nodes, node, key)
+        self._put(State.node_secrets, sha256(secret).digest(), key)
+
+    def _pool(self, encoded: bytes) -> None:
+        pool = self._convert(unpack(encoded), NodePool)
+        if pool.name not in BUILT_IN_POOLS:
+            self._put(State.node_pools, replace(pool, meta=pool.meta or None))
+
+    # Jobs
+
+    def _current_job(self, encoded: bytes) -> None:
+        self._put(State.jobs, self._job(encoded))
+
+    def _job_version(self, encoded: bytes) -> None:
+        self._put(State.job_versions, self._job(encoded))
+
+    def _job(self, encoded: bytes | msgspec.Raw) -> Job:
+        """Return a job. Every allocation repeats its job: each version is converted once."""
+        try:
+            head = _JOB_HEAD.decode(encoded)
+            status = JobStatus(head.status or JobStatus.PENDING)
+        except (msgspec.MsgspecError, ValueError, RecursionError):
+            raise RecordError("has no valid id, version or status of a job") from None
+        version = JobVersionKey(
+            head.namespace, head.id, head.create_index, head.version
+        )
+        key = version, head.job_modify_index
+        job = self._specifications.get(key)
+        if job is None:
+            job = self._specifications[key] = self._specification(unpack(encoded))
+        return replace(job, **msgspec.structs.asdict(head) | {"status": status})
+
+    def _specification(self, fields: Fields) -> Job:
+        payload = _payload(take(fields, "Payload", bytes, b""))
+        sent = as_json(fields)
+        try:
+            read, warnings = read_keys(sent)
+            job = complete_job(read)
+        except RequestError:
+            # That error's text may quote the job.
+            raise RecordError("has a job with a field of the wrong type") from None
+        if type(job.type) is not JobType:
+            raise RecordError("has a job of an unknown type")
+        for found in filter(None, map(_KEY_WARNING.match, warnings)):
+            self._review.losses.add(
+                f"field {_POSITION.sub('', found[1])}",
+                "it has no effect here",
+                f"{job.namespace}/{job.id}",
+            )
+        job = as_written(job, None)
+        # Registration drops the ids of scaling policies, which autoscalers know.
+        groups = tuple(
+            replace(group, scaling=_with_identity(group.scaling, one["Scaling"]))
+            if group.scaling is not None
+            else group
+            for group, one in zip(
+                job.task_groups, sent.get("TaskGroups") or (), strict=True
+            )
+        )
+        return replace(job, task_groups=groups, payload=payload, explicit_update=UNSET)
+
+    def _launch(self, encoded: bytes) -> None:
+        fields = unpack(encoded)
+        launched = take(fields, "Launch", Timestamp, NO_TIME)
+        self._launches[_job_key(fields, "ID")] = launched.ns // NANOSECONDS
+
+    def _source(self, encoded: bytes) -> None:
+        fields = unpack(encoded)
+        key = _job_key(fields, "JobID"), take(fields, "Version", int, 0)
+        flags = take(fields, "VariableFlags", dict[str, str], {})
+        self._sources[key] = JobSource(
+            format=take(fields, "Format", str, ""),
+            source=Secret(take(fields, "Source", str, "")),
+            variables=Secret(take(fields, "Variables", str, "")),
+            variable_flags={name: Secret(text) for name, text in flags.items()},
+        )
+
+    def _scaling_policy(self, encoded: bytes) -> None:
+        policy = self._convert(unpack(encoded), Scaling)
+        self._policies[policy.id] = policy
+
+    def _scaling_events(self, encoded: bytes) -> None:
+        fields = unpack(encoded)
+        history = ScalingHistory(
+            groups=take(
+                fields, "ScalingEvents", dict[str, tuple[ScalingEvent, ...]], {}
+            ),
+            modify_index=take(fields, "ModifyIndex", int, 0),
+        )
+        self._put(State.scaling_events, history, _job_key(fields, "JobID"))
+
+    # Work
+
+    def _evaluation(self, encoded: bytes) -> None:
+        fields = unpack(encoded)
+        if fields.get(b"Type") != b"_core":  # Nomad's own garbage collection
+            self._put(State.evaluations, self._convert(fields, Evaluation))
+
+    def _allocation(self, encoded: bytes) -> None:
+        parts = split(encoded)
+        of_job = parts.pop("Job", None)
+        for name in _DERIVED:
+            parts.pop(name, None)
+        allocation = self._convert(unpack(msgspec.msgpack.encode(parts)), Allocation)
+        job = None if of_job is None or len(of_job) == 1 else self._job(of_job)
+        if job is None or job.key != allocation.job_key:
+            self._review.losses.add("allocations", "they have no job", allocation.id)
+            self._review.add_risk(allocation, "it is left out, so its agent kills it")
+            return
+        self._versions_in_use.setdefault(version_key(job), job)
+        status = allocation.deployment_status
+        allocation = replace(
+            allocation,
+            node_key=_node_key(allocation.node_id),
+            job_type=job.type,
+            job_priority=job.priority,
+            job_create_index=job.create_index,
+            job_version=job.version,
+            job_modify_index=job.job_modify_index,
+            has_reported_health=status is not None and status.healthy is not None,
+        )
+        share_loaded(allocation)
+        self._put(State.allocations, allocation)
+
+    # ACLs, variables and settings
+
+    def _index(self, encoded: bytes) -> None:
+        fields = unpack(encoded)
+        if fields.get(b"Key") == b"acl_token_bootstrap":
+            self._bootstrap_index = take(fields, "Value", int, 0)
+
+    def _token(self, encoded: bytes) -> None:
+        fields = unpack(encoded)
+        secret = Secret(take(fields, "SecretID", str, "").lower())
+        ttl_ns = take(fields, "ExpirationTTL", int, 0)
+        token = self._convert(fields, ACLToken)
+        token = replace(
+            token,
+            accessor_id=token.accessor_id.lower(),
+            policies=token.policies or None,
+            expiration_ttl=format_duration(ttl_ns) if ttl_ns > 0 else "",
+        )
+        if not secret or self.state.acl_token_of(secret.reveal()):
+            raise RecordError("has no secret of its own")
+        self._put(State.acl_tokens, token)
+        self._put(State.acl_secrets, secret, token.accessor_id)
+
+    def _namespace(self, encoded: bytes) -> None:
+        self._put(State.namespaces, self._convert(unpack(encoded), Namespace))
+
+    def _scheduler(self, encoded: bytes) -> None:
+        fields = unpack(encoded)
+        if any(take(fields, "PreemptionConfig", dict[str, bool], {}).values()):
+            self._review.notes.add("preemption", "nothing is evicted to make room here")
+        settings = self._convert(fields, SchedulerSettings)
+        algorithm = (
+            settings.scheduler_algorithm or SchedulerSettings().scheduler_algorithm
+        )
+        self._put(State.settings, replace(settings, scheduler_algorithm=algorithm))
+
+    def _variable(self, encoded: bytes) -> None:
+        fields = unpack(encoded)
+        content = take(fields, "Data", bytes, b"")
+        self._variables.append(
+            replace(self._convert(fields, Variable), ciphertext=content)
+        )
+
+    def _root_key(self, encoded: bytes) -> None:
+        """From Nomad 1.9 on the snapshot has the keys, by default with what opens them."""
+        fields = unpack(encoded)
+        key_id = take(fields, "KeyID", str, "")
+        for one in take(fields, "WrappedKeys", list[_WrappedKey], []):
+            key = decrypt(
+                one.key_encryption_key, one.wrapped_data_encryption_key.ciphertext
+            )
+            if key is not None:
+                self._nomad_keys[key_id] = key
+
+    # What depends on several types
+
+    def finish(self, index: int) -> None:
+        """Complete the state; what has no index of its own in Nomad gets `index`."""
+        self._finish_jobs(index)
+        self._drop_orphans()
+        self._finish_acls()
+        self._finish_variables(index)
+
+    def _finish_jobs(self, index: int) -> None:
+        state = self.state
+        for job in (*self._versions_in_use.values(), *state.jobs.values()):
+            if version_key(job) not in state.job_versions:
+                state.put(State.job_versions, job)
+        for key in sorted({one.job_key for one in state.job_versions}):
+            prune_versions(state, key)
+        for key, job in state.jobs.items():
+            state.put(State.job_summaries, _summary(job, state.job_summaries.get(key)))
+            for policy in policies_of(job).values():
+                known = self._policies.pop(policy.id, policy)
+                indexes = {
+                    "create_index": known.create_index,
+                    "modify_index": known.modify_index,
+                }
+                state.put(State.scaling_policies, replace(policy, **indexes))
+            for version in state.history_of(job):
+                if source := self._sources.get((key, version.version)):
+                    state.put_at(State.job_sources, version_key(version), source)
+            if job.launches:
+                cursor = LaunchCursor(
+                    namespace=job.namespace,
+                    job_id=job.id,
+                    after_s=max(
+                        self._launches.get(key, 0), job.submit_time // NANOSECONDS
+                    ),
+                    create_index=index,
+                )
+                state.put_at(State.launch_cursors, job_text(key), cursor)
+        for id_ in self._policies:
+            self._review.losses.add("scaling policies", "they belong to no group", id_)
+
+    def _drop_orphans(self) -> None:
+        """Remove what Nomad keeps until its next garbage collection, and we do not."""
+        state, notes = self.state, self._review.notes
+        for table in (State.job_summaries, State.scaling_events):
+            for key in getattr(state, table.name).keys() - state.jobs.keys():
+                state.remove(table, key)
+        for id_, deployment in list(state.deployments.items()):
+            job = state.job(deployment.job_key)
+            if job is None or job.create_index != deployment.job_create_index:
+                state.remove(State.deployments, id_)
+                notes.add("deployments", "left out: their job was purged", id_)
+        for id_, instance in list(state.services.items()):
+            if not _is_offered(state, instance):
+                state.remove(State.services, id_)
+                why = "left out: their allocation has ended, or its node is down"
+                notes.add("services", why, id_)
+
+    def _finish_acls(self) -> None:
+        state, roles = self.state, self.state.acl_roles
+        for token in list(state.acl_tokens.values()):
+            links = tuple(
+                RoleLink(id=one.id, name=roles[one.id].name) if one.id in roles else one
+                for one in token.roles or ()
+            )
+            state.put(State.acl_tokens, replace(token, roles=links or None))
+        if index := self._bootstrap_index:
+            tokens = state.acl_tokens.values()
+            first = (one.accessor_id for one in tokens if one.create_index == index)
+            bootstrap = ACLBootstrap(
+                accessor_id=next(first, ""), create_index=index, modify_index=index
+            )
+            state.put(State.acl_bootstrap, bootstrap)
+
+    def _finish_variables(self, index: int) -> None:
+        """Encrypt the variables under a new key, which Nomad's keystore does not open."""
+        cipher = Cipher(secrets.token_bytes(KEY_BYTES))
+        for variable in self._variables:
+            items = self._items(variable)
+            if items is None:
+                continue
+            ciphertext = cipher.encrypt(variable.key, items).ciphertext
+            self.state.put(
+                State.variables,
+                replace(variable, key_id=cipher.key_id, ciphertext=ciphertext),
+            )
+        if self.state.variables:
+            self.root_keys.append(cipher)
+            key = RootKey(
+                key_id=cipher.key_id,
+                create_time=max(one.modify_time for one in self._variables),
+                create_index=index,
+                modify_index=index,
+            )
+            self.state.put(State.root_keys, key)
+
+    def _items(self, variable: Variable) -> dict[str, str] | None:
+        key = self._nomad_keys.get(variable.key_id)
+        why = NO_KEY
+        if key is not None:
+            plain = decrypt(key, variable.ciphertext, variable.key_id.encode())
+            try:
+                return _ITEMS.decode(plain or b"")
+            except (msgspec.MsgspecError, ValueError):
+                why = f"the key {variable.key_id} does not open them"
+        elif self._has_keystore:
+            why = f"the keystore lacks their key {variable.key_id}: is it another cluster's?"
+        self._review.losses.add("variables", why, "/".join(variable.key))
+        self._review.lost_variables.add(variable.namespace)
+        return None
+
+
+class _Blob(Record, frozen=True, kw_only=True):
+    ciphertext: bytes = b""
+
+
+class _WrappedKey(Record, frozen=True, kw_only=True):
+    key_encryption_key: bytes = b""
+    wrapped_data_encryption_key: _Blob = _Blob()
+
+
+def _node_key(node_id: str) -> NodeKey:
+    try:
+        return node_key(node_id)
+    except RequestError:
+        raise RecordError("has a node id that is no UUID") from None
+
+
+def _job_key(fields: Fields, id_field: str) -> JobKey:
+    namespace = take(fields, "Namespace", str, DEFAULT_NAMESPACE)
+    return JobKey((namespace, take(fields, id_field, str, "")))
+
+
+def _payload(compressed: bytes) -> str | None:
+    """Return a dispatched job's payload in base64; Nomad stores it in Snappy's format."""
+    if not compressed:
+        return None
+    try:
+        if cramjam.snappy.decompress_raw_len(compressed) > PAYLOAD_BYTES_MAX:
+            raise RecordError(f"has a payload of over {PAYLOAD_BYTES_MAX} bytes")
+        return (
+            b64encode(bytes(cramjam.snappy.decompress_raw(compressed))).decode() or None
+        )
+    except cramjam.DecompressionError:
+        raise RecordError("has a payload that cannot be unpacked") from None
+
+
+def _with_identity(scaling: Scaling, sent: dict[str, Any]) -> Scaling:
+    try:
+        known = msgspec.convert({key: one for key, one in sent.items() if one}, Scaling)
+    except msgspec.ValidationError:
+        raise RecordError(
+            "has a scaling block with a field of the wrong type"
+        ) from None
+    return replace(
+        scaling,
+        id=known.id,
+        target=known.target,
+        create_index=known.create_index,
+        modify_index=known.modify_index,
+    )
+
+
+def _summary(job: Job, known: JobSummary | None) -> JobSummary:
+    """Return a summary with every group: a job without one would keep its status for ever."""
+    summary = known or JobSummary(
+        job_id=job.id,
+        namespace=job.namespace,
+        create_index=job.create_index,
+        modify_index=job.modify_index,
+    )
+    groups = {group.name: GroupSummary() for group in job.task_groups}
+    return replace(summary, summary=groups | summary.summary)
+
+
+def _is_offered(state: State, instance: ServiceInstance) -> bool:
+    allocation = state.allocations.get(instance.alloc_id)
+    if allocation is None or allocation.is_client_terminal:
+        return False
+    node = state.node(allocation.node_key)
+    return node is not None and node.status is not NodeStatus.DOWN

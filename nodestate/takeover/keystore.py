@@ -1,0 +1,105 @@
+"""Root keys: Nomad's, from its keystore, and ours, from the file `keyring`.
+
+Nomad keeps each key encrypted under another key that lies beside it. Keys and variables
+are both a nonce followed by AES-256-GCM text.
+"""
+
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+from nodestate.calls.keyring import KEYRING_FILE, NONCE_BYTES, Cipher, ciphers_in
+from nodestate.errors import SnapshotError, system_reason
+
+FILE_BYTES_MAX: Final = 1 << 20
+SUFFIX: Final = ".nks.json"
+_FOLDERS: Final = (".", "keystore", "server/keystore")
+"""Where the keys are: in the keystore, the server's directory, or Nomad's data directory."""
+
+
+class _KeyMeta(msgspec.Struct, frozen=True):
+    key_id: str = msgspec.field(name="KeyID")
+
+
+class _Blob(msgspec.Struct, frozen=True):
+    ciphertext: bytes = b""
+
+
+class _KeyFile(msgspec.Struct, frozen=True, rename="upper"):
+    """`wrapped` replaces `dek` from Nomad 1.8 on; there is no `kek` with an outside KMS."""
+
+    meta: _KeyMeta = msgspec.field(name="Meta")
+    kek: bytes = b""
+    dek: bytes = b""
+    wrapped: _Blob = msgspec.field(name="WrappedDEK", default=_Blob())
+
+
+def decrypt(
+    key: bytes, content: bytes, associated: bytes | None = None
+) -> bytes | None:
+    """Return the plain text, `None` if the key does not open it."""
+    try:
+        nonce, text = content[:NONCE_BYTES], content[NONCE_BYTES:]
+        return AESGCM(key).decrypt(nonce, text, associated)
+    except (InvalidTag, ValueError):
+        return None
+
+
+def read_nomad_keys(path: Path) -> dict[str, bytes]:
+    """Return the keys in one file, a keystore or a data directory, by Nomad's id."""
+    files = [path]
+    if path.is_dir():
+        files = [one for name in _FOLDERS for one in _key_files(path / name)]
+    if not files:
+        raise SnapshotError(
+            f"the keystore {path} has no *{SUFFIX}:"
+            " they are in server/keystore of a Nomad server's data directory"
+        )
+    keys = {}
+    for file in files:
+        try:
+            stored = msgspec.json.decode(_read(file), type=_KeyFile)
+        except (msgspec.MsgspecError, ValueError, RecursionError):
+            raise SnapshotError(f"{file} is no file of Nomad's keystore") from None
+        if not stored.kek:
+            continue
+        key = decrypt(stored.kek, stored.wrapped.ciphertext or stored.dek)
+        if key is None:
+            raise SnapshotError(f"{file} is damaged: its KEK does not open its key")
+        keys[stored.meta.key_id] = key
+    if not keys:
+        raise SnapshotError(f"only an outside KMS opens the keys in {path}")
+    return keys
+
+
+def read_keyring(path: Path) -> dict[str, Cipher]:
+    """Return the keys in the file `keyring` or its data directory, by id."""
+    file = path / KEYRING_FILE if path.is_dir() else path
+    ciphers = ciphers_in(_read(file))
+    if not ciphers:
+        raise SnapshotError(
+            f"{file} has no key: a snapshot of nodestate needs the file"
+            f" {KEYRING_FILE!r} of one of its servers"
+        )
+    return ciphers
+
+
+def _key_files(folder: Path) -> list[Path]:
+    # Not `glob`, which takes a directory that may not be read for an empty one.
+    try:
+        return sorted(one for one in folder.iterdir() if one.name.endswith(SUFFIX))
+    except (FileNotFoundError, NotADirectoryError):
+        return []
+    except OSError as error:
+        raise SnapshotError(f"cannot read {folder}: {system_reason(error)}") from error
+
+
+def _read(file: Path) -> bytes:
+    try:
+        with file.open("rb") as opened:
+            return opened.read(FILE_BYTES_MAX)
+    except OSError as error:
+        raise SnapshotError(f"cannot read {file}: {system_reason(error)}") from error

@@ -1,0 +1,132 @@
+"""Reads a snapshot file, Nomad's or ours, into the first state of a new cluster."""
+
+import os
+import stat
+from pathlib import Path
+from typing import BinaryIO, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from nodestate.calls.keyring import KEYRING_FILE, Cipher
+from nodestate.errors import SnapshotError, system_reason
+from nodestate.fsm import machine
+from nodestate.fsm.snapshot import StateLoader
+from nodestate.fsm.state import State
+from nodestate.model.command import SERVER, RaiseVersion
+from nodestate.model.settings import StateVersion
+from nodestate.model.versions import LATEST_VERSION
+from nodestate.storage.snapshots import (
+    MAGIC,
+    READ_BYTES,
+    SnapshotScanner,
+    decode_frame,
+    find_misfit,
+)
+from nodestate.takeover.archive import INDEX_MAX, Archive, Progress
+from nodestate.takeover.conversion import Conversion
+from nodestate.takeover.keystore import read_keyring, read_nomad_keys
+from nodestate.takeover.report import NODESTATE, NOMAD, Report, Review
+
+INDEX_MARGIN: Final = 1_000_000
+"""How far above the snapshot the new log begins: the old cluster wrote on after saving it."""
+
+
+class Imported(msgspec.Struct, frozen=True):
+    """A state as of the entry `index`, and the keys of its variables."""
+
+    state: State
+    index: int
+    root_keys: tuple[Cipher, ...]
+    report: Report
+
+
+def read_snapshot(
+    path: Path,
+    keystore: Path | None = None,
+    *,
+    now_ns: int = 0,
+    progress: Progress = lambda *_: None,
+) -> Imported:
+    """Read and check the whole file; `SnapshotError` says why it cannot be imported.
+
+    `keystore` is Nomad's keystore or our file `keyring`, or a data directory that has it.
+    With `now_ns`, agents obey a cluster from our own snapshot however old that is.
+    """
+    try:
+        # Not blocking: opening a named pipe would wait for its writer.
+        descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
+        if not stat.S_ISREG(os.fstat(descriptor).st_mode):
+            os.close(descriptor)
+            raise SnapshotError("it is not a regular file")
+        with os.fdopen(descriptor, "rb") as file:
+            if file.read(len(MAGIC)) == MAGIC:
+                return _read_own(file, keystore, now_ns, progress)
+            return _read_nomads(file, keystore, progress)
+    except OSError as error:
+        raise SnapshotError(system_reason(error)) from error
+
+
+def _read_nomads(file: BinaryIO, keystore: Path | None, progress: Progress) -> Imported:
+    archive, review = Archive(file, progress), Review()
+    conversion = Conversion(read_nomad_keys(keystore) if keystore else None, review)
+    for kind, encoded in archive.records():
+        conversion.add(kind, encoded)
+    state, index = conversion.state, archive.index + INDEX_MARGIN
+    conversion.finish(index)
+    state.put(State.settings, StateVersion(number=LATEST_VERSION, create_index=index))
+    _begin_at(state, index, 0)
+    report = review.report(state, NOMAD, archive.index)
+    return Imported(state, index, tuple(conversion.root_keys), report)
+
+
+def _read_own(
+    file: BinaryIO, keystore: Path | None, now_ns: int, progress: Progress
+) -> Imported:
+    keys = {} if keystore is None else read_keyring(keystore)
+    scanner, loader = SnapshotScanner(), StateLoader()
+    byte_count = os.fstat(file.fileno()).st_size
+    file.seek(0)
+    while content := file.read(READ_BYTES):
+        for payload in scanner.feed(content):
+            for piece in decode_frame(payload):
+                loader.feed(piece)
+        progress(file.tell(), byte_count)
+    meta, state = scanner.finish(), loader.finish()
+    if not 0 < meta.index < INDEX_MAX:
+        raise SnapshotError(f"it has the index {meta.index}")
+    index = meta.index + INDEX_MARGIN
+    machine.apply(
+        state,
+        index,
+        RaiseVersion(at_ns=now_ns, asked_by=SERVER, version=LATEST_VERSION),
+    )
+    _begin_at(state, index, now_ns // 1000)
+    review = Review()
+    for variable in state.variables.values():
+        if variable.key_id not in keys:
+            review.losses.add(
+                "variables",
+                f"they cannot be read without the key {variable.key_id}:"
+                f" give a server's file {KEYRING_FILE!r} with -keystore",
+                "/".join(variable.key),
+            )
+            review.lost_variables.add(variable.namespace)
+    report = review.report(state, NODESTATE, meta.index)
+    return Imported(state, index, tuple(keys.values()), report)
+
+
+def _begin_at(state: State, index: int, agent_index_offset: int) -> None:
+    """Make it look restored at `index`, so that agents report how their tasks really are."""
+    if misfit := find_misfit(state):
+        raise SnapshotError(misfit)
+    version = state.settings[StateVersion.kind]
+    assert isinstance(version, StateVersion)
+    restored = replace(
+        version,
+        modify_index=index,
+        restore_index=index,
+        agent_index_offset=max(state.agent_index_offset, agent_index_offset),
+    )
+    state.put(State.settings, restored)
+    state.indexes.update(dict.fromkeys(state.indexes, index))

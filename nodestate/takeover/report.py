@@ -1,0 +1,227 @@
+"""What an import brings along, what it does not, and which allocations it puts at risk."""
+
+import re
+from collections.abc import Iterator
+from typing import Any, Final
+
+import msgspec
+
+from nodestate.acl.policies import parse_policy
+from nodestate.config.settings import ServerConfig
+from nodestate.errors import RequestError
+from nodestate.fsm.state import State
+from nodestate.fsm.tables import Table
+from nodestate.jobspec.agent_support import is_nomad_agent, why_unsupported
+from nodestate.jobspec.task_blocks import templates_of
+from nodestate.model.allocation import Allocation
+from nodestate.model.job import Job, JobVersionKey, TaskGroup
+from nodestate.model.node import Record
+from nodestate.model.text import format_duration
+
+NAMES_MAX: Final = 1000
+"""How many records one finding names."""
+FINDINGS_MAX: Final = 1000
+"""A file with more kinds of findings is not what it claims to be."""
+
+NOMAD: Final = "Nomad"
+NODESTATE: Final = "nodestate"
+
+_COUNTED: Final[dict[str, Table[Any, Any]]] = {
+    "nodes": State.nodes,
+    "node pools": State.node_pools,
+    "namespaces": State.namespaces,
+    "jobs": State.jobs,
+    "job versions": State.job_versions,
+    "job sources": State.job_sources,
+    "allocations": State.allocations,
+    "evaluations": State.evaluations,
+    "deployments": State.deployments,
+    "scaling policies": State.scaling_policies,
+    "scaling histories": State.scaling_events,
+    "periodic launches": State.launch_cursors,
+    "services": State.services,
+    "variables": State.variables,
+    "ACL policies": State.acl_policies,
+    "ACL roles": State.acl_roles,
+    "ACL tokens": State.acl_tokens,
+}
+_READS_VARIABLES: Final = re.compile(r"\bnomadVar")
+
+
+class Finding(Record, frozen=True, kw_only=True):
+    """Records that share a fate; `names` has the first of them."""
+
+    what: str
+    why: str
+    count: int = 0
+    names: tuple[str, ...] = ()
+
+
+class Risk(Record, frozen=True, kw_only=True):
+    """A live allocation whose tasks may be killed, or could not be replaced."""
+
+    id: str
+    name: str
+    namespace: str
+    node_name: str
+    why: str
+
+
+class Report(Record, frozen=True, kw_only=True):
+    """`losses` and `risks` stand in the way of an import; `notes` do not."""
+
+    source: str
+    snapshot_index: int
+    counts: dict[str, int]
+    losses: tuple[Finding, ...] = ()
+    risks: tuple[Risk, ...] = ()
+    notes: tuple[Finding, ...] = ()
+
+    @property
+    def is_safe(self) -> bool:
+        return not (self.losses or self.risks)
+
+
+class Findings:
+    """Gathers findings, and counts those that say the same."""
+
+    def __init__(self) -> None:
+        self._found: dict[tuple[str, str], tuple[int, dict[str, None]]] = {}
+
+    def add(self, what: str, why: str, name: str = "") -> None:
+        key = what, why
+        if key not in self._found and len(self._found) >= FINDINGS_MAX:
+            key = "more", "there are too many kinds to list"
+        count, names = self._found.get(key, (0, {}))
+        if name in names:
+            return
+        if name and len(names) < NAMES_MAX:
+            names[name] = None
+        self._found[key] = count + 1, names
+
+    def all(self) -> tuple[Finding, ...]:
+        return tuple(
+            Finding(what=what, why=why, count=count, names=tuple(names))
+            for (what, why), (count, names) in self._found.items()
+        )
+
+
+class Review:
+    """What has been found so far."""
+
+    def __init__(self) -> None:
+        self.losses = Findings()
+        self.notes = Findings()
+        self.risks: list[Risk] = []
+        self.lost_variables: set[str] = set()
+        """The namespaces with a variable that cannot be read after the import."""
+
+    def add_risk(self, allocation: Allocation, why: str) -> None:
+        if not allocation.is_terminal:
+            self.risks.append(
+                Risk(
+                    id=allocation.id,
+                    name=allocation.name,
+                    namespace=allocation.namespace,
+                    node_name=allocation.node_name,
+                    why=why,
+                )
+            )
+
+    def report(self, state: State, source: str, snapshot_index: int) -> Report:
+        """Look the finished state over, and return the whole report."""
+        if source == NOMAD:
+            self._review_policies(state)
+        self._review_allocations(state, source)
+        if state.scheduler.pause_eval_broker:
+            self.notes.add(
+                "scheduler",
+                "it is paused, and places nothing until PauseEvalBroker is turned off",
+            )
+        return Report(
+            source=source,
+            snapshot_index=snapshot_index,
+            counts={noun: table.count(state) for noun, table in _COUNTED.items()},
+            losses=self.losses.all(),
+            risks=tuple(sorted(self.risks, key=lambda one: (one.namespace, one.name))),
+            notes=self.notes.all(),
+        )
+
+    def _review_policies(self, state: State) -> None:
+        for name, policy in state.acl_policies.items():
+            try:
+                parse_policy(policy.rules)
+            except RequestError as error:
+                why = f"their tokens are refused until they are corrected: {error}"
+                self.losses.add("ACL policies", why, name)
+
+    def _review_allocations(self, state: State, source: str) -> None:
+        verdicts: dict[tuple[JobVersionKey, str], str] = {}
+        for allocation in state.allocations.values():
+            node = state.node(allocation.node_key)
+            if allocation.is_terminal or node is None:
+                continue
+            key = allocation.version_key, allocation.task_group
+            if key not in verdicts:
+                verdicts[key] = self._review_group(
+                    state.job_of(allocation), key[1], source
+                )
+            if verdicts[key]:
+                self.add_risk(allocation, verdicts[key])
+
+    def _review_group(self, job: Job | None, name: str, source: str) -> str:
+        """Return why a group's allocations are at risk, or `""`."""
+        group = None if job is None else job.group(name)
+        if job is None or group is None:
+            return "its job has no such group"
+        if limit_ns := group.on_disconnect.stop_on_client_after:
+            self.notes.add(
+                "groups",
+                f"agents stop them after {format_duration(limit_ns)} without servers",
+                f"{job.namespace}/{job.id}.{name}",
+            )
+        reasons = list(_unsupported(job, group)) if source == NOMAD else []
+        if job.namespace in self.lost_variables and _reads_variables(group):
+            reasons.append("a template reads variables, which cannot be decrypted")
+        return "; ".join(reasons)
+
+
+def _unsupported(job: Job, group: TaskGroup) -> Iterator[str]:
+    if reason := why_unsupported(job, group):
+        yield reason
+    if any(one.type == "csi" for one in (group.volumes or {}).values()):
+        yield "it has a CSI volume, and CSI is not supported"
+    if any(task.csi_plugin_config for task in group.tasks):
+        yield "it is a CSI plugin, and CSI is not supported"
+    if any(task.resources.devices for task in group.tasks):
+        yield "it uses devices, so it could not be placed again"
+
+
+def _reads_variables(group: TaskGroup) -> bool:
+    """Say whether a template may read one; a template in a file is not seen here."""
+    try:
+        templates = [one for task in group.tasks for one in templates_of(task)]
+    except msgspec.ValidationError:
+        return False
+    return any(
+        one.source_path or _READS_VARIABLES.search(one.embedded_tmpl)
+        for one in templates
+    )
+
+
+def with_settings(report: Report, state: State, config: ServerConfig) -> Report:
+    """Add what would be lost because the server's settings do not fit the cluster."""
+    losses = Findings()
+    if state.acl_tokens and not config.acl_enabled:
+        losses.add("access control", "the cluster has tokens, but acl_enabled is off")
+    for node in state.nodes.values() if not config.rpc else ():
+        if is_nomad_agent(node) and not node.is_silent:
+            losses.add(
+                "nodes", "their agents cannot connect: rpc is not set", node.name
+            )
+    for region in sorted({job.region for job in state.jobs.values()} - {config.region}):
+        losses.add(
+            "region",
+            f"the cluster's is {region!r}, but region is set to {config.region!r}",
+        )
+    return msgspec.structs.replace(report, losses=(*report.losses, *losses.all()))

@@ -1,0 +1,192 @@
+"""Writes an imported state as the data directory of a new cluster.
+
+Only the founder is seeded, the server whose name sorts first. It begins as the only voter, and
+takes the others in as they start empty. They cannot form a cluster of their own meanwhile:
+only the founder forms one. Two seeded servers would each lead a cluster, and both answer agents.
+"""
+
+import os
+import shutil
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+from nodestate.calls.keyring import KEYRING_FILE
+from nodestate.clock import SystemClock, SystemIdSource
+from nodestate.config.settings import ServerConfig
+from nodestate.errors import ConfigError, JournalError, system_reason
+from nodestate.metrics import MetricsRegistry
+from nodestate.raft.members import (
+    ClusterImage,
+    Configuration,
+    MemberEntry,
+    encode_image,
+)
+from nodestate.raft.messages import Formation
+from nodestate.replication.formation import (
+    FIRST_TERM,
+    IDENTITY_FILE,
+    DirectoryIdentity,
+    encode_identity,
+    first_entry,
+)
+from nodestate.replication.peers import servers_of
+from nodestate.storage.disk import DIRECTORY_MODE, LOCK_NAME, SystemDisk, sync_directory
+from nodestate.storage.journal import Journal
+from nodestate.storage.snapshots import SnapshotMeta, SnapshotStore
+from nodestate.takeover.reading import Imported
+
+_NO_DATA: Final = frozenset({LOCK_NAME, "lost+found"})
+
+
+def check_target(config: ServerConfig) -> None:
+    """Raise `ConfigError` unless this server is the one to seed, and has no data."""
+    if config.join:
+        raise ConfigError("an import founds a new cluster, but join is set")
+    founder = servers_of(config)[0].server_id
+    if config.name != founder:
+        raise ConfigError(
+            f"import on {founder} alone, the server whose name sorts first:"
+            f" {config.name} starts empty, and gets the state from there"
+        )
+    directory = Path(config.data_dir).absolute()
+    try:
+        has_data = any(one.name not in _NO_DATA for one in directory.iterdir())
+    except FileNotFoundError:
+        return
+    except OSError as error:
+        raise ConfigError(f"data_dir {directory}: {system_reason(error)}") from error
+    if has_data:
+        raise ConfigError(
+            f"data_dir {directory} is not empty, and an import only writes a new one"
+        )
+
+
+async def seed_directory(config: ServerConfig, imported: Imported) -> None:
+    """Write `config.data_dir` durably; after an error or a cancellation nothing is left.
+
+    Raises `ConfigError` as `check_target` does, and `JournalError` if the disk fails.
+    """
+    check_target(config)
+    with _new_directory(config) as disk:
+        await _write(disk, config, imported)
+
+
+@contextmanager
+def _new_directory(config: ServerConfig) -> Iterator[SystemDisk]:
+    directory = Path(os.path.realpath(config.data_dir))
+    try:
+        is_there = directory.exists()
+        with _in_place(directory, config) if is_there else _aside(directory) as disk:
+            yield disk
+    except OSError as error:
+        raise JournalError(
+            f"cannot write {directory}: {system_reason(error)}"
+        ) from error
+
+
+@contextmanager
+def _aside(directory: Path) -> Iterator[SystemDisk]:
+    """Yield a new directory beside the wanted one, which gets that name once it is whole."""
+    made = [one for one in directory.parents if not one.exists()]
+    staged = None
+    try:
+        directory.parent.mkdir(parents=True, exist_ok=True)
+        staged = Path(
+            tempfile.mkdtemp(prefix=f"{directory.name}.import-", dir=directory.parent)
+        )
+        staged.chmod(DIRECTORY_MODE)
+        disk = SystemDisk(staged)
+        try:
+            disk.lock()
+            yield disk
+        finally:
+            disk.close()
+        staged.rename(directory)  # fails if a server has made the directory meanwhile
+    except BaseException:
+        if staged is not None:
+            shutil.rmtree(staged, ignore_errors=True)
+        for parent in made:
+            with suppress(OSError):
+                parent.rmdir()
+        raise
+    for one in (directory, *made):
+        sync_directory(one.parent)
+
+
+@contextmanager
+def _in_place(directory: Path, config: ServerConfig) -> Iterator[SystemDisk]:
+    """Yield an empty directory that is there: as a mount point it could not be replaced."""
+    disk, owner = SystemDisk(directory), directory.stat()
+    before = set(directory.iterdir())
+    try:
+        disk.lock()
+        check_target(config)  # a server may have used it before the lock was taken
+    except BaseException:
+        disk.close()
+        raise
+    try:
+        try:
+            yield disk
+        finally:
+            disk.close()
+        if os.geteuid() == 0:  # the directory was made for the server's user
+            for file in set(directory.iterdir()) - before:
+                os.chown(file, owner.st_uid, owner.st_gid)
+    except BaseException:
+        for file in set(directory.iterdir()) - before:
+            file.unlink()
+        raise
+
+
+async def _write(disk: SystemDisk, config: ServerConfig, imported: Imported) -> None:
+    """Write the snapshot first and the identity last: no server starts on a part of them."""
+    clock, ids = SystemClock(), SystemIdSource()
+    own = DirectoryIdentity(config.name, ids.new_id(), cluster_id=ids.new_id())
+    servers = servers_of(config)
+    formation = Formation(
+        own.cluster_id,
+        ((own.server_id, own.incarnation),),
+        tuple((one.server_id, one.peer_address, one.http_address) for one in servers),
+    )
+    members = tuple(
+        MemberEntry(name, own.incarnation, peer, http, is_voter=True)
+        if name == own.server_id
+        else MemberEntry(name, "", peer, http, is_voter=False)
+        for name, peer, http in formation.addresses
+    )
+    meta = SnapshotMeta(
+        index=imported.index,
+        term=FIRST_TERM,
+        configuration=encode_image(ClusterImage(formation, Configuration(members))),
+        configuration_index=imported.index,
+        cluster_id=own.cluster_id,
+    )
+    await SnapshotStore(disk, clock).write(meta, imported.state)
+    if imported.root_keys:
+        disk.replace_file(
+            KEYRING_FILE, b"".join(one.line for one in imported.root_keys)
+        )
+    # A server that finds a snapshot beyond its journal's end goes on behind the snapshot.
+    journal = Journal.open(
+        disk, segment_bytes=config.segment_bytes, clock=clock, metrics=MetricsRegistry()
+    )
+    journal.set_hard_state(FIRST_TERM, None)
+    journal.append(first_entry(formation))
+
+    def stop_when_durable() -> None:
+        if journal.durable_position() == journal.position():
+            raise _DurableError
+
+    try:
+        with suppress(_DurableError):
+            await journal.run(stop_when_durable)
+    finally:
+        journal.close()
+    disk.replace_file(IDENTITY_FILE, encode_identity(own))
+
+
+class _DurableError(Exception):
+    """Ends the journal's task, which is made to run for ever."""
