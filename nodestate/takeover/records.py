@@ -8,7 +8,7 @@ import math
 import struct
 from collections.abc import Callable
 from functools import cache
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn, TypeVar, cast
 
 import msgpack
 import msgspec
@@ -98,7 +98,7 @@ def _refuse_extension(*_: object) -> NoReturn:
 
 def convert(fields: Fields, kind: type[T], unknown: set[str]) -> T:
     """Return a record of ours; the fields that it lacks, if set, are added to `unknown`."""
-    record: T = _converter(kind)(fields, unknown)
+    record: T = _converter(cast("Any", kind))(fields, unknown)
     return record
 
 
@@ -106,7 +106,7 @@ def take(fields: Fields, key: str, kind: type[T], default: T) -> T:
     """Remove a field that our record does not have in that form, and return its value."""
     value = fields.pop(key.encode(), None)
     try:
-        return default if value is None else _converter(kind)(value, set())
+        return default if value is None else _converter(cast("Any", kind))(value, set())
     except RecordError as error:
         error.path.append(key)
         raise
