@@ -59,6 +59,10 @@ class SnapshotError(NodestateError):
     """A snapshot cannot be written or cannot be trusted."""
 
 
+class TrimmedHistoryError(NodestateError):
+    """Old history was dropped while it was read; the read can be repeated."""
+
+
 class HistoryError(NodestateError):
     """The history file cannot be used; that costs history and nothing else."""
 

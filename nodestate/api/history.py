@@ -1,9 +1,11 @@
-"""The history of all records, and of one."""
+"""The history of all records and of one, and what differs between two moments."""
 
 import json
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
+
+from msgspec.structs import replace
 
 from nodestate.acl.permissions import Permissions
 from nodestate.acl.policies import POOL_READ, READ_JOB, VARIABLE_LIST
@@ -15,13 +17,22 @@ from nodestate.api.call import (
     read,
     read_headers,
 )
-from nodestate.api.past import TIME, history_of, parse_time, timeline_of
+from nodestate.api.past import (
+    TIME,
+    history_of,
+    parse_number,
+    parse_time,
+    parse_when,
+    timeline_of,
+    travelling,
+)
 from nodestate.api.replies import Reply
 from nodestate.api.route import (
     NAMESPACE,
     NAMESPACES,
     NEXT_TOKEN,
     OF_READ,
+    PREFIX,
     READING,
     READS,
     Operation,
@@ -48,11 +59,11 @@ from nodestate.fsm.state import (
     State,
 )
 from nodestate.history.kinds import KINDS, TABLE_OF_WORD
-from nodestate.history.reading import Subject, Wanted
+from nodestate.history.reading import Sees, Subject, Wanted
 from nodestate.history.recorder import HISTORY_KEY
 from nodestate.model.node_id import node_key, record_id
 from nodestate.query.paging import parse_per_page
-from nodestate.wire.history import HistoryPage
+from nodestate.wire.history import HistoryDiff, HistoryPage
 
 PER_PAGE_DEFAULT: Final = 20
 PER_PAGE_MAX: Final = 200
@@ -70,28 +81,62 @@ _MAY_SEE: Final[dict[str, Callable[[Permissions, Subject], bool]]] = {
     "namespace": lambda may, one: may.allows_any_in_namespace(one.id),
     "node_pool": lambda may, one: may.allows_node_pool(one.id, POOL_READ),
     **dict.fromkeys(
-        ("setting", "leader", "member", "restore"),
-        lambda may, _: may.allows_operator_read,
+        ("leader", "member"),
+        lambda may, _: may.allows_operator_read or may.allows_node_read,
     ),
+    **dict.fromkeys(("setting", "restore"), lambda may, _: may.allows_operator_read),
 }
 """Who sees the changes of a kind; any other kind is for management tokens."""
 
 
 async def list_history(call: HttpCall) -> Reply:
     """Answer `GET /v1/history`."""
+    tables = _tables(call)
+    if not call.query.get("id", ""):
+        name, prefix = call.query.get("name", ""), call.query.get("prefix", "")
+        return await _answer(call, tables, None, name=name, prefix=prefix)
+    if len(tables) != 1:
+        raise RequestError("`id` needs one `kind`")
+    return await _answer(call, tables, _key(call, tables[0], call.query["id"]))
+
+
+async def read_diff(call: HttpCall) -> Reply:
+    """Answer `GET /v1/history/diff`."""
+    tables, namespace = _tables(call), _namespace(call)
+    first, last = parse_when(call.query, "from"), parse_when(call.query, "to")
+    if first is None:
+        raise RequestError("`from` or `from_index` must say what to compare with")
+    async with travelling(call, first, last) as timeline:
+        from_index = await timeline.index_at(first)
+        to_index = timeline.index if last is None else await timeline.index_at(last)
+        if from_index > to_index:
+            raise RequestError("`from` is later than `to`")
+        call.permit_again()
+        diff = await timeline.diff(tables, from_index, to_index, _sees(call, namespace))
+    return call.json(diff)
+
+
+def _tables(call: HttpCall) -> list[str]:
+    """Return the tables of `kind`: those named, or all; without those behind a minus."""
     words = [word for word in call.query.get("kind", "").split(",") if word]
     for word in words:
-        if word not in TABLE_OF_WORD:
+        if word.removeprefix("-") not in TABLE_OF_WORD:
             raise RequestError(
                 f"unknown kind {json.dumps(word[:WORD_SHOWN_MAX])}: it is one of"
                 f" {', '.join(TABLE_OF_WORD)}"
             )
-    tables = [one for word, one in TABLE_OF_WORD.items() if word in words or not words]
-    if not call.query.get("id", ""):
-        return await _answer(call, tables, None)
-    if len(tables) != 1:
-        raise RequestError("`id` needs one `kind`")
-    return await _answer(call, tables, _key(call, tables[0], call.query["id"]))
+    named = TABLE_OF_WORD.keys() & words or TABLE_OF_WORD
+    return [
+        table
+        for word, table in TABLE_OF_WORD.items()
+        if word in named and f"-{word}" not in words
+    ]
+
+
+def _namespace(call: HttpCall) -> str:
+    if not call.query.get("namespace", ""):
+        return ALL_NAMESPACES
+    return request.read_namespace(call.query, may_be_all=True)
 
 
 async def list_record_history(table: str, call: HttpCall) -> Reply:
@@ -116,7 +161,7 @@ def _key(call: HttpCall, table: str, id_: str) -> Any:
     )
 
 
-def _sees(call: HttpCall, namespace: str) -> Callable[[Subject], bool] | None:
+def _sees(call: HttpCall, namespace: str) -> Sees:
     """Return the check of a changed record, by what the caller may read today."""
     may = call.identity().permissions
     if may.is_management and namespace == ALL_NAMESPACES:
@@ -131,33 +176,36 @@ def _sees(call: HttpCall, namespace: str) -> Callable[[Subject], bool] | None:
     return sees
 
 
-async def _answer(call: HttpCall, tables: list[str], key: Any) -> Reply:
+async def _answer(
+    call: HttpCall, tables: list[str], key: Any, *, name: str = "", prefix: str = ""
+) -> Reply:
     history, query = history_of(call), call.query
-    namespace = ALL_NAMESPACES
-    if key is None and query.get("namespace", ""):
-        namespace = request.read_namespace(query, may_be_all=True)
+    namespace = _namespace(call) if key is None else ALL_NAMESPACES
     token = query.get("next_token", "")
     if token and not (token.isascii() and token.isdigit() and len(token) < 20):
         raise RequestError("`next_token` is not one that was sent from here")
-    wanted = partial(
-        Wanted,
+    wanted = Wanted(
         tables=tables,
         key=key,
         count=min(
             parse_per_page(query.get("per_page", "")) or PER_PAGE_DEFAULT, PER_PAGE_MAX
         ),
-        after_index=request.parse_index(query.get("after_index", "")),
+        after_index=parse_number(query, "after_index") or 0,
         last_index=int(token or 0) or None,
         actor=query.get("by", ""),
-        text=query.get("text", "").lower(),
+        name=name,
+        prefix=prefix,
+        text=query.get("text", "").casefold(),
         since_ns=parse_time(query, "since") or 0,
         until_ns=parse_time(query, "until"),
     )
 
     def index(state: State) -> int:
         """Return the index of the last change that may be on the page."""
-        if key is None or KINDS[tables[0]].table is None:
+        if not tables or any(KINDS[one].table is None for one in tables):
             return history.changed_index
+        if key is None:
+            return max(map(state.table_index, tables))
         record, sees = getattr(state, tables[0]).get(key), _sees(call, namespace)
         id_, own = KINDS[tables[0]].id_of_key(key), getattr(record, "namespace", "")
         is_seen = sees is None or sees(Subject(tables[0], key, id_, "", own))
@@ -166,8 +214,10 @@ async def _answer(call: HttpCall, tables: list[str], key: Any) -> Reply:
     options = await begin_read(call)
     await read(call, options, index, HISTORY_KEY)
     async with timeline_of(call) as timeline:
+        call.permit_again()
         headers = read_headers(call, options, index(call.services.view.state()))
-        page, next_index = await timeline.page(wanted(sees=_sees(call, namespace)))
+        wanted = replace(wanted, sees=_sees(call, namespace))
+        page, next_index = await timeline.page(wanted)
     return call.json(page, headers=headers + next_page_line(str(next_index or "")))
 
 
@@ -177,7 +227,11 @@ def _operation(summary: str, *parameters: Parameter) -> Operation:
         parameters=(
             *READING,
             *parameters,
-            Parameter("by", "Only entries of this actor, or of tokens with this name."),
+            Parameter(
+                "by",
+                "Only entries of tokens with this name, or of this actor; its first eight"
+                " characters will do.",
+            ),
             Parameter(
                 "text",
                 "Only entries with this text in the operation, actor or reason, or in a"
@@ -216,6 +270,12 @@ def _of_record(table: str, path: str, need: Need, *parameters: Parameter) -> Rou
     )
 
 
+_KIND: Final = Parameter(
+    "kind",
+    "Only these kinds, with commas between; `-evaluation` leaves one out. They are"
+    f" {', '.join(TABLE_OF_WORD)}.",
+)
+
 ROUTES: Final = (
     Route(
         READS,
@@ -225,16 +285,43 @@ ROUTES: Final = (
         ANY_TOKEN,
         _operation(
             "List who changed what, the newest first",
+            _KIND,
             Parameter(
-                "kind",
-                f"Only these kinds, with commas between: {', '.join(TABLE_OF_WORD)}.",
+                "id",
+                "Only the record of that `kind` with this id; without `name` and `prefix`.",
             ),
-            Parameter("id", "Only the record of that `kind` with this id."),
+            Parameter("name", "Only records with exactly this name."),
+            PREFIX,
             Parameter(
                 "namespace",
                 "Leave out the records of other namespaces; with `id`, the record's.",
                 NAMESPACES.schema,
             ),
+        ),
+    ),
+    Route(
+        READS,
+        "/v1/history/diff",
+        "history.diff",
+        read_diff,
+        ANY_TOKEN,
+        Operation(
+            summary="List the records that differ between two moments",
+            parameters=(
+                Parameter("from", "The earlier moment.", TIME),
+                Parameter("from_index", "In place of `from`.", integer(minimum=0)),
+                Parameter("to", "The later moment; now if left out.", TIME),
+                Parameter("to_index", "In place of `to`.", integer(minimum=0)),
+                _KIND,
+                Parameter(
+                    "namespace",
+                    "Leave out the records of other namespaces.",
+                    NAMESPACES.schema,
+                ),
+                *(one for one in READING if one.name not in {"index", "wait"}),
+            ),
+            answer=HistoryDiff,
+            errors=(501, 503),
         ),
     ),
     _of_record(NODES, ":id", NODE_READ),

@@ -970,9 +970,7 @@ ROUTES: Final = (
 )
 
 
-def _with_ending(name: str, ending: str) -> Route:
-    route = next(one for one in ROUTES if one.name == name)
-
+def _with_ending(route: Route, ending: str) -> Route:
     async def handle(call: HttpCall) -> Reply:
         call.id_text += ending
         return await route.handler(call)
@@ -981,13 +979,17 @@ def _with_ending(name: str, ending: str) -> Route:
 
 
 _ACTIONS: Final = ("/revert", "/stable", "/dispatch", "/periodic/force")
-NAMESAKE_ROUTES: Final = (
-    *(_with_ending("job.read", one) for one in _ACTIONS),
-    *(_with_ending("job.deregister", one) for one in (*_ACTIONS, "/scale")),
-    *(
-        _with_ending(name, ending)
-        for name in ("job.register", "job.deregister")
-        for ending in ("/submission", "/history")
-    ),
-)
-"""A job called `web/stable` can be read and stopped, though its path ends like an action."""
+_ENDINGS: Final = {
+    "job.read": _ACTIONS,
+    "job.register": ("/submission", "/history"),
+    "job.deregister": (*_ACTIONS, "/scale", "/submission", "/history"),
+}
+
+
+def namesake_routes(routes: tuple[Route, ...]) -> tuple[Route, ...]:
+    """Return routes for a job called `web/stable`, whose path ends like an action."""
+    return tuple(
+        _with_ending(route, ending)
+        for route in routes
+        for ending in _ENDINGS.get(route.name, ())
+    )

@@ -4,29 +4,33 @@ The tables that a route reads are rebuilt as they were, and the route's own hand
 from them: so the answer is what it was then. Who may see it is decided by today's ACLs.
 """
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator
 from contextlib import asynccontextmanager
 from copy import copy
+from functools import partial
 from itertools import islice
 from typing import Any, Final, cast
 
 from msgspec.structs import replace
 
-from nodestate.api import request
+from nodestate.api import jobs, request
 from nodestate.api.call import HttpCall, begin_read
+from nodestate.api.deployments import DEPLOYMENT
 from nodestate.api.replies import Reply
 from nodestate.api.route import TEXT, Header, Parameter, Route, integer
 from nodestate.calls.options import Query
 from nodestate.calls.problems import Problem, ProblemError, too_many
 from nodestate.clock import Pace
-from nodestate.errors import HistoryError, RequestError
-from nodestate.fsm.state import JOBS, REMOVED_ALLOCATIONS, State
+from nodestate.errors import HistoryError, RequestError, TrimmedHistoryError
+from nodestate.fsm.state import State
 from nodestate.fsm.tables import Table, in_order
-from nodestate.history.reading import Timeline, reading
+from nodestate.history.reading import Timeline, When, reading
 from nodestate.history.recorder import History
-from nodestate.model.node_id import ALLOCATION, record_id
+from nodestate.model.job import JobKey
+from nodestate.model.node_id import ALLOCATION, EVALUATION, record_id
 from nodestate.model.text import parse_rfc3339
 from nodestate.ports import StateView
+from nodestate.wire.history import AT_INDEX_HEADER
 
 HISTORY_READS_MAX: Final = 32
 PAST_READS_MAX: Final = 4
@@ -35,14 +39,20 @@ LOADED_RECORDS: Final = 128
 """Records that are entered into a table's indexes in one step."""
 CATCH_UP_S_MAX: Final = 1.0
 HISTORY_OFF: Final = "this server keeps no history (history_enabled)"
+TRIMMED: Final = "the history was trimmed while it was read; try again"
+NO_PAST: Final = (
+    "this route cannot read the past: `at` and `at_index` are for nodes, jobs,"
+    " allocations, evaluations and deployments"
+)
 
 TIME: Final = {**TEXT, "format": "date-time"}
 AT: Final = Parameter("at", "Answer as a read at this time did.", TIME)
 AT_INDEX: Final = Parameter(
     "at_index", "Answer as a read at this index of the log did.", integer(minimum=0)
 )
+PAST_PARAMETERS: Final = frozenset({AT.name, AT_INDEX.name})
 READ_AT: Final = Header(
-    "X-Nodestate-At-Index",
+    AT_INDEX_HEADER,
     "With `at` or `at_index`, the index that was read at.",
     integer(minimum=0),
     is_certain=False,
@@ -66,8 +76,30 @@ async def timeline_of(call: HttpCall) -> AsyncIterator[Timeline]:
             yield timeline
     except HistoryError as error:
         raise ProblemError(Problem(503, f"history cannot be read: {error}")) from error
+    except TrimmedHistoryError as error:
+        raise ProblemError(Problem(503, TRIMMED)) from error
     finally:
         services.history_read_count -= 1
+
+
+@asynccontextmanager
+async def travelling(call: HttpCall, *moments: When | None) -> AsyncIterator[Timeline]:
+    """Yield the history for a read of the past, once the moments' indexes are applied."""
+    services = call.services
+    if (await begin_read(call)).index:
+        raise RequestError("the past does not change: `index` cannot wait for it")
+    if services.past_read_count >= PAST_READS_MAX:
+        raise too_many("reads of the past", "PAST_READS_MAX", PAST_READS_MAX)
+    services.past_read_count += 1
+    try:
+        wanted = max((one.index or 0 for one in moments if one), default=0)
+        if wanted > services.view.applied_index():
+            # Another server may have given the index, and be a moment ahead.
+            await services.view.wait_until_applied(wanted, deadline_s=CATCH_UP_S_MAX)
+        async with timeline_of(call) as timeline:
+            yield timeline
+    finally:
+        services.past_read_count -= 1
 
 
 def parse_time(query: Query, name: str) -> int | None:
@@ -82,6 +114,23 @@ def parse_time(query: Query, name: str) -> int | None:
         ) from None
 
 
+def parse_number(query: Query, name: str) -> int | None:
+    if not query.get(name, ""):
+        return None
+    try:
+        return request.parse_index(query[name])
+    except RequestError:
+        raise RequestError(f"`{name}` is not an index: a whole number") from None
+
+
+def parse_when(query: Query, name: str) -> When | None:
+    """Return the moment that `name` or `name_index` gives; `None` without both."""
+    at_ns, index = parse_time(query, name), parse_number(query, f"{name}_index")
+    if at_ns is not None and index is not None:
+        raise RequestError(f"`{name}` and `{name}_index` exclude each other")
+    return None if at_ns is None and index is None else When(index, at_ns or 0)
+
+
 class PastState:
     """A `StateView` for handlers, of a state that gets the tables which they read."""
 
@@ -91,10 +140,6 @@ class PastState:
         self._timeline = timeline
         self._index = index
         self._state = State()
-        today = self._view.state().indexes
-        self._state.indexes = {name: min(one, index) for name, one in today.items()}
-        if today.get(REMOVED_ALLOCATIONS, 0) > index:
-            del self._state.indexes[REMOVED_ALLOCATIONS]
 
     def state(self) -> State:
         return self._state
@@ -105,51 +150,51 @@ class PastState:
     async def load(
         self,
         table: Table[Any, Any],
-        key: Any = None,
+        keys: Collection[Any] | None = None,
         *,
-        only: Callable[[Any], bool] = lambda _: True,
+        only: Callable[[Any], bool] | None = None,
         is_listed: bool = False,
-    ) -> None:
-        """Rebuild a table, one record of it, or those that `only` picks.
+    ) -> Collection[Any]:
+        """Rebuild a table, once: those of `keys` that `only` picks. Return the records.
 
         A table that `is_listed` gets no index but its order.
         """
-        records = await self._timeline.records_at(table.name, self._index, key)
-        if table.has_index:
-            names = _CHANGED_WITH.get(table.name, (table.name,))
-            index = await self._timeline.table_index_at(names, self._index)
-            self._state.indexes[table.name] = index
+        records = await self._timeline.records_at(table.name, self._index, keys, only)
         indexes = [one for one in table.indexes if one is table.order or not is_listed]
-        keys: Iterator[Any] = in_order(records)
-        for first in keys:  # `None` after each step of sorting
+        ordered: Iterator[Any] = in_order(records)
+        for first in ordered:  # `None` after each step of sorting
             if first is not None:
-                some = (first, *islice(keys, LOADED_RECORDS))
-                items = [(one, records[one]) for one in some if only(records[one])]
+                some = (first, *islice(ordered, LOADED_RECORDS))
+                items = [(one, records[one]) for one in some]
                 getattr(self._state, table.name).update(items)
                 for one in indexes:
                     one.load(getattr(self._state, one.name), items)
             await self._pace.pause_if_due()
+        return records.values()
 
-
-_CHANGED_WITH: Final = {JOBS: (JOBS, State.job_summaries.name, State.job_versions.name)}
 
 # What each route reads
 
 
 async def _nodes(call: HttpCall, past: PastState) -> None:
-    await past.load(State.nodes)
+    await past.load(State.nodes, is_listed=True)
     if "allocated" in call.query.get("fields", "").lower():
         await past.load(State.allocations, only=lambda one: not one.is_client_terminal)
 
 
+async def _pool_nodes(call: HttpCall, past: PastState) -> None:
+    await past.load(State.node_pools)
+    await _nodes(call, past)
+
+
 async def _node(call: HttpCall, past: PastState) -> None:
-    await past.load(State.nodes, call.node_key())
+    await past.load(State.nodes, {call.node_key()})
 
 
 async def _node_allocations(call: HttpCall, past: PastState) -> None:
     key = call.node_key()
-    await past.load(State.allocations, only=lambda one: one.node_key == key)
-    await past.load(State.job_versions)
+    placed = await past.load(State.allocations, only=lambda one: one.node_key == key)
+    await past.load(State.job_versions, {one.version_key for one in placed})
 
 
 async def _jobs(_: HttpCall, past: PastState) -> None:
@@ -157,23 +202,38 @@ async def _jobs(_: HttpCall, past: PastState) -> None:
     await past.load(State.job_summaries)
 
 
-async def _job(call: HttpCall, past: PastState) -> None:
-    # A path may also name the job before its last slash, or the one with a slash more.
-    def is_named(job: Any) -> bool:
-        return f"{call.id_text}/".startswith(job.id)
+async def _pool_jobs(call: HttpCall, past: PastState) -> None:
+    await past.load(State.node_pools)
+    await _jobs(call, past)
 
-    await past.load(State.jobs, only=is_named)
+
+def _job_keys(call: HttpCall) -> set[JobKey]:
+    """Return what a path may name: also the job before its last slash, or with one more."""
+    namespace, id_ = jobs.key_of(call)[0], call.id_text
+    return {
+        JobKey((namespace, one)) for one in (id_, f"{id_}/", id_.rpartition("/")[0])
+    }
+
+
+async def _job(call: HttpCall, past: PastState) -> None:
+    await past.load(State.jobs, _job_keys(call))
 
 
 async def _job_summary(call: HttpCall, past: PastState) -> None:
     await _job(call, past)
-    await past.load(State.job_summaries)
+    await past.load(State.job_summaries, _job_keys(call))
 
 
-async def _job_allocations(call: HttpCall, past: PastState) -> None:
+async def _job_versions(call: HttpCall, past: PastState) -> None:
+    keys = _job_keys(call)
     await _job(call, past)
-    ids = {id_ for _, id_ in past.state().jobs} | {call.id_text}
-    await past.load(State.allocations, only=lambda one: one.job_id in ids)
+    await past.load(State.job_versions, only=lambda one: one.key in keys)
+
+
+async def _of_job(table: Table[Any, Any], call: HttpCall, past: PastState) -> None:
+    keys = _job_keys(call)
+    await _job(call, past)
+    await past.load(table, only=lambda one: one.job_key in keys)
 
 
 async def _allocations(call: HttpCall, past: PastState) -> None:
@@ -183,23 +243,41 @@ async def _allocations(call: HttpCall, past: PastState) -> None:
 
 
 async def _allocation(call: HttpCall, past: PastState) -> None:
-    await past.load(State.allocations, record_id(call.id_text, ALLOCATION))
-    for allocation in past.state().allocations.values():
-        await past.load(State.job_versions, allocation.version_key)
+    found = await past.load(State.allocations, {record_id(call.id_text, ALLOCATION)})
+    await past.load(State.job_versions, {one.version_key for one in found})
 
 
-Load = Callable[[HttpCall, PastState], Awaitable[None]]
+async def _evaluation(call: HttpCall, past: PastState) -> None:
+    keys = None if "related" in call.query else {record_id(call.id_text, EVALUATION)}
+    await past.load(State.evaluations, keys)
+
+
+async def _deployment(call: HttpCall, past: PastState) -> None:
+    await past.load(State.deployments, {record_id(call.id_text, DEPLOYMENT)})
+
+
+Load = Callable[[HttpCall, PastState], Awaitable[object]]
 
 _LOADS: Final[dict[str, Load]] = {
     "nodes.list": _nodes,
     "node.read": _node,
     "node.allocations": _node_allocations,
+    "node_pool.nodes": _pool_nodes,
+    "node_pool.jobs": _pool_jobs,
     "jobs.list": _jobs,
     "job.read": _job,
     "job.summary": _job_summary,
-    "job.allocations": _job_allocations,
+    "job.versions": _job_versions,
+    "job.allocations": partial(_of_job, State.allocations),
+    "job.evaluations": partial(_of_job, State.evaluations),
+    "job.deployments": partial(_of_job, State.deployments),
+    "job.deployment": partial(_of_job, State.deployments),
     "allocations.list": _allocations,
     "allocation.read": _allocation,
+    "evaluations.list": lambda _, past: past.load(State.evaluations),
+    "evaluation.read": _evaluation,
+    "deployments.list": lambda _, past: past.load(State.deployments),
+    "deployment.read": _deployment,
 }
 
 
@@ -226,34 +304,30 @@ def with_past(route: Route) -> Route:
     return replace(route, handler=handler, operation=operation)
 
 
+def check_has_past(route: Route, query: Query) -> None:
+    """Refuse to answer with today's records where a read asks for those of the past."""
+    is_asked = query.get("at") or query.get("at_index")
+    if is_asked and not route.is_write and route.name not in _LOADS:
+        raise RequestError(NO_PAST)
+
+
 async def _read_past(call: HttpCall, route: Route, load: Load) -> Reply:
-    services, query = call.services, call.query
-    at_ns, index_text = parse_time(query, "at"), query.get("at_index", "")
-    if at_ns is not None and index_text:
-        raise RequestError("`at` and `at_index` exclude each other")
-    if index_text and not (index_text.isascii() and index_text.isdigit()):
-        raise RequestError("`at_index` is not a whole number")
-    wanted = request.parse_index(index_text) if index_text else None
-    if (await begin_read(call)).index:
-        raise RequestError("the past does not change: `index` cannot wait for it")
-    if services.past_read_count >= PAST_READS_MAX:
-        raise too_many("reads of the past", "PAST_READS_MAX", PAST_READS_MAX)
-    services.past_read_count += 1
-    try:
-        if wanted is not None and wanted > services.view.applied_index():
-            # Another server may have given the index, and be a moment ahead.
-            await services.view.wait_until_applied(wanted, deadline_s=CATCH_UP_S_MAX)
-        async with timeline_of(call) as timeline:
-            index = await timeline.index_at(index=wanted, at_ns=at_ns or 0)
-            past = PastState(call, timeline, index)
-            await load(call, past)
-        call.settle_permissions()
+    services, when = call.services, parse_when(call.query, "at")
+    assert when is not None
+    async with travelling(call, when) as timeline:
+        index = await timeline.index_at(when)
+        past = PastState(call, timeline, index)
+        past.state().indexes = await timeline.indexes_at(index)
+        await load(call, past)
+        if services.config.acl_enabled:
+            await past.load(State.acl_tokens, {call.asked_by()})
+        call.settle_permissions(past.state())
         call.services = copy(services)
         call.services.view = cast("StateView", past)
         call.services.renew_caches()
-        reply = await route.handler(call)
-    finally:
-        call.services = services
-        services.past_read_count -= 1
+        try:
+            reply = await route.handler(call)
+        finally:
+            call.services = services
     reply.headers += f"{READ_AT.name}: {index}\r\n".encode("ascii")
     return reply

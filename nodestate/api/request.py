@@ -390,7 +390,11 @@ _KEY: Final = re.compile("[!-~]{1,255}")
 
 def read_reason(headers: CIMultiDictProxy[str]) -> str:
     """Return `X-Nodestate-Reason`: UTF-8, which a browser can only send percent-encoded."""
-    reason = unquote_to_bytes(_bytes(headers[REASON])).decode(errors="replace")
+    sent = _bytes(headers[REASON])
+    try:
+        reason = unquote_to_bytes(sent).decode()
+    except UnicodeDecodeError:  # not meant as escapes, as in `90%full`
+        reason = sent.decode(errors="replace")
     if len(reason) > REASON_CHARACTERS_MAX:
         raise RequestError(
             f"{REASON} has {len(reason)} characters, at most {REASON_CHARACTERS_MAX} are"

@@ -61,7 +61,7 @@ ROUTES: Final[tuple[Route, ...]] = (
     *map(with_past, jobs.ROUTES),
     *job_files.ROUTES,
     *children.ROUTES,
-    *deployments.ROUTES,
+    *map(with_past, deployments.ROUTES),
     *scaling.ROUTES,
     *services.ROUTES,
     *namespaces.ROUTES,
@@ -171,7 +171,7 @@ class RouteTable:
     """Finds the resource for a path."""
 
     def __init__(
-        self, routes: tuple[Route, ...] = (*ROUTES, *jobs.NAMESAKE_ROUTES)
+        self, routes: tuple[Route, ...] = (*ROUTES, *jobs.namesake_routes(ROUTES))
     ) -> None:
         self.routes = routes
         self._exact: dict[str, Resource] = {}

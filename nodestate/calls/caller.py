@@ -344,9 +344,11 @@ class Caller(ABC):
         for check in self._checks:
             check(self)
 
-    def settle_permissions(self) -> None:
-        """Check for the last time: a read of the past goes on in a state without ACLs."""
+    def settle_permissions(self, past: State) -> None:
+        """Check for the last time: a read goes on in a past state, with that state's index."""
         self.permit_again()
+        if self._need is not None:
+            self._rights = permit_of(past, self._identity.token.accessor_id)
         self._need = None
 
     def permit_if_changed(self) -> None:

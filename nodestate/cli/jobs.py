@@ -78,6 +78,7 @@ from nodestate.planning.job_diff import (
     TaskDiff,
 )
 from nodestate.texts import FILE_BYTES_MAX, decode_json
+from nodestate.wire.deployments import DeploymentProgress
 from nodestate.wire.work import Allocation, JobPlanned, JobWritten, SubmissionSent
 
 # `job init`
@@ -379,7 +380,7 @@ async def _show_job(session: Session, client: Client, named: str) -> None:
     if session.wrote_json(found):
         return
     job, basics = found.value, _basics(found.value)
-    if job.periodic is not None:
+    if job.periodic is not None and found.at_index is None:
         basics.append(("Next Periodic Launch", await next_launch_text(session, job)))
     console.output(pairs(basics))
     if args.short:
@@ -405,7 +406,10 @@ async def _show_job(session: Session, client: Client, named: str) -> None:
         latest = await client.jobs.deployment(job_id)
         if latest is not None:
             session.console.heading("Latest Deployment")
-            show_deployment(session, await client.deployments.progress(latest.id))
+            progress = DeploymentProgress(deployment=latest)
+            if found.at_index is None:
+                progress = await client.deployments.progress(latest.id)
+            show_deployment(session, progress)
     console.heading("Allocations")
     console.output(allocation_table(session, allocations.value))
     await _show_addresses(session, client, job, allocations.value)

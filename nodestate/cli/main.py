@@ -56,6 +56,10 @@ MODULES: Final = {
     "alloc restart": "tasks",
     "alloc signal": "tasks",
     "eval": "work",
+    "history": "history",
+    "node history": "history",
+    "alloc history": "history",
+    "diff": "history",
     "service": "services",
     "namespace": "namespaces",
     "var": "variables",
@@ -332,10 +336,7 @@ def _overview(names: Iterable[str]) -> str:
         )
         for noun, each in verbs.items()
     ]
-    hint = (
-        "'nodestate node -help' says what those of a noun do, and -help behind a\n"
-        "command which options it has."
-    )
+    hint = "-help behind a noun or a command says more, as in 'nodestate node -help'."
     return "\n".join(["Commands:", *lines, "", hint]).replace(_NO_BREAK, " ")
 
 

@@ -12,6 +12,7 @@ import msgspec
 from typing_extensions import override
 
 from nodestate.cli.terminal import Console, point_in_time
+from nodestate.cli.times import moment_flag
 from nodestate.client_tls import client_context
 from nodestate.clock import Clock, IdSource
 from nodestate.errors import (
@@ -98,6 +99,7 @@ class Flags:
         *,
         default: Any = None,
         kind: Callable[[str], Any] = str,
+        stored_as: str | None = None,
     ) -> None:
         """Declare a flag with a value; a metavar like `<a|b>` lists its completions."""
         if default and isinstance(default, str | int | float):
@@ -105,7 +107,12 @@ class Flags:
         self._valued[name] = metavar
         self._texts[name] = text
         self._group.add_argument(
-            f"-{name}", metavar=metavar, type=kind, default=default, help=text
+            f"-{name}",
+            metavar=metavar,
+            type=kind,
+            default=default,
+            help=text,
+            dest=stored_as,
         )
 
     def pairs(self, name: str, text: str) -> None:
@@ -224,7 +231,7 @@ def _pair(text: str) -> tuple[str, str]:
 # Sessions and commands
 
 if TYPE_CHECKING:
-    from nodestate.client import Client
+    from nodestate.client import Client, Query
 
 T = TypeVar("T")
 
@@ -321,7 +328,21 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
                 on_warning=lambda text: self.console.error(f"Warning: {text}"),
                 on_attempt=self._note_attempt,
                 stale=getattr(self.args, "stale", False) and is_read(self.command),
+                reason=getattr(self.args, "history_reason", None) or "",
+                past=self._past(),
             )
+
+    def _past(self) -> "Query":
+        """Return the moment of `-at` or `-at-index`, and say how a time was understood."""
+        from nodestate.client import Query  # noqa: PLC0415  as above
+
+        moment = moment_flag(self, "at") if self.command in _WITH_PAST else None
+        if moment is not None and getattr(self.args, "watch", False):
+            raise self.refuse("The past does not change: -watch cannot follow it")
+        if not isinstance(moment, str):
+            return Query(at_index=moment)
+        self.console.error(f"As of {moment[:19]}Z")
+        return Query(at=moment)
 
     def _note_attempt(self, address: str, error: NodestateError | None) -> None:
         if error is None:
@@ -392,8 +413,19 @@ Run = Callable[[Session], Coroutine[Any, Any, int | None] | int | None]
 
 _READ_VERBS: Final = frozenset(
     {"status", "list", "info", "inspect", "history", "get", "get-config"}
-    | {"allocs", "nodes", "jobs"}
+    | {"allocs", "nodes", "jobs", "diff"}
 )
+_WRITE_VERBS: Final = frozenset(
+    {"apply", "bootstrap", "create", "delete", "dispatch", "eval", "evaluate", "fail"}
+    | {"force", "gc", "pause", "promote", "purge", "put", "register", "release"}
+    | {"restore", "resume", "revert", "run", "scale", "set-config", "stop", "update"}
+)
+"""Of commands that write to the log; each takes `-m`."""
+_WITH_PAST: Final = frozenset(
+    {"alloc status", "deployment list", "job allocs", "job status", "node hold list"}
+    | {"node status"}
+)
+"""The commands that take `-at`."""
 
 
 def is_read(words: str) -> bool:
@@ -425,9 +457,17 @@ class Command(msgspec.Struct, frozen=True, kw_only=True):
             flags.switch("json", "write the server's answer")
         if self.flags is not None:
             self.flags(flags)
-        is_declared = any(name == "stale" for name, _, _ in flags.described())
-        if self.asks_server and is_read(self.words) and not is_declared:
+        declared = {name for name, _, _ in flags.described()}
+        if self.asks_server and is_read(self.words) and "stale" not in declared:
             flags.switch("stale", "answer even without a leader")
+        is_write = self.asks_server and self.words.rpartition(" ")[2] in _WRITE_VERBS
+        if is_write and "m" not in declared:
+            flags.value(
+                "m", "<text>", "why, for the history", stored_as="history_reason"
+            )
+        if self.words in _WITH_PAST:
+            flags.value("at", "<time>", "as it was then: 2h, 14:00, 'yesterday 14:00'")
+            flags.value("at-index", "<index>", "as it was at this index", kind=int)
         flags.arguments(self.arguments or "")
 
 

@@ -6,10 +6,17 @@ a command to run. Dates and times of day are left to `datetime`.
 
 import re
 from datetime import date, datetime, time, timedelta, tzinfo
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from nodestate.cli.session import Session
-from nodestate.model.text import NANOSECONDS, parse_duration_ns, parse_rfc3339
+from nodestate.model.text import (
+    NANOSECONDS,
+    format_rfc3339,
+    parse_duration_ns,
+    parse_rfc3339,
+)
+
+if TYPE_CHECKING:
+    from nodestate.cli.session import Session
 
 _FORMS: Final = '14:00, "yesterday 14:00", "2026-01-31 14:00", "2h ago", or RFC 3339'
 _FORMS_AHEAD: Final = '18:00, "tomorrow 9:00", "2030-01-31 18:00", "in 2h", or RFC 3339'
@@ -26,7 +33,7 @@ _DAY_AND_TIME: Final = re.compile(
 )
 
 
-def time_flag(session: Session, flag: str, *, is_ahead: bool = False) -> int | None:
+def time_flag(session: "Session", flag: str, *, is_ahead: bool = False) -> int | None:
     """Return the time that a flag names, in Unix nanoseconds; `None` if it is not given."""
     text = getattr(session.args, flag, None)
     if text is None:
@@ -36,6 +43,20 @@ def time_flag(session: Session, flag: str, *, is_ahead: bool = False) -> int | N
     except (ValueError, OverflowError) as error:
         forms = _FORMS_AHEAD if is_ahead else _FORMS
         raise session.refuse(f'-{flag} "{text}" is no time, such as {forms}') from error
+
+
+def rfc3339_flag(session: "Session", flag: str) -> str:
+    """Return the past time that a flag names, as servers take it; "" if it is not given."""
+    return format_rfc3339(time_flag(session, flag) or 0) or ""
+
+
+def moment_flag(session: "Session", flag: str) -> str | int | None:
+    """Return the time of `-flag` or the index of `-flag-index`; `None` without both."""
+    at = rfc3339_flag(session, flag)
+    index: int | None = getattr(session.args, f"{flag}_index", None)
+    if at and index is not None:
+        raise session.refuse(f"-{flag} and -{flag}-index are mutually exclusive")
+    return at or index
 
 
 def parse_time(text: str, now_ns: int, *, is_ahead: bool = False) -> int:

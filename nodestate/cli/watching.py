@@ -153,17 +153,21 @@ class _View:
 
     async def _retry_or_raise(self, cause: object, error: Exception) -> None:
         """Pause after a temporary error; raise a permanent one."""
-        is_lasting = not isinstance(cause, NodestateError) or (
-            isinstance(cause, ResponseError)
-            and cause.status < 500
-            and cause.status != _TOO_MANY
-        )
-        if is_lasting:
+        if not is_temporary(cause):
             raise CommandError(str(error)) from error
         if not self._last_error and not self._session.console.is_live:
             self._session.console.error(f"{self._session.now()}: {error}; asking again")
         self._last_error = str(error)
         await asyncio.sleep(RETRY_S)
+
+
+def is_temporary(error: object) -> bool:
+    """Say whether a read is worth repeating: the server may be restarting, or busy."""
+    if isinstance(error, ResponseError):
+        return error.status == _TOO_MANY or (
+            error.status >= 500 and error.status != 501
+        )
+    return isinstance(error, NodestateError)
 
 
 def news(before: str, after: str) -> list[str]:

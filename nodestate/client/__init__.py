@@ -31,6 +31,7 @@ from nodestate.client.transport import (
     Reading,
     Retries,
     Watch,
+    because,
 )
 
 __all__ = [
@@ -45,4 +46,5 @@ __all__ = [
     "Retries",
     "SyncClient",
     "Watch",
+    "because",
 ]

@@ -18,7 +18,10 @@ from nodestate.client.tasks import Tasks
 from nodestate.client.transport import (
     CONNECTIONS_MAX,
     DEFAULT_ADDRESS,
+    NOW,
+    REASON_HEADER,
     Connections,
+    Query,
     Reply,
     Request,
     Retries,
@@ -75,6 +78,7 @@ class Client:
         reason: str = "",
         on_attempt: Callable[[str, NodestateError | None], None] | None = None,
         stale: bool = False,
+        past: Query = NOW,
     ) -> None:
         """Take `http://host:port` addresses, as a sequence or comma-separated.
 
@@ -82,7 +86,8 @@ class Client:
         servers are verified with `tls`, by default against the system's CAs.
         `tls_server_name` overrides the expected host name. `on_warning` is told, once each,
         of the parts of requests that had no effect, and `on_attempt` of each attempt's
-        address and error. With `stale`, every read is answered even without a leader.
+        address and error. With `stale`, every read is answered even without a leader;
+        with `past`, as at that query's moment. `reason` goes with every write.
         """
         headers = {"Accept-Encoding": "gzip" if accept_gzip else "identity"}
         if not token.isprintable():
@@ -91,7 +96,7 @@ class Client:
         if token:
             headers["X-Nomad-Token"] = token
         if reason:
-            headers["X-Nodestate-Reason"] = quote(reason, errors="replace")
+            headers[REASON_HEADER] = quote(reason, errors="replace")
         self._connections = (_ToldConnections if on_attempt else Connections)(
             headers=headers,
             everywhere=written_out(region=region, namespace=namespace, stale=stale),
@@ -108,6 +113,7 @@ class Client:
             retries or Retries(),
             clock=SystemClock(),
             ids=SystemIdSource(),
+            past=past,
         )
         self.addresses = calls.addresses
         self.acl = Acl(calls)

@@ -1,22 +1,32 @@
 """The history: who changed what, when and why."""
 
+from datetime import datetime
 from typing import TypedDict, Unpack
 
-from nodestate.client.transport import NOW, Part, Query, Reading, path_of, written_out
-from nodestate.wire.history import HistoryPage
+from nodestate.client.transport import (
+    NOW,
+    Part,
+    Query,
+    Reading,
+    path_of,
+    time_text,
+    written_out,
+)
+from nodestate.wire.history import HistoryDiff, HistoryPage
 
 
 class HistoryOptions(TypedDict, total=False):
     """Which entries to list.
 
-    `by` is an actor or a token's name; `since` and `until` are RFC 3339 times. The answer's
+    `by` is an actor or a token's name; a time as a text is RFC 3339. The answer's
     `next_token` starts the next page.
     """
 
     by: str
     text: str
-    since: str
-    until: str
+    since: datetime | str
+    until: datetime | str
+    after_index: int
     per_page: int
     next_token: str
 
@@ -25,11 +35,19 @@ class History(Part):
     """The changes that the asked server knows of, the newest first."""
 
     def list(
-        self, *kinds: str, query: Query = NOW, **options: Unpack[HistoryOptions]
+        self,
+        *kinds: str,
+        name: str = "",
+        prefix: str = "",
+        query: Query = NOW,
+        **options: Unpack[HistoryOptions],
     ) -> Reading[HistoryPage]:
-        """List the changes of all records, or of kinds such as `node` and `job`."""
-        parameters = written_out(kind=",".join(kinds), **options)
-        return self._calls.read(path_of("history"), HistoryPage, query, parameters)
+        """List the changes of all records, or of kinds such as `node` and `job`.
+
+        `name` picks records by their whole name, `prefix` by their id.
+        """
+        picked = written_out(kind=",".join(kinds), name=name, prefix=prefix)
+        return self._page(picked, query, options)
 
     def of(
         self,
@@ -39,5 +57,31 @@ class History(Part):
         **options: Unpack[HistoryOptions],
     ) -> Reading[HistoryPage]:
         """List the changes of one record, by its full id; it may have been removed."""
-        parameters = written_out(kind=kind, id=record_id, **options)
+        if not record_id:
+            raise ValueError("the record's id is empty")
+        return self._page({"kind": kind, "id": record_id}, query, options)
+
+    def diff(
+        self,
+        first: datetime | str | int,
+        last: datetime | str | int | None = None,
+        *kinds: str,
+    ) -> Reading[HistoryDiff]:
+        """List the records that differ between two times or indexes; without `last`, now."""
+        parameters = written_out(kind=",".join(kinds))
+        for name, moment in (("from", first), ("to", last)):
+            if isinstance(moment, int):
+                parameters[f"{name}_index"] = str(moment)
+            elif moment is not None:
+                parameters[name] = time_text(moment)
+        return self._calls.read(
+            path_of("history", "diff"), HistoryDiff, NOW, parameters
+        )
+
+    def _page(
+        self, picked: dict[str, str], query: Query, options: HistoryOptions
+    ) -> Reading[HistoryPage]:
+        since, until = options.get("since", ""), options.get("until", "")
+        times = {"since": time_text(since), "until": time_text(until)}
+        parameters = picked | written_out(**{**options, **times})
         return self._calls.read(path_of("history"), HistoryPage, query, parameters)

@@ -539,6 +539,7 @@ class SyncHistory(_SyncPart):
 
     list = SyncRead(History.list)
     of = SyncRead(History.of)
+    diff = SyncRead(History.diff)
 
 
 class SyncServices(_SyncPart):

@@ -10,9 +10,12 @@ from collections.abc import (
     Callable,
     Coroutine,
     Generator,
+    Iterator,
     Mapping,
     Sequence,
 )
+from contextvars import ContextVar
+from datetime import UTC, datetime
 from enum import Enum, StrEnum, auto
 from math import ceil
 from pathlib import Path
@@ -37,6 +40,7 @@ from nodestate.errors import (
     system_reason,
 )
 from nodestate.model.encoding import encode_json, from_json_value
+from nodestate.wire.history import AT_INDEX_HEADER
 
 # Requests and replies
 
@@ -56,15 +60,15 @@ class Query(msgspec.Struct, frozen=True, kw_only=True):
     """Blocking and consistency options of a read.
 
     With `index`, the server waits up to `wait_s` seconds for a newer one. `consistent`
-    sees every acknowledged write. `stale` is answered even without a leader. `at`, an
-    RFC 3339 time, or `at_index` reads nodes, jobs and allocations as they were then.
+    sees every acknowledged write. `stale` is answered even without a leader. `at`, as a
+    text RFC 3339, or `at_index` reads nodes, jobs and allocations as they were then.
     """
 
     index: int = 0
     wait_s: float = 0.0
     stale: bool = False
     consistent: bool = False
-    at: str = ""
+    at: datetime | str = ""
     at_index: int | None = None
 
     def parameters(self) -> dict[str, str]:
@@ -74,9 +78,13 @@ class Query(msgspec.Struct, frozen=True, kw_only=True):
             wait=f"{ceil(self.wait_s * 1000)}ms" if self.wait_s > 0 else "",
             stale=self.stale,
             consistent=self.consistent,
-            at=self.at,
+            at=time_text(self.at),
             at_index="" if self.at_index is None else str(self.at_index),
         )
+
+    @property
+    def is_past(self) -> bool:
+        return bool(self.at) or self.at_index is not None
 
     def longest_wait_s(self) -> float:
         """Return how long the server may block, including its jitter."""
@@ -87,6 +95,24 @@ class Query(msgspec.Struct, frozen=True, kw_only=True):
 
 
 NOW: Final = Query()
+NO_PAST: Final = "this server cannot read the past: it is of an earlier release"
+REASON_HEADER: Final = "X-Nodestate-Reason"
+_REASON: Final = ContextVar("reason", default="")
+
+
+@contextlib.contextmanager
+def because(reason: str) -> Iterator[None]:
+    """Give the history a reason for each write that this thread or task makes inside."""
+    token = _REASON.set(reason)
+    try:
+        yield
+    finally:
+        _REASON.reset(token)
+
+
+def time_text(time: datetime | str) -> str:
+    """Return RFC 3339; a `datetime` without a zone is local."""
+    return time.astimezone(UTC).isoformat() if isinstance(time, datetime) else time
 
 
 class ListOptions(TypedDict, total=False):
@@ -104,7 +130,10 @@ class ListOptions(TypedDict, total=False):
 
 
 class Read(msgspec.Struct, Generic[T], frozen=True, kw_only=True):
-    """A value with its index, the server's freshness, and the raw body."""
+    """A value with its index, the server's freshness, and the raw body.
+
+    `at_index` is the index that a read of the past was answered at.
+    """
 
     value: T
     body: bytes
@@ -112,6 +141,7 @@ class Read(msgspec.Struct, Generic[T], frozen=True, kw_only=True):
     known_leader: bool
     last_contact_ms: int
     next_token: str = ""
+    at_index: int | None = None
 
 
 class Repeat(StrEnum):
@@ -363,12 +393,15 @@ class Connections:
                 "use the client as a context: `async with Client() as …`"
             )
         sent: list[bool] = []
+        headers = request.headers
+        if reason := _REASON.get():
+            headers = {**headers, REASON_HEADER: quote(reason, errors="replace")}
         try:
             response = await session.request(
                 request.method,
                 url,
                 data=body,
-                headers=request.headers,
+                headers=headers,
                 timeout=aiohttp.ClientTimeout(
                     connect=CONNECTION_WAIT_S,
                     sock_connect=CONNECT_TIMEOUT_S,
@@ -646,7 +679,7 @@ class Transport:
     """Sends requests to the server that last answered, failing over to the next.
 
     `read`, `question`, `write` and `change` build requests; `send` and `stream` choose
-    the server and retry.
+    the server and retry. `past` is the moment of each read that names none.
     """
 
     def __init__(
@@ -657,8 +690,10 @@ class Transport:
         *,
         clock: Clock,
         ids: IdSource,
+        past: Query = NOW,
     ) -> None:
         self.connections = connections
+        self._past = past
         self.addresses = tuple(addresses)
         self._retries = retries
         self._clock = clock
@@ -775,6 +810,8 @@ class Transport:
         headers: Mapping[str, str] | None = None,
     ) -> Reading[T]:
         """Return an unsent read of `path`, decoded as `kind`."""
+        if self._past.is_past and not query.is_past:
+            query = replace(query, at=self._past.at, at_index=self._past.at_index)
 
         async def ask(query: Query) -> Read[T]:
             reply = await self.ask(
@@ -783,6 +820,9 @@ class Transport:
                 headers=headers,
                 wait_s=query.longest_wait_s(),
             )
+            at_index = reply.headers.get(AT_INDEX_HEADER)
+            if query.is_past and at_index is None:  # the answer is today's
+                raise ResponseError(501, NO_PAST)
             return Read(
                 value=reply.decoded(kind),
                 body=reply.body,
@@ -790,6 +830,7 @@ class Transport:
                 known_leader=reply.headers.get("X-Nomad-KnownLeader") == "true",
                 last_contact_ms=int(reply.headers.get("X-Nomad-LastContact", "0")),
                 next_token=reply.headers.get("X-Nomad-NextToken", ""),
+                at_index=None if at_index is None else int(at_index),
             )
 
         return Reading(ask, query, len(self.addresses))

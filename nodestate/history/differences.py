@@ -1,74 +1,163 @@
-"""The fields in which two records differ, by their names and values in JSON."""
+"""The fields in which two records differ, by their names and values in JSON.
+
+It is for people: indexes, time stamps and bookkeeping are left out, and long values are cut.
+"""
 
 from collections.abc import Iterator
+from functools import cache
 from itertools import islice
+from os.path import commonprefix
 from typing import Any, Final
 
 import msgspec
 
+from nodestate.model.allocation import Allocation, TaskEvent, TaskState
 from nodestate.model.encoding import JSON
+from nodestate.model.evaluation import Evaluation
+from nodestate.model.node import Node, NodeEvent
+from nodestate.model.text import NO_TIME
 from nodestate.wire.history import FieldChange
 
 FIELDS_MAX: Final = 64
 """Changed fields that are shown of one record."""
-_UNSHOWN: Final = frozenset(
-    {"AllocModifyIndex", "Ciphertext", "CreateIndex", "Events", "Hash"}
-    | {"JobModifyIndex", "ModifyIndex", "ModifyTime", "StatusUpdatedAt"}
+VALUE_LENGTH_MAX: Final = 1024
+"""Characters of a text that are shown, or bytes of another value's JSON."""
+CONTEXT_LENGTH: Final = 40
+"""What is kept of the common beginning of two long texts."""
+
+_STAMPS: Final = frozenset(
+    {"CreateTime", "FinishedAt", "LastRestart", "ModifyTime", "RequireProgressBy"}
+    | {"Since", "StartedAt", "StatusUpdatedAt", "SubmitTime", "Timestamp"}
+    | {"UpdatedAt", "UpdateTime"}
 )
-"""Fields of records that only repeat that, or when, something changed."""
-_SHOWN_IF_ALONE: Final = "Events"
+_BOOKKEEPING: Final = frozenset(
+    {"AccessorID", "Actor", "AllocStates", "Ciphertext", "ClassEligibility"}
+    | {"ComputedClass", "ConfirmedRestore", "Events", "ExplicitUpdate", "Hash"}
+    | {"HasReportedHealth", "KeyID", "Metrics", "WasHealthy"}
+)
+_OF_NEW: Final[dict[type, tuple[str, ...]]] = {
+    Allocation: ("NodeName", "DesiredStatus", "ClientStatus"),
+    Evaluation: ("TriggeredBy",),
+}
+"""What is shown of a new record, unless it has the field's default."""
 
 
 def differences(before: Any, after: Any) -> tuple[FieldChange, ...]:
-    """Compare two records, or two maps of fields.
+    """Compare two records, or two maps of fields; `before` is `None` for a new one.
 
-    A record's own events mostly repeat its other fields, so they are shown only if nothing
-    else changed: as the newest event before and after.
+    A node's events mostly repeat its other fields, so they are shown only if nothing else
+    changed.
     """
+    if before is None and isinstance(after, msgspec.Struct):
+        return tuple(
+            _change(name, None, getattr(after, attribute))
+            for attribute, name, default in _fields_of(type(after))
+            if name in _OF_NEW.get(type(after), ())
+            and (name == "TriggeredBy" or getattr(after, attribute) != default)
+        )
     found = tuple(islice(_compare("", before, after), FIELDS_MAX))
-    old, new = getattr(before, "events", None), getattr(after, "events", None)
-    if found or old == new:
-        return found
-    return (_change(_SHOWN_IF_ALONE, old[-1] if old else None, new and new[-1]),)
+    return found if found or type(after) is not Node else (*_events("", before, after),)
+
+
+def shows_new(record_type: type) -> bool:
+    """Say whether `differences` shows anything of a new record of this type."""
+    return record_type in _OF_NEW
 
 
 def _compare(path: str, before: Any, after: Any) -> Iterator[FieldChange]:
     if before == after:
         return
-    for step, old, new in _members(before, after) or [(None, before, after)]:
-        if step is None:
-            yield _change(path.removeprefix("."), old, new)
-        elif old != new:
-            yield from _compare(path + step, old, new)
+    if type(after) is TaskState:
+        before = before or TaskState()
+    members = _members(before, after)
+    if members is None:
+        change = _change(path, before, after)
+        if change.before != change.after or (before and after):
+            yield change
+        return
+    for step, old, new in members:
+        yield from _compare(path + step, old, new)
+    if type(after) is TaskState:
+        yield from _events(path, before, after)
 
 
-def _members(before: Any, after: Any) -> list[tuple[Any, Any, Any]] | None:
+def _members(before: Any, after: Any) -> list[tuple[str, Any, Any]] | None:
     """Pair the fields or items of two values; `None` if they are compared as wholes."""
     if isinstance(before, msgspec.Struct) and type(before) is type(after):
-        fields = before.__struct_encode_fields__
-        pairs = zip(fields, *map(msgspec.structs.astuple, (before, after)), strict=True)
-        return [(f".{one[0]}", *one[1:]) for one in pairs if one[0] not in _UNSHOWN]
+        return [
+            (f".{name}", getattr(before, attribute), getattr(after, attribute))
+            for attribute, name, _ in _fields_of(type(before))
+        ]
     if isinstance(before or after, dict) and isinstance(after or before, dict):
         old, new = before or {}, after or {}
-        return [(f".{key}", old.get(key), new.get(key)) for key in {**old, **new}]
-    old_named, new_named = _by_name(before), _by_name(after)
-    if old_named and new_named:
-        names = {**old_named, **new_named}
-        return [(f"[{one}]", old_named.get(one), new_named.get(one)) for one in names]
-    return None
+        return [(f".{key}", old.get(key), new.get(key)) for key in sorted({*old, *new})]
+    old_named, new_named = _by_name(before or ()), _by_name(after or ())
+    if old_named is None or new_named is None or not (old_named or new_named):
+        return None
+    names = {**old_named, **new_named}
+    return [(f"[{one}]", old_named.get(one), new_named.get(one)) for one in names]
+
+
+@cache
+def _fields_of(record_type: type[msgspec.Struct]) -> tuple[tuple[str, str, Any], ...]:
+    """Return attribute, name in JSON and default of each field that is shown."""
+    return tuple(
+        (one.name, one.encode_name, one.default)
+        for one in msgspec.structs.fields(record_type)
+        if not one.encode_name.endswith("Index")
+        and one.encode_name not in _STAMPS | _BOOKKEEPING
+    )
 
 
 def _by_name(items: Any) -> dict[str, Any] | None:
-    """Return a list of records by name, if each has its own: task groups, tasks."""
+    """Return a list of records by name, if each has its own: task groups, tasks, holds."""
     if not isinstance(items, list | tuple):
         return None
-    named = {getattr(item, "name", ""): item for item in items}
+    named = {getattr(one, "name", getattr(one, "owner", "")): one for one in items}
     return named if len(named) == len(items) and "" not in named else None
 
 
-def _change(name: str, before: Any, after: Any) -> FieldChange:
-    return FieldChange(name=name, before=_plain(before), after=_plain(after))
+def _events(path: str, before: Any, after: Any) -> Iterator[FieldChange]:
+    """Yield the texts of a node's or a task's new events, as one field."""
+    new = [one for one in after.events or () if one not in (before.events or ())]
+    if new:
+        yield _change(f"{path}.Events", None, "; ".join(map(_event_text, new)))
 
 
-def _plain(value: Any) -> Any:
-    return None if value is msgspec.UNSET else msgspec.json.decode(JSON.encode(value))
+def _event_text(event: NodeEvent | TaskEvent) -> str:
+    if isinstance(event, NodeEvent):
+        return event.message
+    return ": ".join(filter(None, (event.type, event.display_message or event.message)))
+
+
+def _change(path: str, before: Any, after: Any) -> FieldChange:
+    if isinstance(before, str) and isinstance(after, str):
+        skipped = len(commonprefix([before, after])) - CONTEXT_LENGTH  # noqa: RUF071  no paths
+        if skipped > 0 and max(len(before), len(after)) > VALUE_LENGTH_MAX:
+            before, after = f"…{before[skipped:]}", f"…{after[skipped:]}"
+    name = path.removeprefix(".")
+    return FieldChange(name=name, before=_shown(before), after=_shown(after))
+
+
+def _shown(value: Any) -> Any:
+    if isinstance(value, str) and len(value) > VALUE_LENGTH_MAX:
+        return f"{value[:VALUE_LENGTH_MAX]}…"
+    encoded = JSON.encode(_pruned(value))
+    if len(encoded) > VALUE_LENGTH_MAX and not isinstance(value, str):
+        return f"{encoded[:VALUE_LENGTH_MAX].decode(errors='ignore')}…"
+    return msgspec.json.decode(encoded)
+
+
+def _pruned(value: Any) -> Any:
+    """Return a value without the fields that are not shown, or not set."""
+    if isinstance(value, msgspec.Struct):
+        return {
+            name: _pruned(one)
+            for attribute, name, default in _fields_of(type(value))
+            if (one := getattr(value, attribute)) != default or (one and one != NO_TIME)
+        }
+    if isinstance(value, dict):
+        return {key: _pruned(value[key]) for key in sorted(value)} or None
+    if isinstance(value, list | tuple):
+        return [*map(_pruned, value)] or None
+    return None if value is msgspec.UNSET else value

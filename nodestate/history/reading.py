@@ -1,26 +1,39 @@
-"""Reading the history: pages of entries, and tables as they were at an index."""
+"""Reading the history: pages of entries, tables as they were, and what differs between two.
+
+All of it runs in slices on the event loop, on a `Timeline` that stays at one index.
+"""
 
 from bisect import bisect_left, bisect_right
 from collections import Counter, OrderedDict
-from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Callable,
+    Collection,
+    Iterable,
+    Iterator,
+    Sequence,
+)
 from contextlib import asynccontextmanager
-from itertools import compress, islice, repeat
+from itertools import chain, compress, islice, repeat
 from operator import attrgetter, eq
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from nodestate.clock import Pace
-from nodestate.errors import HistoryError, RequestError
+from nodestate.errors import HistoryError, RequestError, TrimmedHistoryError
+from nodestate.fsm.state import ALLOCATIONS, JOBS, REMOVED_ALLOCATIONS, State
 from nodestate.fsm.tables import Change
 from nodestate.history.chunks import Chunk, Entry, Span, Stored, key_hashes
-from nodestate.history.differences import differences
+from nodestate.history.differences import differences, shows_new
 from nodestate.history.kinds import KINDS, RESTORE
 from nodestate.history.recorder import History
-from nodestate.model.secrets import without_secrets
-from nodestate.model.text import Timestamp, format_rfc3339
+from nodestate.model.text import NANOSECONDS, Timestamp, format_rfc3339
 from nodestate.ports import StateView
 from nodestate.wire.history import (
+    Action,
+    FieldChange,
+    HistoryDiff,
     HistoryEntry,
     HistoryGap,
     HistoryPage,
@@ -30,13 +43,21 @@ from nodestate.wire.history import (
 
 SHOWN_CHANGES_MAX: Final = 20
 """Changed records that are shown of one entry."""
-SEARCHED_CHUNKS_MAX: Final = 1024
-"""Chunks that one page looks through; it then ends early, with a token for the next."""
+DIFFERING_RECORDS_MAX: Final = 500
+"""Records of one kind that a diff shows."""
+SEARCH_S_MAX: Final = 0.5
+"""How long one page searches; it then ends early, with a token for the next."""
+UNDO_S_MAX: Final = 20.0
+"""How long a read of the past may take to undo the later changes."""
+AHEAD_NS_MAX: Final = 5 * NANOSECONDS
+"""A time this far ahead stands for now: the reader's clock is another one."""
+ACTOR_PREFIX_LENGTH_MIN: Final = 8
 FETCHED_CHUNKS_MAX: Final = 32
 CACHED_CHUNKS_MAX: Final = 64
+STEP_RECORDS: Final = 256
+"""Records that are looked at between two looks at the clock."""
 UNDONE_RECORDS_MAX: Final = 200_000
 """Old records of one table that a read of the past may hold in memory."""
-TRIMMED: Final = "the history was trimmed while it was read; try again"
 
 _FIRST: Final = attrgetter("first")
 _LAST: Final = attrgetter("last")
@@ -53,8 +74,19 @@ class Subject(NamedTuple):
     namespace: str
 
 
+class When(msgspec.Struct, frozen=True):
+    """A moment of the past: an index, or else a time."""
+
+    index: int | None
+    at_ns: int = 0
+
+
+Sees = Callable[[Subject], bool] | None
+"""Says whether the reader may see a record; `None` if the reader may see all."""
+
+
 class Wanted(msgspec.Struct, frozen=True, kw_only=True):
-    """Which entries a page has. With a `key` there is one table; `text` is in lower case."""
+    """Which entries a page has. With a `key` there is one table; `text` is case-folded."""
 
     tables: Collection[str]
     count: int
@@ -62,14 +94,21 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True):
     after_index: int = 0
     last_index: int | None = None
     actor: str = ""
+    name: str = ""
+    prefix: str = ""
     text: str = ""
     since_ns: int = 0
     until_ns: int | None = None
-    sees: Callable[[Subject], bool] | None = None
+    sees: Sees = None
 
     def has_time(self, earliest_ns: int, latest_ns: int) -> bool:
         is_late = self.until_ns is not None and earliest_ns > self.until_ns
         return latest_ns >= self.since_ns and not is_late
+
+    def has_actor(self, entry: Entry) -> bool:
+        if len(self.actor) >= ACTOR_PREFIX_LENGTH_MIN:
+            return entry.actor.startswith(self.actor) or entry.actor_name == self.actor
+        return self.actor in {entry.actor, entry.actor_name}
 
 
 class _Found(NamedTuple):
@@ -79,6 +118,14 @@ class _Found(NamedTuple):
     chunk: Chunk
     first: int
     last: int
+
+
+class _Match(NamedTuple):
+    """An entry of a page, how many wanted records it changed, and the first of them."""
+
+    entry: Entry
+    counts: dict[str, int]
+    shown: list[_Found]
 
 
 @asynccontextmanager
@@ -103,10 +150,15 @@ class Timeline:
         self._history = history
         self._pace = Pace(history.clock, steps_max=1024)
         self.index = index
-        self.changed_index = history.changed_index
+        self._began_s = history.clock.monotonic_s()
+        self._state = history.state
         self._began = history.began_index, history.began_ns
         # A restore replaces these maps, and changes none of them.
-        self._tables = {name: getattr(history.state, name, None) for name in KINDS}
+        self._tables: dict[str, dict[Any, Any]] = {
+            name: getattr(history.state, name)
+            for name, kind in KINDS.items()
+            if kind.table is not None
+        }
         self._indexes = history.state.indexes.copy()
         self._overwritten: dict[str, dict[Any, Any]] = {name: {} for name in KINDS}
         self._in_memory: dict[int, Chunk] = {}
@@ -132,16 +184,19 @@ class Timeline:
         ]
 
     def note(self, change: Change) -> None:
-        """Keep what an entry after `index` overwrites."""
-        if change.table in KINDS:
+        """Keep what an entry after `index` overwrites, unless a restore came between."""
+        if self._tables.get(change.table) is getattr(self._state, change.table):
             self._overwritten[change.table].setdefault(change.key, change.before)
+
+    def _age_s(self) -> float:
+        return self._history.clock.monotonic_s() - self._began_s
 
     # Chunks
 
-    async def _walk(self, spans: Sequence[Span]) -> AsyncIterator[tuple[Span, Chunk]]:
+    async def _walk(self, spans: Iterable[Span]) -> AsyncIterator[tuple[Span, Chunk]]:
         """Yield the chunks of spans, reading ever more of them at a time."""
-        start, count = 0, 4
-        while some := spans[start : start + count]:
+        rest, count = iter(spans), 4
+        while some := [*islice(rest, count)]:
             known = {
                 one.first: self._in_memory.get(one.first) or self._cached.get(one.first)
                 for one in some
@@ -155,13 +210,13 @@ class Timeline:
                 chunk = known[span.first]
                 if chunk is None:
                     if span.first not in packed:
-                        raise RequestError(TRIMMED)
+                        raise TrimmedHistoryError
                     chunk = self._cached[span.first] = Stored(packed[span.first])
                     if len(self._cached) > CACHED_CHUNKS_MAX:
                         self._cached.popitem(last=False)
                 yield span, chunk
                 await self._pace.pause_if_due()
-            start, count = start + count, min(4 * count, FETCHED_CHUNKS_MAX)
+            count = min(4 * count, FETCHED_CHUNKS_MAX)
 
     async def _look_up(self, keys: Sequence[Any]) -> None:
         """Learn which chunks of the file have these keys."""
@@ -169,12 +224,15 @@ class Timeline:
         if hashes and self._stored_count:
             self._postings |= await self._history.file.find(hashes)
 
-    async def _spans_with(self, table: str, key: Any = None) -> list[Span]:
-        """Return the spans that may have changes of a table, or of one of its records."""
+    async def _spans_with(
+        self, table: str, keys: Collection[Any] | None = None
+    ) -> list[Span]:
+        """Return the spans that may have changes of a table, or of some of its records."""
         spans = self._spans
-        if key is not None:
-            await self._look_up([key])
-            firsts = self._postings.get(next(key_hashes([key])), [])
+        if keys is not None:
+            await self._look_up([*keys])
+            postings = map(self._postings.get, key_hashes([*keys]), repeat(()))
+            firsts = sorted({*chain.from_iterable(postings)})
             places = (bisect_left(spans, first, key=_FIRST) for first in firsts)
             stored = [
                 spans[place]
@@ -186,14 +244,14 @@ class Timeline:
 
     # How far it reaches
 
-    async def beginning(self) -> Moment:
+    def beginning(self) -> Moment:
         """Return the index after which entries are known, and the time from which."""
         index = self._spans[0].first - 1 if self._spans else self.index
         return Moment(index=index, time=Timestamp(self._time_after(index)))
 
     async def travel_beginning(self) -> Moment:
         """Return the earliest index to which changes can be undone: not past a gap or restore."""
-        index = self.gaps[-1][1] if self.gaps else (await self.beginning()).index
+        index = self.gaps[-1][1] if self.gaps else self.beginning().index
         at_ns = self._time_after(index)
         restores = [one for one in await self._spans_with(RESTORE) if one.last > index]
         async for span, chunk in self._walk(restores[-2:]):
@@ -211,10 +269,14 @@ class Timeline:
         times = [next(filter(None, later), 0), began_ns if began_index == index else 0]
         return min(filter(None, times), default=self._history.clock.now_ns())
 
-    async def index_at(self, *, index: int | None, at_ns: int) -> int:
+    async def index_at(self, when: When) -> int:
         """Return the index that a read of the past asks for, by number or else by time."""
-        begins = await self.travel_beginning()
+        index, at_ns, begins = when.index, when.at_ns, await self.travel_beginning()
         if index is None:
+            now_ns = self._history.clock.now_ns()
+            if at_ns > now_ns + AHEAD_NS_MAX:
+                now = format_rfc3339(now_ns - now_ns % NANOSECONDS)
+                raise RequestError(f"that time is in the future: it is {now}")
             index = await self._last_index_until(at_ns, begins)
         if index > self.index:
             raise RequestError(
@@ -242,163 +304,219 @@ class Timeline:
     # Tables as they were
 
     async def records_at(
-        self, table: str, index: int, key: Any = None
+        self,
+        table: str,
+        index: int,
+        keys: Collection[Any] | None = None,
+        only: Callable[[Any], bool] | None = None,
     ) -> dict[Any, Any]:
-        """Return a table, or with `key` only that record, at an index from `index_at`."""
-        undone: dict[Any, Any] = {}
-        seen: set[Any] = set()
-        if key is None:
-            records: dict[Any, Any] = self._tables[table].copy()  # type: ignore[union-attr]  # a table of the state
-            undone = self._overwritten[table].copy()
+        """Return a table at an index from `index_at`: those of `keys` that `only` picks."""
+        undone = await self._undo(table, index, keys, only)
+        if keys is None:
+            records = self._tables[table].copy()
+            undone = self._overwritten[table] | undone
         else:
-            records, undone = {}, {key: self._latest(table, key)}
-        spans = [one for one in await self._spans_with(table, key) if one.last > index]
+            records = {}
+            undone = {key: self._latest(table, key) for key in keys} | undone
+        for key, record in undone.items():
+            if record is None:
+                records.pop(key, None)
+            else:
+                records[key] = record
+            await self._pace.pause_if_due()
+        if only is None:
+            return records
+        picked, items = {}, iter(records.items())
+        while some := [*islice(items, STEP_RECORDS)]:
+            picked.update({key: one for key, one in some if only(one)})
+            await self._pace.pause_if_due()
+        return picked
+
+    async def _undo(
+        self,
+        table: str,
+        index: int,
+        keys: Collection[Any] | None = None,
+        only: Callable[[Any], bool] | None = None,
+    ) -> dict[Any, Any]:
+        """Return the records that changed after an index, as they were; `None` if absent."""
+        undone: dict[Any, Any] = {}
         old_count = 0
+        spans = [one for one in await self._spans_with(table, keys) if one.last > index]
         async for span, chunk in self._walk(spans):
             part = chunk.part(table)
-            if seen.issuperset(part.keys):
+            if undone.keys() >= {*part.keys}:
                 continue
             for position in _positions(part.columns().indexes, index + 1, span):
-                changed = part.keys[position]
-                if changed not in seen and key in (None, changed):
-                    seen.add(changed)
-                    undone[changed] = part.before(position)
-                    old_count += undone[changed] is not None
+                key = part.keys[position]
+                if key not in undone and (keys is None or key in keys):
+                    record = part.before(position)
+                    is_kept = record is not None and (only is None or only(record))
+                    undone[key] = record if is_kept else None
+                    old_count += is_kept
                     await self._pace.pause_if_due()
-            if old_count > UNDONE_RECORDS_MAX:
-                raise RequestError(
-                    f"more than {UNDONE_RECORDS_MAX} {table} have changed since then"
-                )
-            if key in seen:
+            if keys is not None and len(undone) == len(keys):
                 break
-        for changed, record in undone.items():
-            if record is None:
-                records.pop(changed, None)
-            else:
-                records[changed] = record
-            await self._pace.pause_if_due()
-        return records
+            if old_count > UNDONE_RECORDS_MAX or self._age_s() > UNDO_S_MAX:
+                raise RequestError(
+                    f"too many {table} have changed since then: a read of the past undoes"
+                    f" at most {UNDONE_RECORDS_MAX} records, for at most {UNDO_S_MAX:g} s"
+                )
+        return undone
 
-    async def table_index_at(self, tables: Sequence[str], index: int) -> int:
-        """Return the last entry up to `index` that changed one of the tables.
-
-        The first table is the one with an index. If that entry is not known, it is `index`.
-        """
-        if self._indexes[tables[0]] <= index:
-            return self._indexes[tables[0]]
-        floor = (await self.travel_beginning()).index
-        spans = [
-            span
-            for span in reversed(self._spans)
-            if span.first <= index and span.last > floor and any(map(span.has, tables))
-        ]
-        async for span, chunk in self._walk(spans):
-            changed = [
-                one
-                for table in filter(span.has, tables)
-                for one in chunk.part(table).columns().indexes
-                if span.first <= one <= min(index, span.last)
-            ]
-            if changed:
-                return max(*changed, floor)
-        return floor
+    async def indexes_at(self, index: int) -> dict[str, int]:
+        """Return `State.indexes` as it was at an index from `index_at`."""
+        indexes = self._indexes.copy()
+        if max(indexes.values()) <= index:
+            return indexes
+        place = bisect_right(self._spans, index, key=_LAST)
+        async for span, chunk in self._walk(self._spans[place : place + 1]):
+            then = chunk.table_indexes.copy()
+            for table in filter(span.has, KINDS):
+                columns = chunk.part(table).columns()
+                end = bisect_right(columns.indexes, index)
+                for at, is_removed in zip(
+                    columns.indexes[:end], columns.is_removed, strict=False
+                ):
+                    for name in _indexes_moved(table, then, is_removed=is_removed):
+                        then[name] = max(then.get(name, 0), at)
+            for name in [name for name, today in indexes.items() if today > index]:
+                indexes[name] = then.get(name, 0)
+        return indexes
 
     def _latest(self, table: str, key: Any) -> Any:
         overwritten = self._overwritten[table]
-        if key in overwritten:
-            return overwritten[key]
-        return self._tables[table].get(key)  # type: ignore[union-attr]  # a table of the state
+        return overwritten[key] if key in overwritten else self._tables[table].get(key)
+
+    # Two moments
+
+    async def diff(
+        self, tables: Sequence[str], from_index: int, to_index: int, sees: Sees
+    ) -> HistoryDiff:
+        """Return the records that differ between two indexes from `index_at`."""
+        counts: Counter[str] = Counter()
+        changes: list[RecordChange] = []
+        for table in filter(self._tables.__contains__, tables):
+            kind, shown = KINDS[table], list[RecordChange]()
+            later = await self._undo(table, to_index)
+            for key, before in (await self._undo(table, from_index)).items():
+                await self._pace.pause_if_due()
+                after = later[key] if key in later else self._latest(table, key)
+                if before == after or (
+                    before and after and before.modify_index == after.modify_index
+                ):
+                    continue
+                subject = _subject_of(table, key, after or before)
+                if sees is not None and not sees(subject):
+                    continue
+                fields = () if after is None else differences(before, after)
+                # Of a record with secrets, no field says that those were changed.
+                if fields or before is None or after is None or kind.has_secrets:
+                    counts[kind.word] += 1
+                    if len(shown) < DIFFERING_RECORDS_MAX:
+                        action = _action(before is None, after is None)
+                        shown.append(_change(subject, action, fields))
+            changes += sorted(shown, key=attrgetter("namespace", "name", "id"))
+        return HistoryDiff(
+            from_index=from_index,
+            to_index=to_index,
+            counts=dict(counts),
+            changes=tuple(changes),
+        )
 
     # Pages of entries
 
     async def page(self, wanted: Wanted) -> tuple[HistoryPage, int]:
         """Return a page, and the index at which the next one begins; 0 after the last."""
-        found, next_index = await self._search(wanted)
-        updated = (one for _, changed in found for one in changed[:SHOWN_CHANGES_MAX])
-        await self._look_up([one.subject.key for one in updated])
-        entries = []
-        for entry, changed in found:
-            shown = changed[:SHOWN_CHANGES_MAX]
-            entries.append(
-                HistoryEntry(
-                    index=entry.index,
-                    time=Timestamp(entry.at_ns),
-                    actor=entry.actor,
-                    actor_name=entry.actor_name,
-                    reason=entry.reason,
-                    operation=entry.operation,
-                    counts=dict(
-                        Counter(KINDS[one.subject.table].word for one in changed)
-                    ),
-                    changes=tuple([await self._shown(entry, one) for one in shown]),
-                )
+        matches, next_index = await self._search(wanted)
+        await self._look_up([one.subject.key for each in matches for one in each.shown])
+        entries = [
+            HistoryEntry(
+                index=entry.index,
+                time=Timestamp(entry.at_ns),
+                actor=entry.actor,
+                actor_name=entry.actor_name,
+                reason=entry.reason,
+                operation=entry.operation,
+                counts=counts,
+                changes=tuple([await self._shown(entry, one) for one in shown]),
             )
+            for entry, counts, shown in matches
+        ]
         page = HistoryPage(
             entries=tuple(entries),
-            begins=await self.beginning(),
+            begins=self.beginning(),
             travel_begins=await self.travel_beginning(),
             gaps=tuple(HistoryGap(first_index=a, last_index=b) for a, b in self.gaps),
             problem=self._history.problem,
         )
         return page, next_index
 
-    async def _search(
-        self, wanted: Wanted
-    ) -> tuple[list[tuple[Entry, list[_Found]]], int]:
+    async def _search(self, wanted: Wanted) -> tuple[list[_Match], int]:
         spans = self._spans
         if wanted.key is not None:
-            spans = await self._spans_with(next(iter(wanted.tables)), wanted.key)
+            spans = await self._spans_with(next(iter(wanted.tables)), [wanted.key])
         last_index = self.index if wanted.last_index is None else wanted.last_index
+        start = bisect_right(spans, wanted.after_index, key=_LAST)
         candidates = (
-            span.within(0, last_index)
-            for span in reversed(spans)
-            if span.first <= last_index
-            and span.last > wanted.after_index
-            and wanted.has_time(span.earliest_ns, span.latest_ns)
+            span
+            for span in reversed(
+                spans[start : bisect_right(spans, last_index, key=_FIRST)]
+            )
+            if wanted.has_time(span.earliest_ns, span.latest_ns)
             and any(map(span.has, wanted.tables))
         )
-        found: list[tuple[Entry, list[_Found]]] = []
-        async for span, chunk in self._walk([*islice(candidates, SEARCHED_CHUNKS_MAX)]):
-            for entry in reversed(_entries_of(span, chunk, wanted)):
-                if changed := _changed_by(entry, chunk, wanted):
-                    if len(found) == wanted.count:
-                        return found, entry.index
-                    found.append((entry, changed))
+        matches: list[_Match] = []
+        has_searched = False
+        async for span, chunk in self._walk(candidates):
+            if has_searched and self._age_s() > SEARCH_S_MAX:
+                return matches, span.last
+            has_searched = True
+            searched = span.within(wanted.after_index + 1, last_index)
+            for entry in reversed(_entries_of(searched, chunk, wanted)):
+                match = await self._match(entry, chunk, wanted)
+                if match.shown and len(matches) == wanted.count:
+                    return matches, entry.index
+                if match.shown:
+                    matches.append(match)
+        return matches, 0
+
+    async def _match(self, entry: Entry, chunk: Chunk, wanted: Wanted) -> _Match:
+        found: dict[tuple[str, Any], _Found] = {}
+        for step, one in enumerate(_changed_by(entry, chunk, wanted), 1):
+            if one is not None:
+                earlier = found.get(one.subject[:2], one)
+                found[one.subject[:2]] = one._replace(first=earlier.first)
+            if step % STEP_RECORDS == 0:
                 await self._pace.pause_if_due()
-        following = next(candidates, None)
-        return found, 0 if following is None else following.last
+        await self._pace.pause_if_due()
+        counts = Counter(KINDS[table].word for table, _ in found) if found else {}
+        return _Match(entry, dict(counts), [*islice(found.values(), SHOWN_CHANGES_MAX)])
 
     async def _shown(self, entry: Entry, found: _Found) -> RecordChange:
         subject = found.subject
         kind, part = KINDS[subject.table], found.chunk.part(subject.table)
-        change = RecordChange(
-            kind=kind.word,
-            id=subject.id,
-            namespace=subject.namespace,
-            name=subject.name,
+        columns = part.columns()
+        action = _action(
+            columns.is_created[found.first], columns.is_removed[found.last]
         )
-        if part.columns().is_removed[found.last]:
-            return msgspec.structs.replace(change, action="removed")
-        if part.columns().is_created[found.first]:
-            change = msgspec.structs.replace(change, action="created")
+        if action == "removed":
+            return _change(subject, action, ())
         if kind.table is None:
             before, after = part.before(found.first)
-        elif change.action == "created":
-            return change
+        elif action == "created" and not shows_new(kind.table.types[1]):
+            return _change(subject, action, ())
         else:
             before = part.before(found.first)
             after = await self._after(subject, entry.index)
         await self._pace.pause_if_due()
-        fields = None if after is _LOST else differences(before, after)
-        return msgspec.structs.replace(change, fields=fields)
+        if after is _LOST:
+            return _change(subject, action, () if action == "created" else None)
+        return _change(subject, action, differences(before, after))
 
     async def _after(self, subject: Subject, index: int) -> Any:
         """Return a record after entry `index`, which is what its next change found."""
-        table, key = subject.table, subject.key
-        spans = [one for one in await self._spans_with(table, key) if one.last > index]
-        record, found_index = await self._next_change(spans, subject, index)
-        if KINDS[table].has_secrets:
-            record = without_secrets(record)
+        record, found_index = await self._next_change(subject, index)
         if getattr(record, "modify_index", 0) == index:
             return record
         # Something that is not in the history may have changed it in between.
@@ -409,10 +527,10 @@ class Timeline:
         )
         return _LOST if record is None or is_interrupted or is_restored else record
 
-    async def _next_change(
-        self, spans: list[Span], subject: Subject, index: int
-    ) -> tuple[Any, int]:
-        for one in spans:  # one at a time: mostly the first or the second has it
+    async def _next_change(self, subject: Subject, index: int) -> tuple[Any, int]:
+        spans = await self._spans_with(subject.table, [subject.key])
+        for one in spans[bisect_right(spans, index, key=_LAST) :]:
+            # One at a time: mostly the first or the second has it.
             async for span, chunk in self._walk([one]):
                 part = chunk.part(subject.table)
                 indexes = part.columns().indexes
@@ -422,6 +540,48 @@ class Timeline:
                     position = positions[later.index(subject.key)]
                     return part.before(position), indexes[position]
         return self._latest(subject.table, subject.key), self.index
+
+
+def _indexes_moved(
+    table: str, names: Collection[str], *, is_removed: bool
+) -> Collection[str]:
+    """Return those of `State.indexes` that the change of a record moves."""
+    if table == RESTORE:
+        return [*names]
+    if table == ALLOCATIONS and is_removed:
+        return table, REMOVED_ALLOCATIONS
+    if table == State.job_versions.name:
+        # A version also goes with its last allocation, which is no change of a job.
+        return () if is_removed else (JOBS,)
+    return (JOBS if table == State.job_summaries.name else table,)
+
+
+def _subject_of(table: str, key: Any, record: Any) -> Subject:
+    kind = KINDS[table]
+    return Subject(
+        table,
+        key,
+        kind.id_of(record) if kind.id_of else kind.id_of_key(key),
+        kind.name_of(record) if kind.name_of else "",
+        kind.namespace_of(record) if kind.namespace_of else "",
+    )
+
+
+def _action(is_created: bool, is_removed: bool) -> Action:
+    return "removed" if is_removed else "created" if is_created else "updated"
+
+
+def _change(
+    subject: Subject, action: Action, fields: tuple[FieldChange, ...] | None
+) -> RecordChange:
+    return RecordChange(
+        kind=KINDS[subject.table].word,
+        id=subject.id,
+        namespace=subject.namespace,
+        name=subject.name,
+        action=action,
+        fields=fields,
+    )
 
 
 def _positions(indexes: list[int], first: int, span: Span) -> range:
@@ -443,38 +603,33 @@ def _entries_of(span: Span, chunk: Chunk, wanted: Wanted | None = None) -> list[
         own = compress(part.columns().indexes, map(eq, part.keys, repeat(wanted.key)))
         entries = [*compress(entries, map({*own}.__contains__, map(index_of, entries)))]
     if wanted.actor:
-        entries = [
-            one for one in entries if wanted.actor in (one.actor, one.actor_name)
-        ]
+        entries = [*filter(wanted.has_actor, entries)]
     return [one for one in entries if wanted.has_time(one.at_ns, one.at_ns)]
 
 
-def _changed_by(entry: Entry, chunk: Chunk, wanted: Wanted) -> list[_Found]:
-    """Return the wanted records that an entry changed, each once."""
+def _changed_by(entry: Entry, chunk: Chunk, wanted: Wanted) -> Iterator[_Found | None]:
+    """Yield each change of an entry, or `None` in place of one that is not wanted."""
     text = wanted.text
     about = (entry.operation, entry.actor, entry.actor_name, entry.reason)
-    if text and text in "\n".join(about).lower():
+    if text and text in "\n".join(about).casefold():
         text = ""
-    found: dict[tuple[str, Any], _Found] = {}
     for table in filter(chunk.span.has, wanted.tables):
         kind, part = KINDS[table], chunk.part(table)
         columns = part.columns()
         start = bisect_left(columns.indexes, entry.index)
         for position in range(start, bisect_right(columns.indexes, entry.index)):
             key = part.keys[position]
-            if wanted.key not in (None, key):
+            id_ = columns.ids[position] if columns.ids else kind.id_of_key(key)
+            name = columns.names[position] if columns.names else ""
+            if (
+                wanted.key not in (None, key)
+                or wanted.name not in {"", name}
+                or not id_.startswith(wanted.prefix)
+                or (text and text not in f"{id_}\n{name}".casefold())
+            ):
+                yield None
                 continue
-            subject = Subject(
-                table,
-                key,
-                columns.ids[position] if columns.ids else kind.id_of_key(key),
-                columns.names[position] if columns.names else "",
-                columns.namespaces[position] if columns.namespaces else "",
-            )
-            if text and text not in f"{subject.id}\n{subject.name}".lower():
-                continue
-            if wanted.sees is None or wanted.sees(subject):
-                earlier = found.get((table, key))
-                first = position if earlier is None else earlier.first
-                found[table, key] = _Found(subject, chunk, first, position)
-    return [*found.values()]
+            namespace = columns.namespaces[position] if columns.namespaces else ""
+            subject = Subject(table, key, id_, name, namespace)
+            is_seen = wanted.sees is None or wanted.sees(subject)
+            yield _Found(subject, chunk, position, position) if is_seen else None

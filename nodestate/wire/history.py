@@ -1,13 +1,20 @@
 """The history: entries of the log, with who asked for them and what they changed."""
 
-from typing import Any, Literal
+from typing import Any, Final, Literal
 
 from nodestate.model.node import Record
 from nodestate.model.text import NO_TIME, Timestamp
 
+Action = Literal["created", "updated", "removed"]
+AT_INDEX_HEADER: Final = "X-Nodestate-At-Index"
+
 
 class FieldChange(Record, frozen=True, kw_only=True):
-    """A field before and after; `Name` is a path, such as `Meta.rack` or `Tasks[web].Driver`."""
+    """A field before and after; `Name` is a path, such as `Meta.rack` or `Holds[oncall]`.
+
+    The values are for people: without indexes, time stamps and unset fields, and cut with `…`
+    if long. `Events` has the texts of a node's or a task's new events.
+    """
 
     name: str = ""
     before: Any = None
@@ -17,15 +24,15 @@ class FieldChange(Record, frozen=True, kw_only=True):
 class RecordChange(Record, frozen=True, kw_only=True):
     """What an entry did to one record.
 
-    `Fields` is empty for a record that was created or removed, and `null` if the record after
-    the change is lost in a gap.
+    `Fields` is empty for a removed record, has little of a new one, such as an allocation's
+    node, and is `null` if the record after the change is lost in a gap.
     """
 
     kind: str = ""
     id: str = ""
     namespace: str = ""
     name: str = ""
-    action: Literal["created", "updated", "removed"] = "updated"
+    action: Action = "updated"
     fields: tuple[FieldChange, ...] | None = ()
 
 
@@ -73,3 +80,15 @@ class HistoryPage(Record, frozen=True, kw_only=True):
     travel_begins: Moment = Moment()
     gaps: tuple[HistoryGap, ...] = ()
     problem: str = ""
+
+
+class HistoryDiff(Record, frozen=True, kw_only=True):
+    """The records that differ between two indexes.
+
+    `Counts` has their number by kind, of which `Changes` may show only some.
+    """
+
+    from_index: int = 0
+    to_index: int = 0
+    counts: dict[str, int] | None = None
+    changes: tuple[RecordChange, ...] = ()

@@ -1,111 +1,395 @@
-"""The history's routes, and reads of the past."""
+"""The history's routes: who changed what, when and why."""
 
 import asyncio
+from urllib.parse import quote
 
 import pytest
 
 from nodestate.fsm.tables import Change
-from nodestate.history.file import HistoryFile
-from tests.api.conftest import NODE_PATH
+from nodestate.history import reading, recorder
+from nodestate.model.text import format_rfc3339
+from nodestate.wire.nodes import REASON_CHARACTERS_MAX
+from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID
+from tests.api.everything import ROUTE, fill, requests
 from tests.api.guarding import IN_TEAM, KINDS
-from tests.api.working import add_node, report, schedule, submit
-from tests.fsm.acls import put_policies
+from tests.api.working import add_node, report, run_job, still_waits, submit
+from tests.build import node_body
+from tests.fsm.acls import delete_policies, delete_tokens, put_policies, uuid
 
 CLOSE = {"Eligibility": "ineligible"}
+OPEN = {"Eligibility": "eligible"}
+MANAGER = KINDS["management"]
 
 
-async def test_a_nodes_history_tells_why_and_what_changed(api):
+@pytest.fixture(autouse=True)
+def small_chunks(monkeypatch):
+    monkeypatch.setattr(recorder, "CHUNK_CHANGES", 4)
+
+
+async def write_down(api):
+    """Have all history in the file, and none in memory."""
+    history = api.replica.history
+    writing = asyncio.create_task(history.write_behind())
+    await history.save(api.replica.applied_index())
+    writing.cancel()
+    assert history.spans
+
+
+async def entries(api, query="", path="/v1/history", secret=None):
+    answer = await api.get(f"{path}?{query}", secret and {"X-Nomad-Token": secret})
+    assert answer.status == 200, answer.text
+    return answer.json["Entries"]
+
+
+async def set_node(api, body, reason="", **headers):
+    headers = {"X-Nodestate-Reason": reason, **headers}
+    return await api.ask("PUT", f"{NODE_PATH}/eligibility", body, headers)
+
+
+def each(found, key):
+    return [entry[key] for entry in found]
+
+
+def fields_of(entry):
+    changed = entry["Changes"][0]["Fields"]
+    return {one["Name"]: (one["Before"], one["After"]) for one in changed}
+
+
+def records_of(found):
+    return {(one["Kind"], one["ID"]) for entry in found for one in entry["Changes"]}
+
+
+# What an entry tells
+
+
+async def test_a_nodes_history_tells_when_why_and_what_changed(api):
     await add_node(api)
-    why = {"X-Nodestate-Reason": "new%20disk"}
-    await api.ask("PUT", f"{NODE_PATH}/eligibility", CLOSE, why)
-    closed, registered = (await api.get(f"{NODE_PATH}/history")).json["Entries"]
+    await api.clock.step(60)
+    written = await set_node(api, CLOSE, "new disk")
+    closed, registered = await entries(api, path=f"{NODE_PATH}/history")
     assert (closed["Operation"], closed["Reason"]) == ("node.eligibility", "new disk")
-    assert closed["Changes"][0]["Fields"] == [
-        {"Name": "SchedulingEligibility", "Before": "eligible", "After": "ineligible"}
-    ]
+    assert closed["Index"] == written.index
+    assert closed["Time"] == format_rfc3339(api.clock.now_ns())
+    assert fields_of(closed) == {"SchedulingEligibility": ("eligible", "ineligible")}
     assert registered["Changes"][0]["Action"] == "created"
 
 
-async def test_a_follower_of_the_history_gets_only_what_is_new(api):
+async def test_removed_records_keep_their_history(api):
+    await run_job(api)
+    (allocation,) = api.replica.state().allocations
+    report(api, "running")
+    await api.ask("DELETE", "/v1/job/web?purge=true")
+    await api.put(f"{NODE_PATH}/purge")
+    await write_down(api)
+    for path in (NODE_PATH, "/v1/job/web"):
+        last, *_, first = await entries(api, path=f"{path}/history")
+        assert first["Changes"][0]["Action"] == "created"
+        assert last["Changes"][0]["Action"] == "removed"
+    *_, ran, placed = await entries(api, path=f"/v1/allocation/{allocation}/history")
+    assert fields_of(placed) == {"NodeName": (None, "alpha")}
+    assert fields_of(ran) == {"ClientStatus": ("pending", "running")}
+
+
+async def test_a_large_entry_shows_some_records_and_counts_all(api):
+    nodes = [node_body(uuid(number), Name=f"n{number}") for number in range(300)]
+    await api.put("/v1/nodes", {"Nodes": nodes})
+    (entry,) = await entries(api)
+    assert entry["Counts"] == {"node": 300}
+    assert len(entry["Changes"]) == reading.SHOWN_CHANGES_MAX
+    assert records_of(await entries(api, "name=n29")) == {("node", uuid(29))}
+
+
+async def test_a_tokens_name_outlives_the_token(guarded):
+    await guarded.put(f"{NODE_PATH}/eligibility", KINDS["write"], CLOSE)
+    guarded.apply(delete_tokens(uuid(5)))
+    for by in ("token-5", uuid(5), uuid(5)[:8]):
+        (entry,) = await entries(guarded.api, f"by={by}", secret=MANAGER)
+        assert (entry["Actor"], entry["ActorName"]) == (uuid(5), "token-5")
+    assert await entries(guarded.api, "by=token", secret=MANAGER) == []
+
+
+# Reasons
+
+
+@pytest.mark.parametrize(
+    ("sent", "kept"),
+    [
+        ("caf%C3%A9 %F0%9F%94%A5", "café 🔥"),
+        ("café".encode().decode("latin-1"), "café"),
+        ("caf\xe9", "caf\N{REPLACEMENT CHARACTER}"),
+        ("disk 90%full, 100%dead", "disk 90%full, 100%dead"),
+        ("two%0Alines%1B[2J%00", "two\nlines\x1b[2J\0"),
+        (quote("🔥" * REASON_CHARACTERS_MAX), "🔥" * REASON_CHARACTERS_MAX),
+    ],
+    ids=["escaped", "UTF-8", "no UTF-8", "per cent", "controls", "longest"],
+)
+async def test_a_reason_is_kept_as_text(api, sent, kept):
     await add_node(api)
-    seen = (await api.get("/v1/history")).headers["x-nomad-index"]
-    assert (await api.get(f"/v1/history?after_index={seen}")).json["Entries"] == []
-    await api.put(f"{NODE_PATH}/eligibility", CLOSE)
-    answer = await api.get(f"/v1/history?after_index={seen}&index={seen}&per_page=1")
-    assert [one["Operation"] for one in answer.json["Entries"]] == ["node.eligibility"]
+    await set_node(api, CLOSE, sent)
+    await write_down(api)
+    assert (await entries(api))[0]["Reason"] == kept
+
+
+async def test_a_write_with_too_long_a_reason_changes_nothing(api):
+    await add_node(api)
+    answer = await set_node(api, CLOSE, "x" * (REASON_CHARACTERS_MAX + 1))
+    assert (answer.status, answer.outcome) == (400, "none")
+    assert "at most 512" in answer.text
+    assert len(await entries(api)) == 1
+
+
+async def test_a_repeated_write_is_told_once_with_its_first_reason(api):
+    await add_node(api)
+    await set_node(api, CLOSE, "first", **{"Idempotency-Key": "k"})
+    again = await set_node(api, CLOSE, "second", **{"Idempotency-Key": "k"})
+    assert again.headers["idempotency-replayed"] == "true"
+    assert each(await entries(api), "Reason") == ["first", ""]
+
+
+async def test_every_write_to_the_log_takes_a_reason(api):
+    await fill(api)
+    without = set()
+    for asked in requests(api):
+        route, before = ROUTE[asked.name], api.replica.applied_index()
+        if route.operation.takes_key:
+            why = {"X-Nodestate-Reason": asked.name}
+            await api.ask(route.methods[-1], asked.path({}), asked.body, why)
+            told = await entries(api, f"after_index={before}")
+            without |= {asked.name for one in told if not one["Reason"]}
+    assert without == set()
+
+
+# Searching
+
+
+async def test_entries_are_picked_by_kind_time_and_text(api):
+    await add_node(api)
+    times = []
+    for body, reason in ((CLOSE, "Straße"), (OPEN, "done")):
+        await api.clock.step(60)
+        times.append(format_rfc3339(api.clock.now_ns()))
+        await set_node(api, body, quote(reason))
+    await api.clock.step(60)
+    await submit(api)
+
+    async def found(query):
+        return [one["Reason"] or one["Operation"] for one in await entries(api, query)]
+
+    assert await found("kind=job") == await found("text=WEB") == ["job.register"]
+    assert await found("kind=-node") == ["job.register"]
+    assert await found("kind=node,-node") == []
+    assert await found("text=strasse") == ["Straße"]
+    assert await found(f"since={times[0]}&until={times[1]}") == ["done", "Straße"]
+    assert await found(f"kind=node&prefix={NODE_ID[:3]}&until={times[0]}") == [
+        "Straße",
+        "node.register",
+    ]
+    assert await found("kind=job&id=web&namespace=other") == []
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        *("kind=nodes", "id=web", "kind=node&id=%ff", "since=14:00", "next_token=x"),
+        *("after_index=-1", "per_page=x", "namespace=a/b", "at_index=10"),
+    ],
+)
+async def test_a_bad_parameter_is_refused(api, query):
+    assert (await api.get(f"/v1/history?{query}")).status == 400
+
+
+@pytest.mark.parametrize("search_s_max", [1.0, -1.0])
+async def test_pages_give_each_entry_once_however_early_a_search_ends(
+    api, monkeypatch, search_s_max
+):
+    monkeypatch.setattr(reading, "SEARCH_S_MAX", search_s_max)
+    first = (await api.register()).index
+    indexes = [(await set_node(api, one)).index for one in [CLOSE, OPEN] * 6]
+    await write_down(api)
+    indexes += [(await set_node(api, one)).index for one in [CLOSE, OPEN] * 3]
+    seen, sizes, token = [], set(), ""
+    while not seen or token:
+        query = f"per_page=5&after_index={first + 1}&next_token={token}"
+        answer = await api.get(f"/v1/history?{query}")
+        seen += each(answer.json["Entries"], "Index")
+        sizes.add(len(answer.json["Entries"]))
+        token = answer.headers.get("x-nomad-nexttoken", "")
+        await submit(api, f"job{len(seen)}")
+    assert seen == indexes[:0:-1]
+    assert max(sizes) == (5 if search_s_max > 0 else 4)
+
+
+async def test_a_search_of_one_large_entry_lets_the_loop_turn(api, monkeypatch):
+    monkeypatch.setattr(reading, "STEP_RECORDS", 10)
+    nodes = [node_body(uuid(number)) for number in range(30)]
+    await api.put("/v1/nodes", {"Nodes": nodes})
+    looked_at, pauses = [], []
+
+    async def pause_if_due(_):
+        pauses.append(len(looked_at))
+
+    monkeypatch.setattr(reading.Pace, "pause_if_due", pause_if_due)
+    wanted = reading.Wanted(tables=["nodes"], count=1, sees=looked_at.append)
+    async with reading.reading(api.replica.history, api.replica) as timeline:
+        await timeline.page(wanted)
+    assert {10, 20} <= {*pauses}
+
+
+@pytest.mark.parametrize("path", [f"{NODE_PATH}/history?", "/v1/history?kind=node&"])
+async def test_a_follower_waits_for_what_is_wanted_and_new(api, path):
+    seen = (await api.register()).index
+    waiting = asyncio.create_task(api.get(f"{path}index={seen}&after_index={seen}"))
+    await api.until_waiting()
+    await submit(api)
+    await still_waits(api)
+    written = await set_node(api, CLOSE)
+    answer = await waiting
+    assert each(answer.json["Entries"], "Index") == [answer.index] == [written.index]
     assert "x-nomad-nexttoken" not in answer.headers
 
 
-@pytest.mark.parametrize("is_written", [False, True])
-async def test_a_read_at_an_index_is_the_read_of_then(api, is_written):
-    paths = ["/v1/nodes", NODE_PATH, f"{NODE_PATH}/allocations", "/v1/allocations"]
-    paths += ["/v1/jobs", "/v1/job/web", "/v1/job/web/summary"]
-    seen = {}
-
-    async def look():
-        for path in paths:
-            answer = await api.get(path)
-            seen[path, api.replica.applied_index()] = answer.status, answer.body
-
-    await add_node(api)
-    await look()
-    await submit(api)
-    await look()
-    schedule(api)
-    await look()
-    report(api, "running")
-    await look()
-    await api.put(f"{NODE_PATH}/purge")
-    await look()
-    if is_written:
-        history = api.replica.history
-        writing = asyncio.create_task(history.write_behind())
-        await history.save(api.replica.applied_index())
-        writing.cancel()
-        assert history.spans
-    for (path, index), then in seen.items():
-        answer = await api.get(f"{path}?at_index={index}")
-        assert (answer.status, answer.body) == then, (path, index)
-    assert len((await api.get(f"{NODE_PATH}/history")).json["Entries"]) == 2
+async def test_a_server_without_history_says_so(make_api):
+    api = await make_api(history_enabled=False)
+    for path in (
+        "/v1/history",
+        "/v1/nodes?at_index=9",
+        "/v1/history/diff?from_index=9",
+    ):
+        answer = await api.get(path)
+        assert (answer.status, "history_enabled" in answer.text) == (501, True)
 
 
-async def test_a_read_before_the_beginning_names_it(api):
-    answer = await api.get("/v1/nodes?at_index=1")
-    assert answer.status == 400
-    assert "index 9" in answer.text
+# Two moments
 
 
-async def test_the_history_shows_what_its_reader_may_read(guarded):
-    async def kinds(secret):
-        entries = (await guarded.get("/v1/history?per_page=200", secret)).json[
-            "Entries"
-        ]
-        return {
-            (one["Kind"], one["Namespace"]) for e in entries for one in e["Changes"]
-        }
+async def test_a_diff_has_what_differs_and_not_what_came_and_went(api):
+    await api.register(OTHER_ID, Name="beta")
+    first = (await api.register()).index
+    await api.put(f"/v1/node/{OTHER_ID}/purge")
+    await api.register(Meta={"rack": "r1"})
+    await api.register(Meta={"rack": "r2"})
+    await submit(api, "brief")
+    await api.ask("DELETE", "/v1/job/brief?purge=true")
+    last = (await submit(api)).index
+    await write_down(api)
+    await api.register(Meta={"rack": "r3"})
+    path = f"/v1/history/diff?from_index={first}&kind=node,job"
+    diff = (await api.get(f"{path}&to_index={last}")).json
+    assert diff["Counts"] == {"node": 2, "job": 1}
+    told = [(one["Name"], one["Action"]) for one in diff["Changes"]]
+    assert told == [("alpha", "updated"), ("beta", "removed"), ("web", "created")]
+    assert fields_of(diff) == {"Meta.rack": (None, "r2")}
+    assert fields_of((await api.get(path)).json) == {"Meta.rack": (None, "r3")}
+    for query in ("", f"from_index={last}&to_index={first}", "from_index=1"):
+        assert (await api.get(f"/v1/history/diff?{query}")).status == 400
 
-    assert {("node", ""), ("acl_token", "")} <= await kinds(KINDS["management"])
-    seen = await kinds(guarded.may(team=IN_TEAM))
-    assert all(one == ("namespace", "") or one[1] == "team" for one in seen)
+
+# Who sees what
 
 
-async def test_the_file_answers_as_memory_did_and_without_secrets(guarded, tmp_path):
-    api, manager = guarded.api, KINDS["management"]
-    history = api.replica.history
-    history.file = HistoryFile(tmp_path)
-    for value in ("first", "second"):
-        await guarded.put("/v1/var/app", manager, {"Items": {"a": value}})
+@pytest.fixture
+async def varied(guarded):
+    """There are also variables, pools, and a change of the members."""
+    for path, body in (
+        ("var/app/db?namespace=team", {"Items": {"password": "first-value"}}),
+        ("var/app/db?namespace=team", {"Items": {"password": "second-value"}}),
+        ("var/other?namespace=team", {"Items": {"password": "third-value"}}),
+        ("node/pool/gpu", {"Name": "gpu"}),
+        ("node/pool/vault", {"Name": "vault"}),
+    ):
+        answer = await guarded.put(f"/v1/{path}", MANAGER, body)
+        assert answer.status == 200, answer.text
+    replica = guarded.api.replica
+    replica.apply(delete_policies())
     voter = Change("members", "server2", None, {"Voter": True})
-    api.replica.apply(put_policies(other=IN_TEAM))
-    index = api.replica.applied_index()
-    history.record_of_cluster(index, 1, "member.change", [voter])
-    before = (await guarded.get("/v1/history?per_page=200", manager)).json
-    writing = asyncio.create_task(history.write_behind())
-    await history.save(index)
-    writing.cancel()
-    after = await guarded.get("/v1/history?per_page=200", manager)
-    history.file.close()
-    assert history.spans
-    assert after.json == before
-    assert manager not in after.text
-    assert "Ciphertext" not in after.text
+    replica.history.record_of_cluster(
+        replica.applied_index(), 1, "member.change", [voter]
+    )
+    return guarded
+
+
+IN_APP = 'namespace "team" { variables { path "app/*" { capabilities = ["list"] } } }'
+
+
+@pytest.mark.parametrize(
+    ("rules", "seen"),
+    [
+        ('node { policy = "deny" }', set()),
+        ('node { policy = "read" }', {"node alpha", "member server2"}),
+        ('node_pool "gpu" { policy = "read" }', {"node_pool gpu"}),
+        (IN_APP, {"variable app/db"}),
+        ('namespace "team" { capabilities = ["list-jobs"] }', {"namespace team"}),
+        (
+            'namespace "team" { capabilities = ["read-job"] }',
+            {"namespace team", "job team-web", "deployment team-web"}
+            | {"evaluation team-web", "allocation team-web.grp[0]"},
+        ),
+    ],
+)
+async def test_a_reader_sees_and_counts_only_what_it_may_read(varied, rules, seen):
+    secret = varied.may(some=rules)
+    found = await entries(varied.api, "per_page=200", secret=secret)
+    diff = (await varied.get("/v1/history/diff?from_index=9", secret)).json
+
+    def names(parts):
+        changes = (one for part in parts for one in part["Changes"])
+        return {f"{one['Kind']} {one['Name'] or one['ID']}" for one in changes}
+
+    assert names(found) == seen
+    assert names([diff]) == seen - {"member server2"}
+    for part in (*found, diff):
+        assert sum(part["Counts"].values()) == len(part["Changes"])
+
+
+async def test_a_search_tells_nothing_of_hidden_records(varied):
+    secret, hidden = varied.may(team=IN_TEAM), varied.allocation_of("web")
+
+    async def told(path):
+        answer = await varied.get(f"/v1/{path}&per_page=1", secret)
+        return answer.json, answer.headers.get("x-nomad-nexttoken")
+
+    nothing = await told("history?text=nowhere")
+    assert nothing[0]["Entries"] == []
+    for query in (
+        "text=vault",
+        "text=token-4",
+        "name=web",
+        "text=node.reg",
+        "kind=node",
+    ):
+        assert await told(f"history?{query}") == nothing, query
+    assert await told("history?kind=job&id=web") == nothing
+    assert await told(f"allocation/{hidden}/history?") == nothing
+    of_hidden = await varied.get(f"/v1/allocation/{hidden}/history", secret)
+    of_none = await varied.get(f"/v1/allocation/{uuid(99)}/history", secret)
+    assert of_hidden.index == of_none.index
+
+
+async def test_rights_that_were_taken_away_do_not_reach_into_the_past(guarded):
+    secret = guarded.may(team=IN_TEAM)
+    then = guarded.api.replica.applied_index()
+    paths = ["/v1/history?", "/v1/history/diff?from_index=9&"]
+    paths += [
+        f"/v1/{one}?namespace=*&at_index={then}&" for one in ("jobs", "allocations")
+    ]
+    for rules, is_seen in (
+        (IN_TEAM, True),
+        (IN_TEAM.replace("team", "default"), False),
+    ):
+        guarded.apply(put_policies(**{"team-21": rules}))
+        for path in paths:
+            answer = await guarded.get(f"{path}pretty", secret)
+            assert (answer.status, "team-web" in answer.text) == (200, is_seen), path
+    assert (await guarded.get(f"/v1/nodes?at_index={then}", secret)).status == 403
+
+
+async def test_the_file_answers_as_memory_did_and_without_secrets(varied):
+    token = {"Name": "ci", "Type": "management"}
+    secret = (await varied.put("/v1/acl/token", MANAGER, token)).json["SecretID"]
+    paths = ("/v1/history?per_page=200", "/v1/history/diff?from_index=9")
+    before = [(await varied.get(path, MANAGER)).text for path in paths]
+    await write_down(varied.api)
+    assert [(await varied.get(path, MANAGER)).text for path in paths] == before
+    for hidden in (secret, *KINDS.values(), "-value", "password", "Ciphertext"):
+        is_secret = hidden not in {"", KINDS["accessor"]}
+        assert not (is_secret and hidden in "".join(before)), hidden

@@ -1,0 +1,401 @@
+"""`history`, `node history`, `alloc history` and `diff`: who changed what, when and why."""
+
+import asyncio
+import json
+import re
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
+from contextlib import aclosing
+from functools import partial
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from nodestate.cli.lookup import searchable
+from nodestate.cli.session import (
+    MORE_OF_ID,
+    CommandError,
+    Flags,
+    Session,
+    command,
+    failing,
+)
+from nodestate.cli.terminal import counted, point_in_time, short_id
+from nodestate.cli.times import moment_flag, rfc3339_flag
+from nodestate.cli.watching import LOOKS_APART_S, RETRY_S, is_temporary
+from nodestate.client import NOW, Client, Query, Read, Reading
+from nodestate.errors import NodestateError
+from nodestate.model.command import AGENT_PREFIX
+from nodestate.model.encoding import encode_json
+from nodestate.model.job import DEFAULT_NAMESPACE
+from nodestate.model.node_id import typed_digits
+from nodestate.model.text import format_duration
+from nodestate.wire.history import FieldChange, HistoryEntry, HistoryPage, RecordChange
+
+ENTRIES_DEFAULT: Final = 50
+PER_PAGE_MAX: Final = 200
+FOLLOW_WAIT_S: Final = 30.0
+RECORDS_MAX: Final = 5
+"""Records that are shown of one entry, without `-verbose`; so are the next two limits."""
+FIELDS_MAX: Final = 8
+VALUE_LENGTH_MAX: Final = 120
+
+_READING: Final = "Error reading history"
+_SHORT_KINDS: Final = {"alloc": "allocation", "eval": "evaluation", "var": "variable"}
+_KINDS_WITH_UUID: Final = frozenset(
+    {"node", "allocation", "evaluation", "deployment", "acl_token", "acl_role"}
+)
+_UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+_WORD: Final = re.compile(r"[\w./:@\[\]-]+")
+_FRACTION: Final = re.compile(r"(?<=^\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)\.\d+(?=Z$)")
+_DURATION_NAME: Final = re.compile(
+    r"(Deadline|Delay|HealthyTime|Interval|Stagger|Timeout|Wait)$"
+)
+
+Ask = Callable[..., Reading[HistoryPage]]
+"""Asks for a page of the wanted entries; it takes `query` and `HistoryOptions`."""
+
+# Commands
+
+
+def _declare_entries(flags: Flags) -> None:
+    flags.value("since", "<time>", "only from then on: 1h, 14:00, 'yesterday 14:00'")
+    flags.value("until", "<time>", "only up to then")
+    flags.value("by", "<name>", "only what tokens of this name, or this actor, did")
+    flags.value("text", "<text>", "only with this in reason, operation, name or id")
+    flags.value(
+        "n", "<count>", "most entries; 0 is all", default=ENTRIES_DEFAULT, kind=int
+    )
+    flags.switch("follow", "oldest first, and go on with each new entry")
+    flags.switch("verbose", "full ids and values, and evaluations")
+
+
+def _declare_kind(flags: Flags) -> None:
+    flags.value("kind", "<kinds>", "only these records, such as node,job,alloc,leader")
+
+
+def _declare_history(flags: Flags) -> None:
+    _declare_kind(flags)
+    _declare_entries(flags)
+
+
+@command(
+    "history",
+    "Show who changed what, when and why.",
+    "nodestate history -since 1h -by ci\n  nodestate history job web",
+    arguments="[<node|job|alloc|eval|deployment|var|namespace> <id>]",
+    shows_json=True,
+    flags=_declare_history,
+)
+async def _history(session: Session) -> None:
+    arguments = session.args.arguments
+    if len(arguments) == 2 and not session.args.kind:
+        await _show_record(session, _kind(arguments[0]), arguments[1])
+    elif arguments:
+        raise session.refuse("This command takes -kind, or two arguments: <kind> <id>")
+    else:
+        async with session.client() as client:
+            await _show(session, partial(client.history.list, *_kinds(session)))
+
+
+@command(
+    "node history",
+    "Show who changed a node, when and why; it may have been purged.",
+    "nodestate node history web1",
+    arguments="<node>",
+    shows_json=True,
+    flags=_declare_entries,
+)
+async def _node_history(session: Session) -> None:
+    await _show_record(session, "node", session.one_argument("node"))
+
+
+@command(
+    "alloc history",
+    "Show what became of an allocation; it may have been collected.",
+    "nodestate alloc history 0af996ed",
+    arguments="<allocation>",
+    shows_json=True,
+    flags=_declare_entries,
+)
+async def _allocation_history(session: Session) -> None:
+    await _show_record(session, "allocation", session.one_argument("allocation"))
+
+
+def _declare_diff(flags: Flags) -> None:
+    flags.value("from", "<time>", "the earlier moment: 1h, 14:00, 'yesterday 14:00'")
+    flags.value("from-index", "<index>", "in place of -from", kind=int)
+    flags.value("to", "<time>", "the later moment; else now")
+    flags.value("to-index", "<index>", "in place of -to", kind=int)
+    _declare_kind(flags)
+    flags.switch("verbose", "full ids and values, and evaluations")
+
+
+@command(
+    "diff",
+    "Show what differs between two moments.",
+    "nodestate diff -from 'yesterday 14:00' -to 'yesterday 15:00'",
+    shows_json=True,
+    flags=_declare_diff,
+)
+async def _diff(session: Session) -> None:
+    first, last = moment_flag(session, "from"), moment_flag(session, "to")
+    if first is None:
+        raise session.refuse("-from or -from-index must say what to compare with")
+    found = await session.asked(
+        "Error comparing",
+        lambda client: client.history.diff(first, last, *_kinds(session)).answer(),
+    )
+    if session.wrote_json(found):
+        return
+    diff, console = found.value, session.console
+    console.output(
+        f"From index {diff.from_index} to {diff.to_index}:"
+        f" {_counts_text(diff.counts or {}) or 'nothing'} changed"
+    )
+    for change in diff.changes:
+        console.output("\n".join(_record_lines(session, change)))
+    if more := sum((diff.counts or {}).values()) - len(diff.changes):
+        console.output(f"    and {more} more")
+
+
+def _kind(word: str) -> str:
+    return _SHORT_KINDS.get(word, word)
+
+
+def _kinds(session: Session) -> list[str]:
+    if session.args.kind:
+        return [_kind(word.strip()) for word in session.args.kind.split(",")]
+    return [] if session.args.verbose or session.args.json else ["-evaluation"]
+
+
+# Finding a record, which may be gone
+
+
+async def _show_record(session: Session, kind: str, named: str) -> None:
+    if not named:
+        raise session.refuse(f"The {kind}'s id is empty")
+    async with session.client() as client:
+        with failing(_READING):
+            id_ = await _find_id(client, kind, named)
+        await _show(session, partial(client.history.of, kind, id_))
+
+
+async def _find_id(client: Client, kind: str, named: str) -> str:
+    """Resolve an id's prefix or a name: among today's nodes, or else in the history."""
+    if kind not in _KINDS_WITH_UUID or _UUID.fullmatch(named):
+        return named
+    is_prefix = len(named) > 1 and typed_digits(named) is not None
+    ids: list[str] = []
+    if kind == "node":
+        if is_prefix:
+            stubs = await client.nodes.list(prefix=searchable(named))
+            ids = [one.id for one in stubs if one.id.startswith(named.lower())]
+        if not ids:
+            quoted = json.dumps(named, ensure_ascii=False)
+            ids = [
+                one.id for one in await client.nodes.list(filter=f"Name == {quoted}")
+            ]
+    if not ids and is_prefix:
+        found = await _newest(partial(client.history.list, kind, prefix=named.lower()))
+        ids = [*dict.fromkeys(one.id for one in found)]
+    if not ids:
+        found = await _newest(partial(client.history.list, kind, name=named))
+        ids = [one.id for one in found[:1]]
+    if not ids:
+        raise CommandError(
+            f'No {kind} with prefix or name "{named}" found, nor in the history',
+            hint=f"'nodestate history -kind {kind}' lists the changes of all",
+        )
+    if len(ids) > 1:
+        listed = "\n".join(ids)
+        raise CommandError(f"Matched multiple {kind}s\n\n{listed}", hint=MORE_OF_ID)
+    return ids[0]
+
+
+async def _newest(ask: Ask) -> list[RecordChange]:
+    """Return the changes on the first page that has any."""
+    async with aclosing(_pages(ask)) as pages:
+        async for page in pages:
+            if page.value.entries:
+                return [one for entry in page.value.entries for one in entry.changes]
+    return []
+
+
+# Reading entries
+
+
+async def _pages(
+    ask: Ask, query: Query = NOW
+) -> AsyncGenerator[Read[HistoryPage], None]:
+    """Yield page after page; one that took long to search may be empty."""
+    page = await ask(query=query).answer()
+    yield page
+    while page.next_token:
+        page = await ask(next_token=page.next_token).answer()
+        yield page
+
+
+async def _show(session: Session, ask: Ask) -> None:
+    args = session.args
+    if args.n < 0:
+        raise session.refuse("-n must not be negative")
+    if args.follow and args.until:
+        raise session.refuse("-follow and -until are mutually exclusive")
+    ask = partial(
+        ask,
+        by=args.by or "",
+        text=args.text or "",
+        since=rfc3339_flag(session, "since"),
+        until=rfc3339_flag(session, "until"),
+    )
+    entries: list[HistoryEntry] = []
+    index, per_page = 0, min(args.n or PER_PAGE_MAX, PER_PAGE_MAX)
+    with failing(_READING):
+        async with aclosing(_pages(partial(ask, per_page=per_page))) as pages:
+            async for page in pages:
+                index = index or page.index
+                entries += page.value.entries
+                if 0 < args.n <= len(entries):
+                    break
+    has_more = bool(page.next_token) or 0 < args.n < len(entries)
+    entries = entries[: args.n or None]
+    if args.follow:
+        await _follow(session, ask, entries, index)
+    elif not session.wrote_json(replace(page.value, entries=tuple(entries))):
+        for entry in entries:
+            _write(session, entry)
+        if not entries:
+            session.console.output("No changes found")
+        for note in _notes(page.value, has_more=has_more):
+            session.console.error(note)
+
+
+async def _follow(
+    session: Session, ask: Ask, entries: list[HistoryEntry], index: int
+) -> None:
+    """Write the entries, then each one after `index`; ends only by an error."""
+    is_failing = False
+    while True:
+        for entry in reversed(entries):
+            _write(session, entry)
+            index = max(index, entry.index)
+        session.console.check_reader()
+        later = partial(ask, after_index=index, per_page=PER_PAGE_MAX)
+        try:
+            waiting = Query(index=index, wait_s=FOLLOW_WAIT_S)
+            pages = [one async for one in _pages(later, waiting)]
+        except NodestateError as error:
+            if not is_temporary(error):
+                raise CommandError(f"{_READING}: {error}") from error
+            if not is_failing:
+                session.console.error(f"{session.now()}: {error}; asking again")
+            entries, is_failing = [], True
+            await asyncio.sleep(RETRY_S)
+            continue
+        entries = [entry for page in pages for entry in page.value.entries]
+        index, is_failing = max(index, pages[0].index), False
+        if not entries:  # a busy cluster changes much that is not wanted
+            await asyncio.sleep(LOOKS_APART_S)
+
+
+def _notes(page: HistoryPage, *, has_more: bool) -> Iterator[str]:
+    """Yield what the reader must know before concluding that nothing else happened."""
+    if page.problem:
+        yield f"Warning: {page.problem}"
+    for gap in page.gaps:
+        yield f"Warning: this server lacks entries {gap.first_index} to {gap.last_index}"
+    if has_more:
+        yield "There are older entries: -n 0 shows all"
+    elif page.begins.index:
+        yield f"This server's history begins at {point_in_time(page.begins.time.ns)}"
+
+
+# Text
+
+
+def _write(session: Session, entry: HistoryEntry) -> None:
+    if session.args.json:
+        session.console.output(encode_json(entry).decode())
+        return
+    head = [point_in_time(entry.time.ns), f"#{entry.index}", entry.operation]
+    head.append(f"by {_actor(entry, verbose=session.args.verbose)}")
+    head += [json.dumps(entry.reason, ensure_ascii=False)] if entry.reason else []
+    lines = ["  ".join(filter(None, head))]
+    shown = entry.changes[: None if session.args.verbose else RECORDS_MAX]
+    for change in shown:
+        lines += _record_lines(session, change)
+    counts = entry.counts or {}
+    if more := sum(counts.values()) - len(shown):
+        lines.append(f"    and {more} more; in all {_counts_text(counts)}")
+    session.console.output("\n".join(lines))
+
+
+def _counts_text(counts: Mapping[str, int]) -> str:
+    texts = (counted(count, kind) for kind, count in counts.items())
+    return ", ".join(texts).replace("policys", "policies")
+
+
+def _actor(entry: HistoryEntry, *, verbose: bool) -> str:
+    prefix = AGENT_PREFIX if entry.actor.startswith(AGENT_PREFIX) else ""
+    actor = entry.actor.removeprefix(prefix)
+    if _UUID.fullmatch(actor):
+        actor = short_id(actor, verbose=verbose)
+    if not entry.actor_name:
+        return _word(prefix + actor)
+    return _word(entry.actor_name) + (f" ({actor})" if verbose else "")
+
+
+def _record_lines(session: Session, change: RecordChange) -> list[str]:
+    verbose = session.args.verbose
+    id_ = change.id
+    if change.kind in _KINDS_WITH_UUID:
+        id_ = short_id(id_, verbose=verbose)
+    label = f"    {change.kind} {_word(id_)}"
+    if change.name and change.kind != "job":
+        label = f"    {change.kind} {_word(change.name)} ({_word(id_)})"
+    if change.namespace not in {"", DEFAULT_NAMESPACE}:
+        label += f" in {_word(change.namespace)}"
+    if change.fields is None:
+        return [f"{label}  changed; the fields are lost in a gap"]
+    shown = change.fields[: None if verbose else FIELDS_MAX]
+    texts = [_field_text(one, verbose=verbose) for one in shown]
+    if more := len(change.fields) - len(shown):
+        texts.append(f"and {counted(more, 'more field')}")
+    if change.action != "updated":
+        return [f"{label}  {', '.join([change.action, *texts])}"]
+    if len(texts) <= 1:
+        return [f"{label}  {texts[0] if texts else 'written'}"]
+    return [label, *(f"        {text}" for text in texts)]
+
+
+def _field_text(field: FieldChange, *, verbose: bool) -> str:
+    def shown(value: Any) -> str:
+        text = _value(field.name, value)
+        is_cut = len(text) > VALUE_LENGTH_MAX and not verbose
+        return f"{text[:VALUE_LENGTH_MAX]}…" if is_cut else text
+
+    name = _word(field.name)
+    if field.before is None:
+        return f"{name} = {shown(field.after)}"
+    if field.after is None:
+        is_told = verbose or not isinstance(field.before, dict)
+        return f"{name} removed" + (f", was {shown(field.before)}" if is_told else "")
+    return f"{name}: {shown(field.before)} -> {shown(field.after)}"
+
+
+def _value(name: str, value: Any) -> str:
+    if isinstance(value, dict):
+        pairs = (f"{_word(key)}: {_value(key, one)}" for key, one in value.items())
+        return f"{{{', '.join(pairs)}}}"
+    if isinstance(value, list):
+        return f"[{', '.join(_value(name, one) for one in value)}]"
+    if isinstance(value, str):
+        return _word(_FRACTION.sub("", value))
+    if type(value) is int and value > 0 and _DURATION_NAME.search(name):
+        return format_duration(value)
+    return json.dumps(value)
+
+
+def _word(text: str) -> str:
+    """Quote what is more than a word, so that a user's text cannot pass for a line of ours."""
+    return text if _WORD.fullmatch(text) else json.dumps(text, ensure_ascii=False)

@@ -1,0 +1,215 @@
+"""Time travel: `at` and `at_index` answer what a read then answered."""
+
+import pytest
+
+from nodestate.api import past
+from nodestate.api.routes import ROUTES
+from nodestate.history import reading, recorder
+from nodestate.model.command import CollectGarbage
+from nodestate.model.text import NANOSECONDS, format_rfc3339
+from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID
+from tests.api.everything import ROUTE, fill, requests
+from tests.api.guarding import IN_TEAM, KINDS
+from tests.api.test_history import CLOSE, OPEN, set_node, write_down
+from tests.api.test_restores import snapshot_of
+from tests.api.working import add_node, report, run_job, schedule, submit
+from tests.fsm.acls import change_token, put_policies
+
+WITH_PAST = [one for one in ROUTES if past.AT in one.operation.parameters]
+
+
+def told(answer):
+    """Return all of an answer that does not speak of the request itself."""
+    apart = {"date", "x-nodestate-at-index"}
+    headers = {name: text for name, text in answer.headers.items() if name not in apart}
+    return answer.status, headers, answer.body
+
+
+class Witness:
+    """Remembers what reads answered, and asks for each again as a read of the past."""
+
+    def __init__(self, api, paths, headers=None):
+        self._api, self._paths, self._headers = api, paths, headers
+        self.seen = {}
+
+    async def look(self):
+        index = self._api.replica.applied_index()
+        for path in self._paths:
+            if (path, index) not in self.seen:
+                self.seen[path, index] = told(await self._api.get(path, self._headers))
+
+    async def compare(self):
+        for (path, index), then in self.seen.items():
+            asked = f"{path}{'&' if '?' in path else '?'}at_index={index}"
+            assert told(await self._api.get(asked, self._headers)) == then, asked
+
+
+async def test_every_route_answers_as_it_did_after_every_kind_of_write(
+    api, monkeypatch
+):
+    monkeypatch.setattr(recorder, "CHUNK_CHANGES", 16)
+    await fill(api)
+    asked = requests(api)
+    paths = {one.path({}) for one in asked if ROUTE[one.name] in WITH_PAST}
+    assert {one.name for one in asked} >= {one.name for one in WITH_PAST}
+    paths |= {
+        "/v1/nodes?per_page=1&reverse=true&fields=ID,Allocated",
+        "/v1/nodes?filter=Drain==true&pretty",
+        "/v1/jobs?per_page=2&next_token=default.h&meta=true",
+        "/v1/allocations?filter=Job.Priority==50",
+        "/v1/job/clock/nothing?",
+        f"/v1/node/{OTHER_ID}?",
+    }
+    witness = Witness(api, sorted(one.rstrip("?") for one in paths))
+    for one in asked:
+        route = ROUTE[one.name]
+        if route.operation.takes_key and one.name != "operator.restore_snapshot":
+            await api.ask(route.methods[-1], one.path({}), one.body)
+            schedule(api)
+            await witness.look()
+        if one.name == "job.revert":
+            await write_down(api)
+    assert {status for status, _, _ in witness.seen.values()} == {200, 404}
+    await witness.compare()
+
+
+async def test_the_index_of_a_read_knows_of_removals_before_the_history_began(api):
+    await run_job(api)
+    await submit(api, "brief")
+    await api.register(OTHER_ID)
+    await api.put(f"/v1/node/{OTHER_ID}/purge")
+    schedule(api)
+    state = api.replica.state()
+    witness = Witness(api, ["/v1/nodes", f"{NODE_PATH}/allocations"])
+
+    async def collect(job_id):
+        await api.ask("DELETE", f"/v1/job/{job_id}?purge=true")
+        schedule(api)
+        report(api, "running")
+        ids = tuple(one.id for one in state.allocations_of(("default", job_id)))
+        report(api, "complete")
+        api.replica.apply(CollectGarbage(at_ns=1, allocation_ids=ids))
+        assert not state.allocations.keys() & ids
+
+    await collect("brief")
+    await write_down(api)
+    api.replica.history.spans.clear()
+    await api.put("/v1/var/a", {"Items": {"a": "b"}})
+    await witness.look()
+    await collect("web")
+    await witness.look()
+    await set_node(api, CLOSE)
+    await witness.compare()
+
+
+async def test_a_job_whose_path_ends_like_an_action_has_a_past(api):
+    witness = Witness(api, ["/v1/job/web/stable"])
+    for priority in (10, 20):
+        await witness.look()
+        await submit(api, "web/stable", Priority=priority)
+    await witness.compare()
+
+
+async def test_a_token_gets_the_index_that_it_got_then(guarded):
+    secret = guarded.may(team=IN_TEAM)
+    witness = Witness(guarded.api, ["/v1/jobs?namespace=*"], {"X-Nomad-Token": secret})
+    await witness.look()
+    guarded.apply(put_policies(another=IN_TEAM))
+    await witness.look()
+    guarded.apply(change_token(21, name="renamed", policies=("team-21",)))
+    await witness.compare()
+
+
+async def test_a_hidden_allocation_was_never_there(guarded):
+    then = guarded.api.replica.applied_index()
+    path = f"/v1/allocation/{guarded.allocation_of('web')}?at_index={then}"
+    assert (await guarded.get(path, KINDS["read"])).status == 200
+    assert (await guarded.get(path, guarded.may(team=IN_TEAM))).status == 404
+
+
+async def test_a_time_stands_for_the_last_entry_up_to_it(api):
+    began_ns = api.clock.now_ns()
+    await api.clock.step(10)
+    await add_node(api)
+    await api.clock.step(10)
+    closed = await set_node(api, CLOSE)
+    await api.clock.step(10)
+    await set_node(api, OPEN)
+
+    async def at(after_ns):
+        return await api.get(f"/v1/nodes?at={format_rfc3339(began_ns + after_ns)}")
+
+    assert (await at(0)).json == []
+    assert (await at(20 * NANOSECONDS - 1)).each("SchedulingEligibility") == [
+        "eligible"
+    ]
+    then = await at(20 * NANOSECONDS)
+    assert then.each("SchedulingEligibility") == ["ineligible"]
+    assert then.headers["x-nodestate-at-index"] == str(closed.index)
+    assert (await at(32 * NANOSECONDS)).each("SchedulingEligibility") == ["eligible"]
+    assert "in the future" in (await at(60 * NANOSECONDS)).text
+    assert f"{format_rfc3339(began_ns)}, index 9" in (await at(-1)).text
+
+
+@pytest.mark.parametrize(
+    ("path", "text"),
+    [
+        ("/v1/nodes?at_index=0", "can go back to 2023-11-14T22:13:20Z, index 9"),
+        ("/v1/nodes?at_index=11", "not reached: the last is 10"),
+        ("/v1/nodes?at_index=-1", "not an index"),
+        (f"/v1/nodes?at_index={'9' * 5000}", "not an index"),
+        ("/v1/nodes?at=yesterday", "RFC 3339"),
+        ("/v1/nodes?at=2023-11-14T22:13:20Z&at_index=10", "exclude each other"),
+        ("/v1/nodes?at_index=10&index=10", "does not change"),
+        ("/v1/vars?at_index=0", "cannot read the past"),
+        (f"{NODE_PATH}/drain?at=2023-11-14T22:13:20Z", "cannot read the past"),
+    ],
+    ids=lambda text: text[:40],
+)
+async def test_what_cannot_be_answered_is_refused(api, path, text):
+    await add_node(api)
+    answer = await api.get(path)
+    assert (answer.status, text in answer.text) == (400, True), answer.text
+
+
+async def test_the_past_ends_at_a_restore(api):
+    await add_node(api)
+    content = snapshot_of(api.replica.state())
+    closed = await set_node(api, CLOSE)
+    await api.put("/v1/operator/snapshot", content)
+    restored = api.replica.applied_index()
+    witness = Witness(api, ["/v1/nodes", NODE_PATH, "/v1/jobs"])
+    await witness.look()
+    await set_node(api, CLOSE)
+    await submit(api)
+    await witness.compare()
+    assert (
+        f"index {restored}"
+        in (await api.get(f"{NODE_PATH}?at_index={closed.index}")).text
+    )
+
+
+async def test_writes_and_a_restore_during_a_read_are_not_in_it(api):
+    await api.register(Name="restored")
+    content = snapshot_of(api.replica.state())
+    await api.register(OTHER_ID)
+    await api.register(Name="then")
+    nodes = api.replica.state().nodes.copy()
+    async with reading.reading(api.replica.history, api.replica) as timeline:
+        await api.put(f"/v1/node/{OTHER_ID}/purge")
+        await api.put("/v1/operator/snapshot", content)
+        await api.register(NODE_ID, Name="later")
+        assert await timeline.records_at("nodes", timeline.index) == nodes
+
+
+async def test_a_read_of_the_past_is_bounded(api, monkeypatch):
+    first = (await api.register()).index
+    await set_node(api, CLOSE)
+    for limit in ("UNDONE_RECORDS_MAX", "UNDO_S_MAX"):
+        with monkeypatch.context() as patch:
+            patch.setattr(reading, limit, -1)
+            answer = await api.get(f"/v1/nodes?at_index={first}")
+        assert "too many nodes have changed" in answer.text
+    assert api.services.past_read_count == api.services.history_read_count == 0
+    api.services.past_read_count = past.PAST_READS_MAX
+    assert (await api.get(f"/v1/nodes?at_index={first}")).status == 429

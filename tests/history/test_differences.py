@@ -1,0 +1,85 @@
+"""Which fields are shown of a change, and how."""
+
+from msgspec.structs import replace
+
+from nodestate.history.differences import FIELDS_MAX, VALUE_LENGTH_MAX, differences
+from nodestate.model.acl import ACLPolicy
+from nodestate.model.allocation import (
+    Allocation,
+    DeploymentStatus,
+    TaskEvent,
+    TaskState,
+)
+from nodestate.model.job import Job, Task, TaskGroup
+from nodestate.model.node import Driver, Hold, Node, NodeEvent
+from nodestate.model.text import Timestamp
+
+
+def shown(before, **changed):
+    found = differences(before, replace(before, **changed))
+    return {one.name: (one.before, one.after) for one in found}
+
+
+def test_indexes_and_stamps_are_left_out_but_not_a_users_keys_of_that_name():
+    node = Node(drivers={"exec": Driver()})
+    assert shown(
+        node,
+        modify_index=9,
+        status_updated_at=9,
+        computed_class="v1:9",
+        drivers={"exec": Driver(update_time=Timestamp(9))},
+        attributes={},
+        meta={"ModifyIndex": "9"},
+    ) == {"Meta.ModifyIndex": (None, "9")}
+
+
+def test_holds_and_tasks_go_by_name():
+    oncall = Hold(owner="oncall", reason="fan", since=Timestamp(9), actor="a")
+    assert shown(Node(), holds=(oncall,)) == {
+        "Holds[oncall]": (None, {"Owner": "oncall", "Reason": "fan"})
+    }
+
+    def groups(driver):
+        return (TaskGroup(name="web", tasks=(Task(name="app", driver=driver),)),)
+
+    assert shown(Job(task_groups=groups("exec")), task_groups=groups("docker")) == {
+        "TaskGroups[web].Tasks[app].Driver": ("exec", "docker")
+    }
+
+
+def test_a_failed_task_says_why():
+    started, ended = (
+        TaskEvent(type="Started"),
+        TaskEvent(type="Terminated", display_message="Exit Code: 1"),
+    )
+    running = TaskState(state="running", events=(started,))
+    dead = TaskState(state="dead", finished_at=Timestamp(9), events=(started, ended))
+    assert shown(
+        Allocation(task_states={"app": running}),
+        task_states={"app": dead},
+        deployment_status=DeploymentStatus(healthy=False, timestamp=Timestamp(9)),
+    ) == {
+        "TaskStates.app.State": ("running", "dead"),
+        "TaskStates.app.Events": (None, "Terminated: Exit Code: 1"),
+        "DeploymentStatus": (None, {"Healthy": False}),
+    }
+
+
+def test_a_nodes_events_are_shown_only_if_nothing_else_changed():
+    events = (NodeEvent(message="Driver exec is unhealthy"),)
+    assert shown(Node(), events=events) == {"Events": (None, events[0].message)}
+    assert shown(Node(), events=events, drain=True) == {"Drain": (False, True)}
+
+
+def test_long_values_are_cut_around_their_difference():
+    rules = "x" * 5 * VALUE_LENGTH_MAX
+    ((old, new),) = shown(
+        ACLPolicy(rules=f"{rules}read{rules}"), rules=f"{rules}deny{rules}"
+    ).values()
+    assert ("xread" in old, "xdeny" in new) == (True, True)
+    assert len(old) == len(new) == VALUE_LENGTH_MAX + 1
+    ((_, holds),) = shown(Node(), holds=(Hold(owner="a", reason=rules),)).values()
+    assert len(holds) == VALUE_LENGTH_MAX + 1
+    assert (
+        len(shown(Node(), meta=dict.fromkeys(map(str, range(99)), "a"))) == FIELDS_MAX
+    )
