@@ -318,7 +318,7 @@ ROUTES: Final = (
                     "Leave out the records of other namespaces.",
                     NAMESPACES.schema,
                 ),
-                *(one for one in READING if one.name not in {"index", "wait"}),
+                *READING,
             ),
             answer=HistoryDiff,
             errors=(501, 503),
