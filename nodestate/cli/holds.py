@@ -22,10 +22,11 @@ from nodestate.cli.session import (
     failing,
 )
 from nodestate.cli.terminal import columns, point_in_time, short_id, yes_no
+from nodestate.cli.times import time_flag
 from nodestate.client import Client
 from nodestate.model.holds import ELIGIBILITY, hold_of, hold_text
 from nodestate.model.node import ELIGIBLE, Hold, Node
-from nodestate.model.text import NO_TIME, Timestamp, parse_duration_ns, parse_rfc3339
+from nodestate.model.text import Timestamp, parse_duration_ns
 from nodestate.wire.nodes import DrainSpec, NodeWritten
 
 _HEADER: Final = ("Owner", "Since", "Until", "Draining", "Token", "Reason")
@@ -77,7 +78,7 @@ def _declare_add(flags: Flags) -> None:
     _declare_owner(flags)
     flags.value("m", "<text>", "why the node is held")
     flags.value("for", "<duration>", "end the hold after this long")
-    flags.value("until", "<time>", "end it then, such as 2030-01-31T18:00:00Z")
+    flags.value("until", "<time>", "end it then: 18:00, 'tomorrow 9:00', RFC 3339")
     flags.switch("drain", "also move the node's work away")
     flags.value("deadline", "<duration>", "with -drain: stop what is left by then")
     flags.switch("ignore-system", "with -drain: leave system jobs alone")
@@ -148,15 +149,13 @@ async def _write(
 
 
 def _until(session: Session) -> Timestamp:
-    text, for_ns = session.args.until, duration_ns(session, "for")
-    if text is None:
-        return Timestamp(session.clock.now_ns() + for_ns) if for_ns else NO_TIME
-    if for_ns:
+    until_ns, for_ns = (
+        time_flag(session, "until", is_ahead=True),
+        duration_ns(session, "for"),
+    )
+    if until_ns and for_ns:
         raise session.refuse("-for and -until are mutually exclusive")
-    try:
-        return Timestamp(parse_rfc3339(text))
-    except ValueError as error:
-        raise session.refuse(f"Failed to parse -until: {error}") from error
+    return Timestamp(session.clock.now_ns() + for_ns if for_ns else until_ns or 0)
 
 
 def _declare_release(flags: Flags) -> None:

@@ -44,6 +44,7 @@ MODULES: Final = {
     "node pool": "node_pools",
     "node drain": "drains",
     "node hold": "holds",
+    "node roll": "roll",
     "job": "jobs",
     "job allocs": "batch",
     "job dispatch": "batch",

@@ -68,6 +68,7 @@ class Flags:
         self._booleans: set[str] = set()
         self._valued: dict[str, str] = {}
         self._texts: dict[str, str] = {}
+        self._takes_program = False
         self.places = ""
 
     @contextlib.contextmanager
@@ -136,10 +137,15 @@ class Flags:
             f"-{name}", metavar="<value>", action="append", default=[], help=text
         )
 
+    def program(self) -> None:
+        """Collect the words behind `--` in `args.program`, apart from the arguments."""
+        self._takes_program = True
+
     def arguments(self, metavar: str) -> None:
         """Collect positional arguments in `args.arguments`."""
         self.places = metavar
         self._parser.usage = f"{self._parser.usage} {metavar}".rstrip()
+        self._parser.usage += " -- <command>..." * self._takes_program
         self._parser.add_argument("arguments", nargs="*", help=argparse.SUPPRESS)
 
     def help(self) -> str:
@@ -164,7 +170,12 @@ class Flags:
 
     def parse(self, arguments: Sequence[str]) -> argparse.Namespace:
         """Return the values by name; raises `UsageError`, `HelpWantedError`."""
-        return self._parser.parse_args(self._normalize(arguments))
+        if not self._takes_program:
+            return self._parser.parse_args(self._normalize(arguments))
+        end = [*arguments, "--"].index("--")
+        args = self._parser.parse_args(self._normalize(arguments[:end]))
+        args.program = arguments[end + 1 :]
+        return args
 
     def _normalize(self, arguments: Sequence[str]) -> list[str]:
         """Normalise to `-name` or `-name=value`, then `--` and the positionals."""

@@ -1,0 +1,398 @@
+"""`node roll`: which nodes are left, whether the roll may begin, and `-plan`.
+
+`rolling.py` carries it out.
+"""
+
+import asyncio
+import hashlib
+import os
+import shlex
+import shutil
+from collections import Counter
+from collections.abc import Sequence
+from pathlib import PurePath
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from nodestate.cli.holds import duration_ns
+from nodestate.cli.lookup import agreement, find_node
+from nodestate.cli.node_choice import NODES_OR_FILTER
+from nodestate.cli.previews import lacks
+from nodestate.cli.roll_program import NAME, PLACEHOLDER, arguments_for, living_pid
+from nodestate.cli.rolling import (
+    FRESH,
+    TEXT_CHARACTERS_MAX,
+    Options,
+    Progress,
+    Roll,
+    Step,
+    StopError,
+    Target,
+    check_down,
+    label_of,
+    progress_of,
+    rolls_at,
+    some_of,
+    this_host,
+)
+from nodestate.cli.session import (
+    EXIT_FAILED,
+    EXIT_OK,
+    CommandError,
+    Flags,
+    Session,
+    command,
+    failing,
+)
+from nodestate.cli.terminal import columns, counted, short_id
+from nodestate.client import Client
+from nodestate.model.node import ELIGIBLE, NodeStatus
+from nodestate.model.text import NANOSECONDS
+from nodestate.wire.nodes import DrainSpec, NodeStub
+
+PARALLEL_MAX: Final = 64
+"""Each node under way has a blocking query, on one of the client's connections."""
+PLAN_NODES_MAX: Final = 200
+"""The nodes that `-plan` previews: each preview costs the server a copy of its tables."""
+_DOING: Final = "Error preparing the roll"
+
+
+def _declare(flags: Flags) -> None:
+    flags.program()
+    flags.value("filter", "<expression>", "all nodes that match, in place of <node>")
+    flags.texts("skip", "a node to leave out; may be repeated")
+    flags.value("parallel", "<n>", "so many nodes at a time", default=1, kind=int)
+    flags.switch("plan", "show how the roll would go, and change nothing")
+    flags.switch("yes", "do not ask whether the right nodes were found")
+    flags.value("m", "<text>", "why, kept with the holds")
+    flags.value(
+        "owner", "<name>", "whose holds; else made of the nodes and the command"
+    )
+    flags.switch("take-over", "go on although another run may still be at work")
+    with flags.group("the drain"):
+        flags.value("deadline", "<duration>", "stop the work that is left by then")
+        flags.switch("ignore-system", "leave allocations of system jobs alone")
+        flags.switch("ignore-room", "drain also if the work would find no room")
+    with flags.group("when a node is back"):
+        flags.switch("no-restart", "the command does not restart the node's agent")
+        flags.switch("ignore-drivers", "the node need not have the drivers that it had")
+        flags.value("settle", "<duration>", "the node has to stay ready for this long")
+    with flags.group("when the roll stops"):
+        flags.value(
+            "max-down", "<n>", "more nodes are down (default 0)", default=0, kind=int
+        )
+        flags.value("drain-timeout", "<duration>", "a drain takes longer", default="1h")
+        flags.value(
+            "command-timeout", "<duration>", "the command takes longer", default="1h"
+        )
+        flags.value(
+            "ready-timeout", "<duration>", "a node is away for longer", default="10m"
+        )
+
+
+@command(
+    "node roll",
+    "Drain nodes in turn, run a command for each, and open it when it is back.",
+    "nodestate node roll -filter 'Meta.rack == \"r1\"' -parallel 2 -- ./reboot {}",
+    arguments="<node>...",
+    flags=_declare,
+)
+async def _roll(session: Session) -> int:
+    _check_flags(session)
+    options, console = _options(session), session.console
+    async with session.client() as client:
+        skipped = [
+            await find_node(client, one, doing=_DOING) for one in session.args.skip
+        ]
+        options = replace(options, skipped=frozenset(one.value.id for one in skipped))
+        survey = await _survey(session, client, options)
+        console.output(_headline(survey, options))
+        if session.args.plan:
+            return await _show_plan(session, client, survey, options)
+        _check_last_run(session, survey, options)
+        if obstacles := _obstacles(survey, options):
+            raise CommandError("\n".join(obstacles))
+        if not session.args.yes:
+            console.output(f"\n{_table(survey)}\n")
+            doing = f"roll {counted(len(survey.left), 'node')}"
+            if (code := agreement(session, doing, "Canceling roll")) is not None:
+                return code
+            # The answer may have taken long, and another run may have gone on meanwhile.
+            if (await _survey(session, client, options)).held != survey.held:
+                raise CommandError("The holds of the roll have changed meanwhile")
+        roll = Roll(
+            session, client, options, survey.targets, survey.held, survey.done_count
+        )
+        try:
+            await roll.run()
+        except asyncio.CancelledError:
+            console.error(f"Interrupted\n{_way_on(roll, options)}")
+            raise
+    if roll.failures:
+        reasons = [f"Roll stopped: {text}" for text in dict.fromkeys(roll.failures)]
+        raise CommandError("\n".join([*reasons, _way_on(roll, options)]))
+    console.output(f"Rolled {counted(roll.done_count, 'node')}")
+    return EXIT_OK
+
+
+def _check_flags(session: Session) -> None:
+    args = session.args
+    if not args.program:
+        raise session.refuse("The command for each node goes behind --")
+    if bool(args.filter) == bool(args.arguments):
+        raise session.refuse(NODES_OR_FILTER)
+    program, *words = args.program
+    # Without one, `-- reboot` would reboot this machine.
+    if PLACEHOLDER.search(program) or not any(map(PLACEHOLDER.search, words)):
+        raise session.refuse(
+            "An argument of the command must say which node: {} stands for its name, "
+            "{id} for its id, and {address} for its address"
+        )
+    if not 1 <= args.parallel <= PARALLEL_MAX:
+        raise session.refuse(f"-parallel must be from 1 to {PARALLEL_MAX}")
+    if args.max_down < 0:
+        raise session.refuse("-max-down must not be negative")
+    if not args.plan and shutil.which(program) is None:
+        raise CommandError(f'The command "{program}" is not found, or not executable')
+
+
+def _options(session: Session) -> Options:
+    args = session.args
+    choice = _digest([args.filter or "", *args.arguments])
+    return Options(
+        owner=args.owner or f"roll-{_digest([choice, *args.program])}",
+        choice=choice,
+        # Without the arguments, which may hold a secret.
+        reason=args.m or f"node roll: {PurePath(args.program[0]).name}",
+        parallel=args.parallel,
+        drain=DrainSpec(
+            deadline=duration_ns(session, "deadline"),
+            ignore_system_jobs=args.ignore_system,
+        ),
+        down_max=args.max_down,
+        skipped=frozenset(),
+        ignores_room=args.ignore_room,
+        ignores_drivers=args.ignore_drivers,
+        awaits_restart=not args.no_restart,
+        settle_s=duration_ns(session, "settle") / NANOSECONDS,
+        drain_s_max=duration_ns(session, "drain-timeout") / NANOSECONDS,
+        command_s_max=duration_ns(session, "command-timeout") / NANOSECONDS,
+        ready_s_max=duration_ns(session, "ready-timeout") / NANOSECONDS,
+    )
+
+
+def _digest(words: Sequence[str]) -> str:
+    return hashlib.sha256(b"\0".join(map(os.fsencode, words))).hexdigest()[:8]
+
+
+class _Survey(msgspec.Struct, frozen=True, kw_only=True):
+    """The fleet by id, and what is left of the roll.
+
+    `targets` has the nodes that are `left`, and the skipped ones that the roll still holds.
+    """
+
+    fleet: dict[str, NodeStub]
+    held: dict[str, Progress]
+    targets: Sequence[Target]
+    left: Sequence[Target]
+    done_count: int
+
+
+async def _survey(session: Session, client: Client, options: Options) -> _Survey:
+    args = session.args
+    with failing(_DOING):
+        if args.filter:
+            places = {
+                one.id: f"{one.name[:TEXT_CHARACTERS_MAX]} {one.id}"
+                for one in await client.nodes.list(FRESH, filter=args.filter)
+            }
+        else:
+            named = [
+                await find_node(client, one, doing=_DOING) for one in args.arguments
+            ]
+            ids = dict.fromkeys(one.value.id for one in named)
+            places = {id_: f"{number:09d}" for number, id_ in enumerate(ids)}
+        fleet = {one.id: one for one in await client.nodes.list(FRESH)}
+    held = _progress_by_node(fleet, options)
+    if not (places or held):
+        raise CommandError("No nodes match the filter")
+    reached = max((one.reached for one in held.values()), default="")
+    # The command may have changed a node under way so that the filter no longer matches.
+    under_way = sorted(
+        held, key=lambda id_: (-[*Step].index(held[id_].step), places.get(id_, ""))
+    )
+    others = (places.keys() & fleet.keys()) - held.keys() - options.skipped
+    waiting = sorted(
+        (one for one in others if places[one] > reached), key=places.__getitem__
+    )
+    names = Counter(one.name for one in fleet.values())
+    living_names = Counter(
+        one.name for one in fleet.values() if one.status != NodeStatus.DOWN
+    )
+    targets = []
+    for node in (fleet[id_] for id_ in (*under_way, *waiting)):
+        is_unique = names[node.name] == 1
+        label = label_of(node) if is_unique else short_id(node.id, verbose=False)
+        target = Target(id=node.id, label=label, place=places.get(node.id, ""))
+        if node.id not in options.skipped:
+            has_twin = living_names[node.name] > (node.status != NodeStatus.DOWN)
+            arguments = _arguments(args.program, node, has_twin=has_twin)
+            target = replace(target, arguments=arguments)
+        targets.append(target)
+    return _Survey(
+        fleet=fleet,
+        held=held,
+        targets=targets,
+        left=[one for one in targets if one.id not in options.skipped],
+        done_count=len(others) - len(waiting),
+    )
+
+
+def _progress_by_node(
+    fleet: dict[str, NodeStub], options: Options
+) -> dict[str, Progress]:
+    held = {}
+    for node in fleet.values():
+        for hold in (one for one in node.holds if one.owner == options.owner):
+            noted = progress_of(hold)
+            if noted is None or noted.choice != options.choice:
+                raise CommandError(
+                    f"{hold.owner} holds {label_of(node)}, and not for a roll of these nodes",
+                    hint="choose the nodes in the words of that roll, or another -owner",
+                )
+            held[node.id] = noted
+    return held
+
+
+def _arguments(words: Sequence[str], node: NodeStub, *, has_twin: bool) -> list[str]:
+    start = f'Node "{node.id}" cannot be rolled'
+    hint = "{id} and {address} also stand for a node; -skip leaves one out"
+    if has_twin and any(NAME in word for word in words):
+        # The command might reach the other machine, whose work has not left.
+        raise CommandError(
+            f'{start}: another node is named "{node.name}" too', hint=hint
+        )
+    try:
+        return arguments_for(words, node)
+    except ValueError as error:
+        raise CommandError(f"{start}: {error}", hint=hint) from error
+
+
+def _check_last_run(session: Session, survey: _Survey, options: Options) -> None:
+    """Refuse to go on unless the run that has the holds is known to have ended."""
+    for noted in () if session.args.take_over else survey.held.values():
+        if noted.host != this_host():
+            state = f'was last run on "{noted.host}", and may still be at work'
+        elif (pid := living_pid(noted.process)) not in {0, os.getpid()}:
+            state = f"is at work already (pid {pid})"
+        else:
+            continue
+        raise CommandError(
+            f"The roll {options.owner} {state}",
+            hint="-take-over goes on from here, and makes the other run stop",
+        )
+
+
+def _obstacles(survey: _Survey, options: Options) -> list[str]:
+    """Say what would stop the roll, whether now or at a later node."""
+    away = [
+        one.label
+        for one in survey.left
+        if survey.fleet[one.id].status != NodeStatus.READY
+        and not rolls_at(survey.fleet[one.id].holds)
+    ]
+    if away:
+        return [f"Not ready: {some_of(away)}. Leave such nodes out by -skip or -filter"]
+    try:
+        check_down(survey.fleet.values(), options)
+    except StopError as error:
+        return [str(error)]
+    return []
+
+
+def _headline(survey: _Survey, options: Options) -> str:
+    text = f"{counted(len(survey.left), 'node')}, {options.parallel} at a time"
+    if survey.held:
+        return (
+            f"Going on with {options.owner}: {text}, after {survey.done_count} rolled"
+        )
+    return f"Roll {options.owner}: {text}"
+
+
+def _table(survey: _Survey, outlooks: dict[str, str] | None = None) -> str:
+    rows = [["ID", "Name", "Now", "Command", *(["Work"] if outlooks else [])]]
+    for target in survey.left:
+        node, noted = survey.fleet[target.id], survey.held.get(target.id)
+        if noted is not None:
+            now = f"at step {noted.step}"
+        elif node.holds:
+            now = f"held by {','.join(one.owner for one in node.holds)}"
+        else:
+            now = "open" if node.scheduling_eligibility == ELIGIBLE else "closed"
+        row = [short_id(node.id, verbose=False), node.name, now]
+        row.append(shlex.join(target.arguments))
+        row += [outlooks.get(node.id, "not previewed")] if outlooks else []
+        rows.append(row)
+    return columns(rows)
+
+
+async def _show_plan(
+    session: Session, client: Client, survey: _Survey, options: Options
+) -> int:
+    """Preview the nodes as they would be drained together, and alone where that fails."""
+    ids = [one.id for one in survey.left[:PLAN_NODES_MAX]]
+    labels = {one.id: one.label for one in survey.left}
+    outlooks: dict[str, str] = {}
+    obstacles = _obstacles(survey, options)
+    with failing("Error querying what a drain would do"):
+        for first in range(0, len(ids), options.parallel):
+            batch = ids[first : first + options.parallel]
+            together = await client.nodes.preview(batch, options.drain)
+            for id_ in batch:
+                alone = together
+                if not together.fits and len(batch) > 1:
+                    alone = await client.nodes.preview([id_], options.drain)
+                fates = Counter(
+                    one.fate for one in alone.allocations if one.node_id == id_
+                )
+                outlooks[id_] = _fates_text(fates)
+                if alone.fits and not together.fits:
+                    outlooks[id_] += ", with fewer nodes at a time"
+                elif not options.ignores_room:
+                    obstacles += [f"{labels[id_]}: {line}" for line in lacks(alone)]
+    verdict = "The roll would stop:" if obstacles else "Nothing stands in the way now."
+    session.console.output(
+        "\n".join([f"\n{_table(survey, outlooks)}\n", verdict, *obstacles])
+    )
+    return EXIT_FAILED if obstacles else EXIT_OK
+
+
+def _fates_text(fates: Counter[str]) -> str:
+    words = {
+        "no_room": "without room",
+        "moves": "to move",
+        "stops": "to stop",
+        "stays": "to stay or finish",
+        "unknown": "unknown",
+    }
+    parts = [f"{fates[fate]} {text}" for fate, text in words.items() if fates[fate]]
+    return ", ".join(parts) or "none"
+
+
+def _way_on(roll: Roll, options: Options) -> str:
+    """Say what the roll has left, and how to go on or give up."""
+    text = f"{roll.done_count} of {counted(roll.total, 'node')} rolled"
+    if not roll.held:
+        return f"{text}; this run holds none."
+    steps = [
+        f"{roll.targets[id_].label} ({one.step})" for id_, one in roll.held.items()
+    ]
+    ids = " ".join(short_id(id_, verbose=False) for id_ in roll.held)
+    return (
+        f"{text}; {options.owner} holds {', '.join(steps)}.\n"
+        "To go on, run the same again: -skip <node> leaves a node out, and another "
+        f"command needs -owner {options.owner}.\n"
+        f"To give up: nodestate node hold release -owner {options.owner} {ids}"
+    )

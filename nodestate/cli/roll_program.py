@@ -1,0 +1,125 @@
+"""The program that `node roll` runs for each node: its arguments, its process, its output.
+
+Agents choose their nodes' names and addresses, so neither is trusted to be a plain word.
+"""
+
+import asyncio
+import os
+import re
+import signal
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager, closing, suppress
+from typing import Final
+
+import psutil
+
+from nodestate.wire.nodes import NodeStub
+
+NAME: Final = "{}"
+PLACEHOLDER: Final = re.compile(r"\{(id|address|)\}")
+PLAIN: Final = re.compile(r"\w[\w.:-]*", re.ASCII)
+"""A text that means nothing to a shell, a terminal or a parser of flags."""
+OUTPUT_S_MAX: Final = 0.5
+"""How long output is read after the program has ended."""
+LINE_BYTES_MAX: Final = 64 << 10
+END_S_MAX: Final = 5.0
+"""The time between SIGTERM and SIGKILL."""
+
+
+def arguments_for(words: Sequence[str], node: NodeStub) -> list[str]:
+    """Fill in the placeholders; `ValueError` if a value could be taken for something else."""
+    values = {"": node.name, "id": node.id, "address": node.address}
+    for position, word in enumerate(words):
+        for kind in PLACEHOLDER.findall(word):
+            value, noun = values[kind], kind or "name"
+            if PLAIN.fullmatch(value):
+                continue
+            if not value or "\0" in value:
+                raise ValueError(f"it has no {noun} that an argument can hold")
+            if not PLACEHOLDER.fullmatch(word):
+                # As in `sh -c 'ssh {} reboot'`.
+                raise ValueError(
+                    f"its {noun} is no plain word, so {{{kind}}} must be a whole argument"
+                )
+            if value.startswith("-") and "--" not in words[:position]:
+                raise ValueError(
+                    f"its {noun} would pass for a flag, unless -- stands before {{{kind}}}"
+                )
+    return [PLACEHOLDER.sub(lambda found: values[found[1]], word) for word in words]
+
+
+@asynccontextmanager
+async def running(
+    arguments: Sequence[str], write_line: Callable[[str], None]
+) -> AsyncIterator[asyncio.subprocess.Process]:
+    """Start a program, or raise `OSError`; if it outlasts the context, end its group."""
+    # Not the process's own pipes: `wait` would then wait for a daemon that keeps them open.
+    from_program, to_here = os.pipe()
+    output = asyncio.StreamReader()
+    with os.fdopen(to_here, "wb") as sink:
+        pipe, _ = await asyncio.get_running_loop().connect_read_pipe(
+            lambda: asyncio.StreamReaderProtocol(output),
+            os.fdopen(from_program, "rb"),
+        )
+        with closing(pipe):
+            process = await asyncio.create_subprocess_exec(
+                *arguments,
+                stdin=asyncio.subprocess.DEVNULL,
+                stdout=sink,
+                stderr=sink,
+                start_new_session=True,
+            )
+            sink.close()
+            copying = asyncio.create_task(_copy_lines(output, write_line))
+            try:
+                yield process
+            finally:
+                if process.returncode is None:
+                    await _end(process)
+                await asyncio.wait([copying], timeout=OUTPUT_S_MAX)
+                pipe.close()
+                await copying
+
+
+async def _copy_lines(
+    output: asyncio.StreamReader, write_line: Callable[[str], None]
+) -> None:
+    begun = b""
+    while True:
+        content = await output.read(LINE_BYTES_MAX)
+        *lines, begun = (begun + content).split(b"\n")
+        if begun and (not content or len(begun) >= LINE_BYTES_MAX):
+            lines, begun = [*lines, begun], b""
+        # The program must not block because nobody reads this command's output.
+        with suppress(OSError):
+            for line in lines:
+                # As a terminal shows a progress bar in the end.
+                write_line(
+                    line.rstrip(b"\r").rpartition(b"\r")[2].decode(errors="replace")
+                )
+        if not content:
+            return
+
+
+async def _end(process: asyncio.subprocess.Process) -> None:
+    with suppress(OSError, TimeoutError):
+        os.killpg(process.pid, signal.SIGTERM)
+        await asyncio.wait_for(process.wait(), END_S_MAX)
+    with suppress(OSError, TimeoutError):
+        os.killpg(process.pid, signal.SIGKILL)
+        await asyncio.wait_for(process.wait(), END_S_MAX)
+
+
+def process_mark(pid: int) -> str:
+    """Return `pid@start`, which no later process has; "" if the process has ended."""
+    with suppress(psutil.Error):
+        process = psutil.Process(pid)
+        if process.status() != psutil.STATUS_ZOMBIE:
+            return f"{pid}@{process.create_time():.0f}"
+    return ""
+
+
+def living_pid(mark: str) -> int:
+    """Return the pid of a `process_mark` of this machine, 0 if that process has ended."""
+    pid = re.match("[0-9]{1,9}", mark)
+    return int(pid[0]) if pid and process_mark(int(pid[0])) == mark else 0

@@ -1,0 +1,643 @@
+"""A roll under way: drain a node, run the program, wait for the node, open it, go on.
+
+All that a roll knows is in the `Meta` of its holds, so a later run goes on where this one
+was killed. Nodes are taken in order, and a hold says how far the roll has `reached`: a node
+up to there without a hold is done. So no hold is released before another one says as much;
+if there is none, the next node is held for that, without a drain.
+
+Every write reads the node and then uses `cas`. That makes it safe to repeat after an unknown
+outcome, and keeps two rolls, or two runs of one roll, off each other's nodes.
+"""
+
+import asyncio
+import os
+import platform
+import shlex
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
+from enum import StrEnum
+from functools import partial
+from http import HTTPStatus
+from typing import Any, Final, TypeVar
+
+import msgspec
+from msgspec.structs import asdict, replace
+
+from nodestate.cli import drains
+from nodestate.cli.previews import lacks
+from nodestate.cli.roll_program import PLAIN, living_pid, process_mark, running
+from nodestate.cli.session import Session
+from nodestate.cli.terminal import bar, counted, short_id
+from nodestate.client import Client, NodeChangedError, Query, Read
+from nodestate.errors import NodestateError, ResponseError, system_reason
+from nodestate.model.holds import AGENT, hold_of, hold_text
+from nodestate.model.node import ELIGIBLE, INELIGIBLE, Hold, Node, NodeStatus
+from nodestate.model.outcome import NODE_NOT_FOUND
+from nodestate.model.text import NANOSECONDS, format_duration
+from nodestate.wire.nodes import DrainSpec, NodeStub
+
+T = TypeVar("T")
+
+LOOK_S: Final = 2.0
+"""The longest blocking query: a timeout or another node's failure is noticed this late."""
+RETRY_S: Final = 1.0
+SERVERS_S_MAX: Final = 300.0
+"""How long the servers may be without an answer: the program may restart one of them."""
+HINT_S: Final = 30.0
+NO_RESTART: Final = (
+    "it has not restarted; a command that restarts nothing needs -no-restart"
+)
+NAMES_SHOWN_MAX: Final = 10
+DRIVERS_MAX: Final = 12
+TEXT_CHARACTERS_MAX: Final = 64
+"""Of a name in a hold's `Meta`, which has to fit `HOLD_META_BYTES_MAX`."""
+DRIVER_CHARACTERS_MAX: Final = 16
+FRESH: Final = Query(consistent=True)
+_UNUSUAL: Final = 'Status != "ready" or Holds is not empty'
+
+
+class Step(StrEnum):
+    """How far a held node is; `NEXT` is only closed."""
+
+    NEXT = "next"
+    DRAIN = "drain"
+    COMMAND = "command"
+    RETURN = "return"
+
+
+class Progress(msgspec.Struct, frozen=True, kw_only=True):
+    """The `Meta` of a roll's hold.
+
+    `choice` is a digest of how the nodes were chosen, `reached` the last `Target.place` that
+    has had a hold. `run` is the id of the run that has the hold, on `host`, where `process`
+    and `program` are the marks of its processes. `ready_index` and `drivers` are what the
+    node had before the program.
+    """
+
+    step: Step
+    choice: str
+    reached: str = ""
+    run: str = ""
+    host: str = ""
+    process: str = ""
+    program: str = ""
+    ready_index: int = 0
+    drivers: str = ""
+
+
+def progress_of(hold: Hold | None) -> Progress | None:
+    """Return what a roll has noted in a hold; `None` if it is not a roll's."""
+    with suppress(msgspec.ValidationError):
+        return msgspec.convert(hold and hold.meta, Progress, strict=False)
+    return None
+
+
+def rolls_at(holds: Iterable[Hold]) -> list[str]:
+    """Return the owners of the rolls that have begun with a node."""
+    noted = ((one.owner, progress_of(one)) for one in holds)
+    return [owner for owner, one in noted if one and one.step is not Step.NEXT]
+
+
+def this_host() -> str:
+    return platform.node()[:TEXT_CHARACTERS_MAX]
+
+
+class Target(msgspec.Struct, frozen=True, kw_only=True):
+    """A node to roll; `place` sorts it, and `label` is safe to show and to type."""
+
+    id: str
+    label: str
+    place: str
+    arguments: Sequence[str] = ()
+
+
+class Options(msgspec.Struct, frozen=True, kw_only=True):
+    """The flags of a roll; `skipped` has the ids of `-skip`."""
+
+    owner: str
+    choice: str
+    reason: str
+    parallel: int
+    drain: DrainSpec
+    down_max: int
+    skipped: frozenset[str]
+    ignores_room: bool
+    ignores_drivers: bool
+    awaits_restart: bool
+    settle_s: float
+    drain_s_max: float
+    command_s_max: float
+    ready_s_max: float
+
+
+class StopError(Exception):
+    """Why the roll cannot go on."""
+
+
+class _GoneError(StopError):
+    """A node was purged."""
+
+
+def check_down(nodes: Iterable[NodeStub], options: Options) -> None:
+    """Stop if too many nodes are down; one that is held is down with somebody's knowledge."""
+    down = [
+        label_of(one)
+        for one in nodes
+        if one.status in {NodeStatus.DOWN, NodeStatus.DISCONNECTED}
+        and one.id not in options.skipped
+        and not one.holds
+    ]
+    if len(down) > options.down_max:
+        raise StopError(
+            f"{counted(len(down), 'node')} down ({some_of(down)}), "
+            f"and -max-down allows {options.down_max}"
+        )
+
+
+def label_of(node: NodeStub) -> str:
+    return node.name if PLAIN.fullmatch(node.name) else short_id(node.id, verbose=False)
+
+
+def some_of(names: Sequence[str]) -> str:
+    more = ", …" if len(names) > NAMES_SHOWN_MAX else ""
+    return ", ".join(names[:NAMES_SHOWN_MAX]) + more
+
+
+class Roll:
+    """One run of a roll.
+
+    `held` is what earlier runs have left, by node id. `targets` are the nodes that are not
+    done, those with a hold first.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        client: Client,
+        options: Options,
+        targets: Sequence[Target],
+        held: dict[str, Progress],
+        done_count: int,
+    ) -> None:
+        self.targets = {one.id: one for one in targets}
+        self.held = dict(held)
+        self.done_count = done_count
+        self.total = done_count + len(self.targets.keys() - options.skipped)
+        self.failures: list[str] = []
+        self._session = session
+        self._clock = session.clock
+        self._nodes = client.nodes
+        self._options = options
+        self._waiting = dict(self.targets)
+        self._taken = set(held)
+        self._reached = max((one.reached for one in held.values()), default="")
+        self._identity = {
+            "run": session.ids.new_id(),
+            "host": this_host(),
+            "process": process_mark(os.getpid()),
+        }
+        self._runs = {self._identity["run"], *(one.run for one in held.values())}
+        self._orphans = {
+            id_: one.program for id_, one in held.items() if one.host == this_host()
+        }
+        self._writing = asyncio.Lock()
+        self._doing: dict[str, str] = {}
+        self._said: dict[str, str] = {}
+        self._is_unanswered = False
+
+    # The fleet
+
+    async def run(self) -> None:
+        """Roll until all nodes are done, or `failures` says why not."""
+        async with asyncio.TaskGroup() as group:
+            try:
+                await self._take_over()
+                await self._dispatch(group)
+            except StopError as error:
+                self._fail(str(error))
+
+    async def _take_over(self) -> None:
+        for id_ in list(self.held):
+            await self._note(self.targets[id_])
+        skipped = [one for one in self._waiting if one in self._options.skipped]
+        for target in [self._waiting.pop(id_) for id_ in skipped]:
+            if self.held[target.id].step in {Step.COMMAND, Step.RETURN}:
+                # Nobody knows what the program has left of it.
+                reason = f"skipped by {self._options.owner}"
+                close = self._nodes.set_eligibility
+                await self._ask(partial(close, target.id, INELIGIBLE, reason=reason))
+            self._say(target, f"skipped, {await self._release(target)}")
+
+    async def _dispatch(self, group: asyncio.TaskGroup) -> None:
+        tasks: set[asyncio.Task[None]] = set()
+        while self._waiting and not self.failures:
+            target = next(iter(self._waiting.values()))
+            tasks = {one for one in tasks if not one.done()}
+            try:
+                is_begun = len(tasks) < self._options.parallel and await self._begin(
+                    target, is_alone=not tasks
+                )
+            except _GoneError:
+                self._drop(target)
+                continue
+            if is_begun:
+                self._waiting.pop(target.id, None)
+                tasks.add(group.create_task(self._roll(target)))
+            elif tasks:
+                await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+
+    async def _begin(self, target: Target, *, is_alone: bool) -> bool:
+        """Start a node's drain, unless that has to wait for a node of this or another roll."""
+        known = self.held.get(target.id)
+        if known is not None and known.step in {Step.COMMAND, Step.RETURN}:
+            return True
+        fleet = await self._check_fleet()
+        status = next((one.status for one in fleet if one.id == target.id), "ready")
+        others = self._rolled_by_others(fleet)
+        if target.id in others:
+            obstacle = f"{others[target.id]} is at it"
+        elif status != NodeStatus.READY:
+            raise StopError(f"{target.label} is {status}")
+        else:
+            obstacle = await self._lack_of_room(target, fleet)
+        if not obstacle:
+            return not self.failures and await self._note(target, Step.DRAIN)
+        if is_alone and not others:
+            raise StopError(f"{target.label} cannot be drained. {obstacle}")
+        self._say(target, f"waits: {obstacle}")
+        if is_alone:
+            await self._await_others(target, others)
+        return False
+
+    async def _check_fleet(self) -> list[NodeStub]:
+        """Return the nodes that are held or not ready, or stop the roll."""
+        fleet = await self._ask(lambda: self._nodes.list(FRESH, filter=_UNUSUAL))
+        for hold in (hold for one in fleet for hold in one.holds):
+            if hold.owner == self._options.owner:
+                self._own(hold)
+        check_down(fleet, self._options)
+        return fleet
+
+    def _rolled_by_others(self, fleet: Iterable[NodeStub]) -> dict[str, str]:
+        """Return the owners of other rolls, by the nodes that they have begun with."""
+        return {
+            one.id: owner
+            for one in fleet
+            for owner in rolls_at(one.holds)
+            if owner != self._options.owner
+        }
+
+    async def _lack_of_room(self, target: Target, fleet: Iterable[NodeStub]) -> str:
+        """Say what finds no room, of this node's work and of that on its way already."""
+        if self._options.ignores_room:
+            return ""
+        ids = [one.id for one in fleet if one.drain and rolls_at(one.holds)]
+        preview = await self._ask(
+            lambda: self._nodes.preview(
+                [target.id, *ids], self._options.drain, query=FRESH
+            )
+        )
+        return "; ".join(lacks(preview))
+
+    async def _await_others(self, target: Target, others: dict[str, str]) -> None:
+        """Wait until another roll has finished a node."""
+        began_s, index = self._clock.monotonic_s(), 0
+        while not self._is_over(began_s, self._options.drain_s_max):
+            read = self._nodes.list(_after(index), filter=_UNUSUAL)
+            found = await self._ask(read.answer)
+            if others.items() - self._rolled_by_others(found.value).items():
+                return
+            index = found.index
+        owners = some_of(sorted({*others.values()}))
+        raise StopError(f"{target.label} has waited for {owners} for -drain-timeout")
+
+    def _drop(self, target: Target) -> None:
+        if self._waiting.pop(target.id, None) is not None:
+            self.total -= 1
+            self._say(target, "is gone, and left out")
+
+    # One node
+
+    async def _roll(self, target: Target) -> None:
+        began_s = self._clock.monotonic_s()
+        try:
+            step = (await self._progress_on(target)).step
+            if step is Step.DRAIN:
+                await self._await_drain(target)
+            elif step is Step.COMMAND:
+                await self._await_last_attempt(target)
+            if step is not Step.RETURN:
+                await self._check_fleet()
+                if self.failures:
+                    return  # the program that has just failed is not run on one more node
+                await self._run_program(target)
+            await self._await_return(target)
+            standing = await self._release(target)
+            self.done_count += 1
+            took = _duration(self._clock.monotonic_s() - began_s)
+            count = f"{self.done_count} of {self.total}"
+            self._say(target, f"rolled in {took}, {standing} ({count})")
+        except StopError as error:
+            self._fail(f"{target.label}: {error}")
+        finally:
+            self._doing.pop(target.label, None)
+            self._draw()
+
+    async def _await_drain(self, target: Target) -> None:
+        """Return once the agent has reported all work as stopped, or another node has failed.
+
+        By the drain's view: unlike the list of allocations, it counts those of jobs that the
+        token may not read.
+        """
+        spec, began_s, index = self._options.drain, self._clock.monotonic_s(), 0
+        limit_s = self._options.drain_s_max + spec.deadline / NANOSECONDS
+        self._say(target, "draining", doing="draining")
+        while not self.failures:
+            read = self._nodes.drain_view(target.id, query=_after(index))
+            found = await self._ask(read.answer)
+            node = (await self._read_held(target))[0].value
+            if node.is_silent:
+                raise StopError(f"it is {node.status}, so its work may still run")
+            view, index = found.value, found.index
+            groups = [
+                one
+                for one in view.groups or ()
+                if not (spec.ignore_system_jobs and one.job_type == "system")
+            ]
+            staying = sum(len(one.next) + len(one.waiting) for one in groups)
+            count = staying + sum(len(one.moving) for one in groups)
+            if not (count or view.draining) and node.status is NodeStatus.READY:
+                return
+            if staying and not view.draining:
+                raise StopError("its drain was cancelled")
+            left = f"{counted(count, 'allocation')} left"
+            for name, text in drains.progress(view).items():
+                if not text.endswith("moving"):
+                    self._say(target, f"in {name}: {text}", topic=name)
+            self._doing[target.label] = f"draining, {left}"
+            self._draw()
+            if self._is_over(began_s, limit_s):
+                raise StopError(f"{left} after -drain-timeout; the drain goes on")
+
+    async def _await_last_attempt(self, target: Target) -> None:
+        """Wait for the program of a run that was killed, and for the node after it."""
+        began_s = self._clock.monotonic_s()
+        while pid := living_pid(self._orphans.get(target.id, "")):
+            text = f"the command of the last run is still at work (pid {pid})"
+            if self._is_over(began_s, self._options.command_s_max):
+                raise StopError(text)
+            self._say(target, f"waits: {text}", doing="waiting")
+            await self._clock.sleep(RETRY_S)
+        await self._await_node(target, _lack_of_readiness, settle_s=0)
+
+    async def _run_program(self, target: Target) -> None:
+        await self._note(target, Step.COMMAND)
+        self._say(target, f"running {shlex.join(target.arguments)}", doing="command")
+        console = self._session.console
+        try:
+            async with running(
+                target.arguments,
+                lambda line: console.output(f"{target.label} | {line}"),
+            ) as process:
+                # No reason to end the program halfway: the next write fails as well.
+                with suppress(StopError):
+                    await self._note(target, program=process_mark(process.pid))
+                code = await asyncio.wait_for(
+                    process.wait(), self._options.command_s_max
+                )
+        except TimeoutError:
+            raise StopError("the command was ended at -command-timeout") from None
+        except OSError as error:
+            raise StopError(
+                f"cannot run the command: {system_reason(error)}"
+            ) from error
+        if code:
+            how = f"exited with code {code}" if code > 0 else f"got signal {-code}"
+            raise StopError(f"the command {how}")
+        await self._note(target, Step.RETURN)
+
+    async def _await_return(self, target: Target) -> None:
+        options, began_s = self._options, self._clock.monotonic_s()
+        before = await self._progress_on(target)
+
+        def lack(node: Node, hold: Hold) -> str:
+            if text := _lack_of_readiness(node, hold):
+                return text
+            # `reboot` returns while the machine is still up, and its node ready.
+            if options.awaits_restart and hold.ready_index == before.ready_index:
+                is_late = self._is_over(began_s, min(HINT_S, options.ready_s_max))
+                return NO_RESTART if is_late else "it has not restarted yet"
+            missing = sorted({*before.drivers.split()} - {*_healthy_drivers(node)})
+            if missing and not options.ignores_drivers:
+                return f"it lacks the drivers it had: {some_of(missing)}"
+            return "its agent drains it" if hold_of(node, AGENT) else ""
+
+        await self._await_node(target, lack, settle_s=options.settle_s)
+
+    async def _await_node(
+        self, target: Target, lack: Callable[[Node, Hold], str], *, settle_s: float
+    ) -> None:
+        """Wait until the node has lacked nothing, and not restarted, for `settle_s`."""
+        began_s = good_since_s = self._clock.monotonic_s()
+        index, last = 0, None
+        while True:
+            found, hold = await self._read_held(target, index)
+            text, index = lack(found.value, hold), found.index
+            if (text, hold.ready_index) != last:
+                good_since_s, last = self._clock.monotonic_s(), (text, hold.ready_index)
+            if not text and self._is_over(good_since_s, settle_s):
+                return
+            text = text or "it has not been ready for -settle"
+            if self._is_over(began_s, self._options.ready_s_max + settle_s):
+                raise StopError(f"not back after -ready-timeout: {text}")
+            self._say(target, f"waits: {text}", doing="returning")
+
+    # Holds
+
+    async def _read_held(
+        self, target: Target, index: int = 0
+    ) -> tuple[Read[Node], Hold]:
+        found = await self._ask(self._nodes.read(target.id, _after(index)).answer)
+        hold = hold_of(found.value, self._options.owner)
+        if hold is None:
+            raise self._released(target)
+        self._own(hold)
+        return found, hold
+
+    async def _progress_on(self, target: Target) -> Progress:
+        _, hold = await self._read_held(target)
+        return self._own(hold)
+
+    def _released(self, target: Target) -> StopError:
+        self.held.pop(target.id, None)
+        return StopError(f"somebody has released the hold on {target.label}")
+
+    def _own(self, hold: Hold) -> Progress:
+        """Return the progress in a hold of this roll's owner, unless another run has it."""
+        noted = progress_of(hold)
+        if noted is None or noted.run not in self._runs:
+            self.held.clear()
+            self._waiting.clear()
+            raise StopError(f"somebody else has taken over the holds of {hold.owner}")
+        return noted
+
+    async def _note(
+        self, target: Target, step: Step | None = None, **more: str
+    ) -> bool:
+        """Place or update the node's hold; false if another roll has begun with the node."""
+        async with self._writing:
+            return await self._ask(lambda: self._write(target, step, more))
+
+    async def _write(
+        self, target: Target, step: Step | None, more: dict[str, Any]
+    ) -> bool:
+        options = self._options
+        node = await self._nodes.read(target.id, FRESH)
+        hold = hold_of(node, options.owner)
+        if hold is None and target.id in self._taken:
+            raise self._released(target)
+        noted = (
+            self._own(hold) if hold else Progress(step=Step.NEXT, choice=options.choice)
+        )
+        drain = None
+        if step is Step.DRAIN:
+            if {*rolls_at(node.holds or ())} - {options.owner}:
+                return False
+            drain = options.drain
+            noted = replace(
+                noted, drivers=" ".join(_healthy_drivers(node)[:DRIVERS_MAX])
+            )
+        elif hold is not None and hold.drain is not None:
+            asked = hold.drain
+            drain = DrainSpec(
+                deadline=asked.deadline, ignore_system_jobs=asked.ignore_system_jobs
+            )
+        if step is Step.COMMAND and hold is not None:
+            if node.status is not NodeStatus.READY:
+                raise StopError(f"it is {node.status}")
+            noted = replace(noted, ready_index=hold.ready_index)
+        # A held node may have been renamed, and so have another place, since it was taken.
+        place = "" if target.id in self._taken else target.place
+        reached = max(self._reached, place)
+        noted = replace(
+            noted, step=step or noted.step, reached=reached, **self._identity, **more
+        )
+        await self._nodes.hold(
+            target.id,
+            options.owner,
+            reason=options.reason,
+            drain=drain,
+            meta={name: str(value) for name, value in asdict(noted).items() if value},
+            cas=node.modify_index,
+        )
+        self.held[target.id], self._reached = noted, reached
+        self._taken.add(target.id)
+        return True
+
+    async def _release(self, target: Target) -> str:
+        """Release the node's hold, and say whether it is open then."""
+
+        async def release() -> Node:
+            node = await self._nodes.read(target.id, FRESH)
+            if (hold := hold_of(node, self._options.owner)) is None:
+                return node
+            self._own(hold)
+            await self._nodes.release_hold(target.id, hold.owner, cas=node.modify_index)
+            return await self._nodes.read(target.id, FRESH)
+
+        async with self._writing:
+            await self._pass_on_progress(target)
+            node = await self._ask(release)
+            self.held.pop(target.id, None)
+        if node.holds:
+            return f"still held by {'; '.join(map(hold_text, node.holds))}"
+        return "open" if node.scheduling_eligibility == ELIGIBLE else "left closed"
+
+    async def _pass_on_progress(self, target: Target) -> None:
+        """See to it that another hold than this node's says how far the roll is."""
+        others = [id_ for id_ in self.held if id_ != target.id]
+        if any(self.held[id_].reached == self._reached for id_ in others):
+            return
+        for id_ in [*others, *self._waiting]:
+            try:
+                await self._ask(partial(self._write, self.targets[id_], None, {}))
+            except _GoneError:
+                self._drop(self.targets[id_])
+            else:
+                return
+
+    # The servers, and the terminal
+
+    async def _ask(self, ask: Callable[[], Awaitable[T]]) -> T:
+        """Ask until a server answers, through an election or a restart."""
+        began_s = self._clock.monotonic_s()
+        while True:
+            try:
+                answer = await ask()
+            except NodestateError as error:
+                status = error.status if isinstance(error, ResponseError) else 503
+                if isinstance(error, ResponseError) and error.text == NODE_NOT_FOUND:
+                    raise _GoneError(str(error)) from error
+                is_race = isinstance(error, NodeChangedError)
+                may_pass = status >= 500 or status == HTTPStatus.TOO_MANY_REQUESTS
+                if not (is_race or may_pass) or self._is_over(began_s, SERVERS_S_MAX):
+                    raise StopError(str(error)) from error
+                if not is_race:
+                    if not self._is_unanswered:
+                        self._complain(f"{error}; asking again")
+                    self._is_unanswered = True
+                    await self._clock.sleep(RETRY_S)
+            else:
+                self._is_unanswered = False
+                return answer
+
+    def _is_over(self, began_s: float, limit_s: float) -> bool:
+        return self._clock.monotonic_s() - began_s >= limit_s
+
+    def _say(
+        self, target: Target, text: str, *, doing: str = "", topic: str = ""
+    ) -> None:
+        """Write a line about a node, unless it repeats the last one on its topic."""
+        key = f"{target.id} {topic}"
+        if self._said.get(key) != text:
+            self._said[key] = text
+            drains.say(self._session, f"{target.label}: {text}")
+        if doing:
+            self._doing[target.label] = doing
+        self._draw()
+
+    def _fail(self, text: str) -> None:
+        self.failures.append(text)
+        if len(self._doing) > 1:
+            self._complain(f"{text}; stopping when the commands under way have ended")
+
+    def _complain(self, text: str) -> None:
+        self._session.console.error(f"{self._session.now()}: {text}")
+
+    def _draw(self) -> None:
+        doing = "; ".join(f"{label} {text}" for label, text in self._doing.items())
+        part = bar(self.done_count, self.total)
+        self._session.console.progress(
+            f"{part}  {self.done_count} of {self.total}  {doing}"
+        )
+
+
+def _after(index: int) -> Query:
+    return Query(index=index, wait_s=LOOK_S, consistent=True)
+
+
+def _lack_of_readiness(node: Node, _: Hold) -> str:
+    return "" if node.status is NodeStatus.READY else f"it is {node.status}"
+
+
+def _healthy_drivers(node: Node) -> list[str]:
+    names = [
+        name
+        for name, driver in sorted((node.drivers or {}).items())
+        if driver.detected and driver.healthy and PLAIN.fullmatch(name)
+    ]
+    return [name[:DRIVER_CHARACTERS_MAX] for name in names]
+
+
+def _duration(seconds: float) -> str:
+    return format_duration(round(seconds) * NANOSECONDS)

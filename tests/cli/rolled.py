@@ -1,0 +1,228 @@
+"""A fleet to roll: the real API and leader on a fake clock, with agents that a test plays.
+
+A node's machine restarts some rounds after the roll's command has named it in a file.
+"""
+
+import asyncio
+import io
+from collections import Counter
+from functools import partial
+
+from msgspec.structs import replace
+
+from nodestate.cli.main import find
+from nodestate.cli.session import CommandError, Flags, Session
+from nodestate.cli.terminal import Console
+from nodestate.clock import SystemIdSource
+from nodestate.fsm.availability import health_of, is_available
+from nodestate.model.allocation import DeploymentStatus, ReportedAllocation
+from nodestate.model.command import AgentReport, ReportAllocations, UpdateNodeStatus
+from nodestate.model.node import NodeStatus
+from tests.api.working import DRIVERS, ROOM, submit
+from tests.build import group_body
+from tests.cli.conftest import Ran, typed_in
+
+ROUND_S = 1.0
+POLL_S = 0.002
+PLAY_S_MAX = 100.0
+REBOOT_ROUNDS = (2, 4)
+"""The rounds after its command in which a machine goes down, and is back."""
+ALL = ("-filter", "Datacenter == dc1")
+
+
+def id_of(number):
+    return f"{number:08x}-0000-4000-8000-000000000000"
+
+
+class Fleet:
+    """`faults` has each moment at which a job was below its limit, or a busy node went down."""
+
+    def __init__(self, api, directory):
+        self.api = api
+        self.log = directory / "rebooted"
+        self.log.touch()
+        self.script = directory / "reboot"
+        self.script_does("")
+        self.environment = {"NODESTATE_ADDR": f"127.0.0.1:{api.port}"}
+        self.limits = {}
+        self.faults = []
+        self.held_most = 0
+        self.restarts = True
+        self.stubborn = set()
+        """The names of the nodes whose tasks do not end when they are told to."""
+        self._seen_count = 0
+        self._rebooting = {}
+        self._apply, api.replica.apply = api.replica.apply, self._apply_and_judge
+
+    def script_does(self, before, after=""):
+        lines = ["#!/bin/sh", before, f"printf '%s\\n' \"$1\" >>{self.log}", after]
+        self.script.write_text("\n".join(lines))
+        self.script.chmod(0o755)
+
+    @property
+    def state(self):
+        return self.api.replica.state()
+
+    @property
+    def rebooted(self):
+        return self.log.read_text().splitlines()
+
+    def node(self, name):
+        return next(
+            one for one in self.state.nodes.values() if name in {one.name, one.id}
+        )
+
+    def steps(self):
+        """Return the step of each node that a roll holds, by name."""
+        return {
+            node.name: hold.meta["step"]
+            for node in self.state.nodes.values()
+            for hold in node.holds or ()
+            if hold.meta
+        }
+
+    def closed(self):
+        nodes = self.state.nodes.values()
+        return sorted(
+            one.name for one in nodes if one.scheduling_eligibility != "eligible"
+        )
+
+    async def add(self, *names, **fields):
+        fields = {
+            "NodeResources": ROOM,
+            "Drivers": DRIVERS,
+            "Status": "ready",
+            **fields,
+        }
+        for name in names:
+            await self.api.register(
+                id_of(len(self.state.nodes) + 1), Name=name, **fields
+            )
+
+    async def run_job(self, id_, count, cpu=100, **fields):
+        """Start a job that allows one allocation at a time to move, and watch over it."""
+        group = group_body(Count=count, **fields)
+        group["Tasks"][0]["Resources"] = {"CPU": cpu, "MemoryMB": 10}
+        group["Migrate"] = {"MaxParallel": 1}
+        group["Update"] = {"MaxParallel": count}
+        await submit(self.api, id_, TaskGroups=[group])
+        await self.until(lambda: self.available()[id_] == count)
+        self.limits[id_] = count - 1
+
+    def available(self):
+        state = self.state
+        allocations = state.allocations.values()
+        return Counter(one.job_id for one in allocations if is_available(state, one))
+
+    def _apply_and_judge(self, command, request=None):
+        outcome = self._apply(command, request)
+        available = self.available()
+        self.faults += [
+            f"{job} has {available[job]} after {command}"
+            for job, limit in self.limits.items()
+            if available[job] < limit
+        ]
+        begun = sum(step != "next" for step in self.steps().values())
+        self.held_most = max(self.held_most, begun)
+        return outcome
+
+    def set_status(self, name, status):
+        key = self.node(name).id.replace("-", "")
+        secret = self.state.node_secrets[key]
+        self._do(
+            UpdateNodeStatus, key=key, status=NodeStatus(status), secret_sha256=secret
+        )
+
+    def _do(self, kind, **fields):
+        api = self.api
+        api.replica.apply(
+            kind(at_ns=api.clock.now_ns(), seed=api.ids.new_seed(), **fields)
+        )
+
+    async def round(self):
+        self._play_machines()
+        reports = tuple(
+            AgentReport(one.node_key, self.state.node_secrets[one.node_key], (news,))
+            for one in self.state.allocations.values()
+            if (news := self._news_of(one))
+        )
+        if reports:
+            self._do(ReportAllocations, reports=reports)
+        await self.api.clock.step(ROUND_S)
+
+    def _play_machines(self):
+        named = self.rebooted[self._seen_count :]
+        self._seen_count += len(named)
+        for name in named:
+            on_it = self.state.allocations_on(self.node(name).id.replace("-", ""))
+            if any(
+                one.job_id in self.limits and not one.is_client_terminal
+                for one in on_it
+            ):
+                self.faults.append(f"{name} is rebooted under its work")
+            if self.restarts:
+                self._rebooting.setdefault(name, 0)
+        for name, rounds in list(self._rebooting.items()):
+            self._rebooting[name] += 1
+            if rounds in REBOOT_ROUNDS:
+                if self.node(name).scheduling_eligibility == "eligible":
+                    self.faults.append(f"{name} is open before it is back")
+                is_back = rounds == REBOOT_ROUNDS[1]
+                self.set_status(name, "ready" if is_back else "down")
+                if is_back:
+                    del self._rebooting[name]
+
+    def _news_of(self, one):
+        if one.is_client_terminal:
+            return None
+        if one.is_server_terminal:
+            ended = ReportedAllocation(id=one.id, client_status="complete")
+            return None if one.node_name in self.stubborn else ended
+        running = ReportedAllocation(id=one.id, client_status="running")
+        if one.client_status == "pending":
+            return running
+        healthy = replace(running, deployment_status=DeploymentStatus(healthy=True))
+        return healthy if health_of(one) is None else None
+
+    async def until(self, is_true):
+        """Play rounds until something has come true."""
+        async with asyncio.timeout(PLAY_S_MAX):
+            while not is_true():
+                await self.round()
+                await asyncio.sleep(POLL_S)
+
+    async def play(self, task):
+        await self.until(task.done)
+        return task.result()
+
+    def start(self, *flags, program=None, typed="y\n", out=None):
+        """Begin a roll in this loop; cancelling the task is Ctrl-C."""
+        program = program or [str(self.script), "{}"]
+        return asyncio.create_task(self._execute([*flags, "--", *program], typed, out))
+
+    async def roll(self, *flags, **options):
+        return await self.play(self.start(*flags, **options))
+
+    async def _execute(self, words, typed, out):
+        command, _ = find(["node", "roll"])
+        flags = Flags(command.words, "", "")
+        command.declare(flags)
+        out, err = out or io.StringIO(), io.StringIO()
+        ran = partial(_ran, out, err)
+        session = Session(
+            console=Console(out, out if out.isatty() else err, typed_in(typed)),
+            environment=self.environment,
+            clock=self.api.clock,
+            ids=SystemIdSource(),
+            args=flags.parse(words),
+        )
+        try:
+            return ran(await command.run(session))
+        except CommandError as error:
+            return ran(error.exit_code, str(error), error.hint)
+        except asyncio.CancelledError:
+            return ran(130)
+
+
+def _ran(out, err, code, complaint="", hint=""):
+    return Ran(code, out.getvalue(), err.getvalue() + complaint, hint)

@@ -1,0 +1,581 @@
+"""`node roll`, with a judge that looks at the jobs after every entry of the log."""
+
+import asyncio
+import io
+import os
+import re
+import sys
+
+import pytest
+
+from nodestate.cli.roll_program import process_mark
+from nodestate.errors import OutcomeUnknownError
+from nodestate.model.command import ReleaseHold, SetHold
+from tests.api.leading import leading_api
+from tests.api.working import DRIVERS, ROOM, submit
+from tests.cli.conftest import cells
+from tests.cli.rolled import ALL, Fleet, id_of
+
+THREE = ["web1", "web2", "web3"]
+
+
+@pytest.fixture
+async def empty(tmp_path):
+    async with leading_api(heartbeat_grace_s=86_400, history_enabled=False) as api:
+        fleet = Fleet(api, tmp_path)
+        yield fleet
+        assert fleet.faults == []
+
+
+@pytest.fixture
+async def fleet(empty):
+    await empty.add(*THREE)
+    await empty.run_job("web", 3, cpu=1500)
+    return empty
+
+
+def owner_of(ran):
+    return re.search("roll-[0-9a-f]{8}", ran.out)[0]
+
+
+async def put(fleet, name, path, body=None, method="PUT"):
+    answer = await fleet.api.ask(method, f"/v1/node/{fleet.node(name).id}/{path}", body)
+    assert answer.status == 200, answer.text
+
+
+async def interrupted(fleet, name, step, *flags):
+    task = fleet.start(*ALL, *flags)
+    await fleet.until(lambda: fleet.steps().get(name) == step)
+    task.cancel()
+    return await fleet.play(task)
+
+
+@pytest.mark.slow
+async def test_fifty_nodes_with_a_kill_half_way_leave_no_job_below_its_limit(empty):
+    fleet, names = empty, [f"web{number:02d}" for number in range(50)]
+    await fleet.add(*names)
+    apart = [{"Operand": "distinct_hosts"}]
+    await fleet.run_job("wide", 40, Constraints=apart)
+    await fleet.run_job("big", 8, cpu=2000)
+    await fleet.run_job("pair", 2)
+
+    async def start():
+        return await asyncio.create_subprocess_exec(
+            *(sys.executable, "-m", "nodestate", "node", "roll", *ALL, "-yes"),
+            *("-parallel", "4", "--", fleet.script, "{}"),
+            env=os.environ | fleet.environment,
+            stdout=asyncio.subprocess.DEVNULL,
+        )
+
+    async def while_it_waits(process, is_true):
+        while not is_true() and process.returncode is None:
+            if fleet.api.gauge("nodestate_api_waiters"):
+                await fleet.round()
+            await asyncio.sleep(0.005)
+
+    first = await start()
+    try:
+        await while_it_waits(first, lambda: len(fleet.rebooted) >= 25)
+    finally:
+        first.kill()
+    assert await first.wait() == -9
+    in_doubt = {name for name, step in fleet.steps().items() if step == "command"}
+    second = await start()
+    try:
+        await while_it_waits(second, lambda: False)
+    finally:
+        if second.returncode is None:
+            second.kill()
+
+    assert (second.returncode, fleet.closed(), fleet.held_most) == (0, [], 4)
+    assert sorted(set(fleet.rebooted)) == names
+    assert {one for one in names if fleet.rebooted.count(one) > 1} <= in_doubt
+
+
+async def test_named_nodes_are_rolled_in_the_order_typed_and_told_of(fleet):
+    fleet.script_does("echo out; echo err >/dev/stderr", "printf 'half\\r\\033[2Jline'")
+
+    ran = await fleet.roll("web3", "web1", "web3")
+
+    assert (ran.code, fleet.rebooted, fleet.closed()) == (0, ["web3", "web1"], [])
+    said = [re.sub(r"^\S+Z: ", "", line) for line in ran.out.splitlines()]
+    first = said.index(f"web3: running {fleet.script} web3")
+    assert said[first + 1 : first + 4] == [
+        "web3 | out",
+        "web3 | err",
+        r"web3 | \u001b[2Jline",
+    ]
+    assert re.fullmatch(r"web1: rolled in \S+s, open \(2 of 2\)", said[-2])
+    assert said[-1] == "Rolled 2 nodes"
+
+
+async def test_a_terminal_has_a_progress_line(fleet):
+    class Terminal(io.StringIO):
+        def isatty(self):
+            return True
+
+    ran = await fleet.roll(*ALL, out=Terminal())
+
+    assert " 33 %  1 of 3  web2 returning" in ran.out
+
+
+async def test_nothing_is_changed_without_a_yes(fleet):
+    index = fleet.state.indexes["nodes"]
+
+    ran = await fleet.roll(*ALL, typed="n\n")
+
+    assert f"00000002|web2|open|{fleet.script} web2" in cells(ran.out)
+    assert (fleet.state.indexes["nodes"], fleet.rebooted) == (index, [])
+
+
+async def test_what_was_closed_or_held_by_others_stays_so(fleet):
+    await fleet.add("web4", "web5")
+    await put(fleet, "web4", "eligibility", {"Eligibility": "ineligible"})
+    await put(fleet, "web5", "hold/oncall", {"Reason": "disks"})
+
+    ran = await fleet.roll("web4", "web5")
+
+    assert fleet.closed() == fleet.rebooted == ["web4", "web5"]
+    assert "left closed" in ran.out
+    assert "still held by oncall (disks)" in ran.out
+
+
+# When the work has left
+
+
+@pytest.mark.parametrize("flags", [(), ("-deadline", "1s")])
+async def test_work_that_was_only_told_to_stop_keeps_the_command_from_running(
+    fleet, flags
+):
+    fleet.limits["web"] = 0
+    fleet.stubborn.add("web1")
+
+    ran = await fleet.roll(*ALL, "-drain-timeout", "10s", *flags)
+
+    assert (ran.code, fleet.rebooted, fleet.steps()) == (1, [], {"web1": "drain"})
+    assert "left after -drain-timeout" in ran.err
+    assert fleet.node("web1").is_draining == (not flags)
+
+
+@pytest.mark.parametrize(("flags", "code"), [((), 1), (("-ignore-system",), 0)])
+async def test_a_system_job_has_to_stop_too_unless_it_is_ignored(empty, flags, code):
+    await empty.add("web1")
+    await submit(empty.api, "logs", Type="system")
+    await empty.until(lambda: empty.available()["logs"])
+    empty.stubborn.add("web1")
+
+    ran = await empty.roll(*ALL, "-drain-timeout", "10s", *flags)
+
+    assert (ran.code, len(empty.rebooted)) == (code, 1 - code)
+
+
+async def cancel_drain(fleet):
+    await put(fleet, "web1", "drain", {"DrainSpec": None})
+
+
+async def release(fleet):
+    await put(fleet, "web1", "hold/mine", method="DELETE")
+
+
+async def lose(fleet):
+    fleet.set_status("web1", "down")
+
+
+@pytest.mark.parametrize(
+    ("meddle", "said"),
+    [
+        (cancel_drain, "its drain was cancelled"),
+        (release, "somebody has released the hold on web1"),
+        (lose, "it is down, so its work may still run"),
+    ],
+)
+async def test_a_drain_that_ends_otherwise_stops_the_roll(empty, meddle, said):
+    await empty.add("web1")
+    await submit(empty.api, "report", Type="batch")
+    await empty.until(lambda: empty.state.allocations)
+    task = empty.start(*ALL, "-owner", "mine")
+    await empty.until(lambda: empty.node("web1").is_draining)
+
+    await meddle(empty)
+
+    ran = await empty.play(task)
+    assert (ran.code, said in ran.err, empty.rebooted) == (1, True, [])
+
+
+# When a node is back
+
+
+async def test_a_command_that_restarts_nothing_needs_its_flag(fleet):
+    fleet.restarts = False
+
+    waited = await fleet.roll(*ALL, "-ready-timeout", "5s")
+    assert (waited.code, "needs -no-restart" in waited.err) == (1, True)
+    assert fleet.steps() == {"web1": "return"}
+
+    assert (await fleet.roll(*ALL, "-no-restart")).code == 0
+    assert (fleet.rebooted, fleet.closed()) == (THREE, [])
+
+
+async def test_a_restart_before_the_command_is_not_taken_for_its_own(fleet):
+    fleet.restarts, fleet.stubborn = False, {"web1"}
+    task = fleet.start("web1", "-ready-timeout", "5s")
+    await fleet.until(fleet.steps)
+
+    fleet.set_status("web1", "initializing")
+    fleet.set_status("web1", "ready")
+    fleet.stubborn.clear()
+
+    assert "has not restarted" in (await fleet.play(task)).err
+
+
+async def test_a_node_is_back_only_with_the_drivers_that_it_had(fleet):
+    fleet.restarts = False
+    await interrupted(fleet, "web1", "return")
+    broken = {name: {"Detected": True} for name in DRIVERS}
+    await fleet.api.register(
+        id_of(1), Name="web1", NodeResources=ROOM, Drivers=broken, Status="initializing"
+    )
+    fleet.set_status("web1", "ready")
+
+    ran = await fleet.roll(*ALL, "-ready-timeout", "5s")
+    assert "it lacks the drivers it had: raw_exec" in ran.err
+
+    await interrupted(fleet, "web2", "next", "-ignore-drivers")
+
+
+async def test_a_node_that_restarts_again_has_to_settle_again(fleet):
+    task = fleet.start("web1", "-settle", "20s")
+    await fleet.until(lambda: fleet.steps() and fleet.node("web1").holds[0].ready_index)
+    for _ in range(10):
+        await fleet.round()
+
+    fleet.set_status("web1", "down")
+    fleet.set_status("web1", "ready")
+    back_s = fleet.api.clock.monotonic_s()
+    await fleet.until(lambda: not fleet.steps())
+
+    assert fleet.api.clock.monotonic_s() - back_s >= 20
+    assert (await fleet.play(task)).code == 0
+
+
+# Stopping, and going on
+
+
+async def test_a_failure_leaves_its_node_held_and_says_how_to_go_on(fleet):
+    fleet.script_does('[ "$1" != web2 ] || exit 7')
+
+    ran = await fleet.roll(*ALL)
+
+    assert (ran.code, fleet.steps(), fleet.closed()) == (
+        1,
+        {"web2": "command"},
+        ["web2"],
+    )
+    assert "Roll stopped: web2: the command exited with code 7\n1 of 3" in ran.err
+    assert ran.err.endswith(f"node hold release -owner {owner_of(ran)} 00000002")
+
+    fleet.script_does("")
+    mended = ["sh", str(fleet.script), "{}"]
+    again = await fleet.roll(*ALL, "-owner", owner_of(ran), program=mended)
+
+    assert (again.code, fleet.rebooted, fleet.closed()) == (0, THREE, [])
+    assert again.out.endswith("Rolled 3 nodes\n")
+
+
+async def test_a_node_that_is_skipped_after_its_command_stays_closed(fleet):
+    await fleet.add("web4")
+    fleet.script_does('[ "$1" != web2 ] || kill -9 $$')
+    assert "the command got signal 9" in (await fleet.roll(*ALL)).err
+
+    ran = await fleet.roll(*ALL, "-skip", "web2", "-skip", "web4")
+
+    assert (ran.code, fleet.rebooted, fleet.steps()) == (0, ["web1", "web3"], {})
+    assert fleet.closed() == ["web2"]
+
+
+async def test_after_a_failure_no_other_command_begins(fleet):
+    await fleet.add("idle")
+    fleet.stubborn.add("web1")
+    fleet.script_does("exit 1")
+
+    await fleet.roll("web1", "idle", "web2", "-parallel", "2")
+
+    assert fleet.steps() == {"web1": "drain", "idle": "command"}
+
+
+async def test_a_command_that_hangs_is_ended_with_its_children(fleet, tmp_path):
+    fleet.script_does(f"sleep 100 & echo $! >{tmp_path}/pid; wait")
+
+    ran = await fleet.roll(*ALL, "-command-timeout", "300ms")
+
+    assert "ended at -command-timeout" in ran.err
+    await fleet.until(lambda: not process_mark(int((tmp_path / "pid").read_text())))
+
+
+async def test_the_roll_stops_when_too_many_nodes_are_down(fleet):
+    await fleet.add("db1", "db2", Datacenter="dc2")
+    fleet.set_status("db1", "down")
+    assert "1 node down (db1)" in (await fleet.roll(*ALL)).err
+
+    task = fleet.start(*ALL, "-max-down", "1")
+    await fleet.until(lambda: fleet.rebooted)
+    fleet.set_status("db2", "down")
+
+    assert "2 nodes down (db1, db2)" in (await fleet.play(task)).err
+    assert (fleet.rebooted, fleet.steps()) == (["web1"], {"web2": "next"})
+
+
+async def test_a_chosen_node_that_is_down_is_named_before_anything_begins(fleet):
+    fleet.limits.clear()
+    fleet.set_status("web3", "down")
+
+    ran = await fleet.roll(*ALL, "-max-down", "5")
+
+    assert (ran.code, "Not ready: web3" in ran.err, fleet.closed()) == (1, True, [])
+
+
+async def test_a_node_that_is_purged_meanwhile_is_left_out(fleet):
+    await fleet.add("web4", "web5")
+    task = fleet.start("web1", "web4", "web5")
+    await fleet.until(fleet.steps)
+    await put(fleet, "web4", "purge")
+
+    assert ((await fleet.play(task)).code, fleet.rebooted) == (0, ["web1", "web5"])
+
+
+# Room
+
+
+async def test_fewer_nodes_go_at_a_time_where_the_room_is_for_one(fleet):
+    plan = await fleet.roll(*ALL, "-parallel", "3", "-plan")
+    assert (plan.code, fleet.closed()) == (0, [])
+    assert "to move, with fewer nodes at a time" in plan.out
+
+    ran = await fleet.roll(*ALL, "-parallel", "3")
+
+    assert (ran.code, sorted(fleet.rebooted)) == (0, THREE)
+    assert "waits: No room for" in ran.out
+
+
+async def test_the_roll_stops_before_a_node_whose_work_finds_no_room(fleet):
+    only = [{"LTarget": "${node.unique.name}", "Operand": "=", "RTarget": "web2"}]
+    await fleet.run_job("db", 1, Constraints=only)
+    lack = 'No room for 1 allocation of job "db"'
+
+    plan = await fleet.roll(*ALL, "-plan")
+    assert (plan.code, f"The roll would stop:\nweb2: {lack}" in plan.out) == (1, True)
+
+    ran = await fleet.roll(*ALL)
+    assert f"web2 cannot be drained. {lack}" in ran.err
+    assert (fleet.steps(), fleet.available()["db"]) == ({"web2": "next"}, 1)
+
+    assert (await fleet.roll(*ALL, "-ignore-room")).code == 0
+    assert fleet.rebooted == THREE
+
+
+# Interruptions, lost answers, and other rolls
+
+
+@pytest.mark.parametrize("step", ["drain", "return"])
+async def test_an_interrupted_roll_goes_on_where_it_was(fleet, step):
+    ran = await interrupted(fleet, "web2", step)
+    assert "To go on, run the same again" in ran.err
+
+    assert (await fleet.roll(*ALL)).code == 0
+    assert (fleet.rebooted, fleet.closed()) == (THREE, [])
+
+
+async def test_after_every_write_the_holds_say_which_nodes_are_done(empty):
+    """The second node is slow, so that later ones finish before it."""
+    await empty.add(*THREE, "web4", "web5")
+    empty.script_does(
+        f'while [ "$1" = web2 ] && ! grep -q web5 {empty.log}; do sleep 0.01; done'
+    )
+    released, told = set(), []
+
+    def note(change):
+        if change.table == "nodes" and change.before.holds and not change.after.holds:
+            released.add(change.after.name)
+        nodes = empty.state.nodes.values()
+        reached = max(
+            (one.holds[0].meta["reached"] for one in nodes if one.holds), default=""
+        )
+        done = {
+            one.name
+            for one in nodes
+            if not one.holds and f"{one.name} {one.id}" <= reached
+        }
+        told.append(done == released or len(released) == 5)
+
+    empty.state.observers.append(note)
+
+    assert (await empty.roll(*ALL, "-parallel", "2")).code == 0
+    assert (empty.rebooted[-1], set(told)) == ("web2", {True})
+
+
+async def test_a_node_under_way_is_finished_though_the_filter_has_lost_it(fleet):
+    old = ("-filter", "Name matches web")
+    task = fleet.start(*old, program=[str(fleet.script), "{id}"])
+    await fleet.until(lambda: fleet.steps() == {"web1": "return"})
+    task.cancel()
+    await fleet.api.register(
+        id_of(1), Name="zzz", NodeResources=ROOM, Drivers=DRIVERS, Status="ready"
+    )
+
+    ran = await fleet.roll(*old, program=[str(fleet.script), "{id}"])
+
+    assert (ran.code, fleet.rebooted) == (0, [id_of(1), id_of(2), id_of(3)])
+
+
+@pytest.mark.parametrize("is_applied", [True, False])
+async def test_every_other_write_may_have_an_unknown_outcome(fleet, is_applied):
+    proposer, writes = fleet.api.proposer, []
+    propose = proposer.propose
+
+    async def unsure(command, **options):
+        if not isinstance(command, SetHold | ReleaseHold):
+            return await propose(command, **options)
+        writes.append(command)
+        if len(writes) % 2 == 0:
+            return await propose(command, **options)
+        if is_applied:
+            await propose(command, **options)
+        raise OutcomeUnknownError("the leader has changed")
+
+    proposer.propose = unsure
+
+    ran = await fleet.roll(*ALL)
+
+    assert (ran.code, fleet.rebooted, fleet.closed()) == (0, THREE, [])
+    assert "asking again" in ran.err
+
+
+async def test_the_roll_outlasts_an_election(fleet):
+    task = fleet.start(*ALL)
+    await fleet.until(lambda: fleet.steps() == {"web2": "drain"})
+    fleet.api.leadership.lose(None)
+    for _ in range(20):
+        await fleet.round()
+    fleet.api.leadership.gain()
+
+    assert ((await fleet.play(task)).code, fleet.rebooted) == (0, THREE)
+
+
+async def test_two_rolls_take_turns_at_a_node_and_at_the_room(fleet):
+    other = ["sh", str(fleet.script), "{}"]
+    tasks = [fleet.start(*ALL), fleet.start("web1", "web3", program=other)]
+
+    rans = [await fleet.play(task) for task in tasks]
+
+    assert [ran.code for ran in rans] == [0, 0]
+    assert (sorted(fleet.rebooted), fleet.closed()) == (
+        sorted([*THREE, "web1", "web3"]),
+        [],
+    )
+    assert "is at it" in rans[0].out + rans[1].out
+
+
+async def test_a_run_that_is_taken_over_stops(fleet):
+    fleet.stubborn.add("web1")
+    first = fleet.start(*ALL)
+    await fleet.until(fleet.steps)
+    second = fleet.start(*ALL, "-take-over")
+
+    assert "has taken over" in (await fleet.play(first)).err
+    fleet.stubborn.clear()
+    assert ((await fleet.play(second)).code, fleet.rebooted) == (0, THREE)
+
+
+async def rewrite(fleet, **meta):
+    (hold,) = fleet.node("web1").holds
+    await put(fleet, "web1", f"hold/{hold.owner}", {"Meta": hold.meta | meta})
+
+
+async def test_a_roll_that_may_be_at_work_elsewhere_is_not_joined(fleet):
+    await interrupted(fleet, "web1", "drain")
+
+    await rewrite(fleet, process=process_mark(os.getppid()))
+    assert f"at work already (pid {os.getppid()})" in (await fleet.roll(*ALL)).err
+    await rewrite(fleet, host="bastion")
+    assert 'last run on "bastion"' in (await fleet.roll(*ALL)).err
+    assert (await fleet.roll(*ALL, "-take-over")).code == 0
+
+
+async def test_the_command_of_a_killed_run_is_waited_for_and_run_again(fleet):
+    fleet.script_does("exit 1")
+    await fleet.roll("web1")
+    fleet.script_does("")
+    orphan = await asyncio.create_subprocess_exec("cat", stdin=asyncio.subprocess.PIPE)
+    await rewrite(fleet, program=process_mark(orphan.pid))
+    out = io.StringIO()
+
+    task = fleet.start("web1", out=out)
+    await fleet.until(lambda: f"(pid {orphan.pid})" in out.getvalue() or task.done())
+    assert fleet.rebooted == []
+    await orphan.communicate(b"\n")
+
+    assert ((await fleet.play(task)).code, fleet.rebooted) == (0, ["web1"])
+
+
+async def test_an_owner_of_other_holds_is_refused(fleet):
+    await put(fleet, "web3", "hold/oncall")
+    ran = await interrupted(fleet, "web1", "drain")
+
+    for owner in ("oncall", owner_of(ran)):
+        assert (
+            "not for a roll of these" in (await fleet.roll("web2", "-owner", owner)).err
+        )
+
+
+# Names
+
+
+async def test_a_name_is_one_argument_whatever_is_in_it(empty):
+    names = ["-rf", "a b", "{id}", "a;touch x", "$(id)", "'\"", "<" * 200, "ü"]
+    await empty.add(*names)
+    program = ["sh", "-c", f'exec {empty.script} "$1"', "--", "{}"]
+
+    ran = await empty.roll(*ALL, "-parallel", "8", program=program)
+
+    assert (ran.code, sorted(empty.rebooted)) == (0, sorted(names))
+
+
+@pytest.mark.parametrize(
+    ("name", "words", "said"),
+    [
+        ("-oProxyCommand=x", ["{}"], "would pass for a flag"),
+        ("a;b", ["-c", "ssh {} reboot"], "must be a whole argument"),
+        ("a\0b", ["{}"], "no name that an argument can hold"),
+        ("web1", ["root@{}"], 'another node is named "web1" too'),
+    ],
+)
+async def test_a_name_that_could_be_mistaken_is_refused_at_the_start(
+    empty, name, words, said
+):
+    await empty.add("web1", name)
+
+    ran = await empty.roll(*ALL, program=["sh", *words])
+
+    assert (ran.code, said in ran.err, empty.closed()) == (1, True, [])
+    assert (await empty.roll(*ALL, program=[str(empty.script), "{id}"])).code == 0
+
+
+@pytest.mark.parametrize(
+    ("line", "said"),
+    [
+        ("web1", "goes behind --"),
+        ("-- true {}", "one or more nodes, or -filter"),
+        ("web1 -filter x -- true {}", "one or more nodes, or -filter"),
+        ("web1 -- true", "must say which node"),
+        ("web1 -- {} {}", "must say which node"),
+        ("web1 -- ./not-there {}", "not found"),
+        ("web1 -parallel 0 -- true {}", "from 1 to 64"),
+        ("web1 -settle soon -- true {}", "-settle"),
+    ],
+)
+async def test_wrong_words_are_refused_before_a_server_is_asked(
+    scripted, run, line, said
+):
+    ran = await run(f"node roll {line}")
+
+    assert (ran.code, said in ran.err, scripted.asked) == (1, True, [])
