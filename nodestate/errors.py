@@ -71,6 +71,14 @@ class DamagedHistoryError(HistoryError):
     """What the history file holds cannot be trusted."""
 
 
+class DamagedChunkError(HistoryError):
+    """The chunk of the history that begins at `first_index` cannot be read."""
+
+    def __init__(self, first_index: int, reason: str) -> None:
+        super().__init__(f"the changes from index {first_index} are damaged: {reason}")
+        self.first_index = first_index
+
+
 class StateDisagreementError(NodestateError):
     """The local replica differs from the majority's; the server must stop."""
 

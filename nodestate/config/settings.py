@@ -267,7 +267,13 @@ class ServerConfig(
         bool, _switch("keep a history of changes, which time travel needs too")
     ] = True
     history_bytes_max: Annotated[
-        int, _number("most bytes of the history file", ge=_MIB, le=1 << 36)
+        int, _number("most bytes of the history's files", ge=4 * _MIB, le=1 << 34)
+    ] = 1 << 30
+    history_free_bytes_min: Annotated[
+        int,
+        _number(
+            "with less free on its disk, the history stops growing", ge=0, le=1 << 50
+        ),
     ] = 1 << 30
     history_age_s_max: Annotated[
         float, _number("age at which history is dropped", ge=1, le=_TEN_YEARS_S)

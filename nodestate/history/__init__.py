@@ -7,30 +7,37 @@ old changes can be dropped without a checkpoint.
 
 - `recorder` takes references from `state.observers`, and a task writes them in chunks.
 - `chunks` is the format, `file` the SQLite file, `kinds` the list of what is recorded.
+- `copying` fills gaps from peers, and answers them.
 - `reading` answers pages of entries and old tables; `differences` compares two records.
 
-Nothing here may delay or fail a write: what cannot be kept becomes a gap, which is named in
-answers and filled from peers. The newest changes are only in memory; after a crash the log's
-replay records them again, so they are written before each snapshot.
+Nothing here may delay or fail a write, so its tasks never raise: what cannot be kept becomes a
+gap, which is named in answers and filled from peers. The newest changes are only in memory;
+after a crash the log's replay records them again, so they are written before each snapshot.
 """
 
 # Released under this path; they are the event streams' buffer, not this history.
 from nodestate.event_buffer import (
+    SIFTED_EVENTS_MIN,
     UNTOLD,
+    Attribution,
     EventBuffer as EventHistory,
     Gap,
     Recorded,
     StoredEvents,
+    attribution_of,
     decode_entry,
     encode_entry,
 )
 
 __all__ = [
+    "SIFTED_EVENTS_MIN",
     "UNTOLD",
+    "Attribution",
     "EventHistory",
     "Gap",
     "Recorded",
     "StoredEvents",
+    "attribution_of",
     "decode_entry",
     "encode_entry",
 ]

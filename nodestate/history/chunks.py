@@ -9,30 +9,33 @@ from contextlib import AbstractContextManager
 from functools import cached_property
 from itertools import chain, compress, repeat
 from operator import attrgetter, eq, is_, sub
-from typing import Any, Final, NamedTuple
+from typing import Annotated, Any, Final, NamedTuple
 from zlib import crc32
 
 import msgspec
 import zstandard
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 from typing_extensions import override
 
-from nodestate.errors import DamagedHistoryError
+from nodestate.errors import DamagedChunkError
 from nodestate.fsm.tables import Change
 from nodestate.history.kinds import KINDS, Kind
 from nodestate.model.encoding import msgpack_decoder
 from nodestate.model.secrets import without_secrets
 
-FRAME_RECORDS: Final = 32
-"""Records that are compressed together, and unpacked to read one of them."""
 COMPRESSION_LEVEL: Final = 1
+UNPACKED_BYTES_MAX: Final = 64 << 20
+"""Of a head or a frame; one that says more is not decompressed."""
 
 # The hook is for `Timestamp`, and fails for a `Secret`. Maps keep their order, as answers do.
 _encode: Final = msgspec.msgpack.Encoder(enc_hook=attrgetter("ns")).encode
 _compress: Final = zstandard.ZstdCompressor(
     level=COMPRESSION_LEVEL, write_checksum=True
 ).compress
-_decompress: Final = zstandard.ZstdDecompressor().decompress
+_DECOMPRESSOR: Final = zstandard.ZstdDecompressor()
+
+Storable = Annotated[int, msgspec.Meta(ge=-(1 << 63), le=(1 << 63) - 1)]
+"""An integer of SQLite."""
 
 
 class Entry(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -52,10 +55,10 @@ class Span(msgspec.Struct, frozen=True, gc=False, array_like=True):
     A chunk may hold more entries than these: one from a peer is cut to size by its span.
     """
 
-    first: int
-    last: int
-    earliest_ns: int
-    latest_ns: int
+    first: Storable
+    last: Storable
+    earliest_ns: Storable
+    latest_ns: Storable
     tables: str
 
     def has(self, table: str) -> bool:
@@ -71,6 +74,21 @@ class Packed(msgspec.Struct, frozen=True, gc=False, array_like=True):
     span: Span
     head: bytes
     frames: bytes
+
+    @property
+    def byte_count(self) -> int:
+        return len(self.head) + len(self.frames)
+
+
+class Indexed(NamedTuple):
+    """A chunk, and the hashes of the keys that it has changes of."""
+
+    packed: Packed
+    hashes: list[int]
+
+    def within(self, first: int, last: int) -> "Indexed":
+        span = self.packed.span.within(first, last)
+        return Indexed(replace(self.packed, span=span), self.hashes)
 
 
 class Columns(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -91,6 +109,9 @@ class _PackedPart(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class _Head(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """It repeats the span under a checksum, which SQLite's rows lack."""
+
+    span: Span
     entries: bytes
     parts: dict[str, _PackedPart]
     table_indexes: dict[str, int]
@@ -100,6 +121,7 @@ _HEAD: Final = msgpack_decoder(_Head)
 _ENTRIES: Final = msgpack_decoder(list[Entry])
 _COLUMNS: Final = msgpack_decoder(Columns)
 _BLOBS: Final = msgpack_decoder(list[bytes])
+_RECORDS: Final = msgpack_decoder(list[msgspec.Raw])
 
 
 def key_hashes(keys: Sequence[Any]) -> Iterator[int]:
@@ -136,7 +158,6 @@ class Batch:
         self.entries = entries
         self._ends = ends
         self._changes = changes
-        self.change_count = len(changes)
         self.table_indexes = table_indexes
 
     @cached_property
@@ -165,26 +186,27 @@ class Batch:
             parts[table] = _part(KINDS[table], *columns)
         return parts
 
-    def pack(self) -> Generator[None, None, tuple[Packed, list[int]]]:
-        """Return the stored form and its keys' hashes; yields where the caller may pause."""
+    def pack(self) -> Generator[None, None, Indexed]:
+        """Return the stored form; yields where the caller may pause."""
         frames: list[bytes] = []
         hashes: set[int] = set()
         parts = {}
         for table, (part, images) in self._parts.items():
+            yield
             columns = _encode(part.columns())
             parts[table] = _PackedPart(_encode(part.keys), columns, len(frames))
             hashes.update(key_hashes(part.keys))
-            for start in range(0, len(images), FRAME_RECORDS):
-                some = images[start : start + FRAME_RECORDS]
+            count = KINDS[table].frame_records
+            for start in range(0, len(images), count):
+                some = images[start : start + count]
                 if any(some):
-                    frames.append(_compress(_encode([*map(_encode, some)])))
                     yield
+                    frames.append(_compress(_encode(some)))
                 else:
                     frames.append(b"")
-        head = _compress(
-            _encode(_Head(_encode(self.entries), parts, self.table_indexes))
-        )
-        return Packed(self.span, head, _encode(frames)), [*hashes]
+        head = _Head(self.span, _encode(self.entries), parts, self.table_indexes)
+        packed = Packed(self.span, _compress(_encode(head)), _encode(frames))
+        return Indexed(packed, [*hashes])
 
 
 def _part(
@@ -212,67 +234,114 @@ def _part(
     return Part(keys, lambda: columns, images.__getitem__), images
 
 
+def _decompress(compressed: bytes) -> bytes:
+    if not 0 <= zstandard.frame_content_size(compressed) <= UNPACKED_BYTES_MAX:
+        raise ValueError("a frame of unknown or excessive size")
+    return _DECOMPRESSOR.decompress(compressed)
+
+
+_FAULTS: Final = (
+    msgspec.MsgspecError,
+    zstandard.ZstdError,
+    LookupError,
+    NotImplementedError,  # what msgspec says to an extension type
+    RecursionError,
+    TypeError,
+    ValueError,
+)
+
+
 class _Unpacking(AbstractContextManager[None]):
-    """Turns what damaged bytes raise into our own error."""
+    """Turns what the damaged bytes of a chunk raise into our own error."""
+
+    def __init__(self, first: int) -> None:
+        self._first = first
 
     @override
     def __exit__(self, kind: object, error: BaseException | None, _: object) -> None:
-        faults = (msgspec.MsgspecError, zstandard.ZstdError, LookupError, ValueError)
-        if isinstance(error, (*faults, TypeError, MemoryError)):
-            raise DamagedHistoryError(f"a chunk cannot be read: {error}") from error
-
-
-_unpacking: Final = _Unpacking()
+        if isinstance(error, _FAULTS):
+            raise DamagedChunkError(self._first, str(error)) from error
 
 
 class Stored:
-    """A chunk from the file. Its methods raise `DamagedHistoryError`."""
+    """A chunk from the file or from a peer. Its methods raise `DamagedChunkError`."""
 
     def __init__(self, packed: Packed) -> None:
-        self.span = packed.span
-        self._frames = packed.frames
+        span = self.span = packed.span
+        self._packed = packed
         self._parts: dict[str, Part] = {}
-        self._frame: tuple[int, list[bytes]] = -1, []
-        with _unpacking:
+        self._frame: tuple[int, list[msgspec.Raw]] = -1, []
+        self._unpacking = _Unpacking(span.first)
+        with self._unpacking:
             self._head = _HEAD.decode(_decompress(packed.head))
+            whole = self._head.span
+            if span.first > span.last or span != whole.within(span.first, span.last):
+                raise ValueError("it is not of these entries")
         self.table_indexes = self._head.table_indexes
 
     @cached_property
     def entries(self) -> list[Entry]:
-        with _unpacking:
+        with self._unpacking:
             return _ENTRIES.decode(self._head.entries)
 
-    def hashes(self) -> list[int]:
-        tables = filter(KINDS.__contains__, self._head.parts)
-        return [*{one for name in tables for one in key_hashes(self.part(name).keys)}]
+    @cached_property
+    def _frames(self) -> list[bytes]:
+        return _BLOBS.decode(self._packed.frames)
+
+    def verify(self) -> Generator[None, None, Indexed]:
+        """Check all of it but the records' fields; yields where the caller may pause."""
+        hashes: set[int] = set()
+        _ = self.entries
+        # A newer release may record more tables.
+        for table in filter(self.span.has, KINDS):
+            yield
+            part = self.part(table)
+            is_created = part.columns().is_created
+            if False in is_created:  # no frame is missing if the last is there
+                part.before(len(is_created) - 1 - is_created[::-1].index(False))
+            hashes.update(key_hashes(part.keys))
+        with self._unpacking:
+            for frame in filter(None, self._frames):
+                yield
+                _decompress(frame)
+        return Indexed(self._packed, [*hashes])
 
     def part(self, table: str) -> Part:
         if table not in self._parts:
-            with _unpacking:
+            with self._unpacking:
                 self._parts[table] = self._unpack(KINDS[table], self._head.parts[table])
         return self._parts[table]
 
     def _unpack(self, kind: Kind, packed: _PackedPart) -> Part:
+        keys = kind.keys.decode(packed.keys)
         decoded: list[Columns] = []
 
         def columns() -> Columns:
             if not decoded:
-                with _unpacking:
-                    decoded.append(_COLUMNS.decode(packed.columns))
+                with self._unpacking:
+                    decoded.append(_decode_columns(packed.columns, len(keys)))
             return decoded[0]
 
         def before(position: int) -> Any:
             if kind.table is not None and columns().is_created[position]:
                 return None
-            number, place = divmod(position, FRAME_RECORDS)
+            number, place = divmod(position, kind.frame_records)
             number += packed.first_frame
-            with _unpacking:
+            with self._unpacking:
                 if self._frame[0] != number:
-                    frame = _BLOBS.decode(self._frames)[number]
-                    self._frame = number, _BLOBS.decode(_decompress(frame))
+                    records = _RECORDS.decode(_decompress(self._frames[number]))
+                    self._frame = number, records
                 return kind.images.decode(self._frame[1][place])
 
-        return Part(kind.keys.decode(packed.keys), columns, before)
+        return Part(keys, columns, before)
+
+
+def _decode_columns(encoded: bytes, count: int) -> Columns:
+    columns = _COLUMNS.decode(encoded)
+    lengths = [*map(len, astuple(columns))]
+    if lengths[:3] != [count] * 3 or not {0, count}.issuperset(lengths):
+        raise ValueError("its columns differ in length")
+    return columns
 
 
 Chunk = Batch | Stored

@@ -9,18 +9,21 @@ busy event loop takes milliseconds. So many values go in and out as one JSON tex
 
 import asyncio
 import os
+import shutil
 import sqlite3
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from itertools import pairwise
+from operator import attrgetter
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 from msgspec.structs import astuple
 
 from nodestate.errors import DamagedHistoryError, HistoryError, system_reason
-from nodestate.history.chunks import Packed, Span
+from nodestate.history.chunks import Indexed, Packed, Span
 from nodestate.portable import started_pool
 
 T = TypeVar("T")
@@ -28,8 +31,41 @@ T = TypeVar("T")
 FILE_NAME: Final = "history.sqlite"
 FORMAT: Final = 1
 FILE_MODE: Final = 0o600
-GENERATION_POSTINGS: Final = 1 << 14
-WAL_BYTES_MAX: Final = 8 << 20
+PAGE_BYTES: Final = 4096
+POSTING_BYTES: Final = 24
+"""What a posting takes in the file, at most."""
+GENERATION_POSTINGS_MAX: Final = 1 << 14
+TRANSACTION_BYTES_MAX: Final = 16 << 20
+UNSYNCED_BYTES_MAX: Final = 4 << 20
+"""Bytes between checkpoints; one large sync would delay the journal's."""
+KEPT_BYTES_MIN: Final = 2 << 20
+"""What the history may grow to however full the disk is."""
+
+
+class Bounds(NamedTuple):
+    """How large the file and its write-ahead log may be together, and what stays free."""
+
+    bytes_max: int
+    free_bytes_min: int
+
+    @property
+    def transaction_bytes(self) -> int:
+        """Return how much may be added at once; a larger chunk cannot be kept."""
+        return min(self.bytes_max // 12, TRANSACTION_BYTES_MAX)
+
+    @property
+    def kept_bytes(self) -> int:
+        """Return what the file is trimmed to.
+
+        The rest is for one transaction in the file, and for the write-ahead log.
+        """
+        return self.bytes_max - 4 * self.transaction_bytes
+
+
+def cost_of(chunk: Indexed) -> int:
+    """Return the bytes that a chunk takes in the file, at most."""
+    return chunk.packed.byte_count + POSTING_BYTES * len(chunk.hashes) + PAGE_BYTES
+
 
 _SCHEMA: Final = """
 BEGIN;
@@ -72,18 +108,42 @@ class HistoryFile:
         self._path = None if directory is None else directory / FILE_NAME
         self._thread: ThreadPoolExecutor | None = None
         self._connection: sqlite3.Connection | None = None
+        self._bounds = Bounds(0, 0)
         self._inode = 0
         self._generation = 0
-        self._posting_count = 0
+        self._posting_room = 0  # in this generation
+        self._unused_bytes = 0
+        self._frozen_bytes = 0  # what is kept while the disk is short; else 0
         self.byte_count = 0
         """The bytes in use, as of the last write."""
+        self.is_new = False
+        """Whether the last `open` has made the file."""
 
-    async def open(self, cluster_id: str) -> list[Span]:
+    @property
+    def is_disk_short(self) -> bool:
+        """Say whether the file has stopped growing, so as to leave the disk to the journal."""
+        return self._frozen_bytes > 0
+
+    @property
+    def is_too_large(self) -> bool:
+        kept_bytes = self._bounds.kept_bytes
+        return self.byte_count > min(kept_bytes, self._frozen_bytes or kept_bytes)
+
+    @property
+    def can_shrink(self) -> bool:
+        return self._unused_bytes > self._bounds.transaction_bytes
+
+    async def open(self, cluster_id: str, bounds: Bounds) -> list[Span]:
         """Open or create the file, and return the spans of its chunks in order."""
+        self._bounds = bounds
         return await self._run(self._open, cluster_id)
 
-    async def add(self, chunks: Sequence[tuple[Packed, list[int]]]) -> None:
-        """Store chunks with the hashes of their keys, all or none."""
+    async def check(self) -> None:
+        """Raise if the file was deleted, which SQLite would not notice."""
+        await self._run(self._check_in_place)
+
+    async def add(self, chunks: Sequence[Indexed]) -> None:
+        """Store chunks, all or none."""
         await self._run(self._add, chunks)
 
     async def read(self, spans: Sequence[Span]) -> list[Packed]:
@@ -94,13 +154,17 @@ class HistoryFile:
         """Return, for each hash, the first indexes of the chunks that have it, in order."""
         return await self._run(self._find, hashes)
 
-    async def trim(self, last_first: int) -> None:
-        """Remove the chunks that begin at or before an index."""
-        await self._run(self._trim, last_first)
+    async def remove(self, first: int, last: int) -> None:
+        """Remove the chunks that begin within these indexes."""
+        await self._run(self._remove, first, last)
+
+    async def shrink(self) -> None:
+        """Give some of the unused pages back to the file system."""
+        await self._run(self._shrink)
 
     async def sync(self) -> None:
         """Have all chunks on the disk."""
-        await self._run(self._execute, "PRAGMA wal_checkpoint(PASSIVE)")
+        await self._run(self._execute, "PRAGMA wal_checkpoint")
 
     async def discard(self) -> None:
         """Delete the file; `open` makes a new one."""
@@ -142,7 +206,6 @@ class HistoryFile:
         return self._connection
 
     def _check_in_place(self) -> None:
-        """Notice a deleted file, which SQLite would go on using."""
         with suppress(FileNotFoundError):
             if self._path is None or self._path.stat().st_ino == self._inode:
                 return
@@ -151,23 +214,36 @@ class HistoryFile:
     def _open(self, cluster_id: str) -> list[Span]:
         if self._path is not None:
             self._disconnect()
-            # SQLite would let everybody read it. It gives its other files this one's mode.
+            # SQLite would let everybody read it. It gives its other file this one's mode.
             os.close(os.open(self._path, os.O_CREAT | os.O_RDWR, FILE_MODE))
             self._inode = self._path.stat().st_ino
         if self._connection is None:
             self._connection = sqlite3.connect(
-                self._path or ":memory:", isolation_level=None
+                self._path or ":memory:", timeout=0, isolation_level=None
             )
-        self._execute("PRAGMA journal_mode = WAL")
-        self._execute("PRAGMA synchronous = NORMAL")
-        self._execute(f"PRAGMA journal_size_limit = {WAL_BYTES_MAX}")
-        self._connection.executescript(_SCHEMA)
+        unsynced_bytes = min(self._bounds.transaction_bytes // 2, UNSYNCED_BYTES_MAX)
+        self._connection.executescript(
+            # Shared use needs a mapped file, whose faults would kill the process with
+            # SIGBUS; and another reader would keep the write-ahead log from being reused.
+            "PRAGMA locking_mode = EXCLUSIVE;"
+            f"PRAGMA page_size = {PAGE_BYTES};"
+            "PRAGMA secure_delete = OFF;"
+            "PRAGMA synchronous = NORMAL;"
+        )
+        self.is_new = not self._execute("SELECT count(*) FROM sqlite_master")
+        if self.is_new:
+            self._execute("PRAGMA auto_vacuum = INCREMENTAL")
+        self._connection.executescript(
+            "PRAGMA journal_mode = WAL;"
+            f"PRAGMA wal_autocheckpoint = {unsynced_bytes // PAGE_BYTES};"
+            f"PRAGMA journal_size_limit = {2 * unsynced_bytes};{_SCHEMA}"
+        )
         owner = self._connection.execute("SELECT * FROM owner").fetchone()
         if owner is None:
             self._execute("INSERT INTO owner VALUES (?, ?)", cluster_id, FORMAT)
         elif owner != (cluster_id, FORMAT):
             raise DamagedHistoryError("the file is of another cluster or format")
-        self._posting_count = GENERATION_POSTINGS
+        self._posting_room = 0
         self._generation = self._execute("SELECT max(generation) FROM generations") or 0
         self._measure()
         listed = self._execute(
@@ -175,12 +251,23 @@ class HistoryFile:
             " tables)) FROM spans"
         )
         spans = msgspec.json.decode(listed, type=list[Span])
-        return sorted(spans, key=lambda span: span.first)
+        spans.sort(key=attrgetter("first"))
+        if any(not a.first <= a.last < b.first <= b.last for a, b in pairwise(spans)):
+            raise DamagedHistoryError("its chunks overlap")
+        return spans
 
-    def _add(self, chunks: Sequence[tuple[Packed, list[int]]]) -> None:
+    def _add(self, chunks: Sequence[Indexed]) -> None:
         self._check_in_place()
-        if self._posting_count >= GENERATION_POSTINGS:
-            self._generation, self._posting_count = self._generation + 1, 0
+        if self._path is not None:
+            if shutil.disk_usage(self._path).free >= self._bounds.free_bytes_min:
+                self._frozen_bytes = 0
+            elif not self._frozen_bytes:
+                self._frozen_bytes = max(self.byte_count, KEPT_BYTES_MIN)
+        if self._posting_room <= 0:
+            # A transaction rewrites all pages of its generation.
+            fitting = self._bounds.transaction_bytes // 4 // POSTING_BYTES
+            self._posting_room = min(fitting, GENERATION_POSTINGS_MAX)
+            self._generation += 1
         spans = [(*astuple(one.span), self._generation) for one, _ in chunks]
         with self._connected() as connection:
             connection.execute("BEGIN")
@@ -197,7 +284,7 @@ class HistoryFile:
                 self._generation,
                 _json({one.span.first: hashes for one, hashes in chunks}),
             )
-        self._posting_count += sum(len(hashes) for _, hashes in chunks)
+        self._posting_room -= sum(len(hashes) for _, hashes in chunks)
         self._measure()
 
     def _insert(self, table: str, rows: list[tuple[Any, ...]]) -> None:
@@ -226,29 +313,40 @@ class HistoryFile:
         found = msgspec.json.decode(listed, type=dict[int, list[int]])
         return {hash_: sorted(set(firsts)) for hash_, firsts in found.items()}
 
-    def _trim(self, last_first: int) -> None:
+    def _remove(self, first: int, last: int) -> None:
         unused = (
             "SELECT generation FROM generations WHERE NOT EXISTS (SELECT 1 FROM spans"
             " WHERE spans.generation = generations.generation)"
         )
         with self._connected() as connection:
             connection.execute("BEGIN")
-            self._execute("DELETE FROM spans WHERE first <= ?", last_first)
-            self._execute("DELETE FROM chunks WHERE first <= ?", last_first)
+            self._execute("DELETE FROM spans WHERE first BETWEEN ? AND ?", first, last)
+            self._execute("DELETE FROM chunks WHERE first BETWEEN ? AND ?", first, last)
             for table in ("postings", "generations"):
                 self._execute(f"DELETE FROM {table} WHERE generation IN ({unused})")  # noqa: S608  constants
         self._measure()
 
-    def _measure(self) -> None:
-        self.byte_count = self._execute(
-            "SELECT (page_count - freelist_count) * page_size FROM pragma_page_count,"
-            " pragma_freelist_count, pragma_page_size"
+    def _shrink(self) -> None:
+        count = (
+            min(self._bounds.transaction_bytes // 2, UNSYNCED_BYTES_MAX) // PAGE_BYTES
         )
+        unused_bytes = self._unused_bytes
+        self._connected().executescript(
+            f"PRAGMA incremental_vacuum({count}); PRAGMA wal_checkpoint"
+        )
+        self._measure()
+        if self._unused_bytes >= unused_bytes:
+            raise DamagedHistoryError("its unused pages cannot be given back")
+
+    def _measure(self) -> None:
+        self._unused_bytes = self._execute("PRAGMA freelist_count") * PAGE_BYTES
+        all_bytes = self._execute("PRAGMA page_count") * PAGE_BYTES
+        self.byte_count = all_bytes - self._unused_bytes
 
     def _discard(self) -> None:
         self._disconnect()
-        self.byte_count = 0
-        for suffix in ("", "-wal", "-shm") if self._path else ():
+        self.byte_count = self._unused_bytes = self._frozen_bytes = 0
+        for suffix in ("-wal", "") if self._path else ():
             Path(f"{self._path}{suffix}").unlink(missing_ok=True)
 
     def _disconnect(self) -> None:

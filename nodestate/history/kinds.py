@@ -10,6 +10,7 @@ import msgspec
 
 from nodestate.fsm.state import State
 from nodestate.model.encoding import msgpack_decoder
+from nodestate.model.secrets import holds_secrets
 
 LEADER: Final = "leader"
 MEMBERS: Final = "members"
@@ -30,7 +31,8 @@ class Kind:
 
     Without a `word` they serve time travel alone. Without a `table` a record is a `Fields`,
     and is stored both before and after. The functions take a record; `id_of_key` is for
-    kinds whose records have no id.
+    kinds whose records have no id. `frame_records` are encoded and compressed in one step, and
+    unpacked to read one of them: so few, where one may have a megabyte.
     """
 
     word: str
@@ -39,7 +41,11 @@ class Kind:
     namespace_of: Callable[[Any], str] | None = None
     id_of: Callable[[Any], str] | None = None
     id_of_key: Callable[[Any], str] = str
-    has_secrets: bool = False
+    frame_records: int = 32
+
+    @cached_property
+    def has_secrets(self) -> bool:
+        return self.table is not None and holds_secrets(self.table.types[1])
 
     @cached_property
     def keys(self) -> msgspec.msgpack.Decoder[list[Any]]:
@@ -55,25 +61,21 @@ class Kind:
 
 _OF_TABLES: Final = (
     Kind("node", State.nodes, _NAME, id_of=_ID),
-    Kind("job", State.jobs, _NAME, _NAMESPACE, id_of_key=itemgetter(1)),
+    Kind(
+        "job", State.jobs, _NAME, _NAMESPACE, id_of_key=itemgetter(1), frame_records=2
+    ),
     Kind("deployment", State.deployments, _JOB_ID, _NAMESPACE),
     Kind("allocation", State.allocations, _NAME, _NAMESPACE),
     Kind("evaluation", State.evaluations, _JOB_ID, _NAMESPACE),
     Kind("service", State.services, attrgetter("service_name"), _NAMESPACE),
-    Kind(
-        "variable",
-        State.variables,
-        namespace_of=_NAMESPACE,
-        id_of_key=itemgetter(1),
-        has_secrets=True,
-    ),
+    Kind("variable", State.variables, namespace_of=_NAMESPACE, id_of_key=itemgetter(1)),
     Kind("namespace", State.namespaces),
     Kind("node_pool", State.node_pools),
     Kind("acl_policy", State.acl_policies),
     Kind("acl_role", State.acl_roles, _NAME),
     Kind("acl_token", State.acl_tokens, _NAME),
     Kind("setting", State.settings),
-    Kind("", State.job_versions),
+    Kind("", State.job_versions, frame_records=2),
     Kind("", State.job_summaries),
 )
 

@@ -1,28 +1,26 @@
 """`History`: takes the changes of applied entries, and keeps the file behind the replica."""
 
 import asyncio
+from bisect import insort
 from collections import deque
-from collections.abc import Awaitable, Callable, Generator, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from itertools import islice, takewhile
-from typing import Final
+from itertools import islice, pairwise, takewhile
+from operator import attrgetter
+from typing import Final, NamedTuple
 
-import msgspec
-from msgspec.structs import replace
 from structlog.typing import FilteringBoundLogger
 
-from nodestate.clock import Clock, Wakeup, in_slices, take_turn
+from nodestate.clock import Clock, Pace, Wakeup, in_slices
 from nodestate.config.settings import ServerConfig
-from nodestate.errors import DamagedHistoryError, HistoryError, NodestateError
+from nodestate.errors import DamagedChunkError, DamagedHistoryError, HistoryError
 from nodestate.event_buffer import Attribution
 from nodestate.fsm.state import State
 from nodestate.fsm.tables import Change
-from nodestate.history.chunks import Batch, Entry, Packed, Span, Stored
-from nodestate.history.file import HistoryFile
+from nodestate.history.chunks import Batch, Entry, Indexed, Span
+from nodestate.history.file import Bounds, HistoryFile, cost_of
 from nodestate.history.kinds import RESTORE
 from nodestate.model.command import SERVER, Command, FinishRestore
-from nodestate.model.encoding import MSGPACK, msgpack_decoder
 from nodestate.model.text import NANOSECONDS
 from nodestate.ports import Metrics
 from nodestate.watch import WatchKey
@@ -30,30 +28,33 @@ from nodestate.watch import WatchKey
 HISTORY_KEY: Final[WatchKey] = ("history",)
 """Touched whenever entries were applied."""
 
+
+BYTES_PER_CHANGE: Final = 1024
+"""In the limits below, so many bytes of entries weigh as much as one more change."""
 CHUNK_CHANGES: Final = 256
 """A chunk is closed by the entry that brings it to this many changes."""
+WRITTEN_CHANGES_MIN: Final = 2048
+"""What waits before a transaction is worth its cost."""
 QUEUED_CHANGES_MAX: Final = 1 << 16
-"""Changes that wait to be written; beyond that the oldest become a gap."""
-WRITTEN_CHUNKS_MIN: Final = 8
-"""Chunks that wait before a transaction is worth its cost."""
+"""What may wait behind the oldest chunk; beyond that the oldest becomes a gap."""
 WRITTEN_CHUNKS_MAX: Final = 64
-TRIMMED_PART: Final = 32
+TRIMMED_CHUNKS_MAX: Final = 64
+TRIMMED_PART: Final = 64
 """A file that is too large loses one chunk in this many at a time."""
-COPIED_CHUNKS_MAX: Final = 16
-COPIED_BYTES_MAX: Final = 4 << 20
-"""In one answer to a peer; a chunk that is larger by itself is not copied."""
-COPIED_FULLNESS_MAX: Final = 0.9
-"""A fuller file asks for nothing old: it would be trimmed again."""
 RETRY_S: Final = 5.0
-PEER_TRIES_MAX: Final = 3
-UPKEEP_S: Final = 3600.0
+UPKEEP_S: Final = 10.0
+"""How often a quiet server looks at its file."""
+OPEN_S_MAX: Final = 3600.0
+"""How long a chunk stays open on a quiet server."""
 SAVE_S_MAX: Final = 2.0
 """How long a snapshot waits for the history to be on disk."""
 
-AskPeer = Callable[[str, bytes], Awaitable[bytes]]
+_FIRST: Final = attrgetter("first")
 
-_RANGE: Final = msgpack_decoder(tuple[int, int])
-_CHUNKS: Final = msgpack_decoder(list[Packed])
+
+class _Queued(NamedTuple):
+    batch: Batch
+    weight: int
 
 
 class History:
@@ -72,10 +73,11 @@ class History:
         metrics: Metrics,
         logger: FilteringBoundLogger,
     ) -> None:
-        self._config = config
+        self._age_s_max = config.history_age_s_max
+        self._bounds = Bounds(config.history_bytes_max, config.history_free_bytes_min)
         self.file = file
         self.clock = clock
-        self._logger = logger
+        self.logger = logger
         self.state = State()
         self.spans: list[Span] = []
         self.problem = ""
@@ -84,27 +86,44 @@ class History:
         self.changed_index = 0
         """The last entry that changed something, or else `began_index`."""
         self.cluster_id = ""
+        self.gap_found = asyncio.Event()
+        # The open batch
         self._first = 1
         self._table_indexes: dict[str, int] = {}  # before entry `_first`
         self._entries: list[Entry] = []
         self._ends: list[int] = []
         self._changes: list[Change] = []
-        self._queue: deque[Batch] = deque()
-        self._queued_count = 0
+        self._byte_count = 0
+        self._started_s = self._opened_s = clock.monotonic_s()
+        self._queue: deque[_Queued] = deque()
+        self._queued_weight = 0
         self._is_open = False
+        self._open_count = 0
         self._is_losing = False
+        self._has_new_gap = False
+        self._trimmed_index = 0
         self._file_lock = asyncio.Lock()
         self._woken = Wakeup()
         self._saves: list[asyncio.Event] = []
-        self._written = asyncio.Event()
-        self._tries: dict[int, int] = {}  # by the last index of a gap
+        self._declare(metrics)
+
+    def _declare(self, metrics: Metrics) -> None:
         self._lost = metrics.counter(
-            "nodestate_history_lost_changes_total",
-            "Changes that were dropped before they could be written to the history.",
+            "nodestate_history_lost_entries_total",
+            "Entries that were dropped before they could be written to the history.",
+        )
+        self._damages = metrics.counter(
+            "nodestate_history_damages_total",
+            "How often the history file, or a chunk of it, was discarded.",
         )
         for name, description, read in (
-            ("bytes", "Bytes of the history file in use.", lambda: file.byte_count),
+            ("bytes", "Bytes of the file in use.", lambda: self.file.byte_count),
             ("failing", "1 if the file cannot be used.", lambda: bool(self.problem)),
+            (
+                "disk_short",
+                "1 if the file has stopped growing because its disk is nearly full.",
+                lambda: self.file.is_disk_short,
+            ),
         ):
             metrics.gauge(f"nodestate_history_{name}", description, read)
 
@@ -119,17 +138,24 @@ class History:
         self._first, self._table_indexes = index + 1, state.indexes.copy()
         self.began_index = self.changed_index = index
         self.began_ns = self.clock.now_ns()
-        if index:
-            self._woken.set()
+        self._has_new_gap = True
+        self._woken.set()
 
-    def record(self, index: int, command: Command, who: Attribution) -> None:
-        """Take the changes since the last call for those of this entry."""
+    def record(
+        self, index: int, command: Command, who: Attribution, byte_count: int = 0
+    ) -> None:
+        """Take the changes since the last call for those of this entry, of so many bytes."""
         if type(command) is FinishRestore:
             self._changes.append(Change(RESTORE, command.restore_id, None, {}))
+        self._byte_count += byte_count
         operation = command.__struct_config__.tag
         self._add(
             Entry(index, who.at_ns, operation, who.asked_by, who.token_name, who.reason)  # type: ignore[arg-type]  # tags are texts
         )
+
+    def pass_over(self) -> None:
+        """Forget what an entry without events wrote: only idempotency keys."""
+        del self._changes[self._ends[-1] if self._ends else 0 :]
 
     def record_of_cluster(
         self, index: int, at_ns: int, operation: str, changes: Sequence[Change]
@@ -142,13 +168,18 @@ class History:
         self.changed_index = entry.index
         self._entries.append(entry)
         self._ends.append(count := len(self._changes))
-        if count >= CHUNK_CHANGES:
+        if count + self._byte_count // BYTES_PER_CHANGE >= CHUNK_CHANGES:
             self._close_batch(entry.index)
 
     async def save(self, index: int) -> None:
-        """Write the history up to an applied index, which the log will no longer replay."""
+        """Write the history up to an applied index, which the log will no longer replay.
+
+        Gives up after `SAVE_S_MAX`, and at once if the file is known to fail.
+        """
         if self._first <= index:
             self._close_batch(max(index, self.changed_index))
+        if self.problem:
+            return
         done = asyncio.Event()
         self._saves.append(done)
         self._woken.set()
@@ -157,241 +188,278 @@ class History:
             await done.wait()
         finally:
             timer.cancel()
+            self._saves.remove(done)
 
     def _open_batch(self, last: int) -> Batch:
-        # Entries without events may have written tables that are not recorded.
         changes = self._changes[: self._ends[-1]] if self._ends else []
         entries, ends = self._entries[:], self._ends[:]
         return Batch(self._first, last, entries, ends, changes, self._table_indexes)
 
     def _close_batch(self, last: int) -> None:
-        batch = self._open_batch(last)
+        weight = len(self._changes) + self._byte_count // BYTES_PER_CHANGE + 1
+        self._queue.append(_Queued(self._open_batch(last), weight))
+        self._queued_weight += weight
         self._first, self._table_indexes = last + 1, self.state.indexes.copy()
+        self._byte_count, self._opened_s = 0, self.clock.monotonic_s()
         for column in (self._entries, self._ends, self._changes):
             column.clear()
-        self._queue.append(batch)
-        self._queued_count += batch.change_count + 1
-        while self._queued_count > QUEUED_CHANGES_MAX and len(self._queue) > 1:
-            lost = self._dequeue()
-            self._lost.add(lost.change_count)
-            if not self._is_losing:
-                self._is_losing = True
-                self._logger.warning("history has a gap", first_index=lost.first)
-        if self._queued_count >= WRITTEN_CHUNKS_MIN * CHUNK_CHANGES:
+        # The newest does not count either: one entry may outweigh the limit.
+        while self._queued_weight - self._queue[0].weight - weight > QUEUED_CHANGES_MAX:
+            self._lose(self._dequeue(), "changes came faster than they were written")
+        if self._queued_weight >= WRITTEN_CHANGES_MIN:
             self._woken.set()
 
     def _dequeue(self) -> Batch:
-        batch = self._queue.popleft()
-        self._queued_count -= batch.change_count + 1
+        batch, weight = self._queue.popleft()
+        self._queued_weight -= weight
         return batch
 
-    # For readers
+    def _lose(self, batch: Batch, reason: str, defect: Exception | None = None) -> None:
+        if batch.last <= self._written_index():
+            return  # a replay
+        self._lost.add(len(batch.entries))
+        self._has_new_gap = True
+        if not self._is_losing:
+            self._is_losing = True
+            self.logger.warning(
+                "history has a gap",
+                first_index=batch.first,
+                reason=self.problem or reason,
+                exc_info=defect,
+            )
+
+    def _written_index(self) -> int:
+        return self.spans[-1].last if self.spans else 0
+
+    # For readers and peers
 
     async def prepare(self) -> None:
         """Open the file, unless all history is in memory."""
-        first = self._queue[0].first if self._queue else self._first
-        if first > 1 and not self._is_open and not self.problem:
-            with suppress(HistoryError):
-                await self._with_file(self._nothing)
+        if not self._is_open and not self.problem and self.unwritten_index() > 1:
+            await self._with_file(self.file.check)
+
+    def unwritten_index(self) -> int:
+        """Return the first entry of those that are in memory."""
+        return self._queue[0].batch.first if self._queue else self._first
+
+    def first_index(self) -> int:
+        """Return the first entry that is known, in the file or in memory."""
+        return self.spans[0].first if self.spans else self.unwritten_index()
 
     def unwritten(self, applied_index: int) -> list[Batch]:
         """Return what is not yet in the file, up to the last applied entry."""
-        if self._first > applied_index:
-            return [*self._queue]
-        return [*self._queue, self._open_batch(applied_index)]
+        batches = [one.batch for one in self._queue]
+        if self._first <= applied_index:
+            batches.append(self._open_batch(applied_index))
+        return batches
 
     async def report(self, error: HistoryError) -> None:
         """Take note of what went wrong for a reader."""
+        open_count = self._open_count
 
         async def fail() -> None:
-            raise error
+            # Of several readers that met the same damage, only the first has it mended.
+            if self._open_count == open_count:
+                raise error
 
-        with suppress(HistoryError):
-            await self._with_file(fail)
+        await self._with_file(fail)
         self._woken.set()
+
+    def gaps(self) -> list[tuple[int, int]]:
+        """Return the first and last indexes of what the file lacks and would keep, in order."""
+        if self.problem or not self._is_open:
+            return []
+        end = self.unwritten_index()
+        known = [(one.first, one.last) for one in self.spans if one.first < end]
+        ends = [(0, self._trimmed_index), *known, (end, end)]
+        return [(a + 1, b - 1) for (_, a), (b, _) in pairwise(ends) if a + 1 < b]
+
+    async def add_copies(self, chunks: Sequence[Indexed]) -> int:
+        """Store the parts of a peer's chunks that lie in gaps; return how many there were."""
+        missing: list[Indexed] = []
+
+        async def add() -> None:
+            newest_first = sorted(chunks, key=lambda one: -one.packed.span.last)
+            for first, last in self.gaps():
+                end = last
+                for chunk in filter(self._fits, newest_first):
+                    span = chunk.packed.span.within(first, end)
+                    if span.first <= span.last:
+                        missing.append(chunk.within(first, end))
+                        end = span.first - 1
+            await self._store(missing)
+
+        return len(missing) if await self._with_file(add) else 0
 
     # The file
 
-    async def _nothing(self) -> None:
-        pass
-
-    async def _with_file(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Do work that changes the file; a damaged file is replaced by an empty one."""
-        async with self._file_lock:
-            try:
-                try:
-                    await self._open()
-                    await work()
-                except DamagedHistoryError as error:
-                    self._logger.warning("history file discarded", error=str(error))
-                    self.spans, self._is_open = [], False
-                    self._tries.clear()
-                    self._woken.set()
-                    await self.file.discard()
-                    await self._open()
-            except HistoryError as error:
-                if not self.problem:
-                    self._logger.warning("history file not usable", error=str(error))
-                self.problem = f"the history file cannot be used: {error}"
-                raise
-
-    async def _open(self) -> None:
-        if not self._is_open:
-            self.spans = await self.file.open(self.cluster_id)
-            self._is_open = True
-
     async def write_behind(self) -> None:
-        """Write what waits, and trim the file; a task."""
+        """Write what waits, and trim the file; a task, which never raises."""
         while True:
             if not self._woken.is_set:
-                await self._woken.next()
+                timer = self.clock.call_later(UPKEEP_S, self._woken.set)
+                try:
+                    await self._woken.next()
+                finally:
+                    timer.cancel()
             self._woken.is_set = False
-            saves, self._saves = self._saves, []
-            try:
-                await self._with_file(partial(self._write, is_synced=bool(saves)))
-            except HistoryError:
-                self._woken.set()
-            else:
-                if self.problem:
-                    self.problem = ""
-                    self._logger.info("history file usable again")
-                self._written.set()
-            for done in saves:
+            open_s = self.clock.monotonic_s() - self._opened_s
+            if self._entries and open_s >= min(OPEN_S_MAX, self._age_s_max):
+                self._close_batch(self.changed_index)
+            saves = [*self._saves]
+            write = partial(self._write, is_synced=bool(saves))
+            is_written = await self._with_file(write)
+            for done in saves if is_written else self._saves:
                 done.set()
-            if self.problem:
+            if not is_written:
                 await self.clock.sleep(RETRY_S)
+                # A new connection also knows what the failed one has or has not written.
+                self._is_open = False
+                self._woken.set()
+            elif self._has_new_gap:
+                self._has_new_gap = False
+                self.gap_found.set()
 
-    async def keep_up(self) -> None:
-        """See that a quiet server's file is written and trimmed, too; a task."""
-        while True:
-            await self.clock.sleep(UPKEEP_S)
-            self._tries.clear()
-            await self.save(self.changed_index)
+    async def _with_file(self, work: Callable[[], Awaitable[None]]) -> bool:
+        """Do work that changes the file, and say whether the file can be used.
+
+        What is damaged is discarded; any other fault becomes the `problem`.
+        """
+        async with self._file_lock:
+            try:
+                await self._mending(work)
+            except Exception as error:  # a defect, too, costs only history
+                is_foreseen = isinstance(error, HistoryError)
+                reason = str(error) if is_foreseen else type(error).__name__
+                if not self.problem:
+                    self.logger.warning(
+                        "history file not usable",
+                        error=reason,
+                        exc_info=None if is_foreseen else error,
+                    )
+                self.problem = f"the history file cannot be used: {reason}"
+                return False
+            return True
+
+    async def _mending(self, work: Callable[[], Awaitable[None]]) -> None:
+        try:
+            await self._open()
+            try:
+                await work()
+            except DamagedChunkError as error:
+                await self._discard_chunk(error)
+        except DamagedHistoryError as error:
+            self.spans, self._is_open, self._trimmed_index = [], False, 0
+            await self.file.discard()
+            self._damages.add()
+            self.logger.warning("history file discarded", error=str(error))
+            await self._open()
+            self._woken.set()
+
+    async def _discard_chunk(self, error: DamagedChunkError) -> None:
+        first = error.first_index
+        kept = [span for span in self.spans if span.first != first]
+        if len(kept) < len(self.spans):
+            self.spans, self._has_new_gap = kept, True
+            await self.file.remove(first, first)
+            self._damages.add()
+            self.logger.warning("history chunk discarded", error=str(error))
+
+    async def _open(self) -> None:
+        if self._is_open:
+            return
+        try:
+            self.spans = await self.file.open(self.cluster_id, self._bounds)
+        except HistoryError:
+            self.spans = []
+            raise
+        self._is_open = self._has_new_gap = True
+        self._open_count += 1
+        if self.file.is_new and self.unwritten_index() > 1:
+            self.logger.info("history begins anew", index=self.unwritten_index())
 
     async def _write(self, *, is_synced: bool) -> None:
-        # After a restart the log replays entries that the file has.
-        known = self.spans[-1].last if self.spans else 0
-        batches = [*islice(self._queue, WRITTEN_CHUNKS_MAX)]
-        chunks = await in_slices(_pack(batches, known), self.clock)
-        if chunks:
-            await self.file.add(chunks)
-            self.spans += [packed.span for packed, _ in chunks]
-        while batches and self._queue and self._queue[0].last <= batches[-1].last:
-            self._dequeue()
-        await self._trim()
-        if self._queued_count >= WRITTEN_CHUNKS_MIN * CHUNK_CHANGES:
-            self._woken.set()
-        else:
-            self._is_losing = False
-        if is_synced and len(batches) == WRITTEN_CHUNKS_MAX:
-            await self._write(is_synced=True)
-        elif is_synced:
+        """Write the batches that wait now; those that come meanwhile wait for the next call."""
+        last = self._first - 1
+        if not self._queue:
+            await self.file.check()
+            await self._trim()
+        while self._queue and self._queue[0].batch.last <= last:
+            # One is enough to learn that the file still fails.
+            count = 1 if self.problem else WRITTEN_CHUNKS_MAX
+            batches = [one.batch for one in islice(self._queue, count)]
+            await self._store(await self._pack(batches))
+            while self._queue and self._queue[0].batch.last <= batches[-1].last:
+                self._dequeue()
+        if is_synced:
             await self.file.sync()
+        if self._queued_weight < WRITTEN_CHANGES_MIN:
+            self._is_losing = False
+        if self.problem:
+            self.problem = ""
+            self.logger.info("history file usable again")
+
+    async def _pack(self, batches: list[Batch]) -> list[Indexed]:
+        """Pack what the file lacks: after a restart the log replays entries that it has."""
+        chunks, known, pace = [], self._written_index(), Pace(self.clock)
+        for batch in batches:
+            if batch.last <= known:
+                continue
+            try:
+                chunk = await in_slices(batch.pack(), self.clock)
+            except Exception as error:  # noqa: BLE001  or no later batch would be written
+                self._lose(batch, "a defect", error)
+                continue
+            if self._fits(chunk):
+                chunks.append(chunk.within(known + 1, batch.last))
+            else:
+                self._lose(batch, "an entry is too large for history_bytes_max")
+            await pace.pause_if_due()
+        return chunks
+
+    def _fits(self, chunk: Indexed) -> bool:
+        return cost_of(chunk) <= self._bounds.transaction_bytes
+
+    async def _store(self, chunks: list[Indexed]) -> None:
+        """Add chunks that fit, in transactions after each of which the file is trimmed."""
+        rest = deque(chunks)
+        while rest:
+            some, room = [], self._bounds.transaction_bytes
+            while rest and (room := room - cost_of(rest[0])) >= 0:
+                some.append(rest.popleft())
+            was_short = self.file.is_disk_short
+            await self.file.add(some)
+            for packed, _ in some:
+                insort(self.spans, packed.span, key=_FIRST)
+            if self.file.is_disk_short and not was_short:
+                self.logger.warning(
+                    "history stops growing",
+                    advice="less than history_free_bytes_min is free on its disk",
+                )
+            await self._trim()
 
     async def _trim(self) -> None:
-        oldest_ns = self._oldest_ns()
-        while self.spans:
-            count = sum(1 for _ in takewhile(_ends_before(oldest_ns), self.spans))
-            if self.file.byte_count > self._config.history_bytes_max:
-                count = max(count, len(self.spans) // TRIMMED_PART, 1)
-            # Chunks without a time go only with a later one that is too old.
-            elif not any(span.latest_ns for span in self.spans[:count]):
-                return
-            last_first = self.spans[count - 1].first
+        while count := self._excess_count():
+            last = self.spans[count - 1].last
+            self._trimmed_index = max(self._trimmed_index, last)
             del self.spans[:count]
-            await self.file.trim(last_first)
+            await self.file.remove(0, last)
+        while self.file.can_shrink:
+            await self.file.shrink()
 
-    def _oldest_ns(self) -> int:
-        return self.clock.now_ns() - int(self._config.history_age_s_max * NANOSECONDS)
-
-    # Filling gaps from peers
-
-    async def answer(self, question: bytes) -> bytes:
-        """Give a peer the newest chunks that have entries of the range that it asks for."""
-        first, last = _RANGE.decode(question)
-        await self.save(min(last, self.changed_index))
-        spans = [one for one in self.spans if one.first <= last and one.last >= first]
-        chunks, byte_count = [], 0
-        with suppress(HistoryError):
-            for packed in reversed(await self.file.read(spans[-COPIED_CHUNKS_MAX:])):
-                size = len(packed.head) + len(packed.frames)
-                if byte_count + size <= COPIED_BYTES_MAX:
-                    chunks.append(packed)
-                    byte_count += size
-        return MSGPACK.encode(chunks)
-
-    async def fill_gaps(
-        self, peer_ids: Callable[[], Sequence[str]], ask: AskPeer
-    ) -> None:
-        """Copy what peers have and this server lacks, the newest first; a task."""
-        while True:
-            await self._written.wait()
-            self._written.clear()
-            while (gap := self._next_gap()) is not None:
-                for peer_id in peer_ids():
-                    with suppress(NodestateError, msgspec.MsgspecError):
-                        answer = await ask(peer_id, MSGPACK.encode(gap))
-                        await self._copy(_CHUNKS.decode(answer))
-                    if self._next_gap() != gap:
-                        break
-                else:
-                    self._tries[gap[1]] = self._tries.get(gap[1], 0) + 1
-                    await self.clock.sleep(RETRY_S)
-
-    def _gaps(self) -> Iterator[tuple[int, int]]:
-        """Yield the first and last index of each gap, the newest first."""
-        following = self._queue[0].first if self._queue else self._first
-        for span in reversed(self.spans):
-            if span.last + 1 < following:
-                yield span.last + 1, following - 1
-            following = span.first
-        if following > 1:
-            yield 1, following - 1
-
-    def _next_gap(self) -> tuple[int, int] | None:
-        room = COPIED_FULLNESS_MAX * self._config.history_bytes_max
-        for first, last in () if self.problem else self._gaps():
-            is_wanted = first > 1 or self.file.byte_count < room
-            if is_wanted and self._tries.get(last, 0) < PEER_TRIES_MAX:
-                return first, last
-        return None
-
-    async def _copy(self, chunks: list[Packed]) -> None:
-        """Store the parts of a peer's chunks that lie in gaps."""
-        hashes = []
-        for packed in chunks:
-            hashes.append(Stored(packed).hashes())
-            await take_turn(self.clock)
-
-        async def add() -> None:
-            missing = [
-                (replace(one, span=one.span.within(first, last)), found)
-                for first, last in self._gaps()
-                for one, found in zip(chunks, hashes, strict=True)
-                if one.span.first <= last and one.span.last >= first
-                if not 0 < one.span.latest_ns < self._oldest_ns()
-            ]
-            if missing:
-                await self.file.add(missing)
-                spans = [*self.spans, *(packed.span for packed, _ in missing)]
-                self.spans = sorted(spans, key=lambda span: span.first)
-
-        await self._with_file(add)
-
-
-def _ends_before(oldest_ns: int) -> Callable[[Span], bool]:
-    return lambda span: span.latest_ns < oldest_ns
-
-
-def _pack(
-    batches: list[Batch], known: int
-) -> Generator[None, None, list[tuple[Packed, list[int]]]]:
-    """Pack what the batches have after index `known`."""
-    chunks = []
-    for batch in batches:
-        if batch.last > known:
-            packed, hashes = yield from batch.pack()
-            span = packed.span.within(known + 1, batch.last)
-            chunks.append((replace(packed, span=span), hashes))
-            yield
-    return chunks
+    def _excess_count(self) -> int:
+        """Return how many of the oldest chunks to remove next."""
+        if not self.spans:
+            return 0
+        if self.file.is_too_large:
+            return min(len(self.spans) // TRIMMED_PART + 1, TRIMMED_CHUNKS_MAX)
+        # A clock that is years ahead at the start must not age everything at once: only the
+        # time that this server has run counts beyond the newest entry.
+        newest_ns = next(filter(None, (s.latest_ns for s in reversed(self.spans))), 0)
+        run_ns = int((self.clock.monotonic_s() - self._started_s) * NANOSECONDS)
+        now_ns = min(self.clock.now_ns(), newest_ns + run_ns)
+        oldest_ns = now_ns - int(self._age_s_max * NANOSECONDS)
+        old = [*takewhile(lambda span: span.latest_ns < oldest_ns, self.spans)]
+        # Chunks without a time go only with a later one that is too old.
+        is_dated = any(span.latest_ns for span in old)
+        return min(len(old), TRIMMED_CHUNKS_MAX) if is_dated else 0

@@ -4,7 +4,7 @@ from typing import Annotated, Any, Final
 
 from msgspec.structs import FieldInfo
 
-from nodestate.model.fields import Rewriter, types_in
+from nodestate.model.fields import Rewriter, fields_of, records_in, types_in
 from nodestate.secret import Secret
 
 SecretBytes = Annotated[bytes, Secret]
@@ -15,6 +15,12 @@ REDACTED: Final = "(redacted)"
 
 def _is_secret(field: FieldInfo) -> bool:
     return any(one is Secret for one in types_in(field.type))
+
+
+def holds_secrets(annotation: Any) -> bool:
+    """Say whether a value of this type may have a secret, at any depth."""
+    kinds = records_in(annotation)
+    return any(_is_secret(field) for kind in kinds for field in fields_of(kind))
 
 
 def _emptied(field: FieldInfo, value: Any) -> Any:

@@ -4,7 +4,7 @@ The first four kinds have PySyncObj's numbers. An entry that cannot be decoded i
 newer server may have applied it, and their states would differ from there on.
 """
 
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 import zstandard
@@ -58,6 +58,10 @@ _origin_decoder: Final = msgpack_decoder(Origin)
 _envelope_decoder: Final = msgpack_decoder(Envelope)
 _formation_decoder: Final = msgpack_decoder(Formation)
 _configuration_decoder: Final = msgpack_decoder(Configuration)
+_items_decoder: Final = msgpack_decoder(list[msgspec.Raw])
+_time_decoder: Final[msgspec.msgpack.Decoder[int]] = msgspec.msgpack.Decoder(
+    Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
+)
 
 
 def encode_command(
@@ -99,9 +103,11 @@ def encode_election(leader_id: str, at_ns: int) -> bytes:
 
 def time_of(body: bytes) -> int:
     """Return when an election or a configuration was appended; 0 if it does not say."""
-    items = msgspec.msgpack.decode(body[1:])
-    has_time = len(items) == {NOOP: 4, CONFIGURATION: 2}.get(body[0])
-    return items[-1] if has_time and type(items[-1]) is int else 0
+    try:
+        items = _items_decoder.decode(body[1:])
+        return _time_decoder.decode(items[3 if body[0] == NOOP else 1])
+    except (msgspec.MsgspecError, IndexError):
+        return 0
 
 
 def encode_formation(formation: Formation) -> bytes:

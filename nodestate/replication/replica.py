@@ -22,6 +22,7 @@ from nodestate.event_buffer import EventBuffer, attribution_of
 from nodestate.fsm import machine, requests
 from nodestate.fsm.digests import Digester
 from nodestate.fsm.state import State
+from nodestate.history import copying
 from nodestate.history.recorder import HISTORY_KEY, History
 from nodestate.model.event import Event
 from nodestate.model.outcome import Origin, Request
@@ -487,9 +488,11 @@ class Replica:
             attribution = attribution_of(state, command)
             self.event_buffer.add(index, applied.events, byte_count, attribution)
             if self._history is not None:
-                self._history.record(index, command, attribution)
+                self._history.record(index, command, attribution, byte_count)
             for callback in self._on_applied:
                 callback(index, applied.events)
+        elif self._history is not None:
+            self._history.pass_over()
         if envelope.origin.server_id == self._server_id:
             self.proposals.resolve(envelope.origin, Resolved(index, applied.outcome))
 
@@ -515,10 +518,12 @@ class Replica:
         )
         history.cluster_id = cluster_id
         history.begin(self._state, index)
-        self.peer_requests.answer_with(history.answer, kind=HISTORY)
+        answer = partial(copying.answer, history, self.applied_index)
+        self.peer_requests.answer_with(answer, kind=HISTORY)
         self._spawner.spawn(history.write_behind(), name="history")
-        self._spawner.spawn(history.keep_up(), name="history upkeep")
-        self._spawner.spawn(history.fill_gaps(peer_ids, ask), name="history gaps")
+        self._spawner.spawn(
+            copying.fill_gaps(history, peer_ids, ask), name="history gaps"
+        )
 
     async def _save_before_snapshot(self, meta: SnapshotMeta) -> None:
         """Save what the log would otherwise give again at the next start."""

@@ -1,0 +1,106 @@
+"""Filling the gaps of one server's history from its peers, the newest changes first.
+
+A request is a range of indexes, and its answer the newest chunks that have some of them.
+A peer of an earlier release, or one without a history, refuses it as it does any unknown kind.
+"""
+
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+
+from nodestate.clock import in_slices
+from nodestate.errors import DamagedChunkError, HistoryError, NodestateError
+from nodestate.history.chunks import Packed, Stored
+from nodestate.history.recorder import History
+from nodestate.model.encoding import MSGPACK, msgpack_decoder
+
+COPIED_CHUNKS_MAX: Final = 32
+COPIED_BYTES: Final = 1 << 20
+"""An answer ends with the chunk that brings it to this size: heartbeats wait behind it."""
+COPIED_CHUNK_BYTES_MAX: Final = 6 << 20
+"""A larger chunk might not fit in a frame, and is not copied."""
+PAUSE_S: Final = 0.05
+"""After each answer, so that copying leaves both servers to their clients."""
+BACKOFF_S_MIN: Final = 1.0
+BACKOFF_S_MAX: Final = 300.0
+
+AskPeer = Callable[[str, bytes], Awaitable[bytes]]
+
+_RANGE: Final = msgpack_decoder(tuple[int, int])
+_CHUNKS: Final = msgpack_decoder(list[Packed])
+
+
+async def answer(
+    history: History, applied_index: Callable[[], int], request: bytes
+) -> bytes:
+    """Answer a peer's request."""
+    first, last = _RANGE.decode(request)
+    last = min(last, applied_index())
+    if first <= last and history.unwritten_index() <= last:
+        await history.save(last)
+    spans = [one for one in history.spans if one.first <= last and one.last >= first]
+    chunks, byte_count = [], 0
+    try:
+        for span in reversed(spans[-COPIED_CHUNKS_MAX:]):
+            for packed in await history.file.read([span]):
+                if packed.byte_count <= COPIED_CHUNK_BYTES_MAX:
+                    chunks.append(packed)
+                    byte_count += packed.byte_count
+            if byte_count >= COPIED_BYTES:
+                break
+    except HistoryError as error:
+        await history.report(error)
+    return MSGPACK.encode(chunks)
+
+
+async def fill_gaps(
+    history: History, peer_ids: Callable[[], Sequence[str]], ask: AskPeer
+) -> None:
+    """Copy what peers have and this server lacks; a task, which never raises.
+
+    What nobody gave is asked for again, ever more rarely: the peer that has it may be down.
+    """
+    backoff_s, left = BACKOFF_S_MIN, list[tuple[int, int]]()
+    while True:
+        timer = (
+            history.clock.call_later(backoff_s, history.gap_found.set) if left else None
+        )
+        try:
+            await history.gap_found.wait()
+        finally:
+            if timer is not None:
+                timer.cancel()
+        history.gap_found.clear()
+        for peer_id in peer_ids():
+            try:
+                await _copy_from(history, peer_id, ask)
+            except Exception:  # a defect here must not stop the server
+                history.logger.exception("history not copied", peer=peer_id)
+        before, left = left, history.gaps()
+        backoff_s = (
+            min(2 * backoff_s, BACKOFF_S_MAX) if left == before else BACKOFF_S_MIN
+        )
+
+
+async def _copy_from(history: History, peer_id: str, ask: AskPeer) -> None:
+    """Ask one peer once for each index that is missing."""
+    count, gaps = 0, history.gaps()
+    with suppress(NodestateError, msgspec.MsgspecError):
+        while gaps:
+            first, last = gaps[-1]
+            given = _CHUNKS.decode(await ask(peer_id, MSGPACK.encode((first, last))))
+            chunks = []
+            for packed in given[:COPIED_CHUNKS_MAX]:
+                with suppress(DamagedChunkError):  # another peer's may be sound
+                    verifying = Stored(packed).verify()
+                    chunks.append(await in_slices(verifying, history.clock))
+            if chunks:
+                count += await history.add_copies(chunks)
+                await history.clock.sleep(PAUSE_S)
+            lowest = min((one.span.first for one in given), default=first)
+            below = lowest if first < lowest <= last else first
+            gaps = [(a, min(b, below - 1)) for a, b in history.gaps() if a < below]
+    if count:
+        history.logger.info("history copied", peer=peer_id, chunk_count=count)

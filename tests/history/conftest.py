@@ -1,0 +1,25 @@
+"""Histories that are stopped when a test ends."""
+
+import pytest
+
+from tests.history.keeping import Kept
+
+
+@pytest.fixture
+async def start(tmp_path):
+    """Start a server's history; the same name has the same directory."""
+    started = []
+
+    def start(name="a", *, snapshot=(), **options):
+        started.append(Kept(tmp_path / name, **options))
+        started[-1].start(snapshot)
+        return started[-1]
+
+    yield start
+    for kept in started:
+        await kept.stop()
+
+
+@pytest.fixture
+async def kept(start):
+    return start()

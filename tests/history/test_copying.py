@@ -1,0 +1,176 @@
+"""Filling gaps from peers, whose answers are foreign bytes."""
+
+import asyncio
+import tracemalloc
+
+import pytest
+import zstandard
+from msgspec.structs import replace
+
+from nodestate.errors import DamagedChunkError, NoLeaderError
+from nodestate.history import copying
+from nodestate.history.chunks import UNPACKED_BYTES_MAX, Stored
+from nodestate.model.encoding import MSGPACK
+from tests.build import key
+from tests.fsm.entries import eligibility
+
+MIB = 1 << 20
+
+
+class Peers:
+    """Answers a server's requests from histories, or from functions."""
+
+    def __init__(self, kept, **peers):
+        self.kept, self.peers, self.asked = kept, peers, []
+        self._answering = asyncio.Lock()
+        kept.spawn(copying.fill_gaps(kept.history, lambda: [*self.peers], self._ask))
+
+    async def _ask(self, peer_id, request):
+        self.asked.append(peer_id)
+        peer = self.peers[peer_id]
+        if callable(peer):
+            return peer()
+        async with self._answering:
+            return await copying.answer(
+                peer.history, peer.replica.applied_index, request
+            )
+
+    async def rest(self, seconds=0.0):
+        """Let time pass, and then a round of requests end."""
+        await self.kept.rest(seconds)
+        asked = None
+        while asked != len(self.asked):
+            asked = len(self.asked)
+            for _ in range(4):
+                async with self._answering:
+                    await self.kept.rest(copying.PAUSE_S)
+
+
+def refuse():
+    raise NoLeaderError("No cluster leader")
+
+
+async def test_a_new_server_gets_what_a_peer_has_also_in_memory(start):
+    peer = start("peer")
+    await peer.write(copying.COPIED_CHUNKS_MAX + 2, count=2)
+    peer.change(3)
+    kept = start(snapshot=peer.commands[:-1])
+    kept.apply(peer.commands[-1])
+
+    await Peers(kept, old=refuse, peer=peer).rest()
+
+    await kept.check_from(1)
+    assert await kept.page() == await peer.page()
+    assert kept.events() == ["history begins anew", "history copied"]
+
+
+async def test_a_snapshot_that_ends_with_entries_without_changes_leaves_no_gap(start):
+    peer = start("peer")
+    await peer.write()
+    peer.apply(eligibility("eligible", key(0)))
+    assert peer.history.changed_index < peer.index
+    kept = start(snapshot=peer.commands)
+
+    await Peers(kept, peer=peer).rest()
+
+    assert (await kept.page()).travel_begins.index == 0
+
+
+async def test_the_gap_of_an_installed_snapshot_is_cut_out_of_a_peers_chunks(start):
+    peer = start("peer")
+    await peer.write(3)
+    kept = start()
+    peers = Peers(kept, peer=peer)
+    kept.apply(*peer.commands[:3])
+    await peers.rest()
+    assert peers.asked == []
+
+    kept.replica.history = None
+    state = kept.replica.state()
+    state.observers.clear()
+    kept.apply(*peer.commands[3:12])
+    kept.replica.history = kept.history
+    kept.history.begin(state, kept.index)
+    kept.apply(*peer.commands[12:])
+    await peers.rest()
+
+    await kept.check_from(1)
+
+
+async def test_peers_without_a_history_are_asked_rarely_and_in_silence(start):
+    peer = start("peer")
+    await peer.write()
+    kept = start(snapshot=peer.commands)
+    peers = Peers(kept, peer=refuse)
+
+    for _ in range(12):
+        kept.clock.pause(50)
+        await peers.rest()
+    assert 3 < len(peers.asked) <= 10
+    assert kept.events() == ["history begins anew"]
+
+    peers.peers["peer"] = peer
+    kept.clock.pause(copying.BACKOFF_S_MAX)
+    await peers.rest()
+    await kept.check_from(1)
+
+
+async def test_copying_ends_where_the_file_is_full(start):
+    peer = start("peer")
+    await peer.write(30, byte_count=50_000)
+    kept = start(snapshot=peer.commands, history_bytes_max=4 * MIB)
+    peers = Peers(kept, peer=peer)
+
+    await peers.rest()
+
+    assert 2 * MIB < kept.disk_bytes() <= 4 * MIB
+    assert (len(peers.asked), kept.history.gaps()) == (3, [])
+    await kept.check_from((await kept.page()).begins.index + 1)
+
+
+def with_span(**fields):
+    return lambda one: [replace(one, span=replace(one.span, **fields))]
+
+
+@pytest.mark.parametrize(
+    "spoil",
+    [
+        lambda _: b"\xc1",
+        lambda one: [replace(one, head=b"")],
+        lambda one: [replace(one, head=zstandard.compress(b"\x91" * 100_000))],
+        lambda one: [replace(one, frames=one.frames[:-1] + b"?")],
+        lambda one: [replace(one, frames=b"\x90")],
+        lambda one: [one, one],
+        with_span(first=-5),
+        with_span(first=5, last=1),
+        with_span(last=2**63),
+        with_span(tables=" jobs "),
+        lambda _: 1 / 0,
+    ],
+)
+async def test_a_bad_answer_does_no_harm_and_the_next_peer_is_asked(start, spoil):
+    peer = start("peer")
+    await peer.write()
+    (packed,) = await peer.history.file.read(peer.history.spans)
+    kept = start(snapshot=peer.commands)
+
+    await Peers(kept, bad=lambda: MSGPACK.encode(spoil(packed)), peer=peer).rest()
+
+    await kept.check_from(1)
+    assert kept.count("damages") == 0
+
+
+@pytest.mark.parametrize("says_size", [True, False])
+async def test_a_chunk_that_would_unpack_to_too_much_is_not_unpacked(kept, says_size):
+    await kept.write()
+    (packed,) = await kept.history.file.read(kept.history.spans)
+    compressor = zstandard.ZstdCompressor(level=1, write_content_size=says_size)
+    large = replace(packed, head=compressor.compress(bytes(UNPACKED_BYTES_MAX + 1)))
+
+    tracemalloc.start()
+    try:
+        with pytest.raises(DamagedChunkError, match="size"):
+            Stored(large)
+        assert tracemalloc.get_traced_memory()[1] < MIB
+    finally:
+        tracemalloc.stop()

@@ -1,0 +1,205 @@
+"""Faults of the file, and defects: each costs history and nothing else, and is told."""
+
+import asyncio
+import sqlite3
+from contextlib import closing
+
+import pytest
+
+from nodestate.errors import HistoryError
+from nodestate.history import recorder
+from nodestate.history.chunks import Batch
+from nodestate.history.file import PAGE_BYTES
+
+
+def overwrite(path, offset, content):
+    with path.open("r+b") as file:
+        file.seek(offset)
+        file.write(content)
+
+
+def run_sql(path, statement):
+    with closing(sqlite3.connect(path, isolation_level=None)) as connection:
+        connection.execute(statement)
+
+
+async def restarted_after(start, harm, **options):
+    """Write three chunks of five entries, stop, harm the file, and start again."""
+    before = start()
+    await before.write(3, byte_count=5000)
+    await before.stop()
+    harm(before.path)
+    kept = start(snapshot=before.commands, **options)
+    await kept.rest()
+    return kept
+
+
+HARMS = {
+    "header": lambda path: overwrite(path, 0, b"not a database at all"),
+    "schema": lambda path: overwrite(path, 100, b"\xff" * 200),
+    "cut short": lambda path: path.write_bytes(path.read_bytes()[: 3 * PAGE_BYTES]),
+    "format": lambda path: run_sql(path, "UPDATE owner SET format = 99"),
+    "cluster": lambda path: run_sql(path, "UPDATE owner SET cluster_id = 'theirs'"),
+    "overlap": lambda path: run_sql(path, "UPDATE spans SET last = 99 WHERE first = 1"),
+    "types": lambda path: run_sql(path, "UPDATE spans SET last = 'x'"),
+}
+
+
+@pytest.mark.parametrize("harm", HARMS.values(), ids=HARMS)
+async def test_a_file_that_cannot_be_trusted_is_replaced(start, harm):
+    kept = await restarted_after(start, harm)
+    await kept.write()
+
+    await kept.check_from(16)
+    assert kept.events() == ["history file discarded", "history begins anew"]
+    assert (kept.count("damages"), kept.gauge("failing")) == (1, False)
+
+
+async def test_a_damaged_page_is_found_by_readers_and_mended_once(start):
+    def harm(path):
+        middle = path.stat().st_size // PAGE_BYTES // 2 * PAGE_BYTES
+        overwrite(path, middle, b"\xff" * 2 * PAGE_BYTES)
+
+    kept = await restarted_after(start, harm)
+
+    found = await asyncio.gather(kept.page(), kept.page(), return_exceptions=True)
+    await kept.write()
+
+    assert all(isinstance(one, HistoryError) for one in found)
+    assert kept.count("damages") == 1
+    await kept.check_from(16)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "chunks SET head = x'00'",
+        "chunks SET head = 'text'",
+        "chunks SET head = (SELECT head FROM chunks WHERE first = 1)",
+        "chunks SET frames = x'90'",
+        "chunks SET frames = CAST(substr(frames, 1, 99) || 'oops' || substr(frames, 104) AS BLOB)",
+        "spans SET latest_ns = latest_ns + 1",
+    ],
+)
+async def test_a_chunk_that_does_not_decode_costs_only_itself(start, change):
+    statement = f"UPDATE {change} WHERE first = 6"
+    kept = await restarted_after(start, lambda path: run_sql(path, statement))
+
+    with pytest.raises(HistoryError, match="from index 6 are damaged"):
+        await kept.page()
+
+    assert await kept.indexes() == [*range(1, 6), *range(11, 16)]
+    assert kept.history.gaps() == [(6, 10)]
+    assert (kept.events(), kept.count("damages")) == (["history chunk discarded"], 1)
+
+
+async def test_a_file_that_was_deleted_without_its_log_begins_anew(start):
+    before = start()
+    await before.write(3)
+    left = before.path.with_name(f"{before.path.name}-wal")
+    content = left.read_bytes()
+    await before.stop()
+    before.path.unlink()
+    left.write_bytes(content)
+
+    kept = start(snapshot=before.commands)
+    await kept.write()
+
+    await kept.check_from(16)
+    assert kept.events() == ["history begins anew"]
+
+
+@pytest.mark.parametrize("is_quiet", [True, False])
+async def test_a_file_that_is_deleted_under_the_server_is_made_again(kept, is_quiet):
+    await kept.write()
+    kept.path.unlink()
+
+    await (kept.rest(recorder.UPKEEP_S) if is_quiet else kept.write())
+    await kept.rest()
+
+    assert kept.path.exists()
+    assert "deleted" in kept.logs[0]["error"]
+    await kept.write()
+    await kept.check_from(6)
+
+
+async def check_failing(kept, reason):
+    """Check that the fault is told once, and that no snapshot waits for the file."""
+    await kept.write(2)
+    await kept.rest(recorder.RETRY_S)
+    assert reason in (await kept.page()).problem
+    assert (kept.events(), kept.gauge("failing")) == (["history file not usable"], True)
+    await kept.check_from(1)
+
+
+async def check_recovered(kept):
+    await kept.rest(recorder.RETRY_S)
+    assert ((await kept.page()).problem, kept.gauge("failing")) == ("", False)
+    assert kept.events()[-1] == "history file usable again"
+    assert kept.history.spans[-1].last == kept.index
+    await kept.check_from(1)
+
+
+async def test_a_directory_in_the_files_place_is_left_alone(start, tmp_path):
+    (tmp_path / "a" / "history.sqlite").mkdir(parents=True)
+    kept = start()
+
+    await check_failing(kept, "directory")
+    kept.path.rmdir()
+
+    await check_recovered(kept)
+
+
+@pytest.mark.parametrize(
+    ("pragma", "reason"), [("query_only", "readonly"), ("max_page_count", "full")]
+)
+async def test_a_disk_that_takes_no_writes_loses_nothing_for_a_while(
+    kept, pragma, reason
+):
+    await kept.write()
+    file = kept.history.file
+    add = file._add
+
+    def refusing(some):
+        file._execute(f"PRAGMA {pragma} = 1")
+        add(some)
+
+    file._add = refusing
+    kept.change(5, byte_count=5000)
+    await check_failing(kept, reason)
+    del file._add
+
+    await check_recovered(kept)
+
+
+async def test_a_file_that_another_program_holds_is_waited_for(start):
+    before = start()
+    await before.rest()
+    await before.stop()
+    with closing(sqlite3.connect(before.path, isolation_level=None)) as other:
+        other.execute("BEGIN IMMEDIATE")
+        kept = start()
+        await check_failing(kept, "locked")
+
+    await check_recovered(kept)
+
+
+async def test_a_defect_in_writing_is_a_problem_like_any_other(kept):
+    kept.history.file.add = lambda _: 1 / 0
+
+    await check_failing(kept, "ZeroDivisionError")
+    del kept.history.file.add
+
+    await check_recovered(kept)
+
+
+async def test_a_batch_that_cannot_be_packed_does_not_hold_up_the_next(
+    kept, monkeypatch
+):
+    with monkeypatch.context() as patch:
+        patch.setattr(Batch, "pack", lambda _: 1 / 0)
+        await kept.write()
+    await kept.write()
+
+    await kept.check_from(6)
+    assert (kept.events(), kept.count("lost_entries")) == (["history has a gap"], 5)
