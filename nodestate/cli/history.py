@@ -19,7 +19,7 @@ from nodestate.cli.session import (
     command,
     failing,
 )
-from nodestate.cli.terminal import counted, point_in_time, short_id
+from nodestate.cli.terminal import SHORT_ID, counted, point_in_time, short_id
 from nodestate.cli.times import moment_flag, rfc3339_flag
 from nodestate.cli.watching import LOOKS_APART_S, RETRY_S, is_temporary
 from nodestate.client import NOW, Client, Query, Read, Reading
@@ -371,11 +371,12 @@ def _record_lines(session: Session, change: RecordChange) -> list[str]:
 def _field_text(field: FieldChange, *, verbose: bool) -> str:
     def shown(value: Any) -> str:
         text = _value(field.name, value)
+        text = text if verbose else _UUID.sub(lambda one: one[0][:SHORT_ID], text)
         is_cut = len(text) > VALUE_LENGTH_MAX and not verbose
         return f"{text[:VALUE_LENGTH_MAX]}…" if is_cut else text
 
     name = _word(field.name)
-    if field.before is None:
+    if field.before in (None, ""):
         return f"{name} = {shown(field.after)}"
     if field.after is None:
         is_told = verbose or not isinstance(field.before, dict)
@@ -391,8 +392,8 @@ def _value(name: str, value: Any) -> str:
         return f"[{', '.join(_value(name, one) for one in value)}]"
     if isinstance(value, str):
         return _word(_FRACTION.sub("", value))
-    if type(value) is int and value > 0 and _DURATION_NAME.search(name):
-        return format_duration(value)
+    if type(value) is int and _DURATION_NAME.search(name):
+        return "-" * (value < 0) + format_duration(abs(value))
     return json.dumps(value)
 
 
