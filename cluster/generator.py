@@ -53,6 +53,8 @@ FAR_MS: Final = (-24 * HOUR_MS, -HOUR_MS, HOUR_MS, 24 * HOUR_MS)
 WRONG_CLOCK_LASTS_MS: Final = (0, 0, 1500, 5000)
 """With 0 the clock stays wrong, also when its server starts again."""
 FAR_JUMPS_MS: Final = 12 * HOUR_MS
+HISTORY_EVERY: Final = 4
+"""In one seed of this many, simulated servers keep a history, and its past is read."""
 OLD_STATE_EVERY: Final = 5
 """Each fifth seed stays at the state version of an earlier release, as during an upgrade."""
 LASTS_MS: Final = (50, 300, 900, 1500)
@@ -309,6 +311,7 @@ def draw_scenario(
             "snapshot_entries": rng.choice((6, 12, 25, 100_000)),
             "snapshot_tail_entries": rng.choice((0, 3, 10)),
             "digest_entries": rng.choice((4, 16, 1000)),
+            **({"history_enabled": True} if seed % HISTORY_EVERY == 2 else {}),
         },
         steps=tuple(sorted(steps, key=lambda step: step.at_ms)),
         operations=tuple(sorted(operations, key=lambda one: one.at_ms)),

@@ -10,11 +10,13 @@ from cluster.checkers.raft import ENDINGS, EXACTLY_ONCE, WATCHERS
 from cluster.checkers.watches import CUT_OFF
 from cluster.flaws.catalogue import Patches, WallClock, flaw, instead_of
 from cluster.simulation.consumers import EVENTS
+from cluster.simulation.travellers import PAST
 from nodestate.calls import waiting
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.event_buffer import EventBuffer
 from nodestate.fsm import machine, rules
 from nodestate.fsm.state import NODES
+from nodestate.history.recorder import History
 from nodestate.model.event import NodePurged
 from nodestate.model.outcome import Accepted
 from nodestate.replication.attempts import PendingProposals, Resolved
@@ -191,3 +193,27 @@ def skips_events_silently(real: Any, self: Any, wanted_index: int, **known: Any)
 def remembers_over_snapshots(patch: Patches) -> None:
     """The event history records no gap when a snapshot is installed."""
     patch.put(EventBuffer, "skip_to", lambda *_: None)
+
+
+# Reads of the past
+
+
+@flaw(PAST, "members", 0)
+@instead_of(History, "begin")
+def hides_the_gap_of_an_installed_snapshot(
+    real: Any, self: Any, state: Any, index: int
+) -> None:
+    """The history takes the entries that a snapshot skips for ones that changed nothing."""
+    is_install = self.began_ns > 0
+    real(self, state, self.changed_index if is_install else index)
+
+
+@flaw(PAST, "crashes", 40)
+@instead_of(History, "save")
+async def snapshots_before_its_history_is_saved(
+    real: Any, self: Any, index: int
+) -> None:
+    """The changes that a snapshot covers are dropped, and the history says there were none."""
+    for column in (self._entries, self._ends, self._changes):
+        column.clear()
+    await real(self, index)

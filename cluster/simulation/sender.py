@@ -254,10 +254,16 @@ class DirectCall(HttpCall):
     """An HTTP call without a socket or a token, whose client never disconnects."""
 
     def __init__(
-        self, server: SimulatedServer, id_text: str = "", query: str = ""
+        self,
+        server: SimulatedServer,
+        id_text: str = "",
+        query: str = "",
+        path: str = "",
     ) -> None:
         self._connection = SimpleNamespace(address="client", on_lost=None)
-        request: Any = SimpleNamespace(raw_path=f"?{query}", transport=True)
+        request: Any = SimpleNamespace(
+            path=path, raw_path=f"{path}?{query}", transport=True
+        )
         now_s = server.clock.monotonic_s()
         super().__init__(server.services, request, id_text, query, now_s)
 

@@ -20,6 +20,8 @@ from nodestate.calls.keyring import Keyring
 from nodestate.config.settings import ServerConfig, ServerEntry
 from nodestate.errors import SnapshotError
 from nodestate.fsm.state import NODES, State
+from nodestate.history.file import HistoryFile
+from nodestate.history.recorder import History
 from nodestate.leader.services import LeaderServices
 from nodestate.logs import LogFeed
 from nodestate.model.event import Event, NodeChanged
@@ -50,6 +52,8 @@ from nodestate.testing.simulated.ports import (
 from nodestate.watch import Watch
 
 FIRST_PORT: Final = 4001
+HISTORY_LOSS_CHANCE: Final = 0.25
+"""Of a power loss taking the history's file along."""
 
 
 @dataclass(eq=False)
@@ -202,6 +206,12 @@ class SimulatedServer:
         self.ids = SeededIds(rng)
         metrics: Any = UnreadMetrics()
         logger: Any = QuietLogger()
+        history = None
+        if config.history_enabled:
+            file = cluster.history_files[name]
+            history = History(
+                config, file, clock=self.clock, metrics=metrics, logger=logger
+            )
         self.replica = WatchedReplica(
             config,
             disk=cluster.disks[name],
@@ -212,6 +222,7 @@ class SimulatedServer:
             watch=self.watch,
             metrics=metrics,
             logger=logger,
+            history=history,
         )
         self.replica.watch_with(cluster.judge, self._on_adopted)
         self.replica.on_applied(self._on_applied)
@@ -255,6 +266,7 @@ class SimulatedServer:
                 receive_snapshot=lambda: DiskUpload(cluster.disks[name]),
                 watch=self.watch,
                 event_buffer=self.replica.event_buffer,
+                history=history,
                 keyring=keyring,
                 clock=self.clock,
                 ids=self.ids,
@@ -328,7 +340,8 @@ class SimulatedCluster:
     """The servers of a cluster, with their disks, their network and their judge.
 
     `on_failure` is called when a server's task fails, which would stop a real server.
-    With `has_work` the servers run the leader's services.
+    With `has_work` the servers run the leader's services. They keep a history only if
+    the settings say so.
     """
 
     def __init__(
@@ -360,12 +373,14 @@ class SimulatedCluster:
                 name=entry.name,
                 peer=entry.peer,
                 servers=entries,
-                **{"formation_wait_s": 0.0, **settings},
+                **{"formation_wait_s": 0.0, "history_enabled": False, **settings},
             )
             for entry in entries
         }
         self.delays = {name: Delay(_generator(self.rng.random())) for name in names}
         self.disks = {name: MemoryDisk(delay=self.delays[name]) for name in names}
+        self.has_history = bool(settings.get("history_enabled"))
+        self.history_files = {name: HistoryFile(None) for name in names}
         for name, disk in self.disks.items():
             disk.on_sync = self.judge.durable[name].on_sync
         self.judge.has_snapshot = self._has_snapshot
@@ -415,6 +430,8 @@ class SimulatedCluster:
         self.network.kill(name, has_power_loss=has_power_loss)
         if has_power_loss:
             self.disks[name].crash(self._crash_rng)
+            if self.has_history and self._crash_rng.random() < HISTORY_LOSS_CHANCE:
+                self.history_files[name] = HistoryFile(None)
         else:
             self.disks[name].kill()
 
@@ -423,6 +440,7 @@ class SimulatedCluster:
         disk = self.disks[name]
         for file_name in disk.names():
             disk.remove_file(file_name)
+        self.history_files[name] = HistoryFile(None)
         self.judge.forget(name)
         disk.on_sync = self.judge.durable[name].on_sync
 

@@ -37,6 +37,7 @@ from cluster.simulation.jobs import (
 from cluster.simulation.sender import DEADLINE_S
 from cluster.simulation.servers import SimulatedCluster, SimulatedServer
 from cluster.simulation.stage import SimulatedStage
+from cluster.simulation.travellers import Traveller
 from cluster.stage import Engine
 from nodestate.calls import agents
 from nodestate.errors import NodestateError
@@ -115,6 +116,7 @@ async def _play(
     if moves_time_far(scenario):
         await asyncio.wait([raising], timeout=SETTLE_S_MAX)
     consumers = Consumers(cluster, scenario.seed)
+    traveller = Traveller(cluster, scenario.seed)
     await player.play(operations_of(scenario), jobs.take)
     await stage.calm_down()
     healed_ns = stage.now()
@@ -126,6 +128,7 @@ async def _play(
     await jobs.finish()
     await player.end_clients()
     await consumers.finish()
+    await traveller.finish()
 
     bodies = {index: judge.body_at(index) for index in judge.entries}
     work = WorkJudge()

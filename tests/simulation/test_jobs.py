@@ -43,6 +43,7 @@ def test_work_is_done_and_drains_end_whatever_happens_to_leaders(
     assert counts["elections"] > count
     assert counts["event allocation.placed"] > 5 * count
     assert counts["event allocation.marked"] > 0
+    assert counts["reads of the past compared"] > 100
 
 
 WEB = RunJob(

@@ -60,6 +60,7 @@ def test_promises_are_kept_whatever_happens():
 
     assert [verdict for verdict in verdicts if verdict.violations] == []
     assert counts["writes done"] > 10 * len(verdicts)
+    assert counts["reads of the past compared"] > 1000
     for what in ("elections", "consistent reads done", "watchers answered"):
         assert counts[what] > len(verdicts), what
     for what in (

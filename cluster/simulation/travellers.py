@@ -1,0 +1,164 @@
+"""A reader of the past, and its checks.
+
+The traveller reads from any server, and remembers the answer with the index that the server
+had applied. Later it asks any server for that index: the answer must be the same, byte for
+byte, unless that server says that its history does not reach so far. At the end all servers
+must tell each entry of the history alike.
+"""
+
+import asyncio
+import random
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+import msgspec
+
+from cluster.checkers.raft import NO_SURPRISE
+from cluster.simulation.sender import DirectCall
+from cluster.simulation.servers import SimulatedCluster, SimulatedServer
+from nodestate.api.routes import ROUTES
+from nodestate.calls.problems import ProblemError
+from nodestate.errors import NoLeaderError, RequestError
+from nodestate.fsm.state import State
+from nodestate.model.encoding import from_json_value
+from nodestate.wire.history import HistoryEntry, HistoryPage
+
+PAST: Final = "a read of the past answers what a read then answered"
+LOOK_S: Final = 0.1
+ANSWER_S_MAX: Final = 3.0
+LAST_READS: Final = 8
+"""Reads of the past that each server gets once the cluster is healed."""
+_ROUTES: Final = {route.name: route for route in ROUTES}
+_OUT_OF_REACH: Final = ("before the history's beginning", "is not reached")
+
+
+class Asked(NamedTuple):
+    """A read: its route's name, and the id in its path."""
+
+    route: str
+    id: str = ""
+
+
+class Told(NamedTuple):
+    """An answer, with its `X-Nomad-Index`."""
+
+    status: int
+    index_line: bytes
+    body: bytes
+
+
+def _reads_of(state: State) -> Iterator[Asked]:
+    yield Asked("nodes.list")
+    if not state.jobs:
+        return  # without jobs, nodes have ids that no path can name
+    yield from map(Asked, ("jobs.list", "allocations.list", "evaluations.list"))
+    for node in state.nodes.values():
+        yield from (Asked(f"node.{one}", node.id) for one in ("read", "allocations"))
+    for _, job_id in state.jobs:
+        parts = ("read", "summary", "allocations", "deployments")
+        yield from (Asked(f"job.{one}", job_id) for one in parts)
+    yield from (Asked("allocation.read", id_) for id_ in [*state.allocations][-3:])
+
+
+class Traveller:
+    """The reader of one scenario; creating this starts it, if the servers keep a history."""
+
+    def __init__(self, cluster: SimulatedCluster, seed: int) -> None:
+        self._cluster = cluster
+        self._rng = random.Random(f"{seed}/traveller")  # noqa: S311  it has to be repeatable
+        self._seen: dict[tuple[Asked, int], Told] = {}
+        self._is_over = not cluster.has_history
+        self._task = None if self._is_over else asyncio.create_task(self._travel())
+
+    async def finish(self) -> None:
+        """Ask every server once more, and compare their histories."""
+        if self._task is None:
+            return
+        self._is_over = True
+        await self._task
+        told: dict[int, HistoryEntry] = {}
+        for server in self._cluster.running_servers():
+            for _ in range(LAST_READS):
+                await self._compare(server)
+            answer = await self._ask(server, Asked("history.list"), "per_page=200")
+            if answer is not None:
+                self._compare_entries(server, answer, told)
+
+    async def _travel(self) -> None:
+        while not self._is_over:
+            for visit in (self._look, self._compare):
+                if running := self._cluster.running_servers():
+                    await visit(self._rng.choice(running))
+            await asyncio.sleep(LOOK_S)
+
+    async def _look(self, server: SimulatedServer) -> None:
+        index = server.replica.applied_index()
+        asked = self._rng.choice(sorted(_reads_of(server.replica.state())))
+        if (asked, index) not in self._seen:
+            answer = await self._ask(server, asked)
+            if answer is not None and server.replica.applied_index() == index:
+                self._seen[asked, index] = answer
+
+    async def _compare(self, server: SimulatedServer) -> None:
+        if not self._seen:
+            return
+        (asked, index), then = self._rng.choice([*self._seen.items()])
+        is_past = index < server.replica.applied_index()
+        answer, judge = (
+            await self._ask(server, asked, f"at_index={index}"),
+            self._cluster.judge,
+        )
+        if answer is None:
+            judge.count("reads of the past not answered")
+        elif answer != then:
+            judge.blame(
+                PAST, f"{server.server_id} answers {asked} otherwise at {index}"
+            )
+        elif is_past:
+            judge.count("reads of the past compared")
+
+    def _compare_entries(
+        self, server: SimulatedServer, answer: Told, told: dict[int, HistoryEntry]
+    ) -> None:
+        page = msgspec.json.decode(
+            answer.body, type=HistoryPage, dec_hook=from_json_value
+        )
+        # Across a gap a server may not know what a change led to.
+        for entry in () if page.gaps else page.entries:
+            if told.setdefault(entry.index, entry) != entry:
+                text = f"{server.server_id} tells entry {entry.index} otherwise"
+                self._cluster.judge.blame(PAST, text)
+
+    async def _ask(
+        self, server: SimulatedServer, asked: Asked, query: str = ""
+    ) -> Told | None:
+        """Return the answer; `None` if the server is gone, not ready, or cannot go back so far."""
+
+        async def ask() -> Told:
+            call = DirectCall(
+                server, asked.id, f"stale&{query}", f"/{asked.route}/{asked.id}"
+            )
+            reply = await _ROUTES[asked.route].handler(call)
+            lines = reply.headers.splitlines()
+            index_line = next(one for one in lines if one.startswith(b"X-Nomad-Index"))
+            return Told(reply.status, index_line, reply.body.plain)
+
+        task = server.process.spawn(ask())
+        await server.wait_for(task, ANSWER_S_MAX)
+        if not task.done() or task.cancelled():
+            task.cancel()
+            return None
+        error = task.exception()
+        if error is None:
+            return task.result()
+        is_expected = (
+            isinstance(error, NoLeaderError)
+            or (isinstance(error, ProblemError) and error.problem.status == 503)
+            or (
+                isinstance(error, RequestError)
+                and any(one in str(error) for one in _OUT_OF_REACH)
+            )
+        )
+        if not is_expected:
+            self._cluster.judge.blame(NO_SURPRISE, f"{asked} was told {error!r}")
+        return None

@@ -1,0 +1,20 @@
+"""Reads of the past in the simulation; `test_storm` has them under random faults."""
+
+from collections import Counter
+
+import pytest
+from msgspec.structs import replace
+
+from cluster.flaws.museum import read_directed
+from cluster.run import play_one
+
+
+@pytest.mark.slow
+def test_the_past_stays_the_same_through_snapshot_installs_and_power_losses():
+    scenario = read_directed()["hides_the_gap_of_an_installed_snapshot"]
+    plays = [play_one(replace(scenario, seed=seed)) for seed in range(2, 8)]
+
+    assert [one for one in plays if one.violations] == []
+    counts = sum((Counter(one.counts) for one in plays), Counter())
+    assert counts["snapshots installed"] >= len(plays)
+    assert counts["reads of the past compared"] > 50 * len(plays)
