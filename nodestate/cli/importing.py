@@ -16,6 +16,7 @@ from nodestate.cli.session import (
 from nodestate.cli.terminal import Console, bar, columns, counted, short_id
 from nodestate.config.settings import ServerConfig
 from nodestate.config.sources import load_config
+from nodestate.local.ending import interrupted_at_end
 from nodestate.model.encoding import encode_json
 
 if TYPE_CHECKING:
@@ -89,7 +90,7 @@ def _import(session: Session) -> None:
         say("The snapshot can be imported. Nothing was written.")
         return
     console.progress("Writing …")
-    with failing("Nothing was imported"):
+    with failing("Nothing was imported"), interrupted_at_end():
         asyncio.run(seeding.seed_directory(config, imported))
     console.progress("")
     say(
@@ -100,9 +101,10 @@ def _import(session: Session) -> None:
 
 def _objections(report: "Report") -> str:
     found = ["something would be lost"] if report.losses else []
-    if report.risks:
-        found.append(f"{counted(len(report.risks), 'live allocation')} at risk")
-    return ", with ".join(found)
+    if count := len(report.risks):
+        verb = "is" if count == 1 else "are"
+        found.append(f"{counted(count, 'live allocation')} {verb} at risk")
+    return ", and ".join(found)
 
 
 def _next_steps(config: ServerConfig, file: str) -> str:

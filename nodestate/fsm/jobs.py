@@ -727,15 +727,19 @@ class _JobCounts:
             )
 
     def status(self) -> JobStatus:
-        job = self.job
-        if job is None:
+        if self.job is None:
             return JobStatus.DEAD
-        if job.type.is_daemon or job.is_parent:
-            return JobStatus.DEAD if job.stop else JobStatus.RUNNING
-        if self.live_count:
-            return JobStatus.RUNNING
-        # Registration creates an evaluation, so a new job is never dead.
-        return JobStatus.PENDING if self.open_count else JobStatus.DEAD
+        return job_status(self.job, self.live_count, self.open_count)
+
+
+def job_status(job: Job, live_count: int, open_count: int) -> JobStatus:
+    """Return a job's status by its live allocations and its open evaluations."""
+    if job.type.is_daemon or job.is_parent:
+        return JobStatus.DEAD if job.stop else JobStatus.RUNNING
+    if live_count:
+        return JobStatus.RUNNING
+    # Registration creates an evaluation, so a new job is never dead.
+    return JobStatus.PENDING if open_count else JobStatus.DEAD
 
 
 def _live(allocation: Allocation | None) -> int:

@@ -342,7 +342,7 @@ class SnapshotStore:
 
     def load_now(self, info: SnapshotInfo) -> State:
         """Like `load`, but blocking the event loop; for start-up."""
-        with _naming(info.name, ADVICE), _collector_off():
+        with _naming(info.name, ADVICE), collector_off():
             content = self._disk.read_file(info.name)
             if content is None:
                 raise SnapshotError("it is gone")
@@ -454,7 +454,7 @@ class SnapshotStore:
                 loader.feed(piece)
                 await pace.pause_if_due()
 
-        with _collector_off():
+        with collector_off():
             meta = await self._scan(read, wanted, use)
             return meta, self._loaded(loader)
 
@@ -594,7 +594,7 @@ def _naming(name: str, consequence: str) -> Iterator[None]:
 
 
 @contextmanager
-def _collector_off() -> Iterator[None]:
+def collector_off() -> Iterator[None]:
     """Pause garbage collection: it would walk the growing state again and again."""
     was_on = gc.isenabled()
     gc.disable()

@@ -6,7 +6,8 @@ what comes along, what does not, and which allocations are at risk. It writes no
 server. Neither talks to a server.
 
 For Nomad's file, `archive` checks it and yields its records, `records` decodes each,
-`keystore` opens variables, and `conversion` puts the state together.
+`keystore` opens variables, `conversion` puts the state together, and `settling` does what
+Nomad had left for later.
 
 - The new log begins far above the snapshot's index, and records keep their indexes. Agents
   ignore whatever is not above the indexes that they have seen.

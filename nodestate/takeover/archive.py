@@ -5,6 +5,7 @@ The file is read twice, so that no record is decoded before all checksums hold.
 """
 
 import gzip
+import os
 import posixpath
 import tarfile
 import zlib
@@ -29,7 +30,8 @@ OTHER_BYTES_MAX: Final = 4 << 20
 """All of the archive besides `state.bin`: headers, other files and padding."""
 EXPANSION_MAX: Final = 400
 """How many times its size a file may unpack to. Real ones reach 10 to 100, zeros 1,000."""
-INDEX_MAX: Final = 1 << 62
+DECODING_COST: Final = 15
+"""For the progress: how many times longer the second reading takes than the first."""
 
 FOREIGN: Final = "it is neither a snapshot of Nomad nor one of nodestate"
 CUT_OFF: Final = "it ends too early: the file was cut off"
@@ -93,6 +95,7 @@ class Archive:
     def __init__(self, file: BinaryIO, progress: Progress) -> None:
         self._file = file
         self._progress = progress
+        self._file_bytes = file.seek(0, os.SEEK_END)
         self._state_offset = self._state_bytes = 0
         self._digests: dict[str, str] = {}
         self._small_files: dict[str, bytes] = {}
@@ -115,7 +118,8 @@ class Archive:
     def _with_progress(self, unpacked: _Unpacked) -> Iterator[bytes]:
         digest = sha256()
         for piece in unpacked.pieces(self._state_bytes):
-            self._progress(unpacked.position - self._state_offset, self._state_bytes)
+            done = self._file_bytes + DECODING_COST * self._file.tell()
+            self._progress(done, (1 + DECODING_COST) * self._file_bytes)
             digest.update(piece)
             yield piece
         if digest.hexdigest() != self._digests[STATE]:
@@ -134,6 +138,9 @@ class Archive:
                 raise SnapshotError(f"{FOREIGN}: it has large files besides {STATE}")
             digest = sha256()
             for piece in unpacked.pieces(member.size):
+                self._progress(
+                    self._file.tell(), (1 + DECODING_COST) * self._file_bytes
+                )
                 digest.update(piece)
                 if name in (META, SUMS):
                     self._small_files[name] = self._small_files.get(name, b"") + piece
@@ -166,8 +173,6 @@ class Archive:
             raise SnapshotError(
                 f"{STATE} has {self._state_bytes} bytes, but {META} says {meta.size}"
             )
-        if not 0 < meta.index < INDEX_MAX:
-            raise SnapshotError(f"its {META} has the index {meta.index}")
         return meta.index
 
 

@@ -8,23 +8,24 @@ import re
 import secrets
 from base64 import b64encode
 from collections.abc import Callable
+from functools import partial
 from hashlib import sha256
 from typing import Any, Final, TypeVar
 
 import cramjam
 import msgspec
 from msgspec import UNSET
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from nodestate.calls.keyring import KEY_BYTES, Cipher
 from nodestate.errors import RequestError, SnapshotError
-from nodestate.fsm.jobs import prune_versions
 from nodestate.fsm.nodes import canonical
 from nodestate.fsm.scaling import policies_of
 from nodestate.fsm.sharing import share_loaded
 from nodestate.fsm.state import State
 from nodestate.fsm.tables import Table
-from nodestate.jobspec.defaults import complete_job
+from nodestate.jobspec.batch import validate_parent
+from nodestate.jobspec.defaults import complete_job, dicts_in
 from nodestate.jobspec.keys import read_keys
 from nodestate.jobspec.shown import as_written
 from nodestate.model.acl import ACLBootstrap, ACLToken, RoleLink
@@ -34,34 +35,30 @@ from nodestate.model.deployment import ScalingEvent, ScalingHistory
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import (
     DEFAULT_NAMESPACE,
-    GroupSummary,
     Job,
     JobKey,
     JobSource,
     JobStatus,
-    JobSummary,
     JobType,
     JobVersionKey,
     Scaling,
     job_text,
     version_key,
 )
-from nodestate.model.namespace import Namespace
 from nodestate.model.node import (
     BUILT_IN_POOLS,
     DEFAULT_POOL,
     Node,
     NodeKey,
     NodePool,
-    NodeStatus,
     Record,
     compute_class,
 )
 from nodestate.model.node_id import node_key
-from nodestate.model.service import ServiceInstance
-from nodestate.model.settings import SchedulerSettings
+from nodestate.model.settings import SchedulerSettings, StateVersion
 from nodestate.model.text import NANOSECONDS, NO_TIME, Timestamp, format_duration
 from nodestate.model.variable import RootKey, Variable
+from nodestate.model.versions import LATEST_VERSION
 from nodestate.secret import Secret
 from nodestate.takeover.keystore import decrypt
 from nodestate.takeover.records import (
@@ -73,11 +70,11 @@ from nodestate.takeover.records import (
     take,
     unpack,
 )
-from nodestate.takeover.report import Review
+from nodestate.takeover.report import Review, one_line
+from nodestate.takeover.settling import settle
 
 R = TypeVar("R")
 
-ALLOCATION: Final = 4
 LEFT_OUT: Final = {
     8: ("Vault accessors", "there is no Vault here: revoke the tokens in Vault"),
     15: ("Consul accessors", "Consul Connect is not supported"),
@@ -91,6 +88,10 @@ LEFT_OUT: Final = {
 """The types of record that have no table here: what they are, and why."""
 BOOKKEEPING: Final = frozenset({5, 14, 23, 24})
 """Nomad's time table, cluster id, quota use and key descriptions: nobody misses them."""
+OF_LATER_NOMADS: Final = frozenset({29, 30, 31})
+LATER_NOMAD: Final = (
+    "imports are tested with 1.6.3; what is not understood is listed as lost"
+)
 UNKNOWN_TYPE: Final = "only a later Nomad or Nomad Enterprise writes them"
 NO_KEY: Final = "they are encrypted: give Nomad's keystore with -keystore"
 
@@ -100,10 +101,9 @@ _NOT_NEEDED: Final = frozenset({
     "Allocation.SigningKeyID", "Evaluation.LeaderACL", "Job.NomadTokenID",
 })  # fmt: skip
 """Fields of Nomad 1.6 that are its own bookkeeping, or are reported in another way."""
-_DERIVED: Final = ("Resources", "SharedResources", "TaskResources", "SignedIdentities")
+_DERIVED: Final = ("Resources", "SharedResources", "TaskResources")
 """Fields of an allocation that are made anew whenever it is sent."""
 _KEY_WARNING: Final = re.compile(r"(Job\.\S+) (?:has no effect|is unknown)")
-_POSITION: Final = re.compile(r"\[[^]]*\]")
 
 
 class _JobHead(Record, frozen=True, kw_only=True):
@@ -134,11 +134,12 @@ class Conversion:
         """`nomad_keys` is `None` if no keystore was given."""
         self.state = State()
         self.root_keys: list[Cipher] = []
+        self.highest_index = 0
         self._has_keystore = nomad_keys is not None
         self._nomad_keys = dict(nomad_keys or {})
         self._review = review
         self._unknown: set[str] = set()
-        self._specifications: dict[tuple[JobVersionKey, int], Job] = {}
+        self._specifications: dict[JobVersionKey, Job] = {}
         self._versions_in_use: dict[JobVersionKey, Job] = {}
         self._launches: dict[JobKey, int] = {}
         self._policies: dict[str, Scaling] = {}
@@ -150,7 +151,7 @@ class Conversion:
             1: ("job", self._current_job),
             2: ("index", self._index),
             3: ("evaluation", self._evaluation),
-            ALLOCATION: ("allocation", self._allocation),
+            4: ("allocation", self._allocation),
             6: ("periodic launch", self._launch),
             7: ("job summary", self._plain(State.job_summaries)),
             9: ("job version", self._job_version),
@@ -166,16 +167,21 @@ class Conversion:
             28: ("node pool", self._pool),
             29: ("job source", self._source),
             30: ("root key", self._root_key),
-            64: ("namespace", self._namespace),
+            64: ("namespace", self._plain(State.namespaces)),
+            **{
+                kind: (what, partial(self._leave_out, what, why))
+                for kind, (what, why) in LEFT_OUT.items()
+            },
         }
 
     def add(self, kind: int, encoded: bytes) -> None:
         """Take a record; `SnapshotError` if it cannot be decoded."""
+        if kind in OF_LATER_NOMADS:
+            self._review.notes.add("a later Nomad", LATER_NOMAD, "1.6.6 or above")
         if kind in BOOKKEEPING:
             return
         if kind not in self._readers:
-            unknown = f"records of type {kind}", UNKNOWN_TYPE
-            self._review.losses.add(*LEFT_OUT.get(kind, unknown))
+            self._review.losses.add(f"records of type {kind}", UNKNOWN_TYPE)
             return
         noun, read = self._readers[kind]
         try:
@@ -203,6 +209,11 @@ class Conversion:
         kind = table.types[1]
         return lambda encoded: self._put(table, self._convert(unpack(encoded), kind))
 
+    def _leave_out(self, what: str, why: str, encoded: bytes) -> None:
+        fields = unpack(encoded)
+        name = take(fields, "ID", str, "") or take(fields, "Name", str, "")
+        self._review.losses.add(what, why, name)
+
     # Nodes
 
     def _node(self, encoded: bytes) -> None:
@@ -211,6 +222,11 @@ class Conversion:
         node = self._convert(fields, Node)
         node = replace(node, node_pool=node.node_pool or DEFAULT_POOL)
         key = _node_key(node.id)
+        events, index = [], node.create_index
+        for event in node.events:  # Nomad gives those of a registration no index
+            index = max(index, event.create_index)
+            events.append(replace(event, create_index=index))
+        node = replace(node, events=tuple(events))
         node = canonical(replace(node, computed_class=compute_class(node)))
         self._put(State.nodes, node, key)
         self._put(State.node_secrets, sha256(secret).digest(), key)
@@ -238,15 +254,16 @@ class Conversion:
         version = JobVersionKey(
             head.namespace, head.id, head.create_index, head.version
         )
-        key = version, head.job_modify_index
-        job = self._specifications.get(key)
+        job = self._specifications.get(version)
         if job is None:
-            job = self._specifications[key] = self._specification(unpack(encoded))
-        return replace(job, **msgspec.structs.asdict(head) | {"status": status})
+            job = self._specification(version, unpack(encoded))
+            self._specifications[version] = job
+        return replace(job, **asdict(head) | {"status": status})
 
-    def _specification(self, fields: Fields) -> Job:
+    def _specification(self, version: JobVersionKey, fields: Fields) -> Job:
         payload = _payload(take(fields, "Payload", bytes, b""))
         sent = as_json(fields)
+        _drop_default_audiences(sent)
         try:
             read, warnings = read_keys(sent)
             job = complete_job(read)
@@ -255,16 +272,18 @@ class Conversion:
             raise RecordError("has a job with a field of the wrong type") from None
         if type(job.type) is not JobType:
             raise RecordError("has a job of an unknown type")
-        for found in filter(None, map(_KEY_WARNING.match, warnings)):
-            self._review.losses.add(
-                f"field {_POSITION.sub('', found[1])}",
-                "it has no effect here",
-                f"{job.namespace}/{job.id}",
-            )
+        if dropped := [one[1] for one in map(_KEY_WARNING.match, warnings) if one]:
+            self._review.dropped_fields[version] = dropped
         job = as_written(job, None)
+        if job.periodic is not None and (fault := next(validate_parent(job), "")):
+            # The launcher takes every timetable for valid.
+            job = replace(job, periodic=replace(job.periodic, enabled=False))
+            self._review.losses.add(
+                "periodic jobs", f"disabled: {one_line(fault)}", "/".join(job.key)
+            )
         # Registration drops the ids of scaling policies, which autoscalers know.
         groups = tuple(
-            replace(group, scaling=_with_identity(group.scaling, one["Scaling"]))
+            replace(group, scaling=_with_policy_id(group.scaling, one["Scaling"]))
             if group.scaling is not None
             else group
             for group, one in zip(
@@ -315,7 +334,9 @@ class Conversion:
         of_job = parts.pop("Job", None)
         for name in _DERIVED:
             parts.pop(name, None)
-        allocation = self._convert(unpack(msgspec.msgpack.encode(parts)), Allocation)
+        fields = unpack(msgspec.msgpack.encode(parts))
+        tokens = take(fields, "SignedIdentities", dict[str, str], {})
+        allocation = self._convert(fields, Allocation)
         job = None if of_job is None or len(of_job) == 1 else self._job(of_job)
         if job is None or job.key != allocation.job_key:
             self._review.losses.add("allocations", "they have no job", allocation.id)
@@ -335,13 +356,18 @@ class Conversion:
         )
         share_loaded(allocation)
         self._put(State.allocations, allocation)
+        if tokens and not allocation.is_client_terminal:
+            secret = {task: Secret(token) for task, token in tokens.items()}
+            self._put(State.nomad_task_tokens, secret, allocation.id)
 
     # ACLs, variables and settings
 
     def _index(self, encoded: bytes) -> None:
         fields = unpack(encoded)
+        index = take(fields, "Value", int, 0)
+        self.highest_index = max(self.highest_index, index)
         if fields.get(b"Key") == b"acl_token_bootstrap":
-            self._bootstrap_index = take(fields, "Value", int, 0)
+            self._bootstrap_index = index
 
     def _token(self, encoded: bytes) -> None:
         fields = unpack(encoded)
@@ -358,9 +384,6 @@ class Conversion:
             raise RecordError("has no secret of its own")
         self._put(State.acl_tokens, token)
         self._put(State.acl_secrets, secret, token.accessor_id)
-
-    def _namespace(self, encoded: bytes) -> None:
-        self._put(State.namespaces, self._convert(unpack(encoded), Namespace))
 
     def _scheduler(self, encoded: bytes) -> None:
         fields = unpack(encoded)
@@ -392,22 +415,30 @@ class Conversion:
 
     # What depends on several types
 
-    def finish(self, index: int) -> None:
+    def finish(self, index: int, *, opens_variables: bool = True) -> None:
         """Complete the state; what has no index of its own in Nomad gets `index`."""
+        version = StateVersion(number=LATEST_VERSION, create_index=index)
+        self.state.put(State.settings, version)
+        self._finish_versions()
+        settle(self.state, index, self._review.notes)
         self._finish_jobs(index)
-        self._drop_orphans()
         self._finish_acls()
-        self._finish_variables(index)
+        if opens_variables:
+            self._finish_variables(index)
+        else:
+            for variable in self._variables:
+                self.state.put(State.variables, variable)
 
-    def _finish_jobs(self, index: int) -> None:
+    def _finish_versions(self) -> None:
         state = self.state
         for job in (*self._versions_in_use.values(), *state.jobs.values()):
             if version_key(job) not in state.job_versions:
                 state.put(State.job_versions, job)
-        for key in sorted({one.job_key for one in state.job_versions}):
-            prune_versions(state, key)
+
+    def _finish_jobs(self, index: int) -> None:
+        """Add each job's scaling policies, sources and launch cursor."""
+        state = self.state
         for key, job in state.jobs.items():
-            state.put(State.job_summaries, _summary(job, state.job_summaries.get(key)))
             for policy in policies_of(job).values():
                 known = self._policies.pop(policy.id, policy)
                 indexes = {
@@ -430,23 +461,6 @@ class Conversion:
                 state.put_at(State.launch_cursors, job_text(key), cursor)
         for id_ in self._policies:
             self._review.losses.add("scaling policies", "they belong to no group", id_)
-
-    def _drop_orphans(self) -> None:
-        """Remove what Nomad keeps until its next garbage collection, and we do not."""
-        state, notes = self.state, self._review.notes
-        for table in (State.job_summaries, State.scaling_events):
-            for key in getattr(state, table.name).keys() - state.jobs.keys():
-                state.remove(table, key)
-        for id_, deployment in list(state.deployments.items()):
-            job = state.job(deployment.job_key)
-            if job is None or job.create_index != deployment.job_create_index:
-                state.remove(State.deployments, id_)
-                notes.add("deployments", "left out: their job was purged", id_)
-        for id_, instance in list(state.services.items()):
-            if not _is_offered(state, instance):
-                state.remove(State.services, id_)
-                why = "left out: their allocation has ended, or its node is down"
-                notes.add("services", why, id_)
 
     def _finish_acls(self) -> None:
         state, roles = self.state, self.state.acl_roles
@@ -537,7 +551,16 @@ def _payload(compressed: bytes) -> str | None:
         raise RecordError("has a payload that cannot be unpacked") from None
 
 
-def _with_identity(scaling: Scaling, sent: dict[str, Any]) -> Scaling:
+def _drop_default_audiences(job: dict[str, Any]) -> None:
+    """Remove what Nomad 1.7 and later fill in for every task; it is nobody's loss."""
+    for group in dicts_in(job.get("TaskGroups")):
+        for task in dicts_in(group.get("Tasks")):
+            for identity in dicts_in([task.get("Identity")]):
+                if identity.get("Audience") == ["nomadproject.io"]:
+                    del identity["Audience"]
+
+
+def _with_policy_id(scaling: Scaling, sent: dict[str, Any]) -> Scaling:
     try:
         known = msgspec.convert({key: one for key, one in sent.items() if one}, Scaling)
     except msgspec.ValidationError:
@@ -551,23 +574,3 @@ def _with_identity(scaling: Scaling, sent: dict[str, Any]) -> Scaling:
         create_index=known.create_index,
         modify_index=known.modify_index,
     )
-
-
-def _summary(job: Job, known: JobSummary | None) -> JobSummary:
-    """Return a summary with every group: a job without one would keep its status for ever."""
-    summary = known or JobSummary(
-        job_id=job.id,
-        namespace=job.namespace,
-        create_index=job.create_index,
-        modify_index=job.modify_index,
-    )
-    groups = {group.name: GroupSummary() for group in job.task_groups}
-    return replace(summary, summary=groups | summary.summary)
-
-
-def _is_offered(state: State, instance: ServiceInstance) -> bool:
-    allocation = state.allocations.get(instance.alloc_id)
-    if allocation is None or allocation.is_client_terminal:
-        return False
-    node = state.node(allocation.node_key)
-    return node is not None and node.status is not NodeStatus.DOWN

@@ -18,18 +18,21 @@ from nodestate.model.settings import StateVersion
 from nodestate.model.versions import LATEST_VERSION
 from nodestate.storage.snapshots import (
     MAGIC,
+    OWN_FRAME_BYTES_MAX,
     READ_BYTES,
     SnapshotScanner,
+    collector_off,
     decode_frame,
     find_misfit,
 )
-from nodestate.takeover.archive import INDEX_MAX, Archive, Progress
+from nodestate.takeover.archive import Archive, Progress
 from nodestate.takeover.conversion import Conversion
 from nodestate.takeover.keystore import read_keyring, read_nomad_keys
 from nodestate.takeover.report import NODESTATE, NOMAD, Report, Review
 
 INDEX_MARGIN: Final = 1_000_000
 """How far above the snapshot the new log begins: the old cluster wrote on after saving it."""
+INDEX_MAX: Final = 1 << 62
 
 
 class Imported(msgspec.Struct, frozen=True):
@@ -46,12 +49,14 @@ def read_snapshot(
     keystore: Path | None = None,
     *,
     now_ns: int = 0,
+    opens_variables: bool = True,
     progress: Progress = lambda *_: None,
 ) -> Imported:
     """Read and check the whole file; `SnapshotError` says why it cannot be imported.
 
     `keystore` is Nomad's keystore or our file `keyring`, or a data directory that has it.
     With `now_ns`, agents obey a cluster from our own snapshot however old that is.
+    Without `opens_variables` they stay as the file has them, and count as no loss.
     """
     try:
         # Not blocking: opening a named pipe would wait for its writer.
@@ -59,29 +64,41 @@ def read_snapshot(
         if not stat.S_ISREG(os.fstat(descriptor).st_mode):
             os.close(descriptor)
             raise SnapshotError("it is not a regular file")
-        with os.fdopen(descriptor, "rb") as file:
+        with os.fdopen(descriptor, "rb") as file, collector_off():
             if file.read(len(MAGIC)) == MAGIC:
-                return _read_own(file, keystore, now_ns, progress)
-            return _read_nomads(file, keystore, progress)
+                return _read_own(
+                    file, keystore, now_ns, progress, opens_variables=opens_variables
+                )
+            return _read_nomads(
+                file, keystore, progress, opens_variables=opens_variables
+            )
     except OSError as error:
         raise SnapshotError(system_reason(error)) from error
 
 
-def _read_nomads(file: BinaryIO, keystore: Path | None, progress: Progress) -> Imported:
-    archive, review = Archive(file, progress), Review()
+def _read_nomads(
+    file: BinaryIO, keystore: Path | None, progress: Progress, *, opens_variables: bool
+) -> Imported:
+    review = Review()
     conversion = Conversion(read_nomad_keys(keystore) if keystore else None, review)
+    archive = Archive(file, progress)
     for kind, encoded in archive.records():
         conversion.add(kind, encoded)
-    state, index = conversion.state, archive.index + INDEX_MARGIN
-    conversion.finish(index)
-    state.put(State.settings, StateVersion(number=LATEST_VERSION, create_index=index))
+    state = conversion.state
+    index = _first_index(max(archive.index, conversion.highest_index))
+    conversion.finish(index, opens_variables=opens_variables)
     _begin_at(state, index, 0)
     report = review.report(state, NOMAD, archive.index)
     return Imported(state, index, tuple(conversion.root_keys), report)
 
 
 def _read_own(
-    file: BinaryIO, keystore: Path | None, now_ns: int, progress: Progress
+    file: BinaryIO,
+    keystore: Path | None,
+    now_ns: int,
+    progress: Progress,
+    *,
+    opens_variables: bool,
 ) -> Imported:
     keys = {} if keystore is None else read_keyring(keystore)
     scanner, loader = SnapshotScanner(), StateLoader()
@@ -89,13 +106,11 @@ def _read_own(
     file.seek(0)
     while content := file.read(READ_BYTES):
         for payload in scanner.feed(content):
-            for piece in decode_frame(payload):
+            for piece in decode_frame(payload, bytes_max=OWN_FRAME_BYTES_MAX):
                 loader.feed(piece)
         progress(file.tell(), byte_count)
     meta, state = scanner.finish(), loader.finish()
-    if not 0 < meta.index < INDEX_MAX:
-        raise SnapshotError(f"it has the index {meta.index}")
-    index = meta.index + INDEX_MARGIN
+    index = _first_index(meta.index)
     machine.apply(
         state,
         index,
@@ -104,7 +119,7 @@ def _read_own(
     _begin_at(state, index, now_ns // 1000)
     review = Review()
     for variable in state.variables.values():
-        if variable.key_id not in keys:
+        if opens_variables and variable.key_id not in keys:
             review.losses.add(
                 "variables",
                 f"they cannot be read without the key {variable.key_id}:"
@@ -114,6 +129,12 @@ def _read_own(
             review.lost_variables.add(variable.namespace)
     report = review.report(state, NODESTATE, meta.index)
     return Imported(state, index, tuple(keys.values()), report)
+
+
+def _first_index(snapshot_index: int) -> int:
+    if not 0 < snapshot_index < INDEX_MAX:
+        raise SnapshotError(f"it has the index {snapshot_index}")
+    return snapshot_index + INDEX_MARGIN
 
 
 def _begin_at(state: State, index: int, agent_index_offset: int) -> None:

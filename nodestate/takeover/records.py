@@ -50,16 +50,12 @@ class RecordError(Exception):
 
 def split(encoded: bytes) -> dict[str, msgspec.Raw]:
     """Return the fields of a record, each still encoded."""
-    if len(encoded) > VALUES_MAX and msgpack_map_length(encoded) > VALUES_MAX:
-        raise RecordError(f"has over {VALUES_MAX} values")
+    if len(encoded) > VALUES_MAX:
+        unpack(encoded)  # which counts the values
     try:
         return _PARTS.decode(encoded)
     except (msgspec.MsgspecError, ValueError, RecursionError):
         raise RecordError(_NOT_A_RECORD) from None
-
-
-def msgpack_map_length(encoded: bytes) -> int:
-    return int.from_bytes(encoded[1:5]) if encoded[0] == 0xDF else 0
 
 
 def unpack(encoded: bytes | msgspec.Raw) -> Fields:
@@ -112,7 +108,7 @@ def take(fields: Fields, key: str, kind: type[T], default: T) -> T:
         raise
 
 
-def as_json(value: Any, _: object = None, depth: int = 0) -> Any:
+def as_json(value: Any, depth: int = 0) -> Any:
     """Return a free-form value, such as a job, as JSON has it."""
     kind = type(value)
     if kind is bytes:
@@ -121,13 +117,16 @@ def as_json(value: Any, _: object = None, depth: int = 0) -> Any:
         raise RecordError("is nested too deeply")
     if kind is dict:
         return {
-            key.decode("utf-8", "replace"): as_json(one, None, depth + 1)
+            key.decode("utf-8", "replace"): as_json(one, depth + 1)
             for key, one in value.items()
         }
     if kind is list:
-        return [as_json(one, None, depth + 1) for one in value]
+        return [as_json(one, depth + 1) for one in value]
     if kind is float:
-        return _number(value, set())
+        # Go reads every number of JSON as a float, and writes a whole one without a point.
+        number = _number(value, set())
+        is_whole = number.is_integer() and abs(number) <= INTEGER_MAX
+        return int(number) if is_whole else number
     if value is None or kind in (int, bool):
         return value
     raise RecordError("is no JSON value")
@@ -179,7 +178,7 @@ _SCALARS: Final[dict[type[inspect.Type], _Convert]] = {
     inspect.BoolType: _boolean,
     inspect.IntType: _integer,
     inspect.FloatType: _number,
-    inspect.AnyType: as_json,
+    inspect.AnyType: lambda value, _: as_json(value),
     inspect.NoneType: lambda *_: None,
 }
 
@@ -220,6 +219,10 @@ def _record_converter(info: inspect.StructType) -> _Convert:
         field.encode_name.encode(): (field.name, _converter_for(field.type))
         for field in info.fields
     }
+    # Most values are zero, and leaving them to their default halves the time.
+    zeros = {
+        field.encode_name.encode() for field in info.fields if field.default in ("", 0)
+    }
 
     def convert_record(fields: Any, unknown: set[str]) -> Any:
         if type(fields) is not dict:
@@ -227,7 +230,7 @@ def _record_converter(info: inspect.StructType) -> _Convert:
         found, key = {}, b""
         try:
             for key, value in fields.items():
-                if value is None:
+                if not value and (value is None or key in zeros):
                     continue
                 if field := known.get(key):
                     found[field[0]] = field[1](value, unknown)

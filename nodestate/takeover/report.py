@@ -11,17 +11,23 @@ from nodestate.config.settings import ServerConfig
 from nodestate.errors import RequestError
 from nodestate.fsm.state import State
 from nodestate.fsm.tables import Table
-from nodestate.jobspec.agent_support import is_nomad_agent, why_unsupported
+from nodestate.jobspec.agent_support import (
+    REASON_LENGTH_MAX,
+    is_nomad_agent,
+    why_unsupported,
+)
+from nodestate.jobspec.rules import faults_of
 from nodestate.jobspec.task_blocks import templates_of
 from nodestate.model.allocation import Allocation
-from nodestate.model.job import Job, JobVersionKey, TaskGroup
+from nodestate.model.deployment import DEPLOYMENT_RUNNING
+from nodestate.model.job import Job, JobStatus, JobVersionKey, TaskGroup, version_key
 from nodestate.model.node import Record
 from nodestate.model.text import format_duration
 
 NAMES_MAX: Final = 1000
 """How many records one finding names."""
 FINDINGS_MAX: Final = 1000
-"""A file with more kinds of findings is not what it claims to be."""
+"""How many kinds of finding are told apart."""
 
 NOMAD: Final = "Nomad"
 NODESTATE: Final = "nodestate"
@@ -46,6 +52,10 @@ _COUNTED: Final[dict[str, Table[Any, Any]]] = {
     "ACL tokens": State.acl_tokens,
 }
 _READS_VARIABLES: Final = re.compile(r"\bnomadVar")
+_POSITION: Final = re.compile(r"\[[^]]*\]")
+_LIST_HEAD: Final = re.compile(r"\d+ errors? occurred:\s+\*")
+_VITAL_FIELDS: Final = (".Identities", ".Secrets")
+"""Fields of later Nomad for which a running task needs the servers."""
 
 
 class Finding(Record, frozen=True, kw_only=True):
@@ -115,6 +125,8 @@ class Review:
         self.risks: list[Risk] = []
         self.lost_variables: set[str] = set()
         """The namespaces with a variable that cannot be read after the import."""
+        self.dropped_fields: dict[JobVersionKey, list[str]] = {}
+        """The fields that a job version had in Nomad, as `Job.TaskGroups[0].Consul`."""
 
     def add_risk(self, allocation: Allocation, why: str) -> None:
         if not allocation.is_terminal:
@@ -132,6 +144,8 @@ class Review:
         """Look the finished state over, and return the whole report."""
         if source == NOMAD:
             self._review_policies(state)
+            self._review_jobs(state)
+        self._review_deadlines(state)
         self._review_allocations(state, source)
         if state.scheduler.pause_eval_broker:
             self.notes.add(
@@ -152,14 +166,43 @@ class Review:
             try:
                 parse_policy(policy.rules)
             except RequestError as error:
-                why = f"their tokens are refused until they are corrected: {error}"
+                why = f"their tokens are refused until they are corrected: {one_line(str(error))}"
                 self.losses.add("ACL policies", why, name)
+
+    def _review_jobs(self, state: State) -> None:
+        """Report invalid jobs, and dropped fields of versions that are current or still run."""
+        for job in state.jobs.values():
+            if job.status is not JobStatus.DEAD and (faults := faults_of(job)):
+                why = f"they could not be submitted here: {one_line(faults[0])}"
+                self.losses.add("jobs", why, "/".join(job.key))
+        live = (one for one in state.allocations.values() if not one.is_terminal)
+        in_use = {one.version_key for one in live}
+        in_use.update(map(version_key, state.jobs.values()))
+        for version, fields in sorted(self.dropped_fields.items()):
+            for field in fields if version in in_use else ():
+                self.losses.add(
+                    f"field {_POSITION.sub('', field)}",
+                    "it has no effect here",
+                    "/".join(version.job_key),
+                )
+
+    def _review_deadlines(self, state: State) -> None:
+        for _, node in state.draining_nodes():
+            self.notes.add(
+                "drains", "their deadlines run on while no server runs", node.name
+            )
+        for deployment in state.deployments.values():
+            if deployment.status == DEPLOYMENT_RUNNING:
+                self.notes.add(
+                    "running deployments",
+                    "they fail if their progress deadline passes while no server runs",
+                    "/".join(deployment.job_key),
+                )
 
     def _review_allocations(self, state: State, source: str) -> None:
         verdicts: dict[tuple[JobVersionKey, str], str] = {}
         for allocation in state.allocations.values():
-            node = state.node(allocation.node_key)
-            if allocation.is_terminal or node is None:
+            if allocation.is_terminal or allocation.node_key not in state.nodes:
                 continue
             key = allocation.version_key, allocation.task_group
             if key not in verdicts:
@@ -181,9 +224,20 @@ class Review:
                 f"{job.namespace}/{job.id}.{name}",
             )
         reasons = list(_unsupported(job, group)) if source == NOMAD else []
+        in_group = f"Job.TaskGroups[{job.task_groups.index(group)}]."
+        reasons += (
+            f"its {field.rpartition('.')[2]} are dropped"
+            for field in self.dropped_fields.get(version_key(job), ())
+            if field.startswith(in_group) and field.endswith(_VITAL_FIELDS)
+        )
         if job.namespace in self.lost_variables and _reads_variables(group):
             reasons.append("a template reads variables, which cannot be decrypted")
-        return "; ".join(reasons)
+        return "; ".join(dict.fromkeys(reasons))
+
+
+def one_line(fault: str) -> str:
+    """Return a validation error without the lists that Nomad nests it in."""
+    return " ".join(_LIST_HEAD.sub("", fault).split())[:REASON_LENGTH_MAX]
 
 
 def _unsupported(job: Job, group: TaskGroup) -> Iterator[str]:
@@ -198,7 +252,7 @@ def _unsupported(job: Job, group: TaskGroup) -> Iterator[str]:
 
 
 def _reads_variables(group: TaskGroup) -> bool:
-    """Say whether a template may read one; a template in a file is not seen here."""
+    """Say whether a template may read one; a template in a file cannot be looked at."""
     try:
         templates = [one for task in group.tasks for one in templates_of(task)]
     except msgspec.ValidationError:
@@ -224,4 +278,4 @@ def with_settings(report: Report, state: State, config: ServerConfig) -> Report:
             "region",
             f"the cluster's is {region!r}, but region is set to {config.region!r}",
         )
-    return msgspec.structs.replace(report, losses=(*report.losses, *losses.all()))
+    return msgspec.structs.replace(report, losses=(*losses.all(), *report.losses))

@@ -60,7 +60,8 @@ def check_target(config: ServerConfig) -> None:
         raise ConfigError(f"data_dir {directory}: {system_reason(error)}") from error
     if has_data:
         raise ConfigError(
-            f"data_dir {directory} is not empty, and an import only writes a new one"
+            f"data_dir {directory} is not empty, and an import only writes a new one:"
+            " all servers of the new cluster must start without data of their own"
         )
 
 
