@@ -8,6 +8,7 @@ from typing import Final
 from cluster.arguments import above_zero, count
 from cluster.bench import (
     comparisons,
+    importing,
     nomad,
     operations,
     page,
@@ -36,6 +37,7 @@ PARTS: Final = {
     "events": requests.measure_events,
     "agents": work.measure_agents,
     "page": page.measure_page,
+    "import": importing.measure_import,
 }
 ALL_PARTS: Final = (*PARTS, "scheduling")
 COMPARABLE: Final = ("loads", "scheduling")
