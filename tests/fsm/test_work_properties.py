@@ -212,7 +212,7 @@ def check_links(state, allocation):
 
 
 def expected_status(state, job):
-    if job.type is JobType.SYSTEM:
+    if job.type is JobType.SYSTEM or job.is_parent:
         return JobStatus.DEAD if job.stop else JobStatus.RUNNING
     allocations = state.allocations_of(job.key)
     evaluations = state.evaluations_of(job.key)

@@ -1,0 +1,131 @@
+"""An imported cluster answers as Nomad did, but for what `deviations.toml` lists."""
+
+import json
+import tomllib
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from nodestate.calls.keyring import KEYRING_FILE
+from tests.api.conftest import running_api
+from tests.compat import deviations
+from tests.compat.comparison import ANYTHING, Expected
+from tests.takeover.snapshots import BUSY, RECORDED, recorded
+
+SAVED_AT_NS = 1_798_223_760 * 10**9
+HOUR_NS = 3600 * 10**9
+UNSET = {
+    "Memory": {"MemoryMaxMB": 0},
+    "NodesEvaluated": {"ResourcesExhausted": None},
+    "AccessorID": {"Roles": None, "ExpirationTime": None, "ExpirationTTL": ""},
+    "Namespaces": {"NodePools": None, "Plugin": None},
+}
+"""By a record's own key, or the key that it stands under: the fields that we leave out."""
+
+
+def without_unset(value, under=""):
+    if isinstance(value, list):
+        return [without_unset(one) for one in value]
+    if not isinstance(value, dict):
+        return value
+    unset = [one for key in (under, *value) for one in UNSET.get(key, {}).items()]
+    return {
+        key: without_unset(one, key)
+        for key, one in value.items()
+        if (key, one) not in unset
+    }
+
+
+def job_in_any_status(value):
+    if "Job" not in value:
+        return value
+    return value | {"Job": value["Job"] | {"Status": ANYTHING, "Stable": ANYTHING}}
+
+
+@pytest.fixture
+def listed(monkeypatch):
+    for rule in (without_unset, job_in_any_status):
+        monkeypatch.setitem(
+            deviations.RULES,
+            rule.__name__,
+            lambda one, _, rule=rule: replace(one, json=one.json and rule(one.json)),
+        )
+    text = Path(__file__).with_name("deviations.toml").read_text()
+    return [
+        deviations._read(entry | {"file": file})
+        for entry in tomllib.loads(text)["deviation"]
+        for file in entry["file"].split()
+    ]
+
+
+def differences(expected, found, place):
+    if type(expected) is type(found) is dict:
+        for key in sorted(expected.keys() | found.keys()):
+            if key in expected and key in found:
+                yield from differences(expected[key], found[key], f"{place}.{key}")
+            else:
+                yield f"{place}.{key} is {'new' if key in found else 'missing'}"
+    elif type(expected) is type(found) is list and len(expected) == len(found):
+        for pair in zip(by_id(expected), by_id(found), strict=True):
+            yield from differences(*pair, f"{place}[]")
+    elif expected not in (found, ANYTHING):
+        yield f"{place} is {found!r}, expected {expected!r}"
+
+
+def by_id(items):
+    if not (items and isinstance(items[0], dict)):
+        return items
+    return sorted(items, key=lambda one: one.get("ID") or one.get("AccessorID", ""))
+
+
+def serve(api, imported):
+    api.replica._state, api.replica._index = imported.state, imported.index
+    api.clock._now_ns = SAVED_AT_NS
+    api.disk.replace_file(KEYRING_FILE, b"".join(k.line for k in imported.root_keys))
+    tokens = imported.state.acl_tokens
+    return {
+        tokens[id_].name: {"X-Nomad-Token": secret.reveal()}
+        for id_, secret in imported.state.acl_secrets.items()
+    }
+
+
+@pytest.mark.parametrize(("folder", "count"), [(RECORDED, 68), (BUSY, 48)])
+async def test_every_answer_is_nomads(listed, folder, count):
+    answers = json.loads((folder / "answers.json").read_text())
+    meant, wrong = deviations.DeviationList(folder.name, listed), []
+    async with running_api(acl_enabled=True) as api:
+        headers = serve(api, recorded(folder))["Bootstrap Token"]
+        for path, answer in answers.items():
+            expected = meant.apply(path, Expected(200, {}, answer), None)
+            ours = await api.get(path, headers)
+            assert ours.status == expected.status, path
+            if ours.status == 200:
+                wrong += differences(expected.json, ours.json, path)
+
+    assert len(answers) == count
+    wrong += meant.unused()
+    assert not wrong, "\n".join(wrong)
+
+
+async def test_tokens_keep_their_rights_until_they_expire():
+    async with running_api(acl_enabled=True) as api:
+        tokens = serve(api, recorded())
+
+        async def statuses(name):
+            paths = ("/v1/job/plain?namespace=shop", "/v1/job/web")
+            return [(await api.get(path, tokens[name])).status for path in paths]
+
+        assert await statuses("reader") == await statuses("by role") == [200, 403]
+        api.clock._now_ns += 20 * HOUR_NS
+        assert await statuses("reader") == [200, 403]
+        assert await statuses("by role") == [403, 403]
+
+
+async def test_bootstrap_stays_closed_with_nomads_reset_index():
+    async with running_api(acl_enabled=True) as api:
+        serve(api, recorded())
+
+        answer = await api.put("/v1/acl/bootstrap")
+
+    assert answer.text == "ACL bootstrap already done (reset index: 8)"

@@ -1,0 +1,284 @@
+"""From Nomad's records to a state that our state machine could have made."""
+
+import base64
+import json
+import struct
+
+import cramjam
+import pytest
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+from nodestate.errors import SnapshotError
+from nodestate.fsm.jobs import is_same_spec
+from nodestate.jobspec.canonical import canonicalize
+from nodestate.jobspec.submission import read_submission
+from nodestate.model.job import ChildrenSummary, GroupSummary, JobStatus
+from nodestate.model.node import NodeStatus
+from nodestate.planning.plan import dry_run
+from nodestate.planning.updates import as_stored
+from nodestate.takeover.keystore import read_nomad_keys
+from nodestate.takeover.reading import INDEX_MARGIN, read_snapshot
+from tests.fsm import invariants, test_work_properties as properties
+from tests.fsm.saving import load, pieces_of
+from tests.jobspec.reading import FILES, case
+from tests.steps import finish
+from tests.takeover.snapshots import (
+    ALLOCATION,
+    BUSY,
+    DEPLOYMENT,
+    EVALUATION,
+    INDEX,
+    JOB,
+    LAUNCH,
+    NAMESPACE,
+    NODE,
+    PASSWORD,
+    RECORDED,
+    SUMMARY,
+    TOKEN,
+    VARIABLE,
+    VERSION,
+    Edited,
+    found,
+    recorded,
+)
+
+WEB = "default", "web"
+CHILD = "param/dispatch-1798223684-45eed597"
+
+
+def check(state):
+    """Hold a state to what the tests of the state machine ask after every entry."""
+    properties.check_state(state)
+    properties.check_numbers(state, are_lost_counted=False)
+    invariants._check_tables(state)
+    for node in state.nodes.values():
+        invariants._check_node(node, node, 0)
+    assert pieces_of(load(pieces_of(state))) == pieces_of(state)
+
+
+@pytest.mark.parametrize("folder", [RECORDED, BUSY])
+def test_state_keeps_the_invariants_and_needs_no_change(folder):
+    imported = recorded(folder)
+    state = imported.state
+
+    check(state)
+    now_ns = max(one.modify_time for one in state.evaluations.values())
+    for job in (one for one in state.jobs.values() if not one.is_parent):
+        plan = finish(dry_run(state, job, imported.index, now_ns))
+        assert (plan.stops, plan.placed, plan.updated_ids) == ((), (), ()), job.id
+
+
+def test_log_begins_far_above_every_index_of_nomads(edited):
+    imported = recorded()
+    assert imported.index == 382 + INDEX_MARGIN
+    assert set(imported.state.indexes.values()) == {imported.index}
+
+    edited.first(INDEX)["Value"] = 7_000_000
+    assert edited.imported().index == 7_000_000 + INDEX_MARGIN
+
+
+def test_order_of_records_does_not_matter(edited):
+    edited.drop(VARIABLE)  # each import has a key of its own
+    before = pieces_of(edited.imported().state)
+
+    edited.records.reverse()
+
+    assert pieces_of(edited.imported().state) == before
+
+
+def test_unchanged_job_files_make_no_new_version():
+    state, is_same = recorded(BUSY).state, {}
+    for path in FILES.glob("[01]*.json"):
+        sent = case(path.stem)[1]["Answer"]
+        if known := isinstance(sent, dict) and state.job(("default", sent["ID"])):
+            canonicalize(sent)
+            job = as_stored(state, read_submission(sent).job)
+            is_same[job.id] = is_same_spec(known, job)
+
+    # Nomad added a sidecar task to the one, and had other variables for the other.
+    assert {id_ for id_ in is_same if not is_same[id_]} == {"connect", "precedence"}
+    assert len(is_same) == 17
+
+
+def test_live_tasks_keep_the_tokens_that_nomad_signed():
+    state = recorded().state
+
+    live = {id_ for id_, one in state.allocations.items() if not one.is_client_terminal}
+    assert state.nomad_task_tokens.keys() == live
+    assert state.nomad_task_tokens[min(live)]["t"].reveal().startswith("eyJ")
+
+
+def test_version_that_only_an_allocation_has_is_kept(edited):
+    edited.drop(VERSION, ID="web")
+
+    state = edited.imported().state
+
+    check(state)
+    assert [one.version for one in state.versions_of(WEB)] == [2, 0]
+
+
+def test_allocations_outlive_their_purged_job(edited):
+    edited.drop(JOB, ID="web")
+
+    imported = edited.imported()
+
+    check(imported.state)
+    assert len(imported.state.allocations_of(WEB)) == 4
+    assert WEB not in imported.state.scaling_events
+    assert len(found(imported.report.notes)["deployments"]) == 3
+
+
+def test_summaries_and_statuses_that_drifted_are_counted_again(edited):
+    edited.first(SUMMARY, JobID="web")["Summary"]["g"] |= {
+        "Running": 9, "Starting": -1, "Queued": -2, "Complete": 0, "Failed": 7,
+    }  # fmt: skip
+    edited.first(SUMMARY, JobID="cron")["Children"] = {"Running": 3, "Dead": 40}
+    edited.drop(SUMMARY, JobID="sys")
+    edited.first(JOB, ID="once")["Status"] = "running"
+
+    state = edited.imported().state
+
+    check(state)
+    summaries = state.job_summaries
+    assert summaries[WEB].summary["g"] == GroupSummary(running=3, complete=1, failed=7)
+    assert summaries["default", "cron"].children == ChildrenSummary(running=1, dead=40)
+    assert state.jobs["default", "once"].status is JobStatus.DEAD
+
+
+def test_deployment_that_nomad_has_yet_to_cancel_is_cancelled(edited):
+    for version in (1, 2):
+        edited.first(DEPLOYMENT, JobID="web", JobVersion=version)["Status"] = "running"
+
+    state = edited.imported().state
+
+    statuses = {one.job_version: one.status for one in state.deployments_of(WEB)}
+    assert statuses == {0: "successful", 1: "cancelled", 2: "running"}
+
+
+def test_disconnect_that_nomad_has_yet_to_evaluate_is_completed(tmp_path):
+    edited = Edited(tmp_path, BUSY)
+    edited.first(ALLOCATION, JobID="away")["ClientStatus"] = "running"
+    edited.drop(EVALUATION, JobID="away", Status="pending")
+    edited.first(NODE, Name="client2")["Status"] = "disconnected"
+
+    state = edited.imported().state
+
+    check(state)
+    (allocation,) = state.allocations_of(("default", "away"))
+    assert allocation.is_unknown
+    assert state.evaluations[allocation.followup_eval_id].is_delayed
+    statuses = {one.name: one.status for one in state.nodes.values()}
+    assert statuses["client2"] is NodeStatus.DOWN
+    assert statuses["client3"] is NodeStatus.DISCONNECTED
+
+
+def test_service_of_an_ended_allocation_is_left_out(edited):
+    edited.first(ALLOCATION, JobID="plain")["ClientStatus"] = "failed"
+
+    imported = edited.imported()
+
+    assert not imported.state.services
+    assert "services" in found(imported.report.notes)
+
+
+def test_periodic_job_goes_on_from_its_last_launch(edited):
+    # In a zone ahead of UTC, these 15 bytes of a time are also a text.
+    seconds = 0x0E_E3_80_80_41
+    edited.first(LAUNCH)["Launch"] = struct.pack(">bqIh", 1, seconds, 0, 60).decode()
+
+    (cursor,) = edited.imported().state.launch_cursors.values()
+
+    assert (cursor.job_id, cursor.after_s) == ("cron", seconds - 62_135_596_800)
+
+
+def test_compressed_payload_is_unpacked(edited):
+    payload = b"abc" * 5000
+    for job in edited.copies_of(CHILD):
+        job["Payload"] = bytes(cramjam.snappy.compress_raw(payload))
+
+    job = edited.imported().state.jobs["default", CHILD]
+
+    assert base64.b64decode(job.payload) == payload
+
+
+def test_text_that_is_no_utf8_is_kept_with_a_replacement(edited):
+    edited.first(NODE)["Meta"]["rack"] = b"r\xff"
+
+    (node,) = load(pieces_of(edited.imported().state)).nodes.values()
+
+    assert node.meta["rack"] == "r\N{REPLACEMENT CHARACTER}"
+
+
+def test_empty_cluster_has_the_default_namespace(edited):
+    edited.records = []
+
+    assert list(edited.imported().state.namespaces) == ["default"]
+
+
+def test_nomads_own_garbage_collection_is_no_evaluation(edited):
+    edited.records.append((EVALUATION, {"ID": "gc", "Type": "_core"}))
+
+    assert "gc" not in edited.imported().state.evaluations
+
+
+def test_later_nomad_brings_its_job_files_and_keys(edited):
+    ((key_id, key),) = read_nomad_keys(RECORDED).items()
+    wrapping, nonce = bytes(range(32)), bytes(12)
+    wrapped = {
+        "KeyEncryptionKey": wrapping,
+        "WrappedDataEncryptionKey": {
+            "Ciphertext": nonce + AESGCM(wrapping).encrypt(nonce, key, None)
+        },
+    }
+    source = {"Namespace": "default", "JobID": "web", "Version": 1, "Source": "job {}"}
+    edited.records += [(30, {"KeyID": key_id, "WrappedKeys": [wrapped]}), (29, source)]
+    for task in edited.tasks_of("web"):
+        task["Identity"] = {"Name": "default", "Audience": ["nomadproject.io"]}
+
+    imported = read_snapshot(edited.write())
+
+    (variable,) = imported.state.variables.values()
+    assert imported.root_keys[0].decrypt(variable) == {"password": PASSWORD}
+    ((version, kept),) = imported.state.job_sources.items()
+    assert (version.version, kept.source.reveal()) == (1, "job {}")
+    assert imported.report.is_safe
+    assert "a later Nomad" in found(imported.report.notes)
+
+
+def deep(depth):
+    return json.loads("[" * depth + "]" * depth)
+
+
+@pytest.mark.parametrize(
+    ("kind", "change", "text"),
+    [
+        (TOKEN, {"CreateIndex": "hunter2"}, r"12 \(ACL token\).*CreateIndex is not a whole"),
+        (TOKEN, {"SecretID": ["hunter2"]}, "SecretID is not a text"),
+        (TOKEN, {"SecretID": ""}, "has no secret of its own"),
+        (TOKEN, {"CreateTime": "hunter2"}, "CreateTime is not a time"),
+        (NODE, {"Status": "hunter2"}, "Status is none of initializing, ready"),
+        (NODE, {"ID": "hunter2"}, "has a node id that is no UUID"),
+        (NODE, {"NodeResources": {"Cpu": "hunter2"}}, "NodeResources.Cpu is not a record"),
+        (NODE, {"CreateIndex": 1 << 63}, "CreateIndex is not a whole number of 64 bits"),
+        (JOB, {"Priority": "hunter2"}, "a field of the wrong type"),
+        (JOB, {"Type": "hunter2"}, "a job of an unknown type"),
+        (JOB, {"Version": "hunter2"}, "no valid id, version or status"),
+        (JOB, {"TaskGroups": ["hunter2"]}, "a field of the wrong type"),
+        (JOB, {"Meta": deep(200)}, "is nested too deeply"),
+        (JOB, {"Payload": "hunter2"}, "a payload that cannot be unpacked"),
+        (JOB, {"Payload": b"\xff\xff\xff\xff\x0f"}, "a payload of over 16384 bytes"),
+        (ALLOCATION, {"Job": "hunter2"}, "no valid id, version or status"),
+        (NAMESPACE, {"Name": "shop"}, "is there twice"),
+    ],
+)  # fmt: skip
+def test_record_that_does_not_decode_is_named_but_not_quoted(
+    edited, kind, change, text
+):
+    edited.first(kind).update(change)
+
+    with pytest.raises(SnapshotError, match=text) as raised:
+        edited.imported()
+
+    assert "hunter2" not in str(raised.value)
+    assert raised.value.__cause__ is None

@@ -1,0 +1,194 @@
+"""What an import says it would lose, and which allocations it says are at risk."""
+
+import pytest
+
+from nodestate.config.settings import ServerConfig
+from nodestate.takeover.reading import read_snapshot
+from nodestate.takeover.report import NAMES_MAX, Findings, with_settings
+from tests.takeover.snapshots import (
+    ALLOCATION,
+    BUSY,
+    JOB,
+    NODE,
+    POLICY,
+    SCHEDULER,
+    SNAPSHOT,
+    VARIABLE,
+    VERSION,
+    found,
+    recorded,
+)
+
+
+def at_risk(report):
+    return [(one.name, one.why) for one in report.risks]
+
+
+def test_nothing_of_the_plain_cluster_is_lost():
+    report = recorded().report
+
+    assert report.is_safe
+    assert (report.counts["allocations"], report.counts["variables"]) == (11, 1)
+
+
+def test_what_has_no_table_here_is_named():
+    report = recorded(BUSY).report
+
+    volumes, lost = "field Job.TaskGroups.Volumes", found(report.losses)
+    assert len(lost.pop("ACL binding rules")) == len(lost.pop("CSI plugins")) == 1
+    assert lost == {
+        "ACL auth methods": ("sso",),
+        "jobs": ("default/volumes",),
+        f"{volumes}.AccessMode": ("default/volumes",),
+        f"{volumes}.AttachmentMode": ("default/volumes",),
+        f"{volumes}.MountOptions": ("default/volumes",),
+    }
+    assert not report.risks
+
+
+def test_deadlines_that_run_on_are_noted(edited):
+    edited.first(SCHEDULER)["PauseEvalBroker"] = True
+    for job in edited.copies_of("web"):
+        job["TaskGroups"][0]["StopAfterClientDisconnect"] = 90 * 10**9
+
+    notes = found(edited.imported().report.notes)
+    busy = found(recorded(BUSY).report.notes)
+
+    assert notes["groups"] == ("default/web.g",)
+    assert "scheduler" in notes
+    assert busy["drains"] == ("client4",)
+    assert "default/canary" in busy["running deployments"]
+
+
+def test_unknown_types_of_record_are_counted(edited):
+    edited.records += [(77, {"A": 1}), (77, [2]), (200, "x")]
+
+    losses = edited.imported().report.losses
+
+    assert [(one.what, one.count) for one in losses] == [
+        ("records of type 77", 2),
+        ("records of type 200", 1),
+    ]
+
+
+def test_unknown_fields_are_named_where_they_are_set(edited):
+    edited.first(NODE)["NodeResources"] |= {"Qubits": 5, "Unset": 0}
+    for task in edited.tasks_of("sys"):
+        task["Actions"] = [{"Name": "flush"}]
+    edited.first(VERSION, ID="web", Version=1)["Forgotten"] = "by now"
+
+    report = edited.imported().report
+
+    assert found(report.losses) == {
+        "field NodeResources.Qubits": (),
+        "field Job.TaskGroups.Tasks.Actions": ("default/sys",),
+    }
+    assert not report.risks
+
+
+@pytest.mark.parametrize(
+    ("field", "value", "why"),
+    [
+        ("Vault", {"Policies": ["p"]}, "Vault not enabled"),
+        ("Services", [{"Name": "s", "Connect": {"Native": True}}], "Connect"),
+        ("CSIPluginConfig", {"ID": "p"}, "CSI plugin"),
+        ("Resources", {"Devices": [{"Name": "gpu"}]}, "devices"),
+        ("Identities", [{"Name": "aws"}], "Identities"),
+    ],
+)
+def test_live_allocations_of_an_unsupported_group_are_at_risk(
+    edited, field, value, why
+):
+    for task in (*edited.tasks_of("web"), *edited.tasks_of("once")):
+        task[field] = value
+
+    report = edited.imported().report
+
+    assert [one.name for one in report.risks] == ["web.g[0]", "web.g[1]", "web.g[2]"]
+    assert why in report.risks[0].why
+    assert not report.is_safe
+
+
+def test_job_that_would_be_invalid_here_is_named(edited):
+    edited.first(JOB, ID="sys")["Priority"] = 150
+
+    (loss,) = edited.imported().report.losses
+
+    assert loss.names == ("default/sys",)
+    assert "priority must be between" in loss.why
+
+
+def test_timetable_that_cannot_be_read_is_disabled_in_every_version(edited):
+    for job in edited.copies_of("cron"):
+        job["Periodic"]["Specs"] = ["0 3"]
+
+    imported = edited.imported()
+
+    (loss,) = imported.report.losses
+    assert loss.why == 'disabled: Invalid cron spec "0 3": missing field(s)'
+    assert not imported.state.launch_cursors
+    assert not any(one.launches for one in imported.state.job_versions.values())
+
+
+def test_allocation_without_its_job_is_left_out_and_at_risk(edited):
+    edited.first(ALLOCATION, JobID="sys")["Job"] = None
+
+    report = edited.imported().report
+
+    assert at_risk(report) == [("sys.g[0]", "it is left out, so its agent kills it")]
+    assert report.counts["allocations"] == 10
+
+
+@pytest.mark.parametrize(
+    ("keystore", "why"), [(None, "-keystore"), (BUSY, "another cluster's")]
+)
+def test_variables_without_their_key_endanger_the_templates(keystore, why):
+    imported = read_snapshot(SNAPSHOT, keystore)
+
+    (loss,) = imported.report.losses
+    assert loss.names == ("default/nomad/jobs/usesvar",)
+    assert why in loss.why
+    assert [one.name for one in imported.report.risks] == ["usesvar.g[0]"]
+    assert (imported.state.variables, imported.root_keys) == ({}, ())
+
+
+def test_damaged_variable_is_a_loss(edited):
+    edited.first(VARIABLE)["Data"] += "x"
+
+    (loss,) = edited.imported().report.losses
+
+    assert "does not open them" in loss.why
+
+
+def test_policy_that_does_not_parse_here_is_a_loss(edited):
+    edited.first(POLICY)["Rules"] = 'nmaespace "shop" { policy = "deny" }'
+
+    assert found(edited.imported().report.losses) == {"ACL policies": ("readers",)}
+
+
+@pytest.mark.parametrize(
+    ("settings", "lost"),
+    [
+        ({}, []),
+        ({"acl_enabled": False}, ["access control"]),
+        ({"rpc": ""}, ["nodes"]),
+        ({"region": "eu"}, ["region"]),
+    ],
+)
+def test_settings_that_do_not_fit_the_cluster_are_losses(settings, lost):
+    imported = recorded()
+    config = ServerConfig(**{"acl_enabled": True, "rpc": "127.0.0.1:0"} | settings)
+
+    report = with_settings(imported.report, imported.state, config)
+
+    assert list(found(report.losses)) == lost
+
+
+def test_a_finding_counts_all_records_and_names_the_first():
+    findings = Findings()
+    for name in ("0", *map(str, range(NAMES_MAX + 5))):
+        findings.add("jobs", "why", name)
+
+    (finding,) = findings.all()
+
+    assert (finding.count, len(finding.names)) == (NAMES_MAX + 5, NAMES_MAX)
