@@ -112,6 +112,7 @@ def test_the_first_hour(tmp_path):
         stack.callback(stack.enter_context(agent).terminate)
         wait_for(lambda: [one.status for one in client.nodes.list()] == ["ready"] * 2)
         reader.play("nodestate node drain")
+        assert '"new disks"' in reader.play("nodestate node history")
         wait_for(lambda: _running_on(client) == ["two", "two"])
 
         killed = reader.play("nodestate local kill leader").split()[1].rstrip(",")

@@ -9,7 +9,8 @@ import contextlib
 import hashlib
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Any, Final, TypeVar
+from contextlib import suppress
+from typing import Any, Final, Literal, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -81,8 +82,10 @@ from nodestate.errors import (
 )
 from nodestate.fsm.restores import StagedRestore
 from nodestate.model.command import (
+    ANONYMOUS,
     AbandonRestore,
     AddRestorePiece,
+    AskOfMember,
     BeginRestore,
     FinishRestore,
     Restoring,
@@ -183,6 +186,7 @@ async def remove_peer(call: HttpCall) -> Reply:
     await call.prepare_write()
     member = await _find_member(call, *named)
     admin, server_id = call.services.admin, member.server_id
+    await _tell_history(call, server_id, "remove")
     await _administer(
         call, lambda seconds: admin.remove_server(server_id, deadline_s=seconds)
     )
@@ -194,6 +198,7 @@ async def add_peer(call: HttpCall) -> Reply:
     server = _server_sent(call.query)
     await call.prepare_write()
     admin = call.services.admin
+    await _tell_history(call, server.server_id, "add")
     index = await _administer(
         call, lambda seconds: admin.add_server(server, deadline_s=seconds)
     )
@@ -212,6 +217,7 @@ async def transfer_leadership(call: HttpCall) -> Reply:
     if member is not None and member.is_leader:
         server_id = member.server_id
     else:
+        await _tell_history(call, wanted or "any", "lead")
         server_id = await _administer(
             call, lambda seconds: admin.transfer_leadership(wanted, deadline_s=seconds)
         )
@@ -277,6 +283,25 @@ def _server_sent(query: Query) -> ServerAddress:
 
 def _invalid(name: str, text: str, rule: str) -> RequestError:
     return RequestError(f'{name} "{text[:WORD_SHOWN_MAX]}": {rule}')
+
+
+async def _tell_history(
+    call: HttpCall, server_id: str, asked: Literal["add", "remove", "lead"]
+) -> None:
+    """Put who asks, and why, into the log; the change goes on even if that fails."""
+    services = call.services
+    is_known = services.view.state().version >= AskOfMember.since
+    if is_known and (call.reason or call.asked_by() != ANONYMOUS):
+        command = AskOfMember(
+            at_ns=services.clock.now_ns(),
+            asked_by=call.asked_by(),
+            note=call.reason,
+            server_id=server_id,
+            asked=asked,
+        )
+        with suppress(NodestateError):
+            await services.proposer.propose(command, deadline_s=call.remaining_s() / 4)
+        call.permit_again()
 
 
 async def _administer(call: HttpCall, change: Callable[[float], Awaitable[T]]) -> T:
@@ -781,7 +806,7 @@ async def collect_garbage(call: HttpCall) -> Reply:
 
 async def _try_collect(call: HttpCall) -> NoLeaderError | OutcomeUnknownError | None:
     """Ask the leader to collect; return the error, or `None` on success."""
-    question = CollectNow(asked_by=call.asked_by())
+    question = CollectNow(asked_by=call.asked_by(), reason=call.reason)
     try:
         answer = await ask_leader(
             call.services, question, deadline_s=call.remaining_s()

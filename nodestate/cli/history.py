@@ -292,6 +292,8 @@ async def _follow(
             entries, is_failing = [], True
             await asyncio.sleep(RETRY_S)
             continue
+        for warning in _gap_warnings(pages[0].value, index):
+            session.console.error(warning)
         entries = [entry for page in pages for entry in page.value.entries]
         index, is_failing = max(index, pages[0].index), False
         if not entries:  # a busy cluster changes much that is not wanted
@@ -302,12 +304,17 @@ def _notes(page: HistoryPage, *, has_more: bool) -> Iterator[str]:
     """Yield what the reader must know before concluding that nothing else happened."""
     if page.problem:
         yield f"Warning: {page.problem}"
-    for gap in page.gaps:
-        yield f"Warning: this server lacks entries {gap.first_index} to {gap.last_index}"
+    yield from _gap_warnings(page)
     if has_more:
         yield "There are older entries: -n 0 shows all"
     elif page.begins.index:
         yield f"This server's history begins at {point_in_time(page.begins.time.ns)}"
+
+
+def _gap_warnings(page: HistoryPage, after_index: int = 0) -> Iterator[str]:
+    for gap in page.gaps:
+        if gap.last_index > after_index:
+            yield f"Warning: this server lacks entries {gap.first_index} to {gap.last_index}"
 
 
 # Text

@@ -134,7 +134,7 @@ async def _list_nodes(session: Session, client: Client) -> int:
     else:
         console.output(columns(await _rows(session, client, stubs)))
     if listed.next_token:
-        console.output(_next_page(session, listed.next_token))
+        console.output(_next_page(session, listed))
     return 0
 
 
@@ -165,14 +165,15 @@ async def _rows(
     return rows
 
 
-def _next_page(session: Session, token: str) -> str:
+def _next_page(session: Session, listed: Read[list[NodeStub]]) -> str:
     args = session.args
     words = ["nodestate node status"]
     words += [
         f"-{name}" for name in ("verbose", "allocs", "os", "quiet") if vars(args)[name]
     ]
     words += [f"-filter {shell_quoted(args.filter)}"] if args.filter else []
-    words += [f"-per-page {args.per_page}", f"-page-token {token}"]
+    words += [] if listed.at_index is None else [f"-at-index {listed.at_index}"]
+    words += [f"-per-page {args.per_page}", f"-page-token {listed.next_token}"]
     return "\nResults have been paginated. To get the next page run:\n\n" + " ".join(
         words
     )

@@ -12,7 +12,7 @@ from nodestate.fsm.disconnects import decide_register_again
 from nodestate.fsm.namespaces import all_namespaces
 from nodestate.fsm.rules import decides, evolves
 from nodestate.fsm.state import State
-from nodestate.model.command import Command, RaiseVersion, UpdateSetting
+from nodestate.model.command import AskOfMember, Command, RaiseVersion, UpdateSetting
 from nodestate.model.event import (
     Event,
     NamespaceUpserted,
@@ -38,6 +38,12 @@ def refuse_unknown(state: State, command: Command) -> Refused | None:
         state.version >= LATEST_VERSION or state.version >= command.version_needed
     )
     return None if is_known else _NOT_YET
+
+
+@decides(AskOfMember)
+def decide_ask_of_member(state: State, command: AskOfMember, index: int) -> list[Event]:
+    del state, command, index
+    return []
 
 
 @decides(RaiseVersion)

@@ -19,8 +19,8 @@ from nodestate.fsm.state import State
 from nodestate.fsm.tables import Change
 from nodestate.history.chunks import Batch, Entry, Indexed, Span
 from nodestate.history.file import Bounds, HistoryFile, cost_of
-from nodestate.history.kinds import RESTORE
-from nodestate.model.command import SERVER, Command, FinishRestore
+from nodestate.history.kinds import MEMBERS, RESTORE
+from nodestate.model.command import SERVER, AskOfMember, Command, FinishRestore
 from nodestate.model.text import NANOSECONDS
 from nodestate.ports import Metrics
 from nodestate.watch import WatchKey
@@ -147,6 +147,9 @@ class History:
         """Take the changes since the last call for those of this entry, of so many bytes."""
         if type(command) is FinishRestore:
             self._changes.append(Change(RESTORE, command.restore_id, None, {}))
+        elif type(command) is AskOfMember:
+            asked = {"Asked": command.asked}
+            self._changes.append(Change(MEMBERS, command.server_id, {}, asked))
         self._byte_count += byte_count
         operation = command.__struct_config__.tag
         self._add(

@@ -58,7 +58,7 @@ _NOT_YET: Final = CollectedAnswer(is_whole=False)
 class _ForcedCollection:
     """A caller that waits for the next forced collection."""
 
-    asked_by: str
+    question: CollectNow
     answer: CollectedAnswer | NotAnswered = _NOT_YET
     is_answered: asyncio.Event = field(default_factory=asyncio.Event)
 
@@ -105,7 +105,7 @@ class GarbageCollector(LeaderService):
         if self._demands:
             await self._serve()
         else:
-            await self._make_pass(_ages(self._term), SERVER)
+            await self._make_pass(_ages(self._term), CollectNow(SERVER))
             self._due_s = clock.monotonic_s() + self._term.config.gc_interval_s
         return max(0.0, self._due_s - clock.monotonic_s())
 
@@ -121,7 +121,7 @@ class GarbageCollector(LeaderService):
         """Force a collection, and wait up to `ANSWER_S_MAX` for its end."""
         if len(self._demands) >= DEMANDS_MAX:
             return NotAnswered(TOO_MANY, may_apply=False)
-        demand = _ForcedCollection(question.asked_by)
+        demand = _ForcedCollection(question)
         self._demands.append(demand)
         self.wake()
         clock = self._term.clock
@@ -137,20 +137,20 @@ class GarbageCollector(LeaderService):
         demands, self._demands = self._demands, []
         answer: CollectedAnswer | NotAnswered = NotAnswered(TERM_OVER, may_apply=True)
         try:
-            answer = await self._make_pass(ANY_AGE, demands[0].asked_by)
+            answer = await self._make_pass(ANY_AGE, demands[0].question)
         finally:
             for demand in demands:
                 demand.settle(answer)
 
     async def _make_pass(
-        self, ages: Ages, asked_by: str
+        self, ages: Ages, asked: CollectNow
     ) -> CollectedAnswer | NotAnswered:
         """Remove a batch after the other; what fails is left for the next pass."""
         self._metrics.passes.add()
         counts = dict.fromkeys(KINDS, 0)
         answer: CollectedAnswer | NotAnswered = CollectedAnswer(is_whole=True)
         try:
-            while await self._remove_batch(ages, asked_by, counts):
+            while await self._remove_batch(ages, asked, counts):
                 pass
         except NoLeaderError as error:
             answer = NotAnswered(str(error), may_apply=False)
@@ -159,11 +159,11 @@ class GarbageCollector(LeaderService):
         if isinstance(answer, NotAnswered):
             self._logger.warning("garbage collection cut short", error=answer.reason)
         if any(counts.values()):
-            self._logger.info("garbage collected", asked_by=asked_by, **counts)
+            self._logger.info("garbage collected", asked_by=asked.asked_by, **counts)
         return answer
 
     async def _remove_batch(
-        self, ages: Ages, asked_by: str, counts: dict[str, int]
+        self, ages: Ages, asked: CollectNow, counts: dict[str, int]
     ) -> bool:
         """Remove one batch; say whether to try another."""
         clock = self._term.clock
@@ -174,7 +174,8 @@ class GarbageCollector(LeaderService):
         )
         if command is None:
             return False
-        outcome = await self._term.propose(replace(command, asked_by=asked_by))
+        command = replace(command, asked_by=asked.asked_by, note=asked.reason)
+        outcome = await self._term.propose(command)
         if isinstance(outcome, Refused):
             self._logger.error("garbage collection refused", reason=outcome.reason)
             return False

@@ -4,7 +4,7 @@ Append new commands, with `since`; never reuse a tag; mark each new field with `
 (see `versions`). A command carries every value that could differ between servers.
 """
 
-from typing import Annotated, ClassVar
+from typing import Annotated, ClassVar, Literal
 
 import msgspec
 from typing_extensions import override
@@ -29,6 +29,7 @@ from nodestate.model.settings import ChosenSetting
 from nodestate.model.variable import Variable, VariableKey
 from nodestate.model.versions import (
     DEPLOYMENTS_VERSION,
+    HISTORY_VERSION,
     HOLDS_VERSION,
     JOB_KINDS_VERSION,
     LATEST_VERSION,
@@ -719,6 +720,18 @@ class RaiseVersion(_Command, frozen=True, kw_only=True, tag="version.raise"):
     version: Annotated[int, msgspec.Meta(ge=1, le=LATEST_VERSION)]
 
 
+class AskOfMember(_Command, frozen=True, kw_only=True, tag="member.ask"):
+    """Tell the history who asks for a change of the members or the leader; changes nothing.
+
+    The entries that make such a change are Raft's own, and have no place for who and why.
+    """
+
+    since: ClassVar[int] = HISTORY_VERSION
+
+    server_id: str
+    asked: Literal["add", "remove", "lead"]
+
+
 class UpdateSetting(_Command, frozen=True, kw_only=True, tag="setting.update"):
     """Write a setting, whole and valid; its indexes are set when it is applied.
 
@@ -772,6 +785,7 @@ Command = (
     | UpsertNodePools
     | DeleteNodePools
     | RaiseVersion
+    | AskOfMember
     | UpdateSetting
     | ScaleJob
     | RevertJob

@@ -230,6 +230,7 @@ class CollectNow(msgspec.Struct, frozen=True, gc=False, tag="collect_now"):
     """Run garbage collection now, regardless of age."""
 
     asked_by: str
+    reason: str = ""
 
 
 class ReadResetFile(msgspec.Struct, frozen=True, gc=False, tag="read_reset_file"):

@@ -56,6 +56,8 @@ COMPRESSED_ENTRIES_VERSION: Final = 5
 """Large plans and reports are compressed in the log."""
 HOLDS_VERSION: Final = 5
 """Adds holds on nodes, and `cas` to the writes of a node."""
+HISTORY_VERSION: Final = 5
+"""Adds the reason of any write, and who asks for a change of the members."""
 LATEST_VERSION: Final = 5
 """The newest version of the state that this code knows."""
 

@@ -24,6 +24,7 @@ from nodestate.fsm.digests import Digester
 from nodestate.fsm.state import State
 from nodestate.history import copying
 from nodestate.history.recorder import HISTORY_KEY, History
+from nodestate.model.command import AskOfMember
 from nodestate.model.event import Event
 from nodestate.model.outcome import Origin, Request
 from nodestate.ports import (
@@ -493,6 +494,8 @@ class Replica:
                 callback(index, applied.events)
         elif self._history is not None:
             self._history.pass_over()
+            if type(command) is AskOfMember and not applied.is_repeat:
+                self._history.record(index, command, attribution_of(state, command))
         if envelope.origin.server_id == self._server_id:
             self.proposals.resolve(envelope.origin, Resolved(index, applied.outcome))
 

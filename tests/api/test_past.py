@@ -189,6 +189,25 @@ async def test_the_past_ends_at_a_restore(api):
     )
 
 
+async def test_the_past_ends_at_a_gap_and_the_history_names_it(api):
+    await add_node(api)
+    indexes = []
+    for body in (CLOSE, OPEN, CLOSE):
+        await write_down(api)
+        indexes.append((await set_node(api, body)).index)
+    closed, opened, _ = indexes
+    del api.replica.history.spans[-1]
+    assert f"index {opened}" in (await api.get(f"/v1/nodes?at_index={closed}")).text
+    assert (await api.get(f"/v1/nodes?at_index={opened}")).index == opened
+    page = (await api.get("/v1/history")).json
+    assert page["Gaps"] == [{"FirstIndex": opened, "LastIndex": opened}]
+    assert [one["Changes"][0]["Fields"] is None for one in page["Entries"]] == [
+        False,
+        True,
+        False,
+    ]
+
+
 async def test_writes_and_a_restore_during_a_read_are_not_in_it(api):
     await api.register(Name="restored")
     content = snapshot_of(api.replica.state())

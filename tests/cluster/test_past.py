@@ -78,6 +78,7 @@ async def play(cluster, tokens):
     )
     await until_node(lambda node: "Holds" not in node)
     await run("ci", "node eligibility -enable web1", "updated", on=follower)
+    await run("alice", "operator raft transfer", "tired", on=other, may_fail=True)
 
 
 async def test_all_servers_tell_the_story_and_answer_as_they_did(make_cluster):
@@ -131,12 +132,15 @@ async def test_all_servers_tell_the_story_and_answer_as_they_did(make_cluster):
         scaled = told.index("more load")
         assert "leader.elect" in {*told[:scaled]} & {*told[scaled:]}
 
+        (asked,) = [one for one in entries if one["Operation"] == "member.ask"]
+        assert (asked["ActorName"], asked["Reason"]) == ("alice", "tired")
+
         for path in PATHS:
             witnessed = sorted(index for one, index in seen if one == path)
             assert len(witnessed) > 1
             for index in range(began.index, entries[-1]["Index"] + 1):
-                asked = f"{path}?at_index={index}"
-                (past,) = {await cluster.read(one, asked) for one in cluster.servers}
+                then = f"{path}?at_index={index}"
+                (past,) = {await cluster.read(one, then) for one in cluster.servers}
                 assert all(one <= past.index for one in witnessed if one <= index)
                 assert past.index <= index
-                assert seen.get((path, past.index), {past.body}) == {past.body}, asked
+                assert seen.get((path, past.index), {past.body}) == {past.body}, then

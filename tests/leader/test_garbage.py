@@ -19,7 +19,7 @@ from tests.leader.worlds import World, ask, beat, key_of
 
 PASSES = "nodestate_leader_garbage_passes_total"
 COLLECTED = "nodestate_leader_garbage_collected_total"
-ASKED = CollectNow("somebody")
+ASKED = CollectNow("somebody", "tidy")
 
 # An hour is ten seconds long: nobody waits for a day of the timers of heartbeats.
 HOUR_S = 10.0
@@ -132,7 +132,8 @@ async def test_who_asks_need_not_wait_until_it_is_old(world, services):
     assert await told(world, services) == CollectedAnswer(is_whole=True)
     state = world.replica.state()
     assert (state.nodes, state.jobs, state.evaluations) == ({}, {}, {})
-    assert [one.asked_by for one in world.proposed(CollectGarbage)] == ["somebody"]
+    (command,) = world.proposed(CollectGarbage)
+    assert (command.asked_by, command.note) == ("somebody", "tidy")
 
 
 async def test_an_end_in_the_future_is_an_end(world, services):

@@ -153,6 +153,7 @@ COMMANDS = {
     "variable.delete": c.DeleteVariable(at_ns=1, key=("n", "p")),
     "namespace.delete": c.DeleteNamespace(at_ns=1, name="n"),
     "evaluation.delete": c.DeleteEvaluations(at_ns=1, ids=("e",)),
+    "member.ask": c.AskOfMember(at_ns=1, server_id="server1", asked="add"),
     "version.raise": c.RaiseVersion(at_ns=1, version=1),
     "setting.update": c.UpdateSetting(
         at_ns=1,

@@ -1,0 +1,229 @@
+"""`history`, `diff`, `-at` and `-m`, against the API over the fakes."""
+
+import asyncio
+import json
+
+import pytest
+
+from nodestate.cli import history
+from nodestate.cli.main import all_commands
+from nodestate.cli.session import Flags, is_read
+from nodestate.history import reading
+from tests.api.conftest import NODE_PATH, OTHER_ID, running_api
+from tests.api.test_history import CLOSE, OPEN, set_node
+from tests.api.working import add_node, report, run_job, submit
+from tests.build import node_body
+from tests.cli.conftest import cells, run_command
+from tests.fsm.acls import uuid
+from tests.scripted_server import Answer
+
+
+@pytest.fixture
+async def api():
+    async with running_api() as running:
+        yield running
+
+
+@pytest.fixture
+def typed(api):
+    """Run a command at the API's time: `line` is split at spaces, `words` not."""
+
+    async def run_it(line, *words):
+        environment = {"NODESTATE_ADDR": f"http://127.0.0.1:{api.port}"}
+        return await asyncio.to_thread(
+            run_command,
+            [*line.split(), *words],
+            environment=environment,
+            clock=api.clock,
+        )
+
+    return run_it
+
+
+def heads(ran):
+    assert ran.code == 0, ran.err
+    return [line.split("|", 2)[2] for line in cells(ran.out) if line.startswith("20")]
+
+
+async def test_an_entry_says_when_who_why_and_what(api, typed):
+    await add_node(api)
+    await typed("node drain -enable -yes -detach -deadline 30m alpha -m", "new disks")
+    ran = await typed("node history alpha")
+    assert ran.out.splitlines()[:5] == [
+        '2023-11-14T22:13:20Z  #11  node.drain  by anonymous  "new disks"',
+        "    node alpha (f7476465)",
+        "        SchedulingEligibility: eligible -> ineligible",
+        "        Drain: false -> true",
+        "        DrainStrategy = {Deadline: 30m0s, ForceDeadline: 2023-11-14T22:43:20Z}",
+    ]
+    assert ran.err == "This server's history begins at 2023-11-14T22:13:20Z\n"
+
+
+async def test_entries_are_picked_and_counted(api, typed, monkeypatch):
+    monkeypatch.setattr(history, "PER_PAGE_MAX", 2)
+    await add_node(api)
+    for body, reason in ((CLOSE, "fan"), (OPEN, "mended"), (CLOSE, "again")):
+        await set_node(api, body, reason)
+        await api.clock.step(3600)
+    await typed("job stop -detach nothing")
+    await submit(api)
+
+    async def reasons(options):
+        return [one.split("|")[-1] for one in heads(await typed(f"history {options}"))]
+
+    assert await reasons("-since 150m -until 30m") == ['"again"', '"mended"']
+    assert await reasons("-text FAN -by anonymous") == ['"fan"']
+    assert len(await reasons("-n 0")) == 5
+    assert await reasons("-kind job,alloc") == ["by anonymous"]
+    assert (await typed("history -by ci")).out == "No changes found\n"
+    three = await typed("history -n 3")
+    assert (len(heads(three)), "older entries" in three.err) == (3, True)
+    assert "evaluation" not in three.out
+    assert "evaluation web" in (await typed("history -verbose")).out
+    assert len(json.loads((await typed("history -n 3 -json")).out)["Entries"]) == 3
+
+
+async def test_a_purged_node_is_found_by_name_or_prefix_among_many(api, typed):
+    names = [f"web1{number}" for number in range(reading.SHOWN_CHANGES_MAX)]
+    nodes = [node_body(uuid(number), Name=name) for number, name in enumerate(names)]
+    await api.put("/v1/nodes", {"Nodes": [*nodes, node_body(Name="web1")]})
+    await api.put(f"{NODE_PATH}/purge", {"Reason": "sold"})
+    for named in ("web1", "F747", "f7476465-4d6e-c0de-26d0-e383c49be941"):
+        assert heads(await typed("node history", named)) == [
+            'node.purge|by anonymous|"sold"',
+            "node.register|by anonymous",
+        ]
+    assert "and 16 more; in all 21 nodes" in (await typed("history")).out
+    assert "multiple nodes" in (await typed("node history 0000")).err
+    assert 'name "web" found' in (await typed("node history web")).err
+    await api.register(OTHER_ID, Name="web1")
+    assert len(heads(await typed("node history web1"))) == 1
+
+
+async def test_a_job_and_an_allocation_have_a_history(api, typed):
+    await run_job(api)
+    (allocation,) = api.replica.state().allocations
+    report(api, "failed")
+    await typed("job stop -purge -detach web -m retired")
+    assert heads(await typed("history job web"))[0].endswith('"retired"')
+    ran = await typed("alloc history", allocation[:5])
+    assert "ClientStatus: pending -> failed" in ran.out
+    assert "created, NodeName = alpha" in ran.out
+
+
+async def test_a_users_text_stays_text_on_its_line(api, typed):
+    text = "a\x1b[2J\x9b\u202e\r\n2023-11-14T22:13:20Z  #1"
+    await api.register(Meta={"rack": "r1"})
+    first = api.replica.applied_index()
+    await api.register(Name=text, Meta={text: text})
+    assert (await typed("var put -m", text, "a", "b=c")).code == 0
+    assert (await api.get("/v1/history")).json["Entries"][0]["Reason"] == text
+    for line, count in (("history", 3), (f"diff -from-index {first}", 0)):
+        ran = await typed(line)
+        assert ran.out.replace("\n", "").isprintable()
+        assert len(heads(ran)) == count
+        assert r"a\u001b[2J\u009b\u202e\r\n" in ran.out
+
+
+async def test_follow_tells_each_entry_once_and_outlasts_a_failure(
+    scripted, run, monkeypatch
+):
+    monkeypatch.setattr(history, "RETRY_S", 0)
+
+    def page(*indexes, token=""):
+        entries = [{"Index": index, "Operation": "node.drain"} for index in indexes]
+        headers = {"X-Nomad-Index": str(indexes[0]), "X-Nomad-NextToken": token}
+        return Answer(
+            {"Entries": entries, "Gaps": [{"FirstIndex": 6, "LastIndex": 6}]},
+            headers=headers,
+        )
+
+    scripted.on(
+        "/v1/history",
+        page(5, 4),
+        Answer("no leader", status=503),
+        page(9, 8, token="7"),
+        page(7),
+        Answer("Permission denied", status=403),
+    )
+    ran = await run("history -follow -json")
+    assert [json.loads(one)["Index"] for one in ran.out.splitlines()] == [4, 5, 7, 8, 9]
+    assert (ran.code, "asking again" in ran.err) == (1, True)
+    assert "lacks entries 6 to 6" in ran.err
+    afters = [one.query.get("after_index") for one in scripted.asked]
+    assert afters == [None, "5", "5", "5", "9"]
+
+
+async def test_status_shows_what_it_showed_then(api, typed):
+    await run_job(api)
+    await api.register(OTHER_ID, Name="beta")
+    (allocation,) = api.replica.state().allocations
+    lines = ["node status", "node status alpha", "job status", "job status web"]
+    lines += ["alloc status", f"alloc status {allocation[:8]}", "job allocs web"]
+    lines += ["deployment list"]
+    index = api.replica.applied_index()
+    then = [
+        (await typed(line, "-verbose")).out.partition("\nWaits For")[0]
+        for line in lines
+    ]
+    await api.clock.step(7200)
+    report(api, "failed")
+    await api.ask("DELETE", "/v1/job/web?purge=true")
+    await api.put(f"{NODE_PATH}/purge")
+    for line, out in zip(lines, then, strict=True):
+        ran = await typed(line, "-verbose", "-at", "1h ago")
+        assert ran.out.startswith(out), line
+        assert ran.err == "As of 2023-11-14T23:13:20Z\n"
+    paged = await typed("node status -per-page 1 -at 1h")
+    assert f"-at-index {index} " in paged.out
+    assert (
+        "can go back to 2023-11-14T22:13:20Z" in (await typed("job status -at 3h")).err
+    )
+    assert cells((await typed("diff -from 1h -kind node,job")).out) == [
+        f"From index {index} to {index + 3}: 1 node, 1 job changed",
+        "|node alpha (f7476465)|removed",
+        "|job web|removed",
+    ]
+    assert "nothing changed" in (await typed("diff -from 90m -to 1h")).out
+
+
+async def test_a_server_that_ignores_at_is_not_believed(scripted, run):
+    scripted.on("/v1/nodes", Answer([]))
+    ran = await run("node status -at-index 0")
+    assert (ran.code, ran.out, "cannot read the past" in ran.err) == (1, "", True)
+
+
+@pytest.mark.parametrize(
+    ("line", "text"),
+    [
+        ("node status -at noonish", '-at "noonish" is no time, such as 14:00'),
+        ("node status -at 1h -at-index 5", "mutually exclusive"),
+        ("job status -at 1h -watch", "does not change"),
+        ("history -follow -until 1h", "mutually exclusive"),
+        ("history web", "two arguments"),
+        ("history -n -1", "negative"),
+        ("diff", "-from"),
+    ],
+)
+def test_what_makes_no_sense_is_refused_before_a_server_is_asked(line, text):
+    ran = run_command(line.split())
+    assert (ran.code, text in ran.err) == (1, True), ran.err
+
+
+def test_every_command_that_writes_to_the_log_takes_a_reason():
+    without = set()
+    for name, command in all_commands().items():
+        flags = Flags(name, "", "")
+        command.declare(flags)
+        has_reason = any(flag == "m" for flag, _, _ in flags.described())
+        if command.asks_server and not is_read(name) and not has_reason:
+            without.add(name)
+    of_agents = {"node agent", "node heartbeat", "simulate-agents"}
+    to_agents = {"alloc fs", "alloc logs", "alloc restart", "alloc signal"}
+    reading_only = {"acl token self", "job plan", "monitor", "server members", "ui"} | {
+        "operator autopilot health",
+        "operator raft list-peers",
+        "operator snapshot save",
+        "system reconcile summaries",
+    }
+    assert without == of_agents | to_agents | reading_only
