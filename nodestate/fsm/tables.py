@@ -7,6 +7,7 @@ snapshots, digests and restores all go by the declarations, in their order.
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from heapq import merge
 from itertools import chain, islice
 from typing import (
@@ -164,6 +165,10 @@ class Change(NamedTuple):
     after: Any
 
 
+_change: Final = partial(tuple.__new__, Change)
+"""Makes a `Change` without running bytecode: each write of each server makes one."""
+
+
 class Tables:
     """The declared tables of a subclass, and the only way to write them.
 
@@ -220,8 +225,8 @@ class Tables:
             # Most writes replace a record, which leaves the order of the keys as it is.
             if index is not table.order or before is None:
                 index.update(getattr(self, index.name), key, before, record)
-        if self.observers:
-            self._tell(Change(table.name, key, before, record))
+        for observer in self.observers:
+            observer(_change((table.name, key, before, record)))
 
     def remove(self, table: Table[K, Any], key: K) -> None:
         """Remove a record, if it is there; for `evolve_*` alone."""
@@ -230,12 +235,8 @@ class Tables:
             return
         for index in table.indexes:
             index.update(getattr(self, index.name), key, before, None)
-        if self.observers:
-            self._tell(Change(table.name, key, before, None))
-
-    def _tell(self, change: Change) -> None:
         for observer in self.observers:
-            observer(change)
+            observer(_change((table.name, key, before, None)))
 
     def replace_tables(self, restored: "Tables") -> None:
         """Take over the user's data from another state."""

@@ -6,7 +6,8 @@ old index are today's with the later changes undone. So a new record costs no en
 old changes can be dropped without a checkpoint.
 
 - `recorder` takes references from `state.observers`, and a task writes them in chunks.
-- `chunks` is the format, `file` the SQLite file, `kinds` the list of what is recorded.
+- `chunks` is the format, with `patches` for nodes; `file` is the SQLite file, and `kinds` the
+  list of what is recorded.
 - `copying` fills gaps from peers, and answers them.
 - `reading` answers pages of entries and old tables; `differences` compares two records.
 

@@ -7,7 +7,7 @@ bytecode for each one. A reader unpacks only the columns and records that it nee
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import AbstractContextManager
 from functools import cached_property
-from itertools import chain, compress, repeat
+from itertools import chain, compress, islice, repeat
 from operator import attrgetter, eq, is_, sub
 from typing import Annotated, Any, Final, NamedTuple
 from zlib import crc32
@@ -20,6 +20,7 @@ from typing_extensions import override
 from nodestate.errors import DamagedChunkError
 from nodestate.fsm.tables import Change
 from nodestate.history.kinds import KINDS, Kind
+from nodestate.history.patches import make_patches
 from nodestate.model.encoding import msgpack_decoder
 from nodestate.model.secrets import without_secrets
 
@@ -130,7 +131,10 @@ def key_hashes(keys: Sequence[Any]) -> Iterator[int]:
 
 
 class Part(NamedTuple):
-    """The changes of one table, in order; `before` gives the record before a change."""
+    """The changes of one table, in order.
+
+    `before` gives the record before a change; for a node in the file, a `Patch`.
+    """
 
     keys: Sequence[Any]
     columns: Callable[[], Columns]
@@ -167,10 +171,10 @@ class Batch:
         return Span(self.first, self.last, min(times), max(times), tables)
 
     def part(self, table: str) -> Part:
-        return self._parts[table][0]
+        return self._parts[table].part
 
     @cached_property
-    def _parts(self) -> dict[str, tuple[Part, Sequence[Any]]]:
+    def _parts(self) -> dict[str, "_Held"]:
         if not self._changes:
             return {}
         tables, keys, befores, afters = zip(*self._changes, strict=True)
@@ -186,19 +190,23 @@ class Batch:
             parts[table] = _part(KINDS[table], *columns)
         return parts
 
-    def pack(self) -> Generator[None, None, Indexed]:
-        """Return the stored form; yields where the caller may pause."""
+    def pack(self, counts: dict[str, int]) -> Generator[None, None, Indexed]:
+        """Return the stored form; yields where the caller may pause.
+
+        `counts` is for `make_patches`, and the same for all batches.
+        """
         frames: list[bytes] = []
         hashes: set[int] = set()
         parts = {}
-        for table, (part, images) in self._parts.items():
+        for table, (part, befores, afters) in self._parts.items():
             yield
-            columns = _encode(part.columns())
+            kind, columns = KINDS[table], _encode(part.columns())
             parts[table] = _PackedPart(_encode(part.keys), columns, len(frames))
             hashes.update(key_hashes(part.keys))
-            count = KINDS[table].frame_records
-            for start in range(0, len(images), count):
-                some = images[start : start + count]
+            images: Iterator[Any] = iter(befores)
+            if kind.is_patched:
+                images = make_patches(part.keys, befores, afters, counts)
+            while some := [*islice(images, kind.frame_records)]:
                 if any(some):
                     yield
                     frames.append(_compress(_encode(some)))
@@ -209,13 +217,21 @@ class Batch:
         return Indexed(packed, [*hashes])
 
 
+class _Held(NamedTuple):
+    """A part in memory, and its records."""
+
+    part: Part
+    befores: Sequence[Any]
+    afters: Sequence[Any]
+
+
 def _part(
     kind: Kind,
     keys: Sequence[Any],
     indexes: Sequence[int],
     befores: Sequence[Any],
     afters: Sequence[Any],
-) -> tuple[Part, Sequence[Any]]:
+) -> _Held:
     is_removed = [*map(is_, afters, repeat(None))]
     records = afters
     if any(is_removed):
@@ -231,7 +247,7 @@ def _part(
     images = without_secrets(befores) if kind.has_secrets else befores
     if kind.table is None:
         images = [*zip(befores, afters, strict=True)]
-    return Part(keys, lambda: columns, images.__getitem__), images
+    return _Held(Part(keys, lambda: columns, images.__getitem__), images, afters)
 
 
 def _decompress(compressed: bytes) -> bytes:

@@ -9,6 +9,7 @@ from typing import Any, Final
 import msgspec
 
 from nodestate.fsm.state import State
+from nodestate.history.patches import Patch
 from nodestate.model.encoding import msgpack_decoder
 from nodestate.model.secrets import holds_secrets
 
@@ -42,6 +43,7 @@ class Kind:
     id_of: Callable[[Any], str] | None = None
     id_of_key: Callable[[Any], str] = str
     frame_records: int = 32
+    is_patched: bool = False
 
     @cached_property
     def has_secrets(self) -> bool:
@@ -56,11 +58,11 @@ class Kind:
     def images(self) -> msgspec.msgpack.Decoder[Any]:
         if self.table is None:
             return msgpack_decoder(tuple[Fields | None, Fields | None])
-        return msgpack_decoder(self.table.types[1])
+        return msgpack_decoder(Patch if self.is_patched else self.table.types[1])
 
 
 _OF_TABLES: Final = (
-    Kind("node", State.nodes, _NAME, id_of=_ID),
+    Kind("node", State.nodes, _NAME, id_of=_ID, is_patched=True),
     Kind(
         "job", State.jobs, _NAME, _NAMESPACE, id_of_key=itemgetter(1), frame_records=2
     ),

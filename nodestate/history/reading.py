@@ -27,6 +27,7 @@ from nodestate.fsm.tables import Change
 from nodestate.history.chunks import Chunk, Entry, Span, Stored, key_hashes
 from nodestate.history.differences import differences, shows_new
 from nodestate.history.kinds import KINDS, RESTORE
+from nodestate.history.patches import Patch, compared, undo_patches
 from nodestate.history.recorder import History
 from nodestate.model.text import NANOSECONDS, Timestamp, format_rfc3339
 from nodestate.ports import StateView
@@ -56,6 +57,8 @@ FETCHED_CHUNKS_MAX: Final = 32
 CACHED_CHUNKS_MAX: Final = 64
 STEP_RECORDS: Final = 256
 """Records that are looked at between two looks at the clock."""
+STEP_CHANGES: Final = 16
+"""Changes that are decoded between two looks at the clock."""
 UNDONE_RECORDS_MAX: Final = 200_000
 """Old records of one table that a read of the past may hold in memory."""
 
@@ -341,19 +344,37 @@ class Timeline:
     ) -> dict[Any, Any]:
         """Return the records that changed after an index, as they were; `None` if absent."""
         undone: dict[Any, Any] = {}
+        patches: dict[
+            Any, list[Patch]
+        ] = {}  # of nodes whose whole record is yet to come
         old_count = 0
+
+        def keep(key: Any, record: Any) -> None:
+            nonlocal old_count
+            if key in patches:
+                record = undo_patches(patches.pop(key), record)
+            is_kept = record is not None and (only is None or only(record))
+            undone[key] = record if is_kept else None
+            old_count += is_kept
+
         spans = [one for one in await self._spans_with(table, keys) if one.last > index]
+        if self._history.first_index() > index + 1:
+            raise TrimmedHistoryError  # with the postings that `spans` were found by
         async for span, chunk in self._walk(spans):
             part = chunk.part(table)
-            if undone.keys() >= {*part.keys}:
+            if all(map(undone.__contains__, part.keys)):
                 continue
             for position in _positions(part.columns().indexes, index + 1, span):
                 key = part.keys[position]
                 if key not in undone and (keys is None or key in keys):
-                    record = part.before(position)
-                    is_kept = record is not None and (only is None or only(record))
-                    undone[key] = record if is_kept else None
-                    old_count += is_kept
+                    image = part.before(position)
+                    if type(image) is not Patch:
+                        keep(key, image)
+                    elif image.before is not None:
+                        keep(key, image.before)
+                    else:
+                        patches.setdefault(key, []).append(image)
+                if position % STEP_CHANGES == 0:
                     await self._pace.pause_if_due()
             if keys is not None and len(undone) == len(keys):
                 break
@@ -362,6 +383,9 @@ class Timeline:
                     f"too many {table} have changed since then: a read of the past undoes"
                     f" at most {UNDONE_RECORDS_MAX} records, for at most {UNDO_S_MAX:g} s"
                 )
+        for key in [*patches]:
+            keep(key, self._latest(table, key))
+            await self._pace.pause_if_due()
         return undone
 
     async def indexes_at(self, index: int) -> dict[str, int]:
@@ -506,8 +530,12 @@ class Timeline:
             before, after = part.before(found.first)
         elif action == "created" and not shows_new(kind.table.types[1]):
             return _change(subject, action, ())
+        elif type(before := part.before(found.first)) is Patch:
+            own = range(found.first, found.last + 1)
+            before, after = compared(
+                [part.before(at) for at in own if part.keys[at] == subject.key]
+            )
         else:
-            before = part.before(found.first)
             after = await self._after(subject, entry.index)
         await self._pace.pause_if_due()
         if after is _LOST:

@@ -97,6 +97,7 @@ class History:
         self._started_s = self._opened_s = clock.monotonic_s()
         self._queue: deque[_Queued] = deque()
         self._queued_weight = 0
+        self._node_change_counts: dict[str, int] = {}
         self._is_open = False
         self._open_count = 0
         self._is_losing = False
@@ -409,7 +410,9 @@ class History:
             if batch.last <= known:
                 continue
             try:
-                chunk = await in_slices(batch.pack(), self.clock)
+                chunk = await in_slices(
+                    batch.pack(self._node_change_counts), self.clock
+                )
             except Exception as error:  # noqa: BLE001  or no later batch would be written
                 self._lose(batch, "a defect", error)
                 continue

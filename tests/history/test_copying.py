@@ -117,7 +117,7 @@ async def test_peers_without_a_history_are_asked_rarely_and_in_silence(start):
 
 async def test_copying_ends_where_the_file_is_full(start):
     peer = start("peer")
-    await peer.write(30, byte_count=50_000)
+    await peer.write(30, byte_count=30_000)
     kept = start(snapshot=peer.commands, history_bytes_max=4 * MIB)
     peers = Peers(kept, peer=peer)
 

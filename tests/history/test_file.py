@@ -197,7 +197,7 @@ async def test_a_batch_that_cannot_be_packed_does_not_hold_up_the_next(
     kept, monkeypatch
 ):
     with monkeypatch.context() as patch:
-        patch.setattr(Batch, "pack", lambda _: 1 / 0)
+        patch.setattr(Batch, "pack", lambda *_: 1 / 0)
         await kept.write()
     await kept.write()
 

@@ -12,6 +12,7 @@ from nodestate.event_buffer import Attribution
 from nodestate.fsm.state import State
 from nodestate.history import chunks, recorder
 from nodestate.history.kinds import KINDS
+from nodestate.history.patches import undo_patches
 from nodestate.history.reading import When, reading
 from nodestate.model.secrets import holds_secrets
 from tests.build import key
@@ -130,7 +131,7 @@ async def test_packing_a_large_entry_gives_way_to_other_tasks(kept):
 
     (batch,) = kept.history.unwritten(kept.index)
 
-    assert len([*batch.pack()]) >= 1000 / KINDS["nodes"].frame_records
+    assert len([*batch.pack({})]) >= 1000 / KINDS["nodes"].frame_records
 
 
 async def test_a_quiet_server_writes_within_the_hour(kept):
@@ -160,7 +161,7 @@ async def test_a_snapshot_does_not_wait_for_a_disk_that_hangs(kept):
 # Bounds
 
 
-@pytest.mark.parametrize("byte_count", [3_000, 50_000])
+@pytest.mark.parametrize("byte_count", [5_000, 50_000])
 async def test_the_files_stay_within_their_size(start, byte_count):
     kept = start(history_bytes_max=4 * MIB)
     add, sizes = kept.history.file.add, []
@@ -170,8 +171,8 @@ async def test_the_files_stay_within_their_size(start, byte_count):
         sizes.append(kept.disk_bytes())
 
     kept.history.file.add = measured
-    count = 300_000 // byte_count
-    await kept.write(25, count=count, byte_count=byte_count)
+    count = 150_000 // byte_count
+    await kept.write(30, count=count, byte_count=byte_count)
 
     assert 2 * MIB < sizes[-1] <= max(sizes) <= 4 * MIB
     begins = (await kept.page()).begins.index
@@ -182,7 +183,7 @@ async def test_the_files_stay_within_their_size(start, byte_count):
 
 async def test_a_lower_bound_shrinks_the_file(start):
     before = start()
-    await before.write(30, byte_count=50_000)
+    await before.write(30, byte_count=30_000)
     await before.stop()
     assert before.disk_bytes() > 6 * MIB
 
@@ -205,11 +206,11 @@ async def test_an_entry_that_is_too_large_does_not_push_out_the_rest(start):
 
 async def test_the_history_stops_growing_on_a_disk_that_is_nearly_full(start):
     before = start()
-    await before.write(14, byte_count=50_000)
+    await before.write(14, byte_count=30_000)
     await before.stop()
     kept = start(snapshot=before.commands, history_free_bytes_min=1 << 50)
 
-    await kept.write(14, byte_count=50_000)
+    await kept.write(14, byte_count=30_000)
 
     assert kept.gauge("bytes") == pytest.approx(before.gauge("bytes"), rel=0.1)
     assert kept.gauge("disk_short")
@@ -275,7 +276,7 @@ def test_every_table_comes_back_from_a_chunk_but_for_its_secrets():
             record = getattr(state, table.name)[record_key]
             state.put_at(table, record_key, record)
     entry = chunks.Entry(1, 1, "all", "test")
-    packing = chunks.Batch(1, 1, [entry], [len(changes)], changes, {}).pack()
+    packing = chunks.Batch(1, 1, [entry], [len(changes)], changes, {}).pack({})
     with pytest.raises(StopIteration) as end:  # noqa: PT012  a generator's result
         while True:
             next(packing)
@@ -287,6 +288,11 @@ def test_every_table_comes_back_from_a_chunk_but_for_its_secrets():
         part = stored.part(table)
         found = {one: part.before(at) for at, one in enumerate(part.keys)}
         expected = getattr(state, table)
+        if table == "nodes":
+            found = {
+                k: one.before or undo_patches([one], expected[k])
+                for k, one in found.items()
+            }
         if table == "variables":
             assert all(one.ciphertext for one in expected.values())
             expected = {k: replace(v, ciphertext=b"") for k, v in expected.items()}

@@ -1,0 +1,122 @@
+"""The stored form of a node's change, which leaves out what stayed the same.
+
+A node has kilobytes of facts and events, and most writes only move its status or close it:
+encoding it whole would cost a fifth of such a write. So the node before a change is found by
+undoing patches, from the next one that has the whole node, or else from today's node.
+"""
+
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
+
+import msgspec
+from msgspec.structs import astuple, replace
+
+from nodestate.model.node import (
+    NODE_EVENTS_MAX,
+    DrainStrategy,
+    LastDrain,
+    Node,
+    NodeEvent,
+    NodeStatus,
+)
+
+WHOLE_EVERY: Final = 16
+"""One in this many changes of a node has the whole node, which bounds the undoing."""
+
+
+class _Moving(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """The fields that every patch has. A change of any other is stored whole."""
+
+    status: NodeStatus
+    status_description: str
+    status_updated_at: int
+    scheduling_eligibility: str
+    drain: bool
+    drain_strategy: DrainStrategy | None
+    last_drain: LastDrain | None
+
+
+# Slices of a node's fields cost a third of picking them by name.
+_START: Final = Node.__struct_fields__.index("status")
+_END: Final = _START + len(_Moving.__struct_fields__)
+_REST: Final = _END + 3
+assert Node.__struct_fields__[_START:_REST] == (
+    *_Moving.__struct_fields__,
+    *("events", "create_index", "modify_index"),
+)
+
+
+class Patch(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """A change of a node that existed: its oldest events were `dropped`, and others `added`."""
+
+    modify_index: int
+    """The node's before the change."""
+    was: _Moving
+    now: _Moving
+    dropped: tuple[NodeEvent, ...]
+    added: tuple[NodeEvent, ...]
+    before: Node | None = None
+    after: Node | None = None
+
+
+def _with(node: Node, moving: _Moving, events: tuple[NodeEvent, ...]) -> Node:
+    return replace(node, events=events, **msgspec.structs.asdict(moving))
+
+
+def compared(patches: Sequence[Patch]) -> tuple[Node, Node]:
+    """Return two nodes that differ as the node before and after consecutive changes did."""
+    pairs = [(one.before, one.after) for one in patches if one.before and one.after]
+    before, after = (pairs[0][0], pairs[-1][1]) if pairs else (Node(), Node())
+    added = tuple(event for patch in patches for event in patch.added)
+    return (
+        _with(before, patches[0].was, ()),
+        _with(after, patches[-1].now, added[-NODE_EVENTS_MAX:]),
+    )
+
+
+def undo_patches(patches: Sequence[Patch], later: Node) -> Node:
+    """Return a node before consecutive changes, none of them whole, given the node after."""
+    events = later.events
+    for patch in reversed(patches):
+        events = patch.dropped + events[: len(events) - len(patch.added)]
+    node = _with(later, patches[0].was, events)
+    return replace(node, modify_index=patches[0].modify_index)
+
+
+def make_patches(
+    keys: Sequence[str],
+    befores: Sequence[Node | None],
+    afters: Sequence[Node | None],
+    counts: dict[str, int],
+) -> Iterator[tuple[Any, ...] | None]:
+    """Yield what encodes as a `Patch` for each change; `counts` has each node's changes so far."""
+    for key, before, after in zip(keys, befores, afters, strict=True):
+        if before is None:
+            yield None
+            continue
+        old = astuple(before)
+        moving = old[_START:_END]
+        if after is None:
+            counts.pop(key, None)
+            yield before.modify_index, moving, moving, (), (), before
+            continue
+        new, was, now = astuple(after), before.events, after.events
+        cut = len(was) + 1 - len(now)  # if one event was added, as is usual
+        if not 0 <= cut <= len(was) or was[cut:] != now[:-1] or was == now:
+            cut = _dropped_count(was, now)
+        added = now[len(was) - cut :]
+        patch = before.modify_index, moving, new[_START:_END], was[:cut], added
+        count = counts[key] = counts.get(key, 0) + 1
+        if (
+            old[:_START] != new[:_START]
+            or old[_REST:] != new[_REST:]
+            or before.create_index != after.create_index
+        ):
+            yield *patch, before, after
+        else:
+            yield patch if count % WHOLE_EVERY else (*patch, before)
+
+
+def _dropped_count(was: tuple[NodeEvent, ...], now: tuple[NodeEvent, ...]) -> int:
+    cuts = range(len(was) + 1)
+    return next(cut for cut in cuts if was[cut:] == now[: len(was) - cut])

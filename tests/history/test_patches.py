@@ -1,0 +1,84 @@
+"""Nodes come back from patches as they were, and differ as they did."""
+
+import msgspec
+from hypothesis import given, strategies as st
+from msgspec.structs import replace
+
+from nodestate.history.differences import differences
+from nodestate.history.kinds import KINDS
+from nodestate.history.patches import WHOLE_EVERY, compared, make_patches, undo_patches
+from nodestate.model.encoding import MSGPACK
+from nodestate.model.node import (
+    NODE_EVENTS_MAX,
+    DrainStrategy,
+    Hold,
+    NodeEvent,
+    NodeStatus,
+)
+from tests.build import node
+from tests.fsm.entries import N1, eligibility, register
+
+FIELDS = [
+    {},
+    {"status": NodeStatus.DOWN, "status_updated_at": 5},
+    {"status": NodeStatus.READY, "status_description": "back"},
+    {"scheduling_eligibility": "ineligible"},
+    {"drain": True, "drain_strategy": DrainStrategy(deadline=1)},
+    {"meta": {"rack": "r1"}},
+    {"meta": None},
+    {"create_index": 7},
+    {"holds": (Hold(owner="ci"),)},
+    {"holds": msgspec.UNSET},
+]
+STEPS = st.tuples(st.sampled_from(FIELDS), st.sampled_from([0, 1, 1, 1, 2, 12, None]))
+
+
+def stored(versions):
+    made = make_patches(["n"] * (len(versions) - 1), versions[:-1], versions[1:], {})
+    return [KINDS["nodes"].images.decode(MSGPACK.encode(one)) for one in made]
+
+
+@given(st.lists(STEPS, min_size=1, max_size=2 * WHOLE_EVERY))
+def test_every_version_comes_back_and_differs_as_it_did(steps):
+    versions = [node()]
+    for index, (fields, count) in enumerate(steps, 1):
+        new = [NodeEvent(message=f"{index}.{one}") for one in range(count or 0)]
+        events = (*versions[-1].events, *new)[-NODE_EVENTS_MAX:]
+        events = () if count is None else events
+        versions.append(
+            replace(versions[-1], **fields, events=events, modify_index=index)
+        )
+
+    patches = stored(versions)
+
+    later, chain = versions[-1], []
+    for at in reversed(range(len(patches))):
+        later, chain = (
+            (patches[at].before, [])
+            if patches[at].before
+            else (later, [patches[at], *chain])
+        )
+        assert (undo_patches(chain, later) if chain else later) == versions[at]
+        assert len(chain) < WHOLE_EVERY
+        assert differences(*compared([patches[at]])) == differences(
+            *versions[at : at + 2]
+        )
+
+
+def test_two_changes_in_one_entry_are_compared_as_one():
+    moved = replace(node(), meta={"rack": "r1"})
+    versions = [node(), moved, replace(moved, status=NodeStatus.DOWN)]
+
+    assert differences(*compared(stored(versions))) == differences(node(), versions[-1])
+
+
+async def test_the_file_undoes_many_small_changes_and_tells_them_as_memory_did(kept):
+    kept.apply(register())
+    for _ in range(3):
+        for word in ("ineligible", "eligible") * 9:
+            kept.apply(eligibility(word, N1))
+        told = await kept.page()
+        await kept.history.save(kept.index)
+        assert await kept.page() == told
+
+    await kept.check_from(1)
