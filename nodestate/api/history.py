@@ -69,10 +69,11 @@ PER_PAGE_DEFAULT: Final = 20
 PER_PAGE_MAX: Final = 200
 WORD_SHOWN_MAX: Final = 64
 
+_WORK: Final = ("job", "allocation", "evaluation", "deployment", "service")
 _MAY_SEE: Final[dict[str, Callable[[Permissions, Subject], bool]]] = {
     "node": lambda may, _: may.allows_node_read,
     **dict.fromkeys(
-        ("job", "allocation", "evaluation", "deployment", "service"),
+        _WORK,
         lambda may, one: may.allows_namespace(one.namespace, READ_JOB),
     ),
     "variable": lambda may, one: may.allows_variable(
@@ -94,7 +95,9 @@ async def list_history(call: HttpCall) -> Reply:
     tables = _tables(call)
     if not call.query.get("id", ""):
         name, prefix = call.query.get("name", ""), call.query.get("prefix", "")
-        return await _answer(call, tables, None, name=name, prefix=prefix)
+        return await _answer(
+            call, _readable(call, tables), None, name=name, prefix=prefix
+        )
     if len(tables) != 1:
         raise RequestError("`id` needs one `kind`")
     return await _answer(call, tables, _key(call, tables[0], call.query["id"]))
@@ -102,7 +105,7 @@ async def list_history(call: HttpCall) -> Reply:
 
 async def read_diff(call: HttpCall) -> Reply:
     """Answer `GET /v1/history/diff`."""
-    tables, namespace = _tables(call), _namespace(call)
+    tables, namespace = _readable(call, _tables(call)), _namespace(call)
     first, last = parse_when(call.query, "from"), parse_when(call.query, "to")
     if first is None:
         raise RequestError("`from` or `from_index` must say what to compare with")
@@ -131,6 +134,14 @@ def _tables(call: HttpCall) -> list[str]:
         for word, table in TABLE_OF_WORD.items()
         if word in named and f"-{word}" not in words
     ]
+
+
+def _readable(call: HttpCall, tables: list[str]) -> list[str]:
+    """Leave out the large tables of which the caller may read nothing: they cost time."""
+    may = call.identity().permissions
+    hidden = [] if may.allows_node_read else ["node"]
+    hidden += () if may.allows_some_namespace(READ_JOB) else _WORK
+    return [table for table in tables if KINDS[table].word not in hidden]
 
 
 def _namespace(call: HttpCall) -> str:

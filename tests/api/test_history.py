@@ -365,6 +365,23 @@ async def test_a_search_tells_nothing_of_hidden_records(varied):
     assert of_hidden.index == of_none.index
 
 
+async def test_a_caller_without_rights_makes_the_server_undo_no_large_table(
+    guarded, monkeypatch
+):
+    undone, undo = [], reading.Timeline._undo
+
+    def noted(timeline, table, *more):
+        undone.append(table)
+        return undo(timeline, table, *more)
+
+    monkeypatch.setattr(reading.Timeline, "_undo", noted)
+    assert (await guarded.get("/v1/history/diff?from_index=9", "")).json[
+        "Changes"
+    ] == []
+    assert undone
+    assert not {"nodes", "jobs", "allocations"} & {*undone}
+
+
 async def test_rights_that_were_taken_away_do_not_reach_into_the_past(guarded):
     secret = guarded.may(team=IN_TEAM)
     then = guarded.api.replica.applied_index()
