@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import shlex
 import stat
 import tempfile
 from collections.abc import Callable, Iterator
@@ -23,7 +24,7 @@ from nodestate.cli.session import (
 )
 from nodestate.cli.terminal import columns, pairs, point_in_time, size, yes_no
 from nodestate.client import Client
-from nodestate.errors import NodestateError
+from nodestate.errors import NodestateError, system_reason
 from nodestate.model.encoding import encode_json
 from nodestate.portable import sync_all
 from nodestate.wire.operator import Member
@@ -331,6 +332,58 @@ def _journal(session: Session) -> None:
                     f"{found.file}, byte {found.offset}: {found.reason}; "
                     "what is here and further on was durable and is damaged or missing"
                 )
+
+
+# `operator hand-back`: the way back from `operator import`.
+
+
+@command(
+    "operator hand-back",
+    "Copy the snapshot of Nomad that was imported, so that Nomad can take over again.",
+    "nodestate operator hand-back -latest latest.snap backup.snap back.snap",
+    asks_server=False,
+    arguments="<imported> <copy>",
+    flags=lambda flags: flags.value(
+        "latest", "<file>", "this cluster's last snapshot, which says what has ended"
+    ),
+)
+def _hand_back(session: Session) -> None:
+    # Imported late: the module's other commands do not need the storage code.
+    from nodestate.takeover import handing_back, reading  # noqa: PLC0415
+
+    args, console = session.args, session.console
+    if len(args.arguments) != len(("imported", "copy")):
+        raise session.refuse("This command takes two arguments: <imported> <copy>")
+    imported, copy = map(Path, args.arguments)
+    if os.path.lexists(copy):
+        raise CommandError(f"{copy} exists: the copy must be a new file")
+    with failing(f"Error reading {args.latest}"):
+        latest = reading.read_snapshot(Path(args.latest)) if args.latest else None
+    try:
+        with failing(f"Error copying {imported}"), imported.open("rb") as file:
+            back = handing_back.HandBack(file, latest, session.ids.new_id)
+            with _writing(copy) as write:
+                for piece in back.pieces():
+                    write(piece)
+    except OSError as error:
+        raise CommandError(
+            f"Error reading {imported}: {system_reason(error)}"
+        ) from error
+    console.output(f"Wrote {copy}, at index {back.index}.")
+    if latest is None:
+        console.output(
+            "Without -latest, Nomad shows as running what has ended since the import."
+        )
+    else:
+        rows = [
+            ("Allocations stopped since the import", str(len(back.stopped))),
+            ("Allocations placed since, which agents will kill", str(back.new_count)),
+        ]
+        console.output(pairs(rows))
+    console.output(
+        "Stop these servers, start Nomad's, and run:\n"
+        f"  nomad operator snapshot restore {shlex.quote(str(copy))}"
+    )
 
 
 # `operator raft`: the members of the cluster, and which of them leads.

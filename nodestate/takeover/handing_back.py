@@ -1,0 +1,197 @@
+"""The way back: a copy of the imported snapshot that Nomad restores, and its agents obey.
+
+Nomad's own data will not do once agents have talked to our servers:
+
+- Agents ignore every index that is not above ours. So the copy has a higher one, and so has
+  each allocation: agents fetch them all at once, and kill those that the copy lacks.
+- Agents do not report again on an allocation that has ended. Nomad would show it as running
+  for ever, so the copy says how it ended, and has an evaluation for its job.
+"""
+
+import tarfile
+import zlib
+from collections.abc import Callable, Generator, Iterable, Iterator
+from hashlib import sha256
+from typing import BinaryIO, Final, TypeVar
+
+import msgspec
+
+from nodestate.errors import SnapshotError
+from nodestate.model.allocation import CLIENT_TERMINAL, COMPLETE, RUN
+from nodestate.model.evaluation import EVAL_PENDING, Trigger
+from nodestate.model.job import JobKey
+from nodestate.model.node import Record
+from nodestate.model.settings import StateVersion
+from nodestate.storage.snapshots import MAGIC
+from nodestate.takeover.archive import META, STATE, SUMS, Archive
+from nodestate.takeover.reading import INDEX_MARGIN, Imported
+from nodestate.takeover.report import NODESTATE
+
+T = TypeVar("T")
+
+UNKNOWN_INDEX_MARGIN: Final = 1000 * INDEX_MARGIN
+"""How far above the snapshot the copy begins when it is not known how far our log has come."""
+OTHER_CLUSTER: Final = (
+    "the cluster of the latest snapshot was not imported from this file"
+)
+
+_INDEX: Final = 2
+_EVALUATION: Final = 3
+_ALLOCATION: Final = 4
+_SERVICE: Final = 21
+"""Types of record."""
+_ALLOCATIONS_TABLE: Final = "allocs"
+_HEADER: Final = b"\x80"
+_GZIP_WBITS: Final = 16 + zlib.MAX_WBITS
+_encode: Final = msgspec.msgpack.encode
+
+
+class _Job(Record, frozen=True, kw_only=True):
+    type: str = ""
+    priority: int = 0
+
+
+class _Allocation(Record, frozen=True, kw_only=True):
+    id: str = ""
+    namespace: str = ""
+    job_id: str = ""
+    desired_status: str = RUN
+    client_status: str = ""
+    job: _Job | None = None
+
+
+class _Service(Record, frozen=True, kw_only=True):
+    alloc_id: str = ""
+
+
+class _TableIndex(Record, frozen=True, kw_only=True):
+    key: str = ""
+    value: int = 0
+
+
+class HandBack:
+    """Nomad's snapshot, brought up to date by the latest one of the cluster made from it."""
+
+    def __init__(
+        self, file: BinaryIO, latest: Imported | None, new_id: Callable[[], str]
+    ) -> None:
+        """Read Nomad's file; `SnapshotError` if it is unusable, or `latest` does not fit."""
+        if file.read(len(MAGIC)) == MAGIC:
+            raise SnapshotError("it is a snapshot of nodestate: give the one of Nomad")
+        self._archive = Archive(file, lambda *_: None)
+        self.index = self._archive.index + UNKNOWN_INDEX_MARGIN
+        self.stopped: dict[str, dict[str, str]] = {}
+        """By id, the new statuses of the allocations that Nomad knows as live."""
+        self.new_count = 0
+        """Live allocations that were placed since the import."""
+        self._evaluations: dict[JobKey, bytes] = {}
+        if latest is not None:
+            self.index = latest.index + latest.state.agent_index_offset
+            self._compare(latest, new_id)
+        self._size = sum(map(len, self._state()))
+
+    def _compare(self, latest: Imported, new_id: Callable[[], str]) -> None:
+        if latest.report.source != NODESTATE:
+            raise SnapshotError("the latest snapshot is one of Nomad: give nodestate's")
+        state, highest_index = latest.state, self._archive.index
+        new = {one.id for one in state.allocations.values() if not one.is_terminal}
+        for kind, encoded in self._archive.records():
+            if kind == _INDEX:
+                highest_index = max(highest_index, _decode(encoded, _TableIndex).value)
+            if kind != _ALLOCATION:
+                continue
+            before = _decode(encoded, _Allocation)
+            new.discard(before.id)
+            now = state.allocations.get(before.id)
+            if before.client_status in CLIENT_TERMINAL or (now and not now.is_terminal):
+                continue
+            # Only ended allocations are collected as garbage.
+            self.stopped[before.id] = {
+                "ClientStatus": now.client_status if now else COMPLETE,
+                "DesiredStatus": now.desired_status if now else before.desired_status,
+            }
+            key = JobKey((before.namespace, before.job_id))
+            if before.job is not None and key not in self._evaluations:
+                self._evaluations[key] = self._evaluation(new_id(), before, before.job)
+        self.new_count = len(new)
+        # By another cluster's state, every allocation would count as ended, and be killed.
+        if (
+            state.settings[StateVersion.kind].create_index
+            != highest_index + INDEX_MARGIN
+        ):
+            raise SnapshotError(OTHER_CLUSTER)
+
+    def _evaluation(self, id_: str, ended: _Allocation, job: _Job) -> bytes:
+        evaluation = {
+            "ID": id_,
+            "Namespace": ended.namespace,
+            "JobID": ended.job_id,
+            "Type": job.type,
+            "Priority": job.priority,
+            "TriggeredBy": Trigger.ALLOC_STOP,
+            "Status": EVAL_PENDING,
+            "CreateIndex": self.index,
+            "ModifyIndex": self.index,
+        }
+        return bytes([_EVALUATION]) + _encode(evaluation)
+
+    def _state(self) -> Iterator[bytes]:
+        """Yield the new `state.bin`."""
+        yield _HEADER
+        for kind, encoded in self._archive.records():
+            if edited := self._edited(kind, encoded):
+                yield bytes([kind]) + edited
+        yield from self._evaluations.values()
+
+    def _edited(self, kind: int, encoded: bytes) -> bytes:
+        """Return a record as the copy has it; empty if it is left out."""
+        if kind == _ALLOCATION:
+            statuses = self.stopped.get(_decode(encoded, _Allocation).id, {})
+            indexes = {"AllocModifyIndex": self.index, "ModifyIndex": self.index}
+            return _encode(
+                _decode(encoded, dict[str, msgspec.Raw]) | indexes | statuses
+            )
+        if kind == _SERVICE:
+            statuses = self.stopped.get(_decode(encoded, _Service).alloc_id, {})
+            return b"" if statuses.get("ClientStatus") in CLIENT_TERMINAL else encoded
+        if kind == _INDEX and _decode(encoded, _TableIndex).key == _ALLOCATIONS_TABLE:
+            # A node without allocations is answered with the index of the table.
+            return _encode(_TableIndex(key=_ALLOCATIONS_TABLE, value=self.index))
+        return encoded
+
+    def pieces(self) -> Iterator[bytes]:
+        """Yield the copy, a gzipped tar."""
+        zipper = zlib.compressobj(wbits=_GZIP_WBITS)
+        yield from map(zipper.compress, self._tar())
+        yield zipper.flush()
+
+    def _tar(self) -> Iterator[bytes]:
+        # Not `tarfile.open`: Nomad refuses the padding that it adds.
+        meta = msgspec.json.encode(
+            {"Version": 1, "Index": self.index, "Term": 1, "Size": self._size}
+        )
+        sums = yield from _member(META, len(meta), [meta])
+        sums += yield from _member(STATE, self._size, self._state())
+        yield from _member(SUMS, len(sums), [sums])
+        yield bytes(2 * tarfile.BLOCKSIZE)
+
+
+def _member(
+    name: str, size: int, pieces: Iterable[bytes]
+) -> Generator[bytes, None, bytes]:
+    """Yield a file of a tar, and return its line for `SHA256SUMS`."""
+    header, digest = tarfile.TarInfo(name), sha256()
+    header.size, header.mode = size, 0o600
+    yield header.tobuf(tarfile.GNU_FORMAT)
+    for piece in pieces:
+        digest.update(piece)
+        yield piece
+    yield bytes(-size % tarfile.BLOCKSIZE)
+    return f"{digest.hexdigest()}  {name}\n".encode()
+
+
+def _decode(encoded: bytes, kind: type[T]) -> T:
+    try:
+        return msgspec.msgpack.decode(encoded, type=kind)
+    except (msgspec.MsgspecError, ValueError, RecursionError):
+        raise SnapshotError("it has a record that is not as Nomad writes it") from None

@@ -1,0 +1,139 @@
+"""`operator hand-back`. The importer reads the copies; tests/rpc gives one to Nomad."""
+
+import gzip
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from nodestate.fsm.state import State
+from nodestate.model.settings import StateVersion
+from nodestate.takeover.reading import read_snapshot
+from tests.cli.conftest import run_command
+from tests.cli.test_snapshots import META, snapshot_bytes
+
+BACKUP = Path(__file__).parent / "recorded/cluster.snap"
+OUR_INDEX = 5_000_000
+
+
+@pytest.fixture
+def state(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    return read_snapshot(BACKUP).state
+
+
+def hand_back(*words, latest=None):
+    if latest is not None:
+        Path("latest").write_bytes(
+            snapshot_bytes(latest, replace(META, index=OUR_INDEX))
+        )
+        words = ("-latest", "latest", *words)
+    return run_command(["operator", "hand-back", *map(str, words)])
+
+
+def live(state, job_id):
+    (found, *_) = (
+        one
+        for one in state.allocations.values()
+        if one.job_id == job_id and not one.is_terminal
+    )
+    return found
+
+
+def test_only_the_indexes_that_agents_see_change(state):
+    ran = hand_back(BACKUP, "copy")
+
+    copy = read_snapshot(Path("copy"))
+    index = copy.report.snapshot_index
+    assert index > 10**9
+    assert copy.state.allocations == {
+        id_: replace(one, modify_index=index, alloc_modify_index=index)
+        for id_, one in state.allocations.items()
+    }
+    for name in ("nodes", "jobs", "evaluations", "services", "nomad_task_tokens"):
+        assert getattr(copy.state, name) == getattr(state, name)
+    assert "Without -latest" in ran.out
+    assert Path("copy").stat().st_mode & 0o777 == 0o600
+
+
+def test_the_tar_ends_without_padding_and_has_the_index_of_the_table(state):
+    hand_back(BACKUP, "copy", latest=state)
+
+    tar = gzip.decompress(Path("copy").read_bytes())
+    index = read_snapshot(Path("copy")).report.snapshot_index
+    assert 1024 <= len(tar) - len(tar.rstrip(b"\0")) < 1536
+    assert b"allocs\xa5Value\xce" + index.to_bytes(4) in tar
+
+
+def test_what_has_ended_since_is_ended_and_gets_an_evaluation(state):
+    plain, web, system = (live(state, name) for name in ("plain", "web", "sys"))
+    state.put(State.allocations, replace(plain, client_status="failed"))
+    state.put(State.allocations, replace(web, desired_status="stop"))
+    state.put(State.allocations, replace(web, id="new"))
+    state.remove(State.allocations, system.id)
+    state.remove(State.nomad_task_tokens, system.id)
+
+    ran = hand_back(BACKUP, "copy", latest=state)
+
+    copy = read_snapshot(Path("copy")).state
+    statuses = [
+        (
+            copy.allocations[one.id].desired_status,
+            copy.allocations[one.id].client_status,
+        )
+        for one in (plain, web, system)
+    ]
+    assert statuses == [("run", "failed"), ("stop", "running"), ("run", "complete")]
+    added = [
+        one for id_, one in copy.evaluations.items() if id_ not in state.evaluations
+    ]
+    assert sorted((*one.job_key, one.type, one.status) for one in added) == [
+        ("default", "sys", "system", "pending"),
+        ("default", "web", "service", "pending"),
+        ("shop", "plain", "service", "pending"),
+    ]
+    (instance_id,) = state.services
+    assert instance_id.encode() not in gzip.decompress(Path("copy").read_bytes())
+    assert [line[-3:] for line in ran.out.splitlines()[1:3]] == ["= 3", "= 1"]
+
+
+def test_the_index_is_above_what_agents_have_seen_after_a_restore(state):
+    version = state.settings[StateVersion.kind]
+    state.put(State.settings, replace(version, agent_index_offset=10**15))
+
+    hand_back(BACKUP, "copy", latest=state)
+
+    assert read_snapshot(Path("copy")).report.snapshot_index > 10**15 + OUR_INDEX
+
+
+def test_the_snapshot_of_another_cluster_is_refused(state):
+    version = state.settings[StateVersion.kind]
+    state.put(State.settings, replace(version, create_index=version.create_index - 1))
+
+    ran = hand_back(BACKUP, "copy", latest=state)
+
+    assert "was not imported from this file" in ran.err
+    assert not Path("copy").exists()
+
+
+@pytest.mark.parametrize(
+    ("words", "error"),
+    [
+        ([BACKUP], "takes two arguments"),
+        ([BACKUP, "ours"], "ours exists"),
+        ([BACKUP, "missing/copy"], "Error writing missing/copy"),
+        (["missing", "copy"], "No such file"),
+        (["ours", "copy"], "give the one of Nomad"),
+        (["-latest", BACKUP, BACKUP, "copy"], "give nodestate's"),
+    ],
+)
+def test_wrong_files_are_named_and_nothing_is_written(state, words, error):
+    content = snapshot_bytes(State())
+    Path("ours").write_bytes(content)
+
+    ran = hand_back(*words)
+
+    assert (ran.code, error in ran.err) == (1, True), ran.err
+    assert [(one.name, one.read_bytes()) for one in Path().iterdir()] == [
+        ("ours", content)
+    ]
