@@ -128,10 +128,15 @@ class Agent:
         self.process.wait()
 
 
-def start_nomad(url, *words, token=""):
+def start_nomad(url, *words, token="", ca=""):
     return subprocess.Popen(
         [NOMAD, *words],
-        env={**ENVIRONMENT, "NOMAD_ADDR": url, "NOMAD_TOKEN": token},
+        env={
+            **ENVIRONMENT,
+            "NOMAD_ADDR": url,
+            "NOMAD_TOKEN": token,
+            "NOMAD_CACERT": ca,
+        },
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
@@ -139,9 +144,9 @@ def start_nomad(url, *words, token=""):
     )
 
 
-def nomad(url, *words, typed="", token="", exits=0):
+def nomad(url, *words, typed="", token="", ca="", exits=0):
     """Run Nomad's command line, and return what it printed."""
-    process = start_nomad(url, *words, token=token)
+    process = start_nomad(url, *words, token=token, ca=ca)
     printed, _ = process.communicate(typed, timeout=WAIT_S_MAX)
     assert process.returncode == exits, (
         f"nomad {words}: {process.returncode}\n{printed}"
