@@ -35,6 +35,8 @@ NOT_RUN = {
     "scripts/lab": "minutes, or fixed ports: tests/cluster",
     "nodestate agent": "this test's servers stand for it: tests/cli/test_agent.py",
     "nodestate operator journal": "of a stopped server: tests/cli/test_operator.py",
+    "nodestate operator import": "needs a snapshot: tests/rpc/test_real_takeover.py",
+    "nodestate operator hand-back": "the same",
     "nodestate server members -address https": "TLS: tests/cluster/test_tls.py",
     "curl -N": "a stream has no end: tests/api/test_events.py",
     "curl --cacert": "TLS: tests/cluster/test_tls.py",
