@@ -8,6 +8,7 @@ process (`simulate-agents`). Real work is processes on this machine (`node agent
 - `agent`: one node, with its loops for heartbeats, assignments, work and reports;
 - `links`, `rpc`: one server, over HTTP or Nomad's RPC; `servers` fails over between them;
 - `fates`, `simulated`, `identities`, `fleet`: simulated work and nodes;
+- `adoption`: a snapshot's nodes, which a fleet takes over without a write;
 - `host`: this machine as a node.
 
 A simulator keeps no file. Started again with the same seed it is the same nodes, reads

@@ -33,6 +33,8 @@ DROPPED_KEPT_MAX: Final = 64
 LATE_S: Final = 2.0
 RETRY_S: Final = 5.0
 TTL_S_MIN: Final = 0.1
+ADOPTED_TTL_S: Final = 10.0
+"""Assumed until an adopted node's first heartbeat; the leader allows it far longer."""
 SLEEP_S_MAX: Final = 60.0
 """Longest sleep, in case the wall clock was changed."""
 
@@ -51,7 +53,7 @@ class Tally:
 
 
 class NodeAgent:
-    """The agent of one node. It has to be registered before it is run."""
+    """The agent of one node. It has to register or adopt the node before it is run."""
 
     def __init__(
         self,
@@ -104,6 +106,21 @@ class NodeAgent:
             await self._ask(lambda link: link.register(self.identity, status, now_ns))
         )
         self._is_ready = status is NodeStatus.READY
+
+    def adopt(self, status: NodeStatus) -> None:
+        """Take over a registered node without a write; one that is down stays silent."""
+        self._ttl_s, self._heard_s = ADOPTED_TTL_S, self._clock.monotonic_s()
+        self._is_ready = status is NodeStatus.READY
+        if status in (NodeStatus.DOWN, NodeStatus.DISCONNECTED):
+            self.fall_silent()
+
+    async def end_ttl(self) -> None:
+        """Have the servers take a silent, simulated node's heartbeat for missed."""
+        self._is_ready = False
+        status = NodeStatus.DISCONNECTED
+        await self._succeeds(
+            self._ask(lambda link: link.heartbeat(self.identity, status))
+        )
 
     async def leave(self) -> None:
         """Report what is left and mark the node down; for after `run` has ended."""
@@ -234,6 +251,10 @@ class NodeAgent:
 
     async def _watch(self) -> None:
         """Follow what is assigned to the node."""
+        if self.identity.adoption is not None and not self.has_read:
+            async with self._servers.adopting:
+                while not await self._succeeds(self._pull(0)):
+                    await self._servers.pause(RETRY_S)
         while True:
             if await self._succeeds(self._pull(self._index)):
                 await self._clock.sleep(WATCH_PAUSE_S)
@@ -326,7 +347,7 @@ class NodeAgent:
     def _ask(self, question: Callable[[Link], Awaitable[T]]) -> Awaitable[T]:
         return self._servers.ask(self.identity.number, question)
 
-    async def _succeeds(self, asking: Awaitable[None]) -> bool:
+    async def _succeeds(self, asking: Awaitable[object]) -> bool:
         try:
             await asking
         except ResponseError as error:

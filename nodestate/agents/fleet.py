@@ -12,19 +12,21 @@ failover. With `rpc` the nodes use Nomad's RPC, and the clients serve only for p
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import AsyncExitStack
+from functools import partial
 from types import TracebackType
-from typing import Final, Self
+from typing import Final, Self, TypeVar
 
 from nodestate.agents.agent import NodeAgent, Tally
+from nodestate.agents.assignments import Assignment
 from nodestate.agents.fates import Behaviour, draw
-from nodestate.agents.identities import FleetSpec, identities
+from nodestate.agents.identities import FleetSpec, Identity, identities
 from nodestate.agents.links import HttpLink, Link
 from nodestate.agents.rpc import RpcLink
 from nodestate.agents.servers import Servers, may_pass
-from nodestate.agents.simulated import TaskMachine
-from nodestate.client import Client
+from nodestate.agents.simulated import AdoptedMachine, TaskMachine
+from nodestate.client import Client, Query
 from nodestate.clock import Clock, IdSource
 from nodestate.errors import NodestateError, ResponseError
 from nodestate.model.allocation import COMPLETE, FAILED, LOST, PENDING, RUNNING
@@ -36,7 +38,16 @@ CALLS_AT_ONCE_MAX: Final = 16
 """Concurrency of calls that are made once per node."""
 CONNECTIONS_SPARE: Final = 64
 """Connections needed besides the nodes' blocking queries."""
+SETTLED_S_MAX: Final = 120.0
+"""How long a node may take to read its work, or nodes to be seen as silent or back."""
+POLL_S: Final = 0.3
+"""Longer than a tick of the leader's heartbeat timers."""
+READ_POLL_S: Final = 0.02
 
+T = TypeVar("T")
+R = TypeVar("R")
+
+_CONSISTENT: Final = Query(consistent=True)
 _COUNTED: Final = (PENDING, RUNNING, COMPLETE, FAILED, LOST)
 _DEFAULT_BEHAVIOUR: Final = Behaviour()
 
@@ -44,6 +55,17 @@ _DEFAULT_BEHAVIOUR: Final = Behaviour()
 def connections_needed(spec: FleetSpec) -> int:
     """Return how many connections a client has open at most."""
     return spec.node_count + CONNECTIONS_SPARE
+
+
+async def in_turns(items: Iterable[T], call: Callable[[T], Awaitable[R]]) -> list[R]:
+    """Make a call for each item, `CALLS_AT_ONCE_MAX` at a time."""
+    places = asyncio.Semaphore(CALLS_AT_ONCE_MAX)
+
+    async def call_one(item: T) -> R:
+        async with places:
+            return await call(item)
+
+    return await asyncio.gather(*map(call_one, items))
 
 
 class FleetCounts(Record, frozen=True, kw_only=True):
@@ -78,6 +100,7 @@ class AgentFleet:
         is_batched: bool = True,
     ) -> None:
         self.spec = spec
+        self._behaviour = behaviour
         self._clients = clients
         self._tally = Tally()
         self._clock = clock
@@ -102,7 +125,7 @@ class AgentFleet:
             NodeAgent(
                 identity,
                 self._servers,
-                lambda one, _: TaskMachine(one, behaviour, spec.seed, clock.now_ns()),
+                partial(self._start_work, identity),
                 self._tally,
                 clock=clock,
                 ids=ids,
@@ -110,15 +133,29 @@ class AgentFleet:
             for identity in identities(spec)
         )
 
+    def _start_work(
+        self, node: Identity, assignment: Assignment, _: object
+    ) -> TaskMachine:
+        given = assignment, self._behaviour, self.spec.seed, self._clock.now_ns()
+        if node.adoption is None:
+            return TaskMachine(*given)
+        return AdoptedMachine(*given, node.adoption.instance_ids.pop(assignment.id, ()))
+
+    @property
+    def is_adopted(self) -> bool:
+        return all(agent.identity.adoption for agent in self.agents)
+
     async def __aenter__(self) -> Self:
-        """Register all nodes and start them; `NodestateError` if none is accepted."""
+        """Register or adopt all nodes, and start them; `NodestateError` if none is accepted."""
         try:
             for client in self._clients:
                 client.allow_connections(connections_needed(self.spec))
                 await self._opened.enter_async_context(client)
             for link in self._rpc:
                 self._opened.push_async_callback(link.close)
-            if self._is_one_by_one:
+            if self.is_adopted:
+                accepted = self._adopt()
+            elif self._is_one_by_one:
                 accepted = await self._for_each(
                     lambda one: one.register(NodeStatus.READY)
                 )
@@ -193,6 +230,56 @@ class AgentFleet:
             agent.come_back()
         return len(silent)
 
+    async def silence(self, node_ids: Collection[str]) -> list[str]:
+        """Silence these nodes, and wait until the servers have missed their heartbeats.
+
+        Returns those that are of this fleet, and were not silent before.
+        """
+        agents = [one for one in self._among(node_ids) if not one.is_silent]
+        for agent in agents:
+            agent.fall_silent()
+        silent = (NodeStatus.DOWN, NodeStatus.DISCONNECTED)
+        async with asyncio.timeout(SETTLED_S_MAX):
+            while left := await self._not_yet(agents, silent):
+                # Each time: a new leader, or a heartbeat under way, gives a new TTL. All
+                # at once, or the last would wait behind the replacements for the first.
+                await asyncio.gather(*map(NodeAgent.end_ttl, left))
+                await self._clock.sleep(POLL_S)
+        return [one.node_id for one in agents]
+
+    async def revive(self, node_ids: Collection[str]) -> list[str]:
+        """Bring these nodes back, and wait until they are ready; return the silent ones."""
+        agents = [one for one in self._among(node_ids) if one.is_silent]
+        self.bring_back(agents)
+        async with asyncio.timeout(SETTLED_S_MAX):
+            while await self._not_yet(agents, (NodeStatus.READY,)):
+                await self._clock.sleep(POLL_S)
+        return [one.node_id for one in agents]
+
+    async def until_read(self) -> None:
+        """Wait until each node that is not silent has read its allocations."""
+        for agent in self.agents:
+            async with asyncio.timeout(SETTLED_S_MAX):
+                while not (agent.is_silent or agent.has_read):
+                    await self._clock.sleep(READ_POLL_S)
+
+    def _among(self, node_ids: Collection[str]) -> list[NodeAgent]:
+        wanted = self._running.keys() & node_ids
+        return [one for one in self.agents if one.node_id in wanted]
+
+    async def _not_yet(
+        self, agents: Sequence[NodeAgent], statuses: Collection[NodeStatus]
+    ) -> list[NodeAgent]:
+        """Return the agents whose nodes have another status; a purged node has none."""
+        if not agents:
+            return []
+        listed = await self._api.ask(
+            0,
+            lambda client: client.nodes.list_fields("ID", "Status", query=_CONSISTENT),
+        )
+        others = {one["ID"] for one in listed if one["Status"] not in statuses}
+        return [one for one in agents if one.node_id in others]
+
     def set_latency(self, latency_s: float) -> None:
         """Delay every further request by about this long."""
         self._servers.latency_s = self._api.latency_s = latency_s
@@ -208,13 +295,7 @@ class AgentFleet:
     async def purge(self) -> int:
         """Stop and purge all nodes; return how many were purged."""
         self._stop()
-        places = asyncio.Semaphore(CALLS_AT_ONCE_MAX)
-
-        async def purge_one(agent: NodeAgent) -> bool:
-            async with places:
-                return await self._purge(agent)
-
-        return sum(await asyncio.gather(*map(purge_one, self.agents)))
+        return sum(await in_turns(self.agents, self._purge))
 
     async def _purge(self, agent: NodeAgent) -> bool:
         identity = agent.identity
@@ -255,6 +336,12 @@ class AgentFleet:
         if errors and not accepted:
             raise errors[0]
         return accepted
+
+    def _adopt(self) -> list[NodeAgent]:
+        for agent in self.agents:
+            assert agent.identity.adoption is not None
+            agent.adopt(agent.identity.adoption.status)
+        return list(self.agents)
 
     async def _register(self, status: NodeStatus) -> list[NodeAgent]:
         """Register all nodes, many in one call; return those that were accepted."""

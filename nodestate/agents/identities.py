@@ -7,6 +7,7 @@ from typing import Any, Final
 import msgspec
 
 from nodestate import __version__
+from nodestate.model.node import NodeStatus
 from nodestate.model.text import format_rfc3339
 
 NODES_MAX: Final = 50_000
@@ -39,6 +40,14 @@ class FleetSpec(msgspec.Struct, frozen=True, kw_only=True):
     """For a fleet of unlike nodes: all `node_count` of them, in place of derived ones."""
 
 
+class Adoption(msgspec.Struct, frozen=True, kw_only=True):
+    """What the servers know of a node that another agent has run until now."""
+
+    status: NodeStatus
+    instance_ids: dict[str, set[str]]
+    """The registered service instances, by allocation."""
+
+
 class Identity(msgspec.Struct, frozen=True, kw_only=True):
     """A node's id, secret and registration, without a status."""
 
@@ -47,6 +56,8 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     secret_id: str
     name: str
     node: dict[str, Any]
+    adoption: Adoption | None = None
+    """Set for a node that is registered already, and whose record is to stay as it is."""
 
     def registration(self, status: str, now_ns: int = 0) -> dict[str, Any]:
         """Return the registration body, with `now_ns` as the drivers' update time."""
@@ -62,6 +73,11 @@ def identities(spec: FleetSpec) -> list[Identity]:
         assert len(spec.nodes) == spec.node_count
         return list(spec.nodes)
     return [_identity(spec, number) for number in range(spec.node_count)]
+
+
+def adopted_secret(seed: str, node_id: str) -> str:
+    """Return the secret of a node that a simulated agent adopts."""
+    return _uuid(seed, f"secret {node_id}")
 
 
 def _identity(spec: FleetSpec, number: int) -> Identity:

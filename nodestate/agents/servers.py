@@ -20,6 +20,8 @@ BACKOFF_S_MIN: Final = 0.5
 BACKOFF_S_MAX: Final = 10.0
 REPORTS_AT_ONCE_MAX: Final = 48
 """Concurrent reports per process; more would only open more connections."""
+ADOPTIONS_AT_ONCE_MAX: Final = 4
+"""Concurrent first reads of adopted nodes; a whole fleet's would starve the servers."""
 ATTEMPTS_S_MAX: Final = 60.0
 """How long one call is retried across servers."""
 
@@ -59,6 +61,7 @@ class Servers(Generic[C]):
         self._ids = ids
         self._on_error = on_error
         self.reporting = asyncio.Semaphore(REPORTS_AT_ONCE_MAX)
+        self.adopting = asyncio.Semaphore(ADOPTIONS_AT_ONCE_MAX)
         self.latency_s = latency_s
         self.error_count = 0
         self.last_error = ""

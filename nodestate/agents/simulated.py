@@ -4,6 +4,7 @@ Each step is stamped with the time it was due, not the time `advance` was called
 steps are the same however often it is polled.
 """
 
+from collections.abc import Collection
 from enum import StrEnum
 
 from msgspec.structs import replace
@@ -27,9 +28,12 @@ from nodestate.agents.work import Work
 from nodestate.model.allocation import (
     COMPLETE,
     FAILED,
+    LOST,
     PENDING,
     RUNNING,
+    UNKNOWN,
 )
+from nodestate.model.job import POSTSTOP
 
 
 class Phase(StrEnum):
@@ -218,3 +222,48 @@ class TaskMachine(Work):
         self.phase = phase
         self._phase_due_ns = due_ns
         self.client_status = client_status or self.client_status
+
+
+class AdoptedMachine(TaskMachine):
+    """A simulated allocation on an adopted node, which a real agent may have begun.
+
+    What that agent has reported and registered stands. Its times say nothing of simulated
+    ones, so run times and health count from now.
+    """
+
+    def __init__(
+        self,
+        assignment: Assignment,
+        behaviour: Behaviour,
+        seed: str,
+        now_ns: int,
+        instance_ids: Collection[str],
+    ) -> None:
+        super().__init__(assignment, behaviour, seed, now_ns)
+        if instance_ids:
+            self.instance_ids = set(instance_ids)
+            self._registered = self.serving()
+
+    @override
+    def _resume(self, now_ns: int) -> None:
+        status = self.assignment.client_status
+        if status == LOST:
+            self._enter(Phase.OVER, None, LOST)
+        elif status in {RUNNING, UNKNOWN} and not self._has_task_to_start():
+            self._running_since_ns = now_ns
+            self._enter(Phase.RUNNING, self._end_of_life(), RUNNING)
+        else:
+            super()._resume(now_ns)
+
+    def _has_task_to_start(self) -> bool:
+        """Say whether a task is pending; a poststop task is for as long as the others run."""
+        group = self.assignment.group
+        last = {
+            task.name
+            for task in (group.tasks if group else ())
+            if task.lifecycle and task.lifecycle.hook == POSTSTOP
+        }
+        return any(
+            task.state == PENDING and name not in last
+            for name, task in self._tasks.items()
+        )

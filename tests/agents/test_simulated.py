@@ -4,7 +4,7 @@ from hypothesis import given, settings, strategies as st
 from msgspec.structs import replace
 
 from nodestate.agents.fates import Behaviour, Span
-from nodestate.agents.simulated import Phase, TaskMachine
+from nodestate.agents.simulated import AdoptedMachine, Phase, TaskMachine
 from nodestate.model.allocation import DeploymentStatus
 from tests.agents.assigned import SECOND, assigned
 
@@ -362,3 +362,71 @@ def test_what_the_servers_call_unknown_is_reported_as_it_is(kind, status):
     assert work.is_unreported
     assert steps(work, 500) == []
     assert work.report()[0].client_status == status
+
+
+# Allocations that a real agent has begun
+
+LONG_AGO = {"State": "running", "StartedAt": "2020-01-01T00:00:00Z"}
+HEALTHY = {"Healthy": True, "Timestamp": "2020-01-01T00:00:10Z"}
+WITH_POSTSTOP = {
+    "Tasks": [{"Name": "web"}, {"Name": "tidy", "Lifecycle": {"Hook": "poststop"}}]
+}
+
+
+def adopted(*args, instance_ids=(), **fields):
+    fields = {
+        "ClientStatus": "running",
+        "TaskStates": {"web": LONG_AGO},
+        "DeploymentStatus": HEALTHY,
+    } | fields
+    return AdoptedMachine(assigned(*args, **fields), STEADY, "s", START, instance_ids)
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {},
+        {"TaskStates": None},
+        {"TaskStates": {"web": LONG_AGO, "init": {"State": "dead"}}},
+        {"TaskStates": {"web": LONG_AGO, "tidy": {}}, "group": WITH_POSTSTOP},
+        {"ClientStatus": "lost", "DesiredStatus": "stop"},
+        {"ClientStatus": "failed"},
+    ],
+)
+def test_there_is_nothing_to_report_of_an_adopted_allocation(fields):
+    work = adopted(**fields)
+
+    assert (work.is_unreported, work.due_at_ns) == (False, None)
+    assert work.client_status == work.assignment.client_status
+
+
+def test_an_adopted_task_that_was_about_to_start_does():
+    work = adopted(tasks=("web", "side"), TaskStates={"web": LONG_AGO, "side": {}})
+
+    work.advance(at(1))
+
+    states = work.report()[0].task_states
+    assert states["side"].state == "running"
+    assert states["web"] == work.assignment.task_states["web"]
+
+
+def test_adopted_batch_work_runs_from_the_adoption():
+    assert steps(adopted("batch"), 60) == [(20, "complete")]
+
+
+@pytest.mark.parametrize("year", [2020, 2030])
+def test_health_that_was_open_is_judged_from_the_adoption(year):
+    task = {"State": "running", "StartedAt": f"{year}-01-01T00:00:00Z"}
+    work = adopted(DeploymentStatus=None, TaskStates={"web": task})
+
+    assert steps(work, 600) == [(10, "running")]
+    assert work.report()[0].deployment_status.healthy
+
+
+def test_adopted_services_are_registered_only_if_the_registry_lacks_them():
+    group = {"Services": [{"Name": "web", "Provider": "nomad"}]}
+
+    known = adopted(group=group, instance_ids={"theirs"})
+
+    assert (known.has_service_news, known.instance_ids) == (False, {"theirs"})
+    assert adopted(group=group).has_service_news
