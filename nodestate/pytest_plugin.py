@@ -11,6 +11,7 @@ module, so that what a server needs is only loaded by the first test that wants 
 
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import pytest
@@ -20,7 +21,15 @@ if TYPE_CHECKING:
     from nodestate.testing.faults import FaultProxy
 
 SERVERS: Final = 3
+MARKER: Final = "nodestate_from"
 _FIXTURES: Final = ("nodestate_server", "nodestate_cluster")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line(
+        "markers",
+        f"{MARKER}(file): nodestate's fixtures begin with the state of this snapshot",
+    )
 
 
 @pytest.fixture(scope="session")
@@ -41,20 +50,66 @@ def _running(count: int) -> "Iterator[Cluster]":
         yield cluster
 
 
+class _Rehearsals:
+    """For each number of servers, the cluster of the snapshot that was last asked for."""
+
+    def __init__(self) -> None:
+        self._running: dict[int, tuple[Path, Cluster, ExitStack]] = {}
+
+    def begin(self, count: int, snapshot: Path) -> "Cluster":
+        from nodestate.testing import running_cluster  # noqa: PLC0415  see above
+
+        if count in self._running and self._running[count][0] == snapshot:
+            # Now, and not after the last test: the agents have gone on since.
+            cluster = self._running[count][1]
+            cluster.rewind(to_first=True)
+            return cluster
+        self.end(count)
+        stack = ExitStack()
+        cluster = stack.enter_context(running_cluster(count, snapshot=snapshot))
+        self._running[count] = snapshot, cluster, stack
+        return cluster
+
+    def end(self, count: int) -> None:
+        if count in self._running:
+            self._running.pop(count)[2].close()
+
+
+@pytest.fixture(scope="session")
+def _nodestate_rehearsals() -> Iterator[_Rehearsals]:
+    rehearsals = _Rehearsals()
+    yield rehearsals
+    rehearsals.end(1)
+    rehearsals.end(SERVERS)
+
+
+def _for_one_test(request: pytest.FixtureRequest, count: int) -> "Iterator[Cluster]":
+    marker = request.node.get_closest_marker(MARKER)
+    if marker is None:
+        cluster = request.getfixturevalue(f"_{request.fixturename}")
+    else:
+        if len(marker.args) != 1 or marker.kwargs:
+            raise TypeError(f'write @pytest.mark.{MARKER}("backup.snap")')
+        snapshot = request.path.parent / marker.args[0]
+        cluster = request.getfixturevalue("_nodestate_rehearsals").begin(
+            count, snapshot
+        )
+    cluster.exchanges.clear()
+    yield cluster
+    if marker is None:
+        cluster.rewind(to_first=True)
+
+
 @pytest.fixture
-def nodestate_server(_nodestate_server: "Cluster") -> "Iterator[Cluster]":
+def nodestate_server(request: pytest.FixtureRequest) -> "Iterator[Cluster]":
     """Give a real server with nothing on it: `url`, `client`, `add_node`, `run_agents`."""
-    _nodestate_server.exchanges.clear()
-    yield _nodestate_server
-    _nodestate_server.rewind(to_first=True)
+    yield from _for_one_test(request, 1)
 
 
 @pytest.fixture
-def nodestate_cluster(_nodestate_cluster: "Cluster") -> "Iterator[Cluster]":
+def nodestate_cluster(request: pytest.FixtureRequest) -> "Iterator[Cluster]":
     """Give three real servers with nothing on them, and faults to break them with."""
-    _nodestate_cluster.exchanges.clear()
-    yield _nodestate_cluster
-    _nodestate_cluster.rewind(to_first=True)
+    yield from _for_one_test(request, SERVERS)
 
 
 @pytest.fixture

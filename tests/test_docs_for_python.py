@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from nodestate.testing import running_cluster
+from tests.local.fleets import save_fleet
 from tests.test_pytest_plugin import run
 
 pytest_plugins = ["pytester"]
@@ -54,6 +55,8 @@ def test_the_examples_of_the_fixtures_find_the_bug_and_pass_without_it(pytester)
         files[f"test_{number}"] = text
         if "from patching" in text:
             files[f"test_buggy_{number}"] = text.replace("from patching", "from buggy")
+
+    save_fleet(pytester.path / "backup.snap")
 
     ran = run(pytester, files)
 

@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.local.fleets import OF_NOMAD
+
 pytest_plugins = ["pytester"]
 pytestmark = pytest.mark.slow
 
@@ -38,10 +40,24 @@ def test_every_pytest_can_load_it_with_the_lowest_pluggy(monkeypatch):
 
 def test_each_test_gets_servers_with_nothing_on_them(pytester):
     """One run for all: what takes time is to start the servers."""
+    (pytester.path / "a.snap").symlink_to(OF_NOMAD)
     ran = run(
         pytester,
         """
         import urllib.request
+
+        import pytest
+
+        @pytest.mark.nodestate_from("a.snap")
+        @pytest.mark.parametrize("turn", [1, 2])
+        def test_or_with_a_snapshot(nodestate_server, turn):
+            client = nodestate_server.client
+            assert [node.name for node in client.nodes.list()] == ["a1"]
+            client.jobs.scale("web", "g", 4)
+            for summary in client.jobs.summary.watch("web"):
+                if summary.summary["g"].running == 4:
+                    break
+            nodestate_server.add_node()
 
         def test_first(nodestate_server):
             node = nodestate_server.add_node(Name="web1", Datacenter="dc2")
@@ -91,7 +107,7 @@ def test_each_test_gets_servers_with_nothing_on_them(pytester):
         """,
     )
 
-    ran.assert_outcomes(passed=6, failed=1)
+    ran.assert_outcomes(passed=8, failed=1)
     ran.stdout.fnmatch_lines(["*test_that_fails*", "*Log of nodestate_server*"])
 
 

@@ -6,8 +6,9 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import psutil
 
@@ -19,13 +20,15 @@ from nodestate.cli.session import (
     Flags,
     Session,
     command,
+    failing,
 )
-from nodestate.cli.terminal import columns
+from nodestate.cli.terminal import bar, columns, counted, shell_quoted
 from nodestate.client import DEFAULT_ADDRESS
 from nodestate.local.cluster import (
     CONFIGS,
     LEADER,
     PORT_STEP,
+    SECRET_NAME,
     SIGNALS,
     LocalCluster,
     find_running,
@@ -36,7 +39,16 @@ from nodestate.local.ending import ClusterError
 from nodestate.local.keeper import Guest, Keeper
 from nodestate.local.node import local_node
 from nodestate.local.probe import DOWN, Standing
+from nodestate.local.rehearsal import (
+    adopted_nodes,
+    is_rehearsal,
+    set_silence,
+    write_secret,
+)
 from nodestate.testing.processes import ServerFiles
+
+if TYPE_CHECKING:
+    from nodestate.takeover.rehearsal import Rehearsal
 
 SERVERS_DEFAULT: Final = 3
 PORT_DEFAULT: Final = 4646
@@ -45,6 +57,7 @@ LIVE_S: Final = 1.0
 HEADINGS: Final = "SERVER ROLE TERM COMMIT APPLIED LAG DIGEST MEMORY ADDRESS"
 NODE_HELP: Final = "make this machine a node: jobs can then run any command here"
 DEMO_HELP: Final = "add 300 simulated nodes with jobs, drains and a dead rack"
+_SOME_NODES: Final = """-filter 'Datacenter == "dc2"'"""
 _CLEAR: Final = "\x1b[H\x1b[J"
 
 
@@ -54,6 +67,11 @@ def _declare_up(flags: Flags) -> None:
     )
     flags.switch("node", NODE_HELP)
     flags.switch("demo", DEMO_HELP)
+    flags.value(
+        "from",
+        "<file>",
+        "rehearse on a snapshot of Nomad or nodestate: its nodes get simulated agents",
+    )
     flags.value("data-dir", "<dir>", "keep the data there; else it is gone at the end")
     flags.value(
         "port",
@@ -78,27 +96,52 @@ def _up(session: Session) -> None:
             tempfile.TemporaryDirectory(prefix="nodestate-up-")
         )
         directory = Path(name).resolve()
+        _check_rehearsal(session, directory)
         configs = sorted(directory.glob(CONFIGS))
-        is_new = not configs
-        if is_new:
-            configs = _write_configs(session, directory)
+        if not configs:
+            stack.callback(_forget_if_unused, directory)
+            configs = _found_cluster(session, directory)
         cluster = LocalCluster(configs, directory, session.console.output)
         _check_same_cluster(session, cluster)
         guests = chosen_guests(node=args.node, demo=args.demo)
-        try:
-            Keeper(cluster, guests, outlives_servers=True).run()
-        finally:
-            # Without data nothing depends on the ports: the next start may choose others.
-            if is_new and not any(one.data_dir.exists() for one in cluster.servers):
-                for path in configs:
-                    path.unlink(missing_ok=True)
+        if is_rehearsal(directory):
+            guests = [adopted_nodes]
+        Keeper(cluster, guests, outlives_servers=True).run()
 
 
 def chosen_guests(*, node: bool, demo: bool) -> list[Guest]:
     return [guest for guest, is_on in ((local_node, node), (demo_fleet, demo)) if is_on]
 
 
-def _write_configs(session: Session, directory: Path) -> list[Path]:
+def _check_rehearsal(session: Session, directory: Path) -> None:
+    args, snapshot = session.args, vars(session.args)["from"]
+    if snapshot == "":
+        raise session.refuse("-from needs the name of a snapshot file")
+    if (snapshot or is_rehearsal(directory)) and (args.node or args.demo):
+        raise session.refuse(
+            "A rehearsal takes neither -node nor -demo: it has only the snapshot's "
+            "nodes, and none of its tasks may really run"
+        )
+    if snapshot and (any(directory.glob(CONFIGS)) or _has_data(directory)):
+        raise CommandError(
+            f"{args.data_dir} has a cluster already, and -from only starts a new one",
+            hint="leave -from out to go on with that cluster, or name another -data-dir",
+        )
+
+
+def _has_data(directory: Path) -> bool:
+    return any(path.is_dir() for path in directory.glob("data/server*"))
+
+
+def _forget_if_unused(directory: Path) -> None:
+    """Without data nothing depends on the ports: the next start may choose others."""
+    if not _has_data(directory):
+        for path in (*directory.glob(CONFIGS), *directory.glob(SECRET_NAME)):
+            path.unlink()
+
+
+def _found_cluster(session: Session, directory: Path) -> list[Path]:
+    """Write the configuration files, which are returned, and the data of `-from`."""
     args = session.args
     count = SERVERS_DEFAULT if args.servers is None else args.servers
     port = PORT_DEFAULT if args.port is None else args.port
@@ -107,8 +150,47 @@ def _write_configs(session: Session, directory: Path) -> list[Path]:
     port_max = PORT_MAX - 2 - PORT_STEP * (count - 1)
     if not 0 <= port <= port_max:
         raise session.refuse(f"-port must be 0 to {port_max}")
+    snapshot = vars(args)["from"]
+    rehearsal = _read_rehearsal(session, snapshot) if snapshot else None
     directory.mkdir(parents=True, exist_ok=True)
-    return write_configs(directory, count, port, has_rpc=True)
+    if rehearsal is None:
+        return write_configs(directory, count, port, has_rpc=True)
+    write_secret(directory, rehearsal.secret)
+    configs = write_configs(
+        directory, count, port, has_rpc=False, settings=rehearsal.settings
+    )
+    cluster = LocalCluster(configs, directory, session.console.output)
+    cluster.check_ports()  # the data has the servers' addresses in it
+    with failing("Error writing the rehearsal's data"):
+        rehearsal.seed(configs[0], cluster.servers[0].data_dir)
+    return configs
+
+
+def _read_rehearsal(session: Session, snapshot: str) -> "Rehearsal":
+    # Imported late: help and completion do not need the server's storage.
+    from nodestate.takeover.rehearsal import read_rehearsal  # noqa: PLC0415
+
+    console = session.console
+    with failing(f"Error reading {snapshot}"):
+        rehearsal = read_rehearsal(
+            Path(snapshot),
+            progress=lambda done, total: console.progress(
+                f"Reading {bar(done, total)}"
+            ),
+        )
+    console.progress("")
+    state, report = rehearsal.imported.state, rehearsal.imported.report
+    console.output(
+        f"read a snapshot of {report.source}: {counted(len(state.nodes), 'node')}, "
+        f"{counted(len(state.jobs), 'job')}, "
+        f"{counted(len(state.allocations), 'allocation')}"
+    )
+    if not report.is_safe:
+        console.error(
+            "Warning: not all of it would work with nodestate; 'nodestate operator "
+            f"import -check {shell_quoted(snapshot)}' says what would not"
+        )
+    return rehearsal
 
 
 def _check_same_cluster(session: Session, cluster: LocalCluster) -> None:
@@ -139,10 +221,13 @@ def _local(
     act: Callable[..., int | None],
     *,
     takes_server: bool = False,
+    takes_filter: bool = False,
 ) -> Command:
-    """Declare `local VERB`, which calls `act` with the cluster and the server's name."""
+    """Declare `local VERB`, which calls `act` with the cluster, and the server or filter."""
 
     def declare(flags: Flags) -> None:
+        if takes_filter:
+            flags.value("filter", "<expression>", "which nodes, as for 'node status'")
         flags.value(
             "address",
             "<url>",
@@ -150,7 +235,11 @@ def _local(
         )
 
     def run(session: Session) -> int | None:
-        server = [session.one_argument("server")] if takes_server else []
+        chosen = [session.one_argument("server")] if takes_server else []
+        if takes_filter:
+            if not (session.args.filter or "").strip():
+                raise session.refuse("-filter must say which nodes")
+            chosen = [session.args.filter]
         address = session.setting("address", "ADDR", DEFAULT_ADDRESS)
         hosts = [
             one.strip().rpartition("//")[2].partition("/")[0]
@@ -163,12 +252,15 @@ def _local(
                 hint="'nodestate up' starts one; -address or NODESTATE_ADDR names another",
             )
         with _cluster_errors():
-            return act(cluster, *server)
+            return act(cluster, *chosen)
 
+    example = (
+        f" {LEADER}" if takes_server else f" {_SOME_NODES}" if takes_filter else ""
+    )
     return Command(
         words=f"local {verb}",
         synopsis=synopsis,
-        example=f"nodestate local {verb}{f' {LEADER}' if takes_server else ''}",
+        example=f"nodestate local {verb}{example}",
         arguments=f"<server|{LEADER}>" if takes_server else "",
         asks_server=False,
         flags=declare,
@@ -230,5 +322,17 @@ _restart = _local(
 )
 _heal = _local(
     "heal", "Start killed servers, and resume paused ones.", LocalCluster.heal
+)
+_silence = _local(
+    "silence",
+    "Cut off simulated agents of a rehearsal: their nodes go down.",
+    partial(set_silence, is_silencing=True),
+    takes_filter=True,
+)
+_revive = _local(
+    "revive",
+    "Bring silent agents of a rehearsal back.",
+    partial(set_silence, is_silencing=False),
+    takes_filter=True,
 )
 _down = _local("down", "Stop the cluster, as Ctrl-C does.", LocalCluster.down)

@@ -1,13 +1,13 @@
 """A cluster on this machine, for `nodestate up`, `nodestate local` and `scripts/run`.
 
 The process of `up` is the keeper (`keeper`). It starts the servers, then its guests: this
-machine's node (`node`) and the simulated fleet (`demo`). It stops them in reverse order.
-Its children are in a process group that is killed when the keeper ends, even by SIGKILL.
+machine's node (`node`), the simulated fleet (`demo`), or the agents of a snapshot's nodes
+(`rehearsal`). It stops them in reverse order. Its children are in a process group that is
+killed when the keeper ends, even by SIGKILL.
 
 Other terminals act through `cluster`: by signals, and by files beside the data directories
 (the keeper's lock, requests to start a server). Servers are known only from outside, by
 their configuration files and over HTTP (`probe`).
 
-Whatever else is to run beside the servers is one more `keeper.Guest`. Data to start from is
-written between `cluster.write_configs` and `Keeper.run`.
+Whatever else is to run beside the servers is one more `keeper.Guest`.
 """

@@ -10,7 +10,7 @@ import shutil
 import signal
 import time
 import tomllib
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -31,6 +31,7 @@ from nodestate.local.probe import (
 from nodestate.testing.processes import (
     STOP_S,
     ServerFiles,
+    Setting,
     is_port_free,
     lay_out,
     read_server_files,
@@ -41,6 +42,8 @@ from nodestate.texts import read_text
 LEADER: Final = "leader"
 CONFIGS: Final = "server*.toml"
 LOCK_NAME: Final = "cluster.lock"
+SECRET_NAME: Final = "rehearsal.token"  # noqa: S105  a file's name
+"""Makes a directory a rehearsal's. It has `takeover.rehearsal.Rehearsal.secret`."""
 PORT_STEP: Final = 1000
 """From one server's ports to the next server's: 4646, 5646, 6646."""
 NODE_STOP_S: Final = 40.0
@@ -79,7 +82,12 @@ class _Holder(msgspec.Struct, frozen=True):
 
 
 def write_configs(
-    directory: Path, count: int, port: int, *, has_rpc: bool
+    directory: Path,
+    count: int,
+    port: int,
+    *,
+    has_rpc: bool,
+    settings: Mapping[str, Setting] | None = None,
 ) -> list[Path]:
     """Write the servers' configuration files; port 0 takes free ports.
 
@@ -89,7 +97,7 @@ def write_configs(
     if port == 0:
         ports = take_free_ports(len(ports))
     pairs = [one for n, one in enumerate(ports) if n % 3 != 2]
-    servers = lay_out(directory, count=count, ports=pairs[::-1])
+    servers = lay_out(directory, count=count, settings=settings, ports=pairs[::-1])
     for files, rpc in zip(servers, ports[2::3] if has_rpc else (), strict=False):
         text = f'rpc = "127.0.0.1:{rpc}"\n{read_text(files.config_path)}'
         files.config_path.write_text(text, encoding="utf-8")
@@ -123,6 +131,14 @@ class LocalCluster:
         """Return all servers' URLs, as `-address` takes them."""
         return ",".join(files.url for files in self.servers)
 
+    @property
+    def token(self) -> str:
+        """Return the management token of a rehearsal with ACLs, else `""`."""
+        first = self.servers[0]
+        path = first.directory / SECRET_NAME
+        has_acls = tomllib.loads(read_text(first.config_path)).get("acl_enabled")
+        return read_text(path).strip() if has_acls and path.exists() else ""
+
     # For the keeper
 
     @contextmanager
@@ -142,7 +158,7 @@ class LocalCluster:
             holder = _Holder(os.getpid(), str(self.servers[0].directory), configs)
             lock.write(msgspec.json.encode(holder))
             lock.flush()
-            self._check_ports()
+            self.check_ports()
             self.cuts_path.unlink(missing_ok=True)
             for files in self.servers:
                 start_request(files).unlink(missing_ok=True)
@@ -155,7 +171,7 @@ class LocalCluster:
             finally:
                 self.cuts_path.unlink(missing_ok=True)
 
-    def _check_ports(self) -> None:
+    def check_ports(self) -> None:
         taken = [
             f"{address} ({use} of {files.name})"
             for files in self.servers
@@ -183,7 +199,7 @@ class LocalCluster:
         """Stop the keeper with its servers, then those that were started by hand."""
         if keeper := self.keeper_pid():
             os.kill(keeper, signal.SIGTERM)
-            if not _wait_until(lambda: not self.keeper_pid(), KEEPER_STOP_S):
+            if not wait_until(lambda: not self.keeper_pid(), KEEPER_STOP_S):
                 raise ClusterError(f"process {keeper} does not stop its servers")
         left_behind = self.pids()
         for name, pid in left_behind.items():
@@ -213,7 +229,7 @@ class LocalCluster:
         start_request(files).touch()
         if old is not None:
             self._stop(old)
-        if not _wait_until(lambda: self.pids().get(files.name, old) != old):
+        if not wait_until(lambda: self.pids().get(files.name, old) != old):
             raise ClusterError(f"{files.name} was not started within {STOP_S:g} s")
         self.say(f"started {files.name}, process {self.pids().get(files.name)}")
 
@@ -277,7 +293,7 @@ class LocalCluster:
 
     async def ask_all(self) -> tuple[list[Standing], list[str]]:
         """Return each server's Raft status, and a line for each that does not serve."""
-        async with open_session() as session:
+        async with open_session(self.token) as session:
             standings, answers = await asyncio.gather(
                 asyncio.gather(*(ask_standing(session, s.url) for s in self.servers)),
                 asyncio.gather(*(ask_server(session, s) for s in self.servers)),
@@ -292,7 +308,7 @@ class LocalCluster:
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGCONT)
             os.kill(pid, signal.SIGTERM)
-            if not _wait_until(lambda: pid not in self.pids().values()):
+            if not wait_until(lambda: pid not in self.pids().values()):
                 os.kill(pid, signal.SIGKILL)
 
 
@@ -336,7 +352,7 @@ def rpc_address(files: ServerFiles) -> str:
     return str(tomllib.loads(read_text(files.config_path)).get("rpc", ""))
 
 
-def _wait_until(is_done: Callable[[], bool], within_s: float = STOP_S) -> bool:
+def wait_until(is_done: Callable[[], bool], within_s: float = STOP_S) -> bool:
     clock = SystemClock()
     end_s = clock.monotonic_s() + within_s
     while not is_done():

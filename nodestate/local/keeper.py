@@ -31,6 +31,8 @@ class Welcome(NamedTuple):
 
     line: str
     commands: Sequence[str]
+    setup: Sequence[str] = ()
+    """What the shell needs first."""
 
 
 Guest = Callable[[LocalCluster], AbstractAsyncContextManager[Welcome]]
@@ -175,6 +177,7 @@ def _greeting(
     if program.exists() and shutil.which("nodestate") != str(program):
         lines.append(f"  export PATH={shlex.quote(str(program.parent))}:$PATH")
     lines.append(f"  export NODESTATE_ADDR={cluster.addresses}")
+    lines += [f"  {line}" for welcome in welcomes for line in welcome.setup]
     commands = [one for welcome in welcomes for one in welcome.commands]
     commands = [*(commands or _WITHOUT_GUESTS), "local kill leader", "local heal"]
     lines += [f"  nodestate {command}" for command in commands]

@@ -33,14 +33,17 @@ class ServerAnswer(msgspec.Struct, frozen=True):
 
 
 @asynccontextmanager
-async def open_session() -> AsyncIterator[aiohttp.ClientSession]:
+async def open_session(token: str = "") -> AsyncIterator[aiohttp.ClientSession]:
     """Give a session whose requests all have a time limit.
 
     The servers are our own children: certificates are not checked.
     """
     timeout = aiohttp.ClientTimeout(total=ASK_S)
     connector = aiohttp.TCPConnector(limit=0, ssl=False)
-    async with aiohttp.ClientSession(timeout=timeout, connector=connector) as session:
+    headers = {"X-Nomad-Token": token} if token else None
+    async with aiohttp.ClientSession(
+        timeout=timeout, connector=connector, headers=headers
+    ) as session:
         yield session
 
 

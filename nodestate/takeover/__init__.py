@@ -3,7 +3,7 @@
 `reading.read_snapshot` returns the state that the file stands for, with a `report.Report` of
 what comes along, what does not, and which allocations are at risk. It writes nothing.
 `seeding.seed_directory` writes that state as the data directory of a new cluster's first
-server. Neither talks to a server.
+server. Neither talks to a server. `rehearsal` takes the secrets out in between.
 
 For Nomad's file, `archive` checks it and yields its records, `records` decodes each,
 `keystore` opens variables, `conversion` puts the state together, and `settling` does what

@@ -8,7 +8,8 @@ any other test runner too:
         assert len(cluster.client.nodes.list()) == 1
 
 `cluster` is the interface for tests, and `agents` runs simulated agents. With real
-servers, everything may be called from tests with or without an event loop.
+servers, everything may be called from tests with or without an event loop. `snapshots` lets
+servers begin with the state of a snapshot file.
 
 Request faults are declared in `faults` and injected by a `proxy`. Server faults are in
 `servers`, and use signals and `switches`. `schedules` draws both kinds, `simulated`
@@ -19,17 +20,18 @@ import contextlib
 import importlib
 import os
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from nodestate.testing.processes import (
+    ServerFiles,
     ServerProcess,
     Setting,
-    lay_out,
     stop_all,
     take_free_ports,
 )
+from nodestate.testing.snapshots import Snapshot, lay_out_from
 from nodestate.testing.switches import SwitchedProcess
 
 if TYPE_CHECKING:
@@ -74,16 +76,23 @@ def __getattr__(name: str) -> Any:
 
 @contextlib.contextmanager
 def running_cluster(
-    count: int = 1, *, settings: Mapping[str, Setting] | None = None
+    count: int = 1,
+    *,
+    settings: Mapping[str, Setting] | None = None,
+    snapshot: Snapshot = None,
 ) -> "Iterator[Cluster]":
     """Run `count` servers until the block ends, or this process does.
 
     `settings` are those of a server's configuration file. `NODESTATE_*` variables of
-    this process do not reach the servers.
+    this process do not reach the servers. With a `snapshot` file, Nomad's or ours, they
+    begin with its state, and simulated agents adopt its nodes.
     """
     with tempfile.TemporaryDirectory(prefix="nodestate-") as name:
         directory = Path(name)
-        processes = _laid_out(directory, count, settings or {})
+        servers, rehearsal = lay_out_from(
+            snapshot, directory, count, {**QUICK, **(settings or {})}
+        )
+        processes = _processes_of(servers, settings or {})
         try:
             for process in processes:
                 process.start()
@@ -91,7 +100,7 @@ def running_cluster(
             # overlap.
             from nodestate.testing.cluster import Cluster  # noqa: PLC0415  see above
 
-            cluster = Cluster(processes, directory)
+            cluster = Cluster(processes, directory, rehearsal=rehearsal)
             with cluster.client:
                 try:
                     cluster.start()
@@ -102,8 +111,8 @@ def running_cluster(
             stop_all(processes)
 
 
-def _laid_out(
-    directory: Path, count: int, settings: Mapping[str, Setting]
+def _processes_of(
+    servers: Sequence[ServerFiles], settings: Mapping[str, Setting]
 ) -> list[ServerProcess]:
     environment = {
         name: value
@@ -111,7 +120,7 @@ def _laid_out(
         if not name.startswith("NODESTATE_")
     }
     processes: list[ServerProcess] = []
-    for files in lay_out(directory, count=count, settings={**QUICK, **settings}):
+    for files in servers:
         # No proxy with TLS, which it cannot read, or at an address that the caller
         # chose.
         if files.scheme == "https" or "http" in settings:

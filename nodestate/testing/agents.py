@@ -1,6 +1,7 @@
 """Simulated agents that run in the background of a test."""
 
 import asyncio
+from collections.abc import Collection
 
 from nodestate.agents.fates import Behaviour
 from nodestate.agents.fleet import AgentFleet
@@ -13,17 +14,23 @@ class Agents:
     """Simulated agents: their nodes send heartbeats, and run what they are given."""
 
     def __init__(
-        self, client: SyncClient, spec: FleetSpec, behaviour: Behaviour
+        self, client: SyncClient, spec: FleetSpec, behaviour: Behaviour, token: str = ""
     ) -> None:
         self.node_ids = tuple(one.node_id for one in identities(spec))
         self._client = client
-        self._spec = spec
-        self._behaviour = behaviour
+        addresses = client.asynchronous.addresses
+        self._fleet = AgentFleet(
+            [Client(url, token=token, retries=ONCE) for url in addresses],
+            spec,
+            behaviour,
+            clock=SystemClock(),
+            ids=SystemIdSource(),
+        )
         self._told_to_end = asyncio.Event()
         self._work: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Register the nodes, and run their agents in the background."""
+        """Register or adopt the nodes, and run their agents in the background."""
         self._client.run(self._begin())
 
     def stop(self) -> None:
@@ -31,6 +38,13 @@ class Agents:
         if self._work is not None:
             self._client.run(self._finish(self._work))
             self._work = None
+
+    def silence(self, node_ids: Collection[str]) -> list[str]:
+        """Cut agents off until their nodes are down; return those that were not yet."""
+        return self._client.run(self._fleet.silence(node_ids))
+
+    def revive(self, node_ids: Collection[str]) -> None:
+        self._client.run(self._fleet.revive(node_ids))
 
     async def _begin(self) -> None:
         is_up = asyncio.Event()
@@ -44,17 +58,13 @@ class Agents:
             await work
 
     async def _live(self, is_up: asyncio.Event) -> None:
-        fleet = AgentFleet(
-            [Client(url, retries=ONCE) for url in self._client.asynchronous.addresses],
-            self._spec,
-            self._behaviour,
-            clock=SystemClock(),
-            ids=SystemIdSource(),
-        )
-        async with fleet:
+        async with self._fleet as fleet:
+            if fleet.is_adopted:
+                await fleet.until_read()
             is_up.set()
             await self._told_to_end.wait()
-            await fleet.leave()
+            if not fleet.is_adopted:
+                await fleet.leave()
 
     async def _finish(self, work: "asyncio.Task[None]") -> None:
         self._told_to_end.set()

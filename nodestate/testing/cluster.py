@@ -4,22 +4,29 @@ import difflib
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
+from nodestate.agents.adoption import adopted_fleet
 from nodestate.agents.fates import Behaviour
+from nodestate.agents.fleet import connections_needed
 from nodestate.agents.identities import FleetSpec, identities
 from nodestate.client import SyncClient, sync
 from nodestate.clock import SystemClock
 from nodestate.model.node import Node
+from nodestate.portable import allow_open_files
 from nodestate.testing.agents import Agents
 from nodestate.testing.faults import HttpFaults, fault_block
 from nodestate.testing.processes import ServerProcess, stop_all
-from nodestate.testing.servers import POLL_S, ServerFault, Servers
-from nodestate.testing.states import nodes_now, states_since
+from nodestate.testing.servers import POLL_S, ServerFault, Servers, until_all_vote
+from nodestate.testing.states import CONSISTENT, nodes_now, states_since
+
+if TYPE_CHECKING:
+    from nodestate.takeover.rehearsal import Rehearsal
 
 SPEED: Final = 10.0
+FILES_SPARE: Final = 1024
 
 
 class _Checkpoint(NamedTuple):
@@ -44,11 +51,15 @@ class Cluster(HttpFaults):
         directory: Path,
         *,
         poll_s: float = POLL_S,
+        rehearsal: "Rehearsal | None" = None,
     ) -> None:
         """Take servers, started or not; `checkpoint` writes into the directory."""
         self.processes = processes
         self.urls = tuple(process.files.url for process in processes)
-        self.servers = Servers(processes, self._choose, poll_s)
+        self.token = "" if rehearsal is None else rehearsal.token
+        """With a snapshot that has ACLs, the management token that `client` uses."""
+        self._adoption_secret = None if rehearsal is None else rehearsal.secret
+        self.servers = Servers(processes, self._choose, poll_s, self.token)
         self.client: SyncClient = self.servers.client
         # Not the client's event loop, which a test may close and reopen.
         self._loop = sync.LoopThread(closing=self.servers.close)
@@ -72,6 +83,12 @@ class Cluster(HttpFaults):
         """Start the servers that are down, and wait until all of them serve."""
         self._loop.start()
         self._loop.run(self.servers.start())
+        if self._adoption_secret is not None and not self._checkpoints:
+            self.client.run(until_all_vote(self.client.asynchronous))
+            self.checkpoint()  # before the agents begin to change anything
+            self._first_nodes = self._checkpoints[0].nodes
+            self._first_index = self.client.nodes.list.answer(CONSISTENT).index
+            self._adopt()
 
     def stop(self) -> None:
         """Stop agents and servers."""
@@ -152,7 +169,9 @@ class Cluster(HttpFaults):
         """
         urls = self.servers.healthy_urls()
         return self.client.run(
-            states_since(self._first_index, self._first_nodes, urls, token)
+            states_since(
+                self._first_index, self._first_nodes, urls, token or self.token
+            )
         )
 
     def checkpoint(self) -> None:
@@ -183,6 +202,7 @@ class Cluster(HttpFaults):
         self._loop.run(self.servers.catch_up())
         self.servers.turn_client()
         self._secrets = dict(secrets)
+        self._adopt()
 
     def add_node(self, **fields: object) -> Node:
         """Register a node that is ready, with Nomad's names for its fields; return it.
@@ -217,7 +237,37 @@ class Cluster(HttpFaults):
         stopped.
         """
         spec = FleetSpec(node_count=count, seed=f"agents {len(self._agents)}")
-        agents = Agents(self.client, spec, Behaviour(speed=speed))
+        return self._start_agents(spec, speed)
+
+    @fault_block
+    def silence(self, filter: str) -> Iterator[list[str]]:  # noqa: A002  as in the client
+        """Cut off the simulated agents of the nodes that match; yields the nodes' ids.
+
+        The block begins once the servers have missed their heartbeats, and ends once the
+        nodes are ready again. Tasks run on meanwhile. Nodes that were silent stay so.
+        """
+        matching = {one.id for one in self.client.nodes.list(CONSISTENT, filter=filter)}
+        silenced = {agents: agents.silence(matching) for agents in self._agents}
+        if not any(silenced.values()):
+            raise ValueError(
+                f"no node with a simulated agent is up and matches {filter}"
+            )
+        try:
+            yield sorted(one for node_ids in silenced.values() for one in node_ids)
+        finally:
+            for agents, node_ids in silenced.items():
+                agents.revive(node_ids)
+
+    def _adopt(self) -> None:
+        """Give the nodes of the snapshot, if there is one, their simulated agents."""
+        if self._adoption_secret is not None:
+            addresses = ",".join(self.servers.healthy_urls())
+            secret = self._adoption_secret.reveal()
+            self._start_agents(self.client.run(adopted_fleet(addresses, secret)), SPEED)
+
+    def _start_agents(self, spec: FleetSpec, speed: float) -> Agents:
+        allow_open_files(connections_needed(spec) + FILES_SPARE)
+        agents = Agents(self.client, spec, Behaviour(speed=speed), self.token)
         agents.start()
         self._agents.append(agents)
         return agents

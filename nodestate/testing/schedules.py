@@ -26,6 +26,7 @@ from nodestate.testing.processes import Setting
 from nodestate.testing.proxy import Exchange, RequestFault, plain_answer
 from nodestate.testing.servers import ServerFault
 from nodestate.testing.simulated.cluster import TIME_LIMIT_S, simulated_cluster
+from nodestate.testing.snapshots import Snapshot
 
 OPTIONS: Final[Mapping[str, tuple[str, ...]]] = {
     "lose_answers": ("times",),
@@ -175,18 +176,21 @@ class _Run(NamedTuple):
     error: BaseException | None
 
 
-def given_faults(
+def given_faults(  # noqa: PLR0913  all but the kinds are options
     *kinds: str,
     schedules: int | None = None,
     faults_max: int = 3,
     virtual_time: bool = False,
     servers: int = 3,
     settings: Mapping[str, Setting] | None = None,
+    snapshot: Snapshot = None,
     seed: int = 0,
     time_limit_s: float = TIME_LIMIT_S,
     replay: Sequence[At] | None = None,
 ) -> Callable[[Test], Test]:
-    """Run a test under many schedules of faults, each time on an empty cluster.
+    """Run a test under many schedules of faults, each time on a new cluster.
+
+    The cluster is empty, or has the state of the file `snapshot`.
 
     The test takes `cluster` and `faults`, and runs its tool within `with faults:`. It runs
     without faults first, then with `schedules` drawn ones (20, or 100 in virtual time) of
@@ -217,17 +221,18 @@ def given_faults(
                         simulated_cluster,
                         servers,
                         settings=settings,
+                        snapshot=snapshot,
                         seed=seed,
                         time_limit_s=time_limit_s,
                     )
-                elif settings and settings.get("acl_enabled"):
+                elif snapshot is None and settings and settings.get("acl_enabled"):
                     # There is no token to rewind with.
                     empty = functools.partial(
                         running_cluster, servers, settings=settings
                     )
                 else:
                     shared = running.enter_context(
-                        running_cluster(servers, settings=settings)
+                        running_cluster(servers, settings=settings, snapshot=snapshot)
                     )
                     shared.checkpoint()
                     empty = functools.partial(_rewound, shared)

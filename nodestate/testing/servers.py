@@ -20,6 +20,8 @@ from nodestate.testing.switches import SwitchedProcess
 READY_S_MAX: Final = 30.0
 CATCH_UP_S_MAX: Final = 10.0
 POLL_S: Final = 0.01
+VOTING_S_MAX: Final = 120.0
+VOTING_POLL_S: Final = 0.1
 SKEW_S_MAX: Final = 10 * 365 * 86_400
 
 
@@ -39,7 +41,11 @@ class Servers:
     """Server processes, their proxies, and a client that bypasses the proxies."""
 
     def __init__(
-        self, processes: Sequence[ServerProcess], choose: ChooseFault, poll_s: float
+        self,
+        processes: Sequence[ServerProcess],
+        choose: ChooseFault,
+        poll_s: float,
+        token: str,
     ) -> None:
         self.faults: dict[ServerFault, ServerProcess] = {}
         self._processes = processes
@@ -51,7 +57,8 @@ class Servers:
             if isinstance(process, SwitchedProcess):
                 self._urls[process] = f"http://{process.back}"
                 self._proxies[process] = Proxy(process.files.http, process.back, choose)
-        self.client = SyncClient(tuple(self._urls.values()))
+        self.client = SyncClient(tuple(self._urls.values()), token=token)
+        self._token = token
 
     async def start(self) -> None:
         """Start stopped servers that have no `kill` fault; wait until they serve."""
@@ -124,10 +131,10 @@ class Servers:
         if len(healthy) == 1 or not self._is_majority(healthy):
             return
         for process in healthy:
-            # With ACLs the read is refused, and a test may have frozen a process by hand.
+            # With ACLs the read may be refused, and a test may have frozen a process by hand.
             with suppress(NodestateError, TimeoutError):
                 async with (
-                    Client(self._urls[process]) as client,
+                    Client(self._urls[process], token=self._token) as client,
                     asyncio.timeout(CATCH_UP_S_MAX),
                 ):
                     await client.nodes.list(CONSISTENT, per_page=1)
@@ -210,6 +217,16 @@ class Servers:
             for process in healthy.values():
                 if process in self._proxies:
                     await self._proxies[process].listen()
+
+
+async def until_all_vote(client: Client) -> None:
+    """Wait until a seeded server has taken the others in: until then it must not fail."""
+    async with asyncio.timeout(VOTING_S_MAX):
+        while True:
+            servers = (await client.operator.raft_configuration()).servers
+            if all(one.voter for one in servers):
+                return
+            await asyncio.sleep(VOTING_POLL_S)
 
 
 async def _common_leader(clients: Sequence[Client]) -> str:

@@ -43,7 +43,7 @@ def test_help_lists_all_commands(words):
         noun, _, verb = words_of_command.partition(" ")
         assert f"\n  {noun}  " in ran.out
         assert verb in " ".join(ran.out.split())
-    assert len(ran.out.splitlines()) <= 40
+    assert len(ran.out.splitlines()) <= 41
     assert max(map(len, ran.out.splitlines())) <= 80
 
 

@@ -8,6 +8,7 @@ from nodestate.client import SyncClient
 from nodestate.local.cluster import LocalCluster, rpc_address, write_configs
 from nodestate.testing.processes import take_free_ports
 from tests.cli.conftest import run_command
+from tests.local.fleets import OF_NOMAD, all_bytes, secrets_of_nomad
 from tests.local.running import is_alive, running_up, wait_for
 
 SLEEPER = {
@@ -95,6 +96,11 @@ def test_a_lone_server_is_healed_and_no_process_outlives_a_killed_up(tmp_path):
             client.jobs.register(SLEEPER)
         wait_for(lambda: "sleep" in {one.name() for one in up.descendants()})
 
+        assert (
+            "no rehearsal"
+            in run_command(["local", "silence", "-filter=x", address]).err
+        )
+
         port = up.addresses.rpartition(":")[2]
         second = run_command(["up", "-servers=1", f"-port={port}"])
         assert f"process {up.process.pid} keeps a cluster there" in second.err
@@ -112,3 +118,78 @@ def test_a_lone_server_is_healed_and_no_process_outlives_a_killed_up(tmp_path):
             assert [job.id for job in client.jobs.list()] == ["sleeper"]
         assert run_command(["local", "down", address]).out == "stopped\n"
         assert up.process.wait() == 0
+
+
+# Rehearsals
+
+
+@pytest.mark.parametrize(
+    ("flags", "said"),
+    [
+        ([f"-from={OF_NOMAD}", "-node"], "A rehearsal takes neither -node nor -demo"),
+        ([f"-from={OF_NOMAD}", "-demo"], "A rehearsal takes neither -node nor -demo"),
+        (["-from="], "-from needs the name of a snapshot file"),
+        ([f"-from={__file__}"], "neither a snapshot of Nomad nor one of nodestate"),
+    ],
+)
+def test_a_refused_rehearsal_leaves_nothing_behind(tmp_path, flags, said):
+    ran = run_command(["up", "-port=0", *flags, f"-data-dir={tmp_path / 'new'}"])
+
+    assert ran.code == 1
+    assert said in ran.err
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_a_rehearsal_on_a_port_in_use_does_not_bind_the_directory(tmp_path):
+    (port,) = take_free_ports(1)
+    flags = "-servers=1", f"-port={port}", f"-data-dir={tmp_path}"
+    with socket.create_server(("127.0.0.1", port)):
+        ran = run_command(["up", f"-from={OF_NOMAD}", *flags])
+
+    assert "port in use" in ran.err
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.slow
+def test_a_rehearsal_loses_a_datacenter_is_kept_and_has_no_secret(tmp_path):
+    kept, dc1 = tmp_path / "kept", '-filter=Datacenter == "dc1"'
+    flags = "-servers=1", f"-data-dir={kept}"
+    with running_up(tmp_path, *flags, f"-from={OF_NOMAD}") as up:
+        address = f"-address={up.addresses}"
+        token = (kept / "rehearsal.token").read_text().strip()
+        client = SyncClient(up.addresses, token=token)
+        listening = {
+            connection.laddr.port
+            for process in up.descendants()
+            for connection in process.net_connections()
+            if connection.status == "LISTEN"
+        }
+        assert len(listening) == 2  # HTTP and peers
+        assert "leads" in run_command(["local", "status", address]).out
+        assert client.variables.read("nomad/jobs/usesvar").items.keys() == {
+            "placeholder"
+        }
+
+        assert (
+            run_command(["local", "silence", dc1, address]).out
+            == "silenced 1 of 1 nodes\n"
+        )
+        assert [one.status for one in client.nodes.list()] == ["down"]
+        missed = run_command(["local", "revive", "-filter=Name == other", address])
+        assert (missed.code, "no node of the snapshot" in missed.err) == (1, True)
+
+    content = all_bytes(tmp_path)  # with the output
+    assert b"nomad/jobs/usesvar" in content
+    assert [one for one in secrets_of_nomad() if one in content] == []
+    assert token not in up.output()
+    assert (kept / "rehearsal.token").stat().st_mode & 0o077 == 0
+    assert (
+        "has a cluster already" in run_command(["up", *flags, f"-from={OF_NOMAD}"]).err
+    )
+    assert "neither -node" in run_command(["up", *flags, "-node"]).err
+
+    with running_up(tmp_path, *flags) as up, client:
+        assert "0 up, 1 silent" in up.output()
+        assert run_command(["local", "revive", dc1, address]).code == 0
+        wait_for(lambda: client.jobs.summary("web").summary["g"].running == 3)
+        assert len(up.descendants()) == 2  # the server, and the shell that ends it

@@ -23,7 +23,6 @@ from nodestate.testing.processes import (
     LOG_TAIL_LINES,
     ServerFiles,
     Setting,
-    lay_out,
     take_free_ports,
 )
 from nodestate.testing.simulated.disk import MemoryDisk
@@ -37,6 +36,7 @@ from nodestate.testing.simulated.ports import (
     SimulatedSpawner,
 )
 from nodestate.testing.simulated.sockets import HOST, MACHINE, SocketLoop
+from nodestate.testing.snapshots import Snapshot, lay_out_from
 from nodestate.testing.switched_server import SwitchedClock, SwitchedNetwork
 from nodestate.testing.switches import SwitchedProcess
 
@@ -59,6 +59,7 @@ def simulated_cluster(
     count: int = 3,
     *,
     settings: Mapping[str, Setting] | None = None,
+    snapshot: Snapshot = None,
     seed: int = 0,
     time_limit_s: float = TIME_LIMIT_S,
 ) -> Iterator[Cluster]:
@@ -73,18 +74,15 @@ def simulated_cluster(
     loop = SocketLoop(SimulatedNetwork(rng))  # type: ignore[abstract]  # no pipes, no UDP
     ports = _ports(3 * count)
     with tempfile.TemporaryDirectory(prefix="nodestate-") as name:
-        laid_out = lay_out(
-            Path(name),
-            count=count,
-            settings={**SETTINGS, **(settings or {})},
-            ports=ports[count:],
+        laid_out, rehearsal = lay_out_from(
+            snapshot, Path(name), count, {**SETTINGS, **(settings or {})}, ports[count:]
         )
         processes = [
             SimulatedProcess(files, f"{HOST}:{port}", loop, rng)
             for files, port in zip(laid_out, ports[:count], strict=True)
         ]
         with _logging_to(processes), Driver(loop, ports, time_limit_s).installed(seed):
-            cluster = Cluster(processes, Path(name), poll_s=POLL_S)
+            cluster = Cluster(processes, Path(name), poll_s=POLL_S, rehearsal=rehearsal)
             cluster.start()
             yield cluster
             if loop.errors:
@@ -116,6 +114,8 @@ class SimulatedProcess(SwitchedProcess):
         self._loop = loop
         self._rng = rng
         self._disk = MemoryDisk(delay=Delay(rng))
+        for path in sorted(files.data_dir.glob("*")):  # seeded from a snapshot
+            self._disk.replace_file(path.name, path.read_bytes())
         self._life: Process | None = None
         self._lines: deque[str] = deque(maxlen=LOG_TAIL_LINES)
 

@@ -1,0 +1,169 @@
+"""A snapshot as the state of a rehearsal: without its secrets, and for simulated agents.
+
+What jobs say in the clear stays as it is: environments, templates, driver settings, payloads.
+"""
+
+import asyncio
+import secrets
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from msgspec.structs import replace
+
+from nodestate.agents.identities import adopted_secret
+from nodestate.calls.keyring import KEY_BYTES, Cipher
+from nodestate.clock import SystemClock, SystemIdSource
+from nodestate.config.sources import load_config
+from nodestate.fsm.state import State
+from nodestate.fsm.tables import Table
+from nodestate.jobspec.agent_support import ADOPTED
+from nodestate.model.acl import (
+    MANAGEMENT,
+    ACLBootstrap,
+    ACLToken,
+    secret_digest,
+    token_hash,
+)
+from nodestate.model.fields import fields_of, records_in, types_in
+from nodestate.model.text import Timestamp
+from nodestate.model.variable import RootKey, Variable
+from nodestate.secret import Secret
+from nodestate.takeover.archive import Progress
+from nodestate.takeover.reading import Imported, read_snapshot
+from nodestate.takeover.seeding import seed_directory
+
+PLACEHOLDER: Final = {"placeholder": "a rehearsal keeps no values"}
+"""The items of every variable."""
+GRACE_S: Final = 120.0
+"""One machine plays a whole fleet, and no node is to go down because it is busy."""
+TOKEN_NAME: Final = "Rehearsal Token"  # noqa: S105  a name
+
+
+class Rehearsal(NamedTuple):
+    """A state to start from, and the settings that its servers need.
+
+    The nodes' secrets are derived from `secret`. With ACLs it is also the management token.
+    """
+
+    imported: Imported
+    secret: Secret
+    settings: dict[str, str | float | bool]
+
+    @property
+    def token(self) -> str:
+        return self.secret.reveal() if self.settings["acl_enabled"] else ""
+
+    def seed(self, config_path: Path, data_dir: Path) -> None:
+        """Write the first server's data directory; the caller may have an event loop."""
+        config = load_config(config_path, {}, {"data_dir": str(data_dir)})
+        with ThreadPoolExecutor(1) as thread:
+            thread.submit(asyncio.run, seed_directory(config, self.imported)).result()
+
+
+def read_rehearsal(
+    path: Path, *, has_acls: bool | None = None, progress: Progress = lambda *_: None
+) -> Rehearsal:
+    """Read a snapshot, Nomad's or ours; `SnapshotError` says why that is not possible.
+
+    By default there are ACLs if the snapshot's cluster had them.
+    """
+    read = read_snapshot(path, opens_variables=False, progress=progress)
+    if has_acls is None:
+        has_acls = bool(read.state.acl_tokens or read.state.acl_bootstrap)
+    secret = Secret(SystemIdSource().new_id())
+    # Without the outcomes of earlier requests, which belong to the old log.
+    state = State()
+    state.replace_tables(read.state)
+    state.indexes = read.state.indexes
+    variables = list(state.variables.values())
+    _remove_secrets(state)
+    _mark_for_adoption(state, secret)
+    root_keys = _add_variables(state, variables, read.index)
+    if has_acls:
+        _add_token(state, secret, read.index)
+    if state.scheduler.pause_eval_broker:  # the steps of a migration pause it
+        state.put(State.settings, replace(state.scheduler, pause_eval_broker=False))
+    settings: dict[str, str | float | bool] = {
+        "real_agents_refused": True,
+        "heartbeat_grace_s": GRACE_S,
+        "acl_enabled": has_acls,
+    }
+    for region, _ in Counter(job.region for job in state.jobs.values()).most_common(1):
+        settings["region"] = region
+    return Rehearsal(replace(read, state=state, root_keys=root_keys), secret, settings)
+
+
+def holds_secrets(table: Table[Any, Any]) -> bool:
+    """Say whether a table's declared type has a secret in it, so that no new one is missed."""
+    kind = table.types[1]
+    inner = (field.type for record in records_in(kind) for field in fields_of(record))
+    return any(one is Secret for each in (kind, *inner) for one in types_in(each))
+
+
+def _remove_secrets(state: State) -> None:
+    secret_tables = filter(holds_secrets, State.tables)
+    for table in (
+        *secret_tables,
+        State.acl_tokens,
+        State.acl_bootstrap,
+        State.root_keys,
+    ):
+        for key in list(getattr(state, table.name)):
+            state.remove(table, key)
+    for jobs in (State.jobs, State.job_versions):
+        for job in list(getattr(state, jobs.name).values()):
+            clean = replace(job, consul_token="", vault_token="", nomad_token_id="")
+            state.put(jobs, clean)
+
+
+def _mark_for_adoption(state: State, secret: Secret) -> None:
+    for key, node in list(state.nodes.items()):
+        attributes = dict(sorted({**(node.attributes or {}), ADOPTED: "true"}.items()))
+        # Nomad's command line and Go package ask a node at `HTTPAddr` before they ask a
+        # server: `nomad alloc exec` would run its command in the real task.
+        state.put_at(
+            State.nodes, key, replace(node, attributes=attributes, http_addr="")
+        )
+        digest = secret_digest(adopted_secret(secret.reveal(), node.id))
+        state.put_at(State.node_secrets, key, digest)
+
+
+def _add_variables(
+    state: State, variables: list[Variable], index: int
+) -> tuple[Cipher, ...]:
+    """Add each with the placeholder, under a new root key; return the keys."""
+    if not variables:
+        return ()
+    cipher = Cipher(secrets.token_bytes(KEY_BYTES))
+    for variable in variables:
+        ciphertext = cipher.encrypt(variable.key, PLACEHOLDER).ciphertext
+        filled = replace(variable, key_id=cipher.key_id, ciphertext=ciphertext)
+        state.put(State.variables, filled)
+    root_key = RootKey(
+        key_id=cipher.key_id,
+        create_time=SystemClock().now_ns(),
+        create_index=index,
+        modify_index=index,
+    )
+    state.put(State.root_keys, root_key)
+    return (cipher,)
+
+
+def _add_token(state: State, secret: Secret, index: int) -> None:
+    token = ACLToken(
+        accessor_id=SystemIdSource().new_id(),
+        name=TOKEN_NAME,
+        type=MANAGEMENT,
+        is_global=True,
+        create_time=Timestamp(SystemClock().now_ns()),
+        create_index=index,
+        modify_index=index,
+    )
+    state.put(State.acl_tokens, replace(token, hash=token_hash(token)))
+    state.put_at(State.acl_secrets, token.accessor_id, secret)
+    bootstrap = ACLBootstrap(
+        accessor_id=token.accessor_id, create_index=index, modify_index=index
+    )
+    state.put(State.acl_bootstrap, bootstrap)

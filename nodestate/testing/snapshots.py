@@ -1,0 +1,38 @@
+"""Servers for a test that begin with the state of a snapshot file."""
+
+import os
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from nodestate.errors import SnapshotError
+from nodestate.testing.processes import ServerFiles, Setting, lay_out
+
+if TYPE_CHECKING:
+    from nodestate.takeover.rehearsal import Rehearsal
+
+Snapshot = str | os.PathLike[str] | None
+
+
+def lay_out_from(
+    snapshot: Snapshot,
+    directory: Path,
+    count: int,
+    settings: Mapping[str, Setting],
+    ports: Sequence[int] = (),
+) -> "tuple[list[ServerFiles], Rehearsal | None]":
+    """Do as `lay_out`; with a snapshot, also write the first server's data directory."""
+    if snapshot is None:
+        return lay_out(directory, count=count, settings=settings, ports=ports), None
+    # Imported late: it brings in the server's code, which other tests do not need.
+    from nodestate.takeover.rehearsal import read_rehearsal  # noqa: PLC0415
+
+    has_acls = bool(settings["acl_enabled"]) if "acl_enabled" in settings else None
+    try:
+        rehearsal = read_rehearsal(Path(snapshot), has_acls=has_acls)
+    except SnapshotError as error:
+        raise SnapshotError(f"{snapshot}: {error}") from None
+    settings = {**rehearsal.settings, **settings}
+    servers = lay_out(directory, count=count, settings=settings, ports=ports)
+    rehearsal.seed(servers[0].config_path, servers[0].data_dir)
+    return servers, rehearsal
