@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
-from nodestate.model.allocation import Allocation, TaskEvent, TaskState
+from nodestate.model.allocation import PENDING, RUN, Allocation, TaskEvent, TaskState
 from nodestate.model.encoding import JSON
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.node import Node, NodeEvent
@@ -39,7 +39,7 @@ _OF_NEW: Final[dict[type, tuple[str, ...]]] = {
     Allocation: ("NodeName", "DesiredStatus", "ClientStatus"),
     Evaluation: ("TriggeredBy",),
 }
-"""What is shown of a new record, unless it has the field's default."""
+"""What is shown of a new record, unless it is as every allocation begins."""
 
 
 def differences(before: Any, after: Any) -> tuple[FieldChange, ...]:
@@ -51,9 +51,9 @@ def differences(before: Any, after: Any) -> tuple[FieldChange, ...]:
     if before is None and isinstance(after, msgspec.Struct):
         return tuple(
             _change(name, None, getattr(after, attribute))
-            for attribute, name, default in _fields_of(type(after))
+            for attribute, name, _ in _fields_of(type(after))
             if name in _OF_NEW.get(type(after), ())
-            and (name == "TriggeredBy" or getattr(after, attribute) != default)
+            and getattr(after, attribute) not in {RUN, PENDING}
         )
     found = tuple(islice(_compare("", before, after), FIELDS_MAX))
     return found if found or type(after) is not Node else (*_events("", before, after),)

@@ -299,8 +299,9 @@ class Timeline:
             if span.last > begins.index and 0 < span.earliest_ns <= at_ns
         ]
         async for span, chunk in self._walk(spans):
-            for entry in reversed(_entries_of(span, chunk)):
-                if 0 < entry.at_ns <= at_ns:
+            # Also before the span: the times of a chunk that was cut are those of all of it.
+            for entry in reversed(chunk.entries):
+                if 0 < entry.at_ns <= at_ns and entry.index <= span.last:
                     return entry.index
         return begins.index if at_ns >= begins.time.ns else -1
 
@@ -621,8 +622,7 @@ def _positions(indexes: list[int], first: int, span: Span) -> range:
 def _entries_of(span: Span, chunk: Chunk, wanted: Wanted | None = None) -> list[Entry]:
     """Return the entries within a span; with `wanted`, those that it may be about."""
     entries, index_of = chunk.entries, attrgetter("index")
-    first = max(span.first, wanted.after_index + 1) if wanted else span.first
-    start = bisect_left(entries, first, key=index_of)
+    start = bisect_left(entries, span.first, key=index_of)
     entries = entries[start : bisect_right(entries, span.last, key=index_of)]
     if wanted is None:
         return entries

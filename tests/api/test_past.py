@@ -5,6 +5,7 @@ import pytest
 from nodestate.api import past
 from nodestate.api.routes import ROUTES
 from nodestate.history import reading, recorder
+from nodestate.history.chunks import Indexed
 from nodestate.model.command import CollectGarbage
 from nodestate.model.text import NANOSECONDS, format_rfc3339
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID
@@ -206,6 +207,23 @@ async def test_the_past_ends_at_a_gap_and_the_history_names_it(api):
         True,
         False,
     ]
+
+
+async def test_a_time_before_a_chunk_that_was_cut_is_before_the_beginning(api):
+    await add_node(api)
+    then = format_rfc3339(api.clock.now_ns() + NANOSECONDS)
+    for body in (CLOSE, OPEN):
+        await api.clock.step(10)
+        last = (await set_node(api, body)).index
+    await write_down(api)
+    history = api.replica.history
+    (stored,) = await history.file.read(history.spans)
+    cut = Indexed(stored, []).within(last, last)
+    await history.file.add([cut])
+    history.spans[:] = [cut.packed.span]
+    assert (
+        "before the history's beginning" in (await api.get(f"/v1/nodes?at={then}")).text
+    )
 
 
 async def test_writes_and_a_restore_during_a_read_are_not_in_it(api):
