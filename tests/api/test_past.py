@@ -76,7 +76,8 @@ async def test_every_route_answers_as_it_did_after_every_kind_of_write(
 
 async def test_the_index_of_a_read_knows_of_removals_before_the_history_began(api):
     await run_job(api)
-    await submit(api, "brief")
+    for job_id in ("brief", "second"):
+        await submit(api, job_id)
     await api.register(OTHER_ID)
     await api.put(f"/v1/node/{OTHER_ID}/purge")
     schedule(api)
@@ -97,8 +98,9 @@ async def test_the_index_of_a_read_knows_of_removals_before_the_history_began(ap
     api.replica.history.spans.clear()
     await api.put("/v1/var/a", {"Items": {"a": "b"}})
     await witness.look()
-    await collect("web")
+    await collect("second")
     await witness.look()
+    await collect("web")
     await set_node(api, CLOSE)
     await witness.compare()
 
@@ -191,22 +193,19 @@ async def test_the_past_ends_at_a_restore(api):
 
 
 async def test_the_past_ends_at_a_gap_and_the_history_names_it(api):
-    await add_node(api)
+    await submit(api)
     indexes = []
-    for body in (CLOSE, OPEN, CLOSE):
+    for priority in (10, 20, 30):
         await write_down(api)
-        indexes.append((await set_node(api, body)).index)
-    closed, opened, _ = indexes
+        indexes.append((await submit(api, Priority=priority)).index)
+    before, lost, _ = indexes
     del api.replica.history.spans[-1]
-    assert f"index {opened}" in (await api.get(f"/v1/nodes?at_index={closed}")).text
-    assert (await api.get(f"/v1/nodes?at_index={opened}")).index == opened
-    page = (await api.get("/v1/history")).json
-    assert page["Gaps"] == [{"FirstIndex": opened, "LastIndex": opened}]
-    assert [one["Changes"][0]["Fields"] is None for one in page["Entries"]] == [
-        False,
-        True,
-        False,
-    ]
+    assert f"index {lost}" in (await api.get(f"/v1/jobs?at_index={before}")).text
+    assert (await api.get(f"/v1/jobs?at_index={lost}")).each("Priority") == [20]
+    page = (await api.get("/v1/job/web/history")).json
+    assert page["Gaps"] == [{"FirstIndex": lost, "LastIndex": lost}]
+    are_lost = [one["Changes"][0]["Fields"] is None for one in page["Entries"]]
+    assert are_lost == [False, True, False]
 
 
 async def test_a_time_before_a_chunk_that_was_cut_is_before_the_beginning(api):
