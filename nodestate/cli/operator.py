@@ -376,7 +376,7 @@ def _hand_back(session: Session) -> None:
         )
     else:
         rows = [
-            ("Allocations stopped since the import", str(len(back.stopped))),
+            ("Allocations stopped since the import", str(back.stopped_count)),
             ("Allocations placed since, which agents will kill", str(back.new_count)),
         ]
         console.output(pairs(rows))

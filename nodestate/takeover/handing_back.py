@@ -4,8 +4,8 @@ Nomad's own data will not do once agents have talked to our servers:
 
 - Agents ignore every index that is not above ours. So the copy has a higher one, and so has
   each allocation: agents fetch them all at once, and kill those that the copy lacks.
-- Agents do not report again on an allocation that has ended. Nomad would show it as running
-  for ever, so the copy says how it ended, and has an evaluation for its job.
+- Agents report only changes. Nomad would show an allocation that has ended as running for
+  ever, so the copy has each one's latest status, and an evaluation for each job that lost one.
 """
 
 import tarfile
@@ -17,7 +17,7 @@ from typing import BinaryIO, Final, TypeVar
 import msgspec
 
 from nodestate.errors import SnapshotError
-from nodestate.model.allocation import CLIENT_TERMINAL, COMPLETE, RUN
+from nodestate.model.allocation import CLIENT_TERMINAL, COMPLETE, PENDING, RUN, RUNNING
 from nodestate.model.evaluation import EVAL_PENDING, Trigger
 from nodestate.model.job import JobKey
 from nodestate.model.node import Record
@@ -80,10 +80,11 @@ class HandBack:
             raise SnapshotError("it is a snapshot of nodestate: give the one of Nomad")
         self._archive = Archive(file, lambda *_: None)
         self.index = self._archive.index + UNKNOWN_INDEX_MARGIN
-        self.stopped: dict[str, dict[str, str]] = {}
-        """By id, the new statuses of the allocations that Nomad knows as live."""
+        self.stopped_count = 0
+        """Allocations that were live at the import, and are not now."""
         self.new_count = 0
         """Live allocations that were placed since the import."""
+        self._statuses: dict[str, dict[str, str]] = {}  # by allocation
         self._evaluations: dict[JobKey, bytes] = {}
         if latest is not None:
             self.index = latest.index + latest.state.agent_index_offset
@@ -103,13 +104,18 @@ class HandBack:
             before = _decode(encoded, _Allocation)
             new.discard(before.id)
             now = state.allocations.get(before.id)
-            if before.client_status in CLIENT_TERMINAL or (now and not now.is_terminal):
+            if before.client_status in CLIENT_TERMINAL:
+                continue
+            if now is not None and not now.is_terminal:
+                if (before.client_status, now.client_status) == (PENDING, RUNNING):
+                    self._statuses[before.id] = {"ClientStatus": RUNNING}
                 continue
             # Only ended allocations are collected as garbage.
-            self.stopped[before.id] = {
+            self._statuses[before.id] = {
                 "ClientStatus": now.client_status if now else COMPLETE,
                 "DesiredStatus": now.desired_status if now else before.desired_status,
             }
+            self.stopped_count += 1
             key = JobKey((before.namespace, before.job_id))
             if before.job is not None and key not in self._evaluations:
                 self._evaluations[key] = self._evaluation(new_id(), before, before.job)
@@ -146,13 +152,13 @@ class HandBack:
     def _edited(self, kind: int, encoded: bytes) -> bytes:
         """Return a record as the copy has it; empty if it is left out."""
         if kind == _ALLOCATION:
-            statuses = self.stopped.get(_decode(encoded, _Allocation).id, {})
+            statuses = self._statuses.get(_decode(encoded, _Allocation).id, {})
             indexes = {"AllocModifyIndex": self.index, "ModifyIndex": self.index}
             return _encode(
                 _decode(encoded, dict[str, msgspec.Raw]) | indexes | statuses
             )
         if kind == _SERVICE:
-            statuses = self.stopped.get(_decode(encoded, _Service).alloc_id, {})
+            statuses = self._statuses.get(_decode(encoded, _Service).alloc_id, {})
             return b"" if statuses.get("ClientStatus") in CLIENT_TERMINAL else encoded
         if kind == _INDEX and _decode(encoded, _TableIndex).key == _ALLOCATIONS_TABLE:
             # A node without allocations is answered with the index of the table.

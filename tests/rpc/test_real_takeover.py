@@ -73,6 +73,22 @@ PAYLOAD = 'dispatch_payload { file = "payload" }'
 BATCH = 'type = "batch"'
 NOTE = "echo ran $(cat local/payload) >>{directory}/{name}"
 WORD = '{{ with nomadVar "nomad/jobs/reader" }}{{ .word }}{{ end }}'
+EVERYTHING = """
+{{ range nomadService "many" }}{{ . }} {{ end }}
+{{ range nomadService 2 "key" "many" }}{{ .Port }} {{ end }}
+{{ range nomadServices }}{{ if eq .Name "many" }}{{ .Tags }}{{ end }}{{ end }}
+{{ range nomadVarList "nomad/jobs/mirror" }}{{ .Path }} {{ .ModifyIndex }} {{ .ModifyTime }}{{ end }}
+{{ with nomadVar "nomad/jobs/mirror" }}{{ .Metadata.CreateIndex }} {{ .word }}{{ end }}
+"""
+MANY = """
+service {{
+  name     = "many"
+  provider = "nomad"
+  address  = "127.0.0.1"
+  port     = "{0}"
+  tags     = ["z", "{0}"]
+}}
+"""
 PORTS = '{{ range nomadService "web-g" }}{{ .Port }} {{ end }}'
 
 
@@ -200,15 +216,19 @@ def begin_drain(site, gate):
 
 
 def begin_work(site):
-    """Start eight tasks, and some that wait; return the id of a dispatched job."""
+    """Start nine tasks, and some that wait; return the id of a dispatched job."""
 
     def canaries(version):
         group = 'update {\n canary = 1\n min_healthy_time = "100ms"\n}'
         return job_file("canaries", group=group, task=f"env {{ VERSION = {version} }}")
 
     site.put_variable("nomad/jobs/reader", "first")
+    site.put_variable("nomad/jobs/mirror", "still")
+    many = "".join(map(MANY.format, (9, 10, 700, 8, 66)))
     for text in (
         canaries(0),
+        # It restarts if anything is rendered otherwise than with Nomad's answers.
+        job_file("mirror", group=QUICK + many, task=template(EVERYTHING, "restart")),
         job_file("reader", group=QUICK, task=template(WORD, "restart")),
         job_file("finder", group=QUICK, task=template(PORTS)),
         job_file("waiter", task=template(WORD.replace("reader", "waiter"))),
@@ -222,14 +242,14 @@ def begin_work(site):
         site.run(text)
     site.nomad("job periodic force -detach clock")
     child = site.ask("/v1/job/print/dispatch", {"Payload": "aGk="})["DispatchedJobID"]
-    for job_id in ("canaries", "reader", "finder", "failing"):
+    for job_id in ("canaries", "reader", "finder", "failing", "mirror"):
         site.until_deployed(job_id, 0)
     site.run(canaries(1))
     site.nomad("job scale -detach reader 1")  # in place: the task keeps its token
     site.until_deployed("reader", 1)
     until(lambda: site.deployment("canaries")["TaskGroups"]["g"]["HealthyAllocs"])
     until(lambda: len(tasks_of("canaries")) == 2 and notes(site, "ticks"))
-    until(lambda: len(tasks()) == 12)
+    until(lambda: len(tasks()) == 13)
     return child
 
 

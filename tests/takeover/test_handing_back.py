@@ -11,8 +11,9 @@ from nodestate.model.settings import StateVersion
 from nodestate.takeover.reading import read_snapshot
 from tests.cli.conftest import run_command
 from tests.cli.test_snapshots import META, snapshot_bytes
+from tests.takeover.snapshots import ALLOCATION, RECORDED
 
-BACKUP = Path(__file__).parent / "recorded/cluster.snap"
+BACKUP = RECORDED / "cluster.snap"
 OUR_INDEX = 5_000_000
 
 
@@ -95,6 +96,15 @@ def test_what_has_ended_since_is_ended_and_gets_an_evaluation(state):
     (instance_id,) = state.services
     assert instance_id.encode() not in gzip.decompress(Path("copy").read_bytes())
     assert [line[-3:] for line in ran.out.splitlines()[1:3]] == ["= 3", "= 1"]
+
+
+def test_what_has_started_since_is_running(state, edited):
+    id_ = live(state, "plain").id
+    edited.first(ALLOCATION, ID=id_)["ClientStatus"] = "pending"
+
+    hand_back(edited.write(), "copy", latest=state)
+
+    assert read_snapshot(Path("copy")).state.allocations[id_].client_status == "running"
 
 
 def test_the_index_is_above_what_agents_have_seen_after_a_restore(state):
