@@ -17,9 +17,13 @@ BACKUP = RECORDED / "cluster.snap"
 OUR_INDEX = 5_000_000
 
 
-@pytest.fixture
-def state(tmp_path, monkeypatch):
+@pytest.fixture(autouse=True)
+def in_empty_directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture
+def state():
     return read_snapshot(BACKUP).state
 
 
@@ -98,7 +102,8 @@ def test_what_has_ended_since_is_ended_and_gets_an_evaluation(state):
     assert [line[-3:] for line in ran.out.splitlines()[1:3]] == ["= 3", "= 1"]
 
 
-def test_what_has_started_since_is_running(state, edited):
+def test_what_has_started_since_is_running(edited):
+    state = edited.imported().state
     id_ = live(state, "plain").id
     edited.first(ALLOCATION, ID=id_)["ClientStatus"] = "pending"
 
@@ -137,7 +142,7 @@ def test_the_snapshot_of_another_cluster_is_refused(state):
         (["-latest", BACKUP, BACKUP, "copy"], "give nodestate's"),
     ],
 )
-def test_wrong_files_are_named_and_nothing_is_written(state, words, error):
+def test_wrong_files_are_named_and_nothing_is_written(words, error):
     content = snapshot_bytes(State())
     Path("ours").write_bytes(content)
 
