@@ -184,6 +184,7 @@ def measure(monkeypatch, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.story
 def test_acls_are_measured(measure):
     once = {"ACL_STARTS_QUICK": 1, "ACL_ROUNDS": 1, "ROLES": ["follower"]}
 
@@ -205,6 +206,7 @@ def test_events_are_measured(measure):
 
 
 @pytest.mark.slow
+@pytest.mark.story
 def test_a_rolling_restart_is_measured(measure):
     found = measure("rolling", operations, ROLLING_NODES=2, WRITERS=1, CALM_S=0)
 
@@ -214,6 +216,7 @@ def test_a_rolling_restart_is_measured(measure):
 
 
 @pytest.mark.slow
+@pytest.mark.story
 def test_scale_is_measured(measure):
     found = measure("scale", operations, SCALE_NODES=100, REST_S=0, WATCHED_S=0.1)
 

@@ -98,6 +98,7 @@ async def test_keys_are_exchanged_while_writes_go_on(make_cluster, tmp_path):
             assert await is_let_through(files, stranger(new))
 
 
+@pytest.mark.story
 async def test_keys_are_exchanged_by_restarts_alone(make_cluster):
     old, new = new_cluster_key(), new_cluster_key()
     cluster = make_cluster()

@@ -375,7 +375,7 @@ def an_agent_with_tls_and_acls_works_and_drains_itself(directory):
     "story",
     [
         a_fleet_outlives_its_servers,
-        a_service_is_changed_without_an_outage,
+        pytest.param(a_service_is_changed_without_an_outage, marks=pytest.mark.story),
         an_agent_with_tls_and_acls_works_and_drains_itself,
     ],
 )
