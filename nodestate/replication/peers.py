@@ -43,11 +43,16 @@ from nodestate.replication.formation import (
     NOT_MEMBER,
     FormationState,
     PeerClaim,
+    is_of_another_cluster,
 )
 from nodestate.replication.transport import PeerTransport, Receiver, try_handshake
 
 NO_MEMBER: Final = "no member of the cluster: an operator can add it"
 OTHER_DIRECTORY: Final = "another data directory than the member's"
+TWO_CLUSTERS: Final = (
+    "two clusters run under these names, and both answer clients and agents: stop the "
+    "servers of the wrong one, and empty their data directories"
+)
 FAREWELL_S: Final = 2.0
 """How long the connection to a removed server stays open."""
 SETTINGS_FILE: Final = "servers"
@@ -281,6 +286,14 @@ class Peers:
         if self._last_refusals.get(peer_id) == reason:
             return
         self._last_refusals[peer_id] = reason
+        if is_of_another_cluster(reason):
+            self._logger.error(
+                "connection refused by peer",
+                peer=peer_id,
+                reason=reason,
+                advice=TWO_CLUSTERS,
+            )
+            return
         is_beginning = reason in (NOT_FORMED, NOT_MEMBER)
         log = self._logger.debug if is_beginning else self._logger.warning
         log("connection refused by peer", peer=peer_id, reason=reason)

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import pytest
 import structlog
 from msgspec.structs import replace
+from structlog.testing import capture_logs
 
 from nodestate import __version__
 from nodestate.config.settings import ServerConfig, ServerEntry
@@ -29,6 +30,7 @@ from nodestate.replication.peers import (
     NO_MEMBER,
     OTHER_DIRECTORY,
     SETTINGS_FILE,
+    TWO_CLUSTERS,
     Peers,
     servers_of,
 )
@@ -188,6 +190,15 @@ async def empty():
 
 
 # Forming a cluster
+
+
+async def test_a_member_of_another_cluster_is_an_error_with_advice(server):
+    with capture_logs() as lines:
+        server.peers.was_refused("B", "server 'A' is in cluster c, this one in d")
+
+    assert [(one["log_level"], one["advice"]) for one in lines] == [
+        ("error", TWO_CLUSTERS)
+    ]
 
 
 async def test_the_founder_forms_when_everyone_is_empty(empty):
