@@ -42,7 +42,7 @@ def _with_policy_id(state: State, job: Job, group: TaskGroup) -> TaskGroup:
     seed = MSGPACK.encode((job.create_index, group.name, group.scaling.type))
     scaling = replace(
         group.scaling,
-        id=derived_id(seed, NodeKey(""), job.key),
+        id=_current_id(state, job, group) or derived_id(seed, NodeKey(""), job.key),
         target={"Group": group.name, "Job": job.id, "Namespace": job.namespace},
         create_index=job.modify_index,
         modify_index=job.modify_index,
@@ -54,6 +54,15 @@ def _with_policy_id(state: State, job: Job, group: TaskGroup) -> TaskGroup:
         if MSGPACK.encode(_policy(job, unchanged)) == MSGPACK.encode(known):
             scaling = unchanged
     return replace(group, scaling=scaling)
+
+
+def _current_id(state: State, job: Job, group: TaskGroup) -> str:
+    """Return the id that the policy has now: the derived one, unless Nomad gave it one."""
+    current = state.job(job.key)
+    known = None if current is None else current.group(group.name)
+    if known is None or known.scaling is None or group.scaling is None:
+        return ""
+    return known.scaling.id if known.scaling.type == group.scaling.type else ""
 
 
 def _policy(job: Job, scaling: Scaling) -> Scaling:
