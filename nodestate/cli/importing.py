@@ -115,6 +115,8 @@ def _next_steps(config: ServerConfig, file: str) -> str:
     if others := [one.name for one in config.servers if one.name != config.name]:
         lines.append(
             f"Start {', '.join(others)} with empty data directories, and import nothing there."
+            f"\nThe cluster is whole once 'nodestate operator raft list-peers' shows"
+            f" {len(config.servers)} voters."
         )
     return "\n".join(lines)
 

@@ -8,6 +8,7 @@ import re
 import secrets
 from base64 import b64encode
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from hashlib import sha256
 from typing import Any, Final, TypeVar
@@ -92,18 +93,23 @@ OF_LATER_NOMADS: Final = frozenset({29, 30, 31})
 LATER_NOMAD: Final = (
     "imports are tested with 1.6.3; what is not understood is listed as lost"
 )
+NAME_SHOWN_MAX: Final = 128
 UNKNOWN_TYPE: Final = "only a later Nomad or Nomad Enterprise writes them"
 NO_KEY: Final = "they are encrypted: give Nomad's keystore with -keystore"
 
 _NOT_NEEDED: Final = frozenset({
     "Node.LastAllocUpdateIndex", "Node.LastMissedHeartbeatIndex", "Node.CSINodePlugins",
     "Node.CSIControllerPlugins", "NodePool.Hash", "TaskState.TaskHandle",
-    "Allocation.SigningKeyID", "Evaluation.LeaderACL", "Job.NomadTokenID",
+    "Allocation.SigningKeyID", "Evaluation.LeaderACL",
 })  # fmt: skip
 """Fields of Nomad 1.6 that are its own bookkeeping, or are reported in another way."""
 _DERIVED: Final = ("Resources", "SharedResources", "TaskResources")
 """Fields of an allocation that are made anew whenever it is sent."""
-_KEY_WARNING: Final = re.compile(r"(Job\.\S+) (?:has no effect|is unknown)")
+_NAMING_KEYS: Final = ("ID", "AccessorID", "Name", "JobID", "Path")
+_KEY_WARNING: Final = re.compile(
+    r" (?:has no effect here|is unknown: .*|have no effect)\Z"
+)
+"""What follows the field in a warning of `read_keys`."""
 
 
 class _JobHead(Record, frozen=True, kw_only=True):
@@ -189,6 +195,7 @@ class Conversion:
         except RecordError as error:
             raise SnapshotError(
                 f"a record of type {kind} ({noun}) cannot be read: {error.text()}"
+                + (f"; it is {name!r}" if (name := _name_of(encoded)) else "")
             ) from None
         for name in sorted(self._unknown - _NOT_NEEDED) if self._unknown else ():
             self._review.losses.add(f"field {name}", "it is not understood")
@@ -210,9 +217,7 @@ class Conversion:
         return lambda encoded: self._put(table, self._convert(unpack(encoded), kind))
 
     def _leave_out(self, what: str, why: str, encoded: bytes) -> None:
-        fields = unpack(encoded)
-        name = take(fields, "ID", str, "") or take(fields, "Name", str, "")
-        self._review.losses.add(what, why, name)
+        self._review.losses.add(what, why, _name_of(encoded))
 
     # Nodes
 
@@ -272,7 +277,8 @@ class Conversion:
             raise RecordError("has a job with a field of the wrong type") from None
         if type(job.type) is not JobType:
             raise RecordError("has a job of an unknown type")
-        if dropped := [one[1] for one in map(_KEY_WARNING.match, warnings) if one]:
+        if warnings:
+            dropped = [_KEY_WARNING.sub("", one) for one in warnings]
             self._review.dropped_fields[version] = dropped
         job = as_written(job, None)
         if job.periodic is not None and (fault := next(validate_parent(job), "")):
@@ -523,6 +529,15 @@ class _Blob(Record, frozen=True, kw_only=True):
 class _WrappedKey(Record, frozen=True, kw_only=True):
     key_encryption_key: bytes = b""
     wrapped_data_encryption_key: _Blob = _Blob()
+
+
+def _name_of(encoded: bytes) -> str:
+    """Return what people know a record by, `""` if it has nothing of the kind."""
+    with suppress(RecordError):
+        fields = unpack(encoded)
+        names = (take(fields, key, str, "") for key in _NAMING_KEYS)
+        return next(filter(None, names), "")[:NAME_SHOWN_MAX]
+    return ""
 
 
 def _node_key(node_id: str) -> NodeKey:

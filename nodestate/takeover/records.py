@@ -193,7 +193,7 @@ def _converter_for(info: inspect.Type) -> _Convert:
         case inspect.StructType():
             return _record_converter(info)
         case inspect.DictType():
-            return _map_converter(_converter_for(info.value_type))
+            return _map_converter(info.value_type)
         case inspect.ListType():
             return _list_converter(_converter_for(info.item_type), list)
         case inspect.VarTupleType():
@@ -248,7 +248,9 @@ def _record_converter(info: inspect.StructType) -> _Convert:
     return convert_record
 
 
-def _map_converter(item: _Convert) -> _Convert:
+def _map_converter(info: inspect.Type) -> _Convert:
+    item, keeps_nil = _converter_for(info), isinstance(info, inspect.UnionType)
+
     def convert_map(value: Any, unknown: set[str]) -> dict[str, Any]:
         if type(value) is not dict:
             raise RecordError("is not a map")
@@ -256,6 +258,7 @@ def _map_converter(item: _Convert) -> _Convert:
         return {
             key.decode("utf-8", "replace"): item(value[key], unknown)
             for key in sorted(value)
+            if keeps_nil or value[key] is not None
         }
 
     return convert_map

@@ -9,9 +9,11 @@ import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from nodestate.errors import SnapshotError
+from nodestate.fsm import machine
 from nodestate.fsm.jobs import is_same_spec
 from nodestate.jobspec.canonical import canonicalize
 from nodestate.jobspec.submission import read_submission
+from nodestate.model.command import ScaleJob
 from nodestate.model.job import ChildrenSummary, GroupSummary, JobStatus
 from nodestate.model.node import NodeStatus
 from nodestate.planning.plan import dry_run
@@ -192,6 +194,25 @@ def test_periodic_job_goes_on_from_its_last_launch(edited):
     assert (cursor.job_id, cursor.after_s) == ("cron", seconds - 62_135_596_800)
 
 
+def test_scaling_policy_keeps_its_id_over_new_versions():
+    imported = recorded()
+    state, before = imported.state, list(imported.state.scaling_policies)
+
+    scale = ScaleJob(at_ns=1, key=WEB, group="g", count=4, seed=bytes(16))
+    machine.apply(state, imported.index + 1, scale)
+
+    assert state.jobs[WEB].version == 3
+    assert list(state.scaling_policies) == before
+
+
+def test_nil_in_a_map_of_records_is_left_out(edited):
+    edited.first(NODE)["Drivers"]["gone"] = None
+
+    (node,) = edited.imported().state.nodes.values()
+
+    assert list(node.drivers) == ["raw_exec"]
+
+
 def test_compressed_payload_is_unpacked(edited):
     payload = b"abc" * 5000
     for job in edited.copies_of(CHILD):
@@ -253,12 +274,12 @@ def deep(depth):
 @pytest.mark.parametrize(
     ("kind", "change", "text"),
     [
-        (TOKEN, {"CreateIndex": "hunter2"}, r"12 \(ACL token\).*CreateIndex is not a whole"),
+        (TOKEN, {"CreateIndex": "hunter2"}, r"12 \(ACL token\).*CreateIndex is not a whole.*; it is .9bfeb33d"),
         (TOKEN, {"SecretID": ["hunter2"]}, "SecretID is not a text"),
         (TOKEN, {"SecretID": ""}, "has no secret of its own"),
         (TOKEN, {"CreateTime": "hunter2"}, "CreateTime is not a time"),
         (NODE, {"Status": "hunter2"}, "Status is none of initializing, ready"),
-        (NODE, {"ID": "hunter2"}, "has a node id that is no UUID"),
+        (NODE, {"ID": "a1"}, "has a node id that is no UUID"),
         (NODE, {"NodeResources": {"Cpu": "hunter2"}}, "NodeResources.Cpu is not a record"),
         (NODE, {"CreateIndex": 1 << 63}, "CreateIndex is not a whole number of 64 bits"),
         (JOB, {"Priority": "hunter2"}, "a field of the wrong type"),
