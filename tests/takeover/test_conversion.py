@@ -13,6 +13,7 @@ from nodestate.fsm import machine
 from nodestate.fsm.jobs import is_same_spec
 from nodestate.jobspec.canonical import canonicalize
 from nodestate.jobspec.submission import read_submission
+from nodestate.model.acl import secret_digest
 from nodestate.model.command import ScaleJob
 from nodestate.model.job import ChildrenSummary, GroupSummary, JobStatus
 from nodestate.model.node import NodeStatus
@@ -101,6 +102,26 @@ def test_unchanged_job_files_make_no_new_version():
     # Nomad added a sidecar task to the one, and had other variables for the other.
     assert {id_ for id_ in is_same if not is_same[id_]} == {"connect", "precedence"}
     assert len(is_same) == 17
+
+
+def test_node_is_known_by_its_secret(edited):
+    secret = edited.first(NODE)["SecretID"]
+
+    state = recorded().state
+
+    assert state.nodes_with_secret(secret_digest(secret)) == state.node_keys
+
+
+def test_allocation_has_the_fields_of_the_job_that_it_runs(edited):
+    for job in edited.copies_of("web"):
+        job |= {"Priority": 70, "ModifyIndex": 380}
+
+    allocations = edited.imported().state.allocations_of(WEB)
+
+    assert {
+        (one.job_version, one.job_modify_index, one.job_priority) for one in allocations
+    } == {(0, 317, 70), (2, 372, 70)}
+    assert all(one.has_reported_health for one in allocations)
 
 
 def test_live_tasks_keep_the_tokens_that_nomad_signed():
