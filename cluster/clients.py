@@ -35,6 +35,8 @@ WEIGHTS: Final = {
     Verb.UNDRAIN: 4,
     Verb.CANCEL_DRAIN: 4,
     Verb.PURGE: 4,
+    Verb.HOLD: 2,
+    Verb.RELEASE: 6,
 }
 KEYLESS: Final = (Verb.READY, Verb.DOWN, Verb.MISS)
 """Writes without an idempotency key: they are never sent twice."""

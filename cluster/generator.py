@@ -55,6 +55,8 @@ WRONG_CLOCK_LASTS_MS: Final = (0, 0, 1500, 5000)
 FAR_JUMPS_MS: Final = 12 * HOUR_MS
 HISTORY_EVERY: Final = 4
 """In one seed of this many, simulated servers keep a history, and its past is read."""
+HOLDS_EVERY: Final = 7
+"""In one seed of this many, clients also hold nodes and release them."""
 OLD_STATE_EVERY: Final = 5
 """Each fifth seed stays at the state version of an earlier release, as during an upgrade."""
 LASTS_MS: Final = (50, 300, 900, 1500)
@@ -288,7 +290,7 @@ def draw_scenario(
     operations = (
         _add_agent_trouble(seed, names, list(_draw_work(rng, names)))
         if has_jobs
-        else _draw_operations(rng, names, duration_ms)
+        else _add_holds(seed, _draw_operations(rng, names, duration_ms))
     )
     scenario = Scenario(
         name=f"{kinds} {seed}",
@@ -411,6 +413,19 @@ def _draw_operations(
     operations = [clients.ask(op, duration_ms) for op in range(1, count + 1)]
     operations += clients.watch(rng.randrange(4), duration_ms // 2)
     return operations
+
+
+def _add_holds(seed: int, operations: list[Operation]) -> list[Operation]:
+    """Turn some writes into holds and releases, and leave the seed's other draws alone."""
+    if seed % HOLDS_EVERY:
+        return operations
+    rng = random.Random(f"holds {seed}")  # noqa: S311  it has to be repeatable
+    return [
+        replace(one, verb=rng.choice((one.verb, one.verb, "hold", "release")))
+        if isinstance(one, ops.Write) and one.verb not in {Verb.MISS, Verb.REGISTER}
+        else one
+        for one in operations
+    ]
 
 
 class _Clients(NamedTuple):

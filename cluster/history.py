@@ -34,6 +34,8 @@ NEVER: Final = 1 << 62
 """The return time of a call that never returned."""
 ABSENT: Final = "absent"
 """The state of a node that does not exist."""
+OWNER: Final = "lab"
+"""The owner of the clients' holds."""
 ALL_NODES: Final = ""
 """The `node` of an operation that reads or watches the whole list."""
 LAB_WORKS: Final = "the lab works"
@@ -52,8 +54,9 @@ class Verb(StrEnum):
 
     `READY` and `DOWN` are heartbeats with that status. `OPEN` and `CLOSE` make a node
     eligible and ineligible. `UNDRAIN` ends a drain and makes the node eligible,
-    `CANCEL_DRAIN` leaves it ineligible. The servers themselves propose the last three:
-    missed heartbeats, completed drains, and everything else.
+    `CANCEL_DRAIN` leaves it ineligible. `HOLD` and `RELEASE` are those of `OWNER`, without
+    a drain or an end. The servers themselves propose the last three: missed heartbeats,
+    completed drains, and everything else.
     """
 
     READ = "read"
@@ -68,6 +71,8 @@ class Verb(StrEnum):
     UNDRAIN = "undrain"
     CANCEL_DRAIN = "cancel drain"
     PURGE = "purge"
+    HOLD = "hold"
+    RELEASE = "release"
     WRITE = "write"  # this and the next are for a foreign system's registers
     SWAP = "swap"
     MISS = "miss"
@@ -79,8 +84,8 @@ class Answer(StrEnum):
     """How an operation ended, as its client knows it.
 
     The first four are definite answers: done, no such node, refused because the node is
-    draining, refused for another reason. A `FAILED` operation certainly did not happen;
-    an `UNKNOWN` one may have, or still may.
+    draining or held, refused for another reason. A `FAILED` operation certainly did not
+    happen; an `UNKNOWN` one may have, or still may.
     """
 
     DONE = "done"
@@ -283,9 +288,12 @@ class History(msgspec.Struct, kw_only=True, gc=False):
         yield from self.remarks
 
 
-def node_state(status: str, eligibility: str, *, drains: bool) -> str:
+def node_state(
+    status: str, eligibility: str, *, drains: bool, owners: Sequence[str] = ()
+) -> str:
     """Return a node's state as a short string, such as `ready eligible`."""
-    return f"{status} {eligibility}{' draining' if drains else ''}"
+    held = f" held by {','.join(owners)}" if owners else ""
+    return f"{status} {eligibility}{held}{' draining' if drains else ''}"
 
 
 def node_mark(node: str, state: str, modify_index: int) -> int:

@@ -195,6 +195,10 @@ def changes_of(command: Mapping[str, Any]) -> list[Change]:
             return [_change(Verb.OPEN if eligibility == ELIGIBLE else Verb.CLOSE, key)]
         case {"type": "node.purge", "keys": keys}:
             return [_change(Verb.PURGE, key) for key in keys]
+        case {"type": "node.hold", "key": key}:
+            return [_change(Verb.HOLD, key)]
+        case {"type": "node.release_hold", "key": key}:
+            return [_change(Verb.RELEASE, key)]
         case _:
             return []
 

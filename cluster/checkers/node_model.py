@@ -1,14 +1,14 @@
 """A model of what each operation does to a node, as one table of transitions.
 
 A state is a string from `history.node_state`, or `ABSENT`. The model is written from
-Nomad's documentation, not from the state machine; a test compares the two.
+Nomad's documentation and `docs/holds.md`, not from the state machine; a test compares the two.
 """
 
 import itertools
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
-from cluster.history import ABSENT, Answer, Verb, node_state
+from cluster.history import ABSENT, OWNER, Answer, Verb, node_state
 from nodestate.model.node import ELIGIBLE, INELIGIBLE, NodeStatus
 
 
@@ -24,16 +24,29 @@ class _Node(NamedTuple):
     status: str
     eligibility: str
     drains: bool
+    owners: tuple[str, ...] = ()
 
     @property
     def state(self) -> str:
-        return node_state(self.status, self.eligibility, drains=self.drains)
+        return node_state(
+            self.status, self.eligibility, drains=self.drains, owners=self.owners
+        )
 
 
+_HELD: Final = (OWNER,)
+_HELD_AND_CLOSED: Final = ("eligibility", OWNER)
+"""The owners of a held node that was also closed or drained by Nomad's calls."""
 _NODES: Final = {
     node.state: node
     for node in itertools.starmap(
-        _Node, itertools.product(NodeStatus, (ELIGIBLE, INELIGIBLE), (False, True))
+        _Node,
+        itertools.chain(
+            itertools.product(NodeStatus, (ELIGIBLE, INELIGIBLE), (False, True)),
+            itertools.product(NodeStatus, [INELIGIBLE], [False], [_HELD]),
+            itertools.product(
+                NodeStatus, [INELIGIBLE], (False, True), [_HELD_AND_CLOSED]
+            ),
+        ),
     )
 }
 STATES: Final = (ABSENT, *_NODES)
@@ -48,15 +61,34 @@ def _step(verb: Verb, state: str) -> Step:
     if node is None:
         is_asked = verb not in {Verb.MISS, Verb.END_DRAIN, Verb.OTHER}
         return Step(state, Answer.ABSENT if is_asked else Answer.DONE, False)
+    if (verb is Verb.OPEN and node.drains) or (verb in _OPENING and node.owners):
+        return Step(state, Answer.DRAINING, False)
     if verb is Verb.PURGE:
         return Step(ABSENT, Answer.DONE, True)
-    if verb is Verb.OPEN and node.drains:
-        return Step(state, Answer.DRAINING, False)
-    after = node._replace(**_CHANGES.get(verb, {})).state
+    after = _with_holds(verb, node)._replace(**_CHANGES.get(verb, {})).state
     return Step(after, Answer.DONE, after != state or verb in _ALWAYS_WRITTEN)
 
 
-_ALWAYS_WRITTEN: Final = {Verb.EVENT, Verb.DRAIN, Verb.UNDRAIN, Verb.CANCEL_DRAIN}
+def _with_holds(verb: Verb, node: _Node) -> _Node:
+    if verb is Verb.HOLD and not node.owners:
+        owners = _HELD if node.eligibility == ELIGIBLE else _HELD_AND_CLOSED
+        return node._replace(eligibility=INELIGIBLE, owners=owners)
+    if verb is Verb.RELEASE and node.owners:
+        eligibility = ELIGIBLE if node.owners == _HELD else INELIGIBLE
+        return node._replace(eligibility=eligibility, owners=())
+    if verb in {Verb.CLOSE, Verb.DRAIN} and node.owners:
+        return node._replace(owners=_HELD_AND_CLOSED)
+    return node
+
+
+_OPENING: Final = {Verb.OPEN, Verb.UNDRAIN, Verb.PURGE}
+_ALWAYS_WRITTEN: Final = {
+    Verb.EVENT,
+    Verb.HOLD,
+    Verb.DRAIN,
+    Verb.UNDRAIN,
+    Verb.CANCEL_DRAIN,
+}
 """Verbs that raise a node's modify index even if its modelled state is unchanged."""
 _CHANGES: Final[Mapping[Verb, Mapping[str, Any]]] = {
     Verb.READY: {"status": NodeStatus.READY},

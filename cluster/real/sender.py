@@ -17,6 +17,7 @@ from cluster.fleet import make_node, node_id, secret_id
 from cluster.history import (
     ABSENT,
     ALL_NODES,
+    OWNER,
     Answer,
     Verb,
     list_state,
@@ -24,11 +25,13 @@ from cluster.history import (
     node_state,
 )
 from nodestate.model.node import ELIGIBLE, INELIGIBLE
+from nodestate.model.outcome import NOT_YET
 
 KEY_HEADER: Final = "Idempotency-Key"
 OUTCOME_HEADER: Final = "X-Nodestate-Outcome"
 WHILE_DRAINING: Final = b"while it is draining"
 """Nomad's status for this refusal has many meanings, so the text is matched."""
+WHILE_HELD: Final = b"node is held by"
 ASK_S: Final = 5.0
 DRAIN_NS: Final = 3_600_000_000_000
 DIGEST_LENGTH: Final = 16
@@ -44,10 +47,14 @@ class _Row(msgspec.Struct, gc=False):
     eligibility: str = msgspec.field(name="SchedulingEligibility")
     drains: bool = msgspec.field(name="Drain")
     modify_index: int = msgspec.field(name="ModifyIndex")
+    holds: list[dict[str, Any]] = msgspec.field(name="Holds", default_factory=list)
 
     @property
     def mark(self) -> int:
-        state = node_state(self.status, self.eligibility, drains=self.drains)
+        owners = [one["Owner"] for one in self.holds]
+        state = node_state(
+            self.status, self.eligibility, drains=self.drains, owners=owners
+        )
         return node_mark(self.node, state, self.modify_index)
 
 
@@ -63,16 +70,17 @@ class HttpSender:
 
     async def send(self, server: str, request: Request) -> Reply:
         node, verb = self.node_id(request.node), request.verb
-        body, headers = None, {}
+        method, body, headers = "GET", None, {}
         if verb is Verb.READ:
             path = (f"/v1/node/{node}" if node else "/v1/nodes") + _query(request)
         else:
             path, body = to_request(verb, node, _number(request.node), request.op)
+            # Not PUT, which aiohttp may send again by itself, as it may DELETE.
+            method = "DELETE" if verb is Verb.RELEASE else "POST"
             headers = {} if verb in KEYLESS else {KEY_HEADER: request.op}
         try:
             async with self._session.request(
-                # Not PUT, which aiohttp may send again by itself.
-                "GET" if body is None else "POST",
+                method,
                 self._urls[server] + path,
                 json=body,
                 headers=headers,
@@ -80,7 +88,9 @@ class HttpSender:
             ) as reply:
                 content = await reply.read()
         except (aiohttp.ClientError, TimeoutError) as error:
-            was_sent = not isinstance(error, aiohttp.ClientConnectorError)
+            was_sent = method == "DELETE" or not isinstance(
+                error, aiohttp.ClientConnectorError
+            )
             return Reply(Answer.UNKNOWN if was_sent else Answer.FAILED)
         index = int(reply.headers.get("X-Nomad-Index", 0))
         answer = to_answer(reply.status, reply.headers.get(OUTCOME_HEADER, ""), content)
@@ -111,8 +121,10 @@ def _query(read: Request) -> str:
 
 def to_answer(status: int, outcome: str, text: bytes = b"") -> Answer:
     """Return what a status, `X-Nodestate-Outcome` and the text of an error say."""
-    if status != 200 and WHILE_DRAINING in text:
+    if status != 200 and (WHILE_DRAINING in text or WHILE_HELD in text):
         return Answer.DRAINING
+    if text == NOT_YET.encode():
+        return Answer.FAILED
     match status:
         case 200:
             return Answer.DONE
@@ -152,6 +164,10 @@ def to_request(
             return f"{path}/drain", {"DrainSpec": None, **marks}
         case Verb.PURGE:
             return f"{path}/purge", {}
+        case Verb.HOLD:
+            return f"{path}/hold/{OWNER}", {"Reason": word}
+        case Verb.RELEASE:
+            return f"{path}/hold/{OWNER}", {}
         case _:
             raise ValueError(f"no client asks for {verb!r}")
 
@@ -170,4 +186,5 @@ def to_seen(node: str, answer: Answer, body: bytes) -> str:
         shown["Status"],
         shown["SchedulingEligibility"],
         drains=shown["DrainStrategy"] is not None,
+        owners=[one["Owner"] for one in shown.get("Holds", ())],
     )

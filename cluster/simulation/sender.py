@@ -15,7 +15,15 @@ from typing_extensions import override
 from cluster.checkers.log import LINEARIZABLE
 from cluster.checkers.raft import ENDINGS, WATCHERS
 from cluster.clients import Reply, Request
-from cluster.history import ABSENT, Answer, Verb, list_state, node_mark, node_state
+from cluster.history import (
+    ABSENT,
+    OWNER,
+    Answer,
+    Verb,
+    list_state,
+    node_mark,
+    node_state,
+)
 from cluster.simulation.servers import (
     Parked,
     SimulatedCluster,
@@ -39,7 +47,7 @@ from nodestate.model.node import (
     NodeKey,
     NodeStatus,
 )
-from nodestate.model.outcome import Accepted, IdempotencyKey, RefusalCode
+from nodestate.model.outcome import NOT_YET, Accepted, IdempotencyKey, RefusalCode
 from nodestate.testing.relay import CLIENTS
 from nodestate.testing.simulated.loop import START_NS
 from nodestate.watch import record_key, table_key
@@ -176,6 +184,8 @@ async def _write(server: SimulatedServer, request: Request) -> Reply:
     outcome = await asked
     if isinstance(outcome, Accepted):
         return Reply(Answer.DONE, outcome.index)
+    if outcome.reason == NOT_YET:
+        return Reply(Answer.FAILED)
     return Reply(_ANSWERS.get(outcome.code, Answer.REFUSED))
 
 
@@ -200,7 +210,10 @@ def state_of(node: Node | None) -> str:
     """Return a node's state in the notation of histories."""
     if node is None:
         return ABSENT
-    return node_state(node.status, node.scheduling_eligibility, drains=node.is_draining)
+    owners = [one.owner for one in node.holds or ()]
+    return node_state(
+        node.status, node.scheduling_eligibility, drains=node.is_draining, owners=owners
+    )
 
 
 def command_of(op: str, verb: str, node: str, *, at_ns: int) -> Command:
@@ -231,6 +244,10 @@ def command_of(op: str, verb: str, node: str, *, at_ns: int) -> Command:
             )
         case "purge":
             return commands.PurgeNodes(**common, keys=(key,))
+        case "hold":
+            return commands.SetHold(**common, key=key, owner=OWNER, reason=op)
+        case "release":
+            return commands.ReleaseHold(**common, key=key, owner=OWNER)
         case other:
             raise AssertionError(f"no such verb: {other}")
 

@@ -8,14 +8,33 @@ from cluster.history import ABSENT, Answer, Verb
 from cluster.simulation.sender import _ANSWERS, command_of, state_of
 from nodestate.fsm.machine import apply
 from nodestate.fsm.state import State
-from nodestate.model.command import CompletedDrain, CompleteDrains
+from nodestate.model.command import CompletedDrain, CompleteDrains, RaiseVersion
 from nodestate.model.outcome import Accepted
+from nodestate.model.versions import LATEST_VERSION
+
+VERBS = [*WEIGHTS, Verb.MISS, Verb.END_DRAIN]
 
 
-@given(st.lists(st.sampled_from([*WEIGHTS, Verb.MISS, Verb.END_DRAIN]), max_size=30))
+def test_each_step_from_each_state_is_the_state_machines():
+    ways = {ABSENT: []}
+    for before in (reached := [ABSENT]):
+        for verb in VERBS:
+            play([*ways[before], verb])
+            if (after := STEPS[verb][before].after) not in ways:
+                ways[after] = [*ways[before], verb]
+                reached.append(after)
+    assert "ready ineligible held by eligibility,lab draining" in ways
+
+
+@given(st.lists(st.sampled_from(VERBS), max_size=30))
 def test_it_does_and_answers_what_the_state_machine_does(verbs):
+    play(verbs)
+
+
+def play(verbs):
     state, expected = State(), ABSENT
-    for index, verb in enumerate(verbs, 1):
+    apply(state, 1, RaiseVersion(at_ns=1, version=LATEST_VERSION))
+    for index, verb in enumerate(verbs, 2):
         node = state.node("n1")
         if verb is Verb.END_DRAIN:
             drain = CompletedDrain("n1", node.modify_index if node else 0)

@@ -61,4 +61,4 @@ def test_everything_that_clients_draw_can_be_asked():
     paths = {verb: to_request(verb, "id", 1, "word")[0] for verb in WEIGHTS}
 
     assert paths[Verb.DRAIN] == paths[Verb.UNDRAIN] == paths[Verb.CANCEL_DRAIN]
-    assert len(set(paths.values())) == 6
+    assert len(set(paths.values())) == 7
