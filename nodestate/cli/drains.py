@@ -11,7 +11,7 @@ from nodestate.cli.node_choice import (
     choose_nodes,
     declare_choice,
 )
-from nodestate.cli.previews import preview_text, warn_of_room
+from nodestate.cli.previews import NO_PREVIEW, preview_text, warn_of_room
 from nodestate.cli.session import (
     EXIT_OK,
     CommandError,
@@ -54,7 +54,9 @@ async def show_plan(
         console.output(f"\n{_table(groups)}\n")
     console.output(_plan_summary(read.value))
     preview = read.value.preview
-    if preview is not UNSET and preview.allocations:
+    if preview is UNSET:
+        console.error(f"Warning: {NO_PREVIEW}")
+    elif preview.allocations:
         console.output(f"\n{preview_text(preview, {node.id: node.name})}")
 
 

@@ -12,6 +12,9 @@ from nodestate.errors import NodestateError, ResponseError
 from nodestate.wire.nodes import DrainSpec, PreviewShown, ProspectShown
 
 ROWS_MAX: Final = 50
+NO_PREVIEW: Final = (
+    "Whether other nodes have room is not known: the server gave no preview"
+)
 _NO_ROOM: Final = "no_room"
 _HIDDEN: Final = "a job that this token may not read"
 
@@ -78,7 +81,7 @@ PREVIEW_WAIT_S: Final = 5.0
 
 async def warn_of_room(client: Client, choice: NodeChoice, spec: DrainSpec) -> None:
     """Warn of work that would find no room; without a preview the drain goes on."""
-    lines = ["Whether other nodes have room is not known: the server gave no preview"]
+    lines = [NO_PREVIEW]
     try:
         async with asyncio.timeout(PREVIEW_WAIT_S):
             preview = await client.nodes.preview([one.id for one in choice.nodes], spec)

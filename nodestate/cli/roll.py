@@ -20,7 +20,7 @@ from nodestate.cli.holds import duration_ns
 from nodestate.cli.lookup import agreement, find_node
 from nodestate.cli.node_choice import NODES_OR_FILTER
 from nodestate.cli.previews import lacks
-from nodestate.cli.roll_program import NAME, PLACEHOLDER, arguments_for, living_pid
+from nodestate.cli.roll_program import PLACEHOLDER, arguments_for, living_pid, values_of
 from nodestate.cli.rolling import (
     FRESH,
     TEXT_CHARACTERS_MAX,
@@ -31,6 +31,7 @@ from nodestate.cli.rolling import (
     StopError,
     Target,
     check_down,
+    check_not_abandoned,
     label_of,
     progress_of,
     rolls_at,
@@ -48,6 +49,7 @@ from nodestate.cli.session import (
 )
 from nodestate.cli.terminal import columns, counted, short_id
 from nodestate.client import Client
+from nodestate.model.holds import OWNER_RULE, is_owner_name
 from nodestate.model.node import ELIGIBLE, NodeStatus
 from nodestate.model.text import NANOSECONDS
 from nodestate.wire.nodes import DrainSpec, NodeStub
@@ -62,7 +64,7 @@ _DOING: Final = "Error preparing the roll"
 def _declare(flags: Flags) -> None:
     flags.program()
     flags.value("filter", "<expression>", "all nodes that match, in place of <node>")
-    flags.texts("skip", "a node to leave out; may be repeated")
+    flags.texts("skip", "leave out this node; may be repeated")
     flags.value("parallel", "<n>", "so many nodes at a time", default=1, kind=int)
     flags.switch("plan", "show how the roll would go, and change nothing")
     flags.switch("yes", "do not ask whether the right nodes were found")
@@ -112,8 +114,8 @@ async def _roll(session: Session) -> int:
         if session.args.plan:
             return await _show_plan(session, client, survey, options)
         _check_last_run(session, survey, options)
-        if obstacles := _obstacles(survey, options):
-            raise CommandError("\n".join(obstacles))
+        if obstacle := _obstacle(survey, options):
+            raise CommandError(obstacle)
         if not session.args.yes:
             console.output(f"\n{_table(survey)}\n")
             doing = f"roll {counted(len(survey.left), 'node')}"
@@ -122,6 +124,10 @@ async def _roll(session: Session) -> int:
             # The answer may have taken long, and another run may have gone on meanwhile.
             if (await _survey(session, client, options)).held != survey.held:
                 raise CommandError("The holds of the roll have changed meanwhile")
+        if survey.held and not session.args.m:
+            holds = survey.fleet[next(iter(survey.held))].holds
+            reason = next(one.reason for one in holds if one.owner == options.owner)
+            options = replace(options, reason=reason)
         roll = Roll(
             session, client, options, survey.targets, survey.held, survey.done_count
         )
@@ -152,6 +158,8 @@ def _check_flags(session: Session) -> None:
         )
     if not 1 <= args.parallel <= PARALLEL_MAX:
         raise session.refuse(f"-parallel must be from 1 to {PARALLEL_MAX}")
+    if args.owner and not is_owner_name(args.owner):
+        raise session.refuse(f"-owner must be {OWNER_RULE}")
     if args.max_down < 0:
         raise session.refuse("-max-down must not be negative")
     if not args.plan and shutil.which(program) is None:
@@ -228,8 +236,11 @@ async def _survey(session: Session, client: Client, options: Options) -> _Survey
         (one for one in others if places[one] > reached), key=places.__getitem__
     )
     names = Counter(one.name for one in fleet.values())
-    living_names = Counter(
-        one.name for one in fleet.values() if one.status != NodeStatus.DOWN
+    living = Counter(
+        value
+        for one in fleet.values()
+        if one.status != NodeStatus.DOWN
+        for value in values_of(one).items()
     )
     targets = []
     for node in (fleet[id_] for id_ in (*under_way, *waiting)):
@@ -237,9 +248,7 @@ async def _survey(session: Session, client: Client, options: Options) -> _Survey
         label = label_of(node) if is_unique else short_id(node.id, verbose=False)
         target = Target(id=node.id, label=label, place=places.get(node.id, ""))
         if node.id not in options.skipped:
-            has_twin = living_names[node.name] > (node.status != NodeStatus.DOWN)
-            arguments = _arguments(args.program, node, has_twin=has_twin)
-            target = replace(target, arguments=arguments)
+            target = replace(target, arguments=_arguments(args.program, node, living))
         targets.append(target)
     return _Survey(
         fleet=fleet,
@@ -266,14 +275,18 @@ def _progress_by_node(
     return held
 
 
-def _arguments(words: Sequence[str], node: NodeStub, *, has_twin: bool) -> list[str]:
+def _arguments(
+    words: Sequence[str], node: NodeStub, living: Counter[tuple[str, str]]
+) -> list[str]:
+    """Fill in the command; `living` counts the nodes that are not down by `values_of`."""
     start = f'Node "{node.id}" cannot be rolled'
-    hint = "{id} and {address} also stand for a node; -skip leaves one out"
-    if has_twin and any(NAME in word for word in words):
-        # The command might reach the other machine, whose work has not left.
-        raise CommandError(
-            f'{start}: another node is named "{node.name}" too', hint=hint
-        )
+    hint = "{}, {id} and {address} stand for a node; -skip leaves one out"
+    for placeholder, value in values_of(node).items():
+        has_twin = living[placeholder, value] > (node.status != NodeStatus.DOWN)
+        if value and has_twin and any(placeholder in word for word in words):
+            # The command might reach the other machine, whose work has not left.
+            text = f'{start}: {placeholder} is "{value}" for another node too'
+            raise CommandError(text, hint=hint)
     try:
         return arguments_for(words, node)
     except ValueError as error:
@@ -295,21 +308,23 @@ def _check_last_run(session: Session, survey: _Survey, options: Options) -> None
         )
 
 
-def _obstacles(survey: _Survey, options: Options) -> list[str]:
+def _obstacle(survey: _Survey, options: Options) -> str:
     """Say what would stop the roll, whether now or at a later node."""
+    nodes = [survey.fleet[one.id] for one in survey.left]
     away = [
-        one.label
-        for one in survey.left
-        if survey.fleet[one.id].status != NodeStatus.READY
-        and not rolls_at(survey.fleet[one.id].holds)
+        label_of(one)
+        for one in nodes
+        if one.status != NodeStatus.READY and not rolls_at(one.holds)
     ]
     if away:
-        return [f"Not ready: {some_of(away)}. Leave such nodes out by -skip or -filter"]
+        return f"Not ready: {some_of(away)}. Leave such nodes out by -skip or -filter"
     try:
         check_down(survey.fleet.values(), options)
+        for node in nodes:
+            check_not_abandoned(node, options.owner)
     except StopError as error:
-        return [str(error)]
-    return []
+        return str(error)
+    return ""
 
 
 def _headline(survey: _Survey, options: Options) -> str:
@@ -318,7 +333,7 @@ def _headline(survey: _Survey, options: Options) -> str:
         return (
             f"Going on with {options.owner}: {text}, after {survey.done_count} rolled"
         )
-    return f"Roll {options.owner}: {text}"
+    return f"New roll {options.owner}: {text}"
 
 
 def _table(survey: _Survey, outlooks: dict[str, str] | None = None) -> str:
@@ -345,7 +360,7 @@ async def _show_plan(
     ids = [one.id for one in survey.left[:PLAN_NODES_MAX]]
     labels = {one.id: one.label for one in survey.left}
     outlooks: dict[str, str] = {}
-    obstacles = _obstacles(survey, options)
+    obstacles = _obstacle(survey, options).splitlines()
     with failing("Error querying what a drain would do"):
         for first in range(0, len(ids), options.parallel):
             batch = ids[first : first + options.parallel]

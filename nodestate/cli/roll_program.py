@@ -15,8 +15,7 @@ import psutil
 
 from nodestate.wire.nodes import NodeStub
 
-NAME: Final = "{}"
-PLACEHOLDER: Final = re.compile(r"\{(id|address|)\}")
+PLACEHOLDER: Final = re.compile(r"\{(?:id|address)?\}")
 PLAIN: Final = re.compile(r"\w[\w.:-]*", re.ASCII)
 """A text that means nothing to a shell, a terminal or a parser of flags."""
 OUTPUT_S_MAX: Final = 0.5
@@ -26,26 +25,29 @@ END_S_MAX: Final = 5.0
 """The time between SIGTERM and SIGKILL."""
 
 
+def values_of(node: NodeStub) -> dict[str, str]:
+    return {"{}": node.name, "{id}": node.id, "{address}": node.address}
+
+
 def arguments_for(words: Sequence[str], node: NodeStub) -> list[str]:
     """Fill in the placeholders; `ValueError` if a value could be taken for something else."""
-    values = {"": node.name, "id": node.id, "address": node.address}
+    values = values_of(node)
     for position, word in enumerate(words):
-        for kind in PLACEHOLDER.findall(word):
-            value, noun = values[kind], kind or "name"
+        for placeholder in PLACEHOLDER.findall(word):
+            value = values[placeholder]
             if PLAIN.fullmatch(value):
                 continue
             if not value or "\0" in value:
-                raise ValueError(f"it has no {noun} that an argument can hold")
-            if not PLACEHOLDER.fullmatch(word):
+                raise ValueError(f"{placeholder} is nothing that an argument can hold")
+            start = f'{placeholder} is "{value}", which'
+            if word != placeholder:
                 # As in `sh -c 'ssh {} reboot'`.
-                raise ValueError(
-                    f"its {noun} is no plain word, so {{{kind}}} must be a whole argument"
-                )
+                raise ValueError(f"{start} must be a whole argument")
             if value.startswith("-") and "--" not in words[:position]:
                 raise ValueError(
-                    f"its {noun} would pass for a flag, unless -- stands before {{{kind}}}"
+                    f"{start} would pass for a flag unless -- stands before it"
                 )
-    return [PLACEHOLDER.sub(lambda found: values[found[1]], word) for word in words]
+    return [PLACEHOLDER.sub(lambda found: values[found[0]], word) for word in words]
 
 
 @asynccontextmanager

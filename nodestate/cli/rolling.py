@@ -43,7 +43,8 @@ LOOK_S: Final = 2.0
 RETRY_S: Final = 1.0
 SERVERS_S_MAX: Final = 300.0
 """How long the servers may be without an answer: the program may restart one of them."""
-HINT_S: Final = 30.0
+TELL_S: Final = 30.0
+"""How long a drain or a restart may take before a line says what it waits for."""
 NO_RESTART: Final = (
     "it has not restarted; a command that restarts nothing needs -no-restart"
 )
@@ -84,6 +85,11 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
     ready_index: int = 0
     drivers: str = ""
 
+    @property
+    def has_ended(self) -> bool:
+        """Say whether the run is known to be over; one on another machine may not be."""
+        return self.host == this_host() and not living_pid(self.process)
+
 
 def progress_of(hold: Hold | None) -> Progress | None:
     """Return what a roll has noted in a hold; `None` if it is not a roll's."""
@@ -92,10 +98,21 @@ def progress_of(hold: Hold | None) -> Progress | None:
     return None
 
 
-def rolls_at(holds: Iterable[Hold]) -> list[str]:
-    """Return the owners of the rolls that have begun with a node."""
+def rolls_at(holds: Iterable[Hold]) -> dict[str, Progress]:
+    """Return the rolls that have begun with a node, by their owners."""
     noted = ((one.owner, progress_of(one)) for one in holds)
-    return [owner for owner, one in noted if one and one.step is not Step.NEXT]
+    return {owner: one for owner, one in noted if one and one.step is not Step.NEXT}
+
+
+def check_not_abandoned(node: NodeStub, own: str) -> None:
+    """Stop at a node at which another roll has stopped: waiting for it would be in vain."""
+    for owner, noted in rolls_at(node.holds).items():
+        if owner != own and noted.has_ended:
+            raise StopError(
+                f"{owner} has stopped at {label_of(node)}. Go on with it by -owner {owner}, "
+                f"or give it up: nodestate node hold release -owner {owner} "
+                f"{short_id(node.id, verbose=False)}"
+            )
 
 
 def this_host() -> str:
@@ -252,19 +269,22 @@ class Roll:
         if known is not None and known.step in {Step.COMMAND, Step.RETURN}:
             return True
         fleet = await self._check_fleet()
-        status = next((one.status for one in fleet if one.id == target.id), "ready")
+        unusual = next((one for one in fleet if one.id == target.id), None)
+        if unusual is not None:
+            check_not_abandoned(unusual, self._options.owner)
         others = self._rolled_by_others(fleet)
         if target.id in others:
-            obstacle = f"{others[target.id]} is at it"
-        elif status != NodeStatus.READY:
-            raise StopError(f"{target.label} is {status}")
+            obstacle = "Another roll is at it"
+        elif unusual is not None and unusual.status != NodeStatus.READY:
+            raise StopError(f"{target.label} is {unusual.status}")
         else:
             obstacle = await self._lack_of_room(target, fleet)
         if not obstacle:
             return not self.failures and await self._note(target, Step.DRAIN)
         if is_alone and not others:
             raise StopError(f"{target.label} cannot be drained. {obstacle}")
-        self._say(target, f"waits: {obstacle}")
+        whom = some_of(sorted({*others.values()})) if is_alone else "a node under way"
+        self._say(target, f"waits for {whom}. {obstacle}")
         if is_alone:
             await self._await_others(target, others)
         return False
@@ -279,12 +299,12 @@ class Roll:
         return fleet
 
     def _rolled_by_others(self, fleet: Iterable[NodeStub]) -> dict[str, str]:
-        """Return the owners of other rolls, by the nodes that they have begun with."""
+        """Return the owners of other rolls that may be at work, by their nodes."""
         return {
             one.id: owner
             for one in fleet
-            for owner in rolls_at(one.holds)
-            if owner != self._options.owner
+            for owner, noted in rolls_at(one.holds).items()
+            if owner != self._options.owner and not noted.has_ended
         }
 
     async def _lack_of_room(self, target: Target, fleet: Iterable[NodeStub]) -> str:
@@ -292,11 +312,15 @@ class Roll:
         if self._options.ignores_room:
             return ""
         ids = [one.id for one in fleet if one.drain and rolls_at(one.holds)]
-        preview = await self._ask(
-            lambda: self._nodes.preview(
-                [target.id, *ids], self._options.drain, query=FRESH
-            )
-        )
+        ask = partial(self._nodes.preview, [target.id, *ids], self._options.drain)
+        try:
+            preview = await self._ask(partial(ask, query=FRESH))
+        except _GoneError:
+            raise
+        except StopError as error:
+            raise StopError(
+                f"no preview, which -ignore-room does without: {error}"
+            ) from error
         return "; ".join(lacks(preview))
 
     async def _await_others(self, target: Target, others: dict[str, str]) -> None:
@@ -338,6 +362,7 @@ class Roll:
             count = f"{self.done_count} of {self.total}"
             self._say(target, f"rolled in {took}, {standing} ({count})")
         except StopError as error:
+            self._doing.pop(target.label, None)
             self._fail(f"{target.label}: {error}")
         finally:
             self._doing.pop(target.label, None)
@@ -350,6 +375,7 @@ class Roll:
         token may not read.
         """
         spec, began_s, index = self._options.drain, self._clock.monotonic_s(), 0
+        told_s = began_s
         limit_s = self._options.drain_s_max + spec.deadline / NANOSECONDS
         self._say(target, "draining", doing="draining")
         while not self.failures:
@@ -371,13 +397,16 @@ class Roll:
             if staying and not view.draining:
                 raise StopError("its drain was cancelled")
             left = f"{counted(count, 'allocation')} left"
-            for name, text in drains.progress(view).items():
-                if not text.endswith("moving"):
-                    self._say(target, f"in {name}: {text}", topic=name)
+            why = "".join(
+                f"; in {one}: {text}" for one, text in drains.progress(view).items()
+            )
+            if self._is_over(began_s, limit_s):
+                raise StopError(f"{left} after -drain-timeout{why}")
+            if self._is_over(told_s, TELL_S):
+                told_s = self._clock.monotonic_s()
+                self._say(target, left + why)
             self._doing[target.label] = f"draining, {left}"
             self._draw()
-            if self._is_over(began_s, limit_s):
-                raise StopError(f"{left} after -drain-timeout; the drain goes on")
 
     async def _await_last_attempt(self, target: Target) -> None:
         """Wait for the program of a run that was killed, and for the node after it."""
@@ -425,7 +454,7 @@ class Roll:
                 return text
             # `reboot` returns while the machine is still up, and its node ready.
             if options.awaits_restart and hold.ready_index == before.ready_index:
-                is_late = self._is_over(began_s, min(HINT_S, options.ready_s_max))
+                is_late = self._is_over(began_s, min(TELL_S, options.ready_s_max))
                 return NO_RESTART if is_late else "it has not restarted yet"
             missing = sorted({*before.drivers.split()} - {*_healthy_drivers(node)})
             if missing and not options.ignores_drivers:
@@ -501,7 +530,7 @@ class Roll:
         )
         drain = None
         if step is Step.DRAIN:
-            if {*rolls_at(node.holds or ())} - {options.owner}:
+            if rolls_at(node.holds or ()).keys() - {options.owner}:
                 return False
             drain = options.drain
             noted = replace(
@@ -594,13 +623,10 @@ class Roll:
     def _is_over(self, began_s: float, limit_s: float) -> bool:
         return self._clock.monotonic_s() - began_s >= limit_s
 
-    def _say(
-        self, target: Target, text: str, *, doing: str = "", topic: str = ""
-    ) -> None:
-        """Write a line about a node, unless it repeats the last one on its topic."""
-        key = f"{target.id} {topic}"
-        if self._said.get(key) != text:
-            self._said[key] = text
+    def _say(self, target: Target, text: str, *, doing: str = "") -> None:
+        """Write a line about a node, unless it repeats the last one."""
+        if self._said.get(target.id) != text:
+            self._said[target.id] = text
             drains.say(self._session, f"{target.label}: {text}")
         if doing:
             self._doing[target.label] = doing
@@ -608,8 +634,8 @@ class Roll:
 
     def _fail(self, text: str) -> None:
         self.failures.append(text)
-        if len(self._doing) > 1:
-            self._complain(f"{text}; stopping when the commands under way have ended")
+        if self._doing:
+            self._complain(f"{text}; stopping after the nodes under way")
 
     def _complain(self, text: str) -> None:
         self._session.console.error(f"{self._session.now()}: {text}")

@@ -3,6 +3,7 @@
 import pytest
 
 from nodestate.cli.drains import DEADLINE_NS_DEFAULT, reason
+from nodestate.cli.previews import NO_PREVIEW
 from nodestate.planning.drains import Waits
 from nodestate.wire.nodes import GroupShown
 from tests.scripted_server import NODE_ID, OTHER_ID, Answer, node
@@ -317,7 +318,7 @@ def planned(scripted):
 async def test_a_drain_is_shown_before_anything_is_done(planned, run):
     ran = await run("node drain -plan", NODE_ID)
 
-    assert (ran.code, ran.err) == (0, "")
+    assert (ran.code, ran.err) == (0, f"Warning: {NO_PREVIEW}\n")
     assert ran.out.splitlines() == [
         f'Drain of node "{NODE_ID}": deadline after 1h0m0s, at 2023-11-14T23:13:20Z',
         "",

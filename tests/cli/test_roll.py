@@ -150,10 +150,11 @@ async def test_work_that_was_only_told_to_stop_keeps_the_command_from_running(
     fleet.limits["web"] = 0
     fleet.stubborn.add("web1")
 
-    ran = await fleet.roll(*ALL, "-drain-timeout", "10s", *flags)
+    ran = await fleet.roll(*ALL, "-drain-timeout", "40s", *flags)
 
     assert (ran.code, fleet.rebooted, fleet.steps()) == (1, [], {"web1": "drain"})
     assert "left after -drain-timeout" in ran.err
+    assert re.search('web1: .* left; in job "web"', ran.out)
     assert fleet.node("web1").is_draining == (not flags)
 
 
@@ -354,7 +355,33 @@ async def test_fewer_nodes_go_at_a_time_where_the_room_is_for_one(fleet):
     ran = await fleet.roll(*ALL, "-parallel", "3")
 
     assert (ran.code, sorted(fleet.rebooted)) == (0, THREE)
-    assert "waits: No room for" in ran.out
+    assert "waits for a node under way. No room for" in ran.out
+
+
+async def test_the_room_that_a_node_under_way_will_need_is_not_taken(empty):
+    """The second allocation of web1 waits for the first, and would be too late for web3."""
+    await empty.add("web1")
+    await empty.run_job("slow", 2, cpu=1500)
+    await empty.add("web2")
+    await empty.run_job("quick", 1, cpu=2000)
+    await put(empty, "web2", "eligibility", {"Eligibility": "ineligible"})
+    await empty.add("web3")
+    empty.stubborn.add("web1")
+    out = io.StringIO()
+
+    task = empty.start("web1", "web2", "-parallel", "2", out=out)
+    await empty.until(lambda: "web2: " in out.getvalue())
+
+    assert empty.steps() == {"web1": "drain"}
+    task.cancel()
+    await empty.play(task)
+
+
+async def test_a_cluster_too_large_for_a_preview_needs_the_flag(fleet, monkeypatch):
+    monkeypatch.setattr("nodestate.api.drains.PREVIEW_RECORDS_MAX", 1)
+
+    assert "-ignore-room" in (await fleet.roll("web1")).err
+    assert (await fleet.roll("web1", "-ignore-room")).code == 0
 
 
 async def test_the_roll_stops_before_a_node_whose_work_finds_no_room(fleet):
@@ -378,10 +405,11 @@ async def test_the_roll_stops_before_a_node_whose_work_finds_no_room(fleet):
 
 @pytest.mark.parametrize("step", ["drain", "return"])
 async def test_an_interrupted_roll_goes_on_where_it_was(fleet, step):
-    ran = await interrupted(fleet, "web2", step)
+    ran = await interrupted(fleet, "web2", step, "-m", "new kernel")
     assert "To go on, run the same again" in ran.err
 
     assert (await fleet.roll(*ALL)).code == 0
+    assert fleet.node("web3").last_drain.meta == {"message": "new kernel"}
     assert (fleet.rebooted, fleet.closed()) == (THREE, [])
 
 
@@ -413,14 +441,19 @@ async def test_after_every_write_the_holds_say_which_nodes_are_done(empty):
     assert (empty.rebooted[-1], set(told)) == ("web2", {True})
 
 
-async def test_a_node_under_way_is_finished_though_the_filter_has_lost_it(fleet):
-    old = ("-filter", "Name matches web")
+@pytest.mark.parametrize("old", [("-filter", "Name matches web"), ALL])
+async def test_a_node_under_way_may_get_a_name_that_sorts_last_or_is_not_chosen(
+    fleet, old
+):
     task = fleet.start(*old, program=[str(fleet.script), "{id}"])
     await fleet.until(lambda: fleet.steps() == {"web1": "return"})
     task.cancel()
     await fleet.api.register(
         id_of(1), Name="zzz", NodeResources=ROOM, Drivers=DRIVERS, Status="ready"
     )
+    task = fleet.start(*old, program=[str(fleet.script), "{id}"])
+    await fleet.until(lambda: fleet.steps() == {"web2": "drain"})
+    task.cancel()
 
     ran = await fleet.roll(*old, program=[str(fleet.script), "{id}"])
 
@@ -475,6 +508,20 @@ async def test_two_rolls_take_turns_at_a_node_and_at_the_room(fleet):
     assert "is at it" in rans[0].out + rans[1].out
 
 
+async def test_of_two_rolls_that_write_at_the_same_moment_one_gets_the_node(empty):
+    await empty.add("web1")
+    proposer = empty.api.proposer
+    proposer.gate.clear()
+    tasks = [empty.start("web1", "-owner", owner) for owner in "ab"]
+    await empty.api.until(lambda: empty.api.services.writing_count == 2)
+
+    proposer.gate.set()
+    await empty.api.until(lambda: empty.api.services.writing_count == 0)
+
+    assert len(empty.node("web1").holds) == 1
+    assert [(await empty.play(task)).code for task in tasks] == [0, 0]
+
+
 async def test_a_run_that_is_taken_over_stops(fleet):
     fleet.stubborn.add("web1")
     first = fleet.start(*ALL)
@@ -499,6 +546,14 @@ async def test_a_roll_that_may_be_at_work_elsewhere_is_not_joined(fleet):
     await rewrite(fleet, host="bastion")
     assert 'last run on "bastion"' in (await fleet.roll(*ALL)).err
     assert (await fleet.roll(*ALL, "-take-over")).code == 0
+
+
+async def test_a_roll_that_has_stopped_is_not_waited_for(fleet):
+    owner = owner_of(await interrupted(fleet, "web1", "return"))
+    await rewrite(fleet, process="1@0")
+
+    assert f"{owner} has stopped at web1" in (await fleet.roll("web2", "web1")).err
+    assert "web2 cannot be drained" in (await fleet.roll("web2")).err
 
 
 async def test_the_command_of_a_killed_run_is_waited_for_and_run_again(fleet):
@@ -545,8 +600,9 @@ async def test_a_name_is_one_argument_whatever_is_in_it(empty):
     [
         ("-oProxyCommand=x", ["{}"], "would pass for a flag"),
         ("a;b", ["-c", "ssh {} reboot"], "must be a whole argument"),
-        ("a\0b", ["{}"], "no name that an argument can hold"),
-        ("web1", ["root@{}"], 'another node is named "web1" too'),
+        ("a\0b", ["{}"], "nothing that an argument can hold"),
+        ("web1", ["root@{}"], '{} is "web1" for another node too'),
+        ("web2", ["{address}"], "{address} is"),
     ],
 )
 async def test_a_name_that_could_be_mistaken_is_refused_at_the_start(
@@ -570,6 +626,7 @@ async def test_a_name_that_could_be_mistaken_is_refused_at_the_start(
         ("web1 -- {} {}", "must say which node"),
         ("web1 -- ./not-there {}", "not found"),
         ("web1 -parallel 0 -- true {}", "from 1 to 64"),
+        ("web1 -owner a/b -- true {}", "-owner must be"),
         ("web1 -settle soon -- true {}", "-settle"),
     ],
 )
