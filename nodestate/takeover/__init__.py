@@ -9,6 +9,8 @@ For Nomad's file, `archive` checks it and yields its records, `records` decodes 
 `keystore` opens variables, `conversion` puts the state together, and `settling` does what
 Nomad had left for later.
 
+`handing_back` is the way back: a copy of Nomad's file that agents obey after ours.
+
 - The new log begins far above the snapshot's index, and records keep their indexes. Agents
   ignore whatever is not above the indexes that they have seen.
 - The state is one that the state machine could have made: tables are written through `put`,

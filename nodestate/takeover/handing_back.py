@@ -17,6 +17,7 @@ from typing import BinaryIO, Final, TypeVar
 import msgspec
 
 from nodestate.errors import SnapshotError
+from nodestate.jobspec.agent_support import ADOPTED
 from nodestate.model.allocation import CLIENT_TERMINAL, COMPLETE, PENDING, RUN, RUNNING
 from nodestate.model.evaluation import EVAL_PENDING, Trigger
 from nodestate.model.job import JobKey
@@ -95,6 +96,8 @@ class HandBack:
         if latest.report.source != NODESTATE:
             raise SnapshotError("the latest snapshot is one of Nomad: give nodestate's")
         state, highest_index = latest.state, self._archive.index
+        if any(ADOPTED in (one.attributes or ()) for one in state.nodes.values()):
+            raise SnapshotError("the latest snapshot is one of a rehearsal")
         new = {one.id for one in state.allocations.values() if not one.is_terminal}
         for kind, encoded in self._archive.records():
             if kind == _INDEX:
@@ -121,10 +124,8 @@ class HandBack:
                 self._evaluations[key] = self._evaluation(new_id(), before, before.job)
         self.new_count = len(new)
         # By another cluster's state, every allocation would count as ended, and be killed.
-        if (
-            state.settings[StateVersion.kind].create_index
-            != highest_index + INDEX_MARGIN
-        ):
+        first_index = state.settings[StateVersion.kind].create_index
+        if first_index != highest_index + INDEX_MARGIN:
             raise SnapshotError(OTHER_CLUSTER)
 
     def _evaluation(self, id_: str, ended: _Allocation, job: _Job) -> bytes:

@@ -104,8 +104,6 @@ class Site:
         for line in ("ca create", "cert create -server", "cert create -client"):
             nomad("", "tls", *line.split())
         self._tls = ssl.create_default_context(cafile=self._ca)
-        # That CA has no key usage for a check as strict as Python 3.13's.
-        self._tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
         https, rpcs, serfs, peers = (take_free_ports(3) for _ in range(4))
         self.url = f"https://127.0.0.1:{https[0]}"
         self._nomad_count = nomad_count

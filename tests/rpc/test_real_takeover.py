@@ -144,7 +144,7 @@ def a_cluster_is_taken_over(directory):
     files = [
         job_file("web", group=QUICK + SERVED),
         job_file("system", job='type = "system"'),
-        job_file("reader", task=template(WORD)),
+        job_file("reader", group=QUICK, task=template(WORD)),
         noting_job(site, "once", BATCH),
     ]
     for text in files:

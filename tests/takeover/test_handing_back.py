@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from nodestate.fsm.state import State
 from nodestate.model.settings import StateVersion
 from nodestate.takeover.reading import read_snapshot
+from nodestate.takeover.rehearsal import read_rehearsal
 from tests.cli.conftest import run_command
 from tests.cli.test_snapshots import META, snapshot_bytes
 from tests.takeover.snapshots import ALLOCATION, RECORDED
@@ -128,6 +129,13 @@ def test_the_snapshot_of_another_cluster_is_refused(state):
     ran = hand_back(BACKUP, "copy", latest=state)
 
     assert "was not imported from this file" in ran.err
+    assert not Path("copy").exists()
+
+
+def test_the_snapshot_of_a_rehearsal_is_refused():
+    ran = hand_back(BACKUP, "copy", latest=read_rehearsal(BACKUP).imported.state)
+
+    assert "rehearsal" in ran.err
     assert not Path("copy").exists()
 
 
