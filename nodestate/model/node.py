@@ -417,9 +417,10 @@ def is_pool_name(text: str) -> bool:
 
 # The class of a node: equal for nodes that a scheduler need not tell apart.
 #
-# Bit for bit what Nomad computes: 64-bit FNV-1 over the fields that count, maps as the
-# xor of their entries, keys that start with `unique.` left out. It is computed when a
-# node registers and travels in the command.
+# Bit for bit what Nomad computed before it had node pools: 64-bit FNV-1 over the fields that
+# count, maps as the xor of their entries, keys that start with `unique.` left out. Nomad 1.6
+# also hashes the default pool, so its numbers differ. The class is computed when a node
+# registers and travels in the command.
 
 VERSION: Final = "v1:"
 _OFFSET: Final = 14695981039346656037
