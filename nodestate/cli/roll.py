@@ -6,6 +6,7 @@
 import asyncio
 import hashlib
 import os
+import platform
 import shlex
 import shutil
 from collections import Counter
@@ -23,7 +24,6 @@ from nodestate.cli.previews import lacks
 from nodestate.cli.roll_program import PLACEHOLDER, arguments_for, living_pid, values_of
 from nodestate.cli.rolling import (
     FRESH,
-    TEXT_CHARACTERS_MAX,
     Options,
     Progress,
     Roll,
@@ -36,7 +36,6 @@ from nodestate.cli.rolling import (
     progress_of,
     rolls_at,
     some_of,
-    this_host,
 )
 from nodestate.cli.session import (
     EXIT_FAILED,
@@ -212,8 +211,9 @@ async def _survey(session: Session, client: Client, options: Options) -> _Survey
     args = session.args
     with failing(_DOING):
         if args.filter:
+            # Not by name: the command may change it, and new nodes have to come last.
             places = {
-                one.id: f"{one.name[:TEXT_CHARACTERS_MAX]} {one.id}"
+                one.id: f"{one.create_index:020d} {one.id}"
                 for one in await client.nodes.list(FRESH, filter=args.filter)
             }
         else:
@@ -296,7 +296,7 @@ def _arguments(
 def _check_last_run(session: Session, survey: _Survey, options: Options) -> None:
     """Refuse to go on unless the run that has the holds is known to have ended."""
     for noted in () if session.args.take_over else survey.held.values():
-        if noted.host != this_host():
+        if noted.host != platform.node():
             state = f'was last run on "{noted.host}", and may still be at work'
         elif (pid := living_pid(noted.process)) not in {0, os.getpid()}:
             state = f"is at work already (pid {pid})"

@@ -49,10 +49,9 @@ NO_RESTART: Final = (
     "it has not restarted; a command that restarts nothing needs -no-restart"
 )
 NAMES_SHOWN_MAX: Final = 10
-DRIVERS_MAX: Final = 12
-TEXT_CHARACTERS_MAX: Final = 64
-"""Of a name in a hold's `Meta`, which has to fit `HOLD_META_BYTES_MAX`."""
+DRIVERS_MAX: Final = 24
 DRIVER_CHARACTERS_MAX: Final = 16
+"""With these limits the drivers that a hold notes fit `HOLD_META_BYTES_MAX`."""
 FRESH: Final = Query(consistent=True)
 _UNUSUAL: Final = 'Status != "ready" or Holds is not empty'
 
@@ -88,7 +87,7 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def has_ended(self) -> bool:
         """Say whether the run is known to be over; one on another machine may not be."""
-        return self.host == this_host() and not living_pid(self.process)
+        return self.host == platform.node() and not living_pid(self.process)
 
 
 def progress_of(hold: Hold | None) -> Progress | None:
@@ -113,10 +112,6 @@ def check_not_abandoned(node: NodeStub, own: str) -> None:
                 f"or give it up: nodestate node hold release -owner {owner} "
                 f"{short_id(node.id, verbose=False)}"
             )
-
-
-def this_host() -> str:
-    return platform.node()[:TEXT_CHARACTERS_MAX]
 
 
 class Target(msgspec.Struct, frozen=True, kw_only=True):
@@ -210,12 +205,12 @@ class Roll:
         self._reached = max((one.reached for one in held.values()), default="")
         self._identity = {
             "run": session.ids.new_id(),
-            "host": this_host(),
+            "host": platform.node(),
             "process": process_mark(os.getpid()),
         }
         self._runs = {self._identity["run"], *(one.run for one in held.values())}
         self._orphans = {
-            id_: one.program for id_, one in held.items() if one.host == this_host()
+            id_: one.program for id_, one in held.items() if one.host == platform.node()
         }
         self._writing = asyncio.Lock()
         self._doing: dict[str, str] = {}
@@ -545,9 +540,7 @@ class Roll:
             if node.status is not NodeStatus.READY:
                 raise StopError(f"it is {node.status}")
             noted = replace(noted, ready_index=hold.ready_index)
-        # A held node may have been renamed, and so have another place, since it was taken.
-        place = "" if target.id in self._taken else target.place
-        reached = max(self._reached, place)
+        reached = max(self._reached, target.place)
         noted = replace(
             noted, step=step or noted.step, reached=reached, **self._identity, **more
         )

@@ -431,7 +431,7 @@ async def test_after_every_write_the_holds_say_which_nodes_are_done(empty):
         done = {
             one.name
             for one in nodes
-            if not one.holds and f"{one.name} {one.id}" <= reached
+            if not one.holds and f"{one.create_index:020d} {one.id}" <= reached
         }
         told.append(done == released or len(released) == 5)
 
@@ -442,9 +442,7 @@ async def test_after_every_write_the_holds_say_which_nodes_are_done(empty):
 
 
 @pytest.mark.parametrize("old", [("-filter", "Name matches web"), ALL])
-async def test_a_node_under_way_may_get_a_name_that_sorts_last_or_is_not_chosen(
-    fleet, old
-):
+async def test_a_node_under_way_may_get_another_name_and_leave_the_filter(fleet, old):
     task = fleet.start(*old, program=[str(fleet.script), "{id}"])
     await fleet.until(lambda: fleet.steps() == {"web1": "return"})
     task.cancel()
