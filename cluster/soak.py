@@ -113,6 +113,8 @@ def draw_pieces(options: SoakOptions, skipped: Mapping[str, str]) -> Iterator[Sc
         "snapshot_entries": entries,
         "snapshot_tail_entries": min(entries // 3, 100),
         "segment_bytes": 256 << 10,
+        "history_bytes_max": 4
+        << 20,  # or its growth up to the bound would look like a leak
     }
     seed = options.seed
     for share in (1 - CALM_SHARE, CALM_SHARE):

@@ -8,6 +8,7 @@ from typing import Final
 from cluster.arguments import above_zero, count
 from cluster.bench import (
     comparisons,
+    history,
     importing,
     nomad,
     operations,
@@ -36,11 +37,13 @@ PARTS: Final = {
     "acls": comparisons.measure_acls,
     "events": requests.measure_events,
     "agents": work.measure_agents,
+    "history": history.measure_history,
     "page": page.measure_page,
     "import": importing.measure_import,
 }
 ALL_PARTS: Final = (*PARTS, "scheduling")
 COMPARABLE: Final = ("loads", "scheduling")
+NO_HISTORY: Final = "no-history"
 STARTS: Final = 6
 QUICK_SCALE: Final = 0.1
 
@@ -54,7 +57,8 @@ def add_bench_arguments(command: argparse.ArgumentParser) -> None:
     meaning = "of the parts loads (the default) and scheduling, turn about"
     add = command.add_argument_group("comparisons", meaning).add_argument
     add("--against", type=Path, metavar="PATH", help="with another checkout")
-    add("--versus", choices=[comparisons.NOMAD], help="with three real servers")
+    meaning = "with three real servers, or with this checkout without its history"
+    add("--versus", choices=[comparisons.NOMAD, NO_HISTORY], help=meaning)
     meaning = f"how often loads gets new clusters; default: {STARTS}"
     add("--starts", type=count, metavar="N", help=meaning)
 
@@ -87,7 +91,7 @@ def run_bench(options: argparse.Namespace) -> int:
     report = Report()
     allow_open_files()
     with interrupted_at_end():
-        if options.versus and not nomad.is_in_box():
+        if options.versus == comparisons.NOMAD and not nomad.is_in_box():
             return nomad.run_again_in_box()
         try:
             for part in parts:
@@ -106,7 +110,9 @@ def _sides(options: argparse.Namespace) -> Sides:
         if not (path / "nodestate" / "__main__.py").is_file():
             raise ClusterError(f"{path} is no checkout of nodestate")
         sides["against"] = partial(laid_out_cluster, PYTHONPATH=str(path.resolve()))
-    if options.versus:
+    if options.versus == NO_HISTORY:
+        sides[NO_HISTORY] = partial(laid_out_cluster, NODESTATE_HISTORY_ENABLED="false")
+    elif options.versus:
         sides[comparisons.NOMAD] = partial(nomad.laid_out_nomad)
     return sides
 

@@ -42,7 +42,7 @@ REST_SHARE: Final = 0.25
 """The servers are at rest when together they use less than this share of a core."""
 KIB: Final = 1024
 CPU_USERS: Final = ("leader", "servers", "clients")
-COMPARED: Final = (*STEPS, "_cpu_leader", "_memory")
+COMPARED: Final = (*STEPS, "_cpu_leader", "_cpu_servers", "_memory")
 """The figures whose names end so are compared between scales and between sides."""
 
 

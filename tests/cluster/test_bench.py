@@ -15,6 +15,7 @@ from cluster.__main__ import main
 from cluster.bench import (
     cluster,
     comparisons,
+    history,
     nomad,
     operations,
     requests,
@@ -222,6 +223,23 @@ def test_scale_is_measured(measure):
 
     assert 0 < found["scale_snapshot_size"] < 1
     assert 0 < found["scale_restart_first"] <= found["scale_restart_level"]
+
+
+@pytest.mark.story
+def test_the_history_is_measured(measure):
+    found = measure("history", history, NODES=10, QUICK_CHANGES=40, PAGES=2, LISTS=1)
+
+    assert {name for name, value in found.items() if value > 0} == {
+        f"history_{name}"
+        for name in (
+            "disk",
+            "page",
+            "all_page",
+            "node_then",
+            "list_first",
+            "list_middle",
+        )
+    }
 
 
 @pytest.mark.slow
