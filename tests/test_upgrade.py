@@ -18,7 +18,7 @@ from nodestate.model.outcome import NOT_YET
 from nodestate.model.versions import LATEST_VERSION
 from nodestate.testing import QUICK
 from nodestate.testing.cluster import Cluster
-from nodestate.testing.processes import ServerProcess, lay_out
+from nodestate.testing.processes import ServerProcess, lay_out, take_free_ports
 from tests.api.working import DRIVERS, ROOM
 from tests.build import group_body, job_body
 from tests.cluster.running import STEADY, kill_all
@@ -149,6 +149,12 @@ class Upgrade:
         self.old.append(process)
         self.work()
 
+    def change_members(self):
+        """Have the leader add a server that never comes, and remove it again."""
+        peer, http = (f"127.0.0.1:{port}" for port in take_free_ports(2))
+        self.client.operator.add_peer("guest", address=peer, http=http)
+        self.client.operator.remove_peer(server_id="guest")
+
     def send_snapshot_to(self, process):
         """Keep an old server away until the leader's log no longer reaches back to it."""
         last_index = int(raft_stats(process)["last_log_index"])
@@ -198,13 +204,24 @@ def check_while_mixed(upgrade, new_server):
         upgrade.release.name if one in upgrade.old else __version__
         for one in upgrade.cluster.processes
     ]
-    with SyncClient(new_server.files.url) as new:
+    with SyncClient(new_server.files.url, reason="dropped") as new:
         with pytest.raises(NodestateError, match=NOT_YET):
             new.namespaces.put("ops")
         new.jobs.register(job_body("guest", Namespace="team"))
     for process in upgrade.cluster.processes:
         listed = get(process, "/v1/namespaces?consistent")
         assert [one["Name"] for one in listed] == ["default", "team"]
+
+
+def check_history(upgrade):
+    """Check that all servers have a history since the upgrade, and none has complained."""
+    for process in upgrade.cluster.processes:
+        page = get(process, "/v1/history?kind=member,leader&per_page=200&consistent")
+        assert page["Begins"]["Index"] > 0
+        assert all(entry["Time"] for entry in page["Entries"][:1])
+        lines = map(json.loads, process.log_text().splitlines())
+        told = {line["event"] for line in lines if "history" in line["event"]}
+        assert told <= {"history begins anew", "history copied"}
 
 
 def check_when_upgraded(upgrade):
@@ -226,6 +243,7 @@ def test_a_rolling_upgrade_loses_nothing_and_keeps_the_replicas_equal(upgrade):
     upgrade.work()
 
     upgrade.replace(first)
+    upgrade.change_members()
     upgrade.send_snapshot_to(third)
     check_while_mixed(upgrade, first)
     upgrade.replace(second)
@@ -238,6 +256,7 @@ def test_a_rolling_upgrade_loses_nothing_and_keeps_the_replicas_equal(upgrade):
     until(lambda: {raft_stats(one)["state_version"] for one in servers} == latest)
     upgrade.work()
     check_when_upgraded(upgrade)
+    check_history(upgrade)
     assert upgrade.running() == list(servers)
     assert {job.id for job in upgrade.client.jobs.list()} == upgrade.job_ids
     assert {node.id for node in upgrade.client.nodes.list()} >= upgrade.node_ids

@@ -10,6 +10,7 @@ from nodestate.model.node import NodeKey
 from nodestate.model.outcome import IdempotencyKey, Origin, Request
 from nodestate.raft import entries
 from nodestate.raft.entries import Envelope, Noop
+from nodestate.raft.members import Configuration
 from nodestate.raft.messages import Formation
 
 ORIGIN = Origin("A", "boot", 7)
@@ -25,6 +26,23 @@ def test_a_body_comes_back_as_it_was():
     assert entries.decode_body(entries.NOOP_BODY) == Noop(None)
     assert entries.decode_body(entries.encode_barrier(ORIGIN)) == Noop(ORIGIN)
     assert entries.decode_body(entries.encode_formation(formation)) == formation
+
+
+def test_an_election_and_a_configuration_say_when_they_were_appended():
+    election = entries.encode_election("A", 5)
+    configuration = entries.encode_configuration(Configuration(()), 6)
+
+    assert entries.decode_body(election) == Noop(Origin("A", "", 0))
+    assert entries.decode_body(configuration) == Configuration(())
+    assert (entries.time_of(election), entries.time_of(configuration)) == (5, 6)
+
+
+@pytest.mark.parametrize("last", [b"\xa1\xff", b"\xff", b"\xcf" + b"\xff" * 8, b""])
+def test_whatever_stands_in_the_place_of_the_time_stops_no_server(last):
+    body = b"\x01" + (b"\x94" if last else b"\x93") + b"\xa1A\xa0\x00" + last
+
+    assert entries.decode_body(body) == Noop(Origin("A", "", 0))
+    assert entries.time_of(body) == 0
 
 
 def test_a_body_says_whose_request_it_is():
