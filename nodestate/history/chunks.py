@@ -4,9 +4,10 @@ Every change passes through here, so the columns are built with `zip` and `map`,
 bytecode for each one. A reader unpacks only the columns and records that it needs.
 """
 
+from bisect import bisect_left
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import AbstractContextManager
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import chain, compress, islice, repeat
 from operator import attrgetter, eq, is_, sub
 from typing import Annotated, Any, Final, NamedTuple
@@ -105,24 +106,35 @@ class Columns(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 class _PackedPart(msgspec.Struct, frozen=True, gc=False, array_like=True):
     keys: bytes
-    columns: bytes
     first_frame: int
 
 
 class _Head(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """It repeats the span under a checksum, which SQLite's rows lack."""
+    """All that a reader unpacks of a chunk which it passes over.
+
+    It repeats the span under a checksum, which SQLite's rows lack.
+    """
 
     span: Span
-    entries: bytes
     parts: dict[str, _PackedPart]
     table_indexes: dict[str, int]
 
 
+class _Details(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """The last frame: the entries, and the `Columns` of each table."""
+
+    entries: bytes
+    columns: dict[str, bytes]
+
+
 _HEAD: Final = msgpack_decoder(_Head)
+_DETAILS: Final = msgpack_decoder(_Details)
+_ENTRY: Final = msgpack_decoder(Entry)
 _ENTRIES: Final = msgpack_decoder(list[Entry])
 _COLUMNS: Final = msgpack_decoder(Columns)
 _BLOBS: Final = msgpack_decoder(list[bytes])
 _RECORDS: Final = msgpack_decoder(list[msgspec.Raw])
+_INDEX: Final = attrgetter("index")
 
 
 def key_hashes(keys: Sequence[Any]) -> Iterator[int]:
@@ -170,6 +182,9 @@ class Batch:
         tables = f" {' '.join(self._parts)} "
         return Span(self.first, self.last, min(times), max(times), tables)
 
+    def entry(self, index: int) -> Entry:
+        return self.entries[bisect_left(self.entries, index, key=_INDEX)]
+
     def part(self, table: str) -> Part:
         return self._parts[table].part
 
@@ -197,11 +212,11 @@ class Batch:
         """
         frames: list[bytes] = []
         hashes: set[int] = set()
-        parts = {}
+        parts, columns = {}, {}
         for table, (part, befores, afters) in self._parts.items():
             yield
-            kind, columns = KINDS[table], _encode(part.columns())
-            parts[table] = _PackedPart(_encode(part.keys), columns, len(frames))
+            kind, columns[table] = KINDS[table], _encode(part.columns())
+            parts[table] = _PackedPart(_encode(part.keys), len(frames))
             hashes.update(key_hashes(part.keys))
             images: Iterator[Any] = iter(befores)
             if kind.is_patched:
@@ -212,7 +227,8 @@ class Batch:
                     frames.append(_compress(_encode(some)))
                 else:
                     frames.append(b"")
-        head = _Head(self.span, _encode(self.entries), parts, self.table_indexes)
+        frames.append(_compress(_encode(_Details(_encode(self.entries), columns))))
+        head = _Head(self.span, parts, self.table_indexes)
         packed = Packed(self.span, _compress(_encode(head)), _encode(frames))
         return Indexed(packed, [*hashes])
 
@@ -285,7 +301,8 @@ class Stored:
     def __init__(self, packed: Packed) -> None:
         span = self.span = packed.span
         self._packed = packed
-        self._parts: dict[str, Part] = {}
+        self._keys: dict[str, list[Any]] = {}
+        self._columns: dict[str, Columns] = {}
         self._frame: tuple[int, list[msgspec.Raw]] = -1, []
         self._unpacking = _Unpacking(span.first)
         with self._unpacking:
@@ -298,7 +315,22 @@ class Stored:
     @cached_property
     def entries(self) -> list[Entry]:
         with self._unpacking:
-            return _ENTRIES.decode(self._head.entries)
+            return _ENTRIES.decode(self._details.entries)
+
+    def entry(self, index: int) -> Entry:
+        """Return one of the entries, without decoding all."""
+        with self._unpacking:
+            raw = self._raw_entries
+            at = bisect_left(raw, index, key=lambda one: _ENTRY.decode(one).index)
+            return _ENTRY.decode(raw[at])
+
+    @cached_property
+    def _raw_entries(self) -> list[msgspec.Raw]:
+        return _RECORDS.decode(self._details.entries)
+
+    @cached_property
+    def _details(self) -> _Details:
+        return _DETAILS.decode(_decompress(self._frames[-1]))
 
     @cached_property
     def _frames(self) -> list[bytes]:
@@ -312,9 +344,7 @@ class Stored:
         for table in filter(self.span.has, KINDS):
             yield
             part = self.part(table)
-            is_created = part.columns().is_created
-            if False in is_created:  # no frame is missing if the last is there
-                part.before(len(is_created) - 1 - is_created[::-1].index(False))
+            part.columns()
             hashes.update(key_hashes(part.keys))
         with self._unpacking:
             for frame in filter(None, self._frames):
@@ -323,33 +353,31 @@ class Stored:
         return Indexed(self._packed, [*hashes])
 
     def part(self, table: str) -> Part:
-        if table not in self._parts:
+        with self._unpacking:
+            packed, kind = self._head.parts[table], KINDS[table]
+            if table not in self._keys:
+                self._keys[table] = kind.keys.decode(packed.keys)
+        before = partial(self._before, kind, packed.first_frame)
+        return Part(self._keys[table], partial(self._columns_of, table), before)
+
+    def _columns_of(self, table: str) -> Columns:
+        if table not in self._columns:
             with self._unpacking:
-                self._parts[table] = self._unpack(KINDS[table], self._head.parts[table])
-        return self._parts[table]
+                encoded, count = self._details.columns[table], len(self._keys[table])
+                self._columns[table] = _decode_columns(encoded, count)
+        return self._columns[table]
 
-    def _unpack(self, kind: Kind, packed: _PackedPart) -> Part:
-        keys = kind.keys.decode(packed.keys)
-        decoded: list[Columns] = []
-
-        def columns() -> Columns:
-            if not decoded:
-                with self._unpacking:
-                    decoded.append(_decode_columns(packed.columns, len(keys)))
-            return decoded[0]
-
-        def before(position: int) -> Any:
-            if kind.table is not None and columns().is_created[position]:
-                return None
-            number, place = divmod(position, kind.frame_records)
-            number += packed.first_frame
-            with self._unpacking:
-                if self._frame[0] != number:
-                    records = _RECORDS.decode(_decompress(self._frames[number]))
-                    self._frame = number, records
-                return kind.images.decode(self._frame[1][place])
-
-        return Part(keys, columns, before)
+    def _before(self, kind: Kind, first_frame: int, position: int) -> Any:
+        number, place = divmod(position, kind.frame_records)
+        number += first_frame
+        try:
+            if self._frame[0] != number:
+                if not (frame := self._frames[number]):
+                    return None  # all of its records are new
+                self._frame = number, _RECORDS.decode(_decompress(frame))
+            return kind.images.decode(self._frame[1][place])
+        except _FAULTS as error:  # `with` would cost a third of a patch's decoding
+            raise DamagedChunkError(self.span.first, str(error)) from error
 
 
 def _decode_columns(encoded: bytes, count: int) -> Columns:

@@ -58,7 +58,8 @@ class Kind:
     def images(self) -> msgspec.msgpack.Decoder[Any]:
         if self.table is None:
             return msgpack_decoder(tuple[Fields | None, Fields | None])
-        return msgpack_decoder(Patch if self.is_patched else self.table.types[1])
+        image: Any = Patch if self.is_patched else self.table.types[1]
+        return msgpack_decoder(image | None)
 
 
 _OF_TABLES: Final = (

@@ -11,6 +11,7 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import astuple, replace
 
+from nodestate.model.encoding import msgpack_decoder
 from nodestate.model.node import (
     NODE_EVENTS_MAX,
     DrainStrategy,
@@ -46,6 +47,9 @@ assert Node.__struct_fields__[_START:_REST] == (
 )
 
 
+_EVENT: Final = msgpack_decoder(NodeEvent)
+
+
 class Patch(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """A change of a node that existed: its oldest events were `dropped`, and others `added`."""
 
@@ -54,7 +58,8 @@ class Patch(msgspec.Struct, frozen=True, gc=False, array_like=True):
     was: _Moving
     now: _Moving
     dropped: tuple[NodeEvent, ...]
-    added: tuple[NodeEvent, ...]
+    added: tuple[msgspec.Raw, ...]
+    """Undoing only counts them."""
     before: Node | None = None
     after: Node | None = None
 
@@ -67,20 +72,31 @@ def compared(patches: Sequence[Patch]) -> tuple[Node, Node]:
     """Return two nodes that differ as the node before and after consecutive changes did."""
     pairs = [(one.before, one.after) for one in patches if one.before and one.after]
     before, after = (pairs[0][0], pairs[-1][1]) if pairs else (Node(), Node())
-    added = tuple(event for patch in patches for event in patch.added)
+    added = tuple(_EVENT.decode(event) for patch in patches for event in patch.added)
     return (
         _with(before, patches[0].was, ()),
         _with(after, patches[-1].now, added[-NODE_EVENTS_MAX:]),
     )
 
 
-def undo_patches(patches: Sequence[Patch], later: Node) -> Node:
-    """Return a node before consecutive changes, none of them whole, given the node after."""
-    events = later.events
-    for patch in reversed(patches):
-        events = patch.dropped + events[: len(events) - len(patch.added)]
-    node = _with(later, patches[0].was, events)
-    return replace(node, modify_index=patches[0].modify_index)
+class Undoing:
+    """Consecutive changes of one node, none of them whole, the oldest first."""
+
+    __slots__ = ("_added_count", "_dropped", "_modify_index", "_was")
+
+    def __init__(self, first: Patch) -> None:
+        self._modify_index, self._was = first.modify_index, first.was
+        self._dropped, self._added_count = first.dropped, len(first.added)
+
+    def add(self, patch: Patch) -> None:
+        self._dropped += patch.dropped
+        self._added_count += len(patch.added)
+
+    def undo(self, later: Node) -> Node:
+        """Return the node before the changes, given the node after them."""
+        events = self._dropped + later.events
+        node = _with(later, self._was, events[: len(events) - self._added_count])
+        return replace(node, modify_index=self._modify_index)
 
 
 def make_patches(

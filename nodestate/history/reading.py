@@ -27,7 +27,7 @@ from nodestate.fsm.tables import Change
 from nodestate.history.chunks import Chunk, Entry, Span, Stored, key_hashes
 from nodestate.history.differences import differences, shows_new
 from nodestate.history.kinds import KINDS, RESTORE
-from nodestate.history.patches import Patch, compared, undo_patches
+from nodestate.history.patches import Patch, Undoing, compared
 from nodestate.history.recorder import History
 from nodestate.model.text import NANOSECONDS, Timestamp, format_rfc3339
 from nodestate.ports import StateView
@@ -179,12 +179,10 @@ class Timeline:
             if batch.last >= first:
                 spans.append(batch.span.within(first, index))
                 self._in_memory[spans[-1].first] = batch
-        firsts = [*map(_FIRST, spans), index + 1]
-        self.gaps = [
-            (last + 1, first - 1)
-            for last, first in zip(map(_LAST, spans), firsts[1:], strict=True)
-            if last + 1 < first
-        ]
+        firsts = [*map(_FIRST, spans[1:]), index + 1]
+        after_lasts = [span.last + 1 for span in spans]
+        pairs = () if after_lasts == firsts else zip(after_lasts, firsts, strict=False)
+        self.gaps = [(start, first - 1) for start, first in pairs if start < first]
 
     def note(self, change: Change) -> None:
         """Keep what an entry after `index` overwrites, unless a restore came between."""
@@ -243,7 +241,8 @@ class Timeline:
                 if place < self._stored_count and spans[place].first == first
             ]
             spans = stored + spans[self._stored_count :]
-        return [span for span in spans if span.has(table)]
+        word = f" {table} "  # `Span.has`, without a call for each of many thousands
+        return [span for span in spans if word in span.tables]
 
     # How far it reaches
 
@@ -345,15 +344,13 @@ class Timeline:
     ) -> dict[Any, Any]:
         """Return the records that changed after an index, as they were; `None` if absent."""
         undone: dict[Any, Any] = {}
-        patches: dict[
-            Any, list[Patch]
-        ] = {}  # of nodes whose whole record is yet to come
+        patches: dict[Any, Undoing] = {}  # until their whole node comes
         old_count = 0
 
         def keep(key: Any, record: Any) -> None:
             nonlocal old_count
             if key in patches:
-                record = undo_patches(patches.pop(key), record)
+                record = patches.pop(key).undo(record)
             is_kept = record is not None and (only is None or only(record))
             undone[key] = record if is_kept else None
             old_count += is_kept
@@ -373,13 +370,18 @@ class Timeline:
                         keep(key, image)
                     elif image.before is not None:
                         keep(key, image.before)
+                    elif key in patches:
+                        patches[key].add(image)
                     else:
-                        patches.setdefault(key, []).append(image)
+                        patches[key] = Undoing(image)
                 if position % STEP_CHANGES == 0:
                     await self._pace.pause_if_due()
             if keys is not None and len(undone) == len(keys):
                 break
-            if old_count > UNDONE_RECORDS_MAX or self._age_s() > UNDO_S_MAX:
+            if (
+                old_count + len(patches) > UNDONE_RECORDS_MAX
+                or self._age_s() > UNDO_S_MAX
+            ):
                 raise RequestError(
                     f"too many {table} have changed since then: a read of the past undoes"
                     f" at most {UNDONE_RECORDS_MAX} records, for at most {UNDO_S_MAX:g} s"
@@ -621,15 +623,17 @@ def _positions(indexes: list[int], first: int, span: Span) -> range:
 
 def _entries_of(span: Span, chunk: Chunk, wanted: Wanted | None = None) -> list[Entry]:
     """Return the entries within a span; with `wanted`, those that it may be about."""
-    entries, index_of = chunk.entries, attrgetter("index")
-    start = bisect_left(entries, span.first, key=index_of)
-    entries = entries[start : bisect_right(entries, span.last, key=index_of)]
-    if wanted is None:
-        return entries
-    if wanted.key is not None:
+    if wanted is not None and wanted.key is not None:
         part = chunk.part(next(iter(wanted.tables)))
         own = compress(part.columns().indexes, map(eq, part.keys, repeat(wanted.key)))
-        entries = [*compress(entries, map({*own}.__contains__, map(index_of, entries)))]
+        indexes = [one for one in sorted({*own}) if span.first <= one <= span.last]
+        entries = [*map(chunk.entry, indexes)]
+    else:
+        entries, index_of = chunk.entries, attrgetter("index")
+        start = bisect_left(entries, span.first, key=index_of)
+        entries = entries[start : bisect_right(entries, span.last, key=index_of)]
+    if wanted is None:
+        return entries
     if wanted.actor:
         entries = [*filter(wanted.has_actor, entries)]
     return [one for one in entries if wanted.has_time(one.at_ns, one.at_ns)]

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from nodestate.history.differences import differences
 from nodestate.history.kinds import KINDS
-from nodestate.history.patches import WHOLE_EVERY, compared, make_patches, undo_patches
+from nodestate.history.patches import WHOLE_EVERY, Undoing, compared, make_patches
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.node import (
     NODE_EVENTS_MAX,
@@ -38,6 +38,15 @@ def stored(versions):
     return [KINDS["nodes"].images.decode(MSGPACK.encode(one)) for one in made]
 
 
+def undone(patches, later):
+    if not patches:
+        return later
+    undoing = Undoing(patches[0])
+    for patch in patches[1:]:
+        undoing.add(patch)
+    return undoing.undo(later)
+
+
 @given(st.lists(STEPS, min_size=1, max_size=2 * WHOLE_EVERY))
 def test_every_version_comes_back_and_differs_as_it_did(steps):
     versions = [node()]
@@ -58,7 +67,7 @@ def test_every_version_comes_back_and_differs_as_it_did(steps):
             if patches[at].before
             else (later, [patches[at], *chain])
         )
-        assert (undo_patches(chain, later) if chain else later) == versions[at]
+        assert undone(chain, later) == versions[at]
         assert len(chain) < WHOLE_EVERY
         assert differences(*compared([patches[at]])) == differences(
             *versions[at : at + 2]

@@ -12,7 +12,7 @@ from nodestate.event_buffer import Attribution
 from nodestate.fsm.state import State
 from nodestate.history import chunks, recorder
 from nodestate.history.kinds import KINDS
-from nodestate.history.patches import undo_patches
+from nodestate.history.patches import Undoing
 from nodestate.history.reading import When, reading
 from nodestate.model.secrets import holds_secrets
 from tests.build import key
@@ -290,7 +290,7 @@ def test_every_table_comes_back_from_a_chunk_but_for_its_secrets():
         expected = getattr(state, table)
         if table == "nodes":
             found = {
-                k: one.before or undo_patches([one], expected[k])
+                k: one.before or Undoing(one).undo(expected[k])
                 for k, one in found.items()
             }
         if table == "variables":
