@@ -20,7 +20,6 @@ from nodestate.api.ignored import (
     ParameterCheck,
     warning_lines,
 )
-from nodestate.api.past import PAST_PARAMETERS, check_has_past
 from nodestate.api.problems import malformed, no_such_path, wrong_method
 from nodestate.api.replies import EndlessReply, Reply, Sent, UpgradeReply, send
 from nodestate.api.request import IDEMPOTENCY_KEY, REPLAYED, parse_query
@@ -467,8 +466,6 @@ class Middleware:
                 and not permits_at_once(call, need)
             ):
                 await authorize(call, need)
-            if call.query and not PAST_PARAMETERS.isdisjoint(call.query):
-                check_has_past(route, call.query)
             reply = await route.handler(call)
         except NodestateError as error:
             problem = problem_of(error)

@@ -40,17 +40,12 @@ LOADED_RECORDS: Final = 128
 CATCH_UP_S_MAX: Final = 1.0
 HISTORY_OFF: Final = "this server keeps no history (history_enabled)"
 TRIMMED: Final = "the history was trimmed while it was read; try again"
-NO_PAST: Final = (
-    "this route cannot read the past: `at` and `at_index` are for nodes, jobs,"
-    " allocations, evaluations and deployments"
-)
 
 TIME: Final = {**TEXT, "format": "date-time"}
 AT: Final = Parameter("at", "Answer as a read at this time did.", TIME)
 AT_INDEX: Final = Parameter(
     "at_index", "Answer as a read at this index of the log did.", integer(minimum=0)
 )
-PAST_PARAMETERS: Final = frozenset({AT.name, AT_INDEX.name})
 READ_AT: Final = Header(
     AT_INDEX_HEADER,
     "With `at` or `at_index`, the index that was read at.",
@@ -302,13 +297,6 @@ def with_past(route: Route) -> Route:
         errors=(*about.errors, 501),
     )
     return replace(route, handler=handler, operation=operation)
-
-
-def check_has_past(route: Route, query: Query) -> None:
-    """Refuse to answer with today's records where a read asks for those of the past."""
-    is_asked = query.get("at") or query.get("at_index")
-    if is_asked and not route.is_write and route.name not in _LOADS:
-        raise RequestError(NO_PAST)
 
 
 async def _read_past(call: HttpCall, route: Route, load: Load) -> Reply:

@@ -164,8 +164,6 @@ async def test_a_time_stands_for_the_last_entry_up_to_it(api):
         ("/v1/nodes?at=yesterday", "RFC 3339"),
         ("/v1/nodes?at=2023-11-14T22:13:20Z&at_index=10", "exclude each other"),
         ("/v1/nodes?at_index=10&index=10", "does not change"),
-        ("/v1/vars?at_index=0", "cannot read the past"),
-        (f"{NODE_PATH}/drain?at=2023-11-14T22:13:20Z", "cannot read the past"),
     ],
     ids=lambda text: text[:40],
 )
@@ -173,6 +171,19 @@ async def test_what_cannot_be_answered_is_refused(api, path, text):
     await add_node(api)
     answer = await api.get(path)
     assert (answer.status, text in answer.text) == (400, True), answer.text
+
+
+@pytest.mark.parametrize(
+    "path", ["/v1/vars?at_index=10", f"{NODE_PATH}/drain?at=2023-11-14T22:13:20Z"]
+)
+async def test_a_route_without_a_past_warns_that_it_answers_with_today(api, path):
+    await add_node(api)
+
+    answer = await api.get(path)
+
+    assert answer.status == 200
+    assert "has no effect" in answer.headers["x-nodestate-warning"]
+    assert "x-nodestate-at-index" not in answer.headers
 
 
 async def test_the_past_ends_at_a_restore(api):
