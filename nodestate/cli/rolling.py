@@ -18,7 +18,7 @@ from contextlib import suppress
 from enum import StrEnum
 from functools import partial
 from http import HTTPStatus
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 from msgspec.structs import asdict, replace
@@ -140,6 +140,12 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     drain_s_max: float
     command_s_max: float
     ready_s_max: float
+
+
+class _OthersHold(NamedTuple):
+    owner: str
+    node_id: str
+    has_begun: bool
 
 
 class StopError(Exception):
@@ -267,8 +273,8 @@ class Roll:
         unusual = next((one for one in fleet if one.id == target.id), None)
         if unusual is not None:
             check_not_abandoned(unusual, self._options.owner)
-        others = self._rolled_by_others(fleet)
-        if target.id in others:
+        others = self._others_holds(fleet)
+        if any(one.has_begun and one.node_id == target.id for one in others):
             obstacle = "Another roll is at it"
         elif unusual is not None and unusual.status != NodeStatus.READY:
             raise StopError(f"{target.label} is {unusual.status}")
@@ -276,13 +282,15 @@ class Roll:
             obstacle = await self._lack_of_room(target, fleet)
         if not obstacle:
             return not self.failures and await self._note(target, Step.DRAIN)
-        if is_alone and not others:
-            raise StopError(f"{target.label} cannot be drained. {obstacle}")
-        whom = some_of(sorted({*others.values()})) if is_alone else "a node under way"
-        self._say(target, f"waits for {whom}. {obstacle}")
-        if is_alone:
-            await self._await_others(target, others)
-        return False
+        if not is_alone:
+            self._say(target, f"waits for a node under way. {obstacle}")
+            return False
+        if others:
+            whom = some_of(sorted({one.owner for one in others}))
+            self._say(target, f"waits for {whom}. {obstacle}")
+            if await self._await_others(others):
+                return False
+        raise StopError(f"{target.label} cannot be drained. {obstacle}")
 
     async def _check_fleet(self) -> list[NodeStub]:
         """Return the nodes that are held or not ready, or stop the roll."""
@@ -293,13 +301,15 @@ class Roll:
         check_down(fleet, self._options)
         return fleet
 
-    def _rolled_by_others(self, fleet: Iterable[NodeStub]) -> dict[str, str]:
-        """Return the owners of other rolls that may be at work, by their nodes."""
+    def _others_holds(self, fleet: Iterable[NodeStub]) -> set[_OthersHold]:
+        """Return the holds of other rolls that may be at work."""
         return {
-            one.id: owner
+            _OthersHold(hold.owner, one.id, has_begun=noted.step is not Step.NEXT)
             for one in fleet
-            for owner, noted in rolls_at(one.holds).items()
-            if owner != self._options.owner and not noted.has_ended
+            for hold in one.holds
+            if hold.owner != self._options.owner
+            and (noted := progress_of(hold))
+            and not noted.has_ended
         }
 
     async def _lack_of_room(self, target: Target, fleet: Iterable[NodeStub]) -> str:
@@ -318,17 +328,19 @@ class Roll:
             ) from error
         return "; ".join(lacks(preview))
 
-    async def _await_others(self, target: Target, others: dict[str, str]) -> None:
-        """Wait until another roll has finished a node."""
+    async def _await_others(self, others: set[_OthersHold]) -> bool:
+        """Wait until another roll has begun or finished a node; false if none does."""
+        # A roll that only holds its next node may itself be waiting for this one.
+        has_begun = any(one.has_begun for one in others)
+        limit_s = self._options.drain_s_max if has_begun else TELL_S
         began_s, index = self._clock.monotonic_s(), 0
-        while not self._is_over(began_s, self._options.drain_s_max):
+        while not self._is_over(began_s, limit_s):
             read = self._nodes.list(_after(index), filter=_UNUSUAL)
             found = await self._ask(read.answer)
-            if others.items() - self._rolled_by_others(found.value).items():
-                return
+            if others - self._others_holds(found.value):
+                return True
             index = found.index
-        owners = some_of(sorted({*others.values()}))
-        raise StopError(f"{target.label} has waited for {owners} for -drain-timeout")
+        return False
 
     def _drop(self, target: Target) -> None:
         if self._waiting.pop(target.id, None) is not None:

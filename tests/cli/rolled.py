@@ -26,7 +26,7 @@ ROUND_S = 1.0
 POLL_S = 0.002
 PLAY_S_MAX = 100.0
 REBOOT_ROUNDS = (2, 4)
-"""The rounds after its command in which a machine goes down, and is back."""
+"""The rounds after its command has returned in which a machine goes down, and is back."""
 ALL = ("-filter", "Datacenter == dc1")
 
 
@@ -163,6 +163,8 @@ class Fleet:
             if self.restarts:
                 self._rebooting.setdefault(name, 0)
         for name, rounds in list(self._rebooting.items()):
+            if self.steps().get(self.node(name).name) == "command":
+                continue  # a real process, beside which any number of rounds may pass
             self._rebooting[name] += 1
             if rounds in REBOOT_ROUNDS:
                 if self.node(name).scheduling_eligibility == "eligible":

@@ -9,6 +9,7 @@ import sys
 import pytest
 
 from nodestate.cli.roll_program import process_mark
+from nodestate.cli.rolling import TELL_S
 from nodestate.errors import OutcomeUnknownError
 from nodestate.model.command import ReleaseHold, SetHold
 from tests.api.leading import leading_api
@@ -165,7 +166,7 @@ async def test_a_system_job_has_to_stop_too_unless_it_is_ignored(empty, flags, c
     await empty.until(lambda: empty.available()["logs"])
     empty.stubborn.add("web1")
 
-    ran = await empty.roll(*ALL, "-drain-timeout", "10s", *flags)
+    ran = await empty.roll(*ALL, "-drain-timeout", "1m", *flags)
 
     assert (ran.code, len(empty.rebooted)) == (code, 1 - code)
 
@@ -241,7 +242,7 @@ async def test_a_node_is_back_only_with_the_drivers_that_it_had(fleet):
     ran = await fleet.roll(*ALL, "-ready-timeout", "5s")
     assert "it lacks the drivers it had: raw_exec" in ran.err
 
-    await interrupted(fleet, "web2", "next", "-ignore-drivers")
+    assert "web1: rolled" in (await fleet.roll(*ALL, "-ignore-drivers")).out
 
 
 async def test_a_node_that_restarts_again_has_to_settle_again(fleet):
@@ -305,12 +306,16 @@ async def test_after_a_failure_no_other_command_begins(fleet):
 
 
 async def test_a_command_that_hangs_is_ended_with_its_children(fleet, tmp_path):
-    fleet.script_does(f"sleep 100 & echo $! >{tmp_path}/pid; wait")
+    pids = tmp_path / "pids"
+    pids.touch()
+    fleet.script_does(f"sleep 1000 & echo $$ $! >{pids}; wait")
 
     ran = await fleet.roll(*ALL, "-command-timeout", "300ms")
 
     assert "ended at -command-timeout" in ran.err
-    await fleet.until(lambda: not process_mark(int((tmp_path / "pid").read_text())))
+    await fleet.until(
+        lambda: not any(process_mark(int(one)) for one in pids.read_text().split())
+    )
 
 
 async def test_the_roll_stops_when_too_many_nodes_are_down(fleet):
@@ -544,6 +549,17 @@ async def test_a_roll_that_may_be_at_work_elsewhere_is_not_joined(fleet):
     await rewrite(fleet, host="bastion")
     assert 'last run on "bastion"' in (await fleet.roll(*ALL)).err
     assert (await fleet.roll(*ALL, "-take-over")).code == 0
+
+
+async def test_another_rolls_next_node_is_waited_for_a_short_while(fleet):
+    await interrupted(fleet, "web1", "return")
+    await rewrite(fleet, step="next")
+    began_s = fleet.api.clock.monotonic_s()
+
+    ran = await fleet.roll("web2")
+
+    assert ("waits for roll-" in ran.out, "No room" in ran.err) == (True, True)
+    assert TELL_S <= fleet.api.clock.monotonic_s() - began_s < 10 * TELL_S
 
 
 async def test_a_roll_that_has_stopped_is_not_waited_for(fleet):
