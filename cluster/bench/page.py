@@ -28,7 +28,6 @@ from cluster.checkers.growth import memory_mib
 NODES: Final = 5000
 CHANGES_PER_S: Final = 200
 SECONDS: Final = 180
-"""Long enough for the page's history to reach its limit."""
 QUICK_SECONDS: Final = 15
 EVERY_FRAME: Final = "(function again() { requestAnimationFrame(again); })()"
 TRACED_S: Final = 15

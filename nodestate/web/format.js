@@ -29,6 +29,9 @@ export function when(at) {
   return day(at) === day(Date.now()) ? minute : `${day(at)} ${minute}`;
 }
 
+/** To the second, with the day unless that is today. */
+export const moment = (at) => when(at) + clock(at).slice(5);
+
 /** "web", "web and api", "web and 4 more": of an array or a set. */
 export function some(names) {
   const [first, second] = names;

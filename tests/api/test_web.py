@@ -63,8 +63,9 @@ async def test_every_module_that_is_imported_is_served(api):
             assert answer.headers["content-type"].startswith("text/javascript"), name
 
 
-def test_the_page_is_under_300_kb():
-    files = [path for path in DIRECTORY.rglob("*") if path.is_file()]
+def test_what_a_browser_loads_is_under_300_kb():
+    served = {".css", ".html", ".js", ".svg"}
+    files = [path for path in DIRECTORY.rglob("*") if path.suffix in served]
 
     assert sum(path.stat().st_size for path in files) < 300_000
 

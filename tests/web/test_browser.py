@@ -1,8 +1,11 @@
 """The web page as its users drive it: a real browser on real servers."""
 
 import re
+import time
 from base64 import b64decode
 from contextlib import AsyncExitStack
+from datetime import UTC, datetime
+from functools import partial
 
 import pytest
 from axe_playwright_python.sync_playwright import Axe
@@ -29,9 +32,17 @@ pytestmark = [
 
 PHONE = {"width": 375, "height": 740}
 DESKTOP = {"width": 1280, "height": 720}
+EMPTY_PAGE = "/ui/assets/icon.svg"  # for a test of one module
 MARKUP = "<img/src=x/onerror=alert(1)>\"'</script>&amp;%2F?#"
 NOTHING_IS_CUT_OFF = """[...document.querySelectorAll(".stage, .table, .choices, nav")]
     .every((box) => box.scrollWidth <= box.clientWidth)"""
+# Lighter rules are not run. Preloading would fetch the style sheet, for none of these.
+GRAVE_VIOLATIONS = """async () => {
+  const light = axe._audit.rules.filter(({ impact }) => /minor|moderate/.test(impact));
+  const rules = Object.fromEntries(light.map(({ id }) => [id, { enabled: false }]));
+  const found = await axe.run({ rules, resultTypes: ["violations"], preload: false });
+  return found.violations.flatMap(({ help, nodes }) => nodes.map(({ html }) => [help, html]));
+}"""
 LISTS_VARIABLES = """namespace "default" {
   variables { path "a/*" { capabilities = ["list"] } }
 }"""
@@ -88,6 +99,21 @@ def rows(page):
     return page.locator("tbody tr")
 
 
+def lines(page):
+    return page.locator(".changes summary")
+
+
+def condition(page):
+    return page.locator(".condition")
+
+
+def now_ms():
+    """Return a millisecond that is after all writes so far, and before all later ones."""
+    moment = time.time_ns() // 10**6 + 1
+    until(lambda: time.time_ns() // 10**6 > moment)
+    return moment
+
+
 def click(page, role, name):
     page.get_by_role(role, name=name).first.click()
 
@@ -98,12 +124,17 @@ def enter(page, text):
 
 
 def assert_accessible(page):
-    # Preloading would fetch the style sheet, for checks that do not apply here.
-    found = Axe().run(page, options={"resultTypes": ["violations"], "preload": False})
-    impacts = {violation["impact"] for violation in found.response["violations"]}
-    assert not impacts & {"serious", "critical"}, found.generate_report()
+    if not page.evaluate("'axe' in window"):
+        page.evaluate(Axe().axe_script)
+    assert page.evaluate(GRAVE_VIOLATIONS) == []
     assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
     assert page.evaluate(NOTHING_IS_CUT_OFF)
+
+
+def assert_shown_well(page, text=MARKUP):
+    expect(main(page)).to_contain_text(text)
+    expect(page.locator("main img, main script")).to_have_count(0)
+    assert_accessible(page)
 
 
 # The fleet
@@ -118,13 +149,18 @@ def test_a_node_is_seen_from_joining_to_being_purged(server, page):
     node = server.add_node(Name="web1")
     expect(headline(page)).to_have_text("The one node is ready")
     server.set_status(node.id, "down")
+    before_purge = now_ms()
     click(page, "link", "web1 is down")
     click(page, "button", "Purge…")
     enter(page, "scrapped")
 
     expect(command).to_be_visible()
+    page.goto(f"{server.url}/ui/clients/{node.id}?at={before_purge}")
+    expect(headline(page)).to_have_text(re.compile(r"At .*: 1 down"))
+    expect(details(page).get_by_role("heading", name="web1")).to_be_visible()
+    expect(condition(page)).to_contain_text("Down since")
     click(page, "link", "History")
-    expect(page.get_by_role("link", name="web1 purged")).to_contain_text("scrapped")
+    expect(lines(page).first).to_contain_text("web1 purgedscrapped")
 
 
 def test_a_node_is_found_closed_and_opened_with_the_keyboard_alone(server, page):
@@ -136,7 +172,7 @@ def test_a_node_is_found_closed_and_opened_with_the_keyboard_alone(server, page)
     enter(page, "worker-00007")
     page.keyboard.press("c")
     enter(page, "disk swap")
-    expect(details(page).get_by_role("blockquote")).to_have_text("disk swap")
+    expect(condition(page)).to_contain_text("until somebody opens it: disk swap.")
     closed = server.client.nodes.read(node_id(7))
     assert closed.scheduling_eligibility == "ineligible"
     assert closed.events[-1].details["reason"] == "disk swap"
@@ -190,7 +226,7 @@ def test_several_nodes_are_sorted_selected_and_drained_together(server, page):
 
     # A failure is named, and a second try does only what is left.
     page.route(
-        f"**/{node_id(1)}/drain", lambda route: route.fulfill(status=400), times=1
+        f"**/{node_id(1)}/drain?cas=*", lambda route: route.fulfill(status=400), times=1
     )
     click(page, "checkbox", "Select all 4")
     click(page, "checkbox", "Select worker-00002")
@@ -211,25 +247,6 @@ def test_several_nodes_are_sorted_selected_and_drained_together(server, page):
     expect(headline(page)).to_have_text("All 4 nodes are ready")
 
 
-def test_one_can_look_back_to_before_the_page_was_opened(server, page):
-    server.client.agents.register_batch(make_fleet(range(9)))
-    page.goto(server.url)
-    canvas = page.get_by_role("application")
-    picture = "canvas => canvas.toDataURL()"
-    before, moment = canvas.evaluate(picture), page.evaluate("Date.now() - 1")
-    server.client.agents.heartbeat(node_id(3), secret_id(3), "down")
-
-    page.goto(f"{server.url}/ui/clients?at={moment}")
-
-    expect(headline(page)).to_have_text(re.compile(r"At [\d:]+: 9 ready"))
-    assert canvas.evaluate(picture) == before
-    page.get_by_role("slider").press("End")
-    expect(headline(page)).to_have_text("1 of 9 nodes is down")
-    assert canvas.evaluate(picture) != before
-    click(page, "link", "and 8 more joined")
-    expect(page.locator(".rows > a")).to_have_count(9)
-
-
 def test_after_a_restored_snapshot_the_fleet_is_read_again(server, page):
     server.add_node()
     page.goto(server.url)
@@ -238,6 +255,200 @@ def test_after_a_restored_snapshot_the_fleet_is_read_again(server, page):
     server.rewind()
 
     expect(headline(page)).to_contain_text("No machine has joined yet")
+
+
+# History
+
+
+def test_history_is_searched_paged_and_followed(server, page):
+    nodes = server.client.nodes
+    since = now_ms()
+    server.client.agents.register_batch(make_fleet(range(30)))
+    for number in range(3):
+        nodes.set_eligibility(node_id(number), "ineligible", reason="kernel")
+    between = now_ms()
+    for number in range(210):  # more than a page of the API, and no two are one line
+        eligibility = "eligible" if number % 2 else "ineligible"
+        nodes.set_eligibility(node_id(9), eligibility, reason=f"flap {number}")
+
+    page.goto(f"{server.url}/ui/history?since={since}")
+    expect(lines(page).first).to_contain_text("openedflap 209")
+    expect(main(page)).to_contain_text("This server knows the changes since")
+    click(page, "link", "Older")
+    expect(lines(page).last).to_contain_text("and 29 more joined")
+    expect(lines(page)).to_have_count(12)
+
+    page.get_by_role("searchbox").fill("KERNEL")
+    expect(lines(page)).to_have_text([re.compile("worker-00000.* and 2 more closed")])
+    nodes.set_eligibility(node_id(0), "eligible", reason="kernel is new")
+    expect(lines(page)).to_contain_text(["openedkernel is new", "2 more closed"])
+    lines(page).first.press("Enter")
+    expect(page.locator("del, ins")).to_have_text(["ineligible", "eligible"])
+
+    # The server does not know this word.
+    page.get_by_role("searchbox").fill("joined")
+    expect(lines(page)).to_have_text([re.compile("29 more joined")])
+    page.goto(f"{server.url}/ui/history?since={since}&until={between}")
+    expect(lines(page)).to_have_count(2)
+    page.get_by_label("Kind").select_option("jobs")
+    expect(main(page)).to_contain_text("Nothing matches.")
+    assert "kind=job" in page.url
+
+    def damage(route):
+        gaps = [{"FirstIndex": 5, "LastIndex": 8}]
+        route.fulfill(
+            json=route.fetch().json() | {"Gaps": gaps, "Problem": "disk full"}
+        )
+
+    page.route(lambda url: "kind=node&" in url and "after_index" not in url, damage)
+    page.get_by_label("Kind").select_option("nodes")
+    expect(main(page)).to_contain_text("Disk full.This server lacks the entries 5 to 8")
+
+
+def test_only_what_belongs_together_is_one_line(server, page):
+    def entry(second, kind, name, field, before, after, reason=""):
+        fields = [{"Name": field, "Before": before, "After": after}]
+        change = {"Kind": kind, "ID": name, "Name": name, "Fields": fields}
+        return {
+            "Index": second,
+            "Time": datetime.fromtimestamp(second, UTC).isoformat(),
+            "Actor": "anonymous",
+            "Operation": "any",
+            "Reason": reason,
+            "Counts": {kind: 1},
+            "Changes": [change | {"Action": "updated"}],
+        }
+
+    closed = "SchedulingEligibility", "eligible", "ineligible"
+    opened = "SchedulingEligibility", "ineligible", "eligible"
+    failed = "ClientStatus", "running", "failed"
+    entries = [
+        entry(1, "node", "early", *closed),
+        entry(20, "node", "a", *closed),
+        entry(21, "node", "a", *opened),
+        entry(22, "node", "a", *closed),
+        entry(23, "node", "other", *closed, reason="fan"),
+        entry(24, "node", "b", *closed),
+        entry(25, "allocation", "web.main[0]", *failed),
+        entry(26, "allocation", "db.main[0]", *failed),
+        entry(27, "allocation", "web.main[1]", *failed),
+        entry(28, "job", "web", "Stop", False, True),
+        entry(29, "job", "db", "Stop", False, True),
+        entry(90, "node", "later", *closed, reason="fan"),
+    ]
+    page.goto(server.url + EMPTY_PAGE)
+
+    told = page.evaluate(
+        """async (entries) => {
+          const { changesOf, toLines } = await import("/ui/assets/live/sentences.js");
+          return toLines(entries.reverse().flatMap(changesOf)).map(
+            (line) => `${line.changes.map((one) => one.name)} ${line.verb}`);
+        }""",
+        entries,
+    )
+
+    assert told == [
+        "later,other closed",
+        "db stopped",
+        "web stopped",
+        "web.main[1],web.main[0] failed",
+        "db.main[0] failed",
+        "b,a closed",
+        "a opened",
+        "a closed",
+        "early closed",
+    ]
+
+
+def test_one_can_look_back_to_before_the_page_was_opened(server, page):
+    def expect_then(counts):
+        expect(headline(page)).to_have_text(re.compile(rf"At [^,]*\d: {counts}$"))
+
+    server.client.agents.register_batch(make_fleet(range(9)))
+    all_ready = now_ms()
+    server.client.agents.heartbeat(node_id(3), secret_id(3), "down")
+    asked = []
+    page.on("request", lambda request: asked.append(request.url))
+
+    page.goto(f"{server.url}/ui/clients/{node_id(3)}?at={all_ready}&span=2+min")
+    expect_then("9 ready")
+    expect(condition(page)).to_contain_text("Ready")
+    expect(details(page).get_by_role("button", name="…")).to_have_count(0)
+    click(page, "button", "Show them")
+    expect(details(page)).to_contain_text("0 allocations then")
+    canvas, picture = page.get_by_role("application"), "canvas => canvas.toDataURL()"
+    before = canvas.evaluate(picture)
+
+    rail = page.get_by_role("slider")
+    expect(page.locator(".tick.is-down")).to_be_visible()
+    rail.press("ArrowRight")
+    expect_then("1 down, 8 ready")
+    assert canvas.evaluate(picture) != before
+    rail.press("Home")
+    expect_then("no nodes")
+    click(page, "link", "Back to now")
+    expect(headline(page)).to_have_text("1 of 9 nodes is down")
+    expect(details(page).get_by_role("button", name="Purge…")).to_be_visible()
+
+    # The last tick was read already, by its index.
+    assert any("at_index=" in url for url in asked)
+    asked.clear()
+    page.locator(".tick").last.hover(force=True)
+    expect_then("1 down, 8 ready")
+    assert [url for url in asked if "/v1/nodes?" in url] == []
+    assert "at=" not in page.url
+    page.mouse.down()
+    page.mouse.up()
+    expect(page).to_have_url(re.compile(r"at=\d+"))
+
+    page.goto(f"{server.url}/ui/clients?at=1000")
+    expect(main(page).get_by_role("alert")).to_contain_text(
+        "this server can go back to"
+    )
+
+
+# Holds
+
+
+def test_a_node_is_held_by_two_and_opens_when_both_release_it(server, page):
+    nodes, node = server.client.nodes, server.add_node(Name="web1")
+    page.goto(f"{server.url}/ui/clients/{node.id}")
+    click(page, "button", "Hold…")
+    page.keyboard.insert_text("on@call")
+    click(page, "button", "1 day")
+    page.get_by_label("Drain it, too").check()
+    expect(details(page)).to_contain_text("Nothing has to move")
+    page.get_by_label("Reason").fill("défaut")
+
+    # The form would replace a hold that its user has not seen.
+    nodes.hold(node.id, "on@call", reason="theirs")
+    page.keyboard.press("Enter")
+    problem = details(page).get_by_role("alert")
+    expect(problem).to_contain_text("has changed since this form was opened")
+    expect(condition(page)).to_contain_text("by on@call until it is released: theirs.")
+    click(page, "button", "Replace the hold of on@call")
+    expect(condition(page)).to_have_text(
+        re.compile(r"Closed by on@call until \d.*: défaut")
+    )
+    held = nodes.read(node.id)
+    assert 23 < (held.holds[0].until.ns - time.time_ns()) / 3600e9 < 24
+    assert held.last_drain
+
+    nodes.hold(node.id, "disks", reason="nvme1")
+    expect(condition(page)).to_contain_text("by disks and on@call until all of them")
+    click(page, "button", "Open…")
+    enter(page, "looks fine")
+    expect(problem).to_contain_text("held by disks (nvme1); on@call until")
+    page.keyboard.press("Escape")
+    for owner in ("on@call", "disks"):
+        expect(page.locator(".hold").filter(has_text=owner)).to_be_visible()
+        click(page, "button", f"Release the hold of {owner}")
+        enter(page, f"{owner} réparé")
+        expect(page.locator(".hold").filter(has_text=owner)).to_be_hidden()
+    expect(headline(page)).to_have_text("The one node is ready")
+    expect(details(page).get_by_role("listitem").first).to_have_text(
+        re.compile("Released from the hold of disks, and open again.*disks réparé")
+    )
 
 
 # Failing servers
@@ -257,9 +468,10 @@ def test_a_drain_is_previewed_and_followed_while_the_leader_dies(page):
         enter(page, "new kernel")
         expect(details(page)).to_contain_text("no room elsewhere")
 
-        next(one for one in cluster.processes if one.files.url == leader).kill()
+        killed = next(one for one in cluster.processes if one.files.url == leader)
+        killed.kill()
         cluster.run_agents(1, speed=100)
-        expect(details(page)).to_contain_text("Drain complete")
+        expect(details(page)).to_contain_text("Drained")
         expect(details(page)).to_contain_text("Nothing runs here")
         click(page, "button", "Open…")
         enter(page, "rebooted")
@@ -267,6 +479,14 @@ def test_a_drain_is_previewed_and_followed_while_the_leader_dies(page):
         click(page, "link", "Servers")
         expect(headline(page)).to_have_text(re.compile(r"server\d does not answer"))
         expect(page.get_by_text("leads, term")).to_be_visible()
+
+        page.goto(f"{cluster.leader()}/ui/history")
+        told = [
+            "opened",
+            f"the leader in place of {killed.files.name}",
+            "began to drain",
+        ]
+        expect(lines(page)).to_contain_text(told)
 
 
 def test_a_server_that_has_not_recovered_gives_its_reason_and_no_empty_fleet(page):
@@ -292,7 +512,12 @@ def test_a_server_that_has_not_recovered_gives_its_reason_and_no_empty_fleet(pag
 def test_a_write_whose_answer_is_lost_is_done_once(server, page):
     node = server.add_node(Name="web1")
     server.set_status(node.id, "down")
-    page.route("**/purge", lambda route: (route.fetch(), route.abort()), times=1)
+    lost = []
+    page.route(
+        "**/purge?cas=*",
+        lambda route: (lost.append(route.fetch()), route.abort()),
+        times=1,
+    )
     page.goto(f"{server.url}/ui/clients/{node.id}")
 
     click(page, "button", "Purge…")
@@ -300,6 +525,7 @@ def test_a_write_whose_answer_is_lost_is_done_once(server, page):
 
     # A second purge would have been refused: there is no such node.
     expect(page.get_by_role("status")).to_have_text("web1 is purged.")
+    assert [answer.status for answer in lost] == [200]
 
 
 def test_a_refused_retry_does_not_claim_that_nothing_was_changed(server, page):
@@ -334,7 +560,7 @@ def test_a_list_is_paged_past_ids_with_percent_signs(server, page):
 
 
 def test_purged_nodes_and_jobs_leave_nothing_behind(server, page):
-    page.goto(server.url)
+    page.goto(server.url + EMPTY_PAGE)
 
     left = page.evaluate("""async () => {
       const store = await import("/ui/assets/live/fleet.js");
@@ -374,7 +600,7 @@ def test_a_job_says_why_it_waits_and_its_canary_is_promoted(server, page):
         click(page, "button", f"{verb}…")
         click(page, "button", f"{verb} the deployment")
     click(page, "button", "Promote…")
-    click(page, "button", "Promote version 1")
+    enter(page, "it looks fine")
     expect(page.get_by_role("button", name="2 current")).to_be_visible()
 
     click(page, "button", "Stop…")
@@ -382,6 +608,9 @@ def test_a_job_says_why_it_waits_and_its_canary_is_promoted(server, page):
     expect(main(page)).to_contain_text("Stopped. Nothing of it runs.")
     server.client.jobs.stop("web", purge=True)
     expect(headline(page)).to_have_text("No such job")
+    click(page, "link", "History")
+    told = ["purged", "stopped", "its canariesit looks fine", "updated to version 1"]
+    expect(lines(page)).to_contain_text(told)
 
 
 def test_a_bad_version_is_read_failed_reverted_and_scaled(server, page):
@@ -402,6 +631,9 @@ def test_a_bad_version_is_read_failed_reverted_and_scaled(server, page):
     click(page, "button", "Fail…")
     click(page, "button", "Fail version 1")
     expect(details(page)).to_contain_text("failed, of version 1")
+    expect(details(page).get_by_role("listitem").first).to_contain_text(
+        "Failed to deploy"
+    )
 
     page.goto(f"{server.url}/ui/jobs/a/web@default/versions")
     expect(page.locator("del, ins")).to_have_text(["serve", "broken"])
@@ -488,6 +720,8 @@ def test_a_failed_allocation_needs_care_until_it_is_replaced(server, page):
 
     server.client.jobs.evaluate("web", force_reschedule=True)
     expect(page.get_by_text("Nothing needs care")).to_be_visible()
+    click(page, "link", "web.main[0] failed")
+    expect(details(page).get_by_role("listitem")).to_contain_text(["Failed", "Placed"])
 
 
 def test_an_allocation_is_looked_into_through_its_agent(server, rpc_address, page):
@@ -617,40 +851,46 @@ def test_a_variable_is_hidden_and_never_overwritten_unseen(server, page):
 # Access
 
 
-def test_a_token_is_asked_for_and_offered_only_what_it_may_do(page):
-    def sign_in(secret):
-        page.get_by_label("Secret ID").fill(secret)
-        page.keyboard.press("Enter")
+def sign_in(page, secret):
+    page.get_by_label("Secret ID").fill(secret)
+    page.keyboard.press("Enter")
 
+
+def client_tokens(client, **rules_by_name):
+    for name, rules in rules_by_name.items():
+        client.acl.put_policy(name, rules)
+    return {
+        name: client.acl.create_token(
+            TokenSpec(name=name, type="client", policies=[name])
+        )
+        for name in rules_by_name
+    }
+
+
+def test_a_token_is_asked_for_and_offered_only_what_it_may_do(page):
     def change_token(old, new):
         page.get_by_role("link", name=old, exact=True).click()
         click(page, "button", "Sign out")
-        sign_in(tokens[new].secret_id)
+        sign_in(page, tokens[new].secret_id)
 
     with running_cluster(settings={"acl_enabled": True}) as cluster:
         root = cluster.client.acl.bootstrap()
         with SyncClient(cluster.url, token=root.secret_id) as client:
             client.agents.register_batch(make_fleet([0]))
             client.jobs.register(job(cpu=2000))
-            tokens = {}
-            for name, rules in (
-                ("rita", 'node { policy = "read" }'),
-                ("walt", 'node { policy = "write" }'),
-                (
-                    "jo",
-                    'namespace "default" { capabilities = ["list-jobs", "read-job"] }',
-                ),
-                ("vera", LISTS_VARIABLES),
-            ):
-                client.acl.put_policy(name, rules)
-                spec = TokenSpec(name=name, type="client", policies=[name])
-                tokens[name] = client.acl.create_token(spec)
+            tokens = client_tokens(
+                client,
+                rita='node { policy = "read" }',
+                walt='node { policy = "write" }',
+                jo='namespace "default" { capabilities = ["list-jobs", "read-job"] }',
+                vera=LISTS_VARIABLES,
+            )
             page.goto(f"{cluster.url}/ui/clients/{node_id(0)}")
             expect(headline(page)).to_have_text("This cluster asks for a token")
-            sign_in(secret_id(9))
+            sign_in(page, secret_id(9))
             expect(headline(page)).to_contain_text("This token is unknown")
 
-            sign_in(tokens["rita"].secret_id)
+            sign_in(page, tokens["rita"].secret_id)
             expect(details(page)).to_contain_text("2 of 37.9 GHz")
             expect(page.get_by_role("alert")).to_contain_text("may not read jobs")
             page.keyboard.press("c")
@@ -658,10 +898,17 @@ def test_a_token_is_asked_for_and_offered_only_what_it_may_do(page):
             assert page.evaluate("[localStorage.length, document.cookie]") == [0, ""]
 
             client.acl.delete_token(tokens["rita"].accessor_id)
-            sign_in(tokens["walt"].secret_id)
+            sign_in(page, tokens["walt"].secret_id)
             click(page, "button", "Close to new work…")
             enter(page, "fan")
-            expect(page.get_by_role("blockquote")).to_have_text("by walt: fan")
+            expect(condition(page)).to_contain_text(
+                "by walt until somebody opens it: fan"
+            )
+            click(page, "link", "History")
+            expect(lines(page).filter(has_text="web")).to_have_count(0)
+            click(page, "button", "1 walt")
+            expect(lines(page)).to_have_count(1)
+            click(page, "link", "Fleet")
 
             change_token("walt", "jo")
             click(page, "link", "Show the jobs")
@@ -699,11 +946,7 @@ def test_a_token_is_asked_for_and_offered_only_what_it_may_do(page):
 def test_every_view_is_accessible_and_markup_stays_text(
     server, page, viewport, scheme, others
 ):
-    def check(text=MARKUP):
-        expect(page.get_by_role("main")).to_contain_text(text)
-        expect(page.locator("main img, main script")).to_have_count(0)
-        assert_accessible(page)
-
+    check = partial(assert_shown_well, page)
     node = server.add_node(
         Name=MARKUP, NodeClass=MARKUP, Meta={"rack": MARKUP}, SecretID=secret_id(99)
     )
@@ -738,21 +981,27 @@ def test_every_view_is_accessible_and_markup_stays_text(
     click(page, "button", "Edit…")
     check()
 
-    server.client.nodes.set_eligibility(node.id, "ineligible", reason=MARKUP)
+    server.client.nodes.hold(node.id, "oncall", reason=MARKUP)
     server.client.agents.register_batch(make_fleet(range(others + 1)))
     server.client.agents.heartbeat(node_id(0), secret_id(0), "down")
     click(page, "link", "Fleet")
     check("went down")
-    page.get_by_role("combobox").fill("<img")
-    page.get_by_role("option").last.click()
-    click(page, "button", "Drain…")
+    page.get_by_role("combobox", name="Find").fill("<img")
+    page.get_by_role("listbox").get_by_role("option").last.click()
+    click(page, "button", "Hold…")
+    click(page, "button", "a time")
+    page.get_by_label("Drain it, too").check()
     check("will leave")
     click(page, "link", "Back")
     click(page, "button", "list")
     click(page, "checkbox", "Select all")
     check("nodes selected")
     click(page, "link", "History")
-    check()
+    page.get_by_role("searchbox").fill("<img")
+    lines(page).filter(has_text="held by oncall").first.click()
+    check("Holds[oncall]")
+    click(page, "link", "The fleet then")
+    check("1 closed")
     click(page, "link", "Servers")
     check("is the only server")
 
@@ -769,16 +1018,25 @@ def test_the_labs_report_is_accessible_on_a_phone(page):
     assert_accessible(page)
 
 
-def test_the_page_works_where_the_browser_blocks_storage(page):
+def test_the_page_works_without_the_browsers_storage_and_without_history(page):
     page.add_init_script("""
         for (const name of ["localStorage", "sessionStorage"]) {
           Object.defineProperty(window, name, { get() { throw new Error("blocked"); } });
         }
     """)
-    with running_cluster(settings={"acl_enabled": True}) as cluster:
+    settings = {"acl_enabled": True, "history_enabled": False}
+    with running_cluster(settings=settings) as cluster:
         root = cluster.client.acl.bootstrap()
-        page.goto(f"{cluster.url}/ui/")
-        page.get_by_label("Secret ID").fill(root.secret_id)
-        page.keyboard.press("Enter")
+        with SyncClient(cluster.url, token=root.secret_id) as client:
+            client.agents.register_batch(make_fleet([0]))
+            client.nodes.set_eligibility(node_id(0), "ineligible", reason="fan")
+        page.goto(f"{cluster.url}/ui/clients/{node_id(0)}")
+        sign_in(page, root.secret_id)
 
-        expect(page.get_by_text("nodestate node agent")).to_be_visible()
+        expect(condition(page)).to_contain_text("until somebody opens it: fan")
+        expect(details(page).get_by_role("listitem")).to_contain_text(
+            ["Closed", "Joined"]
+        )
+        expect(main(page)).to_contain_text("No looking back")
+        click(page, "link", "History")
+        expect(main(page)).to_contain_text("This server keeps no history")

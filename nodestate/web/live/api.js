@@ -51,7 +51,7 @@ export async function request(path, query = {}, { headers, ...options } = {}) {
   const asked = server;
   const url = new URL(path, currentOrigin());
   for (const [name, values] of Object.entries(query)) {
-    for (const value of [values].flat()) url.searchParams.append(name, value);
+    for (const value of [values ?? []].flat()) url.searchParams.append(name, value);
   }
   let response;
   try {
@@ -100,19 +100,29 @@ export async function readUntil(signal, path, query, { body, isText }) {
   return isText ? response.text() : response.json();
 }
 
+/** Read one page until a signal aborts: `{record, index, next}`. */
+export async function readPage(path, query, ...signals) {
+  const options = { signal: patience(path, ...signals) };
+  const response = await request(path, { stale: "", ...query }, options);
+  return {
+    record: await response.json(),
+    index: Number(response.headers.get("X-Nomad-Index")),
+    next: response.headers.get("X-Nomad-NextToken"),
+  };
+}
+
 /** Read a whole list, a page at a time so that no single answer stalls the browser. */
 export async function readList(path, query, convert = (raw) => raw) {
   const records = [];
   let next = "";
   do {
-    const response = await request(path, {
-      stale: "",
+    const page = await readPage(path, {
       per_page: PAGE_RECORDS,
       next_token: next,
       ...query,
     });
-    records.push(...(await response.json()).map(convert));
-    next = response.headers.get("X-Nomad-NextToken"); // opaque: the server unescapes it
+    records.push(...page.record.map(convert));
+    next = page.next; // opaque: the server unescapes it
   } while (next);
   return records;
 }
@@ -121,10 +131,11 @@ export async function readList(path, query, convert = (raw) => raw) {
  * Write at most once: the idempotency key makes it safe to retry through an election.
  * Returns the answer, or null if it has no body.
  */
-export async function write(path, body, { method = "PUT", query } = {}) {
+export async function write(path, body, { method = "PUT", query, reason } = {}) {
   const headers = {
     ...JSON_TYPE,
     "Idempotency-Key": crypto.getRandomValues(new Uint32Array(4)).join("-"),
+    ...(reason && { "X-Nodestate-Reason": encodeURIComponent(reason.toWellFormed()) }),
   };
   const deadline = Date.now() + WRITE_MS_MAX;
   let mayBeApplied = false;

@@ -52,6 +52,22 @@ export function stateOf(raw) {
 const cpuOf = (resources) => resources?.Cpu?.CpuShares ?? 0;
 const memoryOf = (resources) => resources?.Memory?.MemoryMB ?? 0;
 
+export const placeOf = (raw) => ({
+  name: raw.Name,
+  datacenter: raw.Datacenter,
+  pool: raw.NodePool || "default",
+  class: raw.NodeClass || "no class",
+  rack: raw.Meta?.rack || "no rack",
+});
+
+export const conditionOf = (raw) => ({
+  state: stateOf(raw),
+  status: raw.Status,
+  statusAt: raw.StatusUpdatedAt * 1000,
+  holds: raw.Holds ?? [],
+  index: raw.ModifyIndex,
+});
+
 /** A purged node may join again before its allocations have been marked lost. */
 function newNode(id) {
   const live = allocationsOn(id).filter(isLive);
@@ -62,21 +78,11 @@ function newNode(id) {
 /** Take a node from the list or an event. It stays the same object: the map holds it. */
 export function keepNode(raw) {
   const node = fleet.nodes.get(raw.ID) ?? newNode(raw.ID);
-  const place = {
-    name: raw.Name,
-    datacenter: raw.Datacenter,
-    pool: raw.NodePool || "default",
-    class: raw.NodeClass || "no class",
-    rack: raw.Meta?.rack || "no rack",
-  };
+  const place = placeOf(raw);
   if (Object.keys(place).some((key) => node[key] !== place[key])) fleet.layoutVersion++;
   const available = (amountOf) =>
     amountOf(raw.NodeResources) - amountOf(raw.ReservedResources);
-  Object.assign(node, place, {
-    state: stateOf(raw),
-    status: raw.Status,
-    statusAt: raw.StatusUpdatedAt * 1000,
-    index: raw.ModifyIndex,
+  Object.assign(node, place, conditionOf(raw), {
     capacity: {
       cpu: raw.Capacity?.CPU ?? available(cpuOf),
       memory: raw.Capacity?.MemoryMB ?? available(memoryOf),

@@ -1,155 +1,96 @@
-// Who changed what, and why: taken from the event stream, oldest first. The feed, the
-// History view and looking back on the map all read this one list.
-import { shortId } from "../format.js";
-import { fleet, jobKey, stateOf } from "./fleet.js";
+// Reads the server's history, the newest first, and keeps what was read current.
+import { readPage, sleep } from "./api.js";
+import { changesOf, isVerb, toLines } from "./sentences.js";
 
+const PAGES_MAX = 4;
+const ENTRIES_PER_LINE = 4;
 const CHANGES_MAX = 20_000;
-const CHANGES_DROPPED_AT_ONCE = 4000;
-/** The same change to many records within this time is one line. */
-const LINE_MS = 60_000;
+const WAIT = "10s";
+const LOOK_MS = 200;
+const RETRY_MS = 2000;
+/** The server compares the records of each change that it sends: a busy one is asked less. */
+const REST_MS_PER_CHANGE = 10;
+const REST_MS_MAX = 10_000;
 
-const ALLOCATION_VERBS = {
-  running: "started",
-  complete: "ended",
-  failed: "failed",
-  lost: "lost",
-};
-const DEPLOYMENT_VERBS = {
-  successful: "deployed",
-  failed: "failed to deploy",
-  paused: "deployment paused",
-};
-
-/** No change of a node after `knownSince` is missing. */
-export const past = { changes: [], knownSince: Date.now() };
-
-/** The same in lines: each is its latest change, with the `names` and `count` of all. */
-let lines = new Map();
-
-export const clearHistory = () => replaceChanges([]);
-
-export function appendChanges(changes) {
-  for (const change of changes) {
-    past.changes.push(change);
-    addToLine(lines, lineKey(change), change);
+/**
+ * Call `show({lines, next, known, error})` until `signal` aborts. `known` is what the server
+ * says of its reach, and `next` the token for older entries. With `version()` it reads again
+ * when that changes, and holds no connection open; else it waits on the server.
+ */
+export async function followHistory(wanted, signal, show) {
+  const { query, version, isPaused } = wanted;
+  let read = null;
+  let readVersion;
+  let waits = false;
+  for (; !signal.aborted; await sleep(LOOK_MS)) {
+    const isCurrent = read && (isPaused() || (version && version() === readVersion));
+    if (isCurrent || document.hidden) continue;
+    const asked = version?.();
+    try {
+      const after = read && {
+        after_index: read.index,
+        ...(waits && { index: read.index, wait: WAIT }),
+      };
+      const fresh = await readBack(wanted, { ...query, ...after }, signal);
+      if (read && isPaused()) continue;
+      const restMs = read ? fresh.count * REST_MS_PER_CHANGE : 0;
+      read = read && !fresh.next ? prepend(fresh, read) : fresh;
+      [readVersion, waits] = [asked, !version];
+      signal.throwIfAborted();
+      show({ ...read, lines: toLines(read.changes) });
+      if (query.next_token) return;
+      await sleep(Math.min(restMs, REST_MS_MAX));
+    } catch (error) {
+      if (signal.aborted) return;
+      if (error.status)
+        show({ ...read, lines: read?.changes && toLines(read.changes), error });
+      if (error.status === 501 || error.status === 403) return;
+      waits = false;
+      await sleep(RETRY_MS);
+    }
   }
-  if (past.changes.length > CHANGES_MAX) {
-    replaceChanges(past.changes.slice(CHANGES_DROPPED_AT_ONCE - CHANGES_MAX));
+}
+
+function prepend(fresh, read) {
+  const changes = [...fresh.changes, ...read.changes];
+  const cut = changes[CHANGES_MAX]?.index;
+  return {
+    ...fresh,
+    index: Math.max(fresh.index, read.index),
+    changes: cut ? changes.filter((one) => one.index > cut) : changes,
+    next: cut ? String(cut) : read.next,
+  };
+}
+
+/** Read pages until they fill `lineCount` lines, at most `PAGES_MAX` of them. */
+async function readBack({ lineCount, showsMinor }, { text = "", ...query }, signal) {
+  const verb = isVerb(text) ? text : "";
+  const isWanted = (one) =>
+    (showsMinor || !one.isMinor) &&
+    [one.verb, one.name, one.who, one.why].join("\n").toLowerCase().includes(verb);
+  const read = { changes: [], count: 0, next: query.next_token ?? "" };
+  for (let left = PAGES_MAX; left; left--) {
+    const page = { per_page: lineCount * ENTRIES_PER_LINE, next_token: read.next };
+    const asked = { ...query, ...page, text: verb ? "" : text };
+    const { record, index, next } = await readPage("/v1/history", asked, signal);
+    const { Entries: entries, ...known } = record;
+    await addFormerLeaders(entries, signal);
+    read.index ??= Math.max(index, entries[0]?.Index ?? 0);
+    const changes = entries.flatMap(changesOf);
+    read.changes.push(...changes.filter(isWanted));
+    Object.assign(read, { known, next, count: read.count + changes.length });
+    if (!next || (!query.after_index && toLines(read.changes).length >= lineCount)) break;
   }
+  return read;
 }
 
-export function prependChanges(changes) {
-  if (changes.length) replaceChanges(changes.concat(past.changes).slice(-CHANGES_MAX));
-}
-
-function replaceChanges(changes) {
-  past.changes = changes;
-  past.knownSince = changes[0]?.at ?? Date.now();
-  lines = toLines(changes, lineKey);
-}
-
-/** What is worth telling of an entry. Call it before the entry is applied to the fleet. */
-export function changesOf({ Details: details, Events: events }) {
-  if (!details) return [];
-  const at = Math.min(Date.parse(details.Time), Date.now());
-  const who = actorName(details.Actor, details.ActorName);
-  return events
-    .map(describe)
-    .filter(Boolean)
-    .map((what) => ({ at, who, reason: details.Reason, ...what }));
-}
-
-/** The name of a token; nothing for servers, agents and requests without a token. */
-export function actorName(actor = "", name = "") {
-  return name || (/^[0-9a-f]{8}-/.test(actor) ? `token ${shortId(actor)}` : "");
-}
-
-function describe({
-  Topic: topic,
-  Type: type,
-  Index: index,
-  Payload: payload,
-  Previous: previous,
-}) {
-  const raw = payload[topic];
-  if (topic === "Node") return describeNode(raw, type, previous);
-  let verb;
-  if (
-    topic === "Allocation" &&
-    fleet.allocations.get(raw.ID)?.status !== raw.ClientStatus
-  ) {
-    verb = ALLOCATION_VERBS[raw.ClientStatus];
-  } else if (topic === "Deployment") {
-    verb = DEPLOYMENT_VERBS[raw.Status];
-  } else if (topic === "Job" && type === "JobDeregistered") {
-    verb = "stopped";
-  } else if (topic === "Job" && raw.ParentID && raw.CreateIndex === index) {
-    const parent = { JobID: raw.ParentID, Namespace: raw.Namespace };
-    verb = raw.ID.startsWith(`${raw.ParentID}/periodic-`) ? "launched" : "dispatched";
-    return { topic, id: jobKey(parent), name: raw.ParentID, verb, sign: "job" };
-  } else if (topic === "Job" && raw.JobModifyIndex === index) {
-    verb = raw.Version ? `updated to version ${raw.Version}` : "registered";
+/** An election names only its winner. Who led before is in the election before. */
+async function addFormerLeaders(entries, signal) {
+  const elections = entries.filter((entry) => entry.Counts.leader);
+  if (!elections.length) return;
+  const query = { kind: "leader", next_token: elections[0].Index, per_page: 200 };
+  const { Entries: all } = (await readPage("/v1/history", query, signal)).record;
+  for (const entry of elections) {
+    entry.formerLeader = all.find((one) => one.Index < entry.Index)?.Changes[0].ID;
   }
-  if (!verb) return null;
-  const sign = /failed|lost/.test(verb) ? "down" : "job";
-  return { topic, id: jobKey(raw), name: raw.JobID ?? raw.ID, verb, sign };
-}
-
-function describeNode(raw, type, previous) {
-  const from = previous ? stateOf(previous) : "absent";
-  const to = stateOf(raw);
-  const change = { topic: "Node", id: raw.ID, name: raw.Name, from, sign: to };
-  if (type === "NodeDeregistration") return { ...change, verb: "purged", sign: "closed" };
-  if (from === to) return null;
-  if (from === "absent") return { ...change, verb: "joined" };
-  if (to === "down") return { ...change, verb: "went down" };
-  if (from === "down") return { ...change, verb: "came back" };
-  if (to === "draining") return { ...change, verb: "draining" };
-  if (from === "draining") {
-    return {
-      ...change,
-      verb: raw.LastDrain?.Status === "complete" ? "drained" : "stopped draining",
-    };
-  }
-  if (to === "closed") return { ...change, verb: "closed" };
-  if (from === "closed") return { ...change, verb: "opened" };
-  return { ...change, verb: to === "ready" ? "became ready" : "restarted" };
-}
-
-const lineKey = ({ at, verb, who, reason }) =>
-  [Math.floor(at / LINE_MS), verb, who, reason].join();
-
-function addToLine(byKey, key, change) {
-  const line = byKey.get(key) ?? { key, names: new Set(), count: 0 };
-  Object.assign(line, change);
-  line.names.add(change.name);
-  line.count++;
-  byKey.delete(key); // so that it moves to the end
-  byKey.set(key, line);
-}
-
-function toLines(changes, keyOf) {
-  const byKey = new Map();
-  for (const change of changes) addToLine(byKey, keyOf(change), change);
-  return byKey;
-}
-
-const newest = (byKey, limit) => [...byKey.values()].slice(-limit).reverse();
-
-export const latestLines = (limit) => newest(lines, limit);
-
-/** The latest changes that match, with a line for each node or job. */
-export function matchingLines(limit, matches) {
-  const keyOf = (change) => lineKey(change) + change.id;
-  return newest(toLines(past.changes.filter(matches), keyOf), limit);
-}
-
-/** Return a function that gives a node's state at that time; "absent" before it joined. */
-export function statesAt(at) {
-  const states = new Map();
-  for (const change of past.changes.toReversed()) {
-    if (change.at <= at) break;
-    if (change.topic === "Node") states.set(change.id, change.from);
-  }
-  return (node) => states.get(node.id) ?? node.state;
 }

@@ -11,7 +11,7 @@ import {
   token,
 } from "./api.js";
 import * as store from "./fleet.js";
-import { appendChanges, changesOf, clearHistory, prependChanges } from "./history.js";
+import { clearPast, loadTurns, noteTurns } from "./past.js";
 import { redraw, redrawSoon } from "./redraw.js";
 
 const RETRY_MS_MIN = 200;
@@ -21,8 +21,6 @@ const SILENCE_MS_MAX = 45_000;
 /** Long enough to try each of five servers once. */
 const PROBLEM_KEPT_MS = 5 * RETRY_MS_MAX;
 const REFRESH_MS = 30_000;
-const PAST_ENTRIES_MAX = 5000;
-const PAST_SILENCE_MS = 500;
 const ALL = { namespace: "*" };
 
 const { fleet } = store;
@@ -62,7 +60,7 @@ export const may = {
 /** The last entry that the copy has; null when the lists have to be read. */
 let index = null;
 let running = new AbortController();
-let replay = new AbortController();
+let readingTurns = new AbortController();
 let jobsTimer = 0;
 let problemAt = 0;
 
@@ -79,12 +77,12 @@ export function signIn(secret) {
 }
 
 function forget(phase) {
-  replay.abort();
+  readingTurns.abort();
   running.abort();
   Object.assign(session, { phase, permissions: null, lostAt: 0 });
   index = null;
   store.clearFleet();
-  clearHistory();
+  clearPast();
   redraw();
 }
 
@@ -158,6 +156,13 @@ async function readAllowed(path, query, convert) {
   }
 }
 
+/** During an upgrade, the server that is asked may not know of holds yet. */
+const readNodes = () =>
+  readAllowed("/v1/nodes", { fields: `${store.NODE_FIELDS},Holds` }).catch((error) => {
+    if (error.status !== 400) throw error;
+    return readAllowed("/v1/nodes", { fields: store.NODE_FIELDS });
+  });
+
 async function load(signal) {
   const left = currentServerLeft();
   const head = await request(
@@ -166,7 +171,7 @@ async function load(signal) {
     { method: "HEAD" },
   );
   const [nodes, allocations, jobs, deployments, failures] = await Promise.all([
-    readAllowed("/v1/nodes", { fields: store.NODE_FIELDS }),
+    readNodes(),
     readAllowed(
       "/v1/allocations",
       { ...ALL, fields: store.ALLOCATION_FIELDS },
@@ -191,15 +196,15 @@ async function load(signal) {
   index = Number(head.headers.get("X-Nomad-Index"));
   session.phase = "live";
   redrawSoon();
-  clearHistory();
-  replay.abort();
-  replay = new AbortController();
-  loadPast(index, replay.signal);
+  clearPast();
+  readingTurns.abort();
+  readingTurns = new AbortController();
+  if (may.readNodes()) loadTurns(index, readingTurns.signal);
   await refreshUse();
 }
 
-/** Yield the stream's entries until it ends, or has been silent for `silenceMs()`. */
-async function* entries(query, signal, silenceMs = () => SILENCE_MS_MAX) {
+/** Yield the stream's entries until it ends, or has been silent for too long. */
+async function* entries(query, signal) {
   const silence = new AbortController();
   let timer = setTimeout(() => silence.abort(), SILENCE_MS_MAX);
   try {
@@ -209,7 +214,7 @@ async function* entries(query, signal, silenceMs = () => SILENCE_MS_MAX) {
     )) {
       clearTimeout(timer);
       yield entry;
-      timer = setTimeout(() => silence.abort(), silenceMs());
+      timer = setTimeout(() => silence.abort(), SILENCE_MS_MAX);
     }
   } catch (error) {
     if (!silence.signal.aborted) throw error;
@@ -226,7 +231,7 @@ async function follow(signal) {
     if (entry.Gap) index = null;
     if (index === null) return;
     if (!entry.Events) continue;
-    appendChanges(changesOf(entry));
+    noteTurns(entry);
     entry.Events.forEach(apply);
     index = Math.max(index, entry.Index);
   }
@@ -247,30 +252,6 @@ function apply({ Topic: topic, Type: type, Payload: payload, JobVersion: version
     clearTimeout(jobsTimer);
     jobsTimer = setTimeout(() => dropRemovedJobs().catch(retryLater), RETRY_MS_MIN);
   }
-}
-
-/** Fill the history with what the server still has from before the lists were read. */
-async function loadPast(lastIndex, signal) {
-  const query = { topic: topics(), index: Math.max(0, lastIndex - PAST_ENTRIES_MAX) };
-  // A replay has no end mark. It is over when it falls silent after the newest node.
-  const newest = [...fleet.nodes.values()].reduce(
-    (most, node) => Math.max(most, node.index),
-    0,
-  );
-  let reached = query.index;
-  const silenceMs = () => (reached < newest ? SILENCE_MS_MAX : PAST_SILENCE_MS);
-  const changes = [];
-  try {
-    for await (const entry of entries(query, signal, silenceMs)) {
-      reached = entry.Index ?? reached;
-      if (entry.Index <= lastIndex) changes.push(...changesOf(entry));
-      if (entry.Index >= lastIndex) break;
-    }
-  } catch {
-    return; // half a replay would leave a hole: the history begins now instead
-  }
-  prependChanges(changes);
-  redrawSoon();
 }
 
 // What no event tells of is read again from time to time.

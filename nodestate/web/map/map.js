@@ -1,9 +1,10 @@
 // The fleet as one picture. Tiles are on a canvas; labels, rings and the tooltip are
 // elements above it, so that they move without a repaint.
-import { number, percent, plural } from "../format.js";
+import { number, percent, plural, some } from "../format.js";
 import { html, useLayoutEffect, useMemo, useRef, useState } from "../html.js";
 import { shareUsed } from "../live/fleet.js";
-import { past } from "../live/history.js";
+import { past, RECENT_MAX } from "../live/past.js";
+import { holderOf } from "../live/sentences.js";
 import { go, nodeLink } from "../route.js";
 import { theme } from "../theme.js";
 import { layOut, nearestTile } from "./layout.js";
@@ -16,7 +17,6 @@ const DIRECTIONS = {
   ArrowDown: [0, 1],
 };
 const PULSE_MS = 1600;
-const PULSES_MAX = 12;
 const MOUSE_REACH = 3;
 const FINGER_REACH = 20;
 const TIP = { width: 270, height: 88 };
@@ -41,7 +41,7 @@ export function FleetMap({ groups, tileWidthMax, ...props }) {
   `;
 }
 
-function Picture({ layout, lookOf, headOf, selectedId }) {
+function Picture({ layout, lookOf, headOf, selectedId, isPast }) {
   const canvas = useRef();
   const painter = useRef();
   const [cursorId, setCursorId] = useState();
@@ -72,8 +72,8 @@ function Picture({ layout, lookOf, headOf, selectedId }) {
         aria-label="Map of ${plural(layout.tiles.size, "node")}. Arrow keys move, Enter opens."
         style=${{ width: layout.width, height: layout.height, cursor: cursor && "pointer" }}
         onKeyDown=${onKeyDown}
-        onClick=${(event) => open(tileAt(layout, event))}
-        onPointerMove=${(event) => setCursorId(tileAt(layout, event)?.node.id)}
+        onClick=${(event) => open(tileAt(layout, event, lookOf))}
+        onPointerMove=${(event) => setCursorId(tileAt(layout, event, lookOf)?.node.id)}
         onPointerLeave=${() => setCursorId()}
         onBlur=${() => setCursorId()}
       />
@@ -89,7 +89,7 @@ function Picture({ layout, lookOf, headOf, selectedId }) {
           </div>
         `,
       )}
-      <${Pulses} layout=${layout} />
+      ${!isPast && html`<${Pulses} layout=${layout} />`}
       ${[selected, cursor].map(
         (tile) => tile && html`<i class="ring" style=${boxOf(tile)} />`,
       )}
@@ -97,7 +97,7 @@ function Picture({ layout, lookOf, headOf, selectedId }) {
         ${
           cursor &&
           html`
-            <${Tip} tile=${cursor} look=${lookOf(cursor.node)} canvas=${canvas.current} />
+            <${Tip} tile=${cursor} look=${lookOf(cursor.node)} canvas=${canvas.current} isPast=${isPast} />
           `
         }
       </div>
@@ -108,11 +108,11 @@ function Picture({ layout, lookOf, headOf, selectedId }) {
 const boxOf = ({ x, y, width, height }) => ({ left: x, top: y, width, height });
 
 /** Tiles are small under a finger: it means a nearby node that is not ready, if any. */
-function tileAt(layout, { offsetX, offsetY, pointerType }) {
+function tileAt(layout, { offsetX, offsetY, pointerType }, lookOf) {
   const isFinger = pointerType === "touch";
   const distance = ({ x, y, width, height, node }) =>
     Math.max(0, x - offsetX, offsetX - x - width, y - offsetY, offsetY - y - height) +
-    (isFinger && node.state === "ready" ? FINGER_REACH / 2 : 0);
+    (isFinger && lookOf(node).state === "ready" ? FINGER_REACH / 2 : 0);
   return nearestTile(layout, distance, isFinger ? FINGER_REACH : MOUSE_REACH);
 }
 
@@ -130,10 +130,8 @@ function neighbour(layout, from, [right, down], lookOf) {
 /** A ring runs out from a node that has just changed, unless too many have. */
 function Pulses({ layout }) {
   const since = Date.now() - PULSE_MS;
-  const recent = past.changes
-    .slice(-PULSES_MAX - 1)
-    .filter(({ at, id }) => at > since && layout.tiles.has(id));
-  if (recent.length > PULSES_MAX) return null;
+  const recent = past.recent.filter(({ at, id }) => at > since && layout.tiles.has(id));
+  if (recent.length > RECENT_MAX) return null;
   return recent.map(
     ({ id, at, sign }) => html`
       <i key=${id + at} class="pulse is-${sign}" style=${boxOf(layout.tiles.get(id))} />
@@ -141,7 +139,7 @@ function Pulses({ layout }) {
   );
 }
 
-function Tip({ tile, look, canvas }) {
+function Tip({ tile, look, canvas, isPast }) {
   const { node } = tile;
   const state = look.realState ?? look.state;
   const origin = canvas.getBoundingClientRect();
@@ -151,12 +149,13 @@ function Tip({ tile, look, canvas }) {
     left: Math.min(origin.left + tile.x, innerWidth - TIP.width - 8),
     top: below + TIP.height > innerHeight ? origin.top + tile.y - TIP.height : below,
   };
-  const [cpu, memory] = ["cpu", "memory"].map((key) => percent(shareUsed(node, key)));
+  const used = (key) => percent(shareUsed(node, key));
+  const owners = isPast ? [] : node.holds.map(holderOf);
   return html`
     <div class="tip" style=${style}>
       <p class="cut"><strong>${node.name}</strong></p>
-      <p class="is-${state}">${state}</p>
-      <p class="dim">${cpu} of CPU, ${memory} of memory reserved</p>
+      <p class="is-${state}">${state}${owners.length > 0 && `, held by ${some(owners)}`}</p>
+      ${!isPast && html`<p class="dim">${used("cpu")} of CPU, ${used("memory")} of memory reserved</p>`}
     </div>
   `;
 }

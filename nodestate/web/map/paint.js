@@ -56,7 +56,7 @@ export class Painter {
     this.pen.font = `500 12px ${getComputedStyle(canvas).fontFamily}`;
   }
 
-  /** `lookOf(node)` returns `{state, share, isDimmed}`. */
+  /** `lookOf(node)` returns `{state, share, isDimmed}`; the past has a `share` of null. */
   paint(lookOf) {
     for (const tile of this.layout.tiles.values()) {
       const look = lookOf(tile.node);
@@ -135,7 +135,8 @@ export class Painter {
     pen.fillText(this.#shorten(node.name, width - 14), x + 8, y + 18);
     if (height < SECOND_LINE_HEIGHT_MIN) return;
     pen.fillStyle = this.#colour(style.text ?? "dim");
-    pen.fillText(look.state === "ready" ? percent(look.share) : look.state, x + 8, y + 35);
+    const showsShare = look.state === "ready" && look.share !== null;
+    pen.fillText(showsShare ? percent(look.share) : look.state, x + 8, y + 35);
   }
 
   /** Drop the domain, then the middle: names mostly differ in their last digits. */

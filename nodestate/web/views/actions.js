@@ -1,9 +1,13 @@
 // Everything that changes the cluster goes through a form that first says what it does.
+import { when } from "../format.js";
 import { html, useLayoutEffect, useRef, useState } from "../html.js";
+import { write } from "../live/api.js";
 import { redraw } from "../live/redraw.js";
 
 const REASON_CHARACTERS_MAX = 512;
 const TOAST_MS = 6000;
+const CHANGED_MEANWHILE =
+  "The node has changed since this form was opened, so nothing was done. Look at it, and try again.";
 
 let toast = null;
 let toastTimer = 0;
@@ -19,7 +23,7 @@ function showToast(next) {
 const explain = (error) =>
   error.status === 403
     ? `Not allowed, and nothing was changed: ${error.message}`
-    : error.message;
+    : error.message.replace(/\d{4}-[\d-]+T[\d:]+Z/g, (time) => when(Date.parse(time) || 0));
 
 export function Toast() {
   function undo() {
@@ -36,7 +40,27 @@ export function Toast() {
 }
 
 /**
- * A button for each action `{label, key, Form}`, or the form of the one that was chosen.
+ * Returns `change(node, action, body, options)`, which writes only if the node is as it was
+ * when the form was opened. After a conflict the user has seen the node as it is now, and a
+ * second try goes by that.
+ */
+export function useNodeChange(nodes) {
+  const [seen] = useState(() => new Map(nodes.map(({ id, index }) => [id, index])));
+  return async function change({ id }, action, body, options) {
+    try {
+      const query = { cas: seen.get(id) };
+      const answer = await write(`/v1/node/${id}/${action}`, body, { query, ...options });
+      if (answer?.NodeModifyIndex) seen.set(id, answer.NodeModifyIndex);
+    } catch (error) {
+      if (error.status !== 409 || !error.message.startsWith("{")) throw error;
+      seen.set(id, JSON.parse(error.message).ModifyIndex);
+      throw new Error(CHANGED_MEANWHILE);
+    }
+  };
+}
+
+/**
+ * A button for each action `{label, name, key, Form}`, or the form of the one that was chosen.
  * A form is given the other properties, and `onClose`. Actions that are false are left out.
  */
 export function Actions({ actions, ...props }) {
@@ -49,6 +73,7 @@ export function Actions({ actions, ...props }) {
   const button = (action) => html`
     <button
       class="button"
+      aria-label=${action.name}
       aria-keyshortcuts=${action.key}
       onClick=${() => setChosen(action)}
     >
@@ -75,11 +100,10 @@ export function ActionForm({ submit, reasonHint, run, done, undo, onClose, child
   const [isBusy, setBusy] = useState(false);
   const [problem, setProblem] = useState("");
   useLayoutEffect(() => {
-    const { reason, cancel } = form.current.elements;
     const field =
       form.current.querySelector("[data-first]") ??
       form.current.querySelector("input:not([type=checkbox]), textarea");
-    (reason ?? field ?? cancel).focus({ preventScroll: true });
+    (field ?? form.current.elements.cancel).focus({ preventScroll: true });
   }, []);
 
   async function onSubmit(event) {

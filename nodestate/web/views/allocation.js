@@ -8,6 +8,7 @@ import { address, jobLink, nodeLink, route, setParams } from "../route.js";
 import { ActionForm, Actions } from "./actions.js";
 import { statusOf } from "./allocations.js";
 import { Files } from "./files.js";
+import { RecordHistory, useRecordHistory } from "./history.js";
 import { Log } from "./log.js";
 import {
   Bar,
@@ -47,6 +48,7 @@ function Allocation({ id }) {
     return html`
       <${Blank} title="No such allocation">
         <p>It ended a while ago, or your token may not read it.</p>
+        <a class="link" href=${address(["history"], { kind: "allocation", id })}>Show its history</a>
       <//>
     `;
   }
@@ -109,6 +111,10 @@ function Details({ record, allocation }) {
     html`<code>${text}</code>`,
   ]);
   const events = taskEvents(record);
+  const history = useRecordHistory(
+    { kind: "allocation", id: record.ID },
+    record.ModifyIndex,
+  );
   return html`
     <aside class="side" aria-label="Details">
       <section>
@@ -126,6 +132,7 @@ function Details({ record, allocation }) {
       }
       <${AllocationServices} id=${record.ID} />
       ${allocation.status === "running" && html`<${Use} allocation=${allocation} />`}
+      <${RecordHistory} history=${history} />
       <section>
         <h2>Task events</h2>
         ${
@@ -279,7 +286,8 @@ function ReplaceForm({ record, onClose }) {
   return html`
     <${ActionForm}
       submit="Stop ${record.Name}"
-      run=${() => write(`/v1/allocation/${record.ID}/stop`)}
+      reasonHint="it hangs"
+      run=${(reason) => write(`/v1/allocation/${record.ID}/stop`, undefined, { reason })}
       done="${record.Name} is being replaced."
       onClose=${onClose}
     >

@@ -13,13 +13,14 @@ import { Paged } from "./parts.js";
 export const CARDS_MAX = 5;
 const JOBS_MAX = 6;
 
-export function Cards({ groups, lookOf, headOf, selectedId }) {
+export function Cards({ groups, lookOf, headOf, selectedId, isPast }) {
   const card = (node) => html`
     <${Card}
       key=${node.id}
       node=${node}
       look=${lookOf(node)}
       isSelected=${node.id === selectedId}
+      isPast=${isPast}
     />
   `;
   const section = (group) => html`
@@ -34,6 +35,7 @@ export function Cards({ groups, lookOf, headOf, selectedId }) {
       <div class="cards">${groups.map(section)}</div>
       ${
         may.readJobs() &&
+        !isPast &&
         html`
           <h2>${jobs.length ? "Jobs" : noJobs()}</h2>
           ${jobs.length ? html`<${JobRows} jobs=${jobs} />` : html`<${FirstJob} />`}
@@ -43,7 +45,19 @@ export function Cards({ groups, lookOf, headOf, selectedId }) {
   `;
 }
 
-function Card({ node, look, isSelected }) {
+function Card({ node, look, isSelected, isPast }) {
+  return html`
+    <div class="card ${look.state}" inert=${look.isDimmed} aria-current=${isSelected}>
+      <a class="card-head" href=${nodeLink(node.id)}>
+        <strong class="cut">${node.name}</strong>
+        <${State} of=${look.state} />
+      </a>
+      ${!isPast && html`<${Work} node=${node} />`}
+    </div>
+  `;
+}
+
+function Work({ node }) {
   const allocations = allocationsOn(node.id).filter(isLive).sort(byName);
   const jobs = [...Map.groupBy(allocations, (allocation) => allocation.jobKey).values()];
   const row = ([first, ...others]) => html`
@@ -57,15 +71,9 @@ function Card({ node, look, isSelected }) {
     </a>
   `;
   return html`
-    <div class="card ${look.state}" inert=${look.isDimmed} aria-current=${isSelected}>
-      <a class="card-head" href=${nodeLink(node.id)}>
-        <strong class="cut">${node.name}</strong>
-        <${State} of=${look.state} />
-      </a>
-      <h2>Reserved</h2>
-      <${Reserved} node=${node} />
-      <${Paged} items=${jobs} step=${JOBS_MAX} row=${row} />
-      ${!jobs.length && may.doAnything() && html`<p class="dim">Nothing runs here.</p>`}
-    </div>
+    <h2>Reserved</h2>
+    <${Reserved} node=${node} />
+    <${Paged} items=${jobs} step=${JOBS_MAX} row=${row} />
+    ${!jobs.length && may.doAnything() && html`<p class="dim">Nothing runs here.</p>`}
   `;
 }

@@ -80,7 +80,8 @@ export function LaunchForm({ job, onClose }) {
   return html`
     <${ActionForm}
       submit="Launch ${job.name}"
-      run=${() => write(`${job.path}/periodic/force`, undefined, options)}
+      reasonHint="last night's run failed"
+      run=${(reason) => write(`${job.path}/periodic/force`, undefined, { ...options, reason })}
       done="${job.name} is launched."
       onClose=${onClose}
     >

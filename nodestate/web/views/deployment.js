@@ -99,16 +99,18 @@ function groupProgress([name, group]) {
   `;
 }
 
-const change = ({ ID: id, Namespace: namespace }, verb, body) =>
+const change = ({ ID: id, Namespace: namespace }, verb, reason, body) =>
   write(`/v1/deployment/${verb}/${id}`, body && { DeploymentID: id, ...body }, {
     query: { namespace },
+    reason,
   });
 
 function PromoteForm({ deployment, onClose }) {
   return html`
     <${ActionForm}
       submit="Promote version ${deployment.JobVersion}"
-      run=${() => change(deployment, "promote", { All: true })}
+      reasonHint="the canary looks fine"
+      run=${(reason) => change(deployment, "promote", reason, { All: true })}
       done="The canaries are promoted."
       onClose=${onClose}
     >
@@ -123,7 +125,8 @@ function PauseForm({ deployment, onClose }) {
   return html`
     <${ActionForm}
       submit="${pauses ? "Pause" : "Resume"} the deployment"
-      run=${() => change(deployment, "pause", { Pause: pauses })}
+      reasonHint="waiting for the database"
+      run=${(reason) => change(deployment, "pause", reason, { Pause: pauses })}
       done="The deployment ${pauses ? "is paused" : "goes on"}."
       onClose=${onClose}
     >
@@ -141,7 +144,8 @@ function FailForm({ deployment, onClose }) {
   return html`
     <${ActionForm}
       submit="Fail version ${deployment.JobVersion}"
-      run=${() => change(deployment, "fail")}
+      reasonHint="errors in the canary"
+      run=${(reason) => change(deployment, "fail", reason)}
       done="The deployment has failed."
       onClose=${onClose}
     >

@@ -2,9 +2,8 @@
 // and what it waits for.
 import { join, plural, sum, when } from "../format.js";
 import { html, useState } from "../html.js";
-import { write } from "../live/api.js";
 import { fleet } from "../live/fleet.js";
-import { ActionForm } from "./actions.js";
+import { ActionForm, useNodeChange } from "./actions.js";
 import { Checkbox, Choice, Squares, useRecord, useTicks } from "./parts.js";
 
 const DEADLINES_NS = {
@@ -80,46 +79,47 @@ export function useDrainSpec() {
   return [{ Deadline: DEADLINES_NS[deadline], IgnoreSystemJobs: keepsSystemJobs }, fields];
 }
 
-/** Start a drain; without a spec, stop it and open the node. */
-export const setDrain = (node, spec, reason) =>
-  write(`/v1/node/${node.id}/drain`, {
-    DrainSpec: spec,
-    MarkEligible: !spec,
-    Reason: reason,
-  });
-
-export function DrainForm({ node, onClose }) {
-  const [spec, fields] = useDrainSpec();
+/** Returns how many allocations a drain would leave waiting, and its preview. */
+export function usePreview(node, spec) {
   const { record: plan } = useRecord(
-    `/v1/node/${node.id}/drain`,
-    { deadline: spec.Deadline, ignore_system_jobs: spec.IgnoreSystemJobs, room: true },
+    spec && `/v1/node/${node.id}/drain`,
+    { deadline: spec?.Deadline, ignore_system_jobs: spec?.IgnoreSystemJobs, room: true },
     useTicks(PREVIEW_REREAD_MS),
   );
   const stuck = Math.max(sum(plan?.Groups ?? [], stuckIn), plan?.Preview?.NoRoom ?? 0);
+  return [stuck, html`<${Plan} plan=${plan} />`];
+}
+
+export function DrainForm({ node, onClose }) {
+  const change = useNodeChange([node]);
+  const [spec, fields] = useDrainSpec();
+  const [stuck, preview] = usePreview(node, spec);
   return html`
     <${ActionForm}
       submit=${stuck ? `Drain anyway, ${stuck} will wait` : `Drain ${node.name}`}
       reasonHint="kernel upgrade"
-      run=${(reason) => setDrain(node, spec, reason)}
+      run=${(reason) => change(node, "drain", { DrainSpec: spec, Reason: reason })}
       done="${node.name} is draining."
       onClose=${onClose}
     >
-      <${Plan} plan=${plan} />
-      ${fields}
+      ${preview} ${fields}
     <//>
   `;
 }
 
 export function StopDrainForm({ node, onClose }) {
+  const change = useNodeChange([node]);
+  const opens = !node.holds.length;
+  const effect = opens ? "takes work again" : "stays closed by its holds";
   return html`
     <${ActionForm}
       submit="Stop draining ${node.name}"
       reasonHint="upgrade postponed"
-      run=${(reason) => setDrain(node, null, reason)}
-      done="${node.name} takes work again."
+      run=${(reason) => change(node, "drain", { MarkEligible: opens, Reason: reason })}
+      done="${node.name} ${effect}."
       onClose=${onClose}
     >
-      <p>It takes work again. What has moved does not come back.</p>
+      <p>It ${effect}. What has moved does not come back.</p>
     <//>
   `;
 }

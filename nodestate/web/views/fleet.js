@@ -1,5 +1,5 @@
 // The Fleet view: what is not normal, and where?
-import { clock, join, number, plural, sum } from "../format.js";
+import { capitalize, join, moment, number, plural, sum } from "../format.js";
 import { html, useMemo, useState } from "../html.js";
 import { currentOrigin } from "../live/api.js";
 import {
@@ -10,7 +10,7 @@ import {
   shareUsed,
   unplacedCount,
 } from "../live/fleet.js";
-import { past, statesAt } from "../live/history.js";
+import { fleetAt } from "../live/past.js";
 import { isLeaderless } from "../live/servers.js";
 import { may } from "../live/session.js";
 import { groupNodes } from "../map/layout.js";
@@ -20,7 +20,7 @@ import { Cards, CARDS_MAX } from "./cards.js";
 import { NodePanel } from "./node.js";
 import { NodeList } from "./nodes.js";
 import { Overview } from "./overview.js";
-import { Blank, Choice, Command, Sign } from "./parts.js";
+import { Blank, Choice, Command, Sign, timeIn } from "./parts.js";
 import { search } from "./search.js";
 import { Timeline } from "./timeline.js";
 
@@ -47,10 +47,11 @@ export function FleetView() {
       <//>
     `;
   }
-  if (!fleet.nodes.size) return html`<${FirstNode} />`;
+  const at = timeIn("at") < Date.now() ? timeIn("at") : 0;
+  if (!fleet.nodes.size && !at) return html`<${FirstNode} />`;
   return html`
-    <${Stage} />
-    ${route.id ? html`<${NodePanel} key=${route.id} id=${route.id} />` : html`<${Overview} />`}
+    <${Stage} pinnedAt=${at} />
+    ${route.id ? html`<${NodePanel} key=${route.id} id=${route.id} at=${at} />` : html`<${Overview} at=${at} />`}
   `;
 }
 
@@ -73,22 +74,31 @@ function FirstNode() {
   `;
 }
 
-function Stage() {
+function Stage({ pinnedAt }) {
   const { params } = route;
   const [pointedAt, setPointedAt] = useState(0);
-  const pinnedAt =
-    params.at >= past.knownSince && params.at < Date.now() ? Number(params.at) : 0;
   const at = pointedAt || pinnedAt;
-  const stateOf = at ? statesAt(at) : (node) => node.state;
+  const then = fleetAt(at) ?? (pinnedAt ? { at, isUnread: true } : null);
+  const stateOf = (node) =>
+    then ? (then.nodes?.get(node.id)?.state ?? "absent") : node.state;
+  // The past has today's places, so that no tile moves, and the nodes that have gone since.
+  const gone = useMemo(
+    () => [...(then?.nodes?.values() ?? [])].filter(({ id }) => !fleet.nodes.has(id)),
+    [then?.nodes, fleet.layoutVersion],
+  );
+  const all = useMemo(
+    () => [...fleet.nodes.values(), ...gone],
+    [fleet.layoutVersion, gone.length && gone],
+  );
 
   // A place (a datacenter, a rack) narrows the map. State and text dim the other tiles.
   const by = option("by");
   const [nodes, groups] = useMemo(() => {
     const isInPlace = (node) =>
       GROUPINGS.every((key) => !params[key] || node[key] === params[key]);
-    const inPlace = [...fleet.nodes.values()].filter(isInPlace);
+    const inPlace = all.filter(isInPlace);
     return [inPlace, groupNodes(inPlace, by, by === "datacenter" ? "class" : "datacenter")];
-  }, [fleet.layoutVersion, by, ...GROUPINGS.map((key) => params[key])]);
+  }, [all, by, ...GROUPINGS.map((key) => params[key])]);
   const text = (search.typed || params.q || "").trim().toLowerCase();
   const found = useMemo(
     () => new Set(nodes.filter((node) => nodeMatches(node, text))),
@@ -99,20 +109,26 @@ function Stage() {
   function lookOf(node) {
     const state = stateOf(node);
     const isDimmed = !found.has(node) || state !== (params.state || state);
-    return { state, isDimmed, share: shareUsed(node, resource) };
+    return { state, isDimmed, share: then ? null : shareUsed(node, resource) };
   }
   const headOf = (group) => html`
     <${GroupHead} group=${group} by=${by} stateOf=${stateOf} />
   `;
   let Nodes = nodes.length <= CARDS_MAX ? Cards : FleetMap;
   if (option("as") === "list" || !nodes.length) Nodes = NodeList;
+  const counts = countStates(all, stateOf);
+  const unused = UNUSED_OPTIONS.get(Nodes) ?? (pinnedAt ? ["fill"] : []);
 
   return html`
-    <div class="stage">
-      <h1>${headline(countStates(fleet.nodes.values(), stateOf), at)}</h1>
-      <${Tools} counts=${countStates(found, stateOf)} unused=${UNUSED_OPTIONS.get(Nodes)} />
-      <${Nodes} ...${{ groups, lookOf, headOf }} selectedId=${route.id} />
-      <${Timeline} at=${at} onPoint=${setPointedAt} />
+    <div class="stage ${then ? "past" : ""}">
+      <div class="headline">
+        <h1>${then ? pastHeadline(counts, then) : headline(counts)}</h1>
+        ${pinnedAt > 0 && html`<a class="button main" href=${link("clients", route.id, { at: "" })}>Back to now</a>`}
+      </div>
+      ${then?.error && html`<p class="notice" role="alert">${capitalize(then.error.message)}.</p>`}
+      <${Tools} counts=${countStates(found, stateOf)} unused=${unused} />
+      <${Nodes} ...${{ groups, lookOf, headOf }} selectedId=${route.id} isPast=${Boolean(then)} />
+      <${Timeline} at=${at} pinnedAt=${pinnedAt} onPoint=${setPointedAt} />
     </div>
   `;
 }
@@ -123,14 +139,18 @@ function countStates(nodes, stateOf) {
   return counts;
 }
 
-function headline(counts, at) {
-  const total = fleet.nodes.size - counts.absent;
+const inWords = (counts, states) =>
+  join(states.map((state) => counts[state] && `${number(counts[state])} ${state}`));
+
+function pastHeadline(counts, { at, error, isUnread }) {
+  if (isUnread) return `Reading ${moment(at)}…`;
+  if (error) return `${moment(at)} cannot be shown`;
+  return `At ${moment(at)}: ${inWords(counts, [...UNUSUAL_STATES, "starting", "ready"]) || "no nodes"}`;
+}
+
+function headline(counts) {
+  const total = fleet.nodes.size;
   const all = plural(total, "node");
-  const inWords = (states) =>
-    join(states.map((state) => counts[state] && `${number(counts[state])} ${state}`));
-  if (at) {
-    return `At ${clock(at)}: ${inWords([...UNUSUAL_STATES, "starting", "ready"]) || "no nodes"}`;
-  }
   const ofAll = (state) =>
     `${number(counts[state])} of ${all} ${counts[state] === 1 ? "is" : "are"} ${state}`;
   const unplaced = sum(listedJobs(), unplacedCount);
@@ -139,11 +159,11 @@ function headline(counts, at) {
     unplaced && `${plural(unplaced, "allocation has", "allocations have")} no place`,
   ]);
   if (trouble) return trouble;
-  if (counts.ready < total) return join([ofAll("ready"), inWords(UNUSUAL_STATES)]);
+  if (counts.ready < total) return join([ofAll("ready"), inWords(counts, UNUSUAL_STATES)]);
   return total === 1 ? "The one node is ready" : `All ${all} are ready`;
 }
 
-function Tools({ counts, unused = [] }) {
+function Tools({ counts, unused }) {
   const { params } = route;
   const hasStarting = counts.starting || params.state === "starting";
   const states = [...UNUSUAL_STATES, ...(hasStarting ? ["starting"] : []), "ready"];
@@ -196,7 +216,7 @@ function GroupHead({ group, by, stateOf }) {
   const only = group.isFolded ? null : link("clients", route.id, { [by]: group.name });
   return html`
     <a class="cut" href=${only} title=${only && `Show only ${group.name}`}>${group.name}</a>
-    <span class="size">${number(group.nodes.length)}</span>
+    <span class="size">${number(group.nodes.length - counts.absent)}</span>
     ${UNUSUAL_STATES.map(count)}
   `;
 }

@@ -20,6 +20,7 @@ import { ActionForm, Actions } from "./actions.js";
 import { Allocations } from "./allocations.js";
 import { Children, DispatchForm, LaunchForm, NextLaunch } from "./children.js";
 import { Deployment, isActive } from "./deployment.js";
+import { RecordHistory, useRecordHistory } from "./history.js";
 import {
   Blank,
   Choice,
@@ -130,6 +131,7 @@ function Job({ job: short, tab }) {
     <aside class="side" aria-label="Details">
       ${record && html`<${JobFacts} job=${job} record=${record} />`}
       ${may.readNodes() && html`<${Placement} job=${job} />`}
+      ${record && html`<${JobHistory} job=${job} record=${record} />`}
     </aside>
   `;
 }
@@ -263,6 +265,14 @@ function JobFacts({ job, record }) {
   `;
 }
 
+function JobHistory({ job: { name, namespace, key, index }, record }) {
+  // Deployments go by the job's ID, and the job by its `Name`, which is mostly the same.
+  const params =
+    record.Name === name ? { kind: "job,deployment", name } : { kind: "job", id: name };
+  const version = [index, fleet.deployments.get(key)?.ModifyIndex].join();
+  return html`<${RecordHistory} history=${useRecordHistory({ ...params, namespace }, version)} />`;
+}
+
 function Placement({ job }) {
   const groups = useMemo(
     () => groupNodes([...fleet.nodes.values()], "datacenter"),
@@ -323,7 +333,8 @@ function ScaleForm({ job, record, onClose }) {
   return html`
     <${ActionForm}
       submit="Scale ${group.Name} from ${number(group.Count)} to ${count || "…"}"
-      run=${() => write(`${job.path}/scale`, body, { query: { namespace: job.namespace } })}
+      reasonHint="sale on Friday"
+      run=${(reason) => write(`${job.path}/scale`, body, { query: { namespace: job.namespace }, reason })}
       done="${group.Name} has a count of ${count}."
       onClose=${onClose}
     >
@@ -363,7 +374,8 @@ function StopForm({ job, onClose }) {
   return html`
     <${ActionForm}
       submit="Stop ${job.name}"
-      run=${() => write(job.path, undefined, options)}
+      reasonHint="replaced by the new shop"
+      run=${(reason) => write(job.path, undefined, { ...options, reason })}
       done="${job.name} is stopping."
       onClose=${onClose}
     >

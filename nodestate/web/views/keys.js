@@ -12,6 +12,7 @@ const KEYS = [
   ["c", "Close the node to new work"],
   ["o", "Open it, or stop its drain"],
   ["d", "Preview its drain"],
+  ["h", "Hold it closed"],
   ["p", "Purge it, if it is down"],
   ["u", "Undo closing it"],
   ["t", "Light or dark"],
@@ -42,7 +43,9 @@ export function onShortcut(event) {
 
 function moveFocus(event) {
   const stops = [
-    ...document.querySelectorAll(".stage canvas, .rows > a, .card-head, .row-link"),
+    ...document.querySelectorAll(
+      ".stage canvas, .rows > a, .rows summary, .card-head, .row-link",
+    ),
   ];
   const position = stops.indexOf(event.target);
   if (position < 0 && event.target.closest("main")) return;

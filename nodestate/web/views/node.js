@@ -1,29 +1,41 @@
 // A node's details: may it be taken out of service?
-import { byName, capitalize, join, number, plural, shortId, when } from "../format.js";
-import { html } from "../html.js";
-import { write } from "../live/api.js";
-import { allocationsOn, fleet, isLive } from "../live/fleet.js";
-import { actorName, past } from "../live/history.js";
+import {
+  byName,
+  capitalize,
+  join,
+  moment,
+  number,
+  plural,
+  shortId,
+  when,
+} from "../format.js";
+import { html, useState } from "../html.js";
+import { allocationsOn, conditionOf, fleet, isLive, toAllocation } from "../live/fleet.js";
+import { timeParameter } from "../live/past.js";
+import { actorName } from "../live/sentences.js";
 import { may } from "../live/session.js";
 import { link } from "../route.js";
-import { ActionForm, Actions } from "./actions.js";
+import { ActionForm, Actions, useNodeChange } from "./actions.js";
 import { DrainForm, DrainProgress, StopDrainForm } from "./drain.js";
-import { AllocationList, Bar, Events, Facts, Panel, useRecord } from "./parts.js";
+import { RecordHistory, useRecordHistory } from "./history.js";
+import { heldBy, HoldForm, Holds } from "./holds.js";
+import { AllocationList, Bar, Facts, Panel, Unread, useRecord } from "./parts.js";
 
 const CLOSE = { label: "Close to new work", key: "c", Form: CloseForm };
 const OPEN = { label: "Open", key: "o", Form: OpenForm };
 const DRAIN = { label: "Drain", key: "d", Form: DrainForm };
 const STOP_DRAIN = { label: "Stop the drain", key: "o", Form: StopDrainForm };
 const PURGE = { label: "Purge", key: "p", Form: PurgeForm };
+const HOLD = { label: "Hold", key: "h", Form: HoldForm };
 const ACTIONS = {
-  ready: [CLOSE, DRAIN],
-  starting: [CLOSE, DRAIN],
-  closed: [OPEN, DRAIN],
-  draining: [STOP_DRAIN],
-  down: [PURGE],
+  ready: [CLOSE, DRAIN, HOLD],
+  starting: [CLOSE, DRAIN, HOLD],
+  closed: [OPEN, DRAIN, HOLD],
+  draining: [STOP_DRAIN, HOLD],
+  down: [PURGE, HOLD],
 };
 
-/** Nomad's messages in the words that the rest of the page uses. */
+/** Nomad's messages in the page's words, for a node of which the server has no history. */
 const EVENT_WORDS = new Map([
   ["Node registered", "Joined"],
   ["Node heartbeat missed", "Missed its heartbeat"],
@@ -36,80 +48,102 @@ const EVENT_WORDS = new Map([
   ["Node drain complete", "Drain complete"],
 ]);
 
-export function NodePanel({ id }) {
-  const node = fleet.nodes.get(id);
+/** With `at` it shows the node as it was then, and offers no action. */
+export function NodePanel({ id, at }) {
+  const now = fleet.nodes.get(id);
+  const path = `/v1/node/${encodeURIComponent(id)}`;
+  const query = at ? `?at=${timeParameter(at)}` : "";
+  const { record, error } = useRecord(path + query, {}, at || now?.index);
+  const history = useRecordHistory({ kind: "node", id }, now?.index, at);
+  const node = at ? record && conditionOf(record) : now;
+  const events = (record?.Events ?? []).map(toEvent).reverse();
+  const told = history.lines ?? [];
+  // Why it is closed is in the last change that closed it, unless one has opened it since.
+  const turn =
+    told.find(({ verb }) =>
+      /^(closed|began to drain|opened|joined)|open again/.test(verb),
+    ) ?? events.find(({ verb }) => /^(Closed|Drain started|Opened)/.test(verb));
+  const cause = /^(closed|began|drain)/i.test(turn?.verb) ? turn : null;
+  let missing = html`<p class="dim">${at ? "It was not in the fleet." : "It was purged, or the address is wrong."}</p>`;
+  if (at && error?.status !== 404)
+    missing = html`<${Unread} what="the node" error=${error} />`;
+  const mayChange = !at && may.writeNodes();
   return html`
-    <${Panel} title=${node?.name ?? "No such node"} back=${link("clients")}>
-      ${
-        node
-          ? html`<${NodeDetails} node=${node} />`
-          : html`<section class="dim">It was purged, or the address is wrong.</section>`
-      }
+    <${Panel} title=${now?.name ?? record?.Name ?? told[0]?.name ?? "No such node"} back=${link("clients")}>
+      <section>
+        ${at > 0 && html`<strong>As it was at ${moment(at)}</strong>`}
+        ${node ? html`<${Condition} node=${node} cause=${cause} isPast=${at > 0} />` : missing}
+        ${!at && node?.state === "draining" && html`<${DrainProgress} node=${node} />`}
+        ${node && mayChange && html`<${Actions} actions=${ACTIONS[node.state]} node=${node} />`}
+      </section>
+      ${node?.holds.length > 0 && html`<${Holds} node=${node} mayChange=${mayChange} />`}
+      ${node && (at ? may.readJobs() && html`<${PastWork} key=${at} path="${path}/allocations${query}" />` : html`<${Work} node=${node} />`)}
+      <${RecordHistory} history=${history} events=${events} Title="h3" />
+      ${node && record && html`<${NodeFacts} record=${record} />`}
     <//>
   `;
 }
 
-function NodeDetails({ node }) {
-  const { record } = useRecord(`/v1/node/${node.id}`, {}, node.index);
+/** Its state, by whom, until when, and why. */
+function Condition({ node, cause, isPast }) {
+  const { state, holds } = node;
+  // A token with limited rights does not see every allocation, and must not be told that
+  // the machine is idle.
+  const isIdle = !isPast && may.doAnything() && !allocationsOn(node.id).some(isLive);
+  const by = cause?.person ? ` by ${cause.person}` : "";
+  const why = cause?.why ? `: ${cause.why}` : "";
+  const held = holds.length ? ` Held ${heldBy(holds)}.` : "";
+  const closed = held ? ` ${heldBy(holds)}` : `${by} until somebody opens it${why}`;
+  const rest = {
+    ready: ". Takes new work.",
+    starting: ". Its agent has registered and is not ready yet.",
+    down: ` since ${when(node.statusAt)}. Its agent sends no heartbeats.${held}`,
+    draining: `${held ? "" : by + why}. What runs here is moved.${held}`,
+    closed: `${closed}.${isIdle ? " Nothing runs here." : ""}`,
+  }[state];
+  const word = capitalize(state === "down" ? node.status : state);
+  return html`<p class="dim condition"><strong class="is-${state}">${word}</strong>${rest}</p>`;
+}
+
+const noteOf = ({ id }) => html`<code>${shortId(id)}</code>`;
+
+function Work({ node }) {
   const allocations = allocationsOn(node.id).filter(isLive).sort(byName);
-  const events = (record?.Events ?? []).map((raw) => toEvent(node, raw)).reverse();
-  const isOutOfService = node.state === "closed" || node.state === "draining";
-  const cause =
-    isOutOfService &&
-    events.find(({ what }) => what === "Closed" || what === "Drain started");
   return html`
-    <section>
-      <p class="dim">
-        <strong class="is-${node.state}">
-          ${capitalize(node.state === "down" ? node.status : node.state)}
-        </strong>
-        ${stateSentence(node, allocations)}
-      </p>
-      ${cause?.why && html`<blockquote>${cause.why}</blockquote>`}
-      ${node.state === "draining" && html`<${DrainProgress} node=${node} />`}
-      ${may.writeNodes() && html`<${Actions} actions=${ACTIONS[node.state]} node=${node} />`}
-    </section>
     <section>
       <h3>
         ${may.readJobs() ? `Reserved by ${plural(allocations.length, "allocation")}` : "Reserved"}
       </h3>
       <${Reserved} node=${node} />
-      <${AllocationList}
-        allocations=${allocations}
-        noteOf=${({ id }) => html`<code>${shortId(id)}</code>`}
-      />
+      <${AllocationList} allocations=${allocations} noteOf=${noteOf} />
     </section>
-    <section>
-      <h3>Last changes</h3>
-      <${Events} events=${events} />
-    </section>
-    ${record && html`<${NodeFacts} record=${record} />`}
   `;
 }
 
-function stateSentence(node, allocations) {
-  // A token with limited rights does not see every allocation, and must not be told that
-  // the machine is idle.
-  const isIdle = may.doAnything() && !allocations.length;
-  return {
-    ready: ". Takes new work.",
-    starting: ". Its agent has registered and is not ready yet.",
-    down: ` since ${when(node.statusAt)}. Its agent sends no heartbeats.`,
-    draining: ". Takes no new work, and what runs here is moved.",
-    closed: `. Takes no new work.${isIdle ? " Nothing runs here." : ""}`,
-  }[node.state];
+/** On demand: for these the server rebuilds all allocations. */
+function PastWork({ path }) {
+  const [isAsked, setAsked] = useState(false);
+  const { record, error } = useRecord(isAsked ? path : null, {}, 0);
+  const allocations = record?.map(toAllocation).filter(isLive).sort(byName);
+  let content = html`<${Unread} what="them" error=${error} />`;
+  if (!isAsked)
+    content = html`<button class="link" onClick=${() => setAsked(true)}>Show them</button>`;
+  if (record)
+    content = html`<${AllocationList} allocations=${allocations} noteOf=${noteOf} />`;
+  return html`
+    <section>
+      <h3>${record ? plural(allocations.length, "allocation") : "Allocations"} then</h3>
+      ${content}
+    </section>
+  `;
 }
 
-function toEvent(node, { Message: message, Timestamp: timestamp, Details: details }) {
-  const at = Date.parse(timestamp);
-  // Without a reason the node's own event names nobody, but the event stream does.
-  const streamed = () =>
-    past.changes.findLast((change) => change.at === at && change.id === node.id);
-  const who = actorName(details?.actor, details?.actor_name) || streamed()?.who;
+function toEvent({ Message: message, Timestamp: timestamp, Details: details }) {
   return {
-    at,
-    what: EVENT_WORDS.get(message) ?? message,
-    why: join([who && `by ${who}`, details?.reason], ": "),
+    at: Date.parse(timestamp),
+    verb: EVENT_WORDS.get(message) ?? message,
+    person: actorName(details?.actor, details?.actor_name),
+    why: details?.reason,
   };
 }
 
@@ -163,16 +197,22 @@ function NodeFacts({ record }) {
   `;
 }
 
-export const setEligibility = (node, eligibility, reason) =>
-  write(`/v1/node/${node.id}/eligibility`, { Eligibility: eligibility, Reason: reason });
-
 function CloseForm({ node, onClose }) {
+  const change = useNodeChange([node]);
+  // Closing overwrites nothing, so it needs no `cas`; undoing it does.
+  const close = (reason) =>
+    change(
+      node,
+      "eligibility",
+      { Eligibility: "ineligible", Reason: reason },
+      { query: {} },
+    );
   return html`
     <${ActionForm}
       submit="Close ${node.name}"
       reasonHint="disk swap, ticket 4127"
-      run=${(reason) => setEligibility(node, "ineligible", reason)}
-      undo=${() => setEligibility(node, "eligible")}
+      run=${close}
+      undo=${() => change(node, "eligibility", { Eligibility: "eligible" })}
       done="${node.name} takes no new work."
       onClose=${onClose}
     >
@@ -182,20 +222,23 @@ function CloseForm({ node, onClose }) {
 }
 
 function OpenForm({ node, onClose }) {
+  const change = useNodeChange([node]);
   return html`
     <${ActionForm}
       submit="Open ${node.name}"
       reasonHint="disk replaced"
-      run=${(reason) => setEligibility(node, "eligible", reason)}
+      run=${(reason) => change(node, "eligibility", { Eligibility: "eligible", Reason: reason })}
       done="${node.name} takes work again."
       onClose=${onClose}
     >
       <p>Marks it eligible: work can be placed here again.</p>
+      ${node.holds.length > 0 && html`<p>Its holds have to be released first.</p>`}
     <//>
   `;
 }
 
 function PurgeForm({ node, onClose }) {
+  const change = useNodeChange([node]);
   const warning = html`
     <p class="is-down" role="alert">It has come back. What runs on it would be lost.</p>
   `;
@@ -203,7 +246,7 @@ function PurgeForm({ node, onClose }) {
     <${ActionForm}
       submit="Purge ${node.name}"
       reasonHint="decommissioned"
-      run=${(reason) => write(`/v1/node/${node.id}/purge`, { Reason: reason })}
+      run=${(reason) => change(node, "purge", { Reason: reason })}
       done="${node.name} is purged."
       onClose=${onClose}
     >

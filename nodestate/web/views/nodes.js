@@ -4,25 +4,33 @@ import { html, useRef, useState } from "../html.js";
 import { GROUPINGS, liveCountOn, shareUsed } from "../live/fleet.js";
 import { may } from "../live/session.js";
 import { nodeLink } from "../route.js";
-import { ActionForm, Actions } from "./actions.js";
-import { PREVIEW_REREAD_MS, Room, setDrain, useDrainSpec } from "./drain.js";
-import { setEligibility } from "./node.js";
-import { Sign, useRecord, useTicks } from "./parts.js";
+import { ActionForm, Actions, useNodeChange } from "./actions.js";
+import { PREVIEW_REREAD_MS, Room, useDrainSpec } from "./drain.js";
+import { Sign, timeIn, useRecord, useTicks } from "./parts.js";
 import { RowLink, Table } from "./table.js";
 
 const WRITES_AT_ONCE = 3;
 const STATES = ["down", "draining", "closed", "starting", "ready"];
+const isIn =
+  (...states) =>
+  (node) =>
+    states.includes(node.state);
 const ACTIONS = [
-  { label: "Close", key: "c", from: ["ready", "starting"], Form: CloseForm },
-  { label: "Open", key: "o", from: ["closed", "draining"], Form: OpenForm },
-  { label: "Drain", key: "d", from: ["ready", "starting", "closed"], Form: DrainForm },
+  { label: "Close", key: "c", fits: isIn("ready", "starting"), Form: CloseForm },
+  {
+    label: "Open",
+    key: "o",
+    fits: (node) => isIn("closed", "draining")(node) && !node.holds.length,
+    Form: OpenForm,
+  },
+  { label: "Drain", key: "d", fits: isIn("ready", "starting", "closed"), Form: DrainForm },
 ];
 
-export function NodeList({ groups, lookOf, selectedId }) {
+export function NodeList({ groups, lookOf, selectedId, isPast }) {
   const [ticked, setTicked] = useState(new Set());
   const nodes = groups
     .flatMap((group) => group.nodes)
-    .filter((node) => !lookOf(node).isDimmed);
+    .filter((node) => !lookOf(node).isDimmed && lookOf(node).state !== "absent");
   // What a filter hides is not changed.
   const selected = nodes.filter((node) => ticked.has(node.id)).sort(byName);
 
@@ -58,12 +66,14 @@ export function NodeList({ groups, lookOf, selectedId }) {
   });
   const differs = (key) => nodes.some((node) => node[key] !== nodes[0][key]);
   const columns = [
-    may.writeNodes() && {
-      title: "",
-      look: "select",
-      head: checkbox(`Select all ${number(nodes.length)}`, nodes, selected.length),
-      cell: (node) => checkbox(`Select ${node.name}`, [node], Number(ticked.has(node.id))),
-    },
+    !isPast &&
+      may.writeNodes() && {
+        title: "",
+        look: "select",
+        head: checkbox(`Select all ${number(nodes.length)}`, nodes, selected.length),
+        cell: (node) =>
+          checkbox(`Select ${node.name}`, [node], Number(ticked.has(node.id))),
+      },
     {
       title: "Name",
       look: "name",
@@ -76,14 +86,15 @@ export function NodeList({ groups, lookOf, selectedId }) {
       cell: (node) => html`<${State} of=${lookOf(node).state} />`,
     },
     ...GROUPINGS.filter((key) => key === "datacenter" || differs(key)).map(place),
-    may.readJobs() && {
-      title: "Allocations",
-      look: "right",
-      value: countOn,
-      cell: (node) => number(countOn(node)),
-    },
-    reserved("Reserved CPU", "cpu"),
-    reserved("Reserved memory", "memory"),
+    !isPast &&
+      may.readJobs() && {
+        title: "Allocations",
+        look: "right",
+        value: countOn,
+        cell: (node) => number(countOn(node)),
+      },
+    !isPast && reserved("Reserved CPU", "cpu"),
+    !isPast && reserved("Reserved memory", "memory"),
   ];
   return html`
     <${Table}
@@ -96,7 +107,8 @@ export function NodeList({ groups, lookOf, selectedId }) {
       empty="No node matches these filters."
     />
     <${Selection}
-      nodes=${selected}
+      key=${timeIn("at")}
+      nodes=${isPast ? [] : selected}
       hasKeys=${!selectedId}
       onClear=${() => setTicked(new Set())}
     />
@@ -114,7 +126,7 @@ export const State = ({ of }) => html`
 // can take the last selected node out of the list.
 function Selection({ nodes, hasKeys, onClear }) {
   const actions = ACTIONS.map((action) => {
-    const count = nodes.filter(({ state }) => action.from.includes(state)).length;
+    const count = nodes.filter(action.fits).length;
     const key = hasKeys ? action.key : undefined; // else they are for the node's panel
     return count > 0 && { ...action, key, label: `${action.label} ${number(count)}` };
   });
@@ -136,16 +148,17 @@ function Selection({ nodes, hasKeys, onClear }) {
 
 /** The nodes that a form changes: those that were fit for it when it was opened. */
 function useTargets(nodes, Form) {
-  const { from } = ACTIONS.find((action) => action.Form === Form);
-  return useState(() => nodes.filter(({ state }) => from.includes(state)))[0];
+  const { fits } = ACTIONS.find((action) => action.Form === Form);
+  return useState(() => nodes.filter(fits))[0];
 }
 
 /**
- * Apply each of `steps`, `(node, reason)`, to all nodes before the next step. It stops
+ * Apply each of `steps`, `(change, node, reason)`, to all nodes before the next step. It stops
  * at the first failure or when it is cancelled; a second try goes on from there.
  */
 function ManyForm({ verb, done, targets, steps, onClose, onDone, children, ...props }) {
   const progress = useRef({ changed: steps.map(() => new Set()), halt: null }).current;
+  const change = useNodeChange(targets);
   const [written, setWritten] = useState(0);
   async function run(reason) {
     progress.halt = null;
@@ -156,7 +169,7 @@ function ManyForm({ verb, done, targets, steps, onClose, onDone, children, ...pr
         while (queue.length && !progress.halt) {
           const node = queue.shift();
           try {
-            await step(node, reason);
+            await step(change, node, reason);
             changed.add(node);
             setWritten((count) => count + 1);
           } catch (error) {
@@ -195,7 +208,8 @@ function ManyForm({ verb, done, targets, steps, onClose, onDone, children, ...pr
   `;
 }
 
-const close = (node, reason) => setEligibility(node, "ineligible", reason);
+const close = (change, node, reason) =>
+  change(node, "eligibility", { Eligibility: "ineligible", Reason: reason });
 
 function CloseForm({ nodes, ...props }) {
   return html`
@@ -213,10 +227,10 @@ function CloseForm({ nodes, ...props }) {
 }
 
 function OpenForm({ nodes, ...props }) {
-  const open = (node, reason) =>
+  const open = (change, node, reason) =>
     node.state === "draining"
-      ? setDrain(node, null, reason)
-      : setEligibility(node, "eligible", reason);
+      ? change(node, "drain", { MarkEligible: true, Reason: reason })
+      : change(node, "eligibility", { Eligibility: "eligible", Reason: reason });
   return html`
     <${ManyForm}
       verb="Open"
@@ -226,7 +240,7 @@ function OpenForm({ nodes, ...props }) {
       steps=${[open]}
       ...${props}
     >
-      <p>Work can be placed on them again. Their drains are stopped.</p>
+      <p>Work can be placed on them again. Their drains are stopped. Held nodes are left out.</p>
     <//>
   `;
 }
@@ -243,8 +257,10 @@ function DrainForm({ nodes, ...props }) {
   const leaving = preview?.Allocations.filter((one) => one.Fate !== "stays").length;
   let text = error ? `No preview: ${error.message}` : "Asking what has to move…";
   if (preview) text = `${plural(leaving, "allocation")} must leave.`;
+  const drain = (change, node, reason) =>
+    change(node, "drain", { DrainSpec: spec, Reason: reason });
   // All are closed first: else work would move to a node that is drained a moment later.
-  const steps = [close, (node, reason) => setDrain(node, spec, reason)];
+  const steps = [close, drain];
   return html`
     <${ManyForm}
       verb="Drain"

@@ -10,18 +10,40 @@ import {
   unplacedReason,
   workOf,
 } from "../live/fleet.js";
-import { latestLines, past } from "../live/history.js";
+import { timeParameter } from "../live/past.js";
+import { causeOf } from "../live/sentences.js";
 import { samples } from "../live/servers.js";
 import { may } from "../live/session.js";
-import { jobLink, link, nodeLink } from "../route.js";
+import { address, jobLink, link, nodeLink } from "../route.js";
 import { awaitsPromotion } from "./deployment.js";
-import { lineLink, LineText } from "./history.js";
+import { lineLink, LineText, NoLines, TOLD_KINDS, useHistory } from "./history.js";
 import { Paged, Sign } from "./parts.js";
 import { serverTrouble } from "./servers.js";
 
 const FEED_LINES = 25;
 
-export function Overview() {
+/** With `at` it is beside the past, of which it tells what came before. */
+export function Overview({ at }) {
+  const history = useHistory(
+    { kind: TOLD_KINDS, until: timeParameter(at) },
+    { lineCount: FEED_LINES, ...(at && { version: 0 }) },
+  );
+  return html`
+    <aside class="side" aria-label="Overview">
+      ${!at && html`<${Care} />`}
+      <section>
+        <h2>
+          ${at ? "What led up to it" : "As it happens"}
+          <a href=${address(["history"], { until: at })}>All changes</a>
+        </h2>
+        ${history.lines?.slice(0, FEED_LINES).map(feedRow)}
+        <${NoLines} ...${history} />
+      </section>
+    </aside>
+  `;
+}
+
+function Care() {
   const nodes = Object.groupBy(fleet.nodes.values(), (node) => node.state);
   const concerns = [
     serverConcern(samples.at(-1)?.servers ?? []),
@@ -33,23 +55,12 @@ export function Overview() {
     [may.readNodes() && "No node is down.", may.readJobs() && "All work has a place."],
     " ",
   );
-  const lines = latestLines(FEED_LINES);
   return html`
-    <aside class="side" aria-label="Overview">
-      <section>
-        <h2>${concerns.length ? "Needs care" : "Nothing needs care"}</h2>
-        <${Paged} items=${concerns} step=${6} row=${concernRow} />
-        ${!concerns.length && html`<p class="dim">${calm}</p>`}
-      </section>
-      <section>
-        <h2>
-          As it happens
-          <a href=${link("history")}>All changes</a>
-        </h2>
-        ${lines.map(feedRow)}
-        ${!lines.length && html`<p class="dim">No change since ${when(past.knownSince)}.</p>`}
-      </section>
-    </aside>
+    <section>
+      <h2>${concerns.length ? "Needs care" : "Nothing needs care"}</h2>
+      <${Paged} items=${concerns} step=${6} row=${concernRow} />
+      ${!concerns.length && html`<p class="dim">${calm}</p>`}
+    </section>
   `;
 }
 
@@ -130,7 +141,7 @@ const feedRow = (line) => html`
   <a key=${line.key} class="item news" href=${lineLink(line)}>
     <${Sign} of=${line.sign} />
     <${LineText} line=${line} />
-    <time>${when(line.at)}</time>
-    <p class="cut">${join([line.who && `by ${line.who}`, line.reason], ": ")}</p>
+    <time>${line.at > 0 && when(line.at)}</time>
+    <p class="cut">${causeOf(line)}</p>
   </a>
 `;

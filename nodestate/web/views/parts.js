@@ -12,7 +12,7 @@ const SQUARES_MAX = 24;
 
 /**
  * Read a record, and again whenever `version` has changed or the server failed.
- * `options` are those of `readUntil`. Returns `{record, error}`.
+ * `options` are those of `readUntil`. Returns `{record, error}`; without a path, neither.
  * Unlike a blocking query it holds no connection open.
  */
 export function useRecord(path, query, version, options = {}) {
@@ -20,6 +20,7 @@ export function useRecord(path, query, version, options = {}) {
   const wanted = useRef();
   wanted.current = version;
   useEffect(() => {
+    if (!path) return;
     const unmounted = new AbortController();
     const { signal } = unmounted;
     async function keepCurrent() {
@@ -32,7 +33,7 @@ export function useRecord(path, query, version, options = {}) {
           if (!signal.aborted) setResult({ path, record });
         } catch (error) {
           if (signal.aborted) return;
-          if ([400, 403, 404, 413].includes(error.status)) setResult({ path, error });
+          if ([400, 403, 404, 413, 501].includes(error.status)) setResult({ path, error });
           else {
             shown = null;
             // What was read stays in sight while the servers fail.
@@ -129,8 +130,39 @@ export function Filter({ label }) {
       aria-label=${label}
       placeholder=${label}
       value=${route.params.q ?? ""}
-      onInput=${(event) => setParams({ q: event.target.value }, { replace: true })}
+      onInput=${(event) => setParams({ q: event.target.value, before: "" }, { replace: true })}
     />
+  `;
+}
+
+/** A time in the address, in Unix milliseconds; 0 if it is none. */
+export const timeIn = (name) =>
+  /^\d{1,13}$/.test(route.params[name]) ? Number(route.params[name]) : 0;
+
+/** A day and a time of day, in the browser's zone. */
+export function TimeField({ label, value, onChoose, ...props }) {
+  const input = useRef();
+  useLayoutEffect(() => {
+    // While a year is typed, it is no time yet: that must not clear the field.
+    if (document.activeElement === input.current) return;
+    const local = new Date(value - new Date(value).getTimezoneOffset() * 60_000);
+    input.current.value = value ? local.toISOString().slice(0, 16) : "";
+  }, [value]);
+  const onChange = ({ target }) => onChoose(Math.max(0, Date.parse(target.value) || 0));
+  return html`
+    <label class="time">
+      ${label}
+      <input type="datetime-local" class=${value ? "" : "faint"} max="2200-01-01T00:00" ref=${input} onChange=${onChange} ...${props} />
+    </label>
+  `;
+}
+
+/** One of many options, each `[value, words]`. */
+export function Select({ label, options, value, onChoose }) {
+  return html`
+    <select aria-label=${label} value=${value} onChange=${(event) => onChoose(event.target.value)}>
+      ${options.map(([key, words]) => html`<option value=${key}>${words}</option>`)}
+    </select>
   `;
 }
 

@@ -245,9 +245,13 @@ function OpenForm({ path, namespace, onClose }) {
 }
 
 /** Write with compare-and-set. The answer to a conflict has the values: it is not shown. */
-async function change({ path, namespace }, cas, method, body, onChange) {
+async function change({ path, namespace }, cas, method, body, reason, onChange) {
   try {
-    await write(apiPath(path), body, { method, query: { namespace, cas: cas ?? [] } });
+    await write(apiPath(path), body, {
+      method,
+      query: { namespace, cas: cas ?? [] },
+      reason,
+    });
   } catch (error) {
     if (error.status !== 409 || !error.message.startsWith("{")) throw error;
     throw new Error(
@@ -275,14 +279,14 @@ function VariableForm({ path, namespace, record, onChange, onClose }) {
       all.map((one) => (one.id === item.id ? { ...one, ...changes } : one)),
     );
 
-  async function save() {
+  async function save(reason) {
     const names = items.map((item) => item.name);
     const twice = names.find((name, position) => names.indexOf(name) < position);
     if (twice) throw new Error(`The key “${twice}” is there twice.`);
     const body = {
       Items: Object.fromEntries(items.map(({ name, value }) => [name, value])),
     };
-    await change(place, original?.ModifyIndex ?? 0, "PUT", body, onChange);
+    await change(place, original?.ModifyIndex ?? 0, "PUT", body, reason, onChange);
     if (!original) go(variableLink(place.path, place.namespace));
   }
   // Spelling is not checked: some browsers send what they check to a server.
@@ -331,6 +335,7 @@ function VariableForm({ path, namespace, record, onChange, onClose }) {
   return html`
     <${ActionForm}
       submit="${original ? "Save" : "Create"} ${place.path}"
+      reasonHint="rotated"
       run=${save}
       done="${place.path} is saved."
       onClose=${onClose}
@@ -347,12 +352,12 @@ function VariableForm({ path, namespace, record, onChange, onClose }) {
 
 function DeleteForm({ path, namespace, record, onChange, onClose }) {
   const [cas] = useState(record?.ModifyIndex);
-  async function remove() {
-    await change({ path, namespace }, cas, "DELETE", undefined, onChange);
+  async function remove(reason) {
+    await change({ path, namespace }, cas, "DELETE", undefined, reason, onChange);
     go(folderLink(path.split("/").slice(0, -1)));
   }
   return html`
-    <${ActionForm} submit="Delete ${path}" run=${remove} done="${path} is deleted." onClose=${onClose}>
+    <${ActionForm} submit="Delete ${path}" reasonHint="unused" run=${remove} done="${path} is deleted." onClose=${onClose}>
       <p>Its values are gone for good. Templates that read it are affected at once.</p>
     <//>
   `;

@@ -148,7 +148,8 @@ function RevertForm({ job, version, current, onClose }) {
   return html`
     <${ActionForm}
       submit="Revert to version ${version}"
-      run=${() => write(`${job.path}/revert`, body, { query: { namespace: job.namespace } })}
+      reasonHint="errors after the release"
+      run=${(reason) => write(`${job.path}/revert`, body, { query: { namespace: job.namespace }, reason })}
       done="${job.name} goes back to version ${version}."
       onClose=${onClose}
     >

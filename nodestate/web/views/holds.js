@@ -1,0 +1,117 @@
+// A node's holds: several owners keep it closed, each with a reason and an end.
+import { join, when } from "../format.js";
+import { html, useState } from "../html.js";
+import { token } from "../live/api.js";
+import { actorName, holderOf } from "../live/sentences.js";
+import { session } from "../live/session.js";
+import { ActionForm, Actions, useNodeChange } from "./actions.js";
+import { useDrainSpec, usePreview } from "./drain.js";
+import { Checkbox, Choice, TimeField } from "./parts.js";
+
+const HOURS = { released: 0, "1 h": 1, "4 h": 4, "1 day": 24, "a time": 0 };
+const OWNER = String.raw`[a-zA-Z0-9][\w.:@\-]{0,63}`;
+const RELEASE = { label: "Release", Form: ReleaseForm };
+
+const endOf = (hold) => Date.parse(hold.Until) || 0;
+const pathOf = (owner) => `hold/${encodeURIComponent(owner)}`;
+
+/** "by oncall until 18:00: packet loss"; with several holds, the list has their reasons. */
+export function heldBy(holds) {
+  const owners = new Intl.ListFormat("en-GB").format(holds.map(holderOf));
+  const isAlone = holds.length === 1;
+  let end = isAlone ? "it is released" : "all of them release it";
+  if (holds.every(endOf)) end = when(Math.max(...holds.map(endOf)));
+  return join([`by ${owners} until ${end}`, isAlone && holds[0].Reason], ": ");
+}
+
+export function Holds({ node, mayChange }) {
+  function item(hold) {
+    const person = actorName(hold.Actor, hold.ActorName);
+    const notes = [
+      hold.Owner === "eligibility" && "closed",
+      person && person !== holderOf(hold) && `by ${person}`,
+      hold.Since && `since ${when(Date.parse(hold.Since))}`,
+      endOf(hold) && `until ${when(endOf(hold))}`,
+      hold.Drain && "drains it",
+    ];
+    const release = { ...RELEASE, name: `Release the hold of ${holderOf(hold)}` };
+    return html`
+      <div key=${hold.Owner} class="hold">
+        <div>
+          <p><strong>${holderOf(hold)}</strong>${hold.Reason && `: ${hold.Reason}`}</p>
+          <p class="dim">${join(notes)}</p>
+        </div>
+        ${mayChange && html`<${Actions} actions=${[release]} node=${node} hold=${hold} />`}
+      </div>
+    `;
+  }
+  return html`
+    <section>
+      <h3>Holds</h3>
+      ${node.holds.map(item)}
+    </section>
+  `;
+}
+
+export function HoldForm({ node, onClose }) {
+  const change = useNodeChange([node]);
+  const name =
+    token.get() && session.permissions.ACLsEnabled ? session.permissions.Name : "";
+  const [owner, setOwner] = useState(name.replace(/[^\w.:@-]+/g, "-"));
+  const [end, setEnd] = useState("4 h");
+  const [endAt, setEndAt] = useState(0);
+  const [drains, setDrains] = useState(false);
+  const [spec, drainFields] = useDrainSpec();
+  const [stuck, preview] = usePreview(node, drains ? spec : null);
+  function hold(reason) {
+    const until =
+      end === "a time" ? endAt : HOURS[end] && Date.now() + HOURS[end] * 3600_000;
+    const body = { Reason: reason, ...(until && { Until: new Date(until) }) };
+    return change(node, pathOf(owner), { ...body, ...(drains && { Drain: spec }) });
+  }
+  const isReplaced = node.holds.some((one) => one.Owner === owner);
+  const submit = isReplaced ? `Replace the hold of ${owner}` : `Hold ${node.name}`;
+  return html`
+    <${ActionForm}
+      submit=${stuck ? `Hold anyway, ${stuck} will wait` : submit}
+      reasonHint="packet loss, ticket 4127"
+      run=${hold}
+      done="${node.name} is held by ${owner}."
+      onClose=${onClose}
+    >
+      <p>It takes no new work until its last hold is released or has ended.</p>
+      <label>
+        Owner
+        <input
+          required
+          pattern=${OWNER}
+          title="Up to 64 letters, digits and - _ . : @"
+          placeholder="e.g. oncall"
+          autocapitalize="off"
+          value=${owner}
+          onInput=${(event) => setOwner(event.target.value)}
+        />
+      </label>
+      <${Choice} look="segments" label="Until" options=${Object.keys(HOURS)} value=${end} onChoose=${setEnd} />
+      ${end === "a time" && html`<${TimeField} label="End" required value=${endAt} onChoose=${setEndAt} />`}
+      <${Checkbox} label="Drain it, too" checked=${drains} onChange=${setDrains} />
+      ${drains && html`${preview} ${drainFields}`}
+    <//>
+  `;
+}
+
+function ReleaseForm({ node, hold, onClose }) {
+  const change = useNodeChange([node]);
+  const others = node.holds.filter((one) => one.Owner !== hold.Owner);
+  return html`
+    <${ActionForm}
+      submit="Release the hold of ${holderOf(hold)}"
+      reasonHint="cable replaced"
+      run=${(reason) => change(node, pathOf(hold.Owner), undefined, { method: "DELETE", reason })}
+      done="The hold of ${holderOf(hold)} is released."
+      onClose=${onClose}
+    >
+      <p>${others.length ? `It stays closed ${heldBy(others)}.` : "This is its last hold: it opens."}</p>
+    <//>
+  `;
+}
