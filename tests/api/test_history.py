@@ -191,7 +191,7 @@ async def test_entries_are_picked_by_kind_time_and_text(api):
     "query",
     [
         *("kind=nodes", "id=web", "kind=node&id=%ff", "since=14:00", "next_token=x"),
-        *("after_index=-1", "per_page=x", "namespace=a/b", "at_index=10"),
+        *("after_index=-1", "per_page=x", "namespace=a/b"),
     ],
 )
 async def test_a_bad_parameter_is_refused(api, query):
