@@ -57,7 +57,6 @@ LIVE_S: Final = 1.0
 HEADINGS: Final = "SERVER ROLE TERM COMMIT APPLIED LAG DIGEST MEMORY ADDRESS"
 NODE_HELP: Final = "make this machine a node: jobs can then run any command here"
 DEMO_HELP: Final = "add 300 simulated nodes with jobs, drains and a dead rack"
-_SOME_NODES: Final = """-filter 'Datacenter == "dc2"'"""
 _CLEAR: Final = "\x1b[H\x1b[J"
 
 
@@ -96,8 +95,10 @@ def _up(session: Session) -> None:
             tempfile.TemporaryDirectory(prefix="nodestate-up-")
         )
         directory = Path(name).resolve()
-        _check_rehearsal(session, directory)
         configs = sorted(directory.glob(CONFIGS))
+        if not configs:
+            _forget_if_unused(directory)  # an earlier rehearsal may have left its token
+        _check_rehearsal(session, directory)
         if not configs:
             stack.callback(_forget_if_unused, directory)
             configs = _found_cluster(session, directory)
@@ -254,9 +255,9 @@ def _local(
         with _cluster_errors():
             return act(cluster, *chosen)
 
-    example = (
-        f" {LEADER}" if takes_server else f" {_SOME_NODES}" if takes_filter else ""
-    )
+    example = f" {LEADER}" if takes_server else ""
+    if takes_filter:
+        example = """ -filter 'Datacenter == "dc2"'"""
     return Command(
         words=f"local {verb}",
         synopsis=synopsis,

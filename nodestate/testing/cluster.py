@@ -59,6 +59,8 @@ class Cluster(HttpFaults):
         self.token = "" if rehearsal is None else rehearsal.token
         """With a snapshot that has ACLs, the management token that `client` uses."""
         self._adoption_secret = None if rehearsal is None else rehearsal.secret
+        # The snapshot may have nodes that another test's cluster has added.
+        self._salt = "" if rehearsal is None else f" from {rehearsal.imported.index}"
         self.servers = Servers(processes, self._choose, poll_s, self.token)
         self.client: SyncClient = self.servers.client
         # Not the client's event loop, which a test may close and reopen.
@@ -213,7 +215,7 @@ class Cluster(HttpFaults):
         use `run_agents`.
         """
         expect_fields(fields)
-        spec = FleetSpec(node_count=1, seed=f"added {len(self._secrets)}")
+        spec = FleetSpec(node_count=1, seed=f"added {len(self._secrets)}{self._salt}")
         (identity,) = identities(spec)
         node = identity.registration("ready", SystemClock().now_ns())
         # The attribute would promise an agent that reports its allocations' health.
@@ -236,7 +238,9 @@ class Cluster(HttpFaults):
         Only the tasks are simulated. The agents run until they or the servers are
         stopped.
         """
-        spec = FleetSpec(node_count=count, seed=f"agents {len(self._agents)}")
+        spec = FleetSpec(
+            node_count=count, seed=f"agents {len(self._agents)}{self._salt}"
+        )
         return self._start_agents(spec, speed)
 
     @fault_block

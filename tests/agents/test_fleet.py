@@ -2,6 +2,7 @@ import asyncio
 import contextlib
 
 import pytest
+from msgspec.structs import replace
 
 from nodestate.agents.fates import Behaviour, Span
 from nodestate.agents.fleet import (
@@ -9,9 +10,10 @@ from nodestate.agents.fleet import (
     AgentFleet,
     connections_needed,
 )
-from nodestate.agents.identities import FleetSpec, identities
-from nodestate.agents.servers import ATTEMPTS_S_MAX
+from nodestate.agents.identities import Adoption, FleetSpec, identities
+from nodestate.agents.servers import ADOPTIONS_AT_ONCE_MAX, ATTEMPTS_S_MAX
 from nodestate.errors import ResponseError, UnreachableError
+from nodestate.model.node import NodeStatus
 from tests.agents.cluster import FakeClient, FakeCluster, unreachable
 from tests.fakes import FakeClock, SequentialIds, settle
 
@@ -200,3 +202,20 @@ async def test_every_node_has_a_connection_to_watch_with():
 
     async with world.running():
         assert world.clients[0].connection_count == connections_needed(world.spec) > 101
+
+
+async def test_adopted_nodes_do_not_register_and_take_turns_to_read():
+    world = World()
+    spec = FleetSpec(node_count=3 * ADOPTIONS_AT_ONCE_MAX)
+    adoption = Adoption(status=NodeStatus.READY, instance_ids={})
+    nodes = tuple(replace(one, adoption=adoption) for one in identities(spec))
+    (client,) = world.clients
+    client.error = ResponseError(400, "not yet")
+    fleet = AgentFleet(
+        [client], replace(spec, nodes=nodes), clock=world.clock, ids=SequentialIds()
+    )
+
+    async with fleet:
+        await settle()
+
+        assert client.asked_count == ADOPTIONS_AT_ONCE_MAX

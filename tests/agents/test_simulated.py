@@ -430,3 +430,12 @@ def test_adopted_services_are_registered_only_if_the_registry_lacks_them():
 
     assert (known.has_service_news, known.instance_ids) == (False, {"theirs"})
     assert adopted(group=group).has_service_news
+
+
+def test_an_adopted_allocation_that_was_unknown_has_run_on():
+    work = adopted(ClientStatus="unknown")
+
+    report, _ = work.report()
+
+    assert (work.is_unreported, report.client_status) == (True, "running")
+    assert report.task_states["web"].started_at.ns < START

@@ -199,3 +199,18 @@ def test_a_snapshot_without_nodes_will_do_and_another_file_is_named(tmp_path):
         assert (cluster.client.nodes.list(), cluster.token) == ([], "")
     with pytest.raises(SnapshotError, match=r"none\.snap: No such file"):
         simulated_cluster(snapshot=tmp_path / "none.snap").__enter__()
+
+
+def test_nodes_are_added_beside_those_that_another_test_has_added(tmp_path):
+    path = tmp_path / "added.snap"
+    with simulated_cluster(1) as cluster, path.open("wb") as file:
+        for _ in range(2):
+            cluster.add_node()
+            cluster.run_agents()
+        cluster.client.operator.save_snapshot(file.write)
+
+    with simulated_cluster(1, snapshot=path) as cluster:
+        cluster.add_node()
+        cluster.run_agents()
+
+        assert len(cluster.client.nodes.list()) == 6
