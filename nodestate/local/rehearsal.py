@@ -17,7 +17,7 @@ import msgspec
 
 from nodestate.agents.adoption import adopted_fleet
 from nodestate.agents.fleet import SETTLED_S_MAX, AgentFleet, connections_needed
-from nodestate.client import ONCE, Client
+from nodestate.client import ONCE, Client, Retries
 from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.errors import NodestateError, TextError
 from nodestate.local.cluster import SECRET_NAME, LocalCluster, wait_until
@@ -30,7 +30,9 @@ from nodestate.testing.servers import until_all_vote
 from nodestate.testing.states import CONSISTENT
 from nodestate.texts import read_text
 
-ANSWER_S_MAX: Final = 2 * SETTLED_S_MAX
+ANSWER_S_MAX: Final = 3 * SETTLED_S_MAX
+_PATIENT: Final = Retries(rounds=20, deadline_s=SETTLED_S_MAX / 2)
+"""The replacements for a lost datacenter keep the servers and this process busy."""
 
 
 class _Request(msgspec.Struct, frozen=True):
@@ -71,7 +73,8 @@ async def adopted_nodes(cluster: LocalCluster) -> AsyncIterator[Welcome]:
             Client(one.url, token=secret, retries=ONCE) for one in cluster.servers
         ]
         fleet = AgentFleet(clients, spec, clock=SystemClock(), ids=SystemIdSource())
-        async with fleet, Client(cluster.addresses, token=secret) as client:
+        client = Client(cluster.addresses, token=secret, retries=_PATIENT)
+        async with fleet, client:
             await until_all_vote(client)
             await fleet.until_read()
             requests.mkdir()

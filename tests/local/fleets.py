@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import zstandard
+from msgspec.structs import replace
 
 from nodestate.agents.fates import Behaviour
 from nodestate.agents.identities import FleetSpec, identities
@@ -83,6 +84,12 @@ def saved_fleet(*, has_acls=False):
         if has_acls:
             client.acl.put_policy("readers", 'node { policy = "read" }')
         time.sleep(14)
+        # As a real agent may have it, and no simulated one would.
+        (instance,) = client.services.read("patient")
+        in_container = replace(instance, address="172.17.0.2")
+        client.agents.update_services(
+            NODES[1].node_id, NODES[1].secret_id, [in_container]
+        )
         assert client.nodes.read(NODES[5].node_id).drain
         client.operator.save_snapshot(pieces.append)
     secrets = [one.secret_id for one in NODES] + [PASSWORD, IN_A_FILE, token]
