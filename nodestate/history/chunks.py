@@ -112,7 +112,7 @@ class _PackedPart(msgspec.Struct, frozen=True, gc=False, array_like=True):
 class _Head(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """All that a reader unpacks of a chunk which it passes over.
 
-    It repeats the span under a checksum, which SQLite's rows lack.
+    It repeats the span, so that one chunk is never taken for another.
     """
 
     span: Span

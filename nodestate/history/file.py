@@ -14,10 +14,10 @@ import sqlite3
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from itertools import pairwise
 from operator import attrgetter
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
+from zlib import crc32
 
 import msgspec
 from msgspec.structs import astuple
@@ -72,7 +72,8 @@ BEGIN;
 CREATE TABLE IF NOT EXISTS owner (cluster_id TEXT NOT NULL, format INTEGER NOT NULL);
 CREATE TABLE IF NOT EXISTS spans (
     first INTEGER PRIMARY KEY, last INTEGER NOT NULL, earliest_ns INTEGER NOT NULL,
-    latest_ns INTEGER NOT NULL, tables TEXT NOT NULL, generation INTEGER NOT NULL);
+    latest_ns INTEGER NOT NULL, tables TEXT NOT NULL, checksum INTEGER NOT NULL,
+    generation INTEGER NOT NULL);
 CREATE INDEX IF NOT EXISTS spans_by_generation ON spans (generation);
 CREATE TABLE IF NOT EXISTS chunks (
     first INTEGER PRIMARY KEY, head BLOB NOT NULL, frames BLOB NOT NULL);
@@ -246,15 +247,15 @@ class HistoryFile:
         self._posting_room = 0
         self._generation = self._execute("SELECT max(generation) FROM generations") or 0
         self._measure()
-        listed = self._execute(
+        listed, checksums = self._connection.execute(
             "SELECT json_group_array(json_array(first, last, earliest_ns, latest_ns,"
-            " tables)) FROM spans"
-        )
+            " tables)), json_group_array(checksum) FROM spans"
+        ).fetchone()
         spans = msgspec.json.decode(listed, type=list[Span])
-        spans.sort(key=attrgetter("first"))
-        if any(not a.first <= a.last < b.first <= b.last for a, b in pairwise(spans)):
-            raise DamagedHistoryError("its chunks overlap")
-        return spans
+        # SQLite has no checksums, and a reader passes over chunks by their spans.
+        if [*map(_checksum, spans)] != msgspec.json.decode(checksums):
+            raise DamagedHistoryError("the list of its chunks is damaged")
+        return sorted(spans, key=attrgetter("first"))
 
     def _add(self, chunks: Sequence[Indexed]) -> None:
         self._check_in_place()
@@ -268,7 +269,10 @@ class HistoryFile:
             fitting = self._bounds.transaction_bytes // 4 // POSTING_BYTES
             self._posting_room = min(fitting, GENERATION_POSTINGS_MAX)
             self._generation += 1
-        spans = [(*astuple(one.span), self._generation) for one, _ in chunks]
+        spans = [
+            (*astuple(one.span), _checksum(one.span), self._generation)
+            for one, _ in chunks
+        ]
         with self._connected() as connection:
             connection.execute("BEGIN")
             self._execute(
@@ -296,7 +300,9 @@ class HistoryFile:
         self._check_in_place()
         by_first = {span.first: span for span in spans}
         rows = self._connected().execute(
-            "SELECT * FROM chunks WHERE first IN (SELECT value FROM json_each(?))",
+            # A chunk that is lost has empty blobs, and so is found to be damaged.
+            "SELECT first, ifnull(head, x''), ifnull(frames, x'') FROM spans LEFT JOIN"
+            " chunks USING (first) WHERE first IN (SELECT value FROM json_each(?))",
             (_json([*by_first]),),
         )
         return [Packed(by_first[first], head, frames) for first, head, frames in rows]
@@ -354,6 +360,10 @@ class HistoryFile:
         if connection is not None:
             with suppress(sqlite3.Error):
                 connection.close()
+
+
+def _checksum(span: Span) -> int:
+    return crc32(msgspec.msgpack.encode(span))
 
 
 def _json(value: object) -> str:

@@ -40,7 +40,7 @@ HARMS = {
     "cut short": lambda path: path.write_bytes(path.read_bytes()[: 3 * PAGE_BYTES]),
     "format": lambda path: run_sql(path, "UPDATE owner SET format = 99"),
     "cluster": lambda path: run_sql(path, "UPDATE owner SET cluster_id = 'theirs'"),
-    "overlap": lambda path: run_sql(path, "UPDATE spans SET last = 99 WHERE first = 1"),
+    "span": lambda path: run_sql(path, "UPDATE spans SET tables = '' WHERE first = 1"),
     "types": lambda path: run_sql(path, "UPDATE spans SET last = 'x'"),
 }
 
@@ -78,7 +78,7 @@ async def test_a_damaged_page_is_found_by_readers_and_mended_once(start):
         "chunks SET head = (SELECT head FROM chunks WHERE first = 1)",
         "chunks SET frames = x'90'",
         "chunks SET frames = CAST(substr(frames, 1, 99) || 'oops' || substr(frames, 104) AS BLOB)",
-        "spans SET latest_ns = latest_ns + 1",
+        "chunks SET first = 7",
     ],
 )
 async def test_a_chunk_that_does_not_decode_costs_only_itself(start, change):
