@@ -408,6 +408,7 @@ class History:
         chunks, known, pace = [], self._written_index(), Pace(self.clock)
         for batch in batches:
             if batch.last <= known:
+                self._has_new_gap = True  # `gaps` looks no further than the replay
                 continue
             try:
                 chunk = await in_slices(

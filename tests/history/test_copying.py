@@ -97,6 +97,23 @@ async def test_the_gap_of_an_installed_snapshot_is_cut_out_of_a_peers_chunks(sta
     await kept.check_from(1)
 
 
+async def test_a_gap_among_the_entries_that_a_restart_replays_is_filled(start):
+    peer, before = start("peer"), start()
+    await peer.write(3)
+    await before.write(3)
+    await before.history.report(DamagedChunkError(6, "lost"))
+    await before.stop()
+    kept = start()
+    peers = Peers(kept, peer=peer)
+    await peers.rest()
+
+    kept.apply(*peer.commands)
+    await kept.history.save(kept.index)
+    await peers.rest()
+
+    await kept.check_from(1)
+
+
 async def test_peers_without_a_history_are_asked_rarely_and_in_silence(start):
     peer = start("peer")
     await peer.write()
