@@ -11,7 +11,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from hashlib import sha256
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Literal, TypeVar
 
 import cramjam
 import msgspec
@@ -122,11 +122,15 @@ class _JobHead(Record, frozen=True, kw_only=True):
     job_modify_index: int = 0
     modify_index: int = 0
     submit_time: int = 0
-    status: str = JobStatus.PENDING
+    status: Literal["", "pending", "running", "dead"] = ""
     status_description: str = ""
     stable: bool = False
     dispatched: bool = False
     dispatch_idempotency_token: str = ""
+
+    @property
+    def version_key(self) -> JobVersionKey:
+        return JobVersionKey(self.namespace, self.id, self.create_index, self.version)
 
 
 _JOB_HEAD: Final = msgspec.msgpack.Decoder(_JobHead)
@@ -244,26 +248,28 @@ class Conversion:
     # Jobs
 
     def _current_job(self, encoded: bytes) -> None:
-        self._put(State.jobs, self._job(encoded))
+        self._put(State.jobs, self._job(_head(encoded), encoded))
 
     def _job_version(self, encoded: bytes) -> None:
-        self._put(State.job_versions, self._job(encoded))
+        self._put(State.job_versions, self._job(_head(encoded), encoded))
 
-    def _job(self, encoded: bytes | msgspec.Raw) -> Job:
-        """Return a job. Every allocation repeats its job: each version is converted once."""
-        try:
-            head = _JOB_HEAD.decode(encoded)
-            status = JobStatus(head.status or JobStatus.PENDING)
-        except (msgspec.MsgspecError, ValueError, RecursionError):
-            raise RecordError("has no valid id, version or status of a job") from None
-        version = JobVersionKey(
-            head.namespace, head.id, head.create_index, head.version
-        )
+    def _job(self, head: _JobHead, encoded: bytes | msgspec.Raw) -> Job:
+        """Return a job; each version is converted once, however many records have it."""
+        version = head.version_key
         job = self._specifications.get(version)
         if job is None:
             job = self._specification(version, unpack(encoded))
             self._specifications[version] = job
+        status = JobStatus(head.status or JobStatus.PENDING)
         return replace(job, **asdict(head) | {"status": status})
+
+    def _job_in_use(self, encoded: msgspec.Raw) -> Job:
+        """Return the job that an allocation carries, as the first of its version has it."""
+        head = _head(encoded)
+        version = head.version_key
+        if version not in self._versions_in_use:
+            self._versions_in_use[version] = self._job(head, encoded)
+        return self._versions_in_use[version]
 
     def _specification(self, version: JobVersionKey, fields: Fields) -> Job:
         payload = _payload(take(fields, "Payload", bytes, b""))
@@ -343,12 +349,11 @@ class Conversion:
         fields = unpack(msgspec.msgpack.encode(parts))
         tokens = take(fields, "SignedIdentities", dict[str, str], {})
         allocation = self._convert(fields, Allocation)
-        job = None if of_job is None or len(of_job) == 1 else self._job(of_job)
+        job = None if of_job is None or len(of_job) == 1 else self._job_in_use(of_job)
         if job is None or job.key != allocation.job_key:
             self._review.losses.add("allocations", "they have no job", allocation.id)
             self._review.add_risk(allocation, "it is left out, so its agent kills it")
             return
-        self._versions_in_use.setdefault(version_key(job), job)
         status = allocation.deployment_status
         allocation = replace(
             allocation,
@@ -529,6 +534,13 @@ class _Blob(Record, frozen=True, kw_only=True):
 class _WrappedKey(Record, frozen=True, kw_only=True):
     key_encryption_key: bytes = b""
     wrapped_data_encryption_key: _Blob = _Blob()
+
+
+def _head(encoded: bytes | msgspec.Raw) -> _JobHead:
+    try:
+        return _JOB_HEAD.decode(encoded)
+    except (msgspec.MsgspecError, ValueError, RecursionError):
+        raise RecordError("has no valid id, version or status of a job") from None
 
 
 def _name_of(encoded: bytes) -> str:

@@ -8,6 +8,7 @@ import math
 import struct
 from collections.abc import Callable
 from functools import cache
+from itertools import compress
 from typing import Any, Final, NoReturn, TypeVar, cast
 
 import msgpack
@@ -220,23 +221,27 @@ def _record_converter(info: inspect.StructType) -> _Convert:
         for field in info.fields
     }
     # Most values are zero, and leaving them to their default halves the time.
-    zeros = {
-        field.encode_name.encode() for field in info.fields if field.default in ("", 0)
-    }
+    with_other_default = [
+        field.encode_name.encode()
+        for field in info.fields
+        if field.default not in ("", 0)
+    ]
 
     def convert_record(fields: Any, unknown: set[str]) -> Any:
         if type(fields) is not dict:
             raise RecordError("is not a record")
         found, key = {}, b""
         try:
-            for key, value in fields.items():
-                if not value and (value is None or key in zeros):
-                    continue
+            for key, value in compress(fields.items(), fields.values()):
                 if field := known.get(key):
                     found[field[0]] = field[1](value, unknown)
-                elif value:
+                else:
                     shown = key[:KEY_SHOWN_MAX].decode("utf-8", "replace")
                     unknown.add(f"{cls.__name__}.{shown}")
+            for key in with_other_default:
+                if not (value := fields.get(key)) and value is not None:
+                    name, convert_field = known[key]
+                    found[name] = convert_field(value, unknown)
         except RecordError as error:
             error.path.append(key.decode())
             raise
