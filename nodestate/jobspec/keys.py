@@ -11,6 +11,7 @@ from functools import cache
 from typing import Any, Final, NamedTuple
 
 import msgspec
+from typing_extensions import override
 
 from nodestate.errors import RequestError
 from nodestate.jobspec.defaults import Sent, fields_of
@@ -171,6 +172,12 @@ def read_keys(sent: Mapping[str, Any]) -> tuple[Sent, list[str]]:
     return _read(sent, _block_of(Job), "Job", key_warnings), key_warnings.warnings()
 
 
+def read_stored_keys(stored: Mapping[str, Any]) -> tuple[Sent, list[str]]:
+    """Like `read_keys`, for a job that Nomad stored: with the path of each key without effect."""
+    paths = _KeyPaths()
+    return _read(stored, _block_of(Job), "Job", paths), paths.found
+
+
 class _KeyWarnings:
     """Collects warnings about unknown and ignored keys, up to `WARNINGS_MAX`."""
 
@@ -195,6 +202,18 @@ class _KeyWarnings:
         if not self._more_count:
             return self._texts
         return [*self._texts, f"{self._more_count} more keys have no effect"]
+
+
+class _KeyPaths(_KeyWarnings):
+    """Collects all such keys, as `Job.TaskGroups[0].Consul`."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.found: list[str] = []
+
+    @override
+    def add(self, place: str, key: str, block: Block | None = None) -> None:
+        self.found.append(f"{place}.{key[:KEY_SHOWN_MAX]}")
 
 
 def _closest_key(key: str, block: Block) -> str:

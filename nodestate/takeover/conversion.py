@@ -4,7 +4,6 @@ Each record is written as it comes. What depends on records of other types is se
 `finish`, so the order of types does not matter.
 """
 
-import re
 import secrets
 from base64 import b64encode
 from collections.abc import Callable
@@ -27,15 +26,23 @@ from nodestate.fsm.state import State
 from nodestate.fsm.tables import Table
 from nodestate.jobspec.batch import validate_parent
 from nodestate.jobspec.defaults import complete_job, dicts_in
-from nodestate.jobspec.keys import read_keys
+from nodestate.jobspec.keys import read_stored_keys
 from nodestate.jobspec.shown import as_written
 from nodestate.model.acl import ACLBootstrap, ACLToken, RoleLink
-from nodestate.model.allocation import Allocation
+from nodestate.model.allocation import (
+    UNKNOWN,
+    AllocatedResources,
+    AllocatedShared,
+    AllocatedTask,
+    Allocation,
+    AllocState,
+)
 from nodestate.model.batch import PAYLOAD_BYTES_MAX, LaunchCursor
 from nodestate.model.deployment import ScalingEvent, ScalingHistory
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import (
     DEFAULT_NAMESPACE,
+    JOB_COUNT_MAX,
     Job,
     JobKey,
     JobSource,
@@ -49,6 +56,9 @@ from nodestate.model.job import (
 from nodestate.model.node import (
     BUILT_IN_POOLS,
     DEFAULT_POOL,
+    CpuResources,
+    LegacyResources,
+    MemoryResources,
     Node,
     NodeKey,
     NodePool,
@@ -106,10 +116,6 @@ _NOT_NEEDED: Final = frozenset({
 _DERIVED: Final = ("Resources", "SharedResources", "TaskResources")
 """Fields of an allocation that are made anew whenever it is sent."""
 _NAMING_KEYS: Final = ("ID", "AccessorID", "Name", "JobID", "Path")
-_KEY_WARNING: Final = re.compile(
-    r" (?:has no effect here|is unknown: .*|have no effect)\Z"
-)
-"""What follows the field in a warning of `read_keys`."""
 
 
 class _JobHead(Record, frozen=True, kw_only=True):
@@ -228,6 +234,8 @@ class Conversion:
     def _node(self, encoded: bytes) -> None:
         fields = unpack(encoded)
         secret = take(fields, "SecretID", bytes, b"")
+        if not secret:  # its digest is the key of its tasks' tokens
+            raise RecordError("has no secret")
         node = self._convert(fields, Node)
         node = replace(node, node_pool=node.node_pool or DEFAULT_POOL)
         key = _node_key(node.id)
@@ -276,15 +284,14 @@ class Conversion:
         sent = as_json(fields)
         _drop_default_audiences(sent)
         try:
-            read, warnings = read_keys(sent)
+            read, dropped = read_stored_keys(sent)
             job = complete_job(read)
         except RequestError:
             # That error's text may quote the job.
             raise RecordError("has a job with a field of the wrong type") from None
         if type(job.type) is not JobType:
             raise RecordError("has a job of an unknown type")
-        if warnings:
-            dropped = [_KEY_WARNING.sub("", one) for one in warnings]
+        if dropped:
             self._review.dropped_fields[version] = dropped
         job = as_written(job, None)
         if job.periodic is not None and (fault := next(validate_parent(job), "")):
@@ -302,7 +309,14 @@ class Conversion:
                 job.task_groups, sent.get("TaskGroups") or (), strict=True
             )
         )
-        return replace(job, task_groups=groups, payload=payload, explicit_update=UNSET)
+        return replace(
+            job,
+            task_groups=groups,
+            payload=payload,
+            explicit_update=UNSET,
+            consul_token="",
+            vault_token="",
+        )
 
     def _launch(self, encoded: bytes) -> None:
         fields = unpack(encoded)
@@ -349,6 +363,12 @@ class Conversion:
         fields = unpack(msgspec.msgpack.encode(parts))
         tokens = take(fields, "SignedIdentities", dict[str, str], {})
         allocation = self._convert(fields, Allocation)
+        if not allocation.allocated_resources.tasks:
+            resources = _from_legacy_resources(unpack(encoded))
+            allocation = replace(allocation, allocated_resources=resources)
+        if allocation.client_status == UNKNOWN and not allocation.alloc_states:
+            since = AllocState(value=UNKNOWN, time=Timestamp(allocation.modify_time))
+            allocation = replace(allocation, alloc_states=(since,))
         job = None if of_job is None or len(of_job) == 1 else self._job_in_use(of_job)
         if job is None or job.key != allocation.job_key:
             self._review.losses.add("allocations", "they have no job", allocation.id)
@@ -432,6 +452,7 @@ class Conversion:
         self.state.put(State.settings, version)
         self._finish_versions()
         settle(self.state, index, self._review.notes)
+        self._limit_old_counts()
         self._finish_jobs(index)
         self._finish_acls()
         if opens_variables:
@@ -445,6 +466,20 @@ class Conversion:
         for job in (*self._versions_in_use.values(), *state.jobs.values()):
             if version_key(job) not in state.job_versions:
                 state.put(State.job_versions, job)
+
+    def _limit_old_counts(self) -> None:
+        """Nomad has no limit, and nobody can correct a version that is history."""
+        state = self.state
+        current = set(map(version_key, state.jobs.values()))
+        for version, job in list(state.job_versions.items()):
+            groups = job.task_groups
+            if version in current or sum(one.count for one in groups) <= JOB_COUNT_MAX:
+                continue
+            share = JOB_COUNT_MAX // len(groups)
+            groups = tuple(replace(one, count=min(one.count, share)) for one in groups)
+            state.put(State.job_versions, replace(job, task_groups=groups))
+            why = f"their counts are cut to {JOB_COUNT_MAX} in all, the limit here"
+            self._review.losses.add("old job versions", why, "/".join(job.key))
 
     def _finish_jobs(self, index: int) -> None:
         """Add each job's scaling policies, sources and launch cursor."""
@@ -562,6 +597,23 @@ def _node_key(node_id: str) -> NodeKey:
 def _job_key(fields: Fields, id_field: str) -> JobKey:
     namespace = take(fields, "Namespace", str, DEFAULT_NAMESPACE)
     return JobKey((namespace, take(fields, id_field, str, "")))
+
+
+def _from_legacy_resources(allocation: Fields) -> AllocatedResources:
+    """Return the resources of an allocation that was placed before Nomad 0.9."""
+    shared = take(allocation, "SharedResources", LegacyResources, LegacyResources())
+    tasks = take(allocation, "TaskResources", dict[str, LegacyResources], {})
+    return AllocatedResources(
+        tasks={
+            name: AllocatedTask(
+                cpu=CpuResources(cpu_shares=one.cpu),
+                memory=MemoryResources(memory_mb=one.memory_mb),
+                networks=one.networks,
+            )
+            for name, one in tasks.items()
+        },
+        shared=AllocatedShared(disk_mb=shared.disk_mb, networks=shared.networks),
+    )
 
 
 def _payload(compressed: bytes) -> str | None:

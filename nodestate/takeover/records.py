@@ -273,7 +273,7 @@ def _list_converter(item: _Convert, kind: Callable[[Any], Any]) -> _Convert:
     def convert_list(value: Any, unknown: set[str]) -> Any:
         if type(value) is not list:
             raise RecordError("is not a list")
-        return kind([item(one, unknown) for one in value])
+        return kind([item(one, unknown) for one in value if one is not None])
 
     return convert_list
 

@@ -7,6 +7,7 @@ from typing import Any, Final
 import msgspec
 
 from nodestate.acl.policies import parse_policy
+from nodestate.acl.tasks import Claims
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import RequestError
 from nodestate.fsm.state import State
@@ -18,6 +19,7 @@ from nodestate.jobspec.agent_support import (
 )
 from nodestate.jobspec.rules import faults_of
 from nodestate.jobspec.task_blocks import templates_of
+from nodestate.model.acl import JobACL
 from nodestate.model.allocation import Allocation
 from nodestate.model.deployment import DEPLOYMENT_RUNNING
 from nodestate.model.job import Job, JobStatus, JobVersionKey, TaskGroup, version_key
@@ -52,10 +54,11 @@ _COUNTED: Final[dict[str, Table[Any, Any]]] = {
     "ACL tokens": State.acl_tokens,
 }
 _READS_VARIABLES: Final = re.compile(r"\bnomadVar")
+_NEEDS_TOKEN: Final = re.compile(r"\bnomad(?:Var|Service)")
 _POSITION: Final = re.compile(r"\[[^]]*\]")
 _LIST_HEAD: Final = re.compile(r"\d+ errors? occurred:\s+\*")
-_VITAL_FIELDS: Final = (".Identities", ".Secrets")
-"""Fields of later Nomad for which a running task needs the servers."""
+_VITAL_FIELDS: Final = (".Identities", ".Identity", ".Secrets", ".Consul", ".PerAlloc")
+"""Fields without which a task loses a token, its Consul namespace or its own volume."""
 
 
 class Finding(Record, frozen=True, kw_only=True):
@@ -127,6 +130,7 @@ class Review:
         """The namespaces with a variable that cannot be read after the import."""
         self.dropped_fields: dict[JobVersionKey, list[str]] = {}
         """The fields that a job version had in Nomad, as `Job.TaskGroups[0].Consul`."""
+        self._refused_scopes: dict[str, JobACL] = {}  # by policy
 
     def add_risk(self, allocation: Allocation, why: str) -> None:
         if not allocation.is_terminal:
@@ -168,6 +172,8 @@ class Review:
             except RequestError as error:
                 why = f"their tokens are refused until they are corrected: {one_line(str(error))}"
                 self.losses.add("ACL policies", why, name)
+                if policy.job_acl is not None:
+                    self._refused_scopes[name] = policy.job_acl
 
     def _review_jobs(self, state: State) -> None:
         """Report invalid jobs, and dropped fields of versions that are current or still run."""
@@ -211,6 +217,8 @@ class Review:
                 )
             if verdicts[key]:
                 self.add_risk(allocation, verdicts[key])
+            elif source == NOMAD and not allocation.allocated_resources.tasks:
+                self.add_risk(allocation, "it has no resources, so its agent fails it")
 
     def _review_group(self, job: Job | None, name: str, source: str) -> str:
         """Return why a group's allocations are at risk, or `""`."""
@@ -226,12 +234,21 @@ class Review:
         reasons = list(_unsupported(job, group)) if source == NOMAD else []
         in_group = f"Job.TaskGroups[{job.task_groups.index(group)}]."
         reasons += (
-            f"its {field.rpartition('.')[2]} are dropped"
+            f"its field {_POSITION.sub('', field.removeprefix(in_group))} is dropped"
             for field in self.dropped_fields.get(version_key(job), ())
             if field.startswith(in_group) and field.endswith(_VITAL_FIELDS)
         )
-        if job.namespace in self.lost_variables and _reads_variables(group):
+        if job.namespace in self.lost_variables and _calls(group, _READS_VARIABLES):
             reasons.append("a template reads variables, which cannot be decrypted")
+        owner = job.parent_key or job.key
+        reasons += (
+            f"a template needs its task's token, which the policy {policy!r} makes unusable"
+            for policy, scope in self._refused_scopes.items()
+            if any(
+                Claims(*owner, name, one.name, "").fits(scope) for one in group.tasks
+            )
+            and _calls(group, _NEEDS_TOKEN)
+        )
         return "; ".join(dict.fromkeys(reasons))
 
 
@@ -251,15 +268,14 @@ def _unsupported(job: Job, group: TaskGroup) -> Iterator[str]:
         yield "it uses devices, so it could not be placed again"
 
 
-def _reads_variables(group: TaskGroup) -> bool:
-    """Say whether a template may read one; a template in a file cannot be looked at."""
+def _calls(group: TaskGroup, functions: re.Pattern[str]) -> bool:
+    """Say whether a template may call one; a template in a file cannot be looked at."""
     try:
         templates = [one for task in group.tasks for one in templates_of(task)]
     except msgspec.ValidationError:
         return False
     return any(
-        one.source_path or _READS_VARIABLES.search(one.embedded_tmpl)
-        for one in templates
+        one.source_path or functions.search(one.embedded_tmpl) for one in templates
     )
 
 

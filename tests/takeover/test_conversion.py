@@ -10,12 +10,13 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from nodestate.errors import SnapshotError
 from nodestate.fsm import machine
+from nodestate.fsm.capacity import claim_of
 from nodestate.fsm.jobs import is_same_spec
 from nodestate.jobspec.canonical import canonicalize
 from nodestate.jobspec.submission import read_submission
 from nodestate.model.acl import secret_digest
 from nodestate.model.command import ScaleJob
-from nodestate.model.job import ChildrenSummary, GroupSummary, JobStatus
+from nodestate.model.job import JOB_COUNT_MAX, ChildrenSummary, GroupSummary, JobStatus
 from nodestate.model.node import NodeStatus
 from nodestate.planning.plan import dry_run
 from nodestate.planning.updates import as_stored
@@ -226,12 +227,55 @@ def test_scaling_policy_keeps_its_id_over_new_versions():
     assert list(state.scaling_policies) == before
 
 
-def test_nil_in_a_map_of_records_is_left_out(edited):
+def test_nil_in_a_map_or_list_of_records_is_left_out(edited):
     edited.first(NODE)["Drivers"]["gone"] = None
+    edited.first(NODE)["Events"] = [None, {"Message": "kept"}]
 
     (node,) = edited.imported().state.nodes.values()
 
     assert list(node.drivers) == ["raw_exec"]
+    assert [one.message for one in node.events] == ["kept"]
+
+
+def test_allocation_from_before_nomad_0_9_keeps_its_resources_and_ports(edited):
+    for allocation in edited.all(ALLOCATION):
+        del allocation["AllocatedResources"]
+
+    imported = edited.imported()
+
+    check(imported.state)
+    assert imported.report.is_safe
+    for id_, expected in recorded().state.allocations.items():
+        found = imported.state.allocations[id_].allocated_resources
+        assert claim_of(found) == claim_of(expected.allocated_resources)
+        assert found.tasks == expected.allocated_resources.tasks
+
+
+def test_unknown_allocation_says_since_when(edited):
+    sent = edited.first(ALLOCATION, JobID="plain")
+    sent["ClientStatus"] = "unknown"
+
+    allocation = edited.imported().state.allocations[sent["ID"]]
+
+    (since,) = allocation.alloc_states
+    assert (since.value, since.time.ns) == ("unknown", sent["ModifyTime"])
+
+
+def test_tokens_that_an_old_nomad_left_in_a_job_are_dropped(edited):
+    for job in edited.copies_of("web"):
+        job |= {"ConsulToken": "hunter2", "VaultToken": "hunter2"}
+
+    assert "hunter2" not in repr(edited.imported().state.versions_of(WEB))
+
+
+def test_count_that_was_corrected_since_does_not_stop_the_import(edited):
+    edited.first(VERSION, ID="web", Version=1)["TaskGroups"][0]["Count"] = 300_000
+
+    imported = edited.imported()
+
+    counts = [one.task_groups[0].count for one in imported.state.versions_of(WEB)]
+    assert counts[:2] == [3, JOB_COUNT_MAX]
+    assert found(imported.report.losses) == {"old job versions": ("default/web",)}
 
 
 def test_compressed_payload_is_unpacked(edited):
@@ -300,6 +344,7 @@ def deep(depth):
         (TOKEN, {"SecretID": ""}, "has no secret of its own"),
         (TOKEN, {"CreateTime": "hunter2"}, "CreateTime is not a time"),
         (NODE, {"Status": "hunter2"}, "Status is none of initializing, ready"),
+        (NODE, {"SecretID": ""}, "has no secret"),
         (NODE, {"ID": "a1"}, "has a node id that is no UUID"),
         (NODE, {"NodeResources": {"Cpu": "hunter2"}}, "NodeResources.Cpu is not a record"),
         (NODE, {"CreateIndex": 1 << 63}, "CreateIndex is not a whole number of 64 bits"),

@@ -3,6 +3,7 @@
 import pytest
 
 from nodestate.config.settings import ServerConfig
+from nodestate.jobspec.keys import WARNINGS_MAX
 from nodestate.takeover.reading import read_snapshot
 from nodestate.takeover.report import NAMES_MAX, Findings, with_settings
 from tests.takeover.snapshots import (
@@ -94,6 +95,8 @@ def test_unknown_fields_are_named_where_they_are_set(edited):
         ("CSIPluginConfig", {"ID": "p"}, "CSI plugin"),
         ("Resources", {"Devices": [{"Name": "gpu"}]}, "devices"),
         ("Identities", [{"Name": "aws"}], "Identities"),
+        ("Services", [{"Name": "s", "Identity": {"Name": "consul"}}], "Identity"),
+        ("Consul", {"Namespace": "shop"}, "Consul"),
     ],
 )
 def test_live_allocations_of_an_unsupported_group_are_at_risk(
@@ -107,6 +110,29 @@ def test_live_allocations_of_an_unsupported_group_are_at_risk(
     assert [one.name for one in report.risks] == ["web.g[0]", "web.g[1]", "web.g[2]"]
     assert why in report.risks[0].why
     assert not report.is_safe
+
+
+def test_every_dropped_field_is_named_and_weighed(edited):
+    unknown = {f"New{number}": 1 for number in range(WARNINGS_MAX)}
+    volume = {"Type": "host", "Source": "data", "PerAlloc": True}
+    for job in edited.copies_of("sys"):
+        job["TaskGroups"][0]["Tasks"][0] |= unknown
+        job["TaskGroups"][0]["Volumes"] = {"data": volume}
+
+    report = edited.imported().report
+
+    assert len(report.losses) == len(unknown) + 1
+    assert at_risk(report) == [("sys.g[0]", "its field Volumes.PerAlloc is dropped")]
+
+
+def test_allocation_without_resources_is_at_risk(edited):
+    allocation = edited.first(ALLOCATION, JobID="sys")
+    del allocation["AllocatedResources"], allocation["TaskResources"]
+
+    ((name, why),) = at_risk(edited.imported().report)
+
+    assert name == "sys.g[0]"
+    assert "no resources" in why
 
 
 def test_job_that_would_be_invalid_here_is_named(edited):
@@ -164,6 +190,19 @@ def test_policy_that_does_not_parse_here_is_a_loss(edited):
     edited.first(POLICY)["Rules"] = 'nmaespace "shop" { policy = "deny" }'
 
     assert found(edited.imported().report.losses) == {"ACL policies": ("readers",)}
+
+
+@pytest.mark.parametrize(
+    ("job_id", "names"), [("usesvar", ["usesvar.g[0]"]), ("web", [])]
+)
+def test_policy_of_a_job_that_does_not_parse_endangers_its_templates(
+    edited, job_id, names
+):
+    edited.first(POLICY).update(
+        Rules="sentinel {}", JobACL={"Namespace": "default", "JobID": job_id}
+    )
+
+    assert [one.name for one in edited.imported().report.risks] == names
 
 
 @pytest.mark.parametrize(
