@@ -11,7 +11,7 @@ from nodestate.cli.node_choice import (
     choose_nodes,
     declare_choice,
 )
-from nodestate.cli.previews import NO_PREVIEW, preview_text, warn_of_room
+from nodestate.cli.previews import HIDDEN_JOB, NO_PREVIEW, preview_text, warn_of_room
 from nodestate.cli.session import (
     EXIT_OK,
     CommandError,
@@ -144,7 +144,8 @@ def progress(view: DrainShown) -> dict[str, str]:
     for group in view.groups or ():
         text = _progress_text(group)
         if text and not group.next:
-            lines[f'job "{_job(group)}", group "{group.task_group}"'] = text
+            label = f'job "{_job(group)}", group "{group.task_group}"'
+            lines[label if group.job_id else HIDDEN_JOB] = text
     return lines
 
 
@@ -184,12 +185,16 @@ async def monitor(session: Session, client: Client, node_id: str, index: int) ->
         async with asyncio.TaskGroup() as group:
             group.create_task(_watch_node(session, client, node_id, index))
             group.create_task(_watch_allocations(session, client, node_id))
-            group.create_task(_watch_progress(session, client, node_id, index))
+            is_empty = group.create_task(
+                _watch_progress(session, client, node_id, index)
+            )
     except* CommandError as failures:
         failure = failures.exceptions[0]
         assert isinstance(failure, CommandError)
         ended = failure
     else:
+        if is_empty.result():
+            say(session, f'All allocations on node "{node_id}" have stopped')
         return
     raise ended
 
@@ -239,7 +244,6 @@ async def _watch_allocations(session: Session, client: Client, node_id: str) -> 
         most = max(most, left)
         if not left:
             session.console.progress("")
-            say(session, f'All allocations on node "{node_id}" have stopped')
             return
         part = bar(most - left, most)
         session.console.progress(f"{part}  {left} of {most} allocations are left")
@@ -247,10 +251,11 @@ async def _watch_allocations(session: Session, client: Client, node_id: str) -> 
 
 async def _watch_progress(
     session: Session, client: Client, node_id: str, index: int
-) -> None:
+) -> bool:
     """Print what the drain is waiting for whenever that changes.
 
-    Ends silently on an error, because Nomad's servers lack this endpoint.
+    Also wait for the work that the token may not read, which only this view counts; false if
+    some of it stays. Ends silently on an error, because Nomad's servers lack this endpoint.
     """
     said: dict[str, str] = {}
     query = Query(index=max(index - 1, 0), stale=True)
@@ -258,9 +263,15 @@ async def _watch_progress(
         try:
             found = await client.nodes.drain_view(node_id, query=query).answer()
         except NodestateError:
-            return
-        if not found.value.draining:
-            return
+            return True
+        hidden = [
+            one
+            for one in found.value.groups or ()
+            if not one.job_id
+            and not (session.args.ignore_system and one.job_type == _SYSTEM)
+        ]
+        if not (found.value.draining or any(one.moving for one in hidden)):
+            return not any(one.next or one.waiting for one in hidden)
         now = progress(found.value)
         for name, text in now.items():
             if said.get(name) != text:

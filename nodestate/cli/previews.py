@@ -16,7 +16,7 @@ NO_PREVIEW: Final = (
     "Whether other nodes have room is not known: the server gave no preview"
 )
 _NO_ROOM: Final = "no_room"
-_HIDDEN: Final = "a job that this token may not read"
+HIDDEN_JOB: Final = "a job that this token may not read"
 
 
 def preview_text(preview: PreviewShown, names: Mapping[str, str]) -> str:
@@ -65,7 +65,7 @@ def lacks(preview: PreviewShown) -> Iterator[str]:
         if one.fate == _NO_ROOM
     )
     for (job, group, reason), count in counts.items():
-        whose = f'job "{job}", group "{group}": {reason}' if job else _HIDDEN
+        whose = f'job "{job}", group "{group}": {reason}' if job else HIDDEN_JOB
         yield f"No room for {counted(count, 'allocation')} of {whose}"
     if not preview.complete:
         unknown = sum(one.fate == "unknown" for one in preview.allocations)

@@ -287,6 +287,34 @@ async def test_what_is_waited_for_is_said_whenever_it_changes(served, run):
     ]
 
 
+@pytest.mark.parametrize(
+    ("words", "left", "has_stopped"),
+    [
+        ([], [], True),
+        ([], [{"Waiting": [""]}], False),
+        (["-ignore-system"], [{"Waiting": [""], "JobType": "system"}], True),
+    ],
+    ids=["done", "cancelled", "system"],
+)
+async def test_work_that_the_token_may_not_read_is_awaited_too(
+    served, run, words, left, has_stopped
+):
+    hidden = group_drain(Namespace="", JobID="", TaskGroup="")
+    served.on(
+        DRAIN,
+        Answer({"Index": 50}),
+        Answer(drain_view(hidden | {"Moving": [""]}), index=50),
+        Answer(drain_view(hidden | {"Moving": [""]}, Draining=False), index=51),
+        Answer(drain_view(*(hidden | one for one in left), Draining=False), index=52),
+    )
+
+    ran = await run("node drain -enable", *words, NODE_ID)
+
+    assert "In a job that this token may not read: 1 still moving" in ran.out
+    assert ran.out.endswith("have stopped\n") == ("stopped" in ran.out) == has_stopped
+    assert len(served.queries(DRAIN)) == 4
+
+
 async def test_a_server_that_has_no_view_of_drains_is_asked_once(served, run):
     served.on(DRAIN, Answer({"Index": 50}), Answer("Invalid method", 405))
 
