@@ -24,7 +24,10 @@ _YEARS: Final = range(1971, 2262)
 """What nanoseconds since 1970 can say, in any zone."""
 _DAYS_AWAY: Final = {"yesterday": -1, "today": 0, "tomorrow": 1}
 _DURATION: Final = re.compile(
-    r"(in )?(?=\d)(?:(\d{1,5})d)?(\d[\d.hms]*[hms])?( ago)?", re.ASCII
+    r"(in )?(?=\d)(?:(\d{1,4})w)?(?:(\d{1,5})d)?(\d[\d.hms]*[hms])?( ago)?", re.ASCII
+)
+_UNIT: Final = re.compile(
+    r"(?<=\d) ?((?:week|day|hour|hr|minute|min|second|sec)s?|[wdhms])(?: (?=\d))?"
 )
 _DAY_AND_TIME: Final = re.compile(
     r"(yesterday|today|tomorrow|\d{4}-\d\d-\d\d)?(?:(?:^|[ t])(\d\d?:\d\d(?::\d\d)?))?"
@@ -68,11 +71,12 @@ def parse_time(text: str, now_ns: int, *, is_ahead: bool = False) -> int:
     words = " ".join(text.lower().split())
     if words == "now":
         return now_ns
-    if found := _DURATION.fullmatch(words):
-        has_in, days, rest, has_ago = found.groups()
+    if found := _DURATION.fullmatch(_UNIT.sub(lambda unit: unit[1][0], words)):
+        has_in, weeks, days, rest, has_ago = found.groups()
         if has_in and has_ago:
             raise ValueError(text)
-        away_ns = parse_duration_ns(f"{int(days or 0) * 24}h{rest or ''}")
+        hours = (int(weeks or 0) * 7 + int(days or 0)) * 24
+        away_ns = parse_duration_ns(f"{hours}h{rest or ''}")
         at_ns = now_ns + (away_ns if has_in or (is_ahead and not has_ago) else -away_ns)
     elif (found := _DAY_AND_TIME.fullmatch(words)) and (found[1] or found[2]):
         at_ns = _on_day(found, now_ns // NANOSECONDS, is_ahead=is_ahead) * NANOSECONDS

@@ -26,6 +26,9 @@ def in_berlin():
         ("now", "03-29T07:00:00", None),
         ("2h", "03-29T05:00:00", "03-29T09:00:00"),
         ("1d1h30m ago", "03-28T05:30:00", None),
+        ("10 minutes ago", "03-29T06:50:00", None),
+        ("1 hour 5min 3 secs ago", "03-29T05:54:57", None),
+        ("1w 1 day ago", "03-21T07:00:00", None),
         ("in 2d", "03-31T07:00:00", None),
         ("8:15", "03-29T06:15:00", "03-30T06:15:00"),
         ("14:00:05", "03-28T13:00:05", "03-29T12:00:05"),
@@ -49,6 +52,7 @@ def test_a_time_is_read_in_the_local_zone(text, back, ahead):
     [
         *("", "14", "ago", "in", "utc", "25:00", "2026-02-30", "in 2h ago", "-2h"),
         *("99999d", "0001-01-01T00:00:00Z", "9999-01-01", "yesterday14:00", "٢h"),
+        *("1 month ago", "1 2h"),
     ],
 )
 def test_what_is_no_time_is_refused(text):
