@@ -40,7 +40,7 @@ def _row(hold: Hold) -> list[str]:
     return [
         hold.owner,
         point_in_time(hold.since.ns),
-        point_in_time(hold.until.ns) or "released",
+        point_in_time(hold.until.ns) or "no end",
         yes_no(hold.drain is not None),
         hold.actor_name or short_id(hold.actor, verbose=False),
         hold.reason,

@@ -98,4 +98,5 @@ def hold_text(hold: Hold) -> str:
     """Return who holds, until when and why, such as `oncall until … (packet loss)`."""
     until = format_rfc3339(hold.until.ns // NANOSECONDS * NANOSECONDS)
     text = f"{hold.owner} until {until}" if until else hold.owner
-    return f"{text} ({hold.reason})" if hold.reason else text
+    reason = " ".join(hold.reason.split())
+    return f"{text} ({reason})" if reason else text

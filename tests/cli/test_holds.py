@@ -46,6 +46,12 @@ async def test_status_says_who_holds_a_node_why_and_until_when(run):
     assert "held by ann until" in (await run("node eligibility -enable web1")).err
 
 
+async def test_a_hold_without_an_end_says_so_and_its_reason_stays_on_its_line(run):
+    ran = await run("node hold add -owner ann web1 -m", "two\nlines")
+    assert ran.out.endswith("held by ann (two lines)\n")
+    assert "|no end|" in cells((await run("node hold list")).out)[1]
+
+
 async def test_a_release_keeps_its_reason_and_says_what_is_left(api, run):
     await run("node eligibility -disable web1")
     await run("node hold add web1 web2")
