@@ -1,0 +1,90 @@
+"""Holds under the unmodified command line and agents of Nomad 1.6.3."""
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.rpc.box import nomad, play_in_box, until
+from tests.rpc.test_real_stories import SECOND, running_site, sleeping
+
+DRAINS_ON_SHUTDOWN = {
+    "client": 'drain_on_shutdown { deadline = "10s" }',
+    "more": "leave_on_terminate = true",
+}
+
+
+def owners(site, agent):
+    return [one.owner for one in site.client.nodes.read(agent.node_id).holds or ()]
+
+
+def nomads_commands_and_a_restart_leave_a_hold_alone(directory):
+    with running_site(directory) as site:
+        agent, nodes = site.join(), site.client.nodes
+        id_, processes = agent.node_id, site.run("web", 1000)
+        nodes.hold(id_, "oncall", reason="packet loss")
+
+        def node(words, exits=0):
+            return nomad(site.url, "node", *words.split(), exits=exits)
+
+        assert "ineligible" in node("status")
+        assert "Node hold placed" in node(f"status {id_}")
+        assert "packet loss" in node(f"status -verbose {id_}")
+        for opening in ("eligibility -enable", "drain -disable -yes"):
+            assert "held by oncall (packet loss)" in node(f"{opening} {id_}", exits=1)
+
+        agent.kill()
+        agent.start()
+        until(lambda: nodes.read(id_).holds[0].ready_index)
+        assert nodes.read(id_).scheduling_eligibility == "ineligible"
+        assert (owners(site, agent), sleeping(1000)) == (["oncall"], processes)
+
+        assert "Drain complete" in node(f"drain -enable -force -yes {id_}")
+        until(lambda: not sleeping(1000))
+        assert owners(site, agent) == ["eligibility", "oncall"]
+        nodes.release_hold(id_, "oncall")
+        assert "ineligible" in node("status")
+        node(f"eligibility -enable {id_}")
+        until(lambda: sleeping(1000))
+
+
+def a_roll_restarts_each_agent_once_its_work_has_left(directory):
+    with running_site(directory) as site:
+        agents = [site.join(1), site.join(2, **DRAINS_ON_SHUTDOWN)]
+        quick = {"MinHealthyTime": SECOND}
+        site.run("web", 1000, 2, Migrate=quick, Update=quick)
+        for agent in agents:
+            (directory / f"{agent.name}.pid").write_text(str(agent.process.pid))
+        words = f"-m nodestate node roll -yes -address {site.url} client1 client2 --"
+        stop = ["sh", "-c", 'kill "$(cat "$0/$1.pid")"', directory, "{}"]
+        with subprocess.Popen([sys.executable, *words.split(), *stop]) as roll:
+            try:
+                for agent in agents:  # as their service manager would
+                    agent.process.wait(60)
+                    placed = site.client.nodes.allocations(agent.node_id)
+                    assert all(one.client_status == "complete" for one in placed)
+                    assert sleeping(1000)
+                    assert owners(site, agent)
+                    agent.start()
+                assert roll.wait(60) == 0
+            finally:
+                roll.kill()
+
+        for agent in agents:
+            node = site.client.nodes.read(agent.node_id)
+            assert (node.scheduling_eligibility, node.drain) == ("eligible", False)
+        until(lambda: len(sleeping(1000)) == 2)
+
+
+@pytest.mark.slow
+@pytest.mark.story
+@pytest.mark.parametrize(
+    "story",
+    [
+        nomads_commands_and_a_restart_leave_a_hold_alone,
+        a_roll_restarts_each_agent_once_its_work_has_left,
+    ],
+)
+def test_with_real_agents(story, tmp_path_factory):
+    # A short path: agents make Unix sockets below it.
+    play_in_box(story, tmp_path_factory.mktemp("n"))
