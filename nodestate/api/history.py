@@ -116,7 +116,11 @@ async def read_diff(call: HttpCall) -> Reply:
             raise RequestError("`from` is later than `to`")
         call.permit_again()
         diff = await timeline.diff(tables, from_index, to_index, _sees(call, namespace))
-    return call.json(diff)
+    return call.json(replace(diff, filtered_by_acls=_is_filtered(call)))
+
+
+def _is_filtered(call: HttpCall) -> bool:
+    return not call.identity().permissions.is_management
 
 
 def _tables(call: HttpCall) -> list[str]:
@@ -207,6 +211,7 @@ async def _answer(
         name=name,
         prefix=prefix,
         text=query.get("text", "").casefold(),
+        value=query.get("value", "").casefold(),
         since_ns=parse_time(query, "since") or 0,
         until_ns=parse_time(query, "until"),
     )
@@ -229,6 +234,7 @@ async def _answer(
         headers = read_headers(call, options, index(call.services.view.state()))
         wanted = replace(wanted, sees=_sees(call, namespace))
         page, next_index = await timeline.page(wanted)
+    page = replace(page, filtered_by_acls=_is_filtered(call))
     return call.json(page, headers=headers + next_page_line(str(next_index or "")))
 
 
@@ -247,6 +253,11 @@ def _operation(summary: str, *parameters: Parameter) -> Operation:
                 "text",
                 "Only entries with this text in the operation, actor or reason, or in a"
                 " record's id or name; case does not matter.",
+            ),
+            Parameter(
+                "value",
+                "Only changes with this text in `Fields`, before or after; case does not"
+                " matter. It is much slower than `text`.",
             ),
             Parameter(
                 "after_index",

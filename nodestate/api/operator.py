@@ -9,7 +9,6 @@ import contextlib
 import hashlib
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import suppress
 from typing import Any, Final, Literal, TypeVar
 
 import msgspec
@@ -299,7 +298,7 @@ async def _tell_history(
             server_id=server_id,
             asked=asked,
         )
-        with suppress(NodestateError):
+        with contextlib.suppress(NodestateError):
             await services.proposer.propose(command, deadline_s=call.remaining_s() / 4)
         call.permit_again()
 

@@ -3,9 +3,11 @@
 import asyncio
 import json
 import re
+from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
 from contextlib import aclosing
 from functools import partial
+from os.path import commonprefix
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -20,7 +22,7 @@ from nodestate.cli.session import (
     failing,
 )
 from nodestate.cli.terminal import SHORT_ID, counted, point_in_time, short_id
-from nodestate.cli.times import moment_flag, rfc3339_flag
+from nodestate.cli.times import moment_flag, rfc3339_flag, time_flag
 from nodestate.cli.watching import LOOKS_APART_S, RETRY_S, is_temporary
 from nodestate.client import NOW, Client, Query, Read, Reading
 from nodestate.errors import NodestateError
@@ -38,9 +40,52 @@ RECORDS_MAX: Final = 5
 """Records that are shown of one entry, without `-verbose`; so are the next two limits."""
 FIELDS_MAX: Final = 8
 VALUE_LENGTH_MAX: Final = 120
+CONTEXT_LENGTH: Final = 30
+"""What is kept of the common beginning of two long texts."""
 
 _READING: Final = "Error reading history"
-_SHORT_KINDS: Final = {"alloc": "allocation", "eval": "evaluation", "var": "variable"}
+_FILTERED: Final = "Only changes of what the token may read are shown"
+_KIND_OF_WORD: Final = {
+    word: kind
+    for kind, *others in (
+        ("node",),
+        ("job",),
+        ("deployment", "deploy"),
+        ("allocation", "alloc"),
+        ("evaluation", "eval"),
+        ("service",),
+        ("variable", "var"),
+        ("namespace",),
+        ("node_pool", "pool"),
+        ("acl_policy", "policy", "policies"),
+        ("acl_role", "role"),
+        ("acl_token", "token"),
+        ("setting",),
+        ("leader", "election"),
+        ("member", "server"),
+        ("restore",),
+    )
+    for one in (kind, *others)
+    for word in (one, f"{one}s")
+}
+_OF_AGENTS: Final = frozenset(
+    {"allocation.report", "node.events", "node.status", "service.update"}
+)
+"""Operations that need a node's secret and no token, so that their actor says nothing."""
+_ASKED: Final = {
+    "add": "is to be added",
+    "remove": "is to be removed",
+    "lead": "is to take the lead",
+}
+_ROUTINE: Final = re.compile(
+    r"ClientDescription=(No tasks have started|Tasks are running|Failed tasks)"
+    r"|ClientDescription=All tasks have completed"
+    r"|TaskStates\..*\.State=.*"
+    r"|TaskStates\..*\.Events=((Received|Task Setup|Started)(: [^;]*)?(; |$))+"
+    r"|FollowupEvalID=.*|NetworkStatus=\{\}"
+    r"|Holds\[.*\]\.Meta\.(drivers|process|program|reached|ready_index|run)=.*"
+)
+"""Fields, as `name=after`, that repeat another, come with every start, or are a roll's notes."""
 _KINDS_WITH_UUID: Final = frozenset(
     {"node", "allocation", "evaluation", "deployment", "acl_token", "acl_role"}
 )
@@ -62,11 +107,12 @@ def _declare_entries(flags: Flags) -> None:
     flags.value("until", "<time>", "only up to then")
     flags.value("by", "<name>", "only what tokens of this name, or this actor, did")
     flags.value("text", "<text>", "only with this in reason, operation, name or id")
+    flags.value("value", "<text>", "only with this in a changed field; much slower")
     flags.value(
         "n", "<count>", "most entries; 0 is all", default=ENTRIES_DEFAULT, kind=int
     )
     flags.switch("follow", "oldest first, and go on with each new entry")
-    flags.switch("verbose", "full ids and values, and evaluations")
+    flags.switch("verbose", "full ids and values, routine changes, and evaluations")
 
 
 def _declare_kind(flags: Flags) -> None:
@@ -91,7 +137,9 @@ async def _history(session: Session) -> None:
     if len(arguments) == 2 and not session.args.kind:
         await _show_record(session, _kind(arguments[0]), arguments[1])
     elif arguments:
-        raise session.refuse("This command takes -kind, or two arguments: <kind> <id>")
+        raise session.refuse(
+            "This command takes -kind, or a kind and an id, as in 'history job web'"
+        )
     else:
         async with session.client() as client:
             await _show(session, partial(client.history.list, *_kinds(session)))
@@ -127,7 +175,7 @@ def _declare_diff(flags: Flags) -> None:
     flags.value("to", "<time>", "the later moment; else now")
     flags.value("to-index", "<index>", "in place of -to", kind=int)
     _declare_kind(flags)
-    flags.switch("verbose", "full ids and values, and evaluations")
+    flags.switch("verbose", "full ids and values, routine changes, and evaluations")
 
 
 @command(
@@ -153,13 +201,17 @@ async def _diff(session: Session) -> None:
         f" {_counts_text(diff.counts or {}) or 'nothing'} changed"
     )
     for change in diff.changes:
-        console.output("\n".join(_record_lines(session, change)))
+        shown = change if session.args.verbose else _without_routine(change) or change
+        console.output("\n".join(_record_lines(session, shown)))
     if more := sum((diff.counts or {}).values()) - len(diff.changes):
         console.output(f"    and {more} more")
+    if diff.filtered_by_acls:
+        console.error(_FILTERED)
 
 
 def _kind(word: str) -> str:
-    return _SHORT_KINDS.get(word, word)
+    sign = "-" * word.startswith("-")
+    return sign + _KIND_OF_WORD.get(word.removeprefix("-").lower(), word.lstrip("-"))
 
 
 def _kinds(session: Session) -> list[str]:
@@ -177,7 +229,12 @@ async def _show_record(session: Session, kind: str, named: str) -> None:
     async with session.client() as client:
         with failing(_READING):
             id_ = await _find_id(client, kind, named)
-        await _show(session, partial(client.history.of, kind, id_))
+        is_found = await _show(session, partial(client.history.of, kind, id_))
+    if not is_found and kind in {"job", "variable"}:
+        namespace = session.setting("namespace", "NAMESPACE", DEFAULT_NAMESPACE)
+        session.console.error(
+            f'Only the namespace "{namespace}" was searched: -namespace names another'
+        )
 
 
 async def _find_id(client: Client, kind: str, named: str) -> str:
@@ -235,16 +292,21 @@ async def _pages(
         yield page
 
 
-async def _show(session: Session, ask: Ask) -> None:
+async def _show(session: Session, ask: Ask) -> bool:
+    """Write the entries that the flags pick, and say whether there are any."""
     args = session.args
     if args.n < 0:
         raise session.refuse("-n must not be negative")
     if args.follow and args.until:
         raise session.refuse("-follow and -until are mutually exclusive")
+    since_ns, until_ns = time_flag(session, "since"), time_flag(session, "until")
+    if since_ns and until_ns and since_ns > until_ns:
+        raise session.refuse("-since is later than -until")
     ask = partial(
         ask,
         by=args.by or "",
         text=args.text or "",
+        value=args.value or "",
         since=rfc3339_flag(session, "since"),
         until=rfc3339_flag(session, "until"),
     )
@@ -254,7 +316,7 @@ async def _show(session: Session, ask: Ask) -> None:
         async with aclosing(_pages(partial(ask, per_page=per_page))) as pages:
             async for page in pages:
                 index = index or page.index
-                entries += page.value.entries
+                entries += _telling(session, page.value)
                 if 0 < args.n <= len(entries):
                     break
     has_more = bool(page.next_token) or 0 < args.n < len(entries)
@@ -266,8 +328,39 @@ async def _show(session: Session, ask: Ask) -> None:
             _write(session, entry)
         if not entries:
             session.console.output("No changes found")
+        if not entries and args.text:
+            session.console.error("-text does not look into fields, as -value does")
         for note in _notes(page.value, has_more=has_more):
             session.console.error(note)
+    return bool(entries)
+
+
+def _telling(session: Session, page: HistoryPage) -> list[HistoryEntry]:
+    """Return a page's entries without routine changes, unless those are asked for."""
+    args = session.args
+    if args.verbose or args.json or args.value:
+        return [*page.entries]
+    entries = []
+    for entry in page.entries:
+        changes = tuple(filter(None, map(_without_routine, entry.changes)))
+        if len(entry.changes) < sum((entry.counts or {}).values()):
+            entries.append(entry)  # the records that were not sent may be no routine
+        elif changes:
+            counts = Counter(one.kind for one in changes)
+            entries.append(replace(entry, changes=changes, counts=counts))
+    return entries
+
+
+def _without_routine(change: RecordChange) -> RecordChange | None:
+    """Return a change without its routine fields; `None` if it has only those."""
+    if not change.fields:
+        return change
+    fields = tuple(
+        one
+        for one in change.fields
+        if not _ROUTINE.fullmatch(f"{one.name}={one.after}")
+    )
+    return replace(change, fields=fields) if fields else None
 
 
 async def _follow(
@@ -294,8 +387,9 @@ async def _follow(
             continue
         for warning in _gap_warnings(pages[0].value, index):
             session.console.error(warning)
-        entries = [entry for page in pages for entry in page.value.entries]
-        index, is_failing = max(index, pages[0].index), False
+        entries = [entry for page in pages for entry in _telling(session, page.value)]
+        newest = (entry.index for page in pages for entry in page.value.entries)
+        index, is_failing = max(index, pages[0].index, *newest), False
         if not entries:  # a busy cluster changes much that is not wanted
             await asyncio.sleep(LOOKS_APART_S)
 
@@ -305,6 +399,8 @@ def _notes(page: HistoryPage, *, has_more: bool) -> Iterator[str]:
     if page.problem:
         yield f"Warning: {page.problem}"
     yield from _gap_warnings(page)
+    if page.filtered_by_acls:
+        yield _FILTERED
     if has_more:
         yield "There are older entries: -n 0 shows all"
     elif page.begins.index:
@@ -343,6 +439,8 @@ def _counts_text(counts: Mapping[str, int]) -> str:
 
 
 def _actor(entry: HistoryEntry, *, verbose: bool) -> str:
+    if entry.operation in _OF_AGENTS and not (entry.actor_name or verbose):
+        return "the agent"
     prefix = AGENT_PREFIX if entry.actor.startswith(AGENT_PREFIX) else ""
     actor = entry.actor.removeprefix(prefix)
     if _UUID.fullmatch(actor):
@@ -364,14 +462,20 @@ def _record_lines(session: Session, change: RecordChange) -> list[str]:
         label += f" in {_word(change.namespace)}"
     if change.fields is None:
         return [f"{label}  changed; the fields are lost in a gap"]
+    if change.kind == "member" and [one.name for one in change.fields] == ["Asked"]:
+        asked = change.fields[0].after
+        return [f"{label}  {_ASKED.get(asked) or _word(asked)}"]
     shown = change.fields[: None if verbose else FIELDS_MAX]
     texts = [_field_text(one, verbose=verbose) for one in shown]
     if more := len(change.fields) - len(shown):
         texts.append(f"and {counted(more, 'more field')}")
     if change.action != "updated":
         return [f"{label}  {', '.join([change.action, *texts])}"]
-    if len(texts) <= 1:
-        return [f"{label}  {texts[0] if texts else 'written'}"]
+    if not texts:
+        # A variable's items are never compared; an agent registers again when it restarts.
+        texts = ["written as it was" if change.kind == "node" else "written"]
+    if len(texts) == 1:
+        return [f"{label}  {texts[0]}"]
     return [label, *(f"        {text}" for text in texts)]
 
 
@@ -379,16 +483,22 @@ def _field_text(field: FieldChange, *, verbose: bool) -> str:
     def shown(value: Any) -> str:
         text = _value(field.name, value)
         text = text if verbose else _UUID.sub(lambda one: one[0][:SHORT_ID], text)
-        is_cut = len(text) > VALUE_LENGTH_MAX and not verbose
+        is_cut = len(text) > VALUE_LENGTH_MAX and not is_whole
         return f"{text[:VALUE_LENGTH_MAX]}…" if is_cut else text
 
-    name = _word(field.name)
+    # A task's events say why it failed, mostly at their end.
+    name, is_whole = _word(field.name), verbose or field.name.endswith("Events")
+    before, after = field.before, field.after
+    if type(before) is type(after) is str and not verbose:
+        skipped = len(commonprefix([before, after])) - CONTEXT_LENGTH  # noqa: RUF071  no paths
+        if skipped > 0 and max(len(before), len(after)) > VALUE_LENGTH_MAX:
+            before, after = f"…{before[skipped:]}", f"…{after[skipped:]}"
     if field.before in (None, ""):
         return f"{name} = {shown(field.after)}"
     if field.after is None:
         is_told = verbose or not isinstance(field.before, dict)
         return f"{name} removed" + (f", was {shown(field.before)}" if is_told else "")
-    return f"{name}: {shown(field.before)} -> {shown(field.after)}"
+    return f"{name}: {shown(before)} -> {shown(after)}"
 
 
 def _value(name: str, value: Any) -> str:

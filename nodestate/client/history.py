@@ -18,12 +18,14 @@ from nodestate.wire.history import HistoryDiff, HistoryPage
 class HistoryOptions(TypedDict, total=False):
     """Which entries to list.
 
-    `by` is an actor or a token's name; a time as a text is RFC 3339. The answer's
+    `by` is an actor or a token's name. `text` is searched in reasons, operations, names and
+    ids, `value` in the changed fields. A time as a text is RFC 3339. The answer's
     `next_token` starts the next page.
     """
 
     by: str
     text: str
+    value: str
     since: datetime | str
     until: datetime | str
     after_index: int

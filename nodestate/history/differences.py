@@ -35,6 +35,8 @@ _BOOKKEEPING: Final = frozenset(
     | {"ComputedClass", "ConfirmedRestore", "Events", "ExplicitUpdate", "Hash"}
     | {"HasReportedHealth", "KeyID", "Metrics", "WasHealthy"}
 )
+_SIGNALS: Final = ".Attributes.os.signals"
+"""Nomad's agent lists them in another order after each start."""
 _OF_NEW: Final[dict[type, tuple[str, ...]]] = {
     Allocation: ("NodeName", "DesiredStatus", "ClientStatus"),
     Evaluation: ("TriggeredBy",),
@@ -66,6 +68,8 @@ def shows_new(record_type: type) -> bool:
 
 def _compare(path: str, before: Any, after: Any) -> Iterator[FieldChange]:
     if before == after:
+        return
+    if path == _SIGNALS and {*(before or "").split(",")} == {*(after or "").split(",")}:
         return
     if type(after) is TaskState:
         before = before or TaskState()

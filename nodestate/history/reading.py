@@ -29,6 +29,7 @@ from nodestate.history.differences import differences, shows_new
 from nodestate.history.kinds import KINDS, RESTORE
 from nodestate.history.patches import Patch, Undoing, compared
 from nodestate.history.recorder import History
+from nodestate.model.encoding import JSON
 from nodestate.model.text import NANOSECONDS, Timestamp, format_rfc3339
 from nodestate.ports import StateView
 from nodestate.wire.history import (
@@ -89,7 +90,10 @@ Sees = Callable[[Subject], bool] | None
 
 
 class Wanted(msgspec.Struct, frozen=True, kw_only=True):
-    """Which entries a page has. With a `key` there is one table; `text` is case-folded."""
+    """Which entries a page has. With a `key` there is one table.
+
+    `text` and `value` are case-folded.
+    """
 
     tables: Collection[str]
     count: int
@@ -100,6 +104,7 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True):
     name: str = ""
     prefix: str = ""
     text: str = ""
+    value: str = ""
     since_ns: int = 0
     until_ns: int | None = None
     sees: Sees = None
@@ -500,7 +505,12 @@ class Timeline:
                 return matches, span.last
             has_searched = True
             searched = span.within(wanted.after_index + 1, last_index)
-            for entry in reversed(_entries_of(searched, chunk, wanted)):
+            for step, entry in enumerate(
+                reversed(_entries_of(searched, chunk, wanted))
+            ):
+                # Comparing the records of a whole chunk may take longer than a page may.
+                if step and wanted.value and self._age_s() > SEARCH_S_MAX:
+                    return matches, entry.index
                 match = await self._match(entry, chunk, wanted)
                 if match.shown and len(matches) == wanted.count:
                     return matches, entry.index
@@ -517,6 +527,12 @@ class Timeline:
             if step % STEP_RECORDS == 0:
                 await self._pace.pause_if_due()
         await self._pace.pause_if_due()
+        if wanted.value:
+            await self._look_up([key for _, key in found])
+            for record, one in [*found.items()]:
+                if not _has_value(await self._shown(entry, one), wanted.value):
+                    del found[record]
+                await self._pace.pause_if_due()
         counts = Counter(KINDS[table].word for table, _ in found) if found else {}
         return _Match(entry, dict(counts), [*islice(found.values(), SHOWN_CHANGES_MAX)])
 
@@ -612,6 +628,15 @@ def _change(
         name=subject.name,
         action=action,
         fields=fields,
+    )
+
+
+def _has_value(change: RecordChange, value: str) -> bool:
+    return any(
+        value in (part if type(part) is str else JSON.encode(part).decode()).casefold()
+        for field in change.fields or ()
+        for part in (field.name, field.before, field.after)
+        if part is not None
     )
 
 

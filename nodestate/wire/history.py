@@ -2,6 +2,8 @@
 
 from typing import Any, Final, Literal
 
+import msgspec
+
 from nodestate.model.node import Record
 from nodestate.model.text import NO_TIME, Timestamp
 
@@ -73,6 +75,7 @@ class HistoryPage(Record, frozen=True, kw_only=True):
 
     It knows the entries after `Begins`, except `Gaps`. `at` and `at_index` reach back to
     `TravelBegins`. `Problem` says why the server's file cannot be used, if it cannot.
+    `FilteredByACLs` says that the token may not read everything, not that anything is left out.
     """
 
     entries: tuple[HistoryEntry, ...] = ()
@@ -80,15 +83,18 @@ class HistoryPage(Record, frozen=True, kw_only=True):
     travel_begins: Moment = Moment()
     gaps: tuple[HistoryGap, ...] = ()
     problem: str = ""
+    filtered_by_acls: bool = msgspec.field(default=False, name="FilteredByACLs")
 
 
 class HistoryDiff(Record, frozen=True, kw_only=True):
     """The records that differ between two indexes.
 
     `Counts` has their number by kind, of which `Changes` may show only some.
+    `FilteredByACLs` is as in a page of the history.
     """
 
     from_index: int = 0
     to_index: int = 0
     counts: dict[str, int] | None = None
     changes: tuple[RecordChange, ...] = ()
+    filtered_by_acls: bool = msgspec.field(default=False, name="FilteredByACLs")

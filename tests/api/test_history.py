@@ -187,6 +187,32 @@ async def test_entries_are_picked_by_kind_time_and_text(api):
     assert await found("kind=job&id=web&namespace=other") == []
 
 
+@pytest.mark.parametrize("search_s_max", [1.0, -1.0])
+async def test_a_value_is_found_in_the_fields_that_an_entry_changed(
+    api, monkeypatch, search_s_max
+):
+    monkeypatch.setattr(reading, "SEARCH_S_MAX", search_s_max)
+    await run_job(api)
+    racks = [(await api.register(Meta={"rack": one})).index for one in ("R7", "8", "9")]
+    report(api, "failed")
+    failed = api.replica.applied_index()
+
+    async def found(value):
+        seen, token = [], "0"
+        while token:
+            answer = await api.get(f"/v1/history?value={value}&next_token={token}")
+            assert search_s_max > 0 or len(answer.json["Entries"]) <= 1
+            seen += [(one["Index"], one["Counts"]) for one in answer.json["Entries"]]
+            token = answer.headers.get("x-nomad-nexttoken")
+        return seen
+
+    for _ in ("in memory", "in the file"):
+        assert await found("r7") == [(racks[1], {"node": 1}), (racks[0], {"node": 1})]
+        assert len(await found("meta.rack")) == 3
+        assert await found("failed") == [(failed, {"allocation": 1})]
+        await write_down(api)
+
+
 @pytest.mark.parametrize(
     "query",
     [
@@ -355,6 +381,7 @@ async def test_a_search_tells_nothing_of_hidden_records(varied):
         "text=token-4",
         "name=web",
         "text=node.reg",
+        "value=voter",
         "kind=node",
     ):
         assert await told(f"history?{query}") == nothing, query
@@ -363,6 +390,13 @@ async def test_a_search_tells_nothing_of_hidden_records(varied):
     of_hidden = await varied.get(f"/v1/allocation/{hidden}/history", secret)
     of_none = await varied.get(f"/v1/allocation/{uuid(99)}/history", secret)
     assert of_hidden.index == of_none.index
+
+
+@pytest.mark.parametrize("path", ["/v1/history", "/v1/history/diff?from_index=9"])
+async def test_an_answer_says_that_its_token_may_not_see_all(guarded, path):
+    for secret in ("", KINDS["write"], MANAGER):
+        answer = await guarded.get(path, secret)
+        assert answer.json["FilteredByACLs"] == (secret != MANAGER)
 
 
 async def test_a_caller_without_rights_makes_the_server_undo_no_large_table(

@@ -111,6 +111,86 @@ async def test_a_job_and_an_allocation_have_a_history(api, typed):
     assert "created, NodeName = alpha" in ran.out
 
 
+@pytest.mark.parametrize(
+    ("typed_kinds", "sent"),
+    [
+        ("nodes,Jobs,allocs,-evals", "node,job,allocation,-evaluation"),
+        ("tokens,policies,pool,bus", "acl_token,acl_policy,node_pool,bus"),
+    ],
+)
+async def test_kinds_may_be_short_or_plural(scripted, run, typed_kinds, sent):
+    scripted.on("/v1/history", Answer({}))
+    await run(f"history -kind={typed_kinds}")
+    assert scripted.asked[0].query["kind"] == sent
+
+
+def reported(index, *fields):
+    """Return an entry of an agent's report; a field is its name, before and after."""
+    named = [dict(zip(("Name", "Before", "After"), one, strict=True)) for one in fields]
+    change = {"Kind": "allocation", "ID": uuid(1), "Name": "web[0]", "Fields": named}
+    return {
+        "Index": index,
+        "Operation": "allocation.report",
+        "Actor": "anonymous",
+        "Counts": {"allocation": 1},
+        "Changes": [change],
+    }
+
+
+async def test_routine_is_left_out_and_a_failure_is_told_whole(scripted, run):
+    events, message = "TaskStates.app.Events", f"Driver Failure: {'x' * 200}: denied"
+    entries = [
+        reported(9, ("FollowupEvalID", "", uuid(2))),
+        reported(
+            8,
+            ("ClientDescription", "", "No tasks have started"),
+            (events, None, "Received: Task received; Task Setup: Building"),
+            ("NetworkStatus", None, {}),
+        ),
+        reported(
+            7,
+            ("ClientStatus", "pending", "failed"),
+            ("ClientDescription", "No tasks have started", "Failed tasks"),
+            ("TaskStates.app.State", "pending", "dead"),
+            (events, None, f"Received: Task received; {message}"),
+        ),
+    ]
+    scripted.on("/v1/history", Answer({"Entries": entries}))
+    head, *lines = (await run("history -n 1")).out.splitlines()
+    assert head == "#7  allocation.report  by the agent"
+    assert [line.strip() for line in lines[1:]] == [
+        "ClientStatus: pending -> failed",
+        f'{events} = "Received: Task received; {message}"',
+    ]
+    for words in ("-verbose", "-json", "-value e"):
+        assert "FollowupEvalID" in (await run(f"history {words}")).out
+
+
+async def test_a_request_to_change_the_members_is_a_sentence(scripted, run):
+    asked = {"Name": "Asked", "After": "remove"}
+    change = {"Kind": "member", "ID": "server2", "Fields": [asked]}
+    scripted.on("/v1/history", Answer({"Entries": [{"Changes": [change]}]}))
+    assert "member server2  is to be removed" in (await run("history")).out
+
+
+async def test_long_values_are_shown_where_they_differ(api, typed):
+    for end in ("old", "new"):
+        await api.register(Meta={"script": "x" * 500 + end})
+    assert f'{"x" * 30}old" -> "…{"x" * 30}new"' in (await typed("history")).out
+
+
+async def test_an_empty_answer_says_where_else_to_look(scripted, run):
+    scripted.on("/v1/history", Answer({"FilteredByACLs": True}))
+    scripted.on("/v1/history/diff", Answer({"FilteredByACLs": True}))
+    for line, advice in (
+        ("history", "token may read"),
+        ("diff -from 1h", "token may read"),
+        ("history -text nginx:1.5", "-value"),
+        ("history job web", 'namespace "default"'),
+    ):
+        assert advice in (await run(line)).err, line
+
+
 async def test_a_users_text_stays_text_on_its_line(api, typed):
     text = "a\x1b[2J\x9b\u202e\r\n2023-11-14T22:13:20Z  #1"
     await api.register(Meta={"rack": "r1"})
@@ -200,7 +280,8 @@ async def test_a_server_that_ignores_at_is_not_believed(scripted, run):
         ("node status -at 1h -at-index 5", "mutually exclusive"),
         ("job status -at 1h -watch", "does not change"),
         ("history -follow -until 1h", "mutually exclusive"),
-        ("history web", "two arguments"),
+        ("history web", "history job web"),
+        ("history -since 1h -until 2h", "later than -until"),
         ("history -n -1", "negative"),
         ("diff", "-from"),
     ],

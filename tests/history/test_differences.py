@@ -83,3 +83,12 @@ def test_long_values_are_cut_around_their_difference():
     assert (
         len(shown(Node(), meta=dict.fromkeys(map(str, range(99)), "a"))) == FIELDS_MAX
     )
+
+
+def test_the_order_of_an_agents_signals_is_no_change():
+    before, same, fewer = (
+        Node(attributes={"os.signals": one})
+        for one in ("SIGHUP,SIGINT", "SIGINT,SIGHUP", "SIGINT")
+    )
+    assert differences(before, same) == ()
+    assert [one.name for one in differences(before, fewer)] == ["Attributes.os.signals"]
