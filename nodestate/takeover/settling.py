@@ -17,9 +17,12 @@ from nodestate.fsm.state import State
 from nodestate.model.allocation import COMPLETE, FAILED, LOST, PENDING, RUNNING, UNKNOWN
 from nodestate.model.deployment import (
     DEPLOYMENT_CANCELLED,
+    DEPLOYMENT_SUCCESSFUL,
     JOB_STOPPED,
     NEWER_JOB,
     Deployment,
+    DeploymentGroup,
+    update_of,
 )
 from nodestate.model.job import (
     DEFAULT_NAMESPACE,
@@ -108,6 +111,21 @@ def _settle_deployment(
             status_description=JOB_STOPPED if job.stop else NEWER_JOB,
             modify_index=index,
         )
+    if (
+        deployment.version_key == version_key(job)
+        and deployment.status != DEPLOYMENT_SUCCESSFUL
+    ):
+        # Nomad leaves out a group that it had nothing to do for; the scheduler needs each.
+        paced = {
+            group.name: DeploymentGroup(
+                auto_revert=update.auto_revert,
+                auto_promote=update.auto_promote,
+                progress_deadline=update.progress_deadline,
+            )
+            for group in job.task_groups
+            if group.count and (update := update_of(job, group, state.version))
+        }
+        deployment = replace(deployment, task_groups=paced | deployment.task_groups)
     state.put(State.deployments, deployment)
 
 

@@ -180,6 +180,20 @@ def test_deployment_that_nomad_has_yet_to_cancel_is_cancelled(edited):
     assert statuses == {0: "successful", 1: "cancelled", 2: "running"}
 
 
+@pytest.mark.parametrize("status", ["running", "failed"])
+def test_group_that_nomad_left_out_of_a_deployment_is_still_scheduled(edited, status):
+    deployment = edited.first(DEPLOYMENT, JobID="web", JobVersion=2)
+    deployment |= {"Status": status, "TaskGroups": {}}
+
+    imported = edited.imported()
+
+    state = imported.state
+    check(state)
+    plan = finish(dry_run(state, state.jobs[WEB], imported.index, 0))
+    assert (plan.stops, plan.placed) == ((), ())
+    assert state.deployments[deployment["ID"]].task_groups["g"].auto_revert
+
+
 def test_disconnect_that_nomad_has_yet_to_evaluate_is_completed(tmp_path):
     edited = Edited(tmp_path, BUSY)
     edited.first(ALLOCATION, JobID="away")["ClientStatus"] = "running"
