@@ -30,6 +30,7 @@ from nodestate.history.kinds import KINDS, RESTORE
 from nodestate.history.patches import Patch, Undoing, compared
 from nodestate.history.recorder import History
 from nodestate.model.encoding import JSON
+from nodestate.model.settings import FIRST_INDEX
 from nodestate.model.text import NANOSECONDS, Timestamp, format_rfc3339
 from nodestate.ports import StateView
 from nodestate.wire.history import (
@@ -185,6 +186,10 @@ class Timeline:
                 spans.append(batch.span.within(first, index))
                 self._in_memory[spans[-1].first] = batch
         firsts = [*map(_FIRST, spans[1:]), index + 1]
+        if spans and spans[0].last == FIRST_INDEX < firsts[0] - 1:
+            # The formation, then a snapshot: in an imported cluster nothing lies between.
+            del spans[0], firsts[0]
+            self._stored_count = max(self._stored_count - 1, 0)
         after_lasts = [span.last + 1 for span in spans]
         pairs = () if after_lasts == firsts else zip(after_lasts, firsts, strict=False)
         self.gaps = [(start, first - 1) for start, first in pairs if start < first]

@@ -67,6 +67,21 @@ async def test_what_happened_while_the_history_was_off_is_a_gap(start):
     assert await kept.indexes() == [*range(1, 6), *range(10, 15)]
 
 
+async def test_the_entry_that_formed_the_cluster_is_no_beginning(start):
+    """A server that joins an imported cluster has that entry, and then a snapshot."""
+    before = start()
+    await before.history.save(1)
+    await before.stop()
+    before.change(4)
+
+    kept = start(snapshot=before.commands)
+    await kept.write()
+
+    page = await kept.page()
+    assert (page.gaps, page.begins.index) == ((), 4)
+    await kept.check_from(5)
+
+
 async def test_a_restore_is_told_and_ends_time_travel(kept):
     await kept.write()
     kept.apply(*restoring(State()))
