@@ -12,6 +12,7 @@ import msgspec
 
 from nodestate.fsm.snapshot import StateLoader
 from nodestate.fsm.state import State
+from nodestate.model.secrets import REDACTED, SecretBytes, redacted
 from nodestate.model.text import nomad_name
 from nodestate.raft.members import MemberEntry, decode_image
 from nodestate.storage.snapshots import (
@@ -55,11 +56,13 @@ class SnapshotFile(msgspec.Struct, frozen=True, kw_only=True):
         return decode_image(self.meta.configuration).configuration.members
 
     def records(self) -> Iterator[tuple[str, Any, Any]]:
-        """Yield table, key and record of everything in it, in order."""
+        """Yield table, key and record of everything in it, in order, without secrets."""
         for table in State.tables:
+            is_secret = table.types[1] == SecretBytes
             for item in table.items(self.state):
                 if item is not None:
-                    yield table.name, *item
+                    key, record = item
+                    yield table.name, key, REDACTED if is_secret else redacted(record)
 
 
 def read_snapshot_file(path: Path) -> SnapshotFile:

@@ -344,6 +344,20 @@ def test_the_records_are_lines_of_json(backup):
     assert {line["Table"] for line in lines} > {"nodes", "jobs", "evaluations"}
 
 
+def test_the_records_show_no_digest_of_a_secret(backup):
+    """A node's digest is the key with which its tasks' tokens are signed."""
+    state = full_state()
+
+    ran = run_command(["operator", "snapshot", "state", str(backup)])
+
+    hidden = [
+        *state.node_secrets.values(),
+        *(one.ciphertext for one in state.variables.values()),
+    ]
+    assert len(hidden) > len(state.node_secrets) > 0
+    assert not [one for one in hidden if base64.b64encode(one).decode() in ran.out]
+
+
 @pytest.mark.parametrize("command", ["inspect", "state"])
 def test_a_file_that_cannot_be_used_is_named(tmp_path, command):
     path = tmp_path / "backup.snap"
