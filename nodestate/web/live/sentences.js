@@ -180,6 +180,7 @@ export function toLines(changes) {
   const lineOfRecord = new Map();
   for (const change of changes) {
     const { kind, id, namespace, reason, index } = change;
+    if (kind === "restore") lineOfKey.clear();
     // Only nodes, a group's allocations and a job's children belong together by themselves.
     const bond = reason || kind === "node" || change.group || index;
     const key = JSON.stringify([
