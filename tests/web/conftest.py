@@ -6,6 +6,7 @@ from playwright.sync_api import expect
 from cluster.browser import CHROMIUM, NO_CHROMIUM, running_browser
 
 WAIT_MS_MAX = 30_000
+DESKTOP = {"width": 1280, "height": 720}
 
 
 # Not for the session: asynchronous tests cannot run on this thread while it is open.
@@ -18,13 +19,45 @@ def browser():
         yield browser
 
 
+def _open_tab(browser):
+    """Return a page in a context of its own, and the list of its faults."""
+    faults = []
+
+    def note(message):
+        if "Content Security Policy" in message.text:
+            faults.append(message.text)
+
+    page = browser.new_page(reduced_motion="reduce", viewport=DESKTOP)
+    page.on("pageerror", lambda error: faults.append(error.stack))
+    page.on("console", note)
+    return page, faults
+
+
+# A new tab costs as much as the rest of a short test.
+@pytest.fixture(scope="module")
+def shared_tab(browser):
+    return _open_tab(browser)
+
+
 @pytest.fixture
-def page(browser):
-    errors, messages = [], []
-    with browser.new_context(reduced_motion="reduce") as context:
-        page = context.new_page()
-        page.on("pageerror", lambda error: errors.append(error.stack))
-        page.on("console", lambda message: messages.append(message.text))
-        yield page
-    assert errors == []
-    assert [text for text in messages if "Content Security Policy" in text] == []
+def page(shared_tab):
+    page, faults = shared_tab
+    faults.clear()
+    page.set_viewport_size(DESKTOP)
+    page.mouse.move(0, 0)
+    page.emulate_media(color_scheme="light")
+    yield page
+    page.unroute_all(behavior="ignoreErrors")
+    if page.url.startswith("http"):
+        page.evaluate("sessionStorage.clear(), localStorage.clear()")
+    page.goto("about:blank")
+    assert faults == []
+
+
+@pytest.fixture
+def own_page(browser):
+    """For a test that does to the page what cannot be undone."""
+    page, faults = _open_tab(browser)
+    yield page
+    page.close()
+    assert faults == []

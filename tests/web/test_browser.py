@@ -23,6 +23,7 @@ from nodestate.testing.processes import take_free_ports
 from tests.build import instance_body
 from tests.rpc.box import until
 from tests.rpc.scripted import scripted_agent
+from tests.web.conftest import DESKTOP
 
 pytestmark = [
     pytest.mark.slow,
@@ -31,7 +32,6 @@ pytestmark = [
 ]
 
 PHONE = {"width": 375, "height": 740}
-DESKTOP = {"width": 1280, "height": 720}
 EMPTY_PAGE = "/ui/assets/icon.svg"  # for a test of one module
 MARKUP = "<img/src=x/onerror=alert(1)>\"'</script>&amp;%2F?#"
 NOTHING_IS_CUT_OFF = """[...document.querySelectorAll(".stage, .table, .choices, nav")]
@@ -118,6 +118,11 @@ def click(page, role, name):
     page.get_by_role(role, name=name).first.click()
 
 
+def visit(page, address):
+    """Go to an address as a link does, without loading the page again."""
+    page.evaluate("async (to) => (await import('/ui/assets/route.js')).go(to)", address)
+
+
 def enter(page, text):
     page.keyboard.insert_text(text)
     page.keyboard.press("Enter")
@@ -155,7 +160,7 @@ def test_a_node_is_seen_from_joining_to_being_purged(server, page):
     enter(page, "scrapped")
 
     expect(command).to_be_visible()
-    page.goto(f"{server.url}/ui/clients/{node.id}?at={before_purge}")
+    visit(page, f"/ui/clients/{node.id}?at={before_purge}")
     expect(headline(page)).to_have_text(re.compile(r"At .*: 1 down"))
     expect(details(page).get_by_role("heading", name="web1")).to_be_visible()
     expect(condition(page)).to_contain_text("Down since")
@@ -288,7 +293,7 @@ def test_history_is_searched_paged_and_followed(server, page):
     # The server does not know this word.
     page.get_by_role("searchbox").fill("joined")
     expect(lines(page)).to_have_text([re.compile("29 more joined")])
-    page.goto(f"{server.url}/ui/history?since={since}&until={between}")
+    visit(page, f"/ui/history?since={since}&until={between}")
     expect(lines(page)).to_have_count(2)
     page.get_by_label("Kind").select_option("jobs")
     expect(main(page)).to_contain_text("Nothing matches.")
@@ -401,7 +406,8 @@ def test_one_can_look_back_to_before_the_page_was_opened(server, page):
     page.mouse.up()
     expect(page).to_have_url(re.compile(r"at=\d+"))
 
-    page.goto(f"{server.url}/ui/clients?at=1000")
+    headline(page).hover()
+    visit(page, "/ui/clients?at=1000")
     expect(main(page).get_by_role("alert")).to_contain_text(
         "this server can go back to"
     )
@@ -635,7 +641,7 @@ def test_a_bad_version_is_read_failed_reverted_and_scaled(server, page):
         "Failed to deploy"
     )
 
-    page.goto(f"{server.url}/ui/jobs/a/web@default/versions")
+    visit(page, "/ui/jobs/a/web@default/versions")
     expect(page.locator("del, ins")).to_have_text(["serve", "broken"])
     click(page, "button", "Revert…")
     click(page, "button", "Revert to version 0")
@@ -720,7 +726,7 @@ def test_a_failed_allocation_needs_care_until_it_is_replaced(server, page):
 
     server.client.jobs.evaluate("web", force_reschedule=True)
     expect(page.get_by_text("Nothing needs care")).to_be_visible()
-    click(page, "link", "web.main[0] failed")
+    page.locator(f".news[href$='{allocation.id}']", has_text="[0] failed").click()
     expect(details(page).get_by_role("listitem")).to_contain_text(["Failed", "Placed"])
 
 
@@ -1018,7 +1024,8 @@ def test_the_labs_report_is_accessible_on_a_phone(page):
     assert_accessible(page)
 
 
-def test_the_page_works_without_the_browsers_storage_and_without_history(page):
+def test_the_page_works_without_the_browsers_storage_and_without_history(own_page):
+    page = own_page
     page.add_init_script("""
         for (const name of ["localStorage", "sessionStorage"]) {
           Object.defineProperty(window, name, { get() { throw new Error("blocked"); } });
