@@ -47,6 +47,15 @@ def _row(hold: Hold) -> list[str]:
     ]
 
 
+def drain_of(hold: Hold) -> DrainSpec | None:
+    """Return what a hold has to ask for again, for its drain to go on."""
+    if hold.drain is None:
+        return None
+    return DrainSpec(
+        deadline=hold.drain.deadline, ignore_system_jobs=hold.drain.ignore_system_jobs
+    )
+
+
 def duration_ns(session: Session, flag: str) -> int:
     """Return the value of a flag that takes a positive duration, 0 if it is not given."""
     text = getattr(session.args, flag.replace("-", "_"))
@@ -109,12 +118,15 @@ async def _add(session: Session) -> int:
                 return code
 
         def hold(node: Node, drain: DrainSpec | None) -> Awaitable[NodeWritten]:
+            # The request replaces the hold: one that is prolonged must not lose its drain.
+            known = hold_of(node, owner) or Hold()
             return client.nodes.hold(
                 node.id,
                 owner,
-                reason=args.m or "",
+                reason=args.m or known.reason,
                 until=until,
-                drain=drain,
+                drain=drain or drain_of(known),
+                meta=known.meta,
                 cas=args.cas,
             )
 

@@ -24,6 +24,7 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from nodestate.cli import drains
+from nodestate.cli.holds import drain_of
 from nodestate.cli.previews import lacks
 from nodestate.cli.roll_program import PLAIN, living_pid, process_mark, running
 from nodestate.cli.session import Session
@@ -543,11 +544,8 @@ class Roll:
             noted = replace(
                 noted, drivers=" ".join(_healthy_drivers(node)[:DRIVERS_MAX])
             )
-        elif hold is not None and hold.drain is not None:
-            asked = hold.drain
-            drain = DrainSpec(
-                deadline=asked.deadline, ignore_system_jobs=asked.ignore_system_jobs
-            )
+        elif hold is not None:
+            drain = drain_of(hold)
         if step is Step.COMMAND and hold is not None:
             if node.status is not NodeStatus.READY:
                 raise StopError(f"it is {node.status}")

@@ -52,6 +52,18 @@ async def test_a_hold_without_an_end_says_so_and_its_reason_stays_on_its_line(ru
     assert "|no end|" in cells((await run("node hold list")).out)[1]
 
 
+async def test_a_hold_that_is_prolonged_keeps_its_reason_drain_and_meta(api, run):
+    sent = {"Reason": "disks", "Drain": {"Deadline": 10**12}, "Meta": {"ticket": "7"}}
+    await api.put(f"/v1/node/{NODE_ID}/hold/ann", sent)
+    (before,) = (await api.read(NODE_ID))["Holds"]
+
+    await run("node hold add -for 2h web1")
+
+    assert before["Drain"]
+    until = {"Until": "2023-11-15T00:13:20Z"}
+    assert (await api.read(NODE_ID))["Holds"] == [before | until]
+
+
 async def test_a_release_keeps_its_reason_and_says_what_is_left(api, run):
     await run("node eligibility -disable web1")
     await run("node hold add web1 web2")
