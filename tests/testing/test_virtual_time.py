@@ -135,3 +135,13 @@ def test_what_cannot_go_on_fails_and_real_time_is_back(tool, text):
 
 def test_loading_the_servers_code_leaves_the_socket_module_working():
     assert socket.inet_ntop(socket.AF_INET, bytes([127, 0, 0, 1])) == "127.0.0.1"
+
+
+def test_the_history_is_kept():
+    with simulated_cluster(1) as cluster:
+        cluster.add_node()
+        time.sleep(1)
+
+        page = cluster.client.history.list("node")
+
+    assert (page.problem, len(page.entries)) == ("", 1)

@@ -16,6 +16,7 @@ from typing_extensions import override
 
 from nodestate import server
 from nodestate.config.sources import load_config
+from nodestate.history.file import HistoryFile
 from nodestate.logs import LogFeed
 from nodestate.testing.cluster import Cluster
 from nodestate.testing.faults import check_count, check_seconds
@@ -143,6 +144,7 @@ class SimulatedProcess(SwitchedProcess):
             SystemClock=lambda: SwitchedClock(SimulatedClock(), self.switches),
             SystemIdSource=lambda: SeededIds(self._rng),
             SystemDisk=lambda _: self._disk,
+            HistoryFile=lambda _: HistoryFile(None),
             SystemNetwork=lambda *_, **__: network,
         ):
             built = _GuestServer(self._config, spawner, LogFeed())
