@@ -22,10 +22,19 @@ from tests.replication import test_schedules_log as by_hand
 SHOWN = {piece.exhibit.flaw for piece in read_pieces()}
 DIRECTED = read_directed()
 FIRST_SEEDS = {
-    "answers_a_consistent_read_late": 48,
+    "answers_a_consistent_read_late": 21,
     "believes_a_restored_snapshot": 13,
+    "drains_without_pacing": 4,
+    "ends_drains_before_agents_report": 4,
+    "forgets_drains_of_earlier_leaders": 4,
+    "ignores_health_reports": 3,
+    "never_looks_for_room_again": 3,
+    "never_misses_a_heartbeat": 3,
     "places_on_any_node": 3,
+    "refuses_long_reports": 3,
     "updates_services_without_a_block_at_once": 9,
+    "updates_without_counting_what_is_down": 9,
+    "votes_for_shorter_logs": 55,
 }
 """Where `scripts/lab mutants` found them. It only saves time: the search goes on from there."""
 BY_CHANCE = {name for name, flaw in FLAWS.items() if flaw.seeds} - SHOWN
