@@ -63,7 +63,7 @@ class Kind:
 
 
 _OF_TABLES: Final = (
-    Kind("node", State.nodes, _NAME, id_of=_ID, is_patched=True),
+    Kind("node", State.nodes, _NAME, id_of=_ID, frame_records=128, is_patched=True),
     Kind(
         "job", State.jobs, _NAME, _NAMESPACE, id_of_key=itemgetter(1), frame_records=2
     ),

@@ -105,7 +105,7 @@ def make_patches(
     afters: Sequence[Node | None],
     counts: dict[str, int],
 ) -> Iterator[tuple[Any, ...] | None]:
-    """Yield what encodes as a `Patch` for each change; `counts` has each node's changes so far."""
+    """Yield what encodes as a `Patch` for each change; `counts` says when a node is whole."""
     for key, before, after in zip(keys, befores, afters, strict=True):
         if before is None:
             yield None
@@ -122,7 +122,8 @@ def make_patches(
             cut = _dropped_count(was, now)
         added = now[len(was) - cut :]
         patch = before.modify_index, moving, new[_START:_END], was[:cut], added
-        count = counts[key] = counts.get(key, 0) + 1
+        # Counts begin apart, or nodes that change in step would all be whole at once.
+        count = counts[key] = counts.get(key, len(counts)) + 1
         if (
             old[:_START] != new[:_START]
             or old[_REST:] != new[_REST:]

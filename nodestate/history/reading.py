@@ -204,9 +204,11 @@ class Timeline:
 
     # Chunks
 
-    async def _walk(self, spans: Iterable[Span]) -> AsyncIterator[tuple[Span, Chunk]]:
-        """Yield the chunks of spans, reading ever more of them at a time."""
-        rest, count = iter(spans), 4
+    async def _walk(
+        self, spans: Iterable[Span], count: int = 4
+    ) -> AsyncIterator[tuple[Span, Chunk]]:
+        """Yield the chunks of spans, reading `count` of them first, and then ever more."""
+        rest, count = iter(spans), min(count, FETCHED_CHUNKS_MAX)
         while some := [*islice(rest, count)]:
             known = {
                 one.first: self._in_memory.get(one.first) or self._cached.get(one.first)
@@ -234,6 +236,11 @@ class Timeline:
         hashes = [*{*key_hashes(keys)}.difference(self._postings)]
         if hashes and self._stored_count:
             self._postings |= await self._history.file.find(hashes)
+
+    async def _look_up_next(self, found: Iterable[_Found]) -> None:
+        """Look up at once the records whose next change is needed to show this one."""
+        subjects = (one.subject for one in found)
+        await self._look_up([s.key for s in subjects if not KINDS[s.table].is_patched])
 
     async def _spans_with(
         self, table: str, keys: Collection[Any] | None = None
@@ -466,7 +473,7 @@ class Timeline:
     async def page(self, wanted: Wanted) -> tuple[HistoryPage, int]:
         """Return a page, and the index at which the next one begins; 0 after the last."""
         matches, next_index = await self._search(wanted)
-        await self._look_up([one.subject.key for each in matches for one in each.shown])
+        await self._look_up_next(one for each in matches for one in each.shown)
         entries = [
             HistoryEntry(
                 index=entry.index,
@@ -505,7 +512,9 @@ class Timeline:
         )
         matches: list[_Match] = []
         has_searched = False
-        async for span, chunk in self._walk(candidates):
+        # One record mostly has a single change in a chunk.
+        chunk_count = 1 if wanted.key is None else wanted.count + 1
+        async for span, chunk in self._walk(candidates, chunk_count):
             if has_searched and self._age_s() > SEARCH_S_MAX:
                 return matches, span.last
             has_searched = True
@@ -533,7 +542,7 @@ class Timeline:
                 await self._pace.pause_if_due()
         await self._pace.pause_if_due()
         if wanted.value:
-            await self._look_up([key for _, key in found])
+            await self._look_up_next(found.values())
             for record, one in [*found.items()]:
                 if not _has_value(await self._shown(entry, one), wanted.value):
                     del found[record]

@@ -33,7 +33,7 @@ BYTES_PER_CHANGE: Final = 1024
 """In the limits below, so many bytes of entries weigh as much as one more change."""
 CHUNK_CHANGES: Final = 256
 """A chunk is closed by the entry that brings it to this many changes."""
-WRITTEN_CHANGES_MIN: Final = 2048
+WRITTEN_CHANGES_MIN: Final = 8192
 """What waits before a transaction is worth its cost."""
 QUEUED_CHANGES_MAX: Final = 1 << 16
 """What may wait behind the oldest chunk; beyond that the oldest becomes a gap."""

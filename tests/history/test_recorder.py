@@ -129,7 +129,7 @@ async def test_one_entry_may_outweigh_the_queue(kept, monkeypatch):
 async def test_few_large_entries_do_not_wait_in_memory(kept):
     await kept.rest()
 
-    kept.history.record(1, register(), Attribution(1, "", "", ""), byte_count=4 * MIB)
+    kept.history.record(1, register(), Attribution(1, "", "", ""), byte_count=8 * MIB)
     await kept.rest()
 
     assert kept.history.unwritten(1) == []
