@@ -87,7 +87,7 @@ def test_a_sync_goes_through_the_cache_of_the_disk(monkeypatch, sync, reason):
 
 
 def test_a_key_is_readable_by_us_alone_and_soon_gone(monkeypatch):
-    monkeypatch.delattr(os, "memfd_create")
+    monkeypatch.delattr(os, "memfd_create", raising=False)
 
     with portable.readable_file(b"key") as name:
         path = Path(name)

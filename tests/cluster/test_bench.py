@@ -253,6 +253,7 @@ def test_work_is_measured(measure):
 
 
 @pytest.mark.slow
+@pytest.mark.story
 def test_every_step_of_scheduling_is_measured(measure):
     flags = ("--scale=0.01", "--limit=60")
 

@@ -133,6 +133,7 @@ def certify(files, by, *trusted):
     )
 
 
+@pytest.mark.story
 async def test_certificates_are_exchanged_while_writes_go_on(make_cluster):
     old, new = make_authority(), make_authority()
     cluster = make_cluster()

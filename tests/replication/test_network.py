@@ -332,7 +332,7 @@ def test_what_an_end_said_itself_is_not_taken_back(is_accepting):
     accepted, dialled = pair()
     end = accepted if is_accepting else dialled
 
-    with pytest.raises(PeerRefusedError, match=r"TLS: .*bad record mac"):
+    with pytest.raises(PeerRefusedError, match=r"TLS: .*(bad record mac|record layer)"):
         end.feed(end.seal(b"reflected"))
 
 

@@ -26,7 +26,7 @@ from cluster.operations import (
 from cluster.run import play_one, play_seeds
 from cluster.scenario import Scenario
 
-GROUPS = [(1, 3, 8), (105, 5, 4), (201, 1, 6)]
+GROUPS = [(1, 3, 8), pytest.param(105, 5, 4, marks=pytest.mark.story), (201, 1, 6)]
 
 
 @pytest.mark.slow

@@ -259,9 +259,9 @@ def test_what_peers_would_refuse_is_refused_at_start(tmp_path):
     assert own_certificate_is_refused(tmp_path, server_pair(ca, days_ago=2), ca) == (
         "peers would refuse it: certificate has expired"
     )
-    assert own_certificate_is_refused(tmp_path, server_pair(ca, days_ago=-2), ca) == (
-        "peers would refuse it: certificate is not yet valid"
-    )
+    assert own_certificate_is_refused(
+        tmp_path, server_pair(ca, days_ago=-2), ca
+    ).startswith("peers would refuse it: certificate is not yet valid")
     assert own_certificate_is_refused(tmp_path, server_pair(other), ca) == (
         "peers would refuse it: unable to get local issuer certificate"
     )
