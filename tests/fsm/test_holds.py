@@ -170,6 +170,15 @@ def test_the_earliest_deadline_counts_for_as_long_as_its_hold_is_there():
     assert is_open(log)
 
 
+def test_a_hold_without_an_end_stays_when_another_ends():
+    log = log_of(hold("oncall"), hold("disks", until_ns=START_NS + 10))
+
+    log.accept(end(START_NS + 10))
+
+    assert owners(log) == ["oncall"]
+    assert not is_open(log)
+
+
 def test_renewing_a_hold_moves_its_end_but_not_its_start_or_deadline():
     log = log_of(hold(deadline=HOUR_NS, until_ns=START_NS + 10))
     (before,) = log.node().holds
