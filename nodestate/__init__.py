@@ -1,3 +1,3 @@
 """nodestate: Nomad's Nodes API as a service of its own, on a replicated log."""
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"

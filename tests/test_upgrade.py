@@ -15,7 +15,7 @@ from nodestate import __version__
 from nodestate.client import SyncClient
 from nodestate.errors import NodestateError, NoLeaderError, OutcomeUnknownError
 from nodestate.model.outcome import NOT_YET
-from nodestate.model.versions import LATEST_VERSION
+from nodestate.model.versions import HISTORY_VERSION, LATEST_VERSION, NAMESPACES_VERSION
 from nodestate.testing import QUICK
 from nodestate.testing.cluster import Cluster
 from nodestate.testing.processes import ServerProcess, lay_out, take_free_ports
@@ -37,6 +37,7 @@ RELEASES = (
     # Its records have fewer fields, so its digests are compared only among its own servers.
     Release("ed888dc", "0.1.0", 3, has_same_digests=False),
     Release("1855ed5", "0.1.0", 4),
+    Release("e2988a8", "0.2.0", 5),
 )
 SETTINGS = {
     **QUICK,
@@ -205,8 +206,9 @@ def check_while_mixed(upgrade, new_server):
         for one in upgrade.cluster.processes
     ]
     with SyncClient(new_server.files.url, reason="dropped") as new:
-        with pytest.raises(NodestateError, match=NOT_YET):
-            new.namespaces.put("ops")
+        if upgrade.release.state_version < NAMESPACES_VERSION:
+            with pytest.raises(NodestateError, match=NOT_YET):
+                new.namespaces.put("ops")
         new.jobs.register(job_body("guest", Namespace="team"))
     for process in upgrade.cluster.processes:
         listed = get(process, "/v1/namespaces?consistent")
@@ -214,10 +216,11 @@ def check_while_mixed(upgrade, new_server):
 
 
 def check_history(upgrade):
-    """Check that all servers have a history since the upgrade, and none has complained."""
+    """Check that all servers have all the history that was kept, and none has complained."""
     for process in upgrade.cluster.processes:
         page = get(process, "/v1/history?kind=member,leader&per_page=200&consistent")
-        assert page["Begins"]["Index"] > 0
+        had_history = upgrade.release.state_version >= HISTORY_VERSION
+        assert (page["Begins"]["Index"] == 0) == had_history
         assert all(entry["Time"] for entry in page["Entries"][:1])
         lines = map(json.loads, process.log_text().splitlines())
         told = {line["event"] for line in lines if "history" in line["event"]}

@@ -58,7 +58,7 @@ HOLDS_VERSION: Final = 5
 """Adds holds on nodes, and `cas` to the writes of a node."""
 HISTORY_VERSION: Final = 5
 """Adds the reason of any write, and who asks for a change of the members."""
-LATEST_VERSION: Final = 5
+LATEST_VERSION: Final = 6
 """The newest version of the state that this code knows."""
 
 LAYOUT_VERSION_MIN: Final = DEPLOYMENTS_VERSION

@@ -3,7 +3,7 @@
 To pin a release, run this once in its checkout, and add the file to `PINNED` in
 `test_recordings.py`:
 
-    .venv/bin/python -m tests.fsm.recordings 0.2.0
+    .venv/bin/python -m tests.fsm.recordings COMMIT
 
 It runs the tests in `SOURCES`, notes the commands that they apply, and keeps few logs
 that together take every branch and set every field that any of them does.

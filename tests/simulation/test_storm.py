@@ -177,10 +177,8 @@ def test_a_fault_that_the_lab_fails_to_do_fails_the_scenario(monkeypatch):
     assert broken_promises() == {LAB_WORKS}
 
 
-@pytest.mark.parametrize(
-    ("seed", "version"), [(4, LATEST_VERSION), (5, LATEST_VERSION - 1)]
-)
-def test_each_fifth_seed_stays_at_the_state_version_before(seed, version):
+@pytest.mark.parametrize(("seed", "version"), [(4, LATEST_VERSION), (5, 4), (10, 5)])
+def test_each_fifth_seed_stays_at_the_state_version_of_a_release(seed, version):
     played = play(draw_scenario(seed, 3, "crashes"))
 
     assert played.violations == ()
