@@ -13,8 +13,10 @@ from nodestate.fsm.evaluations import (
 from nodestate.fsm.state import State
 from nodestate.model.allocation import Allocation, AllocMetric
 from nodestate.model.command import (
+    DeleteEvaluations,
     EvaluationChange,
     UpdateEvaluations,
+    UpdateSetting,
 )
 from nodestate.model.evaluation import (
     Evaluation,
@@ -25,6 +27,7 @@ from nodestate.model.outcome import (
     EVALUATION_IS_OLD,
     RefusalCode,
 )
+from nodestate.model.settings import SchedulerSettings
 from tests.build import allocation, id_of, job, node
 from tests.fsm.entries import (
     N1,
@@ -37,6 +40,7 @@ from tests.fsm.entries import (
     register,
     registration,
 )
+from tests.fsm.pooling import raise_version
 from tests.fsm.work import (
     WorkLog,
     evaluate_job,
@@ -370,3 +374,17 @@ def test_success_ends_what_the_same_entry_has_made():
 
     statuses = {id_: log.state.evaluations[id_].status for id_ in ("b1", "b2")}
     assert statuses == {"b1": "canceled", "b2": "blocked"}
+
+
+def test_evaluations_are_deleted_all_or_none_while_the_broker_is_paused():
+    log = WorkLog(raise_version(), register_job())
+    id_ = log.evaluation().id
+    delete = DeleteEvaluations(at_ns=START_NS, ids=(id_,))
+    pause = SchedulerSettings(pause_eval_broker=True)
+
+    assert log.refuse(delete).code is RefusalCode.CONFLICT
+    log.accept(UpdateSetting(at_ns=START_NS, setting=pause))
+    assert log.refuse(replace(delete, ids=(id_, "none"))).code is RefusalCode.NOT_FOUND
+    log.accept(delete)
+
+    assert id_ not in log.state.evaluations

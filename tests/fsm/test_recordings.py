@@ -12,7 +12,7 @@ import pytest
 
 from nodestate.fsm.digests import table_digests
 from nodestate.fsm.state import State
-from nodestate.model.command import Command, RaiseVersion
+from nodestate.model.command import AskOfMember, Command, RaiseVersion
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
 from nodestate.model.outcome import Accepted, Outcome
 from nodestate.raft.entries import decode_body
@@ -25,6 +25,7 @@ PINNED = {
     "ed888dc-v3": (3, 33),
     "1855ed5-v3": (3, 33),  # the same entries, applied during a rolling upgrade
     "1855ed5-v4": (4, 41),
+    "e2988a8-v5": (5, 55),
 }
 # The records of ed888dc have fewer fields than any later release writes, so its states
 # are compared after loading.
@@ -55,7 +56,8 @@ def test_every_command_has_an_effect_at_the_version_of_the_file(name):
             if is_at_version and isinstance(outcome, Accepted) and outcome.index:
                 with_effect.add(type(command))
 
-    assert with_effect == {kind for kind in get_args(Command) if kind.since <= version}
+    known = {kind for kind in get_args(Command) if kind.since <= version}
+    assert with_effect == known - {AskOfMember}  # which only the history reads
     assert len(with_effect) == command_count
 
 

@@ -1,0 +1,52 @@
+"""Variables as the state machine keeps them: bytes under an index."""
+
+import pytest
+from msgspec.structs import replace
+
+from nodestate.model.command import DeleteVariable
+from nodestate.model.outcome import CAS_CONFLICT, RefusalCode
+from tests.fsm.entries import START_NS, Log
+from tests.fsm.pooling import put_variable, raise_version
+
+KEY = ("default", "db")
+
+
+@pytest.fixture
+def log():
+    return Log(raise_version(), put_variable("db"))
+
+
+def test_an_update_keeps_when_the_variable_was_created(log):
+    created = log.state.variables[KEY]
+
+    log.accept(replace(put_variable("db"), at_ns=START_NS + 1))
+
+    assert log.state.variables[KEY] == replace(
+        created, modify_index=log.index, modify_time=START_NS + 1
+    )
+    assert log.state.root_keys["k"].create_index == created.create_index
+
+
+def test_a_write_under_another_index_is_refused(log):
+    index = log.state.variables[KEY].modify_index
+
+    for command in (
+        put_variable("db", cas_index=0),
+        put_variable("new", cas_index=index),
+        DeleteVariable(at_ns=START_NS, key=KEY, cas_index=index - 1),
+    ):
+        assert log.refuse(command).reason == CAS_CONFLICT
+    log.accept(put_variable("db", cas_index=index))
+
+
+def test_a_variable_needs_its_namespace(log):
+    assert log.refuse(put_variable("db", "nowhere")).code is RefusalCode.NOT_FOUND
+
+
+def test_a_deleted_variable_leaves_the_record_of_its_key(log):
+    delete = DeleteVariable(at_ns=START_NS, key=KEY)
+
+    log.accept(delete)
+
+    assert (log.state.variables, list(log.state.root_keys)) == ({}, ["k"])
+    assert log.apply(delete).events == ()
