@@ -1,8 +1,9 @@
 """`job`: dispatch, periodic force, allocs and inspect; what others show of a parent."""
 
+from functools import partial
 from pathlib import Path
 
-from nodestate.cli.lookup import find_job_id, status_text
+from nodestate.cli.lookup import act_on_job, find_job_id, status_text
 from nodestate.cli.session import (
     EXIT_OK,
     STANDARD_INPUT,
@@ -54,18 +55,18 @@ async def _dispatch(session: Session) -> int:
         raise session.refuse(
             "This command takes one or two arguments: <job> [<file>|-]"
         )
-    job_id, *paths = args.arguments
+    named, *paths = args.arguments
     payload = _read_payload(session, paths[0]) if paths else b""
-    # The job is not looked up by prefix: a token for dispatching may not list jobs.
     async with session.client() as client:
-        with failing("Failed to dispatch job"):
-            child = await client.jobs.dispatch(
-                job_id,
-                payload=payload,
-                meta=dict(args.meta),
-                id_prefix=args.id_prefix_template,
-                idempotency_token=args.idempotency_token,
-            )
+        dispatch = partial(
+            client.jobs.dispatch,
+            payload=payload,
+            meta=dict(args.meta),
+            id_prefix=args.id_prefix_template,
+            idempotency_token=args.idempotency_token,
+        )
+        doing, kind = "Failed to dispatch job", "parameterized job"
+        child = await act_on_job(client, named, dispatch, doing=doing, kind=kind)
         if session.wrote_json(child):
             return EXIT_OK
         rows = [("Dispatched Job ID", child.dispatched_job_id)]
@@ -103,10 +104,11 @@ def _read_payload(session: Session, path: str) -> bytes:
     flags=declare_monitor,
 )
 async def _force(session: Session) -> int:
-    job_id = session.one_argument("job")
+    named, doing = session.one_argument("job"), "Error forcing periodic job"
     async with session.client() as client:
-        with failing("Error forcing periodic job"):
-            launched = await client.jobs.force_launch(job_id)
+        launched = await act_on_job(
+            client, named, client.jobs.force_launch, doing=doing, kind="periodic job"
+        )
         if session.wrote_json(launched):
             return EXIT_OK
         if session.args.detach:

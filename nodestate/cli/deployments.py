@@ -5,7 +5,7 @@ from http import HTTPStatus
 from typing import Final
 
 from nodestate.cli.failures import TaskFailures
-from nodestate.cli.lookup import find_by_id
+from nodestate.cli.lookup import find_by_id, with_namespaces
 from nodestate.cli.session import (
     EXIT_FAILED,
     EXIT_OK,
@@ -42,6 +42,7 @@ _READING: Final = "Error retrieving deployment"
 
 
 def _table(session: Session, deployments: Sequence[Deployment]) -> str:
+    ordered = sorted(deployments, key=lambda each: -each.create_index)
     rows = [["ID", "Job ID", "Job Version", "Status", "Description"]]
     rows += [
         [
@@ -51,9 +52,9 @@ def _table(session: Session, deployments: Sequence[Deployment]) -> str:
             each.status,
             each.status_description,
         ]
-        for each in sorted(deployments, key=lambda each: -each.create_index)
+        for each in ordered
     ]
-    return columns(rows)
+    return columns(with_namespaces(session, rows, ordered))
 
 
 def _id(session: Session, deployment: Deployment) -> str:
@@ -253,6 +254,7 @@ async def _list(session: Session) -> None:
 
 async def _find(session: Session, client: Client) -> Deployment:
     return await find_by_id(
+        client,
         session.one_argument("deployment"),
         lambda prefix: client.deployments.list(prefix=prefix),
         lambda found: _table(session, found),

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from nodestate.cli.lookup import searchable
+from nodestate.cli.lookup import enter_variable_namespace, find_job_id, searchable
 from nodestate.cli.session import (
     MORE_OF_ID,
     CommandError,
@@ -231,7 +231,7 @@ async def _show_record(session: Session, kind: str, named: str) -> None:
             id_ = await _find_id(client, kind, named)
         is_found = await _show(session, partial(client.history.of, kind, id_))
     if not is_found and kind in {"job", "variable"}:
-        namespace = session.setting("namespace", "NAMESPACE", DEFAULT_NAMESPACE)
+        namespace = client.namespace or DEFAULT_NAMESPACE
         session.console.error(
             f'Only the namespace "{namespace}" was searched: -namespace names another'
         )
@@ -239,6 +239,10 @@ async def _show_record(session: Session, kind: str, named: str) -> None:
 
 async def _find_id(client: Client, kind: str, named: str) -> str:
     """Resolve an id's prefix or a name: among today's nodes, or else in the history."""
+    if kind == "job" and client.namespace == "*":
+        return await find_job_id(client, named, doing=_READING)
+    if kind == "variable":
+        await enter_variable_namespace(client, named)
     if kind not in _KINDS_WITH_UUID or _UUID.fullmatch(named):
         return named
     is_prefix = len(named) > 1 and typed_digits(named) is not None

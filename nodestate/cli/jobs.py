@@ -27,6 +27,7 @@ from nodestate.cli.deployments import (
     show_deployment,
 )
 from nodestate.cli.lookup import (
+    act_on_job,
     agrees,
     find_job_id,
     job_table,
@@ -368,8 +369,8 @@ async def _list_jobs(session: Session, client: Client) -> None:
     with failing(_JOBS):
         listed = await client.jobs.list().answer()
     if not session.wrote_json(listed):
-        stubs = listed.value
-        session.console.output(job_table(stubs) if stubs else "No running jobs")
+        table = job_table(listed.value, with_namespace=session.is_in_all_namespaces)
+        session.console.output(table if listed.value else "No running jobs")
 
 
 async def _show_job(session: Session, client: Client, named: str) -> None:
@@ -877,19 +878,21 @@ async def _scale(session: Session) -> int:
         raise session.refuse(
             "This command takes two or three arguments: <job> [<group>] <count>"
         )
-    job_id, *groups, number = session.args.arguments
+    named, *named_groups, number = session.args.arguments
     count = _whole_number(session, "count", number)
-    # The job is not looked up by prefix: a token for scaling may not list jobs.
     async with session.client() as client:
-        with failing("Error scaling job"):
-            groups = groups or sorted(
+
+        async def scale(job_id: str) -> JobWritten:
+            groups = named_groups or sorted(
                 (await client.jobs.scale_status(job_id)).task_groups
             )
             if len(groups) != 1:
                 raise session.refuse(f"Name one of the groups: {', '.join(groups)}")
-            written = await client.jobs.scale(
+            return await client.jobs.scale(
                 job_id, groups[0], count, message=session.args.message
             )
+
+        written = await act_on_job(client, named, scale, doing="Error scaling job")
         return await _follow_unless_detached(session, client, written)
 
 

@@ -1,21 +1,68 @@
-"""Resolve a typed id prefix or name to one node, job or other record."""
+"""Resolve a typed id prefix or name to one node, job or other record.
 
-from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar
+Under `-namespace '*'`, finding a record moves the client into the record's namespace, so
+that the rest of the command is about that record.
+"""
+
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from http import HTTPStatus
+from typing import Final, TypeVar
 
 import msgspec
 
-from nodestate.cli.session import MORE_OF_ID, CommandError, Session, failing
+from nodestate.cli.session import (
+    MORE_OF_ID,
+    NAME_NAMESPACE,
+    CommandError,
+    Session,
+    failing,
+)
 from nodestate.cli.terminal import columns, point_in_time, short_id, yes_no
 from nodestate.client import Client, Read
+from nodestate.errors import ResponseError
 from nodestate.model.deployment import Deployment
 from nodestate.model.evaluation import Evaluation
+from nodestate.model.job import DEFAULT_NAMESPACE
 from nodestate.model.node import Node
 from nodestate.model.node_id import typed_digits
 from nodestate.wire.nodes import NodeStub
 from nodestate.wire.work import Allocation, JobStub
 
 T = TypeVar("T", NodeStub, Allocation, Evaluation, Deployment)
+Work = TypeVar("Work", Allocation, Evaluation, Deployment)
+Answer = TypeVar("Answer")
+
+# Namespaces
+
+
+def enter_namespace(client: Client, namespaces: Iterable[str], what: str) -> None:
+    """Move from all namespaces into the only one that has `what`; the default if none has."""
+    first, *others = sorted(set(namespaces)) or [DEFAULT_NAMESPACE]
+    if others:
+        raise CommandError(
+            f"{what} is in several namespaces: {', '.join([first, *others])}",
+            hint=NAME_NAMESPACE,
+        )
+    client.namespace = first
+
+
+async def enter_variable_namespace(client: Client, path: str) -> None:
+    if client.namespace == "*":
+        path = path.strip("/")
+        listed = await client.variables.list(prefix=path)
+        having = [one.namespace for one in listed if one.path == path]
+        enter_namespace(client, having, f'Variable "{path}"')
+
+
+def with_namespaces(
+    session: Session, rows: list[list[str]], records: Sequence[Work]
+) -> list[list[str]]:
+    """Add a last column to the table of these records, if all namespaces are listed."""
+    if not session.is_in_all_namespaces:
+        return rows
+    cells = ["Namespace", *(one.namespace for one in records)]
+    return [[*row, cell] for row, cell in zip(rows, cells, strict=True)]
+
 
 # Nodes
 
@@ -143,33 +190,76 @@ def agreement(session: Session, doing: str, cancelled: str) -> int | None:
 
 # Jobs
 
+_JOB_KINDS: Final[dict[str, Callable[[JobStub], bool]]] = {
+    "job": lambda _: True,
+    "parameterized job": lambda stub: stub.parameterized_job,
+    "periodic job": lambda stub: stub.periodic and not stub.parameterized_job,
+}
 
-async def find_job_id(client: Client, text: str, *, doing: str) -> str:
-    """Find one job by exact id or, failing that, by prefix."""
+
+async def find_job_id(
+    client: Client, text: str, *, doing: str, kind: str = "job"
+) -> str:
+    """Find one job by exact id or, failing that, by prefix among the jobs of a kind."""
     text = text.strip()
     if not text:
         raise CommandError("The job's id is empty")
     with failing(doing):
-        stubs = await client.jobs.list(prefix=text)
+        listed = await client.jobs.list(prefix=text)
+    exact = [stub for stub in listed if stub.id == text]
+    stubs = exact or [*filter(_JOB_KINDS[kind], listed)]
     if not stubs:
         raise CommandError(
-            f'No job(s) with prefix or id "{text}" found',
+            f'No {kind}(s) with prefix or id "{text}" found',
             hint="'nodestate job status' lists those of the namespace",
         )
-    if any(stub.id == text for stub in stubs):
-        return text
     if len(stubs) > 1:
+        table = job_table(stubs, with_namespace=client.namespace == "*")
         raise CommandError(
-            f"Prefix matched multiple jobs\n\n{job_table(stubs)}", hint=MORE_OF_ID
+            f"Prefix matched multiple jobs\n\n{table}",
+            hint=NAME_NAMESPACE if exact else MORE_OF_ID,
         )
+    if client.namespace == "*":
+        client.namespace = stubs[0].namespace
     return stubs[0].id
 
 
-def job_table(stubs: Sequence[JobStub]) -> str:
-    rows = [["ID", "Type", "Priority", "Status", "Submit Date"]]
+async def act_on_job(
+    client: Client,
+    text: str,
+    act: Callable[[str], Awaitable[Answer]],
+    *,
+    doing: str,
+    kind: str = "job",
+) -> Answer:
+    """Call `act` with the text as a job's id, and look for a prefix only if there is no such job.
+
+    A token for dispatching or scaling may not be allowed to list jobs.
+    """
+    missing = None
+    with failing(doing):
+        if client.namespace != "*":
+            try:
+                return await act(text)
+            except ResponseError as error:
+                if error.status != HTTPStatus.NOT_FOUND:
+                    raise
+                missing = error
+        try:
+            job_id = await find_job_id(client, text, doing=doing, kind=kind)
+        except CommandError as error:
+            if missing and error.__cause__:  # the list could not be read
+                raise missing from None
+            raise
+        return await act(job_id)
+
+
+def job_table(stubs: Sequence[JobStub], *, with_namespace: bool) -> str:
+    rows = [["ID", "Namespace", "Type", "Priority", "Status", "Submit Date"]]
     rows += [
         [
             stub.id,
+            stub.namespace,
             stub.type
             + "/periodic" * stub.periodic
             + "/parameterized" * stub.parameterized_job,
@@ -177,9 +267,9 @@ def job_table(stubs: Sequence[JobStub]) -> str:
             status_text(stub.status, is_stopped=stub.stop),
             point_in_time(stub.submit_time),
         ]
-        for stub in sorted(stubs, key=lambda each: each.id)
+        for stub in sorted(stubs, key=lambda each: (each.id, each.namespace))
     ]
-    return columns(rows)
+    return columns(rows if with_namespace else [[id_, *rest] for id_, _, *rest in rows])
 
 
 def status_text(status: str, *, is_stopped: bool) -> str:
@@ -205,13 +295,14 @@ def agrees(session: Session, named: str, job_id: str, *, doing: str) -> bool:
 
 
 async def find_by_id(
+    client: Client,
     text: str,
-    ask: Callable[[str], Awaitable[Sequence[T]]],
-    table: Callable[[Sequence[T]], str],
+    ask: Callable[[str], Awaitable[Sequence[Work]]],
+    table: Callable[[Sequence[Work]], str],
     *,
     noun: str,
     listed_by: str,
-) -> T:
+) -> Work:
     """Return the one record that `ask` lists for the prefix; `table` shows several."""
     if len(text.replace("-", "")) <= 1:
         raise CommandError("Identifier must contain at least two characters.")
@@ -226,4 +317,6 @@ async def find_by_id(
         raise CommandError(
             f"Prefix matched multiple {noun}s\n\n{table(matching)}", hint=MORE_OF_ID
         )
+    if client.namespace == "*":
+        client.namespace = matching[0].namespace
     return matching[0]

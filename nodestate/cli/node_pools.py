@@ -160,4 +160,5 @@ async def _jobs(session: Session) -> None:
         lambda client: client.node_pools.jobs(name).answer(),
     )
     if not session.wrote_json(read):
-        session.console.output(job_table(read.value) if read.value else "No jobs")
+        table = job_table(read.value, with_namespace=session.is_in_all_namespaces)
+        session.console.output(table if read.value else "No jobs")

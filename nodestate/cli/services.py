@@ -2,8 +2,10 @@
 
 from typing import Final
 
-from nodestate.cli.session import Flags, Session, command
+from nodestate.cli.lookup import enter_namespace
+from nodestate.cli.session import Flags, Session, command, failing
 from nodestate.cli.terminal import columns, pairs, shell_quoted, short_id
+from nodestate.client import Client
 from nodestate.model.service import ServiceInstance
 from nodestate.model.text import host_and_port
 
@@ -32,9 +34,19 @@ async def _list(session: Session) -> None:
         for one in read.value
         for service in one.services
     ]
-    if session.setting("namespace", "NAMESPACE") != "*":
+    if not session.is_in_all_namespaces:
         rows = [[name, tags] for name, _, tags in rows]
     session.console.output(columns(rows) if read.value else _NONE)
+
+
+async def _enter_namespace(client: Client, name: str) -> None:
+    if client.namespace == "*":
+        having = [
+            one.namespace
+            for one in await client.services.list()
+            if any(service.service_name == name for service in one.services)
+        ]
+        enter_namespace(client, having, f'Service "{name}"')
 
 
 def _declare_info(flags: Flags) -> None:
@@ -54,15 +66,15 @@ def _declare_info(flags: Flags) -> None:
 )
 async def _info(session: Session) -> None:
     name, args = session.one_argument("service"), session.args
-    read = await session.asked(
-        "Error listing service registrations",
-        lambda client: client.services.read(
-            name,
-            filter=args.filter or "",
-            per_page=args.per_page or 0,
-            next_token=args.page_token or "",
-        ).answer(),
-    )
+    async with session.client() as client:
+        with failing("Error listing service registrations"):
+            await _enter_namespace(client, name)
+            read = await client.services.read(
+                name,
+                filter=args.filter or "",
+                per_page=args.per_page or 0,
+                next_token=args.page_token or "",
+            ).answer()
     if session.wrote_json(read):
         return
     instances = sorted(read.value, key=lambda one: one.job_id)
@@ -115,8 +127,8 @@ async def _delete(session: Session) -> None:
     if len(session.args.arguments) != 2:
         raise session.refuse("This command takes two arguments: <service> <id>")
     name, id_ = session.args.arguments
-    await session.asked(
-        "Error deleting service registration",
-        lambda client: client.services.delete(name, id_),
-    )
+    async with session.client() as client:
+        with failing("Error deleting service registration"):
+            await _enter_namespace(client, name)
+            await client.services.delete(name, id_)
     session.console.output("Successfully deleted service registration")

@@ -258,6 +258,7 @@ STANDARD_INPUT: Final = "-"
 
 MORE_OF_ID: Final = "give more of the id; -verbose shows all of it"
 """The hint for an ambiguous id prefix."""
+NAME_NAMESPACE: Final = "-namespace or NODESTATE_NAMESPACE names one namespace"
 
 
 class CommandError(Exception):
@@ -289,6 +290,10 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
     def now(self) -> str:
         """Return the timestamp that starts a monitor's line."""
         return point_in_time(self.clock.now_ns())
+
+    @property
+    def is_in_all_namespaces(self) -> bool:
+        return self.setting("namespace", "NAMESPACE") == "*"
 
     def usage_hint(self) -> str:
         return f"For additional help try 'nodestate {self.command} -help'"
@@ -523,7 +528,9 @@ def declare_connection(flags: Flags) -> None:
         )
         flags.value("token", "<secret>", "token; else NODESTATE_TOKEN, NOMAD_TOKEN")
         flags.value("region", "<name>", "region to ask for")
-        flags.value("namespace", "<name>", "namespace of jobs and their allocations")
+        flags.value(
+            "namespace", "<name>", "namespace of jobs and their allocations; * for all"
+        )
         flags.value(
             "ca-cert", "<file>", "with https: CA of the server; else NOMAD_CACERT"
         )
@@ -646,6 +653,8 @@ def _response_hint(error: ResponseError, command: str) -> str:
         )
     if error.status == 429 or error.text.startswith("too m"):
         return TOO_BUSY
+    if error.text.startswith("namespace must be one"):
+        return NAME_NAMESPACE
     if "UUID" in error.text:
         return (
             f"an id is wanted, or the start of one: 'nodestate {_status_command(command)}' "

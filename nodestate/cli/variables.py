@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from nodestate.cli.lookup import enter_variable_namespace
 from nodestate.cli.session import (
     STANDARD_INPUT,
     CommandError,
@@ -101,9 +102,10 @@ async def _put(session: Session) -> None:
 )
 async def _get(session: Session) -> None:
     path, key = session.one_argument("path"), session.args.item
-    read = await session.asked(
-        "Error retrieving variable", lambda client: client.variables.read(path).answer()
-    )
+    async with session.client() as client:
+        with failing("Error retrieving variable"):
+            await enter_variable_namespace(client, path)
+            read = await client.variables.read(path).answer()
     items, console = read.value.items or {}, session.console
     if key is not None:
         if key not in items:

@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from nodestate.cli.lookup import find_by_id
+from nodestate.cli.lookup import find_by_id, with_namespaces
 from nodestate.cli.session import (
     EXIT_FAILED,
     EXIT_OK,
@@ -325,7 +325,7 @@ def _table(session: Session, allocations: Sequence[Allocation]) -> str:
     """Format allocations of several jobs, with a Job ID column."""
     if not allocations:
         return "No allocations placed"
-    verbose = session.args.verbose
+    verbose, ordered = session.args.verbose, newest_first(allocations)
     rows = [["ID", "Node ID", "Job ID", "Task Group", "Version"]]
     rows[0] += ["Desired", "Status", "Created", "Modified"]
     rows += [
@@ -340,15 +340,16 @@ def _table(session: Session, allocations: Sequence[Allocation]) -> str:
             when(session, each.create_time),
             when(session, each.modify_time),
         ]
-        for each in newest_first(allocations)
+        for each in ordered
     ]
-    return columns(rows)
+    return columns(with_namespaces(session, rows, ordered))
 
 
 async def find_allocation(
     session: Session, client: Client, named: str
 ) -> Read[Allocation]:
     found = await find_by_id(
+        client,
         named,
         lambda prefix: client.allocations.list(prefix=prefix),
         lambda matching: allocation_table(session, matching),
@@ -586,6 +587,7 @@ async def _find_evaluation(
     session: Session, client: Client, named: str
 ) -> Read[Evaluation]:
     found = await find_by_id(
+        client,
         named,
         lambda prefix: client.evaluations.list(prefix=prefix),
         lambda matching: _evaluation_table(session, matching),

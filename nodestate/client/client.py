@@ -147,6 +147,15 @@ class Client:
     ) -> None:
         await self._connections.close()
 
+    @property
+    def namespace(self) -> str:
+        """The namespace of all further requests; "" is the servers' default."""
+        return self._connections.everywhere.get("namespace", "")
+
+    @namespace.setter
+    def namespace(self, name: str) -> None:
+        self._connections.everywhere["namespace"] = name
+
     def allow_connections(self, count: int) -> None:
         """Raise the connection limit to `count`. Call before opening the client."""
         self._connections.limit = max(self._connections.limit, count)

@@ -283,7 +283,7 @@ class Connections:
         self.limit = limit
         self._report_once = functools.lru_cache(WARNINGS_KEPT_MAX)(on_warning)
         self._headers = headers
-        self._everywhere = everywhere
+        self.everywhere = dict(everywhere)
         self._tls = tls
         self._tls_server_name = tls_server_name or None
         self._session: aiohttp.ClientSession | None = None
@@ -422,7 +422,7 @@ class Connections:
         return response
 
     def _url(self, address: str, request: Request) -> URL:
-        query = urlencode({**self._everywhere, **request.parameters}, doseq=True)
+        query = urlencode({**self.everywhere, **request.parameters}, doseq=True)
         text = f"{address}{request.path}?{query}".removesuffix("?")
         return URL(text, encoded=True)
 

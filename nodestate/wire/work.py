@@ -350,6 +350,7 @@ class Allocation(Record, frozen=True, kw_only=True):
     """
 
     id: str
+    namespace: str = ""
     eval_id: str = ""
     name: str = ""
     node_id: str = ""

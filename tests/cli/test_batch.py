@@ -9,6 +9,7 @@ from tests.api.conftest import running_api
 from tests.api.working import run_job
 from tests.build import job_body
 from tests.cli.conftest import NOW_NS, cells
+from tests.scripted_server import Answer
 
 CLOCK = job_body(
     "clock",
@@ -130,3 +131,29 @@ async def test_the_allocations_of_a_job_are_listed(job, api):
 
     (listed,) = json.loads((await job("allocs", "-json we")).out)
     assert [line.partition("|")[0] for line in table] == ["ID", listed["ID"][:8]]
+
+
+async def test_a_prefix_names_a_parent_also_once_it_has_children(job, api):
+    await job("run", "-", PRINT)
+    await job("run", "-", CLOCK)
+    await job("run", "-detach -", job_body("printer"))
+
+    for _ in range(2):
+        assert (await job("dispatch", "-detach -meta page=1 pri")).code == 0
+        assert (await job("periodic force", "-detach clo")).code == 0
+        api.clock.suspend(1)
+    assert (await job("scale", "-detach printe 2")).code == 0
+
+    parents = [one.parent_id for one in api.replica.state().jobs.values()]
+    assert (parents.count("print"), parents.count("clock")) == (2, 2)
+    assert "No parameterized job(s)" in (await job("dispatch", "clo")).err
+    assert "Specified job" in (await job("dispatch", "printer")).err
+
+
+async def test_a_token_that_may_not_list_jobs_hears_that_the_job_is_missing(
+    scripted, run
+):
+    scripted.on("/v1/job/pri/dispatch", Answer("job not found", status=404))
+    scripted.on("/v1/jobs", Answer("Permission denied", status=403))
+
+    assert "job not found" in (await run("job dispatch pri")).err
