@@ -263,11 +263,16 @@ class NodeAgent:
 
     async def _pull(self, index: int) -> None:
         known = {id_: one.assignment for id_, one in self.machines.items()}
+        # An adopted fleet would write once for each of its allocations.
+        is_start = not self.has_read and self.identity.adoption is None
         self._index, assignments = await self._ask(
             lambda link: link.assignments(self.identity, index, known)
         )
         self._tally.read_count += 1
         self._reconcile(assignments)
+        if is_start:
+            for machine in self.machines.values():
+                machine.is_inherited = not machine.is_over
 
     def _reconcile(self, assignments: list[Assignment]) -> None:
         """Start new allocations, update known ones, and stop those not listed."""
@@ -318,12 +323,15 @@ class NodeAgent:
         wanted = {one.id for one in instances}
         # The report of its end removes all that is left of an allocation.
         ended = [] if machine.is_over else sorted(machine.instance_ids - wanted)
+        replaced = [machine.assignment.id] if machine.is_inherited else []
         machine.instance_ids |= wanted  # a call that fails may have been applied
         try:
-            if instances or ended:
+            if instances or ended or replaced:
                 async with self._servers.reporting:
                     await self._ask(
-                        lambda link: link.update_services(node, instances, ended)
+                        lambda link: link.update_services(
+                            node, instances, ended, replaced
+                        )
                     )
             machine.instance_ids = wanted
         except ResponseError as error:

@@ -45,8 +45,9 @@ class Link(Protocol):
         node: Identity,
         instances: Sequence[ServiceInstance],
         ended_ids: Sequence[str],
+        replaced_ids: Sequence[str],
     ) -> None:
-        """Register service instances, and remove others."""
+        """Register service instances; remove those ended, and all others of replaced allocations."""
 
 
 class HttpLink:
@@ -95,9 +96,14 @@ class HttpLink:
         node: Identity,
         instances: Sequence[ServiceInstance],
         ended_ids: Sequence[str],
+        replaced_ids: Sequence[str],
     ) -> None:
         await self._agents.update_services(
-            node.node_id, node.secret_id, instances, deregister=ended_ids
+            node.node_id,
+            node.secret_id,
+            instances,
+            deregister=ended_ids,
+            replace=replaced_ids,
         )
 
     @asynccontextmanager

@@ -129,7 +129,9 @@ class RpcLink:
         node: Identity,
         instances: Sequence[ServiceInstance],
         ended_ids: Sequence[str],
+        replaced_ids: Sequence[str],
     ) -> None:
+        del replaced_ids  # Nomad's protocol has no such call
         if instances:
             body: Message = {"Services": instances}
             await self._call(node, "ServiceRegistration.Upsert", body, Record)

@@ -57,6 +57,8 @@ class Work(ABC):
         self._service_faults = ""
         self.instance_ids: set[str] = set()
         """The service instances that the registry may have."""
+        self.is_inherited = False
+        """Whether the registry may also have instances that an earlier agent registered."""
 
     @abstractmethod
     def stop(self, now_ns: int) -> None:
@@ -89,7 +91,7 @@ class Work(ABC):
     @property
     def has_service_news(self) -> bool:
         """Say whether the registry has yet to be told something."""
-        return self.serving() != self._registered
+        return self.is_inherited or self.serving() != self._registered
 
     def serving(self) -> Serving:
         """Return what to register for, and then to pass to `confirm_services`.
@@ -109,6 +111,7 @@ class Work(ABC):
     ) -> None:
         """Record what the registry was told; new faults become a task event."""
         self._registered, text = serving, "; ".join(faults)
+        self.is_inherited = False
         if text and text != self._service_faults:
             self._service_faults = text
             self._change_tasks(lambda task: noted(task, now_ns, "Service", text))

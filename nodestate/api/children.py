@@ -80,7 +80,8 @@ async def dispatch_job(call: HttpCall) -> Reply:
         dispatched_job_id=accepted.written_ids[0],
         eval_create_index=accepted.eval_create_index,
         eval_id=accepted.eval_ids[0] if accepted.eval_ids else "",
-        index=accepted.job_modify_index,
+        # A restored child that the token names may have an index ahead of this log.
+        index=min(accepted.job_modify_index, call.services.view.applied_index()),
         job_create_index=accepted.job_modify_index,
     )
     return call.json(answer, headers=index_line(answer.index))

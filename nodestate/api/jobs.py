@@ -277,7 +277,12 @@ async def list_job_allocations(call: HttpCall) -> Reply:
     def current_index(state: State) -> int:
         job = state.job(key)
         # Purging or re-creating the job changes which allocations are listed.
-        since = jobs_index(state) if job is None else job.create_index
+        # A restored job's `create_index` may be ahead of this log.
+        since = (
+            jobs_index(state)
+            if job is None
+            else min(job.create_index, job.modify_index)
+        )
         return max(state.table_index(ALLOCATIONS), 0 if shows_all else since)
 
     state, headers = await read(

@@ -201,7 +201,7 @@ async def update_node_services(call: HttpCall) -> Reply:
     for instance in instances:
         registry.check_instance(instance)
     index = await registry.update(
-        call, sent.secret_id, instances, sent.deregister or ()
+        call, sent.secret_id, instances, sent.deregister or (), sent.replace or ()
     )
     if call.services.view.state().version < SERVICES_VERSION:
         call.warn(NOT_YET)

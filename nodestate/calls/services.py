@@ -119,13 +119,16 @@ async def update(
     secret: str,
     instances: Sequence[ServiceInstance],
     removed_ids: Sequence[str],
+    replaced_ids: Sequence[str] = (),
 ) -> int:
     """Register checked instances of the caller's node, and remove others; return the index.
+
+    The allocations with `replaced_ids` keep no instance but those given.
 
     While the state has no registry nothing is written, and that is no error: the agent
     would fail the allocation. It registers again once the version has been raised.
     """
-    if len(instances) + len(removed_ids) > INSTANCES_PER_CALL_MAX:
+    if len(instances) + len(removed_ids) + len(replaced_ids) > INSTANCES_PER_CALL_MAX:
         raise too_large(
             "the number of instances", "instances per call", INSTANCES_PER_CALL_MAX
         )
@@ -136,6 +139,9 @@ async def update(
         instances=tuple(instances),
         removed_ids=tuple(
             one for one in removed_ids if len(one) <= TEXT_CHARACTERS_MAX
+        ),
+        replaced_ids=tuple(
+            one for one in replaced_ids if len(one) <= TEXT_CHARACTERS_MAX
         ),
         at_ns=backend.clock.now_ns(),
     )

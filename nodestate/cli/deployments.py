@@ -42,7 +42,9 @@ _READING: Final = "Error retrieving deployment"
 
 
 def _table(session: Session, deployments: Sequence[Deployment]) -> str:
-    ordered = sorted(deployments, key=lambda each: -each.create_index)
+    ordered = sorted(
+        deployments, key=lambda each: (-each.create_index, -each.job_version)
+    )
     rows = [["ID", "Job ID", "Job Version", "Status", "Description"]]
     rows += [
         [

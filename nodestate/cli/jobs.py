@@ -495,7 +495,9 @@ def _evaluation_table(session: Session, evaluations: Sequence[Evaluation]) -> st
 
 
 def _newest_first(evaluations: Sequence[Evaluation]) -> list[Evaluation]:
-    return sorted(evaluations, key=lambda each: (-each.create_index, each.id))
+    return sorted(
+        evaluations, key=lambda each: (-each.create_index, -each.create_time, each.id)
+    )
 
 
 def _show_failure(

@@ -70,7 +70,9 @@ def allocation_table(session: Session, allocations: Sequence[Allocation]) -> str
 
 def newest_first(allocations: Iterable[Allocation]) -> list[Allocation]:
     """Order allocations as Nomad's client does; those of one plan by name."""
-    return sorted(allocations, key=lambda each: (-each.create_index, each.name))
+    return sorted(
+        allocations, key=lambda each: (-each.create_index, -each.create_time, each.name)
+    )
 
 
 def failure_lines(
@@ -697,6 +699,8 @@ def _evaluation_table(session: Session, evaluations: Sequence[Evaluation]) -> st
             each.status,
             failures_text(each),
         ]
-        for each in sorted(evaluations, key=lambda one: (-one.create_index, one.id))
+        for each in sorted(
+            evaluations, key=lambda one: (-one.create_index, -one.create_time, one.id)
+        )
     ]
     return columns(rows)

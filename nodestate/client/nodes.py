@@ -324,10 +324,16 @@ class Agents(Part):
         instances: Sequence[object] = (),
         *,
         deregister: Sequence[str] = (),
+        replace: Sequence[str] = (),
         idempotency_key: str = "",
     ) -> ServicesUpdated:
-        """Register service instances of a node's allocations, and remove others by id."""
+        """Register service instances of a node's allocations, and remove others by id.
+
+        The allocations whose ids are in `replace` keep no instance but those given.
+        """
         body = {"SecretID": secret_id, "Services": instances, "Deregister": deregister}
+        if replace:  # servers of earlier releases warn of the key
+            body["Replace"] = replace
         path = path_of("node", node_id, "services")
         return await self._write_repeatable(
             path, body, ServicesUpdated, idempotency_key

@@ -16,6 +16,7 @@ from nodestate.model.command import (
 )
 from nodestate.model.evaluation import EVAL_CANCELED, EVAL_COMPLETE, Evaluation, Trigger
 from nodestate.model.event import (
+    AllocationUpdated,
     EvaluationChanged,
     EvaluationCreated,
     EvaluationRemoved,
@@ -30,10 +31,12 @@ from nodestate.model.outcome import (
     RefusalCode,
     Refused,
 )
+from nodestate.model.versions import TRUE_COUNTS_VERSION
 
 BROKER_IS_ENABLED: Final = (
     "eval broker is enabled; eval broker must be paused to delete evals"
 )
+JOB_IS_STOPPED: Final = "canceled because the job is stopped"
 _NO_NODE: Final = NodeKey("")
 
 
@@ -119,6 +122,35 @@ def decide_job_evaluation(
         cause,
         job_modify_index=job_modify_index,
     )
+
+
+def decide_cancel_follow_ups(state: State, key: JobKey, cause: Cause) -> list[Event]:
+    """Cancel the evaluations that wait to replace allocations of a job that is stopped.
+
+    The failed allocations forget them, and so get new ones if the job is started again.
+    """
+    if state.version < TRUE_COUNTS_VERSION:
+        return []
+    index, at_ns = cause.entry_index, cause.at_ns
+    canceled = {
+        one.id: replace(
+            one,
+            status=EVAL_CANCELED,
+            status_description=JOB_IS_STOPPED,
+            modify_index=index,
+            modify_time=at_ns,
+        )
+        for one in state.open_evaluations_of(key)
+        if one.is_waiting_follow_up
+    }
+    if not canceled:
+        return []
+    events: list[Event] = [EvaluationUpdated(canceled[id_]) for id_ in sorted(canceled)]
+    return events + [
+        AllocationUpdated(replace(one, followup_eval_id="", modify_index=index))
+        for one in state.allocations_of(key)
+        if one.followup_eval_id in canceled
+    ]
 
 
 def make_evaluation(

@@ -1,12 +1,16 @@
 """Jobs: register, stop, purge, revert and scale, each with its evaluation in one entry."""
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Final, TypeVar
+from collections.abc import Iterable, Iterator
+from typing import Final
 
 from msgspec import UNSET
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
-from nodestate.fsm.evaluations import Cause, decide_job_evaluation
+from nodestate.fsm.evaluations import (
+    Cause,
+    decide_cancel_follow_ups,
+    decide_job_evaluation,
+)
 from nodestate.fsm.namespaces import (
     decide_namespace_of_job,
     has_namespace,
@@ -17,12 +21,7 @@ from nodestate.fsm.rules import decides, evolves
 from nodestate.fsm.scaling import decide_policies, with_policy_ids, without_policy_ids
 from nodestate.fsm.state import State
 from nodestate.model.allocation import (
-    COMPLETE,
     FAILED,
-    LOST,
-    PENDING,
-    RUNNING,
-    UNKNOWN,
     Allocation,
 )
 from nodestate.model.batch import LaunchCursor
@@ -44,15 +43,11 @@ from nodestate.model.deployment import (
     has_deployments,
 )
 from nodestate.model.encoding import MSGPACK
-from nodestate.model.evaluation import Evaluation, Trigger
+from nodestate.model.evaluation import Trigger
 from nodestate.model.event import (
-    AllocationChanged,
     AllocationMarked,
-    AllocationRemoved,
     DeploymentRemoved,
     DeploymentStatusUpdated,
-    EvaluationChanged,
-    EvaluationRemoved,
     Event,
     JobChanged,
     JobPurged,
@@ -64,17 +59,13 @@ from nodestate.model.event import (
     JobSummaryUpdated,
     LaunchCursorMoved,
     LaunchCursorRemoved,
-    NodeChanged,
     ScalingEventAdded,
 )
 from nodestate.model.job import (
     JOB_COUNT_MAX,
-    ChildrenSummary,
-    GroupSummary,
     Job,
     JobKey,
     JobStatus,
-    JobSummary,
     TaskGroup,
     version_key,
 )
@@ -181,6 +172,7 @@ def decide_version(
         *cancelled,
         *decide_policies(state, known, job),
         *_decide_cursor(known, job),
+        *(decide_cancel_follow_ups(state, job.key, cause) if job.stop else ()),
     ]
 
 
@@ -314,6 +306,7 @@ def decide_deregister_job(
         events += _decide_cursor(known, stopped)
     if known.is_parent:
         return events
+    events += decide_cancel_follow_ups(state, known.key, cause)
     evaluation = decide_job_evaluation(
         known,
         Trigger.JOB_DEREGISTER,
@@ -605,240 +598,3 @@ def prune_versions(state: State, key: JobKey) -> None:
             state.remove(State.job_sources, version)
             if not state.allocations_by_job.has_version(version):
                 state.remove(State.job_versions, version)
-
-
-# Job summaries and statuses, updated incrementally from an entry's events
-
-_BINS: Final = {
-    PENDING: "starting",
-    RUNNING: "running",
-    COMPLETE: "complete",
-    FAILED: "failed",
-    LOST: "lost",
-    UNKNOWN: "unknown",
-}
-R = TypeVar("R", Allocation, Evaluation)
-
-_NEVER_COUNTED_DOWN: Final = frozenset({"complete", "failed"})
-_NO_CHILDREN: Final = ChildrenSummary()
-
-
-class _JobCounts:
-    """A job's summary and status after an entry."""
-
-    def __init__(self, state: State, key: JobKey, index: int) -> None:
-        self._index = index
-        self._stored = state.job_summaries.get(key)
-        # A job without a summary predates job registration, and is left as it is.
-        self.job = None if self._stored is None else state.jobs.get(key)
-        work = state.work_of(key)
-        self.live_count = work.live_allocations
-        self.open_count = work.open_evaluations
-        self._bins: dict[str, dict[str, int]] = {}
-        self._children = _NO_CHILDREN
-        if self._stored is not None:
-            self._children = self._stored.children
-            self._bins = {
-                group: asdict(bins) for group, bins in self._stored.summary.items()
-            }
-
-    def take_job(self, job: Job) -> None:
-        """Switch to a new version; new groups start with zero counts."""
-        self.job = job
-        for group in job.task_groups:
-            self._bins.setdefault(group.name, asdict(GroupSummary()))
-
-    def forget_job(self) -> None:
-        self.job = None
-
-    def count_allocation(
-        self, before: Allocation | None, after: Allocation | None
-    ) -> None:
-        self.live_count += _live(after) - _live(before)
-        bins = self._bins_of(before if after is None else after)
-        if bins is None:
-            return
-        if after is None:
-            # Uncount an allocation that was collected before its agent reported its end.
-            if before is not None and not before.is_client_terminal:
-                _decrement(bins, before.client_status)
-        elif before is None:
-            bins["queued"] = max(0, bins["queued"] - 1)
-            _increment(bins, after.client_status)
-        elif before.client_status != after.client_status:
-            _decrement(bins, before.client_status)
-            _increment(bins, after.client_status)
-
-    def _bins_of(self, allocation: Allocation | None) -> dict[str, int] | None:
-        """Return its group's counts, `None` if it belongs to a purged job."""
-        if allocation is None or self.job is None:
-            return None
-        if allocation.job_create_index != self.job.create_index:
-            return None
-        return self._bins.get(allocation.task_group)
-
-    def count_evaluation(
-        self, before: Evaluation | None, after: Evaluation | None
-    ) -> None:
-        """Update the number of open evaluations, and the queued counts."""
-        self.open_count += _open(after) - _open(before)
-        if after is None or self.job is None or _is_only_touched(before, after):
-            return
-        for group, count in (after.queued_allocations or {}).items():
-            if group in self._bins:
-                self._bins[group]["queued"] = count
-
-    def count_child(self, before: Job | None, status: JobStatus) -> None:
-        """Move a child to the count of its new status, unless a purged parent made it."""
-        if self.job is None:
-            return
-        if before is not None and before.create_index < self.job.create_index:
-            return
-        counts = asdict(self._children)
-        if before is not None:
-            counts[before.status] = max(0, counts[before.status] - 1)
-        counts[status] += 1
-        self._children = ChildrenSummary(**counts)
-
-    def events(self) -> Iterable[Event]:
-        if self.job is None:
-            return
-        summary = JobSummary(
-            job_id=self.job.id,
-            namespace=self.job.namespace,
-            summary={group: GroupSummary(**bins) for group, bins in self._bins.items()},
-            children=self._children,
-            create_index=self._index
-            if self._stored is None
-            else self._stored.create_index,
-            modify_index=self._index,
-        )
-        stored = self._stored
-        if (
-            stored is None
-            or summary.summary != stored.summary
-            or summary.children != stored.children
-        ):
-            yield JobSummaryUpdated(summary)
-        status = self.status()
-        if status is not self.job.status:
-            yield JobStatusUpdated(
-                replace(self.job, status=status, modify_index=self._index)
-            )
-
-    def status(self) -> JobStatus:
-        if self.job is None:
-            return JobStatus.DEAD
-        return job_status(self.job, self.live_count, self.open_count)
-
-
-def job_status(job: Job, live_count: int, open_count: int) -> JobStatus:
-    """Return a job's status by its live allocations and its open evaluations."""
-    if job.type.is_daemon or job.is_parent:
-        return JobStatus.DEAD if job.stop else JobStatus.RUNNING
-    if live_count:
-        return JobStatus.RUNNING
-    # Registration creates an evaluation, so a new job is never dead.
-    return JobStatus.PENDING if open_count else JobStatus.DEAD
-
-
-def _live(allocation: Allocation | None) -> int:
-    return 0 if allocation is None or allocation.is_terminal else 1
-
-
-def _open(evaluation: Evaluation | None) -> int:
-    return 0 if evaluation is None or evaluation.is_terminal else 1
-
-
-def _is_only_touched(before: Evaluation | None, after: Evaluation) -> bool:
-    """Say whether only its index and time changed, as when a plan is applied."""
-    return before is not None and after == replace(
-        before, modify_index=after.modify_index, modify_time=after.modify_time
-    )
-
-
-def _increment(bins: dict[str, int], client_status: str) -> None:
-    name = _BINS.get(client_status)
-    if name is not None:
-        bins[name] += 1
-
-
-def _decrement(bins: dict[str, int], client_status: str) -> None:
-    name = _BINS.get(client_status)
-    if name is not None and name not in _NEVER_COUNTED_DOWN:
-        bins[name] = max(0, bins[name] - 1)
-
-
-class _JobChanges:
-    """Gathers an entry's changes of allocations and evaluations by job."""
-
-    def __init__(self, state: State, index: int) -> None:
-        self._state = state
-        self._index = index
-        self._jobs: dict[JobKey, _JobCounts] = {}
-        self._allocations: dict[str, Allocation | None] = {}
-        self._evaluations: dict[str, Evaluation | None] = {}
-
-    def take(self, event: Event) -> None:
-        if isinstance(event, AllocationChanged):
-            self._take_allocation(
-                event.allocation, is_removed=isinstance(event, AllocationRemoved)
-            )
-        elif isinstance(event, EvaluationChanged):
-            self._take_evaluation(
-                event.evaluation, is_removed=isinstance(event, EvaluationRemoved)
-            )
-        elif isinstance(event, JobRegistered | JobStopped):
-            self._counts_of(event.job.key).take_job(event.job)
-        elif isinstance(event, JobPurged):
-            self._counts_of(event.job.key).forget_job()
-
-    def _take_allocation(self, allocation: Allocation, *, is_removed: bool) -> None:
-        after = None if is_removed else allocation
-        before = _latest(self._allocations, self._state.allocations, allocation.id)
-        self._counts_of(allocation.job_key).count_allocation(before, after)
-        self._allocations[allocation.id] = after
-
-    def _take_evaluation(self, evaluation: Evaluation, *, is_removed: bool) -> None:
-        after = None if is_removed else evaluation
-        before = _latest(self._evaluations, self._state.evaluations, evaluation.id)
-        self._counts_of(evaluation.job_key).count_evaluation(before, after)
-        self._evaluations[evaluation.id] = after
-
-    def _counts_of(self, key: JobKey) -> _JobCounts:
-        counts = self._jobs.get(key)
-        if counts is None:
-            counts = self._jobs[key] = _JobCounts(self._state, key, self._index)
-        return counts
-
-    def events(self) -> list[Event]:
-        for key, counts in list(self._jobs.items()):
-            before = self._state.jobs.get(key)
-            job = counts.job or before
-            parent_key = None if job is None else job.parent_key
-            parent = None if parent_key is None else self._state.jobs.get(parent_key)
-            if parent is not None and parent.is_parent:
-                status = counts.status()
-                if before is None or before.status is not status:
-                    self._counts_of(parent.key).count_child(before, status)
-        return [
-            event for _, job in sorted(self._jobs.items()) for event in job.events()
-        ]
-
-
-def _latest(
-    drafted: Mapping[str, R | None], stored: Mapping[str, R], id_: str
-) -> R | None:
-    return drafted[id_] if id_ in drafted else stored.get(id_)
-
-
-def decide_job_summaries(
-    state: State, events: Sequence[Event], index: int
-) -> list[Event]:
-    """Return the changes of job summaries and statuses that follow from the events."""
-    if all(isinstance(event, NodeChanged) for event in events):
-        return []
-    changes = _JobChanges(state, index)
-    for event in events:
-        changes.take(event)
-    return changes.events()

@@ -23,10 +23,10 @@ from nodestate.fsm import (
     variables,  # noqa: F401  it enters its functions in the rules
 )
 from nodestate.fsm.evaluations import Cause
-from nodestate.fsm.jobs import decide_job_summaries
 from nodestate.fsm.keys import WatchKey, evaluation_allocations_key, keys_of
 from nodestate.fsm.rules import DECIDE, EVOLVE
 from nodestate.fsm.state import State
+from nodestate.fsm.summaries import decide_job_summaries
 from nodestate.model.command import (
     AbandonRestore,
     AddRestorePiece,

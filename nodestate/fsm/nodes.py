@@ -87,6 +87,7 @@ from nodestate.model.versions import (
     DEPLOYMENTS_VERSION,
     NODE_POOLS_VERSION,
     SERVICES_VERSION,
+    TRUE_COUNTS_VERSION,
 )
 
 # Every node is stored in one form, however its agent wrote it.
@@ -370,7 +371,8 @@ def decide_register(
         events += decide_node_evaluations(
             state, key, node, cause, node_modify_index=cause.entry_index
         )
-    if known is not None and known.status is NodeStatus.DOWN:
+    is_maybe_purged = known is None and state.version >= TRUE_COUNTS_VERSION
+    if is_maybe_purged or (known is not None and known.status is NodeStatus.DOWN):
         events += _decide_return(state, key, node.status, cause)
     return events
 
@@ -378,7 +380,7 @@ def decide_register(
 def _decide_return(
     state: State, key: NodeKey, status: NodeStatus, cause: Cause
 ) -> list[Event]:
-    """Get the services of a down node back, if it returns before its work is marked lost."""
+    """Get the services of a down or purged node back, if it returns before its work is lost."""
     if status is NodeStatus.DOWN or state.version < SERVICES_VERSION:
         return []
     return decide_register_again(state, state.allocations_on(key), cause.entry_index)

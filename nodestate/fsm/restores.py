@@ -17,6 +17,7 @@ from nodestate.errors import SnapshotError
 from nodestate.fsm.requests import expired_keys_index
 from nodestate.fsm.snapshot import StateLoader, version_of_head
 from nodestate.fsm.state import BOOTSTRAP_KEY, State
+from nodestate.fsm.summaries import decide_children_recounted
 from nodestate.model.command import (
     AbandonRestore,
     AddRestorePiece,
@@ -31,6 +32,7 @@ from nodestate.model.versions import (
     LATEST_VERSION,
     PERMITS_VERSION,
     RECONNECTS_VERSION,
+    TRUE_COUNTS_VERSION,
 )
 
 RESTORE_ENTRIES_MAX: Final = 200_000
@@ -148,7 +150,10 @@ def _add_piece(state: State, command: AddRestorePiece, index: int) -> None:
     """Load a piece; `SnapshotError` if it is invalid."""
     restore = _find(state, command.restore_id)
     assert restore is not None
-    restore.loader.feed(command.piece, index_max=index)
+    # One cap for all pieces: with its own for each, a later piece's old records would be newer.
+    is_one_cap = state.version >= TRUE_COUNTS_VERSION
+    index_max = restore.begun_index if is_one_cap else index
+    restore.loader.feed(command.piece, index_max=index_max)
     restore.next_number += 1
     restore.received_bytes += len(command.piece)
     restore.received_sha256.update(command.piece)
@@ -184,6 +189,10 @@ def _finish(state: State, command: FinishRestore, index: int) -> None:
             expired_keys_index=expired_keys_index(state) or UNSET,
             restore_index=index if version >= RECONNECTS_VERSION else UNSET,
         )
+    if restored.version >= TRUE_COUNTS_VERSION:
+        # The cap may have made a purged parent's children as old as its successor.
+        for event in decide_children_recounted(restored, index):
+            restored.put(State.job_summaries, event.summary)
     state.replace_tables(restored)
     # An old server has no index to move for the tables that it does not know.
     unknown = {table.name for table in state.tables if table.since > version}

@@ -52,9 +52,12 @@ def decide_update_services(
     if state.version < SERVICES_VERSION:
         return []  # an older snapshot was restored after this was proposed
     wanted = {one.id: one for one in command.instances}
+    removed_ids = list(command.removed_ids)
+    for allocation_id in command.replaced_ids:
+        removed_ids += sorted(state.services_by_allocation.group(allocation_id))
     ended = [
         state.services[id_]
-        for id_ in dict.fromkeys(command.removed_ids)
+        for id_ in dict.fromkeys(removed_ids)
         if id_ in state.services and id_ not in wanted
     ]
     replaced = [state.services[id_] for id_ in wanted if id_ in state.services]

@@ -12,6 +12,7 @@ from nodestate.fsm.disconnects import decide_register_again
 from nodestate.fsm.namespaces import all_namespaces
 from nodestate.fsm.rules import decides, evolves
 from nodestate.fsm.state import State
+from nodestate.fsm.summaries import decide_children_recounted
 from nodestate.model.command import AskOfMember, Command, RaiseVersion, UpdateSetting
 from nodestate.model.event import (
     Event,
@@ -19,6 +20,7 @@ from nodestate.model.event import (
     NodePoolUpserted,
     SettingUpdated,
 )
+from nodestate.model.namespace import as_stored
 from nodestate.model.node import BUILT_IN_POOLS, NodePool
 from nodestate.model.outcome import NOT_YET, RefusalCode, Refused
 from nodestate.model.settings import StateVersion
@@ -27,6 +29,7 @@ from nodestate.model.versions import (
     NAMESPACES_VERSION,
     NODE_POOLS_VERSION,
     SERVICES_VERSION,
+    TRUE_COUNTS_VERSION,
 )
 
 _NOT_YET: Final = Refused(RefusalCode.CONFLICT, NOT_YET)
@@ -63,10 +66,22 @@ def decide_raise_version(
         events += [
             NamespaceUpserted(one) for _, one in sorted(all_namespaces(state).items())
         ]
+    if before < TRUE_COUNTS_VERSION <= command.version:
+        events += decide_children_recounted(state, index)
+        events += _namespaces_ahead(state, index)
     if before < SERVICES_VERSION <= command.version:
         allocations = map(state.allocations.__getitem__, state.allocation_ids)
         events += decide_register_again(state, allocations, index)
     return events
+
+
+def _namespaces_ahead(state: State, index: int) -> list[NamespaceUpserted]:
+    """Cap the indexes that namespaces got from jobs of another cluster's log."""
+    return [
+        NamespaceUpserted(as_stored(one, index, index))
+        for _, one in sorted(all_namespaces(state).items())
+        if one.create_index > index
+    ]
 
 
 def _pools_in_use(state: State, index: int) -> list[NodePoolUpserted]:

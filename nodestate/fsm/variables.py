@@ -30,7 +30,12 @@ def keys_under(state: State, namespace: str, prefix: str) -> list[VariableKey]:
 def newest_root_key(state: State) -> RootKey | None:
     """Return the key that was taken into use last, `None` before the first variable."""
     keys = state.root_keys.values()
-    return max(keys, key=lambda one: (one.create_index, one.key_id), default=None)
+    # A restore may give several the same index.
+    return max(
+        keys,
+        key=lambda one: (one.create_index, one.create_time, one.key_id),
+        default=None,
+    )
 
 
 @decides(PutVariable)

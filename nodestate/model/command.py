@@ -486,6 +486,8 @@ class UpdateServices(_Command, frozen=True, kw_only=True, tag="service.update"):
     secret_sha256: SecretBytes
     instances: tuple[ServiceInstance, ...] = ()
     removed_ids: tuple[str, ...] = ()
+    replaced_ids: Annotated[tuple[str, ...], Since(6, is_optional=True)] = ()
+    """Allocations that keep no instance but those in `instances`."""
 
 
 class DeleteService(_Command, frozen=True, kw_only=True, tag="service.delete"):

@@ -58,6 +58,9 @@ HOLDS_VERSION: Final = 5
 """Adds holds on nodes, and `cas` to the writes of a node."""
 HISTORY_VERSION: Final = 5
 """Adds the reason of any write, and who asks for a change of the members."""
+TRUE_COUNTS_VERSION: Final = 6
+"""The registry and a parent's counts follow the allocations after a purge, an agent's crash
+and a restore. A job's stop cancels the evaluations that wait to replace its allocations."""
 LATEST_VERSION: Final = 6
 """The newest version of the state that this code knows."""
 

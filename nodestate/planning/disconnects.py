@@ -115,6 +115,7 @@ def reconnect_losers(
             not is_outdated(one),
             *_preference(one, strategy),
             -one.create_index,
+            -one.create_time,  # a restore may give both the same index
         )
 
     losers = yield from mapped(
@@ -128,7 +129,7 @@ def _preference(allocation: Allocation, strategy: str) -> tuple[float, ...]:
     if strategy == KEEP_ORIGINAL:
         return ()
     if strategy == KEEP_REPLACEMENT:
-        return (allocation.create_index,)
+        return allocation.create_index, allocation.create_time
     serves = (allocation.client_status == RUNNING, allocation.is_healthy)
     if strategy == LONGEST_RUNNING:
         starts = (one.started_at.ns for one in (allocation.task_states or {}).values())

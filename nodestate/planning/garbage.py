@@ -109,10 +109,13 @@ class _GarbageBatch:
 
     def _age_of(self, evaluation: Evaluation) -> int:
         """Return the minimum age; the longer one for batch jobs ends with the job."""
-        is_batch = evaluation.type.runs_to_completion
-        if is_batch and evaluation.job_key not in self._jobs:
+        if evaluation.type.runs_to_completion and self._is_kept(evaluation.job_key):
             return self._ages.batch_evaluations_ns
         return self._ages.evaluations_ns
+
+    def _is_kept(self, key: JobKey) -> bool:
+        """Say whether the job exists, and is not in this batch."""
+        return key in self._state.jobs and key not in self._jobs
 
     def _is_old(self, since_ns: int, age_ns: int) -> bool:
         return self._now_ns - since_ns >= age_ns
@@ -137,7 +140,8 @@ class _GarbageBatch:
     def _newest_evaluation(self, key: JobKey) -> Evaluation | None:
         return max(
             self._state.evaluations_of(key),
-            key=lambda evaluation: (evaluation.modify_index, evaluation.id),
+            # A restore may give several the same index.
+            key=lambda one: (one.modify_index, one.modify_time, one.id),
             default=None,
         )
 
@@ -188,7 +192,7 @@ class _GarbageBatch:
         self, evaluation: Evaluation, newest: dict[JobKey, str]
     ) -> bool:
         key = evaluation.job_key
-        if key in self._jobs or self._state.job(key) is None:
+        if not self._is_kept(key):
             return False
         if key not in newest:
             found = self._newest_evaluation(key)

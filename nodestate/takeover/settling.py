@@ -10,10 +10,11 @@ from msgspec.structs import replace
 
 from nodestate.fsm.disconnects import decide_silence
 from nodestate.fsm.evaluations import Cause
-from nodestate.fsm.jobs import job_status, prune_versions
+from nodestate.fsm.jobs import prune_versions
 from nodestate.fsm.namespaces import all_namespaces
 from nodestate.fsm.rules import EVOLVE
 from nodestate.fsm.state import State
+from nodestate.fsm.summaries import job_status
 from nodestate.model.allocation import COMPLETE, FAILED, LOST, PENDING, RUNNING, UNKNOWN
 from nodestate.model.deployment import (
     DEPLOYMENT_CANCELLED,

@@ -19,11 +19,15 @@ class NamespaceServices(Record, frozen=True, kw_only=True):
 
 
 class ServicesSent(Record, frozen=True, kw_only=True):
-    """The instances that an agent registers, and the ids of those that it takes back."""
+    """The instances that an agent registers, and the ids of those that it takes back.
+
+    `Replace` has ids of allocations that keep no instance but those in `Services`.
+    """
 
     secret_id: str = ""
     services: list[ServiceInstance] | None = None
     deregister: list[str] | None = None
+    replace: list[str] | None = None
 
 
 class ServicesUpdated(Record, frozen=True, kw_only=True):

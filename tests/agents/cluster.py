@@ -140,12 +140,17 @@ class FakeClient:
             )
         return AllocationsReported(index=self.cluster.index)
 
-    async def update_services(self, node_id, secret_id, instances, *, deregister):
+    async def update_services(
+        self, node_id, secret_id, instances, *, deregister, replace
+    ):
         self._ask()
         self._check(node_id, secret_id)
         self.cluster.service_call_count += 1
         if self.cluster.service_error is not None:
             raise self.cluster.service_error
+        for one in list(self.cluster.instances.values()):
+            if one.alloc_id in replace:
+                del self.cluster.instances[one.id]
         self.cluster.instances |= {one.id: one for one in instances}
         for id_ in deregister:
             self.cluster.instances.pop(id_, None)

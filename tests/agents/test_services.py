@@ -138,3 +138,18 @@ async def test_a_service_that_cannot_be_registered_is_named_in_one_task_event(wo
     assert world.notes() == [
         'Service "bad" is not registered: invalid port "nope": port label not found'
     ]
+
+
+@pytest.mark.parametrize("left", [["web"], ["renamed"], []])
+async def test_the_next_agent_removes_the_services_that_went_meanwhile(left):
+    world = Offering()
+    async with world.running():
+        await world.place(service("web"), service("admin"))
+    job = offering(*map(service, left)).job
+    world.cluster.update(world.node_id, job=job, alloc_modify_index=9)
+
+    world.fleet = world.make_fleet()
+    async with world.running():
+        await world.clock.step(60)
+
+    assert (world.names(), world.cluster.service_call_count) == (left, 2)

@@ -6,6 +6,7 @@ import errno
 import hashlib
 
 import pytest
+from msgspec.structs import replace
 
 from nodestate.api import operator, request
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
@@ -20,6 +21,8 @@ from nodestate.model.command import (
 from nodestate.storage.snapshots import SnapshotEncoder, SnapshotMeta
 from tests.api.conftest import NODE_PATH, OTHER_ID, read_answer
 from tests.api.guarding import told
+from tests.fsm.pooling import dispatch
+from tests.fsm.test_children import PRINT, Family
 
 SNAPSHOT = "/v1/operator/snapshot"
 
@@ -308,3 +311,16 @@ async def test_a_body_that_stops_coming_is_given_up(api, saved, monkeypatch):
 
 async def test_a_body_that_is_encoded_is_refused(api, saved):
     assert (await restore(api, saved, Content_Encoding="gzip")).status == 415
+
+
+async def test_no_answer_has_an_index_of_the_cluster_that_a_job_was_restored_from(api):
+    family = Family(index=5000).begin(PRINT)
+    family.accept(replace(dispatch(PRINT), idempotency_token="once"))
+    await restore(api, snapshot_of(family.state))
+
+    answers = [
+        await api.get("/v1/job/job/allocations"),
+        await api.put("/v1/job/job/dispatch?idempotency_token=once", {}),
+    ]
+
+    assert all(0 < one.index <= api.replica.applied_index() for one in answers)

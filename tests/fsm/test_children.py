@@ -8,8 +8,10 @@ from nodestate.model.batch import Parameterized, Periodic
 from nodestate.model.command import EvaluateJob, RevertJob, ScaleJob
 from nodestate.model.job import JobKey, JobStatus, JobType, job_text
 from nodestate.model.outcome import NOT_YET
+from nodestate.model.versions import LATEST_VERSION
 from nodestate.planning.garbage import plan_garbage
 from tests.fsm.pooling import dispatch, force_launch, launch, raise_version
+from tests.fsm.saving import restoring
 from tests.fsm.work import register_job
 from tests.planning.clusters import JOB, Cluster, roomy
 from tests.planning.works import NOW_NS, SECOND_NS, group, job
@@ -216,3 +218,48 @@ def test_a_job_of_both_kinds_dispatches_children_that_launch():
     run = family.state.job_of(placed)
     assert (run.id, run.payload) == ("job/dispatch-1/periodic-60", "eA==")
     assert (run.meta, family.counts()) == ({"page": "7"}, (0, 1, 0))
+
+
+def restored_into_younger(family, version=LATEST_VERSION):
+    younger = Family()
+    for command in (raise_version(version), *restoring(family.state)):
+        younger.accept(command)
+    return younger
+
+
+def test_a_restored_parent_counts_the_children_that_it_gets_in_a_younger_cluster():
+    family = restored_into_younger(Family(index=5000).begin(CLOCK).launch(60))
+
+    assert family.launch(120).settle().counts() == (0, 2, 0)
+    assert family.complete().counts() == (0, 0, 2)
+
+
+def test_a_new_parent_counts_no_restored_child_of_its_predecessor():
+    family = restored_into_younger(Family(index=5000).begin(CLOCK).launch(60).settle())
+
+    family.deregister(is_purge=True).register(CLOCK)
+
+    assert family.complete().counts() == (0, 0, 0)
+
+
+def test_counts_stay_true_where_a_restore_makes_parent_and_child_equally_old():
+    saved = Family(index=5000).begin(CLOCK).launch(60).settle()
+    saved.deregister(is_purge=True).register(CLOCK).launch(120).settle()
+    family = restored_into_younger(saved)
+    first = JobKey(("default", "job/periodic-60"))
+
+    family.report(*family.state.allocations_of(first), client_status="complete")
+
+    assert family.counts()[:2] == (0, 1)
+
+
+def test_the_upgrade_mends_counts_that_a_restore_has_left_behind():
+    saved = Family(index=5000)
+    saved.accept(raise_version(5))
+    family = restored_into_younger(saved.add(roomy(1)).register(CLOCK), version=5)
+    family.launch(60).settle().complete().launch(120).settle()
+    assert family.counts() == (2, 0, 0)
+
+    family.accept(raise_version())
+
+    assert family.counts() == (0, 1, 1)

@@ -15,7 +15,7 @@ from nodestate.model.acl import ACLBootstrap
 from nodestate.model.event import StateRestored
 from nodestate.model.outcome import Accepted, Origin, RefusalCode, Refused, Request
 from tests.build import key
-from tests.fsm.entries import N1, N2, drain, register, registration
+from tests.fsm.entries import N1, N2, Log, drain, register, registration
 from tests.fsm.images import encode_state
 from tests.fsm.invariants import worked_state
 from tests.fsm.pooling import raise_version
@@ -30,6 +30,7 @@ from tests.fsm.saving import (
     set_offset,
 )
 from tests.fsm.states import full_state
+from tests.fsm.work import job, register_job
 
 KEPT = {"sessions", "session_outcomes", "idempotency_keys", "idempotency_order"}
 
@@ -319,3 +320,29 @@ def test_where_nobody_ever_made_a_token_a_restore_leaves_it_so():
     replica.apply(raise_version(), *restoring(State()))
 
     assert not replica.state.acl_bootstrap
+
+
+def test_a_restore_turns_no_two_records_round():
+    saved = full_state()
+    replica = Replica()
+    replica.accept(raise_version())
+
+    replica.accept(*restoring(saved))
+
+    pairs = sorted(
+        (record.create_index, getattr(replica.state, name)[id_].create_index)
+        for name in ("nodes", "evaluations", "allocations", "deployments")
+        for id_, record in getattr(saved, name).items()
+    )
+    assert pairs[-1][0] > replica.index
+    assert [now for _, now in pairs] == sorted(now for _, now in pairs)
+
+
+def test_a_namespace_gets_no_index_from_a_job_of_another_cluster():
+    saved = Log(raise_version(4), register_job(job(namespace="team"))).state
+    replica = Replica()
+    replica.accept(*restoring(saved))
+
+    replica.accept(raise_version())
+
+    assert replica.state.namespaces["team"].modify_index == replica.index

@@ -195,3 +195,26 @@ def test_services_that_ran_before_the_upgrade_are_registered_after_it():
 
     assert log.alloc("a-1").alloc_modify_index == index
     assert log.alloc("a-2").alloc_modify_index < index
+
+
+@pytest.mark.parametrize("back_as", [NodeStatus.READY, NodeStatus.INITIALIZING])
+@pytest.mark.parametrize("version", [5, 6])
+def test_a_purged_node_that_is_back_in_time_registers_again(back_as, version):
+    log = registered(version=version)
+    log.accept(purge(N1))
+
+    index = log.accept(register(registration(N1, status=back_as))).index
+
+    assert (log.alloc("a-1").alloc_modify_index == index) is (version == 6)
+
+
+def test_an_agent_replaces_the_instances_that_it_does_not_know():
+    log = registered(version=6)
+    log.accept(update_services(instance("a-1", "admin")))
+
+    log.accept(replace(update_services(FIRST), replaced_ids=("a-1", "gone")))
+    assert log.state.services.keys() == {FIRST.id, SECOND.id}
+
+    log.accept(replace(update_services(), replaced_ids=("a-1",)))
+    assert log.state.services.keys() == {SECOND.id}
+    assert log.refuse(replace(update_services(), replaced_ids=("a-2",))) == OTHER_NODE

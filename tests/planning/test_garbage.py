@@ -179,3 +179,17 @@ def test_a_full_batch_is_not_looked_for_any_further(log, monkeypatch):
     planned(log, 5 * HOUR_NS, count_max=1)
 
     assert looked == []
+
+
+@pytest.mark.parametrize("is_purged", [False, True])
+def test_the_evaluations_of_a_batch_job_that_is_gone_do_not_stay_for_a_day(is_purged):
+    log = WorkLog(register_job(job(type=JobType.BATCH)))
+    log.end()
+    if is_purged:
+        log.accept(stop_job(is_purge=True))
+        log.end()
+
+    while command := planned(log, 5 * HOUR_NS, count_max=1):
+        log.accept(command)
+
+    assert (log.state.jobs, log.state.evaluations) == ({}, {})

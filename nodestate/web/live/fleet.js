@@ -220,7 +220,8 @@ export function keepJob(raw) {
     status: raw.Status,
     isStopped: raw.Stop,
     submittedAt: raw.SubmitTime / 1e6,
-    createIndex: raw.CreateIndex,
+    // After a restore, only the summary has an index of this log.
+    createIndex: raw.JobSummary?.CreateIndex ?? fleet.jobs.get(key)?.createIndex ?? raw.CreateIndex,
     index: raw.ModifyIndex,
     evaluatedIndex: fleet.jobs.get(key)?.evaluatedIndex,
   };
@@ -250,10 +251,12 @@ export const listedJobs = () =>
     (job) => !job.parentKey || (!fleet.jobs.has(job.parentKey) && job.status !== "dead"),
   );
 
+export const newestFirst = (a, b) => b.createIndex - a.createIndex || b.submittedAt - a.submittedAt;
+
 /** Keep the latest deployment of each job. */
 export function keepDeployment(raw) {
   const known = fleet.deployments.get(jobKey(raw));
-  if (!known || known.CreateIndex <= raw.CreateIndex) {
+  if (!known || (known.CreateIndex - raw.CreateIndex || known.JobVersion - raw.JobVersion) <= 0) {
     fleet.deployments.set(jobKey(raw), raw);
   }
 }
@@ -308,7 +311,7 @@ export function workOf(job) {
   if (job.spawns) {
     const children = childrenOf(job);
     const latest = children.reduce(
-      (one, other) => (other.createIndex > one.createIndex ? other : one),
+      (one, other) => (newestFirst(one, other) > 0 ? other : one),
       children[0],
     );
     const total = (name) => sum(children, (child) => workOf(child)[name]);

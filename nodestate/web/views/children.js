@@ -2,7 +2,7 @@
 import { bytes, plural, span, when } from "../format.js";
 import { html, useState } from "../html.js";
 import { write } from "../live/api.js";
-import { childrenOf, unplacedCount, workOf } from "../live/fleet.js";
+import { childrenOf, newestFirst, unplacedCount, workOf } from "../live/fleet.js";
 import { jobLink } from "../route.js";
 import { ActionForm } from "./actions.js";
 import { Filter, filterText, useRecord, useTicks } from "./parts.js";
@@ -58,7 +58,7 @@ export function Children({ job }) {
       columns=${columns}
       rows=${text ? children.filter(matches) : children}
       keyOf=${(child) => child.key}
-      order=${(a, b) => b.createIndex - a.createIndex}
+      order=${newestFirst}
       empty=${text ? "No child matches this filter." : "The servers keep no child of this job."}
     />
   `;
