@@ -22,6 +22,7 @@ from nodestate.hcl.values import (
     decimal_of,
     parse_number,
 )
+from nodestate.model.text import parse_rfc3339
 
 _TOO_DEEP: Final = f"the text is nested over {VALUE_DEPTH_MAX} deep"
 
@@ -48,17 +49,16 @@ def encode_json(value: Value) -> str:
     return "null" if value is None else as_string(value)
 
 
-def decode_json(text: str) -> Value:
+def decode_json(budget: Budget, text: str) -> Value:
+    def number(digits: str) -> Value:
+        """Pay at once: the text may be wrong at its end, and then nothing is weighed."""
+        return budget.weigh(parse_number(digits))
+
     try:
-        return _cleaned(
-            json.loads(
-                text,
-                parse_int=parse_number,
-                parse_float=parse_number,
-                parse_constant=parse_number,
-            ),
-            0,
+        value = json.loads(
+            text, parse_int=number, parse_float=number, parse_constant=number
         )
+        return _cleaned(value, 0)
     except json.JSONDecodeError as error:
         place = f"line {error.lineno}, column {error.colno}"
         raise UnsuitableError(f"no JSON at {place}: {error.msg}") from None
@@ -91,6 +91,11 @@ _YAML_WORDS: Final[dict[str, Value]] = {
 } | {"": None}  # fmt: skip
 _YAML_INTEGER: Final = re.compile(
     r"[-+]?0(x[0-9a-fA-F]{1,64}|o[0-7]{1,64}|b[01]{1,64})"
+)
+_YAML_TIME: Final = re.compile(
+    r"(\d{4})-(\d\d?)-(\d\d?)"
+    r"(?:([Tt]| +)(\d\d?):(\d\d?):(\d\d?)(?:[.,]\d+)?(Z|[-+]\d\d:\d\d)?)?",
+    re.ASCII,
 )
 
 
@@ -151,9 +156,16 @@ def decode_yaml(budget: Budget, text: str) -> Value:
                 pairs[as_string(value_of(key, depth + 1))] = value
         return pairs
 
+    def fetch_token() -> None:
+        # For each token the scanner looks at every bracket that is open.
+        budget.spend(loader.flow_level // 8)
+        yaml.BaseLoader.fetch_more_tokens(loader)
+
     budget.spend(len(text))
     try:
-        root = yaml.compose(text, yaml.BaseLoader)
+        loader: Any = yaml.BaseLoader(text)
+        loader.fetch_more_tokens = fetch_token
+        root = loader.get_single_node()
     except (yaml.YAMLError, ValueError, OverflowError) as error:
         mark = getattr(error, "problem_mark", None)
         place = f" at line {mark.line + 1}, column {mark.column + 1}" if mark else ""
@@ -166,12 +178,31 @@ def decode_yaml(budget: Budget, text: str) -> Value:
 def _plain_scalar(text: str) -> Value:
     if text in _YAML_WORDS:
         return _YAML_WORDS[text]
+    if time := _YAML_TIME.fullmatch(text):
+        return _rfc3339(time) or text
     if _YAML_INTEGER.fullmatch(text):
         return Fraction(int(text, 0))
     try:
         return parse_number(text[0] + text[1:].replace("_", ""))
     except UnsuitableError:
         return text
+
+
+def _rfc3339(time: re.Match[str]) -> str:
+    """Spell a date or a time as Nomad does, in whole seconds; `""` if it is none."""
+    year, month, day, hour, minute, second = (
+        int(time[at] or 0) for at in (1, 2, 3, 5, 6, 7)
+    )
+    separator, zone = time[4] or " ", time[8]
+    if separator.isspace() == bool(zone):
+        return ""
+    zone = "Z" if zone in {None, "+00:00", "-00:00"} else zone
+    text = f"{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}{zone}"
+    try:
+        parse_rfc3339(text)
+    except ValueError:
+        return ""
+    return text
 
 
 # CSV

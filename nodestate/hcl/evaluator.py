@@ -5,6 +5,7 @@ import operator
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from fractions import Fraction
+from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
 from typing_extensions import override
@@ -230,6 +231,7 @@ class Evaluator:
         try:
             if isinstance(value, dict):
                 name = as_string(key)
+                self.budget.spend_on_keys([name])
                 if name in value:
                     return value[name]
                 raise _NoAttributeError(step.span, name, value)
@@ -282,7 +284,7 @@ class Evaluator:
         if isinstance(unused, HclError):
             return value
         try:
-            return unified(self.budget.weigh([value, unused]))[0]
+            return unified(self.budget, self.budget.weigh([value, unused]))[0]
         except UnsuitableError as error:
             summary = "Inconsistent conditional result types"
             raise unsuitable(node.span, summary, error) from None
@@ -307,6 +309,8 @@ class Evaluator:
                 node.span, "Iteration over non-iterable value", error
             ) from None
         self.budget.spend(len(collection) * (1 + len(names) // 8))
+        if isinstance(collection, dict):
+            self.budget.spend_on_keys(collection)
         return iter(pairs)
 
     def _rounds(self, loop: Loop, names: Names) -> Iterator[Names]:
@@ -338,7 +342,7 @@ class Evaluator:
     def _template(self, node: Template, names: Names) -> Value:
         summary = "Invalid template interpolation value"
         texts = [self.read(part, names, as_string, summary) for part in node.parts]
-        return normalized("".join(texts))
+        return normalized("".join(texts), node.span)
 
     def _repetition(self, node: Repetition, names: Names) -> Value:
         rounds = self._rounds(node.loop, names)
@@ -365,13 +369,14 @@ class Evaluator:
             detail = f'Call to function "{name}" failed: {error}.'
             raise HclError(span, "Error in function call", detail) from None
         self.budget.weigh(result)
-        return normalized(result) if isinstance(result, str) else result
+        return normalized(result, span) if isinstance(result, str) else result
 
     def _call_on_expressions(self, node: Call, names: Names) -> Value:
         match node.name.name, node.arguments:
             case "can", [only]:
                 return not isinstance(self._attempt(only, names), HclError)
             case "try", [*firsts, last]:
+                self.budget.spend(len(firsts) // 16)
                 for argument in firsts:
                     if not isinstance(
                         value := self._attempt(argument, names), HclError
@@ -380,7 +385,9 @@ class Evaluator:
                 return self.value(last, names)
             case "convert", [argument, kind]:
                 wanted = self.type(kind)
-                return self.read(argument, names, lambda one: convert(one, wanted))
+                return self.read(
+                    argument, names, partial(convert, self.budget, wanted=wanted)
+                )
             case name, arguments:
                 detail = f'"{name}" cannot take {len(arguments)} arguments.'
                 raise HclError(node.name.span, "Error in function call", detail)

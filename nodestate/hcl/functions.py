@@ -48,6 +48,9 @@ RANGE_MAX: Final = 1024
 """Nomad's limit too."""
 PATTERN_BYTES_MAX: Final = 1 << 20
 """The memory that a compiled regular expression may take."""
+_PATTERN_BYTES_PER_STEP: Final = 32
+_STEPS_OF_CLASS: Final = 100
+"""Reading a class of Unicode, such as all letters, from a pattern."""
 
 OF_FILES: Final = (
     "abspath", "basename", "dirname", "file", "filebase64", "fileexists", "fileset",
@@ -126,7 +129,7 @@ def _parseint(text: str, base: int) -> int:
     raise UnsuitableError("the text is no whole number in a base from 2 to 36")
 
 
-def _range(*numbers: Fraction) -> Value:
+def _range(budget: Budget, *numbers: Fraction) -> Value:
     if len(numbers) > 3:
         raise UnsuitableError("it takes one, two or three arguments")
     start, end = (Fraction(0), *numbers) if len(numbers) == 1 else numbers[:2]
@@ -136,7 +139,10 @@ def _range(*numbers: Fraction) -> Value:
     count = math.ceil((end - start) / step)
     if count > RANGE_MAX:
         raise UnsuitableError(f"it would make more than {RANGE_MAX} values")
-    return List(bounded(start + at * step) for at in range(count))
+    if not start.denominator == step.denominator == 1:
+        # Fractions are slow, and one near the end may be too long: then nothing is weighed.
+        return List(bounded(budget.weigh(start + at * step)) for at in range(count))
+    return List(start + at * step for at in range(count))
 
 
 # Strings
@@ -201,15 +207,28 @@ def _indent(budget: Budget, spaces: int, text: str) -> str:
 _GROUP: Final = re.compile(r"\$(?:(\$)|\{(\w+)\}|(\w+))")
 
 
+def _compiled(budget: Budget, pattern: str) -> Any:
+    """Compile with little memory first, and pay for running out of it.
+
+    The program's size does not tell the work: a compilation may fail, or drop what it built.
+    """
+    budget.spend(len(pattern) + _STEPS_OF_CLASS * pattern.lower().count(r"\p"))
+    for bytes_max in (PATTERN_BYTES_MAX // 16, PATTERN_BYTES_MAX):
+        options = re2.Options()
+        options.log_errors, options.max_mem = False, bytes_max
+        try:
+            return re2.compile(pattern, options)
+        except re2.error as error:
+            if "pattern too large" not in str(error):
+                break
+            budget.spend(bytes_max // _PATTERN_BYTES_PER_STEP)
+    raise UnsuitableError("the pattern is no regular expression of RE2")
+
+
 def _regex_replace(budget: Budget, text: str, pattern: str, replacement: str) -> str:
-    options = re2.Options()
-    options.log_errors, options.max_mem = False, PATTERN_BYTES_MAX
-    budget.spend(len(pattern))
-    try:
-        compiled = re2.compile(pattern, options)
-    except re2.error:
-        raise UnsuitableError("the pattern is no regular expression of RE2") from None
-    budget.spend(compiled.programsize * (1 + len(text) // 1024))
+    compiled = _compiled(budget, pattern)
+    width = compiled.programsize * (1 + compiled.groups // 16)
+    budget.spend(width * (1 + len(text) // 1024))
     numbers = {str(at): at for at in range(compiled.groups + 1)} | compiled.groupindex
 
     def group(found: Any, reference: re.Match[str]) -> str:
@@ -234,6 +253,7 @@ def _formatlist(budget: Budget, pattern: str, *arguments: Value) -> Value:
     lengths = {len(one) for one in arguments if isinstance(one, list)} or {1}
     if len(lengths) > 1:
         raise UnsuitableError("the lists differ in length")
+    budget.spend(max(lengths) * (len(arguments) // 8))
     return List(
         encodings.format_text(
             budget,
@@ -264,10 +284,10 @@ def _first(candidates: Iterable[Value]) -> Value:
     raise UnsuitableError("all arguments are null or empty")
 
 
-def _concat(*lists: list[Value]) -> Value:
+def _concat(budget: Budget, *lists: list[Value]) -> Value:
     elements = itertools.chain(*lists)
     is_list = all(isinstance(one, List) for one in lists)
-    return List(unified(elements)) if is_list else list(elements)
+    return List(unified(budget, elements)) if is_list else list(elements)
 
 
 def _element(elements: list[Value], at: int) -> Value:
@@ -291,16 +311,16 @@ def _flat(elements: list[Value]) -> Iterator[Value]:
         yield from _flat(one) if isinstance(one, list) else [one]
 
 
-def _chunklist(elements: list[Value], size: int) -> Value:
+def _chunklist(budget: Budget, elements: list[Value], size: int) -> Value:
     if size < 0:
         raise UnsuitableError("the size is negative")
-    elements, size = unified(elements), size or len(elements) or 1
+    elements, size = unified(budget, elements), size or len(elements) or 1
     return List(List(elements[at : at + size]) for at in range(0, len(elements), size))
 
 
-def _lookup(pairs: dict[str, Value], key: str, default: Value) -> Value:
+def _lookup(budget: Budget, pairs: dict[str, Value], key: str, default: Value) -> Value:
     if key not in pairs and isinstance(pairs, Map):
-        return unified([default, *pairs.values()])[0]
+        return unified(budget, [default, *pairs.values()])[0]
     return pairs.get(key, default)
 
 
@@ -327,8 +347,8 @@ def _zipmap(keys: list[str], values: list[Value]) -> Value:
     return (Map if isinstance(values, List) else dict)(zip(keys, values, strict=True))
 
 
-def _setintersection(*sets: list[Value]) -> Value:
-    elements = iter(unified(itertools.chain(*sets)))
+def _setintersection(budget: Budget, *sets: list[Value]) -> Value:
+    elements = iter(unified(budget, itertools.chain(*sets)))
     first, *others = (list(itertools.islice(elements, len(one))) for one in sets)
     common = set(map(identity, first)).intersection(
         *(map(identity, one) for one in others)
@@ -341,7 +361,8 @@ def _setproduct(budget: Budget, *sets: list[Value]) -> Value:
     for one in sets:
         budget.spend(count := count * len(one))
     budget.spend(count * len(sets))
-    rows = budget.weigh([list(row) for row in itertools.product(*map(unified, sets))])
+    columns = [unified(budget, one) for one in sets]
+    rows = budget.weigh([list(row) for row in itertools.product(*columns)])
     return set_of(rows) if any(isinstance(one, Set) for one in sets) else List(rows)
 
 
@@ -430,7 +451,7 @@ FUNCTIONS: Final[dict[str, Function]] = {
     "min": Function(lambda *numbers: min(numbers), _NUMBER, as_number),
     "parseint": Function(_parseint, (as_string, as_whole)),
     "pow": Function(partial(_real, math.pow), _NUMBER * 2),
-    "range": Function(_range, _NUMBER, as_number),
+    "range": Function(_range, _NUMBER, as_number, pays=True),
     "signum": Function(lambda number: (number > 0) - (number < 0), _NUMBER),
     # Strings
     "chomp": Function(lambda text: text.rstrip("\r\n"), _TEXT),
@@ -452,10 +473,13 @@ FUNCTIONS: Final[dict[str, Function]] = {
     "trimsuffix": Function(str.removesuffix, _TEXT * 2),
     "upper": Function(partial(_cased, str.upper), _TEXT),
     # Collections
-    "chunklist": Function(_chunklist, (as_list, as_whole)),
+    "chunklist": Function(_chunklist, (as_list, as_whole), pays=True),
     "coalesce": Function(
-        lambda *values: _first(one for one in unified(values) if one is not None),
+        lambda budget, *values: _first(
+            one for one in unified(budget, values) if one is not None
+        ),
         rest=_any,
+        pays=True,
     ),
     "coalescelist": Function(
         lambda *lists: _first(one for one in lists if one is not None and as_list(one)),
@@ -465,22 +489,29 @@ FUNCTIONS: Final[dict[str, Function]] = {
         lambda texts: List(as_string(one) for one in texts if one not in (None, "")),
         _LIST,
     ),
-    "concat": Function(_concat, _LIST, as_list),
+    "concat": Function(_concat, _LIST, as_list, pays=True),
     "contains": Function(
         lambda elements, one: identity(one) in map(identity, elements), (as_list, _any)
     ),
-    "distinct": Function(lambda elements: List(distinct(unified(elements))), _LIST),
+    "distinct": Function(
+        lambda budget, elements: List(distinct(unified(budget, elements))),
+        _LIST,
+        pays=True,
+    ),
     "element": Function(_element, (as_list, as_whole)),
     "flatten": Function(lambda elements: list(_flat(elements)), _LIST),
     "index": Function(_index, (_any, _any)),
     "keys": Function(lambda pairs: _like(pairs, sorted(pairs)), (as_map,)),
     "length": Function(_length, (_any,)),
-    "lookup": Function(_lookup, (as_map, as_string, _any)),
+    "lookup": Function(_lookup, (as_map, as_string, _any), pays=True),
     "merge": Function(_merge, rest=_any),
-    "setintersection": Function(_setintersection, _LIST, as_list),
+    "setintersection": Function(_setintersection, _LIST, as_list, pays=True),
     "setproduct": Function(_setproduct, _LIST * 2, as_list, pays=True),
     "setunion": Function(
-        lambda *sets: set_of(unified(itertools.chain(*sets))), _LIST, as_list
+        lambda budget, *sets: set_of(unified(budget, itertools.chain(*sets))),
+        _LIST,
+        as_list,
+        pays=True,
     ),
     "slice": Function(_slice, (as_list, as_whole, as_whole)),
     "sort": Function(lambda texts: List(sorted(texts)), (as_strings,)),
@@ -494,7 +525,7 @@ FUNCTIONS: Final[dict[str, Function]] = {
         lambda text: base64.b64encode(text.encode()).decode(), _TEXT
     ),
     "csvdecode": Function(encodings.decode_csv, _TEXT, pays=True),
-    "jsondecode": Function(encodings.decode_json, _TEXT),
+    "jsondecode": Function(encodings.decode_json, _TEXT, pays=True),
     "jsonencode": Function(encodings.encode_json, (_any,)),
     "urlencode": Function(quote_plus, _TEXT),
     "yamldecode": Function(encodings.decode_yaml, _TEXT, pays=True),

@@ -361,7 +361,7 @@ class _Builder:
         if opener.startswith("<<-"):
             _unindent(pieces)
         if all(isinstance(one, _Text) for one in pieces):
-            return Literal(span, normalized("".join(one.text for one in pieces)))
+            return Literal(span, normalized("".join(one.text for one in pieces), span))
         if len(pieces) == 1 and not pieces[0].word:
             return Parentheses(span, pieces[0].content)  # "${list}" stays a list
         return _template(span, iter(pieces), None, 0)[0]

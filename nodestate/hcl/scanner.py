@@ -28,7 +28,7 @@ _SIGNS: Final = {
 }  # fmt: skip
 _CODE: Final = re.compile(
     r"(?:[ \t\r]++|(?:#|//)[^\n]*+|/\*.*?\*/)*+(?:"
-    r"(?P<_NL>\n)"
+    r"(?P<_NL>\n)\n*+"
     r"|(?P<NAME>[^\W\d][\w-]*+)"
     r"|(?P<INT_LITERAL>(?<=\.)[0-9]++)"
     r"|(?P<FLOAT_LITERAL>[0-9]++(?:\.[0-9]++)?(?:[eE][-+]?[0-9]++)?)"
@@ -105,6 +105,7 @@ class Scanner:
             assert found is not None
             kind = found.lastgroup or ""
             token = self._token(kind, *found.span(kind))
+            self._position = found.end()
             if kind != "_NL":
                 break
             if mode is Mode.BODY and self._last != "_NL":
@@ -138,7 +139,7 @@ class Scanner:
                 return self._token("DBLQUOTE", start, start + 1)
         elif text[start - 1] == "\n":
             line = _LINE.match(text, start)
-            if line and line[0].strip() == _marker(opener):
+            if line and _ends_heredoc(line[0].strip(), opener):
                 return self._token("DBLQUOTE", start, line.end())
         if found := _SEQUENCE.match(text, start):
             kind = "INTERP_START" if text[start] == "$" else "DIRECTIVE_START"
@@ -178,5 +179,6 @@ class Scanner:
         self.open.append(Opening(mode, token))
 
 
-def _marker(opener: str) -> str:
-    return opener[2:-1].removeprefix("-")
+def _ends_heredoc(word: str, opener: str) -> bool:
+    """Do not cut the marker out of the opener: it may be long, and the lines many."""
+    return opener in (f"<<{word}\n", f"<<-{word}\n") and not word.startswith("-")

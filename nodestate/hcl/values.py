@@ -9,6 +9,7 @@ import unicodedata
 from collections.abc import Iterable, Sequence
 from decimal import Context, Decimal
 from fractions import Fraction
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from nodestate.hcl.syntax import LimitError, Span, quoted
@@ -17,7 +18,11 @@ STEPS_MAX: Final = 500_000
 """The work that one file may take: a step is an expression, an element or a short text."""
 CHARACTERS_PER_STEP: Final = 16
 VALUE_DEPTH_MAX: Final = 64
+CHARACTERS_COMPARED_PER_STEP: Final = 1024
 NUMBER_BITS_MAX: Final = 1024
+NUMBER_BITS_PER_STEP: Final = 128
+MARKS_MAX: Final = 100
+"""Most combining marks in a row that are put in order, which takes quadratic time."""
 
 _NUMBER: Final = re.compile(
     r"[-+]?(?:[0-9]{1,300}(?:\.[0-9]{0,300})?|\.[0-9]{1,300})(?:[eE][-+]?[0-9]{1,3})?"
@@ -62,6 +67,10 @@ class Budget:
         """Pay for a text; call it before making one that may be much longer than its parts."""
         self.spend(1 + characters // CHARACTERS_PER_STEP)
 
+    def spend_on_keys(self, keys: Iterable[str]) -> None:
+        """Pay for comparing keys with others; short ones are free."""
+        self.spend(sum(map(len, keys)) // CHARACTERS_COMPARED_PER_STEP)
+
     def weigh(self, value: Value, depth: int = 0) -> Value:
         """Pay for a walk through a value, and return it.
 
@@ -77,22 +86,32 @@ class Budget:
             self.spend_on_text(sum(map(len, value)) if isinstance(value, dict) else 0)
             for element in value.values() if isinstance(value, dict) else value:
                 self.weigh(element, depth + 1)
+        elif type(value) is Fraction:
+            self.spend(1 + _bits(value) // NUMBER_BITS_PER_STEP)
         else:
             self.spend(1)
         return value
 
 
-def normalized(text: str) -> str:
+def normalized(text: str, span: Span) -> str:
     """Return the text in Unicode's form C, as all of Nomad's strings are."""
-    return text if text.isascii() else unicodedata.normalize("NFC", text)
+    if text.isascii() or unicodedata.is_normalized("NFC", text):
+        return text
+    categories = "".join(map(unicodedata.category, text))[::2]
+    if "M" * (MARKS_MAX + 1) in categories:
+        raise LimitError(span, f"A text has over {MARKS_MAX} combining marks in a row.")
+    return unicodedata.normalize("NFC", text)
 
 
 # Numbers
 
 
+def _bits(number: Fraction) -> int:
+    return max(number.numerator.bit_length(), number.denominator.bit_length())
+
+
 def bounded(number: Fraction) -> Fraction:
-    bits = max(number.numerator.bit_length(), number.denominator.bit_length())
-    if bits > NUMBER_BITS_MAX:
+    if _bits(number) > NUMBER_BITS_MAX:
         raise UnsuitableError(f"the number needs more than {NUMBER_BITS_MAX} bits")
     return number
 
@@ -299,42 +318,43 @@ def unify(types: Sequence[Type]) -> Type:
     return Type(kind, unify(elements))
 
 
-def unified(elements: Iterable[Value], wanted: Type = ANY) -> list[Value]:
+def unified(
+    budget: Budget, elements: Iterable[Value], wanted: Type = ANY
+) -> list[Value]:
     """Convert elements to `wanted`, and where that leaves it open, to one type."""
-    converted = [convert(one, wanted) for one in elements]
+    converted = [convert(budget, one, wanted) for one in elements]
     if wanted.kind in _CONVERSIONS:
         return converted
     common = unify([type_of(one) for one in converted])
-    return [_converted(one, common, is_exact=True) for one in converted]
+    return [convert(budget, one, common, is_exact=True) for one in converted]
 
 
-def convert(value: Value, wanted: Type) -> Value:
-    return _converted(value, wanted, is_exact=False)
-
-
-def _converted(value: Value, wanted: Type, *, is_exact: bool) -> Value:
+def convert(
+    budget: Budget, value: Value, wanted: Type, *, is_exact: bool = False
+) -> Value:
     """With `is_exact`, `wanted` came from `unify`, and elements need no second look."""
     kind, inner = wanted
     if value is None or kind == "any":
         return value
     if kind in _CONVERSIONS:
         return _CONVERSIONS[kind](value)
+    each = partial(convert, budget, is_exact=is_exact)
     if kind == "object":
         if missing := sorted(inner.keys() - as_map(value).keys()):
             raise UnsuitableError(f"the attribute {quoted(missing[0])} is required")
-        return {
-            key: _converted(value[key], inner[key], is_exact=is_exact) for key in inner
-        }
+        return {key: each(value[key], inner[key]) for key in inner}
     elements = as_map(value).values() if kind == "map" else as_list(value)
     if kind == "tuple":
         if len(elements) != len(inner):
             raise UnsuitableError(f"a tuple of {len(inner)} elements is required")
-        pairs = zip(elements, inner, strict=True)
-        return [_converted(one, its, is_exact=is_exact) for one, its in pairs]
+        return [*map(each, elements, inner)]
+    if inner.kind not in PRIMITIVES and (kind == "set" or not is_exact):
+        # To sort or unify is one more walk through all that is below, at each level.
+        budget.weigh(value)
     if is_exact:
-        elements = [_converted(one, inner, is_exact=True) for one in elements]
+        elements = [each(one, inner) for one in elements]
     else:
-        elements = unified(elements, inner)
+        elements = unified(budget, elements, inner)
     if kind == "map":
         return Map(zip(value, elements, strict=True))
     return set_of(elements) if kind == "set" else List(elements)

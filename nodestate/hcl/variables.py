@@ -24,6 +24,7 @@ from nodestate.hcl.values import (
     ANY,
     NUMBER,
     STRING,
+    Budget,
     Type,
     UnsuitableError,
     Value,
@@ -107,7 +108,7 @@ class _Variables:
             if name in self._declared:
                 self._assign_text(name, Source(f"NOMAD_VAR_{name}", text))
         for source in inputs.files:
-            for span, name, node in _assignments(source):
+            for span, name, node in _assignments(self._evaluator.budget, source):
                 if name in self._declared:
                     self._assign(name, node)
                 elif inputs.is_strict:
@@ -133,7 +134,9 @@ class _Variables:
             self._assign(name, Literal(span, source.text))
 
     def _assign(self, name: str, node: Node) -> None:
-        conversion = partial(convert, wanted=self._declared[name].type or ANY)
+        conversion = partial(
+            convert, self._evaluator.budget, wanted=self._declared[name].type or ANY
+        )
         summary = f"Invalid value for variable {quoted(name)}"
         self._values[name] = self._evaluator.read(node, {}, conversion, summary)
 
@@ -158,14 +161,15 @@ class _Variables:
                     raise HclError(block.span, summary, detail)
 
 
-def _assignments(source: Source) -> list[Argument]:
+def _assignments(budget: Budget, source: Source) -> list[Argument]:
     """Read a variable file, in HCL or JSON."""
     text = source.text.removeprefix(BYTE_ORDER_MARK)
     if not text.lstrip().startswith("{"):
         return _arguments(parse_body(source))
     span = Span(source, 0, 1)
     try:
-        values = decode_json(text)
+        values = decode_json(budget, text)
     except UnsuitableError as error:
         raise HclError(source.name, "Invalid variable file", f"{error}.") from None
+    values.pop("//", None)  # a comment
     return [Argument(span, name, Literal(span, one)) for name, one in values.items()]

@@ -55,6 +55,25 @@ def test_yaml_tags_make_no_objects():
     assert evaluated('yamldecode("!!python/object/apply:builtins.len [[1]]")') == [[1]]
 
 
+@pytest.mark.parametrize(
+    ("written", "value"),
+    [
+        ("2020-01-01", "2020-01-01T00:00:00Z"),
+        ("2020-1-2", "2020-01-02T00:00:00Z"),
+        ("2001-12-14t21:59:43.10-05:00", "2001-12-14T21:59:43-05:00"),
+        ("2001-12-15T02:59:43+00:00", "2001-12-15T02:59:43Z"),
+        ("2001-12-15 2:59:43.10", "2001-12-15T02:59:43Z"),
+        ("2001-12-15T02:59:43", "2001-12-15T02:59:43"),
+        ("2001-12-15 02:59:43Z", "2001-12-15 02:59:43Z"),
+        ("2021-02-29", "2021-02-29"),
+        ("'2020-01-01'", "2020-01-01"),
+        ("!!str 2020-01-01", "2020-01-01"),
+    ],
+)
+def test_yaml_times_are_spelled_as_by_nomad(written, value):
+    assert evaluated(f'yamldecode("d: {written}").d') == value
+
+
 # Limits
 
 

@@ -184,6 +184,14 @@ def test_a_variable_file_may_be_json():
     assert read(COUNT, '{"n": 7}')["Priority"] == 7
 
 
+def test_a_comment_in_a_variable_file_in_json_is_no_variable():
+    text = task_with("config { x = var.a }", 'variable "a" {}\n')
+
+    job = read(text, '{"//": "why", "a": {"//": 1}, "//": "more"}', is_strict=True)
+
+    assert task_of(job)["Config"] == {"x": {"//": 1}}
+
+
 def test_a_variable_without_a_type_has_that_of_its_default():
     said = fault(COUNT, flags={"n": "s3cr3t"})
 

@@ -1,0 +1,114 @@
+"""Work that is large for its file is counted: a step costs about the same, whatever it does."""
+
+import time
+import unicodedata
+
+import pytest
+
+from nodestate.hcl import values
+from nodestate.hcl.syntax import LimitError
+from tests.jobspec.reading import evaluated, read, task_with
+
+STEPS = 30_000
+TIMES_PLAIN_MAX = 8
+"""How much longer than plain expressions any work may take to use up the steps."""
+
+
+def looped(expression, **known):
+    """Return a file that tries an expression a million times; `known` are its locals."""
+    lines = "".join(f"{name} = {value}\n" for name, value in known.items())
+    loops = f"[for a in range(999) : [for b in range(999) : can({expression})]]"
+    return task_with(f"config {{ x = {loops} }}", f"locals {{\n{lines}}}\n")
+
+
+def repeated(text, times):
+    return f'replace(format("%{times}s", ""), " ", "{text}")'
+
+
+def nested(before, inner, after, depth=36):
+    return before * depth + inner + after * depth
+
+
+def matching(pattern):
+    """The pattern differs each time, so that no cache has it."""
+    return looped(f'regex_replace("a", "{pattern}${{b}}", "")')
+
+
+DEEP = nested("[", "range(9)", "]")
+FRACTION = "(1e150 + 1) / (1e150 + 7)"
+LONG = 'format("%20000s", "😀")'
+COSTLY = {
+    "pattern that is too large": matching(r"\\pL{999}"),
+    "pattern that is wrong at its end": matching(r"(?i)\\PL" * 9 + "("),
+    "classes that are dropped": matching(r"(?i:\\PL){0}" * 9),
+    "program that is dropped": matching(r"\\pL{30}[^\\x00-\\x{10ffff}]"),
+    "small program that is dropped": matching(r"\\w{700}[^\\x00-\\x{10ffff}]"),
+    "ranges that are folded": matching(r"(?i:[B-\\x{1e942}])" * 9),
+    "sets in sets": looped(f"convert(local.x, {nested('set(', 'any', ')')})", x=DEEP),
+    "lists in lists": looped(f"convert(local.x, {nested('list(', 'any', ')')})", x=DEEP),
+    "sets in a conditional": looped(
+        "true ? local.x : local.y",
+        x=nested("[", "range(99)", "]", 16), y=f"convert({nested('[', '', ']', 17)}, {nested('set(', 'any', ')', 17)})",
+    ),
+    "range of fractions": looped("range(local.x, 999, local.y)", x=FRACTION, y=f"{FRACTION} * 1"),
+    "range that fails late": looped("range(0, 1.797e308, 1.797e305 + 0.5)"),
+    "remainders": looped("local.x % local.y % local.x % local.y", x=FRACTION, y="(1e150 + 3) / (3e150 + 11)"),
+    "JSON that fails late": looped("jsondecode(local.x)", x=f'"[${{{repeated("1,", 9999)}}}"'),
+    "YAML in brackets": looped("yamldecode(local.x)", x=repeated("[", 999)),
+    "YAML deep in brackets": looped("yamldecode(local.x)", x=f'"{"[" * 60}${{{repeated("a,", 400)}}}"'),
+    "empty YAML": looped('yamldecode("")'),
+    "unused arguments": looped(
+        'formatlist("%[3000]s", local.x...)', x=f'concat([range(999)], split("", {repeated("a", 2999)}))'
+    ),
+    "untried arguments": looped("try(" + "1, " * 9999 + "1)"),
+    "long key": looped("local.x[local.y]", x=f'{{ ({LONG}) = 1 }}', y=LONG),
+    "long keys in a loop": looped(
+        "[for k in local.x : 1]", x='{ "${local.y}a" = 1, "${local.y}😀" = 1 }', y=LONG
+    ),
+    "marks": looped('"${local.x}${local.y}"', x=repeated("\u0301", 9999), y=repeated("\u0316", 9999)),
+    "marks in short runs": looped('replace(local.x, "-", "")', x=repeated("a" + "\u0301" * 49 + "-" + "\u0316" * 49, 99)),
+    "hidden marks": looped(repeated("\u0f73", 9999)),
+    "title": looped("title(local.x)", x=repeated("é ", 9999)),
+    "strlen": looped("strlen(local.x)", x=repeated("é", 9999)),
+    "sorting": looped("setunion(local.x)", x="[for i in range(999) : [i * 7919 % 997]]"),
+    "searching": looped('regex_replace(local.x, "(.*a.{20}){9}c", "")', x='join("", [for i in range(99) : sha512(i)])'),
+    "groups": looped('regex_replace(local.x, "' + "(.*)" * 200 + '", "")', x=repeated("a", 999)),
+    "subnets": looped('cidrsubnets("::/0", local.x...)', x="[for i in range(999) : 99]"),
+    "yamlencode": looped("yamlencode(1)"),
+}  # fmt: skip
+
+
+def seconds_until_limit(text):
+    started_s = time.thread_time()
+    with pytest.raises(LimitError):
+        read(text)
+    return time.thread_time() - started_s
+
+
+@pytest.mark.parametrize("name", COSTLY)
+def test_costly_work_reaches_the_limit_about_as_soon_as_plain_work(name, monkeypatch):
+    evaluated('yamldecode("")')  # builds the grammar, and imports the library
+    monkeypatch.setattr(values, "STEPS_MAX", STEPS)
+
+    # A second try, since the machine may have been busy.
+    assert any(
+        seconds_until_limit(COSTLY[name])
+        < TIMES_PLAIN_MAX * seconds_until_limit(looped("a + b"))
+        for _ in range(2)
+    )
+
+
+def test_a_written_text_of_very_many_marks_out_of_order_is_over_a_limit():
+    marks = "\u0301" * 20_000 + "\u0316" * 20_000
+
+    with pytest.raises(LimitError, match="combining marks in a row"):
+        evaluated(f'"a{marks}"')
+
+
+@pytest.mark.parametrize("marks", ["\u0301\u0316" * 50, "\u0316" * 9999])
+def test_marks_that_are_few_or_in_order_are_taken(marks):
+    assert evaluated(f'"x{marks}"') == unicodedata.normalize("NFC", f"x{marks}")
+
+
+def test_a_pattern_that_needs_much_memory_is_taken():
+    assert evaluated(r'regex_replace("ébène-7", "\\pL{2,20}", "x")') == "x-7"
