@@ -1,7 +1,8 @@
 """`PUT /v1/jobs/parse`: from a job file in HCL to its JSON.
 
 Parsing is pure Python and may take seconds. On a thread it would take the interpreter lock
-from the event loop, so it is done in a process of its own (`parse_worker`), file by file.
+from the event loop, so it is done in processes of their own (`parse_worker`). Clients take
+turns, one file each, so one client's files never hold all the workers.
 """
 
 import asyncio
@@ -11,6 +12,7 @@ import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 import msgspec
@@ -26,60 +28,105 @@ from nodestate.api.route import (
     Route,
 )
 from nodestate.calls.audit import Audit
+from nodestate.calls.caller import client_of
 from nodestate.calls.permissions import JOB_PARSE
 from nodestate.errors import RequestError, TooBusyError, system_reason
 from nodestate.wire.job_files import ParseSent
 
+WORKERS_MAX: Final = 2
 WAITING_MAX: Final = 16
-"""Most files that are being parsed or wait for it."""
+"""Most clients that have a file in a worker or next in line for one."""
+FILES_OF_CLIENT_MAX: Final = 16
+"""The others wait behind the client's first; Terraform sends ten at once."""
 EMPTY: Final = "Job spec is empty"
 FAILED: Final = "Failed to parse job"
 
+Worker = subprocess.Popen[bytes]
+
+
+@dataclass
+class _Line:
+    """The files of one client; the holder of `turn` may have a worker."""
+
+    turn: asyncio.Lock = field(default_factory=asyncio.Lock)
+    file_count: int = 0
+
+
+@dataclass
+class _File:
+    """What a request shares with the thread that talks to its worker."""
+
+    sent: ParseSent
+    worker: Worker | None = None
+    is_dropped: bool = False
+
 
 class Parser:
-    """The worker process, started at first use, and the thread that talks to it."""
+    """The worker processes, each started when it is first needed, and a thread for each."""
 
     def __init__(self) -> None:
-        self._thread = ThreadPoolExecutor(1, thread_name_prefix="parse")
-        self._process: subprocess.Popen[bytes] | None = None
-        self._waiting = 0
+        self._threads = ThreadPoolExecutor(WORKERS_MAX, thread_name_prefix="parse")
+        self._idle: list[Worker] = []
+        self._lines: dict[tuple[asyncio.AbstractEventLoop, str], _Line] = {}
 
-    async def parse(self, sent: ParseSent) -> bytes:
-        """Return the job's JSON; `RequestError` says what is wrong with the file."""
-        if self._waiting >= WAITING_MAX:
-            raise TooBusyError(f"{WAITING_MAX} job files wait to be parsed; try again")
-        self._waiting += 1
-        try:
-            loop = asyncio.get_running_loop()
-            return await loop.run_in_executor(self._thread, self._ask, sent)
-        finally:
-            self._waiting -= 1
+    async def parse(self, sent: ParseSent, client: str) -> bytes:
+        """Return the job's JSON; `RequestError` says what is wrong with the file.
 
-    def _ask(self, sent: ParseSent) -> bytes:
-        """Wait without a deadline: the worker has one, and ends itself."""
-        process = self._running()
-        assert process.stdin is not None
-        assert process.stdout is not None
-        with suppress(BrokenPipeError):
-            process.stdin.write(msgspec.json.encode(sent) + b"\n")
-            process.stdin.flush()
-        line = process.stdout.readline()
-        if not line.endswith(b"\n"):
-            self.close()
-            raise RequestError(
-                f"{FAILED}: the parser ended with status {process.returncode}, as it does "
-                "when a file takes too much time or memory"
+        Cancelling drops the file, and ends the worker that has it.
+        """
+        loop, file = asyncio.get_running_loop(), _File(sent)
+        if (loop, client) not in self._lines and len(self._lines) >= WAITING_MAX:
+            raise TooBusyError(
+                f"job files of {WAITING_MAX} clients wait to be parsed; try again"
             )
-        if line.startswith(b'"'):
-            raise RequestError(f"{FAILED}: {msgspec.json.decode(line)}")
-        return line[:-1]
-
-    def _running(self) -> subprocess.Popen[bytes]:
-        if self._process is not None and self._process.poll() is None:
-            return self._process
-        self.close()
+        line = self._lines.setdefault((loop, client), _Line())
+        if line.file_count >= FILES_OF_CLIENT_MAX:
+            raise TooBusyError(
+                f"{FILES_OF_CLIENT_MAX} job files wait to be parsed; try again"
+            )
+        line.file_count += 1
         try:
-            self._process = subprocess.Popen(
+            async with line.turn:
+                return await loop.run_in_executor(self._threads, self._ask, file)
+        finally:
+            # The flag first: `_ask` reads it after each change of `worker`.
+            file.is_dropped = True
+            if worker := file.worker:
+                worker.kill()
+            line.file_count -= 1
+            if not line.file_count:
+                del self._lines[loop, client]
+
+    def _ask(self, file: _File) -> bytes:
+        """Wait without a deadline: the worker has one, and ends itself."""
+        file.worker = worker = self._take_worker()
+        assert worker.stdin is not None
+        assert worker.stdout is not None
+        answer = b""
+        if not file.is_dropped:
+            with suppress(BrokenPipeError):
+                worker.stdin.write(msgspec.json.encode(file.sent) + b"\n")
+                worker.stdin.flush()
+            answer = worker.stdout.readline()
+        file.worker = None
+        if file.is_dropped or not answer.endswith(b"\n"):
+            _end(worker)
+            raise RequestError(
+                f"{FAILED}: Limit exceeded; the parser ended with status {worker.returncode}, "
+                "as it does when a file takes too much time or memory"
+            )
+        self._idle.append(worker)
+        if answer.startswith(b'"'):
+            raise RequestError(f"{FAILED}: {msgspec.json.decode(answer)}")
+        return answer[:-1]
+
+    def _take_worker(self) -> Worker:
+        with suppress(IndexError):  # none is idle
+            while (worker := self._idle.pop()).poll() is not None:
+                _end(worker)
+            return worker
+        try:
+            return subprocess.Popen(
                 # The server's own modules, and never those of the working directory.
                 [sys.executable, "-P", "-m", "nodestate.api.parse_worker"],
                 env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
@@ -91,14 +138,17 @@ class Parser:
         except OSError as error:
             reason = system_reason(error)
             raise TooBusyError(f"the parser cannot be started: {reason}") from error
-        return self._process
 
     def close(self) -> None:
-        process, self._process = self._process, None
-        if process is not None:
-            process.kill()
-            with suppress(BrokenPipeError), process:  # closes the pipes, and waits
-                pass
+        """End the workers that have no file."""
+        while self._idle:
+            _end(self._idle.pop())
+
+
+def _end(worker: Worker) -> None:
+    worker.kill()
+    with suppress(BrokenPipeError), worker:  # closes the pipes, and waits
+        pass
 
 
 PARSER: Final = Parser()
@@ -107,11 +157,27 @@ atexit.register(PARSER.close)
 
 
 async def parse_job(call: HttpCall) -> Reply:
-    """Answer `PUT /v1/jobs/parse`."""
+    """Answer `PUT /v1/jobs/parse`; drop the file if its caller goes or the server stops."""
     sent = await call.decoded(ParseSent)
     if not sent.job_hcl:
         raise RequestError(EMPTY)
-    return call.encoded(await PARSER.parse(sent))
+    parsing = asyncio.create_task(PARSER.parse(sent, client_of(call)))
+    # No write touches this key, but a server that stops wakes every waiter.
+    with call.services.watch.waiter(("parser",)) as waiter:
+        parsing.add_done_callback(lambda _: waiter.wake())
+        call.call_when_gone(waiter.wake)
+        try:
+            while not parsing.done():
+                if call.is_gone():
+                    raise ConnectionResetError("the client has gone")
+                if call.services.is_stopping:
+                    raise TooBusyError("the server is stopping; ask another")
+                waiter.rearm()
+                await waiter.wait_until_woken()
+        finally:
+            call.call_when_gone(None)
+            parsing.cancel()
+    return call.encoded(parsing.result())
 
 
 ROUTES: Final = (

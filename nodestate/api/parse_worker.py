@@ -23,6 +23,7 @@ from nodestate.jobspec.job_file import read_job_file
 from nodestate.wire.job_files import ParseSent
 
 PARSE_S_MAX: Final = 20
+PROCESSOR_S_MAX: Final = 8
 MEMORY_BYTES_MAX: Final = 512 << 20
 _NICENESS: Final = 5
 
@@ -43,13 +44,14 @@ def main() -> None:
     os.nice(_NICENESS)
     with suppress(ValueError, OSError):  # the limit is lower already, or this is macOS
         resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
-    signal.signal(
-        signal.SIGALRM, signal.SIG_DFL
-    )  # ends the process, also inside C code
+    for deadline in (signal.SIGALRM, signal.SIGPROF):
+        signal.signal(deadline, signal.SIG_DFL)  # ends the process, also inside C code
     for line in sys.stdin.buffer:
         signal.alarm(PARSE_S_MAX)
+        signal.setitimer(signal.ITIMER_PROF, PROCESSOR_S_MAX)
         answer = msgspec.json.encode(parse(msgspec.json.decode(line, type=ParseSent)))
         signal.alarm(0)
+        signal.setitimer(signal.ITIMER_PROF, 0)
         sys.stdout.buffer.write(answer + b"\n")
         sys.stdout.buffer.flush()
 

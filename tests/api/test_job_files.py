@@ -2,11 +2,10 @@
 
 import asyncio
 import json
-import os
-import select
 import signal
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import psutil
@@ -15,7 +14,7 @@ import pytest
 from nodestate.api import job_files
 from nodestate.api.job_files import PARSER
 from nodestate.client import Client
-from nodestate.errors import RequestError, TooBusyError
+from nodestate.errors import TooBusyError
 from nodestate.wire.job_files import ParseSent
 from tests.hcl.test_evaluator import TOO_MUCH
 from tests.jobspec.reading import case, task_of, task_with
@@ -63,56 +62,98 @@ async def test_a_server_reads_no_file_and_no_environment(api, tmp_path, monkeypa
     assert 'Unset variable "a"' in of_variable.text
 
 
-async def test_the_server_answers_others_while_it_parses(api):
-    await api.put(PATH, {"JobHCL": LEAST})
-    worker = psutil.Process(PARSER._process.pid)
+@pytest.fixture
+async def stuck():
+    """The worker that takes the next file, stopped as if that file were slow."""
+    PARSER.close()
+    await PARSER.parse(ParseSent(job_hcl=LEAST), "")
+    (worker,) = (
+        child
+        for child in psutil.Process().children()
+        if "nodestate.api.parse_worker" in child.cmdline()
+    )
     worker.suspend()
-    try:
-        body = {"JobHCL": TOO_MUCH["dynamic in dynamic"]}
-        parsing = asyncio.create_task(api.put(PATH, body))
-        await api.until(lambda: PARSER._waiting)
-        assert (await api.get("/v1/jobs")).status == 200
-    finally:
+    yield worker
+    with suppress(psutil.NoSuchProcess):
         worker.resume()
 
-    assert (await parsing).text.endswith("takes more than 500000 steps.")
+
+async def parsing(api, count=1, text=LEAST):
+    """Return the tasks of so many requests, once all of them wait."""
+    before = api.replica.watch.waiter_count()
+    tasks = [asyncio.create_task(api.put(PATH, {"JobHCL": text})) for _ in range(count)]
+    await api.until(lambda: api.replica.watch.waiter_count() == before + count)
+    return tasks
 
 
-async def test_the_queue_is_bounded(monkeypatch):
+async def until_taken(api):
+    await api.until(lambda: not PARSER._idle)
+
+
+async def test_the_server_answers_others_while_it_parses(api, stuck):
+    (slow,) = await parsing(api, text=TOO_MUCH["dynamic in dynamic"])
+
+    assert (await api.get("/v1/jobs")).status == 200
+    stuck.resume()
+    assert (await slow).text.endswith("takes more than 500000 steps.")
+
+
+async def test_a_client_with_many_files_delays_only_itself(api, stuck):
+    many = await parsing(api, job_files.FILES_OF_CLIENT_MAX)
+    await until_taken(api)
+
+    one_more = await api.put(PATH, {"JobHCL": LEAST})
+    async with asyncio.timeout(10):
+        of_another = await PARSER.parse(ParseSent(job_hcl=LEAST), "10.0.0.7")
+
+    assert one_more.status == 503
+    assert not any(task.done() for task in many)
+    stuck.resume()
+    assert {answer.body for answer in await asyncio.gather(*many)} == {of_another}
+
+
+async def test_the_clients_that_wait_are_bounded(monkeypatch):
     monkeypatch.setattr(job_files, "WAITING_MAX", 2)
     sent = ParseSent(job_hcl=LEAST)
 
     *taken, refused = await asyncio.gather(
-        *(PARSER.parse(sent) for _ in range(3)), return_exceptions=True
+        *(PARSER.parse(sent, client) for client in "abac"), return_exceptions=True
     )
 
     assert isinstance(refused, TooBusyError)
-    assert taken == [await PARSER.parse(sent)] * 2
+    assert taken == [await PARSER.parse(sent, "c")] * 3
 
 
-async def test_a_worker_that_its_deadline_ends_is_replaced():
-    sent = ParseSent(job_hcl=LEAST)
-    job = await PARSER.parse(sent)
-    worker = psutil.Process(PARSER._process.pid)
-    worker.suspend()
-    parsing = asyncio.create_task(
-        PARSER.parse(ParseSent(job_hcl=LEAST + " " * (1 << 19)))
-    )
-    await asyncio.sleep(0)
-    await asyncio.to_thread(wait_for_input, PARSER._process)
+async def test_files_whose_callers_have_gone_are_dropped(api, stuck):
+    gone = await parsing(api, job_files.FILES_OF_CLIENT_MAX)
+    await until_taken(api)
 
-    worker.send_signal(signal.SIGALRM)
-    worker.resume()
+    for task in gone:
+        task.cancel()
+    await api.until(lambda: not (stuck.is_running() or PARSER._lines))
 
-    with pytest.raises(RequestError, match="too much time or memory"):
-        await parsing
-    assert await PARSER.parse(sent) == job
+    assert (await api.put(PATH, {"JobHCL": LEAST})).status == 200
 
 
-def wait_for_input(process):
-    """Wait until the pipe to a process is full, so that a request is under way."""
-    while select.select([], [process.stdin], [], 0)[1]:
-        os.sched_yield()
+async def test_a_server_that_stops_does_not_wait_for_a_parse(api, stuck):
+    waiting = await parsing(api, 2)
+    await until_taken(api)
+
+    api.services.stop()
+
+    await api.until(lambda: not stuck.is_running())
+    assert [answer.status for answer in await asyncio.gather(*waiting)] == [503, 503]
+
+
+async def test_a_worker_that_its_deadline_ends_is_replaced(api, stuck):
+    (slow,) = await parsing(api)
+    await until_taken(api)
+
+    stuck.send_signal(signal.SIGPROF)
+    stuck.resume()
+
+    assert (await slow).text.startswith("Failed to parse job: Limit exceeded")
+    assert (await api.put(PATH, {"JobHCL": LEAST})).status == 200
 
 
 def test_the_worker_ends_with_its_input():
