@@ -19,6 +19,7 @@ from nodestate.model.command import Command, SetDrain
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
 from nodestate.model.event import (
     ACLBootstrapped,
+    AdmissionUpdated,
     AllocationRemoved,
     DeploymentRemoved,
     EvaluationRemoved,
@@ -35,12 +36,15 @@ from nodestate.model.event import (
     ScalingPolicyUpserted,
     SettingUpdated,
     StateRestored,
+    TaskKeyAdded,
 )
 from nodestate.model.secrets import without_secrets
 
 UNTOLD: Final = frozenset(
     {
         ACLBootstrapped,
+        AdmissionUpdated,
+        TaskKeyAdded,
         AllocationRemoved,
         EvaluationRemoved,
         JobSourceKept,

@@ -1,8 +1,11 @@
 """The token of a task, which Nomad calls its workload identity.
 
-A token names an allocation and a task, and is signed with the digest of the SecretID of the
-allocation's node. So nothing is stored for it, every server can verify it, and only the agent
-that is sent the token anyway could forge it.
+A token names an allocation and a task, and is signed with a key in the replicated state. So
+nothing is stored for it, and every server can verify it. Only a node that has joined as an
+agent is sent any (`fsm.admissions`).
+
+State version 5 signed with the digest of the node's SecretID alone. An allocation of that time
+keeps such tokens, but they count only once its node has proved to be an agent's.
 
 A task that was taken over from Nomad keeps the JWT that Nomad signed: its templates hold that
 token, and Nomad accepts no other if the cluster goes back. The JWT is valid if it is the very
@@ -11,17 +14,21 @@ text that was imported with the allocation, so Nomad's key is not needed.
 
 import hmac
 from base64 import urlsafe_b64decode, urlsafe_b64encode
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 import msgspec
 
+from nodestate.fsm.admissions import TASK_KEY, admission_of, is_trusted
 from nodestate.fsm.state import State
 from nodestate.model.acl import JobACL
 from nodestate.model.allocation import Allocation
-from nodestate.model.job import Job
+from nodestate.model.versions import ADMISSIONS_VERSION
+from nodestate.secret import Secret
 
-_FORMAT: Final = "task1"
-"""The first of a token's four parts; then the allocation's id, the task and the signature."""
+_OLD_FORM: Final = "task1"
+"""A token's four parts are its form, the allocation's id, the task and the signature."""
 _JWT_START: Final = "eyJ"
 """The base64 of `{"`, with which the header of a JWT begins."""
 
@@ -58,76 +65,101 @@ class Claims(NamedTuple):
         return tuple("/".join(parts[:count]) for count in range(1, len(parts) + 1))
 
 
+@dataclass(frozen=True, slots=True)
+class Signer:
+    """Makes the tokens of one allocation's tasks; `imported` are those that Nomad signed."""
+
+    allocation_id: str
+    form: str
+    key: bytes = field(repr=False)
+    imported: Mapping[str, Secret]
+
+    def token(self, task: str) -> str:
+        if task in self.imported:
+            return self.imported[task].reveal()
+        signed = f"{self.form}.{self.allocation_id}.{_base64(task.encode())}"
+        return f"{signed}.{_base64(hmac.digest(self.key, signed.encode(), 'sha256'))}"
+
+
 def is_task_token(secret: str) -> bool:
     """Say whether the text has the form of a task's token, valid or not."""
-    return secret.startswith((f"{_FORMAT}.", _JWT_START))
+    return secret.startswith((f"{TASK_KEY}.", f"{_OLD_FORM}.", _JWT_START))
 
 
-def task_tokens(node_digest: bytes, allocation: Allocation, job: Job) -> dict[str, str]:
-    """Return the token of each task of an allocation, for its own agent only."""
-    group = job.group(allocation.task_group)
-    tasks = group.tasks if group else ()
-    return {one.name: _token(node_digest, allocation.id, one.name) for one in tasks}
+def signer_of(state: State, allocation: Allocation) -> Signer | None:
+    """Return what makes an allocation's tokens, `None` if its node may have none."""
+    return (
+        _signer(state, allocation) if is_trusted(state, allocation.node_key) else None
+    )
 
 
 def claims_of(state: State, secret: str) -> Claims | None:
-    """Verify a token; `None` if it is none, or its allocation is terminal or gone."""
+    """Verify a token; `None` if it is none, or its allocation has ended or is gone.
+
+    It outlasts the order to stop, or a poststop task would wait for its template for ever.
+    """
     named = _signed_task(state, secret)
     if named is None:
         return None
     allocation, task = named
+    # No node can compute a token of Nomad's.
+    if not (is_trusted(state, allocation.node_key) or secret.startswith(_JWT_START)):
+        return None
     job = state.job_of(allocation)
     group = job.group(allocation.task_group) if job else None
-    if job is None or group is None or allocation.is_terminal:
-        return None
-    if all(one.name != task for one in group.tasks):
+    if job is None or group is None or all(one.name != task for one in group.tasks):
         return None
     return Claims(*(job.parent_key or job.key), group.name, task, allocation.id)
 
 
-def is_of_unended_task(state: State, secret: str) -> bool:
-    """Say whether a token's allocation still runs, even if it has been told to stop."""
-    named = _signed_task(state, secret)
-    return named is not None and not named[0].is_client_terminal
+def awaits_admission(state: State, secret: str) -> bool:
+    """Say whether a token would count if its node of state version 5 proved to be an agent's."""
+    named = _signed_task(state, secret) if secret.startswith(_OLD_FORM) else None
+    return named is not None and not is_trusted(state, named[0].node_key)
+
+
+def _signer(state: State, allocation: Allocation) -> Signer | None:
+    id_, node_key = allocation.id, allocation.node_key
+    node_digest = state.node_secrets.get(node_key)
+    if not node_digest:
+        return None
+    imported = state.nomad_task_tokens.get(id_, {})
+    is_old = admission_of(state, node_key).has_old_tokens(id_)
+    if is_old or state.version < ADMISSIONS_VERSION:
+        return Signer(id_, _OLD_FORM, node_digest, imported)
+    # With the digest, so that a purged node's tokens do not return with its id.
+    key = state.task_keys.get(TASK_KEY)
+    return Signer(id_, TASK_KEY, key + node_digest, imported) if key else None
 
 
 def _signed_task(state: State, secret: str) -> tuple[Allocation, str] | None:
-    """Return the allocation and task that a token is signed for."""
-    if not secret.isascii():
+    """Return the unended allocation and the task that a token is signed for."""
+    named = _named_task(secret) if secret.isascii() else None
+    allocation = state.allocations.get(named[0]) if named else None
+    if named is None or allocation is None or allocation.is_client_terminal:
         return None
+    id_, task = named
     if secret.startswith(_JWT_START):
-        return _imported_task(state, secret)
-    try:
-        _, allocation_id, encoded_task, _ = secret.split(".")
-        task = urlsafe_b64decode(encoded_task + "==").decode()
-    except ValueError:
-        return None
-    allocation = state.allocations.get(allocation_id)
-    node_digest = state.node_secrets.get(allocation.node_key) if allocation else None
-    if allocation is None or not node_digest:
-        return None
-    is_signed = hmac.compare_digest(secret, _token(node_digest, allocation_id, task))
+        imported = state.nomad_task_tokens.get(id_, {}).get(task)
+        known = imported.reveal() if imported else ""
+    else:
+        signer = _signer(state, allocation)
+        known = signer.token(task) if signer else ""
+    is_signed = hmac.compare_digest(secret.encode(), known.encode())
     return (allocation, task) if is_signed else None
 
 
-def _imported_task(state: State, secret: str) -> tuple[Allocation, str] | None:
+def _named_task(secret: str) -> tuple[str, str] | None:
+    """Return the allocation's id and the task that a token claims."""
     try:
-        _, payload, _ = secret.split(".")
-        named = _JWT_PAYLOAD.decode(urlsafe_b64decode(payload + "=="))
+        if secret.startswith(_JWT_START):
+            _, payload, _ = secret.split(".")
+            named = _JWT_PAYLOAD.decode(urlsafe_b64decode(payload + "=="))
+            return named.nomad_allocation_id, named.nomad_task
+        _, allocation_id, task, _ = secret.split(".")
+        return allocation_id, urlsafe_b64decode(task + "==").decode()
     except (ValueError, RecursionError, msgspec.MsgspecError):
         return None
-    allocation_id, task = named.nomad_allocation_id, named.nomad_task
-    known = state.nomad_task_tokens.get(allocation_id, {}).get(task)
-    if known is None or not hmac.compare_digest(
-        secret.encode(), known.reveal().encode()
-    ):
-        return None
-    return state.allocations[allocation_id], task
-
-
-def _token(node_digest: bytes, allocation_id: str, task: str) -> str:
-    signed = f"{_FORMAT}.{allocation_id}.{_base64(task.encode())}"
-    return f"{signed}.{_base64(hmac.digest(node_digest, signed.encode(), 'sha256'))}"
 
 
 def _base64(content: bytes) -> str:

@@ -63,6 +63,7 @@ from nodestate.errors import (
     RequestError,
     RpcError,
 )
+from nodestate.fsm.admissions import is_trusted
 from nodestate.jobspec.agent_support import is_own_agent, is_simulated
 from nodestate.model.allocation import Allocation
 from nodestate.model.node import Node, NodeKey, NodeStatus
@@ -132,9 +133,11 @@ async def _arguments(
         # This call bypasses the log, so nothing else would catch a revoked token that
         # this server has not seen yet.
         await make_current(call)
-        node = call.services.view.state().node(target)
-        # Our own agent checks no token, and so is shown none.
-        if node is not None and not is_own_agent(node):
+        state = call.services.view.state()
+        node = state.node(target)
+        # Our own agent checks no token, and so is shown none. A node that `node:write` has
+        # added must not collect the tokens of those who look at it.
+        if node is not None and not is_own_agent(node) and is_trusted(state, target):
             fields["AuthToken"] = call.token()
     return target, {**fields, "NodeID": hyphenated(target)}
 

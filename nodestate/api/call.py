@@ -253,6 +253,10 @@ class HttpCall(Caller):
         """Also take a certificate that names no role, as from an operator's own CA."""
         return self.certificate_holder() is not Holder.OTHER
 
+    @override
+    def joins_as_agent(self) -> bool:
+        return self.certificate_holder() is Holder.AGENT
+
     def certificate_holder(self) -> Holder:
         transport = self.request.transport
         certificate = (

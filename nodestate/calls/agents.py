@@ -212,6 +212,8 @@ async def _propose_registrations(
     """Return the outcome, and a heartbeat TTL for each registration, in order."""
     if not await may_add_nodes(caller, (one.key for one in registrations)):
         registrations = tuple(replace(one, is_known=True) for one in registrations)
+    if caller.joins_as_agent():
+        registrations = tuple(replace(one, is_agent=True) for one in registrations)
     if await is_refused_early(
         caller, lambda state: all(_refusals(state, registrations))
     ):

@@ -11,7 +11,7 @@ no log entry, and writes by a node's SecretID are checked after catching up.
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
-from nodestate.acl.tasks import is_task_token
+from nodestate.acl.tasks import awaits_admission, is_task_token
 from nodestate.calls.caller import LEADER_POLL_S, Caller
 from nodestate.calls.options import parse_boolean
 from nodestate.calls.permissions import NODE_READ_OR_AGENT, NODE_WRITE, Need
@@ -33,6 +33,7 @@ from nodestate.model.node import NodeKey
 
 FRESH_S_MAX: Final = 1.0
 """How long a refusal may wait for this server to catch up with the leader."""
+ADMISSION_S_MAX: Final = 3.0
 
 
 async def authorize(call: Caller, need: Need) -> None:
@@ -47,6 +48,7 @@ async def authorize(call: Caller, need: Need) -> None:
         await wait_until_recovered(call)
         if not await _is_made_fresh(call) and was_recovered:
             raise
+        await wait_for_admission(call)
     else:
         is_exclusive = need.is_exclusive or call.is_agents_change()
         if not is_exclusive or _may_be_stale(call):
@@ -64,6 +66,16 @@ async def authorize_if(call: Caller, check: Callable[[Any], None]) -> None:
             raise
         call.permit_again()
         call.permit_if(check)
+
+
+async def wait_for_admission(call: Caller) -> None:
+    """Give the agent of a task from before the upgrade time to show itself to a server."""
+    services = call.services
+    for _ in range(int(ADMISSION_S_MAX / LEADER_POLL_S)):
+        if call.is_gone() or not awaits_admission(services.view.state(), call.token()):
+            return
+        await services.clock.sleep(LEADER_POLL_S)
+        call.restart_clock()
 
 
 def _may_be_known_elsewhere(call: Caller) -> bool:

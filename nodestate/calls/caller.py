@@ -277,6 +277,13 @@ class Caller(ABC):
         """Say whether the client has shown a trusted certificate that may join as a node."""
 
     @abstractmethod
+    def joins_as_agent(self) -> bool:
+        """Say whether a node that the caller registers may have the tokens of its tasks.
+
+        `node:write` must never be enough: it would open the variables of every job.
+        """
+
+    @abstractmethod
     def address(self) -> str:
         """Return where the request came from, as limits count it."""
 

@@ -64,7 +64,11 @@ from nodestate.model.outcome import (
     Refused,
 )
 from nodestate.model.text import Timestamp
-from nodestate.model.versions import PERMITS_VERSION, TASK_TOKENS_VERSION
+from nodestate.model.versions import (
+    ADMISSIONS_VERSION,
+    PERMITS_VERSION,
+    TASK_TOKENS_VERSION,
+)
 from nodestate.secret import Secret
 
 _SECRET_IN_USE: Final = Refused(RefusalCode.CONFLICT, ACL_SECRET_IN_USE)
@@ -377,7 +381,7 @@ def permit_of(state: State, accessor_id: str) -> Permit:
     """Return the current ACL indexes that a caller's permissions depend on.
 
     Management tokens and agents do not depend on policies. An agent's permit holds until
-    its node is purged, and a task's until its allocation is terminal.
+    its node is purged, and a task's until its allocation has ended.
     """
     if accessor_id.startswith(AGENT_PREFIX):
         return Permit(
@@ -389,7 +393,11 @@ def permit_of(state: State, accessor_id: str) -> Permit:
         return Permit(token_index, 0)
     if token is None and accessor_id.startswith(TASK_PREFIX):
         allocation = state.allocations.get(accessor_id.removeprefix(TASK_PREFIX))
-        if allocation is not None and not allocation.is_terminal:
+        if allocation is not None and not (
+            allocation.is_client_terminal
+            if state.version >= ADMISSIONS_VERSION
+            else allocation.is_terminal
+        ):
             token_index = allocation.create_index
     indexes = state.indexes
     return Permit(token_index, max(indexes[ACL_POLICIES], indexes[ACL_ROLES]))

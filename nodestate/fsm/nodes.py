@@ -9,6 +9,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from nodestate.fsm.admissions import decide_admit
 from nodestate.fsm.disconnects import decide_register_again, decide_silence
 from nodestate.fsm.evaluations import Cause, decide_node_evaluations
 from nodestate.fsm.rules import decides, evolves
@@ -367,6 +368,8 @@ def decide_register(
         NodeRegistered(key, node, registration.secret_sha256, previous=previous),
         *decide_pool_of_node(state, node, cause.entry_index),
     ]
+    if registration.is_agent:
+        events += decide_admit(state, key)
     if is_of_interest:
         events += decide_node_evaluations(
             state, key, node, cause, node_modify_index=cause.entry_index
@@ -664,6 +667,7 @@ def evolve_node_written(state: State, event: NodeChanged) -> None:
 
 @evolves(NodePurged)
 def evolve_node_purged(state: State, event: NodePurged) -> None:
-    """Remove the record and its secret."""
+    """Remove the record, its secret and its admission."""
     state.remove(State.nodes, event.key)
     state.remove(State.node_secrets, event.key)
+    state.remove(State.admissions, event.key)

@@ -8,6 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from nodestate.fsm.admissions import decide_first_admissions
 from nodestate.fsm.disconnects import decide_register_again
 from nodestate.fsm.namespaces import all_namespaces
 from nodestate.fsm.rules import decides, evolves
@@ -25,6 +26,7 @@ from nodestate.model.node import BUILT_IN_POOLS, NodePool
 from nodestate.model.outcome import NOT_YET, RefusalCode, Refused
 from nodestate.model.settings import StateVersion
 from nodestate.model.versions import (
+    ADMISSIONS_VERSION,
     LATEST_VERSION,
     NAMESPACES_VERSION,
     NODE_POOLS_VERSION,
@@ -72,6 +74,8 @@ def decide_raise_version(
     if before < SERVICES_VERSION <= command.version:
         allocations = map(state.allocations.__getitem__, state.allocation_ids)
         events += decide_register_again(state, allocations, index)
+    if before < ADMISSIONS_VERSION <= command.version:
+        events += decide_first_admissions(state)
     return events
 
 

@@ -33,6 +33,7 @@ from nodestate.model.acl import (
     ACLToken,
     secret_digest,
 )
+from nodestate.model.admission import Admission
 from nodestate.model.allocation import Allocation
 from nodestate.model.batch import LaunchCursor
 from nodestate.model.deployment import Deployment, ScalingHistory
@@ -108,6 +109,11 @@ def _check_secret(state: "State", accessor_id: str, _: Secret) -> None:
 def _check_task_tokens(state: "State", allocation_id: str, _: object) -> None:
     if allocation_id not in state.allocations:
         raise SnapshotError(f"there is no allocation {allocation_id}, but its tokens")
+
+
+def _check_admission(state: "State", key: NodeKey, _: Admission) -> None:
+    if key not in state.node_secrets:
+        raise SnapshotError(f"there is no node {key}, but its admission")
 
 
 def _check_deployment(state: "State", id_: str, deployment: Deployment) -> None:
@@ -249,6 +255,11 @@ class State(Tables):
     nomad_task_tokens = Table[str, dict[str, Secret]](
         since=5, has_index=False, check=_check_task_tokens
     )
+
+    admissions = Table[NodeKey, Admission](since=6, check=_check_admission)
+    unproven_keys = Subset(admissions, lambda one: not one.is_agent)
+
+    task_keys = Table[str, SecretBytes](since=6)
 
     def __init__(self) -> None:
         super().__init__()

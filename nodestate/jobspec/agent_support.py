@@ -23,11 +23,9 @@ from nodestate.jobspec.task_blocks import (
     templates_of,
 )
 from nodestate.model.job import Job, Task, TaskGroup
-from nodestate.model.node import Node
+from nodestate.model.node import REVISION, Node
 from nodestate.model.text import NANOSECONDS, format_duration
 
-REVISION: Final = "nomad.revision"
-"""The attribute that only Nomad's agents have; `Node.Register` adds it if a build lacks it."""
 OWN_BUILD: Final = "+nodestate"
 """How the `nomad.version` of our own agent ends."""
 ADOPTED: Final = "unique.nodestate.adopted"

@@ -28,6 +28,7 @@ from nodestate.model.service import ServiceInstance
 from nodestate.model.settings import ChosenSetting
 from nodestate.model.variable import Variable, VariableKey
 from nodestate.model.versions import (
+    ADMISSIONS_VERSION,
     DEPLOYMENTS_VERSION,
     HISTORY_VERSION,
     HOLDS_VERSION,
@@ -103,6 +104,8 @@ class Registration(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     is_known: bool = False
     is_restart: Annotated[bool, Since(5, is_optional=True)] = False
     """The agent has just started, though its node stays ready."""
+    is_agent: Annotated[bool, Since(6, is_optional=True)] = False
+    """The caller has shown that it is an agent: see `Caller.joins_as_agent`."""
 
 
 class RegisterNodes(_Command, frozen=True, kw_only=True, tag="node.register"):
@@ -115,6 +118,18 @@ class RegisterNodes(_Command, frozen=True, kw_only=True, tag="node.register"):
 
     registrations: tuple[Registration, ...]
     seed: bytes
+
+
+class AdmitAgents(_Command, frozen=True, kw_only=True, tag="node.admit"):
+    """Record that agents run these nodes, each if it still has the secret of that digest.
+
+    `task_key` is random, and signs the tokens of tasks unless the state has a key.
+    """
+
+    since: ClassVar[int] = ADMISSIONS_VERSION
+
+    secrets_sha256: dict[NodeKey, SecretBytes]
+    task_key: SecretBytes
 
 
 class UpdateNodeStatus(_Command, frozen=True, kw_only=True, tag="node.status"):
@@ -752,6 +767,7 @@ Restoring = BeginRestore | AddRestorePiece | FinishRestore | AbandonRestore
 
 Command = (
     RegisterNodes
+    | AdmitAgents
     | UpdateNodeStatus
     | MissHeartbeats
     | EmitNodeEvents

@@ -10,6 +10,7 @@ import msgspec
 from typing_extensions import override
 
 from nodestate.model.acl import ACLBootstrap, ACLPolicy, ACLRole, ACLToken
+from nodestate.model.admission import Admission
 from nodestate.model.allocation import Allocation
 from nodestate.model.batch import LaunchCursor
 from nodestate.model.deployment import Deployment, ScalingEvent
@@ -200,6 +201,23 @@ class NodeEligibilityUpdated(NodeChanged, frozen=True, tag="node.eligibility_upd
 
 class NodePurged(NodeChanged, frozen=True, tag="node.purged"):
     """A node was removed; `node` is what it was."""
+
+
+class AdmissionUpdated(_Event, frozen=True, tag="admission.updated"):
+    """More is known of a node's agent."""
+
+    table: ClassVar[str] = "admissions"
+
+    key: NodeKey
+    admission: Admission
+
+
+class TaskKeyAdded(_Event, frozen=True, tag="task_key.added"):
+    """The cluster has got the key that signs the tokens of tasks."""
+
+    table: ClassVar[str] = "task_keys"
+
+    task_key: SecretBytes
 
 
 class EvaluationCreated(EvaluationChanged, frozen=True, tag="evaluation.created"):
@@ -494,6 +512,8 @@ Event = (
     | NodeDrainUpdated
     | NodeEligibilityUpdated
     | NodePurged
+    | AdmissionUpdated
+    | TaskKeyAdded
     | EvaluationCreated
     | StateRestored
     | JobRegistered

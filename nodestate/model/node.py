@@ -26,6 +26,8 @@ DEFAULT_NETWORK: Final = "default"
 """The host network of a port that names none."""
 UNIQUE_PREFIX: Final = "unique."
 """The prefix of attributes that are unique to one node."""
+REVISION: Final = "nomad.revision"
+"""The attribute that only Nomad's agents have; `Node.Register` adds it if a build lacks it."""
 
 
 class Record(msgspec.Struct, frozen=True, gc=False, kw_only=True, rename=nomad_name):

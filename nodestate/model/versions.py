@@ -61,6 +61,9 @@ HISTORY_VERSION: Final = 5
 TRUE_COUNTS_VERSION: Final = 6
 """The registry and a parent's counts follow the allocations after a purge, an agent's crash
 and a restore. A job's stop cancels the evaluations that wait to replace its allocations."""
+ADMISSIONS_VERSION: Final = 6
+"""Records which nodes joined as agents, and adds the key that signs tasks' tokens. A task's
+permit holds until its allocation has ended."""
 LATEST_VERSION: Final = 6
 """The newest version of the state that this code knows."""
 

@@ -19,5 +19,6 @@ An agent trusts its servers blindly. So this must stay true:
 - No request is logged: each has the node's SecretID in it.
 
 Tasks: one that accepts connections, one per connection, one per stream that an agent opened,
-and one that ends blocking calls when this server loses contact with the leader.
+one that admits the agents of an older state, and one that ends blocking calls when this
+server loses contact with the leader.
 """

@@ -6,8 +6,8 @@ from http import HTTPStatus
 from typing_extensions import override
 
 from nodestate.acl.permissions import nodes_with_secret
-from nodestate.acl.tasks import is_of_unended_task
-from nodestate.calls.authorization import authorize, make_fresh
+from nodestate.acl.tasks import claims_of
+from nodestate.calls.authorization import authorize, make_fresh, wait_for_admission
 from nodestate.calls.caller import Backend, Caller
 from nodestate.calls.options import NO_QUERY
 from nodestate.calls.permissions import ANY_TOKEN
@@ -106,15 +106,15 @@ class RpcCall(Caller):
         """Identify who reads services or variables; the endpoint checks the permissions.
 
         Without ACLs everything may be read, but only with a task's token: this port is
-        open to other machines where the HTTP port may not be. The token counts until its
-        allocation has ended, or a poststop task would wait for its template for ever.
+        open to other machines where the HTTP port may not be.
         """
         if self.services.config.acl_enabled:
             await authorize(self, ANY_TOKEN)
-        elif not is_of_unended_task(self.services.view.state(), self.token()):
+        elif claims_of(self.services.view.state(), self.token()) is None:
             # The allocation may have been placed a moment ago.
             await make_fresh(self)
-            if not is_of_unended_task(self.services.view.state(), self.token()):
+            await wait_for_admission(self)
+            if claims_of(self.services.view.state(), self.token()) is None:
                 raise PermissionDeniedError("a task's token")
 
     def _own_nodes(self) -> list[NodeKey]:
@@ -138,6 +138,11 @@ class RpcCall(Caller):
     def has_agent_certificate(self) -> bool:
         certificate = self.connection.transport.get_extra_info("peercert")
         return holder_of(certificate, self.services.config.region) is Holder.AGENT
+
+    @override
+    def joins_as_agent(self) -> bool:
+        """Also take who may read every variable anyway, as everybody may without ACLs."""
+        return self.has_agent_certificate() or self.identity().permissions.is_management
 
     @override
     def address(self) -> str:

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from nodestate.acl.agent_rules import rules_for_agent
 from nodestate.acl.permissions import nodes_with_secret, policy_names
 from nodestate.acl.policies import VARIABLE_LIST, VARIABLE_READ, Policy
-from nodestate.acl.tasks import claims_of, task_tokens
+from nodestate.acl.tasks import Signer, claims_of, signer_of
 from nodestate.calls import agents, services
 from nodestate.calls.authorization import authorize_if, make_fresh
 from nodestate.calls.caller import LEADER_POLL_S
@@ -41,17 +41,19 @@ from nodestate.errors import (
     RequestError,
     TooBusyError,
 )
+from nodestate.fsm.admissions import is_trusted
 from nodestate.fsm.disconnects import is_unconfirmed, restore_index
 from nodestate.fsm.keys import namespace_services_key, node_allocations_key, service_key
 from nodestate.fsm.state import ALLOCATIONS, NODES, VARIABLES, State
 from nodestate.fsm.variables import keys_under
-from nodestate.jobspec.agent_support import REVISION, is_nomad_agent
+from nodestate.jobspec.agent_support import is_nomad_agent
 from nodestate.model.acl import ACLToken
 from nodestate.model.allocation import RUN, UNKNOWN, Allocation
 from nodestate.model.command import AGENT_PREFIX, SetDrain, SetForeignIndex
 from nodestate.model.job import DEFAULT_NAMESPACE, Job
 from nodestate.model.node import (
     NODE_EVENTS_MAX,
+    REVISION,
     DrainStrategy,
     Node,
     NodeEvent,
@@ -63,10 +65,10 @@ from nodestate.model.service import ServiceInstance
 from nodestate.model.text import NANOSECONDS
 from nodestate.model.variable import VariableKey, variable_text
 from nodestate.model.versions import DEPLOYMENTS_VERSION
+from nodestate.rpc.admissions import admit_caller
 from nodestate.rpc.call import RpcCall
 from nodestate.rpc.codec import CALL_BYTES_MAX, LongList, Message, encode
 from nodestate.rpc.connection import TOO_MANY_STREAMS
-from nodestate.secret import Secret
 from nodestate.watch import WatchKey, prefix_key, record_key, table_key
 from nodestate.wire.agent_allocation import for_agent
 from nodestate.wire.nodes import (
@@ -411,14 +413,24 @@ async def get_allocs(call: RpcCall) -> Message:
     sent = fit(call.body, Arguments)
     wanted = set(sent.alloc_ids or ())
     keys = await call.authenticate()
-    state, reply = await _read(
+    _, reply = await _read(
         call,
         sent,
         table_key(ALLOCATIONS),
         lambda state: state.table_index(ALLOCATIONS),
         is_confirmed=False,
     )
+    await admit_caller(call.services, call.connection, keys, call.token())
+    # During a wait the node may have been purged, and its id taken by another.
+    state = call.services.view.state()
+    keys = [key for key in nodes_with_secret(state, call.token()) if key in keys]
     found = [one for key in keys for one in state.allocations_on(key)]
+    for key in keys:
+        if not is_trusted(state, key) and is_nomad_agent(state.nodes[key]):
+            call.services.logger.warning(
+                "node has not joined as an agent, so its tasks get no tokens",
+                node_id=state.nodes[key].id,
+            )
     if call.was_cut:
         # Not all of the ids were read: send every allocation of the node that they are on.
         asking = {one.node_key for one in found if one.id in wanted}
@@ -429,8 +441,7 @@ async def get_allocs(call: RpcCall) -> Message:
             *_as_listed(
                 state, _as_reconnect(one) if is_unconfirmed(state, one) else one
             ),
-            state.node_secrets.get(one.node_key, b""),
-            state.nomad_task_tokens.get(one.id, {}),
+            signer_of(state, one),
         )
         for one in found
         if one.id in wanted
@@ -438,11 +449,11 @@ async def get_allocs(call: RpcCall) -> Message:
     return {**reply, "Allocs": LongList(len(picked), starmap(_with_tokens, picked))}
 
 
-def _with_tokens(
-    allocation: Allocation, job: Job, node_digest: bytes, imported: dict[str, Secret]
-) -> Message:
-    tokens = task_tokens(node_digest, allocation, job)
-    tokens |= {task: token.reveal() for task, token in imported.items()}
+def _with_tokens(allocation: Allocation, job: Job, signer: Signer | None) -> Message:
+    group = job.group(allocation.task_group)
+    tokens = {}
+    if group is not None and signer is not None:
+        tokens = {one.name: signer.token(one.name) for one in group.tasks}
     return for_agent(allocation, job) | {"SignedIdentities": tokens}
 
 

@@ -12,6 +12,7 @@ from nodestate.calls.sockets import counted_address, is_for_client
 from nodestate.config.settings import split_address
 from nodestate.errors import ConfigError, FrameError, system_reason
 from nodestate.ports import Spawner
+from nodestate.rpc.admissions import admit_connected
 from nodestate.rpc.codec import TLS, YAMUX
 from nodestate.rpc.connection import Connection, Stream
 from nodestate.rpc.server import RpcServer
@@ -75,6 +76,8 @@ class RpcListener:
         listening.setblocking(False)
         self._spawner.spawn(self._accept(listening), name="rpc listener")
         self._spawner.spawn(self._server.watch_freshness(), name="rpc freshness")
+        admitting = admit_connected(self._backend, self._server.router)
+        self._spawner.spawn(admitting, name="rpc admissions")
         return f"{address.rpartition(':')[0]}:{listening.getsockname()[1]}"
 
     def reload(self) -> Callable[[], None]:

@@ -1,7 +1,7 @@
 """Routes calls from any server to a node's agent, over the agent's own connection."""
 
 import asyncio
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Iterable, Iterator
 from contextlib import ExitStack, suppress
 from typing import Any, Final
 
@@ -138,14 +138,23 @@ class Router:
             raise NoPathError("No path to node")
         return stream
 
-    async def _open_here(self, key: NodeKey) -> Stream | None:
+    def rpc_connections(
+        self, keys: Iterable[NodeKey]
+    ) -> Iterator[tuple[NodeKey, Connection]]:
+        """Yield the connections of these nodes to this server's port for agents."""
+        for key in filter(self._connections.__contains__, keys):
+            yield from (
+                (key, one) for one in self._proven(key) if one not in self._attached
+            )
+
+    def _proven(self, key: NodeKey) -> list[Connection]:
         # A purged node's id may be another machine's by now, with another secret.
         digest = self._view.state().node_secrets.get(key)
-        proven = [
-            one
-            for one, shown in self._connections.get(key, {}).items()
-            if shown == digest
-        ]
+        shown_by = self._connections.get(key, {})
+        return [one for one, shown in shown_by.items() if shown == digest]
+
+    async def _open_here(self, key: NodeKey) -> Stream | None:
+        proven = self._proven(key)
         if proven:
             with suppress(ConnectionError, TimeoutError), ExitStack() as undoing:
                 stream = proven[-1].open()

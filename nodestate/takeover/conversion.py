@@ -29,6 +29,7 @@ from nodestate.jobspec.defaults import complete_job, dicts_in
 from nodestate.jobspec.keys import read_stored_keys
 from nodestate.jobspec.shown import as_written
 from nodestate.model.acl import ACLBootstrap, ACLToken, RoleLink
+from nodestate.model.admission import Admission
 from nodestate.model.allocation import (
     UNKNOWN,
     AllocatedResources,
@@ -234,7 +235,7 @@ class Conversion:
     def _node(self, encoded: bytes) -> None:
         fields = unpack(encoded)
         secret = take(fields, "SecretID", bytes, b"")
-        if not secret:  # its digest is the key of its tasks' tokens
+        if not secret:
             raise RecordError("has no secret")
         node = self._convert(fields, Node)
         node = replace(node, node_pool=node.node_pool or DEFAULT_POOL)
@@ -247,6 +248,7 @@ class Conversion:
         node = canonical(replace(node, computed_class=compute_class(node)))
         self._put(State.nodes, node, key)
         self._put(State.node_secrets, sha256(secret).digest(), key)
+        self._put(State.admissions, Admission(is_agent=True), key)
 
     def _pool(self, encoded: bytes) -> None:
         pool = self._convert(unpack(encoded), NodePool)

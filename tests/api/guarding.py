@@ -3,7 +3,7 @@
 import asyncio
 
 from nodestate.model.acl import MANAGEMENT
-from nodestate.model.command import RegisterJob
+from nodestate.model.command import AdmitAgents, RegisterJob
 from nodestate.model.node_id import node_key
 from nodestate.model.outcome import Accepted
 from nodestate.model.text import Timestamp
@@ -114,7 +114,7 @@ class Guarded:
 
 
 async def guard(api):
-    """Make tokens of all kinds, two nodes, and a job in each of two namespaces."""
+    """Make tokens of all kinds, two agents' nodes, and a job in each of two namespaces."""
     guarded = Guarded(api)
     guarded.apply(
         put_policies(reading=READS_ALL, writing=WRITES_ALL, denying=DENIES_ALL)
@@ -136,6 +136,8 @@ async def guard(api):
         body = {"Node": node_body(node_id, SecretID=secret, **fields)}
         answer = await guarded.put("/v1/nodes", KINDS["management"], body)
         assert answer.status == 200, answer.text
+    secrets = dict(api.replica.state().node_secrets)
+    guarded.apply(AdmitAgents(at_ns=1, secrets_sha256=secrets, task_key=b"k"))
     await guarded.run_job("web")
     await guarded.run_job("team-web", "team")
     return guarded

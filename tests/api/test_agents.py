@@ -848,6 +848,9 @@ class Agent(Caller):
     def is_reading(self):
         return False
 
+    def joins_as_agent(self):
+        return False
+
     def has_agent_certificate(self):
         return True
 

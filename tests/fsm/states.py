@@ -2,7 +2,7 @@
 
 from nodestate.fsm import machine
 from nodestate.fsm.state import State
-from nodestate.model.command import Restoring
+from nodestate.model.command import AdmitAgents, Restoring
 from nodestate.model.outcome import IdempotencyKey, Origin, Request
 from nodestate.secret import Secret
 from tests.fsm.acls import acl_commands
@@ -39,6 +39,9 @@ def full_state(observer=None):
         machine.apply(log.state, index, command, _request(index, key, boot_id))
     tokens = {"web": Secret("eyJ.b.c"), "log": Secret("eyJ.a.c")}
     log.state.put_at(State.nomad_task_tokens, min(log.state.allocations), tokens)
+    log.apply(
+        AdmitAgents(at_ns=1, secrets_sha256=log.state.node_secrets, task_key=b"k")
+    )
     log.state.observers.clear()
     return log.state
 

@@ -41,6 +41,7 @@ COMMANDS = {
     "node.events": c.EmitNodeEvents(
         at_ns=1, key=KEY, secret_sha256=b"d", events=(NodeEvent(message="m"),)
     ),
+    "node.admit": c.AdmitAgents(at_ns=1, secrets_sha256={KEY: b"d"}, task_key=b"k"),
     "node.foreign_index": c.SetForeignIndex(
         at_ns=1, key=KEY, secret_sha256=b"d", foreign_index=7, seed=b"s"
     ),

@@ -7,6 +7,7 @@ import pytest
 
 from nodestate.model import event as e
 from nodestate.model.acl import ACLBootstrap, ACLPolicy, ACLRole, ACLToken
+from nodestate.model.admission import Admission
 from nodestate.model.allocation import Allocation, AllocMetric, TaskEvent, TaskState
 from nodestate.model.deployment import Deployment, ScalingEvent
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
@@ -83,6 +84,8 @@ EVENTS = {
     "namespace.upserted": e.NamespaceUpserted(Namespace(name="n")),
     "variable.upserted": e.VariableUpserted(Variable(path="p")),
     "variable.deleted": e.VariableDeleted(Variable(path="p")),
+    "admission.updated": e.AdmissionUpdated(KEY, Admission(is_agent=True)),
+    "task_key.added": e.TaskKeyAdded(b"k"),
     "root_key.added": e.RootKeyAdded(RootKey(key_id="k")),
     "namespace.deleted": e.NamespaceDeleted(Namespace(name="n")),
     "setting.updated": e.SettingUpdated(StateVersion(number=1)),

@@ -5,10 +5,9 @@ from hypothesis import given, settings, strategies as st
 from msgspec.structs import replace
 
 from nodestate.fsm.capacity import claim_of, takes_room
-from nodestate.jobspec.agent_support import REVISION
 from nodestate.jobspec.defaults import complete_job
 from nodestate.model.job import JobKey
-from nodestate.model.node import CpuResources, ReservedResources
+from nodestate.model.node import REVISION, CpuResources, ReservedResources
 from nodestate.model.settings import SchedulerSettings
 from nodestate.planning.plan import Scheduling
 from tests.planning.clusters import roomy

@@ -1,6 +1,7 @@
 """A server's two ports over the fakes, and a peer of it to which no agent is connected."""
 
 import asyncio
+import ssl
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 
@@ -14,6 +15,7 @@ from nodestate.rpc.server import RpcServer
 from nodestate.rpc.tunnels import Tunnels
 from tests.api.conftest import NODE_ID, SECRET, Api, node_body, running_api
 from tests.api.working import DRIVERS, ROOM, schedule, submit
+from tests.authorities import make_authority, server_pair, write_authority, write_pair
 from tests.fakes import FakeLeadership, settle
 from tests.rpc.scripted import scripted_agent
 
@@ -113,3 +115,29 @@ async def serve():
 @pytest.fixture
 async def served(serve):
     return await serve()
+
+
+@pytest.fixture
+def with_tls(serve, tmp_path):
+    """Start a server with TLS; its `context` makes an agent's side."""
+
+    async def start(**settings):
+        authority = make_authority()
+        ca = write_authority(tmp_path, authority)
+        own = server_pair(authority, dns_names=("server.global.nomad",))
+        cert, key = write_pair(tmp_path, "own", own)
+        served = await serve(
+            rpc_tls_cert=cert, rpc_tls_key=key, rpc_tls_ca=ca, **settings
+        )
+
+        def context(issuer=authority, name="agent", **more):
+            made = ssl.create_default_context(cafile=ca)
+            if issuer is not None:
+                pair = server_pair(issuer, name, **more)
+                made.load_cert_chain(*write_pair(tmp_path, "agent", pair))
+            return made
+
+        served.context = context
+        return served
+
+    return start

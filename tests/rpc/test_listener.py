@@ -2,7 +2,6 @@
 
 import asyncio
 import random
-import ssl
 from contextlib import suppress
 
 import pytest
@@ -14,7 +13,7 @@ from nodestate.rpc import connection, yamux
 from nodestate.rpc.codec import CALLS, MESSAGE_BYTES_MAX, YAMUX, encode
 from nodestate.rpc.endpoints import ENDPOINTS
 from tests.api.conftest import NODE_ID, OTHER_ID, SECRET, node_body
-from tests.authorities import make_authority, server_pair, write_authority, write_pair
+from tests.authorities import make_authority
 
 
 async def until_closed(reader):
@@ -188,32 +187,6 @@ async def test_arbitrary_arguments_are_answered(served, method):
             )
 
     assert defects(served) == []
-
-
-@pytest.fixture
-def with_tls(serve, tmp_path):
-    """Start a server with TLS; its `context` makes an agent's side."""
-
-    async def start(**settings):
-        authority = make_authority()
-        ca = write_authority(tmp_path, authority)
-        own = server_pair(authority, dns_names=("server.global.nomad",))
-        cert, key = write_pair(tmp_path, "own", own)
-        served = await serve(
-            rpc_tls_cert=cert, rpc_tls_key=key, rpc_tls_ca=ca, **settings
-        )
-
-        def context(issuer=authority, name="agent", **more):
-            made = ssl.create_default_context(cafile=ca)
-            if issuer is not None:
-                pair = server_pair(issuer, name, **more)
-                made.load_cert_chain(*write_pair(tmp_path, "agent", pair))
-            return made
-
-        served.context = context
-        return served
-
-    return start
 
 
 async def test_with_tls_only_a_certificate_of_the_authority_lets_in(with_tls):

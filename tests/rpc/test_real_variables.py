@@ -86,6 +86,7 @@ def a_task_reads_variables(directory):
         assert "active" in ask("operator root keyring list")
 
         ask("job stop -detach web")
+        until(lambda: "complete" in ask("job allocs web"))
         assert "403" in ask("var list", token, exits=1)
         ask("var purge shared")
         assert "not found" in ask("var get shared", exits=1).lower()

@@ -27,7 +27,7 @@ LISTED = {
     r"\.Job\.Status:": "an allocation has its job as that was submitted",
     r"\.TaskLifecycles: None, was \{'task': None": "the same to an agent",
     r"\.DesiredStatus: 'stop', was 'run'": "the player waits until a drain has moved it",
-    r"\.SignedIdentities\.task: 'task1\.|\.SigningKeyID:": "a task's token is no JWT",
+    r"\.SignedIdentities\.task: 'task2\.|\.SigningKeyID:": "a task's token is no JWT",
     r"GetAlloc\.Alloc\.SignedIdentities:": "tokens are for the allocation's own node",
     r"fs/cat/.*: 400, was 200": "an error is not a file's content",
     r"/signal: 400, was 200": "an unknown signal would end the task",

@@ -8,7 +8,7 @@ import pytest
 
 from nodestate.acl.permissions import Permissions
 from nodestate.acl.policies import VARIABLE_READ, VARIABLE_WRITE, parse_policy
-from nodestate.acl.tasks import Claims, claims_of, task_tokens
+from nodestate.acl.tasks import Claims, claims_of
 from nodestate.fsm.allocations import evolve_allocation_removed
 from nodestate.fsm.state import State
 from nodestate.model.event import AllocationRemoved
@@ -67,7 +67,7 @@ async def test_a_changed_or_foreign_token_is_void(task):
         token.replace(allocation.id, other_id),
         "task1.",
         f"task1.{allocation.id}._w.x",
-        *task_tokens(b"", allocation, state.job_of(allocation)).values(),
+        token.replace("task2", "task1"),
     ]
 
     assert claims_of(state, token) is not None

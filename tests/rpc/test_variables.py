@@ -6,7 +6,7 @@ import pytest
 
 from nodestate.errors import RpcError
 from tests.api.guarding import KINDS, guard
-from tests.api.working import report, schedule
+from tests.api.working import schedule
 from tests.rpc.test_task_tokens import token_of
 
 READ, LIST = "Variables.Read", "Variables.List"
@@ -45,17 +45,26 @@ async def test_without_acls_a_read_takes_a_tasks_token(template, method):
         await template(method, AuthToken="", Path="a")
 
 
-async def test_without_acls_a_poststop_task_reads_until_its_allocation_ends(
-    served, template
-):
-    await served.api.ask("DELETE", "/v1/job/web")
+@pytest.mark.parametrize("acl_enabled", [False, True])
+async def test_a_poststop_task_reads_until_its_allocation_ends(serve, acl_enabled):
+    served = await serve(acl_enabled=acl_enabled)
+    guarded = await guard(served.api)
+    agent, id_ = (
+        await served.connect(*guarded.busy_node()),
+        guarded.allocation_of("web"),
+    )
+    asked = {"AuthToken": await token_of(agent, id_), "Path": "nomad/jobs/web"}
+
+    await guarded.ask("DELETE", "/v1/job/web", KINDS["management"])
     schedule(served.api)
-    assert (await template(READ, Path="a"))["Data"] is None
+    assert (await agent.call(READ, **asked))["Data"] is None
+    assert (await agent.call("ACL.WhoAmI", **asked))["Identity"]["Claims"]
 
-    report(served.api, "complete")
-
-    with pytest.raises(RpcError, match="Permission denied"):
-        await template(READ, Path="a")
+    await agent.call(
+        "Node.UpdateAlloc", Alloc=[{"ID": id_, "ClientStatus": "complete"}]
+    )
+    with pytest.raises(RpcError, match=r"Permission denied|not found"):
+        await agent.call(READ, **asked)
 
 
 async def test_with_acls_a_task_reads_only_its_own_paths(serve):

@@ -19,7 +19,7 @@ from tests.local.fleets import (
 
 REWRITTEN = {"nodes", "acl_tokens", "acl_bootstrap", "root_keys"}
 WITH_SECRETS = {
-    *("node_secrets", "acl_secrets", "nomad_task_tokens"),
+    *("node_secrets", "acl_secrets", "nomad_task_tokens", "task_keys"),
     *("job_sources", "variables"),
 }
 

@@ -1,0 +1,75 @@
+"""Which nodes have joined as agents, and the key that signs the tokens of their tasks."""
+
+from hmac import compare_digest
+from typing import Final
+
+from msgspec.structs import replace
+
+from nodestate.fsm.rules import decides, evolves
+from nodestate.fsm.state import State
+from nodestate.model.admission import Admission
+from nodestate.model.command import AdmitAgents
+from nodestate.model.event import AdmissionUpdated, Event, TaskKeyAdded
+from nodestate.model.node import REVISION, NodeKey
+from nodestate.model.versions import ADMISSIONS_VERSION
+
+TASK_KEY: Final = "task2"
+"""The key of the only record in its table: the form of the tokens that it signs."""
+
+_NONE: Final = Admission()
+
+
+def admission_of(state: State, key: NodeKey) -> Admission:
+    return state.admissions.get(key, _NONE)
+
+
+def is_trusted(state: State, key: NodeKey) -> bool:
+    """Say whether a node may be sent tokens; an older state cannot tell, and trusts all."""
+    return state.version < ADMISSIONS_VERSION or admission_of(state, key).is_agent
+
+
+def decide_admit(state: State, key: NodeKey) -> list[Event]:
+    """Record that a node is an agent's; that lasts until the node is purged."""
+    if is_trusted(state, key):
+        return []
+    return [AdmissionUpdated(key, replace(admission_of(state, key), is_agent=True))]
+
+
+@decides(AdmitAgents)
+def decide_admit_agents(state: State, command: AdmitAgents, _: int) -> list[Event]:
+    """Pass over a node that has another secret by now: its id may be anybody's."""
+    if state.version < ADMISSIONS_VERSION:
+        return []  # an older snapshot was restored meanwhile
+    events: list[Event] = []
+    if TASK_KEY not in state.task_keys:
+        events.append(TaskKeyAdded(command.task_key))
+    for key, shown in sorted(command.secrets_sha256.items()):
+        if key in state.node_secrets and compare_digest(state.node_secrets[key], shown):
+            events += decide_admit(state, key)
+    return events
+
+
+def decide_first_admissions(state: State) -> list[Event]:
+    """Note what each node has when the state comes to know admissions."""
+    events: list[Event] = []
+    for key in state.node_keys:
+        ids = [
+            one.id for one in state.allocations_on(key) if not one.is_client_terminal
+        ]
+        admission = Admission(
+            had_revision=REVISION in (state.nodes[key].attributes or ()),
+            old_token_ids=tuple(ids),
+        )
+        if admission != _NONE:
+            events.append(AdmissionUpdated(key, admission))
+    return events
+
+
+@evolves(AdmissionUpdated)
+def evolve_admission_updated(state: State, event: AdmissionUpdated) -> None:
+    state.put_at(State.admissions, event.key, event.admission)
+
+
+@evolves(TaskKeyAdded)
+def evolve_task_key_added(state: State, event: TaskKeyAdded) -> None:
+    state.put_at(State.task_keys, TASK_KEY, event.task_key)

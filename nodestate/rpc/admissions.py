@@ -1,0 +1,90 @@
+"""Admits a node as an agent's that was not recorded as one when it registered.
+
+Those are the nodes of state version 5, and any that an agent has taken over from an ACL token.
+The node's secret proves nothing here: whoever has `node:write` chooses it.
+"""
+
+from contextlib import suppress
+from itertools import islice
+from typing import Final
+
+from nodestate.calls.caller import Backend
+from nodestate.calls.problems import refused
+from nodestate.errors import NodestateError
+from nodestate.fsm.admissions import TASK_KEY, admission_of
+from nodestate.model.acl import secret_digest
+from nodestate.model.command import SERVER, AdmitAgents
+from nodestate.model.node import NodeKey
+from nodestate.model.outcome import Refused
+from nodestate.model.versions import ADMISSIONS_VERSION
+from nodestate.rpc.connection import Connection
+from nodestate.rpc.router import Router
+from nodestate.tls.contexts import Holder, holder_of
+
+LOOK_S: Final = 0.5
+AGENTS_PER_ENTRY_MAX: Final = 2000
+
+
+def is_of_agent(backend: Backend, connection: Connection, key: NodeKey) -> bool:
+    """Say whether a connection that has shown a node's secret is an agent's.
+
+    Agents of earlier releases may have no TLS, or a certificate that names no role.
+    """
+    config = backend.config
+    holder = holder_of(connection.transport.get_extra_info("peercert"), config.region)
+    if holder is Holder.AGENT or not config.acl_enabled:
+        return True
+    is_nameless = holder is Holder.UNNAMED or not config.rpc_tls_cert
+    return is_nameless and admission_of(backend.view.state(), key).had_revision
+
+
+async def admit_caller(
+    backend: Backend, connection: Connection, keys: list[NodeKey], secret: str
+) -> None:
+    """See that an agent's nodes are admitted and tokens can be signed, before it is sent any."""
+    state = backend.view.state()
+    if state.version < ADMISSIONS_VERSION:
+        return
+    has_key = TASK_KEY in state.task_keys
+    wanting = [
+        key
+        for key in keys
+        if (
+            not has_key
+            if admission_of(state, key).is_agent
+            else is_of_agent(backend, connection, key)
+        )
+    ]
+    if wanting:
+        await _admit(backend, dict.fromkeys(wanting, secret_digest(secret)))
+
+
+async def admit_connected(backend: Backend, router: Router) -> None:
+    """Admit the agents of state version 5 that are connected here, for ever.
+
+    Their tasks' tokens are void until then, and an agent's next call may be minutes away.
+    """
+    while True:
+        await backend.clock.sleep(LOOK_S)
+        state = backend.view.state()
+        proven = (
+            (key, state.node_secrets[key])
+            for key, connection in router.rpc_connections(state.unproven_keys)
+            if is_of_agent(backend, connection, key)
+        )
+        if batch := dict(islice(proven, AGENTS_PER_ENTRY_MAX)):
+            with suppress(NodestateError):  # the next look tries again
+                await _admit(backend, batch)
+
+
+async def _admit(backend: Backend, secrets_sha256: dict[NodeKey, bytes]) -> None:
+    command = AdmitAgents(
+        secrets_sha256=secrets_sha256,
+        task_key=backend.ids.new_seed() + backend.ids.new_seed(),
+        at_ns=backend.clock.now_ns(),
+        asked_by=SERVER,
+    )
+    deadline_s = backend.config.propose_timeout_s
+    outcome = await backend.proposer.propose(command, deadline_s=deadline_s)
+    if isinstance(outcome, Refused):
+        raise refused(outcome)

@@ -1,0 +1,226 @@
+"""Which nodes get the tokens of their tasks, also through the upgrade from state version 5."""
+
+import asyncio
+import hmac
+from base64 import urlsafe_b64encode
+
+import pytest
+
+from nodestate.errors import RpcError
+from nodestate.fsm.snapshot import encode_pieces
+from nodestate.fsm.state import State
+from nodestate.model.acl import MANAGEMENT, secret_digest
+from nodestate.model.command import RaiseVersion
+from nodestate.model.settings import VERSION, StateVersion
+from nodestate.secret import Secret
+from tests.api.conftest import NODE_ID, NODE_PATH, SECRET
+from tests.api.guarding import KINDS, NODE_WRITER, OTHER_SECRET, Guarded
+from tests.api.working import DRIVERS, ROOM
+from tests.build import node_body
+from tests.fsm.acls import new_token, put_tokens
+
+MANAGER = KINDS["management"]
+VARIABLE = "/v1/var/nomad/jobs/web"
+OF_NOMAD = {"nomad.revision": "abc"}
+AGENT, PERSON, UNNAMED = "client.global.nomad", "cli.global.nomad", "web1.example"
+
+
+def node(secret=SECRET, **attributes):
+    body = node_body(SecretID=secret, NodeResources=ROOM, Drivers=DRIVERS)
+    return body | {"Attributes": body["Attributes"] | attributes}
+
+
+def from_secret(allocation_id, secret=SECRET, form="task1"):
+    """Return what a node can compute by itself: the token of state version 5."""
+    signed = f"{form}.{allocation_id}.YXBw"
+    signature = hmac.digest(secret_digest(secret), signed.encode(), "sha256")
+    return f"{signed}.{urlsafe_b64encode(signature).rstrip(b'=').decode()}"
+
+
+class Site(Guarded):
+    """A server with ACLs and no node yet; `writer` is a token with `node:write`."""
+
+    def __init__(self, served, version):
+        super().__init__(served.api)
+        self.served, self.state = served, served.api.replica.state()
+        self.state.settings[VERSION] = StateVersion(number=version)
+        self.apply(put_tokens(new_token(6, type=MANAGEMENT, policies=None)))
+        self.writer = self.may(nodes=NODE_WRITER)
+
+    async def connect(self, name=None, secret=SECRET):
+        tls = name and self.served.context(dns_names=(name,))
+        return await self.served.connect(secret=secret, tls=tls)
+
+    async def add_node(self, secret=SECRET, **attributes):
+        body = {"Node": node(secret, **attributes)}
+        assert (await self.put("/v1/nodes", self.writer, body)).status == 200
+
+    async def place(self):
+        await self.put(VARIABLE, MANAGER, {"Items": {"a": "b"}})
+        await self.run_job("web")
+        return self.allocation_of("web")
+
+    async def status(self, token):
+        """Return the status of a read of the job's variable, after any wait."""
+        reading = asyncio.create_task(self.get(VARIABLE, token))
+        while not reading.done():
+            await self.api.clock.step(0.1)
+        return (await reading).status
+
+    def upgrade(self):
+        self.apply(RaiseVersion(at_ns=1, version=6))
+
+
+@pytest.fixture
+def site(serve, with_tls):
+    async def start(*, has_tls=True, version=6):
+        return Site(await (with_tls if has_tls else serve)(acl_enabled=True), version)
+
+    return start
+
+
+async def tokens(agent, id_, **more):
+    found = (await agent.call("Alloc.GetAllocs", AllocIDs=[id_], **more))["Allocs"]
+    return [token for one in found for token in one["SignedIdentities"].values()]
+
+
+@pytest.mark.parametrize("name", [None, PERSON, UNNAMED])
+async def test_node_write_registers_a_node_and_opens_no_variable(site, name):
+    site = await site(has_tls=name is not None)
+    await site.add_node(**OF_NOMAD)
+    id_, agent = await site.place(), await site.connect(name)
+
+    await agent.call("Node.Register", Node=node(**OF_NOMAD) | {"CreateIndex": 0})
+    await agent.call("Node.UpdateStatus", Status="ready")
+
+    assert await tokens(agent, id_) == []
+    for token in (SECRET, from_secret(id_), from_secret(id_, form="task2")):
+        assert await site.status(token) == 403
+        assert (await site.get("/v1/vars", token)).status == 403
+        with pytest.raises(RpcError):
+            await agent.call("Variables.Read", AuthToken=token, Path="nomad/jobs/web")
+
+
+@pytest.mark.parametrize("name", [PERSON, AGENT])
+async def test_only_an_agent_is_shown_the_token_of_who_asks_it(site, name):
+    site = await site()
+    await site.add_node(**OF_NOMAD)
+    agent = await site.connect(name)
+    await agent.call("Node.Register", Node=node(**OF_NOMAD))
+
+    await site.get(f"/v1/client/stats?node_id={NODE_ID}", MANAGER)
+
+    ((_, asked),) = agent.asked
+    assert (MANAGER in asked.values()) is (name == AGENT)
+
+
+@pytest.mark.parametrize("is_manager", [False, True])
+async def test_without_tls_only_a_management_token_joins_an_agent(site, is_manager):
+    site = await site(has_tls=False)
+    agent = await site.connect()
+
+    token = MANAGER if is_manager else site.writer
+    await agent.call("Node.Register", Node=node(), AuthToken=token)
+
+    assert len(await tokens(agent, await site.place())) == is_manager
+
+
+async def test_an_agent_is_sent_a_token_that_it_could_not_compute(site):
+    site = await site()
+    agent = await site.connect(AGENT)
+    await agent.call("Node.Register", Node=node())
+    id_ = await site.place()
+
+    (token,) = await tokens(agent, id_)
+
+    assert await site.status(token) == 200
+    assert await site.status(from_secret(id_)) == 403
+    assert await site.status(from_secret(id_, form="task2")) == 403
+    index = site.api.replica.applied_index()
+    assert await tokens(agent, id_) == [token]
+    assert site.api.replica.applied_index() == index
+
+
+async def test_a_purged_agents_id_brings_no_tokens_with_it(site):
+    site = await site(has_tls=False)
+    agent = await site.connect()
+    await agent.call("Node.Register", Node=node(), AuthToken=MANAGER)
+    id_ = await site.place()
+    (token,) = await tokens(agent, id_)
+    site.state.put_at(State.nomad_task_tokens, id_, {"app": Secret("eyJ.of.nomad")})
+
+    await site.put(f"{NODE_PATH}/purge", site.writer)
+    await site.add_node(OTHER_SECRET)
+
+    assert await tokens(await site.connect(secret=OTHER_SECRET), id_) == []
+    assert await site.status(token) == 403
+    assert await site.status(from_secret(id_, OTHER_SECRET)) == 403
+
+
+async def test_a_wait_that_began_under_a_purged_node_gets_no_tokens(site):
+    site = await site()
+    await site.add_node(OTHER_SECRET)
+    id_, person = await site.place(), await site.connect(PERSON, OTHER_SECRET)
+    index = site.api.replica.applied_index()
+    waiting = asyncio.create_task(tokens(person, id_, MinQueryIndex=index))
+    await site.api.until_waiting()
+
+    await site.put(f"{NODE_PATH}/purge", site.writer)
+    agent = await site.connect(AGENT)
+    await agent.call("Node.Register", Node=node())
+    assert await tokens(agent, id_)
+    await agent.call("Node.UpdateAlloc", Alloc=[{"ID": id_, "ClientStatus": "running"}])
+
+    assert await waiting == []
+
+
+@pytest.mark.parametrize(
+    ("name", "attributes"), [(AGENT, {}), (UNNAMED, OF_NOMAD), (None, OF_NOMAD)]
+)
+async def test_a_connected_agents_task_keeps_its_token_through_the_upgrade(
+    site, name, attributes
+):
+    site = await site(has_tls=name is not None, version=5)
+    await site.add_node(**attributes)
+    id_, agent = await site.place(), await site.connect(name)
+    assert await tokens(agent, id_) == [from_secret(id_)]
+    assert b"task_keys" not in next(encode_pieces(site.state))
+
+    site.upgrade()
+
+    assert await site.status(from_secret(id_)) == 200
+    assert await tokens(agent, id_) == [from_secret(id_)]
+    await site.run_job("later")
+    later = site.allocation_of("later")
+    assert await tokens(agent, later) not in ([], [from_secret(later)])
+    assert (await site.get("/v1/vars", from_secret(later))).status == 403
+
+
+@pytest.mark.parametrize(
+    ("name", "attributes"), [(PERSON, OF_NOMAD), (UNNAMED, {}), (None, {})]
+)
+async def test_the_upgrade_voids_what_a_node_of_node_write_has_computed(
+    site, name, attributes
+):
+    site = await site(has_tls=name is not None, version=5)
+    await site.add_node(**attributes)
+    id_, agent = await site.place(), await site.connect(name)
+    assert await site.status(from_secret(id_)) == 200
+
+    site.upgrade()
+    await agent.call("Node.Register", Node=node(**OF_NOMAD))
+
+    assert await site.status(from_secret(id_)) == 403
+    assert await tokens(agent, id_) == []
+
+
+async def test_without_acls_whoever_speaks_rpc_for_a_node_is_its_agent(served):
+    await served.api.register(NodeResources=ROOM, Drivers=DRIVERS)
+    id_, agent = await served.place(), await served.connect(NODE_ID)
+
+    (token,) = await tokens(agent, id_)
+
+    assert (await agent.call("Variables.List", AuthToken=token))["Data"] == []
+    for other in (SECRET, from_secret(id_)):
+        with pytest.raises(RpcError, match="Permission denied"):
+            await agent.call("Variables.List", AuthToken=other)
