@@ -11,7 +11,6 @@ import signal
 import sys
 from collections.abc import Callable, Coroutine
 from contextlib import ExitStack
-from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -23,7 +22,6 @@ from nodestate.api import server as api_server
 from nodestate.api.call import Services
 from nodestate.api.server import HttpListener
 from nodestate.calls.caller import Dependencies
-from nodestate.calls.keyring import Keyring
 from nodestate.calls.sockets import most_with_clients
 from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.config.settings import ServerConfig
@@ -37,7 +35,7 @@ from nodestate.model.encoding import encode_json
 from nodestate.portable import allow_open_files, started_pool
 from nodestate.replication.administration import Administration
 from nodestate.replication.cluster_time import ClusterClock, Timekeeper
-from nodestate.replication.leader_calls import KEYRING, METRICS, TUNNELS
+from nodestate.replication.leader_calls import METRICS, TUNNELS
 from nodestate.replication.network import SystemNetwork
 from nodestate.replication.proposer import LogProposer
 from nodestate.replication.replica import Replica
@@ -177,7 +175,6 @@ class Server:
             self.replica, config=config, clock=clock, logger=self._logger
         )
         router = self._route_to_agents(ids)
-        self._keyring = self._share_keys(metrics)
         services = Services(
             Dependencies(
                 config=config,
@@ -191,7 +188,7 @@ class Server:
                 watch=self._watch,
                 event_buffer=self.replica.event_buffer,
                 history=history,
-                keyring=self._keyring,
+                keyring=self.replica.keyring,
                 clock=clock,
                 ids=ids,
                 metrics=metrics,
@@ -224,24 +221,6 @@ class Server:
         budget = MemoryBudget(self._config.rpc_buffered_bytes_max)
         return Router(replica, replica, tunnels, replica.peers.rpc_addresses, budget)
 
-    def _share_keys(self, metrics: nodestate_metrics.MetricsRegistry) -> Keyring:
-        questions = self.replica.peer_requests
-        keyring = Keyring(
-            self._config.name,
-            disk=self._disk,
-            view=self.replica,
-            membership=self._administration.membership,
-            ask_peer=partial(questions.ask, kind=KEYRING),
-            logger=self._logger,
-        )
-        questions.answer_with(keyring.answer, kind=KEYRING)
-        metrics.gauge(
-            "nodestate_keyring_missing_keys",
-            "Root keys that variables are encrypted with, and that this server lacks.",
-            lambda: len(keyring.missing_key_ids()),
-        )
-        return keyring
-
     async def start(self) -> str:
         """Replay the log, begin to take part, listen; return the HTTP address."""
         if self._config.rpc:
@@ -255,7 +234,6 @@ class Server:
         leading = self._clock.once_set(self._services.run)
         self._spawner.spawn(leading, name="leader services")
         self._spawner.spawn(self._administration.run(), name="administration")
-        self._spawner.spawn(self._keyring.run(self._watch), name="keyring")
         self._spawner.spawn(self._freeze_what_was_loaded(), name="freeze")
         return await self._listener.start()
 

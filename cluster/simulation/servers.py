@@ -6,7 +6,6 @@ import random
 from collections.abc import Callable, Mapping, Sequence
 from contextvars import copy_context
 from dataclasses import dataclass
-from functools import partial
 from typing import Any, Final
 
 from typing_extensions import override
@@ -16,7 +15,6 @@ from cluster.checkers.raft import STATE_MACHINE_SAFETY, Judge, Seen
 from cluster.stage import names_of
 from nodestate.api.call import Services
 from nodestate.calls.caller import Dependencies
-from nodestate.calls.keyring import Keyring
 from nodestate.config.settings import ServerConfig, ServerEntry
 from nodestate.errors import SnapshotError
 from nodestate.fsm.state import NODES, State
@@ -32,7 +30,6 @@ from nodestate.raft.members import ConfigurationLog
 from nodestate.raft.messages import Message
 from nodestate.replication.administration import Administration
 from nodestate.replication.cluster_time import ClusterClock, Timekeeper
-from nodestate.replication.leader_calls import KEYRING
 from nodestate.replication.proposer import LogProposer
 from nodestate.replication.replica import TICKS_PER_HEARTBEAT, Replica
 from nodestate.storage.journal import Journal
@@ -245,15 +242,6 @@ class SimulatedServer:
         self.administration = Administration(
             self.replica, config=config, clock=self.clock, logger=logger
         )
-        keyring = Keyring(
-            name,
-            disk=cluster.disks[name],
-            view=self.replica,
-            membership=self.administration.membership,
-            ask_peer=partial(self.replica.peer_requests.ask, kind=KEYRING),
-            logger=logger,
-        )
-        self.replica.peer_requests.answer_with(keyring.answer, kind=KEYRING)
         self.services = Services(
             Dependencies(
                 config=config,
@@ -267,7 +255,7 @@ class SimulatedServer:
                 watch=self.watch,
                 event_buffer=self.replica.event_buffer,
                 history=history,
-                keyring=keyring,
+                keyring=self.replica.keyring,
                 clock=self.clock,
                 ids=self.ids,
                 metrics=metrics,

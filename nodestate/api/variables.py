@@ -135,7 +135,7 @@ async def write_variable(call: HttpCall) -> Reply:
     await call.prepare_write()
     # Servers of an older release would not answer when they are offered the key.
     await call.require_version(PutVariable.since)
-    cipher = await services.keyring.cipher_for_writing()
+    cipher = await services.keyring.cipher_for_writing(call.remaining_s())
     # An idempotency key stores a digest of the request, which would betray a short value.
     call.stand_for(cipher.digest(call.content))
     command = PutVariable(
@@ -154,7 +154,9 @@ async def write_variable(call: HttpCall) -> Reply:
             variable = replace(variable, modify_index=index, modify_time=command.at_ns)
         return call.json(variable_shown(variable, items), headers=index_line(index))
 
-    return await _change(call, command, key, written)
+    reply = await _change(call, command, key, written)
+    await services.keyring.confirm(cipher, call.remaining_s())
+    return reply
 
 
 async def delete_variable(call: HttpCall) -> Reply:

@@ -4,35 +4,48 @@ The keys are in the file `keyring` of each data directory, and never in the log 
 a journal or a snapshot alone opens no variable. Servers hand them to each other over their
 peer connections.
 
-- A key encrypts nothing until a majority of the voters has it on disk, so an acknowledged
-  variable is as durable as its entry.
+- Before each write a majority of the voters confirms that it has the key on disk, so an
+  acknowledged variable is as durable as its entry.
+- Before a member gets a vote or is removed, the leader hands on every key, also those that
+  only old snapshots need. A key that no server has holds nothing up.
 - A server whose state names a key that it lacks asks its peers until it has the key.
 - A key's id is its digest, so a damaged key is never taken for the right one.
-- The file only grows, and is read again at each exchange: an operator may add keys to it.
+- The file only grows. It is read again at each exchange and every `CHECK_S`: an operator may
+  add keys to it, and keys that have vanished from it are written again.
+
+In an exchange a server offers keys, and each peer answers with all that it knows. An answer
+means that the offered keys are on the peer's disk; an empty offer only asks.
 """
 
 import asyncio
 import base64
 import hmac
 import secrets
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import suppress
 from hashlib import sha256
-from typing import Final
+from typing import Final, NamedTuple
 from uuid import UUID
 
 import msgspec
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-from structlog.typing import FilteringBoundLogger
+from structlog.stdlib import BoundLogger
 
 from nodestate.calls.problems import NO_LEADER, Problem, ProblemError
-from nodestate.errors import JournalError, NodestateError, NoLeaderError
+from nodestate.clock import Clock
+from nodestate.errors import (
+    JournalError,
+    NodestateError,
+    NoLeaderError,
+    OutcomeUnknownError,
+    RequestError,
+)
 from nodestate.fsm.state import VARIABLES
 from nodestate.fsm.variables import newest_root_key
 from nodestate.model.variable import Variable, VariableKey, variable_text
-from nodestate.ports import Disk, Membership, StateView
-from nodestate.watch import Watch, table_key
+from nodestate.ports import Disk, StateView
+from nodestate.watch import Watch, WatchKey, table_key
 
 KEYRING_FILE: Final = "keyring"
 """One key on each line, in base64. Peers send each other the same."""
@@ -41,8 +54,14 @@ KEY_BYTES: Final = 32
 NONCE_BYTES: Final = 12
 EXCHANGE_S_MAX: Final = 1.5
 """How long a peer may take to answer with its keys."""
-RETRY_S: Final = 1.0
-"""How often a server asks for keys that it lacks."""
+CHECK_S: Final = 1.0
+"""How often a server looks at its file, and asks for keys that it lacks."""
+RETRY_S: Final = 0.1
+"""How soon a write asks again, if no majority was reached."""
+ROUNDS_MAX: Final = 3
+"""How often the leader hands on keys for one change of members, if new ones turn up."""
+PEERS_KEY: Final[WatchKey] = ("peers",)
+"""Wakes `Keyring.run` when there may be a new peer to ask."""
 
 KEY_MISSING: Final = (
     "the variable is encrypted with the key {}, which no server within reach has: add the "
@@ -51,11 +70,39 @@ KEY_MISSING: Final = (
 DAMAGED: Final = (
     "the variable cannot be decrypted: it was changed outside of the servers"
 )
+NOT_STORED: Final = "the keys of variables cannot be stored"
+NOT_REACHED: Final = "no answer"
 
 _ITEMS: Final = msgspec.json.Decoder(dict[str, str])
 
 AskPeer = Callable[..., Awaitable[bytes]]
-"""Takes a peer's id, this server's keys and `deadline_s`; returns the peer's keys."""
+"""Takes a peer's id, the offered keys and `deadline_s`; returns the peer's keys."""
+
+
+class Members(NamedTuple):
+    """The members in effect, and the index of the entry that set them."""
+
+    entry_index: int = 0
+    ids: tuple[str, ...] = ()
+    voters: tuple[str, ...] = ()
+
+
+class _Exchange(NamedTuple):
+    """The servers that have the offered keys on disk, and those whose disk refused."""
+
+    holders: set[str]
+    errors: dict[str, str]
+
+    def is_majority_of(self, voters: Collection[str]) -> bool:
+        return 2 * len(self.holders.intersection(voters)) > len(voters)
+
+    def reasons(self, server_ids: Iterable[str]) -> str:
+        """Say why each of these servers is no holder."""
+        return "; ".join(
+            f"{one}: {self.errors.get(one, NOT_REACHED)}"
+            for one in server_ids
+            if one not in self.holders
+        )
 
 
 class Cipher:
@@ -101,47 +148,79 @@ class Keyring:
         *,
         disk: Disk,
         view: StateView,
-        membership: Callable[[], Membership],
+        members: Callable[[], Members],
         ask_peer: AskPeer,
-        logger: FilteringBoundLogger,
+        clock: Clock,
+        logger: BoundLogger,
     ) -> None:
         self._server_id = server_id
         self._disk = disk
         self._view = view
-        self._membership = membership
+        self._members = members
         self._ask_peer = ask_peer
+        self._clock = clock
         self._logger = logger
         self._ciphers: dict[str, Cipher] = {}
-        self._confirmed: tuple[str, int] | None = None
-        """The key that a majority has, and the index of the membership that this holds for."""
+        self._stored: set[str] = set()
+        """The keys that were in the file at the last look."""
+        self._disk_error = ""
+        self._confirmed: dict[str, int] = {}
+        """By key, the index of the members of which a majority last had it."""
 
-    async def cipher_for_writing(self) -> Cipher:
-        """Return a key that a majority has; `NoLeaderError` if none can be reached.
+    # Variables
+
+    async def cipher_for_writing(self, deadline_s: float = 0.0) -> Cipher:
+        """Return a key that a majority has on disk now; errors as of `store_on_majority`.
 
         The first write makes the key. So does a write when the key is on no server of a
         majority: the cluster takes variables again, even if its old ones are lost.
         """
+        give_up_at_s = self._clock.monotonic_s() + deadline_s
         cipher = self._active_cipher()
         if cipher is None:
-            await self._exchange_with_majority()
+            await self._exchange_with_majority((), give_up_at_s)
             if not self._ciphers:
                 self._keep(base64.b64encode(secrets.token_bytes(KEY_BYTES)))
                 self._logger.info("root key created: back it up", file=KEYRING_FILE)
             cipher = self._active_cipher() or self._ciphers[min(self._ciphers)]
-        wanted = cipher.key_id, self._membership().index
-        if self._confirmed != wanted:
-            await self._exchange_with_majority()
-            self._confirmed = wanted
+        await self.store_on_majority([cipher], give_up_at_s - self._clock.monotonic_s())
         return cipher
+
+    async def confirm(self, cipher: Cipher, deadline_s: float) -> None:
+        """Call between a variable's commit and its answer: the members may have changed."""
+        if self._confirmed.get(cipher.key_id) == self._members().entry_index:
+            return
+        try:
+            await self.store_on_majority([cipher], deadline_s)
+        except NodestateError as error:
+            raise OutcomeUnknownError(f"outcome unknown: {error}") from error
+
+    async def store_on_majority(
+        self, ciphers: Collection[Cipher], deadline_s: float
+    ) -> None:
+        """Return once a majority of the voters has the keys on disk.
+
+        Raises `NoLeaderError` if none is reached, and a `ProblemError` if disks refuse.
+        """
+        give_up_at_s = self._clock.monotonic_s() + deadline_s
+        await self._exchange_with_majority(ciphers, give_up_at_s)
+        for cipher in ciphers:
+            self._confirmed[cipher.key_id] = self._members().entry_index
 
     async def decrypt(self, variable: Variable) -> dict[str, str]:
         """Return a variable's items; a `ProblemError` says why that is not possible."""
-        if variable.key_id not in self._ciphers:
-            await self._exchange()
+        await self.fetch([variable.key_id])
         cipher = self._ciphers.get(variable.key_id)
         if cipher is None:
             raise ProblemError(Problem(503, KEY_MISSING.format(variable.key_id)))
         return cipher.decrypt(variable)
+
+    async def fetch(self, key_ids: Iterable[str]) -> set[str]:
+        """Ask the peers for keys that this server lacks; return those that it still lacks."""
+        wanted = set(key_ids)
+        if not wanted <= self._ciphers.keys():
+            await self._exchange((), lambda _: wanted <= self._ciphers.keys())
+        return wanted - self._ciphers.keys()
 
     def missing_key_ids(self) -> list[str]:
         """Return the keys that some variable needs and this server lacks."""
@@ -152,72 +231,168 @@ class Keyring:
             if any(one.key_id == key_id for one in state.variables.values())
         ]
 
-    async def answer(self, offered: bytes) -> bytes:
-        """Keep a peer's keys durably, and return all that this server has."""
-        self._keep(offered)
-        return self._lines()
-
-    async def run(self, watch: Watch) -> None:
-        """Fetch the keys that the state names, so that they outlive the servers that made them."""
-        reported: list[str] = []
-        with watch.waiter(table_key(VARIABLES)) as waiter:
-            while True:
-                waiter.rearm()
-                if self.missing_key_ids():
-                    try:
-                        await self._exchange()
-                    except JournalError as error:
-                        self._logger.warning("keyring is unusable", error=str(error))
-                missing = self.missing_key_ids()
-                if missing and missing != reported:
-                    self._logger.warning("root keys are missing", key_ids=missing)
-                reported = missing
-                if missing:
-                    waiter.rearm()
-                    await waiter.wait(RETRY_S)
-                else:
-                    await waiter.wait_until_woken()
-
     def _active_cipher(self) -> Cipher | None:
         newest = newest_root_key(self._view.state())
         return None if newest is None else self._ciphers.get(newest.key_id)
 
-    async def _exchange_with_majority(self) -> None:
-        voters = {one.server_id for one in self._membership().members if one.is_voter}
-        if 2 * len(voters & await self._exchange()) <= len(voters):
-            raise NoLeaderError(NO_LEADER)
+    # Members
 
-    async def _exchange(self) -> set[str]:
-        """Give all members this server's keys and keep theirs; return who has taken part."""
-        self._keep(b"")
-        offered, reached = self._lines(), {self._server_id}
+    async def hand_on(self, voters: Collection[str]) -> None:
+        """Return once a majority of `voters` has every key on disk; else `RequestError`.
 
-        async def ask(peer_id: str) -> bytes:
-            with suppress(NodestateError):
-                theirs = await self._ask_peer(
-                    peer_id, offered, deadline_s=EXCHANGE_S_MAX
+        Change the members before the next `await`: a new key may come at any time.
+        """
+        for _ in range(ROUNDS_MAX):
+            self.mend_file()
+            named = set(self._view.state().root_keys)
+            if not named <= self._ciphers.keys():
+                # A key of which a majority knows nothing is lost, and holds nothing up.
+                await self._exchange_with_majority((), 0.0)
+            ciphers = dict(self._ciphers)
+            if ciphers:
+                exchange = await self._exchange(
+                    ciphers.values(), lambda so_far: so_far.is_majority_of(voters)
                 )
-                reached.add(peer_id)
-                return theirs
-            return b""
+                if not exchange.is_majority_of(voters):
+                    raise RequestError(exchange.reasons(voters))
+            is_all_named = self._view.state().root_keys.keys() <= named
+            if is_all_named and self._ciphers.keys() == ciphers.keys():
+                return
+        raise RequestError("new keys keep coming")
 
-        peers = {one.server_id for one in self._membership().members} - reached
-        self._keep(b"".join(await asyncio.gather(*map(ask, sorted(peers)))))
-        return reached
+    # Peers
+
+    async def answer(self, offered: bytes) -> bytes:
+        """Keep a peer's keys, and return all; `NoLeaderError` unless those are on disk."""
+        self._keep(offered)
+        if not ciphers_in(offered).keys() <= self._stored:
+            raise NoLeaderError(self._disk_error)
+        return self.content()
+
+    async def run(self, watch: Watch) -> None:
+        """Fetch every key that the state names, and keep the file whole."""
+        reported: list[str] = []
+        with watch.waiter(table_key(VARIABLES), PEERS_KEY) as waiter:
+            while True:
+                waiter.rearm()
+                self.mend_file()
+                await self.fetch(self._view.state().root_keys)
+                missing = self.missing_key_ids()
+                if missing and missing != reported:
+                    self._logger.warning("root keys are missing", key_ids=missing)
+                reported = missing
+                if self._ciphers or self._view.state().root_keys:
+                    await waiter.wait(CHECK_S)
+                else:
+                    await waiter.wait_until_woken()
+
+    async def _exchange_with_majority(
+        self, offered: Collection[Cipher], give_up_at_s: float
+    ) -> None:
+        """Exchange until a majority has answered; with no offer, also for the state's keys."""
+
+        def is_enough(exchange: _Exchange) -> bool:
+            named = self._view.state().root_keys.keys()
+            is_complete = bool(offered) or named <= self._ciphers.keys()
+            return is_complete and exchange.is_majority_of(self._members().voters)
+
+        while True:
+            exchange = await self._exchange(offered, is_enough)
+            voters = self._members().voters
+            if exchange.is_majority_of(voters):
+                return
+            if exchange.errors.keys() & set(voters):
+                text = f"nothing was changed: {exchange.reasons(voters)}"
+                raise ProblemError(Problem(503, text))
+            if self._clock.monotonic_s() + RETRY_S >= give_up_at_s:
+                raise NoLeaderError(NO_LEADER)
+            await self._clock.sleep(RETRY_S)
+
+    async def _exchange(
+        self, offered: Collection[Cipher], is_enough: Callable[[_Exchange], bool]
+    ) -> _Exchange:
+        """Offer keys to all members and keep theirs, until all have answered or enough."""
+        lines, exchange = _lines_of(offered), _Exchange(set(), {})
+
+        async def ask(server_id: str) -> None:
+            try:
+                if server_id == self._server_id:
+                    await self.answer(lines)
+                else:
+                    theirs = await self._ask_peer(
+                        server_id, lines, deadline_s=EXCHANGE_S_MAX
+                    )
+                    if not ciphers_in(theirs).keys() <= self._ciphers.keys():
+                        self._keep(theirs)
+            except NodestateError as error:
+                if str(error).startswith(NOT_STORED):
+                    exchange.errors[server_id] = str(error)
+            else:
+                exchange.holders.add(server_id)
+
+        await ask(self._server_id)
+        peer_ids = (one for one in self._members().ids if one != self._server_id)
+        asks = [asyncio.ensure_future(ask(one)) for one in peer_ids]
+        try:
+            # Every peer is sent the offer, even if its answer is not waited for.
+            await asyncio.sleep(0)
+            waiting = set(asks)
+            while waiting and not is_enough(exchange):
+                done, waiting = await asyncio.wait(
+                    waiting, return_when=asyncio.FIRST_COMPLETED
+                )
+                for one in done:
+                    one.result()
+        finally:
+            for one in asks:
+                one.cancel()
+        return exchange
+
+    # The file
+
+    def content(self) -> bytes:
+        """Return all keys that this server knows, as its file has them."""
+        return _lines_of(self._ciphers.values())
+
+    def mend_file(self) -> None:
+        """Read the file, and write the keys again that have vanished from it."""
+        self._keep(b"")
 
     def _keep(self, lines: bytes) -> None:
-        """Make memory and file both have their own keys, the other's, and these."""
-        content = self._disk.read_file(KEYRING_FILE) or b""
-        stored = ciphers_in(content)
-        ciphers = stored | self._ciphers | ciphers_in(lines)
-        if added := [one.line for id_, one in ciphers.items() if id_ not in stored]:
-            # What is no key stays too: it may be a key with a typing error.
-            kept = [line + b"\n" for line in content.splitlines()]
-            self._disk.replace_file(KEYRING_FILE, b"".join(kept + added))
-        self._ciphers = ciphers
+        """Make memory and file both have their own keys, the other's, and these.
 
-    def _lines(self) -> bytes:
-        return b"".join(one.line for one in self._ciphers.values())
+        If the disk fails, the keys are in memory all the same, and open variables.
+        """
+        self._ciphers |= ciphers_in(lines)
+        stored_before, self._stored = self._stored, set()
+        try:
+            content = self._disk.read_file(KEYRING_FILE) or b""
+            stored = ciphers_in(content)
+            self._ciphers |= stored
+            self._stored = set(stored)
+            if vanished := sorted(stored_before - self._stored):
+                self._logger.warning(
+                    "root keys have vanished from their file, and are written again",
+                    file=KEYRING_FILE,
+                    key_ids=vanished,
+                )
+            if added := [
+                one for id_, one in self._ciphers.items() if id_ not in stored
+            ]:
+                # What is no key stays too: it may be a key with a typing error.
+                kept = b"".join(line + b"\n" for line in content.splitlines())
+                self._disk.replace_file(KEYRING_FILE, kept + _lines_of(added))
+                self._stored = set(self._ciphers)
+        except JournalError as error:
+            if not self._disk_error:
+                self._logger.warning("keyring is unusable", error=str(error))
+            self._disk_error = f"{NOT_STORED}: {error}"
+        else:
+            self._disk_error = ""
+
+
+def _lines_of(ciphers: Iterable[Cipher]) -> bytes:
+    return b"".join(one.line for one in ciphers)
 
 
 def ciphers_in(content: bytes) -> dict[str, Cipher]:

@@ -15,10 +15,12 @@ What holds here:
   depend on it.
 - The index at which a server answers never goes back, over restarts too (`recovery`).
 - A server votes only with the incarnation that the log has of it (`formation`).
+- No member gets a vote without the root keys, and no removal leaves them without a majority
+  (`administration`).
 - Clock, randomness, files and sockets are reached through what `server.py` hands over. Only
   `storage.disk` and `network` touch the system.
 
-Tasks: the journal's writer, the replica's tick, the timekeeper, one dialler per peer, and one
+Tasks: the journal's writer, the replica's tick, the timekeeper, the keyring's, one dialler per peer, and one
 for each clock that is being read and each call that the leader is answering.
 All run on one event loop, without locks.
 

@@ -3,10 +3,10 @@
 Any server accepts a request and forwards it to the leader, which makes one change at a
 time. Unasked, the leader demotes a member that returns with an empty data directory,
 promotes learners that have caught up, records new addresses and, if configured, removes
-dead servers.
+dead servers. A promotion or a removal waits for the root keys of variables (`calls.keyring`).
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 import msgspec
@@ -33,7 +33,7 @@ from nodestate.ports import (
     ServerAddress,
 )
 from nodestate.raft.core import NO_LEADER, Engine
-from nodestate.raft.members import VOTERS_MAX, Configuration, MemberEntry
+from nodestate.raft.members import VOTERS_MAX, Configuration, MemberEntry, check_change
 from nodestate.replication.leader_calls import ADMINISTRATION
 from nodestate.replication.replica import Replica
 
@@ -148,6 +148,7 @@ TRIAL_HELLO_S_MAX: Final = 1.0
 PROMOTION_ENTRIES_MAX: Final = 100
 """A learner within this many entries of the commit index can be promoted."""
 UNKNOWN: Final = "outcome unknown: the change of members was not committed in time"
+KEYS_WOULD_BE_AT_RISK: Final = "{!r} is not removed, as no majority of the other voters has the keys of variables: {}"
 
 
 class AddServer(msgspec.Struct, frozen=True, tag=1, array_like=True):
@@ -195,11 +196,15 @@ class Healths(msgspec.Struct, frozen=True, tag=3, array_like=True):
 
 
 class _Change(NamedTuple):
-    """An autopilot change: the member, the new configuration, and the log message."""
+    """An autopilot change: the member, the new configuration, and the log message.
+
+    A majority of `key_holders`, if there are any, must first have every root key.
+    """
 
     server_id: str
     configuration: Configuration
     reason: str
+    key_holders: tuple[str, ...] = ()
 
 
 _errand_decoder: Final[Decoder[Errand]] = Decoder(Errand)
@@ -224,6 +229,8 @@ class Administration:
         self._clock = clock
         self._logger = logger
         self._healths = HealthBook()
+        self._held_up: dict[str, str] = {}
+        """By member, why its change waits for the root keys, as last logged."""
         replica.peer_requests.answer_with(self._answer, kind=ADMINISTRATION)
 
     # `ClusterAdmin`
@@ -331,14 +338,39 @@ class Administration:
                 await self._check_address(errand.server)
                 return await self._change(self._with_server(errand.server))
             case RemoveServer():
-                configuration = self._engine().configuration()
-                if configuration.member(errand.server_id) is None:
-                    raise RequestError(
-                        f'id "{errand.server_id}" was not found in the Raft configuration'
-                    )
-                return await self._change(configuration.without(errand.server_id))
+                return await self._remove(errand.server_id)
             case Transfer():
                 return await self._hand_over(errand.server_id)
+
+    async def _remove(self, server_id: str) -> Done:
+        before = self._engine().configuration()
+        if before.member(server_id) is None:
+            raise RequestError(
+                f'id "{server_id}" was not found in the Raft configuration'
+            )
+        after = before.without(server_id)
+        check_change(before, after)
+        try:
+            await self._hand_on_keys(after.voters())
+        except RequestError as error:
+            raise RequestError(KEYS_WOULD_BE_AT_RISK.format(server_id, error)) from None
+        return await self._change(after)
+
+    async def _hand_on_keys(self, holders: Sequence[str]) -> None:
+        """Give a majority of `holders` every root key; `RequestError` says why not.
+
+        Raises `NoLeaderError` if the leader or the members have changed meanwhile.
+        """
+        engine = self._engine()
+        before = engine.term(), engine.configuration_index()
+        try:
+            await self._replica.keyring.hand_on(holders)
+        except RequestError:
+            # Autopilot goes on to its next change, which must not be outdated either.
+            if (engine.term(), engine.configuration_index()) == before:
+                raise
+        if (engine.term(), engine.configuration_index()) != before:
+            raise NoLeaderError(NO_LEADER)
 
     def _look_at_health(self, engine: Engine) -> tuple[MemberHealth, ...]:
         settings = self._replica.state().autopilot
@@ -460,25 +492,44 @@ class Administration:
             self._replica.peers.save_settings()
             if engine.is_ready_to_lead():
                 self._look_at_health(engine)
-                self._look_after(engine)
+                await self._look_after(engine)
 
-    def _look_after(self, engine: Engine) -> None:
+    async def _look_after(self, engine: Engine) -> None:
+        """Make the most urgent change that does not have to wait for the root keys."""
         if engine.configuration_index() > engine.commit_index():
             return
-        wanted = (
-            self._demoted(engine)
-            or self._promoted(engine)
-            or self._moved(engine)
-            or self._buried(engine)
+        changes = (
+            self._demoted(engine),
+            *self._promotions(engine),
+            self._moved(engine),
+            self._buried(engine),
         )
-        if wanted is None:
-            return
+        for change in filter(None, changes):
+            try:
+                if await self._has_keys(change):
+                    engine.propose_members(change.configuration)
+                    self._logger.info(change.reason, member=change.server_id)
+                    return
+            except NodestateError as error:
+                self._logger.debug("member not changed", error=str(error))
+                return
+
+    async def _has_keys(self, change: _Change) -> bool:
+        if not change.key_holders:
+            return True
         try:
-            engine.propose_members(wanted.configuration)
-        except NodestateError as error:
-            self._logger.debug("member not changed", error=str(error))
-        else:
-            self._logger.info(wanted.reason, member=wanted.server_id)
+            await self._hand_on_keys(change.key_holders)
+        except RequestError as error:
+            if self._held_up.get(change.server_id) != str(error):
+                self._held_up[change.server_id] = str(error)
+                self._logger.warning(
+                    "change of a member waits for the root keys",
+                    member=change.server_id,
+                    error=str(error),
+                )
+            return False
+        self._held_up.pop(change.server_id, None)
+        return True
 
     def _demoted(self, engine: Engine) -> _Change | None:
         """Demote a member whose data directory is not the one in the log.
@@ -500,14 +551,14 @@ class Administration:
                 )
         return None
 
-    def _promoted(self, engine: Engine) -> _Change | None:
-        """Promote a learner that has caught up and been healthy for long enough.
+    def _promotions(self, engine: Engine) -> Iterator[_Change]:
+        """Promote each learner that has caught up and been healthy for long enough.
 
         At `VOTERS_MAX` voters, learners stay spares.
         """
         configuration = engine.configuration()
         if len(configuration.voters()) >= VOTERS_MAX:
-            return None
+            return
         settings = self._replica.state().autopilot
         stable_s = settings.server_stabilization_time / NANOSECONDS
         now_s = self._clock.monotonic_s()
@@ -521,12 +572,12 @@ class Administration:
             is_stable = self._healths.well_for_s(member.server_id, now_s) >= stable_s
             if match_index > 0 and is_level and is_there and is_stable:
                 voter = replace(member, is_voter=True)
-                return _Change(
+                yield _Change(
                     voter.server_id,
                     configuration.with_member(voter),
                     "learner given a vote",
+                    key_holders=(voter.server_id,),
                 )
-        return None
 
     def _moved(self, engine: Engine) -> _Change | None:
         """Record a member's new addresses."""
@@ -546,4 +597,6 @@ class Administration:
         if server_id is None:
             return None
         configuration = engine.configuration().without(server_id)
-        return _Change(server_id, configuration, "dead member removed")
+        return _Change(
+            server_id, configuration, "dead member removed", configuration.voters()
+        )

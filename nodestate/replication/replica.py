@@ -15,9 +15,10 @@ from typing import Final
 
 import structlog
 
+from nodestate.calls.keyring import PEERS_KEY, Keyring, Members
 from nodestate.clock import Clock, IdSource, Timer, Wakeup
 from nodestate.config.settings import ServerConfig
-from nodestate.errors import JournalError, NodestateError
+from nodestate.errors import JournalError, NodestateError, NoLeaderError
 from nodestate.event_buffer import EventBuffer, attribution_of
 from nodestate.fsm import machine, requests
 from nodestate.fsm.digests import Digester
@@ -64,13 +65,14 @@ from nodestate.replication.agreement import Agreement, Electorate
 from nodestate.replication.attempts import Appender, PendingProposals, Resolved
 from nodestate.replication.cluster_changes import leader_change, member_changes
 from nodestate.replication.formation import (
+    NOT_MEMBER,
     FormationState,
     first_entry,
     load_identity,
     read_first_entry,
     record_cluster,
 )
-from nodestate.replication.leader_calls import HISTORY, PeerRequests, Reads
+from nodestate.replication.leader_calls import HISTORY, KEYRING, PeerRequests, Reads
 from nodestate.replication.peers import Peers
 from nodestate.replication.recovery import RecoveryTracker
 from nodestate.replication.snapshotting import SnapshotOwner, Snapshotting
@@ -278,6 +280,16 @@ class Replica:
             send=self.peers.send, clock=clock, spawner=spawner
         )
         self._reads = Reads(self, clock=clock, spawner=spawner)
+        self.keyring = Keyring(
+            config.name,
+            disk=disk,
+            view=self,
+            members=self._members,
+            ask_peer=self._offer_keys,
+            clock=clock,
+            logger=logger,
+        )
+        self.peer_requests.answer_with(self.keyring.answer, kind=KEYRING)
         self._applied_waiters = AppliedWaiters(clock)
         self._change_waiters = ChangeWaiters(clock)
         self._touched: list[WatchKey] = []
@@ -318,6 +330,7 @@ class Replica:
         self._begin_from(snapshot, self._journal)
         self._spawner.spawn(self._journal.run(self._on_durable), name="journal")
         self._spawner.spawn(self.run(), name="replica")
+        self._spawner.spawn(self.keyring.run(self._watch), name="keyring")
         await self.peers.start(self._formation_state)
 
     def _begin_from(self, snapshot: SnapshotInfo | None, journal: Journal) -> None:
@@ -362,6 +375,7 @@ class Replica:
             # A tick that failed may have applied entries without marking them.
             self._advance_recovery()
             self._recovery.close()
+            self.keyring.mend_file()
         if self._journal is not None:
             self._journal.close()
 
@@ -568,6 +582,27 @@ class Replica:
         """Return at the next change of leader, connections or members, or after that time."""
         await self._change_waiters.wait(timeout_s)
 
+    # The keyring's view of the cluster
+
+    def _members(self) -> Members:
+        if self.engine is None:
+            return Members()
+        members = self.engine.configuration()
+        return Members(
+            self.engine.configuration_index(), members.ids(), members.voters()
+        )
+
+    async def _offer_keys(
+        self, peer_id: str, keys: bytes, *, deadline_s: float
+    ) -> bytes:
+        theirs = await self.peer_requests.ask(
+            peer_id, keys, deadline_s=deadline_s, kind=KEYRING
+        )
+        # An emptied server is still a voter in the log, but counts for no majority.
+        if keys and not self.peers.has_member_incarnation(peer_id):
+            raise NoLeaderError(NOT_MEMBER)
+        return theirs
+
     # `ports.StateView`
 
     def state(self) -> State:
@@ -665,6 +700,7 @@ class Replica:
     def on_connected(self, peer_id: str) -> None:
         """Take note that a peer can be sent messages."""
         self.peers.on_connected(peer_id)
+        self._watch.wake([PEERS_KEY])
         self._change_waiters.wake()
         if self.engine is not None:
             self.engine.on_connected(peer_id)
@@ -796,6 +832,11 @@ class Replica:
         self._leader_changes = metrics.counter(
             "nodestate_replication_leader_changes_total",
             "How often another leader, or none, was known.",
+        )
+        metrics.gauge(
+            "nodestate_keyring_missing_keys",
+            "Root keys that variables are encrypted with, and that this server lacks.",
+            lambda: len(self.keyring.missing_key_ids()),
         )
         for name, description, read in (
             (

@@ -15,7 +15,7 @@ from nodestate.api.call import Services
 from nodestate.api.connections import ConnectionServer
 from nodestate.api.server import build_server
 from nodestate.calls.caller import Dependencies
-from nodestate.calls.keyring import Keyring
+from nodestate.calls.keyring import Keyring, Members
 from nodestate.config.settings import ServerConfig
 from nodestate.fsm.namespaces import all_namespaces
 from nodestate.fsm.state import State
@@ -243,12 +243,17 @@ async def running_api(**settings):
     async def ask_peer(peer_id, keys, *, deadline_s):
         return keys
 
+    def members():
+        ids = tuple(one.server_id for one in leadership.addresses)
+        return Members(admin.index, ids, ids)
+
     keyring = Keyring(
         leadership.server_id,
         disk=disk,
         view=replica,
-        membership=admin.membership,
+        members=members,
         ask_peer=ask_peer,
+        clock=clock,
         logger=logger_into(logs),
     )
     config = ServerConfig(**settings)

@@ -5,12 +5,11 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from nodestate.calls.keyring import KEYRING_FILE, Keyring
+from nodestate.calls.keyring import KEYRING_FILE, Cipher, Keyring, Members
 from nodestate.calls.problems import ProblemError
-from nodestate.errors import NoLeaderError
-from nodestate.ports import Member, Membership
+from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from tests.api.conftest import MemoryDisk, logger_into
-from tests.fakes import FakeReplica, settle
+from tests.fakes import FakeClock, FakeReplica, settle
 from tests.fsm.pooling import put_variable, raise_version
 
 ITEMS = {"password": "secret"}
@@ -36,18 +35,16 @@ class Servers:
             name,
             disk=self.disks[name],
             view=self.replica,
-            membership=self.membership,
+            members=self.members,
+            clock=FakeClock(),
             ask_peer=self.ask,
             logger=logger_into(self.logs),
         )
 
-    def membership(self):
-        common = {"incarnation": "", "peer_address": "", "http_address": ""}
-        members = (
-            Member(server_id=name, is_voter=True, is_leader=False, **common)
-            for name in self.keyrings
+    def members(self):
+        return Members(
+            self.membership_index, tuple(self.keyrings), tuple(self.keyrings)
         )
-        return Membership(index=self.membership_index, members=tuple(members))
 
     async def ask(self, name, keys, *, deadline_s):
         await asyncio.sleep(0)
@@ -83,15 +80,31 @@ async def test_a_key_encrypts_nothing_until_a_majority_has_it_on_disk(servers):
     assert await servers.keyrings["c"].decrypt(variable) == ITEMS
 
 
-async def test_a_new_membership_needs_its_own_majority(servers):
-    await servers.write("a")
+async def test_members_that_change_before_the_commit_need_their_own_majority(servers):
+    keyring = servers.keyrings["a"]
+    cipher = await keyring.cipher_for_writing()
     servers.down = {"b", "c"}
-    await servers.write("a")
+    await keyring.confirm(cipher, 0.0)
 
     servers.membership_index += 1
+    servers.wipe("b")
 
-    with pytest.raises(NoLeaderError):
-        await servers.write("a")
+    with pytest.raises(OutcomeUnknownError):
+        await keyring.confirm(cipher, 0.0)
+    servers.down = {"c"}
+    await keyring.confirm(cipher, 0.0)
+    assert servers.files()[1] == cipher.line
+
+
+async def test_a_key_that_is_made_during_a_change_of_members_is_handed_on_too(servers):
+    await servers.write("a")
+    newer = Cipher(bytes(32))
+
+    await asyncio.gather(
+        servers.keyrings["a"].hand_on(["c"]), servers.keyrings["a"].answer(newer.line)
+    )
+
+    assert newer.line in servers.files()[2]
 
 
 async def test_first_writes_at_all_servers_at_once_are_readable_on_each_alone(servers):

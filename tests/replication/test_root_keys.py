@@ -1,0 +1,276 @@
+"""The root keys of variables outlive every change of members, and what happens to their file."""
+
+import asyncio
+import errno
+from base64 import b64encode
+
+import pytest
+
+from nodestate.calls.keyring import KEYRING_FILE, Cipher, ciphers_in
+from nodestate.calls.problems import ProblemError
+from nodestate.errors import JournalError, RequestError
+from nodestate.model.command import DeleteVariable, PutVariable
+from nodestate.model.outcome import Accepted
+from nodestate.replication import administration
+from tests.replication.clusters import on_leader, register, until, with_cluster
+from tests.replication.test_administration import add, all_vote, set_autopilot
+
+ITEMS = {"password": "secret"}
+
+
+async def write(server, cipher=None):
+    cipher = cipher or await server.services.keyring.cipher_for_writing()
+    variable = cipher.encrypt(("default", "p"), ITEMS)
+    command = PutVariable(at_ns=server.clock.now_ns(), variable=variable)
+    assert isinstance(await server.proposer.propose(command, deadline_s=3.0), Accepted)
+    return variable
+
+
+async def first_variable(cluster, cipher=None, **autopilot):
+    await set_autopilot(cluster, server_stabilization_time=0, **autopilot)
+    return await write(cluster.leader(), cipher)
+
+
+def key_ids(cluster, name):
+    return set(ciphers_in(cluster.disks[name].read_file(KEYRING_FILE) or b""))
+
+
+def voters(cluster):
+    leader = cluster.leader()
+    return leader.replica.engine.configuration().voters() if leader else ()
+
+
+def followers(cluster):
+    return [name for name in voters(cluster) if name != cluster.leader().server_id]
+
+
+def lose_and_block_keyring(cluster, name):
+    """Remove the file and fail its writes, as on a full disk; return what ends that."""
+    disk = cluster.disks[name]
+    disk.remove_file(KEYRING_FILE)
+
+    def replace_file(file_name, content):
+        if file_name == KEYRING_FILE:
+            raise JournalError("cannot write keyring: No space left on device")
+        type(disk).replace_file(disk, file_name, content)
+
+    disk.replace_file = replace_file
+    return lambda: delattr(disk, "replace_file")
+
+
+async def empty(cluster, name):
+    cluster.kill(name, has_power_loss=False)
+    cluster.wipe(name)
+    before = cluster.leader() and on_leader(cluster).membership().index
+    server = await cluster.start(name)
+    await until(
+        lambda: (
+            cluster.leader()
+            and on_leader(cluster).membership().index != before
+            and server.replica.engine
+            and server.replica.engine.has_vote()
+        )
+    )
+
+
+@with_cluster(3, founders=1)
+async def test_a_lone_server_is_replaced_twice_and_the_variable_opens(cluster):
+    variable = await first_variable(cluster)
+    for number in range(300):
+        await register(cluster.leader(), f"n{number}")
+
+    for old, new in ("server1", "server2"), ("server2", "server3"):
+        server = await cluster.start(new)
+        await add(cluster, cluster.configs[new])
+        await until(lambda new=new: new in voters(cluster))
+        assert key_ids(cluster, new) == {variable.key_id}
+        await asyncio.sleep(0.1)
+        await on_leader(cluster).remove_server(old, deadline_s=3.0)
+        cluster.kill(old, has_power_loss=False)
+        await until(lambda server=server: cluster.leader() is server)
+
+    assert await server.services.keyring.decrypt(variable) == ITEMS
+
+
+@with_cluster()
+async def test_keys_that_no_variable_uses_outlive_emptied_servers(cluster, leader):
+    variable = await first_variable(cluster)
+    command = DeleteVariable(at_ns=leader.clock.now_ns(), key=variable.key)
+    await leader.proposer.propose(command, deadline_s=3.0)
+    of_old_backup = Cipher(bytes(32))
+    await leader.services.keyring.store_on_majority([of_old_backup], 0.0)
+    await asyncio.sleep(1.0)
+
+    for name in cluster.configs:
+        await empty(cluster, name)
+
+    for name in cluster.configs:
+        assert key_ids(cluster, name) == {variable.key_id, of_old_backup.key_id}
+
+
+@with_cluster(5, founders=3)
+async def test_a_learner_that_cannot_store_the_key_waits_and_holds_up_no_other(cluster):
+    await first_variable(cluster)
+    unblock = lose_and_block_keyring(cluster, "server4")
+    for name in "server4", "server5":
+        await cluster.start(name)
+        await add(cluster, cluster.configs[name])
+        await asyncio.sleep(3.0)
+
+    assert voters(cluster) == ("server1", "server2", "server3", "server5")
+    unblock()
+    await until(lambda: all_vote(cluster))
+
+
+@with_cluster()
+async def test_no_removal_leaves_a_key_without_a_majority(cluster, leader):
+    holder, full = followers(cluster)
+    unblock = lose_and_block_keyring(cluster, full)
+    await first_variable(cluster)
+
+    for name in holder, leader.server_id:
+        with pytest.raises(RequestError, match=f"{full}: .*No space left"):
+            await leader.administration.remove_server(name, deadline_s=3.0)
+
+    assert len(voters(cluster)) == 3
+    unblock()
+    await leader.administration.remove_server(holder, deadline_s=3.0)
+
+
+@with_cluster(4)
+async def test_a_dead_server_stays_until_the_rest_has_the_key(cluster, monkeypatch):
+    monkeypatch.setattr(administration, "DEAD_AFTER_S", 2.0)
+    await first_variable(cluster, cleanup_dead_servers=True)
+    dead, *full = followers(cluster)
+    unblock, _ = (lose_and_block_keyring(cluster, name) for name in full)
+
+    cluster.kill(dead, has_power_loss=False)
+    await asyncio.sleep(6.0)
+
+    assert dead in voters(cluster)
+    unblock()
+    await until(lambda: dead not in voters(cluster))
+
+
+@with_cluster(4, founders=3)
+async def test_a_key_that_no_server_has_holds_up_no_change(cluster):
+    await first_variable(cluster, Cipher(bytes(32)))
+    emptied, dead = followers(cluster)
+
+    await empty(cluster, emptied)
+    cluster.kill(dead, has_power_loss=False)
+    await cluster.start("server4")
+    await add(cluster, cluster.configs["server4"])
+    await until(lambda: "server4" in voters(cluster))
+    await asyncio.sleep(0.5)
+    await on_leader(cluster).remove_server(dead, deadline_s=3.0)
+
+
+@with_cluster()
+async def test_a_removal_first_fetches_the_key_that_only_the_leaver_has(cluster):
+    cipher = Cipher(bytes(32))
+    await first_variable(cluster, cipher)
+    leaver, _ = followers(cluster)
+    await asyncio.sleep(0.2)
+    cluster.disks[leaver].replace_file(KEYRING_FILE, cipher.line)
+
+    await on_leader(cluster).remove_server(leaver, deadline_s=3.0)
+
+    assert [key_ids(cluster, one) for one in voters(cluster)] == [{cipher.key_id}] * 2
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        lambda _: None,
+        lambda _: b"",
+        lambda line: line[:20],
+        lambda line: line.swapcase(),
+        lambda _: b64encode(bytes(32)),
+        lambda _: b"\xff\0" * 50,
+    ],
+    ids=["deleted", "emptied", "cut", "changed", "replaced", "no text"],
+)
+@pytest.mark.parametrize("count", [1, 3])
+def test_a_file_is_written_again_before_the_next_write_and_without_one(count, damage):
+    @with_cluster(count)
+    async def play(cluster, leader):
+        variable = await first_variable(cluster)
+        line = cluster.disks[leader.server_id].read_file(KEYRING_FILE)
+
+        def damage_all():
+            for disk in cluster.disks.values():
+                disk.remove_file(KEYRING_FILE)
+                if damage(line) is not None:
+                    disk.replace_file(KEYRING_FILE, damage(line))
+
+        def holder_count():
+            return sum(variable.key_id in key_ids(cluster, n) for n in cluster.disks)
+
+        await asyncio.sleep(0.3)
+        damage_all()
+        await leader.services.keyring.cipher_for_writing()
+        assert 2 * holder_count() > count
+
+        await asyncio.sleep(0.3)
+        damage_all()
+        await until(lambda: holder_count() == count, 2.0)
+
+    play()
+
+
+@with_cluster(1)
+async def test_a_server_that_stops_writes_its_vanished_file_again(cluster, leader):
+    variable = await first_variable(cluster)
+    cluster.disks["server1"].remove_file(KEYRING_FILE)
+
+    await leader.replica.stop()
+
+    assert key_ids(cluster, "server1") == {variable.key_id}
+
+
+@with_cluster()
+async def test_a_server_with_a_full_disk_reads_and_writes_variables(cluster, follower):
+    lose_and_block_keyring(cluster, follower.server_id)
+    variable = await first_variable(cluster)
+
+    assert await follower.services.keyring.decrypt(variable) == ITEMS
+    assert (await write(follower)).key_id == variable.key_id
+
+
+@with_cluster()
+async def test_a_write_that_no_majority_can_store_the_key_for_says_why(cluster, leader):
+    await first_variable(cluster)
+    for name in followers(cluster):
+        lose_and_block_keyring(cluster, name)
+
+    with pytest.raises(ProblemError, match="No space left") as raised:
+        await write(leader)
+
+    assert raised.value.problem.status == 503
+
+
+@with_cluster(1)
+async def test_a_file_that_cannot_be_read_is_not_replaced(cluster, leader):
+    variable = await first_variable(cluster)
+    disk = cluster.disks["server1"]
+    disk.replace_file(KEYRING_FILE, b"another key")
+    disk.failing["read"] = errno.EACCES
+
+    with pytest.raises(ProblemError, match="Permission denied"):
+        await write(leader)
+
+    assert await leader.services.keyring.decrypt(variable) == ITEMS
+    disk.failing.clear()
+    assert disk.read_file(KEYRING_FILE) == b"another key"
+
+
+@with_cluster()
+async def test_a_frozen_server_does_not_slow_a_write(cluster, leader, follower):
+    follower.process.pause()
+    started_s = leader.clock.monotonic_s()
+
+    await first_variable(cluster)
+    await write(leader)
+
+    assert leader.clock.monotonic_s() - started_s < 0.5
