@@ -1,12 +1,10 @@
 """`job`: dispatch, periodic force, allocs and inspect; what others show of a parent."""
 
 from functools import partial
-from pathlib import Path
 
 from nodestate.cli.lookup import act_on_job, find_job_id, status_text
 from nodestate.cli.session import (
     EXIT_OK,
-    STANDARD_INPUT,
     CommandError,
     Flags,
     Session,
@@ -82,14 +80,7 @@ async def _dispatch(session: Session) -> int:
 
 
 def _read_payload(session: Session, path: str) -> bytes:
-    if path == STANDARD_INPUT:
-        payload = session.console.read_bytes(PAYLOAD_BYTES_MAX + 1)
-    else:
-        try:
-            with Path(path).open("rb") as file:
-                payload = file.read(PAYLOAD_BYTES_MAX + 1)
-        except OSError as error:
-            raise CommandError(f"{path}: cannot be read: {error.strerror}") from error
+    payload = session.read_bytes(path, PAYLOAD_BYTES_MAX + 1)
     if len(payload) > PAYLOAD_BYTES_MAX:
         raise CommandError(f"The payload is larger than {PAYLOAD_BYTES_MAX} bytes")
     return payload

@@ -116,6 +116,16 @@ class Flags:
             dest=stored_as,
         )
 
+    def choice(self, name: str, words: Sequence[str], text: str) -> None:
+        """Declare a flag whose value is one of some words, and `None` unless given."""
+
+        def chosen(word: str) -> str:
+            if word not in words:
+                raise UsageError(f'-{name} is one of {", ".join(words)}, not "{word}"')
+            return word
+
+        self.value(name, f"<{'|'.join(words)}>", text, kind=chosen)
+
     def pairs(self, name: str, text: str) -> None:
         """Declare a flag with `key=value` that may be given many times."""
         self._valued[name] = "<key>=<value>"
@@ -322,6 +332,16 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
         if path == STANDARD_INPUT:
             return self.console.read_all(bytes_max=bytes_max)
         return read_text(Path(path), bytes_max=bytes_max)
+
+    def read_bytes(self, path: str, count_max: int) -> bytes:
+        """Read the start of a file, or of standard input for `-`."""
+        if path == STANDARD_INPUT:
+            return self.console.read_bytes(count_max)
+        try:
+            with Path(path).open("rb") as file:
+                return file.read(count_max)
+        except OSError as error:
+            raise CommandError(f"{path}: cannot be read: {error.strerror}") from error
 
     def client(self) -> "Client":
         """Return a client for the servers that flags or environment name.

@@ -1,5 +1,6 @@
 """`var`: put, get, list, purge."""
 
+import re
 from typing import Final
 
 from nodestate.cli.lookup import enter_variable_namespace
@@ -8,14 +9,18 @@ from nodestate.cli.session import (
     CommandError,
     Flags,
     Session,
+    as_json,
     command,
     failing,
 )
 from nodestate.cli.terminal import columns, go_time, pairs
+from nodestate.cli.variable_files import FORMATS, as_hcl, read_value, read_variable
 from nodestate.errors import ResponseError
+from nodestate.model.encoding import encode_json
 from nodestate.wire.variables import VariableShown
 
 _PATH: Final = "<path>"
+_OUTPUTS: Final = (*FORMATS, "table", "none")
 
 
 def _declare_check_index(flags: Flags) -> None:
@@ -27,6 +32,8 @@ def _declare_check_index(flags: Flags) -> None:
 def _declare_put(flags: Flags) -> None:
     _declare_check_index(flags)
     flags.switch("force", "replace the variable if it exists")
+    flags.choice("in", FORMATS, "the file's format; else its name or content tells")
+    flags.choice("out", _OUTPUTS, "write the stored variable, with its items")
 
 
 def _items(session: Session, words: list[str]) -> dict[str, str]:
@@ -37,59 +44,110 @@ def _items(session: Session, words: list[str]) -> dict[str, str]:
         if not key or not is_pair:
             raise session.refuse(f"Item {number} is not of the form <key>=<value>")
         if value == STANDARD_INPUT or value.startswith("@"):
-            with failing(f"Error reading the value of {key}"):
-                value = session.read_text(value.removeprefix("@"))
+            try:
+                value = read_value(session, value.removeprefix("@"))
+            except CommandError as error:
+                text = f"Error reading the value of {key}: {error}"
+                raise CommandError(text, hint=error.hint) from None
         elif value.startswith("\\@"):
             value = value[1:]
         items[key] = value
     return items
 
 
-def _metadata(variable: VariableShown) -> str:
-    return pairs(
-        [
+def _to_put(session: Session) -> VariableShown:
+    """Return what the arguments describe; `modify_index` is that of a variable read before."""
+    args, words = session.args, [*session.args.arguments]
+    is_path = words and words[0] != STANDARD_INPUT and not words[0].startswith("@")
+    path = words.pop(0) if is_path else ""
+    if not words:
+        raise session.refuse(
+            "This command takes a <path> and at least one <key>=<value>, or a @file"
+        )
+    is_file = words[0] == STANDARD_INPUT or re.fullmatch("@[^=]*", words[0])
+    if is_path and not is_file:
+        return VariableShown(path=path, items=_items(session, words))
+    read = read_variable(session, words.pop(0).removeprefix("@"), getattr(args, "in"))
+    if not (path or read.path):
+        raise session.refuse("The file names no path: give one before the file")
+    changes = _items(session, words)
+    items = {**(read.items or {}), **changes}
+    path, namespace = path or read.path, args.namespace or read.namespace
+    is_copy = (path.strip("/"), namespace) != (read.path.strip("/"), read.namespace)
+    return VariableShown(
+        namespace=namespace,
+        path=path,
+        modify_index=0 if is_copy else read.modify_index,
+        items={key: value for key, value in items.items() if changes.get(key) != ""},
+    )
+
+
+def _write(session: Session, variable: VariableShown, form: str) -> None:
+    console = session.console
+    if form == "json":
+        console.output(as_json(encode_json(variable)))
+    elif form == "hcl":
+        console.output(as_hcl(variable))
+    elif form == "table":
+        rows = [
             ("Namespace", variable.namespace),
             ("Path", variable.path),
             ("Create Time", go_time(variable.create_time)),
             ("Modify Time", go_time(variable.modify_time)),
             ("Check Index", str(variable.modify_index)),
         ]
-    )
+        console.output(pairs(rows))
+        console.heading("Items")
+        console.output(pairs(sorted((variable.items or {}).items())))
 
 
 @command(
     "var put",
-    "Create a variable, or replace all of its items. A value @file is read from that file, "
-    "and - from standard input.",
-    "nodestate var put nomad/jobs/web user=admin password=@password.txt",
-    arguments="<path> <key>=<value>...",
+    "Create a variable, or replace all of its items. @file is read from that file and - from "
+    "standard input: as a value, or as a whole variable in HCL or JSON.",
+    "nodestate var put nomad/jobs/web user=admin password=@password.txt\n"
+    "  nodestate var put app/new @old.nv.hcl",
+    arguments="[<path>] [@<file>|-] [<key>=<value>...]",
     flags=_declare_put,
     shows_json=True,
 )
 async def _put(session: Session) -> None:
     args = session.args
-    if len(args.arguments) < 2:
-        raise session.refuse(
-            "This command takes a <path> and at least one <key>=<value>"
-        )
     if args.force and args.check_index is not None:
         raise session.refuse("-force can't be combined with -check-index")
-    path, *words = args.arguments
-    items, cas = _items(session, words), None if args.force else args.check_index or 0
+    sent = _to_put(session)
+    cas = sent.modify_index if args.check_index is None else args.check_index
     try:
-        variable = await session.asked(
-            "Error writing variable",
-            lambda client: client.variables.put(path, items, cas=cas),
-        )
+        async with session.client() as client:
+            if sent.namespace:
+                client.namespace = sent.namespace
+            with failing("Error writing variable"):
+                variable = await client.variables.put(
+                    sent.path, sent.items or {}, cas=None if args.force else cas
+                )
     except CommandError as error:
         cause = error.__cause__
-        if cas == 0 and isinstance(cause, ResponseError) and cause.status == 409:
+        is_conflict = isinstance(cause, ResponseError) and cause.status == 409
+        if is_conflict and cas == 0:
             error.hint = "-force replaces a variable that exists"
+        elif is_conflict and args.check_index is None:
+            error.hint = (
+                f"the file was read at index {cas}; -force writes it all the same"
+            )
         raise
-    if not session.wrote_json(variable):
+    if session.wrote_json(variable):
+        return
+    if args.out in {None, "none"}:
         session.console.output(
-            f'Successfully wrote variable "{path}" with check index {variable.modify_index}!'
+            f'Successfully wrote variable "{sent.path}" with check index {variable.modify_index}!'
         )
+    else:
+        _write(session, variable, args.out)
+
+
+def _declare_get(flags: Flags) -> None:
+    flags.value("item", "<key>", "write only this item's value")
+    flags.choice("out", _OUTPUTS, "a table by default; `var put` reads hcl and json")
 
 
 @command(
@@ -97,7 +155,7 @@ async def _put(session: Session) -> None:
     "Show a variable with its items.",
     "nodestate var get -item password nomad/jobs/web",
     arguments=_PATH,
-    flags=lambda flags: flags.value("item", "<key>", "write only this item's value"),
+    flags=_declare_get,
     shows_json=True,
 )
 async def _get(session: Session) -> None:
@@ -106,15 +164,13 @@ async def _get(session: Session) -> None:
         with failing("Error retrieving variable"):
             await enter_variable_namespace(client, path)
             read = await client.variables.read(path).answer()
-    items, console = read.value.items or {}, session.console
+    items = read.value.items or {}
     if key is not None:
         if key not in items:
             raise CommandError(f'Variable does not contain "{key}" item')
-        console.exactly(items[key])
+        session.console.exactly(items[key])
     elif not session.wrote_json(read):
-        console.output(_metadata(read.value))
-        console.heading("Items")
-        console.output(pairs(sorted(items.items())))
+        _write(session, read.value, session.args.out or "table")
 
 
 @command(
@@ -122,6 +178,11 @@ async def _get(session: Session) -> None:
     "List the variables that your token may list, without their items.",
     "nodestate var list nomad/jobs/",
     arguments="[<prefix>]",
+    flags=lambda flags: flags.choice(
+        "out",
+        ("json", "table", "terse"),
+        "a table by default; terse is a path per line",
+    ),
     shows_json=True,
 )
 async def _list(session: Session) -> None:
@@ -132,7 +193,13 @@ async def _list(session: Session) -> None:
         "Error retrieving variables",
         lambda client: client.variables.list(prefix=prefix).answer(),
     )
+    session.args.json |= session.args.out == "json"
     if session.wrote_json(read):
+        return
+    if session.args.out == "terse":
+        for one in read.value:
+            namespace = f"{one.namespace}|" * session.is_in_all_namespaces
+            session.console.output(namespace + one.path)
         return
     rows = [[one.namespace, one.path, go_time(one.modify_time)] for one in read.value]
     session.console.output(

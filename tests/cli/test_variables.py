@@ -12,9 +12,9 @@ async def var(run):
     async with running_api() as api:
 
         async def var(verb, rest="", **more):
-            address = f"-address http://127.0.0.1:{api.port}"
-            return await run(f"var {verb} {address} {rest}", **more)
+            return await run(f"var {verb} {var.address} {rest}", **more)
 
+        var.address = f"-address http://127.0.0.1:{api.port}"
         yield var
 
 
@@ -51,3 +51,133 @@ async def test_a_word_that_is_no_item_is_not_quoted(var):
     refused = await var("put", "a k=1 hidden")
 
     assert (refused.code, "hidden" in refused.err) == (1, False)
+
+
+# Copying a variable
+
+AWKWARD = {
+    "bom": "\ufeffa\r\nb\n",
+    "blank": " \n",
+    "zero": "\0a\x07\x7f\u2028\U000e0001",
+    "with space": 'é😀 "q" \\n ${"a"} ${ $${b} %{c}',
+    "true": "# no comment",
+}
+SPEC = r"""
+# As Nomad reads it.
+path = "from/file" // more
+items {
+  user = "a\x41\101\a\U0001F600\xc3\xa9", /* more */ port = 8080
+  "a b" = "${join("\n", x)}"
+  on = true
+  pem = <<EOF
+ one "${two}"
+EOF
+  text = <<-END
+    one
+      two
+    END
+}
+"""
+
+
+async def shown(var, rest):
+    return json.loads((await var("get", f"-out json {rest}")).out)
+
+
+@pytest.mark.parametrize("value", AWKWARD.values(), ids=[*AWKWARD])
+async def test_a_value_is_stored_byte_for_byte(var, tmp_path, value):
+    (tmp_path / "value").write_bytes(value.encode())
+
+    await var("put", f"a file=@{tmp_path}/value piped=-", typed=value)
+
+    assert (await var("get", "-item file a")).out == value
+    assert (await shown(var, "a"))["Items"] == {"file": value, "piped": value}
+
+
+@pytest.mark.parametrize("form", ["json", "hcl"])
+async def test_what_get_writes_is_put_elsewhere_unchanged(var, tmp_path, form):
+    await var("put", "a -", typed=json.dumps({"items": AWKWARD}))
+    text = (await var("get", f"-out {form} a")).out
+    (tmp_path / f"v.{form}").write_text(text)
+
+    await var("put", f"-in {form} b -", typed=text)
+    await var("put", "c -", typed=text)
+    await var("put", f"d @{tmp_path}/v.{form}")
+
+    for path in "abcd":
+        assert (await shown(var, path))["Items"] == AWKWARD
+
+
+@pytest.mark.parametrize("form", ["json", "hcl"])
+async def test_a_file_replaces_only_the_version_that_it_was_read_from(var, form):
+    await var("put", "a k=1 gone=1")
+    text = (await var("get", f"-out {form} a")).out
+
+    first = await var("put", "-out json - k=2 gone=", typed=text)
+    late = await var("put", "- k=3", typed=text)
+
+    assert json.loads(first.out)["Items"] == {"k": "2"}
+    assert (late.code, "-force" in late.hint) == (1, True)
+    assert (await var("put", "-force -", typed=text)).code == 0
+
+
+@pytest.mark.parametrize("line_end", ["\n", "\r\n"])
+async def test_a_file_in_hcl_is_read_as_nomad_reads_it(var, tmp_path, line_end):
+    (tmp_path / "spec.hcl").write_text(SPEC, newline=line_end)
+
+    assert (await var("put", f"@{tmp_path}/spec.hcl")).code == 0
+
+    assert (await shown(var, "from/file"))["Items"] == {
+        "user": "aAA\a😀é",
+        "port": "8080",
+        "a b": r'${join("\n", x)}',
+        "on": "1",
+        "pem": ' one "${two}"\n',
+        "text": "one\n  two\n",
+    }
+
+
+async def test_a_files_namespace_yields_only_to_the_flag(var, run):
+    for name in ("blue", "red"):
+        await run(f"namespace apply {var.address} {name}")
+    text = 'namespace = "blue"\npath = "a"\nitems = { k = "v" }'
+
+    await var("put", "-", typed=text, environment={"NOMAD_NAMESPACE": "red"})
+    assert (await var("list", "-namespace red -out terse")).out == ""
+    copy = (await var("get", "-namespace blue -out json a")).out
+    await var("put", "-namespace red -", typed=copy)
+
+    assert (await var("list", "-namespace * -out terse")).out == "blue|a\nred|a\n"
+
+
+@pytest.mark.parametrize(
+    ("rest", "typed", "said"),
+    [
+        ("a -", "items { k = hidden }", "line 1, column 13"),
+        ("a -", 'items { k = "hidden }', "line 1, column 13"),
+        ("a -", r'items { k = "hidden\q" }', "escape"),
+        ("a -", r'items { k = "hidden\xff" }', "UTF-8"),
+        ("a -", 'items { k = "hidden"', "column 21"),
+        ("a -", 'items { k { l = "hidden" } }', "line 1, column 11"),
+        ("a -", "items { k = <<EOF\nhidden\n}", "line 1, column 13"),
+        ("a -", 'password = "hidden"', "unknown key 'password'"),
+        ("a -", 'items = "hidden"', "Items"),
+        ("a -", '{"Items": {"k": ["hidden"]}}', "expected a text"),
+        ("-in json a -", 'items { k = "hidden" }', "line 1"),
+        ("-in json a -", '["hidden"]', "object"),
+        ("a -", "Namespace = default\n\nItems\nk = hidden", "-out json"),
+        ("-", '{"Items": {"k": "hidden"}}', "names no path"),
+        ("a k=-", b"hidden\xff", "UTF-8"),
+        ("a k=-", "", "is empty"),
+        ("a k=- l=-", "hidden", "is empty"),
+        ("-out go-template a k=hidden", "", "-out is one of"),
+        ("-in yaml a -", "k: hidden", "-in is one of"),
+    ],
+)
+async def test_bad_input_writes_nothing_and_quotes_no_value(var, rest, typed, said):
+    refused = await var("put", rest, typed=typed)
+
+    assert refused.code != 0
+    assert said in refused.err + refused.hint
+    assert "hidden" not in refused.err
+    assert (await var("list")).out == "No variables found\n"
