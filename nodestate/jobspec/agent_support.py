@@ -1,8 +1,9 @@
-"""What a Nomad agent cannot run with these servers, and why.
+"""What Nomad's agents and our own cannot run, and why.
 
-Either it needs a call that nodestate does not answer, or it would hang or crash the agent.
+A group may need a call that nodestate does not answer, or would hang or crash Nomad's agent.
 Simulated nodes run such a group all the same, so it is not invalid. The scheduler keeps it
-off Nomad agents, and registration is refused where the job has no other nodes.
+off Nomad agents, and registration is refused where the job has no other nodes. It also keeps
+off our own agent what that would fail, and Consul services off Nomad agents without Consul.
 """
 
 import re
@@ -11,6 +12,7 @@ from typing import Final
 
 import msgspec
 
+from nodestate.jobspec.constraints import Matcher
 from nodestate.jobspec.defaults import dicts_in
 from nodestate.jobspec.task_blocks import (
     CONSUL,
@@ -36,6 +38,10 @@ BLOCKS_MAX: Final = 1_000
 """Services, checks, templates, artifacts and mounts of a job: each is filled in whenever
 an agent fetches an allocation."""
 CHECK_TIME_MIN_NS: Final = NANOSECONDS
+
+CONSUL_VERSION: Final = "${attr.consul.version}"
+has_consul: Final = Matcher(CONSUL_VERSION, "semver", ">= 1.7.0")
+"""The constraint that Nomad implies for a Consul service."""
 
 _TOO_MANY: Final = (
     f"more than {BLOCKS_MAX} services, checks, templates, artifacts and mounts"
@@ -95,6 +101,39 @@ def unsupported_groups(job: Job) -> list[str]:
 def why_unsupported(job: Job, group: TaskGroup) -> str:
     """Return the first reason why Nomad agents cannot run a group, `""` if they can."""
     return _TOO_MANY if has_too_many_blocks(job) else _first_reason(job, group)
+
+
+def why_own_agent_fails(task: Task) -> str:
+    """Return why our own agent fails a task that Nomad's may run, `""` if it does not."""
+    if task.name == "alloc" or not re.fullmatch(r"[^./\0][^/\0]*", task.name):
+        return f'"{task.name}" cannot be the name of a task\'s directory'
+    for name, blocks in (
+        ("artifact", task.artifacts),
+        ("template", task.templates),
+        ("vault", task.vault),
+        ("volume_mount", task.volume_mounts),
+    ):
+        if blocks:
+            return f"{name} blocks need Nomad's agent"
+    return ""
+
+
+def needs_consul(job: Job, group: TaskGroup) -> bool:
+    """Say whether a group has a Consul service, and no constraint on Consul of its own.
+
+    Ask `has_too_many_blocks` first: this reads the services.
+    """
+    blocks: list[Job | TaskGroup | Task] = [job, group, *group.tasks]
+    targets = (one.l_target for block in blocks for one in block.constraints or ())
+    try:
+        return CONSUL_VERSION not in targets and any(
+            service.provider == CONSUL
+            for task in (None, *group.tasks)
+            if (task or group).services
+            for service in services_of(job, group, task)
+        )
+    except msgspec.ValidationError:
+        return False  # no Nomad agent gets such a group
 
 
 def has_too_many_blocks(job: Job) -> bool:

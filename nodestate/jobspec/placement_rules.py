@@ -8,7 +8,13 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Any, Final
 
-from nodestate.jobspec.agent_support import is_nomad_agent, is_own_agent
+from nodestate.jobspec.agent_support import (
+    has_consul,
+    has_too_many_blocks,
+    is_nomad_agent,
+    is_own_agent,
+    needs_consul,
+)
 from nodestate.jobspec.constraints import (
     DISTINCT_HOSTS,
     DISTINCT_PROPERTY,
@@ -21,7 +27,7 @@ from nodestate.jobspec.constraints import (
 )
 from nodestate.jobspec.defaults import dicts_in
 from nodestate.jobspec.rules import CONDITIONS_MAX, DATACENTERS_MAX
-from nodestate.jobspec.task_blocks import CONSUL, NOMAD, services_of, templates_of
+from nodestate.jobspec.task_blocks import NOMAD, services_of, templates_of
 from nodestate.model.job import Affinity, Constraint, Job, Spread, Task, TaskGroup
 from nodestate.model.node import DEFAULT_NETWORK, Node
 
@@ -37,6 +43,10 @@ NO_CONSUL: Final = (
     "Some of the job's nodes have no Consul, and its services do not keep it off them: "
     "add a constraint on ${attr.consul.version}"
 )
+NEEDS_CONSUL: Final = (
+    "Some of the job's nodes have no Consul, and get no group with a Consul service: "
+    'set provider = "nomad" for services that do not need Consul'
+)
 NOT_ON_OWN_AGENT: Final = "Some of the job's nodes have nodestate's agent, which {}"
 NO_CHECKS: Final = (
     "Some of the job's nodes have nodestate's agent, which runs no service checks: "
@@ -46,7 +56,6 @@ NO_DISK_MIGRATION: Final = "With ACLs on, an ephemeral disk does not migrate to 
 
 _Rule = Constraint | Affinity | Spread
 
-_CONSUL_VERSION: Final = "${attr.consul.version}"
 _SERVICE_DISCOVERY: Final = Constraint(
     l_target="${attr.nomad.service_discovery}", operand="=", r_target="true"
 )
@@ -208,7 +217,9 @@ def _quoted(text: str) -> str:
 
 def agent_warnings(job: Job, nodes: Iterable[Node], *, has_acls: bool) -> Iterator[str]:
     """Yield what the agents among the job's nodes will not do as the job asks."""
-    needs_consul = any(_may_miss_consul(job, group) for group in job.task_groups)
+    uses_consul = not has_too_many_blocks(job) and any(
+        needs_consul(job, group) for group in job.task_groups
+    )
     migrates = has_acls and any(one.ephemeral_disk.migrate for one in job.task_groups)
     has_checks = any(
         one.get("Checks") for group in job.task_groups for one in _services(group)
@@ -216,7 +227,7 @@ def agent_warnings(job: Job, nodes: Iterable[Node], *, has_acls: bool) -> Iterat
     lacks = _lacks_of_own_agent(job)
     # The job is not validated yet, and each node is matched against all its datacenters.
     if (
-        not (needs_consul or migrates or has_checks or lacks)
+        not (uses_consul or migrates or has_checks or lacks)
         or len(job.datacenters) > DATACENTERS_MAX
     ):
         return
@@ -225,10 +236,10 @@ def agent_warnings(job: Job, nodes: Iterable[Node], *, has_acls: bool) -> Iterat
         for node in islice(nodes, NODES_CHECKED_MAX)
         if (is_nomad_agent(node) or is_own_agent(node)) and job.is_for(node)
     ]
-    if needs_consul and any(
-        "consul.version" not in (node.attributes or ()) for node in agents
-    ):
-        yield NO_CONSUL
+    without = [node for node in agents if uses_consul and not has_consul(node)]
+    if without:
+        are_kept_off = len(without) < len(agents) and all(map(is_nomad_agent, without))
+        yield NEEDS_CONSUL if are_kept_off else NO_CONSUL
     if migrates and any(map(is_nomad_agent, agents)):
         yield NO_DISK_MIGRATION
     if has_checks and any(map(is_own_agent, agents)):
@@ -238,7 +249,7 @@ def agent_warnings(job: Job, nodes: Iterable[Node], *, has_acls: bool) -> Iterat
 
 
 def _lacks_of_own_agent(job: Job) -> list[str]:
-    """Return what our own agent would fail at or ignore, in the groups that it can get."""
+    """Return what our own agent cannot do or would ignore, in the groups with its driver."""
     found: dict[str, None] = {}
     for group in job.task_groups:
         if any(task.driver != "raw_exec" for task in group.tasks):
@@ -252,9 +263,9 @@ def _lacks_of_own_agent(job: Job) -> list[str]:
         for task in group.tasks:
             identity = task.identity
             asked += [
-                ("fails a task with an artifact", task.artifacts),
-                ("fails a task with a template", task.templates),
-                ("fails a task with a vault block", task.vault),
+                ("gets no task with an artifact", task.artifacts),
+                ("gets no task with a template", task.templates),
+                ("gets no task with a vault block", task.vault),
                 ("gives no task a token", identity and (identity.env or identity.file)),
                 ("reserves no cores", task.resources.cores),
                 ("enforces no memory_max", task.resources.memory_max_mb),
@@ -268,16 +279,3 @@ def _services(group: TaskGroup) -> Iterator[dict[str, Any]]:
     yield from dicts_in(group.services)
     for task in group.tasks:
         yield from dicts_in(task.services)
-
-
-def _may_miss_consul(job: Job, group: TaskGroup) -> bool:
-    """Say whether the group has a Consul service, and no constraint on Consul.
-
-    Nomad implies that constraint. Here it would stop work that released versions place,
-    since a service's provider is Consul unless it names another.
-    """
-    blocks: list[TaskGroup | Task] = [group, *group.tasks]
-    if all((one.get("Provider") or CONSUL) != CONSUL for one in _services(group)):
-        return False
-    levels = (job.constraints, *(block.constraints for block in blocks))
-    return all(one.l_target != _CONSUL_VERSION for each in levels for one in each or ())

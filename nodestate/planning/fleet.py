@@ -12,6 +12,7 @@ from operator import is_not
 from typing import Final, Generic, NamedTuple, TypeVar
 
 from nodestate.fsm.state import ALLOCATIONS, NODES, State
+from nodestate.jobspec.agent_support import has_consul
 from nodestate.jobspec.constraints import target_reader
 from nodestate.model.allocation import AllocMetric
 from nodestate.model.job import Job
@@ -150,6 +151,18 @@ def _ready_nodes(job: Job) -> _Partition[str, Ready]:
     return _Partition(datacenter_of, summarize)
 
 
+def _with_consul(job: Job) -> _Partition[bool, bool]:
+    def label_of(_: NodeKey, node: Node) -> Steps[bool | None]:
+        yield from ()
+        return (job.is_for(node) and has_consul(node)) or None
+
+    def summarize(found: list[tuple[bool, list[NodeKey]]]) -> Steps[bool]:
+        yield
+        return bool(found)
+
+    return _Partition(label_of, summarize)
+
+
 def _by_value(target: str) -> _Partition[str, None]:
     read = target_reader(target)
 
@@ -246,6 +259,7 @@ class Fleet:
 
     def __init__(self) -> None:
         self._ready: dict[Hashable, _Partition[str, Ready]] = {}
+        self._consul: dict[Hashable, _Partition[bool, bool]] = {}
         self._values: dict[Hashable, _Partition[str, None]] = {}
         self._surveys: dict[Hashable, Survey] = {}
 
@@ -253,6 +267,12 @@ class Fleet:
         """Return the job's ready nodes; the result is shared, so do not change it."""
         place = job.node_pool, job.datacenters
         found = _used(self._ready, place, lambda: _ready_nodes(job), READY_KEPT_MAX)
+        return (yield from found.at(state)).summary
+
+    def has_consul(self, state: State, job: Job) -> Steps[bool]:
+        """Say whether any node of the job's pool and datacenters has Consul, ready or not."""
+        place = job.node_pool, job.datacenters
+        found = _used(self._consul, place, lambda: _with_consul(job), READY_KEPT_MAX)
         return (yield from found.at(state)).summary
 
     def values(self, state: State, target: str) -> Steps[Mapping[NodeKey, str]]:

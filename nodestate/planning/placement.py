@@ -24,7 +24,11 @@ from nodestate.fsm.capacity import (
     shares_per_core,
 )
 from nodestate.fsm.state import State
-from nodestate.jobspec.agent_support import is_nomad_agent
+from nodestate.jobspec.agent_support import (
+    has_too_many_blocks,
+    is_nomad_agent,
+    needs_consul,
+)
 from nodestate.jobspec.constraints import WEIGHT_PER_STEP
 from nodestate.model.allocation import (
     AllocatedResources,
@@ -58,6 +62,7 @@ from nodestate.planning.ranking import (
     anti_affinity,
     binpack,
     networks_of,
+    spares_running,
 )
 from nodestate.planning.sampling import Sampler
 from nodestate.planning.steps import Steps
@@ -551,7 +556,9 @@ class NodeSelector:
         needs = yield from self._needs_of(group)
         check = yield from needs.conditions.check(node)
         self.stop(allocation)
-        refusal = check.refusal or needs.distinct.refusal(occupancy, key, node)
+        refusal = check.refusal
+        if refusal is None or spares_running(refusal):
+            refusal = needs.distinct.refusal(occupancy, key, node)
         known = allocation.allocated_resources
         cores = {
             name: task.cpu for name, task in known.tasks.items() if name in needs.cores
@@ -586,9 +593,16 @@ class NodeSelector:
         needs = self._needs.get(group.name)
         if needs is None:
             state, occupancy, _, fleet, _ = self._context
+            job = self._job
+            requires_consul = (
+                not has_too_many_blocks(job)
+                and needs_consul(job, group)
+                and (yield from fleet.has_consul(state, job))
+            )
             needs = self._needs[group.name] = Needs(
-                self._job,
+                job,
                 group,
+                requires_consul=requires_consul,
                 reserves_cores=state.version >= RESERVED_CORES_VERSION,
                 is_oversubscribed=state.scheduler.memory_oversubscription_enabled,
             )

@@ -42,6 +42,7 @@ from nodestate.model.text import Timestamp
 from nodestate.planning.fleet import Fleet
 from nodestate.planning.occupancy import SeededRandom
 from nodestate.planning.placement import Choice, NodeSelector, Selected
+from nodestate.planning.ranking import spares_running
 from nodestate.planning.reconcile import (
     Changes,
     InPlace,
@@ -519,7 +520,9 @@ class _PlanBuilder:
         if choice.selected is not None:
             self._add(request, choice.selected, choice.metrics)
             return
-        if request.node_key is not None and choice.is_filtered:
+        reasons = choice.metrics.constraint_filtered or ()
+        is_spared = request.is_update and any(map(spares_running, reasons))
+        if request.node_key is not None and choice.is_filtered and not is_spared:
             self._filter(request)
             return
         if request.is_update and previous is not None:

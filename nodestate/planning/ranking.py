@@ -13,7 +13,13 @@ import msgspec
 from msgspec.structs import replace
 
 from nodestate.fsm.capacity import totals_of
-from nodestate.jobspec.agent_support import is_nomad_agent, why_unsupported
+from nodestate.jobspec.agent_support import (
+    has_consul,
+    is_nomad_agent,
+    is_own_agent,
+    why_own_agent_fails,
+    why_unsupported,
+)
 from nodestate.jobspec.constraints import (
     DISTINCT_HOSTS,
     DISTINCT_PROPERTY,
@@ -389,7 +395,18 @@ class Requirement(NamedTuple):
     weight: int = 1
 
 
-def requirements_of(job: Job, group: TaskGroup) -> tuple[Requirement, ...]:
+NOT_ON_OWN_AGENT: Final = "unsupported on nodestate's agent: "
+MISSING_CONSUL: Final = "missing Consul, which other nodes of the job have"
+
+
+def spares_running(reason: str) -> bool:
+    """Say whether a refusal keeps only new allocations off a node; such checks come last."""
+    return reason.startswith((NOT_ON_OWN_AGENT, MISSING_CONSUL))
+
+
+def requirements_of(
+    job: Job, group: TaskGroup, *, requires_consul: bool = False
+) -> tuple[Requirement, ...]:
     """Return the group's feasibility checks, in the order they are run."""
     return (
         *_constraint_requirements(job.constraints),
@@ -404,6 +421,8 @@ def requirements_of(job: Job, group: TaskGroup) -> tuple[Requirement, ...]:
         *_device_requirements(group),
         *_network_requirements(group),
         *_agent_requirements(job, group),
+        *_own_agent_requirements(group),
+        *([_CONSUL] if requires_consul else ()),
     )
 
 
@@ -525,6 +544,29 @@ def _is_met_by_agent(is_met: Callable[[Node], bool], node: Node) -> bool:
     return not is_nomad_agent(node) or is_met(node)
 
 
+_CONSUL: Final = Requirement(
+    MISSING_CONSUL, partial(_is_met_by_agent, has_consul), None, has_consul.weight
+)
+
+
+def _own_agent_requirements(group: TaskGroup) -> Iterator[Requirement]:
+    for task in group.tasks:
+        if reason := why_own_agent_fails(task):
+            text = f'{NOT_ON_OWN_AGENT}task "{task.name}": {reason}'
+            yield Requirement(
+                text[:REASON_LENGTH_MAX], lambda node: not is_own_agent(node), None
+            )
+            return
+    for name in sorted({task.kill_signal.upper() for task in group.tasks} - {""}):
+        text = f'{NOT_ON_OWN_AGENT}its system has no signal "{name}"'
+        yield Requirement(text[:REASON_LENGTH_MAX], partial(_knows_signal, name), name)
+
+
+def _knows_signal(name: str, node: Node) -> bool:
+    signals = (node.attributes or {}).get("os.signals")
+    return not (signals and is_own_agent(node)) or name in signals.split(",")
+
+
 class NodeCheck(msgspec.Struct, gc=False):
     """What a node's record says about a group: all that does not depend on usage.
 
@@ -545,8 +587,12 @@ class Conditions:
 
     __slots__ = ("_requirements", "_spent", "_weight", "affinities", "spreads", "terms")
 
-    def __init__(self, job: Job, group: TaskGroup) -> None:
-        self._requirements = requirements_of(job, group)
+    def __init__(
+        self, job: Job, group: TaskGroup, *, requires_consul: bool = False
+    ) -> None:
+        self._requirements = requirements_of(
+            job, group, requires_consul=requires_consul
+        )
         self.affinities = Affinities(job, group)
         self.spreads = Spreads(job, group)
         required = tuple((one.reason, one.terms) for one in self._requirements)
@@ -684,11 +730,12 @@ class Needs:
         *,
         reserves_cores: bool = False,
         is_oversubscribed: bool = False,
+        requires_consul: bool = False,
     ) -> None:
         self.group = group
         self.is_system = job.type.runs_on_every_node
         self._is_oversubscribed = is_oversubscribed
-        self.conditions = Conditions(job, group)
+        self.conditions = Conditions(job, group, requires_consul=requires_consul)
         self.distinct = Distinct(job, group)
         self.disk_mb = group.ephemeral_disk.size_mb
         self.cores = {

@@ -4,6 +4,7 @@ import pytest
 
 from nodestate.jobspec.keys import WARNINGS_MAX
 from nodestate.jobspec.placement_rules import (
+    NEEDS_CONSUL,
     NO_CHECKS,
     NO_CONSUL,
     NO_DISK_MIGRATION,
@@ -142,6 +143,20 @@ def test_a_consul_service_is_warned_of_if_it_may_land_on_an_agent_without_consul
     assert not warnings(None, {}, Services=services)
 
 
+def test_a_consul_service_is_warned_of_if_it_is_kept_off_some_agents():
+    sent = {"ID": "web", "TaskGroups": [{"Name": "g", "Services": [{"Name": "web"}]}]}
+    nodes = [
+        Node(datacenter="dc1", node_pool="default", attributes=attributes)
+        for attributes in (AGENT, AGENT | {"consul.version": "1.16.0"})
+    ]
+
+    assert NEEDS_CONSUL in read_submission(sent, nodes=nodes).warnings
+
+
+def test_a_provider_is_read_in_any_case():
+    assert not warnings(None, AGENT, Services=[{"Name": "web", "provider": "nomad"}])
+
+
 def test_what_our_own_agent_does_not_do_for_a_service_is_warned_of():
     own = {"nomad.version": "1.6.3+nodestate"}
     plain = {"Name": "web", "Provider": "nomad", "PortLabel": "http"}
@@ -157,7 +172,7 @@ def test_what_our_own_agent_does_not_do_for_a_service_is_warned_of():
 @pytest.mark.parametrize(
     ("task", "lack"),
     [
-        ({"Artifacts": [{"GetterSource": "s"}]}, "fails a task with an artifact"),
+        ({"Artifacts": [{"GetterSource": "s"}]}, "gets no task with an artifact"),
         ({"Identity": {"File": True}}, "gives no task a token"),
     ],
 )

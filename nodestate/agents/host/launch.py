@@ -2,7 +2,6 @@
 
 import os
 import pwd
-import re
 import signal
 from base64 import b64decode
 from collections.abc import Mapping
@@ -23,6 +22,7 @@ from nodestate.agents.host.directory import make_passable
 from nodestate.agents.host.facts import RAW_EXEC
 from nodestate.agents.host.supervisor import Launch
 from nodestate.errors import NodestateError
+from nodestate.jobspec.agent_support import why_own_agent_fails
 from nodestate.jobspec.batch import payload_file
 from nodestate.model.job import Task
 
@@ -154,22 +154,13 @@ def _make_own_directory(launch: Launch, payload: Payload | None) -> None:
 def _check(task: Task, node: Mapping[str, Any]) -> None:
     if task.driver != RAW_EXEC or RAW_EXEC not in node["Drivers"]:
         raise LaunchError(f'driver "{task.driver}" is not enabled on this node')
-    if task.name == SHARED or not re.fullmatch(r"[^./\0][^/\0]*", task.name):
-        raise LaunchError(f'"{task.name}" cannot be the name of a task\'s directory')
+    # Servers of earlier releases place such a task here.
+    if reason := why_own_agent_fails(task):
+        raise LaunchError(reason)
     try:
         os.fsencode(task.name)
     except UnicodeEncodeError:
         raise LaunchError(f'the agent\'s locale cannot encode "{task.name}"') from None
-    for name, block in (
-        ("artifact", task.artifacts),
-        ("template", task.templates),
-        ("vault", task.vault),
-        ("volume_mount", task.volume_mounts),
-    ):
-        if block:
-            raise LaunchError(
-                f"{name} blocks need Nomad's agent; this node has nodestate's"
-            )
 
 
 def _other_user(name: str) -> pwd.struct_passwd | None:

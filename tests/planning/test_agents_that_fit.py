@@ -1,0 +1,129 @@
+"""A node whose agent would fail a task, or register its service nowhere, does not fit."""
+
+import pytest
+
+from nodestate.model.node import DrainStrategy
+from nodestate.planning.preview import Fate
+from tests.planning.clusters import JOB, roomy
+from tests.planning.test_placement_rules import homes, job, run
+from tests.planning.test_preview import preview
+
+SIGNALS = {"os.signals": "SIGINT,SIGTERM", "nomad.service_discovery": "true"}
+NOMAD = {"nomad.revision": "ca1fb85", "nomad.version": "1.6.3", **SIGNALS}
+CONSUL = NOMAD | {"consul.version": "1.16.0", "os.signals": "SIGINT,SIGIOT"}
+OWN = {"nomad.version": "1.6.3+nodestate", **SIGNALS}
+TEMPLATE = {"Templates": [{"EmbeddedTmpl": "x", "DestPath": "local/x"}]}
+SERVICE = {"Services": [{"Name": "web"}]}
+
+
+def nodes(*attributes):
+    return [roomy(number, attributes=one) for number, one in enumerate(attributes, 1)]
+
+
+@pytest.mark.parametrize(
+    "task",
+    [
+        TEMPLATE,
+        {"Artifacts": [{"GetterSource": "s"}]},
+        {"Name": ".hidden"},
+        {"KillSignal": "SIGIOT"},
+    ],
+)
+@pytest.mark.parametrize("kind", ["service", "batch", "system"])
+def test_our_agent_gets_no_task_that_it_would_fail(task, kind):
+    count = 1 if kind == "system" else 3
+
+    cluster = run(job({"Type": kind}, task, Count=count), *nodes(OWN, CONSUL, OWN))
+
+    assert homes(cluster) == ["node-2"] * count
+
+
+def test_the_evaluation_says_what_our_agent_lacks():
+    cluster = run(job(of_task=TEMPLATE), *nodes(OWN))
+
+    (blocked,) = cluster.state.blocked_evaluations()
+    assert blocked.failed_tg_allocs["g"].constraint_filtered == {
+        "unsupported on nodestate's agent: task \"app\": template blocks need Nomad's agent": 1
+    }
+
+
+def test_a_preview_finds_no_room_on_an_agent_that_would_fail_the_task():
+    cluster = run(job(of_task=TEMPLATE), *nodes(NOMAD, OWN))
+
+    (one,) = preview(cluster, [1], DrainStrategy()).prospects
+
+    assert one.fate is Fate.NO_ROOM
+
+
+@pytest.mark.parametrize("of_task", [False, True])
+def test_a_consul_service_goes_to_the_agents_with_consul(of_task):
+    wanted = job(of_task=SERVICE, Count=4) if of_task else job(Count=4, **SERVICE)
+    old = NOMAD | {"consul.version": "1.6.2"}
+
+    assert homes(run(wanted, *nodes(NOMAD, CONSUL, old))) == ["node-2"] * 4
+
+
+@pytest.mark.parametrize(
+    ("attributes", "fields"),
+    [
+        (OWN, SERVICE),
+        ({}, SERVICE),
+        (NOMAD, {"Services": [{"Name": "web", "provider": "nomad"}]}),
+        (
+            NOMAD,
+            SERVICE
+            | {
+                "Constraints": [
+                    {"LTarget": "${attr.consul.version}", "Operand": "is_not_set"}
+                ]
+            },
+        ),
+    ],
+)
+def test_other_agents_and_other_services_need_no_consul(attributes, fields):
+    cluster = run(job({"Type": "system"}, **fields), *nodes(attributes, CONSUL))
+
+    assert "node-1" in homes(cluster)
+
+
+def test_consul_elsewhere_keeps_nothing_off_a_node():
+    elsewhere = roomy(2, attributes=CONSUL, datacenter="dc2")
+
+    cluster = run(job({"Datacenters": ["dc1"]}, **SERVICE), *nodes(NOMAD), elsewhere)
+
+    assert homes(cluster) == ["node-1"]
+
+
+def test_a_drain_of_the_only_node_with_consul_moves_no_service_out_of_the_catalog():
+    cluster = run(job(**SERVICE), *nodes(CONSUL, NOMAD))
+
+    (one,) = preview(cluster, [1], DrainStrategy()).prospects
+
+    assert one.fate is Fate.NO_ROOM
+
+
+@pytest.mark.parametrize("kind", ["service", "system"])
+def test_running_allocations_stay_when_consul_comes_and_through_an_update_in_place(
+    kind,
+):
+    cluster = run(job({"Type": kind}, **SERVICE), *nodes(NOMAD))
+    (before,) = cluster.live()
+
+    cluster.add(roomy(2, attributes=CONSUL)).rest()
+    cluster.register(job({"Type": kind, "Priority": 60}, **SERVICE)).rest()
+
+    after = cluster.state.allocations[before.id]
+    assert (after.is_terminal, after.job_version) == (False, 1)
+
+
+@pytest.mark.parametrize("kind", ["service", "system"])
+def test_a_running_allocation_is_not_stopped_for_a_version_that_its_agent_would_fail(
+    kind,
+):
+    cluster = run(job({"Type": kind}), *nodes(OWN))
+    running = [one.id for one in cluster.live()]
+
+    cluster.register(job({"Type": kind}, TEMPLATE)).rest()
+
+    assert [one.id for one in cluster.live()] == running
+    assert [one.job_key for one in cluster.state.blocked_evaluations()] == [JOB]
