@@ -38,13 +38,14 @@ from nodestate.fsm.keys import (
     node_allocations_key,
 )
 from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS, NODES, State
-from nodestate.model.allocation import Allocation, AllocMetric
+from nodestate.model.allocation import Allocation, AllocMetric, failure_text
 from nodestate.model.job import JobKey
 from nodestate.model.node import DrainStrategy, Node, NodeKey
 from nodestate.model.node_id import node_key
 from nodestate.model.outcome import NODE_NOT_FOUND
 from nodestate.model.text import NANOSECONDS, NO_TIME, Timestamp, parse_duration_ns
 from nodestate.planning.drains import GroupDrain, view_drain
+from nodestate.planning.moves import Missing, missing_work
 from nodestate.planning.preview import Fate, Prospect, Rehearsal, private_copy
 from nodestate.planning.steps import Steps, mapped
 from nodestate.query.filters import Filter
@@ -53,6 +54,7 @@ from nodestate.wire.nodes import (
     DrainShown,
     DrainSpec,
     GroupShown,
+    MissingShown,
     PreviewSent,
     PreviewShown,
     ProspectShown,
@@ -77,6 +79,7 @@ async def read_drain(call: HttpCall) -> Reply:
     key = call.node_key()
     deadline_ns, ignores_system_jobs = _drain_asked_for(call.query)
     wants_room = request.read_flag(call.query, "room")
+    wants_missing = call.lenient_flag("missing")
     services = call.services
     if options.index:
         state = services.view.state()
@@ -124,6 +127,10 @@ async def read_drain(call: HttpCall) -> Reply:
             preview = await _preview(
                 call, partial(_chosen, (node.id,), None), strategy, VIEW_WORK_MAX
             )
+    missing: tuple[MissingShown, ...] | UnsetType = UNSET
+    if wants_missing:
+        found = await in_slices(missing_work(state, key, now_ns), services.clock)
+        missing = tuple(_missing_shown(call, one) for one in found)
     shown = DrainShown(
         node_id=node.id,
         draining=view.is_draining,
@@ -136,6 +143,7 @@ async def read_drain(call: HttpCall) -> Reply:
             for group in groups
         ),
         preview=preview,
+        missing=missing,
     )
     return call.json(shown, headers=headers)
 
@@ -235,6 +243,22 @@ def _redacted(group: GroupShown) -> GroupShown:
         moving=("",) * len(group.moving),
         next=("",) * len(group.next),
         waiting=("",) * len(group.waiting),
+    )
+
+
+def _missing_shown(call: HttpCall, missing: Missing) -> MissingShown:
+    moved, newest = missing.moved, missing.newest or Allocation()
+    shown = MissingShown(
+        lacks=missing.lack, node_id=newest.node_id, node_name=newest.node_name
+    )
+    if not call.may(READ_JOB, moved.namespace):
+        return shown
+    return replace(
+        shown,
+        name=moved.name,
+        namespace=moved.namespace,
+        id=newest.id,
+        cause=failure_text(newest.task_states),
     )
 
 
@@ -416,6 +440,10 @@ ROUTES: Final = (
             Parameter("deadline", "The deadline to preview, such as `1h`, or in ns."),
             flag("ignore_system_jobs", "Preview a drain that leaves system jobs."),
             flag("room", "Add `Preview`: where the allocations would go."),
+            Parameter(
+                "missing",
+                "`true` adds `Missing`: the work that has left and does not serve again.",
+            ),
         ),
     ),
 )

@@ -10,7 +10,7 @@ from nodestate.cli.tasks import last_lines
 from nodestate.cli.terminal import shell_quoted, short_id
 from nodestate.client import Client
 from nodestate.errors import NodestateError
-from nodestate.model.allocation import RUNNING, TaskEvent, TaskState
+from nodestate.model.allocation import RUNNING, TaskEvent
 from nodestate.model.deployment import Deployment
 from nodestate.wire.work import Allocation
 
@@ -22,8 +22,6 @@ LINES_MAX: Final = 10
 BYTES_MAX: Final = 4 << 10
 LINE_CHARACTERS_MAX: Final = 300
 LOG_S_MAX: Final = 3.0
-
-_ON_PURPOSE: Final = frozenset({"Killing", "Restart Signaled"})
 
 
 class TaskFailures:
@@ -51,9 +49,7 @@ class TaskFailures:
                     continue
                 # A task that was updated in place may have failed long ago.
                 is_old = allocation.create_index < deployment.create_index
-                if (event := _failure(state)) and not (
-                    is_old and state.state == RUNNING
-                ):
+                if (event := state.failure) and not (is_old and state.state == RUNNING):
                     self._reported.add(key)
                     await self._write(allocation, name, event)
 
@@ -80,8 +76,7 @@ class TaskFailures:
         shown = short_id(allocation.id, verbose=session.args.verbose)
         start = f'    {session.now()}: Task "{task}" of allocation "{shown}"'
         if event.type != "Terminated":
-            reason = event.display_message or event.message or event.type
-            session.console.output(f"{start} failed: {reason}")
+            session.console.output(f"{start} failed: {event.cause}")
             return
         session.console.output(f"{start} exited with code {event.exit_code}")
         source = partial(self._client.tasks.logs, allocation.id, task, stderr=True)
@@ -101,18 +96,3 @@ class TaskFailures:
         session.console.output(
             f"      {lead}: nodestate alloc logs {flag} {shown} {shell_quoted(task)}"
         )
-
-
-def _failure(state: TaskState) -> TaskEvent | None:
-    """Return the latest event that says why a task failed or had to be restarted."""
-    events, has_failed = state.events or (), state.failed or state.restarts > 0
-    for number, event in reversed([*enumerate(events)]):
-        if event.type == "Terminated":
-            is_on_purpose = number and events[number - 1].type in _ON_PURPOSE
-            if (event.exit_code or has_failed) and not is_on_purpose:
-                return event
-        elif event.type == "Driver Failure" or (
-            event.fails_task and event.type != "Not Restarting"
-        ):
-            return event
-    return None

@@ -1,15 +1,15 @@
-"""A preview as text: where each allocation would go, and which would find no room."""
+"""A drain's work as text: where it would go, what finds no room, what is missing afterwards."""
 
 import asyncio
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from nodestate.cli.node_choice import NodeChoice
 from nodestate.cli.terminal import columns, counted, short_id
 from nodestate.client import Client
 from nodestate.errors import NodestateError, ResponseError
-from nodestate.wire.nodes import DrainSpec, PreviewShown, ProspectShown
+from nodestate.wire.nodes import DrainSpec, MissingShown, PreviewShown, ProspectShown
 
 ROWS_MAX: Final = 50
 NO_PREVIEW: Final = (
@@ -41,7 +41,7 @@ def preview_text(preview: PreviewShown, names: Mapping[str, str]) -> str:
     return "\n".join([*lines, "", *verdict])
 
 
-def _qualified(name: str, one: ProspectShown) -> str:
+def _qualified(name: str, one: ProspectShown | MissingShown) -> str:
     return name if one.namespace in ("", "default") else f"{name}@{one.namespace}"
 
 
@@ -73,6 +73,32 @@ def lacks(preview: PreviewShown) -> Iterator[str]:
             "The preview reached its limit of work, and says nothing of "
             f"{counted(unknown, 'allocation')}"
         )
+
+
+MISSING_SHOWN_MAX: Final = 3
+_LACKS: Final = {
+    "scheduler": "waits for the scheduler",
+    "room": "finds no room",
+    "start": "has not started",
+    "health": "is not healthy yet",
+    "unhealthy": "is unhealthy",
+    "failed": "has failed",
+    "given_up": "has failed and will not be rescheduled",
+}
+
+
+def missing_text(missing: Sequence[MissingShown]) -> str:
+    """Say in one line which moved work does not serve, and why; failures come first."""
+    texts = []
+    for one in sorted(missing, key=lambda one: not one.cause)[:MISSING_SHOWN_MAX]:
+        text = _qualified(one.name, one) or f"an allocation of {HIDDEN_JOB}"
+        text += f" ({short_id(one.id, verbose=False)})" if one.id else ""
+        text += f" on {one.node_name}" if one.node_name else ""
+        text += f" {_LACKS.get(one.lacks, one.lacks)}"
+        texts.append(f"{text}: {one.cause}" if one.cause else text)
+    if len(missing) > len(texts):
+        texts.append(f"and {len(missing) - len(texts)} more")
+    return "; ".join(texts)
 
 
 PREVIEW_WAIT_S: Final = 5.0

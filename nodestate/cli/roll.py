@@ -76,6 +76,7 @@ def _declare(flags: Flags) -> None:
         flags.value("deadline", "<duration>", "stop the work that is left by then")
         flags.switch("ignore-system", "leave allocations of system jobs alone")
         flags.switch("ignore-room", "drain also if the work would find no room")
+        flags.switch("ignore-health", "do not wait until the work is healthy elsewhere")
     with flags.group("when a node is back"):
         flags.switch("no-restart", "the command does not restart the node's agent")
         flags.switch("ignore-drivers", "the node need not have the drivers that it had")
@@ -85,6 +86,12 @@ def _declare(flags: Flags) -> None:
             "max-down", "<n>", "more nodes are down (default 0)", default=0, kind=int
         )
         flags.value("drain-timeout", "<duration>", "a drain takes longer", default="1h")
+        flags.value(
+            "health-timeout",
+            "<duration>",
+            "the work that was moved is not healthy for longer",
+            default="10m",
+        )
         flags.value(
             "command-timeout", "<duration>", "the command takes longer", default="1h"
         )
@@ -127,9 +134,7 @@ async def _roll(session: Session) -> int:
             holds = survey.fleet[next(iter(survey.held))].holds
             reason = next(one.reason for one in holds if one.owner == options.owner)
             options = replace(options, reason=reason)
-        roll = Roll(
-            session, client, options, survey.targets, survey.held, survey.done_count
-        )
+        roll = Roll(session, client, options, survey.targets, survey.held, survey.done)
         try:
             await roll.run()
         except asyncio.CancelledError:
@@ -181,10 +186,12 @@ def _options(session: Session) -> Options:
         down_max=args.max_down,
         skipped=frozenset(),
         ignores_room=args.ignore_room,
+        ignores_health=args.ignore_health,
         ignores_drivers=args.ignore_drivers,
         awaits_restart=not args.no_restart,
         settle_s=duration_ns(session, "settle") / NANOSECONDS,
         drain_s_max=duration_ns(session, "drain-timeout") / NANOSECONDS,
+        health_s_max=duration_ns(session, "health-timeout") / NANOSECONDS,
         command_s_max=duration_ns(session, "command-timeout") / NANOSECONDS,
         ready_s_max=duration_ns(session, "ready-timeout") / NANOSECONDS,
     )
@@ -204,7 +211,7 @@ class _Survey(msgspec.Struct, frozen=True, kw_only=True):
     held: dict[str, Progress]
     targets: Sequence[Target]
     left: Sequence[Target]
-    done_count: int
+    done: Sequence[Target]
 
 
 async def _survey(session: Session, client: Client, options: Options) -> _Survey:
@@ -242,11 +249,15 @@ async def _survey(session: Session, client: Client, options: Options) -> _Survey
         if one.status != NodeStatus.DOWN
         for value in values_of(one).items()
     )
-    targets = []
-    for node in (fleet[id_] for id_ in (*under_way, *waiting)):
+
+    def target_of(node: NodeStub) -> Target:
         is_unique = names[node.name] == 1
         label = label_of(node) if is_unique else short_id(node.id, verbose=False)
-        target = Target(id=node.id, label=label, place=places.get(node.id, ""))
+        return Target(id=node.id, label=label, place=places.get(node.id, ""))
+
+    targets = []
+    for node in (fleet[id_] for id_ in (*under_way, *waiting)):
+        target = target_of(node)
         if node.id not in options.skipped:
             target = replace(target, arguments=_arguments(args.program, node, living))
         targets.append(target)
@@ -255,7 +266,9 @@ async def _survey(session: Session, client: Client, options: Options) -> _Survey
         held=held,
         targets=targets,
         left=[one for one in targets if one.id not in options.skipped],
-        done_count=len(others) - len(waiting),
+        done=[
+            target_of(fleet[id_]) for id_ in sorted(others) if places[id_] <= reached
+        ],
     )
 
 
@@ -330,9 +343,7 @@ def _obstacle(survey: _Survey, options: Options) -> str:
 def _headline(survey: _Survey, options: Options) -> str:
     text = f"{counted(len(survey.left), 'node')}, {options.parallel} at a time"
     if survey.held:
-        return (
-            f"Going on with {options.owner}: {text}, after {survey.done_count} rolled"
-        )
+        return f"Going on with {options.owner}: {text}, after {len(survey.done)} rolled"
     return f"New roll {options.owner}: {text}"
 
 

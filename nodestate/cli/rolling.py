@@ -1,4 +1,4 @@
-"""A roll under way: drain a node, run the program, wait for the node, open it, go on.
+"""A roll under way: drain a node, wait for its work, run the program, wait for the node, open it.
 
 All that a roll knows is in the `Meta` of its holds, so a later run goes on where this one
 was killed. Nodes are taken in order, and a hold says how far the roll has `reached`: a node
@@ -25,7 +25,7 @@ from msgspec.structs import asdict, replace
 
 from nodestate.cli import drains
 from nodestate.cli.holds import drain_of
-from nodestate.cli.previews import lacks
+from nodestate.cli.previews import lacks, missing_text
 from nodestate.cli.roll_program import PLAIN, living_pid, process_mark, running
 from nodestate.cli.session import Session
 from nodestate.cli.terminal import bar, counted, short_id
@@ -49,6 +49,10 @@ TELL_S: Final = 30.0
 NO_RESTART: Final = (
     "it has not restarted; a command that restarts nothing needs -no-restart"
 )
+NO_HEALTH: Final = (
+    "whether its work is healthy is not known: the server is too old to say"
+)
+_OR_IGNORE: Final = ". -ignore-health goes on regardless"
 NAMES_SHOWN_MAX: Final = 10
 DRIVERS_MAX: Final = 24
 DRIVER_CHARACTERS_MAX: Final = 16
@@ -135,10 +139,12 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     down_max: int
     skipped: frozenset[str]
     ignores_room: bool
+    ignores_health: bool
     ignores_drivers: bool
     awaits_restart: bool
     settle_s: float
     drain_s_max: float
+    health_s_max: float
     command_s_max: float
     ready_s_max: float
 
@@ -186,7 +192,7 @@ class Roll:
     """One run of a roll.
 
     `held` is what earlier runs have left, by node id. `targets` are the nodes that are not
-    done, those with a hold first.
+    `done`, those with a hold first.
     """
 
     def __init__(
@@ -196,17 +202,18 @@ class Roll:
         options: Options,
         targets: Sequence[Target],
         held: dict[str, Progress],
-        done_count: int,
+        done: Sequence[Target],
     ) -> None:
         self.targets = {one.id: one for one in targets}
         self.held = dict(held)
-        self.done_count = done_count
-        self.total = done_count + len(self.targets.keys() - options.skipped)
+        self.done_count = len(done)
+        self.total = len(done) + len(self.targets.keys() - options.skipped)
         self.failures: list[str] = []
         self._session = session
         self._clock = session.clock
         self._nodes = client.nodes
         self._options = options
+        self._done_before = done
         self._waiting = dict(self.targets)
         self._taken = set(held)
         self._reached = max((one.reached for one in held.values()), default="")
@@ -231,6 +238,7 @@ class Roll:
         async with asyncio.TaskGroup() as group:
             try:
                 await self._take_over()
+                await self._await_earlier_work()
                 await self._dispatch(group)
             except StopError as error:
                 self._fail(str(error))
@@ -246,6 +254,20 @@ class Roll:
                 close = self._nodes.set_eligibility
                 await self._ask(partial(close, target.id, INELIGIBLE, reason=reason))
             self._say(target, f"skipped, {await self._release(target)}")
+
+    async def _await_earlier_work(self) -> None:
+        """Wait for the work of the nodes that are done: the last run may have stopped at it."""
+        # Work that found no room may need a node that this roll still holds.
+        is_excused = any(one.step is not Step.NEXT for one in self.held.values())
+        for target in self._done_before:
+            try:
+                await self._await_work(target, is_held=is_excused)
+            except _GoneError:
+                continue
+            except StopError as error:
+                raise StopError(f"{target.label}: {error}") from error
+            finally:
+                self._doing.pop(target.label, None)
 
     async def _dispatch(self, group: asyncio.TaskGroup) -> None:
         tasks: set[asyncio.Task[None]] = set()
@@ -359,6 +381,7 @@ class Roll:
             elif step is Step.COMMAND:
                 await self._await_last_attempt(target)
             if step is not Step.RETURN:
+                await self._await_work(target, is_held=True)
                 await self._check_fleet()
                 if self.failures:
                     return  # the program that has just failed is not run on one more node
@@ -366,6 +389,7 @@ class Roll:
             await self._await_return(target)
             standing = await self._release(target)
             self.done_count += 1
+            await self._await_work(target, is_held=standing != "open")
             took = _duration(self._clock.monotonic_s() - began_s)
             count = f"{self.done_count} of {self.total}"
             self._say(target, f"rolled in {took}, {standing} ({count})")
@@ -415,6 +439,31 @@ class Roll:
                 self._say(target, left + why)
             self._doing[target.label] = f"draining, {left}"
             self._draw()
+
+    async def _await_work(self, target: Target, *, is_held: bool) -> None:
+        """Return once what has left the node is healthy, or another node has failed.
+
+        With `-ignore-room`, work that finds no room is waited for only after the node is open.
+        """
+        options, began_s, index = self._options, self._clock.monotonic_s(), 0
+        excused = {"room"} if is_held and options.ignores_room else set()
+        while not (self.failures or options.ignores_health):
+            read = self._nodes.drain_view(target.id, query=_after(index), missing=True)
+            found = await self._ask(read.answer)
+            if found.value.missing is msgspec.UNSET:
+                self._say(target, NO_HEALTH)
+                return
+            missing = [one for one in found.value.missing if one.lacks not in excused]
+            if not missing:
+                return
+            if lost := [one for one in missing if one.lacks == "given_up"]:
+                raise StopError(f"its work is down: {missing_text(lost)}{_OR_IGNORE}")
+            text, index = missing_text(missing), found.index
+            if self._is_over(began_s, options.health_s_max):
+                raise StopError(
+                    f"its work is not healthy after -health-timeout: {text}{_OR_IGNORE}"
+                )
+            self._say(target, f"waits: {text}", doing="waiting for its work")
 
     async def _await_last_attempt(self, target: Target) -> None:
         """Wait for the program of a run that was killed, and for the node after it."""

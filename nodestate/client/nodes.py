@@ -114,9 +114,15 @@ class Nodes(Part):
         query: Query = NOW,
         *,
         room: bool = False,
+        missing: bool = False,
     ) -> Reading[DrainShown]:
-        """Read a drain's progress, or preview a drain with `spec`; `room` adds where work goes."""
+        """Read a drain's progress, or preview a drain with `spec`; `room` adds where work goes.
+
+        `missing` adds the work that has left the node and does not serve again.
+        """
         options = {"room": "true"} if room else {}
+        if missing:
+            options["missing"] = "true"
         if spec is not None:
             options["deadline"] = f"{spec.deadline}ns"
             options["ignore_system_jobs"] = (

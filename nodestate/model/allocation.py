@@ -57,6 +57,7 @@ STILL_WANTED: Final = ("", NODE_DOWN, MIGRATING)
 
 TASK_EVENTS_MAX: Final = 10
 """How many lines of a task's history are kept, the newest ones."""
+_ON_PURPOSE: Final = frozenset({"Killing", "Restart Signaled"})
 
 
 # Allocated resources
@@ -162,6 +163,13 @@ class TaskEvent(Record, frozen=True, kw_only=True):
     task_signal: str = ""
     generic_source: str = ""
 
+    @property
+    def cause(self) -> str:
+        """Return what a failure was, in one line."""
+        if self.type == "Terminated":
+            return f"exited with code {self.exit_code}"
+        return " ".join((self.display_message or self.message or self.type).split())
+
 
 class TaskState(Record, frozen=True, kw_only=True):
     """The state of one task: `pending`, `running` or `dead`."""
@@ -177,6 +185,31 @@ class TaskState(Record, frozen=True, kw_only=True):
     @property
     def is_successful(self) -> bool:
         return self.state == "dead" and not self.failed
+
+    @property
+    def failure(self) -> TaskEvent | None:
+        """Return the latest event that says why the task failed or had to be restarted."""
+        events, has_failed = self.events or (), self.failed or self.restarts > 0
+        for number, event in reversed([*enumerate(events)]):
+            if event.type == "Terminated":
+                is_on_purpose = number and events[number - 1].type in _ON_PURPOSE
+                if (event.exit_code or has_failed) and not is_on_purpose:
+                    return event
+            elif event.type == "Driver Failure" or (
+                event.fails_task and event.type != "Not Restarting"
+            ):
+                return event
+        return None
+
+
+def failure_text(states: dict[str, TaskState] | None) -> str:
+    """Name a task that has failed or waits for its restart, and why; "" if there is none."""
+    failures = [
+        (event.type == "Sibling Task Failed", name, event.cause)
+        for name, state in (states or {}).items()
+        if (state.failed or state.state == PENDING) and (event := state.failure)
+    ]
+    return 'task "{1}": {2}'.format(*min(failures)) if failures else ""
 
 
 class DeploymentStatus(Record, frozen=True, kw_only=True):

@@ -159,6 +159,7 @@ class _GarbageBatch:
                 is_old
                 and is_allocation_spent(self._state, id_, removed_jobs)
                 and not self._delays_replacement(allocation)
+                and not self._has_left_held_node(allocation)
             ):
                 self._allocation_ids[id_] = None
                 self._room -= 1
@@ -169,6 +170,13 @@ class _GarbageBatch:
             return False
         job = self._state.job_of(allocation)
         return stopped_by_agent_at_ns(allocation, job, self._now_ns) > self._now_ns
+
+    def _has_left_held_node(self, allocation: Allocation) -> bool:
+        """Say whether only its record tells a roll which work to wait for (`moves`)."""
+        node = self._state.node(allocation.node_key)
+        job = self._state.job(allocation.job_key)
+        is_wanted = job is not None and not (job.stop or job.key in self._jobs)
+        return allocation.is_migrating and is_wanted and bool(node and node.holds)
 
     def take_evaluations(self) -> Iterator[None]:
         newest: dict[JobKey, str] = {}

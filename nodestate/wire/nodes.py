@@ -292,12 +292,31 @@ class PreviewShown(Record, frozen=True, kw_only=True):
     index: int = 0
 
 
+class MissingShown(Record, frozen=True, kw_only=True):
+    """An instance that was moved off a node, is still wanted, and does not serve anywhere.
+
+    `lacks` is `scheduler` or `room` without a replacement; else `start`, `health`,
+    `unhealthy`, `failed`, or `given_up` for a failure that is not rescheduled. `id` and the
+    node are the replacement's, and `cause` is why its task failed. A caller who may not read
+    the job gets only `lacks` and the node.
+    """
+
+    name: str = ""
+    namespace: str = ""
+    lacks: str = ""
+    id: str = ""
+    node_id: str = ""
+    node_name: str = ""
+    cause: str = ""
+
+
 class DrainShown(Record, frozen=True, kw_only=True):
     """The progress of a drain, actual or planned.
 
     `deadline` is when the drain is forced, if ever; `forced` says that this time has come.
     `preview` says where the allocations would go. It is there only with `room=true`, and not
-    in a blocking query or if the server is at a limit of previews.
+    in a blocking query or if the server is at a limit of previews. `missing` is there only
+    with `missing=true`.
     """
 
     node_id: str = ""
@@ -308,6 +327,7 @@ class DrainShown(Record, frozen=True, kw_only=True):
     ignore_system_jobs: bool = False
     groups: tuple[GroupShown, ...] | None = ()
     preview: PreviewShown | msgspec.UnsetType = msgspec.UNSET
+    missing: tuple[MissingShown, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
 class PoolSchedulerSent(Handwritten, frozen=True, kw_only=True):

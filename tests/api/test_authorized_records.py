@@ -463,6 +463,23 @@ async def test_a_drain_names_jobs_only_to_who_may_read_them(guarded):
     assert not any(f'"{id_}' in answer.text + preview.text for id_ in hidden)
 
 
+async def test_missing_work_is_counted_but_not_named_to_who_may_not_read_it(guarded):
+    secret = guarded.may(nodes='node { policy = "write" }')
+    node_id = guarded.busy_node()[0]
+    ids = [
+        one.id for one in guarded.api.replica.state().allocations_on(node_key(node_id))
+    ]
+    for id_ in ids:
+        await guarded.put(f"/v1/allocation/{id_}/stop", KINDS["management"], None)
+
+    path = f"/v1/node/{node_id}/drain?missing=true"
+    whole = (await guarded.get(path, KINDS["management"])).json["Missing"]
+    shown = (await guarded.get(path, secret)).json["Missing"]
+
+    assert [bool(one["Name"]) for one in whole] == [True] * len(ids)
+    assert shown == [one | {"Name": "", "Namespace": "", "ID": ""} for one in whole]
+
+
 @pytest.mark.parametrize(
     ("rule", "is_read_only", "status"),
     [

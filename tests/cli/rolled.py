@@ -15,7 +15,12 @@ from nodestate.cli.session import CommandError, Flags, Session
 from nodestate.cli.terminal import Console
 from nodestate.clock import SystemIdSource
 from nodestate.fsm.availability import health_of, is_available
-from nodestate.model.allocation import DeploymentStatus, ReportedAllocation
+from nodestate.model.allocation import (
+    DeploymentStatus,
+    ReportedAllocation,
+    TaskEvent,
+    TaskState,
+)
 from nodestate.model.command import AgentReport, ReportAllocations, UpdateNodeStatus
 from nodestate.model.node import NodeStatus
 from tests.api.working import DRIVERS, ROOM, submit
@@ -28,6 +33,11 @@ PLAY_S_MAX = 100.0
 REBOOT_ROUNDS = (2, 4)
 """The rounds after its command has returned in which a machine goes down, and is back."""
 ALL = ("-filter", "Datacenter == dc1")
+NO_PROGRAM = TaskState(
+    state="dead",
+    failed=True,
+    events=(TaskEvent(type="Driver Failure", display_message="no /bin/shop"),),
+)
 
 
 def id_of(number):
@@ -50,6 +60,8 @@ class Fleet:
         self.restarts = True
         self.stubborn = set()
         """The names of the nodes whose tasks do not end when they are told to."""
+        self.fate = lambda allocation: "healthy"
+        """What becomes of new work: `healthy`, `unhealthy`, `running`, `pending`, `failed`."""
         self._seen_count = 0
         self._rebooting = {}
         self._apply, api.replica.apply = api.replica.apply, self._apply_and_judge
@@ -109,12 +121,17 @@ class Fleet:
         await self.until(lambda: self.available()[id_] == count)
         self.limits[id_] = count - 1
 
+    async def pause_scheduler(self, is_paused):
+        path = "/v1/operator/scheduler/configuration"
+        assert (await self.api.put(path, {"PauseEvalBroker": is_paused})).status == 200
+
     def available(self):
         state = self.state
         allocations = state.allocations.values()
         return Counter(one.job_id for one in allocations if is_available(state, one))
 
     def _apply_and_judge(self, command, request=None):
+        self._hear_commands()  # before the node can be opened, and get new work
         outcome = self._apply(command, request)
         available = self.available()
         self.faults += [
@@ -150,7 +167,7 @@ class Fleet:
             self._do(ReportAllocations, reports=reports)
         await self.api.clock.step(ROUND_S)
 
-    def _play_machines(self):
+    def _hear_commands(self):
         named = self.rebooted[self._seen_count :]
         self._seen_count += len(named)
         for name in named:
@@ -162,6 +179,9 @@ class Fleet:
                 self.faults.append(f"{name} is rebooted under its work")
             if self.restarts:
                 self._rebooting.setdefault(name, 0)
+
+    def _play_machines(self):
+        self._hear_commands()
         for name, rounds in list(self._rebooting.items()):
             if self.steps().get(self.node(name).name) == "command":
                 continue  # a real process, beside which any number of rounds may pass
@@ -180,11 +200,18 @@ class Fleet:
         if one.is_server_terminal:
             ended = ReportedAllocation(id=one.id, client_status="complete")
             return None if one.node_name in self.stubborn else ended
+        fate = self.fate(one)
+        if fate == "failed" and one.client_status == "pending":
+            return ReportedAllocation(
+                id=one.id, client_status="failed", task_states={"app": NO_PROGRAM}
+            )
         running = ReportedAllocation(id=one.id, client_status="running")
         if one.client_status == "pending":
-            return running
-        healthy = replace(running, deployment_status=DeploymentStatus(healthy=True))
-        return healthy if health_of(one) is None else None
+            return None if fate == "pending" else running
+        if health_of(one) is not None or fate not in {"healthy", "unhealthy"}:
+            return None
+        health = DeploymentStatus(healthy=fate == "healthy")
+        return replace(running, deployment_status=health)
 
     async def until(self, is_true):
         """Play rounds until something has come true."""

@@ -14,6 +14,7 @@ from nodestate.errors import OutcomeUnknownError
 from nodestate.model.command import ReleaseHold, SetHold
 from tests.api.leading import leading_api
 from tests.api.working import DRIVERS, ROOM, submit
+from tests.build import group_body
 from tests.cli.conftest import cells
 from tests.cli.rolled import ALL, Fleet, id_of
 
@@ -202,6 +203,150 @@ async def test_a_drain_that_ends_otherwise_stops_the_roll(empty, meddle, said):
 
     ran = await empty.play(task)
     assert (ran.code, said in ran.err, empty.rebooted) == (1, True, [])
+
+
+# When the work is healthy elsewhere
+
+
+@pytest.fixture
+async def shop(empty):
+    """A service of one on web1, and two more nodes whose agents are known to judge health."""
+    await empty.add("web1")
+    await empty.run_job("shop", 1)
+    await empty.add("web2", "web3", Attributes={"nodestate.version": "1"})
+    return empty
+
+
+QUICK = ("-health-timeout", "20s")
+
+
+@pytest.mark.parametrize(
+    ("fate", "said"),
+    [
+        ("failed", 'has failed: task "app": no /bin/shop'),
+        ("pending", "has not started"),
+        ("running", "is not healthy yet"),
+        ("unhealthy", "is unhealthy"),
+    ],
+)
+async def test_a_roll_stops_when_what_it_moved_is_not_healthy(shop, fate, said):
+    shop.fate = lambda _: fate
+
+    ran = await shop.roll("web1", *QUICK)
+
+    assert (ran.code, shop.rebooted, shop.steps()) == (1, [], {"web1": "drain"})
+    assert re.search(f"-health-timeout: shop.*on web[23] {said}", ran.err)
+    assert "-ignore-health" in ran.err
+
+
+async def test_a_roll_waits_for_a_replacement_that_is_rescheduled(shop):
+    shop.fate = lambda one: "healthy" if one.reschedule_tracker else "failed"
+
+    ran = await shop.roll("web1")
+
+    assert (ran.code, shop.available()["shop"]) == (0, 1)
+    assert "no /bin/shop" in ran.out
+
+
+async def test_a_roll_stops_at_once_at_a_failure_that_is_not_rescheduled(empty):
+    await empty.add("web1")
+    await empty.run_job("shop", 1, ReschedulePolicy={"Attempts": 0, "Unlimited": False})
+    await empty.add("web2")
+    empty.fate = lambda _: "failed"
+
+    ran = await empty.roll("web1", "-health-timeout", "1000h")
+
+    assert (ran.code, "will not be rescheduled" in ran.err) == (1, True)
+
+
+async def test_a_roll_stops_when_the_room_is_gone_by_the_time_of_the_move(shop):
+    await shop.pause_scheduler(True)
+    task = shop.start("web1", *QUICK)
+    await shop.until(lambda: shop.node("web1").is_draining)
+    for name in ("web2", "web3"):
+        await put(shop, name, "eligibility", {"Eligibility": "ineligible"})
+    await shop.pause_scheduler(False)
+
+    ran = await shop.play(task)
+
+    assert (ran.code, shop.rebooted, "finds no room" in ran.err) == (1, [], True)
+
+
+async def test_a_resumed_roll_knows_what_it_moved_after_garbage_collection(shop):
+    shop.fate = lambda _: "pending"
+    await shop.roll("web1", *QUICK)
+    collecting = asyncio.create_task(shop.api.put("/v1/system/gc", None))
+    assert (await shop.play(collecting)).status == 200
+
+    assert ((await shop.roll("web1", *QUICK)).code, shop.rebooted) == (1, [])
+
+    shop.fate = lambda _: "healthy"
+    assert ((await shop.roll("web1", *QUICK)).code, shop.rebooted) == (0, ["web1"])
+
+
+async def test_health_can_be_ignored(shop):
+    shop.fate = lambda _: "failed"
+
+    assert (await shop.roll("web1", "-ignore-health")).code == 0
+
+
+async def test_work_that_is_no_longer_wanted_is_not_waited_for(shop):
+    shop.fate = lambda _: "pending"
+    await shop.roll("web1", *QUICK)
+    await shop.api.ask("DELETE", "/v1/job/shop")
+
+    assert (await shop.roll("web1", *QUICK)).code == 0
+
+
+async def test_a_broken_instance_that_was_not_moved_is_not_waited_for(fleet):
+    fleet.limits.clear()
+    await fleet.add("web4")
+    fleet.fate = lambda one: "pending" if one.index == 3 else "healthy"
+    target = {"Group": group_body()["Name"]}
+    await fleet.api.put("/v1/job/web/scale", {"Count": 4, "Target": target})
+    await fleet.until(lambda: len(fleet.state.allocations) == 4)
+    first = next(one for one in fleet.state.allocations.values() if one.index == 0)
+    await fleet.add("web5")
+
+    ran = await fleet.roll(first.node_name, "-deadline", "1s", *QUICK)
+
+    assert ran.code == 0
+
+
+async def test_an_agent_that_never_judges_health_is_believed_after_a_while(empty):
+    await empty.add("web1")
+    await empty.run_job("shop", 1)
+    await empty.add("web2")
+    empty.fate = lambda _: "running"
+
+    assert (await empty.roll("web1", *QUICK)).code == 0
+
+
+@pytest.mark.parametrize("kind", ["service", "system"])
+@pytest.mark.parametrize(("fate", "code"), [("healthy", 0), ("pending", 1)])
+async def test_the_work_of_the_only_node_has_to_come_back(empty, kind, fate, code):
+    await empty.add("web1")
+    await submit(empty.api, "shop", Type=kind)
+    await empty.until(lambda: empty.available()["shop"])
+    empty.fate = lambda _: fate
+
+    ran = await empty.roll("web1", "-ignore-room", *QUICK)
+
+    assert (ran.code, empty.rebooted, empty.closed()) == (code, ["web1"], [])
+    assert ("Rolled 1 node" in ran.out) == (code == 0)
+
+
+async def test_a_resumed_roll_waits_for_the_work_of_the_nodes_that_are_done(empty):
+    await empty.add("web1")
+    await empty.run_job("shop", 1)
+    await empty.add("far", Drivers={})
+    empty.fate = lambda _: "pending"
+    flags = ("web1", "far", "-ignore-room", *QUICK)
+    await empty.roll(*flags)
+
+    ran = await empty.roll(*flags)
+
+    assert (ran.code, empty.rebooted, empty.steps()) == (1, ["web1"], {"far": "next"})
 
 
 # When a node is back

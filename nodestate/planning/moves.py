@@ -1,0 +1,166 @@
+"""Whether the work that was told to leave a node serves again, and if not, why.
+
+An allocation is followed by its name, since replacements may be replaced in turn, and those
+in between may be garbage collected. The allocation on the node itself is kept for as long as
+the node is held (`garbage`).
+"""
+
+from enum import StrEnum
+from typing import NamedTuple
+
+from nodestate.fsm.availability import (
+    health_of,
+    is_canary,
+    is_serving,
+    unavailable_count,
+)
+from nodestate.fsm.buckets import Host, host_of
+from nodestate.fsm.state import State
+from nodestate.model.allocation import (
+    COMPLETE,
+    FAILED,
+    NOT_NEEDED,
+    PENDING,
+    RUNNING,
+    Allocation,
+    has_attempts_left,
+)
+from nodestate.model.evaluation import EVAL_PENDING
+from nodestate.model.job import Job, JobKey, JobType, TaskGroup
+from nodestate.model.node import ELIGIBLE, NodeKey
+from nodestate.planning.drains import groups_without_room
+from nodestate.planning.reconcile import BY_CREATION, in_order
+from nodestate.planning.steps import Steps, filtered, mapped
+
+
+class Lack(StrEnum):
+    """Why an instance does not serve; `GIVEN_UP` has failed and is not rescheduled."""
+
+    SCHEDULER = "scheduler"
+    ROOM = "room"
+    START = "start"
+    HEALTH = "health"
+    UNHEALTHY = "unhealthy"
+    FAILED = "failed"
+    GIVEN_UP = "given_up"
+
+
+class Missing(NamedTuple):
+    """An instance that has left the node and does not serve, and its newest allocation."""
+
+    moved: Allocation
+    lack: Lack
+    newest: Allocation | None = None
+
+
+def missing_work(state: State, key: NodeKey, now_ns: int) -> Steps[list[Missing]]:
+    """Return the wanted instances that were moved off a node, and do not serve anywhere.
+
+    A system job counts once the node is open again. The state may change between steps.
+    """
+    by_group: dict[tuple[JobKey, str], dict[str, Allocation]] = {}
+    for one in in_order(state.allocations_on(key)):
+        if one.is_migrating:
+            by_group.setdefault((one.job_key, one.task_group), {})[one.name] = one
+    missing: list[Missing] = []
+    for (job_key, group_name), moved in by_group.items():
+        yield
+        job = state.job(job_key)
+        group = None if job is None or job.stop else job.group(group_name)
+        if job is None or group is None:
+            continue
+        instances = yield from _instances(state, key, job, group, moved)
+        judge = _Judge(state, job, group, now_ns)
+        for name, allocations in instances.items():
+            if (found := judge.missing(moved[name], allocations)) is not None:
+                missing.append(found)
+    return missing
+
+
+def _instances(
+    state: State, key: NodeKey, job: Job, group: TaskGroup, moved: dict[str, Allocation]
+) -> Steps[dict[str, list[Allocation]]]:
+    """Return the allocations of each moved instance that may be missing, by name."""
+    ids = state.allocations_by_job.group(job.key)
+    if job.type.runs_on_every_node:
+        node = state.node(key)
+        is_open = node is not None and node.scheduling_eligibility == ELIGIBLE
+        if not (is_open and job.type.is_daemon):
+            return {}
+        ids = state.allocations_by_node.group(key)
+    elif job.type is JobType.SERVICE and not unavailable_count(
+        state, group, state.headcount(job.key), is_serving
+    ):
+        return {}
+    instances: dict[str, list[Allocation]] = {
+        name: [one]
+        for name, one in moved.items()
+        if one.job_create_index == job.create_index
+    }
+    found = yield from mapped(state.allocations.get, list(ids))
+    for one in (yield from filtered(lambda one: one and one.name in instances, found)):
+        assert one is not None
+        first = moved[one.name]
+        # A canary has the name of the instance that it is to supersede.
+        if one.job_key == job.key and (is_canary(first) or not is_canary(one)):
+            instances[one.name].append(one)
+    return instances
+
+
+class _Judge:
+    """Says what the instances of one group lack."""
+
+    def __init__(self, state: State, job: Job, group: TaskGroup, now_ns: int) -> None:
+        self._state = state
+        self._job = job
+        self._group = group
+        self._now_ns = now_ns
+        self._lacks_room = group.name in groups_without_room(state, job.key)
+        self._is_planned = not any(
+            one.status == EVAL_PENDING for one in state.open_evaluations_of(job.key)
+        )
+
+    def missing(
+        self, moved: Allocation, allocations: list[Allocation]
+    ) -> Missing | None:
+        newest = max(allocations, key=BY_CREATION)
+        if newest.desired_description == NOT_NEEDED or any(
+            map(self._serves, allocations)
+        ):
+            return None
+        if newest.client_status == FAILED and not newest.is_migrating:
+            policy = self._group.reschedule_policy
+            is_last = not has_attempts_left(policy, newest, self._now_ns)
+            return Missing(moved, Lack.GIVEN_UP if is_last else Lack.FAILED, newest)
+        if newest.is_terminal or newest.is_migrating:
+            if self._lacks_room:
+                return Missing(moved, Lack.ROOM)
+            # Only a service is sure to be replaced: a system job may no longer fit the node.
+            is_over = self._is_planned and self._job.type is not JobType.SERVICE
+            return None if is_over else Missing(moved, Lack.SCHEDULER)
+        if health_of(newest) is False:
+            return Missing(moved, Lack.UNHEALTHY, newest)
+        is_pending = newest.client_status == PENDING
+        return Missing(moved, Lack.START if is_pending else Lack.HEALTH, newest)
+
+    def _serves(self, one: Allocation) -> bool:
+        state = self._state
+        if is_serving(state, one):
+            return True
+        if one.is_migrating or one.is_server_terminal:
+            return False
+        if one.client_status != RUNNING:
+            return one.client_status == COMPLETE and one.job_type.runs_to_completion
+        if one.job_type is not JobType.SERVICE:
+            return True
+        # As in a deployment: an agent that was written against the API may never judge health.
+        migrate = self._group.migrate
+        return (
+            health_of(one) is None
+            and host_of(state.node(one.node_key)) is Host.THIRD_PARTY_AGENT
+            and self._now_ns - one.modify_time
+            >= (migrate.min_healthy_time if migrate else 0)
+            and not any(
+                each.has_reported_health for each in state.allocations_on(one.node_key)
+            )
+        )
