@@ -1,21 +1,28 @@
 """Cron specs as Nomad reads them, and their next launch.
 
-cronsim does the calendar. This module adds what Nomad's dialect has beyond Debian's: the
-year, `?`, `15W`, whole names and `@daily`. Times are Unix seconds.
+cronsim does the calendar, without time zones: it assumes that clocks change by whole hours.
+This module adds the zones, and what Nomad's dialect has beyond Debian's: the year, `?`, `15W`,
+whole names and `@daily`. Times are Unix seconds.
 """
 
+import os
 import re
+from bisect import bisect_left
 from calendar import FRIDAY, SATURDAY, SUNDAY, monthrange
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
+from functools import cache
+from pathlib import Path
 from typing import Final, NamedTuple
-from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+from zoneinfo import ZoneInfo
 
 from cronsim import CronSim, CronSimError
 
 YEARS: Final = range(1970, 2100)
 """The years that Nomad knows; there is no launch after them."""
+LOCAL: Final = "Local"
+"""The name of this machine's time zone."""
 
 _ALIASES: Final = {
     "@yearly": "0 0 1 1 *",
@@ -25,25 +32,30 @@ _ALIASES: Final = {
     "@daily": "0 0 * * *",
     "@hourly": "0 * * * *",
 }
+_WEEKDAYS: Final = "day-of-week"
 _FIELDS: Final = (
-    "second", "minute", "hour", "day-of-month", "month", "day-of-week", "year",
+    "second", "minute", "hour", "day-of-month", "month", _WEEKDAYS, "year",
 )  # fmt: skip
 _NAMES: Final = {
     "month": (
         "", "JANUARY", "FEBRUARY", "MARCH", "APRIL", "MAY", "JUNE", "JULY", "AUGUST",
         "SEPTEMBER", "OCTOBER", "NOVEMBER", "DECEMBER",
     ),
-    "day-of-week": (
+    _WEEKDAYS: (
         "SUNDAY", "MONDAY", "TUESDAY", "WEDNESDAY", "THURSDAY", "FRIDAY", "SATURDAY",
     ),
 }  # fmt: skip
 _NEAREST_WEEKDAY: Final = re.compile(r"([0-9]{1,2})W")
+_WEEKDAY_RANGE: Final = re.compile(r"0*([0-7])(?:-0*([0-7]))?(/[0-9]+)?")
 _YEAR: Final = re.compile(r"(?:\*|([0-9]{4})(?:-([0-9]{4}))?)(?:/([1-9][0-9]?))?")
 _SOME_TIME: Final = datetime.combine(date(YEARS[0], 1, 1), time())
 
 
 class _Cron(NamedTuple):
-    """A spec's fields in cronsim's dialect, and its years in ascending order."""
+    """A spec's fields in cronsim's dialect, and its years in ascending order.
+
+    A field of nothing but commas is empty, and names no time.
+    """
 
     seconds: str
     minutes: str
@@ -63,12 +75,58 @@ def spec_fault(spec: str) -> str:
     return ""
 
 
+def has_range_over_sunday(spec: str) -> bool:
+    """Say whether a valid spec has weekdays such as `6-0` or `7-2`, which 0.2.0 cannot read."""
+    terms = (_with_numbers(_WEEKDAYS, one) for one in _items(spec)[_WEEKDAYS])
+    return any(_around_sunday(term) != term for term in terms)
+
+
+def weekday_difference(spec: str) -> str:
+    """Say on which weekdays a valid spec launches here and in Nomad; `""` if on the same.
+
+    Nomad takes 7 for 0, and ends at Saturday a range that ends on Sunday.
+    """
+    written = _items(spec)[_WEEKDAYS]
+    if _parse(spec).weekdays == "*":
+        return ""
+    here, in_nomad = set[int](), set[int]()
+    for term in (_with_numbers(_WEEKDAYS, one) for one in written):
+        named = CronSim(f"0 0 * * {_term(_WEEKDAYS, term)}", _SOME_TIME).weekdays
+        days = {one % 7 for one in named if isinstance(one, int)}
+        here |= days
+        found = _WEEKDAY_RANGE.fullmatch(term)
+        if found is not None and (found[2] or found[3]):
+            first, last = int(found[1]) % 7, int(found[2] or 0) % 7 or 6
+            days = set(range(first, last + 1, int((found[3] or "/1")[1:])))
+        in_nomad |= days
+    if here == in_nomad:
+        return ""
+    ours, theirs = (
+        ", ".join(
+            _NAMES[_WEEKDAYS][day % 7][:3] for day in range(1, 8) if day % 7 in one
+        )
+        for one in (here, in_nomad)
+    )
+    return f"{','.join(written)} names {ours} here, and {theirs} in Nomad"
+
+
 def find_zone(name: str) -> ZoneInfo | None:
     """Return a time zone of the system or of the `tzdata` package, `None` if unknown."""
+    if name == LOCAL:
+        return _local_zone(os.environ.get("TZ", "/etc/localtime").removeprefix(":"))
     try:
         return ZoneInfo(name)
-    except (ZoneInfoNotFoundError, ValueError, OSError):
+    except Exception:  # noqa: BLE001  the name is tried as a path and as a module
         return None
+
+
+@cache
+def _local_zone(name: str) -> ZoneInfo:
+    """Return the zone of a name or of a file; as in Nomad, UTC if it cannot be read."""
+    if name.startswith("/"):
+        with suppress(OSError, ValueError), Path(name).open("rb") as file:
+            return ZoneInfo.from_file(file)
+    return (name != LOCAL and find_zone(name)) or ZoneInfo("UTC")
 
 
 def utc_offset_s(zone: ZoneInfo, at_s: int) -> int:
@@ -95,34 +153,77 @@ def next_launch_s(
 def _next_s(
     cron: _Cron, zone: ZoneInfo, from_s: int
 ) -> Generator[None, None, int | None]:
+    """Find the next time on the wall clock, then the second at which the clock shows it."""
+    if not (cron.seconds and cron.minutes and cron.hours and cron.months):
+        return None
+    is_hourly = len(CronSim(f"0 {cron.hours} * * *", _SOME_TIME).hours) == 24
+    while True:
+        start = datetime.fromtimestamp(from_s, zone).replace(tzinfo=None, fold=0)
+        at = yield from _next_on_wall(cron, start)
+        first_s, second_s = _seconds_of(start, zone)
+        if is_hourly and from_s < second_s:
+            # The clock is about to be put back, and then shows earlier times again.
+            change_s = _change_s(zone, first_s, second_s)
+            if at is None or _seconds_of(at, zone)[0] >= change_s:
+                from_s = change_s
+                continue
+        if at is None:
+            return None
+        first_s, second_s = _seconds_of(at, zone)
+        if second_s < first_s:  # the clock leaves it out
+            from_s = _change_s(zone, second_s, first_s)
+        elif first_s >= from_s:
+            return first_s
+        elif is_hourly:
+            return second_s
+        else:  # on to the end of the times that come twice
+            from_s = _change_s(zone, first_s, second_s) + second_s - first_s
+
+
+def _seconds_of(wall: datetime, zone: ZoneInfo) -> tuple[int, int]:
+    """Return the second of a time by the offsets before and after a change of the clock.
+
+    The two are equal for most times, ascending for one that comes twice, and descending for
+    one that is left out.
+    """
+    before, after = (wall.replace(tzinfo=zone, fold=fold) for fold in (0, 1))
+    return int(before.timestamp()), int(after.timestamp())
+
+
+def _change_s(zone: ZoneInfo, before_s: int, after_s: int) -> int:
+    """Return the first second of the offset that holds at `after_s`."""
+    offset_s = utc_offset_s(zone, after_s)
+    span = range(before_s, after_s)
+    return before_s + bisect_left(
+        span, 1, key=lambda at_s: utc_offset_s(zone, at_s) == offset_s
+    )
+
+
+def _next_on_wall(
+    cron: _Cron, start: datetime
+) -> Generator[None, None, datetime | None]:
     """Find a time of day, then a day, until the two agree: a few times a year at most."""
     while True:
         yield
-        times = CronSim(
-            f"{cron.seconds} {cron.minutes} {cron.hours} * * *",
-            datetime.fromtimestamp(from_s - 1, zone),
-        )
-        at = next(times)
+        times = f"{cron.seconds} {cron.minutes} {cron.hours} * * *"
+        at = next(CronSim(times, start - timedelta(seconds=1)))
         day = min(_first_days(cron, at.date()), default=date.max)
         year = next((one for one in cron.years if one >= day.year), None)
         if year is None:
             return None
         day = max(day, date(year, 1, 1))
-        if day > at.date():
-            from_s = int(datetime.combine(day, time(), zone).timestamp())
-        elif at.fold and len(times.hours) < 24:
-            from_s = int(at.timestamp()) + 3600 - 60 * at.minute - at.second
-        else:
-            return int(at.timestamp())
+        if day == at.date():
+            return at
+        start = datetime.combine(day, time())
 
 
 def _first_days(cron: _Cron, start: date) -> Iterator[date]:
     """Yield the first day from `start` on for each rule; one day field is enough."""
     rules: list[Iterable[date]] = []
-    if cron.weekdays != "*":
+    if cron.weekdays not in ("*", ""):
         rules.append(_days(f"* {cron.months} {cron.weekdays}", start))
     if cron.weekdays == "*" or cron.days != "*":
-        terms = cron.days.split(",")
+        terms = cron.days.split(",") if cron.days else []
         plain = [one for one in terms if not _NEAREST_WEEKDAY.fullmatch(one)]
         if plain:
             rules.append(_days(f"{','.join(plain)} {cron.months} *", start))
@@ -154,36 +255,63 @@ def _nearest_weekday(day: date) -> date:
     return day
 
 
-def _parse(spec: str) -> _Cron:
-    """Read five fields, six with the year, or seven with the second; ignore any further."""
+def _items(spec: str) -> dict[str, list[str]]:
+    """Return the items of each field, without empty ones.
+
+    Read five fields, six with the year, or seven with the second; ignore any further.
+    """
     fields = _ALIASES.get(spec.strip(), spec).split()[: len(_FIELDS)]
     if len(fields) < 5:
         raise ValueError("missing field(s)")
     if len(fields) < len(_FIELDS):
         fields = ["0", *fields, "*"][: len(_FIELDS)]
-    terms = [
-        list(dict.fromkeys(_term(name, one) for one in field.split(",")))
+    return {
+        name: [one for one in field.split(",") if one]
         for name, field in zip(_FIELDS, fields, strict=True)
+    }
+
+
+def _parse(spec: str) -> _Cron:
+    terms = [
+        list(dict.fromkeys(_term(name, one) for one in items))
+        for name, items in _items(spec).items()
     ]
-    seconds, minutes, hours, days, months, weekdays, _ = map(",".join, terms)
+    # A day field with `*` among its items leaves the days to the other one.
+    seconds, minutes, hours, days, months, weekdays, _ = (
+        "*" if "*" in one else ",".join(one) for one in terms
+    )
     years = sorted({year for term in terms[-1] for year in _years(term)})
     return _Cron(seconds, minutes, hours, days, months, weekdays, years)
 
 
 def _term(field: str, written: str) -> str:
     """Return one item of a field's list in cronsim's dialect, or raise `ValueError`."""
+    term = _with_numbers(field, written)
+    if field == _WEEKDAYS:
+        # cronsim counts on to 7, which is Sunday again.
+        term = re.sub(r"^([0-6])/", r"\1-6/", _around_sunday(term))
+    if not _is_valid(field, term):
+        raise ValueError(f"syntax error in {field} field: '{written}'")
+    return term
+
+
+def _with_numbers(field: str, written: str) -> str:
     term = "*" if written == "?" else written.upper()
     for number, name in enumerate(_NAMES.get(field, ())):
         if name:
             term = re.sub(
                 f"(?<![A-Z0-9])({name}|{name[:3]})(?![0-9])", str(number), term
             )
-    if field == "day-of-week":
-        # cronsim counts on to 7, which is Sunday again.
-        term = re.sub(r"^([0-6])/", r"\1-6/", term)
-    if not _is_valid(field, term):
-        raise ValueError(f"syntax error in {field} field: '{written}'")
     return term
+
+
+def _around_sunday(term: str) -> str:
+    """Write Sunday as 7 where it ends a range of weekdays, and as 0 where it begins one."""
+    found = _WEEKDAY_RANGE.fullmatch(term)
+    if found is None or found[2] is None or found[1] <= found[2]:
+        return term
+    first, last = int(found[1]), int(found[2])
+    return f"{first % 7 if last else first}-{last or 7}{found[3] or ''}"
 
 
 def _is_valid(field: str, term: str) -> bool:

@@ -7,6 +7,11 @@ import pytest
 from hypothesis import example, given, strategies as st
 
 from nodestate.cron import find_zone, next_launch_s, spec_fault
+from nodestate.jobspec.batch import validate_parent
+from nodestate.model.batch import Periodic
+from nodestate.model.job import JobType
+from nodestate.planning.launches import NO_TIME_LEFT, next_launch
+from tests.planning.works import SECOND_NS, job
 from tests.steps import finish
 
 NOW = "2026-12-24T18:07:16Z"
@@ -42,6 +47,14 @@ def launches(spec, count, after=NOW, zone="UTC"):
         ("0 0 29 2 * 2027-2040/3", ["2036-02-29"]),
         ("0 0 1 1 * 2098/1", ["2098-01-01", "2099-01-01"]),
         ("0 0 30W 2 *", []),
+        ("0 0 1,15, * *", ["2027-01-01", "2027-01-15"]),
+        (",0 0,, * ,2, ,1 ,2028", ["2028-02-07", "2028-02-14"]),
+        ("0 0 15 * ,", ["2027-01-15", "2027-02-15"]),
+        (", * * * *", []),
+        ("0 0 , * *", []),
+        ("0 0 15 * *,1", ["2027-01-15", "2027-02-15"]),
+        ("0 0 15,? * 1", ["2026-12-28", "2027-01-04"]),
+        ("0 0 * * 7-1", ["2026-12-27", "2026-12-28"]),
         ("@daily", ["2026-12-25", "2026-12-26"]),
     ],
 )
@@ -63,6 +76,70 @@ def test_a_change_of_the_clock_doubles_no_fixed_time_and_pauses_no_hourly_job(
     spec, after, times
 ):
     assert [one[8:22] for one in launches(spec, 2, after, "Europe/Berlin")] == times
+
+
+@pytest.mark.parametrize(
+    ("weekdays", "days"),
+    [
+        ("SAT-SUN", [26, 27, 2]),
+        ("saturday-sunday", [26, 27, 2]),
+        ("6-0", [26, 27, 2]),
+        ("6-7", [26, 27, 2]),
+        ("MON-SUN/2", [25, 27, 28]),
+        ("SUN-SUN", [27, 3, 10]),
+    ],
+)
+def test_a_range_of_weekdays_may_end_on_sunday(weekdays, days):
+    assert [int(one[8:10]) for one in launches(f"0 9 * * {weekdays}", 3)] == days
+
+
+@pytest.mark.parametrize(
+    ("zone", "change"),
+    [
+        ("Australia/Lord_Howe", "2027-04-03T15:00Z"),
+        ("Australia/Lord_Howe", "2027-10-02T15:30Z"),
+        ("America/Havana", "2027-03-14T05:00Z"),
+        ("America/Havana", "2027-11-07T05:00Z"),
+        ("America/Santiago", "2027-04-04T03:00Z"),
+        ("Antarctica/Troll", "2027-10-31T01:00Z"),
+        ("Pacific/Chatham", "2027-09-25T14:00Z"),
+    ],
+)
+@pytest.mark.parametrize("minutes", [(0,), (45,), (0, 15, 30, 45)])
+def test_launches_around_a_change_of_the_clock_are_the_times_that_it_shows(
+    zone, change, minutes
+):
+    tz, day_s = find_zone(zone), 86_400
+    span = range(seconds(change) - day_s, seconds(change) + 2 * day_s, 900)
+    shown = [datetime.fromtimestamp(one, tz) for one in span]
+    assert shown[0].utcoffset() != shown[-1].utcoffset()
+    for hours in (0,), (1,), (2,), (1, 2, 3, 23), range(24):
+        spec = " ".join(",".join(map(str, one)) for one in (minutes, hours)) + " * * *"
+        named = [
+            at_s
+            for at_s, at in zip(span, shown, strict=True)
+            if at.minute in minutes
+            and at.hour in hours
+            and (len(hours) == 24 or not at.fold)
+        ]
+        for after_s in (*span[84:108], *named[:-1][:4]):
+            wanted = next(one for one in named if one > after_s)
+            assert finish(next_launch_s([spec], tz, after_s)) == wanted, (spec, after_s)
+
+
+@pytest.mark.parametrize(
+    ("tz", "offset"),
+    [
+        ("Asia/Tokyo", "+09:00"),
+        (":Asia/Tokyo", "+09:00"),
+        ("", "+00:00"),
+        ("x", "+00:00"),
+    ],
+)
+def test_local_is_the_zone_of_the_server(monkeypatch, tz, offset):
+    monkeypatch.setenv("TZ", tz)
+
+    assert launches("0 0 1 1 *", 1, zone="Local") == [f"2027-01-01T00:00:00{offset}"]
 
 
 def test_a_day_without_midnight_has_its_other_launches():
@@ -97,21 +174,51 @@ def test_a_fault_names_its_field(spec, field, term):
 
 
 WRITTEN = "* * * ? 0 1 2 5 7 29 31 L LW 5L 30W 1W 1#5 */7 2/3 1-4 L/2 FEB 2031 - / #"
-TERMS = st.sampled_from(WRITTEN.split())
-FIELDS = st.lists(TERMS, min_size=1, max_size=2).map(",".join)
+TERMS = st.sampled_from([*WRITTEN.split(), "", "", "6-0", "7-2"])
 ZONES = ("UTC", "Europe/Berlin", "Australia/Lord_Howe", "America/Havana")
 
 
-@given(st.lists(FIELDS, min_size=5, max_size=7).map(" ".join), st.sampled_from(ZONES))
+def lists_for(position):
+    """Return lists of the items that the field takes, so that every spec is accepted."""
+
+    def is_taken(term):
+        return not spec_fault(
+            " ".join(f"{term},*" if at == position else "*" for at in range(7))
+        )
+
+    return st.lists(TERMS.filter(is_taken), min_size=1, max_size=3).map(
+        lambda terms: ",".join(terms) or "*"
+    )
+
+
+@given(st.tuples(*map(lists_for, range(7))).map(" ".join), st.sampled_from(ZONES))
 @example("0 0 L/2,30W 2 1#5", "America/Havana")
-def test_a_spec_without_a_fault_has_a_later_launch_or_none(spec, zone):
-    if not spec_fault(spec):
-        at_s = finish(next_launch_s([spec], find_zone(zone), seconds(NOW)))
+@example("0,30, * * * *", "UTC")
+def test_whatever_is_accepted_has_a_later_launch_or_says_why_not(spec, zone):
+    periodic = Periodic(specs=(spec,), time_zone=zone)
+    parent = job(kind=JobType.BATCH, periodic=periodic)
+    if not list(validate_parent(parent)):
+        at, reason = finish(next_launch(parent, seconds(NOW) * SECOND_NS))
 
-        assert at_s is None or at_s > seconds(NOW)
+        assert reason == ("" if at.ns else NO_TIME_LEFT)
+        assert not at.ns or at.ns > seconds(NOW) * SECOND_NS
 
 
-@pytest.mark.parametrize("name", ["", "Mars", "Europe", "../x", "/x", "a\0", "x" * 999])
+@pytest.mark.parametrize(
+    "name",
+    [
+        "",
+        "Mars",
+        "Europe",
+        "../x",
+        "/x",
+        "a\0",
+        "x" * 999,
+        "__init__/x",
+        "a/" * 999 + "a",
+    ],
+    ids=range(9),
+)
 def test_what_is_no_zone_is_not_found(name):
     assert find_zone(name) is None
 

@@ -90,6 +90,7 @@ from nodestate.fsm.keys import (
 from nodestate.fsm.namespaces import has_namespace, namespace_fault
 from nodestate.fsm.nodes import place_in_pool
 from nodestate.fsm.state import ALLOCATIONS, DEPLOYMENTS, EVALUATIONS, JOBS, State
+from nodestate.jobspec.batch import has_newer_timetable
 from nodestate.jobspec.shown import shown_job
 from nodestate.jobspec.submission import Submission, read_submission, warnings_text
 from nodestate.model.allocation import Allocation
@@ -111,9 +112,10 @@ from nodestate.model.job import (
 )
 from nodestate.model.outcome import JOB_NOT_FOUND, NODE_POOL_OF_JOB_NOT_FOUND, Refused
 from nodestate.model.text import NANOSECONDS, listed
+from nodestate.model.versions import TIMETABLES_VERSION
 from nodestate.planning.forecast import forecast
 from nodestate.planning.job_diff import JobDiff, compare_jobs
-from nodestate.planning.launches import next_launch
+from nodestate.planning.launches import NO_TIME_LEFT, next_launch
 from nodestate.planning.plan import dry_run
 from nodestate.planning.reconcile import Changes
 from nodestate.planning.updates import as_stored
@@ -437,6 +439,8 @@ async def register_job(call: HttpCall) -> Reply:
     job = submission.job
     await authorize_if(call, check_open)
     await authorize_if(call, lambda asking: _check_volumes(asking, job))
+    if has_newer_timetable(job):
+        await call.require_version(TIMETABLES_VERSION)
     services, source = call.services, None
     if sent.submission is not None:
         if warning := job_sources.why_not_kept(services.view.state(), sent.submission):
@@ -493,8 +497,21 @@ async def submitted_job(
         raise RequestError(NO_SUCH_REGION)
     if reason := submission.faults(call.services.view.state().nodes.values()).text:
         raise RequestError(reason)
+    submission = await _with_launch_warning(call, submission)
     job = replace(job, consul_token="", vault_token="")
     return submission._replace(job=as_stored(call.services.view.state(), job))
+
+
+async def _with_launch_warning(call: HttpCall, submission: Submission) -> Submission:
+    """Warn of a valid job whose timetable has no launch left."""
+    job, clock = submission.job, call.services.clock
+    if job.periodic is None:
+        return submission
+    # The children of a parameterized job take over its timetable.
+    work = next_launch(replace(job, parameterized_job=None), clock.now_ns())
+    if (await in_slices(work, clock)).reason != NO_TIME_LEFT:
+        return submission
+    return submission.with_warning(f"The job never launches: {NO_TIME_LEFT}")
 
 
 async def _job_in_namespace(
@@ -575,6 +592,8 @@ async def validate_job(call: HttpCall) -> Reply:
         )
     if fault and not reasons:
         reasons, text = (fault,), listed([fault])
+    if not reasons:
+        submission = await _with_launch_warning(call, submission)
     answer = JobValidated(
         error=text,
         validation_errors=reasons or None,
@@ -732,6 +751,7 @@ async def _plan(call: HttpCall, job: Job, warnings: str, *, shows_diff: bool) ->
     rollout = await in_slices(
         forecast(state, proposed, found, index, now_ns), services.clock
     )
+    launch = await in_slices(next_launch(job, now_ns), services.clock)
     known_index = 0 if known is None else known.job_modify_index
     planned = JobPlanned(
         annotations=PlanAnnotations(
@@ -744,7 +764,7 @@ async def _plan(call: HttpCall, job: Job, warnings: str, *, shows_diff: bool) ->
         failed_tg_allocs=found.failed or None,
         index=known_index,
         job_modify_index=known_index,
-        next_periodic_launch=await in_slices(next_launch(job, now_ns), services.clock),
+        next_periodic_launch=launch.at,
         rollout=rollout or ABSENT,
         warnings=warnings,
     )

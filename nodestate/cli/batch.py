@@ -23,7 +23,8 @@ from nodestate.cli.terminal import (
 from nodestate.cli.work import allocation_table, declare_monitor, follow
 from nodestate.client import Client
 from nodestate.clock import in_slices
-from nodestate.errors import RequestError
+from nodestate.cron import LOCAL
+from nodestate.errors import RequestError, ResponseError, UnreachableError
 from nodestate.jobspec.submission import read_submission
 from nodestate.model.batch import PAYLOAD_BYTES_MAX
 from nodestate.model.encoding import encode_json
@@ -183,11 +184,12 @@ def as_parent(sent: object) -> Job | None:
     return job if job.is_parent else None
 
 
-async def next_run_text(session: Session, parent: Job) -> str:
+async def next_run_text(session: Session, client: Client, parent: Job) -> str:
     """Say when a parent's first child runs: registering it starts nothing."""
     if parent.is_parameterized:
         return f"To run it: nodestate job dispatch {shell_quoted(parent.id)}"
-    return f"Approximate next launch time: {await next_launch_text(session, parent)}"
+    at = await next_launch_text(session, client, parent)
+    return f"Approximate next launch time: {at}"
 
 
 def launch_text(session: Session, at: Timestamp) -> str:
@@ -198,16 +200,17 @@ def launch_text(session: Session, at: Timestamp) -> str:
     return f"{shown} ({age(at.ns, session.clock.now_ns())})"
 
 
-async def next_launch_text(session: Session, job: Job) -> str:
+async def next_launch_text(session: Session, client: Client, job: Job) -> str:
     """Write when a periodic job launches next, or why it does not."""
-    if job.stop:
-        return "none (job stopped)"
-    if job.is_parameterized:
-        return "none (its dispatched children are periodic)"
-    if not job.launches:
-        return "none (not enabled)"
-    at = await in_slices(next_launch(job, session.clock.now_ns()), session.clock)
-    return launch_text(session, at)
+    clock = session.clock
+    at, reason = await in_slices(next_launch(job, clock.now_ns()), clock)
+    if job.launches and job.periodic is not None and job.periodic.time_zone == LOCAL:
+        try:
+            shown = await client.jobs.next_launch(job.id)
+        except (ResponseError, UnreachableError):  # Nomad has no such route
+            return "unknown (it is in the server's time zone)"
+        at, reason = shown.next_launch, shown.reason
+    return f"none ({reason})" if reason else launch_text(session, at)
 
 
 async def show_parent(session: Session, client: Client, job: Job) -> None:

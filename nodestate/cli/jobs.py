@@ -246,7 +246,7 @@ async def _run(session: Session) -> int:
             if written.eval_id:
                 console.output(f"Evaluation ID: {written.eval_id}")
             elif parent := as_parent(job):
-                console.output(await next_run_text(session, parent))
+                console.output(await next_run_text(session, client, parent))
             return 0
         return await follow_change(session, client, written)
 
@@ -382,7 +382,8 @@ async def _show_job(session: Session, client: Client, named: str) -> None:
         return
     job, basics = found.value, _basics(found.value)
     if job.periodic is not None and found.at_index is None:
-        basics.append(("Next Periodic Launch", await next_launch_text(session, job)))
+        at = await next_launch_text(session, client, job)
+        basics.append(("Next Periodic Launch", at))
     console.output(pairs(basics))
     if args.short:
         return

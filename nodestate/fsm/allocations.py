@@ -565,7 +565,7 @@ def is_allocation_spent(
     again. A failed allocation that was not replaced keeps its place, too.
     """
     allocation = state.allocations.get(id_)
-    if allocation is None or not _is_off_its_node(state, allocation):
+    if allocation is None or not is_off_its_node(state, allocation):
         return False
     key = allocation.job_key
     job = None if key in removed_jobs else state.job(key)
@@ -596,7 +596,7 @@ def _awaits_repair(state: State, job: Job, ended: Allocation) -> bool:
     return has_deployments(job, state.version) and not job.stop
 
 
-def _is_off_its_node(state: State, allocation: Allocation) -> bool:
+def is_off_its_node(state: State, allocation: Allocation) -> bool:
     """Say whether it is client-terminal, or stopped on a node that is down or gone."""
     if allocation.is_client_terminal:
         return True

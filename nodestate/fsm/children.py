@@ -10,6 +10,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from nodestate.fsm.allocations import is_off_its_node
 from nodestate.fsm.evaluations import Cause, decide_job_evaluation
 from nodestate.fsm.jobs import decide_version
 from nodestate.fsm.rules import decides, evolves
@@ -27,6 +28,7 @@ from nodestate.model.event import Event, LaunchCursorMoved, LaunchCursorRemoved
 from nodestate.model.job import Job, JobKey, job_text
 from nodestate.model.outcome import JOB_NOT_FOUND, RefusalCode, Refused
 from nodestate.model.text import NANOSECONDS
+from nodestate.model.versions import TIMETABLES_VERSION
 
 
 @decides(LaunchJobs)
@@ -48,10 +50,24 @@ def decide_launch_jobs(state: State, command: LaunchJobs, index: int) -> list[Ev
         events.append(LaunchCursorMoved(moved))
         parent = state.jobs[key]
         assert parent.periodic is not None, "only a periodic job has a cursor"
-        is_held = parent.periodic.prohibit_overlap and state.live_children.count(key)
+        is_held = parent.periodic.prohibit_overlap and _has_running_child(state, key)
         if not is_held and _launch_key(parent, launch.at_s) not in state.jobs:
             events += _launch(state, parent, launch.at_s, cause)
     return events
+
+
+def _has_running_child(state: State, key: JobKey) -> bool:
+    """Say whether a child is not dead, or has an allocation that is still stopping."""
+    if state.live_children.count(key):
+        return True
+    if state.version < TIMETABLES_VERSION:
+        return False
+    for id_ in state.launched_allocations.group(key):
+        allocation = state.allocations[id_]
+        child = state.job_of(allocation)
+        if child and child.parent_key == key and not is_off_its_node(state, allocation):
+            return True
+    return False
 
 
 @decides(ForceLaunch)

@@ -238,6 +238,24 @@ class Grouped(Index[GroupIndex[V, K]]):
         value.add_all(zip(groups, map(itemgetter(0), items), strict=True))
 
 
+class SomeGrouped(Grouped[V | None, K]):
+    """The same, without the records whose value is `None`: most of a large table."""
+
+    @override
+    def update(
+        self, value: GroupIndex[V | None, K], key: Any, before: Any, after: Any
+    ) -> None:
+        if before is not None and (known := self._group_of(before)) is not None:
+            value.discard(known, key)
+        if after is not None and (group := self._group_of(after)) is not None:
+            value.add(group, key)
+
+    @override
+    def load(self, value: GroupIndex[V | None, K], items: list[Item]) -> None:
+        kept = [item for item in items if self._group_of(item[1]) is not None]
+        super().load(value, kept)
+
+
 class Unique(Index[dict[V, K]]):
     """A table's keys by a value that no two records share.
 

@@ -17,6 +17,7 @@ from nodestate.fsm.indexes import (
     ByAge,
     ByCreation,
     Grouped,
+    SomeGrouped,
     Sorted,
     SortedBy,
     SortedInChunks,
@@ -35,7 +36,7 @@ from nodestate.model.acl import (
 )
 from nodestate.model.admission import Admission
 from nodestate.model.allocation import Allocation
-from nodestate.model.batch import LaunchCursor
+from nodestate.model.batch import PERIODIC_INFIX, LaunchCursor
 from nodestate.model.deployment import Deployment, ScalingHistory
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import (
@@ -129,6 +130,14 @@ def _check_cursor(state: "State", _: str, cursor: LaunchCursor) -> None:
         )
 
 
+def _launched_by(allocation: Allocation) -> JobKey | None:
+    """Return the periodic job that its job's id names, until its agent reports its end."""
+    if PERIODIC_INFIX not in allocation.job_id or allocation.is_client_terminal:
+        return None
+    parent_id, _, _ = allocation.job_id.rpartition(PERIODIC_INFIX)
+    return JobKey((allocation.namespace, parent_id))
+
+
 class State(Tables):
     """Everything that is replicated.
 
@@ -165,6 +174,7 @@ class State(Tables):
     allocations_by_job = InBuckets(allocations, nodes)
     allocations_by_evaluation = Grouped(allocations, attrgetter("eval_id"))
     live_allocation_counts = UnfinishedByJob(allocations)
+    launched_allocations = SomeGrouped(allocations, _launched_by)
     usage_by_node = UsageByNode(allocations)
 
     evaluations = Table[str, Evaluation](lambda one: one.id)

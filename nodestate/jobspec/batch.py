@@ -5,7 +5,7 @@ import posixpath
 from collections.abc import Iterator
 from typing import Final
 
-from nodestate.cron import find_zone, spec_fault
+from nodestate.cron import LOCAL, find_zone, has_range_over_sunday, spec_fault
 from nodestate.model.batch import (
     CRON,
     PAYLOAD_FORBIDDEN,
@@ -66,6 +66,16 @@ def _validate_periodic(periodic: Periodic) -> Iterator[str]:
         for spec in specs:
             if fault := spec_fault(spec):
                 yield f"Invalid cron spec {_quoted(spec)}: {fault}"
+
+
+def has_newer_timetable(job: Job) -> bool:
+    """Say whether a valid job needs `TIMETABLES_VERSION`: an older leader cannot launch it."""
+    periodic = job.periodic
+    if periodic is None or not periodic.enabled:
+        return False
+    return periodic.time_zone == LOCAL or any(
+        map(has_range_over_sunday, periodic.all_specs)
+    )
 
 
 def _validate_parameterized(block: Parameterized) -> Iterator[str]:

@@ -64,6 +64,9 @@ and a restore. A job's stop cancels the evaluations that wait to replace its all
 ADMISSIONS_VERSION: Final = 6
 """Records which nodes joined as agents, and adds the key that signs tasks' tokens. A task's
 permit holds until its allocation has ended."""
+TIMETABLES_VERSION: Final = 6
+"""Adds the time zone `Local` and weekdays such as `SAT-SUN`. With `prohibit_overlap`, a child
+that is stopping holds launches back."""
 LATEST_VERSION: Final = 6
 """The newest version of the state that this code knows."""
 

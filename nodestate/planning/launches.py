@@ -1,21 +1,44 @@
-"""When a periodic job launches next."""
+"""When a periodic job launches next, or why it does not."""
 
-from nodestate.cron import find_zone, next_launch_s, utc_offset_s
+from typing import Final, NamedTuple
+
+from nodestate.cron import YEARS, find_zone, next_launch_s, spec_fault, utc_offset_s
 from nodestate.model.job import Job
 from nodestate.model.text import NANOSECONDS, NO_TIME, LocalTimestamp, Timestamp
 from nodestate.planning.steps import Steps
 
+NO_TIME_LEFT: Final = f"no time before {YEARS.stop} matches its cron specs"
 
-def next_launch(job: Job, after_ns: int) -> Steps[Timestamp]:
-    """Return the first launch after a time, in the job's zone; `NO_TIME` if there is none."""
-    if job.periodic is None or not job.launches:
-        return NO_TIME
-    zone = find_zone(job.periodic.time_zone)
-    if zone is None:
-        return NO_TIME
-    at_s = yield from next_launch_s(
-        job.periodic.all_specs, zone, after_ns // NANOSECONDS
-    )
+
+class NextLaunch(NamedTuple):
+    """A time in the job's zone, or the reason why there is none."""
+
+    at: Timestamp = NO_TIME
+    reason: str = ""
+
+
+def next_launch(job: Job, after_ns: int) -> Steps[NextLaunch]:
+    """Return the first launch after a time."""
+    periodic = job.periodic
+    if periodic is None:
+        return NextLaunch(reason="not periodic")
+    if job.stop:
+        return NextLaunch(reason="job stopped")
+    if job.is_parameterized:
+        return NextLaunch(reason="its dispatched children are periodic")
+    if not job.launches:
+        return NextLaunch(reason="not enabled")
+    zone = find_zone(periodic.time_zone)
+    if zone is None:  # the server that took the job had other zones than this one
+        return NextLaunch(reason=f"unknown time zone {periodic.time_zone}")
+    try:
+        at_s = yield from next_launch_s(
+            periodic.all_specs, zone, after_ns // NANOSECONDS
+        )
+    except ValueError:
+        if fault := next(filter(None, map(spec_fault, periodic.all_specs)), ""):
+            return NextLaunch(reason=f"invalid cron spec: {fault}")
+        raise
     if at_s is None:
-        return NO_TIME
-    return LocalTimestamp(at_s * NANOSECONDS, utc_offset_s(zone, at_s))
+        return NextLaunch(reason=NO_TIME_LEFT)
+    return NextLaunch(LocalTimestamp(at_s * NANOSECONDS, utc_offset_s(zone, at_s)))

@@ -9,6 +9,7 @@ import msgspec
 from nodestate.acl.policies import parse_policy
 from nodestate.acl.tasks import Claims
 from nodestate.config.settings import ServerConfig
+from nodestate.cron import LOCAL, weekday_difference
 from nodestate.errors import RequestError
 from nodestate.fsm.state import State
 from nodestate.fsm.tables import Table
@@ -149,6 +150,7 @@ class Review:
         if source == NOMAD:
             self._review_policies(state)
             self._review_jobs(state)
+            self._review_timetables(state)
         self._review_deadlines(state)
         self._review_allocations(state, source)
         if state.scheduler.pause_eval_broker:
@@ -191,6 +193,18 @@ class Review:
                     "it has no effect here",
                     "/".join(version.job_key),
                 )
+
+    def _review_timetables(self, state: State) -> None:
+        for job in state.jobs.values():
+            periodic, name = job.periodic, "/".join(job.key)
+            if periodic is None or not periodic.enabled or job.stop:
+                continue
+            if periodic.time_zone == LOCAL:
+                why = "their time zone Local is the zone of the server that leads here"
+                self.notes.add("periodic jobs", why, name)
+            for text in filter(None, map(weekday_difference, periodic.all_specs)):
+                why = f"they launch on other days: {one_line(text)}"
+                self.notes.add("periodic jobs", why, name)
 
     def _review_deadlines(self, state: State) -> None:
         for _, node in state.draining_nodes():

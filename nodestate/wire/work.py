@@ -60,9 +60,10 @@ class JobWritten(Record, frozen=True, kw_only=True):
 
 
 class LaunchShown(Record, frozen=True, kw_only=True):
-    """A job's next launch, in its time zone; null if there is none."""
+    """A job's next launch, in its time zone; null, with a `Reason`, if there is none."""
 
     next_launch: Timestamp = NO_TIME
+    reason: Annotated[str, MAY_BE_ABSENT] = ""
 
 
 class JobLaunched(Record, frozen=True, kw_only=True):

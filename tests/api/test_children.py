@@ -2,8 +2,13 @@
 
 import pytest
 
+from nodestate.model.batch import Periodic
+from nodestate.model.command import RegisterJob
+from nodestate.model.job import JobType
+from nodestate.model.settings import StateVersion
 from tests.api.working import submit
 from tests.build import group_body, job_body
+from tests.planning.works import job
 
 CLOCK = {"Type": "batch", "Periodic": {"Specs": ["@daily"]}}
 PRINT = {"Type": "batch", "ParameterizedJob": {}}
@@ -115,6 +120,69 @@ async def test_only_a_periodic_job_that_runs_has_a_next_launch(api):
     await api.ask("DELETE", "/v1/job/a/clock")
     assert [await next_launch(id_) for id_ in ("a/clock", "web")] == [None, None]
     assert (await api.get("/v1/launch/none")).status == 404
+
+
+def timed(spec, zone="UTC"):
+    periodic = {"Specs": [spec], "TimeZone": zone}
+    return {"Job": job_body("clock", Type="batch", Periodic=periodic)}
+
+
+@pytest.mark.parametrize(
+    "sent", [timed("0,30, * * * *"), timed("0 9 * * SAT-SUN"), timed("@daily", "Local")]
+)
+async def test_a_timetable_that_nomad_takes_has_a_next_launch(api, sent):
+    planned = await api.put("/v1/job/clock/plan", sent)
+    registered = await api.put("/v1/jobs", sent)
+    shown = await api.get("/v1/launch/clock")
+
+    assert not registered.json.get("Warnings")
+    assert shown.json == {"NextLaunch": planned.json["NextPeriodicLaunch"]}
+    assert shown.json["NextLaunch"]
+
+
+@pytest.mark.parametrize("spec", ["0 0 30 2 *", "0 0 1 1 * 1999", ", * * * *"])
+async def test_a_timetable_without_a_launch_says_so(api, spec):
+    for path in "/v1/validate/job", "/v1/job/clock/plan", "/v1/jobs":
+        answer = await api.put(path, timed(spec))
+        assert "never launches: no time" in answer.json["Warnings"], path
+
+    shown = (await api.get("/v1/launch/clock")).json
+    assert (shown["NextLaunch"], shown["Reason"][:7]) == (None, "no time")
+
+
+@pytest.mark.parametrize(
+    ("periodic", "reason"),
+    [
+        (Periodic(specs=("0 3",)), "missing field(s)"),
+        (Periodic(specs=("@daily",), time_zone="Mars"), "unknown time zone Mars"),
+    ],
+)
+async def test_a_stored_timetable_that_cannot_be_read_says_why(api, periodic, reason):
+    await submit(api, "web")
+    stored = job(kind=JobType.BATCH, periodic=periodic)
+    api.replica.apply(RegisterJob(at_ns=1, job=stored, seed=b""))
+
+    assert reason in (await api.get("/v1/launch/job")).json["Reason"]
+
+
+@pytest.mark.parametrize(
+    ("sent", "status"),
+    [
+        (timed("0 9 * * SAT-SUN"), 409),
+        (timed("0 9 * * 7-2"), 409),
+        (timed("@daily", "Local"), 409),
+        (timed("0 9 * * 6-7,SUN-SUN,"), 200),
+    ],
+)
+async def test_a_timetable_that_would_stop_an_older_leader_waits_for_the_upgrade(
+    api, sent, status
+):
+    state = api.replica.state()
+    state.settings[StateVersion.kind] = StateVersion(number=5)
+
+    asked = api.put("/v1/jobs", sent)
+
+    assert (await (asked if status == 200 else api.within(30, asked))).status == status
 
 
 def with_payload_at(file):

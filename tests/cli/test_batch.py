@@ -4,7 +4,8 @@ import json
 
 import pytest
 
-from nodestate.model.text import NANOSECONDS
+from nodestate.model.text import NANOSECONDS, LocalTimestamp
+from nodestate.wire.work import LaunchShown
 from tests.api.conftest import running_api
 from tests.api.working import run_job
 from tests.build import job_body
@@ -56,6 +57,28 @@ async def test_a_periodic_job_is_planned_run_forced_shown_and_stopped(job):
     ]
     assert stopped.out == 'Job "clock" is stopped; its children are left as they are\n'
     assert "= none (job stopped)" in (await job("status", "-short clock")).out
+
+
+async def test_a_job_that_never_launches_says_why(job):
+    never = {**CLOCK, "Periodic": {"Specs": ["0 0 30 2 *"]}}
+
+    ran, shown = await job("run", "-", never), await job("status", "-short clock")
+
+    assert "The job never launches" in ran.out + ran.err
+    assert "= none (no time before 2100 matches its cron specs)" in shown.out
+
+
+async def test_a_launch_in_the_servers_own_zone_is_asked_of_the_server(
+    job, monkeypatch
+):
+    async def in_kathmandu(*_):
+        return LaunchShown(next_launch=LocalTimestamp(NOW_NS, 20_700))
+
+    local = {**CLOCK, "Periodic": {"Specs": ["@daily"], "TimeZone": "Local"}}
+    assert "T00:00:00" in (await job("run", "-", local)).out
+    monkeypatch.setattr("nodestate.client.work.Jobs.next_launch", in_kathmandu)
+
+    assert "+05:45" in (await job("status", "-short clock")).out
 
 
 async def test_a_dispatch_takes_any_bytes_and_its_child_names_its_parent(job, api):

@@ -7,6 +7,7 @@ from nodestate.fsm.machine import check
 from nodestate.model.batch import Parameterized, Periodic
 from nodestate.model.command import EvaluateJob, RevertJob, ScaleJob
 from nodestate.model.job import JobKey, JobStatus, JobType, job_text
+from nodestate.model.node import NodeStatus
 from nodestate.model.outcome import NOT_YET
 from nodestate.model.versions import LATEST_VERSION
 from nodestate.planning.garbage import plan_garbage
@@ -133,6 +134,33 @@ def test_a_launch_that_would_overlap_is_left_out_for_good():
     assert (family.children(), family.cursor.after_s) == (["periodic-60"], 180)
 
     assert len(family.complete().launch(240).children()) == 2
+
+
+@pytest.mark.parametrize("is_purge", [False, True])
+def test_a_child_that_is_stopping_holds_launches_back_until_it_has_ended(is_purge):
+    family = Family().begin(ALONE).launch(60).settle().obey()
+    family.deregister(JobKey((JOB[0], "job/periodic-60")), is_purge=is_purge).settle()
+
+    assert "periodic-120" not in family.launch(120).children()
+    assert "periodic-180" in family.complete().launch(180).children()
+
+
+def test_a_stopped_child_on_a_node_that_is_down_holds_no_launch_back():
+    family = Family().begin(ALONE).launch(60).settle().obey()
+    family.deregister(JobKey((JOB[0], "job/periodic-60"))).settle()
+
+    family.set_status(1, NodeStatus.DOWN).settle().launch(120)
+
+    assert "periodic-120" in family.children()
+
+
+def test_older_servers_launch_beside_a_child_that_is_stopping():
+    family = Family()
+    family.accept(raise_version(5))
+    family.add(roomy(1)).register(ALONE).launch(60).settle().obey()
+    family.deregister(JobKey((JOB[0], "job/periodic-60"))).settle()
+
+    assert "periodic-120" in family.launch(120).children()
 
 
 def test_a_child_of_a_purged_parent_holds_launches_back_but_is_not_counted():

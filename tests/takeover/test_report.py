@@ -156,6 +156,31 @@ def test_timetable_that_cannot_be_read_is_disabled_in_every_version(edited):
     assert not any(one.launches for one in imported.state.job_versions.values())
 
 
+@pytest.mark.parametrize(
+    ("periodic", "note"),
+    [
+        (
+            {"Specs": ["0 9 * * SAT-SUN"]},
+            "SAT-SUN names SAT, SUN here, and SAT in Nomad",
+        ),
+        ({"Specs": ["0 9 * * 1,5-7"]}, "1,5-7 names MON, FRI, SAT, SUN here, and MON"),
+        ({"Specs": ["0 9 * * 7/3"]}, "7/3 names SUN here, and WED, SAT, SUN in Nomad"),
+        ({"TimeZone": "Local"}, "zone of the server that leads"),
+        ({"Specs": ["0,30, 9 15 * *,6-7", "0 9 * * 0-7", "0 9 * * 1-5,7,5L"]}, None),
+    ],
+)
+def test_timetable_that_may_launch_at_other_times_is_named(edited, periodic, note):
+    for job in edited.copies_of("cron"):
+        job["Periodic"].update(periodic)
+
+    imported = edited.imported()
+
+    notes = [one.why for one in imported.report.notes if one.what == "periodic jobs"]
+    assert [note in one for one in notes] == ([True] if note else [])
+    assert imported.state.launch_cursors
+    assert not imported.report.losses
+
+
 def test_allocation_without_its_job_is_left_out_and_at_risk(edited):
     edited.first(ALLOCATION, JobID="sys")["Job"] = None
 
