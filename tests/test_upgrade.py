@@ -172,13 +172,17 @@ class Upgrade:
         self.work()
 
 
+def unpack_release(commit, code):
+    code.mkdir()
+    command = f"git archive {commit} nodestate | tar -x -C $0"
+    if subprocess.run(["sh", "-c", command, code], cwd=ROOT, check=False).returncode:
+        pytest.skip(f"needs a clone that has commit {commit}")
+
+
 @pytest.fixture(params=RELEASES, ids=lambda release: release.commit)
 def upgrade(request, tmp_path):
     release, code = request.param, tmp_path / "old"
-    code.mkdir()
-    command = f"git archive {release.commit} nodestate | tar -x -C $0"
-    if subprocess.run(["sh", "-c", command, code], cwd=ROOT, check=False).returncode:
-        pytest.skip(f"needs a clone that has commit {release.commit}")
+    unpack_release(release.commit, code)
     environment = {"PYTHONPATH": str(code)}
     cluster = Cluster(
         [ServerProcess(files) for files in lay_out(tmp_path, settings=SETTINGS)],

@@ -1,6 +1,7 @@
 """Policies, tokens and roles: validation, expiry, and their shapes in answers."""
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+import json
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from heapq import nsmallest
 from typing import Any, Final, NamedTuple
 
@@ -37,16 +38,26 @@ LINKS_MAX: Final = 256
 _KEY_LETTERS: Final = frozenset(
     "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-"
 )
+DOUBTS_SHOWN_MAX: Final = 10
+NO_JOB: Final = (
+    "JobACL names no job, so every task of the namespace has the policy: "
+    'set JobID to a job, or to "*" for all'
+)
+LEADING_SLASH: Final = "variable path {} begins with '/', so it matches no variable"
 
 
-def check_policy(policy: ACLPolicy) -> None:
-    """Raise `RequestError` if the policy is invalid."""
+def check_policy(policy: ACLPolicy, tolerated: Container[str] = ()) -> list[str]:
+    """Raise `RequestError` if the policy is invalid; else return the doubts about it.
+
+    A doubt makes it invalid unless it is `tolerated`.
+    """
     problems: list[str] = []
+    parsed = Policy()
     if not is_key(policy.name):
         problems.append(invalid_name(policy.name))
     try:
         if _is_unicode(policy.rules):
-            parse_policy(policy.rules, is_new=True)
+            parsed = parse_policy(policy.rules, is_new=True)
         else:
             problems.append("failed to parse rules: they are not valid Unicode")
     except RequestError as error:
@@ -54,7 +65,21 @@ def check_policy(policy: ACLPolicy) -> None:
     problems += _description_problems(policy.description)
     if policy.job_acl is not None:
         problems += _scope_problems(policy.job_acl)
+    doubts = doubts_about(policy, parsed)
+    problems += [one for one in doubts if one not in tolerated][:DOUBTS_SHOWN_MAX]
     _raise("policy", problems)
+    return doubts
+
+
+def doubts_about(policy: ACLPolicy, parsed: Policy) -> list[str]:
+    """Return what a policy does otherwise than it seems to, each in one line of ASCII."""
+    paths = (path.label for rule in parsed.namespaces for path in rule.variables)
+    doubts = [
+        LEADING_SLASH.format(json.dumps(path[:KEY_CHARACTERS_MAX]))
+        for path in dict.fromkeys(paths)
+        if path.startswith("/")
+    ]
+    return [NO_JOB, *doubts] if policy.lacks_job else doubts
 
 
 def _scope_problems(scope: JobACL) -> Iterator[str]:

@@ -20,9 +20,10 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from nodestate.acl.job_paths import owner_of, paths_of_others, paths_of_task
 from nodestate.fsm.admissions import TASK_KEY, admission_of, is_trusted
 from nodestate.fsm.state import State
-from nodestate.model.acl import JobACL
+from nodestate.model.acl import ALL_JOBS, JobACL
 from nodestate.model.allocation import Allocation
 from nodestate.model.versions import ADMISSIONS_VERSION
 from nodestate.secret import Secret
@@ -42,27 +43,31 @@ _JWT_PAYLOAD: Final = msgspec.json.Decoder(_JwtPayload)
 
 
 class Claims(NamedTuple):
-    """The task that a token stands for. `job_id` is the parent's for a child job."""
+    """The task that a token stands for. `job_id` is the submitted job's for a child.
+
+    `closed_paths` would be the task's own, but belong to another job.
+    """
 
     namespace: str
     job_id: str
     group: str
     task: str
     allocation_id: str
+    closed_paths: frozenset[str] = frozenset()
 
     def fits(self, scope: JobACL) -> bool:
         """Say whether a policy with this `JobACL` applies to the task."""
         return (
             scope.namespace == self.namespace
-            and scope.job_id in {"", self.job_id}
+            and scope.job_id in {"", ALL_JOBS, self.job_id}
             and scope.group in {"", self.group}
             and scope.task in {"", self.task}
         )
 
     def variable_paths(self) -> tuple[str, ...]:
         """Return the paths in its namespace that the task may read without a policy."""
-        parts = ("nomad/jobs", self.job_id, self.group, self.task)
-        return tuple("/".join(parts[:count]) for count in range(1, len(parts) + 1))
+        paths = paths_of_task(self.job_id, self.group, self.task)
+        return tuple(one for one in paths if one not in self.closed_paths)
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,7 +114,9 @@ def claims_of(state: State, secret: str) -> Claims | None:
     group = job.group(allocation.task_group) if job else None
     if job is None or group is None or all(one.name != task for one in group.tasks):
         return None
-    return Claims(*(job.parent_key or job.key), group.name, task, allocation.id)
+    names = owner_of(state, job), group.name, task
+    closed = paths_of_others(state, job, paths_of_task(*names))
+    return Claims(job.namespace, *names, allocation.id, closed)
 
 
 def awaits_admission(state: State, secret: str) -> bool:

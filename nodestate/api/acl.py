@@ -1,5 +1,6 @@
 """`/v1/acl/…`: tokens, bootstrap, policies and roles."""
 
+import json
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
@@ -15,6 +16,7 @@ from nodestate.acl.policies import (
     VARIABLE_READ,
     VARIABLE_WRITE,
     Capability,
+    Policy,
 )
 from nodestate.acl.rules import (
     Expiry,
@@ -64,6 +66,7 @@ from nodestate.calls.options import ReadOptions
 from nodestate.calls.permissions import ANY_TOKEN, MANAGEMENT, OPEN
 from nodestate.calls.problems import NO_LEADER, Problem, ProblemError
 from nodestate.calls.waiting import wait_until_fresh, wait_until_past
+from nodestate.clock import Pace
 from nodestate.errors import NoLeaderError, OutcomeUnknownError, RequestError
 from nodestate.fsm.namespaces import all_namespaces
 from nodestate.fsm.state import (
@@ -521,7 +524,23 @@ def policies_index(state: State) -> int:
 async def list_policies(call: HttpCall) -> Reply:
     """Answer `GET /v1/acl/policies`."""
     check_enabled(call)
-    return await list_by_name(views.ACL_POLICIES, call)
+    reply = await list_by_name(views.ACL_POLICIES, call)
+    if call.identity().permissions.is_management:
+        pace = Pace(call.services.clock)
+        for policy in list(call.services.view.state().acl_policies.values()):
+            _warn_of(call, policy, _doubts(call, policy))
+            await pace.pause_if_due()
+    return reply
+
+
+def _doubts(call: HttpCall, stored: ACLPolicy) -> list[str]:
+    parsed = call.services.resolver.parsed(stored)
+    return rules.doubts_about(stored, parsed) if isinstance(parsed, Policy) else []
+
+
+def _warn_of(call: HttpCall, policy: ACLPolicy, doubts: list[str]) -> None:
+    for doubt in doubts[: rules.DOUBTS_SHOWN_MAX]:
+        call.warn(f"policy {json.dumps(policy.name)}: {doubt}")
 
 
 async def read_policy(call: HttpCall) -> Reply:
@@ -550,6 +569,7 @@ async def read_policy(call: HttpCall) -> Reply:
     policy = state.acl_policies.get(name)
     if policy is None:
         return text_reply(404, ACL_POLICY_NOT_FOUND, headers)
+    _warn_of(call, policy, _doubts(call, policy))
     return call.json(policy_answer(policy), headers=headers)
 
 
@@ -583,7 +603,12 @@ async def write_policy(call: HttpCall) -> Reply:
         rules=text,
         job_acl=JobACL(**scope) if any(scope.values()) else None,
     )
-    rules.check_policy(policy)
+    # What an earlier release has accepted may be written again, for the same tasks.
+    known = call.services.view.state().acl_policies.get(policy.name)
+    tolerated = set(_doubts(call, known)) if known else set()
+    if known and known.job_acl != policy.job_acl:
+        tolerated.discard(rules.NO_JOB)
+    _warn_of(call, policy, rules.check_policy(policy, tolerated))
     command = UpsertPolicies(
         at_ns=call.services.clock.now_ns(),
         policies=(policy,),

@@ -222,6 +222,23 @@ class HttpCall(Caller):
             self.warn(no_effect("field", path))
         return sent
 
+    def take_namespace(self, named: str, *, overrides: bool = False) -> None:
+        """Make a body's namespace the request's, unless the query has one that goes first.
+
+        The handler must then check the permission in it: the route's need could not.
+        """
+        asked = self.query.get("namespace", "")
+        if named in {"", asked}:
+            return
+        if asked and not overrides:
+            self.warn(no_effect("field", "Namespace"))
+            return
+        if named != ALL_NAMESPACES:
+            api_request.check_namespace(named)
+        if asked:
+            self.warn(no_effect("parameter", "namespace"))
+        self.query = {**self.query, "namespace": named}
+
     def lenient_flag(self, name: str) -> bool:
         """Return a flag that releases ignored: a wrong value is a warning, not an error."""
         value = parse_boolean(self.query.get(name, "") or "false")

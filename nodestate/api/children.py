@@ -4,8 +4,16 @@ import re
 from base64 import b64decode
 from typing import Final
 
-from nodestate.api.call import HttpCall, begin_read, index_line, read, text_reply
-from nodestate.api.jobs import OTHER_ID_IN_BODY, check_open, key_of
+from nodestate.acl.policies import DISPATCH_JOB
+from nodestate.api.call import (
+    HttpCall,
+    begin_read,
+    index_line,
+    no_effect,
+    read,
+    text_reply,
+)
+from nodestate.api.jobs import OTHER_ID_IN_BODY, check_open, key_of, key_of_write
 from nodestate.api.replies import Reply
 from nodestate.api.route import (
     NAMESPACE,
@@ -45,10 +53,14 @@ _BASE64: Final = re.compile(r"(?:[A-Za-z0-9+/]{4})*+")
 
 async def dispatch_job(call: HttpCall) -> Reply:
     """Answer `PUT /v1/job/:id/dispatch`."""
-    sent, key = await call.decoded(DispatchSent), key_of(call)
+    sent = await call.decoded(DispatchSent)
+    key = await key_of_write(call, sent.namespace, DISPATCH_JOB)
     if sent.job_id not in {"", key[1]}:
         raise RequestError(OTHER_ID_IN_BODY)
-    token, prefix = call.query.get("idempotency_token", ""), sent.id_prefix_template
+    token = call.query.get("idempotency_token", "") or sent.idempotency_token
+    if sent.idempotency_token not in {"", token}:
+        call.warn(no_effect("field", "IdempotencyToken"))
+    prefix = sent.id_prefix_template
     if len(token) > TOKEN_CHARACTERS_MAX or not token.isprintable():
         raise RequestError(
             f"`idempotency_token` must be at most {TOKEN_CHARACTERS_MAX} printable characters"

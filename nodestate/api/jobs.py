@@ -7,13 +7,17 @@ from urllib.parse import unquote
 
 from msgspec.structs import replace
 
+from nodestate.acl.job_paths import path_warning
 from nodestate.acl.policies import (
+    EVALUATE_JOB,
     LIST_JOBS,
     MOUNT_READONLY,
     MOUNT_READWRITE,
     PLAN_JOB,
     READ_JOB,
     REGISTER_JOB,
+    REVERT_JOB,
+    STABLE_JOB,
     Capability,
 )
 from nodestate.api import job_sources, request, views
@@ -435,6 +439,7 @@ async def register_job(call: HttpCall) -> Reply:
     if sent.job_modify_index and not sent.enforce_index:
         call.warn(f"{no_effect('field', 'JobModifyIndex')} without EnforceIndex")
     await call.prepare_write()
+    call.take_namespace(sent.namespace)
     submission = await submitted_job(call, sent.job, REGISTER_JOB, OTHER_JOB)
     job = submission.job
     await authorize_if(call, check_open)
@@ -519,7 +524,7 @@ async def _job_in_namespace(
 ) -> Submission:
     """Read a job into the request's namespace.
 
-    Without `?namespace` the job's own applies, so permission can be checked only now.
+    If the request names none the job's own applies, so permission can be checked only now.
     """
     namespace = request.read_namespace(call.query)
     state = call.services.view.state()
@@ -539,17 +544,27 @@ async def _job_in_namespace(
     ):
         if token:
             call.warn(no_effect("field", f"Job.{key}"))
-    submission = submission.with_warning(*call.warnings)
     if call.query.get("namespace", ""):
-        return submission._replace(job=replace(job, namespace=namespace))
+        job = replace(job, namespace=namespace)
     request.check_namespace(job.namespace)
+    await _permit_in(call, job.namespace, capability)
+    of_paths = filter(None, [path_warning(state, job)])
+    return submission._replace(job=job).with_warning(*call.warnings, *of_paths)
 
+
+async def key_of_write(call: HttpCall, named: str, capability: Capability) -> JobKey:
+    """Return the key of the job to change; `named` is the body's namespace."""
+    call.take_namespace(named)
+    await _permit_in(call, request.read_namespace(call.query), capability)
+    return key_of(call)
+
+
+async def _permit_in(call: HttpCall, namespace: str, capability: Capability) -> None:
     def check(asking: HttpCall) -> None:
-        if not asking.may(capability, job.namespace):
+        if not asking.may(capability, namespace):
             raise PermissionDeniedError(need_name(capability))
 
     await authorize_if(call, check)
-    return submission
 
 
 def check_open(call: HttpCall) -> None:
@@ -643,10 +658,11 @@ async def evaluate_job(call: HttpCall) -> Reply:
             raise RequestError(NO_EVALUATION_JOB)
         if sent.job_id != call.id_text:
             raise RequestError(OTHER_EVALUATION)
+    key = await key_of_write(call, sent.namespace, EVALUATE_JOB)
     await call.prepare_write()
     services = call.services
     command = EvaluateJob(
-        key=key_of(call),
+        key=key,
         force_reschedule=sent.eval_options.force_reschedule,
         at_ns=services.clock.now_ns(),
         seed=services.ids.new_seed(),
@@ -656,19 +672,19 @@ async def evaluate_job(call: HttpCall) -> Reply:
     return call.json(written, headers=index_line(accepted.index))
 
 
-def _key_repeated(call: HttpCall, job_id: str) -> JobKey:
-    """Return the key of the job in the path, which the body has to name as well."""
+def _check_repeated(call: HttpCall, job_id: str) -> None:
+    """Refuse a body that does not name the job in the path."""
     if not job_id:
         raise RequestError(NO_ID_IN_BODY)
     if job_id != call.id_text:
         raise RequestError(OTHER_ID_IN_BODY)
-    return key_of(call)
 
 
 async def revert_job(call: HttpCall) -> Reply:
     """Answer `PUT /v1/job/:id/revert`; it takes the rights that registering would."""
     sent, services = await call.decoded(RevertSent), call.services
-    key = _key_repeated(call, sent.job_id)
+    _check_repeated(call, sent.job_id)
+    key = await key_of_write(call, sent.namespace, REVERT_JOB)
 
     def check_volumes(asking: HttpCall) -> None:
         for version in services.view.state().versions_of(key):
@@ -696,7 +712,8 @@ async def revert_job(call: HttpCall) -> Reply:
 async def set_stability(call: HttpCall) -> Reply:
     """Answer `PUT /v1/job/:id/stable`."""
     sent = await call.decoded(StabilitySent)
-    key = _key_repeated(call, sent.job_id)
+    _check_repeated(call, sent.job_id)
+    key = await key_of_write(call, sent.namespace, STABLE_JOB)
     await call.prepare_write()
     command = SetJobStability(
         key=key,
@@ -718,6 +735,7 @@ async def plan_job(call: HttpCall) -> Reply:
     """Answer `PUT /v1/job/:id/plan`; nothing is changed."""
     sent = await call.decoded(PlanSent)
     options = call.read_options()
+    call.take_namespace(sent.namespace)
     submission = await submitted_job(call, sent.job, PLAN_JOB, OTHER_ID_IN_BODY)
     await wait_until_fresh(call, options)
     job, warnings = submission.job, _warnings_before_registration(call, submission)

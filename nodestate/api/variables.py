@@ -20,7 +20,6 @@ from nodestate.api.call import (
     begin_read,
     filter_of,
     index_line,
-    no_effect,
     read,
     read_list,
     select_page,
@@ -52,7 +51,12 @@ from nodestate.fsm.state import VARIABLES, State
 from nodestate.fsm.variables import newest_root_key
 from nodestate.model.command import DeleteVariable, PutVariable
 from nodestate.model.outcome import CAS_CONFLICT
-from nodestate.model.variable import Variable, VariableKey, variable_text
+from nodestate.model.variable import (
+    PATH_CHARACTERS_MAX,
+    Variable,
+    VariableKey,
+    variable_text,
+)
 from nodestate.watch import record_key, table_key
 from nodestate.wire.variables import (
     RootKeyShown,
@@ -84,7 +88,7 @@ RESERVED_TEMPLATES: Final = (
     'the level below it, for example, "nomad/job-templates/template-name"'
 )
 
-_PATH: Final = re.compile("[a-zA-Z0-9_~/-]{1,128}")
+_PATH: Final = re.compile(f"[a-zA-Z0-9_~/-]{{1,{PATH_CHARACTERS_MAX}}}")
 _CAS: Final = re.compile("[0-9]{1,18}")
 _LOCKS: Final = ("lock-acquire", "lock-release", "lock-renew")
 _NO_STORE: Final = b"Cache-Control: no-store\r\n"
@@ -125,10 +129,8 @@ async def read_variable(call: HttpCall) -> Reply:
 async def write_variable(call: HttpCall) -> Reply:
     """Answer `PUT /v1/var/:path`."""
     sent, services = await call.decoded(VariableSent), call.services
-    named = call.query.get("namespace", "") or sent.namespace
-    namespace = request.read_namespace({"namespace": named})
-    if sent.namespace not in {"", namespace}:
-        call.warn(no_effect("field", "Namespace"))
+    call.take_namespace(sent.namespace, overrides=True)
+    namespace = request.read_namespace(call.query)
     key = await _permitted_key(call, namespace, VARIABLE_WRITE)
     items, cas_index = _checked_items(call, sent), _cas_index(call)
     _check_path(call.id_text)

@@ -92,18 +92,21 @@ def _in_namespace(capability: Capability) -> Need:
     )
 
 
+def _may_be_allowed(
+    permissions: Permissions, query: Query, capability: Capability
+) -> bool:
+    """Check the query's namespace; without one the body may name any, for the handler to check."""
+    if query.get("namespace", ""):
+        return _is_allowed(permissions, query, capability)
+    return permissions.allows_some_namespace(capability)
+
+
 def _in_namespace_of_job(capability: Capability) -> Need:
-    """Require a capability in the namespace of the submitted job.
-
-    If the query names none, the job's own counts, and the handler checks it.
-    """
-
-    def is_met(permissions: Permissions, query: Query) -> bool:
-        if query.get("namespace", ""):
-            return permissions.allows_namespace(query["namespace"], capability)
-        return permissions.allows_some_namespace(capability)
-
-    return Need(f"{need_name(capability)} (the job's)", is_met)
+    """Require a capability in the namespace that the query or the body names."""
+    return Need(
+        f"{need_name(capability)} (the job's)",
+        lambda permissions, query: _may_be_allowed(permissions, query, capability),
+    )
 
 
 def _either_in_namespace(one: Capability, other: Capability) -> Need:
@@ -214,7 +217,7 @@ EVENTS: Final = Need("what its topics take", lambda *_: True)
 
 NAMESPACE_LIST_JOBS: Final = _in_namespace(LIST_JOBS)
 NAMESPACE_READ_JOB: Final = _in_namespace(READ_JOB)
-JOB_EVALUATE: Final = _in_namespace(EVALUATE_JOB)
+JOB_EVALUATE: Final = _in_namespace_of_job(EVALUATE_JOB)
 JOB_DEREGISTER: Final = Need(
     need_name(DEREGISTER_JOB),
     lambda permissions, query: _is_allowed(
@@ -226,7 +229,7 @@ JOB_DEREGISTER: Final = Need(
 DEPLOYMENT_CHANGE: Final = Need(
     need_name(SUBMIT_JOB),
     lambda permissions, query: any(
-        _is_allowed(permissions, query, change) for change in DEPLOYMENT_CHANGES
+        _may_be_allowed(permissions, query, change) for change in DEPLOYMENT_CHANGES
     ),
 )
 DEPLOYMENT_READ: Final = in_some_namespace(READ_JOB)
@@ -237,9 +240,9 @@ SERVICE_READ: Final = Need(
     ),
 )
 SERVICE_DELETE: Final = _in_namespace(DELETE_SERVICE)
-JOB_REVERT: Final = _in_namespace(REVERT_JOB)
-JOB_STABLE: Final = _in_namespace(STABLE_JOB)
-JOB_DISPATCH: Final = _in_namespace(DISPATCH_JOB)
+JOB_REVERT: Final = _in_namespace_of_job(REVERT_JOB)
+JOB_STABLE: Final = _in_namespace_of_job(STABLE_JOB)
+JOB_DISPATCH: Final = _in_namespace_of_job(DISPATCH_JOB)
 JOB_FORCE_LAUNCH: Final = _either_in_namespace(DISPATCH_JOB, FORCE_PERIODIC_JOB)
 JOB_PARSE: Final = _either_in_namespace(PARSE_JOB, SUBMIT_JOB)
 JOB_SCALE: Final = _either_in_namespace(SCALE_JOB, SUBMIT_JOB)

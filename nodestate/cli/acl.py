@@ -294,7 +294,12 @@ async def _delete_token(session: Session) -> None:
 
 def _declare_policy_fields(flags: Flags) -> None:
     flags.value("description", "<text>", "what the policy is for", default="")
-    flags.value("job", "<id>", "give the policy to this job's tasks", default="")
+    flags.value(
+        "job",
+        "<id>",
+        "give the policy to this job's tasks; * for all of the namespace",
+        default="",
+    )
     flags.value("group", "<name>", "only to this group of the job", default="")
     flags.value("task", "<name>", "only to this task of the group", default="")
 

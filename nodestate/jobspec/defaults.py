@@ -80,6 +80,7 @@ _SERVER_FIELDS: Final = (
     "ModifyIndex",
     "JobModifyIndex",
     "ExplicitUpdate",
+    "ParentID",
     "Dispatched",
     "DispatchIdempotencyToken",
     "NomadTokenID",

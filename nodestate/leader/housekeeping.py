@@ -12,7 +12,7 @@ from typing import Final
 from msgspec.structs import replace
 from typing_extensions import override
 
-from nodestate.acl.rules import expired_accessors
+from nodestate.acl.rules import NO_JOB, expired_accessors
 from nodestate.clock import in_slices
 from nodestate.errors import JournalError, NoLeaderError, OutcomeUnknownError
 from nodestate.fsm.requests import KEY_AGE_NS, expired_keys_index, latest_key
@@ -245,6 +245,21 @@ class TokenExpiry(LeaderService):
             return False
         self._metrics.expired_tokens.add(len(accessor_ids))
         return outcome.index != 0
+
+
+POLICIES_NAMED_MAX: Final = 100
+POLICIES_REST_S: Final = 86_400.0
+
+
+class PolicyReview(LeaderService):
+    """Names in the log, each day, the policies that all tasks of a namespace have unasked."""
+
+    @override
+    async def look(self) -> float:
+        policies = self._term.view.state().acl_policies.values()
+        if names := sorted(one.name for one in policies if one.lacks_job):
+            self._logger.warning(NO_JOB, policies=names[:POLICIES_NAMED_MAX])
+        return POLICIES_REST_S
 
 
 KEY_SAMPLES: Final = 24

@@ -22,6 +22,9 @@ MANAGEMENT: Final = "management"
 TASK_PREFIX: Final = "task:"
 """Begins the accessor of a task's token; the id of its allocation follows."""
 
+ALL_JOBS: Final = "*"
+"""In a `JobACL`. Earlier releases also took an empty job for it."""
+
 ANONYMOUS_POLICY: Final = "anonymous"
 """The policy for requests without a token."""
 BOOTSTRAP_NAME: Final = "Bootstrap Token"
@@ -33,7 +36,7 @@ _UUID: Final = re.compile(
 
 
 class JobACL(Record, frozen=True, kw_only=True):
-    """The tasks that have a policy; an empty job, group or task stands for all."""
+    """The tasks that have a policy; the job `*`, and an empty group or task, stand for all."""
 
     namespace: str = ""
     job_id: str = ""
@@ -53,6 +56,12 @@ class ACLPolicy(Record, frozen=True, kw_only=True):
     job_acl: Annotated[JobACL | None, Since(5)] = msgspec.field(
         name="JobACL", default=None
     )
+
+    @property
+    def lacks_job(self) -> bool:
+        """Say whether it is for all tasks of a namespace without saying so."""
+        scope = self.job_acl or JobACL()
+        return bool(scope.namespace) and not (scope.job_id or scope.group or scope.task)
 
 
 class RoleLink(Record, frozen=True, kw_only=True):

@@ -438,7 +438,7 @@ class Job(Record, frozen=True, kw_only=True):
 
     @property
     def parent_key(self) -> JobKey | None:
-        """Return the key of the job that it is a child of. Anybody may set `parent_id`."""
+        """Return the key of the job that it is a child of. See also `acl.job_paths`."""
         parent = self.parent_id
         is_child = parent and self.id.startswith(
             (parent + PERIODIC_INFIX, parent + DISPATCH_INFIX)

@@ -1,9 +1,11 @@
 """Variables as they are stored, encrypted, and the records of the keys that encrypt them."""
 
-from typing import NewType
+from typing import Final, NewType
 
 from nodestate.model.node import Record
 from nodestate.model.secrets import SecretBytes
+
+PATH_CHARACTERS_MAX: Final = 128
 
 VariableKey = NewType("VariableKey", tuple[str, str])
 """Namespace and path."""

@@ -132,6 +132,7 @@ class _JobHead(Record, frozen=True, kw_only=True):
     status: Literal["", "pending", "running", "dead"] = ""
     status_description: str = ""
     stable: bool = False
+    parent_id: str = ""
     dispatched: bool = False
     dispatch_idempotency_token: str = ""
 

@@ -6,7 +6,9 @@ from typing import Any, Final
 
 import msgspec
 
+from nodestate.acl.job_paths import owner_of
 from nodestate.acl.policies import parse_policy
+from nodestate.acl.rules import doubts_about
 from nodestate.acl.tasks import Claims
 from nodestate.config.settings import ServerConfig
 from nodestate.cron import LOCAL, weekday_difference
@@ -20,7 +22,7 @@ from nodestate.jobspec.agent_support import (
 )
 from nodestate.jobspec.rules import faults_of
 from nodestate.jobspec.task_blocks import templates_of
-from nodestate.model.acl import JobACL
+from nodestate.model.acl import ALL_JOBS, JobACL
 from nodestate.model.allocation import Allocation
 from nodestate.model.deployment import DEPLOYMENT_RUNNING
 from nodestate.model.job import Job, JobStatus, JobVersionKey, TaskGroup, version_key
@@ -170,12 +172,18 @@ class Review:
     def _review_policies(self, state: State) -> None:
         for name, policy in state.acl_policies.items():
             try:
-                parse_policy(policy.rules)
+                parsed = parse_policy(policy.rules)
             except RequestError as error:
                 why = f"their tokens are refused until they are corrected: {one_line(str(error))}"
                 self.losses.add("ACL policies", why, name)
                 if policy.job_acl is not None:
                     self._refused_scopes[name] = policy.job_acl
+                continue
+            for doubt in doubts_about(policy, parsed):
+                self.notes.add("ACL policies", doubt, name)
+            if policy.job_acl is not None and policy.job_acl.job_id == ALL_JOBS:
+                why = 'here the job "*" in JobACL stands for every job of the namespace'
+                self.notes.add("ACL policies", why, name)
 
     def _review_jobs(self, state: State) -> None:
         """Report invalid jobs, and dropped fields of versions that are current or still run."""
@@ -227,14 +235,16 @@ class Review:
             key = allocation.version_key, allocation.task_group
             if key not in verdicts:
                 verdicts[key] = self._review_group(
-                    state.job_of(allocation), key[1], source
+                    state, state.job_of(allocation), key[1], source
                 )
             if verdicts[key]:
                 self.add_risk(allocation, verdicts[key])
             elif source == NOMAD and not allocation.allocated_resources.tasks:
                 self.add_risk(allocation, "it has no resources, so its agent fails it")
 
-    def _review_group(self, job: Job | None, name: str, source: str) -> str:
+    def _review_group(
+        self, state: State, job: Job | None, name: str, source: str
+    ) -> str:
         """Return why a group's allocations are at risk, or `""`."""
         group = None if job is None else job.group(name)
         if job is None or group is None:
@@ -254,7 +264,7 @@ class Review:
         )
         if job.namespace in self.lost_variables and _calls(group, _READS_VARIABLES):
             reasons.append("a template reads variables, which cannot be decrypted")
-        owner = job.parent_key or job.key
+        owner = job.namespace, owner_of(state, job)
         reasons += (
             f"a template needs its task's token, which the policy {policy!r} makes unusable"
             for policy, scope in self._refused_scopes.items()

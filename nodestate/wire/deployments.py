@@ -74,6 +74,7 @@ class RevertSent(Handwritten, frozen=True, kw_only=True):
     job_id: str = ""
     job_version: int = 0
     enforce_prior_version: int | None = None
+    namespace: str = ""
 
 
 class StabilitySent(Handwritten, frozen=True, kw_only=True):
@@ -84,6 +85,7 @@ class StabilitySent(Handwritten, frozen=True, kw_only=True):
     job_id: str = ""
     job_version: int = 0
     stable: bool = False
+    namespace: str = ""
 
 
 class StabilityWritten(Record, frozen=True, kw_only=True):

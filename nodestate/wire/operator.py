@@ -198,6 +198,7 @@ class SearchSent(Record, frozen=True, kw_only=True):
 
     prefix: str = ""
     context: str = ""
+    namespace: str = ""
 
 
 class SearchAnswer(Record, frozen=True, kw_only=True):
@@ -218,6 +219,7 @@ class FuzzySent(Record, frozen=True, kw_only=True):
 
     text: str = ""
     context: str = ""
+    namespace: str = ""
 
 
 class Match(Record, frozen=True, kw_only=True):

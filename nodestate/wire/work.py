@@ -173,6 +173,7 @@ class JobSent(Handwritten, frozen=True, kw_only=True):
     preserve_counts: bool = False
     eval_priority: int = 0
     submission: SubmissionSent | None = None
+    namespace: str = ""
 
 
 class DispatchSent(Handwritten, frozen=True, kw_only=True):
@@ -182,6 +183,8 @@ class DispatchSent(Handwritten, frozen=True, kw_only=True):
     payload: str = ""
     meta: dict[str, str] | None = None
     id_prefix_template: str = msgspec.field(name="IdPrefixTemplate", default="")
+    namespace: str = ""
+    idempotency_token: str = ""
 
 
 class ValidationSent(Handwritten, frozen=True, kw_only=True):
@@ -195,6 +198,7 @@ class PlanSent(Handwritten, frozen=True, kw_only=True):
 
     job: Opaque = None
     diff: bool = False
+    namespace: str = ""
 
 
 class EvalOptionsSent(Handwritten, frozen=True, kw_only=True):
@@ -208,6 +212,7 @@ class EvaluationSent(Handwritten, frozen=True, kw_only=True):
 
     job_id: str = ""
     eval_options: EvalOptionsSent = EvalOptionsSent()
+    namespace: str = ""
 
 
 class EvaluationStub(Record, frozen=True, kw_only=True):

@@ -14,7 +14,7 @@ from nodestate.api.request import fingerprint
 from nodestate.calls.keyring import KEYRING_FILE
 from nodestate.model.settings import VERSION, StateVersion
 from nodestate.watch import Waiter
-from tests.api.guarding import DENIED, KINDS, guard
+from tests.api.guarding import KINDS, guard
 from tests.api.streaming import streaming
 from tests.fsm.pooling import put_variable
 
@@ -65,18 +65,6 @@ async def test_the_closest_path_decides(limited, path, statuses):
     ]
 
     assert [one.status for one in answers] == statuses
-
-
-async def test_the_namespace_of_the_body_counts_if_the_query_has_none(limited):
-    guarded, token = limited
-    body = BODY | {"Namespace": "team"}
-
-    assert (await guarded.put("/v1/var/app/x", token, body)).status == DENIED[0]
-    written = await guarded.put("/v1/var/app/x", MANAGER, body)
-    assert written.json["Namespace"] == "team"
-    written = await guarded.put("/v1/var/app/x?namespace=default", token, body)
-    assert written.json["Namespace"] == "default"
-    assert "Namespace" in written.headers["x-nodestate-warning"]
 
 
 async def test_lists_and_searches_show_what_may_be_listed(limited):

@@ -1,11 +1,15 @@
 """Tokens whose time is over are removed, and nothing is written for nothing."""
 
+import asyncio
+
 import pytest
+from structlog.testing import capture_logs
 
 from nodestate.acl.rules import EXPIRED_PER_ENTRY_MAX
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
-from nodestate.model.command import SERVER, ExpireTokens
+from nodestate.model.acl import ACLPolicy, JobACL
+from nodestate.model.command import SERVER, ExpireTokens, UpsertPolicies
 from nodestate.model.text import NANOSECONDS, Timestamp
 from tests.fsm.acls import new_token, put_tokens, uuid
 from tests.leader.worlds import World
@@ -85,3 +89,18 @@ async def test_a_clock_that_jumps_ahead_is_believed_only_after_an_hour(world, se
     world.clock.pause(3600)
     await world.clock.step(PASSES_S)
     assert not world.replica.state().acl_tokens
+
+
+async def test_a_policy_without_a_job_is_named_in_the_log(world):
+    policies = tuple(
+        ACLPolicy(name=name, job_acl=JobACL(namespace="default", job_id=job_id))
+        for name, job_id in (("old", ""), ("meant", "*"))
+    )
+    world.replica.apply(UpsertPolicies(at_ns=1, policies=policies))
+
+    with capture_logs() as logs:
+        running = asyncio.create_task(world.services().run())
+        await world.clock.step(1)
+    running.cancel()
+
+    assert [one["policies"] for one in logs if "policies" in one] == [["old"]]

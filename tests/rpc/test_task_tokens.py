@@ -5,19 +5,29 @@ import json
 from base64 import urlsafe_b64encode
 
 import pytest
+from msgspec.structs import replace
 
 from nodestate.acl.permissions import Permissions
 from nodestate.acl.policies import VARIABLE_READ, VARIABLE_WRITE, parse_policy
-from nodestate.acl.tasks import Claims, claims_of
+from nodestate.acl.tasks import Claims, claims_of, signer_of
 from nodestate.fsm.allocations import evolve_allocation_removed
 from nodestate.fsm.state import State
+from nodestate.jobspec.defaults import complete_job
+from nodestate.model.acl import ACLPolicy, JobACL
+from nodestate.model.command import RegisterJob, UpsertPolicies
 from nodestate.model.event import AllocationRemoved
 from nodestate.secret import Secret
 from tests.api.conftest import OTHER_ID
 from tests.api.guarding import DENIED, KINDS, NOT_FOUND, OTHER_SECRET, guard
+from tests.api.test_children import CLOCK, PRINT
+from tests.api.working import schedule
+from tests.build import job_body
 
 MANAGER = KINDS["management"]
 READS_NODES = 'node { policy = "read" }'
+WITH_SLASH = (
+    'namespace "*" { variables { path "/keys/*" { capabilities = ["read"] } } }'
+)
 
 
 async def token_of(agent, allocation_id):
@@ -108,7 +118,10 @@ async def test_a_task_from_nomad_keeps_its_token_and_no_other_jwt_counts(task):
 @pytest.mark.parametrize(
     ("scope", "fits"),
     [
-        ({}, True),
+        ({"JobID": "*"}, True),
+        ({"JobID": "*", "Group": "other"}, False),
+        ({"JobID": "*", "Namespace": "team"}, False),
+        ({"JobID": "w*"}, False),
         ({"JobID": "web"}, True),
         ({"JobID": "web", "Group": "grp", "Task": "app"}, True),
         ({"JobID": "web", "Group": "grp", "Task": "other"}, False),
@@ -128,6 +141,133 @@ async def test_a_task_has_the_policies_that_fit_it(task, scope, fits):
     assert list(found["Policies"]) == (["tasks"] if fits else [])
     shown = (await guarded.get("/v1/acl/policy/tasks", MANAGER)).json["JobACL"]
     assert scope.items() <= shown.items()
+
+
+def store(guarded, rules=READS_NODES, **fields):
+    """Write the policy as a release did that accepted it."""
+    policy = ACLPolicy(name="tasks", rules=rules, **fields)
+    guarded.apply(UpsertPolicies(at_ns=1, policies=(policy,)))
+
+
+@pytest.mark.parametrize(
+    ("rules", "scope", "said"),
+    [
+        (READS_NODES, {"Namespace": "default"}, '"*"'),
+        (WITH_SLASH, None, "begins with '/'"),
+    ],
+)
+async def test_a_misleading_policy_is_refused_unless_it_is_stored(
+    task, rules, scope, said
+):
+    guarded, _, token = task
+    path, body = "/v1/acl/policy/tasks", {"Name": "tasks", "Rules": rules}
+
+    refused = await guarded.put(path, MANAGER, body | {"JobACL": scope})
+    assert (refused.status, said in refused.text) == (400, True)
+    assert (await guarded.get(path, MANAGER)).status == 404
+
+    store(guarded, rules, job_acl=scope and JobACL(namespace="default"))
+    for answer in (
+        await guarded.put(path, MANAGER, body | {"JobACL": scope, "Description": "d"}),
+        await guarded.get(path, MANAGER),
+        await guarded.get("/v1/acl/policies", MANAGER),
+    ):
+        assert answer.status == 200
+        assert 'policy "tasks"' in answer.headers["x-nodestate-warning"]
+    assert (await guarded.get("/v1/nodes", token)).status == (200 if scope else 403)
+    widened = await guarded.put(path, MANAGER, body | {"JobACL": {"Namespace": "team"}})
+    assert widened.status == 400
+
+
+async def submit(guarded, id_, **fields):
+    answer = await guarded.put("/v1/jobs", MANAGER, {"Job": job_body(id_, **fields)})
+    assert answer.status == 200, answer.text
+    return answer
+
+
+async def claims_in(guarded, id_):
+    """Place a job, and return who its task is."""
+    schedule(guarded.api)
+    state = guarded.api.replica.state()
+    signer = signer_of(state, state.allocations[guarded.allocation_of(id_)])
+    return claims_of(state, signer.token("app"))
+
+
+@pytest.mark.parametrize("id_", ["web/dispatch-1", "web/periodic-1", "web-manual"])
+async def test_a_submitted_parent_is_dropped(task, id_):
+    guarded, _, _ = task
+
+    await submit(guarded, id_, ParentID="web", Dispatched=True, Type="batch")
+
+    job = guarded.api.replica.state().jobs["default", id_]
+    assert (job.parent_id, job.dispatched) == ("", False)
+    assert (await claims_in(guarded, id_)).job_id == id_
+
+
+@pytest.mark.parametrize(
+    ("id_", "kind"),
+    [
+        ("web/dispatch-1", "batch"),
+        ("web/periodic-1", "batch"),
+        ("clock/periodic-1", "service"),
+        ("clock/periodic-x", "batch"),
+        ("clock/dispatch-1", "batch"),
+    ],
+)
+async def test_a_stored_false_parent_lends_no_identity(task, id_, kind):
+    guarded, _, _ = task
+    await submit(guarded, "clock", **CLOCK)
+    job = complete_job(job_body(id_, Type=kind))
+    job = replace(job, parent_id=id_.partition("/")[0])
+
+    guarded.apply(RegisterJob(job=job, at_ns=1, seed=b"false"))
+
+    assert (await claims_in(guarded, id_)).job_id == id_
+
+
+@pytest.mark.parametrize("is_purged", [False, True])
+@pytest.mark.parametrize(
+    ("fields", "actions"),
+    [
+        (CLOCK, ["periodic/force"]),
+        (PRINT, ["dispatch"]),
+        (CLOCK | PRINT, ["dispatch", "periodic/force"]),
+    ],
+)
+async def test_a_childs_task_counts_as_one_of_the_submitted_job(
+    task, fields, actions, is_purged
+):
+    guarded, _, _ = task
+    await submit(guarded, "a/dispatch-b", **fields)
+    ids, jobs = ["a/dispatch-b"], guarded.api.replica.state().jobs
+    for action in actions:
+        await guarded.put(f"/v1/job/{ids[-1]}/{action}", MANAGER, {})
+        ids += [one.id for one in jobs.values() if one.parent_id == ids[-1]]
+    for id_ in ids[:-1] if is_purged else ():
+        await guarded.ask("DELETE", f"/v1/job/{id_}?purge=true", MANAGER)
+
+    assert (await claims_in(guarded, ids[-1])).job_id == "a/dispatch-b"
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "path"),
+    [
+        ("db", "db/grp", "nomad/jobs/db/grp"),
+        ("db", "db/grp/app", "nomad/jobs/db/grp/app"),
+        ("db/grp", "db", "nomad/jobs/db/grp"),
+    ],
+)
+async def test_a_path_of_two_jobs_is_the_older_ones(task, first, second, path):
+    guarded, _, _ = task
+    await submit(guarded, first)
+
+    assert path in (await submit(guarded, second)).json["Warnings"]
+
+    assert f'older job "{first}"' in (await submit(guarded, first)).json["Warnings"]
+    for id_, is_readable in (first, True), (second, False):
+        may = Permissions(task=await claims_in(guarded, id_))
+        assert may.allows_variable("default", path, VARIABLE_READ) is is_readable
+        assert may.allows_variable("default", "nomad/jobs", VARIABLE_READ)
 
 
 async def test_a_token_ends_with_its_allocation_even_in_a_blocking_query(task):

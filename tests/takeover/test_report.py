@@ -217,6 +217,13 @@ def test_policy_that_does_not_parse_here_is_a_loss(edited):
     assert found(edited.imported().report.losses) == {"ACL policies": ("readers",)}
 
 
+@pytest.mark.parametrize("job_id", ["", "*"])
+def test_policy_for_all_tasks_of_a_namespace_is_named(edited, job_id):
+    edited.first(POLICY)["JobACL"] = {"Namespace": "default", "JobID": job_id}
+
+    assert found(edited.imported().report.notes)["ACL policies"] == ("readers",)
+
+
 @pytest.mark.parametrize(
     ("job_id", "names"), [("usesvar", ["usesvar.g[0]"]), ("web", [])]
 )

@@ -1,0 +1,118 @@
+"""A `Namespace` in a request's body: where it counts, and whose permission is checked."""
+
+import pytest
+
+from tests.api.guarding import KINDS
+from tests.build import job_body
+
+MANAGER = KINDS["management"]
+TWIN = {"Type": "batch", "ParameterizedJob": {}}
+WRITES = {
+    "/v1/jobs": {"Job": job_body("new", Namespace="other")},
+    "/v1/job/web": {"Job": job_body("web", Meta={"a": "c"})},
+    "/v1/job/twin/dispatch": {},
+    "/v1/job/web/evaluate": {"JobID": "web"},
+    "/v1/job/web/revert": {"JobID": "web", "JobVersion": 0},
+    "/v1/job/web/stable": {"JobID": "web", "JobVersion": 0, "Stable": True},
+}
+VARIABLES = 'variables { path "*" { capabilities = ["write"] } }'
+
+
+@pytest.fixture
+async def twins(guarded):
+    """Have the same jobs in `default` and `team`; return a writer's token for each."""
+    writers = {}
+    for name in ("default", "team"):
+        rules = f'namespace "{name}" {{ policy = "write"\n{VARIABLES} }}'
+        writers[name] = guarded.may(own=rules)
+        for job in job_body(), job_body(Meta={"a": "b"}), job_body("twin", **TWIN):
+            await guarded.put(f"/v1/jobs?namespace={name}", MANAGER, {"Job": job})
+    return writers
+
+
+def namespace_written(guarded):
+    command = guarded.api.proposer.commands[-1]
+    named = getattr(command, "job", None) or getattr(command, "variable", command)
+    return named.key[0]
+
+
+@pytest.mark.parametrize("path", WRITES)
+async def test_the_bodys_namespace_counts_unless_the_query_has_one(
+    guarded, twins, path
+):
+    body = WRITES[path] | {"Namespace": "team"}
+
+    assert (await guarded.put(path, twins["default"], body)).status == 403
+    answer = await guarded.put(path, twins["team"], body)
+    assert (answer.status, namespace_written(guarded)) == (200, "team")
+    assert "x-nodestate-warning" not in answer.headers
+
+    path += "?namespace=default"
+    assert (await guarded.put(path, twins["team"], body)).status == 403
+    answer = await guarded.put(path, twins["default"], body)
+    assert (answer.status, namespace_written(guarded)) == (200, "default")
+    assert "Namespace" in answer.headers["x-nodestate-warning"]
+
+
+@pytest.mark.parametrize("path", WRITES)
+async def test_without_a_namespace_a_right_elsewhere_is_not_enough(
+    guarded, twins, path
+):
+    assert (await guarded.put(path, twins["team"], WRITES[path])).status == 403
+    for name in ("*", "a.b"):
+        body = WRITES[path] | {"Namespace": name}
+        assert (await guarded.put(path, MANAGER, body)).status == 400
+
+
+async def test_a_plan_is_made_in_the_bodys_namespace(guarded, twins):
+    body = {"Job": job_body(), "Namespace": "team"}
+    job = (await guarded.get("/v1/job/web?namespace=team", MANAGER)).json
+
+    plan = await guarded.put("/v1/job/web/plan", twins["team"], body)
+
+    assert plan.json["JobModifyIndex"] == job["JobModifyIndex"]
+    assert (await guarded.put("/v1/job/web/plan", twins["default"], body)).status == 403
+
+
+@pytest.mark.parametrize("path", ["/v1/search", "/v1/search/fuzzy"])
+async def test_a_search_is_in_the_bodys_namespace(guarded, twins, path):
+    text = {"Text" if "fuzzy" in path else "Prefix": "team-"}
+    body = text | {"Context": "jobs", "Namespace": "team"}
+
+    assert "team-web" in (await guarded.put(path, twins["team"], body)).text
+    assert (await guarded.put(path, twins["default"], body)).status == 403
+    in_default = await guarded.put(f"{path}?namespace=default", MANAGER, body)
+    assert "team-web" not in in_default.text
+
+
+@pytest.mark.parametrize("query", ["", "?namespace=default", "?namespace=*"])
+async def test_a_variables_own_namespace_goes_before_the_querys(guarded, twins, query):
+    path, body = f"/v1/var/db{query}", {"Namespace": "team", "Items": {"a": "b"}}
+
+    assert (await guarded.put(path, twins["default"], body)).status == 403
+    assert (await guarded.put(path, twins["team"], body)).json["Namespace"] == "team"
+    assert list(guarded.api.replica.state().variables) == [("team", "db")]
+
+
+async def test_a_deployment_is_changed_by_the_right_in_its_own_namespace(
+    guarded, twins
+):
+    (found,) = (await guarded.get("/v1/deployments?namespace=team", MANAGER)).json
+    path = f"/v1/deployment/pause/{found['ID']}"
+    body = {"DeploymentID": found["ID"], "Pause": True, "Namespace": "team"}
+
+    assert (await guarded.put(path, twins["default"], body)).status == 404
+    assert (await guarded.put(path, twins["team"], body)).status == 200
+
+
+async def test_a_dispatch_takes_its_idempotency_token_from_the_body(guarded, twins):
+    async def child(query="", **body):
+        guarded.api.clock.pause(1)  # for another id
+        answer = await guarded.put(f"/v1/job/twin/dispatch{query}", MANAGER, body)
+        return answer.json["DispatchedJobID"]
+
+    first = await child(IdempotencyToken="one")
+
+    assert await child(IdempotencyToken="one") == first
+    assert await child("?idempotency_token=one", IdempotencyToken="two") == first
+    assert await child(IdempotencyToken="two") != first
