@@ -71,6 +71,14 @@ class DamagedHistoryError(HistoryError):
     """What the history file holds cannot be trusted."""
 
 
+class DisplacedHistoryError(HistoryError):
+    """The history file was deleted, because the journal or a snapshot needed its room."""
+
+
+class DamagedPostingsError(HistoryError):
+    """The history file's index cannot be trusted; it can be made again from the chunks."""
+
+
 class DamagedChunkError(HistoryError):
     """The chunk of the history that begins at `first_index` cannot be read."""
 

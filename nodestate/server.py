@@ -118,8 +118,8 @@ class Server:
             name="loop lag",
         )
         self._watch = Watch()
-        self._disk = SystemDisk(Path(config.data_dir))
         self._history_file = HistoryFile(Path(config.data_dir))
+        self._disk = SystemDisk(Path(config.data_dir), self._make_room)
         history = None
         if config.history_enabled:
             history = History(
@@ -206,6 +206,10 @@ class Server:
             "Unix time at which the certificate for clients ends; 0 without one.",
             self._listener.expires_at_s,
         )
+
+    def _make_room(self) -> None:
+        if self._config.history_enabled:
+            self._history_file.give_way()
 
     def _route_to_agents(self, ids: SystemIdSource) -> Router:
         replica, questions = self.replica, self.replica.peer_requests

@@ -39,7 +39,7 @@ LOADED_RECORDS: Final = 128
 """Records that are entered into a table's indexes in one step."""
 CATCH_UP_S_MAX: Final = 1.0
 HISTORY_OFF: Final = "this server keeps no history (history_enabled)"
-TRIMMED: Final = "the history was trimmed while it was read; try again"
+TRIMMED: Final = "the history was trimmed or mended while it was read; try again"
 
 TIME: Final = {**TEXT, "format": "date-time"}
 AT: Final = Parameter("at", "Answer as a read at this time did.", TIME)

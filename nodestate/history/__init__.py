@@ -14,6 +14,7 @@ old changes can be dropped without a checkpoint.
 Nothing here may delay or fail a write, so its tasks never raise: what cannot be kept becomes a
 gap, which is named in answers and filled from peers. The newest changes are only in memory;
 after a crash the log's replay records them again, so they are written before each snapshot.
+The file's room belongs to the journal: a write that finds the disk full deletes the file.
 """
 
 # Released under this path; they are the event streams' buffer, not this history.

@@ -112,12 +112,14 @@ class _PackedPart(msgspec.Struct, frozen=True, gc=False, array_like=True):
 class _Head(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """All that a reader unpacks of a chunk which it passes over.
 
-    It repeats the span, so that one chunk is never taken for another.
+    It repeats the span and has the frames' checksum, so that no part of one chunk is taken
+    for another's. Chunks of 0.2.0 lack the checksum.
     """
 
     span: Span
     parts: dict[str, _PackedPart]
     table_indexes: dict[str, int]
+    frames_checksum: int | None = None
 
 
 class _Details(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -227,10 +229,15 @@ class Batch:
                     frames.append(_compress(_encode(some)))
                 else:
                     frames.append(b"")
-        frames.append(_compress(_encode(_Details(_encode(self.entries), columns))))
         head = _Head(self.span, parts, self.table_indexes)
-        packed = Packed(self.span, _compress(_encode(head)), _encode(frames))
-        return Indexed(packed, [*hashes])
+        details = _Details(_encode(self.entries), columns)
+        return Indexed(_packed(self.span, head, frames, details), [*hashes])
+
+
+def _packed(span: Span, head: _Head, frames: list[bytes], details: _Details) -> Packed:
+    encoded = _encode([*frames, _compress(_encode(details))])
+    head = replace(head, frames_checksum=crc32(encoded))
+    return Packed(span, _compress(_encode(head)), encoded)
 
 
 class _Held(NamedTuple):
@@ -310,6 +317,8 @@ class Stored:
             whole = self._head.span
             if span.first > span.last or span != whole.within(span.first, span.last):
                 raise ValueError("it is not of these entries")
+            if self._head.frames_checksum not in {None, crc32(packed.frames)}:
+                raise ValueError("its checksum is wrong")
         self.table_indexes = self._head.table_indexes
 
     @cached_property
@@ -364,7 +373,7 @@ class Stored:
         if table not in self._columns:
             with self._unpacking:
                 encoded, count = self._details.columns[table], len(self._keys[table])
-                self._columns[table] = _decode_columns(encoded, count)
+                self._columns[table] = _decode_columns(encoded, count, self._head.span)
         return self._columns[table]
 
     def _before(self, kind: Kind, first_frame: int, position: int) -> Any:
@@ -380,11 +389,13 @@ class Stored:
             raise DamagedChunkError(self.span.first, str(error)) from error
 
 
-def _decode_columns(encoded: bytes, count: int) -> Columns:
+def _decode_columns(encoded: bytes, count: int, span: Span) -> Columns:
     columns = _COLUMNS.decode(encoded)
     lengths = [*map(len, astuple(columns))]
     if lengths[:3] != [count] * 3 or not {0, count}.issuperset(lengths):
         raise ValueError("its columns differ in length")
+    if count and not span.first <= columns.indexes[0] <= span.last:
+        raise ValueError("its columns are of other entries")
     return columns
 
 

@@ -45,7 +45,13 @@ async def answer(
     try:
         for span in reversed(spans[-COPIED_CHUNKS_MAX:]):
             for packed in await history.file.read([span]):
-                if packed.byte_count <= COPIED_CHUNK_BYTES_MAX:
+                if packed.byte_count > COPIED_CHUNK_BYTES_MAX:
+                    continue
+                try:
+                    await in_slices(Stored(packed).verify(), history.clock)
+                except DamagedChunkError as error:
+                    await history.report(error)
+                else:
                     chunks.append(packed)
                     byte_count += packed.byte_count
             if byte_count >= COPIED_BYTES:

@@ -3,6 +3,11 @@
 A row is a chunk. `postings` says which chunks have changes of a record. It is divided into
 generations, so that insertions touch a few hot pages however large the file is.
 
+SQLite has no checksums, and a posting that is lost looks like a record that did not change. So
+the `seal` has the sum of the postings in each range of hashes, and a lookup adds up the range
+that it reads. A chunk whose postings are not under the seal is `unindexed`, and may have any
+record: so it is after damage, and in a file that an earlier release has written.
+
 The `sqlite3` module gives up the interpreter lock at every row, and getting it back from a
 busy event loop takes milliseconds. So many values go in and out as one JSON text.
 """
@@ -11,25 +16,38 @@ import asyncio
 import os
 import shutil
 import sqlite3
+import threading
+from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from itertools import pairwise
 from operator import attrgetter
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
 from zlib import crc32
 
 import msgspec
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 
-from nodestate.errors import DamagedHistoryError, HistoryError, system_reason
+from nodestate.errors import (
+    DamagedHistoryError,
+    DamagedPostingsError,
+    DisplacedHistoryError,
+    HistoryError,
+    system_reason,
+)
 from nodestate.history.chunks import Indexed, Packed, Span
+from nodestate.model.encoding import MSGPACK
 from nodestate.portable import started_pool
 
 T = TypeVar("T")
 
 FILE_NAME: Final = "history.sqlite"
 FORMAT: Final = 1
+UNINDEXED_FORMAT: Final = 2
+"""Of a file with unindexed chunks: 0.2.0 discards it, and does not pass over those."""
+DISPLACED: Final = "the disk was full, and the journal or a snapshot needed its room"
 FILE_MODE: Final = 0o600
 PAGE_BYTES: Final = 4096
 POSTING_BYTES: Final = 24
@@ -40,6 +58,17 @@ UNSYNCED_BYTES_MAX: Final = 4 << 20
 """Bytes between checkpoints; one large sync would delay the journal's."""
 KEPT_BYTES_MIN: Final = 2 << 20
 """What the history may grow to however full the disk is."""
+SHORT_TRANSACTION_BYTES: Final = 256 << 10
+"""What is added or given back at once while the disk is short, unless one chunk is larger."""
+GIVE_WAY_S_MAX: Final = 5.0
+"""How long a writer that found the disk full waits for the file's thread."""
+BUCKET_BITS: Final = 22
+"""Hashes that differ only in so many low bits share a sum."""
+MODULUS: Final = 65521
+_TERM: Final = f"(hash % {MODULUS} + 1) * (first % {MODULUS} + 1)"
+"""What a posting adds to its sum: any flipped bit changes it."""
+_FORMAT_VERSIONS: Final = slice(18, 20)
+"""In SQLite's header; with one above 2 it takes the file for read-only."""
 
 
 class Bounds(NamedTuple):
@@ -67,6 +96,21 @@ def cost_of(chunk: Indexed) -> int:
     return chunk.packed.byte_count + POSTING_BYTES * len(chunk.hashes) + PAGE_BYTES
 
 
+class _Seal(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """What the index must add up to; it is written in the transaction that changes the index."""
+
+    sums: tuple[int, ...] = (0,) * (1 << 32 - BUCKET_BITS)
+    chunk_sum: int = 0
+    """Of the indexed chunks, each with its generation."""
+
+
+class Found(NamedTuple):
+    """The first indexes of the chunks that have each hash, and of those that may have any."""
+
+    firsts: dict[int, list[int]]
+    unindexed: frozenset[int]
+
+
 _SCHEMA: Final = """
 BEGIN;
 CREATE TABLE IF NOT EXISTS owner (cluster_id TEXT NOT NULL, format INTEGER NOT NULL);
@@ -81,6 +125,8 @@ CREATE TABLE IF NOT EXISTS generations (generation INTEGER PRIMARY KEY);
 CREATE TABLE IF NOT EXISTS postings (
     generation INTEGER, hash INTEGER, first INTEGER,
     PRIMARY KEY (generation, hash, first)) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS seal (
+    id INTEGER PRIMARY KEY, content BLOB NOT NULL, checksum INTEGER NOT NULL);
 COMMIT;
 """
 _PASSING: Final = frozenset(
@@ -88,6 +134,7 @@ _PASSING: Final = frozenset(
         sqlite3.SQLITE_BUSY,
         sqlite3.SQLITE_CANTOPEN,
         sqlite3.SQLITE_FULL,
+        sqlite3.SQLITE_INTERRUPT,
         sqlite3.SQLITE_IOERR,
         sqlite3.SQLITE_LOCKED,
         sqlite3.SQLITE_NOMEM,
@@ -96,6 +143,9 @@ _PASSING: Final = frozenset(
     }
 )
 """Errors that say nothing against what the file holds."""
+_SUMS: Final = msgspec.json.Decoder(dict[int, int])
+_LOOKED_UP: Final = msgspec.json.Decoder(dict[int, tuple[int, list[int]]])
+_OF_BAD_VALUES: Final = (LookupError, OverflowError, TypeError, ValueError)
 
 
 class HistoryFile:
@@ -108,13 +158,22 @@ class HistoryFile:
     def __init__(self, directory: Path | None) -> None:
         self._path = None if directory is None else directory / FILE_NAME
         self._thread: ThreadPoolExecutor | None = None
+        self._lock = threading.Lock()  # against `give_way`
         self._connection: sqlite3.Connection | None = None
         self._bounds = Bounds(0, 0)
         self._inode = 0
+        self._is_displaced = False
+        self._seal = _Seal()
+        self._generations: dict[int, int] = {}  # of each indexed chunk
+        self._chunk_counts: Counter[int] = Counter()  # by generation
         self._generation = 0
+        self._posted: set[int] = set()  # the chunks that this generation has had
         self._posting_room = 0  # in this generation
         self._unused_bytes = 0
+        self._free_bytes = 0
         self._frozen_bytes = 0  # what is kept while the disk is short; else 0
+        self.unindexed: frozenset[int] = frozenset()
+        """The first indexes of the chunks that wait for `index`."""
         self.byte_count = 0
         """The bytes in use, as of the last write."""
         self.is_new = False
@@ -126,13 +185,24 @@ class HistoryFile:
         return self._frozen_bytes > 0
 
     @property
-    def is_too_large(self) -> bool:
-        kept_bytes = self._bounds.kept_bytes
-        return self.byte_count > min(kept_bytes, self._frozen_bytes or kept_bytes)
+    def transaction_bytes(self) -> int:
+        """Return how much is added at once, unless one chunk is larger."""
+        usual = self._bounds.transaction_bytes
+        return min(usual, SHORT_TRANSACTION_BYTES) if self.is_disk_short else usual
+
+    @property
+    def kept_bytes(self) -> int:
+        """Return what the file is trimmed to: on a short disk, no more than stays free."""
+        if not self.is_disk_short:
+            return self._bounds.kept_bytes
+        half = (self.byte_count + self._unused_bytes + self._free_bytes) // 2
+        return min(
+            self._bounds.kept_bytes, self._frozen_bytes, max(half, KEPT_BYTES_MIN)
+        )
 
     @property
     def can_shrink(self) -> bool:
-        return self._unused_bytes > self._bounds.transaction_bytes
+        return self._unused_bytes > self.transaction_bytes
 
     async def open(self, cluster_id: str, bounds: Bounds) -> list[Span]:
         """Open or create the file, and return the spans of its chunks in order."""
@@ -140,24 +210,32 @@ class HistoryFile:
         return await self._run(self._open, cluster_id)
 
     async def check(self) -> None:
-        """Raise if the file was deleted, which SQLite would not notice."""
-        await self._run(self._check_in_place)
+        """Measure the disk; raise if the file was deleted, which SQLite would not notice."""
+        await self._run(self._check)
 
     async def add(self, chunks: Sequence[Indexed]) -> None:
-        """Store chunks, all or none."""
+        """Store chunks, all or none; each replaces the one with its first index."""
         await self._run(self._add, chunks)
+
+    async def index(self, chunks: Sequence[Indexed]) -> None:
+        """Store the postings of chunks that are `unindexed`."""
+        await self._run(self._index, chunks)
+
+    async def discard_index(self) -> None:
+        """Make all chunks `unindexed`."""
+        await self._run(self._discard_index)
 
     async def read(self, spans: Sequence[Span]) -> list[Packed]:
         """Return the chunks of these spans, without those that were removed meanwhile."""
         return await self._run(self._read, spans)
 
-    async def find(self, hashes: Sequence[int]) -> dict[int, list[int]]:
-        """Return, for each hash, the first indexes of the chunks that have it, in order."""
+    async def find(self, hashes: Sequence[int]) -> Found:
+        """Return the chunks that may have these hashes, or raise `DamagedPostingsError`."""
         return await self._run(self._find, hashes)
 
-    async def remove(self, first: int, last: int) -> None:
-        """Remove the chunks that begin within these indexes."""
-        await self._run(self._remove, first, last)
+    async def remove(self, firsts: Sequence[int]) -> None:
+        """Remove the chunks that begin at these indexes."""
+        await self._run(self._remove, firsts)
 
     async def shrink(self) -> None:
         """Give some of the unused pages back to the file system."""
@@ -171,21 +249,42 @@ class HistoryFile:
         """Delete the file; `open` makes a new one."""
         await self._run(self._discard)
 
+    def give_way(self) -> None:
+        """Delete the file, for a writer that found the disk full; blocks, on any thread.
+
+        Calls raise `DisplacedHistoryError` from then on, until `discard`.
+        """
+        if (connection := self._connection) is not None:
+            with suppress(sqlite3.Error):
+                connection.interrupt()
+        if self._lock.acquire(timeout=GIVE_WAY_S_MAX):
+            try:
+                is_there = self._path is not None and self._path.is_file()
+                self._is_displaced |= is_there
+                self._delete()
+            except OSError:
+                pass  # the writer fails again, and tells its own error
+            finally:
+                self._lock.release()
+
     def close(self) -> None:
         """Wait for the thread, and close the file; one in memory keeps what it has."""
         if self._thread is not None:
-            self._thread.submit(self._disconnect)
+            self._thread.submit(self._alone, self._disconnect)
             self._thread.shutdown()
             self._thread = None
 
     async def _run(self, work: Callable[..., T], *arguments: Any) -> T:
         try:
             if self._path is None:
-                return work(*arguments)
+                return self._alone(work, *arguments)
             self._thread = self._thread or started_pool(1, "history")
             loop = asyncio.get_running_loop()
-            return await loop.run_in_executor(self._thread, work, *arguments)
-        except (sqlite3.Error, msgspec.MsgspecError, UnicodeError) as error:
+            return await loop.run_in_executor(
+                self._thread, self._alone, work, *arguments
+            )
+        # A damaged row may have values of any type.
+        except (sqlite3.Error, msgspec.MsgspecError, *_OF_BAD_VALUES) as error:
             code = getattr(error, "sqlite_errorcode", 0) & 0xFF
             kind = HistoryError if code in _PASSING else DamagedHistoryError
             raise kind(str(error)) from error
@@ -196,31 +295,62 @@ class HistoryFile:
 
     # These run on the thread.
 
+    def _alone(self, work: Callable[..., T], *arguments: Any) -> T:
+        with self._lock:
+            try:
+                return work(*arguments)
+            except sqlite3.Error as error:
+                if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_FULL:
+                    with suppress(sqlite3.Error):
+                        self._empty_log()
+                raise
+
+    def _empty_log(self) -> None:
+        self._execute("PRAGMA wal_checkpoint(TRUNCATE)")
+
     def _execute(self, statement: str, *values: object) -> Any:
         """Return the first column of a statement's first row."""
         row = self._connected().execute(statement, values).fetchone()
         return None if row is None else row[0]
 
     def _connected(self) -> sqlite3.Connection:
+        self._check_displaced()
         if self._connection is None:
             raise HistoryError("the file is not open")
         return self._connection
 
+    def _check_displaced(self) -> None:
+        if self._is_displaced:
+            raise DisplacedHistoryError(DISPLACED)
+
     def _check_in_place(self) -> None:
+        self._check_displaced()
         with suppress(FileNotFoundError):
             if self._path is None or self._path.stat().st_ino == self._inode:
                 return
         raise DamagedHistoryError("the file was deleted or replaced")
 
+    def _check(self) -> None:
+        self._check_in_place()
+        self._measure()
+
     def _open(self, cluster_id: str) -> list[Span]:
+        self._check_displaced()
         if self._path is not None:
             self._disconnect()
             # SQLite would let everybody read it. It gives its other file this one's mode.
-            os.close(os.open(self._path, os.O_CREAT | os.O_RDWR, FILE_MODE))
+            descriptor = os.open(self._path, os.O_CREAT | os.O_RDWR, FILE_MODE)
+            with open(descriptor, "rb") as file:  # noqa: PTH123  no path
+                header = file.read(_FORMAT_VERSIONS.stop)
+            if not {*header[_FORMAT_VERSIONS]} <= {1, 2}:
+                raise DamagedHistoryError("the file's header is damaged")
             self._inode = self._path.stat().st_ino
         if self._connection is None:
             self._connection = sqlite3.connect(
-                self._path or ":memory:", timeout=0, isolation_level=None
+                self._path or ":memory:",
+                timeout=0,
+                isolation_level=None,
+                check_same_thread=False,
             )
         unsynced_bytes = min(self._bounds.transaction_bytes // 2, UNSYNCED_BYTES_MAX)
         self._connection.executescript(
@@ -242,100 +372,189 @@ class HistoryFile:
         owner = self._connection.execute("SELECT * FROM owner").fetchone()
         if owner is None:
             self._execute("INSERT INTO owner VALUES (?, ?)", cluster_id, FORMAT)
-        elif owner != (cluster_id, FORMAT):
+        elif owner not in {(cluster_id, FORMAT), (cluster_id, UNINDEXED_FORMAT)}:
             raise DamagedHistoryError("the file is of another cluster or format")
-        self._posting_room = 0
-        self._generation = self._execute("SELECT max(generation) FROM generations") or 0
-        self._measure()
-        listed, checksums = self._connection.execute(
+        listed, checksums, generations = self._connection.execute(
             "SELECT json_group_array(json_array(first, last, earliest_ns, latest_ns,"
-            " tables)), json_group_array(checksum) FROM spans"
+            " tables)), json_group_array(checksum), json_group_array(generation)"
+            " FROM spans"
         ).fetchone()
         spans = msgspec.json.decode(listed, type=list[Span])
-        # SQLite has no checksums, and a reader passes over chunks by their spans.
-        if [*map(_checksum, spans)] != msgspec.json.decode(checksums):
+        in_order = sorted(spans, key=attrgetter("first"))
+        # A reader passes over chunks by their spans.
+        if [*map(_checksum, spans)] != msgspec.json.decode(checksums) or any(
+            one.last >= later.first for one, later in pairwise(in_order)
+        ):
             raise DamagedHistoryError("the list of its chunks is damaged")
-        return sorted(spans, key=attrgetter("first"))
+        firsts = map(attrgetter("first"), spans)
+        self._open_index(dict(zip(firsts, _integers(generations), strict=True)))
+        self._measure()
+        return in_order
+
+    def _open_index(self, generations: dict[int, int]) -> None:
+        """Take the index as it is if the seal has these chunks in these generations."""
+        listed = self._execute("SELECT json_group_array(generation) FROM generations")
+        kept = {*_integers(listed)}
+        self._generation = max([0, *kept, *generations.values()])
+        self._posting_room = 0
+        self._generations = {k: one for k, one in generations.items() if one in kept}
+        self._chunk_counts = Counter(self._generations.values())
+        self.unindexed = frozenset(generations.keys() - self._generations.keys())
+        row = self._connected().execute("SELECT content, checksum FROM seal").fetchone()
+        if row is not None and type(row[0]) is bytes and crc32(row[0]) == row[1]:
+            self._seal = msgspec.msgpack.decode(row[0], type=_Seal)
+            if self._seal.chunk_sum == _chunk_sum(self._generations):
+                return
+        self._discard_index()
+
+    def _discard_index(self) -> None:
+        unindexed = self.unindexed.union(self._generations)
+        with self._transaction():
+            self._execute("DELETE FROM postings")
+            self._execute("DELETE FROM generations")
+            self._write_seal(_Seal(), unindexed)
+        self._seal, self.unindexed = _Seal(), unindexed
+        self._generations, self._chunk_counts, self._posting_room = {}, Counter(), 0
+        self._measure()
+
+    def _transaction(self) -> sqlite3.Connection:
+        """Begin one; the result commits it at the end of a `with`, or rolls it back."""
+        self._execute("BEGIN")
+        return self._connected()
+
+    def _write_seal(self, seal: _Seal, unindexed: frozenset[int]) -> None:
+        content = MSGPACK.encode(seal)
+        self._insert("seal", [(1, content, crc32(content))])
+        if unindexed or self.unindexed:
+            number = UNINDEXED_FORMAT if unindexed else FORMAT
+            self._execute("UPDATE owner SET format = ?", number)
 
     def _add(self, chunks: Sequence[Indexed]) -> None:
-        self._check_in_place()
-        if self._path is not None:
-            if shutil.disk_usage(self._path).free >= self._bounds.free_bytes_min:
-                self._frozen_bytes = 0
-            elif not self._frozen_bytes:
-                self._frozen_bytes = max(self.byte_count, KEPT_BYTES_MIN)
-        if self._posting_room <= 0:
+        rows = [(one.span.first, one.head, one.frames) for one, _ in chunks]
+        self._index(chunks, rows)
+
+    def _index(
+        self, chunks: Sequence[Indexed], rows: Sequence[tuple[Any, ...]] = ()
+    ) -> None:
+        """Write the spans and postings of chunks, with any `rows` of their contents."""
+        self._check()
+        needed_bytes = sum(map(cost_of, chunks))
+        # In the write-ahead log, and in the file.
+        if self.is_disk_short and self._free_bytes < 2 * needed_bytes:
+            raise HistoryError("its disk is full")
+        hashes = {one.span.first: own for one, own in chunks}
+        if self._posting_room <= 0 or not self._posted.isdisjoint(hashes):
             # A transaction rewrites all pages of its generation.
             fitting = self._bounds.transaction_bytes // 4 // POSTING_BYTES
             self._posting_room = min(fitting, GENERATION_POSTINGS_MAX)
-            self._generation += 1
+            self._generation, self._posted = self._generation + 1, set()
+        generation = self._generation
         spans = [
-            (*astuple(one.span), _checksum(one.span), self._generation)
-            for one, _ in chunks
+            (*astuple(one.span), _checksum(one.span), generation) for one, _ in chunks
         ]
-        with self._connected() as connection:
-            connection.execute("BEGIN")
-            self._execute(
-                "INSERT OR IGNORE INTO generations VALUES (?)", self._generation
-            )
+        sums = [*self._seal.sums]
+        for first, own in hashes.items():
+            weight = first % MODULUS + 1
+            for one in own:
+                sums[one >> BUCKET_BITS] += (one % MODULUS + 1) * weight
+        with self._transaction():
+            self._execute("INSERT OR IGNORE INTO generations VALUES (?)", generation)
             self._insert("spans", spans)
-            self._insert(
-                "chunks", [(one.span.first, one.head, one.frames) for one, _ in chunks]
-            )
+            if rows:
+                self._insert("chunks", rows)
             self._execute(
-                "INSERT OR IGNORE INTO postings SELECT ?, hash.value, CAST(chunk.key AS"
+                "INSERT INTO postings SELECT ?, hash.value, CAST(chunk.key AS"
                 " INTEGER) FROM json_each(?) AS chunk, json_each(chunk.value) AS hash",
-                self._generation,
-                _json({one.span.first: hashes for one, hashes in chunks}),
+                generation,
+                _json(hashes),
             )
-        self._posting_room -= sum(len(hashes) for _, hashes in chunks)
+            self._commit({*hashes}, dict.fromkeys(hashes, generation), sums)
+        self._posted.update(hashes)
+        self._posting_room -= sum(map(len, hashes.values()))
         self._measure()
 
-    def _insert(self, table: str, rows: list[tuple[Any, ...]]) -> None:
+    def _commit(self, left: set[int], entered: dict[int, int], sums: list[int]) -> None:
+        """End a transaction in which chunks have left their generation, or entered one.
+
+        A generation without chunks loses its postings.
+        """
+        before = {k: self._generations[k] for k in left if k in self._generations}
+        changes = Counter(entered.values())
+        changes.subtract(before.values())
+        emptied = [k for k, one in changes.items() if not self._chunk_counts[k] + one]
+        for generation in emptied:
+            listed = self._execute(
+                "SELECT json_group_object(bucket || '', total) FROM (SELECT hash >>"  # noqa: S608  constants
+                f" {BUCKET_BITS} AS bucket, sum({_TERM}) AS total FROM postings"
+                " WHERE generation = ? GROUP BY bucket)",
+                generation,
+            )
+            for bucket, total in _SUMS.decode(listed).items():
+                sums[bucket % len(sums)] -= total
+            self._execute("DELETE FROM postings WHERE generation = ?", generation)
+            self._execute("DELETE FROM generations WHERE generation = ?", generation)
+        chunk_sum = self._seal.chunk_sum - _chunk_sum(before) + _chunk_sum(entered)
+        seal = replace(self._seal, sums=tuple(sums), chunk_sum=chunk_sum)
+        unindexed = self.unindexed - left
+        self._write_seal(seal, unindexed)
+        self._execute("COMMIT")
+        self._seal, self.unindexed = seal, unindexed
+        for first in before:
+            del self._generations[first]
+        self._generations.update(entered)
+        self._chunk_counts.update(changes)
+        for generation in emptied:
+            del self._chunk_counts[generation]
+
+    def _insert(self, table: str, rows: Sequence[tuple[Any, ...]]) -> None:
         marks = ", ".join([f"({', '.join('?' * len(rows[0]))})"] * len(rows))
         values = [value for row in rows for value in row]
         self._execute(f"INSERT OR REPLACE INTO {table} VALUES {marks}", *values)  # noqa: S608  constants
 
     def _read(self, spans: Sequence[Span]) -> list[Packed]:
         self._check_in_place()
-        by_first = {span.first: span for span in spans}
         rows = self._connected().execute(
-            # A chunk that is lost has empty blobs, and so is found to be damaged.
-            "SELECT first, ifnull(head, x''), ifnull(frames, x'') FROM spans LEFT JOIN"
-            " chunks USING (first) WHERE first IN (SELECT value FROM json_each(?))",
-            (_json([*by_first]),),
+            "SELECT first, head, frames FROM chunks"
+            " WHERE first IN (SELECT value FROM json_each(?))",
+            (_json([span.first for span in spans]),),
         )
-        return [Packed(by_first[first], head, frames) for first, head, frames in rows]
+        found = {row[0]: row[1:] for row in rows}
+        return [
+            # A chunk that is lost has empty blobs, and so is found to be damaged.
+            Packed(span, *found.get(span.first, (b"", b"")))
+            for span in spans
+            if span.first in self._generations or span.first in self.unindexed
+        ]
 
-    def _find(self, hashes: Sequence[int]) -> dict[int, list[int]]:
+    def _find(self, hashes: Sequence[int]) -> Found:
         self._check_in_place()
+        low_bits = (1 << BUCKET_BITS) - 1
         listed = self._execute(
-            "SELECT json_group_object(wanted.value || '', json((SELECT"
-            " json_group_array(first) FROM postings WHERE hash = wanted.value AND"
-            " generation IN (SELECT generation FROM generations))))"
-            " FROM json_each(?) AS wanted",
+            "SELECT json_group_object(wanted.value || '', json((SELECT json_array("  # noqa: S608  constants
+            f"ifnull(sum({_TERM}), 0), json_group_array(first) FILTER (WHERE hash ="
+            " wanted.value)) FROM postings WHERE generation IN (SELECT generation FROM"
+            f" generations) AND hash BETWEEN wanted.value & ~{low_bits} AND"
+            f" wanted.value | {low_bits}))) FROM json_each(?) AS wanted",
             _json(hashes),
         )
-        found = msgspec.json.decode(listed, type=dict[int, list[int]])
-        return {hash_: sorted(set(firsts)) for hash_, firsts in found.items()}
+        found, sums = _LOOKED_UP.decode(listed), self._seal.sums
+        if any(total != sums[one >> BUCKET_BITS] for one, (total, _) in found.items()):
+            raise DamagedPostingsError("the file's index is damaged")
+        firsts = {one: sorted({*own}) for one, (_, own) in found.items()}
+        return Found(firsts, self.unindexed)
 
-    def _remove(self, first: int, last: int) -> None:
-        unused = (
-            "SELECT generation FROM generations WHERE NOT EXISTS (SELECT 1 FROM spans"
-            " WHERE spans.generation = generations.generation)"
-        )
-        with self._connected() as connection:
-            connection.execute("BEGIN")
-            self._execute("DELETE FROM spans WHERE first BETWEEN ? AND ?", first, last)
-            self._execute("DELETE FROM chunks WHERE first BETWEEN ? AND ?", first, last)
-            for table in ("postings", "generations"):
-                self._execute(f"DELETE FROM {table} WHERE generation IN ({unused})")  # noqa: S608  constants
+    def _remove(self, firsts: Sequence[int]) -> None:
+        with self._transaction():
+            for table in ("spans", "chunks"):
+                self._execute(
+                    f"DELETE FROM {table} WHERE first IN (SELECT value FROM json_each(?))",  # noqa: S608  constants
+                    _json(firsts),
+                )
+            self._commit({*firsts}, {}, [*self._seal.sums])
         self._measure()
 
     def _shrink(self) -> None:
-        count = (
-            min(self._bounds.transaction_bytes // 2, UNSYNCED_BYTES_MAX) // PAGE_BYTES
-        )
+        count = min(self.transaction_bytes // 2, UNSYNCED_BYTES_MAX) // PAGE_BYTES
         unused_bytes = self._unused_bytes
         self._connected().executescript(
             f"PRAGMA incremental_vacuum({count}); PRAGMA wal_checkpoint"
@@ -348,8 +567,22 @@ class HistoryFile:
         self._unused_bytes = self._execute("PRAGMA freelist_count") * PAGE_BYTES
         all_bytes = self._execute("PRAGMA page_count") * PAGE_BYTES
         self.byte_count = all_bytes - self._unused_bytes
+        if self._path is None:
+            return
+        if self.is_disk_short:
+            self._empty_log()
+        self._free_bytes = shutil.disk_usage(self._path.parent).free
+        working_bytes = self._bounds.bytes_max - self._bounds.kept_bytes
+        if self._free_bytes >= max(self._bounds.free_bytes_min, working_bytes):
+            self._frozen_bytes = 0
+        elif not self._frozen_bytes:
+            self._frozen_bytes = max(self.byte_count, KEPT_BYTES_MIN)
 
     def _discard(self) -> None:
+        self._is_displaced = False
+        self._delete()
+
+    def _delete(self) -> None:
         self._disconnect()
         self.byte_count = self._unused_bytes = self._frozen_bytes = 0
         for suffix in ("-wal", "") if self._path else ():
@@ -364,6 +597,14 @@ class HistoryFile:
 
 def _checksum(span: Span) -> int:
     return crc32(msgspec.msgpack.encode(span))
+
+
+def _chunk_sum(generations: dict[int, int]) -> int:
+    return sum(map(crc32, map(MSGPACK.encode, generations.items())))
+
+
+def _integers(listed: str) -> list[int]:
+    return msgspec.json.decode(listed, type=list[int])
 
 
 def _json(value: object) -> str:

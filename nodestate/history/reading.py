@@ -14,7 +14,7 @@ from collections.abc import (
     Sequence,
 )
 from contextlib import asynccontextmanager
-from itertools import chain, compress, islice, repeat
+from itertools import compress, islice, repeat
 from operator import attrgetter, eq
 from typing import Any, Final, NamedTuple
 
@@ -172,7 +172,9 @@ class Timeline:
         self._overwritten: dict[str, dict[Any, Any]] = {name: {} for name in KINDS}
         self._in_memory: dict[int, Chunk] = {}
         self._cached: OrderedDict[int, Chunk] = OrderedDict()
+        self._revision = history.revision
         self._postings: dict[int, list[int]] = {}
+        self._unindexed: frozenset[int] = frozenset()
         # During a replay the file is ahead of the state.
         spans = self._spans = history.spans[
             : bisect_right(history.spans, index, key=_FIRST)
@@ -218,6 +220,8 @@ class Timeline:
             packed = {}
             if missing:
                 read = await self._history.file.read(missing)
+                if self._history.revision != self._revision:
+                    raise TrimmedHistoryError  # a new copy may be cut elsewhere
                 packed = {one.span.first: one for one in read}
             for span in some:
                 chunk = known[span.first]
@@ -235,7 +239,11 @@ class Timeline:
         """Learn which chunks of the file have these keys."""
         hashes = [*{*key_hashes(keys)}.difference(self._postings)]
         if hashes and self._stored_count:
-            self._postings |= await self._history.file.find(hashes)
+            found = await self._history.file.find(hashes)
+            if self._history.revision != self._revision:
+                raise TrimmedHistoryError  # the postings may be of other chunks than ours
+            self._postings |= found.firsts
+            self._unindexed |= found.unindexed
 
     async def _look_up_next(self, found: Iterable[_Found]) -> None:
         """Look up at once the records whose next change is needed to show this one."""
@@ -250,7 +258,7 @@ class Timeline:
         if keys is not None:
             await self._look_up([*keys])
             postings = map(self._postings.get, key_hashes([*keys]), repeat(()))
-            firsts = sorted({*chain.from_iterable(postings)})
+            firsts = sorted(self._unindexed.union(*postings))
             places = (bisect_left(spans, first, key=_FIRST) for first in firsts)
             stored = [
                 spans[place]
@@ -591,6 +599,8 @@ class Timeline:
     async def _next_change(self, subject: Subject, index: int) -> tuple[Any, int]:
         spans = await self._spans_with(subject.table, [subject.key])
         for one in spans[bisect_right(spans, index, key=_LAST) :]:
+            if self._unindexed and self._age_s() > UNDO_S_MAX:
+                raise TrimmedHistoryError  # a new read finds more of the chunks indexed
             # One at a time: mostly the first or the second has it.
             async for span, chunk in self._walk([one]):
                 part = chunk.part(subject.table)

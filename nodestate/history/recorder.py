@@ -1,7 +1,7 @@
 """`History`: takes the changes of applied entries, and keeps the file behind the replica."""
 
 import asyncio
-from bisect import insort
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
@@ -13,12 +13,18 @@ from structlog.typing import FilteringBoundLogger
 
 from nodestate.clock import Clock, Pace, Wakeup, in_slices
 from nodestate.config.settings import ServerConfig
-from nodestate.errors import DamagedChunkError, DamagedHistoryError, HistoryError
+from nodestate.errors import (
+    DamagedChunkError,
+    DamagedHistoryError,
+    DamagedPostingsError,
+    DisplacedHistoryError,
+    HistoryError,
+)
 from nodestate.event_buffer import Attribution
 from nodestate.fsm.state import State
 from nodestate.fsm.tables import Change
-from nodestate.history.chunks import Batch, Entry, Indexed, Span
-from nodestate.history.file import Bounds, HistoryFile, cost_of
+from nodestate.history.chunks import Batch, Entry, Indexed, Span, Stored
+from nodestate.history.file import DISPLACED, Bounds, HistoryFile, cost_of
 from nodestate.history.kinds import MEMBERS, RESTORE
 from nodestate.model.command import SERVER, AskOfMember, Command, FinishRestore
 from nodestate.model.text import NANOSECONDS
@@ -38,6 +44,8 @@ WRITTEN_CHANGES_MIN: Final = 8192
 QUEUED_CHANGES_MAX: Final = 1 << 16
 """What may wait behind the oldest chunk; beyond that the oldest becomes a gap."""
 WRITTEN_CHUNKS_MAX: Final = 64
+REVISITED_CHUNKS_MAX: Final = 32
+"""Stored chunks that are looked at again between two writes."""
 TRIMMED_CHUNKS_MAX: Final = 64
 TRIMMED_PART: Final = 64
 """A file that is too large loses one chunk in this many at a time."""
@@ -86,6 +94,8 @@ class History:
         self.changed_index = 0
         """The last entry that changed something, or else `began_index`."""
         self.cluster_id = ""
+        self.revision = 0
+        """Rises when the file is opened or mended: `spans` from before may not be in it."""
         self.gap_found = asyncio.Event()
         # The open batch
         self._first = 1
@@ -99,7 +109,9 @@ class History:
         self._queued_weight = 0
         self._node_change_counts: dict[str, int] = {}
         self._is_open = False
-        self._open_count = 0
+        self._closed_until_s = 0.0
+        self._was_short = False
+        self._revisited: list[int] = []  # chunks to look at again, from the end
         self._is_losing = False
         self._has_new_gap = False
         self._trimmed_index = 0
@@ -259,11 +271,11 @@ class History:
 
     async def report(self, error: HistoryError) -> None:
         """Take note of what went wrong for a reader."""
-        open_count = self._open_count
+        revision = self.revision
 
         async def fail() -> None:
             # Of several readers that met the same damage, only the first has it mended.
-            if self._open_count == open_count:
+            if self.revision == revision:
                 raise error
 
         await self._with_file(fail)
@@ -352,42 +364,60 @@ class History:
                 await work()
             except DamagedChunkError as error:
                 await self._discard_chunk(error)
-        except DamagedHistoryError as error:
-            self.spans, self._is_open, self._trimmed_index = [], False, 0
-            await self.file.discard()
-            self._damages.add()
+            except DamagedPostingsError as error:
+                await self.file.discard_index()
+                self._revisited = sorted(self.file.unindexed)
+                self._note_damage("history index discarded", error)
+        except DisplacedHistoryError as error:
+            # Whoever needs the room must get it before a new file does.
+            self._closed_until_s = self.clock.monotonic_s() + RETRY_S
+            await self._discard_file()
             self.logger.warning("history file discarded", error=str(error))
+            raise
+        except DamagedHistoryError as error:
+            await self._discard_file()
+            self._note_damage("history file discarded", error)
             await self._open()
             self._woken.set()
+
+    def _note_damage(self, event: str, error: HistoryError) -> None:
+        self.revision += 1
+        self._damages.add()
+        self.logger.warning(event, error=str(error))
+
+    async def _discard_file(self) -> None:
+        self.spans, self._is_open, self._trimmed_index = [], False, 0
+        await self.file.discard()
 
     async def _discard_chunk(self, error: DamagedChunkError) -> None:
         first = error.first_index
         kept = [span for span in self.spans if span.first != first]
         if len(kept) < len(self.spans):
             self.spans, self._has_new_gap = kept, True
-            await self.file.remove(first, first)
-            self._damages.add()
-            self.logger.warning("history chunk discarded", error=str(error))
+            self._note_damage("history chunk discarded", error)
+            await self.file.remove([first])
 
     async def _open(self) -> None:
         if self._is_open:
             return
+        if self.clock.monotonic_s() < self._closed_until_s:
+            raise HistoryError(DISPLACED)
         try:
             self.spans = await self.file.open(self.cluster_id, self._bounds)
         except HistoryError:
             self.spans = []
             raise
         self._is_open = self._has_new_gap = True
-        self._open_count += 1
+        self.revision += 1
+        self._revisited = sorted(self.file.unindexed)
         if self.file.is_new and self.unwritten_index() > 1:
             self.logger.info("history begins anew", index=self.unwritten_index())
 
     async def _write(self, *, is_synced: bool) -> None:
         """Write the batches that wait now; those that come meanwhile wait for the next call."""
         last = self._first - 1
-        if not self._queue:
-            await self.file.check()
-            await self._trim()
+        await self.file.check()
+        await self._trim()
         while self._queue and self._queue[0].batch.last <= last:
             # One is enough to learn that the file still fails.
             count = 1 if self.problem else WRITTEN_CHUNKS_MAX
@@ -397,6 +427,8 @@ class History:
                 self._dequeue()
         if is_synced:
             await self.file.sync()
+        if self._revisited:
+            await self._revisit()
         if self._queued_weight < WRITTEN_CHANGES_MIN:
             self._is_losing = False
         if self.problem:
@@ -420,37 +452,63 @@ class History:
             if self._fits(chunk):
                 chunks.append(chunk.within(known + 1, batch.last))
             else:
-                self._lose(batch, "an entry is too large for history_bytes_max")
+                self._lose(
+                    batch, "an entry is too large for history_bytes_max or the disk"
+                )
             await pace.pause_if_due()
         return chunks
 
     def _fits(self, chunk: Indexed) -> bool:
-        return cost_of(chunk) <= self._bounds.transaction_bytes
+        limit = min(self._bounds.transaction_bytes, self.file.kept_bytes)
+        return cost_of(chunk) <= limit
+
+    async def _revisit(self) -> None:
+        """Index some of the stored chunks, the newest first: most reads are of those."""
+        self._woken.set()
+        firsts = self._revisited[-REVISITED_CHUNKS_MAX:]
+        spans = [one for first in firsts for one in self.spans[self._place_of(first)]]
+        chunks = [
+            await in_slices(Stored(packed).verify(), self.clock)
+            for packed in await self.file.read(spans)
+        ]
+        if chunks:
+            await self.file.index(chunks)
+        del self._revisited[-REVISITED_CHUNKS_MAX:]
+
+    def _place_of(self, first: int) -> slice:
+        """Return the slice of `spans` that has the chunk with this first index, or would."""
+        start = bisect_left(self.spans, first, key=_FIRST)
+        return slice(start, bisect_left(self.spans, first + 1, start, key=_FIRST))
 
     async def _store(self, chunks: list[Indexed]) -> None:
         """Add chunks that fit, in transactions after each of which the file is trimmed."""
         rest = deque(chunks)
         while rest:
-            some, room = [], self._bounds.transaction_bytes
+            some = [rest.popleft()]
+            room = self.file.transaction_bytes - cost_of(some[0])
             while rest and (room := room - cost_of(rest[0])) >= 0:
                 some.append(rest.popleft())
-            was_short = self.file.is_disk_short
             await self.file.add(some)
             for packed, _ in some:
-                insort(self.spans, packed.span, key=_FIRST)
-            if self.file.is_disk_short and not was_short:
+                self.spans[self._place_of(packed.span.first)] = [packed.span]
+            await self._trim()
+
+    async def _trim(self) -> None:
+        if self.file.is_disk_short != self._was_short:
+            self._was_short = self.file.is_disk_short
+            if self._was_short:
                 self.logger.warning(
                     "history stops growing",
                     advice="less than history_free_bytes_min is free on its disk",
                 )
-            await self._trim()
-
-    async def _trim(self) -> None:
+            else:
+                # Peers may still have what went for lack of room.
+                self._trimmed_index, self._has_new_gap = 0, True
         while count := self._excess_count():
-            last = self.spans[count - 1].last
-            self._trimmed_index = max(self._trimmed_index, last)
+            trimmed = self.spans[:count]
+            self._trimmed_index = max(self._trimmed_index, trimmed[-1].last)
             del self.spans[:count]
-            await self.file.remove(0, last)
+            await self.file.remove([*map(_FIRST, trimmed)])
         while self.file.can_shrink:
             await self.file.shrink()
 
@@ -458,7 +516,7 @@ class History:
         """Return how many of the oldest chunks to remove next."""
         if not self.spans:
             return 0
-        if self.file.is_too_large:
+        if self.file.byte_count > self.file.kept_bytes:
             return min(len(self.spans) // TRIMMED_PART + 1, TRIMMED_CHUNKS_MAX)
         # A clock that is years ahead at the start must not age everything at once: only the
         # time that this server has run counts beyond the newest entry.

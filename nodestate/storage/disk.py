@@ -37,6 +37,9 @@ ZEROS_BYTES: Final = 1 << 20
 """Bytes of a new file written between syncs; one large sync would delay the journal's."""
 STAGED_BYTES_UNSYNCED_MAX: Final = 4 << 20
 """Bytes of a snapshot written between syncs, for the same reason."""
+NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
+
+MakeRoom = Callable[[], None]
 
 
 class SystemDisk:
@@ -44,10 +47,13 @@ class SystemDisk:
 
     One thread writes and syncs the journal, one makes and removes segments, and one reads
     and writes snapshots: so the journal never waits for either.
+
+    A write that finds the disk full calls `make_room`, on its thread, and is tried once more.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, make_room: MakeRoom = lambda: None) -> None:
         self._path = path
+        self._make_room = make_room
         self._lock: int | None = None
         self._writer = WriterThread()
         self._maker = started_pool(1, "journal-maker")
@@ -117,13 +123,7 @@ class SystemDisk:
         """Replace the whole file atomically and durably."""
         path = self._path_of(name)
         with _as_journal_error("write", path):
-            descriptor = _create_unfinished(_unfinished(path))
-            try:
-                _write_all(descriptor, content, 0)
-                sync_all(descriptor)
-            finally:
-                os.close(descriptor)
-            _finish(path)
+            _with_room(self._make_room, _replace, path, content)
 
     def remove_file(self, name: str) -> None:
         """Remove a file durably."""
@@ -140,26 +140,26 @@ class SystemDisk:
     def create_file(self, name: str, bytes_allocated: int) -> "SystemFile":
         """Create a file of this size, with its blocks allocated; blocks the event loop."""
         path = self._path_of(name)
-        return SystemFile(path, _allocate(path, bytes_allocated), self._writer)
+        return self._file(path, self._allocated(path, bytes_allocated))
 
     async def prepare_file(self, name: str, bytes_allocated: int) -> "SystemFile":
         """Create a file of this size without blocking the event loop."""
         path = self._path_of(name)
-        future = self._maker.submit(_allocate, path, bytes_allocated)
+        future = self._maker.submit(self._allocated, path, bytes_allocated)
         try:
             descriptor = await asyncio.wrap_future(future)
         except asyncio.CancelledError:
             # The thread goes on, and nobody else would close its file.
             future.add_done_callback(_close_unwanted)
             raise
-        return SystemFile(path, descriptor, self._writer)
+        return self._file(path, descriptor)
 
     def open_file(self, name: str) -> "SystemFile":
         """Open a file for reading and writing."""
         path = self._path_of(name)
         with _as_journal_error("open", path):
             descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
-        return SystemFile(path, descriptor, self._writer)
+        return self._file(path, descriptor)
 
     def map_file(self, name: str) -> "MappedSystemFile":
         """Map a small file into memory."""
@@ -178,6 +178,7 @@ class SystemDisk:
             self._path_of(name),
             self._path_of(f"{name}.{self._staged_count}{UNFINISHED_SUFFIX}"),
             self._snapshot_writer,
+            self._make_room,
         )
 
     async def read_piece(self, name: str, offset: int, length: int) -> bytes:
@@ -199,6 +200,13 @@ class SystemDisk:
             os.close(self._lock)
             self._lock = None
 
+    def _file(self, path: Path, descriptor: int) -> "SystemFile":
+        return SystemFile(path, descriptor, self._writer, self._make_room)
+
+    def _allocated(self, path: Path, bytes_allocated: int) -> int:
+        with _as_journal_error("create", path):
+            return _with_room(self._make_room, _allocate, path, bytes_allocated)
+
     def _path_of(self, name: str) -> Path:
         assert name == Path(name).name, name
         assert name != LOCK_NAME
@@ -208,7 +216,10 @@ class SystemDisk:
 class SystemFile:
     """A file whose writes and syncs happen on the writer thread, one after another."""
 
-    def __init__(self, path: Path, descriptor: int, writer: WriterThread) -> None:
+    def __init__(
+        self, path: Path, descriptor: int, writer: WriterThread, make_room: MakeRoom
+    ) -> None:
+        self._make_room = make_room
         self._path = path
         self._descriptor = descriptor
         self._writer = writer
@@ -248,7 +259,7 @@ class SystemFile:
     def overwrite_start(self, data: bytes) -> None:
         """Overwrite the first bytes, on the calling thread."""
         try:
-            _write_all(self._descriptor, data, 0)
+            self._write_at(0, data)
         except OSError as error:
             raise _journal_error("write", self._path, error) from error
 
@@ -270,15 +281,19 @@ class SystemFile:
         # Any exception below leaves this set.
         self._has_failed = True
         try:
-            _write_all(self._descriptor, data, offset)
+            self._write_at(offset, data)
             sync_data(self._descriptor)
-            _write_all(self._descriptor, trailer, offset + len(data))
+            self._write_at(offset + len(data), trailer)
         except OSError as error:
             raise _journal_error("write", self._path, error) from error
         if note is not None:
             file, content = note
             file.overwrite_start(content)
         self._has_failed = False
+
+    def _write_at(self, offset: int, data: bytes) -> None:
+        # A file system that copies on write needs room to overwrite, too.
+        _with_room(self._make_room, _write_all, self._descriptor, data, offset)
 
 
 class MappedSystemFile:
@@ -298,8 +313,13 @@ class StagedSystemFile:
     """A file written under a temporary name on the snapshot thread, then renamed."""
 
     def __init__(
-        self, path: Path, unfinished: Path, writer: ThreadPoolExecutor
+        self,
+        path: Path,
+        unfinished: Path,
+        writer: ThreadPoolExecutor,
+        make_room: MakeRoom,
     ) -> None:
+        self._make_room = make_room
         self._path = path
         self._unfinished = unfinished
         self._writer = writer
@@ -336,7 +356,7 @@ class StagedSystemFile:
 
     def _append(self, data: bytes) -> None:
         with self._working() as descriptor:
-            _write_all(descriptor, data, self._size)
+            _with_room(self._make_room, _write_all, descriptor, data, self._size)
             self._size += len(data)
             self._bytes_unsynced += len(data)
             if self._bytes_unsynced > STAGED_BYTES_UNSYNCED_MAX:
@@ -376,7 +396,9 @@ class StagedSystemFile:
             raise JournalError(f"{self._unfinished} is over and not tried again")
         with _as_journal_error("write", self._unfinished):
             if self._descriptor is None:
-                self._descriptor = _create_unfinished(self._unfinished)
+                self._descriptor = _with_room(
+                    self._make_room, _create_unfinished, self._unfinished
+                )
             self._is_over = True
             yield self._descriptor
             self._is_over = False
@@ -443,21 +465,41 @@ def _finish(path: Path) -> None:
     sync_directory(path.parent)
 
 
+def _with_room(make_room: MakeRoom, work: Callable[..., T], *arguments: object) -> T:
+    """Do work that may be repeated. Not a bare sync: after a failed one the data may be gone."""
+    try:
+        return work(*arguments)
+    except OSError as error:
+        if error.errno not in NO_ROOM:
+            raise
+    make_room()
+    return work(*arguments)
+
+
+def _replace(path: Path, content: bytes) -> None:
+    descriptor = _create_unfinished(_unfinished(path))
+    try:
+        _write_all(descriptor, content, 0)
+        sync_all(descriptor)
+    finally:
+        os.close(descriptor)
+    _finish(path)
+
+
 def _allocate(path: Path, bytes_allocated: int) -> int:
     """Create a file of zeros: syncs are slower on blocks that were never written."""
-    with _as_journal_error("create", path):
-        descriptor = _create_unfinished(_unfinished(path))
-        try:
-            for offset in range(0, bytes_allocated, ZEROS_BYTES):
-                length = min(ZEROS_BYTES, bytes_allocated - offset)
-                _write_all(descriptor, bytes(length), offset)
-                sync_data(descriptor)
-            sync_all(descriptor)
-            _finish(path)
-        except BaseException:
-            os.close(descriptor)
-            _unfinished(path).unlink(missing_ok=True)
-            raise
+    descriptor = _create_unfinished(_unfinished(path))
+    try:
+        for offset in range(0, bytes_allocated, ZEROS_BYTES):
+            length = min(ZEROS_BYTES, bytes_allocated - offset)
+            _write_all(descriptor, bytes(length), offset)
+            sync_data(descriptor)
+        sync_all(descriptor)
+        _finish(path)
+    except BaseException:
+        os.close(descriptor)
+        _unfinished(path).unlink(missing_ok=True)
+        raise
     return descriptor
 
 

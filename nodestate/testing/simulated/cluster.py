@@ -143,7 +143,7 @@ class SimulatedProcess(SwitchedProcess):
             server,
             SystemClock=lambda: SwitchedClock(SimulatedClock(), self.switches),
             SystemIdSource=lambda: SeededIds(self._rng),
-            SystemDisk=lambda _: self._disk,
+            SystemDisk=lambda *_: self._disk,
             HistoryFile=lambda _: HistoryFile(None),
             SystemNetwork=lambda *_, **__: network,
         ):

@@ -1,0 +1,98 @@
+"""On a short disk the history gives way to the journal and to snapshots."""
+
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from nodestate.history import file, recorder
+
+MIB = 1 << 20
+OWN_MOUNTS = ["unshare", "--user", "--map-root-user", "--mount"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("megabytes", [16, 24])
+def test_a_disk_that_is_enough_without_a_history_is_enough_with_one(
+    tmp_path, megabytes
+):
+    if not shutil.which("unshare") or subprocess.call([*OWN_MOUNTS, "true"]):
+        pytest.skip("needs a mount namespace")
+    program = [sys.executable, "-m", "tests.history.short_disk"]
+
+    done = subprocess.run(
+        [*OWN_MOUNTS, *program, tmp_path, str(megabytes)],
+        cwd=Path(__file__).parents[2],
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+    assert done.returncode == 0, done.stderr[-3000:]
+
+
+@pytest.fixture
+def disk(monkeypatch, tmp_path):
+    """The file sees a disk of `size` bytes, with nothing else on it."""
+    disk = SimpleNamespace(size=1 << 40)
+
+    def usage(_):
+        used = sum(one.stat().st_size for one in (tmp_path / "a").iterdir())
+        return SimpleNamespace(free=max(disk.size - used, 0))
+
+    monkeypatch.setattr(file.shutil, "disk_usage", usage)
+    return disk
+
+
+async def test_a_history_that_has_stopped_growing_needs_little_working_room(start):
+    kept = start(history_free_bytes_min=1 << 50)
+    add, sizes = kept.history.file.add, []
+
+    async def measured(*arguments):
+        await add(*arguments)
+        sizes.append(kept.disk_bytes())
+
+    kept.history.file.add = measured
+    for _ in range(40):
+        kept.change(3, byte_count=30_000)
+        kept.history._close_batch(kept.index)
+    await kept.write()
+
+    assert max(sizes) < file.KEPT_BYTES_MIN + MIB
+    await kept.check_from((await kept.page()).begins.index + 1)
+
+
+async def test_a_quiet_history_shrinks_when_its_disk_fills_up(start, disk):
+    kept = start()
+    await kept.write(20, byte_count=40_000)
+    assert kept.gauge("bytes") > 6 * MIB
+
+    disk.size = 8 * MIB
+    await kept.rest(recorder.UPKEEP_S)
+
+    assert 3 * MIB < kept.disk_bytes() < 4.5 * MIB
+    begins = (await kept.page()).begins.index
+    await kept.check_from(begins + 1)
+    assert kept.history.gaps() == []
+
+    disk.size = 1 << 40
+    await kept.rest(recorder.UPKEEP_S)
+    assert kept.history.gaps() == [(1, begins)]
+
+
+async def test_a_file_that_gave_way_is_gone_at_once_and_begins_anew_later(kept):
+    await kept.write(2)
+
+    kept.history.file.give_way()
+
+    assert kept.disk_bytes() == 0
+    await kept.write()
+    assert kept.disk_bytes() == 0
+    assert "room" in (await kept.page()).problem
+    await kept.check_from(11)
+    await kept.rest(recorder.RETRY_S)
+    assert (kept.gauge("failing"), kept.history.gaps()) == (False, [(1, 10)])
+    await kept.check_from(11)
