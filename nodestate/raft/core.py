@@ -178,6 +178,7 @@ class Engine(SyncObjBase):
         self._inbox: deque[tuple[str, EngineMessage]] = deque()
 
         # Elections
+        self._was_asked_for_vote = False
         self._pre_votes: set[str] | None = None
         self._votes: set[str] = set()
         self._own_vote_position = 0
@@ -343,11 +344,22 @@ class Engine(SyncObjBase):
         self._first_election.end()
         self._leader_id = None
         self._set_role(FOLLOWER)
-        if not self.has_vote():
+        was_asked, self._was_asked_for_vote = self._was_asked_for_vote, False
+        if not (self.has_vote() or (was_asked and self._is_leaving())):
             return
         self._pre_votes = {self._server_id}
         self._ask_for_votes(self._term + 1, is_pre_vote=True, is_transfer=False)
         self._count_pre_votes()
+
+    def _is_leaving(self) -> bool:
+        """Say whether this voter's removal is in its log, and not known to be committed.
+
+        It still stands if a candidate needs its vote, and does not count its own (Raft
+        thesis, 4.2.2). Of two voters it may be the only one with that entry, and would
+        refuse the other for ever.
+        """
+        _, committed = self._configurations.as_of(self._commit_index)
+        return committed.has_vote(self._server_id, self._incarnation)
 
     def campaign_at_once(self) -> None:
         """Campaign without a pre-vote, because the leader has sent TimeoutNow."""
@@ -387,6 +399,7 @@ class Engine(SyncObjBase):
             message.is_pre_vote,
             message.is_transfer,
         )
+        self._was_asked_for_vote = True
         voter = self._as_voter()
         if request.is_pre_vote:
             is_granted = rules.may_grant_pre_vote(request, voter)
@@ -469,6 +482,7 @@ class Engine(SyncObjBase):
             raise JournalError(f"{leader_id} leads in term {term}, as we do")
         self._follow(term, leader_id)
         self._first_election.end()
+        self._was_asked_for_vote = False
         self._leader_heard_at_s = self._clock.monotonic_s()
         self._put_off_election()
 

@@ -255,6 +255,25 @@ def test_a_leader_that_is_removed_commits_that_without_itself_and_hands_over(
     assert cluster[leaders[0]].engine.commit_index() > index
 
 
+def test_a_leader_of_two_that_is_deposed_amid_its_own_removal_finishes_it(cluster, a):
+    """Only its log has the entry, so the other voter cannot get its vote."""
+    a.engine.propose_members(a.engine.configuration().without("C"))
+    cluster.settle()
+    cluster.disconnect("A", "B")
+    index, _ = a.engine.propose_members(a.engine.configuration().without("A"))
+    cluster.clock.now_s += 2 * TIMEOUTS.election_s_max
+    a.step()
+    assert not a.engine.is_leader()
+
+    cluster.connect("A", "B")
+    for _ in range(3):
+        cluster.clock.now_s += TIMEOUTS.election_s_max
+        cluster.settle()
+
+    assert cluster["B"].engine.is_leader()
+    assert cluster["B"].engine.commit_index() > index
+
+
 def test_a_single_server_grows_to_three():
     cluster = HandCluster("A")
     a = cluster["A"]
