@@ -7,6 +7,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from nodestate.acl.namespace_ages import NamespaceAges
 from nodestate.acl.permissions import Permissions
 from nodestate.acl.policies import READ_JOB
 from nodestate.api.shapes import (
@@ -50,6 +51,7 @@ class Outline(NamedTuple):
     encode: Callable[[], bytes]
     previous: Availability | None = None
     job_version: int | None = None
+    record: object = None
 
 
 _JOB_WRITES: Final = (JobRegistered, JobStopped, JobPurged)
@@ -83,6 +85,7 @@ def outline(event: Event, leading: Event) -> Outline | None:
         lambda: topic.encode(record),
         previous,
         record.job_version if isinstance(record, Allocation) else None,
+        record,
     )
 
 
@@ -233,7 +236,7 @@ HEARTBEAT: Final = b"{}\n"
 NOTHING: Final = b""
 """The line of an entry with no selected event."""
 
-_Key = tuple[int, Selection, Permissions | None]
+_Key = tuple[int, Selection, Permissions | None, int | None]
 
 
 def gap_line(gap: Gap) -> bytes:
@@ -270,30 +273,41 @@ class EventLines:
         return len(self._kept)
 
     def line(
-        self, entry: Recorded, selection: Selection, permissions: Permissions | None
+        self,
+        entry: Recorded,
+        selection: Selection,
+        permissions: Permissions | None,
+        ages: NamespaceAges | None = None,
     ) -> bytes:
         """Return an entry's line for a selection, or `NOTHING`.
 
-        `permissions` limits it to readable namespaces. Raises `msgspec.MsgspecError` if
-        a newer release stored events that this one cannot decode.
+        `permissions` limits it to readable namespaces, and `ages` to what is no older than
+        those. Raises `msgspec.MsgspecError` if a newer release stored events that this one
+        cannot decode.
         """
-        key = (entry.index, selection, permissions)
+        key = (entry.index, selection, permissions, ages.index if ages else None)
         line = self._kept.get(key)
         if line is None:
-            line = self._kept[key] = self._encode(entry, selection, permissions)
+            line = self._kept[key] = self._encode(entry, selection, permissions, ages)
             self._kept_bytes += len(line)
             while self._kept_bytes > LINE_BYTES_MAX or len(self._kept) > LINES_KEPT_MAX:
                 self._kept_bytes -= len(self._kept.popitem(last=False)[1])
         return line
 
     def _encode(
-        self, entry: Recorded, selection: Selection, permissions: Permissions | None
+        self,
+        entry: Recorded,
+        selection: Selection,
+        permissions: Permissions | None,
+        ages: NamespaceAges | None,
     ) -> bytes:
         events, has_details = entry.decoded(), selection.has_details
         parts: list[bytes] = []
         for event in events:
             outlined = outline(event, events[0])
             if outlined is None or not selection.wants(outlined):
+                continue
+            if ages is not None and ages.hides_record(entry.index, outlined.record):
                 continue
             if _may_see(permissions, outlined.namespace):
                 parts.append(

@@ -5,6 +5,7 @@ from typing import Final
 
 import msgspec
 
+from nodestate.acl.namespace_ages import NamespaceAges, ages_for
 from nodestate.acl.permissions import Permissions
 from nodestate.api import request
 from nodestate.api.call import HttpCall, index_line
@@ -168,12 +169,13 @@ class Consumer:
         """Return the next batch of lines, possibly empty."""
         lines = self._due_lines()
         permissions = self._namespace_filter()
+        ages = ages_for(self._services.view.state(), self._call.identity().permissions)
         byte_count = 0
         for _ in range(PIECE_ENTRIES_MAX):
             entry = self._buffer.next_entry(self._next_index)
             if entry is None or byte_count >= PIECE_BYTES:
                 break
-            line = self._line(entry, permissions)
+            line = self._line(entry, permissions, ages)
             self._next_index = entry.index + 1
             byte_count += len(line)
             lines.append(line)
@@ -195,9 +197,16 @@ class Consumer:
             self._next_index = skipped_index + 1
         return lines
 
-    def _line(self, entry: Recorded, permissions: Permissions | None) -> bytes:
+    def _line(
+        self,
+        entry: Recorded,
+        permissions: Permissions | None,
+        ages: NamespaceAges | None,
+    ) -> bytes:
         try:
-            return self._services.event_lines.line(entry, self._selection, permissions)
+            return self._services.event_lines.line(
+                entry, self._selection, permissions, ages
+            )
         except msgspec.MsgspecError as error:
             # Stored by a newer release; report it as a gap.
             self._services.logger.warning(

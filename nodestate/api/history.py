@@ -230,7 +230,6 @@ async def _answer(
     options = await begin_read(call)
     await read(call, options, index, HISTORY_KEY)
     async with timeline_of(call) as timeline:
-        call.permit_again()
         headers = read_headers(call, options, index(call.services.view.state()))
         wanted = replace(wanted, sees=_sees(call, namespace))
         page, next_index = await timeline.page(wanted)

@@ -13,6 +13,7 @@ from typing import Any, Final, cast
 
 from msgspec.structs import replace
 
+from nodestate.acl.namespace_ages import ages_for
 from nodestate.api import jobs, request
 from nodestate.api.call import HttpCall, begin_read
 from nodestate.api.deployments import DEPLOYMENT
@@ -68,6 +69,8 @@ async def timeline_of(call: HttpCall) -> AsyncIterator[Timeline]:
     services.history_read_count += 1
     try:
         async with reading(history_of(call), services.view) as timeline:
+            call.permit_again()
+            timeline.ages = ages_for(services.view.state(), call.identity().permissions)
             yield timeline
     except HistoryError as error:
         raise ProblemError(Problem(503, f"history cannot be read: {error}")) from error
@@ -149,10 +152,12 @@ class PastState:
         *,
         only: Callable[[Any], bool] | None = None,
         is_listed: bool = False,
+        is_only_summed: bool = False,
     ) -> Collection[Any]:
         """Rebuild a table, once: those of `keys` that `only` picks. Return the records.
 
-        A table that `is_listed` gets no index but its order.
+        A table that `is_listed` gets no index but its order. One that `is_only_summed` also
+        gets the records that the caller may not see.
         """
         records = await self._timeline.records_at(table.name, self._index, keys, only)
         indexes = [one for one in table.indexes if one is table.order or not is_listed]
@@ -160,7 +165,10 @@ class PastState:
         for first in ordered:  # `None` after each step of sorting
             if first is not None:
                 some = (first, *islice(ordered, LOADED_RECORDS))
-                items = [(one, records[one]) for one in some]
+                for key in () if is_only_summed else some:
+                    if self._timeline.is_hidden(records[key], self._index):
+                        del records[key]
+                items = [(one, records[one]) for one in some if one in records]
                 getattr(self._state, table.name).update(items)
                 for one in indexes:
                     one.load(getattr(self._state, one.name), items)
@@ -174,7 +182,11 @@ class PastState:
 async def _nodes(call: HttpCall, past: PastState) -> None:
     await past.load(State.nodes, is_listed=True)
     if "allocated" in call.query.get("fields", "").lower():
-        await past.load(State.allocations, only=lambda one: not one.is_client_terminal)
+        await past.load(
+            State.allocations,
+            only=lambda one: not one.is_client_terminal,
+            is_only_summed=True,
+        )
 
 
 async def _pool_nodes(call: HttpCall, past: PastState) -> None:

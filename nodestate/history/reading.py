@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from nodestate.acl.namespace_ages import NamespaceAges
 from nodestate.clock import Pace
 from nodestate.errors import HistoryError, RequestError, TrimmedHistoryError
 from nodestate.fsm.state import ALLOCATIONS, JOBS, REMOVED_ALLOCATIONS, State
@@ -159,6 +160,8 @@ class Timeline:
         self._history = history
         self._pace = Pace(history.clock, steps_max=1024)
         self.index = index
+        self.ages: NamespaceAges | None = None
+        """If set, what is older than its namespace is left out."""
         self._began_s = history.clock.monotonic_s()
         self._state = history.state
         self._began = history.began_index, history.began_ns
@@ -203,6 +206,10 @@ class Timeline:
 
     def _age_s(self) -> float:
         return self._history.clock.monotonic_s() - self._began_s
+
+    def is_hidden(self, record: Any, index: int) -> bool:
+        """Say whether a record, as it was at an index, is to be treated as absent."""
+        return self.ages is not None and self.ages.hides_record(index, record)
 
     # Chunks
 
@@ -451,9 +458,11 @@ class Timeline:
         for table in filter(self._tables.__contains__, tables):
             kind, shown = KINDS[table], list[RecordChange]()
             later = await self._undo(table, to_index)
-            for key, before in (await self._undo(table, from_index)).items():
+            for key, old in (await self._undo(table, from_index)).items():
                 await self._pace.pause_if_due()
-                after = later[key] if key in later else self._latest(table, key)
+                new = later[key] if key in later else self._latest(table, key)
+                before = None if self.is_hidden(old, from_index) else old
+                after = None if self.is_hidden(new, to_index) else new
                 if before == after or (
                     before and after and before.modify_index == after.modify_index
                 ):
@@ -543,7 +552,7 @@ class Timeline:
     async def _match(self, entry: Entry, chunk: Chunk, wanted: Wanted) -> _Match:
         found: dict[tuple[str, Any], _Found] = {}
         for step, one in enumerate(_changed_by(entry, chunk, wanted), 1):
-            if one is not None:
+            if one is not None and not self._is_too_old(one.subject, entry.index):
                 earlier = found.get(one.subject[:2], one)
                 found[one.subject[:2]] = one._replace(first=earlier.first)
             if step % STEP_RECORDS == 0:
@@ -557,6 +566,12 @@ class Timeline:
                 await self._pace.pause_if_due()
         counts = Counter(KINDS[table].word for table, _ in found) if found else {}
         return _Match(entry, dict(counts), [*islice(found.values(), SHOWN_CHANGES_MAX)])
+
+    def _is_too_old(self, subject: Subject, index: int) -> bool:
+        if self.ages is None:
+            return False
+        is_own = subject.table == State.namespaces.name
+        return self.ages.hides(subject.id if is_own else subject.namespace, index)
 
     async def _shown(self, entry: Entry, found: _Found) -> RecordChange:
         subject = found.subject
@@ -578,6 +593,8 @@ class Timeline:
             )
         else:
             after = await self._after(subject, entry.index)
+            if self.is_hidden(before, entry.index):
+                return _change(subject, action, ())
         await self._pace.pause_if_due()
         if after is _LOST:
             return _change(subject, action, () if action == "created" else None)
