@@ -61,7 +61,7 @@ def with_namespaces(
     if not session.is_in_all_namespaces:
         return rows
     cells = ["Namespace", *(one.namespace for one in records)]
-    return [[*row, cell] for row, cell in zip(rows, cells, strict=True)]
+    return [[*row, cells[number]] for number, row in enumerate(rows)]
 
 
 # Nodes

@@ -1,11 +1,13 @@
 """ACL policies, tokens and roles."""
 
 from collections.abc import Sequence
+from datetime import timedelta
 from typing import Unpack
 
 import msgspec
 from typing_extensions import override
 
+from nodestate.client.times import duration_text
 from nodestate.client.transport import (
     NOW,
     ListOptions,
@@ -46,8 +48,13 @@ class TokenSpec(msgspec.Struct, frozen=True, kw_only=True, rename=nomad_name):
     policies: Sequence[str] = ()
     roles: Sequence[RoleLink] = ()
     is_global: bool = msgspec.field(name="Global", default=False)
-    expiration_ttl: str = msgspec.field(name="ExpirationTTL", default="")
+    expiration_ttl: str | timedelta = msgspec.field(name="ExpirationTTL", default="")
     accessor_id: str = ""
+
+
+def _sent(spec: TokenSpec) -> TokenSpec:
+    ttl = duration_text(spec.expiration_ttl)
+    return msgspec.structs.replace(spec, expiration_ttl=ttl)
 
 
 class RoleSpec(msgspec.Struct, frozen=True, kw_only=True, rename=nomad_name):
@@ -139,14 +146,14 @@ class Acl(Part):
     ) -> Token:
         """Create a token."""
         path = path_of("acl", "token")
-        return await self._calls.write(path, spec, Token, idempotency_key)
+        return await self._calls.write(path, _sent(spec), Token, idempotency_key)
 
     async def update_token(
         self, spec: TokenSpec, *, idempotency_key: str = ""
     ) -> Token:
         """Update the token named by `spec.accessor_id`."""
         path = path_of("acl", "token", spec.accessor_id)
-        return await self._calls.write(path, spec, Token, idempotency_key)
+        return await self._calls.write(path, _sent(spec), Token, idempotency_key)
 
     async def delete_token(
         self, accessor_id: str, *, idempotency_key: str = ""

@@ -1,15 +1,15 @@
 """The history: who changed what, when and why."""
 
-from datetime import datetime
 from typing import TypedDict, Unpack
 
+from nodestate.client.nodes import read_of_node
+from nodestate.client.times import Time, time_text
 from nodestate.client.transport import (
     NOW,
     Part,
     Query,
     Reading,
     path_of,
-    time_text,
     written_out,
 )
 from nodestate.wire.history import HistoryDiff, HistoryPage
@@ -26,8 +26,8 @@ class HistoryOptions(TypedDict, total=False):
     by: str
     text: str
     value: str
-    since: datetime | str
-    until: datetime | str
+    since: Time
+    until: Time
     after_index: int
     per_page: int
     next_token: str
@@ -58,15 +58,24 @@ class History(Part):
         query: Query = NOW,
         **options: Unpack[HistoryOptions],
     ) -> Reading[HistoryPage]:
-        """List the changes of one record, by its full id; it may have been removed."""
+        """List the changes of one record, by its full id; it may have been removed.
+
+        A node that still exists may also be given by its name.
+        """
         if not record_id:
             raise ValueError("the record's id is empty")
-        return self._page({"kind": kind, "id": record_id}, query, options)
+
+        def read(id_: str) -> Reading[HistoryPage]:
+            return self._page({"kind": kind, "id": id_}, query, options)
+
+        if kind == "node":
+            return read_of_node(self._calls, record_id, query, read)
+        return read(record_id)
 
     def diff(
         self,
-        first: datetime | str | int,
-        last: datetime | str | int | None = None,
+        first: Time | int,
+        last: Time | int | None = None,
         *kinds: str,
     ) -> Reading[HistoryDiff]:
         """List the records that differ between two times or indexes; without `last`, now."""

@@ -1,11 +1,13 @@
 """Nodes, as their operators and their agents see them."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, TypeVar, Unpack
 from urllib.parse import quote
 
 import aiohttp
+import msgspec
 
+from nodestate.client.times import Time, in_nanoseconds, time_text, with_plain_times
 from nodestate.client.transport import (
     NOW,
     ListOptions,
@@ -14,13 +16,15 @@ from nodestate.client.transport import (
     Reading,
     Repeat,
     Request,
+    Transport,
     Watch,
     path_of,
     written_out,
 )
 from nodestate.errors import ResponseError
 from nodestate.model.node import Node
-from nodestate.model.text import NO_TIME, Timestamp
+from nodestate.model.node_id import ID_LENGTH, typed_digits
+from nodestate.model.text import NANOSECONDS, NO_TIME
 from nodestate.wire.nodes import (
     DrainShown,
     DrainSpec,
@@ -39,6 +43,47 @@ Entries = list[dict[str, Any]]
 
 PREVIEW_TIMEOUT_S: Final = 60.0
 """A busy server may take long to reach its limit of work."""
+NAMESAKES_SHOWN_MAX: Final = 5
+_MILLISECOND_NS: Final = 1_000_000
+
+T = TypeVar("T")
+
+
+def _is_name(node: object) -> bool:
+    """Say whether a node has to be looked up; what is empty or no text fails as an id."""
+    if not isinstance(node, str) or not node:
+        return False
+    return len(node) != ID_LENGTH or typed_digits(node) is None
+
+
+async def find_node_id(calls: Transport, node: str, query: Query = NOW) -> str:
+    """Return an id as it is, or look a name up; `ResponseError` unless one node has it."""
+    if not _is_name(node):
+        return node
+    quoted = msgspec.json.encode(node).decode()
+    at_once = msgspec.structs.replace(query, index=0, wait_s=0.0)
+    stubs = await Nodes(calls).list(at_once, filter=f"Name == {quoted}")
+    if not stubs:
+        text = f"no node is named {quoted}, and an id has {ID_LENGTH} characters"
+        raise ResponseError(404, text, outcome="none")
+    if len(stubs) > 1:
+        ids = (f"{one.id} ({one.status})" for one in stubs[:NAMESAKES_SHOWN_MAX])
+        text = f"{len(stubs)} nodes are named {quoted}; give an id: {', '.join(ids)}"
+        raise ResponseError(400, text, outcome="none")
+    return stubs[0].id
+
+
+def read_of_node(
+    calls: Transport, node: str, query: Query, read: Callable[[str], Reading[T]]
+) -> Reading[T]:
+    """Return `read` of the id of a node that is given by its id or name."""
+    if not _is_name(node):
+        return read(node)
+
+    async def prepare() -> Reading[T]:
+        return read(await find_node_id(calls, node, query))
+
+    return calls.read_later(prepare, query)
 
 
 class NodeChangedError(ResponseError):
@@ -58,7 +103,7 @@ class NodeListOptions(ListOptions, total=False):
 
 
 class Nodes(Part):
-    """The nodes of a cluster."""
+    """The nodes of a cluster. Each `node_id` is a full id, or a name that one node has."""
 
     def list(
         self, query: Query = NOW, **options: Unpack[NodeListOptions]
@@ -78,13 +123,12 @@ class Nodes(Part):
         return self.list(**options).watch()
 
     def read(self, node_id: str, query: Query = NOW) -> Reading[Node]:
-        """Read one node, by its full id."""
-        return self._calls.read(path_of("node", node_id), Node, query)
+        """Read one node, by its full id or its name."""
+        return self._read(node_id, (), Node, query)
 
     def allocations(self, node_id: str, query: Query = NOW) -> Reading[Allocations]:
         """List the allocations of a node."""
-        path = path_of("node", node_id, "allocations")
-        return self._calls.read(path, Allocations, query)
+        return self._read(node_id, ("allocations",), Allocations, query)
 
     async def drain(
         self,
@@ -99,12 +143,12 @@ class Nodes(Part):
     ) -> NodeWritten:
         """Start or change a drain, or stop it with `None`."""
         body = {
-            "DrainSpec": spec,
+            "DrainSpec": self._sent(spec),
             "MarkEligible": mark_eligible,
             "Meta": meta,
             **written_out(Reason=reason),
         }
-        path = path_of("node", node_id, "drain")
+        path = await self._path(node_id, "drain")
         return await self._change("POST", path, body, cas, idempotency_key)
 
     def drain_view(
@@ -123,13 +167,12 @@ class Nodes(Part):
         options = {"room": "true"} if room else {}
         if missing:
             options["missing"] = "true"
-        if spec is not None:
+        if (spec := self._sent(spec)) is not None:
             options["deadline"] = f"{spec.deadline}ns"
             options["ignore_system_jobs"] = (
                 "true" if spec.ignore_system_jobs else "false"
             )
-        path = path_of("node", node_id, "drain")
-        return self._calls.read(path, DrainShown, query, options)
+        return self._read(node_id, ("drain",), DrainShown, query, options)
 
     async def preview(
         self,
@@ -141,8 +184,9 @@ class Nodes(Part):
         query: Query = NOW,
     ) -> PreviewShown:
         """Say where the work of nodes would go if all were drained, or `lost`, at once."""
+        ids = [await find_node_id(self._calls, one, query) for one in node_ids]
         body = PreviewSent(
-            node_ids=tuple(node_ids), filter=filter, drain_spec=spec, lost=lost
+            node_ids=tuple(ids), filter=filter, drain_spec=self._sent(spec), lost=lost
         )
         path = path_of("nodes", "preview")
         reply = await self._calls.change(
@@ -165,7 +209,7 @@ class Nodes(Part):
     ) -> NodeWritten:
         """Make a node `eligible` or `ineligible`."""
         body = {"Eligibility": eligibility, **written_out(Reason=reason)}
-        path = path_of("node", node_id, "eligibility")
+        path = await self._path(node_id, "eligibility")
         return await self._change("POST", path, body, cas, idempotency_key)
 
     async def hold(
@@ -174,15 +218,20 @@ class Nodes(Part):
         owner: str,
         *,
         reason: str = "",
-        until: Timestamp = NO_TIME,
+        until: Time = NO_TIME,
         drain: DrainSpec | None = None,
         meta: Mapping[str, str] | None = None,
         cas: int | None = None,
         idempotency_key: str = "",
     ) -> NodeWritten:
         """Keep a node closed for `owner`, or replace that owner's hold."""
-        body = {"Reason": reason, "Until": until, "Drain": drain, "Meta": meta}
-        path = path_of("node", node_id, "hold", owner)
+        body = {
+            "Reason": reason,
+            "Until": time_text(until) or None,
+            "Drain": self._sent(drain),
+            "Meta": meta,
+        }
+        path = await self._path(node_id, "hold", owner)
         return await self._change("PUT", path, body, cas, idempotency_key)
 
     async def release_hold(
@@ -195,13 +244,13 @@ class Nodes(Part):
         idempotency_key: str = "",
     ) -> NodeWritten:
         """Remove an owner's hold, if it has one; the node opens when the last one goes."""
-        path = path_of("node", node_id, "hold", owner)
+        path = await self._path(node_id, "hold", owner)
         why = {"X-Nodestate-Reason": quote(reason, errors="replace")} if reason else {}
         return await self._change("DELETE", path, None, cas, idempotency_key, why)
 
     async def evaluate(self, node_id: str, *, idempotency_key: str = "") -> NodeWritten:
         """Create evaluations for the jobs that concern a node."""
-        path = path_of("node", node_id, "evaluate")
+        path = await self._path(node_id, "evaluate")
         return await self._calls.write(path, {}, NodeWritten, idempotency_key)
 
     async def purge(
@@ -214,8 +263,36 @@ class Nodes(Part):
     ) -> NodeWritten:
         """Remove a node."""
         body = written_out(Reason=reason)
-        path = path_of("node", node_id, "purge")
+        path = await self._path(node_id, "purge")
         return await self._change("POST", path, body, cas, idempotency_key)
+
+    def _sent(self, spec: DrainSpec | None) -> DrainSpec | None:
+        if spec is None:
+            return None
+        ns = in_nanoseconds(spec.deadline)
+        if 0 < ns < NANOSECONDS and ns % _MILLISECOND_NS:
+            self._calls.connections.warn_once(
+                f"a deadline of {ns} is in nanoseconds, and stops the node's work at once; "
+                f"timedelta(seconds={ns}) is in seconds"
+            )
+        return msgspec.structs.replace(spec, deadline=ns)
+
+    async def _path(self, node: str, *parts: str) -> str:
+        return path_of("node", await find_node_id(self._calls, node), *parts)
+
+    def _read(
+        self,
+        node: str,
+        parts: Sequence[str],
+        kind: type[T],
+        query: Query,
+        parameters: Mapping[str, str] | None = None,
+    ) -> Reading[T]:
+        def read(id_: str) -> Reading[T]:
+            path = path_of("node", id_, *parts)
+            return self._calls.read(path, kind, query, parameters)
+
+        return read_of_node(self._calls, node, query, read)
 
     async def _change(
         self,
@@ -245,8 +322,6 @@ class Nodes(Part):
 
 # Agents' calls, authenticated by the node's SecretID.
 
-T = TypeVar("T")
-
 
 class Agents(Part):
     """The calls that a node's agent makes."""
@@ -255,7 +330,7 @@ class Agents(Part):
         self, node: Mapping[str, object], *, idempotency_key: str = ""
     ) -> NodeWritten:
         """Register a node from its JSON record, which includes its `SecretID`."""
-        body = {"Node": node}
+        body = {"Node": with_plain_times(node)}
         return await self._write_repeatable(
             path_of("nodes"), body, NodeWritten, idempotency_key
         )
@@ -286,7 +361,7 @@ class Agents(Part):
         idempotency_key: str = "",
     ) -> NodeWritten:
         """Add node events."""
-        body = {"SecretID": secret_id, "NodeEvents": events}
+        body = {"SecretID": secret_id, "NodeEvents": with_plain_times(events)}
         path = path_of("node", node_id, "events")
         return await self._calls.write(path, body, NodeWritten, idempotency_key)
 

@@ -8,6 +8,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
+from nodestate.client.times import duration_text
 from nodestate.client.transport import (
     NOW,
     Part,
@@ -124,7 +125,14 @@ class Operator(Part):
         self, configuration: AutopilotConfiguration, *, cas: int | None = None
     ) -> bool:
         """Write the settings; false if `cas` is given and is not their `modify_index`."""
-        return await self._write_settings(_AUTOPILOT, configuration, bool, cas)
+        contact = duration_text(configuration.last_contact_threshold)
+        stable = duration_text(configuration.server_stabilization_time)
+        sent = msgspec.structs.replace(
+            configuration,
+            last_contact_threshold=contact,
+            server_stabilization_time=stable,
+        )
+        return await self._write_settings(_AUTOPILOT, sent, bool, cas)
 
     async def health(self) -> ClusterHealth:
         """Return the servers' health; an unhealthy cluster raises no error."""

@@ -8,6 +8,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
+from nodestate.client.nodes import find_node_id
 from nodestate.client.transport import Part, Repeat, Request, path_of, written_out
 from nodestate.errors import ResponseError
 from nodestate.wire.agent_proxy import (
@@ -91,7 +92,8 @@ class Tasks(Part):
         return await self._ask(AllocationStats, "allocation", allocation_id, "stats")
 
     async def node_stats(self, node_id: str) -> HostStats:
-        """Return what is used of a whole machine."""
+        """Return what is used of a whole machine, given by its node's id or name."""
+        node_id = await find_node_id(self._calls, node_id)
         return await self._ask(HostStats, "stats", node_id=node_id)
 
     async def restart(

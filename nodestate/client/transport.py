@@ -15,7 +15,7 @@ from collections.abc import (
     Sequence,
 )
 from contextvars import ContextVar
-from datetime import UTC, datetime
+from datetime import timedelta
 from enum import Enum, StrEnum, auto
 from math import ceil
 from pathlib import Path
@@ -29,6 +29,7 @@ from msgspec.structs import replace
 from typing_extensions import override
 from yarl import URL
 
+from nodestate.client.times import Time, in_seconds, time_text
 from nodestate.client_tls import reason_of
 from nodestate.clock import Clock, IdSource
 from nodestate.errors import (
@@ -65,17 +66,18 @@ class Query(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     index: int = 0
-    wait_s: float = 0.0
+    wait_s: float | timedelta = 0.0
     stale: bool = False
     consistent: bool = False
-    at: datetime | str = ""
+    at: Time = ""
     at_index: int | None = None
 
     def parameters(self) -> dict[str, str]:
         """Return the URL's query parameters."""
+        wait_s = in_seconds(self.wait_s)
         return written_out(
             index=max(self.index, 0),
-            wait=f"{ceil(self.wait_s * 1000)}ms" if self.wait_s > 0 else "",
+            wait=f"{ceil(wait_s * 1000)}ms" if wait_s > 0 else "",
             stale=self.stale,
             consistent=self.consistent,
             at=time_text(self.at),
@@ -84,13 +86,13 @@ class Query(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_past(self) -> bool:
-        return bool(self.at) or self.at_index is not None
+        return bool(time_text(self.at)) or self.at_index is not None
 
     def longest_wait_s(self) -> float:
         """Return how long the server may block, including its jitter."""
         if self.index <= 0:
             return 0.0
-        wait_s = self.wait_s or BLOCKING_WAIT_S_DEFAULT
+        wait_s = in_seconds(self.wait_s) or BLOCKING_WAIT_S_DEFAULT
         return wait_s + wait_s / _JITTER_PART
 
 
@@ -108,11 +110,6 @@ def because(reason: str) -> Iterator[None]:
         yield
     finally:
         _REASON.reset(token)
-
-
-def time_text(time: datetime | str) -> str:
-    """Return RFC 3339; a `datetime` without a zone is local."""
-    return time.astimezone(UTC).isoformat() if isinstance(time, datetime) else time
 
 
 class ListOptions(TypedDict, total=False):
@@ -281,7 +278,7 @@ class Connections:
         on_warning: Callable[[str], None] = log_warning,
     ) -> None:
         self.limit = limit
-        self._report_once = functools.lru_cache(WARNINGS_KEPT_MAX)(on_warning)
+        self.warn_once = functools.lru_cache(WARNINGS_KEPT_MAX)(on_warning)
         self._headers = headers
         self.everywhere = dict(everywhere)
         self._tls = tls
@@ -418,7 +415,7 @@ class Connections:
                 raise aiohttp.ServerDisconnectedError from error
             raise
         for warning in response.headers.getall("X-Nodestate-Warning", ()):
-            self._report_once(warning)
+            self.warn_once(warning)
         return response
 
     def _url(self, address: str, request: Request) -> URL:
@@ -516,7 +513,7 @@ class Retries(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     rounds: int = 8
-    deadline_s: float = 20.0
+    deadline_s: float | timedelta = 20.0
 
 
 ONCE: Final = Retries(rounds=1)
@@ -575,21 +572,21 @@ class Reading(Coroutine[Any, Any, T]):
         self, ask: Callable[[Query], Awaitable[Read[T]]], query: Query, servers: int
     ) -> None:
         """Wrap `ask`; `servers` is the number of addresses it fails over between."""
-        self._ask = ask
+        self.ask = ask
         self._query = query
         self._servers = servers
         self._running: Coroutine[Any, Any, T] | None = None
 
     async def answer(self) -> Read[T]:
         """Return the value with its index and the server's freshness."""
-        return await self._ask(self._query)
+        return await self.ask(self._query)
 
-    def watch(self, *, wait_s: float = WATCH_WAIT_S) -> "Watch[T]":
+    def watch(self, *, wait_s: float | timedelta = WATCH_WAIT_S) -> "Watch[T]":
         """Iterate over the current value and each later one.
 
         With an `index` in the query, only over values newer than that.
         """
-        return Watch(self._ask, self._query, wait_s=wait_s, servers=self._servers)
+        return Watch(self.ask, self._query, wait_s=wait_s, servers=self._servers)
 
     async def _value(self) -> T:
         return (await self.answer()).value
@@ -633,7 +630,7 @@ class Watch(Generic[T]):
         ask: Callable[[Query], Awaitable[Read[T]]],
         query: Query = NOW,
         *,
-        wait_s: float = WATCH_WAIT_S,
+        wait_s: float | timedelta = WATCH_WAIT_S,
         servers: int = 1,
     ) -> None:
         """Start after the query's index; `servers` is the number of addresses."""
@@ -728,7 +725,7 @@ class Transport:
             key = self._ids.new_id()
             headers = {**request.headers, "Idempotency-Key": key}
             request = replace(request, key=key, headers=headers)
-        ends_at_s = self._clock.monotonic_s() + self._retries.deadline_s
+        ends_at_s = self._clock.monotonic_s() + in_seconds(self._retries.deadline_s)
         ends_at_s += request.wait_s
         last: NodestateError = UnreachableError("no server was asked")
         doubt: NodestateError | None = None
@@ -764,7 +761,7 @@ class Transport:
         Only opening is retried. A later break raises `UnreachableError`, and the next
         request goes to the next server.
         """
-        ends_at_s = self._clock.monotonic_s() + self._retries.deadline_s
+        ends_at_s = self._clock.monotonic_s() + in_seconds(self._retries.deadline_s)
         last: NodestateError = UnreachableError("no server was asked")
         for attempt in range(1, self.attempts_max + 1):
             address = self.address
@@ -810,10 +807,10 @@ class Transport:
         headers: Mapping[str, str] | None = None,
     ) -> Reading[T]:
         """Return an unsent read of `path`, decoded as `kind`."""
-        if self._past.is_past and not query.is_past:
-            query = replace(query, at=self._past.at, at_index=self._past.at_index)
 
         async def ask(query: Query) -> Read[T]:
+            if self._past.is_past and not query.is_past:
+                query = replace(query, at=self._past.at, at_index=self._past.at_index)
             reply = await self.ask(
                 path,
                 {**query.parameters(), **(parameters or {})},
@@ -832,6 +829,19 @@ class Transport:
                 next_token=reply.headers.get("X-Nomad-NextToken", ""),
                 at_index=None if at_index is None else int(at_index),
             )
+
+        return Reading(ask, query, len(self.addresses))
+
+    def read_later(
+        self, prepare: Callable[[], Awaitable[Reading[T]]], query: Query
+    ) -> Reading[T]:
+        """Return a read that needs another request first; a watch makes that one only once."""
+        reading: Reading[T] | None = None
+
+        async def ask(query: Query) -> Read[T]:
+            nonlocal reading
+            reading = reading or await prepare()
+            return await reading.ask(query)
 
         return Reading(ask, query, len(self.addresses))
 

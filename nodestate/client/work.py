@@ -4,6 +4,7 @@ from base64 import b64encode
 from collections.abc import Mapping, Sequence
 from typing import Any, TypedDict, Unpack, cast
 
+from nodestate.client.times import with_plain_times
 from nodestate.client.transport import (
     NOW,
     ListOptions,
@@ -144,7 +145,7 @@ class Jobs(Part):
         With `preserve_counts`, existing groups keep their counts. `submission` is the
         file that the job was written as, which is kept for people to read.
         """
-        body: dict[str, object] = {"Job": job}
+        body: dict[str, object] = {"Job": with_plain_times(job)}
         if submission is not None:
             body["Submission"] = submission
         if preserve_counts:
@@ -169,7 +170,7 @@ class Jobs(Part):
 
     async def plan(self, job_id: str, job: Mapping[str, object]) -> JobPlanned:
         """Preview a registration without changing anything."""
-        body = {"Job": job, "Diff": True}
+        body = {"Job": with_plain_times(job), "Diff": True}
         return await self._calls.question(
             path_of("job", job_id, "plan"), body, JobPlanned
         )

@@ -2,7 +2,8 @@
 
 import difflib
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
+from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -13,7 +14,9 @@ from nodestate.agents.fates import Behaviour
 from nodestate.agents.fleet import connections_needed
 from nodestate.agents.identities import FleetSpec, identities
 from nodestate.client import SyncClient, sync
+from nodestate.client.times import in_seconds
 from nodestate.clock import SystemClock
+from nodestate.errors import ResponseError
 from nodestate.model.node import Node
 from nodestate.portable import allow_open_files
 from nodestate.testing.agents import Agents
@@ -137,10 +140,10 @@ class Cluster(HttpFaults):
         return self._failing(server, ServerFault("isolate"))
 
     def skew_clock(
-        self, server: str = "leader", *, seconds: float
+        self, server: str = "leader", *, seconds: float | timedelta
     ) -> AbstractContextManager[str]:
         """Shift a server's wall clock by `seconds`, which may be negative."""
-        return self._failing(server, ServerFault("skew_clock", seconds))
+        return self._failing(server, ServerFault("skew_clock", in_seconds(seconds)))
 
     @fault_block
     def _failing(self, server: str, fault: ServerFault) -> Iterator[str]:
@@ -227,7 +230,10 @@ class Cluster(HttpFaults):
         return self.client.nodes.read(node_id)
 
     def set_status(self, node_id: str, status: str) -> None:
-        """Set a node from `add_node` to `ready`, `down` or `initializing`."""
+        """Set a node from `add_node`, by id or name, to `ready`, `down` or `initializing`."""
+        if node_id not in self._secrets:
+            with suppress(ResponseError):
+                node_id = self.client.nodes.read(node_id).id
         if node_id not in self._secrets:
             raise KeyError(f"{node_id} is not the ID of a node from add_node")
         self.client.agents.heartbeat(node_id, self._secrets[node_id], status)

@@ -6,11 +6,13 @@ import weakref
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
+from datetime import timedelta
 from types import TracebackType
 from typing import Any, Final, ParamSpec, Self, TypedDict, TypeVar, Unpack
 from urllib.parse import urlsplit
 
 from nodestate.client.sync import LoopThread
+from nodestate.client.times import in_seconds
 from nodestate.testing.processes import take_free_ports
 from nodestate.testing.proxy import Exchange, Proxy, RequestFault, plain_answer
 
@@ -97,12 +99,13 @@ class HttpFaults:
         return self._breaking(which, answer=answer, is_forwarded=applied)
 
     def slow(
-        self, seconds: float, **which: Unpack[Which]
+        self, seconds: float | timedelta, **which: Unpack[Which]
     ) -> AbstractContextManager[RequestFault]:
         """Delay requests by `seconds`, or until the block ends if that is sooner.
 
         They reach the server even if their client has given up by then.
         """
+        seconds = in_seconds(seconds)
         check_seconds(seconds)
         return self._breaking(which, delay_s=seconds)
 

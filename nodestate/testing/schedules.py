@@ -15,10 +15,12 @@ import textwrap
 import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from datetime import timedelta
 from typing import Any, Final, NamedTuple, Self
 
 from typing_extensions import override
 
+from nodestate.client.times import in_seconds
 from nodestate.testing import running_cluster
 from nodestate.testing.cluster import Cluster
 from nodestate.testing.faults import check_count, check_seconds
@@ -66,6 +68,8 @@ class At:
     skew_s: float = 3600.0
 
     def __post_init__(self) -> None:
+        for name in ("seconds", "skew_s"):
+            object.__setattr__(self, name, in_seconds(getattr(self, name)))
         _check_kind(self.kind)
         check_count("request", self.request, 1)
         check_count("times", self.times, 1)
@@ -185,7 +189,7 @@ def given_faults(  # noqa: PLR0913  all but the kinds are options
     settings: Mapping[str, Setting] | None = None,
     snapshot: Snapshot = None,
     seed: int = 0,
-    time_limit_s: float = TIME_LIMIT_S,
+    time_limit_s: float | timedelta = TIME_LIMIT_S,
     replay: Sequence[At] | None = None,
 ) -> Callable[[Test], Test]:
     """Run a test under many schedules of faults, each time on a new cluster.

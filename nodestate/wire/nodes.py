@@ -1,6 +1,6 @@
 """Nodes, node pools, drains, and the requests of the nodes' agents."""
 
-from typing import Annotated, ClassVar, Final
+from typing import TYPE_CHECKING, Annotated, ClassVar, Final, Protocol
 
 import msgspec
 
@@ -126,6 +126,17 @@ class DrainSpec(Handwritten, frozen=True, kw_only=True):
 
     deadline: int = 0
     ignore_system_jobs: bool = False
+
+    if TYPE_CHECKING:
+
+        class _Timedelta(Protocol):
+            """The client converts it; this package may not import `datetime`."""
+
+            def total_seconds(self) -> float: ...
+
+        def __init__(
+            self, *, deadline: int | _Timedelta = 0, ignore_system_jobs: bool = False
+        ) -> None: ...
 
 
 class DrainSent(Handwritten, frozen=True, kw_only=True):

@@ -132,10 +132,14 @@ async def test_a_write_may_have_a_key_to_ask_again_with(scripted, client, act):
 async def test_a_node_id_cannot_leave_its_place_in_the_path(scripted, client):
     for node_id in ("../status/peers", "a/b", "a?b", "..", "é"):
         with pytest.raises(ResponseError, match="404"):
+            await client.agents.heartbeat(node_id, "secret")
+        with pytest.raises(ResponseError, match="404"):
             await client.nodes.read(node_id).answer()
 
-    assert [asked.query for asked in scripted.asked] == [{}] * 5
-    assert all(asked.path.startswith("/v1/node/") for asked in scripted.asked)
+    as_id, as_name = scripted.asked[::2], scripted.asked[1::2]
+    assert [asked.query for asked in as_id] == [{}] * 5
+    assert all(asked.path.startswith("/v1/node/") for asked in as_id)
+    assert {(one.path, *one.query) for one in as_name} == {("/v1/nodes", "filter")}
 
 
 # The agents' side: what each call sends, and what it makes of the answer.

@@ -1,6 +1,7 @@
 """Each fault of the fixtures, on real servers, as python-nomad meets it."""
 
 import time
+from datetime import timedelta
 
 import nomad
 import pytest
@@ -90,7 +91,7 @@ def test_a_leader_fails_is_replaced_and_catches_up(cluster, kind, timeout, error
 def test_a_skewed_server_stamps_the_clusters_time(cluster):
     early, punctual = cluster.add_node(), cluster.add_node()
 
-    with cluster.skew_clock("follower", seconds=86_400) as skewed:
+    with cluster.skew_clock("follower", seconds=timedelta(days=1)) as skewed:
         close(skewed, early)
     close(skewed, punctual)
 

@@ -3,6 +3,7 @@
 import asyncio
 import socket
 from contextlib import suppress
+from datetime import timedelta
 
 import aiohttp
 import pytest
@@ -38,7 +39,7 @@ async def session(proxy):
 async def test_bodies_pass_whole_and_are_not_taken_for_requests(
     proxy, session, framing
 ):
-    with proxy.slow(0.001, path="/hit") as fault:
+    with proxy.slow(timedelta(milliseconds=1), path="/hit") as fault:
         for path in ("/pass", "/hit", "/pass", "/hit"):
             async with session.post(path, data=LIKE_A_REQUEST, **framing) as answer:
                 assert await answer.read() == LIKE_A_REQUEST

@@ -32,7 +32,7 @@ def test_every_state_has_each_change_since_the_rewind():
         cluster.add_node(Name="gone")
         cluster.rewind()
         assert cluster.every_state() == []
-        cluster.set_status(cluster.add_node(Name="new").id, "down")
+        cluster.set_status(cluster.add_node(Name="new").name, "down")
         with cluster.kill(), pytest.raises(RuntimeError, match="no majority"):
             cluster.every_state()
         cluster.client.nodes.purge(kept.id)

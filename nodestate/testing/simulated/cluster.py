@@ -7,6 +7,7 @@ import tempfile
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from datetime import timedelta
 from pathlib import Path
 from typing import Any, Final
 from unittest.mock import patch
@@ -15,6 +16,7 @@ import structlog
 from typing_extensions import override
 
 from nodestate import server
+from nodestate.client.times import in_seconds
 from nodestate.config.sources import load_config
 from nodestate.history.file import HistoryFile
 from nodestate.logs import LogFeed
@@ -62,7 +64,7 @@ def simulated_cluster(
     settings: Mapping[str, Setting] | None = None,
     snapshot: Snapshot = None,
     seed: int = 0,
-    time_limit_s: float = TIME_LIMIT_S,
+    time_limit_s: float | timedelta = TIME_LIMIT_S,
 ) -> Iterator[Cluster]:
     """Run servers, and the block, in virtual time; the same seed gives the same run.
 
@@ -70,6 +72,7 @@ def simulated_cluster(
     """
     __tracebackhide__ = True
     check_count("count", count, 1)
+    time_limit_s = in_seconds(time_limit_s)
     check_seconds(time_limit_s, "time_limit_s")
     rng = random.Random(seed)  # noqa: S311  no secrets
     loop = SocketLoop(SimulatedNetwork(rng))  # type: ignore[abstract]  # no pipes, no UDP
