@@ -119,6 +119,11 @@ class Services(Backend):
             "Event streams that are open.",
             lambda: self.stream_count,
         )
+        self.metrics.gauge(
+            "nodestate_scheduler_paused",
+            "1 while the scheduler is paused.",
+            lambda: self.view.state().scheduler.pause_eval_broker,
+        )
         self.snapshot_count = 0
         self.dry_run_count = 0
         self.preview_count = 0

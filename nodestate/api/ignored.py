@@ -3,12 +3,13 @@
 Nomad ignores what it does not know, and so did our releases, so such a request is not
 refused. Its answer gets one `X-Nodestate-Warning` header for each part. A route's declared
 parameters say what has an effect; `HttpCall.parsed` does the same for the keys of a body.
+While the scheduler is paused, a request that would wait for it is warned of that as well.
 """
 
 from collections.abc import Iterator
 from typing import Final
 
-from nodestate.api.call import no_effect
+from nodestate.api.call import HttpCall, no_effect
 from nodestate.api.request import parse_query
 from nodestate.api.route import WARNING, Route
 from nodestate.calls.options import Query, parse_boolean
@@ -21,6 +22,20 @@ UNREAD_BODY: Final = "the request body has no effect here"
 UNREADABLE: Final = (
     "a parameter with `;` or a stray `%` is ignored: send them as %3B and %25"
 )
+
+SCHEDULER_PAUSED: Final = (
+    "the scheduler is paused, so nothing is placed, moved or stopped. To end the pause: "
+    "nodestate operator scheduler set-config -pause-eval-broker=false"
+)
+SCHEDULED_ROUTES: Final = frozenset(
+    {"jobs.register", "job.register", "job.deregister", "job.evaluate", "job.plan"}
+    | {"job.revert", "job.scale", "job.dispatch", "job.force_launch", "allocation.stop"}
+    | {"deployment.promote", "deployment.fail", "deployment.pause"}
+    | {"node.drain", "node.evaluate", "node.hold", "node.read_drain", "nodes.preview"}
+    | {"jobs.list", "job.summary", "evaluation.read", "deployment.progress"}
+)
+"""The routes that give the scheduler work, or show how far it is. Whoever may use one is told
+of a pause, even without the right to read the scheduler's settings."""
 
 _ALWAYS_SENT: Final = frozenset({"namespace", "wait"})
 """Clients add these from their settings to every request."""
@@ -77,6 +92,13 @@ def _dropped_pairs(query: Query, query_text: str) -> Iterator[str]:
         for name, value in parsed.items():
             if name not in _REPEATABLE and value != query[name]:
                 yield f"{no_effect('parameter', name)} when it is repeated"
+
+
+def warn_of_pause(call: HttpCall) -> None:
+    """Warn of a paused scheduler, unless the call reads the past or only looks an id up."""
+    is_paused = call.services.view.state().scheduler.pause_eval_broker
+    if is_paused and call.query.keys().isdisjoint(("at", "at_index", "prefix")):
+        call.warn(SCHEDULER_PAUSED)
 
 
 def shown_warnings(warnings: tuple[str, ...]) -> list[str]:

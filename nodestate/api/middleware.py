@@ -16,8 +16,10 @@ from nodestate.api.call import HttpCall, Services, permits_at_once, problem_repl
 from nodestate.api.connections import Connection, RequestRates, header_lines
 from nodestate.api.ignored import (
     EMPTY_BODY_BYTES_MAX,
+    SCHEDULED_ROUTES,
     UNREAD_BODY,
     ParameterCheck,
+    warn_of_pause,
     warning_lines,
 )
 from nodestate.api.problems import malformed, no_such_path, wrong_method
@@ -484,6 +486,8 @@ class Middleware:
             and (call.request.content_length or 0) > EMPTY_BODY_BYTES_MAX
         ):
             call.warn(UNREAD_BODY)
+        if route.name in SCHEDULED_ROUTES:
+            warn_of_pause(call)
         if call.warnings:
             reply.headers += warning_lines(call.warnings)
         if self._extra_headers:

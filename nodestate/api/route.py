@@ -228,7 +228,7 @@ REPLAYED: Final = Header(
 )
 WARNING: Final = Header(
     "X-Nodestate-Warning",
-    "A part of the request that had no effect; there is one header for each.",
+    "A part of the request that had no effect, or a paused scheduler; one header for each.",
     is_certain=False,
 )
 OF_READ: Final = (INDEX, *CONTACT)

@@ -1,8 +1,10 @@
 """`job`: dispatch, periodic force, allocs and inspect; what others show of a parent."""
 
+from collections.abc import Sequence
 from functools import partial
+from typing import Final
 
-from nodestate.cli.lookup import act_on_job, find_job_id, status_text
+from nodestate.cli.lookup import act_on_job, children_of, find_job_id, status_text
 from nodestate.cli.session import (
     EXIT_OK,
     CommandError,
@@ -20,17 +22,28 @@ from nodestate.cli.terminal import (
     shell_quoted,
     short_id,
 )
-from nodestate.cli.work import allocation_table, declare_monitor, follow
+from nodestate.cli.work import (
+    allocation_table,
+    cause_of,
+    declare_monitor,
+    follow,
+    newest_first,
+)
 from nodestate.client import Client
 from nodestate.clock import in_slices
 from nodestate.cron import LOCAL
 from nodestate.errors import RequestError, ResponseError, UnreachableError
 from nodestate.jobspec.submission import read_submission
+from nodestate.model.allocation import FAILED, LOST
 from nodestate.model.batch import PAYLOAD_BYTES_MAX
 from nodestate.model.encoding import encode_json
-from nodestate.model.job import Job
+from nodestate.model.job import GroupSummary, Job, JobStatus, JobType
 from nodestate.model.text import LocalTimestamp, Timestamp
 from nodestate.planning.launches import next_launch
+from nodestate.wire.work import Allocation, JobStub
+
+CHILDREN_READ_MAX: Final = 20
+"""The newest children with failures, whose allocations `job status` reads for the cause."""
 
 
 def _declare_dispatch(flags: Flags) -> None:
@@ -230,13 +243,55 @@ async def show_parent(session: Session, client: Client, job: Job) -> None:
     numbers = [str(counts.pending), str(counts.running), str(counts.dead)]
     console.output(columns([["Pending", "Running", "Dead"], numbers]))
     with failing("Error querying job"):
-        stubs = await client.jobs.list(prefix=f"{job.id}/")
-    children = [
-        [one.id, status_text(one.status, is_stopped=one.stop)]
-        for one in stubs
-        if one.parent_id == job.id
+        children = await children_of(client, job.id)
+        troubled = [one.id for one in children if _has_had_trouble(one)]
+        allocations = {
+            id_: await client.jobs.allocations(id_)
+            for id_ in troubled[-CHILDREN_READ_MAX:]
+        }
+    table = [["ID", "Status", "Outcome"]]
+    table += [
+        [
+            one.id,
+            status_text(one.status, is_stopped=one.stop),
+            _outcome(one, allocations.get(one.id, ())),
+        ]
+        for one in sorted(children, key=lambda one: one.id)
     ]
     console.heading(
         "Dispatched Jobs" if job.is_parameterized else "Previously Launched Jobs"
     )
-    console.output(columns([["ID", "Status"], *children]) if children else "None")
+    console.output(columns(table) if children else "None")
+
+
+def _counts(child: JobStub) -> list[GroupSummary]:
+    return list(child.job_summary.summary.values()) if child.job_summary else []
+
+
+def _has_had_trouble(child: JobStub) -> bool:
+    return any(one.failed or one.lost for one in _counts(child))
+
+
+def _outcome(child: JobStub, allocations: Sequence[Allocation]) -> str:
+    """Say how a child has ended, or what holds it up.
+
+    Its counts include failures that a replacement has made up for. Only `allocations` tell
+    those apart, as far as they were read and are still kept.
+    """
+    counts = _counts(child)
+    last = {
+        (one.name, one.node_id if child.type == JobType.SYSBATCH else ""): one
+        for one in reversed(newest_first(allocations))
+    }
+    for one in last.values():
+        if one.client_status in {FAILED, LOST}:
+            return ": ".join(filter(None, (one.client_status, cause_of(one))))
+    if child.status != JobStatus.DEAD:
+        return "not placed yet" if any(one.queued for one in counts) else "-"
+    if child.stop:
+        return "stopped"
+    failed = sum(one.failed + one.lost for one in counts)
+    complete = sum(one.complete for one in counts)
+    if failed and not allocations:
+        return f"{failed} failed, {complete} complete" if complete else "failed"
+    return "complete" if complete else "nothing ran"

@@ -36,6 +36,10 @@ RETRIES_MAX: Final = 30
 ROLLBACK_POLLS_MAX: Final = 10
 """Polls for a rollback's deployment. A version without allocations never gets one."""
 
+NO_DEPLOYMENT: Final = (
+    "==> This change has no deployment, so its health is not followed"
+)
+
 _READING: Final = "Error retrieving deployment"
 
 # Output
@@ -111,23 +115,45 @@ def _group_table(deployment: Deployment) -> str:
 # The monitor
 
 
+def declare_change(flags: Flags) -> None:
+    """Declare the flags of a command that changes a job; it calls `check_wait` first."""
+    declare_monitor(flags)
+    flags.boolean(
+        "wait", "follow the deployment also without an update block, as on a terminal"
+    )
+
+
+def check_wait(session: Session) -> None:
+    if session.args.wait and (session.args.detach or session.args.json):
+        raise session.refuse("-wait cannot be used with -detach or -json")
+
+
 async def follow_change(session: Session, client: Client, written: JobWritten) -> int:
     """Follow the evaluation of a changed job, then the deployment of that version.
 
-    A job without an update block is only followed until it is placed: scripts that run one
-    do not expect to wait for health, nor to fail for it.
+    Off a terminal and without `-wait`, a job without an update block is only followed until
+    it is placed: scripts that run one do not expect to wait for health, nor to fail for it.
     """
+    args = session.args
     code, evaluation = await follow_evaluations(session, client, written.eval_id)
-    if code != EXIT_OK or not evaluation.deployment_id:
+    if code != EXIT_OK:
         return code
-    with failing(_READING):
-        deployment = await client.deployments.read(evaluation.deployment_id)
+    deployment = None
+    if evaluation.deployment_id:
+        with failing(_READING):
+            deployment = await client.deployments.read(evaluation.deployment_id)
     # An evaluation names the job's latest deployment even if this version made none.
-    if deployment.job_spec_modify_index < written.job_modify_index:
+    if (
+        deployment is None
+        or deployment.job_spec_modify_index < written.job_modify_index
+    ):
+        if args.wait:
+            session.console.output(NO_DEPLOYMENT)
         return code
     with failing(_READING):
         job = await client.jobs.read(deployment.job_id)
-    if not has_any_own_update(job):
+    waits = session.console.is_terminal if args.wait is None else args.wait
+    if not (waits or has_any_own_update(job)):
         session.console.output(
             f"==> Follow the rollout with: nodestate deployment status -monitor {deployment.id}"
         )

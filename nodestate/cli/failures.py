@@ -11,7 +11,7 @@ from nodestate.cli.terminal import shell_quoted, short_id
 from nodestate.client import Client
 from nodestate.errors import NodestateError
 from nodestate.model.allocation import RUNNING, TaskEvent
-from nodestate.model.deployment import Deployment
+from nodestate.model.deployment import DEPLOYMENT_FAILED, Deployment
 from nodestate.wire.work import Allocation
 
 LOOK_EVERY_S: Final = 1.0
@@ -59,7 +59,10 @@ class TaskFailures:
             self._session.clock.monotonic_s(),
         )
         unhealthy_count = sum(one.unhealthy_allocs for one in groups)
-        is_worse = unhealthy_count > self._unhealthy_count
+        is_worse = (
+            unhealthy_count > self._unhealthy_count
+            or deployment.status == DEPLOYMENT_FAILED
+        )
         is_polled = (
             deployment.is_active
             and 0 < sum(one.placed_allocs for one in groups) <= POLLED_ALLOCATIONS_MAX

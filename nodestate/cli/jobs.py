@@ -8,6 +8,7 @@ from contextlib import suppress
 from functools import partial
 from http import HTTPStatus
 from importlib.resources import files
+from itertools import islice
 from pathlib import Path
 from typing import Any, Final
 
@@ -21,6 +22,8 @@ from nodestate.cli.batch import (
     show_parent,
 )
 from nodestate.cli.deployments import (
+    check_wait,
+    declare_change,
     declare_promotion,
     follow_change,
     promote,
@@ -54,17 +57,18 @@ from nodestate.cli.watching import next_index, watch
 from nodestate.cli.work import (
     addresses_of,
     allocation_table,
+    cause_of,
     declare_monitor,
-    failure_lines,
+    failure_report,
     failures_text,
     follow,
     newest_first,
 )
-from nodestate.client import Client
+from nodestate.client import Client, Read
 from nodestate.errors import NodestateError, RequestError, ResponseError
 from nodestate.jobspec.keys import read_keys
 from nodestate.jobspec.submission import read_submission
-from nodestate.model.allocation import RUNNING
+from nodestate.model.allocation import FAILED, RUN, RUNNING
 from nodestate.model.deployment import GroupRollout
 from nodestate.model.encoding import encode_json
 from nodestate.model.evaluation import Evaluation
@@ -202,7 +206,7 @@ _SENT_BYTES_MAX: Final = FILE_BYTES_MAX - 1024
 
 
 def _declare_run(flags: Flags) -> None:
-    declare_monitor(flags)
+    declare_change(flags)
     _declare_variables(flags)
     flags.value(
         "check-index",
@@ -223,6 +227,7 @@ def _declare_run(flags: Flags) -> None:
     flags=_declare_run,
 )
 async def _run(session: Session) -> int:
+    check_wait(session)
     args, console = session.args, session.console
     job, submission = read_job(session, session.one_argument("file"))
     if args.output:
@@ -308,6 +313,8 @@ async def _eval(session: Session) -> int:
 
 ADDRESSES_MAX: Final = 10
 """Allocations whose addresses `job status` shows."""
+CAUSES_MAX: Final = 5
+"""Different causes of failures that `job status` shows."""
 FAILED_GROUPS_MAX: Final = 5
 """How many groups' failures are shown; the evaluation has the rest."""
 
@@ -371,6 +378,13 @@ async def _list_jobs(session: Session, client: Client) -> None:
     if not session.wrote_json(listed):
         table = job_table(listed.value, with_namespace=session.is_in_all_namespaces)
         session.console.output(table if listed.value else "No running jobs")
+        _repeat_warnings(session, listed)
+
+
+def _repeat_warnings(session: Session, read: Read[Any]) -> None:
+    """Make warnings a part of what `-watch` draws, which covers standard error."""
+    for text in read.warnings if session.args.watch else ():
+        session.console.output(f"\nWarning: {text}")
 
 
 async def _show_job(session: Session, client: Client, named: str) -> None:
@@ -391,19 +405,20 @@ async def _show_job(session: Session, client: Client, named: str) -> None:
         await show_parent(session, client, job)
         return
     with failing("Error querying job summary"):
-        summary = await client.jobs.summary(job_id)
+        summary = await client.jobs.summary(job_id).answer()
     with failing("Error querying job evaluations"):
         evaluations = await client.jobs.evaluations(job_id)
     with failing("Error querying job allocations"):
         allocations = await client.jobs.allocations(
             job_id, all_incarnations=args.all_allocs
         ).answer()
+    _repeat_warnings(session, summary)
     console.heading("Summary")
-    console.output(_summary_table(summary))
+    console.output(_summary_table(summary.value))
     if args.evals or args.verbose:
         console.heading("Evaluations")
         console.output(_evaluation_table(session, evaluations))
-    _show_failure(session, evaluations, job)
+    await _show_failure(session, client, evaluations, job)
     with failing("Error querying latest job deployment"):
         latest = await client.jobs.deployment(job_id)
         if latest is not None:
@@ -414,7 +429,24 @@ async def _show_job(session: Session, client: Client, named: str) -> None:
             show_deployment(session, progress)
     console.heading("Allocations")
     console.output(allocation_table(session, allocations.value))
+    _show_causes(session, allocations.value)
     await _show_addresses(session, client, job, allocations.value)
+
+
+def _show_causes(session: Session, allocations: Sequence[Allocation]) -> None:
+    """Print why allocations have failed or restart a task; of those alike, the newest."""
+    newest: dict[tuple[str, str], str] = {}
+    for one in newest_first(allocations):
+        is_down = one.client_status == FAILED or one.desired_status == RUN
+        if is_down and (cause := cause_of(one)):
+            newest.setdefault((one.task_group, cause), one.id)
+    rows = [
+        [short_id(id_, verbose=session.args.verbose), *key]
+        for key, id_ in islice(newest.items(), CAUSES_MAX)
+    ]
+    if rows:
+        session.console.heading("Failures")
+        session.console.output(columns([["ID", "Task Group", "Cause"], *rows]))
 
 
 async def _show_addresses(
@@ -501,8 +533,8 @@ def _newest_first(evaluations: Sequence[Evaluation]) -> list[Evaluation]:
     )
 
 
-def _show_failure(
-    session: Session, evaluations: Sequence[Evaluation], job: Job
+async def _show_failure(
+    session: Session, client: Client, evaluations: Sequence[Evaluation], job: Job
 ) -> None:
     """Print the latest placement failures, if an evaluation is still blocked."""
     if not any(each.is_blocked for each in evaluations):
@@ -513,7 +545,7 @@ def _show_failure(
     metrics = dict(sorted((failed[0].failed_tg_allocs or {}).items()))
     shown = dict(list(metrics.items())[:FAILED_GROUPS_MAX])
     session.console.heading("Placement Failure")
-    session.console.output("\n".join(failure_lines(shown, job)))
+    session.console.output(await failure_report(client, shown, job))
     if len(shown) < len(metrics):
         session.console.output(
             "\nPlacement failures truncated. To see remainder run:\n"
@@ -680,10 +712,15 @@ async def _plan(session: Session) -> int:
         async with client_for(session, job) as client:
             with failing("Error during plan"):
                 plan = await client.jobs.plan(str(job["ID"]), job)
+            failures = await failure_report(
+                client, plan.failed_tg_allocs, _as_stored(job), indent="  "
+            )
     except CommandError as error:
         raise CommandError(str(error), EXIT_PLAN_FAILED) from error
     if not session.wrote_json(plan):
-        session.console.output("\n".join(_plan_lines(session, job, plan, path)))
+        session.console.output(
+            "\n".join(_plan_lines(session, job, plan, path, failures))
+        )
     if plan.diff is not None and as_parent(job):
         # Its dry run always places a child, also when nothing has changed.
         return EXIT_OK if plan.diff.type is DiffType.NONE else EXIT_CHANGES
@@ -703,7 +740,7 @@ def _as_stored(job: dict[str, Any]) -> Job | None:
 
 
 def _plan_lines(
-    session: Session, job: dict[str, Any], plan: JobPlanned, path: str
+    session: Session, job: dict[str, Any], plan: JobPlanned, path: str, failures: str
 ) -> Iterator[str]:
     if plan.diff is not None:
         yield from diff_lines(plan.diff, verbose=session.args.verbose)
@@ -715,7 +752,7 @@ def _plan_lines(
     yield "\nScheduler dry-run:"
     if plan.failed_tg_allocs:
         yield "- WARNING: Failed to place all allocations."
-        yield from failure_lines(plan.failed_tg_allocs, _as_stored(job), indent="  ")
+        yield failures
     else:
         yield "- All tasks successfully allocated."
     if plan.next_periodic_launch.ns:
@@ -827,9 +864,10 @@ def _version_text(job: Job, diff: JobDiff | None) -> str:
     "nodestate job revert web 3",
     arguments="<job> <version>",
     shows_json=True,
-    flags=declare_monitor,
+    flags=declare_change,
 )
 async def _revert(session: Session) -> int:
+    check_wait(session)
     if len(session.args.arguments) != 2:
         raise session.refuse("This command takes two arguments: <job> <version>")
     named, number = session.args.arguments
@@ -862,7 +900,7 @@ async def _follow_unless_detached(
 
 
 def _declare_scale(flags: Flags) -> None:
-    declare_monitor(flags)
+    declare_change(flags)
     flags.value(
         "message", "<text>", "for the scaling event", default="scaled by an operator"
     )
@@ -877,6 +915,7 @@ def _declare_scale(flags: Flags) -> None:
     flags=_declare_scale,
 )
 async def _scale(session: Session) -> int:
+    check_wait(session)
     if len(session.args.arguments) not in {2, 3}:
         raise session.refuse(
             "This command takes two or three arguments: <job> [<group>] <count>"

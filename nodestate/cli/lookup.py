@@ -272,6 +272,13 @@ def job_table(stubs: Sequence[JobStub], *, with_namespace: bool) -> str:
     return columns(rows if with_namespace else [[id_, *rest] for id_, _, *rest in rows])
 
 
+async def children_of(client: Client, job_id: str) -> list[JobStub]:
+    """Return the jobs that a job has launched or dispatched, the oldest first."""
+    stubs = await client.jobs.list(prefix=f"{job_id}/")
+    children = (one for one in stubs if one.parent_id == job_id)
+    return sorted(children, key=lambda one: (one.submit_time, one.create_index))
+
+
 def status_text(status: str, *, is_stopped: bool) -> str:
     return f"{status} (stopped)" if is_stopped else status
 

@@ -6,7 +6,7 @@ from contextlib import aclosing
 from functools import partial
 from typing import Final
 
-from nodestate.cli.lookup import find_job_id
+from nodestate.cli.lookup import children_of, find_job_id
 from nodestate.cli.session import CommandError, Flags, Session, command, failing
 from nodestate.cli.terminal import columns, point_in_time, short_id, size
 from nodestate.cli.work import find_allocation, newest_first
@@ -41,7 +41,8 @@ async def last_lines(
 
 def _declare_allocation(flags: Flags) -> None:
     flags.switch(
-        "job", "name a job instead: its newest allocation, a running one first"
+        "job",
+        "name a job instead: its (newest child's) newest allocation, a running one first",
     )
     flags.switch("verbose", "full ids")
 
@@ -70,6 +71,10 @@ async def _allocation(session: Session, client: Client, named: str) -> Allocatio
         job_id = await find_job_id(client, named, doing="Error querying job")
         with failing("Error querying job allocations"):
             listed = newest_first(await client.jobs.allocations(job_id))
+            while not listed and (child := await _newest_child(client, job_id)):
+                session.console.error(f'Using the newest child, "{child}"')
+                job_id = child
+                listed = newest_first(await client.jobs.allocations(job_id))
         if not listed:
             raise CommandError(
                 f'Job "{job_id}" has no allocations',
@@ -80,6 +85,19 @@ async def _allocation(session: Session, client: Client, named: str) -> Allocatio
             shown = short_id(named, verbose=session.args.verbose)
             session.console.error(f'Using allocation "{shown}" of {len(listed)}')
     return (await find_allocation(session, client, named)).value
+
+
+async def _newest_child(client: Client, job_id: str) -> str:
+    """Return the id of a parent's newest child; "" for a job that is no parent."""
+    if not (await client.jobs.read(job_id)).is_parent:
+        return ""
+    children = await children_of(client, job_id)
+    if not children:
+        raise CommandError(
+            f'Job "{job_id}" has no children, and runs nothing itself',
+            hint="ended children are garbage collected, and their logs with them",
+        )
+    return children[-1].id
 
 
 def _task(allocation: Allocation, name: str, *, is_required: bool = False) -> str:

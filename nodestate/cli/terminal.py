@@ -125,6 +125,11 @@ class Console:
         self._progress = ""
 
     @property
+    def is_terminal(self) -> bool:
+        """Say whether a person is likely to read the output as it comes."""
+        return self._out.isatty()
+
+    @property
     def is_live(self) -> bool:
         """Say whether the output is a terminal that can be redrawn."""
         return self._out.isatty() and os.environ.get("TERM", "") not in {"", "dumb"}

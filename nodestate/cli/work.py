@@ -17,10 +17,12 @@ from nodestate.cli.session import (
     command,
     failing,
 )
+from nodestate.cli.shortages import has_no_nodes, node_shortage
 from nodestate.cli.terminal import (
     NONE,
     age,
     columns,
+    counted,
     pairs,
     point_in_time,
     shell_quoted,
@@ -30,7 +32,13 @@ from nodestate.cli.terminal import (
 )
 from nodestate.client import Client, Query, Read
 from nodestate.errors import NodestateError
-from nodestate.model.allocation import AllocatedResources, AllocMetric, TaskState
+from nodestate.model.allocation import (
+    FAILED,
+    AllocatedResources,
+    AllocMetric,
+    TaskState,
+    failure_text,
+)
 from nodestate.model.encoding import encode_json
 from nodestate.model.evaluation import EVAL_COMPLETE, EVAL_FAILED, Evaluation, Trigger
 from nodestate.model.job import Job
@@ -75,34 +83,63 @@ def newest_first(allocations: Iterable[Allocation]) -> list[Allocation]:
     )
 
 
+def cause_of(allocation: Allocation) -> str:
+    """Return why an allocation has failed, or restarts a task; "" if it does neither."""
+    has_failed = allocation.client_status == FAILED
+    return failure_text(allocation.task_states) or (
+        allocation.client_description if has_failed else ""
+    )
+
+
 def failure_lines(
-    failed: Mapping[str, AllocMetric] | None,
-    job: Job | None = None,
-    *,
-    indent: str = "",
+    failed: Mapping[str, AllocMetric] | None, job: Job | None = None, shortage: str = ""
 ) -> Iterator[str]:
     """Yield what could not be placed and why, group by group."""
     for name, metric in sorted((failed or {}).items()):
-        count = metric.coalesced_failures + 1
-        noun = "allocation" if count == 1 else "allocations"
-        yield f'{indent}Task Group "{name}" (failed to place {count} {noun}):'
+        count = counted(metric.coalesced_failures + 1, "allocation")
+        yield f'Task Group "{name}" (failed to place {count}):'
         group = job.group(name) if job else None
         drivers = sorted({task.driver for task in group.tasks}) if group else []
-        yield from (f"{indent}  * {reason}" for reason in _reasons(metric, drivers))
+        yield from (f"  * {one}" for one in _reasons(metric, drivers, shortage))
 
 
-async def job_to_explain(client: Client, evaluation: Evaluation) -> Job | None:
-    """Return the job if `failure_lines` needs it to name drivers, and it can be read."""
-    metrics = (evaluation.failed_tg_allocs or {}).values()
-    if any(MISSING_DRIVERS in (one.constraint_filtered or ()) for one in metrics):
-        with suppress(NodestateError):
-            return await client.jobs.read(evaluation.job_id)
+async def failure_report(
+    client: Client,
+    failed: Mapping[str, AllocMetric] | None,
+    job: Job | None,
+    *,
+    indent: str = "",
+) -> str:
+    """Return `failure_lines`, with what the list of nodes adds to them."""
+    shortage = await node_shortage(client, job) if has_no_nodes(failed) else ""
+    return "\n".join(indent + line for line in failure_lines(failed, job, shortage))
+
+
+async def _report_failures(
+    client: Client, evaluation: Evaluation, *, indent: str = ""
+) -> str:
+    """Return `failure_report` of an evaluation; its job is read only where that helps."""
+    failed, job = evaluation.failed_tg_allocs or {}, None
+    if has_no_nodes(failed) or any(
+        MISSING_DRIVERS in (one.constraint_filtered or ()) for one in failed.values()
+    ):
+        job = await _job_of(client, evaluation)
+    return await failure_report(client, failed, job, indent=indent)
+
+
+async def _job_of(client: Client, evaluation: Evaluation) -> Job | None:
+    with suppress(NodestateError):
+        return await client.jobs.read(evaluation.job_id)
     return None
 
 
-def _reasons(metric: AllocMetric, drivers: Sequence[str]) -> Iterator[str]:
+def _reasons(
+    metric: AllocMetric, drivers: Sequence[str], shortage: str
+) -> Iterator[str]:
     if metric.nodes_evaluated == 0:
         yield "No nodes were eligible for evaluation"
+        if shortage:
+            yield shortage
     for datacenter, count in sorted((metric.nodes_available or {}).items()):
         if count == 0:
             yield f'No nodes are available in datacenter "{datacenter}"'
@@ -176,8 +213,8 @@ async def follow_evaluations(
     count = 0
     while count < FOLLOWED_MAX:
         evaluation = await _follow_evaluation(session, client, evaluation_id)
-        job = await job_to_explain(client, evaluation)
-        code = _report_result(session, evaluation, job)
+        failures = await _report_failures(client, evaluation, indent="    ")
+        code = _report_result(session, evaluation, failures)
         evaluation_id = evaluation.next_eval
         if not evaluation_id:
             return code, evaluation
@@ -206,10 +243,27 @@ async def _follow_evaluation(
         known = _report(session, known, found.value, allocations)
         if found.value.is_terminal:
             console.progress("")
+            if not allocations:
+                await _warn_of_idle_system_job(session, client, found.value)
             return found.value
         placed = f"{len(allocations)} allocations so far"
         console.progress(f"The evaluation is {found.value.status}, {placed} …")
         index = found.index
+
+
+async def _warn_of_idle_system_job(
+    session: Session, client: Client, evaluation: Evaluation
+) -> None:
+    """Say so if a job for every node has none: the scheduler counts that as no failure."""
+    is_new = evaluation.triggered_by == Trigger.JOB_REGISTER
+    if (
+        is_new
+        and evaluation.type.runs_on_every_node
+        and not evaluation.failed_tg_allocs
+    ):
+        job = await _job_of(client, evaluation)
+        if shortage := await node_shortage(client, job):
+            session.console.error(f"Warning: the job runs nowhere. {shortage}")
 
 
 def _report(
@@ -256,19 +310,18 @@ def _allocation_change(
     return ""
 
 
-def _report_result(session: Session, evaluation: Evaluation, job: Job | None) -> int:
+def _report_result(session: Session, evaluation: Evaluation, failures: str) -> int:
     """Say how it ended; return the exit code."""
     console = session.console
     text = f'==> Evaluation "{_short_id(session, evaluation.id)}" '
     text += f'finished with status "{evaluation.status}"'
-    failed = evaluation.failed_tg_allocs
-    if not failed:
+    if not failures:
         if evaluation.status != EVAL_COMPLETE and evaluation.status_description:
             text += f": {evaluation.status_description}"
         console.output(text)
         return EXIT_FAILED if evaluation.status == EVAL_FAILED else EXIT_OK
     console.output(f"{text} but failed to place all allocations:")
-    console.output("\n".join(failure_lines(failed, job, indent="    ")))
+    console.output(failures)
     if evaluation.blocked_eval:
         blocked = _short_id(session, evaluation.blocked_eval)
         _say(
@@ -565,14 +618,12 @@ async def _eval_status(session: Session) -> int:
             return await follow(session, client, found.value.id)
         with failing("Error querying allocations"):
             placed = await client.evaluations.allocations(found.value.id)
-        job = await job_to_explain(client, found.value)
+        failures = await _report_failures(client, found.value)
     evaluation = found.value
     session.console.output(pairs(_evaluation_basics(session, evaluation)))
     if evaluation.failed_tg_allocs:
         session.console.heading("Failed Placements")
-        session.console.output(
-            "\n".join(failure_lines(evaluation.failed_tg_allocs, job))
-        )
+        session.console.output(failures)
         if evaluation.blocked_eval:
             blocked = short_id(evaluation.blocked_eval, verbose=args.verbose)
             session.console.output(

@@ -129,7 +129,8 @@ class ListOptions(TypedDict, total=False):
 class Read(msgspec.Struct, Generic[T], frozen=True, kw_only=True):
     """A value with its index, the server's freshness, and the raw body.
 
-    `at_index` is the index that a read of the past was answered at.
+    `at_index` is the index that a read of the past was answered at. `warnings` are those
+    of this answer; the client's `on_warning` hears each only once.
     """
 
     value: T
@@ -139,6 +140,7 @@ class Read(msgspec.Struct, Generic[T], frozen=True, kw_only=True):
     last_contact_ms: int
     next_token: str = ""
     at_index: int | None = None
+    warnings: tuple[str, ...] = ()
 
 
 class Repeat(StrEnum):
@@ -828,6 +830,7 @@ class Transport:
                 last_contact_ms=int(reply.headers.get("X-Nomad-LastContact", "0")),
                 next_token=reply.headers.get("X-Nomad-NextToken", ""),
                 at_index=None if at_index is None else int(at_index),
+                warnings=tuple(reply.headers.getall("X-Nodestate-Warning", ())),
             )
 
         return Reading(ask, query, len(self.addresses))

@@ -579,3 +579,16 @@ async def test_what_strangers_ask_is_not_in_the_log(guarded, path, body):
     )
     assert answer.status == 403 or all(errors)
     assert len(guarded.api.proposer.commands) == proposed
+
+
+async def test_a_pause_is_told_to_who_may_not_read_the_settings(guarded):
+    settings, secret = (
+        "/v1/operator/scheduler/configuration",
+        guarded.may(nodes='node { policy = "read" }'),
+    )
+    await guarded.put(settings, KINDS["management"], {"PauseEvalBroker": True})
+
+    view = await guarded.get(f"{NODE_PATH}/drain", secret)
+
+    assert (await guarded.get(settings, secret)).status == 403
+    assert "the scheduler is paused" in view.headers["x-nodestate-warning"]

@@ -5,7 +5,12 @@ from typing import NamedTuple
 
 import pytest
 
-from nodestate.api.ignored import UNREAD_BODY, UNREADABLE, WARNINGS_MAX
+from nodestate.api.ignored import (
+    SCHEDULED_ROUTES,
+    UNREAD_BODY,
+    UNREADABLE,
+    WARNINGS_MAX,
+)
 from nodestate.api.route import NEVER, READS
 from nodestate.client import ONCE, Client
 from tests.api.conftest import NODE_PATH, request_bytes
@@ -181,6 +186,10 @@ async def every_request(make_api):
     api.services.agents = QuietAgents()
     await fill(api)
     for asked in requests(api):
+        if asked.name in SCHEDULED_ROUTES:  # an earlier request may have paused it
+            await api.put(
+                "/v1/operator/scheduler/configuration", {"PauseEvalBroker": False}
+            )
         yield api, ROUTE[asked.name].methods[0], asked, {}
     yield guarded, "PUT", Asked("acl.bootstrap", body=BOOTSTRAP), {}
     for asked in await acl_requests(guarded):

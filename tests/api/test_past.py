@@ -21,7 +21,7 @@ WITH_PAST = [one for one in ROUTES if past.AT in one.operation.parameters]
 
 def told(answer):
     """Return all of an answer that does not speak of the request itself."""
-    apart = {"date", "x-nodestate-at-index"}
+    apart = {"x-nodestate-warning", "date", "x-nodestate-at-index"}
     headers = {name: text for name, text in answer.headers.items() if name not in apart}
     return answer.status, headers, answer.body
 

@@ -52,8 +52,8 @@ async def test_a_periodic_job_is_planned_run_forced_shown_and_stopped(job):
     assert shown[-9:] == [
         f"Next Periodic Launch = {MIDNIGHT}",
         *("", "Children Job Summary", "Pending|Running|Dead", "1|0|0"),
-        *("", "Previously Launched Jobs", "ID|Status"),
-        "clock/periodic-1700000000|pending",
+        *("", "Previously Launched Jobs", "ID|Status|Outcome"),
+        "clock/periodic-1700000000|pending|-",
     ]
     assert stopped.out == 'Job "clock" is stopped; its children are left as they are\n'
     assert "= none (job stopped)" in (await job("status", "-short clock")).out

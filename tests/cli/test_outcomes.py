@@ -1,0 +1,287 @@
+"""Commands say what keeps a job from running: a pause, a failing task, a lack of nodes."""
+
+import asyncio
+import io
+import json
+
+import pytest
+
+from nodestate.api.ignored import SCHEDULED_ROUTES
+from nodestate.api.routes import ROUTES
+from nodestate.cli.main import execute
+from nodestate.cli.session import Session
+from nodestate.cli.terminal import Console
+from tests.api.conftest import NODE_ID, OTHER_ID
+from tests.api.leading import BROKEN, running_site, service
+from tests.api.working import DRIVERS, ROOM, submit
+from tests.build import job_body
+from tests.cli.conftest import CountingIds, Ran, StoppedClock, cells, typed_in
+
+RESUME = "nodestate operator scheduler set-config -pause-eval-broker=false"
+NO_PROGRAM = {"Type": "Driver Failure", "DisplayMessage": "no /bin/nosuch"}
+PRINT = job_body("print", Type="batch", ParameterizedJob={})
+
+
+class Terminal(io.StringIO):
+    def isatty(self):
+        return True
+
+
+@pytest.fixture
+async def site():
+    async with running_site() as running:
+        yield running
+
+
+def start(site, line, job=None, *, out=None, err=None):
+    """Run a command on a thread; with a `Terminal` for `out`, as a person would."""
+    out, err = out or io.StringIO(), err or io.StringIO()
+    session = Session(
+        console=Console(out, err, typed_in(json.dumps(job))),
+        environment={"NODESTATE_ADDR": site.url},
+        clock=StoppedClock(),
+        ids=CountingIds(),
+    )
+
+    def run():
+        return Ran(execute(line.split(), session), out.getvalue(), err.getvalue())
+
+    return asyncio.ensure_future(asyncio.to_thread(run))
+
+
+async def typing(site, line, job=None, **streams):
+    return await site.serving(start(site, line, job, **streams))
+
+
+def plain(release="1"):
+    """Return a service without an update block."""
+    job = service(release, count=1)
+    del job["TaskGroups"][0]["Update"]
+    return job
+
+
+async def pause(site, is_paused=True):
+    body = {"PauseEvalBroker": is_paused}
+    await site.api.put("/v1/operator/scheduler/configuration", body)
+
+
+async def end(site, job_id, status, *events):
+    """Have the agent report how a job's live allocation has ended."""
+    await site.api.clock.step(2)
+    allocations = site.api.replica.state().allocations.values()
+    (live,) = (
+        one for one in allocations if one.job_id == job_id and not one.is_terminal
+    )
+    task = {"State": "dead", "Failed": status == "failed", "Events": events}
+    await site.report(
+        {"ID": live.id, "ClientStatus": status, "TaskStates": {"app": task}}
+    )
+    await site.api.clock.step(2)
+    return live.id
+
+
+# A paused scheduler
+
+
+def test_the_routes_that_tell_of_a_pause_exist():
+    assert {one.name for one in ROUTES} >= SCHEDULED_ROUTES
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "job run -",
+        "job run -detach -",
+        "job stop web",
+        "job scale web 2",
+        "job revert web 0",
+        "job eval web",
+        "job dispatch print",
+        "job periodic force clock",
+        "job plan -",
+        "job status",
+        "job status web",
+        "alloc stop {allocation}",
+        "node drain -enable -yes {node}",
+        "node drain -plan {node}",
+        "node roll -plan {node} -- true {{}}",
+        "deployment status {deployment}",
+        "eval status {evaluation}",
+    ],
+)
+async def test_a_command_says_that_the_scheduler_is_paused_before_it_waits(site, line):
+    await site.deploy(plain())
+    await site.deploy(plain("2"))
+    await submit(site.api, "print", Type="batch", ParameterizedJob={})
+    await submit(site.api, "clock", Type="batch", Periodic={"Spec": "@yearly"})
+    state, err = site.api.replica.state(), io.StringIO()
+    live = next(one for one in state.allocations.values() if not one.is_terminal)
+    line = line.format(
+        allocation=live.id,
+        node=NODE_ID,
+        deployment=live.deployment_id,
+        evaluation=live.eval_id,
+    )
+    await pause(site)
+
+    task = start(site, line, plain("3"), err=err)
+    await site.api.until(lambda: task.done() or site.api.gauge("nodestate_api_waiters"))
+    said = err.getvalue()
+    await pause(site, is_paused=False)
+    await site.serving(task)
+
+    assert said.count(RESUME) == 1
+
+
+async def test_a_watch_draws_the_pause(site):
+    await submit(site.api)
+    await pause(site)
+    out = io.StringIO()
+
+    task = start(site, "job status -watch web", out=out)
+    await site.api.until(lambda: RESUME in out.getvalue())
+    await site.api.ask("DELETE", "/v1/job/web?purge=true")
+
+    assert (await task).code == 1
+
+
+async def test_a_scheduler_that_runs_is_not_mentioned(site):
+    assert (await typing(site, "job run -", plain())).err == ""
+    assert site.api.gauge("nodestate_scheduler_paused") == 0
+    await pause(site)
+    assert site.api.gauge("nodestate_scheduler_paused") == 1
+
+
+# Following a service without an update block
+
+
+@pytest.mark.parametrize(("flags", "stream"), [("-wait", io.StringIO), ("", Terminal)])
+async def test_a_service_that_cannot_start_fails_who_waits(site, flags, stream):
+    job = plain(BROKEN)
+    job["TaskGroups"][0]["ReschedulePolicy"] = {"Attempts": 0, "Unlimited": False}
+    task = start(site, f"job run {flags} -", job, out=stream())
+    await site.api.until(lambda: site.api.replica.state().jobs)
+    await end(site, "web", "failed", NO_PROGRAM)
+
+    ran = await site.serving(task)
+
+    assert (ran.code, "failed: no /bin/nosuch" in ran.out) == (1, True)
+
+
+@pytest.mark.parametrize("line", ["job revert -wait web 0", "job scale -wait web 2"])
+async def test_revert_and_scale_can_wait_too(site, line):
+    await site.deploy(plain())
+    await site.deploy(plain("2"))
+
+    ran = await typing(site, line)
+
+    assert (ran.code, ran.out.endswith("completed successfully\n")) == (0, True)
+
+
+async def test_a_terminal_need_not_wait(site):
+    ran = await typing(site, "job run -wait=false -", plain(BROKEN), out=Terminal())
+
+    assert (ran.code, "Follow the rollout with" in ran.out) == (0, True)
+
+
+async def test_who_waits_is_told_that_there_is_no_deployment(site):
+    ran = await typing(site, "job run -wait -", job_body(Type="batch"))
+
+    assert (ran.code, "no deployment" in ran.out) == (0, True)
+
+
+@pytest.mark.parametrize("line", ["run -wait -detach -", "scale -wait -json web 2"])
+async def test_wait_is_refused_beside_a_flag_that_does_not_wait(site, line):
+    ran = await typing(site, f"job {line}", plain())
+
+    assert (ran.code, "-wait cannot be used" in ran.err) == (1, True)
+    assert not site.api.replica.state().jobs
+
+
+async def test_status_names_the_cause_of_a_failure(site):
+    await submit(site.api)
+    id_ = await end(site, "web", "failed", NO_PROGRAM)
+
+    ran = await typing(site, "job status web")
+
+    assert f'{id_[:8]}|grp|task "app": no /bin/nosuch' in cells(ran.out)
+
+
+# Children
+
+
+async def child(site):
+    return (await site.api.put("/v1/job/print/dispatch", {})).json["DispatchedJobID"]
+
+
+async def test_status_shows_how_each_child_has_ended(site):
+    policy = {"Attempts": 1, "Delay": 5 * 10**9, "Interval": 10**13}
+    group = PRINT["TaskGroups"][0] | {"ReschedulePolicy": policy}
+    await site.api.put("/v1/jobs", {"Job": PRINT | {"TaskGroups": [group]}})
+    exited = {"Type": "Terminated", "ExitCode": 3}
+    children = []
+    for statuses in (["complete"], ["failed", "failed"], ["failed", "complete"], []):
+        children.append(await child(site))
+        for status in statuses:
+            await end(site, children[-1], status, *[exited][: status == "failed"])
+            await site.api.clock.step(6)
+
+    shown = cells((await typing(site, "job status print")).out)
+
+    assert shown[-5:] == [
+        "ID|Status|Outcome",
+        f"{children[0]}|dead|complete",
+        f'{children[1]}|dead|failed: task "app": exited with code 3',
+        f"{children[2]}|dead|complete",
+        f"{children[3]}|running|-",
+    ]
+
+
+async def test_the_logs_of_a_parent_are_those_of_its_newest_child(site):
+    await submit(site.api, "print", Type="batch", ParameterizedJob={})
+    assert "has no children" in (await typing(site, "alloc logs -job print")).err
+    await end(site, await child(site), "complete")
+    newest = await child(site)
+    await end(site, newest, "failed")
+
+    ran = await typing(site, "alloc logs -job print")
+
+    assert f'Using the newest child, "{newest}"' in ran.err
+    assert "Error reading logs" in ran.err  # as far as it goes without an agent
+
+
+# No nodes
+
+
+@pytest.mark.parametrize("line", ["job run -", "job plan -", "job status web"])
+@pytest.mark.parametrize(
+    ("job", "said"),
+    [
+        ({"NodePool": "gpu"}, 'Pool "gpu" has no nodes; 1 is in pool "default"'),
+        (
+            {"Datacenters": ["fra*"]},
+            'Pool "default" has no nodes in datacenter "fra*"; 1 is in datacenter "dc1"',
+        ),
+        ({"NodePool": "demo"}, "The job's 1 node takes no work: 1 is ineligible"),
+    ],
+)
+async def test_a_job_that_finds_no_node_says_why(site, line, job, said):
+    await site.api.put("/v1/node/pool/gpu", {"Name": "gpu"})
+    if job.get("NodePool") == "demo":
+        await site.api.register(
+            OTHER_ID, NodePool="demo", NodeResources=ROOM, Drivers=DRIVERS
+        )
+        await site.api.put(
+            f"/v1/node/{OTHER_ID}/eligibility", {"Eligibility": "ineligible"}
+        )
+    await typing(site, "job run -", job_body(**job))
+
+    ran = await typing(site, line, job_body(**job))
+
+    assert f"* {said}" in ran.out
+
+
+async def test_a_system_job_without_a_node_is_warned_of(site):
+    ran = await typing(site, "job run -", job_body(Type="system", Datacenters=["fra"]))
+
+    assert (ran.code, 'no nodes in datacenter "fra"' in ran.err) == (0, True)
