@@ -39,6 +39,7 @@ from tests.api.guarding import (
     IN_TEAM,
     KEY,
     KINDS,
+    NEW_NODE,
     NODE_WRITER,
     NOT_FOUND,
     READER,
@@ -353,6 +354,8 @@ async def test_an_agents_certificate_does_for_a_node_that_is_new(
         assert await register(trusting(tmp_path, authority)) == 403
         assert await register(shown) == status
         assert ("without an agent's name" in str(guarded.api.logs)) is is_warned_of
+        is_agent = node_key(NEW_NODE) in guarded.api.replica.state().admissions
+        assert is_agent is (status == 200 and not is_warned_of)
         # It proves a machine of the cluster's, and is no token.
         assert status == 403 or guarded.api.proposer.commands[-1].asked_by == ANONYMOUS
     finally:

@@ -18,6 +18,7 @@ from tests.api.guarding import KINDS, NODE_WRITER, OTHER_SECRET, Guarded
 from tests.api.working import DRIVERS, ROOM
 from tests.build import node_body
 from tests.fsm.acls import new_token, put_tokens
+from tests.fsm.test_restores import restoring
 
 MANAGER = KINDS["management"]
 VARIABLE = "/v1/var/nomad/jobs/web"
@@ -212,6 +213,22 @@ async def test_the_upgrade_voids_what_a_node_of_node_write_has_computed(
 
     assert await site.status(from_secret(id_)) == 403
     assert await tokens(agent, id_) == []
+
+
+@pytest.mark.parametrize("version", [5, 6])
+async def test_a_token_outlasts_a_restore_into_a_new_cluster(site, version):
+    old, new = await site(has_tls=False, version=version), await site(has_tls=False)
+    agent = await old.connect()
+    await agent.call("Node.Register", Node=node(**OF_NOMAD), AuthToken=MANAGER)
+    id_ = await old.place()
+    (token,) = await tokens(agent, id_)
+
+    for command in restoring(old.state):
+        new.apply(command)
+    new.upgrade()
+
+    assert await tokens(await new.connect(), id_) == [token]
+    assert (await new.get("/v1/vars", token)).each("Path") == ["nomad/jobs/web"]
 
 
 async def test_without_acls_whoever_speaks_rpc_for_a_node_is_its_agent(served):

@@ -15,6 +15,7 @@ from nodestate.fsm.jobs import is_same_spec
 from nodestate.jobspec.canonical import canonicalize
 from nodestate.jobspec.submission import read_submission
 from nodestate.model.acl import secret_digest
+from nodestate.model.admission import Admission
 from nodestate.model.command import ScaleJob
 from nodestate.model.job import JOB_COUNT_MAX, ChildrenSummary, GroupSummary, JobStatus
 from nodestate.model.node import NodeStatus
@@ -131,6 +132,7 @@ def test_live_tasks_keep_the_tokens_that_nomad_signed():
     live = {id_ for id_, one in state.allocations.items() if not one.is_client_terminal}
     assert state.nomad_task_tokens.keys() == live
     assert state.nomad_task_tokens[min(live)]["t"].reveal().startswith("eyJ")
+    assert state.admissions == dict.fromkeys(state.nodes, Admission(is_agent=True))
 
 
 def test_version_that_only_an_allocation_has_is_kept(edited):
