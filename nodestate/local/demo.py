@@ -1,4 +1,4 @@
-"""`up -demo`: a simulated fleet with jobs, a dead rack, and maintenance that goes on.
+"""`up -demo`: a simulated fleet with jobs, services, a variable, a dead rack, and maintenance that goes on.
 
 Its nodes and jobs are in a node pool of their own, so no real job is placed on a
 simulated node, and no job of the demo on a real one.
@@ -58,6 +58,7 @@ _CLASSES: Final = (
     _Class("memory", 54, 8000, 131_072),
 )
 _SEARCH: Final = _Job("search", "service", "memory", 30, 1800, 32_768)
+_REPORT: Final = _Job("report", "batch", "", 2, 500, 1024)
 _JOBS: Final = (
     _Job("logs", "system", "", 1, 300, 256),
     _Job("proxy", "service", "edge", 40, 1000, 1024),
@@ -65,8 +66,10 @@ _JOBS: Final = (
     _Job("checkout", "service", "general", 90, 2000, 6144),
     _Job("cache", "service", "memory", 45, 1200, 49_152),
     _SEARCH,
+    _REPORT,
     _Job("warehouse", "service", "memory", 6, 2000, 196_608),  # fits on no node
 )
+_WITH_SERVICES: Final = ("proxy", "search")
 
 
 @asynccontextmanager
@@ -144,23 +147,45 @@ def _definition(job: _Job, release: int = 0) -> dict[str, Any]:
             # Slow, so that a drain can be watched.
             "Migrate": {"MaxParallel": 1, "MinHealthyTime": 100 * NANOSECONDS},
         }
-    return {"ID": job.name, "Type": job.type, "NodePool": POOL, "TaskGroups": [group]}
+    if job.name in _WITH_SERVICES:
+        group |= {
+            "Networks": [{"DynamicPorts": [{"Label": "http"}]}],
+            "Services": [{"Name": job.name, "Provider": "nomad", "PortLabel": "http"}],
+        }
+    definition = {
+        "ID": job.name,
+        "Type": job.type,
+        "NodePool": POOL,
+        "TaskGroups": [group],
+    }
+    if job.type == "batch":
+        return definition | {
+            "Periodic": {"Spec": "*/5 * * * *", "ProhibitOverlap": True}
+        }
+    return definition
 
 
 async def _play(client: Client, fleet: AgentFleet) -> None:
     """Make things happen until cancelled; what fails for want of a leader is left out."""
     nodes = fleet.spec.nodes
-    closed = (
-        (nodes[2:3], "reallocated sectors on nvme1"),
-        (nodes[47::43], "kernel 6.12 needs a reboot"),
-    )
-    for some, reason in closed:
-        await asyncio.sleep(STEP_S)
-        with suppress(NodestateError):
-            for one in some:
-                await client.nodes.set_eligibility(
-                    one.node_id, "ineligible", reason=reason
-                )
+    await asyncio.sleep(STEP_S)
+    with suppress(NodestateError):
+        await client.nodes.hold(
+            nodes[2].node_id, "storage", reason="reallocated sectors on nvme1"
+        )
+    with suppress(NodestateError):
+        await client.jobs.force_launch(_REPORT.name)
+    with suppress(
+        NodestateError
+    ):  # also if an earlier demo has left it, perhaps changed
+        items = {"database": "postgres://db.example/shop", "currency": "EUR"}
+        await client.variables.put("nomad/jobs/checkout", items, cas=0)
+    await asyncio.sleep(STEP_S)
+    with suppress(NodestateError):
+        for one in nodes[47::43]:
+            await client.nodes.set_eligibility(
+                one.node_id, "ineligible", reason="kernel 6.12 needs a reboot"
+            )
     await asyncio.sleep(STEP_S)
     for agent in fleet.agents:
         if agent.identity.node["Meta"]["rack"] == DEAD_RACK:

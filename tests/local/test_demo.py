@@ -35,3 +35,7 @@ def test_the_demo_lives_and_takes_no_real_work(tmp_path):
             one.client_status for one in client.jobs.allocations("api")
         }
         assert client.jobs.allocations("sleeper") == []
+        assert client.services.read("proxy")
+        assert [one.path for one in client.variables.list()] == ["nomad/jobs/checkout"]
+        assert sum(bool(one.holds) for one in client.nodes.list()) >= 1
+        assert any(one.parent_id == "report" for one in client.jobs.list())
