@@ -5,7 +5,8 @@ those without effect, and then `defaults`. `Submission.faults` validates with `r
 asks `agent_support` what Nomad's agents cannot run with these servers. `task_blocks` knows
 services, templates and artifacts, and `block_rules` warns of their faults. `constraints`
 matches nodes against a job's rules, and `placement_rules` warns of the rules that cannot
-work. `shown` adds what Nomad would show with a job that is read.
+work. `mistakes` warns of port labels, config keys and durations that look like slips.
+`shown` adds what Nomad would show with a job that is read.
 
 `job_file` turns a file in HCL into that JSON, by the table in `file_blocks`, and `canonical`
 fills in the defaults of Nomad's client.

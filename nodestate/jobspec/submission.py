@@ -10,6 +10,7 @@ from nodestate.jobspec.batch import batch_warnings
 from nodestate.jobspec.block_rules import block_warnings
 from nodestate.jobspec.defaults import Sent, complete_job, dicts_in
 from nodestate.jobspec.keys import WARNINGS_MAX, read_keys
+from nodestate.jobspec.mistakes import mistake_warnings
 from nodestate.jobspec.placement_rules import agent_warnings, placement_warnings
 from nodestate.jobspec.rules import faults_of, refuse_submission
 from nodestate.jobspec.shown import with_named_services
@@ -93,6 +94,7 @@ def read_submission(
         _group_warnings(job),
         batch_warnings(job),
         block_warnings(job),
+        mistake_warnings(job),
         _cores_warnings(read),
         _feature_warnings(job, oversubscribes=oversubscribes),
         agent_warnings(job, nodes, has_acls=has_acls),

@@ -34,7 +34,14 @@ from tests.scripted_work import (
 JOB = {
     "ID": "web",
     "Datacenters": ["dc1"],
-    "TaskGroups": [{"Name": "cache", "Tasks": [{"Name": "redis", "Driver": "exec"}]}],
+    "TaskGroups": [
+        {
+            "Name": "cache",
+            "Tasks": [
+                {"Name": "redis", "Driver": "exec", "Config": {"command": "redis"}}
+            ],
+        }
+    ],
 }
 REGISTERED = {
     "EvalID": EVAL_ID,

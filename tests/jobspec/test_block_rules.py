@@ -17,7 +17,8 @@ TEMPLATE = {"EmbeddedTmpl": "x", "DestPath": "local/x"}
 
 
 def job(task=(), **group):
-    tasks = [{"Name": "t", "Driver": "exec", **dict(task)}]
+    tasks = [{"Name": "t", "Driver": "exec", "Config": {"command": "x"}, **dict(task)}]
+    group = {"Networks": [{"DynamicPorts": [{"Label": "http"}]}], **group}
     return {"ID": "web", "TaskGroups": [{"Name": "g", "Tasks": tasks, **group}]}
 
 

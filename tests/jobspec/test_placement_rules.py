@@ -159,7 +159,7 @@ def test_a_provider_is_read_in_any_case():
 
 def test_what_our_own_agent_does_not_do_for_a_service_is_warned_of():
     own = {"nomad.version": "1.6.3+nodestate"}
-    plain = {"Name": "web", "Provider": "nomad", "PortLabel": "http"}
+    plain = {"Name": "web", "Provider": "nomad", "PortLabel": "80"}
     check = {"Type": "tcp", "Interval": 10**9, "Timeout": 10**9}
     checked = plain | {"Checks": [check]}
 
@@ -178,11 +178,11 @@ def test_what_our_own_agent_does_not_do_for_a_service_is_warned_of():
 )
 def test_what_our_own_agent_does_not_do_for_a_task_is_warned_of(task, lack):
     own = {"nomad.version": "1.6.3+nodestate"}
-    tasks = [{"Driver": "raw_exec", **task}]
+    tasks = [{"Driver": "raw_exec", "Config": {"command": "x"}, **task}]
 
     assert warnings(None, own, Tasks=tasks) == [NOT_ON_OWN_AGENT.format(lack)]
     assert not warnings(None, AGENT, Tasks=tasks)
-    assert not warnings(None, own, Tasks=[{"Driver": "docker", **task}])
+    assert not warnings(None, own, Tasks=[{"Driver": "podman", **task}])
 
 
 def test_a_disk_does_not_migrate_between_agents_with_acls():

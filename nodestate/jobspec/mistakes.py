@@ -1,0 +1,253 @@
+"""Warnings of what is valid, but fails on the node or does not do what it seems to.
+
+These are port labels that no network has, keys of a driver's config, and durations without a
+unit. None of them may be false, so whatever could be right gets no warning.
+"""
+
+import difflib
+import re
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
+from functools import cache, partial
+from itertools import chain
+from typing import Final, NamedTuple
+
+import msgspec
+
+from nodestate.jobspec.agent_support import has_too_many_blocks
+from nodestate.jobspec.defaults import dicts_in
+from nodestate.jobspec.task_blocks import JobService, services_of, templates_of
+from nodestate.model.encoding import encode_json
+from nodestate.model.job import Job, Task, TaskGroup
+from nodestate.model.text import NANOSECONDS
+
+DURATION_NS_MIN: Final = 1_000_000
+"""Nobody means less than a millisecond, and as seconds that covers eleven days."""
+SUGGESTED_MAX: Final = 64
+"""The most names, and characters of a word, that are compared for a suggestion."""
+
+
+class _Driver(NamedTuple):
+    """The keys of a driver's config in Nomad 1.6; one of `needed` must be there."""
+
+    needed: tuple[str, ...]
+    optional: str
+
+
+_MEANT: Final = '; did you mean "{}"?'
+_ISOLATION: Final = "pid_mode ipc_mode cap_add cap_drop"
+_DRIVERS: Final = {
+    "raw_exec": _Driver(("command",), "args"),
+    "exec": _Driver(("command",), f"args {_ISOLATION}"),
+    "java": _Driver(("jar_path", "class"), f"args class_path jvm_options {_ISOLATION}"),
+    "qemu": _Driver(
+        ("image_path",),
+        "accelerator args drive_interface graceful_shutdown guest_agent port_map",
+    ),
+    "docker": _Driver(
+        ("image",),
+        "advertise_ipv6_address args auth auth_soft_fail command cpu_cfs_period "
+        "cpu_hard_limit cpuset_cpus devices dns_options dns_search_domains dns_servers "
+        "entrypoint extra_hosts force_pull group_add healthchecks hostname "
+        "image_pull_timeout init interactive ipv4_address ipv6_address isolation labels "
+        "load logging mac_address memory_hard_limit mount mounts network_aliases "
+        "network_mode pids_limit port_map ports privileged readonly_rootfs runtime "
+        "security_opt shm_size storage_opt sysctl tty ulimit userns_mode uts_mode "
+        f"volume_driver volumes work_dir {_ISOLATION}",
+    ),
+}
+
+_OF_PORT: Final = r"NOMAD_(?:(?:HOST_)?(?:PORT|IP|ADDR)|ALLOC_PORT)_"
+_INTERPOLATED: Final = re.compile(
+    rf"\$\{{({_OF_PORT})([\w.-]++)\}}|\$({_OF_PORT})(\w++)(?!\$)", re.ASCII
+)
+"""Matches a variable as the agent fills it in, or as a shell does."""
+_PRINTED: Final = re.compile(
+    rf'\{{\{{-? ?env "({_OF_PORT})([\w.-]++)" ?-?\}}\}}', re.ASCII
+)
+"""Matches a variable that a template prints; in a condition it may be unset on purpose."""
+_NOT_IN_A_NAME: Final = re.compile(r"\W", re.ASCII)
+
+_DURATIONS: Final = {
+    "update": "stagger min_healthy_time healthy_deadline progress_deadline",
+    "migrate": "min_healthy_time healthy_deadline",
+    "restart_policy": "interval delay",
+    "reschedule_policy": "interval delay max_delay",
+    "disconnect": "lost_after stop_on_client_after",
+    "": "shutdown_delay kill_timeout max_client_disconnect stop_after_client_disconnect",
+}
+"""By block of a job, group or task. The times of checks have a minimum (`agent_support`)."""
+
+
+def mistake_warnings(job: Job) -> Iterator[str]:
+    """Yield each likely mistake once, with the job, group or task that has it."""
+    if has_too_many_blocks(job):
+        return
+    of_job = dict.fromkeys(_duration_faults(_durations(job)))
+    yield from (f"Job: {fault}" for fault in of_job)
+    for group in job.task_groups:
+        ports = _Ports(group)
+        of_group = _faults(job, group, None, ports)
+        # A group inherits the job's update block, and a task the group's restart block.
+        yield from (
+            f'Group "{group.name}": {one}' for one in of_group if one not in of_job
+        )
+        inherited = set(_duration_faults(_durations(group)))
+        for task in group.tasks:
+            for fault in _faults(job, group, task, ports):
+                if not (fault.startswith("restart.") and fault in inherited):
+                    yield f'Task "{group.name}.{task.name}": {fault}'
+
+
+class _Ports:
+    """The port labels of a group and its tasks."""
+
+    def __init__(self, group: TaskGroup) -> None:
+        self.labels = {port.label for one in group.networks or () for port in one.ports}
+        names = set()
+        for task in group.tasks:
+            own = {
+                port.label
+                for one in task.resources.networks or ()
+                for port in one.ports
+            }
+            self.labels |= own
+            names |= {f"{task.name}_{label}" for label in own}
+        self._in_variables = {
+            _NOT_IN_A_NAME.sub("_", one) for one in names | self.labels
+        }
+
+        # A job may repeat one wrong label many times, and comparing is slow.
+        self._suggest = cache(partial(_suggestion, names=self.labels))
+
+    def of_label(self, who: str, label: str) -> Iterator[str]:
+        """Yield the fault of a label; a number is the port itself."""
+        if label and not (label in self.labels or label.isdigit() or "${" in label):
+            yield self._fault(who, label)
+
+    def of_variable(self, prefix: str, label: str) -> Iterator[str]:
+        if _NOT_IN_A_NAME.sub("_", label) not in self._in_variables:
+            yield self._fault(prefix + label, label)
+
+    def _fault(self, who: str, label: str) -> str:
+        text = f'{who} names the port "{label}", which no network block has'
+        return text + self._suggest(label)
+
+
+def _faults(
+    job: Job, group: TaskGroup, task: Task | None, ports: _Ports
+) -> Iterator[str]:
+    """Yield the faults of a task, or without one those of the group itself, each once."""
+    seen: set[str] = set()
+    with suppress(msgspec.ValidationError):  # a malformed block has its own warning
+        services = services_of(job, group, task)
+        sources = [
+            _service_faults(services, ports),
+            _variable_faults(group, task, ports),
+        ]
+        sources.append(_duration_faults(_durations(task or group)))
+        if task is not None:
+            sources.append(_config_faults(task, ports))
+            sources.append(_duration_faults(_template_durations(task)))
+        for fault in chain.from_iterable(sources):
+            if fault not in seen:
+                seen.add(fault)
+                yield fault
+
+
+def _service_faults(services: list[JobService], ports: _Ports) -> Iterator[str]:
+    for service in services:
+        # Connect adds ports of its own, and has its own warning.
+        if service.connect is None:
+            who = f'service "{service.name}"'
+            yield from ports.of_label(who, service.port_label)
+            for check in service.checks or ():
+                yield from ports.of_label(f"a check of {who}", check.port_label)
+                grace = check.check_restart.grace if check.check_restart else None
+                yield from _duration_faults([("check_restart.grace", grace)])
+
+
+def _variable_faults(
+    group: TaskGroup, task: Task | None, ports: _Ports
+) -> Iterator[str]:
+    parts: list[object] = [(task or group).services]
+    templates = [] if task is None else templates_of(task)
+    own: set[str] = set()
+    if task is not None:
+        parts += (task.config, task.env, task.artifacts)
+        own.update(task.env or ())
+    for template in templates:
+        if template.envvars:
+            own.update(
+                line.partition("=")[0].strip()
+                for line in template.embedded_tmpl.splitlines()
+            )
+    found = _INTERPOLATED.findall(encode_json(parts).decode())
+    found += (one for each in templates for one in _PRINTED.findall(each.embedded_tmpl))
+    for groups in found:
+        prefix, label = filter(None, groups)
+        if prefix + label not in own:
+            yield from ports.of_variable(prefix, label)
+
+
+def _config_faults(task: Task, ports: _Ports) -> Iterator[str]:
+    driver, config = _DRIVERS.get(task.driver), task.config or {}
+    if driver is None or not isinstance(config, dict):
+        return
+    known = {*driver.needed, *driver.optional.split()}
+    given = {key for key, value in config.items() if value is not None}
+    meant = set()
+    for key in sorted(given - known):
+        meant.add(suggestion := _suggestion(key, known))
+        yield f'the driver {task.driver} has no config key "{key}"{suggestion}'
+    if given.isdisjoint(driver.needed) and meant.isdisjoint(
+        map(_MEANT.format, driver.needed)
+    ):
+        needed = " or ".join(f'"{one}"' for one in driver.needed)
+        yield f"the driver {task.driver} needs {needed} in its config"
+    if "ports" in known and isinstance(labels := config.get("ports"), list):
+        for label in labels:
+            yield from ports.of_label("ports", str(label))
+    if "port_map" in known:
+        mapped = config.get("port_map")
+        for block in dicts_in([mapped] if isinstance(mapped, dict) else mapped):
+            for label in block:
+                yield from ports.of_label("port_map", label)
+
+
+def _suggestion(word: str, names: Collection[str]) -> str:
+    if len(names) > SUGGESTED_MAX:
+        return ""
+    by_lower = {one[:SUGGESTED_MAX].lower(): one for one in sorted(names)}
+    close = difflib.get_close_matches(
+        word[:SUGGESTED_MAX].lower(), by_lower, n=1, cutoff=0.75
+    )
+    return _MEANT.format(by_lower[close[0]]) if close else ""
+
+
+def _durations(owner: Job | TaskGroup | Task) -> Iterator[tuple[str, int | None]]:
+    """Yield the durations that an owner has, by their names in HCL."""
+    for block_name, names in _DURATIONS.items():
+        block = getattr(owner, block_name, None) if block_name else owner
+        start = block_name and f"{block_name.removesuffix('_policy')}."
+        for name in names.split():
+            yield start + name, getattr(block, name, None)
+
+
+def _template_durations(task: Task) -> Iterator[tuple[str, int | None]]:
+    for one in templates_of(task):
+        yield "template.splay", one.splay
+        if one.wait is not None:
+            yield "template.wait.min", one.wait.min
+            yield "template.wait.max", one.wait.max
+        if one.change_script is not None:
+            yield "template.change_script.timeout", one.change_script.timeout
+
+
+def _duration_faults(durations: Iterable[tuple[str, int | None]]) -> Iterator[str]:
+    for name, ns in durations:
+        if ns is not None and 0 < ns < DURATION_NS_MIN:
+            yield (
+                f"{name} is {ns}ns; a number without a unit means "
+                f'nanoseconds, and {ns} seconds are "{ns}s", or {ns * NANOSECONDS} in JSON'
+            )

@@ -1,0 +1,174 @@
+"""Likely mistakes in a job get a warning, and jobs that are right get none."""
+
+import json
+from importlib.resources import files
+
+import pytest
+
+from nodestate.jobspec.mistakes import mistake_warnings
+from nodestate.jobspec.submission import read_submission
+from tests.jobspec.reading import FILES, read
+
+RUNS = 'driver = "raw_exec"\nconfig { command = "x" }'
+CHECK = 'type = "tcp"\ninterval = "1s"\ntimeout = "1s"'
+
+
+def job(group="", task=RUNS, top=""):
+    ports = 'network {\nport "http" {}\nport "my-db" {}\n}'
+    return read(
+        f'job "j" {{\n{top}\ngroup "g" {{\n{ports}\n{group}\ntask "t" {{\n{task}\n}}\n}}\n}}'
+    )
+
+
+def running(config, driver="raw_exec", more=""):
+    return job(task=f'driver = "{driver}"\nconfig {{\n{config}\n}}\n{more}')
+
+
+def passing(word, more=""):
+    return running(f'command = "x"\nargs = [{json.dumps(word)}]', more=more)
+
+
+def template(text, more=""):
+    block = f'template {{\ndata = {json.dumps(text)}\ndestination = "a"\n{more}\n}}'
+    return job(task=f"{RUNS}\n{block}")
+
+
+def mistakes(sent):
+    return list(mistake_warnings(read_submission(sent).job))
+
+
+@pytest.mark.parametrize(
+    ("sent", "text"),
+    [
+        (
+            job('service { port = "htp" }'),
+            'Group "g": service "j-g" names the port "htp", which no network block has; '
+            'did you mean "http"?',
+        ),
+        (job(task=f'{RUNS}\nservice {{ port = "htp" }}'), 'Task "g.t": service'),
+        (
+            job(f'service {{\ncheck {{\nport = "x"\n{CHECK}\n}}\n}}'),
+            'a check of service "j-g" names',
+        ),
+        *(
+            (
+                passing(f"${{NOMAD_{kind}_htp}}"),
+                f'NOMAD_{kind}_htp names the port "htp"',
+            )
+            for kind in (
+                "PORT",
+                "IP",
+                "ADDR",
+                "HOST_PORT",
+                "HOST_IP",
+                "HOST_ADDR",
+                "ALLOC_PORT",
+            )
+        ),
+        (
+            passing("serve $NOMAD_PORT_HTTP &"),
+            'port "HTTP", which no network block has; did',
+        ),
+        (job(task=f'{RUNS}\nenv {{ P = "${{NOMAD_PORT_x}}" }}'), "NOMAD_PORT_x"),
+        (job('service { tags = ["${NOMAD_PORT_x}"] }'), 'Group "g": NOMAD_PORT_x'),
+        (template('{{ env "NOMAD_ADDR_x" }}'), "NOMAD_ADDR_x"),
+        (
+            running('image = "a"\nports = ["htp"]', "docker"),
+            'ports names the port "htp"',
+        ),
+        (
+            running('image = "a"\nport_map { htp = 80 }', "docker"),
+            "port_map names the port",
+        ),
+        (running('comand = "x"'), 'no config key "comand"; did you mean "command"?'),
+        (
+            running('args = ["x"]', "exec"),
+            'the driver exec needs "command" in its config',
+        ),
+        (running('command = "x"', "docker"), 'needs "image"'),
+        (running('args = ["x"]', "java"), 'needs "jar_path" or "class"'),
+        (running('image_path = "x"\nimage = "y"', "qemu"), 'no config key "image"'),
+        (
+            job("update { min_healthy_time = 30 }"),
+            'Group "g": update.min_healthy_time is 30ns; a number without a unit means '
+            'nanoseconds, and 30 seconds are "30s"',
+        ),
+        (job(top="update { stagger = 30 }"), "Job: update.stagger is 30ns"),
+        (job("migrate { min_healthy_time = 5 }"), "migrate.min_healthy_time is 5ns"),
+        (job("restart { delay = 15 }"), "restart.delay is 15ns"),
+        (job("max_client_disconnect = 3600"), "max_client_disconnect is 3600ns"),
+        (job("shutdown_delay = 5"), "shutdown_delay is 5ns"),
+        (job(task=f"{RUNS}\nkill_timeout = 60"), 'Task "g.t": kill_timeout is 60ns'),
+        (job(task=f"{RUNS}\nrestart {{ delay = 9 }}"), 'Task "g.t": restart.delay'),
+        (template("a", "wait { min = 2 }"), "template.wait.min is 2ns"),
+        (
+            job(
+                f'service {{\nport = "http"\ncheck_restart {{ grace = 90 }}\ncheck {{\n{CHECK}\n}}\n}}'
+            ),
+            "check_restart.grace is 90ns",
+        ),
+    ],
+)
+def test_a_mistake_gets_one_warning_and_is_not_refused(sent, text):
+    submission = read_submission(sent)
+    (warning,) = mistakes(sent)
+
+    assert text in warning
+    assert warning in submission.warnings
+    assert submission.faults().reasons == ()
+
+
+@pytest.mark.parametrize(
+    "sent",
+    [
+        job('service { port = "8080" }'),
+        job('service { port = "${NOMAD_META_port}" }'),
+        passing(
+            "${NOMAD_PORT_my-db} $NOMAD_PORT_my_db $NOMAD_IP_http:$NOMAD_PORT_http"
+        ),
+        passing("$NOMAD_PORT_http-1 $NOMAD_PORT_web_$n $${NOMAD_PORT_x:-80}"),
+        passing("${NOMAD_UPSTREAM_PORT_db}"),
+        passing("${NOMAD_PORT_x}", 'env { NOMAD_PORT_x = "1" }'),
+        passing("${NOMAD_PORT_own}", 'resources {\nnetwork {\nport "own" {}\n}\n}'),
+        passing("${NOMAD_ADDR_t_own}", 'resources {\nnetwork {\nport "own" {}\n}\n}'),
+        template('{{ or (env "NOMAD_PORT_x") "80" }}'),
+        template("# not $NOMAD_PORT_x"),
+        running('image = "a"\nports = ["http"]\nport_map { http = 80 }', "docker"),
+        running('anything = "goes"', "podman"),
+        running('class = "Main"', "java"),
+        job('update { min_healthy_time = "1ms" }\nshutdown_delay = 0'),
+    ],
+)
+def test_what_works_gets_no_warning(sent):
+    assert mistakes(sent) == []
+
+
+@pytest.mark.parametrize(
+    "config", ["text", [1], {"image": "a", "ports": "http", "port_map": [3, None]}]
+)
+def test_a_malformed_config_raises_nothing(config):
+    sent = running("", "docker")
+    sent["TaskGroups"][0]["Tasks"][0]["Config"] = config
+
+    assert mistakes(sent) == []
+
+
+def test_the_examples_get_no_warning():
+    for path in files("nodestate").joinpath("examples").iterdir():
+        text = path.read_text()
+        sent = json.loads(text) if path.name.endswith(".json") else read(text)
+        assert mistakes(sent.get("Job", sent)) == [], path.name
+
+
+def test_the_recorded_job_files_get_only_true_warnings():
+    """Most of the named files show off HCL in a config, with keys that no driver has."""
+    found = set()
+    for path in sorted(FILES.glob("*.json")):
+        answers = json.loads(path.read_text())
+        if answers["Status"] == 200 and mistakes(answers["Answer"]):
+            found.add(int(path.name[:2]))
+
+    without_command, without_port, without_unit = {2, 14, 17}, {4, 30}, {6}
+    assert (
+        found == {5, 18, 19, 20, 21, 22} | without_command | without_port | without_unit
+    )
