@@ -83,7 +83,7 @@ async def read_source(call: HttpCall, key: JobKey) -> Reply:
         job_modify_index=version.job_modify_index,
         namespace=version.namespace,
         source=source.source.reveal(),
-        variable_flags=flags or None,
+        variable_flags=flags,
         variables=source.variables.reveal(),
         version=version.version,
     )

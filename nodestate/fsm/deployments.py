@@ -20,6 +20,7 @@ from nodestate.fsm.availability import (
 from nodestate.fsm.buckets import Headcount, Host, host_of
 from nodestate.fsm.evaluations import Cause, make_evaluation
 from nodestate.fsm.jobs import (
+    decide_same_source,
     decide_stability,
     decide_version,
     is_same_spec,
@@ -397,6 +398,7 @@ def _fail(
             description += ROLLING_BACK.format(target.version)
             reverted_version = target.version
             reverted = decide_version(state, target, cause, is_rollback=True)
+            reverted += decide_same_source(state, target, reverted)
     failed = changed_deployment(
         deployment,
         cause.entry_index,

@@ -71,7 +71,11 @@ from nodestate.model.job import (
 )
 from nodestate.model.outcome import JOB_NOT_FOUND, RefusalCode, Refused
 from nodestate.model.text import NANOSECONDS, listed
-from nodestate.model.versions import DEFAULT_DEPLOYMENTS_VERSION, NAMESPACES_VERSION
+from nodestate.model.versions import (
+    DEFAULT_DEPLOYMENTS_VERSION,
+    INHERITED_SOURCES_VERSION,
+    NAMESPACES_VERSION,
+)
 
 _TOO_MANY: Final = f"total count was greater than job_max_count: {{}} > {JOB_COUNT_MAX}"
 _SERVER_FIELDS: Final = {
@@ -174,6 +178,16 @@ def decide_version(
         *_decide_cursor(known, job),
         *(decide_cancel_follow_ups(state, job.key, cause) if job.stop else ()),
     ]
+
+
+def decide_same_source(state: State, origin: Job, events: list[Event]) -> list[Event]:
+    """Give the version that `events` begin with, if they do, the source of `origin`."""
+    source, made = state.job_sources.get(version_key(origin)), next(iter(events), None)
+    if source is None or state.version < INHERITED_SOURCES_VERSION:
+        return []
+    if not isinstance(made, JobRegistered | JobStopped):
+        return []
+    return [JobSourceKept(version_key(made.job), source)]
 
 
 def _decide_cursor(known: Job | None, job: Job | None) -> list[Event]:
@@ -301,6 +315,7 @@ def decide_deregister_job(
         )
         stopped = with_policy_ids(state, stopped)
         events.append(JobStopped(stopped))
+        events += decide_same_source(state, known, events[-1:])
         events += _cancel_deployment(state, stopped, cause)
         events += decide_policies(state, known, stopped)
         events += _decide_cursor(known, stopped)
@@ -378,7 +393,8 @@ def decide_revert_job(
         return sent
     if fault := namespace_fault(state, sent, may_create=False):
         return Refused(RefusalCode.INVALID, listed([fault]))
-    return _register(state, sent, Cause(index, command.at_ns, command.seed))
+    events = _register(state, sent, Cause(index, command.at_ns, command.seed))
+    return events + decide_same_source(state, earlier, events)
 
 
 def reverted_to(state: State, job: Job, earlier: Job) -> Job | Refused:
@@ -484,6 +500,7 @@ def decide_scale_job(
     )
     cause = Cause(index, command.at_ns, command.seed)
     events = decide_version(state, replace(job, task_groups=groups), cause)
+    events += decide_same_source(state, job, events)
     if not job.is_parent:
         made = decide_job_evaluation(
             job, Trigger.JOB_SCALING, cause, job_modify_index=index

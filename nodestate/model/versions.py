@@ -67,6 +67,10 @@ permit holds until its allocation has ended."""
 TIMETABLES_VERSION: Final = 6
 """Adds the time zone `Local` and weekdays such as `SAT-SUN`. With `prohibit_overlap`, a child
 that is stopping holds launches back."""
+INHERITED_SOURCES_VERSION: Final = 6
+"""A job version that a stop, a scaling or a revert makes has the source of its origin."""
+PREEMPTION_SWITCHES_VERSION: Final = 6
+"""Keeps the scheduler's switches for preemption, which have no effect."""
 LATEST_VERSION: Final = 6
 """The newest version of the state that this code knows."""
 

@@ -8,6 +8,7 @@ from nodestate.model.job import JOB_VERSIONS_MAX
 from nodestate.model.secrets import without_secrets
 from nodestate.model.settings import VERSION, StateVersion
 from tests.api.guarding import told
+from tests.api.leading import BROKEN, service
 from tests.api.working import run_job, submit
 from tests.build import job_body
 
@@ -39,6 +40,56 @@ async def test_the_source_is_read_back_by_version(api):
             404,
             "job source not found",
         )
+
+
+async def sources(api):
+    """Return the source of each version of the job, the oldest first."""
+    newest = (await api.get("/v1/job/web")).json["Version"]
+    answers = [await api.get(f"{PATH}?version={one}") for one in range(newest + 1)]
+    return [one.json["Source"] if one.status == 200 else None for one in answers]
+
+
+async def scale_revert_and_stop(api):
+    await register(api)
+    scaled = {"Count": 2, "Target": {"Group": job_body()["TaskGroups"][0]["Name"]}}
+    await api.put("/v1/job/web/scale", scaled)
+    await submit(api, Priority=60)
+    await api.put("/v1/job/web/scale", scaled)
+    await api.put("/v1/job/web/revert", {"JobID": "web", "JobVersion": 1})
+    await api.ask("DELETE", "/v1/job/web")
+
+
+async def test_a_version_that_the_server_makes_has_the_source_of_its_origin(api):
+    await scale_revert_and_stop(api)
+
+    text = SENT["Source"]
+    assert await sources(api) == [text, text, None, None, text, text]
+    assert (await api.get(f"{PATH}?version=5")).json.items() >= SENT.items()
+
+
+async def test_sources_are_not_passed_on_until_every_server_is_upgraded(api):
+    api.replica.state().settings[VERSION] = StateVersion(number=5)
+
+    await scale_revert_and_stop(api)
+
+    assert await sources(api) == [SENT["Source"], *[None] * 5]
+
+
+async def test_a_rollback_has_the_source_of_the_stable_version(site):
+    for release in "1", BROKEN:
+        job = service(release, AutoRevert=True, ProgressDeadline=0)
+        await site.api.put("/v1/jobs", {"Job": job, "Submission": {"Source": release}})
+        await site.come_to_rest()
+
+    assert await sources(site.api) == ["1", BROKEN, "1"]
+
+
+async def test_no_variable_flags_are_an_empty_map(api):
+    """Nomad's page shows no box for variables if they are null."""
+    sent = {"Source": "x", "VariableFlags": {}}
+    await api.put("/v1/jobs", {"Job": job_body(), "Submission": sent})
+
+    assert (await api.get(f"{PATH}?version=0")).json["VariableFlags"] == {}
 
 
 @pytest.mark.parametrize("query", ["", "?version=x", "?version=-1"])
