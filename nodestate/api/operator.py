@@ -9,13 +9,13 @@ import contextlib
 import hashlib
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Any, Final, Literal, TypeVar
+from typing import Final, Literal, TypeVar
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from nodestate.api import call as api_call, request
-from nodestate.api.call import HttpCall, Services, index_line
+from nodestate.api.call import HttpCall, Services, index_line, no_effect
 from nodestate.api.replies import (
     BYTES_TYPE,
     WRITE_SLICE_BYTES,
@@ -96,6 +96,7 @@ from nodestate.model.settings import (
     SPREAD,
     AutopilotSettings,
     ChosenSetting,
+    Preemption,
     SchedulerSettings,
 )
 from nodestate.model.text import (
@@ -104,6 +105,7 @@ from nodestate.model.text import (
     format_duration,
     parse_duration_ns,
 )
+from nodestate.model.versions import PREEMPTION_SWITCHES_VERSION
 from nodestate.ports import (
     UNKNOWN_RELEASE,
     Member,
@@ -573,27 +575,12 @@ async def update_setting(
 
 def check_unchanged(what: str, sent: msgspec.Struct, fixed: msgspec.Struct) -> None:
     """Refuse with 501 any field in which `sent` differs from `fixed`."""
-    path = _first_difference(msgspec.to_builtins(sent), msgspec.to_builtins(fixed))
-    if path is None:
-        return
-    name, value = path
-    shown = msgspec.json.encode(value).decode()[:SHOWN_MAX]
-    text = f"{name} of {what} cannot be changed here: it is {shown}"
-    raise ProblemError(Problem(NOT_IMPLEMENTED, text))
-
-
-def _first_difference(
-    sent: dict[str, Any], fixed: dict[str, Any]
-) -> tuple[str, Any] | None:
-    """Return the name and fixed value of the first field that differs."""
-    for name, value in fixed.items():
-        if isinstance(value, dict):
-            inner = _first_difference(sent[name], value)
-            if inner is not None:
-                return f"{name}.{inner[0]}", inner[1]
-        elif sent[name] != value:
-            return name, value
-    return None
+    values = msgspec.to_builtins(sent)
+    for name, value in msgspec.to_builtins(fixed).items():
+        if values[name] != value:
+            shown = msgspec.json.encode(value).decode()[:SHOWN_MAX]
+            text = f"{name} of {what} cannot be changed here: it is {shown}"
+            raise ProblemError(Problem(NOT_IMPLEMENTED, text))
 
 
 # Autopilot promotes learners that have caught up, and optionally removes dead servers.
@@ -735,7 +722,7 @@ def _server_health(
     )
 
 
-# Scheduler settings. Preemption is unsupported.
+# Scheduler settings. Nothing is preempted, but tools compare what they read with what they wrote.
 
 ALGORITHMS: Final = (BINPACK, SPREAD)
 
@@ -748,6 +735,7 @@ async def read_scheduler(call: HttpCall) -> Reply:
     shown = SchedulerConfigurationShown(
         scheduler_config=SchedulerConfiguration(
             scheduler_algorithm=settings.scheduler_algorithm,
+            preemption_config=PreemptionConfig(**asdict(settings.preemption_config)),
             memory_oversubscription_enabled=settings.memory_oversubscription_enabled,
             reject_job_registration=settings.reject_job_registration,
             pause_eval_broker=settings.pause_eval_broker,
@@ -770,9 +758,15 @@ async def write_scheduler(call: HttpCall) -> Reply:
         shown = json.dumps(algorithm[:SHOWN_MAX])
         raise RequestError(f"invalid scheduler algorithm: {shown}")
     await call.prepare_write()
-    fixed = replace(sent, preemption_config=PreemptionConfig())
-    check_unchanged("the scheduler configuration", sent, fixed)
+    preemption = Preemption(**asdict(sent.preemption_config))
+    if preemption != Preemption():
+        warning = no_effect("field", "PreemptionConfig")
+        if call.services.view.state().version < PREEMPTION_SWITCHES_VERSION:
+            warning += ", and is not kept until all servers are upgraded"
+            preemption = Preemption()
+        call.warn(warning)
     settings = SchedulerSettings(
+        preemption_config=preemption,
         scheduler_algorithm=algorithm,
         memory_oversubscription_enabled=sent.memory_oversubscription_enabled,
         reject_job_registration=sent.reject_job_registration,

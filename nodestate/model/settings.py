@@ -56,6 +56,15 @@ class AutopilotSettings(Record, frozen=True, kw_only=True, tag=AUTOPILOT):
     modify_index: int = FIRST_INDEX
 
 
+class Preemption(Record, frozen=True, kw_only=True):
+    """Which job types may preempt other jobs in Nomad. Here they are only given back."""
+
+    batch_scheduler_enabled: bool = False
+    service_scheduler_enabled: bool = False
+    sys_batch_scheduler_enabled: bool = False
+    system_scheduler_enabled: bool = False
+
+
 class SchedulerSettings(Record, frozen=True, kw_only=True, tag=SCHEDULER):
     """The scheduling algorithm, and switches that pause registrations and evaluations."""
 
@@ -68,6 +77,7 @@ class SchedulerSettings(Record, frozen=True, kw_only=True, tag=SCHEDULER):
     modify_index: int = FIRST_INDEX
     memory_oversubscription_enabled: Annotated[bool, Since(5)] = False
     """Whether new allocations get their tasks' `memory_max_mb`."""
+    preemption_config: Annotated[Preemption, Since(6, is_optional=True)] = Preemption()
 
 
 ChosenSetting = AutopilotSettings | SchedulerSettings

@@ -67,7 +67,7 @@ from nodestate.model.node import (
     compute_class,
 )
 from nodestate.model.node_id import node_key
-from nodestate.model.settings import SchedulerSettings, StateVersion
+from nodestate.model.settings import Preemption, SchedulerSettings, StateVersion
 from nodestate.model.text import NANOSECONDS, NO_TIME, Timestamp, format_duration
 from nodestate.model.variable import RootKey, Variable
 from nodestate.model.versions import LATEST_VERSION
@@ -111,9 +111,10 @@ NO_KEY: Final = "they are encrypted: give Nomad's keystore with -keystore"
 _NOT_NEEDED: Final = frozenset({
     "Node.LastAllocUpdateIndex", "Node.LastMissedHeartbeatIndex", "Node.CSINodePlugins",
     "Node.CSIControllerPlugins", "NodePool.Hash", "TaskState.TaskHandle",
-    "Allocation.SigningKeyID", "Evaluation.LeaderACL",
+    "Allocation.SigningKeyID", "Evaluation.LeaderACL", "Evaluation.RelatedEvals",
+    "ACLPolicy.RulesJSON",
 })  # fmt: skip
-"""Fields of Nomad 1.6 that are its own bookkeeping, or are reported in another way."""
+"""Fields of Nomad 1.6 that are its own bookkeeping, derived, or reported in another way."""
 _DERIVED: Final = ("Resources", "SharedResources", "TaskResources")
 """Fields of an allocation that are made anew whenever it is sent."""
 _NAMING_KEYS: Final = ("ID", "AccessorID", "Name", "JobID", "Path")
@@ -420,10 +421,9 @@ class Conversion:
         self._put(State.acl_secrets, secret, token.accessor_id)
 
     def _scheduler(self, encoded: bytes) -> None:
-        fields = unpack(encoded)
-        if any(take(fields, "PreemptionConfig", dict[str, bool], {}).values()):
+        settings = self._convert(unpack(encoded), SchedulerSettings)
+        if settings.preemption_config != Preemption():
             self._review.notes.add("preemption", "nothing is evicted to make room here")
-        settings = self._convert(fields, SchedulerSettings)
         algorithm = (
             settings.scheduler_algorithm or SchedulerSettings().scheduler_algorithm
         )

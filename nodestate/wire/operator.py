@@ -105,7 +105,7 @@ class ClusterHealth(Record, frozen=True, kw_only=True):
 
 
 class PreemptionConfig(Handwritten, frozen=True, kw_only=True):
-    """Which job types may preempt other jobs; unsupported, so all must be false."""
+    """Which job types may preempt other jobs; the switches are kept, and have no effect."""
 
     batch_scheduler_enabled: bool = False
     service_scheduler_enabled: bool = False

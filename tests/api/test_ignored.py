@@ -124,8 +124,7 @@ NOMAD = {
     ),
     "operator.set_scheduler": Parts(
         "cas SchedulerAlgorithm RejectJobRegistration PauseEvalBroker "
-        "MemoryOversubscriptionEnabled",
-        refused="PreemptionConfig",
+        "MemoryOversubscriptionEnabled PreemptionConfig",
     ),
     "operator.raft_configuration": Parts("stale"),
     "operator.remove_peer": Parts("id address"),
@@ -165,7 +164,6 @@ REFUSED_VALUES = {
     "SchedulerConfiguration": {"SchedulerAlgorithm": "spread"},
     "NodePoolConfiguration": {"Default": "gpu"},
     "Quota": "small",
-    "PreemptionConfig": {"BatchSchedulerEnabled": True},
 }
 
 

@@ -20,6 +20,7 @@ from nodestate.errors import (
 )
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.outcome import CollectNow, NotAnswered
+from nodestate.model.settings import VERSION, StateVersion
 from tests.api.conftest import request_bytes
 from tests.api.guarding import told
 from tests.api.working import submit
@@ -617,6 +618,26 @@ async def test_memory_oversubscription_can_be_turned_on(api):
     assert now["MemoryOversubscriptionEnabled"] is True
 
 
+@pytest.mark.parametrize("version", [5, 6])
+@pytest.mark.parametrize("kind", ["System", "SysBatch", "Batch", "Service"])
+async def test_preemption_is_warned_of_and_given_back_once_it_is_known(
+    api, kind, version
+):
+    api.replica.state().settings[VERSION] = StateVersion(number=version)
+    switch = f"{kind}SchedulerEnabled"
+    sent = {"SchedulerAlgorithm": "spread", "PreemptionConfig": {switch: True}}
+
+    answer = await api.put(SCHEDULER, sent)
+
+    warning = answer.headers["x-nodestate-warning"]
+    assert warning.startswith('field "PreemptionConfig" has no effect here')
+    assert ("not kept" in warning) is (version == 5)
+    now = (await api.get(SCHEDULER)).json["SchedulerConfig"]
+    assert now["SchedulerAlgorithm"] == "spread"
+    turned_on = [name for name, is_on in now["PreemptionConfig"].items() if is_on]
+    assert turned_on == ([switch] if version == 6 else [])
+
+
 async def test_a_write_may_hold_only_for_what_was_read(api):
     first = await api.put(f"{SCHEDULER}?cas=1", {"SchedulerAlgorithm": "spread"})
     late = await api.put(f"{SCHEDULER}?cas=1", {})
@@ -630,12 +651,6 @@ async def test_a_write_may_hold_only_for_what_was_read(api):
 @pytest.mark.parametrize(
     ("sent", "status", "text"),
     [
-        (
-            {"PreemptionConfig": {"SystemSchedulerEnabled": True}},
-            501,
-            "PreemptionConfig.SystemSchedulerEnabled of the scheduler configuration "
-            "cannot be changed here: it is false",
-        ),
         ({"SchedulerAlgorithm": "luck"}, 400, 'invalid scheduler algorithm: "luck"'),
     ],
 )

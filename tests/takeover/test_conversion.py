@@ -38,6 +38,7 @@ from tests.takeover.snapshots import (
     NAMESPACE,
     NODE,
     PASSWORD,
+    POLICY,
     RECORDED,
     SUMMARY,
     TOKEN,
@@ -104,6 +105,14 @@ def test_unchanged_job_files_make_no_new_version():
     # Nomad added a sidecar task to the one, and had other variables for the other.
     assert {id_ for id_ in is_same if not is_same[id_]} == {"connect", "precedence"}
     assert len(is_same) == 17
+
+
+def test_what_nomad_adds_to_a_record_when_it_is_read_is_no_loss(edited):
+    losses = edited.imported().report.losses
+    edited.first(POLICY)["RulesJSON"] = {"Raw": "node {}"}
+    edited.first(EVALUATION)["RelatedEvals"] = [{"ID": "a"}]
+
+    assert edited.imported().report.losses == losses
 
 
 def test_node_is_known_by_its_secret(edited):
