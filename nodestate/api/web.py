@@ -14,7 +14,7 @@ from typing import Final
 from urllib.parse import quote
 
 from aiohttp import web
-from aiohttp.hdrs import ORIGIN, REFERER
+from aiohttp.hdrs import ACCEPT, CONTENT_TYPE, ORIGIN, REFERER
 from multidict import istr
 
 from nodestate.api.call import Services, problem_reply
@@ -75,10 +75,18 @@ def _files() -> Mapping[str, Body]:
 
 
 def lacks_page_header(request: web.BaseRequest) -> bool:
-    """Say whether a request comes from our page, but not from its script."""
+    """Say whether a form or a link of our page has sent a request; the page has no such.
+
+    Any script of the same origin may write: behind a proxy, `/ui/` may be Nomad's own page.
+    """
     headers = request.headers
     is_from_page = headers.get(REFERER, "").startswith(headers[ORIGIN] + ROOT)
-    return is_from_page and PAGE_HEADER not in headers
+    is_of_markup = (
+        headers.get("Sec-Fetch-Mode") == "navigate"  # not sent over plain HTTP
+        or headers.get(ACCEPT, "").startswith("text/html")
+        or headers.get(CONTENT_TYPE) == "text/ping"
+    )
+    return is_from_page and is_of_markup and PAGE_HEADER not in headers
 
 
 class WebPage:

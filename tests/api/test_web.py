@@ -10,6 +10,7 @@ from nodestate.ports import ServerAddress
 from tests.api.conftest import NODE_PATH
 
 OTHER = "http://127.0.0.1:5646"
+BELOW_UI = {"Origin": "http://localhost", "Referer": "http://localhost/ui/jobs"}
 FROM_PAGE = {"X-Nodestate-Page": "1"}
 
 
@@ -107,7 +108,12 @@ async def test_the_page_of_another_server_may_write(make_api, origin):
     [
         {"Origin": OTHER},
         {"Origin": "http://127.0.0.1:9999", **FROM_PAGE},
-        {"Origin": "http://localhost", "Referer": "http://localhost/ui/jobs"},
+        {**BELOW_UI, "Accept": "text/html,application/xhtml+xml,*/*;q=0.8"},
+        {**BELOW_UI, "Sec-Fetch-Mode": "navigate"},
+        {**BELOW_UI, "Content-Type": "text/ping"},
+        {**BELOW_UI, "Origin": "http://evil.example"},
+        {**BELOW_UI, "Origin": "null"},
+        {"Referer": BELOW_UI["Referer"], "Sec-Fetch-Site": "cross-site"},
     ],
 )
 async def test_a_write_needs_a_known_origin_and_the_header(api, headers):
@@ -119,3 +125,13 @@ async def test_a_write_needs_a_known_origin_and_the_header(api, headers):
     assert written.status == 403
     assert read.json["SchedulingEligibility"] == "eligible"
     assert "access-control-allow-origin" not in read.headers
+
+
+async def test_the_script_of_nomads_page_behind_the_same_proxy_may_write(api):
+    headers = {**BELOW_UI, "Accept": "*/*", "Content-Type": "text/plain;charset=UTF-8"}
+    body = {"Text": "web", "Context": "all"}
+
+    searched = await api.ask("POST", "/v1/search/fuzzy", body, headers)
+    written = await close_node(api, {**headers, "Sec-Fetch-Mode": "cors"})
+
+    assert (searched.status, written.status) == (200, 200)
