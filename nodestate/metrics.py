@@ -179,7 +179,9 @@ class MetricsRegistry:
             for value, count in sorted(counter.counts.items()):
                 lines.append(_line(declared.name, _labels(declared, value), count))
         for declared, read in self._gauges:
-            lines += _heading(declared, "gauge")
+            # Prometheus keeps this suffix for histograms, but a release had such a gauge.
+            is_misnamed = declared.name.endswith("_count")
+            lines += _heading(declared, "untyped" if is_misnamed else "gauge")
             lines.append(_line(declared.name, [], read()))
         for declared, timing in self._timings:
             lines += _heading(declared, "histogram")
@@ -228,11 +230,13 @@ class MetricsRegistry:
 # The two formats.
 
 
-def prometheus_lines(gauges: Iterable[GaugeSummary]) -> Iterator[str]:
+def prometheus_lines(
+    gauges: Iterable[GaugeSummary], describe: Callable[[str], str]
+) -> Iterator[str]:
     """Yield gauges of Nomad's JSON form, grouped by name, in Prometheus' text format."""
     for dotted, series in groupby(gauges, attrgetter("name")):
         name = dotted.replace(".", "_")
-        yield f"# TYPE {name} gauge\n"
+        yield f"# HELP {name} {describe(dotted)}\n# TYPE {name} gauge\n"
         for gauge in series:
             yield _line(name, tuple(gauge.labels.items()), gauge.value) + "\n"
 

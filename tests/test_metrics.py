@@ -225,3 +225,17 @@ async def test_a_late_event_loop_is_measured(registry):
     assert "nodestate_process_loop_lag_seconds_count 2\n" in text
     longest = re.search(r"\nnodestate_process_loop_lag_longest_seconds (\S+)", text)
     assert float(longest[1]) == pytest.approx(0.5)
+
+
+def test_a_gauges_former_name_keeps_its_value_and_has_no_type():
+    registry = MetricsRegistry()
+    registry.gauge("nodestate_log_entries", "Entries.", lambda: 7)
+    registry.gauge("nodestate_log_entry_count", "The same.", lambda: 7)
+
+    lines = registry.to_prometheus().splitlines()
+
+    assert "nodestate_log_entry_count 7" in lines
+    assert [one for one in lines if one.startswith("# TYPE")] == [
+        "# TYPE nodestate_log_entries gauge",
+        "# TYPE nodestate_log_entry_count untyped",
+    ]

@@ -18,6 +18,20 @@ from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import GroupSummary, JobStatus
 
 PREFIX: Final = "nomad.nomad."
+_DESCRIPTIONS: Final = {
+    "job_status": "Jobs that are {}.",
+    "job_summary": "A task group's allocations that are {}.",
+    "blocked_evals": "The {} that blocked evaluations lack, in MHz or MiB.",
+    "blocked_evals.job": "The {} that a job's blocked evaluation lacks, in MHz or MiB.",
+    "blocked_evals.total_blocked": "Evaluations that wait for room.",
+}
+
+
+def describe_gauge(name: str) -> str:
+    """Return the text of a gauge's `HELP` line."""
+    name = name.removeprefix(PREFIX)
+    family, _, member = name.rpartition(".")
+    return _DESCRIPTIONS.get(name) or _DESCRIPTIONS[family].format(member)
 
 
 def job_gauges(

@@ -20,7 +20,7 @@ from nodestate.acl.permissions import (
 from nodestate.api import request
 from nodestate.api.agent_proxy import SHOWN_MAX, stream_agent_log
 from nodestate.api.call import HttpCall, Services, no_effect
-from nodestate.api.job_gauges import job_gauges
+from nodestate.api.job_gauges import describe_gauge, job_gauges
 from nodestate.api.problems import INVALID_METHOD
 from nodestate.api.replies import JSON_TYPE, TEXT_TYPE, Body, EndlessReply, Reply
 from nodestate.api.request import check_region
@@ -632,7 +632,7 @@ async def read_metrics(call: HttpCall) -> Reply:
     if call.query.get("format", "") == "prometheus":
         header = f"Content-Type: {PROMETHEUS_CONTENT_TYPE}\r\n".encode("ascii")
         lines, pace = [services.metrics.to_prometheus()], Pace(services.clock)
-        for line in prometheus_lines(of_jobs):
+        for line in prometheus_lines(of_jobs, describe_gauge):
             lines.append(line)
             if len(lines) % LINES_PER_STEP == 0:
                 await pace.pause_if_due()

@@ -848,7 +848,8 @@ class Replica:
             ("term", "The current term.", lambda: self.status().term),
             ("commit_index", "The commit index.", lambda: self.status().commit_index),
             ("applied_index", "The applied index.", self.applied_index),
-            ("entry_count", "Entries in the log.", self._entry_count),
+            ("log_entries", "Entries in the log.", self._entry_count),
+            ("entry_count", "Another name of log_entries.", self._entry_count),
         ):
             metrics.gauge(f"nodestate_replication_{name}", description, read)
 

@@ -41,6 +41,15 @@ async def test_they_say_what_runs_what_waits_and_what_is_lacking(api):
     )
 
 
+async def test_every_metric_says_what_it_is(api):
+    await three_on_a_node_for_one(api)
+
+    lines = [line.split() for line in (await api.get(PATH)).text.splitlines()]
+
+    described = [one[2] for one in lines if one[1] == "HELP" and one[4:]]
+    assert described == [one[2] for one in lines if one[1] == "TYPE"]
+
+
 async def test_a_jobs_id_stays_inside_its_label(api):
     await three_on_a_node_for_one(api, 'a"}\\1')
 
