@@ -69,6 +69,7 @@ from nodestate.rpc.admissions import admit_caller
 from nodestate.rpc.call import RpcCall
 from nodestate.rpc.codec import CALL_BYTES_MAX, LongList, Message, encode
 from nodestate.rpc.connection import TOO_MANY_STREAMS
+from nodestate.rpc.pages import page_of
 from nodestate.watch import WatchKey, prefix_key, record_key, table_key
 from nodestate.wire.agent_allocation import for_agent
 from nodestate.wire.nodes import (
@@ -79,7 +80,7 @@ from nodestate.wire.nodes import (
     RegistrationSent,
     ServerListed,
 )
-from nodestate.wire.variables import variable_shown, variable_stub
+from nodestate.wire.variables import VariableStub, variable_shown, variable_stub
 from nodestate.wire.work import AllocationSent, ReportSent
 
 UPSERT_S_MAX: Final = 30.0
@@ -594,7 +595,9 @@ async def get_service(call: RpcCall) -> Message:
     )
     choose = services.chooser(call.text("Choose"))
     state, reply = await _read_services(call, namespace, service_key(namespace, name))
-    return {**reply, "Services": choose(services.instances_of(state, namespace, name))}
+    found = services.instances_of(state, namespace, name)
+    page, token = await page_of(call, found, ServiceInstance, lambda one: one.id)
+    return {**reply, "Services": choose(page), "NextToken": token}
 
 
 async def list_services(call: RpcCall) -> Message:
@@ -648,7 +651,8 @@ async def list_variables(call: RpcCall) -> Message:
         if may.allows_variable(*one.key, VARIABLE_LIST):
             stubs.append(variable_stub(one))
         await pace.pause_if_due()
-    return {**reply, "Data": stubs}
+    page, token = await page_of(call, stubs, VariableStub, lambda one: one.path)
+    return {**reply, "Data": page, "NextToken": token}
 
 
 # Tokens, for agents that enforce ACLs on their own HTTP port

@@ -51,6 +51,24 @@ async def test_a_template_follows_what_an_agent_registers(served, running):
     assert not served.api.replica.state().services
 
 
+async def test_instances_are_filtered_and_paged_as_over_http(served, running):
+    agent, id_ = running
+    sent = [
+        instance_body(id_, f"n{port}", ServiceName="http", Port=port)
+        for port in range(1, 5)
+    ]
+    await agent.call(UPSERT, Services=sent)
+    asked = {"AuthToken": await token_of(agent, id_), "ServiceName": "http"}
+    asked |= {"Filter": "Port != 2", "PerPage": 2}
+
+    first = await agent.call(GET, **asked)
+    second = await agent.call(GET, **asked, NextToken=first["NextToken"])
+
+    assert [one["Port"] for one in first["Services"]] == [1, 3]
+    assert [one["Port"] for one in second["Services"]] == [4]
+    assert (first["NextToken"], second["NextToken"]) == (f"default.{sent[3]['ID']}", "")
+
+
 async def test_only_a_task_reads_and_only_its_node_writes(served, running):
     agent, id_ = running
     await agent.call(UPSERT, Services=[instance_body(id_)])

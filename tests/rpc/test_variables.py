@@ -39,6 +39,22 @@ async def test_a_template_waits_for_its_variable(served, template):
     assert listed["Data"] == [written]
 
 
+async def test_a_list_is_filtered_and_paged_as_over_http(served, template):
+    for path in "a", "b", "c/d", "e":
+        await served.api.put(f"/v1/var/{path}", BODY)
+
+    async def page(**fields):
+        reply = await template(LIST, **fields)
+        return [one["Path"] for one in reply["Data"]], reply["NextToken"]
+
+    asked = {"Filter": 'Path != "b"', "PerPage": 1}
+    assert await page(**asked) == (["a"], "default.c/d")
+    assert await page(**asked, NextToken="default.c/d") == (["c/d"], "default.e")
+    assert await page(NextToken="default.b", Reverse=True) == (["b", "a"], "")
+    with pytest.raises(RpcError, match="Colour"):
+        await page(Filter='Colour == "red"')
+
+
 @pytest.mark.parametrize("method", [READ, LIST])
 async def test_without_acls_a_read_takes_a_tasks_token(template, method):
     with pytest.raises(RpcError, match="Permission denied"):

@@ -1,0 +1,45 @@
+"""Filters and pages of the lists that an agent asks for on behalf of its own HTTP port."""
+
+from collections.abc import Callable, Sequence
+from typing import TypeVar
+
+from nodestate.calls.decoding import fit
+from nodestate.clock import Pace
+from nodestate.model.node import Record
+from nodestate.model.service import ServiceInstance
+from nodestate.query.filters import compile_filter
+from nodestate.rpc.call import RpcCall
+from nodestate.wire.variables import VariableStub
+
+R = TypeVar("R", ServiceInstance, VariableStub)
+
+
+class _Paging(Record, frozen=True, kw_only=True):
+    filter: str = ""
+    per_page: int = 0
+    next_token: str = ""
+    reverse: bool = False
+
+
+async def page_of(
+    call: RpcCall, records: Sequence[R], kind: type[R], id_of: Callable[[R], str]
+) -> tuple[list[R], str]:
+    """Return the page that a call asks for, and the token of the next one, as over HTTP.
+
+    The records are sorted by namespace and id.
+    """
+    sent = fit(call.body, _Paging)
+    wanted = compile_filter(sent.filter, kind) if sent.filter else None
+    first = tuple(sent.next_token.split(".", 1))
+    page: list[R] = []
+    pace = Pace(call.services.clock)
+    for one in reversed(records) if sent.reverse else records:
+        await pace.pause_if_due()
+        key = one.namespace, id_of(one)
+        if sent.next_token and (key > first if sent.reverse else key < first):
+            continue
+        if wanted is None or wanted.matches(one):
+            if 0 < sent.per_page == len(page):
+                return page, ".".join(key)
+            page.append(one)
+    return page, ""
