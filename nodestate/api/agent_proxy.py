@@ -304,6 +304,13 @@ async def _allocation(call: HttpCall, id_text: str, *one_of: Capability) -> Allo
     return found
 
 
+async def read_checks(call: HttpCall) -> Reply:
+    """Answer `GET /v1/allocation/:id/checks`, and the same below `/v1/client`."""
+    allocation = await _allocation(call, call.id_text.partition("/")[0], READ_JOB)
+    reply = await _ask(call, allocation, "Allocations.Checks")
+    return call.json(reply.get("Results") or {})
+
+
 async def ask_allocation(call: HttpCall) -> Reply:
     """Answer `/v1/client/allocation/:id/:what`."""
     id_text, _, what = call.id_text.partition("/")
@@ -315,9 +322,7 @@ async def ask_allocation(call: HttpCall) -> Reply:
             )
             return call.json(reply.get("Stats"))
         case "checks":
-            allocation = await _allocation(call, id_text, READ_JOB)
-            reply = await _ask(call, allocation, "Allocations.Checks")
-            return call.json(reply.get("Results") or {})
+            return await read_checks(call)
         case "restart" | "signal" if call.is_reading():
             raise ProblemError(wrong_method(b"POST, PUT"))
         case "restart":
@@ -559,6 +564,14 @@ ROUTES: Final = (
             replace(NODE_ID, is_required=False),
             body=MetadataSent,
         ),
+    ),
+    Route(
+        READS,
+        "/v1/allocation/:id/checks",
+        "allocation.checks",
+        read_checks,
+        ALLOCATION_READ,
+        _of_agent("Read the results of an allocation's service checks"),
     ),
     Route(
         READS,

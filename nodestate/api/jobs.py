@@ -98,6 +98,7 @@ from nodestate.jobspec.batch import has_newer_timetable
 from nodestate.jobspec.shown import shown_job
 from nodestate.jobspec.submission import Submission, read_submission, warnings_text
 from nodestate.model.allocation import Allocation
+from nodestate.model.batch import DISPATCH_INFIX, PERIODIC_INFIX
 from nodestate.model.command import (
     DeregisterJob,
     EvaluateJob,
@@ -184,12 +185,18 @@ async def _begin(call: HttpCall) -> tuple[JobKey, ReadOptions]:
 def _split(call: HttpCall, key: JobKey) -> tuple[Job | None, str]:
     """Read an unknown id `web/x` as job `web` and endpoint `x`, if `web` exists.
 
-    An unknown endpoint of an existing job must not be answered with "job not found".
+    An unknown endpoint of an existing job must not be answered with "job not found". An
+    escaped slash belongs to the id, as does the one in the id of a child.
     """
     state = call.services.view.state()
     namespace, job_id = key
     owner_id, _, part = job_id.rpartition("/")
-    is_job = state.job(key) is not None
+    last_written = call.request.rel_url.raw_path.rstrip("/").rpartition("/")[2]
+    is_job = (
+        state.job(key) is not None
+        or "%2f" in last_written.lower()
+        or f"/{part}".startswith((PERIODIC_INFIX, DISPATCH_INFIX))
+    )
     return None if is_job else state.job(JobKey((namespace, owner_id))), part
 
 

@@ -65,6 +65,24 @@ async def test_a_job_that_is_unknown_has_nothing(api, tail, status, body):
 
 
 @pytest.mark.parametrize(
+    "id_",
+    [
+        "team%2Fperiodic-1",
+        "team/periodic-1",
+        "team/dispatch-1-0a",
+        "team%2fweb",
+        "team%2Factions",
+    ],
+)
+async def test_an_id_below_that_of_a_job_is_a_job_that_is_not_found(api, id_):
+    await submit(api, "team")
+
+    answer = await api.get(f"/v1/job/{id_}?namespace=default")
+
+    assert (answer.status, answer.text) == (404, "job not found")
+
+
+@pytest.mark.parametrize(
     ("part", "status", "text"),
     [
         ("actions", 501, "actions of jobs are not supported"),

@@ -157,6 +157,7 @@ EXPECTED = {
     (READ, "/v1/client/stats"): "node read",
     (READ, "/v1/client/gc"): "node write",
     (READ, "/v1/client/metadata"): "node read",
+    (READ, "/v1/allocation/:id/checks"): "read-job or an agent, else 404",
     (READ, "/v1/client/allocation/*id"): "read-job or an agent, else 404",
     (WRITE, "/v1/client/allocation/*id"): "read-job or an agent, else 404",
     (READ, "/v1/client/fs/*id"): "write; 404 without read",

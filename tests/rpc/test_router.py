@@ -53,6 +53,14 @@ async def test_a_reply_is_shown_as_json_and_an_error_has_its_status(site):
     assert (stat.status, cat.status, cat.text) == (404, 400, "escapes")
 
 
+@pytest.mark.parametrize("prefix", ["/v1/allocation", "/v1/client/allocation"])
+async def test_check_results_are_at_both_of_nomads_paths(site, prefix):
+    results = {"a": {"Status": "success"}}
+    site.agent.replies["Allocations.Checks"] = {"Results": results}
+
+    assert (await site.api.get(f"{prefix}/{site.allocation}/checks")).json == results
+
+
 async def test_a_directory_of_any_size_is_listed(site):
     files = [{"Name": f"{number:0200}"} for number in range(25_000)]
     site.agent.replies["FileSystem.List"] = {"Files": files, "Index": 0}
