@@ -22,11 +22,13 @@ from nodestate.clock import SystemClock
 from nodestate.errors import TextError
 from nodestate.local.ending import ClusterError
 from nodestate.local.probe import (
+    NO_ANSWER,
     POLL_S,
     Standing,
     ask_server,
     ask_standing,
     open_session,
+    wait_for_leader,
 )
 from nodestate.testing.processes import (
     STOP_S,
@@ -49,6 +51,7 @@ PORT_STEP: Final = 1000
 NODE_STOP_S: Final = 40.0
 """A task has 30 s at most to stop; then its agent tells the servers."""
 KEEPER_STOP_S: Final = NODE_STOP_S + STOP_S + 5.0
+SERVING_S: Final = 60.0
 SIGNALS: Final = {
     "kill": (signal.SIGKILL, "end a server as a power cut would"),
     "pause": (signal.SIGSTOP, "stop a server in its tracks"),
@@ -217,6 +220,22 @@ class LocalCluster:
         self.say(f"{verb} {name}, process {pid}")
 
     def restart(self, server: str) -> None:
+        """Start a server, and wait until it answers; alone it may find no leader."""
+        files = self._start(server)
+
+        async def is_answering() -> bool:
+            async with open_session(self.token) as session:
+                answer = await ask_server(session, files)
+            return not answer.problem.startswith(NO_ANSWER)
+
+        def is_done() -> bool:
+            self._expect_running([files])
+            return asyncio.run(is_answering())
+
+        if not wait_until(is_done, SERVING_S):
+            raise ClusterError(f"{files.name} {NO_ANSWER} within {SERVING_S:g} s")
+
+    def _start(self, server: str) -> ServerFiles:
         """Have the keeper start a server, so that it is stopped with the others."""
         if not self.keeper_pid():
             raise ClusterError(
@@ -232,8 +251,16 @@ class LocalCluster:
         if not wait_until(lambda: self.pids().get(files.name, old) != old):
             raise ClusterError(f"{files.name} was not started within {STOP_S:g} s")
         self.say(f"started {files.name}, process {self.pids().get(files.name)}")
+        return files
+
+    def _expect_running(self, servers: Sequence[ServerFiles]) -> None:
+        running = self.pids()
+        for files in servers:
+            if files.name not in running:
+                raise ClusterError(f"{files.name} has ended; see {files.log_path}")
 
     def heal(self) -> None:
+        """End all faults, and wait until every server serves."""
         running = self.pids()
         if not (running or self.keeper_pid()):
             raise ClusterError(
@@ -241,12 +268,25 @@ class LocalCluster:
             )
         for files in self.servers:
             if files.name not in running:
-                self.restart(files.name)
+                self._start(files.name)
         if self.cuts_path.exists():
             self.write_cuts([])
         for pid in running.values():
             os.kill(pid, signal.SIGCONT)
+        try:
+            asyncio.run(self._until_all_serve())
+        except TimeoutError as error:
+            raise ClusterError(f"not healed: {error}") from error
         self.say("healed")
+
+    async def _until_all_serve(self) -> None:
+        async with open_session(self.token) as session:
+            await wait_for_leader(
+                session,
+                self.servers,
+                within_s=SERVING_S,
+                check=lambda: self._expect_running(self.servers),
+            )
 
     def read_cuts(self) -> list[tuple[str, str]]:
         """Return sender and receiver of each link that is to be cut."""

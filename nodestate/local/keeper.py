@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 import aiohttp
 
-from nodestate.local.cluster import LocalCluster, rpc_address, start_request
+from nodestate.local.cluster import SERVING_S, LocalCluster, rpc_address, start_request
 from nodestate.local.ending import ClusterError, call_at_end
 from nodestate.local.probe import ask_server, open_session, wait_for_leader
 from nodestate.testing.processes import (
@@ -22,7 +22,6 @@ from nodestate.testing.processes import (
     stop_all,
 )
 
-SERVING_S: Final = 60.0
 WATCH_S: Final = 0.25
 
 

@@ -12,9 +12,9 @@ import psutil
 
 from nodestate.client import Client
 from nodestate.errors import NodestateError
-from nodestate.local.cluster import NODE_STOP_S, LocalCluster
+from nodestate.local.cluster import NODE_STOP_S, SERVING_S, LocalCluster
 from nodestate.local.ending import ClusterError
-from nodestate.local.keeper import SERVING_S, WATCH_S, Welcome, describe_exit, shown
+from nodestate.local.keeper import WATCH_S, Welcome, describe_exit, shown
 from nodestate.local.probe import POLL_S
 from nodestate.model.node import NodeStatus
 from nodestate.testing.processes import ServerProcess

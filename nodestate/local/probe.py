@@ -15,6 +15,7 @@ ASK_S: Final = 2.0
 STANDING_S: Final = 1.0
 POLL_S: Final = 0.05
 DOWN: Final = "down"
+NO_ANSWER: Final = "does not answer"
 
 
 class ServerAnswer(msgspec.Struct, frozen=True):
@@ -62,12 +63,12 @@ async def ask_server(
             if answer.status not in {200, 403}:
                 return ServerAnswer(leader, f"does not read: {await answer.text()}")
     except TimeoutError:
-        return ServerAnswer(problem=f"does not answer within {ASK_S:g} s")
+        return ServerAnswer(problem=f"{NO_ANSWER} within {ASK_S:g} s")
     except aiohttp.ClientConnectorError as error:
         reason = system_reason(error.os_error)
-        return ServerAnswer(problem=f"does not answer: {reason}")
+        return ServerAnswer(problem=f"{NO_ANSWER}: {reason}")
     except aiohttp.ClientError as error:
-        return ServerAnswer(problem=f"does not answer: {error}")
+        return ServerAnswer(problem=f"{NO_ANSWER}: {error}")
     return ServerAnswer(leader, "" if leader else "knows no leader")
 
 
