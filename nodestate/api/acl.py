@@ -316,6 +316,11 @@ async def _write_token(call: HttpCall, sent: TokenSent) -> Reply:
     now_ns = call.services.clock.now_ns()
     command = UpsertTokens(at_ns=now_ns, tokens=(_token_write(call, sent, now_ns),))
     accepted = await call.propose(command)
+    known = call.services.view.state().acl_policies
+    missing = sorted(one for one in {*(sent.policies or ())} if one not in known)
+    for name in missing[: rules.DOUBTS_SHOWN_MAX]:
+        shown = json.dumps(name[: api_call.NAME_CHARACTERS_MAX])
+        call.warn(f"policy {shown} does not exist, and grants nothing until it does")
     return shown_token(call, accepted)
 
 

@@ -5,6 +5,7 @@ import json
 import pytest
 
 from nodestate.cli.acl import go_time, printable
+from tests.api.conftest import running_api
 from tests.scripted_acl import ACCESSOR, ROLE_ID, SECRET, policy, role, stub, token
 from tests.scripted_server import Answer
 
@@ -339,3 +340,18 @@ def test_times_are_as_go_prints_them(ns, text):
 
 def test_rules_cannot_write_to_a_terminal():
     assert printable('a {\n\tb\x1b[2J\r"é"}') == 'a {\n\tb\ufffd[2J\ufffd"é"}'
+
+
+async def test_a_tokens_policy_that_does_not_exist_is_warned_of(run):
+    async with running_api(acl_enabled=True) as api:
+        secret = (await api.put("/v1/acl/bootstrap")).json["SecretID"]
+        flags = f"-address=http://127.0.0.1:{api.port} -token={secret}"
+        await run(f"acl policy apply {flags} ops -", typed='node { policy = "read" }')
+
+        made = await run(f"acl token create {flags} -json -policy op -policy ops")
+        accessor = json.loads(made.out)["AccessorID"]
+        updated = await run(f"acl token update {flags} -policy op {accessor}")
+        mended = await run(f"acl token update {flags} -policy ops {accessor}")
+
+    warning = 'Warning: policy "op" does not exist, and grants nothing until it does\n'
+    assert (made.code, made.err, updated.err, mended.err) == (0, warning, warning, "")
