@@ -11,8 +11,15 @@ from nodestate.cli.node_choice import (
     choose_nodes,
     declare_choice,
 )
-from nodestate.cli.previews import HIDDEN_JOB, NO_PREVIEW, preview_text, warn_of_room
+from nodestate.cli.previews import (
+    HIDDEN_JOB,
+    NO_PREVIEW,
+    lacks,
+    preview_text,
+    warn_of_room,
+)
 from nodestate.cli.session import (
+    EXIT_FAILED,
     EXIT_OK,
     CommandError,
     Flags,
@@ -36,16 +43,19 @@ from nodestate.wire.work import Allocation
 # Output: the table of `-plan` and the progress lines.
 
 _DEFAULT: Final = "default"
+_PLANNING: Final = "Error querying what a drain would do"
 
 
 async def show_plan(
     session: Session, client: Client, node: Node, spec: DrainSpec
-) -> None:
-    with failing("Error querying what a drain would do"):
+) -> bool:
+    """Show one node's drain; return whether all of its work is known to find room."""
+    with failing(_PLANNING):
         read = await client.nodes.drain_view(node.id, spec, room=True).answer()
-    console = session.console
+    console, preview = session.console, read.value.preview
+    has_room = preview is not UNSET and not any(lacks(preview))
     if session.wrote_json(read):
-        return
+        return has_room
     console.output(f'Drain of node "{node.id}": {_spec_text(spec, read.value)}')
     if node.drain_strategy is not None:
         console.output("The node drains already; this would take its place.")
@@ -53,23 +63,24 @@ async def show_plan(
     if groups:
         console.output(f"\n{_table(groups)}\n")
     console.output(_plan_summary(read.value))
-    preview = read.value.preview
     if preview is UNSET:
         console.error(f"Warning: {NO_PREVIEW}")
     elif preview.allocations:
         console.output(f"\n{preview_text(preview, {node.id: node.name})}")
+    return has_room
 
 
-async def _show_preview(client: Client, choice: NodeChoice, spec: DrainSpec) -> None:
+async def _show_preview(client: Client, choice: NodeChoice, spec: DrainSpec) -> bool:
     session, names = choice.session, {one.id: one.name for one in choice.nodes}
     is_lost = session.args.lost
-    with failing("Error querying what a drain would do"):
+    with failing(_PLANNING):
         preview = await client.nodes.preview(
             list(names), None if is_lost else spec, lost=is_lost
         )
     if not session.wrote_json(preview):
         what = f"{'Loss' if is_lost else 'Drain'} of {counted(len(names), 'node')}"
         session.console.output(f"{what}\n\n{preview_text(preview, names)}")
+    return not any(lacks(preview))
 
 
 def _spec_text(spec: DrainSpec, view: DrainShown) -> str:
@@ -333,6 +344,7 @@ def _declare(flags: Flags) -> None:
     flags.switch("monitor", "watch the drain under way, and change nothing")
     flags.switch("plan", "show what a drain would do now, and change nothing")
     flags.switch("lost", "with -plan: show what the loss of the nodes would do")
+    flags.switch("exit-code", "with -plan: exit with 1 unless all work finds room")
     declare_choice(flags)
     flags.value(
         "deadline", "<duration>", "stop what is left after this long (default 1h)"
@@ -363,12 +375,16 @@ async def _drain(session: Session) -> int:
         deadline=_deadline_ns(session), ignore_system_jobs=args.ignore_system
     )
     async with session.client() as client:
-        choice = await choose_nodes(session, client, _TOGGLING)
-        if args.plan and choice.is_single and not args.lost:
-            await show_plan(session, client, choice.nodes[0], spec)
-        elif args.plan:
-            await _show_preview(client, choice, spec)
-        elif args.monitor:
+        choice = await choose_nodes(
+            session, client, _PLANNING if args.plan else _TOGGLING
+        )
+        if args.plan:
+            if choice.is_single and not args.lost:
+                has_room = await show_plan(session, client, choice.nodes[0], spec)
+            else:
+                has_room = await _show_preview(client, choice, spec)
+            return EXIT_FAILED if args.exit_code and not has_room else EXIT_OK
+        if args.monitor:
             for found in choice.reads:
                 await monitor_only(session, client, found.value, found.index)
         else:
@@ -421,6 +437,8 @@ def _check_flags(session: Session) -> None:
         raise session.refuse(
             "The -plan flag cannot be used with the '-monitor' or '-disable' flags"
         )
+    if args.exit_code and not args.plan:
+        raise session.refuse("-exit-code needs -plan")
     if args.monitor and (args.enable or args.disable):
         raise session.refuse(
             "The -monitor flag cannot be used with the '-enable' or '-disable' flags"

@@ -89,12 +89,14 @@ from nodestate.wire.work import Allocation, JobPlanned, JobWritten, SubmissionSe
 # `job init`
 
 DEFAULT_FILE: Final = "example.json"
+DEFAULT_HCL_FILE: Final = "example.nomad.hcl"
 HCL_SUFFIXES: Final = (".hcl", ".nomad")
 _TYPES: Final = ", ".join(JobType)
 
 
 def _declare_init(flags: Flags) -> None:
     flags.switch("short", "only the required fields")
+    flags.switch("hcl", f"write HCL, by default to {DEFAULT_HCL_FILE}")
     flags.value(
         "type", f"<{'|'.join(JobType)}>", "the job's type", default=str(JobType.SERVICE)
     )
@@ -114,9 +116,11 @@ def _init(session: Session) -> None:
         raise session.refuse("This command takes one argument at most: <file>")
     if args.type not in tuple(JobType):
         raise session.refuse(f'No job type "{args.type}": it is one of {_TYPES}')
-    path = args.arguments[0] if args.arguments else DEFAULT_FILE
+    (path,) = args.arguments or [DEFAULT_HCL_FILE if args.hcl else DEFAULT_FILE]
+    if args.hcl and path.endswith(".json"):
+        raise session.refuse("-hcl does not go with a name in .json")
     name = "short" if args.short else args.type
-    name += ".nomad.hcl" if path.endswith(HCL_SUFFIXES) else ".json"
+    name += ".nomad.hcl" if args.hcl or path.endswith(HCL_SUFFIXES) else ".json"
     text = files("nodestate").joinpath("examples", name).read_text("utf-8")
     if args.short:
         text = text.replace(f'"{JobType.SERVICE}"', f'"{args.type}"')
@@ -127,8 +131,10 @@ def _init(session: Session) -> None:
         raise CommandError(f"{path} is there already, and stays as it is") from error
     except OSError as error:
         raise CommandError(f"{path}: cannot be written: {error.strerror}") from error
+    other = "It is JSON; 'nodestate job init -hcl' writes HCL.\n"
     session.console.output(
         f"Example job file written to {path}\n\n"
+        f"{'' if args.hcl or args.arguments else other}"
         "It runs as it is on a node with raw_exec and python3:\n\n"
         f"nodestate job validate {path}\n"
         f"nodestate job plan {path}\n"

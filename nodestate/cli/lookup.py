@@ -17,7 +17,7 @@ from nodestate.cli.session import (
     Session,
     failing,
 )
-from nodestate.cli.terminal import columns, point_in_time, short_id, yes_no
+from nodestate.cli.terminal import SHORT_ID, columns, point_in_time, short_id, yes_no
 from nodestate.client import Client, Read
 from nodestate.errors import ResponseError
 from nodestate.model.deployment import Deployment
@@ -309,16 +309,23 @@ async def find_by_id(
     *,
     noun: str,
     listed_by: str,
+    if_job: str = "'nodestate job status -evals' shows those of a job",
 ) -> Work:
-    """Return the one record that `ask` lists for the prefix; `table` shows several."""
+    """Return the one record that `ask` lists for the prefix; `table` shows several.
+
+    `if_job` is the hint for a text that may be the name of a job.
+    """
     if len(text.replace("-", "")) <= 1:
         raise CommandError("Identifier must contain at least two characters.")
-    with failing(f"Error querying {noun}"):
-        matching = _with_prefix(await ask(searchable(text)), text)
+    digits, matching = typed_digits(text), []
+    if digits is not None:
+        with failing(f"Error querying {noun}"):
+            matching = _with_prefix(await ask(searchable(text)), text)
     if not matching:
+        hint = f"'nodestate {listed_by}' lists them"
         raise CommandError(
             f'No {noun}(s) with prefix or id "{text}" found',
-            hint=f"'nodestate {listed_by}' lists them",
+            hint=hint if len(digits or "") >= SHORT_ID else f"{if_job}; {hint}",
         )
     if len(matching) > 1:
         raise CommandError(

@@ -26,6 +26,7 @@ from nodestate.cli.session import (
     HelpWantedError,
     Session,
     UsageError,
+    is_read,
 )
 from nodestate.cli.terminal import Console, open_streams, restart_in_utf8, wants_colour
 from nodestate.clock import SystemClock, SystemIdSource
@@ -52,6 +53,7 @@ MODULES: Final = {
     "job periodic": "batch",
     "deployment": "deployments",
     "alloc": "work",
+    "alloc checks": "tasks",
     "alloc fs": "tasks",
     "alloc logs": "tasks",
     "alloc restart": "tasks",
@@ -87,8 +89,14 @@ ALIASES: Final = {
 """What people type, and the verb that it stands for."""
 _DESTROYING: Final = frozenset(
     {"stop", "purge", "delete", "drain", "fail", "gc", "restore", "remove-peer"}
-    | {"revert", "restart", "signal", "roll"}
+    | {"revert", "restart", "signal", "roll", "kill", "pause", "down", "silence"}
 )
+_HARMLESS: Final = frozenset(
+    {"logs", "fs", "checks", "init", "validate", "plan", "run", "health", "list-peers"}
+    | {"members", "self", "monitor"}
+)
+"""Verbs that, like those of reads, may be offered for another noun than the one typed."""
+_SLIP_RATIO_MIN: Final = 0.75
 
 
 def find(arguments: Sequence[str]) -> tuple[Command | None, Sequence[str]]:
@@ -299,16 +307,27 @@ def _unknown_command(words: Sequence[str]) -> str:
     if command is not None:
         return f"Flags go behind the command: nodestate {command.words} [options]"
     named = " ".join(words[:WORDS_MAX])
-    # A command that destroys is offered only for a slip in its own verb.
-    offered = [
-        name
-        for name in all_commands()
-        if (verb := name.rpartition(" ")[2]) not in _DESTROYING
-        or difflib.get_close_matches(verb, words, cutoff=0.75)
-    ]
+    offered = [name for name in all_commands() if _may_be_meant(name, words)]
     similar = difflib.get_close_matches(named, offered, n=1)
     meant = f"; did you mean '{similar[0]}'?" if similar else ""
     return f"No command is called '{named}'{meant}"
+
+
+def _may_be_meant(name: str, words: Sequence[str]) -> bool:
+    """Offer a write only for its own noun, and one that destroys only for its own verb too."""
+    *noun, verb = name.split()
+    if is_read(name) or verb in _HARMLESS:
+        return True
+    wanted = [*noun, verb] if verb in _DESTROYING else noun
+    nouns = {word for one in all_commands() for word in one.split()[:-1]}
+    return len(words) >= len(wanted) and all(
+        typed == word
+        or (
+            typed not in nouns
+            and difflib.SequenceMatcher(None, typed, word).ratio() >= _SLIP_RATIO_MIN
+        )
+        for typed, word in zip(words, wanted, strict=False)
+    )
 
 
 def _synopses(names: Sequence[str]) -> str:

@@ -268,6 +268,7 @@ STANDARD_INPUT: Final = "-"
 
 MORE_OF_ID: Final = "give more of the id; -verbose shows all of it"
 """The hint for an ambiguous id prefix."""
+_BAD_FILTER: Final = "failed to read filter expression: "
 NAME_NAMESPACE: Final = "-namespace or NODESTATE_NAMESPACE names one namespace"
 
 
@@ -398,6 +399,8 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
                 telling = next(answers, cause)
                 text, cause = text.replace(str(cause), str(telling)), telling
             text += "".join(f"\n  {address}: {one}" for address, one in said.items())
+        if isinstance(cause, ResponseError) and _BAD_FILTER in cause.text:
+            text = f"Invalid filter: {cause.text.partition(_BAD_FILTER)[2]}"
         hint = error.hint or advice(cause, self.command)
         if isinstance(cause, NodestateError) and any(
             "/ui/" in f"{address.partition('//')[2] or address}/".replace("#", "/")

@@ -1,4 +1,4 @@
-"""`alloc logs`, `fs`, `restart` and `signal`: a node's agent, asked through any server."""
+"""`alloc logs`, `fs`, `checks`, `restart`, `signal`: a node's agent, through any server."""
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Sequence
@@ -8,10 +8,11 @@ from typing import Final
 
 from nodestate.cli.lookup import children_of, find_job_id
 from nodestate.cli.session import CommandError, Flags, Session, command, failing
-from nodestate.cli.terminal import columns, point_in_time, short_id, size
+from nodestate.cli.terminal import columns, pairs, point_in_time, short_id, size
 from nodestate.cli.work import find_allocation, newest_first
 from nodestate.client import Client
 from nodestate.model.allocation import RUNNING
+from nodestate.model.text import NANOSECONDS
 from nodestate.wire.agent_proxy import FileInfo
 from nodestate.wire.work import Allocation
 
@@ -237,6 +238,41 @@ def _file_table(session: Session, files: Sequence[FileInfo]) -> str:
         for one in files
     ]
     return columns(rows)
+
+
+@command(
+    "alloc checks",
+    "Show the latest results of the checks of an allocation's services.",
+    "nodestate alloc checks -job web",
+    arguments="<allocation>",
+    shows_json=True,
+    flags=_declare_allocation,
+)
+async def _checks(session: Session) -> None:
+    named, console = session.one_argument("allocation"), session.console
+    async with session.client() as client:
+        allocation = await _allocation(session, client, named)
+        with failing("Error querying allocation checks"):
+            checks = await client.tasks.checks(allocation.id)
+    if session.wrote_json(checks):
+        return
+    console.output(f"Status of {len(checks)} Nomad Service Checks")
+    for one in sorted(
+        checks.values(), key=lambda one: (one.service, one.check, one.id)
+    ):
+        rows = [
+            ("ID", one.id),
+            ("Name", one.check),
+            ("Group", one.group),
+            ("Task", one.task or "(group)"),
+            ("Service", one.service),
+            ("Status", one.status),
+            *([("StatusCode", str(one.status_code))] if one.status_code else []),
+            ("Mode", one.mode),
+            ("Timestamp", point_in_time(one.timestamp * NANOSECONDS)),
+            ("Output", one.output),
+        ]
+        console.output(f"\n{pairs(rows)}")
 
 
 def _declare_restart(flags: Flags) -> None:

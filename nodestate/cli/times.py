@@ -37,15 +37,28 @@ _DAY_AND_TIME: Final = re.compile(
 
 
 def time_flag(session: "Session", flag: str, *, is_ahead: bool = False) -> int | None:
-    """Return the time that a flag names, in Unix nanoseconds; `None` if it is not given."""
+    """Return the time that a flag names, in Unix nanoseconds; `None` if it is not given.
+
+    Commands print times in UTC, so a time that is read in another zone is pointed out.
+    """
     text = getattr(session.args, flag, None)
     if text is None:
         return None
     try:
-        return parse_time(text, session.clock.now_ns(), is_ahead=is_ahead)
+        at_ns = parse_time(text, session.clock.now_ns(), is_ahead=is_ahead)
     except (ValueError, OverflowError) as error:
         forms = _FORMS_AHEAD if is_ahead else _FORMS
         raise session.refuse(f'-{flag} "{text}" is no time, such as {forms}') from error
+    local = datetime.fromtimestamp(at_ns // NANOSECONDS).astimezone()
+    found = _DAY_AND_TIME.fullmatch(" ".join(text.lower().split()))
+    if found and not found[3] and local.utcoffset():
+        in_utc = format_rfc3339(at_ns)
+        session.console.error(
+            f'-{flag} "{text}" is local time ({local.tzname()}), which is {in_utc}; '
+            f'"{text.strip()} UTC" is in the zone of the output'
+        )
+        setattr(session.args, flag, in_utc)  # to say so only once
+    return at_ns
 
 
 def rfc3339_flag(session: "Session", flag: str) -> str:

@@ -1,5 +1,6 @@
 """`alloc` and `eval`: what runs where, and why."""
 
+import asyncio
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Final
@@ -34,6 +35,7 @@ from nodestate.client import Client, Query, Read
 from nodestate.errors import NodestateError
 from nodestate.model.allocation import (
     FAILED,
+    RUNNING,
     AllocatedResources,
     AllocMetric,
     TaskState,
@@ -44,6 +46,7 @@ from nodestate.model.evaluation import EVAL_COMPLETE, EVAL_FAILED, Evaluation, T
 from nodestate.model.job import Job
 from nodestate.model.text import format_duration, host_and_port
 from nodestate.planning.ranking import MISSING_DRIVERS
+from nodestate.wire.agent_proxy import CheckResult
 from nodestate.wire.work import Allocation, AllocationResources
 
 # Allocation tables and placement failures, shared with other commands.
@@ -344,6 +347,8 @@ def _say(session: Session, text: str) -> None:
 _READING: Final = "Error querying allocation"
 _LISTING: Final = "Error querying allocations"
 _MIB: Final = 1 << 20
+CHECKS_S_MAX: Final = 2.0
+"""How long the status waits for the agent's checks; the node may be what is broken."""
 
 
 def _declare_status(flags: Flags) -> None:
@@ -368,7 +373,7 @@ async def _status(session: Session) -> None:
     async with session.client() as client:
         if arguments:
             found = await find_allocation(session, client, str(arguments[0]))
-            _show(session, found)
+            _show(session, found, await _checks_to_show(session, client, found))
         else:
             with failing(_LISTING):
                 listed = await client.allocations.list().answer()
@@ -410,17 +415,40 @@ async def find_allocation(
         lambda matching: allocation_table(session, matching),
         noun="allocation",
         listed_by="alloc status",
+        if_job="with -job, the argument is a job"
+        if hasattr(session.args, "job")
+        else "'nodestate job allocs' shows those of a job",
     )
     with failing(_READING):
         return await client.allocations.read(found.id).answer()
 
 
-def _show(session: Session, found: Read[Allocation]) -> None:
+async def _checks_to_show(
+    session: Session, client: Client, found: Read[Allocation]
+) -> list[CheckResult]:
+    is_live = found.value.client_status == RUNNING and found.at_index is None
+    if is_live and not (session.args.json or session.args.short):
+        with suppress(NodestateError, TimeoutError):
+            async with asyncio.timeout(CHECKS_S_MAX):
+                return [*(await client.tasks.checks(found.value.id)).values()]
+    return []
+
+
+def _show(
+    session: Session, found: Read[Allocation], checks: Sequence[CheckResult]
+) -> None:
     args, console = session.args, session.console
     if session.wrote_json(found):
         return
     allocation = found.value
     console.output(pairs(_basics(session, allocation)))
+    if checks:
+        rows = sorted(
+            [one.service, one.task or "(group)", one.check, one.mode, one.status]
+            for one in checks
+        )
+        console.heading("Nomad Service Checks:")
+        console.output(columns([["Service", "Task", "Name", "Mode", "Status"], *rows]))
     states = allocation.task_states or {}
     if args.short:
         console.heading("Tasks")

@@ -446,6 +446,7 @@ class SyncTasks(_SyncPart):
     list_files = _blocking(Tasks.list_files)
     stat_file = _blocking(Tasks.stat_file)
     stats = _blocking(Tasks.stats)
+    checks = _blocking(Tasks.checks)
     node_stats = _blocking(Tasks.node_stats)
     restart = _blocking(Tasks.restart)
     signal = _blocking(Tasks.signal)

@@ -13,6 +13,7 @@ from nodestate.client.transport import Part, Repeat, Request, path_of, written_o
 from nodestate.errors import ResponseError
 from nodestate.wire.agent_proxy import (
     AllocationStats,
+    CheckResult,
     FileInfo,
     Frame,
     HostStats,
@@ -90,6 +91,11 @@ class Tasks(Part):
     async def stats(self, allocation_id: str) -> AllocationStats:
         """Return what the running tasks use."""
         return await self._ask(AllocationStats, "allocation", allocation_id, "stats")
+
+    async def checks(self, allocation_id: str) -> dict[str, CheckResult]:
+        """Return the latest results of the services' checks, by their ids."""
+        kind = dict[str, CheckResult]
+        return await self._ask(kind, "allocation", allocation_id, "checks")
 
     async def node_stats(self, node_id: str) -> HostStats:
         """Return what is used of a whole machine, given by its node's id or name."""

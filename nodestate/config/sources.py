@@ -411,13 +411,23 @@ def _settings(
         yield f"flag -{setting.replace('_', '-')}", setting, raw
 
 
+_HCL_BLOCK: Final = re.compile(r'^[ \t]*\w+[ \t]*("[^"\n]*"[ \t]*)?\{', re.MULTILINE)
+_FROM_NOMAD: Final = (
+    'Nomad\'s own settings are not read: "Write the settings" in docs/migrating.md '
+    "shows the file that replaces them"
+)
+
+
 def _read_file(path: Path) -> dict[str, Any]:
     try:
-        return tomllib.loads(read_text(path))
+        text = read_text(path)
+        return tomllib.loads(text)
     except TextError as error:
         raise ConfigError(str(error)) from error
     except tomllib.TOMLDecodeError as error:
-        raise ConfigError(f"{path}: not valid TOML: {error}") from error
+        is_nomads = path.suffix in {".hcl", ".json"} or _HCL_BLOCK.search(text)
+        advice = f"; {_FROM_NOMAD}" if is_nomads else ""
+        raise ConfigError(f"{path}: not valid TOML: {error}{advice}") from error
 
 
 def _environment_settings(

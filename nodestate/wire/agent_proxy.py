@@ -36,6 +36,24 @@ class MetadataSent(Handwritten, frozen=True, kw_only=True):
     meta: Any = None
 
 
+class CheckResult(Record, frozen=True, kw_only=True):
+    """The latest result of a service's check: `success`, `failure` or `pending`.
+
+    `timestamp` is in Unix seconds; the check of a group's service has no `task`.
+    """
+
+    id: str = ""
+    check: str = ""
+    group: str = ""
+    task: str = ""
+    service: str = ""
+    mode: str = ""
+    status: str = ""
+    status_code: int = 0
+    output: str = ""
+    timestamp: int = 0
+
+
 # Files
 
 

@@ -300,7 +300,13 @@ def test_every_command_that_writes_to_the_log_takes_a_reason():
         if command.asks_server and not is_read(name) and not has_reason:
             without.add(name)
     of_agents = {"node agent", "node heartbeat", "simulate-agents"}
-    to_agents = {"alloc fs", "alloc logs", "alloc restart", "alloc signal"}
+    to_agents = {
+        "alloc checks",
+        "alloc fs",
+        "alloc logs",
+        "alloc restart",
+        "alloc signal",
+    }
     reading_only = {"acl token self", "job plan", "monitor", "server members", "ui"} | {
         "operator autopilot health",
         "operator raft list-peers",

@@ -3,6 +3,8 @@
 import pytest
 
 from nodestate.__main__ import main
+from nodestate.cli.session import is_read
+from tests.api.conftest import running_api
 from tests.cli.conftest import NO_SERVER
 from tests.scripted_server import Answer
 
@@ -52,3 +54,108 @@ def test_ctrl_c_while_the_command_is_imported_ends_it_quietly(monkeypatch):
         code = main()
 
     assert code == 130
+
+
+@pytest.mark.parametrize(
+    ("line", "meant"),
+    [
+        *(
+            (line, None)
+            for line in (
+                "job restart hello",
+                "job kill hello",
+                "alloc kill",
+                "alloc pause",
+                "node restart web1",
+                "node stop web1",
+                "node delete web1",
+                "node pool purge gpu",
+                "server restart",
+                "server delete",
+                "service stop web",
+                "deployment stop",
+                "eval stop",
+                "var delete a",
+                "restart",
+            )
+        ),
+        ("job stpo web", "job stop"),
+        ("jobs stop web", "job stop"),
+        ("node pool delet", "node pool delete"),
+        ("allocs logs", "alloc logs"),
+    ],
+)
+async def test_no_write_on_another_noun_is_offered(run, line, meant):
+    offered = (await run(line)).err.splitlines()[0].partition("did you mean '")[2][:-2]
+
+    noun = line.rpartition(" ")[0].removesuffix(" purge")
+    if meant is None:
+        is_own = offered.rpartition(" ")[0] in {noun, line.partition(" ")[0]}
+        assert not offered or is_read(offered) or is_own
+        assert offered != "node purge"
+    else:
+        assert offered == meant
+
+
+@pytest.mark.parametrize("line", ["node drain -plan", "node status", "eval list"])
+async def test_what_is_wrong_with_a_filter_is_all_that_is_said(run, line):
+    async with running_api() as api:
+        address = f"-address=http://127.0.0.1:{api.port}"
+        ran = await run(line, address, "-filter", 'Status = "r3"')
+
+    assert ran.code == 1
+    assert ran.err.startswith("Invalid filter: ")
+    assert "paginator" not in ran.err
+
+
+@pytest.mark.parametrize("job", ["hello", "db"])
+@pytest.mark.parametrize(
+    ("line", "hint"),
+    [
+        ("alloc logs", "-job"),
+        ("alloc restart", "-job"),
+        ("alloc status", "job allocs"),
+        ("deployment status", "job status"),
+        ("eval status", "job status"),
+    ],
+)
+async def test_a_job_in_place_of_an_id_gets_a_hint(run, line, hint, job):
+    async with running_api() as api:
+        ran = await run(line, f"-address=http://127.0.0.1:{api.port}", job)
+
+    assert ran.err.endswith(f'with prefix or id "{job}" found\n')
+    assert hint in ran.hint
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "is_nomads"),
+    [
+        ("nomad.hcl", "server {\n  enabled = true\n}\n", True),
+        ("server.conf", 'plugin "raw_exec" {\n}\n', True),
+        ("nomad.json", '{"server": {}}', True),
+        ("server.toml", "name = \n", False),
+    ],
+)
+async def test_nomads_settings_lead_to_the_page_on_moving(
+    run, tmp_path, name, text, is_nomads
+):
+    (tmp_path / name).write_text(text)
+
+    ran = await run("agent -check -config", str(tmp_path / name))
+
+    assert "not valid TOML" in ran.err
+    assert ("migrating.md" in ran.err) == is_nomads
+
+
+async def test_job_init_writes_json_and_says_how_to_get_hcl(run, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+    assert "job init -hcl" in (await run("job init")).out
+    await run("job init -hcl")
+    await run("job init -hcl web")
+
+    assert (tmp_path / "example.json").read_text().startswith("{")
+    for name in ("example.nomad.hcl", "web"):
+        assert 'job "' in (tmp_path / name).read_text()
+        assert (await run("job validate", name)).code == 0
+    assert (await run("job init -hcl web.json")).code == 1

@@ -116,3 +116,15 @@ async def test_a_plan_shows_first_what_finds_no_room(two, run):
     ]
     [body] = two.bodies(PREVIEW)
     assert (body["NodeIDs"], body["Lost"]) == ([NODE_ID, OTHER_ID], True)
+
+
+@pytest.mark.parametrize("more", [[], ["-json"], [OTHER_ID], ["-lost"]])
+@pytest.mark.parametrize("fate", [FULL, MOVES])
+async def test_a_plan_fails_for_lack_of_room_only_on_request(two, run, more, fate):
+    preview = {"Complete": True, "Allocations": [WEB | fate | {"ID": "a", "Name": "a"}]}
+    two.on(PREVIEW, Answer(preview))
+    two.on(f"/v1/node/{NODE_ID}/drain", Answer({"NodeID": NODE_ID, "Preview": preview}))
+
+    assert (await run("node drain -plan", NODE_ID, *more)).code == 0
+    asked = await run("node drain -plan -exit-code", NODE_ID, *more)
+    assert (asked.code, asked.err) == (int(fate is FULL), "")

@@ -58,3 +58,14 @@ def test_a_time_is_read_in_the_local_zone(text, back, ahead):
 def test_what_is_no_time_is_refused(text):
     with pytest.raises(ValueError):  # noqa: PT011  the flag has the message
         parse_time(text, NOW_NS)
+
+
+@pytest.mark.parametrize("line", ["node status -at", "history -since", "diff -from"])
+@pytest.mark.parametrize(
+    ("typed", "count"), [("06:03", 1), ("2023-11-14", 1), ("06:03Z", 0), ("2h", 0)]
+)
+async def test_a_time_that_is_read_as_local_is_pointed_out(run, line, typed, count):
+    ran = await run(line, typed)
+
+    assert ran.err.count("is local time (CET)") == count
+    assert ("2023-11-14T05:03:00Z" in ran.err) == (typed == "06:03")

@@ -1,5 +1,6 @@
 """`alloc …` and `eval …`."""
 
+import json
 import textwrap
 
 import pytest
@@ -442,3 +443,59 @@ async def test_errors_end_it(scripted, follow):
     assert ran.err == (
         "Error reading allocations: Unexpected response code: 500 (no)\n"
     )
+
+
+# Checks
+
+CHECKS = f"/v1/client/allocation/{ALLOC_ID}/checks"
+ALIVE = {
+    "ID": "9810e9",
+    "Check": "alive",
+    "Group": "web.cache[0]",
+    "Service": "web",
+    "Mode": "healthiness",
+    "Status": "failure",
+    "StatusCode": 503,
+    "Output": "no database",
+    "Timestamp": 1_700_000_000,
+}
+
+
+@pytest.fixture
+def checked(placed):
+    placed.on(
+        f"/v1/allocation/{ALLOC_ID}", Answer(full_allocation(ClientStatus="running"))
+    )
+    placed.on(CHECKS, Answer({"9810e9": ALIVE}))
+    return placed
+
+
+async def test_checks_are_shown_with_their_output(checked, run):
+    ran = await run("alloc checks", ALLOC_ID)
+
+    assert cells(ran.out) == [
+        "Status of 1 Nomad Service Checks",
+        "",
+        "ID = 9810e9",
+        "Name = alive",
+        "Group = web.cache[0]",
+        "Task = (group)",
+        "Service = web",
+        "Status = failure",
+        "StatusCode = 503",
+        "Mode = healthiness",
+        "Timestamp = 2023-11-14T22:13:20Z",
+        "Output = no database",
+    ]
+    as_json = await run("alloc checks -json", ALLOC_ID)
+    assert json.loads(as_json.out) == {"9810e9": {**ALIVE, "Task": ""}}
+
+
+async def test_the_status_has_the_checks_if_the_agent_answers(checked, run):
+    shown = await run("alloc status", ALLOC_ID)
+    checked.on(CHECKS, Answer("No path to node", status=404))
+    without = await run("alloc status", ALLOC_ID)
+
+    assert "web|(group)|alive|healthiness|failure" in cells(shown.out)
+    assert (without.code, without.err, "Checks" in without.out) == (0, "", False)
+    assert (await run("alloc checks", ALLOC_ID)).code == 1
