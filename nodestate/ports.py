@@ -94,6 +94,7 @@ class Membership(msgspec.Struct, frozen=True, kw_only=True):
 
     index: int
     members: tuple[Member, ...]
+    cluster_id: str = ""
 
 
 class MemberHealth(msgspec.Struct, frozen=True, kw_only=True):
@@ -190,6 +191,8 @@ class UploadedSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     term: int
     byte_count: int
     sha256: bytes
+    cluster_id: str
+    state: State
 
 
 class SnapshotUpload(Protocol):

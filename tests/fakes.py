@@ -351,6 +351,7 @@ class FakeAdmin:
         self.replica = replica
         self.leadership = leadership
         self.index = 1
+        self.cluster_id = "cluster"
         self.learners = set()
         self.unhealthy = set()
         self.unreached = set()
@@ -366,6 +367,7 @@ class FakeAdmin:
         leader_id = self.leadership.leader_id
         return Membership(
             index=self.index,
+            cluster_id=self.cluster_id,
             members=tuple(
                 Member(
                     server_id=server.server_id,

@@ -1,35 +1,26 @@
-"""`/v1/operator/…` and `/v1/system/…`: members, snapshots, settings, GC.
+"""`/v1/operator/…` and `/v1/system/…`: members, settings, GC.
 
 Any server forwards to the leader what only the leader can do. As in Nomad, answers
 about members have no index header, because no blocking query can wait on them.
 """
 
-import base64
 import contextlib
-import hashlib
 import json
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 from typing import Final, Literal, TypeVar
 
 import msgspec
 from msgspec.structs import asdict, replace
 
-from nodestate.api import call as api_call, request
 from nodestate.api.call import HttpCall, Services, index_line, no_effect
 from nodestate.api.replies import (
-    BYTES_TYPE,
-    WRITE_SLICE_BYTES,
     Body,
     Reply,
-    StreamReply,
 )
 from nodestate.api.request import read_cas
 from nodestate.api.route import (
     DELETES,
-    FILE,
-    INDEX,
     NOTHING,
-    OF_READ,
     OF_WRITE,
     PROPOSING,
     PUTS,
@@ -38,23 +29,18 @@ from nodestate.api.route import (
     WITH_BODY,
     WRITES,
     WRITING,
-    Header,
     Operation,
     Parameter,
     Route,
     ask,
-    flag,
     integer,
 )
 from nodestate.api.status import ALIVE, FAILED, RAFT_PROTOCOL, member_name
-from nodestate.calls.audit import Audit
-from nodestate.calls.authorization import make_current
 from nodestate.calls.caller import LEADER_POLL_S, ask_leader
 from nodestate.calls.options import Query
 from nodestate.calls.permissions import (
     MANAGEMENT,
     OPERATOR_READ,
-    OPERATOR_SNAPSHOT_SAVE,
     OPERATOR_WRITE,
 )
 from nodestate.calls.problems import (
@@ -63,13 +49,10 @@ from nodestate.calls.problems import (
     OUTCOME_UNKNOWN,
     Problem,
     ProblemError,
-    refused,
-    too_many,
 )
 from nodestate.calls.waiting import (
     wait_until_fresh,
     wait_until_linearizable,
-    wait_until_recovered,
 )
 from nodestate.config.settings import SETTINGS, ServerConfig, allowed, split_address
 from nodestate.errors import (
@@ -77,20 +60,13 @@ from nodestate.errors import (
     NoLeaderError,
     OutcomeUnknownError,
     RequestError,
-    SnapshotError,
 )
-from nodestate.fsm.restores import StagedRestore
 from nodestate.model.command import (
     ANONYMOUS,
-    AbandonRestore,
-    AddRestorePiece,
     AskOfMember,
-    BeginRestore,
-    FinishRestore,
-    Restoring,
     UpdateSetting,
 )
-from nodestate.model.outcome import CollectedAnswer, CollectNow, NotAnswered, Refused
+from nodestate.model.outcome import CollectedAnswer, CollectNow, NotAnswered
 from nodestate.model.settings import (
     BINPACK,
     SPREAD,
@@ -110,11 +86,7 @@ from nodestate.ports import (
     UNKNOWN_RELEASE,
     Member,
     MemberHealth,
-    Recovery,
-    SavedSnapshot,
     ServerAddress,
-    SnapshotUpload,
-    UploadedSnapshot,
 )
 from nodestate.wire.operator import (
     AutopilotConfiguration,
@@ -132,10 +104,6 @@ from nodestate.wire.operator import (
     ServerHealth,
 )
 
-SNAPSHOTS_MAX: Final = 1
-"""Snapshots taken at once for downloads; the downloads are not limited."""
-SNAPSHOT_S_MAX: Final = 60.0
-"""How long taking a snapshot may last."""
 WORD_SHOWN_MAX: Final = 128
 
 NO_PEER_NAMED: Final = (
@@ -320,234 +288,6 @@ async def _administer(call: HttpCall, change: Callable[[float], Awaitable[T]]) -
             if call.is_out_of_time():
                 raise
         await call.services.clock.sleep(min(LEADER_POLL_S, call.remaining_s()))
-
-
-# Snapshots
-
-
-async def save_snapshot(call: HttpCall) -> Reply:
-    """Answer `GET /v1/operator/snapshot`.
-
-    The read is linearizable unless `?stale`. With ACLs it always is, because the file
-    has every token's secret. The file is streamed twice, first for its digest, and
-    never held in memory.
-    """
-    services = call.services
-    options = call.read_options()
-    is_current = not options.is_stale or services.config.acl_enabled
-    if options.is_stale and is_current:
-        await make_current(call)
-    elif is_current:
-        await wait_until_linearizable(services, deadline_s=call.remaining_s())
-    elif not _is_last_resort(services):
-        await wait_until_recovered(call)
-    if services.snapshot_count >= SNAPSHOTS_MAX:
-        raise too_many("snapshots being made", "SNAPSHOTS_MAX", SNAPSHOTS_MAX)
-    services.snapshot_count += 1
-    try:
-        saved = await services.admin.save_snapshot(deadline_s=SNAPSHOT_S_MAX)
-        digest = await _digest(services, saved)
-    except SnapshotError as error:
-        raise ProblemError(Problem(500, f"snapshot failed: {error}")) from error
-    finally:
-        services.snapshot_count -= 1
-    options = msgspec.structs.replace(options, is_consistent=is_current)
-    headers = (
-        BYTES_TYPE
-        + b"Digest: sha-256=%b\r\n" % digest
-        + index_line(saved.index)
-        + api_call.contact_lines(services, options)
-    )
-    return StreamReply(200, headers, saved.byte_count, _pieces_sent(services, saved))
-
-
-async def _pieces_sent(
-    services: Services, saved: SavedSnapshot
-) -> AsyncIterator[bytes]:
-    """Yield the file; once headers are sent, an error can only abort."""
-    try:
-        async for piece in _pieces(services, saved):
-            yield piece
-    except SnapshotError as error:
-        services.logger.warning("snapshot not sent", name=saved.name, error=str(error))
-        raise ConnectionAbortedError(str(error)) from error
-
-
-def _is_last_resort(services: Services) -> bool:
-    """Say whether the machine went down, and the server has replayed all that it can.
-
-    If the other disks are lost, no leader will come, and this state is the best backup left.
-    """
-    status = services.leadership.status()
-    return (
-        services.view.recovery() is Recovery.POWER_LOST
-        and status.leader_id is None
-        and status.applied_index == status.commit_index
-    )
-
-
-async def _digest(services: Services, saved: SavedSnapshot) -> bytes:
-    """Return the file's SHA-256 in base64, as the header has it."""
-    sha256 = hashlib.sha256()
-    async for piece in _pieces(services, saved):
-        sha256.update(piece)
-    return base64.b64encode(sha256.digest())
-
-
-async def _pieces(services: Services, saved: SavedSnapshot) -> AsyncIterator[bytes]:
-    """Yield the file; `SnapshotError` if it ends early."""
-    offset = 0
-    while offset < saved.byte_count:
-        length = min(WRITE_SLICE_BYTES, saved.byte_count - offset)
-        piece = await services.admin.read_snapshot(saved, offset, length)
-        if not piece:
-            raise SnapshotError(f"{saved.name} ends at byte {offset}")
-        yield piece
-        offset += len(piece)
-
-
-# Restore: the upload is verified, then staged through the log in pieces. Only the final
-# entry changes the state, atomically, so any earlier failure changes nothing.
-
-RESTORES_MAX: Final = 1
-"""Concurrent restores on one server; the cluster also allows only one."""
-UPLOAD_BYTES_MAX: Final = 4 << 30
-WRONG_DIGEST: Final = "the body does not have the SHA-256 that Digest says"
-MALFORMED_DIGEST: Final = (
-    "Digest must be sha-256= and the SHA-256 of the body in base64"
-)
-NOT_RESTORED: Final = "not restored, and nothing was changed: the log could not take it"
-FINISH_UNKNOWN: Final = (
-    "outcome unknown: the state may still be replaced by the snapshot's; "
-    "list the nodes to find out"
-)
-
-_SHA256: Final = "sha-256="
-
-
-async def restore_snapshot(call: HttpCall) -> Reply:
-    """Answer `PUT /v1/operator/snapshot`.
-
-    With `?force` an unfinished restore is abandoned first.
-    """
-    await call.prepare_write()
-    is_forced = request.read_flag(call.query, "force")
-    services = call.services
-    if services.restore_count >= RESTORES_MAX:
-        raise too_many("restores under way", "RESTORES_MAX", RESTORES_MAX)
-    services.restore_count += 1
-    upload = services.receive_snapshot()
-    try:
-        await _receive(call, upload)
-        uploaded = await upload.finish()
-        if is_forced:
-            await _abandon_other(call)
-        index = await _restore(call, upload, uploaded)
-    except SnapshotError as error:
-        raise ProblemError(Problem(500, f"not restored: {error}")) from error
-    finally:
-        upload.close()
-        services.restore_count -= 1
-    return Reply(200, index_line(index), Body(b""))
-
-
-async def _receive(call: HttpCall, upload: SnapshotUpload) -> None:
-    """Receive the body, and verify its digest if one was sent."""
-    said = call.request.headers.get("Digest")
-    wanted = None if said is None else _decode_digest(said)
-    sha256 = hashlib.sha256()
-    pieces = request.read_pieces(
-        call.request, setting="UPLOAD_BYTES_MAX", limit=UPLOAD_BYTES_MAX
-    )
-    async for piece in pieces:
-        sha256.update(piece)
-        await upload.add(piece)
-    if wanted not in (None, sha256.digest()):
-        raise RequestError(WRONG_DIGEST)
-    call.stand_for(sha256.digest())
-
-
-def _decode_digest(text: str) -> bytes:
-    try:
-        if text.lower().startswith(_SHA256):
-            return base64.b64decode(text[len(_SHA256) :], validate=True)
-    except ValueError:
-        pass
-    raise RequestError(MALFORMED_DIGEST)
-
-
-async def _restore(
-    call: HttpCall, upload: SnapshotUpload, uploaded: UploadedSnapshot
-) -> int:
-    """Stage and finish a restore; return the index of the final entry."""
-    services = call.services
-    restore_id, at_ns = services.ids.new_id(), services.clock.now_ns()
-    try:
-        await _propose(
-            call,
-            BeginRestore(
-                restore_id=restore_id,
-                byte_count=uploaded.byte_count,
-                sha256=uploaded.sha256,
-                at_ns=at_ns,
-            ),
-        )
-        number = 0
-        async for piece in upload.pieces():
-            await _propose(
-                call,
-                AddRestorePiece(
-                    restore_id=restore_id, number=number, piece=piece, at_ns=at_ns
-                ),
-            )
-            number += 1
-    except NodestateError:
-        await _abandon(call, restore_id)
-        raise
-    call.restart_clock()
-    try:
-        accepted = await call.propose(FinishRestore(restore_id=restore_id, at_ns=at_ns))
-    except OutcomeUnknownError:
-        problem = Problem(504, FINISH_UNKNOWN, outcome=OUTCOME_IS_UNKNOWN)
-        raise ProblemError(problem) from None
-    except NodestateError:
-        await _abandon(call, restore_id)
-        raise
-    if call.is_replayed:
-        # An earlier request with this key did the restore; do not undo later writes.
-        await _abandon(call, restore_id)
-    return accepted.index
-
-
-async def _propose(call: HttpCall, command: Restoring) -> None:
-    """Propose a staging step; even an unknown outcome changes nothing visible."""
-    call.restart_clock()
-    command = replace(command, asked_by=call.asked_by())
-    try:
-        outcome = await call.services.proposer.propose(
-            command, deadline_s=call.remaining_s()
-        )
-    except OutcomeUnknownError:
-        raise ProblemError(Problem(503, NOT_RESTORED)) from None
-    if isinstance(outcome, Refused):
-        raise refused(outcome)
-
-
-async def _abandon_other(call: HttpCall) -> None:
-    """Abandon the restore that is under way, if there is one."""
-    call.restart_clock()
-    services = call.services
-    await wait_until_linearizable(services, deadline_s=call.remaining_s())
-    other = services.view.state().restore
-    if isinstance(other, StagedRestore):
-        await _abandon(call, other.restore_id)
-
-
-async def _abandon(call: HttpCall, restore_id: str) -> None:
-    """Discard a staged restore; if this fails, the leader does so later."""
-    command = AbandonRestore(restore_id=restore_id, at_ns=call.services.clock.now_ns())
-    with contextlib.suppress(NodestateError):
-        await _propose(call, command)
 
 
 # Cluster settings are written whole, optionally by check-and-set. Some of Nomad's have
@@ -829,7 +569,6 @@ CAS: Final = Parameter(
 
 PEER_ID: Final = Parameter("id", "The server's name.")
 PEER_ADDRESS: Final = Parameter("address", "The server's peer address, `host:port`.")
-DIGEST: Final = Header("Digest", "`sha-256=` and the SHA-256 of the body in base64.")
 
 ROUTES: Final = (
     Route(
@@ -946,36 +685,6 @@ ROUTES: Final = (
             parameters=(*WRITING, PEER_ID, PEER_ADDRESS),
             answer=LeadershipTransferred,
             errors=(404, *PROPOSING),
-        ),
-    ),
-    Route(
-        READS,
-        "/v1/operator/snapshot",
-        "operator.save_snapshot",
-        save_snapshot,
-        OPERATOR_SNAPSHOT_SAVE,
-        Operation(
-            summary="Save a snapshot",
-            parameters=READING,
-            answer=FILE,
-            answer_headers=(*OF_READ, DIGEST),
-            errors=(503,),
-        ),
-        audit=Audit.SECRETS,
-    ),
-    Route(
-        WRITES,
-        "/v1/operator/snapshot",
-        "operator.restore_snapshot",
-        restore_snapshot,
-        MANAGEMENT,
-        Operation(
-            summary="Restore a snapshot",
-            parameters=(*WRITING, flag("force", "Abandon an unfinished restore.")),
-            body=FILE,
-            answer=NOTHING,
-            answer_headers=(INDEX,),
-            errors=(*WITH_BODY, *PROPOSING),
         ),
     ),
     Route(

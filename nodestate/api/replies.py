@@ -32,6 +32,7 @@ _GZIP_FRAME: Final = 31  # zlib's wbits for a gzip header and trailer
 
 JSON_TYPE: Final = b"Content-Type: application/json\r\n"
 TEXT_TYPE: Final = b"Content-Type: text/plain; charset=utf-8\r\n"
+NO_STORE: Final = b"Cache-Control: no-store\r\n"
 BYTES_TYPE: Final = b"Content-Type: application/octet-stream\r\n"
 VARY: Final = b"Vary: Accept-Encoding\r\n"
 _GZIPPED: Final = b"Content-Encoding: gzip\r\n"

@@ -25,7 +25,7 @@ from nodestate.api.call import (
     select_page,
     text_reply,
 )
-from nodestate.api.replies import Body, Reply
+from nodestate.api.replies import NO_STORE, Body, Reply
 from nodestate.api.route import (
     DELETES,
     NAMESPACE,
@@ -91,7 +91,6 @@ RESERVED_TEMPLATES: Final = (
 _PATH: Final = re.compile(f"[a-zA-Z0-9_~/-]{{1,{PATH_CHARACTERS_MAX}}}")
 _CAS: Final = re.compile("[0-9]{1,18}")
 _LOCKS: Final = ("lock-acquire", "lock-release", "lock-renew")
-_NO_STORE: Final = b"Cache-Control: no-store\r\n"
 
 
 async def list_variables(call: HttpCall) -> Reply:
@@ -123,7 +122,7 @@ async def read_variable(call: HttpCall) -> Reply:
     if variable is None:
         return text_reply(404, NOT_FOUND, headers)
     items = await call.services.keyring.decrypt(variable)
-    return call.json(variable_shown(variable, items), headers=headers + _NO_STORE)
+    return call.json(variable_shown(variable, items), headers=headers + NO_STORE)
 
 
 async def write_variable(call: HttpCall) -> Reply:

@@ -3,9 +3,8 @@
 import contextlib
 import os
 import shlex
-import stat
-import tempfile
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeVar
 
@@ -22,11 +21,10 @@ from nodestate.cli.session import (
     command,
     failing,
 )
-from nodestate.cli.terminal import columns, pairs, point_in_time, size, yes_no
-from nodestate.client import Client
-from nodestate.errors import NodestateError, system_reason
+from nodestate.cli.terminal import columns, counted, pairs, point_in_time, size, yes_no
+from nodestate.client import Client, files
+from nodestate.errors import NodestateError, ResponseError, system_reason
 from nodestate.model.encoding import encode_json
-from nodestate.portable import sync_all
 from nodestate.wire.operator import Member
 
 # `server members`: the servers of the cluster, and which of them leads.
@@ -573,25 +571,47 @@ if TYPE_CHECKING:
     from nodestate.cli.snapshot_files import SnapshotFile
 
 
+ANOTHER_CLUSTER: Final = 412
+
+
+def _declare_save(flags: Flags) -> None:
+    flags.switch("stale", "save the asked server's state, even without a leader")
+    flags.value(
+        "keyring",
+        "<file>",
+        "save the keys of variables there; takes a management token",
+    )
+
+
 @command(
     "operator snapshot save",
-    "Save the cluster's state to a file.",
-    "nodestate operator snapshot save backup.snap",
+    "Save the cluster's state to a file, which alone cannot open its variables.",
+    "nodestate operator snapshot save -keyring backup.keyring backup.snap",
     arguments="<file>",
-    flags=lambda flags: flags.switch(
-        "stale", "save the asked server's state, even without a leader"
-    ),
+    flags=_declare_save,
 )
 async def _save(session: Session) -> None:
-    path = _one_file(session)
+    path, keyring = _one_file(session), _keyring_file(session)
     async with session.client() as client:
         with _writing(path) as write, failing("Failed to get snapshot file"):
             await client.operator.save_snapshot(
-                _counted(session, write), stale=session.args.stale
+                _counted(session, write), stale=session.args.stale, keyring=keyring
             )
     # With /dev/stdout as the target, this line would corrupt the snapshot.
-    if path.is_file():
+    if path.is_file() and (keyring is None or keyring.is_file()):
         session.console.output(f"State file written to {path}")
+        if keyring is not None:
+            session.console.output(f"Keyring written to {keyring}: keep the two apart")
+
+
+def _keyring_file(session: Session) -> Path | None:
+    if session.args.keyring == "":
+        raise session.refuse("-keyring needs the name of a file")
+    if session.args.keyring is None:
+        return None
+    if os.path.realpath(session.args.keyring) == os.path.realpath(_one_file(session)):
+        raise session.refuse("-keyring must name another file than the snapshot")
+    return Path(session.args.keyring)
 
 
 def _counted(
@@ -609,35 +629,61 @@ def _counted(
     return count
 
 
+def _declare_restore(flags: Flags) -> None:
+    flags.switch("force", "abandon another unfinished restore first")
+    flags.value(
+        "keyring",
+        "<file>",
+        "the keys from 'save -keyring'; without them a new cluster opens no variable",
+    )
+    flags.switch("yes", "do not ask before restoring another cluster's snapshot")
+
+
 @command(
     "operator snapshot restore",
     "Replace the cluster's state with a snapshot.",
-    "nodestate operator snapshot restore backup.snap",
+    "nodestate operator snapshot restore -keyring backup.keyring backup.snap",
     arguments="<file>",
-    flags=lambda flags: flags.switch(
-        "force", "abandon another unfinished restore first"
-    ),
+    flags=_declare_restore,
 )
 async def _restore(session: Session) -> None:
-    path = _one_file(session)
-    try:
-        session.console.progress(
-            f"Sending {size(path.stat().st_size)}, until every server has it …"
-        )
-        await session.asked(
-            "Failed to restore snapshot",
-            lambda client: client.operator.restore_snapshot(
-                path, force=session.args.force
-            ),
-        )
-    except OSError as error:
-        raise CommandError(f"Error reading {path}: {error.strerror}") from error
-    session.console.output("Snapshot Restored")
+    path, keyring, console = _one_file(session), _keyring_file(session), session.console
+    with failing("Error reading the keyring"):
+        keys = None if keyring is None else files.read_keyring(keyring)
+
+    async def restore(client: Client, *, asks: bool) -> str:
+        """Return the server's description of another cluster's snapshot, or "" if done."""
+        try:
+            console.progress(
+                f"Sending {size(path.stat().st_size)}, until every server has it …"
+            )
+            await client.operator.restore_snapshot(
+                path, force=session.args.force, keyring=keys, same_cluster=asks
+            )
+        except OSError as error:
+            raise CommandError(f"Error reading {path}: {error.strerror}") from error
+        except ResponseError as error:
+            if not (asks and error.status == ANOTHER_CLUSTER):
+                raise
+            return error.text
+        return ""
+
+    doing, asks = (
+        "Failed to restore snapshot",
+        console.is_interactive and not session.args.yes,
+    )
+    if foreign := await session.asked(doing, partial(restore, asks=asks)):
+        console.progress("")
+        console.output(f"Warning: {foreign}.")
+        if session.ask("Restore it all the same? [y/N]").lower() not in {"y", "yes"}:
+            raise CommandError("Not restored, and nothing was changed")
+        await session.asked(doing, partial(restore, asks=False))
+    console.output("Snapshot Restored")
 
 
 @command(
     "operator snapshot inspect",
-    "Check a snapshot file, and show what is in it.",
+    "Check a snapshot file, and show what is in it and whether it needs a keyring.",
     "nodestate operator snapshot inspect backup.snap",
     asks_server=False,
     arguments="<file>",
@@ -660,6 +706,15 @@ def _inspect(session: Session) -> None:
         ("Voters", voters),
         *([("Learners", learners)] if learners else []),
     ]
+    if found.state.variables:
+        variables = counted(len(found.state.variables), "variable")
+        needs = ", ".join(found.key_ids())
+        rows.append(
+            (
+                "Keyring",
+                f"needed: the file alone cannot open its {variables} (key {needs})",
+            )
+        )
     console.output(pairs(rows))
     console.output("")
     table_rows = [["Table", "Count", "Size"]]
@@ -682,6 +737,7 @@ def _description(found: "SnapshotFile") -> dict[str, object]:
             for m in found.members()
         ],
         "Tables": found.tables,
+        "NeededKeyIDs": found.key_ids(),
     }
 
 
@@ -713,54 +769,11 @@ def _read(path: Path) -> "SnapshotFile":
 
 @contextlib.contextmanager
 def _writing(path: Path) -> Iterator[Callable[[bytes], int]]:
-    """Yield a write function for `path`; a regular file is replaced atomically.
-
-    Symlinks are followed. Pipes and devices are written in place.
-    """
     try:
-        if _can_be_replaced(path):
-            with _replacing(Path(os.path.realpath(path))) as write:
-                yield write
-        else:
-            with path.open("wb") as file:
-                yield file.write
+        with files.writing(path) as write:
+            yield write
     except OSError as error:
         raise CommandError(f"Error writing {path}: {error.strerror}") from error
-
-
-def _can_be_replaced(path: Path) -> bool:
-    """Say whether `path` is a regular file or missing; `OSError` on a symlink loop."""
-    try:
-        return stat.S_ISREG(path.stat().st_mode)
-    except FileNotFoundError:
-        return True
-
-
-@contextlib.contextmanager
-def _replacing(path: Path) -> Iterator[Callable[[bytes], int]]:
-    unfinished = None
-    try:
-        with tempfile.NamedTemporaryFile(
-            dir=path.parent, prefix=f".{path.name}.", delete=False
-        ) as file:
-            unfinished = Path(file.name)
-            yield file.write
-            file.flush()
-            sync_all(file.fileno())
-        unfinished.replace(path)
-        unfinished = None
-        _sync_directory(path.parent)
-    finally:
-        if unfinished is not None:
-            unfinished.unlink()
-
-
-def _sync_directory(directory: Path) -> None:
-    descriptor = os.open(directory, os.O_RDONLY)
-    try:
-        sync_all(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 def _one_file(session: Session) -> Path:

@@ -55,6 +55,10 @@ class SnapshotFile(msgspec.Struct, frozen=True, kw_only=True):
             return ()
         return decode_image(self.meta.configuration).configuration.members
 
+    def key_ids(self) -> list[str]:
+        """Return the ids of the root keys that its variables are encrypted with."""
+        return sorted({one.key_id for one in self.state.variables.values()})
+
     def records(self) -> Iterator[tuple[str, Any, Any]]:
         """Yield table, key and record of everything in it, in order, without secrets."""
         for table in State.tables:

@@ -134,6 +134,11 @@ class Console:
         """Say whether the output is a terminal that can be redrawn."""
         return self._out.isatty() and os.environ.get("TERM", "") not in {"", "dumb"}
 
+    @property
+    def is_interactive(self) -> bool:
+        """Say whether a person sees a question, and can answer it."""
+        return self._source.isatty() and self._out.isatty()
+
     def output(self, text: str) -> None:
         text = _printable(text)
         self._above(self._out, _coloured(text) if self._has_colour else text)

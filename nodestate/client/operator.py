@@ -8,6 +8,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
+from nodestate.client import files
 from nodestate.client.times import duration_text
 from nodestate.client.transport import (
     NOW,
@@ -50,6 +51,7 @@ _PEER: Final = path_of("operator", "raft", "peer")
 _AUTOPILOT: Final = path_of("operator", "autopilot", "configuration")
 _SCHEDULER: Final = path_of("operator", "scheduler", "configuration")
 _SNAPSHOT: Final = path_of("operator", "snapshot")
+_KEYRING: Final = path_of("operator", "snapshot", "keyring")
 
 T = TypeVar("T")
 
@@ -182,17 +184,23 @@ class Operator(Part):
         await self._calls.change(path, method="PUT", repeat=Repeat.HARMLESS)
 
     async def save_snapshot(
-        self, write: Callable[[bytes], object], *, stale: bool = False
+        self,
+        write: Callable[[bytes], object],
+        *,
+        stale: bool = False,
+        keyring: Path | None = None,
     ) -> SnapshotSent:
         """Download a snapshot, passing each chunk to `write`.
 
-        Raises `ResponseError` on a digest mismatch. After any error, discard what was
+        With `keyring`, the keys of its variables are added to that file, which takes a
+        management token. Raises `ResponseError` on a digest mismatch. After any error, discard what was
         written.
         """
+        staleness = Query(stale=stale).parameters()
         request = Request(
             method="GET",
             path=_SNAPSHOT,
-            parameters=Query(stale=stale).parameters(),
+            parameters={**staleness, **written_out(keyring=keyring is not None)},
             repeat=Repeat.HARMLESS,
             timeout_s=STREAM_IDLE_S,
         )
@@ -208,6 +216,12 @@ class Operator(Part):
                 response.status,
                 f"the snapshot is not what the server says it is: {said or 'no digest'}",
             )
+        if keyring is not None:
+            # After the snapshot, so that no key is newer than the keyring.
+            reply = await self._calls.send(
+                msgspec.structs.replace(request, path=_KEYRING, parameters=staleness)
+            )
+            files.add_to_keyring(keyring, reply.body)
         return SnapshotSent(
             index=int(response.headers.get("X-Nomad-Index", "0")),
             byte_count=byte_count,
@@ -215,24 +229,42 @@ class Operator(Part):
         )
 
     async def restore_snapshot(
-        self, path: Path, *, force: bool = False, idempotency_key: str = ""
+        self,
+        path: Path,
+        *,
+        force: bool = False,
+        keyring: Path | bytes | None = None,
+        same_cluster: bool = False,
+        idempotency_key: str = "",
     ) -> int:
         """Replace the cluster's state with a snapshot; return the restore's index.
 
-        `force` abandons another unfinished restore. The file is read twice, first for
-        its digest; `OSError` if that fails.
+        `force` abandons another unfinished restore. `keyring` is the file that was saved
+        with the snapshot, or its keys. With `same_cluster`, another cluster's snapshot is
+        a `ResponseError` with status 412. The file is read twice, first for its digest;
+        `OSError` if that fails.
         """
+        keys = files.read_keyring(keyring) if isinstance(keyring, Path) else keyring
+        parameters = written_out(force=force, same_cluster=same_cluster)
+        if keys is not None:
+            parameters["keyring_bytes"] = str(len(keys))
         with path.open("rb") as file:
-            sha256 = hashlib.file_digest(file, "sha256").digest()
-        reply = await self._calls.change(
-            _SNAPSHOT,
-            path,
-            parameters=written_out(force=force),
-            headers={"Digest": _digest_header(sha256)},
+            sha256 = hashlib.file_digest(file, lambda: hashlib.sha256(keys or b""))
+        headers = {"Digest": _digest_header(sha256.digest())}
+        if idempotency_key:
+            headers["Idempotency-Key"] = idempotency_key
+        request = Request(
+            method="POST",
+            path=_SNAPSHOT,
+            parameters=parameters,
+            before_file=keys or b"",
+            body=path,
+            headers=headers,
+            repeat=Repeat.KEYED,
             key=idempotency_key,
             timeout_s=RESTORE_S_MAX,
         )
-        return reply.index()
+        return (await self._calls.send(request)).index()
 
 
 def _digest_header(sha256: bytes) -> str:

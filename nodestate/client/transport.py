@@ -6,6 +6,7 @@ import functools
 import logging
 import ssl
 from collections.abc import (
+    AsyncIterator,
     Awaitable,
     Callable,
     Coroutine,
@@ -155,13 +156,15 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     """A request, not yet bound to a server.
 
     `answers` are the statuses that count as success; `wait_s` is how long the server
-    may block. A `Path` body is read from its start on every attempt.
+    may block. A `Path` body is read from its start on every attempt, and sent behind
+    `before_file`.
     """
 
     method: str
     path: str
     parameters: Mapping[str, str | Sequence[str]] = msgspec.field(default_factory=dict)
     body: bytes | Path | None = None
+    before_file: bytes = b""
     headers: Mapping[str, str] = msgspec.field(default_factory=dict)
     repeat: Repeat = Repeat.NEVER
     key: str = ""
@@ -254,6 +257,7 @@ SOCKET_CLOSE_S_MAX: Final = 0.5
 _NOT_SENT: Final = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)
 _SENT_AGAIN: Final = frozenset({"DELETE", "PUT"})
 """aiohttp repeats these by itself when a keep-alive connection breaks."""
+FILE_PIECE_BYTES: Final = 1 << 18
 WARNINGS_KEPT_MAX: Final = 256
 """Distinct warnings that a client remembers, so that a loop of requests reports each once."""
 
@@ -327,11 +331,7 @@ class Connections:
         url = self._url(address, request)
         silence_s = request.timeout_s + request.wait_s
         try:
-            with (
-                request.body.open("rb")
-                if isinstance(request.body, Path)
-                else contextlib.nullcontext(request.body)
-            ) as body:
+            with _body_of(request) as body:
                 # aiohttp's timeouts do not cover a server that stops reading the body.
                 async with asyncio.timeout(CONNECTION_WAIT_S + silence_s):
                     response = await self._ask(url, request, body, silence_s)
@@ -382,7 +382,7 @@ class Connections:
         self,
         url: URL,
         request: Request,
-        body: bytes | BinaryIO | None,
+        body: bytes | BinaryIO | AsyncIterator[bytes] | None,
         silence_s: float,
     ) -> aiohttp.ClientResponse:
         is_traced = request.method in _SENT_AGAIN
@@ -424,6 +424,23 @@ class Connections:
         query = urlencode({**self.everywhere, **request.parameters}, doseq=True)
         text = f"{address}{request.path}?{query}".removesuffix("?")
         return URL(text, encoded=True)
+
+
+@contextlib.contextmanager
+def _body_of(
+    request: Request,
+) -> Iterator[bytes | BinaryIO | AsyncIterator[bytes] | None]:
+    if not isinstance(request.body, Path):
+        yield request.body
+        return
+    with request.body.open("rb") as file:
+        yield _joined(request.before_file, file) if request.before_file else file
+
+
+async def _joined(beginning: bytes, file: BinaryIO) -> AsyncIterator[bytes]:
+    yield beginning
+    while piece := file.read(FILE_PIECE_BYTES):
+        yield piece
 
 
 async def _refuse_redirect(
@@ -899,17 +916,16 @@ class Transport:
         answers: frozenset[int] = OK,
         timeout_s: float = REQUEST_TIMEOUT_S,
     ) -> Reply:
-        """Send a write and return the raw reply; a `Path` is sent as a file.
+        """Send a write and return the raw reply.
 
         aiohttp repeats PUT and DELETE when a keep-alive connection breaks, so these
         need a key unless they are safe to repeat.
         """
-        is_ready = body is None or isinstance(body, Path)
         request = Request(
             method=method,
             path=path,
             parameters=parameters or {},
-            body=body if is_ready else encode_json(body),  # type: ignore[arg-type]  # see above
+            body=None if body is None else encode_json(body),
             headers={**(headers or {}), **({"Idempotency-Key": key} if key else {})},
             repeat=repeat,
             key=key,

@@ -260,7 +260,11 @@ class Administration:
                     contact_s=None if follower is None else follower[1],
                 )
             )
-        return Membership(index=engine.configuration_index(), members=tuple(members))
+        return Membership(
+            index=engine.configuration_index(),
+            members=tuple(members),
+            cluster_id=self._replica.cluster_id,
+        )
 
     def log_ends(self) -> LogEnds:
         """Return how far the log of this server goes, durable or not yet."""

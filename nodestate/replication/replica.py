@@ -262,6 +262,7 @@ class Replica:
         self._journal: Journal | None = None
         self._forming: Formation | None = None
         self.engine: Engine | None = None
+        self.cluster_id = ""
         self.peers = Peers(
             config,
             disk=disk,
@@ -802,7 +803,7 @@ class Replica:
             metrics=metrics,
             logger=logger,
         )
-        self.engine = engine
+        self.engine, self.cluster_id = engine, formation.cluster_id
         if self._history is not None:
             self._begin_history(self._history, applied_index, formation.cluster_id)
         self._advance_recovery()

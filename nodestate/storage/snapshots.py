@@ -638,7 +638,8 @@ class DiskUpload:
         """Return what was uploaded; `RequestError` if it cannot be restored."""
         with _naming_upload():
             meta = self._scanner.finish()
-            misfit = find_misfit(self._loader.finish())
+            state = self._loader.finish()
+            misfit = find_misfit(state)
             if misfit:
                 raise SnapshotError(misfit)
         return UploadedSnapshot(
@@ -646,6 +647,8 @@ class DiskUpload:
             term=meta.term,
             byte_count=self._piece_bytes,
             sha256=self._sha256.digest(),
+            cluster_id=meta.cluster_id,
+            state=state,
         )
 
     async def pieces(self) -> AsyncIterator[bytes]:

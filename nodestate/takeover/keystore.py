@@ -12,6 +12,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from nodestate.calls.keyring import KEYRING_FILE, NONCE_BYTES, Cipher, ciphers_in
+from nodestate.client.files import NO_KEYS
 from nodestate.errors import SnapshotError, system_reason
 
 FILE_BYTES_MAX: Final = 1 << 20
@@ -78,8 +79,9 @@ def read_nomad_keys(path: Path) -> dict[str, bytes]:
 def read_keyring(path: Path) -> dict[str, Cipher]:
     """Return the keys in the file `keyring` or its data directory, by id."""
     file = path / KEYRING_FILE if path.is_dir() else path
-    ciphers = ciphers_in(_read(file))
-    if not ciphers:
+    content = _read(file)
+    ciphers = ciphers_in(content)
+    if not ciphers and content != NO_KEYS:
         raise SnapshotError(
             f"{file} has no key: a snapshot of nodestate needs the file"
             f" {KEYRING_FILE!r} of one of its servers"

@@ -189,6 +189,7 @@ EXPECTED = {
     (READ, "/v1/operator/scheduler/configuration"): "operator read",
     (WRITE, "/v1/operator/scheduler/configuration"): "operator write",
     (READ, "/v1/operator/snapshot"): "snapshot-save",
+    (READ, "/v1/operator/snapshot/keyring"): "management",
     (WRITE, "/v1/operator/snapshot"): "management",
     (WRITE, "/v1/system/gc"): "management",
     (WRITE, "/v1/system/reconcile/summaries"): "management",

@@ -8,7 +8,7 @@ import hashlib
 import pytest
 from msgspec.structs import replace
 
-from nodestate.api import operator, request
+from nodestate.api import request, snapshots
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.fsm.snapshot import encode_pieces
 from nodestate.model.command import (
@@ -103,9 +103,9 @@ async def test_who_waits_before_or_after_a_restore_sees_the_other_state(api, sav
         (lambda content: content[:-1], {}, "it ends too early"),
         (lambda content: content + b"x", {}, "it goes on behind its end"),
         (lambda content: b"x" * 1000, {}, "does not begin as a snapshot does"),
-        (lambda content: content, {"Digest": digest_of(b"x")}, operator.WRONG_DIGEST),
-        (lambda content: content, {"Digest": "md5=x"}, operator.MALFORMED_DIGEST),
-        (lambda content: content, {"Digest": "sha-256=!"}, operator.MALFORMED_DIGEST),
+        (lambda content: content, {"Digest": digest_of(b"x")}, snapshots.WRONG_DIGEST),
+        (lambda content: content, {"Digest": "md5=x"}, snapshots.MALFORMED_DIGEST),
+        (lambda content: content, {"Digest": "sha-256=!"}, snapshots.MALFORMED_DIGEST),
     ],
 )
 async def test_what_is_no_snapshot_enters_no_log(api, saved, spoil, headers, part):
@@ -119,7 +119,7 @@ async def test_what_is_no_snapshot_enters_no_log(api, saved, spoil, headers, par
 
 
 async def test_a_body_over_the_limit_is_refused(api, saved, monkeypatch):
-    monkeypatch.setattr(operator, "UPLOAD_BYTES_MAX", len(saved) - 1)
+    monkeypatch.setattr(snapshots, "UPLOAD_BYTES_MAX", len(saved) - 1)
 
     answer = await restore(api, saved)
 
@@ -157,7 +157,7 @@ async def test_a_full_disk_is_said_and_changes_nothing(api, saved):
     ("error", "text"),
     [
         (NoLeaderError("x"), "No cluster leader"),
-        (OutcomeUnknownError("x"), operator.NOT_RESTORED),
+        (OutcomeUnknownError("x"), snapshots.NOT_RESTORED),
     ],
 )
 async def test_an_entry_that_is_lost_before_the_last_changes_nothing(
@@ -180,7 +180,7 @@ async def test_a_last_entry_that_is_lost_may_still_be_applied(api, saved):
 
     answer = await restore(api, saved)
 
-    assert told(answer) == (504, operator.FINISH_UNKNOWN)
+    assert told(answer) == (504, snapshots.FINISH_UNKNOWN)
     assert answer.outcome == "unknown"
     assert not isinstance(steps(api)[-1], AbandonRestore)
 
@@ -289,7 +289,7 @@ async def test_a_body_that_comes_in_chunks_is_taken(api, saved):
 async def test_a_body_that_does_not_say_how_long_it_is_has_its_limit(
     api, saved, monkeypatch
 ):
-    monkeypatch.setattr(operator, "UPLOAD_BYTES_MAX", len(saved) - 1)
+    monkeypatch.setattr(snapshots, "UPLOAD_BYTES_MAX", len(saved) - 1)
     async with api.connected() as (reader, writer):
         writer.write(HEAD)
         await send_chunk(writer, saved)

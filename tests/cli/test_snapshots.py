@@ -5,6 +5,7 @@ import errno
 import hashlib
 import json
 import os
+from unittest.mock import ANY
 
 import pytest
 from msgspec.structs import replace
@@ -310,6 +311,7 @@ def test_a_file_is_inspected(backup):
         "Cluster": "cluster",
         "Voters": "server1",
         "Learners": "server2",
+        "Keyring": ANY,
     }
     rows = [line.split(maxsplit=2) for line in below.splitlines()]
     assert rows[0] == ["Table", "Count", "Size"]

@@ -603,7 +603,12 @@ async def test_what_comes_in_slices_is_summed_up_and_read_back(size):
     joined = b"".join(PIECES)
     digest = hashlib.sha256(joined).digest()
     assert uploaded == UploadedSnapshot(
-        index=70, term=3, byte_count=len(joined), sha256=digest
+        index=70,
+        term=3,
+        byte_count=len(joined),
+        sha256=digest,
+        cluster_id=uploaded.cluster_id,
+        state=uploaded.state,
     )
     assert [piece async for piece in upload.pieces()] == PIECES
 

@@ -1,0 +1,504 @@
+"""`/v1/operator/snapshot`: saving and restoring the state, and the keys of its variables."""
+
+import base64
+import contextlib
+import hashlib
+import json
+import re
+from collections.abc import (
+    AsyncIterator,
+    Collection,
+    Sequence,
+    Sized,
+)
+from typing import Final
+
+from msgspec.structs import replace
+
+from nodestate.api import call as api_call, request
+from nodestate.api.call import HttpCall, Services, index_line
+from nodestate.api.replies import (
+    BYTES_TYPE,
+    NO_STORE,
+    WRITE_SLICE_BYTES,
+    Body,
+    Reply,
+    StreamReply,
+)
+from nodestate.api.route import (
+    FILE,
+    INDEX,
+    NOTHING,
+    OF_READ,
+    PROPOSING,
+    READING,
+    READS,
+    WITH_BODY,
+    WRITES,
+    WRITING,
+    Header,
+    Operation,
+    Parameter,
+    Route,
+    flag,
+    integer,
+)
+from nodestate.calls.audit import Audit
+from nodestate.calls.authorization import make_current
+from nodestate.calls.keyring import Cipher, ciphers_in
+from nodestate.calls.permissions import (
+    MANAGEMENT,
+    OPERATOR_SNAPSHOT_SAVE,
+)
+from nodestate.calls.problems import (
+    OUTCOME_IS_UNKNOWN,
+    Problem,
+    ProblemError,
+    refused,
+    too_many,
+)
+from nodestate.calls.waiting import (
+    wait_until_linearizable,
+    wait_until_recovered,
+)
+from nodestate.errors import (
+    NodestateError,
+    OutcomeUnknownError,
+    RequestError,
+    SnapshotError,
+)
+from nodestate.fsm.restores import StagedRestore
+from nodestate.fsm.state import State
+from nodestate.model.command import (
+    AbandonRestore,
+    AddRestorePiece,
+    BeginRestore,
+    FinishRestore,
+    Restoring,
+)
+from nodestate.model.outcome import Refused
+from nodestate.ports import (
+    Recovery,
+    SavedSnapshot,
+    SnapshotUpload,
+    UploadedSnapshot,
+)
+
+SNAPSHOTS_MAX: Final = 1
+"""Snapshots taken at once for downloads; the downloads are not limited."""
+SNAPSHOT_S_MAX: Final = 60.0
+"""How long taking a snapshot may last."""
+KEYS_APART: Final = (
+    "the snapshot alone cannot open its {} in a new cluster: save the keys too, with "
+    "-keyring FILE"
+)
+KEYS_MISSING: Final = "the keyring lacks keys that no server within reach has: {}"
+
+
+# Save
+
+
+async def save_snapshot(call: HttpCall) -> Reply:
+    """Answer `GET /v1/operator/snapshot`.
+
+    The read is linearizable unless `?stale`. With ACLs it always is, because the file
+    has every token's secret. The file is streamed twice, first for its digest, and
+    never held in memory.
+    """
+    services, has_keyring = call.services, request.read_flag(call.query, "keyring")
+    is_current = await _catch_up(call)
+    if services.snapshot_count >= SNAPSHOTS_MAX:
+        raise too_many("snapshots being made", "SNAPSHOTS_MAX", SNAPSHOTS_MAX)
+    services.snapshot_count += 1
+    try:
+        saved = await services.admin.save_snapshot(deadline_s=SNAPSHOT_S_MAX)
+        digest = await _digest(services, saved)
+    except SnapshotError as error:
+        raise ProblemError(Problem(500, f"snapshot failed: {error}")) from error
+    finally:
+        services.snapshot_count -= 1
+    if not has_keyring and (variables := services.view.state().variables):
+        call.warn(KEYS_APART.format(_count(variables, "variable")))
+    options = replace(call.read_options(), is_consistent=is_current)
+    headers = (
+        BYTES_TYPE
+        + b"Digest: sha-256=%b\r\n" % digest
+        + index_line(saved.index)
+        + api_call.contact_lines(services, options)
+    )
+    return StreamReply(200, headers, saved.byte_count, _pieces_sent(services, saved))
+
+
+async def save_keyring(call: HttpCall) -> Reply:
+    """Answer `GET /v1/operator/snapshot/keyring` with every root key, one on each line."""
+    keyring = call.services.keyring
+    await _catch_up(call)
+    keyring.mend_file()
+    await keyring.fetch(call.services.view.state().root_keys)
+    call.permit_again()
+    if missing := keyring.missing_key_ids():
+        call.warn(KEYS_MISSING.format(_some(missing)))
+    return Reply(200, BYTES_TYPE + NO_STORE, Body(keyring.content()))
+
+
+async def _catch_up(call: HttpCall) -> bool:
+    """Wait until this server may hand out a backup; say whether that will be current."""
+    services, is_stale = call.services, call.read_options().is_stale
+    is_current = not is_stale or services.config.acl_enabled
+    if is_stale and is_current:
+        await make_current(call)
+    elif is_current:
+        await wait_until_linearizable(services, deadline_s=call.remaining_s())
+    elif not _is_last_resort(services):
+        await wait_until_recovered(call)
+    return is_current
+
+
+async def _pieces_sent(
+    services: Services, saved: SavedSnapshot
+) -> AsyncIterator[bytes]:
+    """Yield the file; once headers are sent, an error can only abort."""
+    try:
+        async for piece in _pieces(services, saved):
+            yield piece
+    except SnapshotError as error:
+        services.logger.warning("snapshot not sent", name=saved.name, error=str(error))
+        raise ConnectionAbortedError(str(error)) from error
+
+
+def _is_last_resort(services: Services) -> bool:
+    """Say whether the machine went down, and the server has replayed all that it can.
+
+    If the other disks are lost, no leader will come, and this state is the best backup left.
+    """
+    status = services.leadership.status()
+    return (
+        services.view.recovery() is Recovery.POWER_LOST
+        and status.leader_id is None
+        and status.applied_index == status.commit_index
+    )
+
+
+async def _digest(services: Services, saved: SavedSnapshot) -> bytes:
+    """Return the file's SHA-256 in base64, as the header has it."""
+    sha256 = hashlib.sha256()
+    async for piece in _pieces(services, saved):
+        sha256.update(piece)
+    return base64.b64encode(sha256.digest())
+
+
+async def _pieces(services: Services, saved: SavedSnapshot) -> AsyncIterator[bytes]:
+    """Yield the file; `SnapshotError` if it ends early."""
+    offset = 0
+    while offset < saved.byte_count:
+        length = min(WRITE_SLICE_BYTES, saved.byte_count - offset)
+        piece = await services.admin.read_snapshot(saved, offset, length)
+        if not piece:
+            raise SnapshotError(f"{saved.name} ends at byte {offset}")
+        yield piece
+        offset += len(piece)
+
+
+# Restore: the upload is verified, then staged through the log in pieces. Only the final
+# entry changes the state, atomically, so any earlier failure changes nothing.
+
+RESTORES_MAX: Final = 1
+"""Concurrent restores on one server; the cluster also allows only one."""
+UPLOAD_BYTES_MAX: Final = 4 << 30
+WRONG_DIGEST: Final = "the body does not have the SHA-256 that Digest says"
+MALFORMED_DIGEST: Final = (
+    "Digest must be sha-256= and the SHA-256 of the body in base64"
+)
+NOT_RESTORED: Final = "not restored, and nothing was changed: the log could not take it"
+FINISH_UNKNOWN: Final = (
+    "outcome unknown: the state may still be replaced by the snapshot's; "
+    "list the nodes to find out"
+)
+KEYRING_BYTES_MAX: Final = 1 << 20
+NAMES_SHOWN_MAX: Final = 5
+NAME_CHARACTERS_MAX: Final = 256
+WRONG_KEYRING: Final = "not restored: the keyring is not the snapshot's, which needs the keys with the ids {}"
+UNREADABLE: Final = (
+    "{} cannot be read without a key that no server within reach has: {}. Restore with "
+    "-keyring FILE, or add that file to one server's keyring"
+)
+FOREIGN: Final = (
+    "the snapshot is of another cluster ({}) and has {}. This cluster loses its {}, and "
+    "agents stop the tasks that the snapshot does not have"
+)
+LOCKED_OUT: Final = ". Your token stops working: {}"
+USE_ITS_TOKENS: Final = "go on with one of the snapshot's"
+NO_MANAGER: Final = (
+    "the snapshot has no management token, so a new one takes the file acl-bootstrap-reset "
+    "on the leader"
+)
+
+_SHA256: Final = "sha-256="
+
+
+async def restore_snapshot(call: HttpCall) -> Reply:
+    """Answer `PUT /v1/operator/snapshot`.
+
+    With `?force` an unfinished restore is abandoned first. The keys that the body begins
+    with reach a majority before the state that needs them.
+    """
+    await call.prepare_write()
+    is_forced = request.read_flag(call.query, "force")
+    is_own_only = request.read_flag(call.query, "same_cluster")
+    keyring_bytes, services = _keyring_bytes(call), call.services
+    if services.restore_count >= RESTORES_MAX:
+        raise too_many("restores under way", "RESTORES_MAX", RESTORES_MAX)
+    services.restore_count += 1
+    upload = services.receive_snapshot()
+    try:
+        keyring = await _receive(call, upload, keyring_bytes or 0)
+        uploaded = await upload.finish()
+        ciphers = {} if keyring_bytes is None else _its_keys(uploaded.state, keyring)
+        foreign = _describe_if_foreign(call, uploaded)
+        unreadable = await _describe_unreadable(services, uploaded.state, ciphers)
+        warnings = [text for text in (foreign, unreadable) if text]
+        if foreign and is_own_only:
+            raise ProblemError(Problem(412, ". ".join(warnings)))
+        if ciphers:
+            call.restart_clock()
+            await services.keyring.store_on_majority(
+                ciphers.values(), call.remaining_s()
+            )
+        if is_forced:
+            await _abandon_other(call)
+        index = await _restore(call, upload, uploaded)
+    except SnapshotError as error:
+        raise ProblemError(Problem(500, f"not restored: {error}")) from error
+    finally:
+        upload.close()
+        services.restore_count -= 1
+    for text in () if call.is_replayed else warnings:
+        call.warn(text)
+    return Reply(200, index_line(index), Body(b""))
+
+
+def _keyring_bytes(call: HttpCall) -> int | None:
+    text = call.query.get("keyring_bytes")
+    if text is None:
+        return None
+    if re.fullmatch("[0-9]{1,7}", text) is None or int(text) > KEYRING_BYTES_MAX:
+        raise RequestError(f"keyring_bytes must be from 0 to {KEYRING_BYTES_MAX}")
+    return int(text)
+
+
+def _its_keys(state: State, keyring: bytes) -> dict[str, Cipher]:
+    """Return the keys that a snapshot names; refuse a keyring that opens nothing in it."""
+    given = ciphers_in(keyring)
+    needed = {one.key_id for one in state.variables.values()} or set(state.root_keys)
+    if needed and needed.isdisjoint(given):
+        raise RequestError(WRONG_KEYRING.format(_some(sorted(needed))))
+    return {key_id: one for key_id, one in given.items() if key_id in state.root_keys}
+
+
+async def _describe_unreadable(
+    services: Services, state: State, given: Collection[str]
+) -> str:
+    """Name the variables that neither the given keys nor the cluster's open, or return ""."""
+    variables = state.variables.values()
+    missing = await services.keyring.fetch({one.key_id for one in variables} - {*given})
+    paths = sorted("/".join(one.key) for one in variables if one.key_id in missing)
+    return UNREADABLE.format(_count(paths, "variable"), _some(paths)) if paths else ""
+
+
+def _describe_if_foreign(call: HttpCall, uploaded: UploadedSnapshot) -> str:
+    """Say what another cluster's snapshot has, and what is lost to it; else return ""."""
+    services, state = call.services, uploaded.state
+    if uploaded.cluster_id in {"", services.admin.membership().cluster_id}:
+        return ""
+    text = FOREIGN.format(
+        _some([uploaded.cluster_id]), _contents(state), _contents(services.view.state())
+    )
+    if not services.config.acl_enabled or state.acl_token_of(call.token()) is not None:
+        return text
+    has_manager = any(one.is_management for one in state.acl_tokens.values())
+    return text + LOCKED_OUT.format(USE_ITS_TOKENS if has_manager else NO_MANAGER)
+
+
+def _contents(state: State) -> str:
+    return (
+        f"{_count(state.jobs, 'job')}, {_count(state.nodes, 'node')}, "
+        f"{_count(state.variables, 'variable')} and {_count(state.acl_tokens, 'token')}"
+    )
+
+
+def _count(things: Sized, noun: str) -> str:
+    return f"{len(things) or 'no'} {noun}{'s' if len(things) > 1 else ''}"
+
+
+def _some(names: Sequence[str]) -> str:
+    """List the first names, fit for a header: they come from a file that anybody can make."""
+    shown = [json.dumps(one[:NAME_CHARACTERS_MAX]) for one in names[:NAMES_SHOWN_MAX]]
+    rest = len(names) - len(shown)
+    return ", ".join(shown) + (f" and {rest} more" if rest else "")
+
+
+async def _receive(call: HttpCall, upload: SnapshotUpload, keyring_bytes: int) -> bytes:
+    """Receive the body, verify its digest if one was sent, and return its keyring."""
+    said = call.request.headers.get("Digest")
+    wanted = None if said is None else _decode_digest(said)
+    sha256, keyring = hashlib.sha256(), bytearray()
+    pieces = request.read_pieces(
+        call.request, setting="UPLOAD_BYTES_MAX", limit=UPLOAD_BYTES_MAX
+    )
+    async for piece in pieces:
+        sha256.update(piece)
+        lacking = keyring_bytes - len(keyring)
+        keyring += piece[:lacking]
+        await upload.add(piece[lacking:])
+    if wanted not in (None, sha256.digest()):
+        raise RequestError(WRONG_DIGEST)
+    call.stand_for(sha256.digest())
+    return bytes(keyring)
+
+
+def _decode_digest(text: str) -> bytes:
+    try:
+        if text.lower().startswith(_SHA256):
+            return base64.b64decode(text[len(_SHA256) :], validate=True)
+    except ValueError:
+        pass
+    raise RequestError(MALFORMED_DIGEST)
+
+
+async def _restore(
+    call: HttpCall, upload: SnapshotUpload, uploaded: UploadedSnapshot
+) -> int:
+    """Stage and finish a restore; return the index of the final entry."""
+    services = call.services
+    restore_id, at_ns = services.ids.new_id(), services.clock.now_ns()
+    try:
+        await _propose(
+            call,
+            BeginRestore(
+                restore_id=restore_id,
+                byte_count=uploaded.byte_count,
+                sha256=uploaded.sha256,
+                at_ns=at_ns,
+            ),
+        )
+        number = 0
+        async for piece in upload.pieces():
+            await _propose(
+                call,
+                AddRestorePiece(
+                    restore_id=restore_id, number=number, piece=piece, at_ns=at_ns
+                ),
+            )
+            number += 1
+    except NodestateError:
+        await _abandon(call, restore_id)
+        raise
+    call.restart_clock()
+    try:
+        accepted = await call.propose(FinishRestore(restore_id=restore_id, at_ns=at_ns))
+    except OutcomeUnknownError:
+        problem = Problem(504, FINISH_UNKNOWN, outcome=OUTCOME_IS_UNKNOWN)
+        raise ProblemError(problem) from None
+    except NodestateError:
+        await _abandon(call, restore_id)
+        raise
+    if call.is_replayed:
+        # An earlier request with this key did the restore; do not undo later writes.
+        await _abandon(call, restore_id)
+    return accepted.index
+
+
+async def _propose(call: HttpCall, command: Restoring) -> None:
+    """Propose a staging step; even an unknown outcome changes nothing visible."""
+    call.restart_clock()
+    command = replace(command, asked_by=call.asked_by())
+    try:
+        outcome = await call.services.proposer.propose(
+            command, deadline_s=call.remaining_s()
+        )
+    except OutcomeUnknownError:
+        raise ProblemError(Problem(503, NOT_RESTORED)) from None
+    if isinstance(outcome, Refused):
+        raise refused(outcome)
+
+
+async def _abandon_other(call: HttpCall) -> None:
+    """Abandon the restore that is under way, if there is one."""
+    call.restart_clock()
+    services = call.services
+    await wait_until_linearizable(services, deadline_s=call.remaining_s())
+    other = services.view.state().restore
+    if isinstance(other, StagedRestore):
+        await _abandon(call, other.restore_id)
+
+
+async def _abandon(call: HttpCall, restore_id: str) -> None:
+    """Discard a staged restore; if this fails, the leader does so later."""
+    command = AbandonRestore(restore_id=restore_id, at_ns=call.services.clock.now_ns())
+    with contextlib.suppress(NodestateError):
+        await _propose(call, command)
+
+
+DIGEST: Final = Header("Digest", "`sha-256=` and the SHA-256 of the body in base64.")
+
+ROUTES: Final = (
+    Route(
+        READS,
+        "/v1/operator/snapshot",
+        "operator.save_snapshot",
+        save_snapshot,
+        OPERATOR_SNAPSHOT_SAVE,
+        Operation(
+            summary="Save a snapshot",
+            parameters=(
+                *READING,
+                flag(
+                    "keyring",
+                    "The caller saves the keyring too: leave out the warning.",
+                ),
+            ),
+            answer=FILE,
+            answer_headers=(*OF_READ, DIGEST),
+            errors=(503,),
+        ),
+        audit=Audit.SECRETS,
+    ),
+    Route(
+        READS,
+        "/v1/operator/snapshot/keyring",
+        "operator.save_keyring",
+        save_keyring,
+        MANAGEMENT,
+        Operation(
+            summary="Save the keys that open the variables of snapshots",
+            parameters=READING,
+            answer=FILE,
+            errors=(503,),
+        ),
+        audit=Audit.SECRETS,
+    ),
+    Route(
+        WRITES,
+        "/v1/operator/snapshot",
+        "operator.restore_snapshot",
+        restore_snapshot,
+        MANAGEMENT,
+        Operation(
+            summary="Restore a snapshot",
+            parameters=(
+                *WRITING,
+                flag("force", "Abandon an unfinished restore."),
+                flag("same_cluster", "Refuse another cluster's snapshot, with 412."),
+                Parameter(
+                    "keyring_bytes",
+                    "The body begins with a keyring of this length.",
+                    integer(minimum=0),
+                ),
+            ),
+            body=FILE,
+            answer=NOTHING,
+            answer_headers=(INDEX,),
+            errors=(*WITH_BODY, *PROPOSING, 412),
+        ),
+    ),
+)

@@ -1,0 +1,100 @@
+"""The files of a backup: written whole or not at all, and for their owner alone."""
+
+import contextlib
+import os
+import re
+import stat
+import tempfile
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Final
+
+from nodestate.errors import TextError
+from nodestate.portable import sync_all
+
+KEYRING_BYTES_MAX: Final = 1 << 20
+NO_KEYS: Final = b"# This cluster has no keys yet.\n"
+"""The keyring of a cluster that never had a variable: an empty file is taken for damaged."""
+
+_KEY: Final = re.compile(rb"[A-Za-z0-9+/]{43}=")
+
+
+def read_keyring(path: Path) -> bytes:
+    """Return the keys in a file, one on each line; `TextError` if it is no keyring."""
+    try:
+        content = _beginning(path)
+    except OSError as error:
+        raise TextError(f"{path}: cannot be read: {error.strerror}") from error
+    keys = _keys_in(content)
+    if not keys and content != NO_KEYS:
+        raise TextError(f"{path}: is no keyring: it has no key")
+    return keys
+
+
+def add_to_keyring(path: Path, keys: bytes) -> None:
+    """Write keys to a file. Those that it has stay: older snapshots may need them."""
+    try:
+        before = _beginning(path) if path.is_file() else b""
+        with writing(path) as write:
+            write(_keys_in(before + b"\n" + keys) or NO_KEYS)
+    except OSError as error:
+        raise TextError(f"{path}: cannot be written: {error.strerror}") from error
+
+
+def _beginning(path: Path) -> bytes:
+    with path.open("rb") as file:
+        return file.read(KEYRING_BYTES_MAX)
+
+
+def _keys_in(content: bytes) -> bytes:
+    keys = dict.fromkeys(filter(_KEY.fullmatch, content.split()))
+    return b"".join(key + b"\n" for key in keys)
+
+
+@contextlib.contextmanager
+def writing(path: Path) -> Iterator[Callable[[bytes], int]]:
+    """Yield a write function for `path`; a regular file is replaced atomically, with mode 600.
+
+    Symlinks are followed. Pipes and devices are written in place.
+    """
+    if _can_be_replaced(path):
+        with _replacing(Path(os.path.realpath(path))) as write:
+            yield write
+    else:
+        with path.open("wb") as file:
+            yield file.write
+
+
+def _can_be_replaced(path: Path) -> bool:
+    """Say whether `path` is a regular file or missing; `OSError` on a symlink loop."""
+    try:
+        return stat.S_ISREG(path.stat().st_mode)
+    except FileNotFoundError:
+        return True
+
+
+@contextlib.contextmanager
+def _replacing(path: Path) -> Iterator[Callable[[bytes], int]]:
+    unfinished = None
+    try:
+        with tempfile.NamedTemporaryFile(
+            dir=path.parent, prefix=f".{path.name}.", delete=False
+        ) as file:
+            unfinished = Path(file.name)
+            yield file.write
+            file.flush()
+            sync_all(file.fileno())
+        unfinished.replace(path)
+        unfinished = None
+        _sync_directory(path.parent)
+    finally:
+        if unfinished is not None:
+            unfinished.unlink()
+
+
+def _sync_directory(directory: Path) -> None:
+    descriptor = os.open(directory, os.O_RDONLY)
+    try:
+        sync_all(descriptor)
+    finally:
+        os.close(descriptor)

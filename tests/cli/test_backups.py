@@ -1,0 +1,194 @@
+"""A backup from one cluster's API into another's: its keys, and what a restore says."""
+
+import asyncio
+import stat
+from base64 import b64encode
+
+import pytest
+from msgspec.structs import replace
+
+from nodestate.calls.keyring import KEYRING_FILE
+from nodestate.cli.terminal import Console
+from nodestate.client import Client
+from nodestate.takeover.keystore import read_keyring
+from tests.api.conftest import running_api
+from tests.api.guarding import KINDS, guard
+from tests.cli.conftest import run_command
+from tests.cli.test_snapshots import META, snapshot_bytes
+
+VARIABLE, BODY = "/v1/var/app/db", {"Items": {"password": "secret"}}
+OTHER_KEY = b64encode(bytes(32)) + b"\n"
+
+
+@pytest.fixture(autouse=True)
+def _in_a_directory_of_its_own(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture
+async def old():
+    async with running_api() as api:
+        await api.put(VARIABLE, BODY)
+        yield api
+
+
+@pytest.fixture
+async def new():
+    async with running_api() as api:
+        api.admin.cluster_id = "new"
+        yield api
+
+
+def address(api):
+    return f"http://127.0.0.1:{api.port}"
+
+
+def prepare_snapshot(api):
+    meta = replace(META, cluster_id=api.admin.cluster_id)
+    api.admin.snapshot_bytes = snapshot_bytes(api.replica.state().shallow_copy(), meta)
+
+
+async def snapshot(api, line, token="", **options):
+    prepare_snapshot(api)
+    environment = {"NODESTATE_ADDR": address(api), "NODESTATE_TOKEN": token}
+    words = ["operator", "snapshot", *line.split(), "backup.snap"]
+    return await asyncio.to_thread(
+        run_command, words, environment=environment, **options
+    )
+
+
+def keys_of(api):
+    return api.disk.read_file(KEYRING_FILE)
+
+
+async def test_a_backup_with_its_keyring_opens_in_a_new_cluster(old, new, tmp_path):
+    saved = await snapshot(old, "save -keyring keys")
+    restored = await snapshot(new, "restore -keyring keys")
+
+    assert (saved.code, saved.err, restored.code) == (0, "", 0)
+    assert "cannot be read" not in restored.err
+    assert (tmp_path / "keys").read_bytes() == keys_of(old) == keys_of(new)
+    assert stat.S_IMODE((tmp_path / "keys").stat().st_mode) == 0o600
+    assert (await new.get(VARIABLE)).json["Items"] == BODY["Items"]
+    told = repr([saved, restored, old.logs, new.logs, new.proposer.commands])
+    assert keys_of(old).decode().strip() not in told
+
+
+async def test_the_python_client_saves_and_restores_the_keyring(old, new, tmp_path):
+    path, keys = tmp_path / "backup.snap", tmp_path / "keys"
+    prepare_snapshot(old)
+    async with Client(address(old)) as source, Client(address(new)) as target:
+        with path.open("wb") as file:
+            await source.operator.save_snapshot(file.write, keyring=keys)
+        await target.operator.restore_snapshot(path, keyring=keys)
+
+    assert stat.S_IMODE(keys.stat().st_mode) == 0o600
+    assert (await new.get(VARIABLE)).json["Items"] == BODY["Items"]
+
+
+async def test_each_command_says_what_the_file_alone_cannot_open(old, new):
+    saved = await snapshot(old, "save")
+    inspected = run_command(["operator", "snapshot", "inspect", "backup.snap"])
+    at_home = await snapshot(old, "restore")
+    elsewhere = await snapshot(new, "restore")
+
+    assert "cannot open its 1 variable" in saved.err
+    assert "cannot open its 1 variable" in inspected.out
+    assert (at_home.code, at_home.err, elsewhere.code) == (0, "", 0)
+    assert "1 variable cannot be read" in elsewhere.err
+    assert "default/app/db" in elsewhere.err
+
+
+@pytest.mark.parametrize("content", [b"", b"\xff no key", OTHER_KEY, None])
+async def test_a_wrong_keyring_changes_nothing(old, new, tmp_path, content):
+    await snapshot(old, "save")
+    if content is not None:
+        (tmp_path / "keys").write_bytes(content)
+
+    ran = await snapshot(new, "restore -keyring keys")
+
+    assert (ran.code, ran.out, "key" in ran.err) == (1, "", True)
+    assert OTHER_KEY.decode().strip() not in ran.err
+    assert (new.proposer.commands, keys_of(new)) == ([], None)
+
+
+async def test_the_keyring_of_a_cluster_without_variables_fits_no_other(
+    old, new, tmp_path
+):
+    await snapshot(new, "save -keyring keys")
+    own = await snapshot(new, "restore -keyring keys")
+    await snapshot(old, "save")
+    other = await snapshot(new, "restore -keyring keys")
+
+    assert (own.code, own.err, other.code) == (0, "", 1)
+    assert read_keyring(tmp_path / "keys") == {}
+
+
+async def test_saving_keeps_the_keys_of_older_backups(old, new, tmp_path):
+    (tmp_path / "keys").write_bytes(OTHER_KEY)
+
+    for _ in range(2):
+        await snapshot(old, "save -keyring keys")
+    await snapshot(new, "restore -keyring keys")
+
+    assert (tmp_path / "keys").read_bytes() == OTHER_KEY + keys_of(old)
+    assert keys_of(new) == keys_of(old)
+
+
+async def test_the_keyring_and_the_snapshot_are_two_files(old, tmp_path):
+    ran = await snapshot(old, "save -keyring ./backup.snap")
+
+    assert (ran.code, list(tmp_path.iterdir())) == (1, [])
+
+
+async def test_a_token_that_may_save_snapshots_gets_no_key(tmp_path):
+    async with running_api(acl_enabled=True) as api:
+        guarded = await guard(api)
+        await guarded.put(VARIABLE, KINDS["management"], BODY)
+        weak = guarded.may(saver='operator { policy = "write" }')
+
+        refused = await snapshot(api, "save -keyring keys", weak)
+
+        assert (refused.code, list(tmp_path.iterdir())) == (1, [])
+        assert "403" in refused.err
+        assert (await snapshot(api, "save", weak)).code == 0
+        assert (await snapshot(api, "save -keyring k", KINDS["management"])).code == 0
+
+
+@pytest.mark.parametrize(
+    ("is_terminal", "flags", "typed", "is_restored"),
+    [
+        (True, "", "y\n", True),
+        (True, "", "\n", False),
+        (True, "", "", False),
+        (True, "-yes", "", True),
+        (False, "", "n\n", True),
+    ],
+)
+async def test_another_clusters_snapshot_asks_on_a_terminal_and_warns_elsewhere(
+    old, monkeypatch, is_terminal, flags, typed, is_restored
+):
+    monkeypatch.setattr(Console, "is_interactive", is_terminal, raising=False)
+    await snapshot(old, "save -keyring keys")
+    async with running_api(acl_enabled=True) as api:
+        await guard(api)
+        api.admin.cluster_id = "new"
+
+        ran = await snapshot(
+            api, f"restore -keyring keys {flags}", KINDS["management"], typed=typed
+        )
+
+    assert (ran.code, not api.replica.state().jobs) == (1 - is_restored, is_restored)
+    assert (keys_of(api) is not None) == is_restored
+    assert ("[y/N]" in ran.out) == (is_terminal and not flags)
+    for words in "another cluster", "no job,", "no token", "2 jobs", "bootstrap-reset":
+        assert words in ran.out + ran.err
+
+
+async def test_a_clusters_own_snapshot_asks_nothing(old, monkeypatch):
+    monkeypatch.setattr(Console, "is_interactive", True, raising=False)
+    await snapshot(old, "save")
+
+    ran = await snapshot(old, "restore")
+
+    assert (ran.code, ran.out, ran.err) == (0, "Snapshot Restored\n", "")
