@@ -223,8 +223,8 @@ UNREADABLE: Final = (
     "-keyring FILE, or add that file to one server's keyring"
 )
 FOREIGN: Final = (
-    "the snapshot is of another cluster ({}) and has {}. This cluster loses its {}, and "
-    "agents stop the tasks that the snapshot does not have"
+    "the snapshot is of another cluster ({}) and has {}. This cluster has {}: what it has is "
+    "lost, and agents stop the tasks that the snapshot does not have"
 )
 LOCKED_OUT: Final = ". Your token stops working: {}"
 USE_ITS_TOKENS: Final = "go on with one of the snapshot's"

@@ -572,6 +572,7 @@ if TYPE_CHECKING:
 
 
 ANOTHER_CLUSTER: Final = 412
+NO_SNAPSHOT: Final = "does not begin as a snapshot does"
 
 
 def _declare_save(flags: Flags) -> None:
@@ -663,6 +664,10 @@ async def _restore(session: Session) -> None:
         except OSError as error:
             raise CommandError(f"Error reading {path}: {error.strerror}") from error
         except ResponseError as error:
+            if keys and NO_SNAPSHOT in error.text:
+                console.error(
+                    "A server of 0.2.0 says this of any restore with -keyring:"
+                )
             if not (asks and error.status == ANOTHER_CLUSTER):
                 raise
             return error.text

@@ -324,3 +324,12 @@ async def test_no_answer_has_an_index_of_the_cluster_that_a_job_was_restored_fro
     ]
 
     assert all(0 < one.index <= api.replica.applied_index() for one in answers)
+
+
+@pytest.mark.parametrize(
+    "count", ["", "-1", "x", "1" * 30, str(2 << 20), "7", "900000"]
+)
+async def test_a_wrong_length_of_the_keyring_restores_nothing(api, saved, count):
+    answer = await restore(api, saved, f"?keyring_bytes={count}")
+
+    assert (answer.status, steps(api)) == (400, [])

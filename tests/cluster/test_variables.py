@@ -37,8 +37,13 @@ def test_no_file_has_a_value_and_a_restore_needs_the_key(tmp_path):
             server.ask("PUT", PATH + query, {"Items": ITEMS}, headers)
         assert server.get(PATH).json["Items"] == ITEMS
         snapshot = server.get("/v1/operator/snapshot").body
+        keyring = server.get("/v1/operator/snapshot/keyring").body
+        restore = f"/v1/operator/snapshot?keyring_bytes={len(keyring)}"
+        for body, status in (keyring, 400), (keyring + snapshot, 200):
+            assert server.put(restore, body).status == status
     (old / "backup.snap").write_bytes(snapshot)
     key = key_of(old)
+    assert keyring == key
 
     files = {one.name: plain(one) for one in old.rglob("*") if one.is_file()}
     del files[KEYRING_FILE]

@@ -8,7 +8,7 @@ import pytest
 
 from nodestate.calls.keyring import KEYRING_FILE, Cipher, ciphers_in
 from nodestate.calls.problems import ProblemError
-from nodestate.errors import JournalError, RequestError
+from nodestate.errors import JournalError, NoLeaderError, RequestError
 from nodestate.model.command import DeleteVariable, PutVariable
 from nodestate.model.outcome import Accepted
 from nodestate.replication import administration
@@ -274,3 +274,18 @@ async def test_a_frozen_server_does_not_slow_a_write(cluster, leader, follower):
     await write(leader)
 
     assert leader.clock.monotonic_s() - started_s < 0.5
+
+
+@with_cluster()
+async def test_an_emptied_voter_counts_for_no_majority(cluster, leader):
+    await first_variable(cluster)
+    emptied, down = followers(cluster)
+    await asyncio.sleep(0.3)
+    for name in emptied, down:
+        cluster.kill(name, has_power_loss=False)
+    cluster.wipe(emptied)
+    await cluster.start(emptied)
+    await until(lambda: leader.replica.peers.is_connected(emptied))
+
+    with pytest.raises(NoLeaderError):
+        await leader.services.keyring.cipher_for_writing()
