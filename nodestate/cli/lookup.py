@@ -55,13 +55,13 @@ async def enter_variable_namespace(client: Client, path: str) -> None:
 
 
 def with_namespaces(
-    session: Session, rows: list[list[str]], records: Sequence[Work]
+    session: Session, rows: list[list[str]], records: Sequence[Allocation | Deployment]
 ) -> list[list[str]]:
     """Add a last column to the table of these records, if all namespaces are listed."""
     if not session.is_in_all_namespaces:
         return rows
     cells = ["Namespace", *(one.namespace for one in records)]
-    return [[*row, cells[number]] for number, row in enumerate(rows)]
+    return [[*row, cell] for row, cell in zip(rows, cells, strict=True)]
 
 
 # Nodes
@@ -323,6 +323,8 @@ async def find_by_id(
             matching = _with_prefix(await ask(searchable(text)), text)
     if not matching:
         hint = f"'nodestate {listed_by}' lists them"
+        if client.namespace != "*":
+            hint += "; -namespace '*' looks in all namespaces"
         raise CommandError(
             f'No {noun}(s) with prefix or id "{text}" found',
             hint=hint if len(digits or "") >= SHORT_ID else f"{if_job}; {hint}",

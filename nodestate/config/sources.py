@@ -421,9 +421,10 @@ _FROM_NOMAD: Final = (
 def _read_file(path: Path) -> dict[str, Any]:
     try:
         text = read_text(path)
-        return tomllib.loads(text)
     except TextError as error:
         raise ConfigError(str(error)) from error
+    try:
+        return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         is_nomads = path.suffix in {".hcl", ".json"} or _HCL_BLOCK.search(text)
         advice = f"; {_FROM_NOMAD}" if is_nomads else ""

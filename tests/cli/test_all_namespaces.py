@@ -125,3 +125,12 @@ async def test_a_variable_is_read_in_its_namespace_but_not_written(site, everywh
     for line in ("var put -force a k=w", "var purge a"):
         refused = await everywhere(line)
         assert (refused.code, "-namespace" in refused.hint) == (1, True)
+
+
+async def test_an_id_of_another_namespace_gets_a_hint(site, everywhere, run):
+    (one,) = (await site.api.get("/v1/job/solo/allocations?namespace=blue")).json
+
+    missed = await run(f"alloc status -address {site.url} {one['ID']}")
+
+    assert "-namespace '*'" in missed.hint
+    assert (await everywhere(f"alloc stop -detach {one['ID']}")).code == 0
