@@ -8,7 +8,7 @@
 import { clock } from "./format.js";
 import { html, render, useErrorBoundary } from "./html.js";
 import { onRedraw, redraw } from "./live/redraw.js";
-import { isLeaderless, startSampling } from "./live/servers.js";
+import { isLeaderless, isPaused, PAUSED, startSampling } from "./live/servers.js";
 import { may, session, startSession } from "./live/session.js";
 import { address, link, route, startRouting } from "./route.js";
 import { startTheme, toggleTheme } from "./theme.js";
@@ -27,6 +27,7 @@ import { VariablesView } from "./views/variables.js";
 
 /** A failover that takes less than this is not worth a warning. */
 const LOST_NOTICE_MS = 2000;
+const RESUME = "nodestate operator scheduler set-config -pause-eval-broker=false";
 const SECTIONS = new Map([
   ["clients", { title: "Fleet", View: FleetView }],
   ["jobs", { title: "Jobs", View: JobsView }],
@@ -98,21 +99,14 @@ function Notice() {
     const text = `Not updated since ${clock(session.lostAt)}: ${cause}. The page keeps trying.`;
     return html`<p class="notice grave">${text}</p>`;
   }
-  if (isLeaderless()) {
-    return html`
-      <p class="notice">
-        The servers have no leader. You can look, but not change anything.
-      </p>
-    `;
-  }
-  if (session.phase === "live" && route.section === "clients" && !may.readJobs()) {
-    return html`
-      <p class="notice">
-        Your token may not read jobs: what runs on the nodes is not shown.
-      </p>
-    `;
-  }
-  return null;
+  const lacksJobs =
+    session.phase === "live" && route.section === "clients" && !may.readJobs();
+  const text =
+    (isLeaderless() &&
+      "The servers have no leader. You can look, but not change anything.") ||
+    (isPaused() && `${PAUSED}. To end the pause: ${RESUME}`) ||
+    (lacksJobs && "Your token may not read jobs: what runs on the nodes is not shown.");
+  return text && html`<p class="notice">${text}</p>`;
 }
 
 function Loading() {

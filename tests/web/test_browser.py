@@ -9,6 +9,7 @@ from functools import partial
 
 import pytest
 from axe_playwright_python.sync_playwright import Axe
+from msgspec.structs import replace
 from playwright.sync_api import expect
 
 from cluster.fleet import make_fleet, node_id, secret_id
@@ -728,6 +729,21 @@ def test_a_failed_allocation_needs_care_until_it_is_replaced(server, page):
     expect(page.get_by_text("Nothing needs care")).to_be_visible()
     page.locator(f".news[href$='{allocation.id}']", has_text="[0] failed").click()
     expect(details(page).get_by_role("listitem")).to_contain_text(["Failed", "Placed"])
+
+
+def test_a_paused_scheduler_needs_care_and_says_what_ends_the_pause(server, page):
+    settings = server.client.operator.scheduler_configuration()
+    paused = replace(settings, pause_eval_broker=True)
+    server.client.operator.set_scheduler_configuration(paused)
+    server.client.jobs.register(job())
+
+    page.goto(f"{server.url}/ui/jobs")
+
+    expect(page.get_by_role("alert")).to_contain_text("-pause-eval-broker=false")
+    expect(page.get_by_role("link", name="The scheduler is paused")).to_be_visible()
+    expect(page.get_by_text("has a place")).to_have_count(0)
+    server.client.operator.set_scheduler_configuration(settings)
+    expect(page.get_by_text("is paused")).to_have_count(0)
 
 
 def test_an_allocation_is_looked_into_through_its_agent(server, rpc_address, page):

@@ -16,7 +16,7 @@ const SEVERITY = ["closed", "draining", "down"];
 const FIELDS =
   "Name,Datacenter,NodePool,NodeClass,Meta.rack,Status,SchedulingEligibility,Drain";
 
-export const past = {
+const nothingKnown = () => ({
   /** Oldest first: `{index, at, firstAt, count, sign}`, for all within a second. */
   turns: [],
   /** The latest nodes that turned while the page was open. */
@@ -26,20 +26,15 @@ export const past = {
   error: null,
   /** From when on `turns` are complete. */
   turnsFrom: Infinity,
-};
+});
+export const past = nothingKnown();
 /** By the query that they were read with, the least recently used first. */
 let moments = new Map();
 let shown = null;
 let isReading = false;
 
 export function clearPast() {
-  Object.assign(past, {
-    turns: [],
-    recent: [],
-    begins: null,
-    error: null,
-    turnsFrom: Infinity,
-  });
+  Object.assign(past, nothingKnown());
   moments = new Map();
   shown = null;
 }

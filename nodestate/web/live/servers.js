@@ -4,7 +4,7 @@ import { failOver, read, sleep } from "./api.js";
 import { redrawSoon } from "./redraw.js";
 import { session } from "./session.js";
 
-const PREFIX = "nodestate_replication_";
+const PREFIX = "nodestate_";
 const SAMPLE_MS = 1000;
 /** While all is well and nobody looks at the Servers view. */
 const IDLE_SAMPLE_MS = 5000;
@@ -19,6 +19,8 @@ export const samples = [];
 let leaderlessCount = 0;
 
 export const isLeaderless = () => leaderlessCount >= LEADERLESS_WARNING;
+export const PAUSED = "The scheduler is paused";
+export const isPaused = () => samples.at(-1)?.servers.some((one) => one.isPaused);
 
 export async function startSampling(isWatched) {
   for (; ; await sleep(SAMPLE_MS)) {
@@ -47,9 +49,9 @@ async function readServers() {
 }
 
 function toServer({ Name: name, Voter: isVoter, Metrics: metrics }) {
-  const find = (kind, suffix) =>
-    metrics?.[kind].find((one) => one.Name === PREFIX + suffix);
-  const gauge = (suffix) => find("Gauges", suffix)?.Value ?? 0;
+  const find = (kind, suffix, area = "replication") =>
+    metrics?.[kind].find((one) => one.Name === `${PREFIX}${area}_${suffix}`);
+  const gauge = (...name) => find("Gauges", ...name)?.Value ?? 0;
   const syncs = find("Samples", "journal_sync_seconds");
   return {
     name,
@@ -61,6 +63,7 @@ function toServer({ Name: name, Voter: isVoter, Metrics: metrics }) {
     appliedIndex: gauge("applied_index"),
     agreedIndex: gauge("agreed_index"),
     isInDispute: gauge("in_dispute") === 1,
+    isPaused: gauge("paused", "scheduler") > 0,
     syncMs: syncs?.Count ? syncs.Mean * 1000 : null,
   };
 }

@@ -14,7 +14,7 @@ import { redrawSoon } from "../live/redraw.js";
 import { allocationLink, nodeLink, route, setParams } from "../route.js";
 import { isActive } from "./deployment.js";
 import { Bar, Filter, filterText } from "./parts.js";
-import { RowLink, Table } from "./table.js";
+import { nameColumn, Table } from "./table.js";
 
 /** In the order of the table. "new" is called "current" unless something is replaced. */
 const KINDS = ["canary", "new", "old", "failed", "ended"];
@@ -126,11 +126,7 @@ function AllocationTable({ rows, record, wordOf }) {
       group.Tasks.some((task) => task.Resources?.Networks?.length),
   );
   const columns = [
-    {
-      title: "Name",
-      look: "name",
-      cell: (one) => html`<${RowLink} href=${allocationLink(one.id)}>${one.name}<//>`,
-    },
+    nameColumn((one) => allocationLink(one.id)),
     {
       title: "Version",
       value: (one) => one.version ?? 0,

@@ -6,7 +6,7 @@ import { childrenOf, newestFirst, unplacedCount, workOf } from "../live/fleet.js
 import { jobLink } from "../route.js";
 import { ActionForm } from "./actions.js";
 import { Filter, filterText, useRecord, useTicks } from "./parts.js";
-import { RowLink, Table } from "./table.js";
+import { nameColumn, Table } from "./table.js";
 
 const PAYLOAD_BYTES_MAX = 16 << 10;
 const LAUNCH_REREAD_MS = 5000;
@@ -26,11 +26,7 @@ export function Children({ job }) {
   const children = childrenOf(job);
   const nameOf = (child) => child.name.replace(`${job.name}/`, "");
   const columns = [
-    {
-      title: "Child",
-      look: "name",
-      cell: (child) => html`<${RowLink} href=${jobLink(child.key)}>${nameOf(child)}<//>`,
-    },
+    { ...nameColumn((child) => jobLink(child.key), nameOf), title: "Child" },
     {
       title: "State",
       value: stateOf,

@@ -3,7 +3,7 @@ import { byName, bytes, when } from "../format.js";
 import { html } from "../html.js";
 import { address, route, setParams } from "../route.js";
 import { Choice, Source, Unread, useRecord } from "./parts.js";
-import { RowLink, Table } from "./table.js";
+import { nameColumn, Table } from "./table.js";
 
 const SHOWN_BYTES_MAX = 100 << 10;
 
@@ -34,14 +34,10 @@ function Directory({ id, path, linkTo }) {
   const { record, error } = useRecord(`/v1/client/fs/ls/${id}`, { path });
   if (!record) return html`<${Unread} what="its files" error=${error} />`;
   const columns = [
-    {
-      title: "Name",
-      look: "name",
-      value: (one) => one.name,
-      cell: (one) => html`
-        <${RowLink} href=${linkTo(one.name)}>${one.name}${one.IsDir && "/"}<//>
-      `,
-    },
+    nameColumn(
+      (one) => linkTo(one.name),
+      (one) => [one.name, one.IsDir && "/"],
+    ),
     {
       title: "Size",
       look: "dim right",

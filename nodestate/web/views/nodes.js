@@ -7,7 +7,7 @@ import { nodeLink } from "../route.js";
 import { ActionForm, Actions, useNodeChange } from "./actions.js";
 import { PREVIEW_REREAD_MS, Room, useDrainSpec } from "./drain.js";
 import { Sign, timeIn, useRecord, useTicks } from "./parts.js";
-import { RowLink, Table } from "./table.js";
+import { nameColumn, Table } from "./table.js";
 
 const WRITES_AT_ONCE = 3;
 const STATES = ["down", "draining", "closed", "starting", "ready"];
@@ -74,12 +74,7 @@ export function NodeList({ groups, lookOf, selectedId, isPast }) {
         cell: (node) =>
           checkbox(`Select ${node.name}`, [node], Number(ticked.has(node.id))),
       },
-    {
-      title: "Name",
-      look: "name",
-      value: (node) => node.name,
-      cell: (node) => html`<${RowLink} href=${nodeLink(node.id)}>${node.name}<//>`,
-    },
+    nameColumn((node) => nodeLink(node.id)),
     {
       title: "State",
       value: (node) => STATES.indexOf(lookOf(node).state),

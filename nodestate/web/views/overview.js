@@ -12,7 +12,7 @@ import {
 } from "../live/fleet.js";
 import { timeParameter } from "../live/past.js";
 import { causeOf } from "../live/sentences.js";
-import { samples } from "../live/servers.js";
+import { isPaused, PAUSED, samples } from "../live/servers.js";
 import { may } from "../live/session.js";
 import { address, jobLink, link, nodeLink } from "../route.js";
 import { awaitsPromotion } from "./deployment.js";
@@ -47,6 +47,7 @@ function Care() {
   const nodes = Object.groupBy(fleet.nodes.values(), (node) => node.state);
   const concerns = [
     serverConcern(samples.at(-1)?.servers ?? []),
+    isPaused() && { sign: "closed", title: PAUSED, href: link("jobs") },
     nodes.down && downConcern(nodes.down),
     ...listedJobs().map(jobConcern),
     ...(nodes.draining ?? []).map(drainConcern),

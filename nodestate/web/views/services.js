@@ -13,7 +13,7 @@ import {
   splitKey,
 } from "../route.js";
 import { Blank, Facts, Filter, filterText, Heading, Unread, useRecord } from "./parts.js";
-import { RowLink, Table } from "./table.js";
+import { nameColumn, RowLink, Table } from "./table.js";
 
 const TAGS_MAX = 8;
 const HOW = 'A service block with provider = "nomad" registers one while its task runs.';
@@ -47,14 +47,7 @@ function ServiceList() {
       .toLowerCase()
       .includes(text);
   const columns = [
-    {
-      title: "Name",
-      look: "name",
-      value: (one) => one.name,
-      cell: (one) => html`
-        <${RowLink} href=${serviceLink(one.name, one.namespace)}>${one.name}<//>
-      `,
-    },
+    nameColumn((one) => serviceLink(one.name, one.namespace)),
     {
       title: "Namespace",
       look: "dim",

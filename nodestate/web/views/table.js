@@ -86,6 +86,13 @@ export const RowLink = ({ href, children }) => html`
   <a class="row-link" href=${href}>${children}</a>
 `;
 
+export const nameColumn = (linkOf, labelOf = (one) => one.name) => ({
+  title: "Name",
+  look: "name",
+  value: (one) => one.name,
+  cell: (one) => html`<${RowLink} href=${linkOf(one)}>${labelOf(one)}<//>`,
+});
+
 function followRow({ target }) {
   if (target.closest("a, button, label, code") || !getSelection().isCollapsed) return;
   const anchor = target.closest("tr")?.querySelector(".row-link");
