@@ -13,6 +13,7 @@ import pytest
 from nodestate.client import SyncClient
 from nodestate.testing import running_cluster
 from nodestate.testing.processes import take_free_ports
+from tests.cli.conftest import run_command
 from tests.rpc.box import (
     Agent,
     nomad,
@@ -222,6 +223,8 @@ def reach(url, allocation):
     assert "CPU Stats" in nomad(url, "node", "status", "-stats", node_id)
     assert "Memory Stats" in nomad(url, "alloc", "status", "-stats", id_)
     until(lambda: "success" in nomad(url, "alloc", "checks", id_))
+    for verb in ("checks", "status"):
+        assert "success" in run_command(["alloc", verb, f"-address={url}", id_]).out
     nomad(url, "node", "meta", "apply", "-node-id", node_id, "rack=r7")
     assert "r7" in nomad(url, "node", "meta", "read", "-node-id", node_id)
 
