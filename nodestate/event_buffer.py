@@ -24,6 +24,7 @@ from nodestate.model.event import (
     DeploymentRemoved,
     EvaluationRemoved,
     Event,
+    JobErased,
     JobSourceKept,
     JobSummaryUpdated,
     LaunchCursorMoved,
@@ -47,6 +48,7 @@ UNTOLD: Final = frozenset(
         TaskKeyAdded,
         AllocationRemoved,
         EvaluationRemoved,
+        JobErased,
         JobSourceKept,
         JobSummaryUpdated,
         LaunchCursorMoved,
@@ -65,6 +67,8 @@ UNTOLD: Final = frozenset(
 SIFTED_EVENTS_MIN: Final = 32
 """From this many events on, an entry's `UNTOLD` events are dropped before it is kept."""
 
+_FRESH_STARTS: Final = frozenset({StateRestored, JobErased})
+"""After these no earlier event is told: they are of another state, or have what is erased."""
 _INDEX: Final = attrgetter("index")
 _EVENTS: Final = msgpack_decoder(tuple[Event, ...])
 
@@ -140,7 +144,7 @@ class EventBuffer:
     def __init__(self, events_max: int, bytes_max: int) -> None:
         self.missing_index = 0
         self.skipped_index = 0
-        """Entries up to here were replaced by a snapshot or a restore."""
+        """Entries up to here were replaced by a snapshot or a restore, or erased."""
         self._lost: dict[type, int] = {}
         self._stored_lost_index = 0
         self._events_max = events_max
@@ -164,7 +168,7 @@ class EventBuffer:
         attribution: Attribution | None = None,
     ) -> None:
         """Remember an entry of so many bytes that was just applied; it has events."""
-        if type(events[0]) is StateRestored:
+        if type(events[0]) in _FRESH_STARTS:
             self.skip_to(index)
             return
         if len(events) >= SIFTED_EVENTS_MIN:

@@ -27,6 +27,8 @@ from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.config.settings import ServerConfig
 from nodestate.config.sources import OPEN_TO_ALL, advice_if_open, warning_about_agents
 from nodestate.errors import ConfigError, NodestateError
+from nodestate.fsm.erasures import last_erasure_index
+from nodestate.history.erasing import ERASED_DESCRIPTION, ERASED_GAUGE
 from nodestate.history.file import HistoryFile
 from nodestate.history.recorder import History
 from nodestate.leader.services import LeaderServices
@@ -129,6 +131,10 @@ class Server:
                 metrics=metrics,
                 logger=self._logger,
             )
+        else:
+            metrics.gauge(
+                ERASED_GAUGE, ERASED_DESCRIPTION, self._erased_without_history
+            )
         self.replica = Replica(
             config,
             disk=self._disk,
@@ -210,6 +216,10 @@ class Server:
     def _make_room(self) -> None:
         if self._config.history_enabled:
             self._history_file.give_way()
+
+    def _erased_without_history(self) -> int:
+        is_left = self._history_file.is_there
+        return -1 if is_left else last_erasure_index(self.replica.state())
 
     def _route_to_agents(self, ids: SystemIdSource) -> Router:
         replica, questions = self.replica, self.replica.peer_requests

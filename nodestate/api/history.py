@@ -69,7 +69,8 @@ PER_PAGE_DEFAULT: Final = 20
 PER_PAGE_MAX: Final = 200
 WORD_SHOWN_MAX: Final = 64
 
-_WORK: Final = ("job", "allocation", "evaluation", "deployment", "service")
+_ERASURES: Final = State.erasures.name
+_WORK: Final = ("job", "allocation", "evaluation", "deployment", "service", "erasure")
 _MAY_SEE: Final[dict[str, Callable[[Permissions, Subject], bool]]] = {
     "node": lambda may, _: may.allows_node_read,
     **dict.fromkeys(
@@ -172,7 +173,9 @@ def _key(call: HttpCall, table: str, id_: str) -> Any:
         return record_id(id_, KINDS[table].word)
     id_ = id_.encode(errors="replace").decode()
     return (
-        (request.read_namespace(call.query), id_) if table in {JOBS, VARIABLES} else id_
+        (request.read_namespace(call.query), id_)
+        if table in {JOBS, VARIABLES, _ERASURES}
+        else id_
     )
 
 
@@ -200,7 +203,8 @@ async def _answer(
     if token and not (token.isascii() and token.isdigit() and len(token) < 20):
         raise RequestError("`next_token` is not one that was sent from here")
     wanted = Wanted(
-        tables=tables,
+        # A job's own history says that it was erased.
+        tables=[*tables, _ERASURES] if key and tables == [JOBS] else tables,
         key=key,
         count=min(
             parse_per_page(query.get("per_page", "")) or PER_PAGE_DEFAULT, PER_PAGE_MAX
@@ -225,7 +229,9 @@ async def _answer(
         record, sees = getattr(state, tables[0]).get(key), _sees(call, namespace)
         id_, own = KINDS[tables[0]].id_of_key(key), getattr(record, "namespace", "")
         is_seen = sees is None or sees(Subject(tables[0], key, id_, "", own))
-        return state.record_index(tables[0], record if is_seen else None)
+        erasure = state.erasures.get(key) if is_seen else None
+        own_index = state.record_index(tables[0], record if is_seen else None)
+        return max(own_index, erasure.modify_index if erasure else 0)
 
     options = await begin_read(call)
     await read(call, options, index, HISTORY_KEY)

@@ -166,7 +166,7 @@ class PastState:
             if first is not None:
                 some = (first, *islice(ordered, LOADED_RECORDS))
                 for key in () if is_only_summed else some:
-                    if self._timeline.is_hidden(records[key], self._index):
+                    if self._timeline.is_hidden(table.name, records[key], self._index):
                         del records[key]
                 items = [(one, records[one]) for one in some if one in records]
                 getattr(self._state, table.name).update(items)

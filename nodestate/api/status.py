@@ -664,7 +664,7 @@ async def list_server_metrics(call: HttpCall) -> Reply:
     async def gather() -> tuple[bytes, Body]:
         members = services.admin.membership().members
         found = await asyncio.gather(
-            *(_metrics_of(services, member.server_id) for member in members)
+            *(metrics_of(services, member.server_id) for member in members)
         )
         servers = [
             ServerMetrics(name=member.server_id, voter=member.is_voter, metrics=metrics)
@@ -680,7 +680,7 @@ async def list_server_metrics(call: HttpCall) -> Reply:
     return call.json([_under_prefix(server, prefix) for server in servers])
 
 
-async def _metrics_of(services: Services, server_id: str) -> MetricsSummary | None:
+async def metrics_of(services: Services, server_id: str) -> MetricsSummary | None:
     if server_id == services.leadership.status().server_id:
         return services.metrics.summary(services.clock.now_ns())
     try:

@@ -64,6 +64,7 @@ _KIND_OF_WORD: Final = {
         ("leader", "election"),
         ("member", "server"),
         ("restore",),
+        ("erasure",),
     )
     for one in (kind, *others)
     for word in (one, f"{one}s")

@@ -49,6 +49,7 @@ MODULES: Final = {
     "job": "jobs",
     "job allocs": "batch",
     "job dispatch": "batch",
+    "job erase": "erasures",
     "job inspect": "batch",
     "job periodic": "batch",
     "deployment": "deployments",

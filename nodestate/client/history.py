@@ -12,7 +12,12 @@ from nodestate.client.transport import (
     path_of,
     written_out,
 )
-from nodestate.wire.history import HistoryDiff, HistoryPage
+from nodestate.wire.history import (
+    ErasureProgress,
+    ErasureSent,
+    HistoryDiff,
+    HistoryPage,
+)
 
 
 class HistoryOptions(TypedDict, total=False):
@@ -88,6 +93,15 @@ class History(Part):
         return self._calls.read(
             path_of("history", "diff"), HistoryDiff, NOW, parameters
         )
+
+    async def erase(self, job_id: str, *, idempotency_key: str = "") -> ErasureProgress:
+        """Have all servers erase a purged job's past; it is done when none is `unfinished`."""
+        path, sent = path_of("history", "erasures"), ErasureSent(job_id=job_id)
+        return await self._calls.write(path, sent, ErasureProgress, idempotency_key)
+
+    def erasures(self) -> Reading[ErasureProgress]:
+        """Say which servers have not finished all erasures, and why."""
+        return self._calls.read(path_of("history", "erasures"), ErasureProgress, NOW)
 
     def _page(
         self, picked: dict[str, str], query: Query, options: HistoryOptions

@@ -541,6 +541,8 @@ class SyncHistory(_SyncPart):
     list = SyncRead(History.list)
     of = SyncRead(History.of)
     diff = SyncRead(History.diff)
+    erase = _blocking(History.erase)
+    erasures = SyncRead(History.erasures)
 
 
 class SyncServices(_SyncPart):

@@ -12,6 +12,7 @@ from nodestate.fsm import (
     children,
     deployments,  # noqa: F401  it enters its functions in the rules
     drains,  # noqa: F401  it enters its functions in the rules
+    erasures,  # noqa: F401  it enters its functions in the rules
     foreign_agents,  # noqa: F401  it enters its functions in the rules
     holds,  # noqa: F401  it enters its functions in the rules
     nodes,

@@ -38,6 +38,7 @@ from nodestate.model.admission import Admission
 from nodestate.model.allocation import Allocation
 from nodestate.model.batch import PERIODIC_INFIX, LaunchCursor
 from nodestate.model.deployment import Deployment, ScalingHistory
+from nodestate.model.erasure import Erasure
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import (
     JOB_VERSIONS_MAX,
@@ -270,6 +271,9 @@ class State(Tables):
     unproven_keys = Subset(admissions, lambda one: not one.is_agent)
 
     task_keys = Table[str, SecretBytes](since=6)
+
+    # They belong to this log's history, so a restore neither brings nor lifts any.
+    erasures = Table[JobKey, Erasure](lambda one: one.key, since=6, is_restored=False)
 
     def __init__(self) -> None:
         super().__init__()

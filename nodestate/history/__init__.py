@@ -9,6 +9,7 @@ old changes can be dropped without a checkpoint.
 - `chunks` is the format, with `patches` for nodes; `file` is the SQLite file, and `kinds` the
   list of what is recorded.
 - `copying` fills gaps from peers, and answers them.
+- `erasing` says what the state's erasures cover.
 - `reading` answers pages of entries and old tables; `differences` compares two records.
 
 Nothing here may delay or fail a write, so its tasks never raise: what cannot be kept becomes a

@@ -9,7 +9,8 @@ from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import AbstractContextManager
 from functools import cached_property, partial
 from itertools import chain, compress, islice, repeat
-from operator import attrgetter, eq, is_, sub
+from math import ceil
+from operator import attrgetter, eq, ge, is_, sub
 from typing import Annotated, Any, Final, NamedTuple
 from zlib import crc32
 
@@ -19,10 +20,13 @@ from msgspec.structs import astuple, replace
 from typing_extensions import override
 
 from nodestate.errors import DamagedChunkError
+from nodestate.fsm.state import ALLOCATIONS
 from nodestate.fsm.tables import Change
+from nodestate.history.erasing import Erasures
 from nodestate.history.kinds import KINDS, Kind
 from nodestate.history.patches import make_patches
 from nodestate.model.encoding import msgpack_decoder
+from nodestate.model.job import JobVersionKey
 from nodestate.model.secrets import without_secrets
 
 COMPRESSION_LEVEL: Final = 1
@@ -102,6 +106,7 @@ class Columns(msgspec.Struct, frozen=True, gc=False, array_like=True):
     ids: list[str]
     names: list[str]
     namespaces: list[str]
+    job_ids: list[str] = []
 
 
 class _PackedPart(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -266,6 +271,7 @@ def _part(
         [*map(kind.id_of, records)] if kind.id_of else [],
         [*map(kind.name_of, records)] if kind.name_of else [],
         [*map(kind.namespace_of, records)] if kind.namespace_of else [],
+        [*map(kind.job_id_of, records)] if kind.job_id_of and kind.has_job_ids else [],
     )
     images = without_secrets(befores) if kind.has_secrets else befores
     if kind.table is None:
@@ -360,6 +366,77 @@ class Stored:
                 yield
                 _decompress(frame)
         return Indexed(self._packed, [*hashes])
+
+    def without(self, erasures: Erasures) -> Generator[None, None, Packed | None]:
+        """Return the chunk without what is erased, `None` if it has nothing of that.
+
+        Also outside its span. The entries stay, for their times; one that is left without
+        changes loses its reason. Yields where the caller may pause.
+        """
+        if self._head.span.first >= erasures.index:
+            return None
+        kept: dict[str, list[bool]] = {}
+        tables = [*filter(self.span.has, KINDS)]
+        for table in filter(lambda one: KINDS[one].job_id_of, tables):
+            yield
+            is_kept = self._unerased(table, erasures)
+            if not all(is_kept):
+                kept[table] = is_kept
+        if not kept:
+            return None
+        frames: list[bytes] = []
+        parts, columns, told = {}, {}, set[int]()
+        with self._unpacking:
+            for table in tables:
+                keys, own = self.part(table).keys, self._columns_of(table)
+                is_kept = kept.get(table, [True] * len(keys))
+                own = Columns(*([*compress(one, is_kept)] for one in astuple(own)))
+                parts[table] = _PackedPart(
+                    _encode([*compress(keys, is_kept)]), len(frames)
+                )
+                columns[table] = _encode(own)
+                told.update(own.indexes)
+                images = compress(self._raw_images(table), is_kept)
+                while some := [*islice(images, KINDS[table].frame_records)]:
+                    yield
+                    frames.append(_compress(_encode(some)))
+            entries = [
+                one if one.index in told else replace(one, reason="")
+                for one in self.entries
+            ]
+        head = replace(self._head, parts=parts)
+        return _packed(self.span, head, frames, _Details(_encode(entries), columns))
+
+    def _unerased(self, table: str, erasures: Erasures) -> list[bool]:
+        """Say of each change of a job's record whether it stays."""
+        kind, part = KINDS[table], self.part(table)
+        columns = part.columns()
+        if kind.table.types[0] is JobVersionKey:
+            jobs = [one.job_key for one in part.keys]
+        elif kind.table.types[0] is not str:
+            jobs = [*part.keys]
+        else:
+            ids = columns.job_ids if kind.has_job_ids else columns.names
+            ids = ids or [self._old_job_id(table, at) for at in range(len(part.keys))]
+            jobs = [*zip(columns.namespaces, ids, strict=True)]
+        ends = {job: erasures.index_of(*job) for job in {*jobs}}
+        return [*map(ge, columns.indexes, map(ends.__getitem__, jobs))]
+
+    def _old_job_id(self, table: str, position: int) -> str:
+        """Return the job of a change in a chunk of 0.2.0, which has no column for it.
+
+        Of a new record that chunk has only id and name, so the job may not be known.
+        """
+        part = self.part(table)
+        name = part.columns().names[position]
+        if table == ALLOCATIONS and name.count(".") == 1:
+            return name.partition(".")[0]
+        return getattr(part.before(position), "job_id", "")
+
+    def _raw_images(self, table: str) -> Iterator[msgspec.Raw | None]:
+        count, first = KINDS[table].frame_records, self._head.parts[table].first_frame
+        for frame in self._frames[first : first + ceil(len(self._keys[table]) / count)]:
+            yield from _RECORDS.decode(_decompress(frame)) if frame else [None] * count
 
     def part(self, table: str) -> Part:
         with self._unpacking:

@@ -39,11 +39,13 @@ from nodestate.errors import (
 )
 from nodestate.history.chunks import Indexed, Packed, Span
 from nodestate.model.encoding import MSGPACK
-from nodestate.portable import started_pool
+from nodestate.portable import started_pool, sync_all
 
 T = TypeVar("T")
 
 FILE_NAME: Final = "history.sqlite"
+COPY_NAME: Final = f"{FILE_NAME}.tmp"
+"""A start removes files with this suffix."""
 FORMAT: Final = 1
 UNINDEXED_FORMAT: Final = 2
 """Of a file with unindexed chunks: 0.2.0 discards it, and does not pass over those."""
@@ -102,6 +104,7 @@ class _Seal(msgspec.Struct, frozen=True, gc=False, array_like=True):
     sums: tuple[int, ...] = (0,) * (1 << 32 - BUCKET_BITS)
     chunk_sum: int = 0
     """Of the indexed chunks, each with its generation."""
+    erased_index: int = 0
 
 
 class Found(NamedTuple):
@@ -201,6 +204,20 @@ class HistoryFile:
         )
 
     @property
+    def erased_index(self) -> int:
+        """Return up to which erasure no byte of the file has anything that is erased."""
+        return self._seal.erased_index
+
+    @property
+    def has_room_for_copy(self) -> bool:
+        return self._path is None or self._free_bytes >= 2 * self.byte_count
+
+    @property
+    def is_there(self) -> bool:
+        """Say whether the directory has the file or its log, open or not."""
+        return any(map(os.path.isfile, self._paths()))
+
+    @property
     def can_shrink(self) -> bool:
         return self._unused_bytes > self.transaction_bytes
 
@@ -241,6 +258,17 @@ class HistoryFile:
         """Give some of the unused pages back to the file system."""
         await self._run(self._shrink)
 
+    async def rewrite(self, cluster_id: str) -> list[Span]:
+        """Replace the file by a copy of its rows, and return the spans as `open` does.
+
+        Only that is sure to leave nothing of deleted rows, in free pages, in the unused parts
+        of other pages, or in the write-ahead log.
+        """
+        return await self._run(self._rewrite, cluster_id)
+
+    async def set_erased_index(self, index: int) -> None:
+        await self._run(self._set_erased_index, index)
+
     async def sync(self) -> None:
         """Have all chunks on the disk."""
         await self._run(self._execute, "PRAGMA wal_checkpoint")
@@ -259,8 +287,7 @@ class HistoryFile:
                 connection.interrupt()
         if self._lock.acquire(timeout=GIVE_WAY_S_MAX):
             try:
-                is_there = self._path is not None and self._path.is_file()
-                self._is_displaced |= is_there
+                self._is_displaced |= self.is_there
                 self._delete()
             except OSError:
                 pass  # the writer fails again, and tells its own error
@@ -563,6 +590,36 @@ class HistoryFile:
         if self._unused_bytes >= unused_bytes:
             raise DamagedHistoryError("its unused pages cannot be given back")
 
+    def _rewrite(self, cluster_id: str) -> list[Span]:
+        self._check_in_place()
+        # Damage may have left a chunk without its span, where no erasure has looked.
+        self._execute(
+            "DELETE FROM chunks WHERE first NOT IN (SELECT value FROM json_each(?))",
+            _json([*self._generations, *self.unindexed]),
+        )
+        if self._path is None:
+            self._execute("VACUUM")
+            return self._open(cluster_id)
+        copy = self._path.with_name(COPY_NAME)
+        try:
+            _touch_and_sync(copy, os.O_CREAT | os.O_TRUNC | os.O_RDWR)
+            self._execute("VACUUM INTO ?", str(copy.absolute()))
+            _touch_and_sync(copy, os.O_RDWR)
+            self._empty_log()
+            self._disconnect()
+            self._paths()[0].unlink(missing_ok=True)
+            copy.replace(self._path)
+        finally:
+            copy.unlink(missing_ok=True)
+        _touch_and_sync(self._path.parent, os.O_RDONLY)
+        return self._open(cluster_id)
+
+    def _set_erased_index(self, index: int) -> None:
+        seal = replace(self._seal, erased_index=index)
+        with self._transaction():
+            self._write_seal(seal, self.unindexed)
+        self._seal = seal
+
     def _measure(self) -> None:
         self._unused_bytes = self._execute("PRAGMA freelist_count") * PAGE_BYTES
         all_bytes = self._execute("PRAGMA page_count") * PAGE_BYTES
@@ -585,8 +642,12 @@ class HistoryFile:
     def _delete(self) -> None:
         self._disconnect()
         self.byte_count = self._unused_bytes = self._frozen_bytes = 0
-        for suffix in ("-wal", "") if self._path else ():
-            Path(f"{self._path}{suffix}").unlink(missing_ok=True)
+        for path in self._paths():
+            path.unlink(missing_ok=True)
+
+    def _paths(self) -> list[Path]:
+        """Return the write-ahead log and the file, in the order in which they are deleted."""
+        return [Path(f"{self._path}-wal"), self._path] if self._path else []
 
     def _disconnect(self) -> None:
         connection, self._connection = self._connection, None
@@ -597,6 +658,14 @@ class HistoryFile:
 
 def _checksum(span: Span) -> int:
     return crc32(msgspec.msgpack.encode(span))
+
+
+def _touch_and_sync(path: Path, flags: int) -> None:
+    descriptor = os.open(path, flags, FILE_MODE)
+    try:
+        sync_all(descriptor)
+    finally:
+        os.close(descriptor)
 
 
 def _chunk_sum(generations: dict[int, int]) -> int:

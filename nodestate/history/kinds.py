@@ -33,7 +33,8 @@ class Kind:
     Without a `word` they serve time travel alone. Without a `table` a record is a `Fields`,
     and is stored both before and after. The functions take a record; `id_of_key` is for
     kinds whose records have no id. `frame_records` are encoded and compressed in one step, and
-    unpacked to read one of them: so few, where one may have a megabyte.
+    unpacked to read one of them: so few, where one may have a megabyte. A kind with
+    `job_id_of` is erased with its job.
     """
 
     word: str
@@ -44,10 +45,17 @@ class Kind:
     id_of_key: Callable[[Any], str] = str
     frame_records: int = 32
     is_patched: bool = False
+    job_id_of: Callable[[Any], str] | None = None
 
     @cached_property
     def has_secrets(self) -> bool:
         return self.table is not None and holds_secrets(self.table.types[1])
+
+    @cached_property
+    def has_job_ids(self) -> bool:
+        """Say whether its changes need a column of job ids, which neither key nor name is."""
+        is_apart = self.job_id_of not in {None, self.name_of}
+        return is_apart and self.table.types[0] is str
 
     @cached_property
     def keys(self) -> msgspec.msgpack.Decoder[list[Any]]:
@@ -65,12 +73,24 @@ class Kind:
 _OF_TABLES: Final = (
     Kind("node", State.nodes, _NAME, id_of=_ID, frame_records=128, is_patched=True),
     Kind(
-        "job", State.jobs, _NAME, _NAMESPACE, id_of_key=itemgetter(1), frame_records=2
+        "job",
+        State.jobs,
+        _NAME,
+        _NAMESPACE,
+        id_of_key=itemgetter(1),
+        frame_records=2,
+        job_id_of=_ID,
     ),
-    Kind("deployment", State.deployments, _JOB_ID, _NAMESPACE),
-    Kind("allocation", State.allocations, _NAME, _NAMESPACE),
-    Kind("evaluation", State.evaluations, _JOB_ID, _NAMESPACE),
-    Kind("service", State.services, attrgetter("service_name"), _NAMESPACE),
+    Kind("deployment", State.deployments, _JOB_ID, _NAMESPACE, job_id_of=_JOB_ID),
+    Kind("allocation", State.allocations, _NAME, _NAMESPACE, job_id_of=_JOB_ID),
+    Kind("evaluation", State.evaluations, _JOB_ID, _NAMESPACE, job_id_of=_JOB_ID),
+    Kind(
+        "service",
+        State.services,
+        attrgetter("service_name"),
+        _NAMESPACE,
+        job_id_of=_JOB_ID,
+    ),
     Kind("variable", State.variables, namespace_of=_NAMESPACE, id_of_key=itemgetter(1)),
     Kind("namespace", State.namespaces),
     Kind("node_pool", State.node_pools),
@@ -78,8 +98,9 @@ _OF_TABLES: Final = (
     Kind("acl_role", State.acl_roles, _NAME),
     Kind("acl_token", State.acl_tokens, _NAME),
     Kind("setting", State.settings),
-    Kind("", State.job_versions, frame_records=2),
-    Kind("", State.job_summaries),
+    Kind("", State.job_versions, frame_records=2, job_id_of=_ID),
+    Kind("", State.job_summaries, job_id_of=_JOB_ID),
+    Kind("erasure", State.erasures, namespace_of=_NAMESPACE, id_of_key=itemgetter(1)),
 )
 
 KINDS: Final = {

@@ -21,12 +21,13 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from nodestate.acl.namespace_ages import NamespaceAges
-from nodestate.clock import Pace
+from nodestate.clock import Pace, in_slices
 from nodestate.errors import HistoryError, RequestError, TrimmedHistoryError
 from nodestate.fsm.state import ALLOCATIONS, JOBS, REMOVED_ALLOCATIONS, State
 from nodestate.fsm.tables import Change
-from nodestate.history.chunks import Chunk, Entry, Span, Stored, key_hashes
+from nodestate.history.chunks import Batch, Chunk, Entry, Span, Stored, key_hashes
 from nodestate.history.differences import differences, shows_new
+from nodestate.history.erasing import Erasures
 from nodestate.history.kinds import KINDS, RESTORE
 from nodestate.history.patches import Patch, Undoing, compared
 from nodestate.history.recorder import History
@@ -92,7 +93,7 @@ Sees = Callable[[Subject], bool] | None
 
 
 class Wanted(msgspec.Struct, frozen=True, kw_only=True):
-    """Which entries a page has. With a `key` there is one table.
+    """Which entries a page has. With a `key` the tables have keys of one type.
 
     `text` and `value` are case-folded.
     """
@@ -175,6 +176,8 @@ class Timeline:
         self._overwritten: dict[str, dict[Any, Any]] = {name: {} for name in KINDS}
         self._in_memory: dict[int, Chunk] = {}
         self._cached: OrderedDict[int, Chunk] = OrderedDict()
+        self._erasures = Erasures(history.state)
+        self._is_file_erased = history.file.erased_index >= self._erasures.index
         self._revision = history.revision
         self._postings: dict[int, list[int]] = {}
         self._unindexed: frozenset[int] = frozenset()
@@ -207,9 +210,11 @@ class Timeline:
     def _age_s(self) -> float:
         return self._history.clock.monotonic_s() - self._began_s
 
-    def is_hidden(self, record: Any, index: int) -> bool:
+    def is_hidden(self, table: str, record: Any, index: int) -> bool:
         """Say whether a record, as it was at an index, is to be treated as absent."""
-        return self.ages is not None and self.ages.hides_record(index, record)
+        if self.ages is not None and self.ages.hides_record(index, record):
+            return True
+        return self._erasures.covers(table, record, index)
 
     # Chunks
 
@@ -220,7 +225,7 @@ class Timeline:
         rest, count = iter(spans), min(count, FETCHED_CHUNKS_MAX)
         while some := [*islice(rest, count)]:
             known = {
-                one.first: self._in_memory.get(one.first) or self._cached.get(one.first)
+                one.first: self._cached.get(one.first) or self._in_memory.get(one.first)
                 for one in some
             }
             missing = [one for one in some if known[one.first] is None]
@@ -235,12 +240,27 @@ class Timeline:
                 if chunk is None:
                     if span.first not in packed:
                         raise TrimmedHistoryError
-                    chunk = self._cached[span.first] = Stored(packed[span.first])
-                    if len(self._cached) > CACHED_CHUNKS_MAX:
-                        self._cached.popitem(last=False)
+                    chunk = Stored(packed[span.first])
+                    chunk = self._keep(
+                        span,
+                        chunk if self._is_file_erased else await self._erased(chunk),
+                    )
+                elif type(chunk) is Batch and chunk.first < self._erasures.index:
+                    whole, _ = await in_slices(chunk.pack({}), self._history.clock)
+                    chunk = self._keep(span, await self._erased(Stored(whole)))
                 yield span, chunk
                 await self._pace.pause_if_due()
             count = min(4 * count, FETCHED_CHUNKS_MAX)
+
+    def _keep(self, span: Span, chunk: Stored) -> Stored:
+        self._cached[span.first] = chunk
+        if len(self._cached) > CACHED_CHUNKS_MAX:
+            self._cached.popitem(last=False)
+        return chunk
+
+    async def _erased(self, chunk: Stored) -> Stored:
+        rest = await in_slices(chunk.without(self._erasures), self._history.clock)
+        return chunk if rest is None else Stored(rest)
 
     async def _look_up(self, keys: Sequence[Any]) -> None:
         """Learn which chunks of the file have these keys."""
@@ -461,8 +481,8 @@ class Timeline:
             for key, old in (await self._undo(table, from_index)).items():
                 await self._pace.pause_if_due()
                 new = later[key] if key in later else self._latest(table, key)
-                before = None if self.is_hidden(old, from_index) else old
-                after = None if self.is_hidden(new, to_index) else new
+                before = None if self.is_hidden(table, old, from_index) else old
+                after = None if self.is_hidden(table, new, to_index) else new
                 if before == after or (
                     before and after and before.modify_index == after.modify_index
                 ):
@@ -516,7 +536,8 @@ class Timeline:
     async def _search(self, wanted: Wanted) -> tuple[list[_Match], int]:
         spans = self._spans
         if wanted.key is not None:
-            spans = await self._spans_with(next(iter(wanted.tables)), [wanted.key])
+            each = [await self._spans_with(one, [wanted.key]) for one in wanted.tables]
+            spans = sorted(set[Span]().union(*each), key=_FIRST)
         last_index = self.index if wanted.last_index is None else wanted.last_index
         start = bisect_right(spans, wanted.after_index, key=_LAST)
         candidates = (
@@ -593,7 +614,7 @@ class Timeline:
             )
         else:
             after = await self._after(subject, entry.index)
-            if self.is_hidden(before, entry.index):
+            if self.is_hidden(subject.table, before, entry.index):
                 return _change(subject, action, ())
         await self._pace.pause_if_due()
         if after is _LOST:
@@ -690,9 +711,11 @@ def _positions(indexes: list[int], first: int, span: Span) -> range:
 def _entries_of(span: Span, chunk: Chunk, wanted: Wanted | None = None) -> list[Entry]:
     """Return the entries within a span; with `wanted`, those that it may be about."""
     if wanted is not None and wanted.key is not None:
-        part = chunk.part(next(iter(wanted.tables)))
-        own = compress(part.columns().indexes, map(eq, part.keys, repeat(wanted.key)))
-        indexes = [one for one in sorted({*own}) if span.first <= one <= span.last]
+        own: set[int] = set()
+        for part in map(chunk.part, filter(span.has, wanted.tables)):
+            is_own = map(eq, part.keys, repeat(wanted.key))
+            own.update(compress(part.columns().indexes, is_own))
+        indexes = [one for one in sorted(own) if span.first <= one <= span.last]
         entries = [*map(chunk.entry, indexes)]
     else:
         entries, index_of = chunk.entries, attrgetter("index")

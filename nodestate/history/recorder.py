@@ -23,10 +23,17 @@ from nodestate.errors import (
 from nodestate.event_buffer import Attribution
 from nodestate.fsm.state import State
 from nodestate.fsm.tables import Change
-from nodestate.history.chunks import Batch, Entry, Indexed, Span, Stored
+from nodestate.history.chunks import Batch, Entry, Indexed, Packed, Span, Stored
+from nodestate.history.erasing import ERASED_DESCRIPTION, ERASED_GAUGE, Erasures
 from nodestate.history.file import DISPLACED, Bounds, HistoryFile, cost_of
 from nodestate.history.kinds import MEMBERS, RESTORE
-from nodestate.model.command import SERVER, AskOfMember, Command, FinishRestore
+from nodestate.model.command import (
+    SERVER,
+    AskOfMember,
+    Command,
+    EraseJob,
+    FinishRestore,
+)
 from nodestate.model.text import NANOSECONDS
 from nodestate.ports import Metrics
 from nodestate.watch import WatchKey
@@ -58,6 +65,7 @@ SAVE_S_MAX: Final = 2.0
 """How long a snapshot waits for the history to be on disk."""
 
 _FIRST: Final = attrgetter("first")
+_UNUSUAL: Final = frozenset({AskOfMember, EraseJob, FinishRestore})
 
 
 class _Queued(NamedTuple):
@@ -112,6 +120,7 @@ class History:
         self._closed_until_s = 0.0
         self._was_short = False
         self._revisited: list[int] = []  # chunks to look at again, from the end
+        self._erasing_index = 0  # the erasure that `_revisited` was filled for
         self._is_losing = False
         self._has_new_gap = False
         self._trimmed_index = 0
@@ -139,6 +148,7 @@ class History:
             ),
         ):
             metrics.gauge(f"nodestate_history_{name}", description, read)
+        metrics.gauge(ERASED_GAUGE, ERASED_DESCRIPTION, lambda: self.file.erased_index)
 
     # Called by the replica
 
@@ -158,16 +168,22 @@ class History:
         self, index: int, command: Command, who: Attribution, byte_count: int = 0
     ) -> None:
         """Take the changes since the last call for those of this entry, of so many bytes."""
-        if type(command) is FinishRestore:
-            self._changes.append(Change(RESTORE, command.restore_id, None, {}))
-        elif type(command) is AskOfMember:
-            asked = {"Asked": command.asked}
-            self._changes.append(Change(MEMBERS, command.server_id, {}, asked))
+        if type(command) in _UNUSUAL:
+            self._note_unusual(command)
         self._byte_count += byte_count
         operation = command.__struct_config__.tag
         self._add(
             Entry(index, who.at_ns, operation, who.asked_by, who.token_name, who.reason)  # type: ignore[arg-type]  # tags are texts
         )
+
+    def _note_unusual(self, command: Command) -> None:
+        if type(command) is FinishRestore:
+            self._changes.append(Change(RESTORE, command.restore_id, None, {}))
+        elif type(command) is AskOfMember:
+            asked = {"Asked": command.asked}
+            self._changes.append(Change(MEMBERS, command.server_id, {}, asked))
+        else:
+            self._woken.set()
 
     def pass_over(self) -> None:
         """Forget what an entry without events wrote: only idempotency keys."""
@@ -329,8 +345,6 @@ class History:
                 done.set()
             if not is_written:
                 await self.clock.sleep(RETRY_S)
-                # A new connection also knows what the failed one has or has not written.
-                self._is_open = False
                 self._woken.set()
             elif self._has_new_gap:
                 self._has_new_gap = False
@@ -354,6 +368,8 @@ class History:
                         exc_info=None if is_foreseen else error,
                     )
                 self.problem = f"the history file cannot be used: {reason}"
+                # A new connection also knows what the failed one has or has not written.
+                self._is_open = False
                 return False
             return True
 
@@ -366,7 +382,7 @@ class History:
                 await self._discard_chunk(error)
             except DamagedPostingsError as error:
                 await self.file.discard_index()
-                self._revisited = sorted(self.file.unindexed)
+                self._revisit_anew()
                 self._note_damage("history index discarded", error)
         except DisplacedHistoryError as error:
             # Whoever needs the room must get it before a new file does.
@@ -409,7 +425,9 @@ class History:
             raise
         self._is_open = self._has_new_gap = True
         self.revision += 1
-        self._revisited = sorted(self.file.unindexed)
+        self._revisit_anew()
+        if self.file.is_new:
+            await self.file.set_erased_index(Erasures(self.state).index)
         if self.file.is_new and self.unwritten_index() > 1:
             self.logger.info("history begins anew", index=self.unwritten_index())
 
@@ -427,8 +445,7 @@ class History:
                 self._dequeue()
         if is_synced:
             await self.file.sync()
-        if self._revisited:
-            await self._revisit()
+        await self._revisit()
         if self._queued_weight < WRITTEN_CHANGES_MIN:
             self._is_losing = False
         if self.problem:
@@ -462,18 +479,58 @@ class History:
         limit = min(self._bounds.transaction_bytes, self.file.kept_bytes)
         return cost_of(chunk) <= limit
 
+    def _revisit_anew(self) -> None:
+        self._revisited, self._erasing_index = sorted(self.file.unindexed), 0
+
     async def _revisit(self) -> None:
-        """Index some of the stored chunks, the newest first: most reads are of those."""
+        """Take a step in indexing and erasing stored chunks, the newest first."""
+        erasures = Erasures(self.state)
+        is_erasing = self.file.erased_index < erasures.index
+        if is_erasing and self._erasing_index != erasures.index:
+            self._revisited = [*map(_FIRST, self.spans)]
+            self._erasing_index = erasures.index
+        if not self._revisited:
+            if is_erasing:
+                await self._finish_erasing(erasures.index)
+            return
         self._woken.set()
         firsts = self._revisited[-REVISITED_CHUNKS_MAX:]
         spans = [one for first in firsts for one in self.spans[self._place_of(first)]]
-        chunks = [
-            await in_slices(Stored(packed).verify(), self.clock)
-            for packed in await self.file.read(spans)
-        ]
-        if chunks:
-            await self.file.index(chunks)
+        unindexed, pace = [], Pace(self.clock)
+        for packed in await self.file.read(spans):
+            if erased := await self._erased(packed, erasures):
+                await self.file.add([erased])
+            elif packed.span.first in self.file.unindexed:
+                unindexed.append(await in_slices(Stored(packed).verify(), self.clock))
+            await pace.pause_if_due()
+        if unindexed:
+            await self.file.index(unindexed)
         del self._revisited[-REVISITED_CHUNKS_MAX:]
+
+    async def _erased(self, packed: Packed, erasures: Erasures) -> Indexed | None:
+        """Return a chunk without what is erased, `None` if it has nothing of that."""
+        if not erasures.index:
+            return None
+        rest = await in_slices(Stored(packed).without(erasures), self.clock)
+        return await in_slices(Stored(rest).verify(), self.clock) if rest else None
+
+    async def _finish_erasing(self, index: int) -> None:
+        """Copy the file, whose chunks are erased; the oldest go if the disk has no room."""
+        trimmed_index = self._trimmed_index
+        while self.spans and not self.file.has_room_for_copy:
+            await self._drop_oldest(self._step_count())
+            await self._trim()
+        self._trimmed_index, self._has_new_gap = trimmed_index, True
+        spans = await self.file.rewrite(self.cluster_id)
+        if spans != self.spans or self.file.unindexed:  # the copy has shown damage
+            self.spans = spans
+            self.revision += 1
+            self._revisit_anew()
+            self._woken.set()
+            return
+        await self.file.set_erased_index(index)
+        self._erasing_index = 0
+        self.logger.info("history erased", index=index)
 
     def _place_of(self, first: int) -> slice:
         """Return the slice of `spans` that has the chunk with this first index, or would."""
@@ -482,7 +539,13 @@ class History:
 
     async def _store(self, chunks: list[Indexed]) -> None:
         """Add chunks that fit, in transactions after each of which the file is trimmed."""
-        rest = deque(chunks)
+        erasures = Erasures(self.state)
+        rest = deque(
+            [await self._erased(one.packed, erasures) or one for one in chunks]
+        )
+        if rest and self.file.erased_index > erasures.index:
+            # The log is being replayed: these may have what a later entry erases.
+            await self.file.set_erased_index(erasures.index)
         while rest:
             some = [rest.popleft()]
             room = self.file.transaction_bytes - cost_of(some[0])
@@ -505,19 +568,25 @@ class History:
                 # Peers may still have what went for lack of room.
                 self._trimmed_index, self._has_new_gap = 0, True
         while count := self._excess_count():
-            trimmed = self.spans[:count]
-            self._trimmed_index = max(self._trimmed_index, trimmed[-1].last)
-            del self.spans[:count]
-            await self.file.remove([*map(_FIRST, trimmed)])
+            await self._drop_oldest(count)
         while self.file.can_shrink:
             await self.file.shrink()
+
+    async def _drop_oldest(self, count: int) -> None:
+        trimmed = self.spans[:count]
+        self._trimmed_index = max(self._trimmed_index, trimmed[-1].last)
+        del self.spans[:count]
+        await self.file.remove([*map(_FIRST, trimmed)])
+
+    def _step_count(self) -> int:
+        return min(len(self.spans) // TRIMMED_PART + 1, TRIMMED_CHUNKS_MAX)
 
     def _excess_count(self) -> int:
         """Return how many of the oldest chunks to remove next."""
         if not self.spans:
             return 0
         if self.file.byte_count > self.file.kept_bytes:
-            return min(len(self.spans) // TRIMMED_PART + 1, TRIMMED_CHUNKS_MAX)
+            return self._step_count()
         # A clock that is years ahead at the start must not age everything at once: only the
         # time that this server has run counts beyond the newest entry.
         newest_ns = next(filter(None, (s.latest_ns for s in reversed(self.spans))), 0)

@@ -30,6 +30,7 @@ from nodestate.model.variable import Variable, VariableKey
 from nodestate.model.versions import (
     ADMISSIONS_VERSION,
     DEPLOYMENTS_VERSION,
+    ERASURES_VERSION,
     HISTORY_VERSION,
     HOLDS_VERSION,
     JOB_KINDS_VERSION,
@@ -749,6 +750,14 @@ class AskOfMember(_Command, frozen=True, kw_only=True, tag="member.ask"):
     asked: Literal["add", "remove", "lead"]
 
 
+class EraseJob(_Command, frozen=True, kw_only=True, tag="job.erase"):
+    """Have every server erase what a job and its children were until now from its history."""
+
+    since: ClassVar[int] = ERASURES_VERSION
+
+    key: JobKey
+
+
 class UpdateSetting(_Command, frozen=True, kw_only=True, tag="setting.update"):
     """Write a setting, whole and valid; its indexes are set when it is applied.
 
@@ -804,6 +813,7 @@ Command = (
     | DeleteNodePools
     | RaiseVersion
     | AskOfMember
+    | EraseJob
     | UpdateSetting
     | ScaleJob
     | RevertJob

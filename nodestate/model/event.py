@@ -14,6 +14,7 @@ from nodestate.model.admission import Admission
 from nodestate.model.allocation import Allocation
 from nodestate.model.batch import LaunchCursor
 from nodestate.model.deployment import Deployment, ScalingEvent
+from nodestate.model.erasure import Erasure
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import (
     Job,
@@ -439,6 +440,14 @@ class RootKeyAdded(_Event, frozen=True, tag="root_key.added"):
     root_key: RootKey
 
 
+class JobErased(_Event, frozen=True, tag="job.erased"):
+    """A job's past is to go from the history."""
+
+    table: ClassVar[str] = "erasures"
+
+    erasure: Erasure
+
+
 class SettingUpdated(_Event, frozen=True, tag="setting.updated"):
     """A setting of the cluster has another value."""
 
@@ -519,6 +528,7 @@ Event = (
     | JobRegistered
     | JobStopped
     | JobPurged
+    | JobErased
     | JobStatusUpdated
     | JobSummaryUpdated
     | LaunchCursorMoved

@@ -71,6 +71,8 @@ INHERITED_SOURCES_VERSION: Final = 6
 """A job version that a stop, a scaling or a revert makes has the source of its origin."""
 PREEMPTION_SWITCHES_VERSION: Final = 6
 """Keeps the scheduler's switches for preemption, which have no effect."""
+ERASURES_VERSION: Final = 6
+"""Adds the erasure of a job's past from the history."""
 LATEST_VERSION: Final = 6
 """The newest version of the state that this code knows."""
 

@@ -98,3 +98,20 @@ class HistoryDiff(Record, frozen=True, kw_only=True):
     counts: dict[str, int] | None = None
     changes: tuple[RecordChange, ...] = ()
     filtered_by_acls: bool = msgspec.field(default=False, name="FilteredByACLs")
+
+
+class ErasureSent(Record, frozen=True, kw_only=True):
+    """The job whose past is to be erased, with that of its children."""
+
+    job_id: str = ""
+
+
+class ErasureProgress(Record, frozen=True, kw_only=True):
+    """How far the servers are with the erasures up to `Index`.
+
+    `Unfinished` has, by server, why its history may still hold what is to be erased. Journals
+    and snapshots are not part of it.
+    """
+
+    index: int = 0
+    unfinished: dict[str, str] | None = None

@@ -259,6 +259,8 @@ def particular_requests(state, allocation):
         Asked("namespace.create", body={"Name": "team"}),
         Asked("namespace.write", "team", {"Name": "team"}),
         Asked("namespace.delete", "team"),
+        Asked("history.erase", body={"JobID": "gone"}),
+        Asked("history.erasures"),
         Asked("node_pools.write", body={"Name": "gpu"}),
         Asked("node_pool.write", "gpu", {"Name": "gpu"}),
         Asked("node_pool.delete", "gpu"),

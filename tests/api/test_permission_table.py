@@ -78,6 +78,8 @@ EXPECTED = {
     (WRITE, "/v1/node/:id/events"): "the node's secret in the body",
     (READ, "/v1/history"): "any token",
     (READ, "/v1/history/diff"): "any token",
+    (READ, "/v1/history/erasures"): "management",
+    (WRITE, "/v1/history/erasures"): "management",
     (READ, "/v1/node/:id/history"): "node read",
     (READ, "/v1/job/*id/history"): "read-job",
     (READ, "/v1/allocation/:id/history"): "read-job",

@@ -32,7 +32,13 @@ from tests.fsm.saving import (
 from tests.fsm.states import full_state
 from tests.fsm.work import job, register_job
 
-KEPT = {"sessions", "session_outcomes", "idempotency_keys", "idempotency_order"}
+KEPT = {
+    "erasures",
+    "sessions",
+    "session_outcomes",
+    "idempotency_keys",
+    "idempotency_order",
+}
 
 
 class Replica:

@@ -287,7 +287,7 @@ def test_every_table_comes_back_from_a_chunk_but_for_its_secrets():
     state, changes = full_state(), []
     state.observers.append(changes.append)
     for table in State.tables:
-        for record_key in [*getattr(state, table.name)] if table.is_restored else ():
+        for record_key in [*getattr(state, table.name)] if table.name in KINDS else ():
             record = getattr(state, table.name)[record_key]
             state.put_at(table, record_key, record)
     entry = chunks.Entry(1, 1, "all", "test")

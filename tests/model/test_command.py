@@ -152,6 +152,7 @@ COMMANDS = {
     "namespace.upsert": c.UpsertNamespace(at_ns=1, namespace=Namespace(name="n")),
     "variable.put": c.PutVariable(at_ns=1, variable=Variable(path="p"), cas_index=0),
     "variable.delete": c.DeleteVariable(at_ns=1, key=("n", "p")),
+    "job.erase": c.EraseJob(at_ns=1, key=("n", "j")),
     "namespace.delete": c.DeleteNamespace(at_ns=1, name="n"),
     "evaluation.delete": c.DeleteEvaluations(at_ns=1, ids=("e",)),
     "member.ask": c.AskOfMember(at_ns=1, server_id="server1", asked="add"),

@@ -11,6 +11,7 @@ from nodestate.model.admission import Admission
 from nodestate.model.allocation import Allocation, AllocMetric, TaskEvent, TaskState
 from nodestate.model.deployment import Deployment, ScalingEvent
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
+from nodestate.model.erasure import Erasure
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import (
     GroupSummary,
@@ -87,6 +88,9 @@ EVENTS = {
     "admission.updated": e.AdmissionUpdated(KEY, Admission(is_agent=True)),
     "task_key.added": e.TaskKeyAdded(b"k"),
     "root_key.added": e.RootKeyAdded(RootKey(key_id="k")),
+    "job.erased": e.JobErased(
+        Erasure(namespace="n", job_id="j", create_index=1, modify_index=1)
+    ),
     "namespace.deleted": e.NamespaceDeleted(Namespace(name="n")),
     "setting.updated": e.SettingUpdated(StateVersion(number=1)),
 }

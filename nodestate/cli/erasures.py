@@ -1,0 +1,105 @@
+"""`job erase`: take a job's past out of the history of all servers."""
+
+import asyncio
+from typing import Final
+
+from nodestate.cli.lookup import agreement
+from nodestate.cli.session import CommandError, Flags, Session, command, failing
+from nodestate.client import Client
+from nodestate.errors import ResponseError
+from nodestate.model.job import DEFAULT_NAMESPACE
+from nodestate.wire.history import ErasureProgress
+
+WAIT_S_DEFAULT: Final = 120
+LOOKS_APART_S: Final = 0.5
+EXIT_UNFINISHED: Final = 2
+NO_HISTORY: Final = 501
+ELSEWHERE: Final = """\
+Other copies remain, so change any secret that the job had. Each server's journal, snapshots and
+events file may hold the job until the server has written two more snapshots, and its journal has
+gone on by snapshot_tail_entries and one segment. Saved snapshots and backups hold it for good."""
+
+_ERASING: Final = "Error erasing job"
+
+
+def _declare(flags: Flags) -> None:
+    flags.switch("yes", "do not ask")
+    flags.switch("force", "also if the asked server's history has nothing of the job")
+    flags.switch("status", "erase nothing: say which servers have not finished")
+    flags.value(
+        "timeout",
+        "<seconds>",
+        "how long to wait for all servers; then the exit code is 2",
+        default=WAIT_S_DEFAULT,
+        kind=int,
+    )
+
+
+@command(
+    "job erase",
+    "Erase a purged job's past from the history of all servers, for good.",
+    "nodestate job erase -m 'leaked a password' web",
+    arguments="<job>",
+    shows_json=True,
+    flags=_declare,
+)
+async def _erase(session: Session) -> int:
+    if session.args.status:
+        if session.args.arguments:
+            raise session.refuse("-status takes no job")
+        progress = await session.asked(_ERASING, lambda one: one.history.erasures())
+        return _tell(session, progress, "No server has an erasure left to do")
+    job_id = session.one_argument("job")
+    namespace = session.setting("namespace", "NAMESPACE", DEFAULT_NAMESPACE)
+    named = f'job "{job_id}" in namespace "{namespace}"'
+    if not job_id:
+        raise session.refuse("The job's id is empty")
+    async with session.client() as client:
+        with failing(_ERASING):
+            # A typing error must not pass for the erasure of what was meant.
+            if not session.args.force and await _is_unknown(client, job_id):
+                raise CommandError(
+                    f"This server's history has no {named}",
+                    hint="give the whole id; -force erases it from all servers anyway",
+                )
+            doing = f"erase the past of {named} for good"
+            if not session.args.yes and (
+                (code := agreement(session, doing, "Nothing was erased")) is not None
+            ):
+                return code
+            progress = await client.history.erase(job_id)
+        with failing("The erasure is in the log, but its progress cannot be read"):
+            if any(one.id == job_id for one in await client.jobs.list(prefix=job_id)):
+                session.console.error(
+                    "The job is registered: its present version stays"
+                )
+            end_s = session.clock.monotonic_s() + session.args.timeout
+            while progress.unfinished and session.clock.monotonic_s() < end_s:
+                await asyncio.sleep(LOOKS_APART_S)
+                progress = await client.history.erasures()
+    code = _tell(
+        session, progress, f"Erased the past of {named} from every server's history"
+    )
+    session.console.error(ELSEWHERE)
+    return code
+
+
+async def _is_unknown(client: Client, job_id: str) -> bool:
+    try:
+        page = await client.history.of("job", job_id, per_page=1).answer()
+    except ResponseError as error:
+        if error.status == NO_HISTORY:
+            return True
+        raise
+    return not page.value.entries and not page.next_token
+
+
+def _tell(session: Session, progress: ErasureProgress, done: str) -> int:
+    if not session.wrote_json(progress):
+        lines = [
+            f"Not yet erased on {server_id}: {reason}"
+            for server_id, reason in (progress.unfinished or {}).items()
+        ]
+        later = "Each server erases it as soon as it can: 'nodestate job erase -status' says"
+        session.console.output("\n".join([*lines, later]) if lines else done)
+    return EXIT_UNFINISHED if progress.unfinished else 0

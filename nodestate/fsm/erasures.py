@@ -1,0 +1,63 @@
+"""Erasing a job's past. The state only says that it is to go; each server's history does it."""
+
+import json
+from collections.abc import Iterator
+
+from nodestate.fsm.rules import decides, evolves
+from nodestate.fsm.state import State
+from nodestate.model.command import EraseJob
+from nodestate.model.erasure import Erasure, lineage
+from nodestate.model.event import Event, JobErased
+from nodestate.model.job import JobKey, version_key
+from nodestate.model.outcome import RefusalCode, Refused
+
+
+@decides(EraseJob)
+def decide_erase_job(
+    state: State, command: EraseJob, index: int
+) -> list[Event] | Refused:
+    """Refuse while the state has some of that past, which would enter the history later."""
+    namespace, job_id = command.key
+    if left := next(_left_of(state, command.key), ""):
+        return Refused(
+            RefusalCode.CONFLICT,
+            f"the state still has {left}: purge the job, let its allocations and children"
+            " end, and collect the garbage (system gc)",
+        )
+    known = state.erasures.get(command.key)
+    erasure = Erasure(
+        namespace=namespace,
+        job_id=job_id,
+        create_index=index if known is None else known.create_index,
+        modify_index=index,
+    )
+    return [JobErased(erasure)]
+
+
+def _left_of(state: State, key: JobKey) -> Iterator[str]:
+    """Yield the versions of a job and of its children, but the job's present one.
+
+    An allocation keeps its version in the state, so this also finds those.
+    """
+    job = state.job(key)
+    present = None if job is None else version_key(job)
+    for one in sorted(
+        one
+        for one in state.job_versions
+        if one.namespace == key[0]
+        and one.job_id.startswith(key[1])
+        and key[1] in lineage(one.job_id)
+    ):
+        if one != present:
+            quoted = json.dumps(one.job_id, ensure_ascii=False)
+            yield f"version {one.version} of job {quoted}"
+
+
+def last_erasure_index(state: State) -> int:
+    """Return the index of the newest erasure, 0 without one; a restore moves the table's."""
+    return max((one.modify_index for one in state.erasures.values()), default=0)
+
+
+@evolves(JobErased)
+def evolve_job_erased(state: State, event: JobErased) -> None:
+    state.put(State.erasures, event.erasure)

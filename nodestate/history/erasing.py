@@ -1,0 +1,39 @@
+"""Which changes and records the state's erasures cover.
+
+Nothing that they cover is written to the file or given to a reader. What the file had before
+is taken out chunk by chunk, and the file is then copied, which leaves its unused bytes behind.
+"""
+
+from typing import Any, Final
+
+from nodestate.fsm.erasures import last_erasure_index
+from nodestate.fsm.state import State
+from nodestate.history.kinds import KINDS
+from nodestate.model.erasure import lineage
+from nodestate.model.job import JobKey
+
+ERASED_GAUGE: Final = "nodestate_history_erased_index"
+ERASED_DESCRIPTION: Final = "The last erasure that is done here; -1 if the history is off and its file is there."
+FAILING_GAUGE: Final = "nodestate_history_failing"
+
+
+class Erasures:
+    """The erasures of a state, as they are now; `index` is that of the newest."""
+
+    def __init__(self, state: State) -> None:
+        self._erasures = state.erasures.copy()
+        self.index = last_erasure_index(state)
+
+    def index_of(self, namespace: str, job_id: str) -> int:
+        """Return the index before which a job is erased, 0 if it is not."""
+        found = (
+            self._erasures.get(JobKey((namespace, one))) for one in lineage(job_id)
+        )
+        return max((one.modify_index for one in found if one), default=0)
+
+    def covers(self, table: str, record: Any, index: int) -> bool:
+        """Say whether a record, as it was at an index, is erased."""
+        job_id_of = KINDS[table].job_id_of
+        if index >= self.index or record is None or job_id_of is None:
+            return False
+        return index < self.index_of(record.namespace, job_id_of(record))

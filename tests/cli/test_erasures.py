@@ -1,0 +1,56 @@
+"""`job erase`, against the API over the fakes."""
+
+import pytest
+
+from nodestate.cli import erasures
+from nodestate.ports import ServerAddress
+from tests.api.test_erasures import purge_all, writing_behind
+from tests.api.working import submit
+from tests.cli.test_history import api, typed  # noqa: F401  fixtures
+
+# ruff: noqa: F811  fixtures
+
+
+@pytest.fixture(autouse=True)
+async def purged(api, monkeypatch):
+    monkeypatch.setattr(erasures, "LOOKS_APART_S", 0.001)
+    await submit(api)
+    await purge_all(api, "web")
+
+
+async def test_success_is_said_when_all_servers_have_erased_with_what_remains(
+    api, typed
+):
+    async with writing_behind(api):
+        ran = await typed("job erase -yes web")
+
+    assert (ran.code, ran.out.startswith('Erased the past of job "web"')) == (0, True)
+    assert "journal" in ran.err
+    assert "job.erase" in (await typed("history job web")).out
+    assert (await typed("job erase -status")).code == 0
+
+
+async def test_a_server_that_does_not_answer_is_named_and_nothing_is_called_erased(
+    api, typed
+):
+    servers = [*api.leadership.servers(), ServerAddress("server2", "", "")]
+    api.leadership.servers = lambda: servers
+    for line in ("job erase -yes -timeout 0 web", "job erase -status"):
+        ran = await typed(line)
+
+        assert ran.code == 2
+        assert "server2: it does not answer" in ran.out
+        assert "Erased" not in ran.out
+
+
+@pytest.mark.parametrize("line", ["-yes wob", "-yes -namespace other web", "web"])
+async def test_a_typing_error_or_no_agreement_erases_nothing(api, typed, line):
+    ran = await typed(f"job erase {line}")
+
+    assert (ran.code, api.replica.state().erasures) == (1, {})
+
+
+async def test_a_job_that_is_registered_is_said_to_stay(api, typed):
+    await submit(api)
+
+    assert "present version stays" in (await typed("job erase -yes -timeout 0 web")).err
