@@ -176,6 +176,7 @@ JOBS: Final = View[JobRow](
             events.JobStopped: "JobDeregistered",
             events.JobPurged: "JobDeregistered",
             events.JobStatusUpdated: "",
+            events.JobStatusExplained: "JobStatusExplained",
             events.JobStabilityUpdated: "",
         },
         attrgetter("job"),

@@ -54,6 +54,7 @@ from nodestate.model.event import (
     JobRegistered,
     JobSourceKept,
     JobStabilityUpdated,
+    JobStatusExplained,
     JobStatusUpdated,
     JobStopped,
     JobSummaryUpdated,
@@ -591,8 +592,8 @@ def evolve_job_purged(state: State, event: JobPurged) -> None:
     prune_versions(state, event.job.key)
 
 
-@evolves(JobStatusUpdated)
-def evolve_job_status(state: State, event: JobStatusUpdated) -> None:
+@evolves(JobStatusUpdated, JobStatusExplained)
+def evolve_job_status(state: State, event: JobChanged) -> None:
     state.put(State.jobs, event.job)
 
 

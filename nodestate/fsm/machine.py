@@ -20,6 +20,7 @@ from nodestate.fsm import (
     requests,
     restores,
     services,
+    set_aside,  # noqa: F401  it enters its functions in the rules
     settings,
     variables,  # noqa: F401  it enters its functions in the rules
 )

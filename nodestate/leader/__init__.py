@@ -7,6 +7,10 @@ of periodic jobs. `scheduler` processes evaluations, with several workers. `hous
 collects garbage, expires tokens, idempotency keys and stalled restores, raises the state's
 version, and reads the ACL bootstrap reset file.
 
+One record never stops a service. Each service has a `guard`, which sets aside the job or node
+that raises, in planning or in the check of a proposal, and has it tried again. `statuses`
+writes the reasons on the records, and `suspects` finds the nodes that make a search raise.
+
 A service keeps nothing that the next leader needs, and may be cancelled at any point. Its
 commands are safe to propose twice, and are proposed for one term only, so a deposed leader
 never forwards them to its successor.

@@ -1,5 +1,7 @@
 """The deployment watcher: moves deployments on as health is reported and deadlines pass."""
 
+from collections.abc import Sequence
+from functools import partial
 from typing import Final
 
 from typing_extensions import override
@@ -14,6 +16,7 @@ from nodestate.model.outcome import Accepted
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.deployments import plan_deployments
 from nodestate.planning.drains import in_batches
+from nodestate.planning.guard import of_owner
 from nodestate.watch import WatchKey, table_key
 
 DEPLOYMENTS_PER_COMMAND_MAX: Final = 16
@@ -26,6 +29,8 @@ REST_S_MAX: Final = 5.0
 
 class DeploymentWatcher(LeaderService):
     """The active deployments of one term."""
+
+    name = "deployments"
 
     _is_idle = True
 
@@ -44,11 +49,14 @@ class DeploymentWatcher(LeaderService):
         if self._is_idle:
             return IDLE_S_MAX
         began_s = clock.monotonic_s()
-        due = await in_slices(plan_deployments(state, self.trusted_now_ns()), clock)
+        work = plan_deployments(state, self.trusted_now_ns(), self._guard)
+        due = await in_slices(work, clock)
         took_s = clock.monotonic_s() - began_s
+        subject_of = partial(of_owner, state, DEPLOYMENTS)
         for ids in in_batches(due.ids, DEPLOYMENTS_PER_COMMAND_MAX):
-            if not await self._advance(ids):
+            if not await self._guard.each(ids, subject_of, self._advance):
                 return None
+        self._guard.end_retries()
         await clock.sleep(min(REST_S_MAX, max(REST_S_MIN, REST_SHARE * took_s)))
         if due.ids:
             return 0.0
@@ -57,12 +65,12 @@ class DeploymentWatcher(LeaderService):
         left_ns = max(0, due.next_deadline_ns - self.trusted_now_ns())
         return min(IDLE_S_MAX, left_ns / NANOSECONDS)
 
-    async def _advance(self, ids: tuple[str, ...]) -> bool:
+    async def _advance(self, ids: Sequence[str]) -> bool:
         term = self._term
         command = AdvanceDeployments(
             at_ns=self.trusted_now_ns(),
             asked_by=SERVER,
-            ids=ids,
+            ids=tuple(ids),
             seed=term.ids.new_seed(),
         )
         outcome = await self.try_to_propose(command, "deployments not advanced")

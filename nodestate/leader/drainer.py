@@ -1,7 +1,10 @@
 """Moves work off nodes that drain, and ends drains that have nothing left to move."""
 
+from collections.abc import Sequence
+from functools import partial
 from typing import Final
 
+from msgspec.structs import replace
 from typing_extensions import override
 
 from nodestate.clock import in_slices
@@ -15,6 +18,7 @@ from nodestate.planning.drains import (
     drain_commands,
     plan_drains,
 )
+from nodestate.planning.guard import of_node, of_owner
 from nodestate.ports import Metrics
 from nodestate.watch import WatchKey, table_key
 
@@ -41,10 +45,12 @@ class DrainMetrics:
 class Drainer(LeaderService):
     """The drains of one term."""
 
+    name = "drainer"
+
     def __init__(self, term: LeaderTerm, metrics: DrainMetrics) -> None:
         super().__init__(term)
         self._metrics = metrics
-        self._waiting = WaitingDrains()
+        self._waiting = WaitingDrains(self._guard)
 
     @override
     async def run(self) -> None:
@@ -63,9 +69,18 @@ class Drainer(LeaderService):
         began_s = clock.monotonic_s()
         plan = await self._plan()
         took_s = clock.monotonic_s() - began_s
+        blame_count = self._guard.blame_count
         for command in drain_commands(plan, clock.now_ns(), self._term.ids.new_seed):
-            if not await self._propose(command):
+            if isinstance(command, MarkAllocations):
+                is_written = await self._mark(command)
+            elif self._guard.blame_count == blame_count:
+                is_written = await self._complete(command)
+            else:
+                break  # plan again: a forced drain must not end with work that is unmarked
+            if not is_written:
                 return None
+        else:
+            self._guard.end_retries()
         # Batch the changes that arrive meanwhile into the next pass.
         await clock.sleep(max(REST_S_MIN, REST_SHARE * took_s))
         if not plan.is_empty:
@@ -79,7 +94,24 @@ class Drainer(LeaderService):
         if not state.draining_keys:
             self._waiting.close()  # observing costs every write a little
             return DrainPlan()
-        return await in_slices(plan_drains(state, clock.now_ns(), self._waiting), clock)
+        work = plan_drains(state, clock.now_ns(), self._waiting, self._guard)
+        return await in_slices(work, clock)
+
+    async def _mark(self, command: MarkAllocations) -> bool:
+        async def attempt(ids: Sequence[str]) -> bool:
+            # The ids of evaluations follow from the seed, so each part needs its own.
+            seed = command.seed if ids == command.ids else self._term.ids.new_seed()
+            return await self._propose(replace(command, ids=tuple(ids), seed=seed))
+
+        subject_of = partial(of_owner, self._term.view.state(), ALLOCATIONS)
+        return await self._guard.each(command.ids, subject_of, attempt)
+
+    async def _complete(self, command: CompleteDrains) -> bool:
+        return await self._guard.each(
+            command.drains,
+            lambda one: of_node(one.key),
+            lambda drains: self._propose(replace(command, drains=tuple(drains))),
+        )
 
     async def _propose(self, command: MarkAllocations | CompleteDrains) -> bool:
         """Say whether at least one allocation was marked, or one drain ended."""

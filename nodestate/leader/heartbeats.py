@@ -5,7 +5,7 @@ every node that is up gets a full grace period: neither says anything about node
 """
 
 import hmac
-from collections.abc import Collection, Iterable, KeysView
+from collections.abc import Collection, Iterable, KeysView, Sequence
 from itertools import islice
 from math import ceil, floor
 from typing import Final, NamedTuple
@@ -34,6 +34,7 @@ from nodestate.model.outcome import (
     StartTimers,
     TimersAnswer,
 )
+from nodestate.planning.guard import of_node
 from nodestate.ports import Metrics
 
 # TTLs, as Nomad computes them
@@ -156,6 +157,8 @@ class NodeTimers:
         return sorted(passed for passed in self._buckets if passed <= tick)
 
 
+TIMERS: Final = "timers"
+"""The name of `watch_timers` among the leader's services."""
 STANDSTILL_S_MAX: Final = 1.0
 """A longer gap between two ticks means that the process was paused."""
 FOLLOW_S: Final = 1.0
@@ -185,6 +188,8 @@ class HeartbeatMetrics:
 
 class Heartbeats(LeaderService):
     """The timers of one term; building it starts one for every node that is not down."""
+
+    name = "heartbeats"
 
     def __init__(self, term: LeaderTerm, metrics: HeartbeatMetrics) -> None:
         super().__init__(term)
@@ -220,25 +225,30 @@ class Heartbeats(LeaderService):
                 self._overdue[key] = None
             if self._overdue:
                 self.wake()
+            self._term.guard(TIMERS).note_pass()
 
     @override
     async def look(self) -> float | None:
         """Mark a batch of overdue nodes down."""
         # The process may have been paused since their timers fired.
         self._detect_pause()
+        self._overdue.update((key, None) for _, key in self._retried)
         batch = self._take_batch()
-        if not batch:
-            return IDLE_S_MAX
-        try:
-            await self._propose_batch(batch)
-        except Exception as error:  # whatever it is, these nodes are still overdue
-            self._overdue.update(dict.fromkeys(batch))
-            if not isinstance(error, NoLeaderError | OutcomeUnknownError):
-                raise
-            if self._failure_count == 0:
-                self._logger.warning("missed heartbeats not written", error=str(error))
-            return None
-        return 0.0
+        if batch:
+            try:
+                await self._guard.each(batch, of_node, self._propose_batch)
+            except Exception as error:  # whatever it is, these nodes are still overdue
+                self._overdue.update(dict.fromkeys(batch))
+                if not isinstance(error, NoLeaderError | OutcomeUnknownError):
+                    raise
+                if self._failure_count == 0:
+                    self._logger.warning(
+                        "missed heartbeats not written", error=str(error)
+                    )
+                return None
+        if not self._overdue:
+            self._guard.end_retries()
+        return 0.0 if batch else IDLE_S_MAX
 
     def renew(self, question: Heartbeat) -> HeartbeatAnswer | None:
         """Restart a node's timer; `None`, with nothing done, if `heartbeat` must handle it."""
@@ -301,13 +311,22 @@ class Heartbeats(LeaderService):
             return NotAnswered(str(error), may_apply=False)
         except OutcomeUnknownError as error:
             return NotAnswered(str(error), may_apply=True)
+        except Exception as error:  # noqa: BLE001  one node's record must not stop the leader
+            self._guard.blame(of_node(question.key), error)
+            return NotAnswered(
+                f"node is set aside: {type(error).__name__}", may_apply=False
+            )
         if isinstance(outcome, Refused):
             return HeartbeatAnswer(outcome, ttl_ns=0)
         # An earlier proposal to mark it down precedes this entry in the log.
         self._proposed.pop(question.key, None)
         return HeartbeatAnswer(outcome, self._restart_if_up(question.key))
 
-    async def _propose_batch(self, batch: list[NodeKey]) -> None:
+    async def _propose_batch(self, keys: Sequence[NodeKey]) -> bool:
+        # One may have been heard while another part of its batch was written.
+        batch = [key for key in keys if key not in self._timers]
+        if not batch:
+            return True
         command = MissHeartbeats(
             at_ns=self._term.clock.now_ns(),
             asked_by=SERVER,
@@ -317,13 +336,15 @@ class Heartbeats(LeaderService):
         self._proposed.update(dict.fromkeys(batch))
         try:
             outcome = await self._term.propose(command)
-        except NoLeaderError:
+        except OutcomeUnknownError:
+            raise
+        except Exception:  # nothing has entered the log
             self._forget_proposed(batch)
             raise
         self._forget_proposed(batch)
         if isinstance(outcome, Refused):
             self._logger.error("missed heartbeats refused", reason=outcome.reason)
-            return
+            return True
         self._metrics.missed.add(len(batch))
         self._logger.warning(
             "heartbeats missed",
@@ -331,17 +352,27 @@ class Heartbeats(LeaderService):
             node_count=len(batch),
             first_nodes=[hyphenated(key) for key in batch[:LOGGED_KEYS_MAX]],
         )
+        return True
 
     def _forget_proposed(self, batch: list[NodeKey]) -> None:
         for key in batch:
             self._proposed.pop(key, None)
 
     def _take_batch(self) -> list[NodeKey]:
-        """Remove a batch of overdue nodes; return those still up and without a timer."""
+        """Remove a batch of overdue nodes; return those still up and without a timer.
+
+        One that is set aside has no timer either, and is overdue again when it is retried.
+        """
         taken = list(islice(self._overdue, MISSED_BATCH_MAX))
         for key in taken:
             del self._overdue[key]
-        return [key for key in taken if key not in self._timers and self._is_up(key)]
+        return [
+            key
+            for key in taken
+            if key not in self._timers
+            and self._is_up(key)
+            and not self._guard.skips(of_node(key))
+        ]
 
     def _is_up(self, key: NodeKey) -> bool:
         node = self._term.view.state().node(key)
@@ -378,7 +409,8 @@ class Heartbeats(LeaderService):
         if gap_s <= STANDSTILL_S_MAX:
             return
         due_s = now_s + self._fresh_period_s()
-        overdue = [key for key in self._overdue if key not in self._timers]
+        waiting = {**self._overdue, **{key: None for _, key in self._guard.subjects}}
+        overdue = [key for key in waiting if key not in self._timers]
         self._timers.start_many(overdue, due_s)
         self._overdue.clear()
         self._timers.put_off(due_s)
@@ -407,6 +439,7 @@ class Heartbeats(LeaderService):
             if not nodes[key].is_silent
             and key not in self._overdue
             and key not in self._proposed
+            and of_node(key) not in self._guard.subjects
         ]
         self._timers.start_many(fresh, self._seen_s + self._fresh_period_s())
 

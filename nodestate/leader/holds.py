@@ -1,5 +1,7 @@
 """Ends the holds on nodes when their time has come."""
 
+from collections.abc import Sequence
+from functools import partial
 from typing import Final
 
 from typing_extensions import override
@@ -7,8 +9,10 @@ from typing_extensions import override
 from nodestate.fsm.state import NODES
 from nodestate.leader.term import LeaderService
 from nodestate.model.command import SERVER, EndHolds
+from nodestate.model.node import NodeKey
 from nodestate.model.outcome import Accepted
 from nodestate.model.text import NANOSECONDS
+from nodestate.planning.guard import of_node
 from nodestate.watch import WatchKey, table_key
 
 NODES_PER_COMMAND_MAX: Final = 256
@@ -20,6 +24,8 @@ IDLE_S_MAX: Final = 60.0
 class HoldExpiry(LeaderService):
     """The ends are in the nodes' records, so a new leader ends what the last one did not."""
 
+    name = "holds"
+
     @override
     def watched(self) -> tuple[WatchKey, ...]:
         return (table_key(NODES),)
@@ -28,24 +34,26 @@ class HoldExpiry(LeaderService):
     async def look(self) -> float | None:
         # A clock that jumps ahead must not open a node that is being worked on.
         term, now_ns = self._term, self.trusted_now_ns()
-        ends = sorted(
-            (hold.until.ns, key)
-            for key, node in term.view.state().nodes.items()
-            if node.holds
-            for hold in node.holds
-            if hold.until.ns
-        )
-        due = dict.fromkeys(key for until_ns, key in ends if until_ns <= now_ns)
+        ends: list[tuple[int, NodeKey]] = []
+        for key, node in term.view.state().nodes.items():
+            if node.holds and not self._guard.skips(of_node(key)):
+                with self._guard.around(of_node(key)):
+                    ends += [(one.until.ns, key) for one in node.holds if one.until.ns]
+        ends.sort()
+        due = tuple(dict.fromkeys(key for until_ns, key in ends if until_ns <= now_ns))
         if due:
-            keys = tuple(due)[:NODES_PER_COMMAND_MAX]
-            command = EndHolds(
-                at_ns=now_ns, asked_by=SERVER, keys=keys, seed=term.ids.new_seed()
-            )
-            outcome = await self.try_to_propose(command, "holds not ended")
-            if not isinstance(outcome, Accepted) or not outcome.index:
-                return None
-            self._logger.info("holds ended", index=outcome.index, node_count=len(keys))
-            return 0.0
+            keys, end = due[:NODES_PER_COMMAND_MAX], partial(self._end, now_ns)
+            return 0.0 if await self._guard.each(keys, of_node, end) else None
+        self._guard.end_retries()
         left_s = (ends[0][0] - now_ns) / NANOSECONDS if ends else IDLE_S_MAX
         await term.clock.sleep(min(REST_S, left_s))
         return max(0.0, min(IDLE_S_MAX, left_s) - REST_S)
+
+    async def _end(self, now_ns: int, keys: Sequence[NodeKey]) -> bool:
+        seed = self._term.ids.new_seed()
+        command = EndHolds(at_ns=now_ns, asked_by=SERVER, keys=tuple(keys), seed=seed)
+        outcome = await self.try_to_propose(command, "holds not ended")
+        if not isinstance(outcome, Accepted) or not outcome.index:
+            return False
+        self._logger.info("holds ended", index=outcome.index, node_count=len(keys))
+        return True

@@ -5,19 +5,29 @@ A pass proposes batches until none is left, and writes nothing if it finds nothi
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from functools import partial
+from typing import Any, Final
 
 from msgspec.structs import replace
 from typing_extensions import override
 
-from nodestate.acl.rules import NO_JOB, expired_accessors
+from nodestate.acl.rules import EXPIRED_PER_ENTRY_MAX, NO_JOB, expired_accessors
 from nodestate.clock import in_slices
 from nodestate.errors import JournalError, NoLeaderError, OutcomeUnknownError
 from nodestate.fsm.requests import KEY_AGE_NS, expired_keys_index, latest_key
 from nodestate.fsm.restores import StagedRestore
-from nodestate.fsm.state import SETTINGS, State
+from nodestate.fsm.state import (
+    ACL_TOKENS,
+    ALLOCATIONS,
+    DEPLOYMENTS,
+    EVALUATIONS,
+    JOBS,
+    NODES,
+    SETTINGS,
+    State,
+)
 from nodestate.leader.term import LeaderService, LeaderTerm
 from nodestate.model.command import (
     SERVER,
@@ -37,6 +47,7 @@ from nodestate.model.outcome import (
 from nodestate.model.text import NANOSECONDS
 from nodestate.model.versions import DEPLOYMENTS_VERSION, LATEST_VERSION
 from nodestate.planning.garbage import ANY_AGE, Ages, plan_garbage
+from nodestate.planning.guard import Subject, of_owner
 from nodestate.ports import Metrics
 from nodestate.watch import WatchKey, table_key
 
@@ -50,6 +61,16 @@ TERM_OVER: Final = "this server no longer leads"
 
 KINDS: Final = ("jobs", "allocations", "evaluations", "nodes", "deployments")
 """The kinds of garbage, as logs and metrics name them."""
+_FIELDS: Final = {
+    JOBS: "jobs",
+    ALLOCATIONS: "allocation_ids",
+    EVALUATIONS: "evaluation_ids",
+    DEPLOYMENTS: "deployment_ids",
+    NODES: "nodes",
+}
+"""The field of `CollectGarbage` for each table."""
+_Garbage = tuple[str, Any]
+"""A table, and an item of its field."""
 
 _NOT_YET: Final = CollectedAnswer(is_whole=False)
 
@@ -88,6 +109,8 @@ class GarbageMetrics:
 
 class GarbageCollector(LeaderService):
     """Collects garbage every `gc_interval_s`, and on request."""
+
+    name = "garbage"
 
     def __init__(self, term: LeaderTerm, metrics: GarbageMetrics) -> None:
         super().__init__(term)
@@ -169,22 +192,44 @@ class GarbageCollector(LeaderService):
         clock = self._term.clock
         began_s = clock.monotonic_s()
         state = self._term.view.state()
-        command = await in_slices(
-            plan_garbage(state, self.trusted_now_ns(), ages), clock
-        )
+        work = plan_garbage(state, self.trusted_now_ns(), ages, guard=self._guard)
+        command = await in_slices(work, clock)
         if command is None:
             return False
         command = replace(command, asked_by=asked.asked_by, note=asked.reason)
+        found = [
+            (table, one)
+            for table, name in _FIELDS.items()
+            for one in getattr(command, name)
+        ]
+        remove = partial(self._remove, command, counts)
+        is_removed = await self._guard.each(found, partial(_subject_of, state), remove)
+        await clock.sleep(max(REST_S_MIN, clock.monotonic_s() - began_s))
+        # If nothing could be removed after all, leave it to the next pass.
+        return is_removed
+
+    async def _remove(
+        self, batch: CollectGarbage, counts: dict[str, int], part: Sequence[_Garbage]
+    ) -> bool:
+        fields = {
+            name: tuple(one for of, one in part if of == table)
+            for table, name in _FIELDS.items()
+        }
+        command = replace(batch, **fields)
         outcome = await self._term.propose(command)
         if isinstance(outcome, Refused):
             self._logger.error("garbage collection refused", reason=outcome.reason)
             return False
-        for kind, count in zip(KINDS, _removed(state, command), strict=True):
+        removed = _removed(self._term.view.state(), command)
+        for kind, count in zip(KINDS, removed, strict=True):
             counts[kind] += count
             self._metrics.collected.add(count, label=kind)
-        await clock.sleep(max(REST_S_MIN, clock.monotonic_s() - began_s))
-        # If nothing could be removed after all, leave it to the next pass.
         return outcome.index != 0
+
+
+def _subject_of(state: State, garbage: _Garbage) -> Subject:
+    table, one = garbage
+    return (table, one.key) if table in (JOBS, NODES) else of_owner(state, table, one)
 
 
 def _ages(term: LeaderTerm) -> Ages:
@@ -215,6 +260,8 @@ REST_S: Final = 0.02
 class TokenExpiry(LeaderService):
     """Removes expired tokens every `gc_interval_s`; they are already rejected before."""
 
+    name = "tokens"
+
     def __init__(self, term: LeaderTerm, metrics: GarbageMetrics) -> None:
         super().__init__(term)
         self._metrics = metrics
@@ -232,18 +279,25 @@ class TokenExpiry(LeaderService):
 
     async def _remove_some(self) -> bool:
         """Remove one batch; say whether to try another."""
-        now_ns = self.trusted_now_ns()
-        accessor_ids = expired_accessors(self._term.view.state(), now_ns)
-        if not accessor_ids:
-            return False
-        command = ExpireTokens(at_ns=now_ns, asked_by=SERVER, accessor_ids=accessor_ids)
+        now_ns, guard = self.trusted_now_ns(), self._guard
+        limit = EXPIRED_PER_ENTRY_MAX + len(guard.subjects)
+        found = expired_accessors(self._term.view.state(), now_ns, limit)
+        due = [id_ for id_ in found if not guard.skips((ACL_TOKENS, id_))]
+        return bool(due) and await guard.each(
+            due[:EXPIRED_PER_ENTRY_MAX],
+            lambda id_: (ACL_TOKENS, id_),
+            partial(self._remove, now_ns),
+        )
+
+    async def _remove(self, now_ns: int, ids: Sequence[str]) -> bool:
+        command = ExpireTokens(at_ns=now_ns, asked_by=SERVER, accessor_ids=tuple(ids))
         outcome = await self.try_to_propose(command, "expired tokens not removed")
         if outcome is None:
             return False
         if isinstance(outcome, Refused):
             self._logger.error("expiry refused", reason=outcome.reason)
             return False
-        self._metrics.expired_tokens.add(len(accessor_ids))
+        self._metrics.expired_tokens.add(len(ids))
         return outcome.index != 0
 
 
@@ -253,6 +307,8 @@ POLICIES_REST_S: Final = 86_400.0
 
 class PolicyReview(LeaderService):
     """Names in the log, each day, the policies that all tasks of a namespace have unasked."""
+
+    name = "policies"
 
     @override
     async def look(self) -> float:
@@ -272,6 +328,8 @@ class KeyExpiry(LeaderService):
     It counts timer intervals and reads no wall clock: a key that expires early lets a
     retried write be applied twice. A new leader starts counting again.
     """
+
+    name = "keys"
 
     def __init__(self, term: LeaderTerm) -> None:
         super().__init__(term)
@@ -304,6 +362,8 @@ class RestoreExpiry(LeaderService):
 
     It counts checks, not seconds: no piece can be added while this process is paused.
     """
+
+    name = "restores"
 
     def __init__(self, term: LeaderTerm) -> None:
         super().__init__(term)
@@ -356,6 +416,8 @@ class VersionRaiser(LeaderService):
     After an upgrade that is when the last server has come back with the new release. A
     state that is restored from an older snapshot is raised again.
     """
+
+    name = "version"
 
     def __init__(self, term: LeaderTerm, known_version: Callable[[], int]) -> None:
         super().__init__(term)

@@ -6,21 +6,23 @@ it over if that cursor has moved: each launch happens exactly once.
 """
 
 from bisect import bisect_left, insort
+from collections.abc import Iterable, Sequence
 from typing import Final
 
-from structlog.typing import FilteringBoundLogger
 from typing_extensions import override
 
 from nodestate.clock import in_slices
-from nodestate.cron import find_zone, next_launch_s
-from nodestate.fsm.state import LAUNCH_CURSORS, State
+from nodestate.errors import TextError
+from nodestate.fsm.state import JOBS, LAUNCH_CURSORS, State
 from nodestate.leader.drainer import IDLE_S_MAX
 from nodestate.leader.term import LeaderService, LeaderTerm
 from nodestate.model.batch import LaunchCursor
 from nodestate.model.command import SERVER, Launch, LaunchJobs
-from nodestate.model.job import JobKey
+from nodestate.model.job import JobKey, job_text
 from nodestate.model.outcome import Accepted
 from nodestate.model.text import NANOSECONDS
+from nodestate.planning.guard import Guard, Subject, of_job
+from nodestate.planning.launches import NO_TIME_LEFT, next_launch
 from nodestate.planning.steps import Steps
 from nodestate.watch import WatchKey, table_key
 
@@ -34,8 +36,8 @@ REST_S_MIN: Final = 0.001
 class Timetable:
     """The next launch of each periodic job; a pass costs what has changed or is due."""
 
-    def __init__(self, logger: FilteringBoundLogger) -> None:
-        self._logger = logger
+    def __init__(self, guard: Guard) -> None:
+        self._guard = guard
         self._cursors: dict[str, LaunchCursor] | None = None
         self._next_index = 0
         self._now_s = 0
@@ -46,8 +48,10 @@ class Timetable:
     def first_due_s(self) -> int | None:
         return self._due[0][0] if self._due else None
 
-    def follow(self, state: State, now_s: int) -> Steps[None]:
-        """Enter the cursors that have moved since the last call."""
+    def follow(
+        self, state: State, now_s: int, retried: Iterable[JobKey]
+    ) -> Steps[None]:
+        """Enter the cursors that have moved since the last call, and those of `retried`."""
         is_restored = state.launch_cursors is not self._cursors
         is_clock_back = now_s < self._now_s - CURSOR_AHEAD_S_MAX
         # The entry of a removed cursor stays until it is due, unless most are such.
@@ -58,18 +62,18 @@ class Timetable:
         self._now_s = max(self._now_s, now_s)
         moves = state.launch_cursor_moves
         moved = moves[bisect_left(moves, (self._next_index, "")) :]
-        for _, name in moved:
+        for name in (*(name for _, name in moved), *map(job_text, retried)):
             self._forget(name)
             cursor = state.launch_cursors.get(name)
-            if cursor is None:
+            if cursor is None or self._guard.skips(_subject_of(cursor)):
                 continue
             is_ahead = cursor.after_s > now_s + CURSOR_AHEAD_S_MAX
-            due_s = yield from self._next_s(
-                state, cursor, now_s if is_ahead else cursor.after_s
-            )
-            if due_s is not None:
-                self._entries[name] = due_s, cursor
-                insort(self._due, (due_s, name))
+            with self._guard.around(_subject_of(cursor)):
+                after_s = now_s if is_ahead else cursor.after_s
+                due_s = yield from _next_s(state, cursor, after_s)
+                if due_s is not None:
+                    self._entries[name] = due_s, cursor
+                    insort(self._due, (due_s, name))
         if moved:
             self._next_index = moved[-1][0] + 1
 
@@ -85,12 +89,14 @@ class Timetable:
             if due_s > now_s:
                 break
             _, cursor = self._entries[name]
-            if state.launch_cursors.get(name) != cursor:
+            subject = _subject_of(cursor)
+            if state.launch_cursors.get(name) != cursor or self._guard.skips(subject):
                 self._forget(name)
                 continue
-            later_s = yield from self._next_s(state, cursor, due_s)
-            are_several = later_s is not None and later_s <= now_s
-            found.append(Launch(cursor, now_s if are_several else due_s))
+            with self._guard.around(subject):
+                later_s = yield from _next_s(state, cursor, due_s)
+                are_several = later_s is not None and later_s <= now_s
+                found.append(Launch(cursor, now_s if are_several else due_s))
         return found
 
     def _forget(self, name: str) -> None:
@@ -98,29 +104,30 @@ class Timetable:
         if entry is not None:
             del self._due[bisect_left(self._due, (entry[0], name))]
 
-    def _next_s(
-        self, state: State, cursor: LaunchCursor, after_s: int
-    ) -> Steps[int | None]:
-        job = state.jobs[JobKey((cursor.namespace, cursor.job_id))]
-        assert job.periodic is not None, "only a periodic job has a cursor"
-        zone = find_zone(job.periodic.time_zone)
-        if zone is None:
-            self._logger.error(
-                "periodic job not launched: its time zone is unknown on this server",
-                job_id=job.id,
-                namespace=job.namespace,
-                time_zone=job.periodic.time_zone,
-            )
-            return None
-        return (yield from next_launch_s(job.periodic.all_specs, zone, after_s))
+
+def _subject_of(cursor: LaunchCursor) -> Subject:
+    return of_job(JobKey((cursor.namespace, cursor.job_id)))
+
+
+def _next_s(state: State, cursor: LaunchCursor, after_s: int) -> Steps[int | None]:
+    """Return the next launch; `TextError` if this server cannot read the timetable."""
+    job = state.jobs[JobKey((cursor.namespace, cursor.job_id))]
+    at, reason = yield from next_launch(job, after_s * NANOSECONDS)
+    if reason == NO_TIME_LEFT:
+        return None
+    if reason:
+        raise TextError(reason)
+    return at.ns // NANOSECONDS
 
 
 class Launcher(LeaderService):
     """The periodic jobs of one term."""
 
+    name = "launcher"
+
     def __init__(self, term: LeaderTerm) -> None:
         super().__init__(term)
-        self._timetable = Timetable(term.logger)
+        self._timetable = Timetable(self._guard)
 
     @override
     def watched(self) -> tuple[WatchKey, ...]:
@@ -130,19 +137,29 @@ class Launcher(LeaderService):
     async def look(self) -> float | None:
         term, timetable = self._term, self._timetable
         state, now_s = term.view.state(), term.clock.now_ns() // NANOSECONDS
-        await in_slices(timetable.follow(state, now_s), term.clock)
+        retried = [key for table, key in self._retried if table == JOBS]
+        await in_slices(timetable.follow(state, now_s, retried), term.clock)
         now_s = term.clock.now_ns() // NANOSECONDS
         launches = await in_slices(timetable.launches(state, now_s), term.clock)
+        if launches and not await self._guard.each(
+            launches, lambda one: _subject_of(one.seen), self._launch
+        ):
+            return None
+        if len(launches) < LAUNCHES_PER_COMMAND_MAX:
+            self._guard.end_retries()
         if launches:
-            command = LaunchJobs(
-                at_ns=term.clock.now_ns(),
-                asked_by=SERVER,
-                launches=tuple(launches),
-                seed=term.ids.new_seed(),
-            )
-            outcome = await self.try_to_propose(command, "periodic jobs not launched")
-            return 0.0 if isinstance(outcome, Accepted) else None
+            return 0.0
         if timetable.first_due_s is None:
             return IDLE_S_MAX
         left_ns = timetable.first_due_s * NANOSECONDS - term.clock.now_ns()
         return min(IDLE_S_MAX, max(left_ns / NANOSECONDS, REST_S_MIN))
+
+    async def _launch(self, launches: Sequence[Launch]) -> bool:
+        command = LaunchJobs(
+            at_ns=self._term.clock.now_ns(),
+            asked_by=SERVER,
+            launches=tuple(launches),
+            seed=self._term.ids.new_seed(),
+        )
+        outcome = await self.try_to_propose(command, "periodic jobs not launched")
+        return isinstance(outcome, Accepted)

@@ -17,6 +17,7 @@ from typing_extensions import override
 from nodestate.clock import Clock, IdSource, in_slices
 from nodestate.errors import NodestateError, NoLeaderError, OutcomeUnknownError
 from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS, NODES, SETTINGS
+from nodestate.leader.suspects import SuspectNodes
 from nodestate.leader.term import LeaderService, LeaderTerm
 from nodestate.model.command import (
     SERVER,
@@ -38,6 +39,7 @@ from nodestate.model.outcome import Accepted, Refused
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.drains import in_batches
 from nodestate.planning.fleet import Fleet
+from nodestate.planning.guard import of_job
 from nodestate.planning.plan import EvaluationResult, Scheduling, canceled, child_of
 from nodestate.planning.roster import Rosters
 from nodestate.planning.vacancies import Endings, Vacancies, find_vacancies
@@ -214,7 +216,6 @@ class EvaluationBroker:
             if token and known is not None and known.token == token:
                 known.requeued = evaluation
             return
-        self._evaluations[evaluation.id] = evaluation
         if evaluation.wait > 0:
             self._park(evaluation, evaluation.wait / NANOSECONDS)
         elif evaluation.wait_until.ns > self._clock.now_ns():
@@ -226,6 +227,16 @@ class EvaluationBroker:
             heapq.heappush(self._scheduled, entry)
         else:
             self._admit(evaluation)
+        self._evaluations[evaluation.id] = evaluation
+
+    def hurry(self, job_key: JobKey) -> None:
+        """End the delay of a job's evaluation that was nacked, which holds up its others."""
+        holder = self._slots.get(job_key)
+        kept = [entry for entry in self._parked if entry[2] != holder]
+        if holder is not None and len(kept) < len(self._parked):
+            heapq.heapify(kept)
+            self._parked = kept
+            self._admit(self._evaluations[holder])
 
     def _park(self, evaluation: Evaluation, delay_s: float) -> None:
         due_s = self._clock.monotonic_s() + delay_s
@@ -391,6 +402,8 @@ class EvaluationBroker:
             self._admit(self._evaluations[eval_id])
 
 
+WORKER: Final = "worker"
+"""The name of `work` among the leader's services."""
 WORKERS: Final = 4
 """Concurrent evaluations: while one waits for the log, others plan."""
 FOLLOW_REST_S: Final = 0.25
@@ -403,6 +416,12 @@ CHANGES_PER_COMMAND_MAX: Final = 256
 
 SUPERSEDED: Final = "canceled after more recent eval was processed"
 RESTORED: Final = "a snapshot was restored while the evaluation was planned"
+EVALUATION_FAILED: Final = "evaluation failed"
+_JOB_CHANGES: Final = (
+    Trigger.JOB_REGISTER,
+    Trigger.JOB_DEREGISTER,
+    Trigger.JOB_SCALING,
+)
 
 
 class SchedulerMetrics:
@@ -430,6 +449,8 @@ class _StaleError(Exception):
 class Scheduler(LeaderService):
     """The evaluations of one term."""
 
+    name = "scheduler"
+
     def __init__(self, term: LeaderTerm, metrics: SchedulerMetrics) -> None:
         super().__init__(term)
         self._metrics = metrics
@@ -440,10 +461,11 @@ class Scheduler(LeaderService):
         self._followed_index = -1
         self._room_index = -1
         self._unblock_at_s = term.clock.monotonic_s() + UNBLOCK_FAILED_S
-        self._views = JobViews()
-        self._rosters = Rosters()
-        self._endings = Endings()
-        self._fleet = Fleet()
+        self._views = JobViews(self._guard)
+        self._rosters = Rosters(self._guard)
+        self._endings = Endings(self._guard)
+        self._suspects = SuspectNodes(self._guard)
+        self._fleet = Fleet(self._suspects)
 
     def evaluation_count(self) -> int:
         """Return the number of evaluations in the broker."""
@@ -474,11 +496,14 @@ class Scheduler(LeaderService):
         """Bring the broker in step with the state."""
         had_blocked = len(self._blocked) > 0
         self._take_new()
-        is_done = await self._end_failed()
-        await self._unblock()
+        try:
+            await self._retry()
+            is_done = await self._end_failed()
+            await self._unblock()
+        finally:
+            self._is_ready.set()  # whatever fails here, the workers go on
         if not is_done:
             return None
-        self._is_ready.set()
         if len(self._blocked) and not had_blocked:
             # Run again, now also watching nodes and allocations.
             return 0.0
@@ -511,7 +536,32 @@ class Scheduler(LeaderService):
             if not evaluation.is_terminal:
                 new.append(evaluation)
         for evaluation in sorted(new, key=lambda one: (one.create_index, one.id)):
-            self._take_in(evaluation, is_first=is_first)
+            subject = of_job(evaluation.job_key)
+            if (
+                subject in self._guard.subjects
+                and evaluation.triggered_by in _JOB_CHANGES
+            ):
+                self._broker.hurry(evaluation.job_key)
+            with self._guard.around(subject):
+                self._take_in(evaluation, is_first=is_first)
+
+    async def _retry(self) -> None:
+        """Look again at what is set aside; the broker has its own back-off for evaluations."""
+        state = self._term.view.state()
+        for subject in self._retried:
+            table, key = subject
+            if table == NODES:
+                await in_slices(self._suspects.retry(state, key), self._term.clock)
+                continue
+            waiting = state.open_evaluations_of(key)
+            if subject in self._guard.subjects and any(
+                one.id in self._broker for one in waiting
+            ):
+                self._guard.keep(subject)  # until a worker has got through one of them
+            with self._guard.around(subject):
+                for evaluation in waiting:
+                    self._take_in(evaluation, is_first=False)
+        self._guard.end_retries()
 
     def _take_in(self, evaluation: Evaluation, *, is_first: bool) -> None:
         # A new leader runs each blocked evaluation once: its predecessor may have unblocked
@@ -557,10 +607,12 @@ class Scheduler(LeaderService):
         """Fail evaluations at their delivery limit, each with a delayed follow-up."""
         while (delivery := self._broker.dequeue((FAILED_QUEUE,))) is not None:
             stored = self._stored(delivery.evaluation)
-            if stored is not None and not await self._fail(stored):
-                self._nack(delivery)
-                return False
-            self._ack(delivery)
+            # After an error the delivery times out, and comes again.
+            with self._guard.around(of_job(delivery.evaluation.job_key)):
+                if stored is not None and not await self._fail(stored):
+                    self._nack(delivery)
+                    return False
+                self._ack(delivery)
         return True
 
     async def _fail(self, stored: Evaluation) -> bool:
@@ -608,13 +660,19 @@ class Scheduler(LeaderService):
         while True:
             is_paused = self._term.view.state().scheduler.pause_eval_broker
             delivery = None if is_paused else self._broker.dequeue()
+            self._term.guard(WORKER).note_pass()
             if delivery is None:
                 self._is_ready.clear()
                 await self._is_ready.wait()
                 continue
             try:
                 await self._process(delivery)
-            except (NoLeaderError, OutcomeUnknownError, _StaleError) as error:
+            except (
+                NoLeaderError,
+                OutcomeUnknownError,
+                DeliveryError,
+                _StaleError,
+            ) as error:
                 self._logger.warning(
                     "evaluation not ended",
                     eval_id=delivery.evaluation.id,
@@ -622,10 +680,10 @@ class Scheduler(LeaderService):
                 )
                 self._nack(delivery)
                 await self._term.pause(1)
-            except Exception:
-                self._logger.exception(
-                    "evaluation failed", eval_id=delivery.evaluation.id
-                )
+            except Exception as error:  # noqa: BLE001  the other jobs must go on
+                subject = of_job(delivery.evaluation.job_key)
+                eval_id = delivery.evaluation.id
+                self._guard.blame(subject, error, EVALUATION_FAILED, eval_id=eval_id)
                 self._nack(delivery)
             # Yield to the event loop: an evaluation may finish without ever waiting.
             await self._term.clock.sleep(0)
@@ -641,6 +699,7 @@ class Scheduler(LeaderService):
             self._ack(delivery)
             return
         result = await self._schedule(stored, delivery)
+        self._guard.release(of_job(stored.job_key))
         status = result.changes[0].evaluation.status if result.changes else EVAL_BLOCKED
         self._metrics.evaluations.add(label=status)
         state = self._term.view.state()
@@ -676,11 +735,20 @@ class Scheduler(LeaderService):
         replica, clock = self._term.view, self._term.clock
         state, index = replica.state(), replica.applied_index()
         roster = self._rosters.take(state, key)
+        self._suspects.begin()
         with self._views.open(state, key) as view:
             work = scheduling.plan(view, index, clock.now_ns(), roster)
-            command = await in_slices(work, clock)
+            try:
+                command = await in_slices(work, clock)
+            except Exception:
+                if not view.is_ended:
+                    raise
         if view.is_ended:
             raise _StaleError(RESTORED)
+        job = view.job(key)
+        if job is not None and (error := self._suspects.judge(view, job)):
+            self._fleet = Fleet(self._suspects)  # it remembers the nodes as left out
+            raise error
         return command
 
     def _is_duplicate(self, stored: Evaluation) -> bool:

@@ -11,7 +11,7 @@ from nodestate.clock import Clock, IdSource
 from nodestate.config.settings import ServerConfig
 from nodestate.leader.deployments import DeploymentWatcher
 from nodestate.leader.drainer import Drainer, DrainMetrics
-from nodestate.leader.heartbeats import HeartbeatMetrics, Heartbeats
+from nodestate.leader.heartbeats import TIMERS, HeartbeatMetrics, Heartbeats
 from nodestate.leader.holds import HoldExpiry
 from nodestate.leader.housekeeping import (
     GarbageCollector,
@@ -25,7 +25,8 @@ from nodestate.leader.housekeeping import (
     no_file,
 )
 from nodestate.leader.launcher import Launcher
-from nodestate.leader.scheduler import WORKERS, Scheduler, SchedulerMetrics
+from nodestate.leader.scheduler import WORKER, WORKERS, Scheduler, SchedulerMetrics
+from nodestate.leader.statuses import StatusWriter
 from nodestate.leader.term import LeaderTerm
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
 from nodestate.model.outcome import (
@@ -35,12 +36,14 @@ from nodestate.model.outcome import (
     NotAnswered,
     Question,
     ReadResetFile,
+    ReadTroubles,
     StartTimers,
+    Trouble,
+    TroublesAnswer,
 )
 from nodestate.ports import Leadership, Metrics, Proposer, StateView
 from nodestate.watch import Watch
 
-SERVICE_FAILED: Final = "leader service failed"
 NOT_LEADER: Final = "failed to reset heartbeat since server is not leader"
 
 # mypy does not accept a union as a `type[T]`.
@@ -89,6 +92,21 @@ class LeaderServices:
         self._drain_metrics = DrainMetrics(metrics)
         self._garbage_metrics = GarbageMetrics(metrics)
         self._scheduler_metrics = SchedulerMetrics(metrics)
+        self._failures = metrics.counter(
+            "nodestate_leader_failures_total",
+            "Errors in the leader's services, of a whole pass or of one record.",
+            "service",
+        )
+        metrics.gauge(
+            "nodestate_leader_failing_services",
+            "Services of the leader that keep failing; 0 on a server that does not lead.",
+            lambda: sum(bool(one.failure) for one in self._troubles()),
+        )
+        metrics.gauge(
+            "nodestate_leader_set_aside_records",
+            "Records that a service of the leader leaves out, because they make it fail.",
+            lambda: sum(one.set_aside_count for one in self._troubles()),
+        )
         metrics.gauge(
             "nodestate_leader_evaluations_open",
             "Evaluations that a scheduler has to look at; 0 on a server that does not lead.",
@@ -152,6 +170,8 @@ class LeaderServices:
                 return await collector.collect_now(asked)
             case ReadResetFile():
                 return self._reset_file.answer()
+            case ReadTroubles():
+                return TroublesAnswer(self._troubles())
 
     async def _serve(self, number: int) -> None:
         """Run the services until the term is over; then none of their tasks is left."""
@@ -164,39 +184,37 @@ class LeaderServices:
             clock=self._clock,
             ids=self._ids,
             logger=self._logger.bind(term=number),
+            failures=self._failures,
         )
         heartbeats = self._heartbeats = Heartbeats(term, self._heartbeat_metrics)
         scheduler = self._scheduler = Scheduler(term, self._scheduler_metrics)
         collector = self._collector = GarbageCollector(term, self._garbage_metrics)
-        versions = VersionRaiser(term, self._known_version)
-        expiry = TokenExpiry(term, self._garbage_metrics)
-        restores = RestoreExpiry(term)
-        drainer = Drainer(term, self._drain_metrics)
+        services = (
+            heartbeats,
+            Drainer(term, self._drain_metrics),
+            HoldExpiry(term),
+            DeploymentWatcher(term),
+            Launcher(term),
+            collector,
+            TokenExpiry(term, self._garbage_metrics),
+            KeyExpiry(term),
+            PolicyReview(term),
+            RestoreExpiry(term),
+            VersionRaiser(term, self._known_version),
+            StatusWriter(term),
+            scheduler,
+        )
+        loops = [
+            (TIMERS, heartbeats.watch_timers),
+            *((one.name, one.run) for one in services),
+            *[(WORKER, scheduler.work)] * WORKERS,
+        ]
         term.logger.info("leader services started", timers=heartbeats.timer_count())
         try:
             async with asyncio.TaskGroup() as group:
-                services = {
-                    "timers": heartbeats.watch_timers,
-                    "missed": heartbeats.run,
-                    "drainer": drainer.run,
-                    "holds": HoldExpiry(term).run,
-                    "deployments": DeploymentWatcher(term).run,
-                    "launcher": Launcher(term).run,
-                    "garbage": collector.run,
-                    "expiry": expiry.run,
-                    "keys": KeyExpiry(term).run,
-                    "policies": PolicyReview(term).run,
-                    "restores": restores.run,
-                    "version": versions.run,
-                    "evaluations": scheduler.run,
-                    **{
-                        f"scheduler-{number}": scheduler.work
-                        for number in range(WORKERS)
-                    },
-                }
                 tasks = [
                     group.create_task(_supervise(term, name, run), name=name)
-                    for name, run in services.items()
+                    for name, run in loops
                 ]
                 await self._wait_until_over()
                 for task in tasks:
@@ -217,6 +235,10 @@ class LeaderServices:
         )
         return is_same and leadership.is_ready_to_lead()
 
+    def _troubles(self) -> tuple[Trouble, ...]:
+        guards = {} if self._term is None else self._term.guards
+        return tuple(filter(None, (guards[name].trouble() for name in sorted(guards))))
+
     def _evaluation_count(self) -> int:
         return self._scheduler.evaluation_count() if self._scheduler is not None else 0
 
@@ -235,11 +257,8 @@ async def _supervise(
     The cause is probably in the state, so stopping would bring down each new leader in
     turn.
     """
-    failure_count = 0
     while True:
         try:
             await run()
-        except Exception:  # whatever it is, the next leader would fail over it too
-            failure_count += 1
-            term.logger.exception(SERVICE_FAILED, service=name)
-            await term.pause(failure_count)
+        except Exception as error:  # noqa: BLE001  the next leader would fail over it too
+            await term.pause(term.guard(name).note_error(error))

@@ -1,17 +1,19 @@
 """One term of leadership, and the loop that each of its services runs."""
 
-from dataclasses import dataclass
-from typing import Final
+from dataclasses import dataclass, field
+from typing import ClassVar, Final
 
 from structlog.typing import FilteringBoundLogger
 
 from nodestate.clock import Clock, IdSource
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
+from nodestate.leader.guard import ServiceGuard
 from nodestate.model.command import Command
 from nodestate.model.outcome import Outcome
 from nodestate.model.text import NANOSECONDS
-from nodestate.ports import Proposer, StateView
+from nodestate.planning.guard import Subject
+from nodestate.ports import Counter, Proposer, StateView
 from nodestate.watch import Waiter, Watch, WatchKey
 
 PAUSE_S_MIN: Final = 0.1
@@ -19,6 +21,8 @@ PAUSE_S_MAX: Final = 5.0
 CLOCK_JUMP_NS_MIN: Final = 60 * NANOSECONDS
 CLOCK_DISTRUST_S: Final = 3600.0
 """For how long a forward jump of the wall clock is ignored."""
+STATUSES: Final = "statuses"
+"""The name of the service that shows what the others have set aside."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -33,6 +37,21 @@ class LeaderTerm:
     clock: Clock
     ids: IdSource
     logger: FilteringBoundLogger
+    failures: Counter
+    guards: dict[str, ServiceGuard] = field(default_factory=dict)
+
+    def guard(self, name: str) -> ServiceGuard:
+        """Return the guard of a service, by the service's name."""
+        if name not in self.guards:
+            self.guards[name] = ServiceGuard(
+                name,
+                view=self.view,
+                clock=self.clock,
+                logger=self.logger,
+                failures=self.failures,
+                on_change=lambda: self.guard(STATUSES).wake(),
+            )
+        return self.guards[name]
 
     async def propose(self, command: Command) -> Outcome:
         """Propose for this term alone: once it is over, `NoLeaderError`.
@@ -53,12 +72,20 @@ class LeaderTerm:
 class LeaderService:
     """A loop for one term: `look` for work, then wait for a change or a timeout.
 
-    Each pass reads the current state, so no change has to be observed as it happens.
+    Each pass reads the current state, so no change has to be observed as it happens. What
+    concerns one record runs under `_guard`. Its retries end with a pass that leads to a rest; a
+    service that may not rest for long calls `end_retries` itself.
     """
+
+    name: ClassVar[str]
+    """As logs, metrics and statuses show it."""
 
     def __init__(self, term: LeaderTerm) -> None:
         self._term = term
         self._logger = term.logger
+        self._guard = term.guard(self.name)
+        self._guard.wake = self.wake
+        self._retried: list[Subject] = []
         self._failure_count = 0
         self._waiter: Waiter | None = None
         self.trust_clock()
@@ -95,11 +122,16 @@ class LeaderService:
         raise NotImplementedError
 
     async def run(self) -> None:
-        first_rest_s = self.first_look_s()
+        first_rest_s = 0.0 if self._guard.has_raised else self.first_look_s()
         while True:
             # Watch before reading, so that no change is missed.
             with self._term.watch.waiter(*self.watched()) as self._waiter:
-                rest_s, first_rest_s = first_rest_s or await self.look(), 0.0
+                self._retried = self._guard.begin_retries()
+                rest_s = first_rest_s or await self.look()
+                if rest_s and not first_rest_s:
+                    self._guard.end_retries()
+                first_rest_s = 0.0
+                self._guard.note_pass(is_stalled=rest_s is None)
                 if rest_s is None:
                     self._failure_count += 1
                     await self._term.pause(self._failure_count)

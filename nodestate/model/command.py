@@ -38,6 +38,7 @@ from nodestate.model.versions import (
     NAMESPACES_VERSION,
     NODE_POOLS_VERSION,
     SERVICES_VERSION,
+    SET_ASIDE_VERSION,
     SETTINGS_VERSION,
     VARIABLES_VERSION,
     Since,
@@ -772,6 +773,19 @@ class UpdateSetting(_Command, frozen=True, kw_only=True, tag="setting.update"):
     enforced_index: int = 0
 
 
+class ExplainStatus(_Command, frozen=True, kw_only=True, tag="status.explain"):
+    """Say on the status of one job or node why services of the leader have set it aside.
+
+    `reasons` is by service; without any, the status says nothing of it any more.
+    """
+
+    since: ClassVar[int] = SET_ASIDE_VERSION
+
+    job_key: JobKey | None = None
+    node_key: NodeKey | None = None
+    reasons: dict[str, str]
+
+
 Restoring = BeginRestore | AddRestorePiece | FinishRestore | AbandonRestore
 
 Command = (
@@ -826,6 +840,7 @@ Command = (
     | PromoteDeployment
     | SetAllocationHealth
     | AdvanceDeployments
+    | ExplainStatus
     | UpdateServices
     | DeleteService
     | UpsertNamespace

@@ -247,6 +247,10 @@ class JobStatusUpdated(JobChanged, frozen=True, tag="job.status_updated"):
     """A job's status changed, because of its allocations and evaluations."""
 
 
+class JobStatusExplained(JobChanged, frozen=True, tag="job.status_explained"):
+    """The leader has set a job aside, or taken it up again."""
+
+
 class JobSummaryUpdated(_Event, frozen=True, tag="job.summary_updated"):
     """A job's summary changed."""
 
@@ -530,6 +534,7 @@ Event = (
     | JobPurged
     | JobErased
     | JobStatusUpdated
+    | JobStatusExplained
     | JobSummaryUpdated
     | LaunchCursorMoved
     | LaunchCursorRemoved

@@ -237,7 +237,11 @@ class ReadResetFile(msgspec.Struct, frozen=True, gc=False, tag="read_reset_file"
     """Read the leader's `acl-bootstrap-reset` file."""
 
 
-Question = Heartbeat | StartTimers | CollectNow | ReadResetFile
+class ReadTroubles(msgspec.Struct, frozen=True, gc=False, tag="read_troubles"):
+    """Say which of the leader's services fail, or have set records aside."""
+
+
+Question = Heartbeat | StartTimers | CollectNow | ReadResetFile | ReadTroubles
 
 
 class HeartbeatAnswer(msgspec.Struct, frozen=True, gc=False, tag="heartbeat"):
@@ -265,6 +269,20 @@ class ResetFileAnswer(msgspec.Struct, frozen=True, gc=False, tag="reset_file"):
     reset_index: int
 
 
+class Trouble(msgspec.Struct, frozen=True, gc=False):
+    """A service of the leader: why it keeps failing, if it does, and what it has set aside."""
+
+    name: str
+    failure: str = ""
+    set_aside_count: int = 0
+
+
+class TroublesAnswer(msgspec.Struct, frozen=True, gc=False, tag="troubles"):
+    """The services that are not well, sorted by name."""
+
+    services: tuple[Trouble, ...]
+
+
 class NotAnswered(msgspec.Struct, frozen=True, gc=False, tag="not_answered"):
     """The leader failed to answer; with `may_apply` the request may still take effect."""
 
@@ -273,5 +291,10 @@ class NotAnswered(msgspec.Struct, frozen=True, gc=False, tag="not_answered"):
 
 
 Answer = (
-    HeartbeatAnswer | TimersAnswer | CollectedAnswer | NotAnswered | ResetFileAnswer
+    HeartbeatAnswer
+    | TimersAnswer
+    | CollectedAnswer
+    | NotAnswered
+    | ResetFileAnswer
+    | TroublesAnswer
 )

@@ -73,6 +73,8 @@ PREEMPTION_SWITCHES_VERSION: Final = 6
 """Keeps the scheduler's switches for preemption, which have no effect."""
 ERASURES_VERSION: Final = 6
 """Adds the erasure of a job's past from the history."""
+SET_ASIDE_VERSION: Final = 6
+"""The status of a job or node says why a service of the leader has set it aside."""
 LATEST_VERSION: Final = 6
 """The newest version of the state that this code knows."""
 

@@ -12,6 +12,7 @@ from nodestate.model.allocation import COMPLETE, FAILED, LOST, STILL_WANTED, All
 from nodestate.model.deployment import DEPLOYMENT_PAUSED, Deployment
 from nodestate.model.job import Job, TaskGroup
 from nodestate.planning.drains import groups_without_room
+from nodestate.planning.guard import UNGUARDED, Guard, of_job
 from nodestate.planning.reconcile import BY_CREATION, in_order
 from nodestate.planning.steps import Steps, mapped, ordered
 
@@ -23,7 +24,9 @@ class DueDeployments(NamedTuple):
     next_deadline_ns: int | None
 
 
-def plan_deployments(state: State, now_ns: int) -> Steps[DueDeployments]:
+def plan_deployments(
+    state: State, now_ns: int, guard: Guard = UNGUARDED
+) -> Steps[DueDeployments]:
     """Return which deployments an `AdvanceDeployments` entry would change now."""
     ids: list[str] = []
     deadlines: list[int] = []
@@ -31,12 +34,16 @@ def plan_deployments(state: State, now_ns: int) -> Steps[DueDeployments]:
         yield
         if id_ not in state.active_deployment_ids:
             continue  # it ended while others had their turn
-        census = Census(state, state.deployments[id_])
-        if next_step(state, census, Cause(0, now_ns, b"")):
-            ids.append(id_)
-        else:
-            deadlines += census.deadlines().values()
-            deadlines += (due_ns for due_ns, _ in presumed_healthy(state, census))
+        deployment = state.deployments[id_]
+        if guard.skips(subject := of_job(deployment.job_key)):
+            continue
+        with guard.around(subject):
+            census = Census(state, deployment)
+            if next_step(state, census, Cause(0, now_ns, b"")):
+                ids.append(id_)
+            else:
+                presumed = [due_ns for due_ns, _ in presumed_healthy(state, census)]
+                deadlines += (*census.deadlines().values(), *presumed)
     return DueDeployments(tuple(ids), min(deadlines, default=None))
 
 

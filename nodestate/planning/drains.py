@@ -33,6 +33,7 @@ from nodestate.model.command import (
 from nodestate.model.deployment import update_of
 from nodestate.model.job import Job, JobKey, JobType, TaskGroup
 from nodestate.model.node import DrainStrategy, Node, NodeKey
+from nodestate.planning.guard import UNGUARDED, Guard, of_job, of_node
 from nodestate.planning.observers import StateObserver
 from nodestate.planning.reconcile import BY_CREATION, in_order
 from nodestate.planning.steps import STEP_RECORDS, Steps
@@ -67,38 +68,39 @@ class DrainPlan(NamedTuple):
 
 
 def plan_drains(
-    state: State, now_ns: int, waiting: "WaitingDrains | None" = None
+    state: State,
+    now_ns: int,
+    waiting: "WaitingDrains | None" = None,
+    guard: Guard = UNGUARDED,
 ) -> Steps[DrainPlan]:
     """Return what to do about drains now; `waiting` saves looking at unchanged nodes.
 
     A drain waits until its service and batch allocations are client-terminal. Then system
     allocations are marked, and the next pass completes it. At the deadline one plan marks
     everything and completes the drain; otherwise quick agents would hide that it was
-    forced.
+    forced. A drain is not completed while `guard` skips a job that has work on the node.
     """
     if waiting is None:
         waiting, keys = WaitingDrains(), sorted(state.draining_keys)
     else:
         keys = waiting.to_survey(state, now_ns)
-    survey = _Survey(now_ns)
+    survey = _Survey(now_ns, guard)
     for key in keys:
         yield
         waiting.remove(key)
         node = state.node(key)
-        if node is not None and node.drain_strategy is not None:
+        if node is None or node.drain_strategy is None or guard.skips(of_node(key)):
+            continue
+        with guard.around(of_node(key)):
             allocations = state.allocations_on(key)
             if survey.take(key, node, allocations):
                 waiting.add(key, deadline_ns(node.drain_strategy), allocations)
     paced: list[str] = []
     for job_key in sorted({job_key for job_key, _ in waiting.queues}):
         job = state.job(job_key)
-        for group in () if job is None else job.task_groups:
-            queue = waiting.queues.get((job_key, group.name))
-            if job is not None and queue is not None:
-                yield
-                for part in in_batches(queue.movable(state, job, group), STEP_RECORDS):
-                    paced += (one.id for one in part)
-                    yield
+        if job is not None and not guard.skips(of_job(job_key)):
+            with guard.around(of_job(job_key)):
+                paced += yield from _movable_ids(state, job, waiting)
     return DrainPlan(
         forced_ids=tuple(survey.forced_ids),
         paced_ids=tuple(paced),
@@ -106,6 +108,18 @@ def plan_drains(
         completions=tuple(survey.completions),
         next_deadline_ns=min(waiting.deadlines.values(), default=None),
     )
+
+
+def _movable_ids(state: State, job: Job, waiting: "WaitingDrains") -> Steps[list[str]]:
+    ids: list[str] = []
+    for group in job.task_groups:
+        queue = waiting.queues.get((job.key, group.name))
+        if queue is not None:
+            yield
+            for part in in_batches(queue.movable(state, job, group), STEP_RECORDS):
+                ids += (one.id for one in part)
+                yield
+    return ids
 
 
 def drain_commands(
@@ -146,8 +160,9 @@ def _is_unmarked(allocation: Allocation) -> bool:
 class _Survey:
     """Sorts the draining nodes into complete, forced and waiting ones."""
 
-    def __init__(self, now_ns: int) -> None:
+    def __init__(self, now_ns: int, guard: Guard) -> None:
         self._now_ns = now_ns
+        self._guard = guard
         self.forced_ids: list[str] = []
         self.system_ids: list[str] = []
         self.completions: list[CompletedDrain] = []
@@ -156,8 +171,8 @@ class _Survey:
         """Add a draining node; say whether it waits, so that its allocations are paced."""
         strategy = node.drain_strategy
         assert strategy is not None
-        system_ids = [
-            allocation.id
+        system = [
+            allocation
             for allocation in allocations
             if allocation.job_type.is_daemon
             and _is_unmarked(allocation)
@@ -166,16 +181,22 @@ class _Survey:
         unfinished = [one for one in allocations if is_unfinished(one)]
         deadline = deadline_ns(strategy)
         if not unfinished:
-            self.system_ids += system_ids
-            if not system_ids:
+            self.system_ids += self._markable_ids(system)
+            if not system:
                 self._end(key, node, is_forced=False)
         elif deadline is not None and self._now_ns >= deadline:
-            self.forced_ids += [one.id for one in unfinished if _is_unmarked(one)]
-            self.forced_ids += system_ids
-            self._end(key, node, is_forced=True)
+            unmarked = [*filter(_is_unmarked, unfinished), *system]
+            ids = self._markable_ids(unmarked)
+            self.forced_ids += ids
+            if len(ids) == len(unmarked):
+                self._end(key, node, is_forced=True)
         else:
             return True
         return False
+
+    def _markable_ids(self, allocations: list[Allocation]) -> list[str]:
+        skips = self._guard.skips
+        return [one.id for one in allocations if not skips(of_job(one.job_key))]
 
     def _end(self, key: NodeKey, node: Node, *, is_forced: bool) -> None:
         self.completions.append(
@@ -198,14 +219,13 @@ class _Queue:
         return bool(self._all)
 
     def add(self, allocation: Allocation) -> None:
-        self._all.add(allocation)
         if is_expendable(allocation):
             self._expendable.add(allocation)
+        self._all.add(allocation)
 
     def remove(self, allocation: Allocation) -> None:
         self._all.remove(allocation)
-        if is_expendable(allocation):
-            self._expendable.remove(allocation)
+        self._expendable.discard(allocation)
 
     def movable(self, state: State, job: Job, group: TaskGroup) -> Iterator[Allocation]:
         """Yield those that may move now."""
@@ -249,14 +269,20 @@ class WaitingDrains(StateObserver):
         return sorted(keys)
 
     def add(self, key: NodeKey, deadline: int | None, found: list[Allocation]) -> None:
+        """Enter a node that waits; after an error nothing of it is entered."""
+        queued = self._queued[key] = []
+        try:
+            for one in filter(_is_paced, found):
+                group_key = one.job_key, one.task_group
+                queue = self.queues.get(group_key) or _Queue()
+                queue.add(one)
+                self.queues[group_key] = queue
+                queued.append(one)
+        except Exception:
+            self.remove(key)
+            raise
         if deadline is not None:
             self.deadlines[key] = deadline
-        self._queued[key] = list(filter(_is_paced, found))
-        for one in self._queued[key]:
-            group_key = one.job_key, one.task_group
-            if group_key not in self.queues:
-                self.queues[group_key] = _Queue()
-            self.queues[group_key].add(one)
 
     def remove(self, key: NodeKey) -> None:
         self._changed_keys.discard(key)

@@ -17,6 +17,7 @@ from nodestate.jobspec.constraints import target_reader
 from nodestate.model.allocation import AllocMetric
 from nodestate.model.job import Job
 from nodestate.model.node import ELIGIBLE, Node, NodeKey, NodeStatus
+from nodestate.planning.guard import UNGUARDED, Guard, of_node
 from nodestate.planning.ranking import Conditions, NodeCheck, Reasons, SpreadValues
 from nodestate.planning.steps import STEP_RECORDS, Steps
 
@@ -65,7 +66,7 @@ class _Partition(Generic[L, T]):
         self._summarize = summarize
         self._latest: _Version[L, T] | None = None
 
-    def at(self, state: State) -> Steps[_Version[L, T]]:
+    def at(self, state: State, guard: Guard) -> Steps[_Version[L, T]]:
         index, old = state.table_index(NODES), self._latest
         if old is not None and old.nodes_index == index:
             return old
@@ -75,7 +76,11 @@ class _Partition(Generic[L, T]):
         changed = _changed_keys(old.nodes, nodes) if old else state.node_keys
         for number, key in enumerate(changed, 1):
             node = nodes.get(key)
-            label = None if node is None else (yield from self._label_of(key, node))
+            try:
+                label = None if node is None else (yield from self._label_of(key, node))
+            except Exception as error:  # noqa: BLE001  the other nodes must stay usable
+                guard.blame(of_node(key), error)
+                label = None
             if label != labels.get(key):
                 moved.append((key, label))
             if not number % STEP_RECORDS:
@@ -217,9 +222,9 @@ class Survey:
             check = self.checks[key] = yield from self._conditions.check(node)
         return check
 
-    def findings(self, state: State) -> Steps[Findings]:
+    def findings(self, state: State, guard: Guard) -> Steps[Findings]:
         """Check all ready nodes; the result is shared, so do not change it."""
-        return (yield from self._partition.at(state)).summary
+        return (yield from self._partition.at(state, guard)).summary
 
     def failures(self, state: State) -> dict[Hashable, AllocMetric]:
         """Return the sizes that are known to fit nowhere in this state; the caller adds to it.
@@ -255,9 +260,13 @@ def _findings_of(found: list[tuple[_Standing, list[NodeKey]]]) -> Steps[Findings
 
 
 class Fleet:
-    """One scheduler's memory of the nodes; what was used least recently is dropped."""
+    """One scheduler's memory of the nodes; what was used least recently is dropped.
 
-    def __init__(self) -> None:
+    `guard` takes the error of a node that a search for room cannot judge, and so leaves out.
+    """
+
+    def __init__(self, guard: Guard = UNGUARDED) -> None:
+        self.guard = guard
         self._ready: dict[Hashable, _Partition[str, Ready]] = {}
         self._consul: dict[Hashable, _Partition[bool, bool]] = {}
         self._values: dict[Hashable, _Partition[str, None]] = {}
@@ -267,18 +276,18 @@ class Fleet:
         """Return the job's ready nodes; the result is shared, so do not change it."""
         place = job.node_pool, job.datacenters
         found = _used(self._ready, place, lambda: _ready_nodes(job), READY_KEPT_MAX)
-        return (yield from found.at(state)).summary
+        return (yield from found.at(state, self.guard)).summary
 
     def has_consul(self, state: State, job: Job) -> Steps[bool]:
         """Say whether any node of the job's pool and datacenters has Consul, ready or not."""
         place = job.node_pool, job.datacenters
         found = _used(self._consul, place, lambda: _with_consul(job), READY_KEPT_MAX)
-        return (yield from found.at(state)).summary
+        return (yield from found.at(state, self.guard)).summary
 
     def values(self, state: State, target: str) -> Steps[Mapping[NodeKey, str]]:
         """Return a target's value on every node that has one, ready or not."""
         found = _used(self._values, target, lambda: _by_value(target), TARGETS_KEPT_MAX)
-        return (yield from found.at(state)).labels
+        return (yield from found.at(state, self.guard)).labels
 
     def survey(self, job: Job, conditions: Conditions) -> Survey:
         surveys = self._surveys

@@ -3,8 +3,9 @@
 `fsm.allocations` says whether a record is still needed, and checks again on apply.
 """
 
-from collections.abc import Iterable, Iterator
-from typing import Final, NamedTuple, TypeVar
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any, Final, NamedTuple
 
 from nodestate.fsm.allocations import (
     is_allocation_spent,
@@ -13,16 +14,24 @@ from nodestate.fsm.allocations import (
     is_job_over,
     is_seen_node_gone,
 )
-from nodestate.fsm.state import State
+from nodestate.fsm.state import (
+    ALLOCATIONS,
+    DEPLOYMENTS,
+    EVALUATIONS,
+    JOBS,
+    NODES,
+    State,
+)
 from nodestate.model.allocation import LOST, Allocation
 from nodestate.model.command import SERVER, CollectGarbage, SeenJob, SeenNode
+from nodestate.model.deployment import Deployment
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import NAME_LENGTH_MAX, Job, JobKey
+from nodestate.model.node import Node, NodeKey
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.disconnects import stopped_by_agent_at_ns
+from nodestate.planning.guard import UNGUARDED, Guard, of_job
 from nodestate.planning.steps import Steps
-
-T = TypeVar("T")
 
 _HOUR_NS: Final = 3_600 * NANOSECONDS
 RECORDS_PER_COMMAND_MAX: Final = 512
@@ -50,25 +59,25 @@ def plan_garbage(
     ages: Ages = DEFAULT_AGES,
     *,
     count_max: int = RECORDS_PER_COMMAND_MAX,
+    guard: Guard = UNGUARDED,
 ) -> Steps[CollectGarbage | None]:
     """Return a command that removes up to `count_max` records, `None` if none is due.
 
     The state may change between steps. A job that stays keeps its newest evaluation, which
     tells when the job ended.
     """
-    survey = _GarbageBatch(state, now_ns, ages, count_max)
-    yield from survey.take_jobs()
-    yield from survey.take_allocations()
-    yield from survey.take_evaluations()
-    yield from survey.take_deployments()
-    yield from survey.take_nodes()
+    survey = _GarbageBatch(state, now_ns, ages, count_max, guard)
+    yield from survey.take_all()
     return survey.command()
 
 
 class _GarbageBatch:
     """A batch of garbage being gathered."""
 
-    def __init__(self, state: State, now_ns: int, ages: Ages, count_max: int) -> None:
+    def __init__(
+        self, state: State, now_ns: int, ages: Ages, count_max: int, guard: Guard
+    ) -> None:
+        self._guard = guard
         self._state = state
         self._now_ns = now_ns
         self._ages = ages
@@ -98,14 +107,41 @@ class _GarbageBatch:
             deployment_ids=tuple(self._deployment_ids),
         )
 
-    def _in_steps(self, items: Iterable[T]) -> Iterator[T | None]:
-        """Yield items until the batch is full, and `None` where the caller may pause."""
-        for count, item in enumerate(list(items)):
+    def take_all(self) -> Steps[None]:
+        state = self._state
+        yield from self._visit(JOBS, sorted(state.jobs), self._take_job)
+        take = partial(self._take_allocation, frozenset(self._jobs))
+        yield from self._visit(ALLOCATIONS, state.allocations, take)
+        take = partial(self._take_evaluation, frozenset(self._allocation_ids), {})
+        yield from self._visit(EVALUATIONS, state.evaluations, take)
+        # Each one may have all allocations of its job looked at.
+        yield from self._visit(
+            DEPLOYMENTS, state.deployment_ids, self._take_deployment, 1
+        )
+        yield from self._visit(NODES, state.node_keys, self._take_node)
+
+    def _visit(
+        self,
+        table: str,
+        keys: Iterable[Any],
+        take: Callable[[Any, Any], None],
+        step_records: int = STEP_RECORDS,
+    ) -> Steps[None]:
+        """Call `take` with the keys that are still there, until the batch is full."""
+        for count, key in enumerate(list(keys)):
             if self._room <= 0:
                 return
-            if count % STEP_RECORDS == 0:
-                yield None
-            yield item
+            if count % step_records == 0:
+                yield
+            record = getattr(self._state, table).get(key)
+            if record is None:
+                continue
+            subject = (table, key) if table in (JOBS, NODES) else of_job(record.job_key)
+            if not self._guard.skips(subject):
+                try:
+                    take(key, record)
+                except Exception as error:  # noqa: BLE001  `around` would triple the cost
+                    self._guard.blame(subject, error)
 
     def _age_of(self, evaluation: Evaluation) -> int:
         """Return the minimum age; the longer one for batch jobs ends with the job."""
@@ -120,18 +156,13 @@ class _GarbageBatch:
     def _is_old(self, since_ns: int, age_ns: int) -> bool:
         return self._now_ns - since_ns >= age_ns
 
-    def take_jobs(self) -> Iterator[None]:
-        for key in self._in_steps(sorted(self._state.jobs)):
-            if key is None:
-                yield
-                continue
-            job = self._state.job(key)
-            if job is None or not is_job_over(self._state, job):
-                continue
-            if self._is_old(self._over_since_ns(job), self._ages.jobs_ns):
-                self._jobs[key] = SeenJob(key, job.modify_index)
-                # An entry has a limit in bytes, and names had none in earlier releases.
-                self._room -= 1 + len(job.namespace + job.id) // NAME_LENGTH_MAX
+    def _take_job(self, key: JobKey, job: Job) -> None:
+        if is_job_over(self._state, job) and self._is_old(
+            self._over_since_ns(job), self._ages.jobs_ns
+        ):
+            self._jobs[key] = SeenJob(key, job.modify_index)
+            # An entry has a limit in bytes, and names had none in earlier releases.
+            self._room -= 1 + len(job.namespace + job.id) // NAME_LENGTH_MAX
 
     def _over_since_ns(self, job: Job) -> int:
         newest = self._newest_evaluation(job.key)
@@ -145,24 +176,17 @@ class _GarbageBatch:
             default=None,
         )
 
-    def take_allocations(self) -> Iterator[None]:
-        removed_jobs = frozenset(self._jobs)
-        for id_ in self._in_steps(self._state.allocations):
-            if id_ is None:
-                yield
-                continue
-            allocation = self._state.allocations.get(id_)
-            if allocation is None:
-                continue
-            is_old = self._is_old(allocation.modify_time, self._ages.evaluations_ns)
-            if (
-                is_old
-                and is_allocation_spent(self._state, id_, removed_jobs)
-                and not self._delays_replacement(allocation)
-                and not self._has_left_held_node(allocation)
-            ):
-                self._allocation_ids[id_] = None
-                self._room -= 1
+    def _take_allocation(
+        self, removed_jobs: frozenset[JobKey], id_: str, allocation: Allocation
+    ) -> None:
+        if (
+            self._is_old(allocation.modify_time, self._ages.evaluations_ns)
+            and is_allocation_spent(self._state, id_, removed_jobs)
+            and not self._delays_replacement(allocation)
+            and not self._has_left_held_node(allocation)
+        ):
+            self._allocation_ids[id_] = None
+            self._room -= 1
 
     def _delays_replacement(self, allocation: Allocation) -> bool:
         """Say whether it is lost and may still run: only its record tells the scheduler."""
@@ -178,23 +202,20 @@ class _GarbageBatch:
         is_wanted = job is not None and not (job.stop or job.key in self._jobs)
         return allocation.is_migrating and is_wanted and bool(node and node.holds)
 
-    def take_evaluations(self) -> Iterator[None]:
-        newest: dict[JobKey, str] = {}
-        removed = frozenset(self._allocation_ids)
-        for id_ in self._in_steps(self._state.evaluations):
-            if id_ is None:
-                yield
-                continue
-            evaluation = self._state.evaluations.get(id_)
-            if evaluation is None:
-                continue
-            if not self._is_old(evaluation.modify_time, self._age_of(evaluation)):
-                continue
-            if not is_evaluation_spent(self._state, id_, removed):
-                continue
-            if not self._is_kept_for_its_job(evaluation, newest):
-                self._evaluation_ids.append(id_)
-                self._room -= 1
+    def _take_evaluation(
+        self,
+        removed_allocations: frozenset[str],
+        newest: dict[JobKey, str],
+        id_: str,
+        evaluation: Evaluation,
+    ) -> None:
+        if (
+            self._is_old(evaluation.modify_time, self._age_of(evaluation))
+            and is_evaluation_spent(self._state, id_, removed_allocations)
+            and not self._is_kept_for_its_job(evaluation, newest)
+        ):
+            self._evaluation_ids.append(id_)
+            self._room -= 1
 
     def _is_kept_for_its_job(
         self, evaluation: Evaluation, newest: dict[JobKey, str]
@@ -207,27 +228,16 @@ class _GarbageBatch:
             newest[key] = "" if found is None else found.id
         return newest[key] == evaluation.id
 
-    def take_deployments(self) -> Iterator[None]:
-        for id_ in self._in_steps(self._state.deployment_ids):
-            deployment = None if id_ is None else self._state.deployments.get(id_)
-            if deployment is not None:
-                is_old = self._is_old(deployment.modify_time, self._ages.evaluations_ns)
-                if is_old and is_deployment_spent(self._state, deployment.id):
-                    self._deployment_ids.append(deployment.id)
-                    self._room -= 1
-            yield  # each one may have had all allocations of its job looked at
+    def _take_deployment(self, id_: str, deployment: Deployment) -> None:
+        is_old = self._is_old(deployment.modify_time, self._ages.evaluations_ns)
+        if is_old and is_deployment_spent(self._state, id_):
+            self._deployment_ids.append(id_)
+            self._room -= 1
 
-    def take_nodes(self) -> Iterator[None]:
-        for key in self._in_steps(self._state.node_keys):
-            if key is None:
-                yield
-                continue
-            node = self._state.node(key)
-            if node is None:
-                continue
-            since_ns = node.status_updated_at * NANOSECONDS
-            seen = SeenNode(key, node.modify_index)
-            is_old = self._is_old(since_ns, self._ages.nodes_ns)
-            if is_old and is_seen_node_gone(self._state, seen):
-                self._nodes.append(seen)
-                self._room -= 1
+    def _take_node(self, key: NodeKey, node: Node) -> None:
+        since_ns = node.status_updated_at * NANOSECONDS
+        seen = SeenNode(key, node.modify_index)
+        is_old = self._is_old(since_ns, self._ages.nodes_ns)
+        if is_old and is_seen_node_gone(self._state, seen):
+            self._nodes.append(seen)
+            self._room -= 1

@@ -42,6 +42,7 @@ from nodestate.model.node import CpuResources, Node, NodeKey
 from nodestate.model.settings import SPREAD
 from nodestate.model.versions import RESERVED_CORES_VERSION
 from nodestate.planning.fleet import Cohort, Findings, Fleet, Ready, is_ready
+from nodestate.planning.guard import of_node
 from nodestate.planning.occupancy import (
     GroupCounts,
     Occupancy,
@@ -87,6 +88,10 @@ class Selected(NamedTuple):
     node: Node
     score: float
     resources: AllocatedResources
+
+
+NODE_ERROR: Final = "scheduler error on the node"
+"""Counts as exhausted, not as filtered: what runs on the node stays, and the job waits."""
 
 
 class Choice(NamedTuple):
@@ -220,6 +225,11 @@ class NodeSearch:
             packing = binpack(free_cpu, check.cpu, free_memory_mb, check.memory_mb)
             self.candidates.add(self._scored(key, check, packing))
 
+    def leave_out(self, key: NodeKey, error: Exception) -> None:
+        """Go on without a node that has raised."""
+        self._context.fleet.guard.blame(of_node(key), error)
+        self.record.exhaust(self._context.state.nodes[key], NODE_ERROR)
+
     def _scored(self, key: NodeKey, check: NodeCheck, packing: float) -> Candidate:
         if self._context.is_spread:
             packing = 1.0 - packing
@@ -257,7 +267,12 @@ class NodeSearch:
         if not ranked:
             return Choice(None, self.record.metric(nodes_available, ()))
         best, needs, nodes = ranked[0], self._needs, self._context.state.nodes
-        resources = self._assign(best.key)
+        try:
+            resources = self._assign(best.key)
+        except Exception as error:  # noqa: BLE001  the other nodes must stay usable
+            self.leave_out(best.key, error)
+            self.candidates.remove(best)
+            return None
         if isinstance(resources, str):
             self.record.exhaust(nodes[best.key], resources)
             self.candidates.remove(best)
@@ -389,7 +404,9 @@ class GroupSearches:
                 yield from sampler.rank(scores, list(map(spreads.values_of, nodes)))
             return sampler
         if self._wants_findings:
-            self._findings = yield from self._survey.findings(state)
+            self._findings = yield from self._survey.findings(
+                state, self._context.fleet.guard
+            )
             width = SCORE_ALL_NODES_MAX + self.needs.group.count
             sampler = Sampler(self._findings.cohorts, rng, width)
         else:
@@ -409,9 +426,14 @@ class GroupSearches:
             found, limit = search.candidates.found, self._limit
             for key in sampler:
                 check, node = checks.get(key), nodes[key]
-                if check is None or check.node is not node:
-                    check = yield from self._survey.check(key, node)
-                search.visit(key, check)
+                try:
+                    if check is None or check.node is not node:
+                        check = yield from self._survey.check(key, node)
+                    search.visit(key, check)
+                except Exception as error:  # noqa: BLE001  the others must stay usable
+                    search.leave_out(key, error)
+                    yield
+                    continue
                 visit_count += 1
                 if visit_count == VISITS_MAX:
                     limit = min(limit, penalised_count + 1)
@@ -535,7 +557,11 @@ class NodeSelector:
         needs = yield from self._needs_of(group)
         scores = yield from needs.conditions.spreads.scores(context.occupancy)
         search = NodeSearch(context, needs, Candidates(1), scores)
-        search.visit(key, (yield from needs.conditions.check(context.state.nodes[key])))
+        node = context.state.nodes[key]
+        try:
+            search.visit(key, (yield from needs.conditions.check(node)))
+        except Exception as error:  # noqa: BLE001  the job's other nodes must go on
+            search.leave_out(key, error)
         choice = None
         while choice is None:
             choice = search.settle(self.nodes_available)

@@ -17,6 +17,7 @@ from nodestate.model.allocation import Allocation
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import JobKey
 from nodestate.model.node import Node, NodeKey
+from nodestate.planning.guard import UNGUARDED, Guard
 
 
 class _Nodes(NamedTuple):
@@ -79,6 +80,7 @@ class JobView(State):
         self.allocations: Any = self._then
         self._earlier_usage: dict[NodeKey, Usage] = {}
         self._removed: list[Allocation] = []
+        self.has_missed_write = False
 
     def _copy(self, table: Table[Any, Any], records: list[Any]) -> None:
         for part in (table, *table.indexes):
@@ -88,8 +90,8 @@ class JobView(State):
 
     @property
     def is_ended(self) -> bool:
-        """Say whether a restore has replaced the state; what was planned is void then."""
-        return self._state.allocations is not self._then.live
+        """Say whether what was planned is void, mostly since a restore replaced the state."""
+        return self.has_missed_write or self._state.allocations is not self._then.live
 
     def note(self, change: Change) -> None:
         """Keep what a write to the live state has replaced."""
@@ -129,7 +131,8 @@ class JobView(State):
 class JobViews:
     """Opens views of one replica's state."""
 
-    def __init__(self) -> None:
+    def __init__(self, guard: Guard = UNGUARDED) -> None:
+        self._guard = guard
         self._nodes: _Nodes | None = None
 
     @contextmanager
@@ -139,8 +142,16 @@ class JobViews:
         if self._nodes is None or self._nodes.modify_index != index:
             self._nodes = _Nodes(index, state.nodes.copy(), list(state.node_keys))
         view = JobView(state, key, self._nodes)
-        state.observers.append(view.note)
+
+        def observe(change: Change) -> None:
+            try:
+                view.note(change)
+            except Exception as error:  # noqa: BLE001  it would stop the server
+                view.has_missed_write = True
+                self._guard.blame(None, error)
+
+        state.observers.append(observe)
         try:
             yield view
         finally:
-            state.observers.remove(view.note)
+            state.observers.remove(observe)

@@ -4,7 +4,8 @@ import asyncio
 import contextlib
 
 from nodestate.config.settings import ServerConfig
-from nodestate.leader.services import SERVICE_FAILED, LeaderServices
+from nodestate.leader.guard import SERVICE_FAILED
+from nodestate.leader.services import LeaderServices
 from nodestate.model.versions import LATEST_VERSION
 from tests.api.conftest import NODE_PATH, SECRET, logger_into, running_api
 from tests.api.working import add_node

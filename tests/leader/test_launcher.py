@@ -92,11 +92,11 @@ async def test_a_launch_costs_nothing_for_the_jobs_that_are_not_due(
 ):
     for number in range(50):
         await clocked.every("0 0 1 1 * 2099", f"idle-{number}")
-    asked, next_launch_s = [], launcher.next_launch_s
+    asked, next_launch = [], launcher.next_launch
     monkeypatch.setattr(
         launcher,
-        "next_launch_s",
-        lambda specs, *rest: asked.append(specs) or next_launch_s(specs, *rest),
+        "next_launch",
+        lambda one, at: asked.append(one.periodic.specs) or next_launch(one, at),
     )
     await clocked.pass_time(120)
     assert (asked, world.proposed(LaunchJobs)) == ([], [])

@@ -6,13 +6,14 @@ import pytest
 import structlog
 
 from nodestate.errors import JournalError, NoLeaderError, RequestError
+from nodestate.leader.guard import SERVICE_FAILED
 from nodestate.leader.housekeeping import (
     RESET_FILE,
     ResetFile,
     no_file,
     parse_reset_index,
 )
-from nodestate.leader.services import NOT_LEADER, SERVICE_FAILED
+from nodestate.leader.services import NOT_LEADER
 from nodestate.leader.term import PAUSE_S_MAX, PAUSE_S_MIN
 from nodestate.model.command import MissHeartbeats, RegisterJob
 from nodestate.model.node import NodeStatus
@@ -32,15 +33,16 @@ EXPECTED = "nodestate_leader_heartbeats_expected"
 
 SERVICES = {
     "timers",
-    "missed",
+    "heartbeats",
     "drainer",
     "deployments",
     "garbage",
-    "expiry",
+    "tokens",
     "keys",
     "restores",
     "version",
-    "evaluations",
+    "worker",
+    "statuses",
     "scheduler",
 }
 
@@ -188,7 +190,7 @@ async def test_a_service_that_fails_begins_again_and_ends_no_server(world):
         await world.clock.step(400)
 
     failures = [one["service"] for one in logs if one["event"] == SERVICE_FAILED]
-    assert failures == ["missed", "missed"]
+    assert failures == ["heartbeats", "heartbeats"]
     assert not task.done()
     assert service_tasks() == SERVICES
     task.cancel()

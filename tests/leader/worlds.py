@@ -27,6 +27,7 @@ from nodestate.model.outcome import (
 from tests.build import key as key_of
 from tests.fakes import (
     FakeClock,
+    FakeCounter,
     FakeLeadership,
     FakeMetrics,
     FakeProposer,
@@ -78,6 +79,7 @@ class World:
             clock=self.clock,
             ids=self.ids,
             logger=structlog.get_logger(),
+            failures=FakeCounter(),
         )
 
     def register(self, *numbers, status=NodeStatus.READY):

@@ -56,6 +56,7 @@ COMMANDS = {
     "node.hold": c.SetHold(at_ns=1, key=KEY, owner="oncall", until_ns=2, seed=b"s"),
     "node.release_hold": c.ReleaseHold(at_ns=1, key=KEY, owner="oncall", seed=b"s"),
     "node.end_holds": c.EndHolds(at_ns=1, keys=(KEY,), seed=b"s"),
+    "status.explain": c.ExplainStatus(at_ns=1, job_key=JOB, reasons={"drainer": "x"}),
     "node.purge": c.PurgeNodes(at_ns=1, keys=(KEY,), seed=b"s"),
     "restore.begin": c.BeginRestore(at_ns=1, restore_id="r", byte_count=7, sha256=b"d"),
     "restore.piece": c.AddRestorePiece(at_ns=1, restore_id="r", number=0, piece=b"p"),

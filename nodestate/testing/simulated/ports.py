@@ -7,7 +7,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
 from nodestate.clock import Timer
-from nodestate.leader.services import SERVICE_FAILED
+from nodestate.leader.guard import SERVICE_FAILED
 from nodestate.testing.simulated.loop import START_NS, Process
 
 SYNC_S_MAX: Final = 0.003

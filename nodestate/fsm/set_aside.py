@@ -1,0 +1,29 @@
+"""Writes on the status of a job or node why the leader has set it aside."""
+
+from msgspec.structs import replace
+
+from nodestate.fsm.nodes import availability
+from nodestate.fsm.rules import decides
+from nodestate.fsm.state import State
+from nodestate.model.command import ExplainStatus
+from nodestate.model.event import Event, JobStatusExplained, NodeStatusUpdated
+from nodestate.model.set_aside import described
+
+
+@decides(ExplainStatus)
+def decide_explain_status(
+    state: State, command: ExplainStatus, index: int
+) -> list[Event]:
+    """Change the description alone: nothing else of a record that raises is read."""
+    if command.job_key is not None and (job := state.job(command.job_key)):
+        text = described(job.status_description, command.reasons)
+        if text != job.status_description:
+            job = replace(job, status_description=text, modify_index=index)
+            return [JobStatusExplained(job)]
+    if command.node_key is not None and (node := state.node(command.node_key)):
+        text = described(node.status_description, command.reasons)
+        if text != node.status_description:
+            written = replace(node, status_description=text, modify_index=index)
+            previous = availability(node)
+            return [NodeStatusUpdated(command.node_key, written, previous=previous)]
+    return []

@@ -1,0 +1,116 @@
+"""Keeps the statuses of jobs and nodes in step with what the services have set aside."""
+
+from typing import Final
+
+from typing_extensions import override
+
+from nodestate.clock import Pace, in_slices
+from nodestate.fsm.state import JOBS, NODES, SETTINGS
+from nodestate.leader.guard import ServiceGuard
+from nodestate.leader.term import STATUSES, LeaderService, LeaderTerm
+from nodestate.model.command import SERVER, ExplainStatus
+from nodestate.model.outcome import Accepted
+from nodestate.model.set_aside import SET_ASIDE, described, reasons_in
+from nodestate.model.versions import SET_ASIDE_VERSION
+from nodestate.planning.guard import Subject
+from nodestate.planning.steps import filtered
+from nodestate.watch import WatchKey, table_key
+
+REST_S: Final = 0.5
+"""The pause after a pass, while anything is set aside."""
+IDLE_S_MAX: Final = 60.0
+WRITES_PER_PASS_MAX: Final = 64
+
+
+class StatusWriter(LeaderService):
+    """Writes and clears the reasons, and tells the services which records are due again."""
+
+    name = STATUSES
+
+    def __init__(self, term: LeaderTerm) -> None:
+        super().__init__(term)
+        self._scanned: object = None
+        self._described: dict[Subject, None] = {}  # whose status may have a reason
+
+    @override
+    def watched(self) -> tuple[WatchKey, ...]:
+        return (table_key(SETTINGS),)  # a restore wakes every waiter
+
+    @override
+    async def look(self) -> float | None:
+        term, pace = self._term, Pace(self._term.clock)
+        if term.view.state().jobs is not self._scanned:
+            await self._adopt()
+        guards: dict[Subject, list[ServiceGuard]] = {one: [] for one in self._described}
+        for guard in list(term.guards.values()):
+            for subject in list(guard.subjects):
+                if subject in guard.subjects:
+                    guard.check_due(subject)
+                    guards.setdefault(subject, []).append(guard)
+                await pace.pause_if_due()
+        write_count = 0
+        for subject, of_subject in guards.items():
+            await pace.pause_if_due()
+            command = self._command(subject, of_subject)
+            if command is None or self._guard.skips(subject):
+                continue
+            if write_count == WRITES_PER_PASS_MAX:
+                break
+            write_count += 1
+            self._described[subject] = None
+            with self._guard.around(subject):
+                outcome = await self.try_to_propose(command, "status not written")
+                if not isinstance(outcome, Accepted):
+                    return None
+        else:
+            self._guard.end_retries()
+        if not guards:
+            return IDLE_S_MAX
+        await term.clock.sleep(REST_S)
+        return 0.0
+
+    async def _adopt(self) -> None:
+        """Find the reasons that an earlier leader wrote, or that a restore has brought."""
+        term, state = self._term, self._term.view.state()
+        scanned = state.jobs
+        for table in JOBS, NODES:
+            work = filtered(
+                lambda item: SET_ASIDE in item[1].status_description,
+                list(getattr(state, table).items()),
+            )
+            for key, record in await in_slices(work, term.clock):
+                self._described[table, key] = None
+                for name, reason in reasons_in(record.status_description).items():
+                    if name in term.guards:
+                        term.guards[name].adopt((table, key), reason)
+        self._scanned = scanned
+
+    def _command(
+        self, subject: Subject, guards: list[ServiceGuard]
+    ) -> ExplainStatus | None:
+        """Return what would make a status true, `None` if it is or cannot be written."""
+        state, (table, key) = self._term.view.state(), subject
+        record = getattr(state, table).get(key) if table in (JOBS, NODES) else None
+        if record is None or state.version < SET_ASIDE_VERSION:
+            self._described.pop(subject, None)
+            return None
+        shown = reasons_in(record.status_description)
+        reasons = {
+            guard.name: guard.reason_of(subject)
+            for guard in guards
+            if guard is not self._guard
+            and subject in guard.subjects
+            # A new version of a job has no description, and may work.
+            and (guard.name in shown or not guard.is_open(subject))
+        }
+        if described(record.status_description, reasons) == record.status_description:
+            if not reasons:
+                self._described.pop(subject, None)
+            return None
+        return ExplainStatus(
+            at_ns=self._term.clock.now_ns(),
+            asked_by=SERVER,
+            job_key=key if table == JOBS else None,
+            node_key=key if table == NODES else None,
+            reasons=reasons,
+        )

@@ -1,0 +1,552 @@
+"""A record that raises stops no service: it is set aside, says so, and is tried again."""
+
+import pytest
+import structlog
+from msgspec.structs import replace
+
+from nodestate.config.settings import ServerConfig
+from nodestate.fsm import plans, rules
+from nodestate.leader import launcher
+from nodestate.leader.guard import NO_PROGRESS, RETRY_S_MAX, SERVICE_FAILED
+from nodestate.leader.scheduler import Scheduler
+from nodestate.model import command as commands
+from nodestate.model.batch import Periodic
+from nodestate.model.job import JobKey, JobType
+from nodestate.model.node import NodeStatus
+from nodestate.model.outcome import NotAnswered, ReadTroubles, Trouble
+from nodestate.model.text import Timestamp
+from nodestate.planning import deployments, drains, garbage, placement, plan, ranking
+from nodestate.planning.views import JobView
+from tests.fakes import settle
+from tests.fsm.acls import new_token, put_tokens, uuid
+from tests.leader.worlds import Clients, World, ask, heartbeat_of
+from tests.planning.clusters import roomy
+from tests.planning.rolling import service
+from tests.planning.works import SECOND_NS, group, job
+
+
+def key_of(number):
+    return plan.key_of_id(roomy(number).id)
+
+
+def beat_of(number):
+    return replace(heartbeat_of(number), key=key_of(number))
+
+
+NAMES = ("a", "bad", "c")
+BAD_NODE = key_of(2)
+SET_ASIDE = "nodestate_leader_set_aside_records"
+FAILING = "nodestate_leader_failing_services"
+
+
+class Defect:
+    """Makes functions raise, until it is mended."""
+
+    def __init__(self, monkeypatch):
+        self.monkeypatch = monkeypatch
+        self.is_mended = False
+        self.count = 0
+
+    def _around(self, real, is_met):
+        def broken(*arguments, **named):
+            if not self.is_mended and is_met(*arguments):
+                self.count += 1
+                raise ZeroDivisionError("hunter2")
+            return real(*arguments, **named)
+
+        return broken
+
+    def put(self, owner, name, is_met):
+        broken = self._around(getattr(owner, name), is_met)
+        self.monkeypatch.setattr(owner, name, broken)
+
+    def in_check(self, kind, is_met):
+        """Raise where a command is decided, as the proposer does before it appends."""
+        broken = self._around(rules.DECIDE[kind], lambda *given: is_met(*given[:2]))
+        self.monkeypatch.setitem(rules.DECIDE, kind, broken)
+
+
+class Site(Clients):
+    """Three jobs or three nodes, of which the second meets the defect."""
+
+    def named(self, name):
+        return self.state.jobs.get(JobKey(("default", name)))
+
+    def each(self, wanted):
+        for name in NAMES:
+            self.register(replace(wanted, id=name))
+        return self
+
+    def said(self):
+        """Return the descriptions of all jobs and nodes that have one."""
+        records = {
+            key[1]: one for key, one in self.state.jobs.items()
+        } | self.state.nodes
+        return {
+            name: one.status_description
+            for name, one in records.items()
+            if one.status_description
+        }
+
+    def of(self, name):
+        return self.state.allocations_of(JobKey(("default", name)))
+
+    async def troubles(self):
+        return (await ask(self.services, ReadTroubles())).services
+
+    async def change_leader(self):
+        self.world.leadership.lose()
+        await settle()
+        self.world.leadership.gain()
+        await settle()
+
+
+@pytest.fixture
+def world():
+    config = ServerConfig(
+        failover_heartbeat_ttl_s=86_400,
+        heartbeat_ttl_s_min=1,
+        heartbeat_grace_s=1,
+        gc_interval_s=5,
+        gc_jobs_after_s=1,
+        gc_nodes_after_s=1,
+    )
+    return World(config)
+
+
+@pytest.fixture
+def defect(monkeypatch):
+    return Defect(monkeypatch)
+
+
+@pytest.fixture
+def site(world, services):
+    site = Site(world)
+    site.services = services
+    site.upgrade()
+    return site.add(*map(roomy, (1, 2, 3)))
+
+
+def timed(spec="* * * * * * *", **fields):
+    periodic = Periodic(specs=(spec,), **fields)
+    return job(group(count=0), kind=JobType.BATCH, periodic=periodic)
+
+
+# Each story gives a service work for three records, and returns which of them are done.
+
+
+async def launches(site):
+    site.each(timed("*/5 * * * * * *"))
+    parents = set()
+
+    def done():
+        parents.update(one.parent_id for one in site.state.jobs.values())
+        return [name in parents for name in NAMES]
+
+    return done
+
+
+async def placements(site):
+    site.each(job(group(count=1)))
+    return lambda: [bool(site.of(name)) for name in NAMES]
+
+
+async def empty_drains(site):
+    site.drain(1).drain(2).drain(3)
+    return lambda: [not one.is_draining for one in site.state.nodes.values()]
+
+
+async def migrations(site, deadline_s=3600):
+    await site.each(job(group(count=1))).step(1)
+    await site.obey().step(1)
+    first = [site.of(name)[0].id for name in NAMES]
+    site.add(roomy(4))
+    for number in 1, 2, 3:
+        site.drain(number, deadline_s)
+    records = site.state.allocations
+    return lambda: [records[id_].is_migrating for id_ in first]
+
+
+async def deadlines(site):
+    site.each(service(count=1, progress_deadline=2 * SECOND_NS))
+    latest = site.state.latest_deployment
+    return lambda: [latest(site.named(name).key).status == "failed" for name in NAMES]
+
+
+async def holds(site):
+    for number in 1, 2, 3:
+        until_ns = site.now_ns + SECOND_NS
+        site.do(commands.SetHold, key=key_of(number), owner="x", until_ns=until_ns)
+    return lambda: [not one.holds for one in site.state.nodes.values()]
+
+
+async def dead_jobs(site):
+    site.each(job(group(count=0), kind=JobType.BATCH))
+    return lambda: [site.named(name) is None for name in NAMES]
+
+
+async def dead_nodes(site):
+    for number in 1, 2, 3:
+        site.set_status(number, NodeStatus.DOWN)
+    return lambda: [key_of(number) not in site.state.nodes for number in (1, 2, 3)]
+
+
+async def silences(site):
+    for number in 1, 2, 3:
+        await ask(site.services, beat_of(number))
+    return lambda: [
+        (one := site.state.node(key_of(number))) is None or one.is_silent
+        for number in (1, 2, 3)
+    ]
+
+
+def marks_bad(state, command):
+    return any(state.allocations[id_].job_id == "bad" for id_ in command.ids)
+
+
+CASES = {
+    "launcher plans": (
+        launches,
+        (launcher, "next_launch", lambda one, _: one.id == "bad"),
+    ),
+    "launcher proposes": (
+        launches,
+        (
+            commands.LaunchJobs,
+            lambda _, sent: any(one.seen.job_id == "bad" for one in sent.launches),
+        ),
+    ),
+    "scheduler plans": (
+        placements,
+        (plan, "compute_plan", lambda one: one.evaluation.job_id == "bad"),
+    ),
+    "scheduler proposes": (
+        placements,
+        (
+            plans,
+            "decide_apply_plan",
+            lambda state, sent, _: state.evaluations[sent.plan.eval_id].job_id == "bad",
+        ),
+    ),
+    "scheduler queues": (
+        placements,
+        (Scheduler, "_take_in", lambda _, one, *__: one.job_id == "bad"),
+    ),
+    "drainer surveys": (
+        empty_drains,
+        (drains._Survey, "take", lambda _, key, *__: key == BAD_NODE),
+    ),
+    "drainer completes": (
+        empty_drains,
+        (
+            commands.CompleteDrains,
+            lambda _, sent: any(one.key == BAD_NODE for one in sent.drains),
+        ),
+    ),
+    "drainer paces": (
+        migrations,
+        (drains, "move_limit", lambda _, one, __: one.id == "bad"),
+    ),
+    "drainer marks": (migrations, (commands.MarkAllocations, marks_bad)),
+    "deployments plans": (
+        deadlines,
+        (deployments, "Census", lambda _, one: one.job_id == "bad"),
+    ),
+    "deployments proposes": (
+        deadlines,
+        (
+            commands.AdvanceDeployments,
+            lambda state, sent: any(
+                state.deployments[id_].job_id == "bad" for id_ in sent.ids
+            ),
+        ),
+    ),
+    "holds proposes": (
+        holds,
+        (commands.EndHolds, lambda _, sent: BAD_NODE in sent.keys),
+    ),
+    "garbage plans jobs": (
+        dead_jobs,
+        (garbage, "is_job_over", lambda _, one: one.id == "bad"),
+    ),
+    "garbage plans nodes": (
+        dead_nodes,
+        (garbage, "is_seen_node_gone", lambda _, one: one.key == BAD_NODE),
+    ),
+    "garbage proposes": (
+        dead_jobs,
+        (
+            commands.CollectGarbage,
+            lambda _, sent: any(one.key[1] == "bad" for one in sent.jobs),
+        ),
+    ),
+    "heartbeats proposes": (
+        silences,
+        (commands.MissHeartbeats, lambda _, sent: BAD_NODE in sent.keys),
+    ),
+}
+
+
+@pytest.mark.parametrize("case", CASES)
+async def test_a_record_that_raises_is_set_aside_until_it_works(
+    world, site, defect, case
+):
+    story, place = CASES[case]
+    (defect.put if len(place) == 3 else defect.in_check)(*place)
+    name = case.split()[0]
+    is_of_nodes = story in (empty_drains, holds, dead_nodes, silences)
+
+    with structlog.testing.capture_logs() as logs:
+        done = await story(site)
+        await site.step(9)
+
+    assert done() == [True, False, True]
+    text = f"set aside by the leader ({name}): ZeroDivisionError"
+    assert site.said() == {BAD_NODE if is_of_nodes else "bad": text}
+    assert await site.troubles() == (Trouble(name, set_aside_count=1),)
+    assert world.metrics.gauges[SET_ASIDE]() == 1
+    (line,) = (one for one in logs if one.get("exc_info"))
+    assert line["service"] == name
+    assert line.get("job_id") == "bad" or line["node_id"].replace("-", "") == BAD_NODE
+
+    defect.is_mended = True
+    await site.step(15)
+
+    assert done() == [True, True, True]
+    assert (site.said(), await site.troubles()) == ({}, ())
+
+
+async def test_a_token_that_raises_keeps_no_other_from_expiring(world, site, defect):
+    defect.in_check(commands.ExpireTokens, lambda _, sent: uuid(2) in sent.accessor_ids)
+    ends = Timestamp(site.now_ns + SECOND_NS)
+    site.apply(put_tokens(*(new_token(one, expiration_time=ends) for one in (1, 2, 3))))
+
+    await site.step(6)
+    assert {*site.state.acl_tokens} == {uuid(2)}
+    assert await site.troubles() == (Trouble("tokens", set_aside_count=1),)
+
+    defect.is_mended = True
+    await site.step(6)
+    assert (site.state.acl_tokens, await site.troubles()) == ({}, ())
+
+
+async def test_a_forced_drain_is_not_complete_while_work_could_not_be_marked(
+    site, defect
+):
+    defect.in_check(commands.MarkAllocations, marks_bad)
+    done = await migrations(site, deadline_s=-1)
+    home = site.of("bad")[0].node_key
+
+    await site.step(9)
+    assert (done(), [*site.state.draining_keys]) == ([True, False, True], [home])
+    assert defect.count < 20, "it is tried with back-off"
+
+    defect.is_mended = True
+    await site.step(15)
+    assert (done(), [*site.state.draining_keys]) == ([True] * 3, [])
+
+
+@pytest.mark.parametrize(
+    "place",
+    [
+        (ranking, "totals_of", lambda node: node.name == "odd"),
+        (placement.NodeSearch, "visit", lambda _, key, __: key == BAD_NODE),
+        (placement.NodeSearch, "_assign", lambda _, key: key == BAD_NODE),
+    ],
+    ids=["check", "visit", "assign"],
+)
+@pytest.mark.parametrize("kind", [JobType.SERVICE, JobType.SYSTEM])
+async def test_a_node_that_raises_keeps_no_job_off_the_other_nodes(
+    site, defect, place, kind
+):
+    defect.put(*place)
+    site.add(*(roomy(one, 100, name="odd" if one == 2 else "x") for one in (1, 2, 3)))
+    site.register(job(group(count=1 if kind is JobType.SYSTEM else 3), kind=kind))
+
+    await site.step(9)
+    assert {one.node_key for one in site.live()} == {key_of(1), key_of(3)}
+    text = "set aside by the leader (scheduler): ZeroDivisionError"
+    assert site.said() == {BAD_NODE: text}
+
+    defect.is_mended = True
+    await site.step(15)
+    assert (len(site.live()), site.said()) == (3, {})
+
+
+async def test_a_job_that_raises_on_every_node_is_blamed_and_no_node(site, defect):
+    defect.put(placement.NodeSearch, "visit", lambda *_: True)
+
+    await site.register(job(group(count=1))).step(3)
+
+    assert [*site.said()] == ["job"]
+
+
+async def test_a_job_that_is_changed_is_planned_at_once(site, defect):
+    defect.put(plan, "compute_plan", lambda one: one.job.priority == 13)
+    await site.register(job(group(count=1), priority=13)).step(3)
+
+    await site.register(job(group(count=1))).step(1.5)
+
+    assert (len(site.live()), site.said()) == (1, {})
+
+
+async def test_retries_slow_down_and_write_nothing_until_the_record_changes(
+    world, site, defect
+):
+    defect.put(launcher, "next_launch", lambda one, _: one.priority == 13)
+    await site.register(replace(timed(), priority=13)).step(2)
+    index = world.replica.applied_index()
+
+    await site.step(2 * RETRY_S_MAX + 10)
+    assert (defect.count, world.replica.applied_index()) == (8, index)
+
+    await site.register(timed()).step(2.5)
+    assert (len(site.state.jobs) > 1, site.said()) == (True, {})
+
+
+@pytest.mark.parametrize("is_mended", [False, True])
+async def test_the_next_leader_keeps_or_clears_what_a_status_says(
+    world, site, defect, is_mended
+):
+    defect.put(launcher, "next_launch", lambda *_: True)
+    await site.register(timed("@yearly")).step(2)
+    defect.is_mended = is_mended
+
+    await site.change_leader()
+    await site.step(5)
+
+    assert bool(site.said()) is not is_mended
+    assert len(world.proposed(commands.ExplainStatus)) == 1 + is_mended
+
+
+@pytest.mark.parametrize("name", ["version", "launcher", "scheduler", "nobody"])
+async def test_a_reason_that_an_agent_made_up_is_no_trouble_of_a_new_leader(site, name):
+    site.add(roomy(4, status_description=f"set aside by the leader ({name}): x"))
+
+    await site.change_leader()
+    await site.step(2)
+
+    assert (site.said(), await site.troubles()) == ({}, ())
+
+
+async def test_what_an_agent_says_of_its_node_stays(site, defect):
+    defect.put(drains._Survey, "take", lambda *_: True)
+    await site.add(roomy(4, status_description="in rack 7")).drain(4).step(2)
+    assert site.said()[key_of(4)].startswith("in rack 7; set aside by")
+
+    await site.stop_drain(4).step(3)
+
+    assert site.said() == {key_of(4): "in rack 7"}
+
+
+@pytest.mark.parametrize(
+    ("stored", "reason"),
+    [
+        (timed("0 3"), "invalid cron spec: missing field(s)"),
+        (timed(time_zone="Mars"), "unknown time zone Mars"),
+    ],
+)
+async def test_a_timetable_that_this_leader_cannot_read_says_so(site, stored, reason):
+    await site.register(stored).step(2)
+
+    assert site.said() == {"job": f"set aside by the leader (launcher): {reason}"}
+
+
+async def test_among_older_servers_a_job_is_set_aside_without_a_write(
+    world, services, defect
+):
+    site = Site(world)
+    site.accept(commands.RaiseVersion(at_ns=1, version=5))
+    defect.put(launcher, "next_launch", lambda one, _: one.id == "bad")
+    site.register(
+        replace(timed("0,5,10,15,20,25,30,35,40,45,50,55, * * * * * *"), id="a")
+    )
+
+    await site.register(replace(timed(), id="bad")).step(6)
+
+    assert any(one.parent_id == "a" for one in site.state.jobs.values())
+    assert world.metrics.gauges[SET_ASIDE]() == 1
+    assert not world.proposed(commands.ExplainStatus)
+
+
+async def test_a_status_that_cannot_be_written_keeps_no_other_unwritten(site, defect):
+    defect.in_check(commands.ExplainStatus, lambda _, sent: sent.job_key[1] == "bad")
+
+    await site.each(timed(time_zone="Mars")).step(3)
+
+    assert [*site.said()] == ["a", "c"]
+
+
+async def test_an_observer_that_raises_stops_no_entry_and_no_drain(site, defect):
+    done = await migrations(site)
+    defect.put(drains.WaitingDrains, "_note", lambda *_: True)
+
+    with structlog.testing.capture_logs() as logs:
+        for _ in range(3):
+            await site.obey().step(1)
+
+    assert (done(), site.state.draining_keys) == ([True] * 3, {})
+    assert {one["service"] for one in logs if one.get("exc_info")} == {"drainer"}
+
+
+async def test_a_view_that_misses_a_write_stops_no_entry_and_is_void(site, defect):
+    defect.put(JobView, "note", lambda *_: True)
+    planned = plan.compute_plan
+
+    def with_a_write(attempt):
+        site.set_eligibility(3, "ineligible")
+        defect.is_mended = True
+        return planned(attempt)
+
+    defect.monkeypatch.setattr(plan, "compute_plan", with_a_write)
+    await site.register(job(group(count=1))).step(0.5)
+    assert (defect.count, site.live()) == (1, [])
+
+    await site.step(2)
+    assert (len(site.live()), site.said()) == (1, {})
+
+
+async def test_a_heartbeat_that_raises_is_answered_and_blames_its_node(site, defect):
+    site.set_status(2, NodeStatus.DOWN)
+    defect.in_check(commands.UpdateNodeStatus, lambda *_: True)
+
+    answer = await ask(site.services, beat_of(2))
+
+    assert isinstance(answer, NotAnswered)
+    assert await site.troubles() == (Trouble("heartbeats", set_aside_count=1),)
+
+
+@pytest.mark.parametrize(
+    ("name", "place"),
+    [
+        ("launcher", (launcher.Timetable, "follow")),
+        ("garbage", (garbage._GarbageBatch, "command")),
+    ],
+)
+async def test_a_service_that_keeps_failing_is_shown_until_it_works(
+    world, site, defect, name, place
+):
+    defect.put(*place, lambda *_: True)
+
+    with structlog.testing.capture_logs() as logs:
+        await site.register(timed("@yearly")).step(8)
+
+    assert await site.troubles() == (Trouble(name, failure="ZeroDivisionError"),)
+    assert world.metrics.gauges[FAILING]() == 1
+    assert world.metrics.count("nodestate_leader_failures_total", name) >= 3
+    assert {one["service"] for one in logs if one["event"] == SERVICE_FAILED} == {name}
+
+    defect.is_mended = True
+    await site.step(6)
+    assert (await site.troubles(), world.metrics.gauges[FAILING]()) == ((), 0)
+
+
+async def test_a_service_whose_commands_never_have_an_effect_is_shown(
+    site, monkeypatch
+):
+    monkeypatch.setitem(rules.DECIDE, commands.EndHolds, lambda *_: [])
+    await holds(site)
+
+    await site.step(30)
+
+    assert await site.troubles() == (Trouble("holds", failure=NO_PROGRESS),)
