@@ -26,6 +26,9 @@ INTERVAL_NS: Final = 10_000_000_000
 LOOP_TICK_S: Final = 0.1
 LABELS_MAX: Final = 400
 """Values of one label; more would mean that a label is not from a closed set."""
+FAILING_SERVICES: Final = "nodestate_leader_failing_services"
+SET_ASIDE_RECORDS: Final = "nodestate_leader_set_aside_records"
+"""Gauges that the leader declares, and that `ServerMetrics.trouble` is read from."""
 
 _METRIC_NAME: Final = re.compile(r"nodestate_[a-z0-9]+(_[a-z0-9]+)+")
 
@@ -129,11 +132,15 @@ class MetricsSummary(msgspec.Struct, frozen=True, rename="pascal"):
 
 
 class ServerMetrics(msgspec.Struct, frozen=True, rename="pascal", kw_only=True):
-    """A member of the cluster; without `metrics` if it did not answer."""
+    """A member of the cluster; without `metrics` if it did not answer.
+
+    `trouble` is there while a service of the leader keeps failing or has set records aside.
+    """
 
     name: str
     voter: bool = False
     metrics: MetricsSummary | None = None
+    trouble: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class MetricsRegistry:

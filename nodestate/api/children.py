@@ -39,7 +39,7 @@ from nodestate.model.batch import DISPATCH_INFIX
 from nodestate.model.command import DispatchJob, ForceLaunch
 from nodestate.model.outcome import JOB_NOT_FOUND
 from nodestate.model.text import NANOSECONDS
-from nodestate.planning.launches import next_launch
+from nodestate.planning.launches import expected_launch
 from nodestate.wire import ABSENT
 from nodestate.wire.work import DispatchSent, JobDispatched, JobLaunched, LaunchShown
 
@@ -139,7 +139,7 @@ async def read_next_launch(call: HttpCall) -> Reply:
     job = state.job(key)
     if job is None:
         return text_reply(404, JOB_NOT_FOUND, headers)
-    at, reason = await in_slices(next_launch(job, clock.now_ns()), clock)
+    at, reason = await in_slices(expected_launch(job, clock.now_ns()), clock)
     shown = LaunchShown(next_launch=at, reason=reason or ABSENT)
     return call.json(shown, headers=headers)
 

@@ -18,7 +18,9 @@ from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import GroupSummary, JobStatus
 
 PREFIX: Final = "nomad.nomad."
+AUTOPILOT_HEALTHY: Final = PREFIX + "autopilot.healthy"
 _DESCRIPTIONS: Final = {
+    "autopilot.healthy": "1 if all servers are healthy, and the leader's services work.",
     "job_status": "Jobs that are {}.",
     "job_summary": "A task group's allocations that are {}.",
     "blocked_evals": "The {} that blocked evaluations lack, in MHz or MiB.",

@@ -35,7 +35,14 @@ from nodestate.api.route import (
     ask,
     integer,
 )
-from nodestate.api.status import ALIVE, FAILED, RAFT_PROTOCOL, member_name
+from nodestate.api.status import (
+    ALIVE,
+    FAILED,
+    RAFT_PROTOCOL,
+    LeaderReport,
+    ask_health,
+    member_name,
+)
 from nodestate.calls.caller import LEADER_POLL_S, ask_leader
 from nodestate.calls.options import Query
 from nodestate.calls.permissions import (
@@ -88,6 +95,7 @@ from nodestate.ports import (
     MemberHealth,
     ServerAddress,
 )
+from nodestate.wire import ABSENT
 from nodestate.wire.operator import (
     AutopilotConfiguration,
     AutopilotSent,
@@ -102,6 +110,7 @@ from nodestate.wire.operator import (
     SchedulerConfigurationSet,
     SchedulerConfigurationShown,
     ServerHealth,
+    ServiceTrouble,
 )
 
 WORD_SHOWN_MAX: Final = 128
@@ -403,19 +412,19 @@ async def read_health(call: HttpCall) -> Reply:
     """Answer `GET /v1/operator/autopilot/health`: 429, with the same JSON, if unhealthy."""
     call.read_options()
     await call.wait_for_leader()
-    members = await _ask_health(call)
+    report = await _ask_health(call)
     known = call.services.admin.membership().members
     releases = {member.server_id: member.release for member in known}
-    health = summarize(members, releases, call.services.config)
+    health = summarize(report, releases, call.services.config)
     return call.json(health, status=200 if health.healthy else UNHEALTHY)
 
 
-async def _ask_health(call: HttpCall) -> tuple[MemberHealth, ...]:
+async def _ask_health(call: HttpCall) -> LeaderReport:
     """Ask the leader for the members' health, retrying through an election."""
     services = call.services
     while True:
         try:
-            return await services.admin.health(deadline_s=call.remaining_s())
+            return await ask_health(services, call.remaining_s())
         except (NoLeaderError, OutcomeUnknownError):
             # This is a read, so it has no unknown outcome.
             if call.is_out_of_time():
@@ -424,19 +433,27 @@ async def _ask_health(call: HttpCall) -> tuple[MemberHealth, ...]:
 
 
 def summarize(
-    members: tuple[MemberHealth, ...], releases: dict[str, str], config: ServerConfig
+    report: LeaderReport, releases: dict[str, str], config: ServerConfig
 ) -> ClusterHealth:
+    members = report.members
+    troubles = tuple(
+        ServiceTrouble(
+            name=one.name, failure=one.failure, set_aside=one.set_aside_count
+        )
+        for one in report.troubles
+    )
     voters = [member for member in members if member.is_voter]
     quorum = len(voters) // 2 + 1
     healthy_count = sum(member.is_healthy for member in voters)
     leader = next((member.server_id for member in members if member.is_leader), "")
     return ClusterHealth(
-        healthy=all(member.is_healthy for member in members),
+        healthy=report.is_healthy,
         failure_tolerance=max(healthy_count - quorum, 0),
         servers=tuple(_server_health(member, releases, config) for member in members),
         leader=leader,
         voters=tuple(member.server_id for member in voters),
         min_quorum=quorum,
+        leader_services=troubles or ABSENT,
     )
 
 

@@ -7,7 +7,7 @@ import asyncio
 import sys
 from collections.abc import AsyncGenerator, Iterator
 from platform import machine, python_version
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -20,7 +20,7 @@ from nodestate.acl.permissions import (
 from nodestate.api import request
 from nodestate.api.agent_proxy import SHOWN_MAX, stream_agent_log
 from nodestate.api.call import HttpCall, Services, no_effect
-from nodestate.api.job_gauges import describe_gauge, job_gauges
+from nodestate.api.job_gauges import AUTOPILOT_HEALTHY, describe_gauge, job_gauges
 from nodestate.api.problems import INVALID_METHOD
 from nodestate.api.replies import JSON_TYPE, TEXT_TYPE, Body, EndlessReply, Reply
 from nodestate.api.request import check_region
@@ -41,6 +41,7 @@ from nodestate.api.route import (
     unsupported,
 )
 from nodestate.api.shapes import encode
+from nodestate.calls.caller import ask_leader
 from nodestate.calls.options import Query, parse_boolean
 from nodestate.calls.permissions import AGENT_READ, AGENT_WRITE, NODE_READ, OPEN
 from nodestate.calls.problems import Problem, ProblemError, too_many
@@ -56,16 +57,25 @@ from nodestate.errors import (
 from nodestate.fsm.state import ACL_TOKENS
 from nodestate.logs import LISTENERS_MAX, Listener
 from nodestate.metrics import (
+    FAILING_SERVICES,
     PROMETHEUS_CONTENT_TYPE,
+    SET_ASIDE_RECORDS,
     GaugeSummary,
     MetricsSummary,
     ServerMetrics,
     prometheus_lines,
 )
 from nodestate.model.node import Record
+from nodestate.model.outcome import ReadTroubles, Trouble, TroublesAnswer
 from nodestate.model.text import NANOSECONDS, format_duration
 from nodestate.model.versions import LATEST_VERSION
-from nodestate.ports import UNKNOWN_RELEASE, LeadershipStatus, Role, ServerAddress
+from nodestate.ports import (
+    UNKNOWN_RELEASE,
+    LeadershipStatus,
+    MemberHealth,
+    Role,
+    ServerAddress,
+)
 from nodestate.watch import table_key
 from nodestate.wire.operator import LogFrame, Member, Members, PartHealth
 
@@ -628,11 +638,11 @@ LINES_PER_STEP: Final = 512
 async def read_metrics(call: HttpCall) -> Reply:
     """Answer `GET /v1/metrics`."""
     services = call.services
-    of_jobs = await _job_gauges(call)
+    of_leader = await _job_gauges(call) + await _health_gauges(call)
     if call.query.get("format", "") == "prometheus":
         header = f"Content-Type: {PROMETHEUS_CONTENT_TYPE}\r\n".encode("ascii")
         lines, pace = [services.metrics.to_prometheus()], Pace(services.clock)
-        for line in prometheus_lines(of_jobs, describe_gauge):
+        for line in prometheus_lines(of_leader, describe_gauge):
             lines.append(line)
             if len(lines) % LINES_PER_STEP == 0:
                 await pace.pause_if_due()
@@ -640,7 +650,9 @@ async def read_metrics(call: HttpCall) -> Reply:
     if call.query.get("format", "") not in {"", "json"}:
         call.warn(f"{no_effect('parameter', 'format')} unless it is prometheus")
     summary = services.metrics.summary(services.clock.now_ns())
-    return call.json(msgspec.structs.replace(summary, gauges=summary.gauges + of_jobs))
+    return call.json(
+        msgspec.structs.replace(summary, gauges=summary.gauges + of_leader)
+    )
 
 
 async def _job_gauges(call: HttpCall) -> list[GaugeSummary]:
@@ -657,6 +669,38 @@ async def _job_gauges(call: HttpCall) -> list[GaugeSummary]:
     return await in_slices(job_gauges(state, permissions), services.clock)
 
 
+async def _health_gauges(call: HttpCall) -> list[GaugeSummary]:
+    """Return what `operator autopilot health` says, on the leader alone, as in Nomad."""
+    if not call.services.leadership.status().is_leader:
+        return []
+    try:
+        health = await ask_health(call.services, PEER_METRICS_S_MAX)
+    except (NoLeaderError, OutcomeUnknownError):
+        return []
+    return [GaugeSummary(AUTOPILOT_HEALTHY, float(health.is_healthy), {})]
+
+
+class LeaderReport(NamedTuple):
+    """How the members and the leader's own services do."""
+
+    members: tuple[MemberHealth, ...]
+    troubles: tuple[Trouble, ...]
+
+    @property
+    def is_healthy(self) -> bool:
+        """A record that is set aside does not count: one job must not stop an upgrade."""
+        is_failing = any(one.failure for one in self.troubles)
+        return not is_failing and all(one.is_healthy for one in self.members)
+
+
+async def ask_health(services: Services, deadline_s: float) -> LeaderReport:
+    members = await services.admin.health(deadline_s=deadline_s)
+    answer = await ask_leader(services, ReadTroubles(), deadline_s=deadline_s)
+    # A leader of 0.2.0 does not know the question, and a new one has no services yet.
+    troubles = answer.services if isinstance(answer, TroublesAnswer) else ()
+    return LeaderReport(members, troubles)
+
+
 async def list_server_metrics(call: HttpCall) -> Reply:
     """Answer `GET /v1/metrics/servers`; it needs no leader."""
     services = call.services
@@ -667,7 +711,12 @@ async def list_server_metrics(call: HttpCall) -> Reply:
             *(metrics_of(services, member.server_id) for member in members)
         )
         servers = [
-            ServerMetrics(name=member.server_id, voter=member.is_voter, metrics=metrics)
+            ServerMetrics(
+                name=member.server_id,
+                voter=member.is_voter,
+                metrics=metrics,
+                trouble=_trouble_in(metrics) or msgspec.UNSET,
+            )
             for member, metrics in zip(members, found, strict=True)
         ]
         return b"", Body(encode(servers))
@@ -690,6 +739,16 @@ async def metrics_of(services: Services, server_id: str) -> MetricsSummary | Non
         return msgspec.json.decode(encoded, type=MetricsSummary)
     except (NoLeaderError, OutcomeUnknownError, msgspec.DecodeError):
         return None
+
+
+def _trouble_in(metrics: MetricsSummary | None) -> str:
+    """Say what is wrong with a leader's services, for the page; nothing is named."""
+    values = {one.name: one.value for one in metrics.gauges} if metrics else {}
+    if values.get(FAILING_SERVICES):
+        return "A service of the leader keeps failing"
+    count = round(values.get(SET_ASIDE_RECORDS, 0))
+    what = "a job or node" if count == 1 else f"{count} jobs or nodes"
+    return f"The leader has set {what} aside" if count else ""
 
 
 def _under_prefix(server: ServerMetrics, prefix: str) -> ServerMetrics:

@@ -39,7 +39,7 @@ from nodestate.model.batch import PAYLOAD_BYTES_MAX
 from nodestate.model.encoding import encode_json
 from nodestate.model.job import GroupSummary, Job, JobStatus, JobType
 from nodestate.model.text import LocalTimestamp, Timestamp
-from nodestate.planning.launches import next_launch
+from nodestate.planning.launches import expected_launch
 from nodestate.wire.work import Allocation, JobStub
 
 CHILDREN_READ_MAX: Final = 20
@@ -216,7 +216,7 @@ def launch_text(session: Session, at: Timestamp) -> str:
 async def next_launch_text(session: Session, client: Client, job: Job) -> str:
     """Write when a periodic job launches next, or why it does not."""
     clock = session.clock
-    at, reason = await in_slices(next_launch(job, clock.now_ns()), clock)
+    at, reason = await in_slices(expected_launch(job, clock.now_ns()), clock)
     if job.launches and job.periodic is not None and job.periodic.time_zone == LOCAL:
         try:
             shown = await client.jobs.next_launch(job.id)

@@ -502,6 +502,11 @@ def _basics(job: Job) -> list[tuple[str, str]]:
         ("Datacenters", ",".join(job.datacenters)),
         ("Namespace", job.namespace),
         ("Status", status_text(str(job.status), is_stopped=job.stop)),
+        *(
+            [("Status Description", job.status_description)]
+            if job.status_description
+            else []
+        ),
         ("Periodic", yes_no(job.periodic is not None)),
         ("Parameterized", yes_no(job.is_parameterized)),
         *(row for row in of_child if row[1]),

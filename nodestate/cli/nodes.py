@@ -234,6 +234,8 @@ def _basics(session: Session, node: Node) -> list[tuple[str, str]]:
         ("Eligibility", node.scheduling_eligibility),
         ("Status", node.status),
     ]
+    if node.status_description:
+        rows.append(("Status Description", node.status_description))
     if session.args.short:
         rows.append(("Host Volumes", ",".join(sorted(node.host_volumes or {}))))
         rows.append(("Drivers", ",".join(_detected_by_attribute(node))))

@@ -249,7 +249,7 @@ async def _set_autopilot(session: Session) -> int:
 
 @command(
     "operator autopilot health",
-    "Show the servers' health; fails if one is unhealthy.",
+    "Show the servers' health; fails if one is unhealthy, or a service of the leader fails.",
     "nodestate operator autopilot health",
     shows_json=True,
 )
@@ -281,6 +281,15 @@ async def _health(session: Session) -> int:
             for one in health.servers
         ]
         session.console.output(f"{pairs(rows)}\n\n{columns(table)}")
+        if health.leader_services:
+            troubles = [
+                [one.name, one.failure or "no", str(one.set_aside)]
+                for one in health.leader_services
+            ]
+            session.console.heading("Services of the Leader")
+            session.console.output(
+                columns([["Name", "Failing", "Set Aside"], *troubles])
+            )
     return EXIT_OK if health.healthy else EXIT_FAILED
 
 

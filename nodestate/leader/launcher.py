@@ -22,7 +22,7 @@ from nodestate.model.job import JobKey, job_text
 from nodestate.model.outcome import Accepted
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.guard import Guard, Subject, of_job
-from nodestate.planning.launches import NO_TIME_LEFT, next_launch
+from nodestate.planning.launches import LAUNCHER, NO_TIME_LEFT, next_launch
 from nodestate.planning.steps import Steps
 from nodestate.watch import WatchKey, table_key
 
@@ -123,7 +123,7 @@ def _next_s(state: State, cursor: LaunchCursor, after_s: int) -> Steps[int | Non
 class Launcher(LeaderService):
     """The periodic jobs of one term."""
 
-    name = "launcher"
+    name = LAUNCHER
 
     def __init__(self, term: LeaderTerm) -> None:
         super().__init__(term)

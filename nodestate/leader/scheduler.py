@@ -736,6 +736,7 @@ class Scheduler(LeaderService):
         state, index = replica.state(), replica.applied_index()
         roster = self._rosters.take(state, key)
         self._suspects.begin()
+        command = None
         with self._views.open(state, key) as view:
             work = scheduling.plan(view, index, clock.now_ns(), roster)
             try:

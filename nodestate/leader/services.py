@@ -28,6 +28,7 @@ from nodestate.leader.launcher import Launcher
 from nodestate.leader.scheduler import WORKER, WORKERS, Scheduler, SchedulerMetrics
 from nodestate.leader.statuses import StatusWriter
 from nodestate.leader.term import LeaderTerm
+from nodestate.metrics import FAILING_SERVICES, SET_ASIDE_RECORDS
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
 from nodestate.model.outcome import (
     Answer,
@@ -98,12 +99,12 @@ class LeaderServices:
             "service",
         )
         metrics.gauge(
-            "nodestate_leader_failing_services",
+            FAILING_SERVICES,
             "Services of the leader that keep failing; 0 on a server that does not lead.",
             lambda: sum(bool(one.failure) for one in self._troubles()),
         )
         metrics.gauge(
-            "nodestate_leader_set_aside_records",
+            SET_ASIDE_RECORDS,
             "Records that a service of the leader leaves out, because they make it fail.",
             lambda: sum(one.set_aside_count for one in self._troubles()),
         )

@@ -4,9 +4,12 @@ from typing import Final, NamedTuple
 
 from nodestate.cron import YEARS, find_zone, next_launch_s, spec_fault, utc_offset_s
 from nodestate.model.job import Job
+from nodestate.model.set_aside import SET_ASIDE, reasons_in
 from nodestate.model.text import NANOSECONDS, NO_TIME, LocalTimestamp, Timestamp
 from nodestate.planning.steps import Steps
 
+LAUNCHER: Final = "launcher"
+"""The name of the leader's service."""
 NO_TIME_LEFT: Final = f"no time before {YEARS.stop} matches its cron specs"
 
 
@@ -15,6 +18,13 @@ class NextLaunch(NamedTuple):
 
     at: Timestamp = NO_TIME
     reason: str = ""
+
+
+def expected_launch(job: Job, now_ns: int) -> Steps[NextLaunch]:
+    """Return the next launch of a stored job: it has none while the launcher leaves it out."""
+    if job.launches and (reason := reasons_in(job.status_description).get(LAUNCHER)):
+        return NextLaunch(reason=f"{SET_ASIDE}: {reason}")
+    return (yield from next_launch(job, now_ns))
 
 
 def next_launch(job: Job, after_ns: int) -> Steps[NextLaunch]:

@@ -93,6 +93,14 @@ class ServerHealth(Record, frozen=True, kw_only=True):
     stable_since: Timestamp = NO_TIME
 
 
+class ServiceTrouble(Record, frozen=True, kw_only=True):
+    """A service of the leader that keeps failing (`Failure`), or has set records aside."""
+
+    name: str
+    failure: str = ""
+    set_aside: int = 0
+
+
 class ClusterHealth(Record, frozen=True, kw_only=True):
     """Each server's health, and the failure tolerance."""
 
@@ -102,6 +110,7 @@ class ClusterHealth(Record, frozen=True, kw_only=True):
     leader: str = ""
     voters: tuple[str, ...] = ()
     min_quorum: int = 0
+    leader_services: Annotated[tuple[ServiceTrouble, ...], MAY_BE_ABSENT] = ()
 
 
 class PreemptionConfig(Handwritten, frozen=True, kw_only=True):

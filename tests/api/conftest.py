@@ -34,9 +34,11 @@ from nodestate.model.outcome import (
     HeartbeatAnswer,
     Question,
     ReadResetFile,
+    ReadTroubles,
     ResetFileAnswer,
     StartTimers,
     TimersAnswer,
+    TroublesAnswer,
 )
 from nodestate.model.settings import VERSION, StateVersion
 from nodestate.model.versions import LATEST_VERSION
@@ -404,6 +406,8 @@ async def answer_as_leader(api, asked):
             answer = CollectedAnswer(is_whole=True)
         case ReadResetFile():
             answer = ResetFileAnswer(api.reset_index)
+        case ReadTroubles():
+            answer = TroublesAnswer(())
         case _:
             raise AssertionError(question)
     return MSGPACK.encode(answer)

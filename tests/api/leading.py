@@ -10,7 +10,7 @@ from nodestate.model.versions import LATEST_VERSION
 from tests.api.conftest import NODE_PATH, SECRET, logger_into, running_api
 from tests.api.working import add_node
 from tests.build import group_body, job_body
-from tests.fakes import FakeMetrics, settle
+from tests.fakes import settle
 
 ROUND_S = 2.0
 """Time in which the leader has acted on whatever was reported."""
@@ -32,7 +32,7 @@ async def leading_api(**settings):
             watch=api.replica.watch,
             clock=api.clock,
             ids=api.ids,
-            metrics=FakeMetrics(),
+            metrics=api.metrics,
             logger=logger_into(api.logs),
             known_version=lambda: LATEST_VERSION,
         )

@@ -204,7 +204,7 @@ async def test_an_entry_that_removes_nothing_ends_the_pass(
     (key,) = world.register(1)
     command = CollectGarbage(at_ns=1, nodes=(SeenNode(key, 10),))
 
-    def planned(*args):
+    def planned(*args, **__):
         yield
         return command
 

@@ -47,6 +47,7 @@ EVENTS = {
     "job.stopped": e.JobStopped(JOB),
     "job.purged": e.JobPurged(JOB),
     "job.status_updated": e.JobStatusUpdated(JOB),
+    "job.status_explained": e.JobStatusExplained(JOB),
     "job.summary_updated": e.JobSummaryUpdated(
         JobSummary(job_id="j", summary={"g": GroupSummary(running=1)})
     ),

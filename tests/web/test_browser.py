@@ -496,6 +496,22 @@ def test_a_drain_is_previewed_and_followed_while_the_leader_dies(page):
         expect(lines(page)).to_contain_text(told)
 
 
+def test_a_failing_service_of_the_leader_needs_care(server, page):
+    def with_trouble(route):
+        (own,) = route.fetch().json()
+        route.fulfill(
+            json=[{**own, "Trouble": "A service of the leader keeps failing"}]
+        )
+
+    server.add_node()
+    page.route("**/v1/metrics/servers*", with_trouble)
+    page.goto(server.url)
+
+    click(page, "link", "A service of the leader keeps failing")
+    expect(headline(page)).to_have_text("A service of the leader keeps failing")
+    page.unroute_all(behavior="ignoreErrors")
+
+
 def test_a_server_that_has_not_recovered_gives_its_reason_and_no_empty_fleet(page):
     with running_cluster(3) as cluster:
         cluster.add_node()

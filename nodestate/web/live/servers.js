@@ -41,14 +41,14 @@ async function readServers() {
   );
   // During an upgrade the leader may run a release that does not share its metrics.
   const hasLeader =
-    servers.some((server) => server.leads) ||
+    servers.some((one) => one.leads) ||
     (await read("/v1/status/leader", {}, options).catch(() => ""));
   leaderlessCount = hasLeader ? 0 : leaderlessCount + 1;
   if (isLeaderless() && leaderlessCount % LEADERLESS_FAILOVER === 0) failOver();
   return servers;
 }
 
-function toServer({ Name: name, Voter: isVoter, Metrics: metrics }) {
+function toServer({ Name: name, Voter: isVoter, Metrics: metrics, Trouble: trouble }) {
   const find = (kind, suffix, area = "replication") =>
     metrics?.[kind].find((one) => one.Name === `${PREFIX}${area}_${suffix}`);
   const gauge = (...name) => find("Gauges", ...name)?.Value ?? 0;
@@ -56,6 +56,7 @@ function toServer({ Name: name, Voter: isVoter, Metrics: metrics }) {
   return {
     name,
     isVoter,
+    trouble,
     answers: Boolean(metrics),
     leads: gauge("is_leader") === 1,
     term: gauge("term"),
@@ -70,8 +71,8 @@ function toServer({ Name: name, Voter: isVoter, Metrics: metrics }) {
 
 function toSample(servers) {
   const at = Date.now();
-  const [leader] = servers.filter((server) => server.leads).sort((a, b) => b.term - a.term);
-  const commitIndex = Math.max(0, ...servers.map((server) => server.commitIndex));
+  const [leader] = servers.filter((one) => one.leads).sort((a, b) => b.term - a.term);
+  const commitIndex = Math.max(0, ...servers.map((one) => one.commitIndex));
   const before = samples.findLast((sample) => sample.commitIndex);
   const writes = before
     ? Math.max(0, commitIndex - before.commitIndex) / ((at - before.at) / 1000)

@@ -86,14 +86,14 @@ export function ServersView() {
 }
 
 export function serverTrouble(servers) {
-  if (servers.some((server) => server.isInDispute)) {
+  if (servers.some((one) => one.isInDispute)) {
     return "The servers disagree about the state";
   }
-  const silent = servers.filter((server) => !server.answers).map((server) => server.name);
+  const silent = servers.filter((one) => !one.answers).map((one) => one.name);
   if (silent.length) {
     return `${some(silent)} ${silent.length === 1 ? "does" : "do"} not answer`;
   }
-  return "";
+  return servers.find((one) => one.trouble)?.trouble;
 }
 
 function headline({ servers, leader, commitIndex }) {
@@ -109,9 +109,9 @@ function tolerance({ servers }) {
   if (servers.length === 1) {
     return "With three servers, the cluster would survive the loss of one.";
   }
-  const voters = servers.filter((server) => server.isVoter);
+  const voters = servers.filter((one) => one.isVoter);
   const spare =
-    voters.filter((server) => server.answers).length - Math.floor(voters.length / 2) - 1;
+    voters.filter((one) => one.answers).length - Math.floor(voters.length / 2) - 1;
   if (spare < 0) {
     return `There is no majority: writes need ${plural(-spare, "more server")}.`;
   }

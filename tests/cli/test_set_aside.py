@@ -1,0 +1,106 @@
+"""Where an operator sees what the leader has set aside, or keeps failing at."""
+
+import pytest
+
+from nodestate.leader import launcher
+from nodestate.model.encoding import MSGPACK
+from nodestate.model.outcome import NotAnswered
+from nodestate.planning import drains
+from tests.api.conftest import NODE_ID, NODE_PATH
+from tests.api.leading import leading_api
+from tests.api.working import add_node, submit
+from tests.cli.conftest import cells
+
+HEALTH = "/v1/operator/autopilot/health"
+HEALTHY = "nomad_nomad_autopilot_healthy"
+
+
+@pytest.fixture
+async def api():
+    async with leading_api() as api:
+        yield api
+        api.logs.clear()  # of the failures that were meant
+
+
+@pytest.fixture
+def ask(run, api):
+    return lambda words, name="": run(
+        f"{words} -address http://127.0.0.1:{api.port} {name}"
+    )
+
+
+def fail(*_):
+    raise ZeroDivisionError("hunter2")
+
+
+async def prometheus(api):
+    return (await api.get("/v1/metrics?format=prometheus")).text.splitlines()
+
+
+async def page_says(api):
+    (server,) = (
+        await api.get("/v1/metrics/servers?prefix=nodestate_replication_")
+    ).json
+    return server.get("Trouble")
+
+
+async def test_what_is_set_aside_says_why_and_leaves_the_cluster_healthy(
+    api, ask, monkeypatch
+):
+    monkeypatch.setattr(launcher, "next_launch", fail)
+    monkeypatch.setattr(drains._Survey, "take", fail)
+    await add_node(api)
+    await api.put(f"{NODE_PATH}/drain", {"DrainSpec": {"Deadline": 0}})
+    await submit(api, "clock", Type="batch", Periodic={"Specs": ["@daily"]})
+    await api.clock.step(2)
+
+    job, node = await ask("job status", "clock"), await ask("node status", NODE_ID)
+    health = await ask("operator autopilot health")
+
+    of_job = "set aside by the leader (launcher): ZeroDivisionError"
+    assert f"= {of_job}\n" in job.out
+    assert "= none (set aside by the leader: ZeroDivisionError)\n" in job.out
+    assert "= set aside by the leader (drainer): ZeroDivisionError\n" in node.out
+    assert (await api.get("/v1/jobs")).each("StatusDescription") == [of_job]
+    assert (await api.get("/v1/launch/clock")).json["NextLaunch"] is None
+    assert (health.code, cells(health.out)[-2:]) == (
+        0,
+        ["drainer|no|1", "launcher|no|1"],
+    )
+    assert f"{HEALTHY} 1" in await prometheus(api)
+    assert await page_says(api) == "The leader has set 2 jobs or nodes aside"
+
+
+async def test_a_service_that_keeps_failing_makes_the_cluster_unhealthy(
+    api, ask, monkeypatch
+):
+    with monkeypatch.context() as patch:
+        patch.setattr(launcher.Timetable, "follow", fail)
+        await submit(api, "clock", Type="batch", Periodic={"Specs": ["@daily"]})
+        await api.clock.step(2)
+
+        health = await ask("operator autopilot health")
+
+        assert (health.code, cells(health.out)[-1]) == (
+            1,
+            "launcher|ZeroDivisionError|0",
+        )
+        assert (await api.get(HEALTH)).status == 429
+        assert f"{HEALTHY} 0" in await prometheus(api)
+        assert await page_says(api) == "A service of the leader keeps failing"
+    await api.clock.step(6)
+
+    assert "LeaderServices" not in (await api.get(HEALTH)).json
+    assert (f"{HEALTHY} 1" in await prometheus(api), await page_says(api)) == (
+        True,
+        None,
+    )
+
+
+async def test_a_leader_that_does_not_know_the_question_is_healthy(api):
+    async def as_older_release(_):
+        return MSGPACK.encode(NotAnswered("no such question", may_apply=False))
+
+    api.leader_calls.answer_with(as_older_release)
+
+    assert (await api.get(HEALTH)).status == 200
