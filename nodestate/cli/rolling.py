@@ -35,7 +35,7 @@ from nodestate.model.holds import AGENT, hold_of, hold_text
 from nodestate.model.node import ELIGIBLE, INELIGIBLE, Hold, Node, NodeStatus
 from nodestate.model.outcome import NODE_NOT_FOUND
 from nodestate.model.text import NANOSECONDS, format_duration
-from nodestate.wire.nodes import DrainSpec, NodeStub
+from nodestate.wire.nodes import DrainShown, DrainSpec, NodeStub
 
 T = TypeVar("T")
 
@@ -404,14 +404,17 @@ class Roll:
         """Return once the agent has reported all work as stopped, or another node has failed.
 
         By the drain's view: unlike the list of allocations, it counts those of jobs that the
-        token may not read.
+        token may not read. A drain that waits for a broken replacement stops the roll.
         """
         spec, began_s, index = self._options.drain, self._clock.monotonic_s(), 0
-        told_s = began_s
+        told_s = looked_s = well_s = began_s
+        last_count, unwell = 0, ""
         limit_s = self._options.drain_s_max + spec.deadline / NANOSECONDS
         self._say(target, "draining", doing="draining")
         while not self.failures:
-            read = self._nodes.drain_view(target.id, query=_after(index))
+            # Not at every change: it costs the server a pass over the jobs' allocations.
+            looks = not self._options.ignores_health and self._is_over(looked_s, LOOK_S)
+            read = self._nodes.drain_view(target.id, query=_after(index), missing=looks)
             found = await self._ask(read.answer)
             node = (await self._read_held(target))[0].value
             if node.is_silent:
@@ -428,10 +431,15 @@ class Roll:
                 return
             if staying and not view.draining:
                 raise StopError("its drain was cancelled")
+            if count != last_count or not unwell:
+                well_s, last_count = self._clock.monotonic_s(), count
+            if looks:
+                looked_s = self._clock.monotonic_s()
+                unwell = self._check_work(view, well_s, is_held=True)
             left = f"{counted(count, 'allocation')} left"
             why = "".join(
                 f"; in {one}: {text}" for one, text in drains.progress(view).items()
-            )
+            ) + (unwell and f"; {unwell}")
             if self._is_over(began_s, limit_s):
                 raise StopError(f"{left} after -drain-timeout{why}")
             if self._is_over(told_s, TELL_S):
@@ -445,25 +453,32 @@ class Roll:
 
         With `-ignore-room`, work that finds no room is waited for only after the node is open.
         """
-        options, began_s, index = self._options, self._clock.monotonic_s(), 0
-        excused = {"room"} if is_held and options.ignores_room else set()
-        while not (self.failures or options.ignores_health):
+        began_s, index = self._clock.monotonic_s(), 0
+        while not (self.failures or self._options.ignores_health):
             read = self._nodes.drain_view(target.id, query=_after(index), missing=True)
             found = await self._ask(read.answer)
             if found.value.missing is msgspec.UNSET:
                 self._say(target, NO_HEALTH)
+            text, index = (
+                self._check_work(found.value, began_s, is_held=is_held),
+                found.index,
+            )
+            if not text:
                 return
-            missing = [one for one in found.value.missing if one.lacks not in excused]
-            if not missing:
-                return
-            if lost := [one for one in missing if one.lacks == "given_up"]:
-                raise StopError(f"its work is down: {missing_text(lost)}{_OR_IGNORE}")
-            text, index = missing_text(missing), found.index
-            if self._is_over(began_s, options.health_s_max):
-                raise StopError(
-                    f"its work is not healthy after -health-timeout: {text}{_OR_IGNORE}"
-                )
             self._say(target, f"waits: {text}", doing="waiting for its work")
+
+    def _check_work(self, view: DrainShown, since_s: float, *, is_held: bool) -> str:
+        """Say which moved work is not healthy; stop if that is final, or lasts too long."""
+        excused = "room" if is_held and self._options.ignores_room else ""
+        missing = [one for one in view.missing or () if one.lacks != excused]
+        if lost := [one for one in missing if one.lacks == "given_up"]:
+            raise StopError(f"its work is down: {missing_text(lost)}{_OR_IGNORE}")
+        text = missing_text(missing)
+        if text and self._is_over(since_s, self._options.health_s_max):
+            raise StopError(
+                f"its work is not healthy after -health-timeout: {text}{_OR_IGNORE}"
+            )
+        return text
 
     async def _await_last_attempt(self, target: Target) -> None:
         """Wait for the program of a run that was killed, and for the node after it."""

@@ -99,6 +99,7 @@ class Query(msgspec.Struct, frozen=True, kw_only=True):
 
 NOW: Final = Query()
 NO_PAST: Final = "this server cannot read the past: it is of an earlier release"
+WARNING_HEADER: Final = "X-Nodestate-Warning"
 REASON_HEADER: Final = "X-Nodestate-Reason"
 _REASON: Final = ContextVar("reason", default="")
 
@@ -416,7 +417,7 @@ class Connections:
                 # arrived.
                 raise aiohttp.ServerDisconnectedError from error
             raise
-        for warning in response.headers.getall("X-Nodestate-Warning", ()):
+        for warning in response.headers.getall(WARNING_HEADER, ()):
             self.warn_once(warning)
         return response
 
@@ -847,7 +848,11 @@ class Transport:
                 last_contact_ms=int(reply.headers.get("X-Nomad-LastContact", "0")),
                 next_token=reply.headers.get("X-Nomad-NextToken", ""),
                 at_index=None if at_index is None else int(at_index),
-                warnings=tuple(reply.headers.getall("X-Nodestate-Warning", ())),
+                warnings=tuple(
+                    text
+                    for name, text in reply.headers.items()
+                    if name == WARNING_HEADER
+                ),
             )
 
         return Reading(ask, query, len(self.addresses))

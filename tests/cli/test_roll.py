@@ -239,6 +239,18 @@ async def test_a_roll_stops_when_what_it_moved_is_not_healthy(shop, fate, said):
     assert "-ignore-health" in ran.err
 
 
+async def test_a_drain_that_stalls_at_a_broken_replacement_stops_with_the_cause(empty):
+    await empty.add("web1")
+    await empty.run_job("shop", 2)
+    await empty.add("web2")
+    empty.fate = lambda _: "failed"
+
+    ran = await empty.roll("web1", *QUICK, "-drain-timeout", "2m")
+
+    assert (ran.code, empty.available()["shop"]) == (1, 1)
+    assert re.search("-health-timeout: .*no /bin/shop", ran.err)
+
+
 async def test_a_roll_waits_for_a_replacement_that_is_rescheduled(shop):
     shop.fate = lambda one: "healthy" if one.reschedule_tracker else "failed"
 
