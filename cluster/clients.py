@@ -12,7 +12,7 @@ from random import Random
 from typing import Final, NamedTuple, Protocol
 
 from cluster.history import ALL_NODES, Answer, Operation, Verb, Watch
-from cluster.operations import ClientStep, Follow, Read, Workload, Write
+from cluster.operations import Follow, Read, Workload, Write
 
 ATTEMPTS_MAX: Final = 4
 RETRY_S: Final = 0.1
@@ -169,7 +169,7 @@ class Clients:
             self._avoided_until_ns[server] = self._now() + AVOIDED_NS
         return reply
 
-    async def take(self, step: ClientStep, server: str) -> None:
+    async def take(self, step: Write | Read | Follow, server: str) -> None:
         """Run one listed operation; a `Follow` lasts until it is cancelled or fails."""
         op = f"op{step.op}"
         match step:

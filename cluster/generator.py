@@ -7,6 +7,7 @@ promises: damage that survives a restart hits a fixed minority of simulated disk
 one real disk at a time.
 """
 
+import math
 import random
 from collections.abc import Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass
@@ -16,7 +17,7 @@ from msgspec.structs import replace
 
 from cluster import operations as ops
 from cluster.faults.catalogue import CATALOGUE, Value
-from cluster.history import ALL_NODES, Verb
+from cluster.history import ALL_NODES, Part, Verb
 from cluster.operations import Operation, Workload
 from cluster.scenario import Environment, Scenario, Step
 from cluster.stage import FOLLOWER, LEADER, names_of
@@ -26,6 +27,7 @@ DURATION_MS: Final = 4000
 SERVER_COUNTS: Final = (3, 3, 3, 5, 1)
 DOWN_MS: Final = 1200
 WORK: Final = "work"
+VARIABLES: Final = "variables"
 VERBS: Final = (
     "register",
     "down",
@@ -57,6 +59,10 @@ HISTORY_EVERY: Final = 4
 """In one seed of this many, simulated servers keep a history, and its past is read."""
 HOLDS_EVERY: Final = 7
 """In one seed of this many, clients also hold nodes and release them."""
+VARIABLES_EVERY: Final = 6
+"""In one seed of this many, of any kinds of faults, clients also use variables."""
+FIRST_VARIABLE_OP: Final = 10_000
+VARIABLE_STEPS: Final = (ops.PutVariable,) * 3 + (ops.DeleteVariable, ops.ReadVariable)
 OLD_STATE_EVERY: Final = 5
 """Each fifth seed stays at the state version of an earlier release, as during an upgrade."""
 LASTS_MS: Final = (50, 300, 900, 1500)
@@ -102,6 +108,12 @@ CHOICES: Final[Mapping[str, Choices]] = {
     "lose_sectors": {"count": (2, 8)},
     **dict.fromkeys(("flip_bit", "cut_file", "lose_file", "misdirect"), _ANYWHERE),
     "wipe": {"for_ms": LASTS_MS},
+    "replace": {
+        "target": (*_ONE, "all", "all"),
+        "how": ("emptied", "removed", "alone"),
+        "alone_ms": (0, 2000),
+    },
+    "lose_keyring": {"target": (*_ONE, "all", "all"), "is_emptied": _EITHER},
     "starve": {"target": (FOLLOWER,), "for_ms": (2500,)},
     "cut_snapshot": {"target": (FOLLOWER,), "pieces": (1, 1, 2, 4), "for_ms": (1500,)},
     "flood": {"count": (10, 60)},
@@ -114,6 +126,7 @@ REAL_CHOICES: Final[Mapping[str, Choices]] = {
     "bridge": {"target": (FOLLOWER,)},  # followers have nothing to say to each other
     "strand": {"target": (LEADER,), "for_ms": range(6000, 8000)},
     "limit_bandwidth": {"bytes_per_s": (20_000,)},
+    "replace": {"target": _ONE, "how": ("emptied", "removed")},  # seconds for each
     "starve": {"sync_ms": (2500,)},
     "cut_snapshot": {"pieces": (1,)},
     "flood": {"count": (200,)},
@@ -128,6 +141,10 @@ VARIANTS: Final[Mapping[str, tuple[str, Choices]]] = {
     "kill_syncing": ("kill_when", {"moment": ("syncing",)}),
     "kill_leading": ("kill_when", {"moment": ("leading",)}),
     "kill_snapshotting": ("kill_when", {"moment": ("snapshotting",)}),
+    "empty_all": ("replace", {"target": ("all",), "how": ("emptied",)}),
+    "replace_all": ("replace", {"target": ("all",), "how": ("removed",)}),
+    "replace_alone": ("replace", {"how": ("alone",)}),
+    "lose_keyrings": ("lose_keyring", {"target": ("all",)}),
     "hang_disks": (
         "slow_disk",
         {"by_ms": (400, 1500, 4000), "for_ms": range(200, 4200)},
@@ -158,6 +175,8 @@ SCENARIOS: Final = {
     "members": f"{_MEMBERS} kill|power_loss kill_leading kill_snapshotting isolate",
     "calm": "",
     WORK: f"{_KILLS} pause cut isolate break|refuse slow slow_disk transfer save_snapshot",
+    VARIABLES: f"{_KILLS} {_RESTARTS} pause cut isolate break|refuse slow slow_disk"
+    " fail_disk|read_only|fill_disk transfer save_snapshot",
 }
 """The kinds of fault in each family of scenarios; kinds joined by `|` are drawn as one."""
 _CLOCK_FAULTS: Final = ("jump_clock", "drift_clock")
@@ -171,6 +190,9 @@ STORM_QUIET_MS: Final = 8000
 STORM_KINDS_MIN: Final = 10
 STORM_FIRST: Final = ("stall_syncs", "starve", "lose_sectors", "power_off")
 """Faults dealt early in every storm: they expose bugs that no other shows from outside."""
+LONG_STORM_S: Final = 240
+LONG_STORM_FIRST: Final = ("empty_all", "replace_all", "replace_alone", "lose_keyrings")
+"""Also dealt early in a long storm, which then has to replace each member three times."""
 
 WORK_DURATION_MS: Final = 12_000
 WORK_BEGINNING_MS: Final = 1_500
@@ -236,7 +258,9 @@ def draw_storm(
     )
     steps: list[Step] = []
     at_ms, end_ms = STORM_GAP_MS[1], int(seconds * 1000)
-    for name in _deal(rng, kinds):
+    is_long = seconds >= LONG_STORM_S
+    can_replace = is_long and "replace" in kinds
+    for name in _deal(rng, kinds, STORM_FIRST + LONG_STORM_FIRST * is_long):
         if at_ms + STORM_LASTS_MS[0] >= end_ms:
             break
         more = REAL_CHOICES.get(name, {})
@@ -250,14 +274,18 @@ def draw_storm(
         quiet_ms=STORM_QUIET_MS,
         has_jobs=True,
         fault_kinds_min=STORM_KINDS_MIN,
+        replacements_min=3 * servers if can_replace else 0,
+        parts=tuple(one for one in Part if one is not Part.RESTORE or is_long),
         workload=workload,
         steps=tuple(steps),
     )
 
 
-def _deal(rng: random.Random, kinds: Sequence[str]) -> Iterator[str]:
+def _deal(
+    rng: random.Random, kinds: Sequence[str], early: Sequence[str]
+) -> Iterator[str]:
     """Yield kinds endlessly, in shuffled rounds that each contain all of them."""
-    first = [one for one in STORM_FIRST if VARIANTS.get(one, (one,))[0] in kinds]
+    first = [one for one in early if VARIANTS.get(one, (one,))[0] in kinds]
     rest = [one for one in kinds if one not in first]
     while kinds:
         deck = rng.sample(rest, len(rest))
@@ -280,18 +308,24 @@ def draw_scenario(
     rng = random.Random(f"schedule {seed}")  # noqa: S311  it has to be repeatable
     drawn_count = rng.choice(SERVER_COUNTS)
     count = server_count or drawn_count
-    has_jobs = kinds == WORK
+    has_jobs = kinds in {WORK, VARIABLES}
     duration_ms = WORK_DURATION_MS if has_jobs else duration_ms
     names = names_of(count)
     lengths = 1 if has_jobs else max(duration_ms // DURATION_MS, 1)
     steps = list(_draw_faults(rng, names, kinds, duration_ms, lengths))
-    if has_jobs:
+    if kinds == WORK:
         steps += _draw_wrong_clock(seed, names)
-    operations = (
-        _add_agent_trouble(seed, names, list(_draw_work(rng, names)))
-        if has_jobs
-        else _add_holds(seed, _draw_operations(rng, names, duration_ms))
-    )
+    if kinds == VARIABLES:
+        steps += _draw_losses(rng, names)
+        operations = _draw_secrets_and_restores(rng, names)
+    elif kinds == WORK:
+        operations = _add_agent_trouble(seed, names, list(_draw_work(rng, names)))
+    else:
+        operations = _add_holds(seed, _draw_operations(rng, names, duration_ms))
+    if kinds != VARIABLES and seed % VARIABLES_EVERY == 0:
+        # A stream of their own, which leaves the seed's other draws alone.
+        own = random.Random(f"variables {seed}")  # noqa: S311  as above
+        operations += _draw_variables(own, names, range(duration_ms))
     scenario = Scenario(
         name=f"{kinds} {seed}",
         seed=seed,
@@ -413,6 +447,58 @@ def _draw_operations(
     operations = [clients.ask(op, duration_ms) for op in range(1, count + 1)]
     operations += clients.watch(rng.randrange(4), duration_ms // 2)
     return operations
+
+
+def _draw_variables(
+    rng: random.Random, servers: Sequence[str], times_ms: range
+) -> list[Operation]:
+    """Draw writes, deletions and reads of a few variables."""
+    paths = [f"p{number}" for number in range(rng.choice((1, 3, 8)))]
+    return [
+        rng.choice(VARIABLE_STEPS)(
+            at_ms=rng.choice(times_ms),
+            op=FIRST_VARIABLE_OP + number,
+            server=rng.choice(servers),
+            path=rng.choice(paths),
+        )
+        for number in range(rng.choice((3, 10, 30)))
+    ]
+
+
+def _draw_secrets_and_restores(
+    rng: random.Random, servers: Sequence[str]
+) -> list[Operation]:
+    """Draw the clients and operators of the scenario `variables`.
+
+    In some, all variables are written early, saved, deleted, and restored at the end: a key
+    that nothing uses meanwhile has to outlast the members.
+    """
+    is_brought_back = rng.random() < TROUBLE_SHARE
+    end_ms = rng.choice((2 * WORK_BEGINNING_MS, WORK_DURATION_MS))
+    end_ms = WORK_BEGINNING_MS if is_brought_back else end_ms
+    drawn = _draw_variables(rng, servers, range(WORK_BEGINNING_MS // 2, end_ms))
+    draw = WorkDraw(rng, servers, (), ())
+    if is_brought_back:
+        paths = sorted({one.path for one in drawn if isinstance(one, ops.PutVariable)})
+        drawn.append(ops.SaveState(**draw.request(end_ms + 200)))
+        # Often enough for the writes to be compacted.
+        for number, path in enumerate(paths * math.ceil(30 / max(len(paths), 1))):
+            at_ms = end_ms + 300 + 10 * number
+            drawn.append(ops.DeleteVariable(**draw.request(at_ms), path=path))
+        drawn.append(ops.RestoreState(**draw.request(WORK_DURATION_MS)))
+    elif rng.random() < TROUBLE_SHARE:
+        saved_ms, at_ms = sorted(rng.sample(range(WORK_DURATION_MS), 2))
+        drawn.append(ops.SaveState(**draw.request(saved_ms)))
+        drawn.append(ops.RestoreState(**draw.request(at_ms)))
+    return drawn
+
+
+def _draw_losses(rng: random.Random, names: Sequence[str]) -> Iterator[Step]:
+    """Draw replaced members and lost keyrings; they wait for each other."""
+    kinds = ["lose_keyring"] + ["replace"] * 3 * (len(names) > 1)
+    for _ in range(rng.choice((1, 2, 3))):
+        at_ms = rng.randrange(WORK_BEGINNING_MS // 2, WORK_DURATION_MS // 2)
+        yield _draw_step(rng, rng.choice(kinds), at_ms, LASTS_MS, {})
 
 
 def _add_holds(seed: int, operations: list[Operation]) -> list[Operation]:

@@ -7,6 +7,8 @@ a `type`:
 - `run`, once and first: engine, seed, servers, versions, the command that repeats it;
 - `operation`: a read or write of a client, with its call and its return;
 - `watch`: the same for a blocking read;
+- `variable`: a write, deletion or read of a variable, or a restore of all;
+- `replacement`: a member that was replaced by an empty one;
 - `fault`: an injected fault, and its observed effect;
 - `server`: a server's status: role, term, indexes, digest of its state;
 - `entry`: an entry of the log, and what it does to nodes (`cluster.logs` reads them);
@@ -96,6 +98,24 @@ class Answer(StrEnum):
     UNKNOWN = "unknown"
 
 
+class VariableVerb(StrEnum):
+    """What is done to a variable; a restore concerns all."""
+
+    PUT = "put"
+    DELETE = "delete"
+    READ = "read"
+    RESTORE = "restore"
+
+
+class Part(StrEnum):
+    """What a storm on real servers may have beside nodes and jobs."""
+
+    VARIABLES = "variables"
+    LAUNCHES = "launches"
+    SERVICES = "services"
+    RESTORE = "restore"
+
+
 class Record(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
     """One line of a history."""
 
@@ -119,6 +139,10 @@ class Run(Record, frozen=True, kw_only=True, tag="run"):
     healed_ns: int = 0
     fault_kinds_min: int = 0
     """With fewer kinds of faults that took effect, the run is inconclusive."""
+    replacements_min: int = 0
+    """With fewer members replaced, too."""
+    parts: tuple[Part, ...] = ()
+    """The scenario's `parts`: each gets its verdicts, even if nothing of it happened."""
 
 
 class Operation(Record, frozen=True, kw_only=True, tag="operation"):
@@ -168,6 +192,36 @@ class Watch(Record, frozen=True, kw_only=True, tag="watch"):
     knows_leader: bool = True
     last_contact_ms: int = 0
     epoch: int = 0
+
+
+class VariableCall(Record, frozen=True, kw_only=True, tag="variable"):
+    """One request about a variable, or the restore of a snapshot.
+
+    `value` is what was written or read, `index` its `ModifyIndex`. `kept` has the
+    `ModifyIndex` of each variable in a restored snapshot. `is_last` marks the reads of
+    every variable on every member, once the cluster is healed.
+    """
+
+    op: str
+    verb: VariableVerb
+    path: str = ""
+    server: str = ""
+    called_ns: int
+    returned_ns: int
+    answer: Answer
+    index: int = 0
+    value: str = ""
+    error: str = ""
+    kept: dict[str, int] = {}
+    is_last: bool = False
+
+
+class Replacement(Record, frozen=True, kw_only=True, tag="replacement"):
+    """A member that came back empty and got its vote, unless `failure` says why not."""
+
+    server: str
+    at_ns: int
+    failure: str = ""
 
 
 class Fault(Record, frozen=True, kw_only=True, tag="fault"):
@@ -243,7 +297,17 @@ class Remark(Record, frozen=True, kw_only=True, tag="remark"):
     text: str
 
 
-AnyRecord = Run | Operation | Watch | Fault | ServerState | Entry | Remark
+AnyRecord = (
+    Run
+    | Operation
+    | Watch
+    | VariableCall
+    | Replacement
+    | Fault
+    | ServerState
+    | Entry
+    | Remark
+)
 
 _encoder: Final = msgspec.json.Encoder()
 _decoder: Final = msgspec.json.Decoder(AnyRecord)
@@ -255,6 +319,8 @@ class History(msgspec.Struct, kw_only=True, gc=False):
     run: Run = Run(engine="unknown")
     operations: list[Operation] = []
     watches: list[Watch] = []
+    variables: list[VariableCall] = []
+    replacements: list[Replacement] = []
     faults: list[Fault] = []
     servers: list[ServerState] = []
     entries: list[Entry] = []
@@ -269,6 +335,10 @@ class History(msgspec.Struct, kw_only=True, gc=False):
                 self.entries.append(record)
             case Watch():
                 self.watches.append(record)
+            case VariableCall():
+                self.variables.append(record)
+            case Replacement():
+                self.replacements.append(record)
             case Fault():
                 self.faults.append(record)
             case ServerState():
@@ -282,6 +352,8 @@ class History(msgspec.Struct, kw_only=True, gc=False):
         yield self.run
         yield from self.operations
         yield from self.watches
+        yield from self.variables
+        yield from self.replacements
         yield from self.faults
         yield from self.servers
         yield from self.entries

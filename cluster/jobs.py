@@ -23,6 +23,7 @@ from nodestate.agents.links import Link
 from nodestate.agents.servers import Servers
 from nodestate.clock import Clock
 from nodestate.errors import NodestateError
+from nodestate.jobspec.task_blocks import NOMAD
 from nodestate.model.node import NodeKey, NodeStatus
 from nodestate.model.node_id import node_key
 from nodestate.testing.simulated.ports import SeededIds
@@ -143,7 +144,10 @@ class Jobs(ABC):
                 f"the agent of {agent.identity.name} has something to tell"
                 for agent in self.agents.values()
                 if agent.overdue_s > 0
-                or any(one.is_unreported for one in agent.machines.values())
+                or any(
+                    one.is_unreported or one.has_service_news
+                    for one in agent.machines.values()
+                )
             ]
             if left and self._clock.monotonic_s() > give_up_at_s:
                 return left
@@ -212,9 +216,15 @@ def job_of(step: ops.RunJob) -> dict[str, Any]:
         group["Constraints"] = [
             {"LTarget": "${node.unique.name}", "Operand": "=", "RTarget": step.only_on}
         ]
-    return {
+    if step.services:
+        group["Services"] = [{"Name": one, "Provider": NOMAD} for one in step.services]
+    job = {
         "ID": step.job,
         "Type": step.kind,
         "Datacenters": [DATACENTER],
         "TaskGroups": [group],
     }
+    if not step.every_s:
+        return job
+    spec = f"*/{step.every_s} * * * * * *"
+    return {**job, "Periodic": {"Spec": spec, "ProhibitOverlap": step.prohibit_overlap}}

@@ -72,6 +72,24 @@ class Follow(_Request, frozen=True, kw_only=True, tag="follow"):
     wait_ms: int
 
 
+class PutVariable(_Request, frozen=True, kw_only=True, tag="put_variable"):
+    """Create or replace a variable."""
+
+    path: str
+
+
+class DeleteVariable(_Request, frozen=True, kw_only=True, tag="delete_variable"):
+    """Delete a variable."""
+
+    path: str
+
+
+class ReadVariable(_Request, frozen=True, kw_only=True, tag="read_variable"):
+    """Read a variable on a server, consistently."""
+
+    path: str
+
+
 # Agents and operators. An operator's request is sent once, to one server.
 
 
@@ -135,6 +153,11 @@ class RunJob(_Request, frozen=True, kw_only=True, tag="run_job"):
     """If set, the only node that the job may run on."""
     is_broken: bool = False
     """Its tasks fail at every start. After the faults an operator mends the job."""
+    services: tuple[str, ...] = ()
+    """The names under which the registry lists each running allocation."""
+    every_s: int = 0
+    """If set, the job is periodic, and is due at each second that this divides."""
+    prohibit_overlap: bool = False
 
 
 class StopJob(_Request, frozen=True, kw_only=True, tag="stop_job"):
@@ -186,7 +209,8 @@ class RestoreState(_Request, frozen=True, kw_only=True, tag="restore_state"):
     """Restore the snapshot that was saved last, if there is one."""
 
 
-ClientStep = Write | Read | Follow
+VariableStep = PutVariable | DeleteVariable | ReadVariable
+ClientStep = Write | Read | Follow | VariableStep
 AgentStep = Enlist | Hush | Perish | RestartAgent | FailTask | CompleteTask
 OrderStep = (
     RunJob

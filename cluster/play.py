@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from cluster.clients import is_set
 from cluster.faults.catalogue import CATALOGUE, Act
 from cluster.history import Fault
-from cluster.operations import ClientStep, Follow, Operation, WorkStep
+from cluster.operations import ClientStep, Follow, Operation, VariableStep, WorkStep
 from cluster.scenario import Scenario, Step
 from cluster.stage import LEADER, Engine, Stage
 
@@ -71,12 +71,16 @@ class Player:
                 break
             if isinstance(step, ClientStep):
                 for server in stage.find(step.server)[:1]:
-                    asking = stage.clients.take(step, server)
+                    asking = (
+                        stage.variables.take(step, server)
+                        if isinstance(step, VariableStep)
+                        else stage.clients.take(step, server)
+                    )
                     self._clients.append((step, stage.begin(asking)))
             elif not isinstance(step, Step):
                 take_work(step)
             elif self._is_lonely(step):
-                await self._perform_alone(step)
+                await self.perform_alone(step)
                 late_s = loop.time() - began_s - step.at_ms / 1000
             else:
                 self._faults.append((step, stage.begin(self._perform(step))))
@@ -90,7 +94,7 @@ class Player:
         for kind, step in {step.fault: step for step, _ in self._faults}.items():
             if CATALOGUE[kind].number and not (kind in self._shown or self.is_stopped):
                 for_ms = max(step.for_ms, AGAIN_MS)
-                await self._perform_alone(replace(step, for_ms=for_ms))
+                await self.perform_alone(replace(step, for_ms=for_ms))
 
     async def end_clients(self) -> None:
         """Wait for all reads and writes to end, then cancel the watchers."""
@@ -103,7 +107,8 @@ class Player:
         is_real = self._stage.engine is Engine.REAL
         return is_real and CATALOGUE[step.fault].is_lonely and not _is_open(step)
 
-    async def _perform_alone(self, step: Step) -> None:
+    async def perform_alone(self, step: Step) -> None:
+        """Inject a fault into a whole cluster, once all others have ended."""
         stage = self._stage
         await _ended([task for one, task in self._faults if not _is_open(one)])
         if not await stage.allow(stage.is_whole):

@@ -172,7 +172,9 @@ def _print_promises(failed: Sequence[Played]) -> None:
     for promise in (*LOG_PROMISES, *sorted(broken.keys() - set(LOG_PROMISES))):
         print(f"  {'violated' if broken[promise] else 'held':9} {promise}")
     if broken.keys() <= set(LOG_PROMISES):
-        print(f"  {'held':9} all others that were checked, of nodes and their work")
+        print(
+            f"  {'held':9} all others that were checked, of nodes, their work and variables"
+        )
 
 
 def add_replay_arguments(again: argparse.ArgumentParser) -> None:

@@ -25,6 +25,7 @@ import msgspec
 from msgspec import Meta
 
 from cluster.faults.catalogue import CATALOGUE, CONDITIONS, FaultKind, Value
+from cluster.history import Part
 from cluster.operations import Operation, Workload
 from cluster.stage import TARGETS, Engine, names_of
 from nodestate.config.settings import ServerConfig
@@ -99,7 +100,8 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     `settings` are those of `nodestate.config.settings`, the same for every server; they
     may be below the limits that an operator has. With `has_jobs`, nodes have agents and
     jobs to run. A storm in which fewer than `fault_kinds_min` kinds of fault took
-    effect is inconclusive.
+    effect, or fewer than `replacements_min` members were replaced, is inconclusive.
+    `parts` are what else real servers have to do, drawn from the seed.
     """
 
     name: str
@@ -109,6 +111,8 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     quiet_ms: Time = 0
     has_jobs: bool = False
     fault_kinds_min: Annotated[int, Meta(ge=0)] = 0
+    replacements_min: Annotated[int, Meta(ge=0)] = 0
+    parts: tuple[Part, ...] = ()
     exhibit: Exhibit | None = None
     settings: dict[str, Value] = {}
     environment: Environment = msgspec.field(default=Environment(), name="surroundings")

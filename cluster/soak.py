@@ -130,7 +130,9 @@ def draw_pieces(options: SoakOptions, skipped: Mapping[str, str]) -> Iterator[Sc
             if share == CALM_SHARE:
                 piece = replace(piece, steps=(), quiet_ms=0, fault_kinds_min=0)
             # What jobs leave behind is kept for hours, and would look like a leak.
-            yield replace(piece, has_jobs=False, settings=settings)
+            yield replace(
+                piece, has_jobs=False, parts=(), replacements_min=0, settings=settings
+            )
             seed += 1
 
 

@@ -15,6 +15,7 @@ from typing import Any, Final, Literal, NamedTuple
 from cluster.clients import Clients
 from cluster.history import LAB_WORKS, AnyRecord, Remark
 from cluster.inside.orders import DiskOrder
+from cluster.variables import VariableClients
 from nodestate.testing.simulated.network import Hindrance
 
 LEADER: Final = "leader"
@@ -51,13 +52,26 @@ class LogRange(NamedTuple):
     applied: int = 0
 
 
+class Members(NamedTuple):
+    """A committed configuration: its entry's index, and whether each member votes."""
+
+    at_index: int
+    votes: Mapping[str, bool]
+
+
 class Stage(ABC):
-    """The servers of one run, their clients, and the history."""
+    """The servers of one run, their clients, and the history.
+
+    A fault holds `destroying` while it destroys keys, or the disks of more than a fixed
+    minority: no product survives two such faults at once.
+    """
 
     engine: Engine
     names: Sequence[str]
     rng: Random
     clients: Clients
+    variables: VariableClients
+    destroying: asyncio.Lock
 
     @abstractmethod
     def now(self) -> int:
@@ -94,6 +108,10 @@ class Stage(ABC):
         """Say whether there is a leader, and all members have caught up with it."""
 
     @abstractmethod
+    def configuration(self) -> Members | None:
+        """Return the leader's configuration, once every voter has applied it."""
+
+    @abstractmethod
     def log_range(self, name: str) -> LogRange: ...
 
     @abstractmethod
@@ -117,6 +135,11 @@ class Stage(ABC):
             "minority": ranked[:minority],
             "majority": ranked[minority:],
         }.get(target, [])
+
+    def _if_applied(self, members: Members) -> Members | None:
+        voters = (name for name, votes in members.votes.items() if votes)
+        applied = min(self.log_range(name).applied for name in voters)
+        return members if applied >= members.at_index else None
 
     def needs_snapshot(self, name: str) -> bool:
         """Say whether the leader has dropped entries that a server lacks."""
@@ -212,8 +235,19 @@ class Stage(ABC):
     def ordered(self, name: str, order: DiskOrder) -> AbstractContextManager[Count]: ...
 
     @abstractmethod
-    async def wipe(self, name: str) -> bool:
-        """Stop a server and empty its directory, unless it has the only log."""
+    async def wipe(self, name: str, *, joins: bool = False) -> bool:
+        """Stop a server and empty its directory, unless it has the only log.
+
+        With `joins` it has the settings of a server that waits to be added, from now on.
+        """
+
+    @abstractmethod
+    def read_keyring(self, name: str) -> bytes:
+        """Return a server's file of root keys; empty if there is none."""
+
+    @abstractmethod
+    def put_keyring(self, name: str, content: bytes | None) -> None:
+        """Replace that file, or remove it, whether the server runs or not."""
 
     @abstractmethod
     async def damage(self, name: str, harm: Harm) -> str:

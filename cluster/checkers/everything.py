@@ -4,7 +4,13 @@ from cluster.checkers.jobs import check_work
 from cluster.checkers.linearizability import STEPS_MAX, check_by_search
 from cluster.checkers.log import check_bodies, check_by_log
 from cluster.checkers.registers import ENGINE as REGISTERS, check_registers
-from cluster.checkers.servers import check_faults, check_progress, check_replicas
+from cluster.checkers.servers import (
+    check_faults,
+    check_progress,
+    check_replacements,
+    check_replicas,
+)
+from cluster.checkers.variables import check_variables
 from cluster.checkers.watches import check_watches
 from cluster.history import LAB_WORKS, History, Operation, Remark, Watch
 from cluster.verdicts import Verdict, Wrong, inconclusive, violated
@@ -27,7 +33,9 @@ def check_history(history: History, *, steps_max: int = STEPS_MAX) -> list[Verdi
     if history.watches:
         verdicts += check_watches(history)
     verdicts += check_work(history)
+    verdicts += check_variables(history)
     verdicts += check_replicas(history)
+    verdicts += check_replacements(history)
     kinds_min = history.run.fault_kinds_min
     if history.faults or kinds_min:
         verdicts += [check_progress(history), check_faults(history.faults, kinds_min)]

@@ -10,10 +10,12 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from cluster.checkers.launches import GO_ON, LAUNCHED, LAUNCHED_ONCE, LaunchJudge
 from cluster.checkers.raft import Violation
+from cluster.checkers.registry import REGISTRY, mismatches
 from cluster.checkers.replacements import REPLACED, unexplained_gaps
 from cluster.checkers.rollouts import ROLLOUTS, check_entry, unfinished_deployments
-from cluster.history import NO_COMMAND, Entry, History, find_gap
+from cluster.history import NO_COMMAND, Entry, History, Part, find_gap
 from cluster.verdicts import Verdict, Wrong, inconclusive, judge
 from nodestate.fsm import machine
 from nodestate.fsm.availability import is_canary
@@ -21,6 +23,7 @@ from nodestate.fsm.snapshot import StateLoader
 from nodestate.fsm.state import State
 from nodestate.model.allocation import RUNNING, Allocation
 from nodestate.model.command import (
+    BeginRestore,
     Command,
     CompleteDrains,
     MarkAllocations,
@@ -84,6 +87,7 @@ class WorkJudge:
         self.violations: list[Violation] = []
         self.drained: dict[NodeKey, bool] = {}
         self.counts: Counter[str] = Counter()
+        self._launches = LaunchJudge(self.counts)
 
     def observe(self, replayed: Replayed) -> None:
         index, command, before, after, events = replayed
@@ -94,6 +98,7 @@ class WorkJudge:
             *_judge_nodes(replayed),
             *((ROLLOUTS, text) for text in check_entry(before, after, command, events)),
             *((REPLACED, text) for text in unexplained_gaps(after, events)),
+            *self._launches.observe(command, before, events),
         ]
         if isinstance(command, MarkAllocations) and command.is_drain:
             found += _judge_marks(replayed, changes)
@@ -348,13 +353,18 @@ def unfinished(
             yield from _missing(state, key, job, nodes)
 
 
-def unfinished_in(snapshot: bytes, served: Collection[NodeKey]) -> list[str]:
-    """Return `unfinished` for a real server's snapshot; all agents must be alive."""
+def state_in(snapshot: bytes) -> State:
+    """Return the state in a real server's snapshot."""
     loader = StateLoader()
     for frame in SnapshotScanner().feed(snapshot):
         for piece in decode_frame(frame):
             loader.feed(piece)
-    state = loader.finish()
+    return loader.finish()
+
+
+def unfinished_in(snapshot: bytes, served: Collection[NodeKey]) -> list[str]:
+    """Return `unfinished` for a real server's snapshot; all agents must be alive."""
+    state = state_in(snapshot)
     return list(unfinished(state, served, state.nodes.keys() & served))
 
 
@@ -441,24 +451,33 @@ UNITS: Final = {
     RECORDS: ("event allocation.placed", "placements"),
 }
 """For each promise: the counter of cases checked, and its unit in the verdict."""
+LAUNCHES_MIN: Final = 2
 _SECRET: Final = msgspec.json.encode(REDACTED)
 _ANY_SECRET: Final = b'"AAAA"'
 """Replaces redacted secrets; valid as text and as base64. The lab sends no wrong ones."""
+_SECRETS: Final = b'"secrets_sha256":'
+"""A map that is redacted whole. It decides who is sent tokens, which no check looks at."""
 _decoder: Final = msgspec.json.Decoder(Command, dec_hook=from_json_value)
 
 
 def check_work(history: History) -> list[Verdict]:
     """Check jobs and drains; a run without jobs gets no verdicts."""
-    bodies = {
-        entry.index: _envelope(entry)
-        for entry in history.entries
-        if entry.command != NO_COMMAND
-    }
+    parts, bodies = history.run.parts, {}
+    for entry in history.entries:
+        if entry.command != NO_COMMAND:
+            body = _envelope(entry)
+            if isinstance(body.command, BeginRestore):
+                break  # the last thing that a storm does; its pieces are redacted
+            bodies[entry.index] = body
     if not any(isinstance(body.command, RegisterJob) for body in bodies.values()):
-        return []
+        reason = "the log has no job"
+        return [inconclusive(one, reason) for one in _promises_of(parts)]
     gap = find_gap(history.entries)
     if gap:
-        return [inconclusive(promise, gap) for promise in (*UNITS, REST)]
+        return [
+            inconclusive(promise, gap)
+            for promise in (*UNITS, REST, *_promises_of(parts))
+        ]
     observer = WorkJudge()
     state = Reference(bodies, observer).state
     found: dict[str, list[Wrong]] = defaultdict(list)
@@ -471,12 +490,35 @@ def check_work(history: History) -> list[Verdict]:
         judge(promise, found[promise], observer.counts[counted], unit)
         for promise, (counted, unit) in UNITS.items()
     ]
+    if Part.LAUNCHES in parts:
+        count = observer.counts[LAUNCHED]
+        verdicts += [
+            judge(promise, found[promise], count, "launches", least=LAUNCHES_MIN)
+            for promise in (LAUNCHED_ONCE, GO_ON)
+        ]
+    if Part.SERVICES in parts:
+        verdicts.append(_check_registry(history, state))
     return [*verdicts, _check_rest(history, state)]
+
+
+def _promises_of(parts: Collection[Part]) -> Iterator[str]:
+    if Part.LAUNCHES in parts:
+        yield from (LAUNCHED_ONCE, GO_ON)
+    if Part.SERVICES in parts:
+        yield REGISTRY
+
+
+def _check_registry(history: History, state: State) -> Verdict:
+    if not history.run.healed_ns:
+        return inconclusive(REGISTRY, "it was never healed")
+    found = [Wrong(what=text) for text in mismatches(state)]
+    return judge(REGISTRY, found, len(state.services), "instances")
 
 
 def _envelope(entry: Entry) -> Envelope:
     """Return an entry's body with a unique origin, so that it is not deduplicated."""
-    text = bytes(entry.command).replace(_SECRET, _ANY_SECRET)
+    text = bytes(entry.command).replace(_SECRETS + _SECRET, _SECRETS + b"{}")
+    text = text.replace(_SECRET, _ANY_SECRET)
     return Envelope(Origin("", "", entry.index), _decoder.decode(text))
 
 

@@ -17,6 +17,7 @@ ALIKE: Final = "all servers are in one state"
 ELECTION: Final = "one leader a term"
 MEMORY: Final = "no server forgets its term"
 PROGRESS: Final = "progress after healing"
+RENEWED: Final = "a member can be replaced, and the new one gets its vote"
 EFFECT: Final = "faults took effect"
 SAMPLES_MIN: Final = 10
 SETTLE_NS: Final = 5_000_000_000
@@ -128,6 +129,19 @@ def _was_starved(operation: Operation, servers: Sequence[ServerState]) -> bool:
         if since_ns < state.at_ns <= until_ns:
             waited_ns[state.server] += state.starved_ns
     return 2 * max(waited_ns.values(), default=0) > until_ns - since_ns
+
+
+def check_replacements(history: History) -> list[Verdict]:
+    """Check the replacements of members, if there were any or had to be."""
+    replacements, least = history.replacements, history.run.replacements_min
+    if not (replacements or least):
+        return []
+    found = [
+        Wrong(what=f"{one.server} {one.failure}", op=one.server, at_ns=one.at_ns)
+        for one in replacements
+        if one.failure
+    ]
+    return [judge(RENEWED, found, len(replacements), "members", least=least)]
 
 
 def check_faults(faults: Sequence[Fault], kinds_min: int = 0) -> Verdict:

@@ -7,6 +7,6 @@ description. Only what it reports with `Act.see` or `Act.keep` counts as an obse
 effect.
 """
 
-from cluster.faults import disks, links, machine, members, processes
+from cluster.faults import disks, links, machine, members, processes, replacing
 
-__all__ = ["disks", "links", "machine", "members", "processes"]
+__all__ = ["disks", "links", "machine", "members", "processes", "replacing"]

@@ -2,7 +2,7 @@
 
 import asyncio
 import random
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from typing import Final
 
@@ -12,19 +12,21 @@ from typing_extensions import override
 from cluster import operations as ops
 from cluster.agents import MS
 from cluster.checkers.jobs import unfinished_in
+from cluster.checkers.launches import SILENT_S_MAX
 from cluster.clients import is_set
 from cluster.generator import JOBS, WorkDraw
-from cluster.jobs import SPARES, Jobs, identity_of, job_of
+from cluster.history import Part
+from cluster.jobs import LOOK_S, SPARES, Jobs, identity_of, job_of
 from cluster.real.stage import RealStage
 from nodestate.agents.assignments import Assignment
 from nodestate.agents.identities import Identity
 from nodestate.agents.links import HttpLink, Link
 from nodestate.agents.rpc import RpcLink
-from nodestate.client import ONCE, Client
+from nodestate.client import ONCE, Client, Query
 from nodestate.client.operator import SchedulerConfiguration
 from nodestate.clock import SystemClock
 from nodestate.config.settings import split_address
-from nodestate.errors import ResponseError
+from nodestate.errors import NodestateError, ResponseError
 from nodestate.model.node import ELIGIBLE, INELIGIBLE
 from nodestate.model.settings import SPREAD
 from nodestate.testing.proxy import close_listener
@@ -38,6 +40,10 @@ PINNED: Final = "pinned"
 """The name of a node, and of a job that keeps it draining through every fault."""
 PAUSE_S: Final = (0.1, 0.6)
 """The range of the pause between two operator requests."""
+PERIODIC: Final = {"ticks": (3, False), "rounds": (2, True)}
+"""Each periodic job's `every_s` and `prohibit_overlap`; a child runs for up to 4 s."""
+SERVICES: Final = ("http", "admin", "metrics")
+"""Each version of a service job has the first, and a drawn part of the others."""
 REST_S_MAX: Final = 60.0
 WEIGHTS: Final[Mapping[type[ops.WorkStep], float]] = {
     ops.DrainNode: 4,
@@ -52,10 +58,13 @@ WEIGHTS: Final[Mapping[type[ops.WorkStep], float]] = {
 class RealJobs(Jobs):
     """Operators with seeded requests, and agents of which half speak RPC."""
 
-    def __init__(self, stage: RealStage, seed: int) -> None:
+    def __init__(self, stage: RealStage, seed: int, parts: Collection[Part]) -> None:
         super().__init__(stage, SystemClock(), seed)
         self.has_begun = asyncio.Event()
         self._real = stage
+        self._periodic = PERIODIC if Part.LAUNCHES in parts else {}
+        self._has_services = Part.SERVICES in parts
+        self._services_rng = random.Random(f"{seed}/services")  # noqa: S311  no secrets
         rng = random.Random(f"{seed}/work")  # noqa: S311  no secrets
         self._draw = WorkDraw(rng, stage.names, NODES, sorted(JOBS))
         self._operator = Client(list(stage.urls.values()))
@@ -80,6 +89,10 @@ class RealJobs(Jobs):
                 self.take(draw.step(WEIGHTS))
             await asyncio.gather(*self._orders)
             await self.order(ops.StopJob(**draw.request(), job=PINNED))
+            if self._has_services:
+                # The operators may have stopped both, and left nothing to compare.
+                await self.order(draw.run_job("api"))
+            await self._stop_launches()
             # The log's checker reports whatever is left unfinished.
             await self.come_to_rest(REST_S_MAX)
         print(
@@ -105,7 +118,37 @@ class RealJobs(Jobs):
         await self._real.allow(lambda: any(agent.machines for agent in agents))
         for job in JOBS:
             await self.send(draw.run_job(job))
+        for job, (every_s, prohibit_overlap) in self._periodic.items():
+            batch = replace(draw.run_job("sums"), job=job, count=1, cpu=10)
+            await self.send(
+                replace(batch, every_s=every_s, prohibit_overlap=prohibit_overlap)
+            )
         await self.order(ops.DrainNode(**draw.request(), node=PINNED, deadline_ms=0))
+
+    async def _stop_launches(self) -> None:
+        """Stop the periodic jobs after one more launch, or once its absence is a violation."""
+        if not self._periodic:
+            return
+        seen: set[str] | None = None
+        with suppress(TimeoutError):
+            async with asyncio.timeout(SILENT_S_MAX + REST_S_MAX / 2):
+                while True:
+                    with suppress(NodestateError):
+                        listed = await self._operator.jobs.list(Query(consistent=True))
+                        children = {one.id for one in listed if one.parent_id}
+                        seen = children if seen is None else seen
+                        if children - seen:
+                            break
+                    await asyncio.sleep(LOOK_S)
+        for job in self._periodic:
+            await self.order(ops.StopJob(**self._draw.request(), job=job))
+
+    def _with_services(self, step: ops.RunJob) -> ops.RunJob:
+        if not (self._has_services and step.kind == "service"):
+            return step
+        first, *others = SERVICES
+        names = [first, *(one for one in others if self._services_rng.random() < 0.5)]
+        return replace(step, services=tuple(f"{step.job}-{one}" for one in names))
 
     @override
     def links(self, number: int, *, is_nomad: bool) -> Sequence[Link]:
@@ -118,7 +161,7 @@ class RealJobs(Jobs):
         node = identity_of(getattr(step, "node", "")).node_id
         match step:
             case ops.RunJob():
-                await jobs.register(job_of(step))
+                await jobs.register(job_of(self._with_services(step)))
             case ops.StopJob():
                 await jobs.stop(step.job, purge=step.is_purge)
             case ops.DrainNode(deadline_ms=deadline_ms, ignore_system_jobs=ignores):

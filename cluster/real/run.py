@@ -13,7 +13,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from cluster.checkers.jobs import state_in
+from cluster.checkers.variables import kept_in
 from cluster.clients import ATTEMPTS_MAX, Request
+from cluster.faults.catalogue import Value
 from cluster.history import (
     ALL_NODES,
     LAB_WORKS,
@@ -22,7 +25,9 @@ from cluster.history import (
     Entry,
     Fault,
     HistoryWriter,
+    Part,
     Run,
+    VariableVerb,
     Verb,
 )
 from cluster.inside.orders import FLAW_VARIABLE
@@ -33,7 +38,7 @@ from cluster.real.jobs import RealJobs
 from cluster.real.packets import Packets
 from cluster.real.servers import LOGS_NAME
 from cluster.real.stage import LOOK_S, RealStage
-from cluster.scenario import Scenario
+from cluster.scenario import Scenario, Step
 from cluster.stage import WHOLE_S
 from nodestate import __version__
 from nodestate.local.ending import ClusterError
@@ -48,6 +53,9 @@ LET_GO_S: Final = 10.0
 NOBODY_WAITS: Final = "who has gone is waited for no more"
 ONE_LOG: Final = "servers have one log"
 ONE_STATE: Final = "servers end up level"
+SNAPSHOT_PATH: Final = "/v1/operator/snapshot"
+TAIL_ENTRIES: Final = 60
+"""How many entries a log keeps before its snapshot."""
 # Elections within about a second. Long TTLs, since the clients' nodes send no
 # heartbeats. Snapshots and state digests every few hundred entries.
 SETTINGS: Final[dict[str, Setting]] = {
@@ -57,7 +65,7 @@ SETTINGS: Final[dict[str, Setting]] = {
     "heartbeat_ttl_s_min": 86_400.0,
     "failover_heartbeat_ttl_s": 86_400.0,
     "snapshot_entries": 200,
-    "snapshot_tail_entries": 60,
+    "snapshot_tail_entries": TAIL_ENTRIES,
     "segment_bytes": 64 << 10,
     "digest_entries": 100,
     "log_format": "json",
@@ -137,7 +145,7 @@ async def storm_and_calm(stage: RealStage, scenario: Scenario, player: Player) -
     """Play the faults under client load, heal, and keep the clients going a while."""
     run = _describe(stage, scenario)
     stage.note(run)
-    jobs = RealJobs(stage, scenario.seed)
+    jobs = RealJobs(stage, scenario.seed, scenario.parts)
     done = asyncio.Event()
     try:
         async with asyncio.TaskGroup() as group:
@@ -147,6 +155,8 @@ async def storm_and_calm(stage: RealStage, scenario: Scenario, player: Player) -
             if scenario.workload or not scenario.operations:
                 workload = scenario.workload or Workload()
                 group.create_task(stage.clients.run(workload, done, seed=scenario.seed))
+            if Part.VARIABLES in scenario.parts:
+                group.create_task(stage.variables.run(stage.names, done, scenario.seed))
             await player.play(scenario.operations)
             await player.repeat_unseen()
             print("healing, and waiting until all agree", file=sys.stderr, flush=True)
@@ -165,10 +175,39 @@ async def storm_and_calm(stage: RealStage, scenario: Scenario, player: Player) -
             await player.end_clients()
         await asyncio.gather(*(_look_at_last(stage, name) for name in stage.names))
         run = replace(run, healed_ns=healed_ns)
+        await stage.variables.read_all(stage.names)
+        if Part.RESTORE in scenario.parts and not player.is_stopped:
+            await _bring_variables_back(stage, player)
+        stage.variables.paths.clear()  # the next piece of a soak has a history of its own
     except* Exception as errors:  # noqa: BLE001  it makes the run inconclusive
         player.stop()
         stage.remark(LAB_WORKS, repr(errors.exceptions[0]))
     stage.note(replace(run, duration_ns=stage.now()))
+
+
+async def _bring_variables_back(stage: RealStage, player: Player) -> None:
+    """Save a snapshot, delete all variables, empty each server in turn, and restore it.
+
+    Meanwhile no variable uses the root key, and no log has one.
+    """
+    print("restoring the variables on emptied servers", file=sys.stderr, flush=True)
+    variables, name = stage.variables, stage.leader() or stage.names[0]
+    saved = await stage.request(name, "GET", SNAPSHOT_PATH, within_s=WHOLE_S)
+    if saved is None:
+        raise ClusterError(f"{name} saves no snapshot")
+    for path in [*variables.paths, *["none"] * TAIL_ENTRIES]:
+        await variables.ask(name, VariableVerb.DELETE, path)
+    await player.perform_alone(Step(at_ms=0, fault="save_snapshot"))
+    emptied: dict[str, Value] = {"how": "emptied"}
+    await player.perform_alone(Step(at_ms=0, fault="replace", parameters=emptied))
+
+    async def restore() -> None:
+        path = SNAPSHOT_PATH
+        if await stage.request(name, "PUT", path, saved, within_s=WHOLE_S) is None:
+            raise ClusterError(f"{name} restores no snapshot")
+
+    await variables.restore(kept_in(state_in(saved)), restore())
+    await variables.read_all(stage.names)
 
 
 async def _look_at_last(stage: RealStage, name: str) -> None:
@@ -215,4 +254,6 @@ def _describe(stage: RealStage, scenario: Scenario) -> Run:
         },
         began_at=datetime.now(UTC).isoformat(timespec="seconds"),
         fault_kinds_min=scenario.fault_kinds_min,
+        replacements_min=scenario.replacements_min,
+        parts=scenario.parts,
     )

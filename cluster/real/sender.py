@@ -19,11 +19,13 @@ from cluster.history import (
     ALL_NODES,
     OWNER,
     Answer,
+    VariableVerb,
     Verb,
     list_state,
     node_mark,
     node_state,
 )
+from cluster.variables import Answered, answer_of
 from nodestate.model.node import ELIGIBLE, INELIGIBLE
 from nodestate.model.outcome import NOT_YET
 
@@ -37,6 +39,11 @@ DRAIN_NS: Final = 3_600_000_000_000
 DIGEST_LENGTH: Final = 16
 NODE: Final = re.compile("n([0-9]{1,7})")
 """A scenario's name for a node of `cluster.fleet`; any other name is a node id."""
+_VARIABLE_REQUESTS: Final = {
+    VariableVerb.PUT: ("POST", ""),
+    VariableVerb.DELETE: ("DELETE", ""),
+    VariableVerb.READ: ("GET", "?consistent"),
+}
 
 
 class _Row(msgspec.Struct, gc=False):
@@ -105,6 +112,26 @@ class HttpSender:
             reply.headers.get("X-Nomad-KnownLeader", "true") == "true",
             int(reply.headers.get("X-Nomad-LastContact", 0)),
         )
+
+    async def send_variable(
+        self, server: str, verb: VariableVerb, path: str, body: bytes
+    ) -> Answered:
+        """Send one request about a variable."""
+        method, query = _VARIABLE_REQUESTS[verb]
+        try:
+            async with self._session.request(
+                method,
+                f"{self._urls[server]}/v1/var/{path}{query}",
+                data=body,
+                timeout=aiohttp.ClientTimeout(total=ASK_S),
+            ) as reply:
+                content = await reply.read()
+        except (aiohttp.ClientError, TimeoutError) as error:
+            return Answered(Answer.UNKNOWN, body=repr(error).encode())
+        answer = answer_of(reply.status, reply.headers.get(OUTCOME_HEADER, ""))
+        if verb is VariableVerb.DELETE and answer is Answer.FAILED:
+            answer = Answer.UNKNOWN  # aiohttp may have sent it before
+        return Answered(answer, int(reply.headers.get("X-Nomad-Index", 0)), content)
 
 
 def _number(node: str) -> int:

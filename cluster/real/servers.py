@@ -156,6 +156,13 @@ class Member:
                 except FileNotFoundError:
                     shutil.copyfile(archive / file.name, log / file.name)
 
+    def wait_to_be_added(self) -> None:
+        """Replace the list of servers in the settings by `join`."""
+        path = self.files.config_path
+        own, has_list, _ = path.read_text("utf-8").partition("[[servers]]")
+        if has_list:
+            path.write_text(f'{own}join = true\npeer = "{self.files.peer}"\n', "utf-8")
+
     def forget_everything(self) -> None:
         """Wipe the data directory, so that the server comes back empty."""
         for directory in (self.files.data_dir, self.shadow, archive_of(self.shadow)):

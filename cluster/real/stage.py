@@ -3,6 +3,7 @@
 import asyncio
 import io
 import math
+import re
 import time
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
@@ -24,8 +25,20 @@ from cluster.real.doctor import BOOT_CLOCK
 from cluster.real.packets import Loss, Packets
 from cluster.real.sender import HttpSender
 from cluster.real.servers import Member
-from cluster.stage import LEADER, WHOLE_S, Count, Engine, Errand, Harm, LogRange, Stage
-from nodestate.local.probe import DOWN, Standing, open_session
+from cluster.stage import (
+    LEADER,
+    WHOLE_S,
+    Count,
+    Engine,
+    Errand,
+    Harm,
+    LogRange,
+    Members,
+    Stage,
+)
+from cluster.variables import VariableClients
+from nodestate.calls.keyring import KEYRING_FILE
+from nodestate.local.probe import ASK_S, DOWN, Standing, open_session
 from nodestate.testing.processes import Setting, lay_out, stop_all
 from nodestate.testing.relay import Links, Relay
 from nodestate.testing.simulated.network import Direction, Hindrance
@@ -41,6 +54,7 @@ LAG_MAX: Final = 50
 BOOT_CLOCK_S: Final = 1_000_000
 """Added to every shift, since a monotonic clock cannot be below zero."""
 ERRAND_TRIES: Final = {"add": 40, "save_snapshot": 5}
+MEMBER: Final = re.compile(r"Suffrage:(\w+) ID:(\S+)")
 WAITERS: Final = "nodestate_api_waiters"
 
 
@@ -67,6 +81,7 @@ class RealStage(Stage):
         self.urls = {name: one.files.url for name, one in self.members.items()}
         self.record: Callable[[AnyRecord], None] = lambda _: None
         self.began_ns = time.monotonic_ns()
+        self.destroying = asyncio.Lock()
         self._links = Links(seed)
         self._packets = packets
         self._hindrances: list[Hindrance] = []
@@ -93,6 +108,9 @@ class RealStage(Stage):
             self._session = await stack.enter_async_context(open_session())
             sender = HttpSender(self._session, self.urls)
             self.clients = Clients(sender, self.names, note=self.note, now=self.now)
+            self.variables = VariableClients(
+                sender.send_variable, note=self.note, now=self.now
+            )
             watching = asyncio.create_task(self._watch())
             stack.push_async_callback(asyncio.wait, [watching])
             stack.callback(watching.cancel)
@@ -173,14 +191,21 @@ class RealStage(Stage):
         )
 
     async def request(
-        self, name: str, method: str, path: str, body: bytes | None = None
+        self,
+        name: str,
+        method: str,
+        path: str,
+        body: bytes | None = None,
+        *,
+        within_s: float = ASK_S,
     ) -> bytes | None:
         """Send a request that bypasses the relays; `None` unless the answer is 200."""
-        url = self.members[name].url + path
+        url, data = self.members[name].url + path, body and io.BytesIO(body)
+        timeout = aiohttp.ClientTimeout(total=within_s)
         with suppress(aiohttp.ClientError, TimeoutError):
             async with (
                 open_session() as session,
-                session.request(method, url, data=body and io.BytesIO(body)) as answer,
+                session.request(method, url, data=data, timeout=timeout) as answer,
             ):
                 return await answer.read() if answer.status == 200 else None
         return None
@@ -209,6 +234,15 @@ class RealStage(Stage):
         return voters == len(standings) and all(
             one.role != DOWN and one.applied_index >= floor for one in standings
         )
+
+    @override
+    def configuration(self) -> Members | None:
+        leader = self.leader()
+        if leader is None:
+            return None
+        known = self.members[leader].standing
+        votes = {name: word == "Voter" for word, name in MEMBER.findall(known.members)}
+        return self._if_applied(Members(known.members_index, votes))
 
     @override
     def log_range(self, name: str) -> LogRange:
@@ -434,11 +468,29 @@ class RealStage(Stage):
             self.kill(name, has_power_loss=True)
 
     @override
-    async def wipe(self, name: str) -> bool:
+    async def wipe(self, name: str, *, joins: bool = False) -> bool:
         await self.stop(name)
         self.members[name].keep_log()
         self.members[name].forget_everything()
+        if joins:
+            self.members[name].wait_to_be_added()
         return True
+
+    @override
+    def read_keyring(self, name: str) -> bytes:
+        with suppress(FileNotFoundError):
+            return (self.members[name].files.data_dir / KEYRING_FILE).read_bytes()
+        return b""
+
+    @override
+    def put_keyring(self, name: str, content: bytes | None) -> None:
+        path = self.members[name].files.data_dir / KEYRING_FILE
+        if content is None:
+            path.unlink(missing_ok=True)
+        else:
+            staged = self.directory / KEYRING_FILE
+            staged.write_bytes(content)
+            staged.replace(path)
 
     @override
     async def damage(self, name: str, harm: Harm) -> str:

@@ -30,7 +30,15 @@ from cluster.history import (
     read_history,
 )
 from cluster.inside.orders import FLAW_VARIABLE
-from cluster.operations import ClientStep, Follow, Workload, WorkStep, Write
+from cluster.operations import (
+    ClientStep,
+    Follow,
+    Read,
+    VariableStep,
+    Workload,
+    WorkStep,
+    Write,
+)
 from cluster.real.doctor import enter_own_network, examine
 from cluster.real.packets import Packets
 from cluster.real.run import HISTORY_NAME, play_real, stage_for
@@ -139,8 +147,8 @@ def read_playable(path: Path) -> Scenario:
 
 def is_playable(operation: ClientStep | WorkStep) -> bool:
     """Say whether real clients can send an operation: by HTTP, for a node like `n3`."""
-    if not isinstance(operation, ClientStep):
-        return False
+    if not isinstance(operation, Write | Read | Follow):
+        return isinstance(operation, VariableStep)
     is_known = not isinstance(operation, Write) or operation.verb in set(WEIGHTS)
     is_list = isinstance(operation, Follow) and not operation.node
     return is_known and (is_list or NODE.fullmatch(operation.node) is not None)

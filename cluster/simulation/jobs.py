@@ -16,6 +16,7 @@ from cluster.agents import MS, is_broken
 from cluster.checkers.jobs import REST, unfinished
 from cluster.checkers.raft import OP
 from cluster.checkers.replacements import REPLACED, shown_as_live
+from cluster.checkers.variables import kept_in
 from cluster.jobs import LOOK_S, Jobs, identity_of, job_of
 from cluster.simulation.agent_rpc import NomadLink, RpcPorts
 from cluster.simulation.sender import DEADLINE_S, DirectCall, ask_blocking
@@ -72,6 +73,7 @@ class _Saved(NamedTuple):
 
     pieces: list[bytes]
     allocation_ids: frozenset[str]
+    variables: dict[str, int]
 
 
 class SimulatedJobs(Jobs):
@@ -107,7 +109,9 @@ class SimulatedJobs(Jobs):
         if isinstance(step, ops.SaveState):
             state = asked.replica.state()
             self._saved = _Saved(
-                list(filter(None, encode_pieces(state))), frozenset(state.allocations)
+                list(filter(None, encode_pieces(state))),
+                frozenset(state.allocations),
+                kept_in(state),
             )
         elif isinstance(step, ops.RestoreState):
             await self._restore(asked, op)
@@ -133,10 +137,15 @@ class SimulatedJobs(Jobs):
             ),
             commands.FinishRestore(**common),
         ]
-        for number, command in enumerate(steps):
-            outcome = await self._propose(server, f"{op}.{number}", command)
+
+        async def take(number: int) -> None:
+            outcome = await self._propose(server, f"{op}.{number}", steps[number])
             if isinstance(outcome, Refused):
                 raise ResponseError(409, outcome.reason)
+
+        for number in range(len(steps) - 1):
+            await take(number)
+        await self._stage.variables.restore(saved.variables, take(len(steps) - 1))
 
     async def _propose(
         self, server: SimulatedServer, op: str, command: Command

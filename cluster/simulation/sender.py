@@ -5,6 +5,7 @@ connection. The sender also checks from inside that every call ends, that a cons
 read is up to date, and that a blocking read is woken promptly.
 """
 
+import re
 from collections.abc import Coroutine
 from types import SimpleNamespace
 from typing import Any, Final, TypeVar
@@ -19,6 +20,7 @@ from cluster.history import (
     ABSENT,
     OWNER,
     Answer,
+    VariableVerb,
     Verb,
     list_state,
     node_mark,
@@ -30,9 +32,13 @@ from cluster.simulation.servers import (
     SimulatedServer,
     table_index,
 )
+from cluster.variables import Answered, answer_of
+from nodestate.api import variables
 from nodestate.api.call import HttpCall, contact_lines
+from nodestate.api.replies import Reply as HttpReply
 from nodestate.calls import waiting
 from nodestate.calls.options import ReadOptions
+from nodestate.calls.problems import ProblemError, problem_of
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.fsm.state import NODES, State
 from nodestate.model import command as commands
@@ -60,8 +66,16 @@ DEADLINE_S: Final = 1.5
 GRACE_S: Final = 0.1
 LATE_S_MAX: Final = 0.05
 """A woken reader answers at once; this leaves room for a loop that is busy."""
+KEYS_S_MAX: Final = 6.0
+"""How much longer than its deadline a request may take for its exchanges of root keys."""
+_VARIABLE_ROUTES: Final = {
+    VariableVerb.PUT: ("PUT", "", variables.write_variable),
+    VariableVerb.DELETE: ("DELETE", "", variables.delete_variable),
+    VariableVerb.READ: ("GET", "consistent", variables.read_variable),
+}
 _BROKEN: Final = "the connection broke"
 _KNOWS_LEADER: Final = b"X-Nomad-KnownLeader: true"
+_INDEX: Final = re.compile(rb"X-Nomad-Index: (\d+)")
 _ANSWERS: Final = {
     RefusalCode.NOT_FOUND: Answer.ABSENT,
     RefusalCode.CONFLICT: Answer.DRAINING,
@@ -91,6 +105,41 @@ class DirectSender:
             return Reply(Answer.FAILED)
         except OutcomeUnknownError:
             return Reply(Answer.UNKNOWN)
+
+    async def send_variable(
+        self, server: str, verb: VariableVerb, path: str, body: bytes
+    ) -> Answered:
+        """Call the handler of a variable's route."""
+        asked = self._cluster.running(server)
+        if asked is None:
+            return Answered(Answer.FAILED)
+        method, query, handler = _VARIABLE_ROUTES[verb]
+        call = DirectCall(asked, path, query, f"/v1/var/{path}", method, body)
+        limit_s = asked.config.propose_timeout_s + KEYS_S_MAX
+        keys, mark = self._cluster.keys, self._cluster.keys.mark()
+
+        async def serve() -> tuple[int, HttpReply]:
+            reply = await handler(call)
+            found = _INDEX.search(reply.headers)
+            assert found is not None
+            index = int(found[1])
+            if verb is VariableVerb.PUT:
+                command = getattr(self._judge.body_at(index), "command", None)
+                assert isinstance(command, commands.PutVariable)
+                members = asked.administration.membership().members
+                voters = [one.server_id for one in members if one.is_voter]
+                keys.on_acknowledged(command.variable.key_id, voters, mark)
+            return index, reply
+
+        try:
+            index, reply = await self.ask_once(
+                f"{verb} {path}", asked, serve(), limit_s
+            )
+        except (NoLeaderError, OutcomeUnknownError, ProblemError) as error:
+            problem = problem_of(error)
+            answer = answer_of(problem.status, problem.outcome.decode())
+            return Answered(answer, body=problem.text.encode())
+        return Answered(answer_of(reply.status, ""), index, reply.body.plain)
 
     async def ask_once(
         self,
@@ -276,10 +325,17 @@ class DirectCall(HttpCall):
         id_text: str = "",
         query: str = "",
         path: str = "",
+        method: str = "GET",
+        body: bytes = b"",
     ) -> None:
         self._connection = SimpleNamespace(address="client", on_lost=None)
         request: Any = SimpleNamespace(
-            path=path, raw_path=f"{path}?{query}", transport=True
+            method=method,
+            path=path,
+            raw_path=f"{path}?{query}",
+            headers={},
+            content=SimpleNamespace(is_eof=lambda: True, read_nowait=lambda: body),
+            transport=SimpleNamespace(get_extra_info=lambda _: None),
         )
         now_s = server.clock.monotonic_s()
         super().__init__(server.services, request, id_text, query, now_s)

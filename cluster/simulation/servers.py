@@ -11,6 +11,7 @@ from typing import Any, Final
 from typing_extensions import override
 
 from cluster.checkers.clocks import WRONG_NS_MIN
+from cluster.checkers.keys import KeyJudge
 from cluster.checkers.raft import STATE_MACHINE_SAFETY, Judge, Seen
 from cluster.stage import names_of
 from nodestate.api.call import Services
@@ -26,7 +27,7 @@ from nodestate.model.event import Event, NodeChanged
 from nodestate.model.node import NodeKey
 from nodestate.ports import Recovery
 from nodestate.raft.core import Engine
-from nodestate.raft.members import ConfigurationLog
+from nodestate.raft.members import Configuration, ConfigurationLog
 from nodestate.raft.messages import Message
 from nodestate.replication.administration import Administration
 from nodestate.replication.cluster_time import ClusterClock, Timekeeper
@@ -72,12 +73,16 @@ class WatchedReplica(Replica):
     """A replica that the judge checks at every tick, entry and message."""
 
     judge: Judge
+    keys: KeyJudge
     seen: Seen
     next_index: int
 
-    def watch_with(self, judge: Judge, on_adopted: Callable[[State], None]) -> None:
-        """Attach the judge; `on_adopted` gets each state installed from a snapshot."""
+    def watch_with(
+        self, judge: Judge, keys: KeyJudge, on_adopted: Callable[[State], None]
+    ) -> None:
+        """Attach the judges; `on_adopted` gets each state installed from a snapshot."""
         self.judge = judge
+        self.keys = keys
         self._on_adopted = on_adopted
         self.seen = Seen()
         self.on_applied(judge.on_events)
@@ -118,6 +123,18 @@ class WatchedReplica(Replica):
         super()._take_part(known, applied_index=applied_index)
         assert self.engine is not None
         self.judge.watch_commits(self._server_id, self.engine, journal)
+        self._watch_members(self.engine)
+
+    def _watch_members(self, engine: Engine) -> None:
+        propose = engine.propose_members
+
+        def watched_propose(after: Configuration) -> tuple[int, int]:
+            before, position = engine.configuration(), propose(after)
+            self.keys.on_change(self._server_id, self._state.root_keys, before, after)
+            return position
+
+        instance: Any = engine
+        instance.propose_members = watched_propose
 
     @override
     def _set_timer(self) -> None:
@@ -221,7 +238,7 @@ class SimulatedServer:
             logger=logger,
             history=history,
         )
-        self.replica.watch_with(cluster.judge, self._on_adopted)
+        self.replica.watch_with(cluster.judge, cluster.keys, self._on_adopted)
         self.replica.on_applied(self._on_applied)
         self.parked: list[Parked] = []
         self.timekeeper = Timekeeper(
@@ -367,6 +384,7 @@ class SimulatedCluster:
         }
         self.delays = {name: Delay(_generator(self.rng.random())) for name in names}
         self.disks = {name: MemoryDisk(delay=self.delays[name]) for name in names}
+        self.keys = KeyJudge(self.judge, self.disks)
         self.has_history = bool(settings.get("history_enabled"))
         self.history_files = {name: HistoryFile(None) for name in names}
         for name, disk in self.disks.items():
@@ -426,6 +444,7 @@ class SimulatedCluster:
     def wipe(self, name: str) -> None:
         """Empty the disk of a server that is down, and have the judge forget its votes."""
         disk = self.disks[name]
+        self.keys.before_harm(name)
         for file_name in disk.names():
             disk.remove_file(file_name)
         self.history_files[name] = HistoryFile(None)

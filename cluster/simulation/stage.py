@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator, Coroutine, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from typing import Any, Final
 
+from msgspec.structs import replace
 from typing_extensions import override
 
 from cluster.checkers.raft import NO_SURPRISE
@@ -13,7 +14,19 @@ from cluster.history import AnyRecord, History, ServerState
 from cluster.inside.orders import SNAPSHOT, DiskOrder, Effect
 from cluster.simulation.sender import DEADLINE_S, DirectSender
 from cluster.simulation.servers import SimulatedCluster, SimulatedServer
-from cluster.stage import FOLLOWER, LEADER, Count, Engine, Errand, Harm, LogRange, Stage
+from cluster.stage import (
+    FOLLOWER,
+    LEADER,
+    Count,
+    Engine,
+    Errand,
+    Harm,
+    LogRange,
+    Members,
+    Stage,
+)
+from cluster.variables import VariableClients
+from nodestate.calls.keyring import KEYRING_FILE
 from nodestate.config.settings import split_address
 from nodestate.errors import (
     CorruptRecordError,
@@ -49,6 +62,10 @@ class SimulatedStage(Stage):
         self.history = History()
         self.sender = DirectSender(cluster)
         self.clients = Clients(self.sender, self.names, note=self.note, now=self.now)
+        self.variables = VariableClients(
+            self.sender.send_variable, note=self.note, now=self.now
+        )
+        self.destroying = asyncio.Lock()
         self._judge = cluster.judge
         self._now_ns = 0
         self._is_calm = False
@@ -118,6 +135,15 @@ class SimulatedStage(Stage):
             )
             for one in self.members()
         )
+
+    @override
+    def configuration(self) -> Members | None:
+        leader = self.cluster.leader()
+        if leader is None:
+            return None
+        known = leader.administration.membership()
+        votes = {one.server_id: one.is_voter for one in known.members}
+        return self._if_applied(Members(known.index, votes))
 
     @override
     def log_range(self, name: str) -> LogRange:
@@ -370,14 +396,29 @@ class SimulatedStage(Stage):
         return any(log.last_index for other, log in logs if other != name)
 
     @override
-    async def wipe(self, name: str) -> bool:
+    async def wipe(self, name: str, *, joins: bool = False) -> bool:
         if not self._is_dispensable(name):
             return False
         self.kill(name)
         self.cluster.wipe(name)
         self._refused.discard(name)
         self._damaged.discard(name)
+        if joins:
+            configs = self.cluster.configs
+            configs[name] = replace(configs[name], servers=(), join=True)
         return True
+
+    @override
+    def read_keyring(self, name: str) -> bytes:
+        return self.cluster.disks[name].read_file(KEYRING_FILE) or b""
+
+    @override
+    def put_keyring(self, name: str, content: bytes | None) -> None:
+        self.cluster.keys.before_harm(name)
+        if content is None:
+            self.cluster.disks[name].remove_file(KEYRING_FILE)
+        else:
+            self.cluster.disks[name].put_file(KEYRING_FILE, content)
 
     @override
     async def damage(self, name: str, harm: Harm) -> str:
@@ -390,6 +431,7 @@ class SimulatedStage(Stage):
             if harmed is None:
                 return ""
             file, left = harmed
+            self.cluster.keys.before_harm(name)
             if left is None:
                 disk.remove_file(file)
             else:

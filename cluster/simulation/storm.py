@@ -1,6 +1,8 @@
 """Plays one scenario in virtual time, heals the cluster, and judges the run."""
 
 import asyncio
+import random
+import secrets
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -13,6 +15,7 @@ import msgspec
 from cluster.checkers.clocks import TIMELY, untimely
 from cluster.checkers.everything import check_history
 from cluster.checkers.jobs import DRAINS, Reference, WorkJudge, left_behind
+from cluster.checkers.keys import KEYS_KEPT
 from cluster.checkers.raft import (
     NO_SURPRISE,
     STATE_MACHINE_SAFETY,
@@ -21,7 +24,7 @@ from cluster.checkers.raft import (
     Trace,
     Violation,
 )
-from cluster.checkers.servers import PROGRESS
+from cluster.checkers.servers import PROGRESS, RENEWED
 from cluster.clients import UNANSWERED, Request
 from cluster.generator import moves_time_far, operations_of
 from cluster.history import Answer, History, Run, Verb
@@ -34,7 +37,7 @@ from cluster.simulation.jobs import (
     REPORT_PART_BYTES_MAX,
     SimulatedJobs,
 )
-from cluster.simulation.sender import DEADLINE_S
+from cluster.simulation.sender import DEADLINE_S, KEYS_S_MAX
 from cluster.simulation.servers import SimulatedCluster, SimulatedServer
 from cluster.simulation.stage import SimulatedStage
 from cluster.simulation.travellers import Traveller
@@ -89,7 +92,9 @@ def play(
     Every message and entry is added to `trace`; `keep` receives the final history.
     """
     chunk_bytes = scenario.environment.chunk_bytes
+    keys = random.Random(f"{scenario.seed}/keys")  # noqa: S311  it has to be repeatable
     with (
+        mock.patch.object(secrets, "token_bytes", keys.randbytes),
         mock.patch.object(snapshot_transfer, "CHUNK_BYTES_MAX", chunk_bytes),
         mock.patch.object(agents, "ALLOCATIONS_PER_REPORT_MAX", REPORT_ALLOCATIONS_MAX),
         mock.patch.object(rpc_server, "CALL_BYTES_MAX", REPORT_PART_BYTES_MAX),
@@ -127,6 +132,10 @@ async def _play(
     served = list(jobs.agents)
     await jobs.finish()
     await player.end_clients()
+    if stage.variables.paths:
+        await _demand_votes(stage)
+        await _demand_keys(stage)
+        await stage.variables.read_all([one.server_id for one in stage.members()])
     await consumers.finish()
     await traveller.finish()
 
@@ -232,6 +241,35 @@ async def _demand_progress(stage: SimulatedStage) -> None:
     cluster.judge.blame(PROGRESS, lacking)
 
 
+async def _demand_votes(stage: SimulatedStage) -> None:
+    """Check that no member stays a learner, as one would that never got the root keys."""
+
+    def is_done() -> bool:
+        members = stage.configuration()
+        return members is not None and all(members.votes.values()) and stage.is_whole()
+
+    if not await stage.wait_until(is_done, SETTLE_S_MAX):
+        stage.cluster.judge.blame(RENEWED, f"after healing: {stage.configuration()}")
+
+
+async def _demand_keys(stage: SimulatedStage) -> None:
+    """Check that each member has every key unasked, also after its file has vanished."""
+    cluster, leader = stage.cluster, stage.cluster.leader()
+    if leader is None:
+        return
+    names = [one.server_id for one in stage.members()]
+
+    def lacking() -> list[str]:
+        return list(cluster.keys.lacking(names, leader.replica.state().root_keys))
+
+    if await stage.wait_until(lambda: not lacking(), KEYS_S_MAX):
+        for name in names:
+            stage.put_keyring(name, None)
+        await stage.wait_until(lambda: not lacking(), KEYS_S_MAX)
+    for text in lacking():
+        cluster.judge.blame(KEYS_KEPT, f"after healing {text}")
+
+
 def _judge_servers(cluster: SimulatedCluster, reference: Reference) -> None:
     judge = cluster.judge
     for error in cluster.loop.errors:
@@ -274,6 +312,9 @@ def _happenings(history: History) -> Iterator[str]:
         ending = one.answer if one.answer in UNANSWERED else Answer.DONE
         yield f"{reads if one.verb is Verb.READ else 'writes'} {ending}"
         yield from ["retries"] * (one.attempts - 1)
+    for call in history.variables:
+        yield f"variables {call.verb} {call.answer}"
+    yield from ["members replaced"] * len(history.replacements)
     for watch in history.watches:
         if watch.answer is Answer.DONE:
             yield "watchers answered"

@@ -113,6 +113,7 @@ class Standing(msgspec.Struct, frozen=True, kw_only=True):
     first_index: int = 0
     last_index: int = 0
     members: str = ""
+    members_index: int = 0
     digest_index: int = 0
     digest: str = ""
 
@@ -135,6 +136,7 @@ async def ask_standing(session: aiohttp.ClientSession, url: str) -> Standing:
         first_index=int(raft.get("first_log_index", 0)),
         last_index=int(raft["last_log_index"]),
         members=raft.get("latest_configuration", ""),
+        members_index=int(raft.get("latest_configuration_index", 0)),
         digest_index=int(raft.get("digest_index", 0)),
         digest=raft.get("digest", ""),
     )

@@ -4,7 +4,14 @@ import pytest
 from hypothesis import given, strategies as st
 
 from cluster.faults.catalogue import CATALOGUE
-from cluster.generator import SCENARIOS, draw_scenario, draw_storm, operations_of
+from cluster.generator import (
+    SCENARIOS,
+    VARIABLES,
+    draw_scenario,
+    draw_storm,
+    operations_of,
+)
+from cluster.history import Part
 from cluster.operations import Workload, Write
 from cluster.scenario import Scenario, decode_scenario, encode_scenario
 from cluster.stage import Engine
@@ -48,7 +55,9 @@ def test_steps_come_in_their_order_and_operations_have_their_own_numbers(seed):
 
 
 def test_all_that_the_simulation_has_is_drawn_and_nothing_else():
-    drawn = {step.fault for seed in range(300) for step in draw_scenario(seed).steps}
+    scenarios = [draw_scenario(seed) for seed in range(300)]
+    scenarios += [draw_scenario(seed, 3, VARIABLES) for seed in range(10)]
+    drawn = {step.fault for one in scenarios for step in one.steps}
 
     simulated = {name for name, one in CATALOGUE.items() if Engine.SIM in one.engines()}
     assert drawn == simulated - {"heal", "strand"}
@@ -93,6 +102,17 @@ def test_a_long_storm_has_every_kind_and_is_a_scenario(seed):
     assert {step.fault for step in drawn.steps} == REAL
     assert decode_scenario(encode_scenario(drawn)) == drawn
     assert storm(seed, servers=5) == drawn
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_long_storm_has_every_part_and_replaces_members_early(seed):
+    drawn = storm(seed)
+
+    early = [one for one in drawn.steps[:20] if one.fault == "replace"]
+    assert {one.parameters["how"] for one in early} == {"emptied", "removed", "alone"}
+    assert (drawn.parts, drawn.replacements_min) == (tuple(Part), 9)
+    assert storm(seed, servers=1).replacements_min == 0
+    assert storm(seed, seconds=60).replacements_min == 0
 
 
 def test_what_cannot_be_done_is_not_drawn():

@@ -14,10 +14,12 @@ from cluster.operations import Write
 from cluster.run import play_one
 from cluster.scenario import Scenario, Step
 from cluster.simulation.jobs import BEATS
+from nodestate.errors import NodestateError
 from nodestate.leader import heartbeats
 from tests.fsm import test_plans
 from tests.fsm.work import WorkLog, register_job
-from tests.replication import test_schedules_log as by_hand
+from tests.replication import test_root_keys as keys, test_schedules_log as by_hand
+from tests.replication.clusters import until, with_cluster
 
 SHOWN = {piece.exhibit.flaw for piece in read_pieces()}
 DIRECTED = read_directed()
@@ -31,6 +33,7 @@ FIRST_SEEDS = {
     "never_looks_for_room_again": 3,
     "never_misses_a_heartbeat": 3,
     "places_on_any_node": 3,
+    "promotes_without_keys": 3,
     "refuses_long_reports": 3,
     "updates_services_without_a_block_at_once": 9,
     "updates_without_counting_what_is_down": 9,
@@ -46,7 +49,54 @@ def carry_out_a_plan_of_an_evaluation_that_was_planned_for_since():
     test_plans.test_a_plan_of_an_evaluation_that_moved_on_is_refused(log, "plan")
 
 
+def keep_a_dead_server_until_the_rest_has_the_key():
+    with pytest.MonkeyPatch.context() as patch:
+        keys.test_a_dead_server_stays_until_the_rest_has_the_key(monkeypatch=patch)
+
+
+async def is_refused(asking) -> bool:
+    try:
+        await asking
+    except NodestateError:
+        return True
+    return False
+
+
+@with_cluster()
+async def lose_a_holder_of_the_key_before_the_commit(cluster, leader):
+    holder, full = keys.followers(cluster)
+    keys.lose_and_block_keyring(cluster, full)
+    await keys.first_variable(cluster)
+    cipher = await leader.replica.keyring.cipher_for_writing()
+
+    cluster.kill(holder, has_power_loss=False)
+    cluster.wipe(holder)
+    keys.lose_and_block_keyring(cluster, holder)
+    await cluster.start(holder)
+    await until(lambda: holder not in keys.voters(cluster))
+    await keys.write(leader, cipher)
+
+    assert await is_refused(leader.replica.keyring.confirm(cipher, 1.0))
+
+
+@with_cluster()
+async def offer_the_key_to_nobody_but_an_emptied_server(cluster, leader):
+    asking, emptied = keys.followers(cluster)
+    await keys.first_variable(cluster)
+
+    for name in leader.server_id, emptied:
+        cluster.kill(name, has_power_loss=False)
+    cluster.wipe(emptied)
+    await cluster.start(emptied)
+
+    keyring = cluster.servers[asking].replica.keyring
+    assert await is_refused(keyring.cipher_for_writing(5.0))
+
+
 BY_HAND = {
+    "buries_the_holder_of_a_key": keep_a_dead_server_until_the_rest_has_the_key,
+    "misses_new_members_amid_a_write": lose_a_holder_of_the_key_before_the_commit,
+    "counts_keys_of_emptied_servers": offer_the_key_to_nobody_but_an_emptied_server,
     "takes_acks_of_any_term": (
         by_hand.test_an_acknowledgement_of_an_earlier_term_counts_for_nothing
     ),

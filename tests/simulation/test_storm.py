@@ -12,7 +12,7 @@ from cluster.checkers.everything import check_history
 from cluster.checkers.log import ONE_BODY, PROMISES, TRUTH
 from cluster.checkers.raft import Trace
 from cluster.checkers.watches import SHOWN
-from cluster.generator import SCENARIOS, WORK, draw_scenario
+from cluster.generator import SCENARIOS, VARIABLES, WORK, draw_scenario
 from cluster.history import LAB_WORKS
 from cluster.operations import Workload
 from cluster.run import play_seeds
@@ -74,12 +74,13 @@ def test_promises_are_kept_whatever_happens():
         "add done",
         "remove done",
         "save_snapshot done",
+        "variables put done",
     ):
         assert counts[what] > 0, what
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("seed", "kinds"), [(5, "all"), (3, WORK)])
+@pytest.mark.parametrize(("seed", "kinds"), [(5, "all"), (3, WORK), (3, VARIABLES)])
 def test_a_scenario_always_tells_the_same_story(seed, kinds):
     scenario = draw_scenario(seed, 3, kinds)
     one: Trace = []

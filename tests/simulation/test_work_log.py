@@ -6,7 +6,7 @@ import pytest
 from cluster.checkers.jobs import DRAINS, REST, UNITS, check_work
 from cluster.history import Entry, History, Run
 from cluster.verdicts import Result
-from nodestate.model.command import Command, CompletedDrain, CompleteDrains
+from nodestate.model.command import AdmitAgents, Command, CompletedDrain, CompleteDrains
 from nodestate.model.encoding import encode_json
 from nodestate.replication.inspection import redacted
 from tests.planning.clusters import Cluster, roomy
@@ -58,6 +58,13 @@ def test_work_that_was_left_is_found_once_all_was_healed(cluster):
 
     assert REST in violated(*half)
     assert results(*half, healed_ns=0)[REST] is Result.INCONCLUSIVE
+
+
+def test_an_admission_of_agents_is_replayed_without_its_secrets(cluster):
+    secrets = {cluster.key(1): bytes(32)}
+    admit = AdmitAgents(at_ns=NOW_NS, secrets_sha256=secrets, task_key=bytes(32))
+
+    assert violated(*cluster.entries, admit) == set()
 
 
 def test_there_is_nothing_to_say_without_jobs(cluster):

@@ -22,6 +22,7 @@ SCENARIO = """
 name = "a short storm"
 duration_ms = 2000
 has_jobs = true
+parts = ["variables", "launches", "services"]
 workload = { clients = 6, operations_per_s = 150.0, nodes = 12, watchers = 1 }
 steps = [
   { at_ms = 300, fault = "kill", target = "leader", for_ms = 300 },
@@ -48,6 +49,7 @@ async def test_a_short_storm(tmp_path):
     done = {one.verb for one in history.operations if one.answer is Answer.DONE}
     assert done > {Verb.READ}
     assert {one.result for one in check_work(history)} == {Result.HELD}
+    assert any(one.is_last and one.value for one in history.variables)
     assert history.run.healed_ns > 0
     assert [str(one) for one in check_history(history) if one.first] == []
 

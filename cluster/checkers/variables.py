@@ -1,0 +1,104 @@
+"""Checks that every acknowledged variable decrypts, from the clients' answers alone.
+
+A read must show a write that no acknowledged one had replaced before the read began. A
+write with an unknown outcome may take effect at any later time. A restore writes every
+path. During the faults a server may lack a key; at the end every member must answer.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from cluster.clients import UNANSWERED
+from cluster.history import NEVER, Answer, History, Part, VariableCall, VariableVerb
+from cluster.verdicts import Verdict, Wrong, inconclusive, judge
+from nodestate.fsm.state import State
+
+DECRYPTS: Final = "every acknowledged variable decrypts"
+UNIT: Final = "variables read back at the end"
+READ_BACK_MIN: Final = 10
+"""For a storm that has variables among its parts."""
+
+
+def kept_in(state: State) -> dict[str, int]:
+    """Return the `ModifyIndex` of each variable in a snapshot's state, by path."""
+    return {one.path: one.modify_index for one in state.variables.values()}
+
+
+def check_variables(history: History) -> list[Verdict]:
+    """Return the verdict on variables; none for a run without them."""
+    calls, parts = history.variables, history.run.parts
+    if not (calls or Part.VARIABLES in parts):
+        return []
+    restores = [one for one in calls if one.verb is VariableVerb.RESTORE]
+    writes: dict[str, list[VariableCall]] = defaultdict(restores.copy)
+    for one in calls:
+        is_write = one.verb in {VariableVerb.PUT, VariableVerb.DELETE}
+        if is_write and one.answer is not Answer.FAILED:
+            writes[one.path].append(one)
+    reads = [one for one in calls if one.verb is VariableVerb.READ]
+    last = {(one.path, one.server): one for one in reads if one.is_last}.values()
+    found = [
+        _wrong(one, f"cannot be read after healing: {one.error or one.answer}")
+        for one in last
+        if one.answer in UNANSWERED
+    ]
+    for one in reads:
+        if one.answer not in UNANSWERED:
+            found += _contradictions(one, writes[one.path])
+    count = len({one.path for one in last if one.answer is Answer.DONE})
+    is_restored = any(one.kept and one.answer is Answer.DONE for one in restores)
+    if Part.RESTORE in parts and not (found or is_restored):
+        return [inconclusive(DECRYPTS, "no variable was restored", count, UNIT)]
+    least = READ_BACK_MIN if Part.VARIABLES in parts else 1
+    return [judge(DECRYPTS, found, count, UNIT, least=least)]
+
+
+def _contradictions(
+    read: VariableCall, writes: Sequence[VariableCall]
+) -> Iterator[Wrong]:
+    ended = [one for one in writes if _ended_ns(one) < read.called_ns]
+    newest = max(ended, key=lambda one: one.called_ns, default=None)
+    possible = [
+        one
+        for one in writes
+        if one.called_ns <= read.returned_ns
+        and (newest is None or _ended_ns(one) >= newest.called_ns)
+    ]
+    if read.answer is Answer.ABSENT:
+        is_right = newest is None or any(_removes(one, read.path) for one in possible)
+    else:
+        puts = [
+            one
+            for one in writes
+            if one.verb is VariableVerb.PUT
+            and one.value == read.value
+            and one.index in {0, read.index}
+        ]
+        is_right = bool(puts) and any(
+            one in puts or one.kept.get(read.path) == read.index for one in possible
+        )
+    if not is_right:
+        shown = f"{read.value} of index {read.index}" if read.value else "absent"
+        if newest is None:
+            yield _wrong(read, f"is {shown}, which nobody wrote")
+        else:
+            text = f"is {shown}, after the acknowledged {newest.verb} {newest.op}"
+            yield _wrong(read, text, newest.op)
+
+
+def _ended_ns(write: VariableCall) -> int:
+    return write.returned_ns if write.answer is Answer.DONE else NEVER
+
+
+def _removes(write: VariableCall, path: str) -> bool:
+    return write.verb is not VariableVerb.PUT and path not in write.kept
+
+
+def _wrong(read: VariableCall, what: str, *contradicts: str) -> Wrong:
+    return Wrong(
+        what=f"{read.path} on {read.server} {what}",
+        op=read.op,
+        contradicts=contradicts,
+        at_ns=read.called_ns,
+    )

@@ -1,0 +1,169 @@
+"""Faults that destroy root keys: members that are replaced, and keyrings that vanish.
+
+They do what the manual allows an operator, as fast as it allows, and one at a time.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from typing import Final, Literal
+
+from cluster.faults.catalogue import Act, fault
+from cluster.history import Answer, Replacement, VariableVerb
+from cluster.stage import WHOLE_S, Engine, Errand, Members
+
+ASK_AGAIN_S: Final = 0.25
+
+
+class _StuckError(Exception):
+    """A change of the members did not come about; the arguments are who, and what not."""
+
+
+@fault(36, is_brief=True, is_lonely=True, servers_min=3)
+async def replace(
+    act: Act,
+    *,
+    how: Literal["emptied", "removed", "alone"] = "removed",
+    alone_ms: int = 0,
+) -> AsyncIterator[None]:
+    """Replace the targets by empty servers, each as soon as the one before has its vote.
+
+    An `emptied` server stays a member. One that is `removed` joins anew. With `alone` the
+    cluster shrinks to the target, which after `alone_ms` is replaced by each other server in
+    turn, and grows again.
+    """
+    stage = act.stage
+    async with stage.destroying:
+        try:
+            if how == "alone":
+                await _replace_alone(act, alone_ms / 1000)
+            else:
+                for name in act.targets:
+                    await (_empty if how == "emptied" else _remove_and_add)(act, name)
+        except _StuckError as error:
+            # In the simulation other faults go on meanwhile, and may well be the reason.
+            if stage.engine is Engine.REAL:
+                name, what = error.args
+                failure = f"{what} within {WHOLE_S:g} s"
+                stage.note(Replacement(server=name, at_ns=stage.now(), failure=failure))
+    yield
+
+
+async def _empty(act: Act, name: str) -> None:
+    before = await _all_vote(act, name)
+    with act.stage.excused(name):
+        await act.stage.wipe(name)
+    # Until the leader has noticed the empty disk, the configuration still says "voter".
+    await _until(act, name, "got no vote", lambda now: now.at_index > before.at_index)
+    await _voted(act, name)
+
+
+async def _remove_and_add(act: Act, name: str) -> None:
+    await _all_vote(act, name)
+    await _remove(act, name)
+    await _add(act, name)
+
+
+async def _replace_alone(act: Act, alone_s: float) -> None:
+    lone = act.target
+    others = [name for name in act.stage.names if name != lone]
+    await _all_vote(act, lone)
+    for name in others:
+        await _remove(act, name)
+    await asyncio.sleep(alone_s)
+    for name in others:
+        await _add(act, name)
+        await _remove(act, lone)
+        lone = name
+    for name in act.stage.names:
+        if name != lone:
+            await _add(act, name)
+
+
+async def _remove(act: Act, name: str) -> None:
+    """Remove a member, and delete its directory as soon as that is certain."""
+    await _until(
+        act, name, "was not removed", lambda now: name not in now.votes, "remove"
+    )
+    with act.stage.excused(name):
+        await act.stage.wipe(name, joins=True)
+
+
+async def _add(act: Act, name: str) -> None:
+    await _until(act, name, "was not added", lambda now: name in now.votes, "add")
+    await _voted(act, name)
+
+
+async def _voted(act: Act, name: str) -> None:
+    await _until(act, name, "got no vote", lambda now: now.votes.get(name, False))
+    act.see("a member was replaced")
+    act.stage.note(Replacement(server=name, at_ns=act.stage.now()))
+
+
+async def _all_vote(act: Act, name: str) -> Members:
+    stage = act.stage
+
+    def is_whole(now: Members) -> bool:
+        return all(now.votes.get(one) for one in stage.names) and stage.is_whole()
+
+    return await _until(act, name, "found no whole cluster", is_whole)
+
+
+async def _until(
+    act: Act,
+    name: str,
+    what: str,
+    is_done: Callable[[Members], bool],
+    errand: Errand | None = None,
+) -> Members:
+    """Return the configuration once it is as wanted; meanwhile send the leader `errand`.
+
+    A request through another server could be held up, and arrive in a later step.
+    """
+    stage, loop = act.stage, asyncio.get_running_loop()
+    give_up_at_s = loop.time() + WHOLE_S
+
+    def wanted() -> Members | None:
+        now = stage.configuration()
+        return now if now is not None and is_done(now) else None
+
+    while (found := wanted()) is None:
+        if loop.time() > give_up_at_s:
+            raise _StuckError(name, what)
+        if errand is not None and (leader := stage.leader()) is not None:
+            await stage.administer(leader, errand, name)
+        await stage.wait_until(wanted, ASK_AGAIN_S)
+    return found
+
+
+@fault(31, is_lonely=True)
+async def lose_keyring(act: Act, *, is_emptied: bool = False) -> AsyncIterator[None]:
+    """Remove or empty the keyring of running servers, write a variable, and kill them.
+
+    When the fault ends, an operator adds the backups to the files. That is left out if the
+    write was acknowledged and no disk had a key: the servers have then lost the variables.
+    """
+    stage = act.stage
+
+    async def put(path: str) -> bool:
+        answer = await stage.variables.ask(act.target, VariableVerb.PUT, path)
+        return answer is Answer.DONE
+
+    async with stage.destroying:
+        if not all(map(stage.read_keyring, act.targets)):
+            await put(f"{act.name}/before")
+        backups = {name: stage.read_keyring(name) for name in act.targets}
+        for name, backup in backups.items():
+            act.see(f"{name} lost its keys", bool(backup))
+            stage.put_keyring(name, b"" if is_emptied else None)
+        if await put(f"{act.name}/after"):
+            if not any(map(stage.read_keyring, stage.names)):
+                backups.clear()
+            for name in act.targets:
+                with stage.excused(name):
+                    stage.kill(name)
+        yield
+        for name, backup in backups.items():
+            lines = (stage.read_keyring(name) + b"\n" + backup).split()
+            stage.put_keyring(
+                name, b"".join(one + b"\n" for one in dict.fromkeys(lines))
+            )

@@ -1,0 +1,153 @@
+"""Clients that write, delete and read variables, and record the answers.
+
+They check nothing: `cluster.checkers.variables` does. Each write is sent once, and has a
+value of its own, so a read shows which write it saw.
+"""
+
+import asyncio
+import itertools
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from http import HTTPStatus
+from random import Random
+from typing import Final, NamedTuple
+
+import msgspec
+
+from cluster import operations as ops
+from cluster.clients import UNANSWERED, is_set
+from cluster.history import Answer, VariableCall, VariableVerb
+
+ITEM: Final = "value"
+SHARED_PATHS: Final = ("shared/a", "shared/b", "shared/c")
+"""These are replaced and deleted. Any other drawn path is written once, and stays."""
+PAUSE_S_MAX: Final = 0.4
+WEIGHTS: Final = {VariableVerb.PUT: 4, VariableVerb.DELETE: 1, VariableVerb.READ: 5}
+LAST_RETRIES: Final = 8
+"""How many of the last reads on one server may be repeated."""
+LAST_RETRY_S: Final = 1.0
+ERROR_LENGTH_MAX: Final = 200
+
+
+class Answered(NamedTuple):
+    """How a request ended, its `X-Nomad-Index`, and the body or the error's text."""
+
+    answer: Answer
+    at_index: int = 0
+    body: bytes = b""
+
+
+def answer_of(status: int, outcome: str) -> Answer:
+    """Return what a status and `X-Nodestate-Outcome` say of a variable's request."""
+    if status < HTTPStatus.MULTIPLE_CHOICES:
+        return Answer.DONE
+    if status == HTTPStatus.NOT_FOUND:
+        return Answer.ABSENT
+    return Answer.FAILED if outcome == "none" else Answer.UNKNOWN
+
+
+Send = Callable[[str, VariableVerb, str, bytes], Awaitable[Answered]]
+"""Sends a server one request about a path, with a body; a read is consistent."""
+
+
+class VariableClients:
+    """All clients of variables in one run; `paths` has those that were ever written."""
+
+    def __init__(
+        self,
+        send: Send,
+        *,
+        note: Callable[[VariableCall], None],
+        now: Callable[[], int],
+    ) -> None:
+        self.paths: dict[str, None] = {}
+        self._send = send
+        self._note = note
+        self._now = now
+        self._numbers = itertools.count(1)
+
+    async def ask(
+        self, server: str, verb: VariableVerb, path: str, *, is_last: bool = False
+    ) -> Answer:
+        op, called_ns = f"v{next(self._numbers)}", self._now()
+        value, body = "", b""
+        if verb is VariableVerb.PUT:
+            self.paths[path] = None
+            value, body = op, msgspec.json.encode({"Items": {ITEM: op}})
+        answer, index, content = await self._send(server, verb, path, body)
+        if verb is VariableVerb.READ and answer is Answer.DONE:
+            shown = msgspec.json.decode(content)
+            value, index = shown["Items"].get(ITEM, ""), shown["ModifyIndex"]
+        error = content.decode(errors="replace") if answer in UNANSWERED else ""
+        self._note(
+            VariableCall(
+                op=op,
+                verb=verb,
+                path=path,
+                server=server,
+                called_ns=called_ns,
+                returned_ns=self._now(),
+                answer=answer,
+                index=index,
+                value=value,
+                error=error[:ERROR_LENGTH_MAX],
+                is_last=is_last,
+            )
+        )
+        return answer
+
+    async def restore(self, kept: dict[str, int], restoring: Awaitable[object]) -> None:
+        """Await a restore of these variables; after an error it may still happen."""
+        called_ns, answer = self._now(), Answer.UNKNOWN
+        try:
+            await restoring
+            answer = Answer.DONE
+        finally:
+            self._note(
+                VariableCall(
+                    op=f"v{next(self._numbers)}",
+                    verb=VariableVerb.RESTORE,
+                    called_ns=called_ns,
+                    returned_ns=self._now(),
+                    answer=answer,
+                    kept=kept,
+                )
+            )
+
+    async def take(self, step: ops.VariableStep, server: str) -> None:
+        """Run one listed operation."""
+        verb = {
+            ops.PutVariable: VariableVerb.PUT,
+            ops.DeleteVariable: VariableVerb.DELETE,
+            ops.ReadVariable: VariableVerb.READ,
+        }[type(step)]
+        await self.ask(server, verb, step.path)
+
+    async def run(self, servers: Sequence[str], stop: asyncio.Event, seed: int) -> None:
+        """Send seeded requests, each without waiting for the last, until `stop` is set."""
+        rng = Random(f"{seed}/variables")  # noqa: S311  no secrets
+        async with asyncio.TaskGroup() as group:
+            for number in itertools.count():
+                if await is_set(stop, rng.uniform(0, PAUSE_S_MAX)):
+                    return
+                (verb,) = rng.choices(list(WEIGHTS), list(WEIGHTS.values()))
+                path = rng.choice(SHARED_PATHS)
+                if verb is not VariableVerb.DELETE and rng.random() < 0.5:
+                    is_put = verb is VariableVerb.PUT
+                    path = (
+                        f"kept/{number}" if is_put else rng.choice([path, *self.paths])
+                    )
+                group.create_task(self.ask(rng.choice(servers), verb, path))
+
+    async def read_all(self, servers: Sequence[str]) -> None:
+        """Read every variable on every server of a healed cluster, with some patience."""
+
+        async def read_on(server: str) -> None:
+            retries_left = LAST_RETRIES
+            for path in self.paths:
+                read = partial(self.ask, server, VariableVerb.READ, path, is_last=True)
+                while await read() in UNANSWERED and retries_left:
+                    retries_left -= 1
+                    await asyncio.sleep(LAST_RETRY_S)
+
+        await asyncio.gather(*map(read_on, servers))
