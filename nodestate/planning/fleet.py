@@ -222,7 +222,7 @@ class Survey:
             check = self.checks[key] = yield from self._conditions.check(node)
         return check
 
-    def findings(self, state: State, guard: Guard) -> Steps[Findings]:
+    def findings(self, state: State, guard: Guard = UNGUARDED) -> Steps[Findings]:
         """Check all ready nodes; the result is shared, so do not change it."""
         return (yield from self._partition.at(state, guard)).summary
 
