@@ -244,12 +244,17 @@ async def _demand_progress(stage: SimulatedStage) -> None:
 async def _demand_votes(stage: SimulatedStage) -> None:
     """Check that no member stays a learner, as one would that never got the root keys."""
 
-    def is_done() -> bool:
-        members = stage.configuration()
-        return members is not None and all(members.votes.values()) and stage.is_whole()
+    def learners() -> list[str]:
+        # A server that has refused its damaged disk stays down, and is not among these.
+        return [
+            one.server_id
+            for one in stage.members()
+            if one.replica.engine is None or not one.replica.engine.has_vote()
+        ]
 
-    if not await stage.wait_until(is_done, SETTLE_S_MAX):
-        stage.cluster.judge.blame(RENEWED, f"after healing: {stage.configuration()}")
+    await stage.wait_until(lambda: stage.is_whole() and not learners(), SETTLE_S_MAX)
+    for name in learners():
+        stage.cluster.judge.blame(RENEWED, f"{name} has no vote after healing")
 
 
 async def _demand_keys(stage: SimulatedStage) -> None:
