@@ -5,6 +5,7 @@ stopped. A launch names the cursor that it was worked out from, and the state ma
 it over if that cursor has moved: each launch happens exactly once.
 """
 
+import math
 from bisect import bisect_left, insort
 from collections.abc import Iterable, Sequence
 from typing import Final
@@ -41,6 +42,8 @@ class Timetable:
         self._cursors: dict[str, LaunchCursor] | None = None
         self._next_index = 0
         self._now_s = 0
+        self._reached_at_s = math.inf
+        """When the first cursor that was too far ahead counts again: our clock may be wrong."""
         self._due: list[tuple[int, str]] = []
         self._entries: dict[str, tuple[int, LaunchCursor]] = {}
 
@@ -56,9 +59,10 @@ class Timetable:
         is_clock_back = now_s < self._now_s - CURSOR_AHEAD_S_MAX
         # The entry of a removed cursor stays until it is due, unless most are such.
         is_stale = len(self._entries) > 2 * len(state.launch_cursors)
-        if is_restored or is_clock_back or is_stale:
+        if is_restored or is_clock_back or is_stale or now_s >= self._reached_at_s:
             self._cursors, self._next_index = state.launch_cursors, 0
             self._due, self._entries, self._now_s = [], {}, now_s
+            self._reached_at_s = math.inf
         self._now_s = max(self._now_s, now_s)
         moves = state.launch_cursor_moves
         moved = moves[bisect_left(moves, (self._next_index, "")) :]
@@ -67,7 +71,9 @@ class Timetable:
             cursor = state.launch_cursors.get(name)
             if cursor is None or self._guard.skips(_subject_of(cursor)):
                 continue
-            is_ahead = cursor.after_s > now_s + CURSOR_AHEAD_S_MAX
+            counts_at_s = cursor.after_s - CURSOR_AHEAD_S_MAX
+            if is_ahead := counts_at_s > now_s:
+                self._reached_at_s = min(self._reached_at_s, counts_at_s)
             with self._guard.around(_subject_of(cursor)):
                 after_s = now_s if is_ahead else cursor.after_s
                 due_s = yield from _next_s(state, cursor, after_s)

@@ -130,6 +130,20 @@ async def test_launches_go_on_when_a_clock_that_was_far_ahead_is_set_back(
     assert clocked.launches() == [180, 240, 86_460]
 
 
+async def test_a_clock_that_was_behind_for_a_moment_adds_no_launch(world, clocked):
+    await clocked.every(MINUTELY)
+    await clocked.pass_time(60)
+    world.clock.suspend(-3600)
+    world.replica.watch.wake_all()
+    await clocked.step(10)
+    world.clock.suspend(3600)
+    world.replica.watch.wake_all()
+
+    await clocked.pass_time(60)
+
+    assert clocked.launches() == [60, 120]
+
+
 async def test_a_restored_timetable_replaces_the_one_before(world, clocked):
     await clocked.every(MINUTELY)
     saved = clocked.state.shallow_copy()
