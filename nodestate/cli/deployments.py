@@ -25,6 +25,7 @@ from nodestate.model.deployment import (
     Deployment,
     has_any_own_update,
 )
+from nodestate.model.job import Job
 from nodestate.wire.deployments import DeploymentProgress, DeploymentWritten
 from nodestate.wire.work import JobWritten
 
@@ -138,20 +139,13 @@ async def follow_change(session: Session, client: Client, written: JobWritten) -
     code, evaluation = await follow_evaluations(session, client, written.eval_id)
     if code != EXIT_OK:
         return code
-    deployment = None
-    if evaluation.deployment_id:
-        with failing(_READING):
-            deployment = await client.deployments.read(evaluation.deployment_id)
-    # An evaluation names the job's latest deployment even if this version made none.
-    if (
-        deployment is None
-        or deployment.job_spec_modify_index < written.job_modify_index
-    ):
+    with failing(_READING):
+        found = await _deployment_of(client, evaluation.deployment_id, written)
+    if found is None:
         if args.wait:
             session.console.output(NO_DEPLOYMENT)
         return code
-    with failing(_READING):
-        job = await client.jobs.read(deployment.job_id)
+    deployment, job = found
     waits = session.console.is_terminal if args.wait is None else args.wait
     if not (waits or has_any_own_update(job)):
         session.console.output(
@@ -159,6 +153,22 @@ async def follow_change(session: Session, client: Client, written: JobWritten) -
         )
         return code
     return await _monitor(session, client, deployment.id)
+
+
+async def _deployment_of(
+    client: Client, deployment_id: str, written: JobWritten
+) -> tuple[Deployment, Job] | None:
+    """Return the deployment of the written version, or of a later one, with its job.
+
+    An evaluation names the job's latest deployment even if this version made none. That one
+    may have the higher index, if it was restored from another cluster.
+    """
+    if not deployment_id:
+        return None
+    deployment = await client.deployments.read(deployment_id)
+    job = await client.jobs.read(deployment.job_id)
+    indexes = written.job_modify_index, job.job_modify_index
+    return (deployment, job) if deployment.job_spec_modify_index in indexes else None
 
 
 async def _monitor(session: Session, client: Client, deployment_id: str) -> int:

@@ -5,12 +5,14 @@ import io
 import json
 
 import pytest
+from msgspec.structs import replace
 
 from nodestate.api.ignored import SCHEDULED_ROUTES
 from nodestate.api.routes import ROUTES
 from nodestate.cli.main import execute
 from nodestate.cli.session import Session
 from nodestate.cli.terminal import Console
+from nodestate.fsm.state import State
 from tests.api.conftest import NODE_ID, OTHER_ID
 from tests.api.leading import BROKEN, running_site, service
 from tests.api.working import DRIVERS, ROOM, submit
@@ -285,3 +287,16 @@ async def test_a_system_job_without_a_node_is_warned_of(site):
     ran = await typing(site, "job run -", job_body(Type="system", Datacenters=["fra"]))
 
     assert (ran.code, 'no nodes in datacenter "fra"' in ran.err) == (0, True)
+
+
+async def test_a_restored_deployment_is_not_taken_for_that_of_a_new_version(site):
+    await site.deploy(plain())
+    state = site.api.replica.state()
+    (old,) = state.deployments.values()
+    state.put(State.deployments, replace(old, job_spec_modify_index=1 << 40))
+    all_at_once = plain("2")
+    all_at_once["TaskGroups"][0]["Update"] = {"MaxParallel": 0}
+
+    ran = await typing(site, "job run -wait -", all_at_once)
+
+    assert (ran.code, "no deployment" in ran.out) == (0, True)
