@@ -6,7 +6,6 @@ from heapq import nsmallest
 from typing import Any, Final, NamedTuple
 
 import msgspec
-from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 from typing_extensions import override
 
@@ -235,8 +234,7 @@ def expired_accessors(
 
 
 # Answers. Lists have no secrets and no rules; only `TokenAnswer` has a secret, and its
-# repr hides it. Roles and expiry are omitted when unset, so that a plain token looks as
-# it does in Nomad 0.10.
+# repr hides it.
 
 
 class TokenStub(Record, frozen=True, kw_only=True):
@@ -246,11 +244,11 @@ class TokenStub(Record, frozen=True, kw_only=True):
     name: str
     type: str
     policies: tuple[str, ...] | None
-    roles: tuple[RoleLink, ...] | UnsetType
+    roles: tuple[RoleLink, ...] | None
     is_global: bool = msgspec.field(name="Global")
     hash: bytes
     create_time: Timestamp
-    expiration_time: Timestamp | UnsetType
+    expiration_time: Timestamp
     create_index: int
     modify_index: int
 
@@ -259,7 +257,7 @@ class TokenAnswer(TokenStub, frozen=True, kw_only=True):
     """A token with its secret."""
 
     secret_id: str
-    expiration_ttl: str | UnsetType
+    expiration_ttl: str
 
     @override
     def __repr__(self) -> str:
@@ -310,16 +308,16 @@ class ShownLevel(Record, frozen=True, kw_only=True):
 
 
 class ShownRules(Record, frozen=True, kw_only=True):
-    """A policy's parsed rules. Blocks unknown to Nomad 0.10 are omitted when empty."""
+    """A policy's parsed rules."""
 
     namespaces: tuple[ShownNamespace, ...] | None
-    node_pools: tuple[ShownRule, ...] | UnsetType
+    node_pools: tuple[ShownRule, ...] | None
     host_volumes: tuple[ShownRule, ...] | None
     agent: ShownLevel | None
     node: ShownLevel | None
     operator: ShownLevel | None
     quota: ShownLevel | None
-    plugin: ShownLevel | UnsetType
+    plugin: ShownLevel | None
     raw: str
 
 
@@ -345,16 +343,13 @@ def token_answer(state: State, token: ACLToken) -> TokenAnswer:
     return TokenAnswer(
         **_shown_token(with_current_roles(token, state.acl_roles)),
         secret_id=secret.reveal(),
-        expiration_ttl=token.expiration_ttl or UNSET,
+        expiration_ttl=token.expiration_ttl,
     )
 
 
 def _shown_token(token: ACLToken) -> dict[str, Any]:
     fields = {name: getattr(token, name) for name in TokenStub.__struct_fields__}
-    fields["roles"] = token.roles or UNSET
-    if not token.expiration_time.ns:
-        fields["expiration_time"] = UNSET
-    return fields
+    return fields | {"roles": token.roles or None}
 
 
 def policy_stub(policy: ACLPolicy) -> PolicyStub:
@@ -380,13 +375,13 @@ def policy_answer(policy: ACLPolicy) -> PolicyAnswer:
 def _shown_rules(policy: Policy, raw: str) -> ShownRules:
     return ShownRules(
         namespaces=tuple(map(_namespace, policy.namespaces)) or None,
-        node_pools=_shown(policy.node_pools) or UNSET,
+        node_pools=_shown(policy.node_pools),
         host_volumes=_shown(policy.host_volumes),
         agent=_level(policy.agent),
         node=_level(policy.node),
         operator=_level(policy.operator),
         quota=_level(policy.quota),
-        plugin=_level(policy.plugin) or UNSET,
+        plugin=_level(policy.plugin),
         raw=raw,
     )
 

@@ -48,7 +48,7 @@ from nodestate.api.route import (
     read_of,
     write_of,
 )
-from nodestate.api.shapes import encode_allocation_stub, job_as_run
+from nodestate.api.shapes import encode_allocation_stub, job_as_run, shown_failures
 from nodestate.calls.agents import allocations_of, refuse_former_agent
 from nodestate.calls.options import Query, ReadOptions
 from nodestate.calls.permissions import (
@@ -79,6 +79,7 @@ from nodestate.model.job import Job
 from nodestate.model.node import LegacyResources
 from nodestate.model.node_id import ALLOCATION, EVALUATION, record_id, record_id_prefix
 from nodestate.model.outcome import ALLOCATION_NOT_FOUND, EVALUATION_NOT_FOUND
+from nodestate.model.text import NANOSECONDS
 from nodestate.query.filters import Filter, compile_filter
 from nodestate.query.paging import parse_record_token
 from nodestate.watch import table_key
@@ -330,7 +331,10 @@ async def _read_with_related(call: HttpCall, options: ReadOptions, id_: str) -> 
         )
         for one in _related(state, evaluation)
     )
-    answer = FullEvaluation(**asdict(evaluation), related_evals=related)
+    fields = asdict(evaluation) | {
+        "failed_tg_allocs": shown_failures(evaluation.failed_tg_allocs)
+    }
+    answer = FullEvaluation(**fields, related_evals=related)
     return call.json(answer, headers=headers)
 
 
@@ -361,7 +365,13 @@ async def count_evaluations(call: HttpCall) -> Reply:
     contact = contact_lines(call.services, options)
     selection = replace(selection, sees=view.sees(call, namespace))
     index, page = await call.services.lists[view].page(state, selection)
-    answer = EvaluationsCounted(count=len(page.records), index=call.index_of(index))
+    status = call.services.leadership.status()
+    answer = EvaluationsCounted(
+        count=len(page.records),
+        index=call.index_of(index),
+        known_leader=status.leader_id is not None,
+        last_contact=round((status.last_contact_s or 0.0) * NANOSECONDS),
+    )
     return call.json(answer, headers=call.index_line(index) + contact)
 
 

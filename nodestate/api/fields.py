@@ -18,7 +18,7 @@ from nodestate.errors import RequestError
 from nodestate.fsm.capacity import NO_USAGE, Claim, Totals, Usage, claim_of, totals_of
 from nodestate.model.allocation import Allocation
 from nodestate.model.node import Node
-from nodestate.wire.nodes import Amounts
+from nodestate.wire.nodes import Amounts, FullNode
 from nodestate.wire.work import AllocationStub
 
 FIELDS_MAX: Final = 64
@@ -41,6 +41,7 @@ def _taken_from(answer: Callable[[Node], bytes], key: str) -> Callable[[Node], A
 
 
 _NODE_GETTERS: Final[dict[str, Callable[[Node], Any]]] = {
+    **{key: _taken_from(encode_node, key) for key in FullNode.__struct_encode_fields__},
     **{one.encode_name: attrgetter(one.name) for one in msgspec.structs.fields(Node)},
     **{key: _taken_from(encode_stub, key) for key in ("Address", "Version")},
     **{

@@ -5,7 +5,7 @@ from itertools import pairwise
 from typing import Final
 from urllib.parse import unquote
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from nodestate.acl.job_paths import path_warning
 from nodestate.acl.policies import (
@@ -62,6 +62,7 @@ from nodestate.api.shapes import (
     encode_job,
     encode_job_stub,
     listed_part,
+    shown_failures,
 )
 from nodestate.api.view import seen_with
 from nodestate.api.views import JobRow
@@ -130,6 +131,7 @@ from nodestate.wire.work import (
     AllocationStub,
     DesiredUpdates,
     EvaluationSent,
+    JobDeregistered,
     JobPlanned,
     JobSent,
     JobStub,
@@ -652,7 +654,9 @@ async def deregister_job(call: HttpCall) -> Reply:
     accepted = await call.propose(command)
     # Nomad names this index also for a parent, which gets no evaluation.
     written = replace(describe_job_write(accepted), eval_create_index=accepted.index)
-    return call.json(written, headers=index_line(written.index))
+    return call.json(
+        JobDeregistered(**asdict(written)), headers=index_line(written.index)
+    )
 
 
 async def evaluate_job(call: HttpCall) -> Reply:
@@ -786,7 +790,7 @@ async def _plan(call: HttpCall, job: Job, warnings: str, *, shows_diff: bool) ->
             }
         ),
         diff=diff,
-        failed_tg_allocs=found.failed or None,
+        failed_tg_allocs=shown_failures(found.failed or None),
         index=known_index,
         job_modify_index=known_index,
         next_periodic_launch=launch.at,
@@ -882,7 +886,7 @@ ROUTES: Final = (
         JOB_DEREGISTER,
         write_of(
             "Stop a job",
-            JobWritten,
+            JobDeregistered,
             NAMESPACE,
             flag("purge", "Also delete the job."),
             NO_SHUTDOWN_DELAY,

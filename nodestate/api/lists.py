@@ -20,6 +20,7 @@ from nodestate.api.shapes import (
     encode_allocation,
     encode_job_of_allocation,
     join_list,
+    with_task_ports,
 )
 from nodestate.api.view import IsSeen, Rows, View
 from nodestate.calls.options import ALL_NAMESPACES
@@ -485,8 +486,11 @@ class AllocationCache:
         self._jobs: RecordCache[JobVersionKey] = RecordCache(JOB_BYTES_MAX)
 
     def body(self, state: State, allocation: Allocation) -> Body:
-        """Return an allocation, with its job as `state` has it."""
-        return self.with_job(allocation, state.job_of(allocation))
+        """Return an allocation that is read alone, with its job as `state` has it."""
+        shown, job = with_task_ports(allocation), state.job_of(allocation)
+        if shown is allocation:
+            return self.with_job(allocation, job)
+        return Body(encode_allocation(shown, encode_job_of_allocation(job)))
 
     def with_job(self, allocation: Allocation, job: Job | None) -> Body:
         def encode() -> bytes:

@@ -48,6 +48,7 @@ from nodestate.api.shapes import (
     encode_node,
     encode_stub,
 )
+from nodestate.calls.agents import eligibility_of
 from nodestate.calls.authorization import authorize_if
 from nodestate.calls.decoding import META_BYTES_MAX, misfit_text
 from nodestate.calls.options import ReadOptions, parse_boolean
@@ -95,6 +96,7 @@ from nodestate.wire.nodes import (
     DrainSent,
     DrainSpec,
     EligibilitySent,
+    FullNode,
     NodeStub,
     NodeUpdated,
     NodeWritten,
@@ -207,6 +209,7 @@ async def evaluate_node(call: HttpCall) -> Reply:
         index=accepted.index,
         leader_rpc_addr=services.leader_address(),
         num_nodes=accepted.node_count,
+        scheduling_eligibility=eligibility_of(services.view.state(), command.key),
         servers=services.servers_listed(),
     )
     return call.json(written, headers=index_line(accepted.index))
@@ -357,7 +360,9 @@ def unless_changed(operation: Operation) -> Operation:
         "Only if the node's `ModifyIndex` is this. Else 409 with the node as it is now.",
         integer(minimum=0),
     )
-    return replace(operation, parameters=(*operation.parameters, cas), conflict=Node)
+    return replace(
+        operation, parameters=(*operation.parameters, cas), conflict=FullNode
+    )
 
 
 # Node pools: listed, read, written, deleted, and what is in one.
@@ -502,7 +507,7 @@ ROUTES: Final = (
         "node.read",
         read_node,
         NODE_READ_OR_AGENT,
-        read_of("Read a node", Node),
+        read_of("Read a node", FullNode),
     ),
     Route(
         WRITES,

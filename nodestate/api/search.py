@@ -21,7 +21,7 @@ from nodestate.api.route import (
     Route,
 )
 from nodestate.api.view import Search, View
-from nodestate.api.views import JOBS, VIEWS, may_read_jobs
+from nodestate.api.views import JOBS, SCALING_POLICIES, VIEWS, may_read_jobs
 from nodestate.calls.audit import Audit
 from nodestate.calls.options import ALL_NAMESPACES, ReadOptions
 from nodestate.calls.permissions import SEARCH
@@ -87,11 +87,9 @@ async def search(call: HttpCall) -> Reply:
     found: dict[str, Found] = {}
     for name in seen:
         ids: Found | None = []
-        is_later = True
         if name in searched():
-            view, context = searched()[name]
-            ids, is_later = await find_by_prefix(asked, view, context), context.is_later
-        if ids is not None and (ids or not is_later or len(wanted) == 1):
+            ids = await find_by_prefix(asked, *searched()[name])
+        if ids is not None:
             found[name] = ids
     status = call.services.leadership.status()
     answer = SearchAnswer(
@@ -157,6 +155,8 @@ def _selection(asked: SearchRequest, view: View[Any], **page: Any) -> Selection:
     """Select the rows of the searched namespace that the caller may see."""
     has_namespaces = "namespace" in view.table.types[1].__struct_fields__
     namespace = asked.namespace if has_namespaces else ALL_NAMESPACES
+    if view is SCALING_POLICIES and asked.namespace != ALL_NAMESPACES:
+        page["is_wanted"] = lambda one: one.target["Namespace"] == asked.namespace
     return Selection(namespace, sees=view.sees(asked.call, namespace), **page)
 
 
@@ -248,11 +248,15 @@ async def fuzzy_search(call: HttpCall) -> Reply:
                 MATCHES_MAX,
             )
     status = call.services.leadership.status()
-    found = {name: one for name, one in gathered.items() if one}
+    # As in Nomad, a context that is searched by id is there without a match too.
+    found = {name: one for name, one in gathered.items() if one or name in most}
+    if "volumes" in seen:
+        found["volumes"] = []
     most = dict.fromkeys(found, FUZZY_MATCHES_MAX) | most
     answer = FuzzyAnswer(
         matches={name: tuple(one[: most[name]]) for name, one in found.items()},
-        truncations={name: len(one) > most[name] for name, one in found.items()},
+        truncations=dict.fromkeys(seen, False)
+        | {name: len(one) > most[name] for name, one in found.items()},
         index=index,
         last_contact=round((status.last_contact_s or 0.0) * NANOSECONDS),
         known_leader=status.leader_id is not None,

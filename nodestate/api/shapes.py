@@ -2,14 +2,20 @@
 
 import json
 from collections.abc import Callable, Mapping, Sequence
+from hashlib import blake2b
+from itertools import chain
+from types import NoneType
 from typing import Any, Final
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from nodestate.jobspec.shown import shown_job
 from nodestate.model.allocation import (
+    AllocatedPort,
+    AllocatedResources,
     Allocation,
+    AllocMetric,
     TaskEvent,
     TaskState,
     legacy_shared,
@@ -20,7 +26,10 @@ from nodestate.model.encoding import encode_json
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import Job, JobSummary
 from nodestate.model.node import (
+    BUILT_IN_POOLS,
+    CpuResources,
     LegacyResources,
+    MemoryResources,
     Node,
     NodePool,
     NodeResources,
@@ -30,8 +39,14 @@ from nodestate.model.outcome import Accepted
 from nodestate.model.text import format_duration
 from nodestate.planning.occupancy import DYNAMIC_PORT_MAX, DYNAMIC_PORT_MIN
 from nodestate.wire import ABSENT
-from nodestate.wire.nodes import NodeStub, NodeUpdated, PoolShown
-from nodestate.wire.work import AllocationStub, FullAllocation, JobStub, JobWritten
+from nodestate.wire.nodes import FullNode, NodeStub, NodeUpdated, PoolShown
+from nodestate.wire.work import (
+    AllocationStub,
+    FullAllocation,
+    JobStub,
+    JobWritten,
+    TaskStateShown,
+)
 
 PRETTY_INDENT: Final = 4
 
@@ -84,6 +99,27 @@ def join_list(parts: Sequence[bytes]) -> bytes:
     return b",".join(bracketed)
 
 
+# Stored resources leave out the fields that are not set. These send the ones that Nomad always
+# sends: a field with a factory is never left out.
+
+
+class _NodeCpu(CpuResources, frozen=True, kw_only=True):
+    total_cpu_cores: int = msgspec.field(default_factory=int)
+    reservable_cpu_cores: list[int] | None = msgspec.field(default_factory=NoneType)
+
+
+class _ReservedCpu(CpuResources, frozen=True, kw_only=True):
+    reserved_cpu_cores: list[int] | None = msgspec.field(default_factory=NoneType)
+
+
+class _TaskCpu(CpuResources, frozen=True, kw_only=True):
+    reserved_cores: tuple[int, ...] | None = msgspec.field(default_factory=NoneType)
+
+
+class _TaskMemory(MemoryResources, frozen=True, kw_only=True):
+    memory_max_mb: int = msgspec.field(default_factory=int)
+
+
 def encode_node(node: Node) -> bytes:
     """Return the full record; resources that were not registered are zeros.
 
@@ -91,15 +127,14 @@ def encode_node(node: Node) -> bytes:
     says in the new form alone is there in the old one, too.
     """
     owned = _shown_resources(node)
-    reserved = node.reserved_resources or _NOTHING_RESERVED
-    filled = msgspec.structs.replace(
-        node,
-        resources=node.resources or _in_old_form(owned),
-        reserved=node.reserved or _in_old_form(reserved),
-        node_resources=owned,
-        reserved_resources=reserved,
-    )
-    return encode(filled)
+    reserved = _shown_reserved(node)
+    filled = {
+        "resources": node.resources or _in_old_form(owned),
+        "reserved": node.reserved or _in_old_form(reserved),
+        "node_resources": owned,
+        "reserved_resources": reserved,
+    }
+    return encode(FullNode(**asdict(node) | filled))
 
 
 def _shown_resources(node: Node) -> NodeResources:
@@ -107,9 +142,15 @@ def _shown_resources(node: Node) -> NodeResources:
     owned = node.node_resources or _NO_NODE_RESOURCES
     return replace(
         owned,
+        cpu=_NodeCpu(**asdict(owned.cpu)),
         min_dynamic_port=owned.min_dynamic_port or DYNAMIC_PORT_MIN,
         max_dynamic_port=owned.max_dynamic_port or DYNAMIC_PORT_MAX,
     )
+
+
+def _shown_reserved(node: Node) -> ReservedResources:
+    reserved = node.reserved_resources or _NOTHING_RESERVED
+    return replace(reserved, cpu=_ReservedCpu(**asdict(reserved.cpu)))
 
 
 def _in_old_form(resources: NodeResources | ReservedResources) -> LegacyResources:
@@ -144,9 +185,7 @@ def encode_stub(
         version=attributes.get("nomad.version", ""),
         attributes={"os.name": attributes.get("os.name", "")} if shows_os else ABSENT,
         node_resources=_shown_resources(node) if shows_resources else ABSENT,
-        reserved_resources=(node.reserved_resources or _NOTHING_RESERVED)
-        if shows_resources
-        else ABSENT,
+        reserved_resources=_shown_reserved(node) if shows_resources else ABSENT,
         holds=node.holds or ABSENT,
     )
     return encode(stub)
@@ -173,8 +212,11 @@ def describe_update(accepted: Accepted) -> NodeUpdated:
 
 
 def describe_pool(pool: NodePool) -> PoolShown:
-    """Return a node pool as it is sent."""
+    """Return a node pool as it is sent, with the hash that Nomad computes."""
+    texts = (pool.name, pool.description, *chain(*sorted((pool.meta or {}).items())))
+    digest = blake2b("".join(texts).encode(), digest_size=32).digest()
     return PoolShown(
+        hash=None if pool.name in BUILT_IN_POOLS else digest,
         create_index=pool.create_index,
         description=pool.description,
         meta=pool.meta,
@@ -197,11 +239,14 @@ _WITHIN_POLICY: Final = "Restart within policy"
 
 def with_messages(
     states: Mapping[str, TaskState] | None,
-) -> dict[str, TaskState] | None:
+) -> dict[str, TaskStateShown] | None:
     """Return task states with a `DisplayMessage` in each task event."""
     if not states:
         return None
-    return {name: _with_messages(state) for name, state in states.items()}
+    return {
+        name: TaskStateShown(**asdict(_with_messages(state)))
+        for name, state in states.items()
+    }
 
 
 def _with_messages(state: TaskState) -> TaskState:
@@ -318,6 +363,53 @@ def job_as_run(job: Job) -> Job:
     return replace(job, stable=False, modify_index=job.job_modify_index)
 
 
+def with_task_ports(allocation: Allocation) -> Allocation:
+    """Add the ports of tasks' own networks to the shared ones, as Nomad's single read does."""
+    resources = allocation.allocated_resources
+    added = tuple(
+        AllocatedPort(
+            label=port.label, value=port.value, to=port.to, host_ip=network.ip
+        )
+        for _, task in sorted(resources.tasks.items())
+        for network in task.networks or ()
+        for port in (*(network.dynamic_ports or ()), *(network.reserved_ports or ()))
+    )
+    if not added:
+        return allocation
+    shared = replace(resources.shared, ports=(*(resources.shared.ports or ()), *added))
+    return replace(allocation, allocated_resources=replace(resources, shared=shared))
+
+
+def _shown_allocated(resources: AllocatedResources) -> AllocatedResources:
+    tasks = {
+        name: replace(
+            task,
+            cpu=_TaskCpu(**asdict(task.cpu)),
+            memory=_TaskMemory(**asdict(task.memory)),
+        )
+        for name, task in resources.tasks.items()
+    }
+    return replace(resources, tasks=tasks)
+
+
+def _shown_metric(metric: AllocMetric) -> AllocMetric:
+    """Where Nomad has null, this has `{}`: the client of 0.2.0 takes no null there."""
+    return replace(
+        metric,
+        nodes_in_pool=metric.nodes_in_pool or 0,
+        resources_exhausted=metric.resources_exhausted or {},
+    )
+
+
+def shown_failures(
+    by_group: Mapping[str, AllocMetric] | None,
+) -> dict[str, AllocMetric] | None:
+    """Return `FailedTGAllocs`."""
+    if by_group is None:
+        return None
+    return {group: _shown_metric(metric) for group, metric in by_group.items()}
+
+
 def encode_allocation(allocation: Allocation, job: msgspec.Raw) -> bytes:
     """Return the full JSON of an allocation."""
     resources = allocation.allocated_resources
@@ -335,8 +427,8 @@ def encode_allocation(allocation: Allocation, job: msgspec.Raw) -> bytes:
             resources=legacy_sum(resources),
             shared_resources=legacy_shared(resources),
             task_resources=legacy_tasks(resources),
-            allocated_resources=resources,
-            metrics=allocation.metrics,
+            allocated_resources=_shown_allocated(resources),
+            metrics=allocation.metrics and _shown_metric(allocation.metrics),
             desired_status=allocation.desired_status,
             desired_description=allocation.desired_description,
             desired_transition=allocation.desired_transition,
@@ -399,7 +491,9 @@ def encode_allocation_stub(
             create_time=allocation.create_time,
             modify_time=allocation.modify_time,
             allocated_resources=(
-                allocation.allocated_resources if shows_resources else ABSENT
+                _shown_allocated(allocation.allocated_resources)
+                if shows_resources
+                else ABSENT
             ),
         )
     )
@@ -407,7 +501,8 @@ def encode_allocation_stub(
 
 def encode_evaluation(evaluation: Evaluation) -> bytes:
     """Return the JSON of an evaluation, in a list as well as alone."""
-    return encode(evaluation)
+    failures = shown_failures(evaluation.failed_tg_allocs)
+    return encode(replace(evaluation, failed_tg_allocs=failures))
 
 
 # Jobs: in full, as entries of lists, and as they are submitted.

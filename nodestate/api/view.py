@@ -89,8 +89,8 @@ class Search(NamedTuple):
 
     `prefix_of` turns what was typed into a prefix of keys, or `None` if no key can begin so.
     `name_of` gives a fuzzy search a record's name, followed by its scope; without it a fuzzy
-    search of all contexts matches id prefixes. A search of all contexts leaves an `is_later`
-    context out when it has no match, since Nomad 0.10 does not know it.
+    search of all contexts matches id prefixes. The error for an unknown context leaves out
+    one that `is_later`, as Nomad's does.
     """
 
     context: str

@@ -4,6 +4,8 @@ from functools import partial
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
+from msgspec.structs import asdict
+
 from nodestate.acl.permissions import Permissions, policy_names, token_now
 from nodestate.acl.policies import (
     LIST_SCALING_POLICIES,
@@ -11,7 +13,13 @@ from nodestate.acl.policies import (
     READ_JOB,
     VARIABLE_LIST,
 )
-from nodestate.acl.rules import policy_stub, token_stub, with_current_roles
+from nodestate.acl.rules import (
+    PolicyAnswer,
+    TokenAnswer,
+    policy_stub,
+    token_stub,
+    with_current_roles,
+)
 from nodestate.api.shapes import (
     NULL_JOB,
     encode,
@@ -225,6 +233,7 @@ EVALUATIONS: Final = View[Evaluation](
             events.EvaluationUpdated: "EvaluationUpdated",
         },
         attrgetter("evaluation"),
+        encode_evaluation,
         filter_keys=_job_and_deployment,
     ),
     search=Search("evals", _id_prefix, is_later=False),
@@ -281,6 +290,7 @@ SCALING_POLICIES: Final = View[ScalingPolicyStub](
     sees=seen_if(_may_list_scaling),
     # A filter sees only what the list shows: reading a policy takes another capability.
     rows=lambda state: DerivedRows(_scaling_stub, state.scaling_policies),
+    search=Search("scaling_policy"),
 )
 
 # ACLs. A client token sees only its own policies and roles.
@@ -316,6 +326,8 @@ ACL_POLICIES: Final = View[ACLPolicy](
             events.ACLPolicyDeleted: "ACLPolicyDeleted",
         },
         attrgetter("policy"),
+        # Not parsed: that would hold up the server for each line of a stream.
+        lambda policy: encode(PolicyAnswer(**asdict(policy), rules_json=None)),
     ),
 )
 
@@ -336,6 +348,7 @@ ACL_TOKENS: Final = View[ACLToken](
             events.ACLTokenDeleted: "ACLTokenDeleted",
         },
         attrgetter("token"),
+        lambda token: encode(TokenAnswer(**asdict(token), secret_id="")),
     ),
 )
 

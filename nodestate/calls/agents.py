@@ -122,6 +122,12 @@ REPORTABLE: Final = tuple(status for status in CLIENT_STATUSES if status != LOST
 # Registration
 
 
+def eligibility_of(state: State, key: NodeKey) -> str:
+    """Return a node's eligibility for the answer to a write; `""` if it is gone by now."""
+    node = state.node(key)
+    return "" if node is None else node.scheduling_eligibility
+
+
 async def register(
     caller: Caller, sent: NodeSent | None, *, is_restart: bool = False
 ) -> NodeWritten:
@@ -143,6 +149,9 @@ async def register(
         leader_rpc_addr=caller.services.leader_address(),
         node_modify_index=result.node_modify_index,
         num_nodes=accepted.node_count,
+        scheduling_eligibility=eligibility_of(
+            caller.services.view.state(), node_key(sent.id)
+        ),
         servers=caller.services.servers_listed(),
     )
 
@@ -410,6 +419,7 @@ async def heartbeat(caller: Caller, sent: HeartbeatSent) -> NodeWritten:
         leader_rpc_addr=services.leader_address(),
         node_modify_index=accepted.node_modify_index,
         num_nodes=len(services.view.state().nodes),
+        scheduling_eligibility=eligibility_of(services.view.state(), caller.node_key()),
         servers=services.servers_listed(),
     )
 

@@ -6,6 +6,7 @@ from typing import Any, Final, Self, TypeVar
 import aiohttp
 import msgspec
 
+from nodestate.client.decoding import decode_answer
 from nodestate.client.transport import (
     Part,
     Repeat,
@@ -15,7 +16,6 @@ from nodestate.client.transport import (
     written_out,
 )
 from nodestate.errors import ResponseError, UnreachableError
-from nodestate.model.encoding import from_json_value
 from nodestate.wire.events import EventsStreamed
 
 SILENCE_S_MAX: Final = 75.0
@@ -169,6 +169,6 @@ async def _lines(
 
 def _decoded(line: bytes) -> EventsStreamed:
     try:
-        return msgspec.json.decode(line, type=EventsStreamed, dec_hook=from_json_value)
+        return decode_answer(line, EventsStreamed)
     except msgspec.MsgspecError as error:
         raise ResponseError(200, f"unexpected line: {error}") from error

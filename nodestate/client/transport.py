@@ -30,6 +30,7 @@ from msgspec.structs import replace
 from typing_extensions import override
 from yarl import URL
 
+from nodestate.client.decoding import decode_answer
 from nodestate.client.times import Time, in_seconds, time_text
 from nodestate.client_tls import reason_of
 from nodestate.clock import Clock, IdSource
@@ -41,7 +42,7 @@ from nodestate.errors import (
     UnreachableError,
     system_reason,
 )
-from nodestate.model.encoding import encode_json, from_json_value
+from nodestate.model.encoding import encode_json
 from nodestate.wire.history import AT_INDEX_HEADER
 
 # Requests and replies
@@ -197,7 +198,7 @@ class Reply(msgspec.Struct, frozen=True):
     def decoded(self, kind: type[T]) -> T:
         """Decode the body as `kind`, or raise `ResponseError`."""
         try:
-            return msgspec.json.decode(self.body, type=kind, dec_hook=from_json_value)
+            return decode_answer(self.body, kind)
         except (msgspec.DecodeError, msgspec.ValidationError) as error:
             raise ResponseError(self.status, f"unexpected body: {error}") from error
 

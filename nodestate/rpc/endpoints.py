@@ -212,7 +212,6 @@ async def update_status(call: RpcCall) -> Message:
 
 def _node_reply(call: RpcCall, written: NodeWritten) -> Message:
     backend, config = call.services, call.services.config
-    node = backend.view.state().node(call.node_key())
     addresses = call.router.addresses(call.host("sockname"))
     # With a TTL of 0 an agent sends heartbeats without a pause.
     ttl_ns = written.heartbeat_ttl or int(config.heartbeat_ttl_s_min * NANOSECONDS)
@@ -224,7 +223,7 @@ def _node_reply(call: RpcCall, written: NodeWritten) -> Message:
         "LeaderRPCAddr": addresses.get(backend.leadership.status().leader_id or "", ""),
         "NodeModifyIndex": written.node_modify_index,
         "NumNodes": written.num_nodes,
-        "SchedulingEligibility": "" if node is None else node.scheduling_eligibility,
+        "SchedulingEligibility": written.scheduling_eligibility,
         "Servers": [
             ServerListed(datacenter=config.datacenter, rpc_advertise_addr=address)
             for address in addresses.values()

@@ -1,6 +1,6 @@
 """Nodes, node pools, drains, and the requests of the nodes' agents."""
 
-from typing import TYPE_CHECKING, Annotated, ClassVar, Final, Protocol
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final, Protocol
 
 import msgspec
 
@@ -12,6 +12,7 @@ from nodestate.model.node import (
     HostVolume,
     LastDrain,
     LegacyResources,
+    Node,
     NodeEvent,
     NodeResources,
     Record,
@@ -57,6 +58,19 @@ class NodeStub(Record, frozen=True, kw_only=True):
     holds: Annotated[tuple[Hold, ...], MAY_BE_ABSENT] = ()
 
 
+class FullNode(Node, frozen=True, kw_only=True):
+    """A client machine. `SecretID` and the keys about CSI are empty, the last two indexes 0."""
+
+    csi_controller_plugins: dict[str, Any] = msgspec.field(
+        name="CSIControllerPlugins", default_factory=dict
+    )
+    csi_node_plugins: dict[str, Any] = msgspec.field(
+        name="CSINodePlugins", default_factory=dict
+    )
+    last_alloc_update_index: int = 0
+    last_missed_heartbeat_index: int = 0
+
+
 class NodeUpdated(Record, frozen=True, kw_only=True):
     """The result of changing a node's drain, eligibility or holds."""
 
@@ -88,6 +102,9 @@ class NodeWritten(Record, frozen=True, kw_only=True):
     node_modify_index: int = 0
     num_nodes: int = 0
     servers: tuple[ServerListed, ...] | None = None
+    scheduling_eligibility: str = ""
+    features: int = 0
+    next_token: str = ""
 
 
 class NodeRegistered(NodeWritten, frozen=True, kw_only=True):
@@ -119,6 +136,7 @@ class PoolShown(Record, frozen=True, kw_only=True):
     modify_index: int
     name: str
     scheduler_configuration: None = None
+    hash: bytes | None = None
 
 
 class DrainSpec(Handwritten, frozen=True, kw_only=True):

@@ -56,6 +56,7 @@ class AutopilotConfiguration(Record, frozen=True, kw_only=True):
     cleanup_dead_servers: bool = False
     last_contact_threshold: str = ""
     max_trailing_logs: int = 0
+    min_quorum: int = 0
     server_stabilization_time: str = ""
     enable_redundancy_zones: bool = False
     disable_upgrade_migration: bool = False
@@ -143,6 +144,7 @@ class SchedulerConfigurationShown(Record, frozen=True, kw_only=True):
     index: int
     last_contact: int
     known_leader: bool
+    next_token: str = ""
 
 
 class SchedulerConfigurationSet(Record, frozen=True, kw_only=True):
@@ -221,6 +223,7 @@ class SearchAnswer(Record, frozen=True, kw_only=True):
     index: int = 0
     last_contact: int = 0
     known_leader: bool = False
+    next_token: str = ""
 
 
 class FuzzySent(Record, frozen=True, kw_only=True):
@@ -249,3 +252,4 @@ class FuzzyAnswer(Record, frozen=True, kw_only=True):
     index: int = 0
     last_contact: int = 0
     known_leader: bool = False
+    next_token: str = ""

@@ -44,6 +44,7 @@ class JobStub(Record, frozen=True, kw_only=True):
     submit_time: int = 0
     type: str = ""
     namespace: str = ""
+    multiregion: Opaque = None
     meta: Annotated[dict[str, str] | None, MAY_BE_ABSENT] = None
 
 
@@ -56,7 +57,15 @@ class JobWritten(Record, frozen=True, kw_only=True):
     job_modify_index: int = 0
     known_leader: bool = False
     last_contact: int = 0
+    next_token: str = ""
     warnings: Annotated[str, MAY_BE_ABSENT] = ""
+
+
+class JobDeregistered(JobWritten, frozen=True, kw_only=True):
+    """The result of stopping a job; without CSI there is no evaluation of volumes."""
+
+    volume_eval_id: str = ""
+    volume_eval_index: int = 0
 
 
 class LaunchShown(Record, frozen=True, kw_only=True):
@@ -101,6 +110,7 @@ class JobVersions(Record, frozen=True, kw_only=True):
     known_leader: bool
     last_contact: int  # ns
     versions: tuple[Job, ...]
+    next_token: str = ""
 
 
 class DesiredUpdates(Record, frozen=True, kw_only=True):
@@ -256,6 +266,15 @@ class EvaluationsCounted(Record, frozen=True, kw_only=True):
 
     count: int = 0
     index: int = 0
+    known_leader: bool = False
+    last_contact: int = 0  # ns
+    next_token: str = ""
+
+
+class TaskStateShown(TaskState, frozen=True, kw_only=True):
+    """The state of one task; no task has the handle of a remote driver."""
+
+    task_handle: Opaque = None
 
 
 class AllocationStub(Record, frozen=True, kw_only=True):
@@ -276,7 +295,7 @@ class AllocationStub(Record, frozen=True, kw_only=True):
     client_status: str
     client_description: str
     desired_transition: DesiredTransition
-    task_states: dict[str, TaskState] | None
+    task_states: dict[str, TaskStateShown] | None
     deployment_status: DeploymentStatus | None
     followup_eval_id: str
     next_allocation: str
@@ -315,7 +334,7 @@ class FullAllocation(Record, frozen=True, kw_only=True):
     desired_transition: DesiredTransition
     client_status: str
     client_description: str
-    task_states: dict[str, TaskState] | None
+    task_states: dict[str, TaskStateShown] | None
     previous_allocation: str
     next_allocation: str
     deployment_id: str
@@ -331,6 +350,7 @@ class FullAllocation(Record, frozen=True, kw_only=True):
     modify_time: int
     network_status: NetworkStatus | None = None
     alloc_states: tuple[AllocState, ...] | None = None
+    signing_key_id: str = ""
 
 
 class AllocationJob(Record, frozen=True, kw_only=True):

@@ -4,7 +4,6 @@ import json
 from pathlib import Path
 
 import pytest
-from msgspec import UNSET
 
 from nodestate.acl.rules import (
     policy_answer,
@@ -94,18 +93,19 @@ def test_roles_are_shown_as_they_are_called_now(state):
 
     state.remove(State.acl_roles, R1)
 
-    assert token_answer(state, state.acl_tokens[A1]).roles is UNSET
+    assert token_answer(state, state.acl_tokens[A1]).roles is None
 
 
-def test_what_later_versions_know_of_a_token_is_shown_where_there_is_any():
+def test_a_plain_token_has_the_keys_of_roles_and_expiry():
+    """Ansible's module indexes them."""
     state = Log(put_tokens(new_token())).state
     known = state.acl_tokens[A1]
 
-    later = {"Roles", "ExpirationTime", "ExpirationTTL"}
-    assert (
-        not later & shown(token_stub(with_current_roles(known, state.acl_roles))).keys()
-    )
-    assert not later & shown(token_answer(state, known)).keys()
+    empty = {"Roles": None, "ExpirationTime": None}
+    stub = token_stub(with_current_roles(known, state.acl_roles))
+    assert shown(stub).items() >= empty.items()
+    answer = shown(token_answer(state, known))
+    assert answer.items() >= (empty | {"ExpirationTTL": ""}).items()
 
 
 def test_a_policy_is_shown_as_a_real_server_shows_it():
@@ -118,7 +118,9 @@ def test_a_policy_is_shown_as_a_real_server_shows_it():
         modify_index=told["ModifyIndex"],
     )
 
-    assert shown(policy_answer(policy)) == {**told, "Hash": "", "JobACL": None}
+    rules = told["RulesJSON"] | {"NodePools": None, "Plugin": None}
+    later = {"Hash": "", "JobACL": None, "RulesJSON": rules}
+    assert shown(policy_answer(policy)) == told | later
     assert shown(policy_stub(policy)).keys() == told.keys() - {"Rules", "RulesJSON"}
 
 

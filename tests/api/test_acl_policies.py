@@ -139,7 +139,8 @@ async def test_a_policy_is_read_with_what_was_understood(acls):
     answer = await acls.get(f"/v1/acl/policy/{told['Name']}")
 
     index = {"CreateIndex": written.index, "ModifyIndex": written.index}
-    assert answer.json == told | index | {"JobACL": None}
+    rules = told["RulesJSON"] | {"NodePools": None, "Plugin": None}
+    assert answer.json == told | index | {"JobACL": None, "RulesJSON": rules}
     assert answer.index == written.index
     assert answer.nomad_headers() == READ_HEADERS
 

@@ -52,6 +52,7 @@ async def test_a_new_token_is_answered_in_full(acls, method):
     assert token.keys() == {
         *("AccessorID", "SecretID", "Name", "Type", "Policies", "Global", "Hash"),
         *("CreateTime", "CreateIndex", "ModifyIndex"),
+        *("ExpirationTTL", "ExpirationTime", "Roles"),
     }
     # As recorded.
     assert token["Hash"] == "vYdLBcGYfBJyzbqLTPb9SAMTWdL+P5N9jJ/ULYYmRUI="
@@ -351,7 +352,9 @@ async def test_the_list_has_stubs_by_accessor_without_a_secret(acls):
     accessors = answer.each("AccessorID")
     assert accessors == sorted([acls.accessor, *(t["AccessorID"] for t in tokens)])
     stub = next(stub for stub in answer.json if stub["Name"] == "t0")
-    assert stub == {k: v for k, v in tokens[0].items() if k != "SecretID"}
+    assert stub == {
+        k: v for k, v in tokens[0].items() if k not in {"SecretID", "ExpirationTTL"}
+    }
     assert answer.index == table_index(acls)
     assert answer.nomad_headers() == READ_HEADERS
     assert "SecretID" not in answer.text

@@ -48,6 +48,9 @@ async def test_a_registration_is_answered(api):
     assert answer.json == {
         "EvalCreateIndex": 0,
         "EvalIDs": None,
+        "Features": 0,
+        "NextToken": "",
+        "SchedulingEligibility": "eligible",
         "HeartbeatTTL": TTL_NS,
         "Index": answer.index,
         "KnownLeader": False,

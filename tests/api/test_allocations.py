@@ -13,6 +13,8 @@ from nodestate.model.job import JobKey
 from nodestate.model.settings import VERSION, StateVersion
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
 from tests.api.working import (
+    DRIVERS,
+    ROOM,
     add_node,
     evaluations,
     report,
@@ -640,3 +642,24 @@ async def test_a_stop_that_cannot_skip_the_delay_goes_on_and_says_so(
     assert answer.json["EvalID"]
     assert "no_shutdown_delay" in answer.headers["x-nodestate-warning"]
     assert only_allocation(api).desired_transition.no_shutdown_delay is None
+
+
+async def test_an_allocation_that_is_read_alone_lists_its_tasks_ports_as_shared(api):
+    network = {"ReservedPorts": [{"Label": "db", "Value": 5432}]}
+    task = {"Name": "t", "Driver": "raw_exec", "Resources": {"Networks": [network]}}
+    of_node = {
+        "Networks": [
+            {"Device": "eth0", "CIDR": "10.0.0.1/32", "IP": "10.0.0.1", "MBits": 1000}
+        ]
+    }
+    await api.register(NodeResources=ROOM | of_node, Drivers=DRIVERS)
+    await submit(api, TaskGroups=[{"Name": "g", "Tasks": [task]}])
+    schedule(api)
+
+    (listed,) = (await api.get(f"{NODE_PATH}/allocations")).json
+    alone = (await api.get(f"/v1/allocation/{listed['ID']}")).json
+
+    assert listed["AllocatedResources"]["Shared"]["Ports"] is None
+    assert alone["AllocatedResources"]["Shared"]["Ports"] == [
+        {"Label": "db", "Value": 5432, "To": 0, "HostIP": "10.0.0.1"}
+    ]

@@ -46,7 +46,7 @@ async def test_a_count_waits_for_a_change(api):
         f"/v1/evaluations/count?index={index}", lambda: submit(api, "db")
     )
 
-    assert answer.json == {"Count": 2, "Index": answer.index}
+    assert (answer.json["Count"], answer.json["Index"]) == (2, answer.index)
 
 
 async def test_an_evaluation_is_deleted_only_while_the_broker_is_paused(api):

@@ -14,6 +14,7 @@ BAD_PRIORITY = "1 error occurred:\n\t* job priority must be between [1, 100]\n\n
 MIGRATING = [group_body(Migrate={"MaxParallel": 1})]
 WRITTEN = {
     "EvalCreateIndex", "EvalID", "Index", "JobModifyIndex", "KnownLeader", "LastContact",
+    "NextToken",
 }  # fmt: skip
 
 
@@ -289,7 +290,10 @@ async def test_a_job_that_is_stopped_is_still_there(api):
     answer = await api.ask("DELETE", "/v1/job/web")
 
     written = answer.json
-    assert (answer.status, written.keys()) == (200, WRITTEN)
+    assert (answer.status, written.keys() - WRITTEN) == (
+        200,
+        {"VolumeEvalID", "VolumeEvalIndex"},
+    )
     assert answer.index == written["Index"] == written["JobModifyIndex"] == 11
     job = (await api.get("/v1/job/web")).json
     assert (job["Stop"], job["Version"]) == (True, 1)
@@ -312,6 +316,9 @@ async def test_a_job_that_is_unknown_is_gone_already(api, query):
         "JobModifyIndex": 0,
         "KnownLeader": False,
         "LastContact": 0,
+        "NextToken": "",
+        "VolumeEvalID": "",
+        "VolumeEvalIndex": 0,
     }
     assert not api.replica.state().evaluations
 

@@ -349,7 +349,7 @@ async def test_versions_of_an_earlier_job_of_the_id_are_not_shown(api):
 # The list of jobs: namespaces, prefixes, filters, pages, and waiting for a change.
 
 STUB = {
-    "Namespace",
+    "Namespace", "Multiregion",
     "ID", "ParentID", "Name", "Datacenters", "Type", "Priority", "Periodic",
     "ParameterizedJob", "Stop", "Status", "StatusDescription", "JobSummary",
     "CreateIndex", "ModifyIndex", "JobModifyIndex", "SubmitTime", "NodePool",

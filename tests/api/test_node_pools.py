@@ -34,6 +34,7 @@ async def test_two_are_always_there(api):
     assert answer.json[0] == {
         "CreateIndex": 1,
         "Description": "Node pool with all nodes in the cluster.",
+        "Hash": None,
         "Meta": None,
         "ModifyIndex": 1,
         "Name": "all",
@@ -94,6 +95,7 @@ async def test_one_is_written_and_written_again(api, path):
     assert shown == {
         "CreateIndex": written.index,
         "Description": "machines",
+        "Hash": "9W8p/zuYNsezKasyU6pTGY2FafFUvh4wjHeuFaRNxeA=",
         "Meta": None,
         "ModifyIndex": changed.index,
         "Name": "gpu",

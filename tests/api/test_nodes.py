@@ -183,7 +183,7 @@ async def test_stubs_show_more_when_asked(api, word):
 
     assert with_os["Attributes"] == {"os.name": "debian"}
     assert "NodeResources" not in with_os
-    assert with_resources["NodeResources"]["Cpu"] == {"CpuShares": 0}
+    assert with_resources["NodeResources"]["Cpu"]["CpuShares"] == 0
     assert with_resources["ReservedResources"]["Memory"] == {"MemoryMB": 0}
     assert "Attributes" not in with_resources
 
@@ -335,6 +335,9 @@ async def test_nothing_to_evaluate_writes_nothing(api, body):
 
     assert answer.json == {
         **ZEROS,
+        "Features": 0,
+        "NextToken": "",
+        "SchedulingEligibility": "eligible",
         "HeartbeatTTL": 0,
         "KnownLeader": False,
         "LastContact": 0,
@@ -362,6 +365,9 @@ async def test_a_purged_node_is_gone(api):
         **ZEROS,
         "Index": answer.index,
         "NodeModifyIndex": answer.index,
+        "Features": 0,
+        "NextToken": "",
+        "SchedulingEligibility": "",
         "HeartbeatTTL": 0,
         "KnownLeader": False,
         "LastContact": 0,

@@ -385,6 +385,7 @@ async def test_the_configuration_says_what_is_so(make_api):
 
     assert answer.json == {
         "CleanupDeadServers": False,
+        "MinQuorum": 0,
         "CreateIndex": 1,
         "DisableUpgradeMigration": False,
         "EnableCustomUpgrades": False,
@@ -574,6 +575,7 @@ async def test_the_scheduler_packs_and_preempts_nobody(api):
         "Index": 1,
         "KnownLeader": True,
         "LastContact": 0,
+        "NextToken": "",
         "SchedulerConfig": {
             "CreateIndex": 1,
             "MemoryOversubscriptionEnabled": False,

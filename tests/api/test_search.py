@@ -7,8 +7,11 @@ from nodestate.api.search import FUZZY_MATCHES_MAX, MATCHES_MAX, Best
 from tests.api.conftest import NODE_ID, OTHER_ID, READ_HEADERS
 from tests.api.guarding import KINDS, told
 from tests.api.working import evaluations, run_job, submit
+from tests.build import group_body
 
 PATH = "/v1/search"
+OF_ANY_TOKEN = {"namespaces", "node_pools", "plugins", "scaling_policy", "vars"}
+BY_NAME = {"jobs", "volumes", *OF_ANY_TOKEN}
 RECORDED = {"allocs", "jobs", "nodes", "evals", "deployment"}
 
 
@@ -57,8 +60,8 @@ async def test_what_begins_no_id_leaves_kinds_with_ids_out(api, prefix):
 
     answer = await search(api, prefix, "all")
 
-    assert answer.json["Matches"] == {"jobs": None}
-    assert answer.json["Truncations"] == {"jobs": False}
+    assert answer.json["Matches"] == dict.fromkeys(BY_NAME)
+    assert answer.json["Truncations"] == dict.fromkeys(BY_NAME, False)
     assert (await search(api, prefix, "nodes")).json["Matches"] == {}
 
 
@@ -96,17 +99,25 @@ async def test_jobs_are_found_in_the_namespace_that_is_asked(api):
     assert await found(api, "", "namespaces") == ["default", "team"]
 
 
-async def test_later_kinds_show_in_a_search_of_all_where_there_is_anything(api):
+async def test_a_search_of_all_names_every_context(api):
     await api.register(NODE_ID, NodePool="gpu")
 
-    assert set((await search(api, "ab", "all")).json["Matches"]) == RECORDED
+    assert set((await search(api, "ab", "all")).json["Matches"]) == RECORDED | BY_NAME
     assert (await search(api, "gp", "all")).json["Matches"] == {
-        "jobs": None,
+        **dict.fromkeys(BY_NAME),
         "node_pools": ["gpu"],
     }
     assert await found(api, "gp", "node_pools") == ["gpu"]
     assert await found(api, "gp", "plugins") == []
     assert await found(api, "gp", "volumes") == []
+
+
+async def test_scaling_policies_are_found_in_the_namespace_that_is_asked(api):
+    await submit(api, TaskGroups=[group_body(Scaling={"Max": 3})])
+    (id_,) = api.replica.state().scaling_policies
+
+    assert await found(api, id_[:5], "scaling_policy") == [id_]
+    assert await found(api, id_[:5], "scaling_policy", "?namespace=team") == []
 
 
 # The answer
@@ -176,10 +187,10 @@ async def test_everybody_finds_what_they_may_see(guarded):
     team = guarded.may(team='namespace "team" { policy = "read" }')
 
     assert await kinds_of(guarded, KINDS["management"]) >= RECORDED
-    assert await kinds_of(guarded, nodes) == {"nodes"}
+    assert await kinds_of(guarded, nodes) == {"nodes", *OF_ANY_TOKEN}
     of_work = {"allocs", "jobs", "evals", "deployment"}
-    assert await kinds_of(guarded, work) == {*of_work, "namespaces"}
-    assert await kinds_of(guarded, team) == {"namespaces"}
+    assert await kinds_of(guarded, work) == of_work | BY_NAME
+    assert await kinds_of(guarded, team) == OF_ANY_TOKEN
 
 
 @pytest.mark.parametrize(
@@ -242,7 +253,7 @@ async def fuzzy_search(api, text, context="all"):
 async def matches(api, text, context="all"):
     answer = await fuzzy_search(api, text, context)
     assert answer.status == 200, answer.text
-    return answer.json["Matches"]
+    return {kind: found for kind, found in answer.json["Matches"].items() if found}
 
 
 async def test_nodes_are_found_by_their_names(api):
@@ -300,10 +311,12 @@ async def test_groups_of_things_are_found_too(api):
     ]
 
 
-async def test_what_is_not_there_is_not_named(api):
+async def test_a_fuzzy_search_without_a_match_has_nomads_keys(api):
     answer = await fuzzy_search(api, "nothing")
 
-    assert answer.json["Matches"] == answer.json["Truncations"] == {}
+    by_id = ("deployment", "evals", "scaling_policy", "volumes")
+    assert answer.json["Matches"] == {name: [] for name in by_id}
+    assert answer.json["Truncations"] == dict.fromkeys(RECORDED | BY_NAME, False)
     assert answer.index == answer.json["Index"] == 1
 
 

@@ -53,6 +53,7 @@ from nodestate.model.node import (
     ReservedResources,
 )
 from nodestate.model.text import NANOSECONDS, Timestamp
+from nodestate.wire.work import TaskStateShown
 from tests.conformance.rows import case, rows
 
 
@@ -75,9 +76,12 @@ def test_a_full_record_has_no_null_resources():
     bare = json.loads(encode_node(Node()))
     full = json.loads(encode_node(Node(node_resources=given)))
 
-    assert bare["NodeResources"]["Cpu"] == {"CpuShares": 0}
+    assert bare["NodeResources"]["Cpu"]["CpuShares"] == 0
     assert full["NodeResources"]["Cpu"] == {"CpuShares": 5}
-    assert bare["ReservedResources"]["Cpu"] == {"CpuShares": 0}
+    assert bare["ReservedResources"]["Cpu"] == {
+        "CpuShares": 0,
+        "ReservedCpuCores": None,
+    }
     assert (bare["Reserved"]["CPU"], full["Resources"]["CPU"]) == (0, 5)
 
 
@@ -133,7 +137,7 @@ CreateIndex CreateTime DeploymentID DeploymentStatus DesiredDescription DesiredS
 DesiredTransition EvalID FollowupEvalID ID Job JobID Metrics ModifyIndex ModifyTime Name
 Namespace NetworkStatus NextAllocation NodeID NodeName PreemptedAllocations
 PreemptedByAllocation PreviousAllocation RescheduleTracker Resources SharedResources
-TaskGroup TaskResources TaskStates
+SigningKeyID TaskGroup TaskResources TaskStates
 """
 STARTED = {"web": TaskState(state="running", events=(TaskEvent(type="Started"),))}
 
@@ -197,8 +201,8 @@ def test_the_old_forms_of_its_resources_agree_with_the_new_one():
     shown = full(allocation(allocated_resources=resources))
 
     assert shown["AllocatedResources"]["Tasks"]["a"] == {
-        "Cpu": {"CpuShares": 100},
-        "Memory": {"MemoryMB": 64},
+        "Cpu": {"CpuShares": 100, "ReservedCores": None},
+        "Memory": {"MemoryMB": 64, "MemoryMaxMB": 0},
         "Networks": shown["TaskResources"]["a"]["Networks"],
         "Devices": None,
     }
@@ -475,7 +479,9 @@ def test_what_the_agent_has_said_stays():
     event = TaskEvent(type="Started", display_message="up")
     state = TaskState(state="running", events=(event,))
 
-    assert with_messages({"web": state}) == {"web": state}
+    assert with_messages({"web": state}) == {
+        "web": TaskStateShown(state="running", events=(event,))
+    }
 
 
 def test_each_line_without_a_text_is_given_one():
@@ -489,7 +495,7 @@ def test_each_line_without_a_text_is_given_one():
         "got it",
         "Task started by client",
     ]
-    assert shown["idle"] == TaskState()
+    assert shown["idle"] == TaskStateShown()
 
 
 @pytest.mark.parametrize("states", [None, {}])

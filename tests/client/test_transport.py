@@ -30,6 +30,8 @@ from nodestate.errors import (
     ResponseError,
     UnreachableError,
 )
+from nodestate.model.allocation import AllocMetric, NodeScore
+from nodestate.model.job import Job, Task
 from nodestate.tls.contexts import http_context
 from tests.authorities import make_authority, server_pair, write_authority, write_pair
 from tests.fakes import FakeClock, SequentialIds
@@ -604,3 +606,28 @@ async def test_a_watch_that_is_cancelled_goes_on_where_it_was():
     server.results.append(read(4))
 
     assert await take(watch, 1) == ["at 4"]
+
+
+@pytest.mark.parametrize(
+    ("kind", "body", "value"),
+    [
+        (list[Job], "null", []),
+        (Job, '{"Datacenters": null, "TaskGroups": null}', Job()),
+        (AllocMetric, '{"ResourcesExhausted": null}', AllocMetric()),
+        (
+            AllocMetric,
+            '{"ScoreMetaData": [{"Scores": null}]}',
+            AllocMetric(score_meta_data=(NodeScore(),)),
+        ),
+        (Task, '{"Config": {"a": null}, "Resources": null}', Task(config={"a": None})),
+        (dict[str, tuple[str, ...]], '{"a": null}', {"a": ()}),
+    ],
+)
+def test_null_is_what_is_empty_as_nomads_servers_send_it(kind, body, value):
+    assert Reply(200, {}, body.encode()).decoded(kind) == value
+
+
+@pytest.mark.parametrize("body", ["null", '{"Datacenters": null, "Priority": "high"}'])
+def test_no_record_or_a_wrong_type_is_still_an_error(body):
+    with pytest.raises(ResponseError, match="unexpected body"):
+        Reply(200, {}, body.encode()).decoded(Job)

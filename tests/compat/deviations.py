@@ -3,7 +3,7 @@
 An entry of `deviations*.toml` names files, the steps (or a kind of steps), a reason, and
 what is expected instead. A step that differs without an entry fails, and so does an entry
 that makes no difference to a step it names, or to any step of its kind: a list that may
-contain anything proves nothing.
+contain anything proves nothing. No entry can take a key away: programs index answers.
 """
 
 import json
@@ -20,7 +20,7 @@ _CHANGES = {
     *("status", "text", "text_pattern", "headers"),
     *("json", "set", "like_step", "as_get", "form", "elapsed", "events_last", "rule"),
     *("last_drain", "adds_secret", "drop_headers", "events_total", "event_indexes"),
-    *("having", "where", "drop", "add", "put", "is_gone", "is_later", "only"),
+    *("having", "where", "add", "put", "is_gone", "is_later", "only"),
 }
 
 
@@ -199,7 +199,7 @@ def _with_values(values, expected):
 def _with_objects_changed(value, change):
     """Change each object, however deep, `having` some keys or with the values of `where`.
 
-    It loses the keys of `drop`, gets those of `add` that it lacks, and those of `put` in any
+    It gets the keys of `add` that it lacks, and those of `put` in any
     case; with `is_gone` it leaves its list. Values are written as JSON.
     """
     if isinstance(value, list):
@@ -213,8 +213,6 @@ def _with_objects_changed(value, change):
     changed = {key: _with_objects_changed(one, change) for key, one in value.items()}
     if not _is_meant(value, change):
         return changed
-    for key in change.get("drop", ()):
-        changed.pop(key, None)
     added = _with_defaults(changed, json.loads(change.get("add", "{}")))
     return added | json.loads(change.get("put", "{}"))
 
@@ -322,12 +320,12 @@ def _with_reasons_of_blocked(expected, change):
     return replace(expected, json=shown)
 
 
-def _without_memory_max(expected, change):
-    copy = replace(expected, json=json.loads(json.dumps(expected.json)))
-    for record in copy.json if isinstance(copy.json, list) else [copy.json or {}]:
-        for task in (record.get("AllocatedResources") or {}).get("Tasks", {}).values():
-            del task["Memory"]["MemoryMaxMB"]
-    return copy
+def _with_nothing_exhausted(expected, change):
+    change = {
+        "where": {"ResourcesExhausted": None},
+        "put": '{"ResourcesExhausted": {}}',
+    }
+    return replace(expected, json=_with_objects_changed(expected.json, change))
 
 
 def _with_whole_diffs(expected, change):
@@ -413,9 +411,9 @@ RULES = {
     "later_fields": _with_later_fields,
     "memory_max": _with_memory_max,
     "reasons_of_blocked": _with_reasons_of_blocked,
+    "nothing_exhausted": _with_nothing_exhausted,
     "reserved": _with_reserved,
     "later_job_fields": _with_later_job_fields,
     "whole_diffs": _with_whole_diffs,
-    "without_memory_max": _without_memory_max,
     "without_events": _without_events,
 }

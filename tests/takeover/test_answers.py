@@ -15,26 +15,6 @@ from tests.takeover.snapshots import BUSY, RECORDED, recorded
 
 SAVED_AT_NS = 1_798_223_760 * 10**9
 HOUR_NS = 3600 * 10**9
-UNSET = {
-    "Memory": {"MemoryMaxMB": 0},
-    "NodesEvaluated": {"ResourcesExhausted": None},
-    "AccessorID": {"Roles": None, "ExpirationTime": None, "ExpirationTTL": ""},
-    "Namespaces": {"NodePools": None, "Plugin": None},
-}
-"""By a record's own key, or the key that it stands under: the fields that we leave out."""
-
-
-def without_unset(value, under=""):
-    if isinstance(value, list):
-        return [without_unset(one) for one in value]
-    if not isinstance(value, dict):
-        return value
-    unset = [one for key in (under, *value) for one in UNSET.get(key, {}).items()]
-    return {
-        key: without_unset(one, key)
-        for key, one in value.items()
-        if (key, one) not in unset
-    }
 
 
 def job_in_any_status(value):
@@ -45,12 +25,11 @@ def job_in_any_status(value):
 
 @pytest.fixture
 def listed(monkeypatch):
-    for rule in (without_unset, job_in_any_status):
-        monkeypatch.setitem(
-            deviations.RULES,
-            rule.__name__,
-            lambda one, _, rule=rule: replace(one, json=one.json and rule(one.json)),
-        )
+    monkeypatch.setitem(
+        deviations.RULES,
+        "job_in_any_status",
+        lambda one, _: replace(one, json=one.json and job_in_any_status(one.json)),
+    )
     text = Path(__file__).with_name("deviations.toml").read_text()
     return [
         deviations._read(entry | {"file": file})

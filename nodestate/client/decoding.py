@@ -1,0 +1,47 @@
+"""Decodes an answer. As in Go, `null` stands for what is empty: Nomad's servers send it so."""
+
+from functools import cache
+from typing import Any, TypeVar
+
+import msgspec
+from msgspec import inspect
+
+from nodestate.model.encoding import from_json_value
+
+T = TypeVar("T")
+
+_type_info = cache(inspect.type_info)
+
+
+def decode_answer(body: bytes, kind: type[T]) -> T:
+    """Decode JSON as `kind`, or raise one of msgspec's errors."""
+    try:
+        return msgspec.json.decode(body, type=kind, dec_hook=from_json_value)
+    except msgspec.ValidationError:
+        filled = _without_nulls(msgspec.json.decode(body), _type_info(kind))
+    return msgspec.json.decode(
+        msgspec.json.encode(filled), type=kind, dec_hook=from_json_value
+    )
+
+
+def _without_nulls(value: Any, info: inspect.Type) -> Any:
+    """Replace each null that its type does not take: by a field's default, or what is empty."""
+    match info, value:
+        case inspect.Metadata(), _:
+            return _without_nulls(value, info.type)
+        case inspect.UnionType(), _ if value is not None or not info.includes_none:
+            return _without_nulls(value, info.types[0])
+        case inspect.CollectionType(), list() | None:
+            return [_without_nulls(one, info.item_type) for one in value or ()]
+        case inspect.DictType(), dict() | None:
+            pairs = (value or {}).items()
+            return {key: _without_nulls(one, info.value_type) for key, one in pairs}
+        case inspect.StructType(), dict():
+            return {
+                key: _without_nulls(value[key], field.type)
+                for field in info.fields
+                if (key := field.encode_name) in value
+                and (value[key] is not None or field.required)
+            }
+        case _:
+            return value
