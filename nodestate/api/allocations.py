@@ -331,7 +331,7 @@ async def _read_with_related(call: HttpCall, options: ReadOptions, id_: str) -> 
         )
         for one in _related(state, evaluation)
     )
-    fields = asdict(evaluation) | {
+    fields: dict[str, Any] = asdict(evaluation) | {
         "failed_tg_allocs": shown_failures(evaluation.failed_tg_allocs)
     }
     answer = FullEvaluation(**fields, related_evals=related)

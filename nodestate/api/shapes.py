@@ -128,7 +128,7 @@ def encode_node(node: Node) -> bytes:
     """
     owned = _shown_resources(node)
     reserved = _shown_reserved(node)
-    filled = {
+    filled: dict[str, Any] = {
         "resources": node.resources or _in_old_form(owned),
         "reserved": node.reserved or _in_old_form(reserved),
         "node_resources": owned,

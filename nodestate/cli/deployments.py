@@ -68,6 +68,16 @@ def _id(session: Session, deployment: Deployment) -> str:
     return short_id(deployment.id, verbose=session.args.verbose)
 
 
+async def progress_of(client: Client, deployment: Deployment) -> DeploymentProgress:
+    """Read what a deployment waits for. A server of Nomad's takes that path for a bad id."""
+    try:
+        return await client.deployments.progress(deployment.id)
+    except ResponseError as error:
+        if "UUID must be 36 characters" not in str(error):
+            raise
+        return DeploymentProgress(deployment=deployment)
+
+
 def show_deployment(session: Session, progress: DeploymentProgress) -> None:
     """Write a deployment, the numbers of its groups, and what they wait for."""
     console, deployment = session.console, progress.deployment
@@ -234,7 +244,7 @@ async def _next_progress(
         try:
             query = Query(index=index, wait_s=POLL_WAIT_S)
             changed = await client.deployments.read(id_, query).answer()
-            return changed.index, await client.deployments.progress(id_)
+            return changed.index, await progress_of(client, changed.value)
         except (UnreachableError, ResponseError) as error:
             failure_count += 1
             is_final = (
@@ -323,7 +333,7 @@ async def _status(session: Session) -> int:
             return await _monitor(session, client, deployment.id)
         if not session.wrote_json(deployment):
             with failing(_READING):
-                progress = await client.deployments.progress(deployment.id)
+                progress = await progress_of(client, deployment)
             show_deployment(session, progress)
     return EXIT_OK
 

@@ -26,6 +26,7 @@ from nodestate.cli.deployments import (
     declare_change,
     declare_promotion,
     follow_change,
+    progress_of,
     promote,
     show_deployment,
 )
@@ -431,7 +432,7 @@ async def _show_job(session: Session, client: Client, named: str) -> None:
             session.console.heading("Latest Deployment")
             progress = DeploymentProgress(deployment=latest)
             if found.at_index is None:
-                progress = await client.deployments.progress(latest.id)
+                progress = await progress_of(client, latest)
             show_deployment(session, progress)
     console.heading("Allocations")
     console.output(allocation_table(session, allocations.value))

@@ -1,7 +1,8 @@
 """Decodes an answer. As in Go, `null` stands for what is empty: Nomad's servers send it so."""
 
+from collections.abc import Callable
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 import msgspec
 from msgspec import inspect
@@ -10,7 +11,7 @@ from nodestate.model.encoding import from_json_value
 
 T = TypeVar("T")
 
-_type_info = cache(inspect.type_info)
+_type_info: Final[Callable[[Any], inspect.Type]] = cache(inspect.type_info)
 
 
 def decode_answer(body: bytes, kind: type[T]) -> T:

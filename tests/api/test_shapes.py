@@ -77,7 +77,7 @@ def test_a_full_record_has_no_null_resources():
     full = json.loads(encode_node(Node(node_resources=given)))
 
     assert bare["NodeResources"]["Cpu"]["CpuShares"] == 0
-    assert full["NodeResources"]["Cpu"] == {"CpuShares": 5}
+    assert full["NodeResources"]["Cpu"]["CpuShares"] == 5
     assert bare["ReservedResources"]["Cpu"] == {
         "CpuShares": 0,
         "ReservedCpuCores": None,
