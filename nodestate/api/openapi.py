@@ -32,7 +32,8 @@ from nodestate.model.job import Job, MigrateStrategy, ReschedulePolicy
 from nodestate.model.text import Timestamp
 from nodestate.secret import Secret
 from nodestate.wire import MAY_BE_ABSENT
-from nodestate.wire.nodes import REASON_CHARACTERS_MAX, DrainSpec, NodeStub
+from nodestate.wire.nodes import REASON_CHARACTERS_MAX, DrainSpec, FullNode, NodeStub
+from nodestate.wire.work import TaskStateShown
 
 # JSON Schemas. A record has one for each direction. Responses have every field except
 # opt-in ones. Requests may omit any field or set it to `null`, and unknown fields are
@@ -163,7 +164,12 @@ def _may_be_absent(kind: object) -> bool:
     )
 
 
-_RELEASED_NAMES: Final = {NodeStub: "Stub", DrainSpec: "DrainSpecSent"}
+_RELEASED_NAMES: Final = {
+    FullNode: "Node",
+    TaskStateShown: "TaskState",
+    NodeStub: "Stub",
+    DrainSpec: "DrainSpecSent",
+}
 """Schemas that clients know by another name than the class has."""
 _SCALARS: Final[dict[type[inspect.Type], Schema]] = {
     inspect.StrType: TEXT,

@@ -184,6 +184,18 @@ async def test_the_monitor_waits_for_a_leader_but_not_for_ever(
     assert (await run("deployment status -monitor abcd")).code == code
 
 
+async def test_a_deployment_of_nomads_is_shown_without_what_it_waits_for(scripted, run):
+    done = {"ID": "abcd", "Status": "successful", "TaskGroups": None}
+    refusal = "deployment lookup failed: index error: UUID must be 36 characters"
+    scripted.on("/v1/deployments", Answer([done]))
+    scripted.on("/v1/deployment/abcd", Answer(done))
+    scripted.on("/v1/deployment/progress/abcd", Answer(refusal, 500))
+
+    ran = await run("deployment status abcd")
+
+    assert (ran.code, "successful" in ran.out) == (0, True)
+
+
 async def test_an_odd_last_digit_of_an_id_counts(scripted, run):
     scripted.on("/v1/deployments", Answer([{"ID": "abcd"}]))
 
