@@ -136,6 +136,7 @@ AUTOPILOT_SETTINGS = {
     "CleanupDeadServers": True,
     "LastContactThreshold": "1s",
     "MaxTrailingLogs": 250,
+    "MinQuorum": 0,
     "ServerStabilizationTime": "0s",
     "EnableRedundancyZones": False,
     "DisableUpgradeMigration": False,
