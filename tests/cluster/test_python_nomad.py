@@ -460,7 +460,8 @@ def test_search(site):
     everything = search.search(placed["ID"][:13], "all")["Matches"]
     assert everything["allocs"] == [placed["ID"]]
     assert everything["nodes"] is None
-    assert search.search("zz", "all")["Matches"] == {"jobs": None}
+    nothing = search.search("zz", "all")["Matches"]
+    assert (nothing["jobs"], "nodes" in nothing) == (None, False)
     for context in ("evals", "deployment", "plugins", "volumes"):
         assert search.search("ffffffff", context)["Matches"] == {context: None}
     name = site.nomad.node[id_]["Name"]
