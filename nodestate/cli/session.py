@@ -458,7 +458,7 @@ _WRITE_VERBS: Final = frozenset(
     {"apply", "bootstrap", "create", "delete", "dispatch", "eval", "evaluate", "fail"}
     | {"force", "gc", "pause", "promote", "purge", "put", "register", "release"}
     | {"restore", "resume", "revert", "run", "scale", "set-config", "stop", "update"}
-    | {"add-peer", "remove-peer", "transfer", "transfer-leadership"}
+    | {"add-peer", "erase", "remove-peer", "transfer", "transfer-leadership"}
 )
 """Of commands that write to the log; each takes `-m`."""
 _WITH_PAST: Final = frozenset(

@@ -162,6 +162,7 @@ class HistoryFile:
         self._path = None if directory is None else directory / FILE_NAME
         self._thread: ThreadPoolExecutor | None = None
         self._lock = threading.Lock()  # against `give_way`
+        self._closing = threading.Lock()  # to interrupt what is being closed may crash
         self._connection: sqlite3.Connection | None = None
         self._bounds = Bounds(0, 0)
         self._inode = 0
@@ -181,6 +182,8 @@ class HistoryFile:
         """The bytes in use, as of the last write."""
         self.is_new = False
         """Whether the last `open` has made the file."""
+        self.was_seal_broken = False
+        """Whether the last `open` has found other chunks than the seal has."""
 
     @property
     def is_disk_short(self) -> bool:
@@ -282,9 +285,9 @@ class HistoryFile:
 
         Calls raise `DisplacedHistoryError` from then on, until `discard`.
         """
-        if (connection := self._connection) is not None:
-            with suppress(sqlite3.Error):
-                connection.interrupt()
+        with self._closing:
+            if self._connection is not None:
+                self._connection.interrupt()
         if self._lock.acquire(timeout=GIVE_WAY_S_MAX):
             try:
                 self._is_displaced |= self.is_there
@@ -431,7 +434,9 @@ class HistoryFile:
         if row is not None and type(row[0]) is bytes and crc32(row[0]) == row[1]:
             self._seal = msgspec.msgpack.decode(row[0], type=_Seal)
             if self._seal.chunk_sum == _chunk_sum(self._generations):
+                self.was_seal_broken = False
                 return
+        self.was_seal_broken = row is not None
         self._discard_index()
 
     def _discard_index(self) -> None:
@@ -650,7 +655,8 @@ class HistoryFile:
         return [Path(f"{self._path}-wal"), self._path] if self._path else []
 
     def _disconnect(self) -> None:
-        connection, self._connection = self._connection, None
+        with self._closing:
+            connection, self._connection = self._connection, None
         if connection is not None:
             with suppress(sqlite3.Error):
                 connection.close()

@@ -426,6 +426,9 @@ class History:
         self._is_open = self._has_new_gap = True
         self.revision += 1
         self._revisit_anew()
+        if self.file.was_seal_broken:
+            fault = "a row is damaged or lost, or an earlier release has written since"
+            self._note_damage("history index discarded", HistoryError(fault))
         if self.file.is_new:
             await self.file.set_erased_index(Erasures(self.state).index)
         if self.file.is_new and self.unwritten_index() > 1:
@@ -449,7 +452,7 @@ class History:
         if self._queued_weight < WRITTEN_CHANGES_MIN:
             self._is_losing = False
         if self.problem:
-            self.problem = ""
+            self.problem, self._has_new_gap = "", True
             self.logger.info("history file usable again")
 
     async def _pack(self, batches: list[Batch]) -> list[Indexed]:

@@ -22,11 +22,11 @@ async def test_success_is_said_when_all_servers_have_erased_with_what_remains(
     api, typed
 ):
     async with writing_behind(api):
-        ran = await typed("job erase -yes web")
+        ran = await typed("job erase -yes -m leaked web")
 
     assert (ran.code, ran.out.startswith('Erased the past of job "web"')) == (0, True)
     assert "journal" in ran.err
-    assert "job.erase" in (await typed("history job web")).out
+    assert "leaked" in (await typed("history job web")).out
     assert (await typed("job erase -status")).code == 0
 
 

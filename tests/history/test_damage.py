@@ -166,6 +166,16 @@ async def test_a_changed_or_lost_row_gives_the_truth_or_an_error_and_a_new_copy(
     await check_true_and_mended(start(snapshot=sound.commands), sound, truth)
 
 
+async def test_a_row_that_has_disappeared_is_told(start, sound, tmp_path):
+    _, stopped = await files_of(sound, {})
+    run_sql(copy_to(tmp_path / "a", stopped), "DELETE FROM spans WHERE first = 1")
+
+    kept = start(snapshot=sound.commands)
+    await kept.rest()
+
+    assert (kept.events(), kept.count("damages")) == (["history index discarded"], 1)
+
+
 async def test_a_header_that_forbids_writing_is_damage(start):
     before = start()
     await before.write()
@@ -176,6 +186,22 @@ async def test_a_header_that_forbids_writing_is_damage(start):
     await kept.write()
 
     assert (kept.gauge("failing"), kept.count("damages")) == (False, 1)
+
+
+async def test_a_header_that_is_damaged_under_the_server_ends_in_a_new_copy(
+    start, sound, tmp_path
+):
+    truth = {}
+    _, stopped = await files_of(sound, truth)
+    path = copy_to(tmp_path / "a", stopped)
+    run_sql(path, "DELETE FROM chunks WHERE first = 4")
+    kept = start(snapshot=sound.commands)
+    await kept.rest()
+    file = kept.history.file
+    await file._run(file._execute, "PRAGMA shrink_memory")
+    overwrite(path, 18, b"\x06")
+
+    await check_true_and_mended(kept, sound, truth)
 
 
 async def test_a_damaged_index_is_made_again_without_peers(start, sound, tmp_path):
