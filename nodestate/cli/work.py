@@ -563,8 +563,17 @@ def addresses_of(
     allocation: Allocation, tasks: Iterable[AllocationResources]
 ) -> list[tuple[str, str]]:
     """Return the label and address of each port of the group, and of these tasks."""
-    shared = (allocation.allocated_resources or AllocatedResources()).shared
-    ports = [(one.label, one.host_ip, one.value) for one in shared.ports or ()]
+    resources = allocation.allocated_resources or AllocatedResources()
+    shared = resources.shared
+    # An allocation that is read alone repeats its tasks' ports among the shared ones.
+    of_tasks = {
+        (port.label, network.ip, port.value)
+        for task in resources.tasks.values()
+        for network in task.networks or ()
+        for port in network.ports
+    }
+    listed = ((one.label, one.host_ip, one.value) for one in shared.ports or ())
+    ports = [one for one in listed if one not in of_tasks]
     networks = [] if ports else list(shared.networks or ())
     networks += [network for task in tasks for network in task.networks or ()]
     ports += [

@@ -5,8 +5,17 @@ import textwrap
 
 import pytest
 
-from nodestate.cli.work import FOLLOWED_MAX, failure_lines, score_table
-from nodestate.model.allocation import AllocMetric, NodeScore
+from nodestate.cli.work import FOLLOWED_MAX, addresses_of, failure_lines, score_table
+from nodestate.model.allocation import (
+    AllocatedPort,
+    AllocatedResources,
+    AllocatedShared,
+    AllocatedTask,
+    AllocMetric,
+    NodeScore,
+)
+from nodestate.model.node import NetworkResource, Port
+from nodestate.wire.work import Allocation, AllocationResources
 from tests.cli.conftest import cells
 from tests.scripted_server import NODE_ID, Answer
 from tests.scripted_work import (
@@ -499,3 +508,22 @@ async def test_the_status_has_the_checks_if_the_agent_answers(checked, run):
     assert "web|(group)|alive|healthiness|failure" in cells(shown.out)
     assert (without.code, without.err, "Checks" in without.out) == (0, "", False)
     assert (await run("alloc checks", ALLOC_ID)).code == 1
+
+
+def test_a_tasks_port_that_is_listed_as_shared_too_is_shown_once_and_for_that_task():
+    own = [NetworkResource(ip="10.0.0.1", dynamic_ports=[Port(label="db", value=7)])]
+    shared = tuple(
+        AllocatedPort(label=label, value=value, host_ip="10.0.0.1")
+        for label, value in (("http", 8), ("db", 7))
+    )
+    resources = AllocatedResources(
+        tasks={"a": AllocatedTask(networks=own)}, shared=AllocatedShared(ports=shared)
+    )
+    read = Allocation(id=ALLOC_ID, allocated_resources=resources)
+
+    of_a, of_b = (
+        [label for label, _ in addresses_of(read, [AllocationResources(networks=one)])]
+        for one in (own, None)
+    )
+
+    assert (of_a, of_b) == (["http", "db"], ["http"])

@@ -130,7 +130,9 @@ export function addressesOf({ Shared: shared, Tasks: tasks }) {
   const ports = [shared ?? {}, ...Object.values(tasks ?? {})].flatMap((owner) =>
     owner.Ports?.length ? owner.Ports : (owner.Networks ?? []).flatMap(ofNetwork),
   );
-  return ports.map((port) => [port.Label, hostPort(port.HostIP, port.Value)]);
+  const pairs = ports.map((port) => [port.Label, hostPort(port.HostIP, port.Value)]);
+  // An allocation that is read alone repeats its tasks' ports among the shared ones.
+  return [...new Map(pairs.map((pair) => [pair.join(" "), pair])).values()];
 }
 
 export function toAllocation(raw) {
