@@ -123,16 +123,16 @@ export const allocationsOn = (nodeId) => [...(allocationsByNode.get(nodeId) ?? [
 export const allocationsOf = (key) => [...(allocationsByJob.get(key) ?? [])];
 export const liveCountOn = (nodeId) => allocationsOn(nodeId).filter(isLive).length;
 
-/** The ports of an allocation's group and tasks, as `[label, "host:port"]`. */
-export function addressesOf({ Shared: shared, Tasks: tasks }) {
-  const ofNetwork = ({ IP: host, ReservedPorts: fixed, DynamicPorts: dynamic }) =>
-    [...(fixed ?? []), ...(dynamic ?? [])].map((port) => ({ ...port, HostIP: host }));
-  const ports = [shared ?? {}, ...Object.values(tasks ?? {})].flatMap((owner) =>
-    owner.Ports?.length ? owner.Ports : (owner.Networks ?? []).flatMap(ofNetwork),
-  );
-  const pairs = ports.map((port) => [port.Label, hostPort(port.HostIP, port.Value)]);
-  // An allocation that is read alone repeats its tasks' ports among the shared ones.
-  return [...new Map(pairs.map((pair) => [pair.join(" "), pair])).values()];
+/** Each allocated port once, as `[label, "host:port"]`. */
+export function addressesOf({ Shared, Tasks }) {
+  const ofNetwork = ({ IP: HostIP, ReservedPorts: fixed, DynamicPorts: dynamic }) =>
+    [...(fixed ?? []), ...(dynamic ?? [])].map((port) => ({ ...port, HostIP }));
+  const ports = [Shared, ...Object.values(Tasks)]
+    .flatMap(({ Ports, Networks }) =>
+      Ports?.length ? Ports : (Networks ?? []).flatMap(ofNetwork),
+    )
+    .map((one) => [hostPort(one.HostIP, one.Value), one.Label]);
+  return [...new Map(ports)].map((pair) => pair.reverse());
 }
 
 export function toAllocation(raw) {
