@@ -1,6 +1,6 @@
 """Decode users' files, standard input and request bodies.
 
-A byte-order mark is skipped. Only UTF-8 is accepted. Errors give line and column.
+A byte-order mark is skipped. Only UTF-8 is accepted, but for keys. Errors give line and column.
 """
 
 import json
@@ -73,6 +73,20 @@ def is_utf16(content: bytes) -> bool:
     """Detect UTF-16 by its byte-order mark, or a zero in the first two bytes."""
     first = content[:2]
     return first in {b"\xff\xfe", b"\xfe\xff"} or (len(first) == 2 and 0 in first)
+
+
+def ascii_of(content: bytes) -> bytes:
+    """Return a text of ASCII letters, whether it was saved so, with a mark, or as UTF-16.
+
+    For files of keys: a backup that went through an editor must not be refused or misread,
+    nor one that was appended to another.
+    """
+    return content.translate(None, b"\0\xef\xbb\xbf\xfe\xff")
+
+
+def key_words(content: bytes) -> list[bytes]:
+    """Return the words of a keyring; a key in base64 ends at `=`, also without a line end."""
+    return ascii_of(content).replace(b"=", b"= ").split()
 
 
 def decode_json(text: str, name: str) -> Any:

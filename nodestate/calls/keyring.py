@@ -45,6 +45,7 @@ from nodestate.fsm.state import VARIABLES
 from nodestate.fsm.variables import newest_root_key
 from nodestate.model.variable import Variable, VariableKey, variable_text
 from nodestate.ports import Disk, StateView
+from nodestate.texts import key_words
 from nodestate.watch import Watch, WatchKey, table_key
 
 KEYRING_FILE: Final = "keyring"
@@ -398,7 +399,7 @@ def _lines_of(ciphers: Iterable[Cipher]) -> bytes:
 def ciphers_in(content: bytes) -> dict[str, Cipher]:
     """Return the keys among the words of a text, by id."""
     ciphers = []
-    for word in content.split():
+    for word in key_words(content):
         with suppress(ValueError):
             key = base64.b64decode(word, validate=True)
             if len(key) == KEY_BYTES:

@@ -11,6 +11,7 @@ from typing import Final
 
 from nodestate.errors import TextError
 from nodestate.portable import sync_all
+from nodestate.texts import ascii_of, key_words
 
 KEYRING_BYTES_MAX: Final = 1 << 20
 NO_KEYS: Final = b"# This cluster has no keys yet.\n"
@@ -26,19 +27,31 @@ def read_keyring(path: Path) -> bytes:
     except OSError as error:
         raise TextError(f"{path}: cannot be read: {error.strerror}") from error
     keys = _keys_in(content)
-    if not keys and content != NO_KEYS:
+    if not keys and not says_no_keys(content):
         raise TextError(f"{path}: is no keyring: it has no key")
     return keys
 
 
 def add_to_keyring(path: Path, keys: bytes) -> None:
-    """Write keys to a file. Those that it has stay: older snapshots may need them."""
+    """Write keys to a file. Those that it has stay: older snapshots may need them.
+
+    `TextError` if it has anything else, which may be a key with a typing error.
+    """
     try:
         before = _beginning(path) if path.is_file() else b""
+        if len(before) == KEYRING_BYTES_MAX:
+            raise TextError(f"{path}: is not replaced: it is too long for a keyring")
+        for number, line in enumerate(ascii_of(before).splitlines(), 1):
+            if not (all(map(_KEY.fullmatch, key_words(line))) or says_no_keys(line)):
+                raise TextError(f"{path}: is not replaced: line {number} is no key")
         with writing(path) as write:
             write(_keys_in(before + b"\n" + keys) or NO_KEYS)
     except OSError as error:
         raise TextError(f"{path}: cannot be written: {error.strerror}") from error
+
+
+def says_no_keys(content: bytes) -> bool:
+    return key_words(content) == NO_KEYS.split()
 
 
 def _beginning(path: Path) -> bytes:
@@ -47,7 +60,7 @@ def _beginning(path: Path) -> bytes:
 
 
 def _keys_in(content: bytes) -> bytes:
-    keys = dict.fromkeys(filter(_KEY.fullmatch, content.split()))
+    keys = dict.fromkeys(filter(_KEY.fullmatch, key_words(content)))
     return b"".join(key + b"\n" for key in keys)
 
 

@@ -12,8 +12,9 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from nodestate.calls.keyring import KEYRING_FILE, NONCE_BYTES, Cipher, ciphers_in
-from nodestate.client.files import NO_KEYS
+from nodestate.client.files import says_no_keys
 from nodestate.errors import SnapshotError, system_reason
+from nodestate.texts import ascii_of
 
 FILE_BYTES_MAX: Final = 1 << 20
 SUFFIX: Final = ".nks.json"
@@ -62,7 +63,7 @@ def read_nomad_keys(path: Path) -> dict[str, bytes]:
     keys = {}
     for file in files:
         try:
-            stored = msgspec.json.decode(_read(file), type=_KeyFile)
+            stored = msgspec.json.decode(ascii_of(_read(file)), type=_KeyFile)
         except (msgspec.MsgspecError, ValueError, RecursionError):
             raise SnapshotError(f"{file} is no file of Nomad's keystore") from None
         if not stored.kek:
@@ -81,7 +82,7 @@ def read_keyring(path: Path) -> dict[str, Cipher]:
     file = path / KEYRING_FILE if path.is_dir() else path
     content = _read(file)
     ciphers = ciphers_in(content)
-    if not ciphers and content != NO_KEYS:
+    if not ciphers and not says_no_keys(content):
         raise SnapshotError(
             f"{file} has no key: a snapshot of nodestate needs the file"
             f" {KEYRING_FILE!r} of one of its servers"

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from nodestate.calls.keyring import KEYRING_FILE
 from nodestate.cli.terminal import Console
-from nodestate.client import Client
+from nodestate.client import Client, files
 from nodestate.takeover.keystore import read_keyring
 from tests.api.conftest import running_api
 from tests.api.guarding import KINDS, guard
@@ -133,6 +133,60 @@ async def test_saving_keeps_the_keys_of_older_backups(old, new, tmp_path):
 
     assert (tmp_path / "keys").read_bytes() == OTHER_KEY + keys_of(old)
     assert keys_of(new) == keys_of(old)
+
+
+EDITORS = {
+    "byte order mark": lambda text: text.encode("utf-8-sig"),
+    "CRLF": lambda text: text.replace("\n", "\r\n").encode(),
+    "UTF-16": lambda text: text.replace("\n", "\r\n").encode("utf-16"),
+    "UTF-16 BE": lambda text: text.encode("utf-16-be"),
+    "no line ends": lambda text: text.replace("\n", "").encode(),
+}
+
+
+@pytest.mark.parametrize("editor", EDITORS)
+async def test_a_keyring_is_the_same_however_an_editor_saved_it(
+    old, new, tmp_path, editor
+):
+    path, both = tmp_path / "keys", keys_of(old) + OTHER_KEY
+    edited = EDITORS[editor](both.decode())
+    path.write_bytes(edited)
+    await snapshot(old, "save")
+
+    assert b"".join(one.line for one in read_keyring(path).values()) == both
+    assert (await snapshot(new, "restore -keyring keys")).code == 0
+    async with running_api() as third:
+        third.disk.replace_file(KEYRING_FILE, edited)
+        await snapshot(third, "save -keyring copy")
+    assert (tmp_path / "copy").read_bytes() == both
+    path.write_bytes(EDITORS[editor](OTHER_KEY.decode()))
+    await snapshot(old, "save -keyring keys")
+    assert path.read_bytes() == OTHER_KEY + keys_of(old)
+    path.write_bytes(EDITORS[editor](files.NO_KEYS.decode()))
+    assert (read_keyring(path), files.read_keyring(path)) == ({}, b"")
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        b"notes\n",
+        b"#!/bin/sh\n",
+        b"encrypt = " + OTHER_KEY,
+        OTHER_KEY + OTHER_KEY[1:],
+        OTHER_KEY + b"\n" * files.KEYRING_BYTES_MAX + OTHER_KEY,
+        bytes(range(256)),
+    ],
+    ids=["text", "comment", "settings", "typing error", "too long", "no text"],
+)
+async def test_saving_replaces_no_file_that_has_more_than_keys(old, tmp_path, content):
+    path = tmp_path / "keys"
+    path.write_bytes(content)
+
+    ran = await snapshot(old, "save -keyring keys")
+
+    assert (ran.code, list(tmp_path.iterdir())) == (1, [path])
+    assert path.read_bytes() == content
+    assert "keys: is not replaced" in ran.err
 
 
 async def test_the_keyring_and_the_snapshot_are_two_files(old, tmp_path):

@@ -180,6 +180,13 @@ def test_keystore_is_a_data_directory_or_any_part_of_it(tmp_path, given):
     assert read_snapshot(SNAPSHOT, tmp_path / given).state.variables
 
 
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_keystore_is_read_however_an_editor_saved_it(tmp_path, encoding):
+    keystore = written(tmp_path, KEY_FILE.read_text().encode(encoding))
+
+    assert read_snapshot(SNAPSHOT, keystore).state.variables
+
+
 def test_keystore_of_later_nomad_is_read(tmp_path):
     stored = json.loads(KEY_FILE.read_text())
     stored["WrappedDEK"] = {"ciphertext": stored.pop("DEK")}
