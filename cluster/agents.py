@@ -145,6 +145,8 @@ class NomadAgent(Agent):
 
     @override
     async def _send_unreported(self) -> None:
+        for machine in [one for one in self.machines.values() if one.has_service_news]:
+            await self._send_services(machine)
         unreported = [one for one in self.machines.values() if one.is_unreported]
         if unreported and not self._is_restarted:
             await self._ask(partial(self._send, unreported))

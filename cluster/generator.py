@@ -60,7 +60,8 @@ HISTORY_EVERY: Final = 4
 HOLDS_EVERY: Final = 7
 """In one seed of this many, clients also hold nodes and release them."""
 VARIABLES_EVERY: Final = 6
-"""In one seed of this many, of any kinds of faults, clients also use variables."""
+"""In one seed of this many, of any kinds of faults, clients also use variables, and service
+jobs register services."""
 FIRST_VARIABLE_OP: Final = 10_000
 VARIABLE_STEPS: Final = (ops.PutVariable,) * 3 + (ops.DeleteVariable, ops.ReadVariable)
 OLD_STATE_EVERY: Final = 5
@@ -208,6 +209,7 @@ WORK_SETTINGS: Final = {
     "propose_timeout_s": 2.0,
 }
 JOBS: Final = {"api": "service", "web": "service", "sums": "batch", "logs": "system"}
+SERVICES: Final = ("http", "admin", "metrics")
 ROLLED: Final = "web"
 UPDATES: Final = ((1, 0), (1, 0), (2, 0), (1, 1), (2, 2))
 """`max_parallel` and `canary` of the job that has an update block."""
@@ -326,6 +328,10 @@ def draw_scenario(
         # A stream of their own, which leaves the seed's other draws alone.
         own = random.Random(f"variables {seed}")  # noqa: S311  as above
         operations += _draw_variables(own, names, range(duration_ms))
+        operations = [
+            with_services(own, one) if isinstance(one, ops.RunJob) else one
+            for one in operations
+        ]
     scenario = Scenario(
         name=f"{kinds} {seed}",
         seed=seed,
@@ -447,6 +453,15 @@ def _draw_operations(
     operations = [clients.ask(op, duration_ms) for op in range(1, count + 1)]
     operations += clients.watch(rng.randrange(4), duration_ms // 2)
     return operations
+
+
+def with_services(rng: random.Random, step: ops.RunJob) -> ops.RunJob:
+    """Give a version of a service job the first of `SERVICES`, and some of the others."""
+    if step.kind != "service":
+        return step
+    first, *others = SERVICES
+    names = [first, *(one for one in others if rng.random() < 0.5)]
+    return replace(step, services=tuple(f"{step.job}-{one}" for one in names))
 
 
 def _draw_variables(

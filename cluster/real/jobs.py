@@ -14,7 +14,7 @@ from cluster.agents import MS
 from cluster.checkers.jobs import unfinished_in
 from cluster.checkers.launches import SILENT_S_MAX
 from cluster.clients import is_set
-from cluster.generator import JOBS, WorkDraw
+from cluster.generator import JOBS, WorkDraw, with_services
 from cluster.history import Part
 from cluster.jobs import LOOK_S, SPARES, Jobs, identity_of, job_of
 from cluster.real.stage import RealStage
@@ -42,8 +42,6 @@ PAUSE_S: Final = (0.1, 0.6)
 """The range of the pause between two operator requests."""
 PERIODIC: Final = {"ticks": (3, False), "rounds": (2, True)}
 """Each periodic job's `every_s` and `prohibit_overlap`; a child runs for up to 4 s."""
-SERVICES: Final = ("http", "admin", "metrics")
-"""Each version of a service job has the first, and a drawn part of the others."""
 REST_S_MAX: Final = 60.0
 WEIGHTS: Final[Mapping[type[ops.WorkStep], float]] = {
     ops.DrainNode: 4,
@@ -143,13 +141,6 @@ class RealJobs(Jobs):
         for job in self._periodic:
             await self.order(ops.StopJob(**self._draw.request(), job=job))
 
-    def _with_services(self, step: ops.RunJob) -> ops.RunJob:
-        if not (self._has_services and step.kind == "service"):
-            return step
-        first, *others = SERVICES
-        names = [first, *(one for one in others if self._services_rng.random() < 0.5)]
-        return replace(step, services=tuple(f"{step.job}-{one}" for one in names))
-
     @override
     def links(self, number: int, *, is_nomad: bool) -> Sequence[Link]:
         return self._rpc if is_nomad or number % 2 == 0 else self._http
@@ -161,7 +152,9 @@ class RealJobs(Jobs):
         node = identity_of(getattr(step, "node", "")).node_id
         match step:
             case ops.RunJob():
-                await jobs.register(job_of(self._with_services(step)))
+                if self._has_services:
+                    step = with_services(self._services_rng, step)
+                await jobs.register(job_of(step))
             case ops.StopJob():
                 await jobs.stop(step.job, purge=step.is_purge)
             case ops.DrainNode(deadline_ms=deadline_ms, ignore_system_jobs=ignores):

@@ -15,6 +15,7 @@ from cluster import operations as ops
 from cluster.agents import MS, is_broken
 from cluster.checkers.jobs import REST, unfinished
 from cluster.checkers.raft import OP
+from cluster.checkers.registry import REGISTRY, mismatches
 from cluster.checkers.replacements import REPLACED, shown_as_live
 from cluster.checkers.variables import kept_in
 from cluster.jobs import LOOK_S, Jobs, identity_of, job_of
@@ -25,7 +26,7 @@ from cluster.simulation.stage import SimulatedStage
 from nodestate.agents.assignments import AssignedJob, Assignment, Report
 from nodestate.agents.identities import Identity
 from nodestate.agents.links import WATCH_S, HttpLink, Link
-from nodestate.calls import agents
+from nodestate.calls import agents, services
 from nodestate.calls.options import ReadOptions
 from nodestate.calls.problems import ProblemError
 from nodestate.calls.waiting import wait_until_fresh
@@ -49,6 +50,7 @@ from nodestate.model.event import (
 from nodestate.model.node import ELIGIBLE, INELIGIBLE, DrainStrategy
 from nodestate.model.node_id import node_key
 from nodestate.model.outcome import IdempotencyKey, Refused
+from nodestate.model.service import ServiceInstance
 from nodestate.testing.simulated.ports import SimulatedClock
 from nodestate.wire.nodes import HeartbeatSent, NodeSent, NodeWritten
 from nodestate.wire.work import AllocationSent, ReportSent
@@ -197,6 +199,7 @@ class SimulatedJobs(Jobs):
         if left:
             judge.blame(REST, "; ".join(left[:5]))
             return
+        self._check_registry()
         written, term = max(judge.entries), self._term()
         await asyncio.sleep(quiet_s)
         later = [judge.body_at(index) for index in judge.entries if index > written]
@@ -238,6 +241,13 @@ class SimulatedJobs(Jobs):
         for text in shown_as_live(leader.replica.state(), ended_ids):
             self._cluster.judge.blame(REPLACED, text)
 
+    def _check_registry(self) -> None:
+        if (leader := self._cluster.leader()) is None:
+            return
+        self.counts["instances at rest"] += len(leader.replica.state().services)
+        for text in mismatches(leader.replica.state()):
+            self._cluster.judge.blame(REGISTRY, text)
+
     def _term(self) -> int:
         leader = self._cluster.leader()
         return 0 if leader is None else leader.replica.status().term
@@ -276,11 +286,25 @@ class _DirectLink(HttpLink):
         sent = ReportSent(secret_id=node.secret_id, alloc=alloc)
         await self._write(node, agents.report, sent)
 
+    @override
+    async def update_services(
+        self,
+        node: Identity,
+        instances: Sequence[ServiceInstance],
+        ended_ids: Sequence[str],
+        replaced_ids: Sequence[str],
+    ) -> None:
+        sent = node.secret_id, instances, ended_ids, replaced_ids
+        await self._write(node, services.update, *sent)
+
     async def _write(
-        self, node: Identity, serve: Callable[..., Coroutine[Any, Any, T]], sent: object
+        self,
+        node: Identity,
+        serve: Callable[..., Coroutine[Any, Any, T]],
+        *sent: object,
     ) -> T:
         with self._connected() as server:
-            asked = serve(DirectCall(server, node.node_id), sent)
+            asked = serve(DirectCall(server, node.node_id), *sent)
             limit_s = server.config.propose_timeout_s + agents.TIMERS_S_MAX
             what = f"{serve.__name__} of {node.name}"
             return await self._stage.sender.ask_once(what, server, asked, limit_s)

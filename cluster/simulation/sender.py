@@ -333,6 +333,7 @@ class DirectCall(HttpCall):
             method=method,
             path=path,
             raw_path=f"{path}?{query}",
+            rel_url=SimpleNamespace(raw_path=path),
             headers={},
             content=SimpleNamespace(is_eof=lambda: True, read_nowait=lambda: body),
             transport=SimpleNamespace(get_extra_info=lambda _: None),
