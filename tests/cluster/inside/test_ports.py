@@ -59,9 +59,9 @@ def order(action, effect, **more):
 @pytest.mark.parametrize("action", list(Action))
 def test_an_action_fails_when_it_is_told_to(orders, data, action):
     data.replace_file("old", b"content")
-    orders.write(order(action, Effect.FAIL, errno=errno.ENOSPC))
+    orders.write(order(action, Effect.FAIL, errno=errno.EROFS))
 
-    with pytest.raises(JournalError, match="No space left"):
+    with pytest.raises(JournalError, match="Read-only"):
         data.remove_file("old") if action is Action.REMOVE else data.replace_file(
             "new", b"content"
         )
