@@ -23,10 +23,11 @@ from nodestate.model.allocation import (
     PENDING,
     RUNNING,
     Allocation,
+    failure_text,
     has_attempts_left,
 )
 from nodestate.model.evaluation import EVAL_PENDING
-from nodestate.model.job import Job, JobKey, JobType, TaskGroup
+from nodestate.model.job import DEFAULT_UPDATE, Job, JobKey, JobType, TaskGroup
 from nodestate.model.node import ELIGIBLE, NodeKey
 from nodestate.planning.drains import groups_without_room
 from nodestate.planning.reconcile import BY_CREATION, in_order
@@ -151,15 +152,20 @@ class _Judge:
             return False
         if one.client_status != RUNNING:
             return one.client_status == COMPLETE and one.job_type.runs_to_completion
-        if one.job_type is not JobType.SERVICE:
+        if one.job_type.runs_to_completion:
             return True
+        unchanged_ns = self._now_ns - one.modify_time
+        if one.job_type.is_daemon:
+            # No agent judges a system job, and one that is about to crash runs at first.
+            update = self._group.update or DEFAULT_UPDATE
+            is_restarting = bool(failure_text(one.task_states))
+            return unchanged_ns >= update.min_healthy_time and not is_restarting
         # As in a deployment: an agent that was written against the API may never judge health.
         migrate = self._group.migrate
         return (
             health_of(one) is None
             and host_of(state.node(one.node_key)) is Host.THIRD_PARTY_AGENT
-            and self._now_ns - one.modify_time
-            >= (migrate.min_healthy_time if migrate else 0)
+            and unchanged_ns >= (migrate.min_healthy_time if migrate else 0)
             and not any(
                 each.has_reported_health for each in state.allocations_on(one.node_key)
             )

@@ -7,16 +7,19 @@ import re
 import sys
 
 import pytest
+from msgspec.structs import replace
 
 from nodestate.cli.roll_program import process_mark
 from nodestate.cli.rolling import TELL_S
 from nodestate.errors import OutcomeUnknownError
+from nodestate.fsm.state import State
+from nodestate.model.allocation import DeploymentStatus
 from nodestate.model.command import ReleaseHold, SetHold
 from tests.api.leading import leading_api
 from tests.api.working import DRIVERS, ROOM, submit
 from tests.build import group_body
 from tests.cli.conftest import cells
-from tests.cli.rolled import ALL, Fleet, id_of
+from tests.cli.rolled import ALL, NO_PROGRAM, Fleet, id_of
 
 THREE = ["web1", "web2", "web3"]
 
@@ -359,6 +362,92 @@ async def test_a_resumed_roll_waits_for_the_work_of_the_nodes_that_are_done(empt
     ran = await empty.roll(*flags)
 
     assert (ran.code, empty.rebooted, empty.steps()) == (1, ["web1"], {"far": "next"})
+
+
+@pytest.mark.parametrize(
+    "end",
+    [
+        {"client_status": "failed", "task_states": {"app": NO_PROGRAM}},
+        {"task_states": {"app": replace(NO_PROGRAM, state="pending", failed=False)}},
+    ],
+    ids=["fails", "one of its tasks restarts"],
+)
+async def test_a_system_job_that_the_command_broke_stops_the_roll(empty, end):
+    await empty.add("web1", "web2")
+    await submit(empty.api, "logs", Type="system")
+    await empty.until(lambda: empty.available()["logs"] == 2)
+    first, records = {*empty.state.allocations}, empty.state.allocations
+    empty.fate = lambda _: "running"
+
+    task = empty.start("web1", "web2", *QUICK)
+    await empty.until(
+        lambda: any(
+            records[id_].client_status == "running" for id_ in {*records} - first
+        )
+    )
+    await empty.api.clock.step(3)
+    await asyncio.wait([task], timeout=0.05)
+    for id_ in {*records} - first:
+        empty.state.put(State.allocations, replace(records[id_], **end))
+    ran = await empty.play(task)
+
+    assert (ran.code, empty.rebooted, "no /bin/shop" in ran.err) == (1, ["web1"], True)
+
+
+async def missing(fleet):
+    found = await fleet.api.get(f"/v1/node/{id_of(1)}/drain?missing=true")
+    return [one["Name"] for one in found.json["Missing"]]
+
+
+@pytest.fixture
+async def moved(empty):
+    """A service of two that was forced off web1, and whose replacements do not start."""
+    await empty.add("web1")
+    await empty.run_job("shop", 2)
+    empty.limits.clear()
+    await empty.add("web2")
+    empty.fate = lambda _: "pending"
+    await put(empty, "web1", "drain", {"DrainSpec": {"Deadline": -1}})
+    await empty.until(lambda: len(empty.state.allocations) == 4)
+    assert len(await missing(empty)) == 2
+    return empty
+
+
+async def test_an_instance_that_was_scaled_away_is_not_missing(moved):
+    target = {"Group": group_body()["Name"]}
+    await moved.api.put("/v1/job/shop/scale", {"Count": 1, "Target": target})
+    await moved.round()
+
+    assert await missing(moved) == ["shop.grp[0]"]
+
+
+async def test_nothing_of_a_stopped_or_purged_job_is_missing(moved):
+    await moved.pause_scheduler(True)
+
+    await moved.api.ask("DELETE", "/v1/job/shop")
+    assert await missing(moved) == []
+
+    await moved.api.ask("DELETE", "/v1/job/shop?purge=true")
+    await submit(moved.api, "shop")
+    assert await missing(moved) == []
+
+
+CANARY = DeploymentStatus(healthy=True, canary=True)
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"client_status": "complete"},
+        {"client_status": "running", "deployment_id": "d", "deployment_status": CANARY},
+    ],
+)
+async def test_a_canary_or_a_service_that_ended_is_no_replacement(moved, fields):
+    await moved.pause_scheduler(True)
+    for one in moved.state.allocations_on(id_of(2).replace("-", "")):
+        moved.state.put(State.allocations, replace(one, **fields))
+
+    assert len(await missing(moved)) == 2
 
 
 # When a node is back
