@@ -5,9 +5,16 @@ import structlog
 from msgspec.structs import replace
 
 from nodestate.config.settings import ServerConfig
+from nodestate.errors import TextError
 from nodestate.fsm import plans, rules
-from nodestate.leader import launcher
-from nodestate.leader.guard import NO_PROGRESS, RETRY_S_MAX, SERVICE_FAILED
+from nodestate.leader import housekeeping, launcher
+from nodestate.leader.guard import (
+    NO_PROGRESS,
+    RETRY_S_MAX,
+    SERVICE_FAILED,
+    STALLS_MAX,
+    ServiceGuard,
+)
 from nodestate.leader.scheduler import Scheduler
 from nodestate.model import command as commands
 from nodestate.model.batch import Periodic
@@ -16,6 +23,7 @@ from nodestate.model.node import NodeStatus
 from nodestate.model.outcome import NotAnswered, ReadTroubles, Trouble
 from nodestate.model.text import Timestamp
 from nodestate.planning import deployments, drains, garbage, placement, plan, ranking
+from nodestate.planning.guard import of_job, of_node
 from nodestate.planning.views import JobView
 from tests.fakes import settle
 from tests.fsm.acls import new_token, put_tokens, uuid
@@ -317,6 +325,7 @@ async def test_a_record_that_raises_is_set_aside_until_it_works(
 
 
 async def test_a_token_that_raises_keeps_no_other_from_expiring(world, site, defect):
+    defect.monkeypatch.setattr(housekeeping, "EXPIRED_PER_ENTRY_MAX", 1)
     defect.in_check(commands.ExpireTokens, lambda _, sent: uuid(2) in sent.accessor_ids)
     ends = Timestamp(site.now_ns + SECOND_NS)
     site.apply(put_tokens(*(new_token(one, expiration_time=ends) for one in (1, 2, 3))))
@@ -399,6 +408,9 @@ async def test_retries_slow_down_and_write_nothing_until_the_record_changes(
 
     await site.step(2 * RETRY_S_MAX + 10)
     assert (defect.count, world.replica.applied_index()) == (8, index)
+
+    await site.step(RETRY_S_MAX)
+    assert defect.count == 9
 
     await site.register(timed()).step(2.5)
     assert (len(site.state.jobs) > 1, site.said()) == (True, {})
@@ -550,3 +562,60 @@ async def test_a_service_whose_commands_never_have_an_effect_is_shown(
     await site.step(30)
 
     assert await site.troubles() == (Trouble("holds", failure=NO_PROGRESS),)
+
+
+@pytest.fixture
+def guard(world):
+    return ServiceGuard(
+        "any",
+        view=world.replica,
+        clock=world.clock,
+        logger=structlog.wrap_logger(structlog.ReturnLogger()),
+        failures=world.metrics.counter(
+            "nodestate_failures_total", "Errors.", "service"
+        ),
+        on_change=lambda: None,
+    )
+
+
+def test_only_a_jobs_status_quotes_an_error_which_may_quote_a_job(guard):
+    subjects = of_job(JobKey(("default", "bad"))), of_node(BAD_NODE)
+    for subject in subjects:
+        guard.blame(subject, TextError("hunter2"))
+
+    assert [*map(guard.reason_of, subjects)] == ["hunter2", "TextError"]
+
+
+def test_stalls_count_only_in_a_row(guard):
+    for _ in range(STALLS_MAX):
+        guard.note_pass(is_stalled=True)
+        guard.note_pass()
+
+    assert guard.trouble() is None
+
+
+async def test_a_halved_batch_is_not_written_unless_each_half_is(world, guard):
+    async def attempt(keys):
+        if "bad" in keys:
+            raise ZeroDivisionError
+        return keys != ["a"]
+
+    assert not await guard.each(NAMES, of_node, attempt)
+
+
+async def test_a_node_that_is_heard_while_its_batch_is_halved_stays_up(
+    world, site, defect
+):
+    heard = []
+
+    def raises(_, sent):
+        if sent.keys == (BAD_NODE,):
+            heard.append(site.services._heartbeats.renew(beat_of(3)))
+        return BAD_NODE in sent.keys
+
+    defect.in_check(commands.MissHeartbeats, raises)
+    done = await silences(site)
+    while not heard:
+        await site.step(0.25)
+
+    assert done() == [True, False, False]
