@@ -32,7 +32,7 @@ SCHEDULED_ROUTES: Final = frozenset(
     | {"job.revert", "job.scale", "job.dispatch", "job.force_launch", "allocation.stop"}
     | {"deployment.promote", "deployment.fail", "deployment.pause"}
     | {"node.drain", "node.evaluate", "node.hold", "node.read_drain", "nodes.preview"}
-    | {"jobs.list", "job.summary", "evaluation.read", "deployment.progress"}
+    | {"jobs.list", "job.read", "job.summary", "evaluation.read", "deployment.progress"}
 )
 """The routes that give the scheduler work, or show how far it is. Whoever may use one is told
 of a pause, even without the right to read the scheduler's settings."""

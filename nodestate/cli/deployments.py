@@ -20,6 +20,7 @@ from nodestate.cli.work import declare_monitor, follow_evaluations
 from nodestate.client import Client, Query
 from nodestate.errors import ResponseError, UnreachableError
 from nodestate.model.deployment import (
+    DEPLOYMENT_RUNNING,
     DEPLOYMENT_SUCCESSFUL,
     ROLLING_BACK,
     Deployment,
@@ -229,10 +230,23 @@ async def _follow_deployment(session: Session, client: Client, id_: str) -> Depl
             ending = f"{deployment.status}: {deployment.status_description}"
             console.output(f'==> Deployment "{shown}" {ending}')
             return deployment
-        groups = deployment.task_groups.values()
-        healthy = sum(one.healthy_allocs for one in groups)
-        console.progress(bar(healthy, sum(one.desired_total for one in groups)))
+        console.progress(_progress_line(deployment))
         console.check_reader()
+
+
+def _progress_line(deployment: Deployment) -> str:
+    """Return the bar, and when the deployment fails unless it gets further."""
+    groups = deployment.task_groups.values()
+    healthy = sum(one.healthy_allocs for one in groups)
+    line = bar(healthy, sum(one.desired_total for one in groups))
+    deadlines = [
+        one.require_progress_by.ns
+        for one in groups
+        if one.require_progress_by.ns and one.healthy_allocs < one.desired_total
+    ]
+    if deadlines and deployment.status == DEPLOYMENT_RUNNING:
+        return f"{line}  progress deadline {point_in_time(min(deadlines))}"
+    return line
 
 
 async def _next_progress(

@@ -406,22 +406,22 @@ async def _show_job(session: Session, client: Client, named: str) -> None:
         at = await next_launch_text(session, client, job)
         basics.append(("Next Periodic Launch", at))
     console.output(pairs(basics))
+    _repeat_warnings(session, found)
     if args.short:
         return
     if job.is_parent:
         await show_parent(session, client, job)
         return
     with failing("Error querying job summary"):
-        summary = await client.jobs.summary(job_id).answer()
+        summary = await client.jobs.summary(job_id)
     with failing("Error querying job evaluations"):
         evaluations = await client.jobs.evaluations(job_id)
     with failing("Error querying job allocations"):
         allocations = await client.jobs.allocations(
             job_id, all_incarnations=args.all_allocs
         ).answer()
-    _repeat_warnings(session, summary)
     console.heading("Summary")
-    console.output(_summary_table(summary.value))
+    console.output(_summary_table(summary))
     if args.evals or args.verbose:
         console.heading("Evaluations")
         console.output(_evaluation_table(session, evaluations))

@@ -9,10 +9,12 @@ from msgspec.structs import replace
 
 from nodestate.api.ignored import SCHEDULED_ROUTES
 from nodestate.api.routes import ROUTES
+from nodestate.cli import batch
 from nodestate.cli.main import execute
 from nodestate.cli.session import Session
 from nodestate.cli.terminal import Console
 from nodestate.fsm.state import State
+from nodestate.wire.work import Allocation, JobStub
 from tests.api.conftest import NODE_ID, OTHER_ID
 from tests.api.leading import BROKEN, running_site, service
 from tests.api.working import DRIVERS, ROOM, submit
@@ -98,11 +100,12 @@ def test_the_routes_that_tell_of_a_pause_exist():
         "job scale web 2",
         "job revert web 0",
         "job eval web",
-        "job dispatch print",
+        "job dispatch -detach print",
         "job periodic force clock",
         "job plan -",
         "job status",
         "job status web",
+        "job status -short web",
         "alloc stop {allocation}",
         "node drain -enable -yes {node}",
         "node drain -plan {node}",
@@ -135,8 +138,9 @@ async def test_a_command_says_that_the_scheduler_is_paused_before_it_waits(site,
     assert said.count(RESUME) == 1
 
 
-async def test_a_watch_draws_the_pause(site):
-    await submit(site.api)
+@pytest.mark.parametrize("fields", [{}, {"Type": "batch", "ParameterizedJob": {}}])
+async def test_a_watch_draws_the_pause(site, fields):
+    await submit(site.api, **fields)
     await pause(site)
     out = io.StringIO()
 
@@ -168,6 +172,17 @@ async def test_a_service_that_cannot_start_fails_who_waits(site, flags, stream):
     ran = await site.serving(task)
 
     assert (ran.code, "failed: no /bin/nosuch" in ran.out) == (1, True)
+
+
+async def test_a_terminal_is_told_when_a_stuck_deployment_will_fail(site):
+    err = Terminal()
+    task = start(site, "job run -", plain(BROKEN), out=Terminal(), err=err)
+    await site.api.until(lambda: site.api.replica.state().jobs)
+    await end(site, "web", "failed", NO_PROGRAM)
+
+    await site.api.until(lambda: "progress deadline 20" in err.getvalue())
+    await site.api.ask("DELETE", "/v1/job/web")
+    await site.serving(task)
 
 
 @pytest.mark.parametrize("line", ["job revert -wait web 0", "job scale -wait web 2"])
@@ -239,6 +254,16 @@ async def test_status_shows_how_each_child_has_ended(site):
     ]
 
 
+@pytest.mark.parametrize("statuses", [("failed", "complete"), ("complete", "failed")])
+def test_a_child_for_every_node_has_failed_if_it_has_on_one(statuses):
+    ended = [
+        Allocation(id="a", name="print.grp[0]", node_id=node_id, client_status=status)
+        for node_id, status in zip((NODE_ID, OTHER_ID), statuses, strict=True)
+    ]
+
+    assert batch._outcome(JobStub(id="print", type="sysbatch"), ended) == "failed"
+
+
 async def test_the_logs_of_a_parent_are_those_of_its_newest_child(site):
     await submit(site.api, "print", Type="batch", ParameterizedJob={})
     assert "has no children" in (await typing(site, "alloc logs -job print")).err
@@ -287,6 +312,13 @@ async def test_a_system_job_without_a_node_is_warned_of(site):
     ran = await typing(site, "job run -", job_body(Type="system", Datacenters=["fra"]))
 
     assert (ran.code, 'no nodes in datacenter "fra"' in ran.err) == (0, True)
+
+
+async def test_a_system_job_with_one_open_node_is_not_warned_of(site):
+    await site.api.register(OTHER_ID, Status="down")
+    await submit(site.api, Type="system")
+
+    assert (await typing(site, "job run -", job_body(Type="system"))).err == ""
 
 
 async def test_a_restored_deployment_is_not_taken_for_that_of_a_new_version(site):
