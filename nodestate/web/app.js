@@ -27,7 +27,6 @@ import { VariablesView } from "./views/variables.js";
 
 /** A failover that takes less than this is not worth a warning. */
 const LOST_NOTICE_MS = 2000;
-const RESUME = "nodestate operator scheduler set-config -pause-eval-broker=false";
 const SECTIONS = new Map([
   ["clients", { title: "Fleet", View: FleetView }],
   ["jobs", { title: "Jobs", View: JobsView }],
@@ -104,7 +103,8 @@ function Notice() {
   const text =
     (isLeaderless() &&
       "The servers have no leader. You can look, but not change anything.") ||
-    (isPaused() && `${PAUSED}. To end the pause: ${RESUME}`) ||
+    (isPaused() &&
+      `${PAUSED}. To end it: nodestate operator scheduler set-config -pause-eval-broker=false`) ||
     (lacksJobs && "Your token may not read jobs: what runs on the nodes is not shown.");
   return text && html`<p class="notice">${text}</p>`;
 }

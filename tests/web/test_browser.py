@@ -512,6 +512,21 @@ def test_a_failing_service_of_the_leader_needs_care(server, page):
     page.unroute_all(behavior="ignoreErrors")
 
 
+def test_a_job_that_is_set_aside_is_named(server, page):
+    reason = "set aside by the leader (launcher): KeyError"
+
+    def with_reason(route):
+        found = route.fetch()
+        jobs = [{**one, "StatusDescription": reason} for one in found.json()]
+        route.fulfill(response=found, json=jobs)
+
+    server.client.jobs.register(job())
+    page.route(re.compile(r"/v1/jobs\?"), with_reason)
+    page.goto(f"{server.url}/ui/jobs")
+
+    expect(page.get_by_role("link", name=f"web: {reason}")).to_be_visible()
+
+
 def test_a_server_that_has_not_recovered_gives_its_reason_and_no_empty_fleet(page):
     with running_cluster(3) as cluster:
         cluster.add_node()

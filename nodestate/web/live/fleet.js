@@ -220,6 +220,7 @@ export function keepJob(raw) {
     spawns: (isParameterized && "parameterized") || (raw.Periodic && "periodic") || "",
     parentKey: raw.ParentID && `${raw.ParentID}@${raw.Namespace}`,
     status: raw.Status,
+    aside: raw.StatusDescription,
     isStopped: raw.Stop,
     submittedAt: raw.SubmitTime / 1e6,
     // After a restore, only the summary has an index of this log.

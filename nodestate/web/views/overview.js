@@ -45,8 +45,9 @@ export function Overview({ at }) {
 
 function Care() {
   const nodes = Object.groupBy(fleet.nodes.values(), (node) => node.state);
+  const title = serverTrouble(samples.at(-1)?.servers ?? []);
   const concerns = [
-    serverConcern(samples.at(-1)?.servers ?? []),
+    title && { sign: "down", title, href: link("servers") },
     isPaused() && { sign: "closed", title: PAUSED, href: link("jobs") },
     nodes.down && downConcern(nodes.down),
     ...listedJobs().map(jobConcern),
@@ -63,11 +64,6 @@ function Care() {
       ${!concerns.length && html`<p class="dim">${calm}</p>`}
     </section>
   `;
-}
-
-function serverConcern(servers) {
-  const title = serverTrouble(servers);
-  return title && { sign: "down", title, href: link("servers") };
 }
 
 function downConcern(nodes) {
@@ -102,6 +98,7 @@ function jobConcern(job) {
     note,
     href: jobLink(job.key),
   });
+  if (job.aside) return concern("down", job.aside);
   const unplaced = unplacedCount(job);
   if (unplaced) {
     return concern("down", `${number(unplaced)} without a place`, unplacedReason(job));
