@@ -397,11 +397,7 @@ class Resolver:
         known = self._tasks.get(task)
         if known is not None and known[0] == index:
             return known[1]
-        names = (
-            policy.name
-            for policy in state.acl_policies.values()
-            if policy.job_acl is not None and task.fits(policy.job_acl)
-        )
+        names = (one.name for one in state.acl_policies.values() if task.fits(one))
         token = ACLToken(
             accessor_id=TASK_PREFIX + task.allocation_id,
             name=f"{task.job_id}/{task.group}/{task.task}",

@@ -14,6 +14,7 @@ from nodestate.acl.policies import Capability, Policy, Rule, parse_policy
 from nodestate.errors import RequestError
 from nodestate.fsm.state import State
 from nodestate.model.acl import (
+    ALL_JOBS,
     CLIENT,
     MANAGEMENT,
     ACLPolicy,
@@ -41,6 +42,10 @@ DOUBTS_SHOWN_MAX: Final = 10
 NO_JOB: Final = (
     "JobACL names no job, so every task of the namespace has the policy: "
     'set JobID to a job, or to "*" for all'
+)
+ONE_JOB: Final = (
+    'its JobACL is for the one job "*": apply it again at state version 6 to give it to '
+    "every job of the namespace"
 )
 LEADING_SLASH: Final = "variable path {} begins with '/', so it matches no variable"
 
@@ -78,6 +83,9 @@ def doubts_about(policy: ACLPolicy, parsed: Policy) -> list[str]:
         for path in dict.fromkeys(paths)
         if path.startswith("/")
     ]
+    scope = policy.job_acl
+    if scope and scope.job_id == ALL_JOBS and not policy.is_for_all_jobs:
+        return [ONE_JOB, *doubts]
     return [NO_JOB, *doubts] if policy.lacks_job else doubts
 
 
@@ -369,6 +377,7 @@ def policy_answer(policy: ACLPolicy) -> PolicyAnswer:
     except RequestError:
         shown = None
     fields = {name: getattr(policy, name) for name in ACLPolicy.__struct_fields__}
+    del fields["is_for_all_jobs"]
     return PolicyAnswer(**fields, rules_json=shown)
 
 

@@ -23,7 +23,7 @@ import msgspec
 from nodestate.acl.job_paths import owner_of, paths_of_others, paths_of_task
 from nodestate.fsm.admissions import TASK_KEY, admission_of, is_trusted
 from nodestate.fsm.state import State
-from nodestate.model.acl import ALL_JOBS, JobACL
+from nodestate.model.acl import ACLPolicy
 from nodestate.model.allocation import Allocation
 from nodestate.model.versions import ADMISSIONS_VERSION
 from nodestate.secret import Secret
@@ -55,11 +55,13 @@ class Claims(NamedTuple):
     allocation_id: str
     closed_paths: frozenset[str] = frozenset()
 
-    def fits(self, scope: JobACL) -> bool:
-        """Say whether a policy with this `JobACL` applies to the task."""
+    def fits(self, policy: ACLPolicy) -> bool:
+        """Say whether a policy's `JobACL` gives it to the task."""
+        scope = policy.job_acl
         return (
-            scope.namespace == self.namespace
-            and scope.job_id in {"", ALL_JOBS, self.job_id}
+            scope is not None
+            and scope.namespace == self.namespace
+            and (policy.is_for_all_jobs is True or scope.job_id in {"", self.job_id})
             and scope.group in {"", self.group}
             and scope.task in {"", self.task}
         )

@@ -77,6 +77,7 @@ from nodestate.fsm.state import (
     State,
 )
 from nodestate.model.acl import (
+    ALL_JOBS,
     ANONYMOUS_POLICY,
     CLIENT,
     ACLPolicy,
@@ -116,6 +117,7 @@ from nodestate.model.text import (
     format_duration,
     parse_duration_ns,
 )
+from nodestate.model.versions import ALL_JOBS_VERSION
 from nodestate.query.paging import parse_record_token
 from nodestate.secret import Secret
 from nodestate.texts import BYTE_ORDER_MARK
@@ -608,9 +610,12 @@ async def write_policy(call: HttpCall) -> Reply:
         rules=text,
         job_acl=JobACL(**scope) if any(scope.values()) else None,
     )
+    state = call.services.view.state()
+    if scope.get("job_id") == ALL_JOBS and state.version >= ALL_JOBS_VERSION:
+        policy = msgspec.structs.replace(policy, is_for_all_jobs=True)
     # What an earlier release has accepted may be written again, for the same tasks.
-    known = call.services.view.state().acl_policies.get(policy.name)
-    tolerated = set(_doubts(call, known)) if known else set()
+    known = state.acl_policies.get(policy.name)
+    tolerated = {rules.ONE_JOB, *(_doubts(call, known) if known else ())}
     if known and known.job_acl != policy.job_acl:
         tolerated.discard(rules.NO_JOB)
     _warn_of(call, policy, rules.check_policy(policy, tolerated))

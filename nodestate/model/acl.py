@@ -36,7 +36,7 @@ _UUID: Final = re.compile(
 
 
 class JobACL(Record, frozen=True, kw_only=True):
-    """The tasks that have a policy; the job `*`, and an empty group or task, stand for all."""
+    """The tasks that have a policy; an empty job, group or task stands for all."""
 
     namespace: str = ""
     job_id: str = ""
@@ -56,6 +56,10 @@ class ACLPolicy(Record, frozen=True, kw_only=True):
     job_acl: Annotated[JobACL | None, Since(5)] = msgspec.field(
         name="JobACL", default=None
     )
+    is_for_all_jobs: Annotated[bool | msgspec.UnsetType, Since(6, is_optional=True)] = (
+        msgspec.UNSET
+    )
+    """Set with the job `*`. In Nomad and in 0.2.0 that is one job's name, and stays so."""
 
     @property
     def lacks_job(self) -> bool:

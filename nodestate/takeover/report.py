@@ -22,7 +22,7 @@ from nodestate.jobspec.agent_support import (
 )
 from nodestate.jobspec.rules import faults_of
 from nodestate.jobspec.task_blocks import templates_of
-from nodestate.model.acl import ALL_JOBS, JobACL
+from nodestate.model.acl import ACLPolicy
 from nodestate.model.allocation import Allocation
 from nodestate.model.deployment import DEPLOYMENT_RUNNING
 from nodestate.model.job import Job, JobStatus, JobVersionKey, TaskGroup, version_key
@@ -133,7 +133,7 @@ class Review:
         """The namespaces with a variable that cannot be read after the import."""
         self.dropped_fields: dict[JobVersionKey, list[str]] = {}
         """The fields that a job version had in Nomad, as `Job.TaskGroups[0].Consul`."""
-        self._refused_scopes: dict[str, JobACL] = {}  # by policy
+        self._refused_policies: list[ACLPolicy] = []
 
     def add_risk(self, allocation: Allocation, why: str) -> None:
         if not allocation.is_terminal:
@@ -176,14 +176,10 @@ class Review:
             except RequestError as error:
                 why = f"their tokens are refused until they are corrected: {one_line(str(error))}"
                 self.losses.add("ACL policies", why, name)
-                if policy.job_acl is not None:
-                    self._refused_scopes[name] = policy.job_acl
+                self._refused_policies.append(policy)
                 continue
             for doubt in doubts_about(policy, parsed):
                 self.notes.add("ACL policies", doubt, name)
-            if policy.job_acl is not None and policy.job_acl.job_id == ALL_JOBS:
-                why = 'here the job "*" in JobACL stands for every job of the namespace'
-                self.notes.add("ACL policies", why, name)
 
     def _review_jobs(self, state: State) -> None:
         """Report invalid jobs, and dropped fields of versions that are current or still run."""
@@ -266,10 +262,10 @@ class Review:
             reasons.append("a template reads variables, which cannot be decrypted")
         owner = job.namespace, owner_of(state, job)
         reasons += (
-            f"a template needs its task's token, which the policy {policy!r} makes unusable"
-            for policy, scope in self._refused_scopes.items()
+            f"a template needs its task's token, which the policy {policy.name!r} makes unusable"
+            for policy in self._refused_policies
             if any(
-                Claims(*owner, name, one.name, "").fits(scope) for one in group.tasks
+                Claims(*owner, name, one.name, "").fits(policy) for one in group.tasks
             )
             and _calls(group, _NEEDS_TOKEN)
         )

@@ -16,6 +16,7 @@ from nodestate.jobspec.defaults import complete_job
 from nodestate.model.acl import ACLPolicy, JobACL
 from nodestate.model.command import RegisterJob, UpsertPolicies
 from nodestate.model.event import AllocationRemoved
+from nodestate.model.settings import VERSION, StateVersion
 from nodestate.secret import Secret
 from tests.api.conftest import OTHER_ID
 from tests.api.guarding import DENIED, KINDS, NOT_FOUND, OTHER_SECRET, guard
@@ -177,6 +178,36 @@ async def test_a_misleading_policy_is_refused_unless_it_is_stored(
     assert (await guarded.get("/v1/nodes", token)).status == (200 if scope else 403)
     widened = await guarded.put(path, MANAGER, body | {"JobACL": {"Namespace": "team"}})
     assert widened.status == 400
+
+
+async def test_a_stored_star_gains_no_task_until_it_is_written_again(task):
+    guarded, _, token = task
+    store(guarded, job_acl=JobACL(namespace="default", job_id="*"))
+
+    for path in ("/v1/acl/policies", "/v1/acl/policy/tasks"):
+        answer = await guarded.get(path, MANAGER)
+        assert "apply it again" in answer.headers["x-nodestate-warning"]
+    assert (await guarded.get("/v1/nodes", token)).status == 403
+
+    assert (await guarded.put(path, MANAGER, answer.json)).status == 200
+    assert (await guarded.get("/v1/nodes", token)).status == 200
+    again = await guarded.get(path, MANAGER)
+    assert again.json.keys() == answer.json.keys()
+    assert "x-nodestate-warning" not in again.headers
+
+
+async def test_a_star_is_one_job_while_a_server_of_0_2_0_may_read_it(task):
+    guarded, _, _ = task
+    guarded.api.replica.state().settings[VERSION] = StateVersion(number=5)
+    scope = {"Namespace": "default", "JobID": "*"}
+    body = {"Name": "tasks", "Rules": READS_NODES, "JobACL": scope}
+
+    answer = await guarded.put("/v1/acl/policy/tasks", MANAGER, body)
+
+    assert answer.status == 200
+    assert "state version 6" in answer.headers["x-nodestate-warning"]
+    policy = guarded.api.replica.state().acl_policies["tasks"]
+    assert not (await claims_in(guarded, "web")).fits(policy)
 
 
 async def submit(guarded, id_, **fields):
