@@ -75,7 +75,7 @@ async def timeline_of(call: HttpCall) -> AsyncIterator[Timeline]:
     except HistoryError as error:
         raise ProblemError(Problem(503, f"history cannot be read: {error}")) from error
     except TrimmedHistoryError as error:
-        raise ProblemError(Problem(503, TRIMMED)) from error
+        raise ProblemError(Problem(503, str(error) or TRIMMED)) from error
     finally:
         services.history_read_count -= 1
 

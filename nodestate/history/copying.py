@@ -25,6 +25,8 @@ PAUSE_S: Final = 0.05
 """After each answer, so that copying leaves both servers to their clients."""
 BACKOFF_S_MIN: Final = 1.0
 BACKOFF_S_MAX: Final = 300.0
+AWAITED_BACKOFF_S_MAX: Final = 4.0
+"""Once rounds that bring nothing are further apart, what damage took counts as a gap."""
 
 AskPeer = Callable[[str, bytes], Awaitable[bytes]]
 
@@ -68,6 +70,7 @@ async def fill_gaps(
 
     What nobody gave is asked for again, ever more rarely: the peer that has it may be down.
     """
+    history.peer_ids = peer_ids
     backoff_s, left = BACKOFF_S_MIN, list[tuple[int, int]]()
     while True:
         timer = (
@@ -79,6 +82,7 @@ async def fill_gaps(
             if timer is not None:
                 timer.cancel()
         history.gap_found.clear()
+        revision = history.revision
         for peer_id in peer_ids():
             try:
                 await _copy_from(history, peer_id, ask)
@@ -88,6 +92,9 @@ async def fill_gaps(
         backoff_s = (
             min(2 * backoff_s, BACKOFF_S_MAX) if left == before else BACKOFF_S_MIN
         )
+        is_settled = not left or backoff_s > AWAITED_BACKOFF_S_MAX
+        if is_settled and history.revision == revision:
+            history.awaits_copy = False
 
 
 async def _copy_from(history: History, peer_id: str, ask: AskPeer) -> None:

@@ -65,6 +65,7 @@ STEP_CHANGES: Final = 16
 """Changes that are decoded between two looks at the clock."""
 UNDONE_RECORDS_MAX: Final = 200_000
 """Old records of one table that a read of the past may hold in memory."""
+COPYING: Final = "the history was damaged here, and is being copied; try again"
 
 _FIRST: Final = attrgetter("first")
 _LAST: Final = attrgetter("last")
@@ -179,6 +180,7 @@ class Timeline:
         self._erasures = Erasures(history.state)
         self._is_file_erased = history.file.erased_index >= self._erasures.index
         self._revision = history.revision
+        self._awaits_copy = history.awaits_copy and bool(history.peer_ids())
         self._postings: dict[int, list[int]] = {}
         self._unindexed: frozenset[int] = frozenset()
         # During a replay the file is ahead of the state.
@@ -337,11 +339,18 @@ class Timeline:
                 f"index {index} is not reached: the last is {self.index}"
             )
         if index < begins.index:
+            self._check_whole_after(index)
             raise RequestError(
                 "that is before the history's beginning: this server can go back to"
                 f" {format_rfc3339(begins.time.ns)}, index {begins.index}"
             )
         return index
+
+    def _check_whole_after(self, index: int) -> None:
+        """Refuse to answer without later entries that a peer is about to give back."""
+        lacking_index = self.gaps[-1][1] if self.gaps else self.beginning().index
+        if self._awaits_copy and max(index, 0) < lacking_index:
+            raise TrimmedHistoryError(COPYING)
 
     async def _last_index_until(self, at_ns: int, begins: Moment) -> int:
         spans = [
@@ -510,6 +519,7 @@ class Timeline:
     async def page(self, wanted: Wanted) -> tuple[HistoryPage, int]:
         """Return a page, and the index at which the next one begins; 0 after the last."""
         matches, next_index = await self._search(wanted)
+        self._check_whole_after(next_index or wanted.after_index)
         await self._look_up_next(one for each in matches for one in each.shown)
         entries = [
             HistoryEntry(

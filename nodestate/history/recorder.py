@@ -105,6 +105,9 @@ class History:
         self.revision = 0
         """Rises when the file is opened or mended: `spans` from before may not be in it."""
         self.gap_found = asyncio.Event()
+        self.peer_ids: Callable[[], Sequence[str]] = tuple
+        self.awaits_copy = False
+        """Damage may have left gaps, and the peers have not been asked enough for them."""
         # The open batch
         self._first = 1
         self._table_indexes: dict[str, int] = {}  # before entry `_first`
@@ -398,6 +401,7 @@ class History:
 
     def _note_damage(self, event: str, error: HistoryError) -> None:
         self.revision += 1
+        self.awaits_copy = self._has_new_gap = True
         self._damages.add()
         self.logger.warning(event, error=str(error))
 

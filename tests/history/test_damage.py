@@ -2,7 +2,7 @@
 
 import random
 import sqlite3
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 
 import pytest
@@ -16,7 +16,7 @@ from nodestate.model.encoding import MSGPACK, msgpack_decoder
 from tests.build import key
 from tests.fsm.entries import purge, register, registration
 from tests.history.keeping import SHOWN_TABLES
-from tests.history.test_copying import Peers
+from tests.history.test_copying import Peers, refuse
 from tests.history.test_file import overwrite, run_sql
 
 KEYS = [key(number) for number in range(10, 16)]
@@ -174,6 +174,33 @@ async def test_a_row_that_has_disappeared_is_told(start, sound, tmp_path):
     await kept.rest()
 
     assert (kept.events(), kept.count("damages")) == (["history index discarded"], 1)
+
+
+@pytest.mark.parametrize("first", [1, 7])
+@pytest.mark.parametrize("table", ["spans", "chunks"])
+async def test_what_damage_took_is_unavailable_until_peers_were_asked_in_vain(
+    start, sound, tmp_path, table, first
+):
+    truth = {}
+    _, stopped = await files_of(sound, truth)
+    statement = f"DELETE FROM {table} WHERE first = {first}"
+    run_sql(copy_to(tmp_path / "a", stopped), statement)
+    kept = start(snapshot=sound.commands)
+    peers = Peers(kept, away=refuse)
+    with suppress(HistoryError, TrimmedHistoryError):
+        await kept.page()
+    await peers.rest()
+
+    for read in (partial(check_past, kept, 0), kept.page):
+        with pytest.raises(TrimmedHistoryError, match="copied"):
+            await read()
+    assert await check_past(kept, 12)
+
+    for _ in range(4):
+        await peers.rest(10.0)
+    with pytest.raises(RequestError, match="before the history's beginning"):
+        await check_past(kept, 0)
+    assert not await check_page(kept, truth, None)
 
 
 async def test_a_header_that_forbids_writing_is_damage(start):
