@@ -9,7 +9,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from nodestate.fsm.admissions import decide_first_admissions
-from nodestate.fsm.disconnects import decide_register_again
+from nodestate.fsm.disconnects import decide_register_again, restore_index
 from nodestate.fsm.namespaces import all_namespaces
 from nodestate.fsm.rules import decides, evolves
 from nodestate.fsm.state import State
@@ -80,9 +80,13 @@ def decide_raise_version(
 
 
 def _namespaces_ahead(state: State, index: int) -> list[NamespaceUpserted]:
-    """Cap the indexes that namespaces got from jobs of another cluster's log."""
+    """Cap the indexes that namespaces got from jobs of another cluster's log.
+
+    A namespace must not be younger than the work that was restored with it, or its readers
+    would not be told of that work (`acl.namespace_ages`).
+    """
     return [
-        NamespaceUpserted(as_stored(one, index, index))
+        NamespaceUpserted(as_stored(one, restore_index(state) or index, index))
         for _, one in sorted(all_namespaces(state).items())
         if one.create_index > index
     ]

@@ -4,13 +4,21 @@ import json
 
 import pytest
 
+from nodestate.acl.namespace_ages import NamespaceAges
+from nodestate.fsm.state import State
+from nodestate.model.allocation import Allocation
+from nodestate.model.namespace import Namespace
+from nodestate.model.settings import VERSION, StateVersion
 from tests.api.conftest import NODE_ID, OTHER_ID
 from tests.api.guarding import IN_TEAM, KINDS, NEW_NODE
 from tests.api.streaming import streaming
 from tests.api.test_history import write_down
 from tests.api.test_restores import snapshot_of
 from tests.api.working import schedule
-from tests.build import job_body, node_body
+from tests.build import job as built_job, job_body, node_body
+from tests.fsm.entries import Log
+from tests.fsm.pooling import raise_version
+from tests.fsm.work import register_job
 
 MANAGER = KINDS["management"]
 OWNER = IN_TEAM + '\nnode { policy = "read" }'
@@ -132,6 +140,35 @@ async def test_a_dead_job_that_outlived_its_namespace_leaves_no_past(guarded):
     assert asked_with(told, "old-secret") == []
 
 
+async def test_a_dead_job_that_is_registered_again_shows_no_old_value(guarded):
+    periodic = {"Enabled": True, "Spec": "@daily", "SpecType": "cron"}
+    job = job_body("team-web", Type="batch", Periodic=periodic, Namespace="team")
+    await write(guarded, "DELETE", "job/team-web?namespace=team&purge=true")
+    await write(guarded, "PUT", "jobs", {"Job": job | {"Meta": {"a": "old-secret"}}})
+    await write(guarded, "DELETE", "job/team-web?namespace=team")
+    await write(guarded, "DELETE", "namespace/team")
+    await write(guarded, "PUT", "jobs", {"Job": job | {"Meta": {"a": "new"}}})
+    path = "/v1/job/team-web/history?namespace=team&per_page=1"
+
+    answer = await guarded.get(path, guarded.may(team=OWNER))
+
+    assert (len(answer.json["Entries"]), "old-secret" in answer.text) == (1, False)
+    assert "old-secret" in (await guarded.get(path, MANAGER)).text
+
+
+def test_a_later_change_does_not_give_an_allocation_to_the_next_owner():
+    state = State()
+    state.settings[VERSION] = StateVersion(number=6)
+    state.put(State.namespaces, Namespace(name="team", create_index=20))
+
+    assert [
+        NamespaceAges(state).hides(
+            "team", 30, Allocation(create_index=index, modify_index=30)
+        )
+        for index in (19, 20)
+    ] == [True, False]
+
+
 async def test_a_restore_does_not_make_a_namespace_older(guarded):
     content = snapshot_of(guarded.api.replica.state())
     await submit(guarded, "team-web", "old-secret")
@@ -146,6 +183,17 @@ async def test_a_restore_does_not_make_a_namespace_older(guarded):
 
     assert "old-secret" not in pages.text
     assert job.status == 200
+
+
+async def test_work_that_came_with_a_snapshot_of_0_1_0_is_its_namespaces_own(guarded):
+    saved = Log(raise_version(4), register_job(built_job(namespace="team"))).state
+    await write(guarded, "PUT", "operator/snapshot", snapshot_of(saved))
+    state = guarded.api.replica.state()
+
+    raised = guarded.apply(raise_version()).index
+
+    (restored,) = state.evaluations.values()
+    assert not NamespaceAges(state).hides_record(raised + 1, restored)
 
 
 async def test_what_a_node_had_allocated_is_the_same_for_all(guarded, leaked):
