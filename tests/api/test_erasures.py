@@ -187,3 +187,12 @@ async def test_an_event_stream_does_not_replay_what_is_erased(api):
 async def test_a_bad_job_id_is_refused(api, body):
     assert (await api.put(PATH, body)).status == 400
     assert api.proposer.commands == []
+
+
+async def test_an_earlier_erasure_that_is_done_does_not_pass_for_a_later_one(api):
+    await api.put(PATH, {"JobID": "first"})
+    await finish(api)
+
+    answer = await api.put(PATH, {"JobID": "second"})
+
+    assert answer.json["Unfinished"]["server1"] == "it is still erasing"

@@ -247,6 +247,19 @@ async def test_a_damaged_index_is_made_again_without_peers(start, sound, tmp_pat
     assert (kept.events(), kept.count("damages")) == (["history index discarded"], 1)
 
 
+async def test_trimming_is_not_taken_for_damage(start):
+    before = start()
+    await before.write()
+    await before.stop()
+    kept = start(snapshot=before.commands)  # with a new generation of postings
+    await kept.write()
+
+    await kept.history._with_file(partial(kept.history._drop_oldest, 1))
+
+    assert (await kept.history.file.find([*key_hashes([key(0)])])).firsts
+    assert kept.count("damages") == 0
+
+
 async def test_the_index_of_an_earlier_release_is_not_trusted(start, sound, tmp_path):
     truth = {}
     _, stopped = await files_of(sound, truth)

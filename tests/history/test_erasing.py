@@ -204,6 +204,34 @@ async def test_a_disk_without_room_for_the_copy_costs_the_oldest_history(
     assert len(kept.history.spans) > 2
 
 
+async def test_a_second_erasure_covers_what_the_first_has_passed_by_then(
+    kept, monkeypatch
+):
+    monkeypatch.setattr(recorder, "REVISITED_CHUNKS_MAX", 1)
+    await kept.write(3)
+    await leak(kept)
+    await kept.stop()
+    kept.history._is_open = False
+    kept.apply(replace(ERASE, key=("default", "other")))
+    for _ in range(5):
+        await kept.history._with_file(kept.history._revisit)
+
+    kept.apply(ERASE)
+    kept.spawn(kept.history.write_behind())
+
+    await check_erased(kept)
+
+
+async def test_the_reason_of_an_erased_entry_goes_too(kept):
+    kept.apply(replace(register_job(job()), note=PASSWORD), stop_job(is_purge=True))
+    await kept.write()
+    assert has_password(on_disk(kept.path.parent))
+
+    kept.apply(ERASE)
+
+    await check_erased(kept)
+
+
 async def test_a_restore_does_not_lift_an_erasure(start):
     lagging = start("lagging")
     await leak(lagging)

@@ -83,6 +83,16 @@ async def test_a_quiet_history_shrinks_when_its_disk_fills_up(start, disk):
     assert kept.history.gaps() == [(1, begins)]
 
 
+async def test_a_history_does_not_take_the_last_of_a_disk(kept, disk):
+    await kept.write()
+    disk.size = kept.disk_bytes() + 100_000
+
+    await kept.write(byte_count=40_000)
+
+    assert kept.disk_bytes() < disk.size
+    assert "disk is full" in (await kept.page()).problem
+
+
 async def test_a_file_that_gave_way_is_gone_at_once_and_begins_anew_later(kept):
     await kept.write(2)
 

@@ -3,22 +3,26 @@
 import asyncio
 import hmac
 from base64 import urlsafe_b64encode
+from types import SimpleNamespace
 
 import pytest
 
+from nodestate.api.call import HttpCall
 from nodestate.errors import RpcError
 from nodestate.fsm.snapshot import encode_pieces
 from nodestate.fsm.state import State
 from nodestate.model.acl import MANAGEMENT, secret_digest
-from nodestate.model.command import RaiseVersion
+from nodestate.model.command import AdmitAgents, RaiseVersion
 from nodestate.model.settings import VERSION, StateVersion
 from nodestate.secret import Secret
+from nodestate.tls.contexts import Holder
 from tests.api.conftest import NODE_ID, NODE_PATH, SECRET
 from tests.api.guarding import KINDS, NODE_WRITER, OTHER_SECRET, Guarded
 from tests.api.working import DRIVERS, ROOM
 from tests.build import node_body
 from tests.fsm.acls import new_token, put_tokens
 from tests.fsm.test_restores import restoring
+from tests.rpc.test_task_tokens import jwt
 
 MANAGER = KINDS["management"]
 VARIABLE = "/v1/var/nomad/jobs/web"
@@ -156,6 +160,69 @@ async def test_a_purged_agents_id_brings_no_tokens_with_it(site):
     assert await tokens(await site.connect(secret=OTHER_SECRET), id_) == []
     assert await site.status(token) == 403
     assert await site.status(from_secret(id_, OTHER_SECRET)) == 403
+
+
+async def test_a_token_does_not_return_with_another_agent_of_the_same_id(site):
+    site = await site()
+    first, second = [await site.connect(AGENT, one) for one in (SECRET, OTHER_SECRET)]
+    await first.call("Node.Register", Node=node())
+    id_ = await site.place()
+    (token,) = await tokens(first, id_)
+
+    await site.put(f"{NODE_PATH}/purge", site.writer)
+    await second.call("Node.Register", Node=node(OTHER_SECRET))
+
+    assert await site.status(token) == 403
+    assert await site.status(*await tokens(second, id_)) == 200
+
+
+async def test_a_late_admission_changes_no_key_and_admits_no_other_secret(site):
+    site = await site(has_tls=False)
+    await site.add_node(OTHER_SECRET)
+    shown = dict.fromkeys(site.state.nodes, secret_digest(SECRET))
+
+    for task_key in (b"first", b"second"):
+        site.apply(AdmitAgents(at_ns=1, secrets_sha256=shown, task_key=task_key))
+
+    assert ([*site.state.task_keys.values()], site.state.admissions) == ([b"first"], {})
+
+
+@pytest.mark.parametrize("holder", Holder)
+async def test_over_http_only_an_agents_certificate_joins_an_agent(
+    site, monkeypatch, holder
+):
+    site = await site(has_tls=False)
+    monkeypatch.setattr(HttpCall, "certificate_holder", lambda _: holder)
+    await site.add_node()
+
+    sent = await tokens(await site.connect(), await site.place())
+
+    assert len(sent) == (holder is Holder.AGENT)
+
+
+async def test_a_token_of_nomads_does_not_wait_for_its_agent_after_the_upgrade(site):
+    site = await site(has_tls=False, version=5)
+    await site.add_node(**OF_NOMAD)
+    id_ = await site.place()
+    site.state.put_at(State.nomad_task_tokens, id_, {"app": Secret(jwt(id_))})
+
+    site.upgrade()
+
+    assert await site.status(jwt(id_)) == 200
+
+
+async def test_a_connection_to_the_http_port_proves_no_agent(site):
+    site = await site(has_tls=False, version=5)
+    await site.add_node(**OF_NOMAD)
+    id_, (key,) = await site.place(), site.state.nodes
+    silent = SimpleNamespace(receive=asyncio.Event().wait)
+    attached = asyncio.create_task(site.served.router.attach(key, SECRET, silent))
+
+    site.upgrade()
+
+    assert await site.status(from_secret(id_)) == 403
+    assert not attached.done()
+    attached.cancel()
 
 
 async def test_a_wait_that_began_under_a_purged_node_gets_no_tokens(site):
