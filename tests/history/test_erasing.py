@@ -222,6 +222,17 @@ async def test_a_second_erasure_covers_what_the_first_has_passed_by_then(
     await check_erased(kept)
 
 
+async def test_damage_that_the_copy_shows_is_mended_before_the_erasure_is_done(kept):
+    await kept.write()
+    await leak(kept)
+    stored = kept.history.file
+    await stored._run(stored._execute, "DELETE FROM spans WHERE first = 1")
+
+    kept.apply(ERASE)
+
+    await check_erased(kept, nodes_from=5)
+
+
 async def test_the_reason_of_an_erased_entry_goes_too(kept):
     kept.apply(replace(register_job(job()), note=PASSWORD), stop_job(is_purge=True))
     await kept.write()
