@@ -377,7 +377,6 @@ def policy_answer(policy: ACLPolicy) -> PolicyAnswer:
     except RequestError:
         shown = None
     fields = {name: getattr(policy, name) for name in ACLPolicy.__struct_fields__}
-    del fields["is_for_all_jobs"]
     return PolicyAnswer(**fields, rules_json=shown)
 
 

@@ -39,6 +39,7 @@ async def erase_job(call: HttpCall) -> Reply:
     await call.prepare_write()
     if not 0 < len(sent.job_id.encode()) <= JOB_ID_BYTES_MAX:
         raise RequestError(f"JobID must have 1 to {JOB_ID_BYTES_MAX} bytes")
+    call.take_namespace(sent.namespace)
     key = JobKey((request.read_namespace(call.query), sent.job_id))
     command = EraseJob(at_ns=call.services.clock.now_ns(), key=key)
     index = (await call.propose(command)).index

@@ -36,7 +36,7 @@ _UUID: Final = re.compile(
 
 
 class JobACL(Record, frozen=True, kw_only=True):
-    """The tasks that have a policy; an empty job, group or task stands for all."""
+    """The tasks that have a policy; the job `*`, and an empty group or task, stand for all."""
 
     namespace: str = ""
     job_id: str = ""

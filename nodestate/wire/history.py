@@ -104,6 +104,7 @@ class ErasureSent(Record, frozen=True, kw_only=True):
     """The job whose past is to be erased, with that of its children."""
 
     job_id: str = ""
+    namespace: str = ""
 
 
 class ErasureProgress(Record, frozen=True, kw_only=True):

@@ -196,3 +196,9 @@ async def test_an_earlier_erasure_that_is_done_does_not_pass_for_a_later_one(api
     answer = await api.put(PATH, {"JobID": "second"})
 
     assert answer.json["Unfinished"]["server1"] == "it is still erasing"
+
+
+async def test_the_namespace_in_the_body_is_the_one_that_is_erased(api):
+    await api.put(PATH, {"JobID": "web", "Namespace": "blue"})
+
+    assert [*api.replica.state().erasures] == [("blue", "web")]

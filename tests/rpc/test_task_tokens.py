@@ -192,7 +192,7 @@ async def test_a_stored_star_gains_no_task_until_it_is_written_again(task):
     assert (await guarded.put(path, MANAGER, answer.json)).status == 200
     assert (await guarded.get("/v1/nodes", token)).status == 200
     again = await guarded.get(path, MANAGER)
-    assert again.json.keys() == answer.json.keys()
+    assert again.json["IsForAllJobs"]
     assert "x-nodestate-warning" not in again.headers
 
 
