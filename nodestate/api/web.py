@@ -81,12 +81,12 @@ def lacks_page_header(request: web.BaseRequest) -> bool:
     """
     headers = request.headers
     is_from_page = headers.get(REFERER, "").startswith(headers[ORIGIN] + ROOT)
-    is_of_markup = (
+    is_form = (
         headers.get("Sec-Fetch-Mode") == "navigate"  # not sent over plain HTTP
         or headers.get(ACCEPT, "").startswith("text/html")
-        or headers.get(CONTENT_TYPE) == "text/ping"
     )
-    return is_from_page and is_of_markup and PAGE_HEADER not in headers
+    is_ping = headers.get(CONTENT_TYPE) == "text/ping"  # comes without a Referer
+    return (is_ping or (is_from_page and is_form)) and PAGE_HEADER not in headers
 
 
 class WebPage:

@@ -110,7 +110,7 @@ async def test_the_page_of_another_server_may_write(make_api, origin):
         {"Origin": "http://127.0.0.1:9999", **FROM_PAGE},
         {**BELOW_UI, "Accept": "text/html,application/xhtml+xml,*/*;q=0.8"},
         {**BELOW_UI, "Sec-Fetch-Mode": "navigate"},
-        {**BELOW_UI, "Content-Type": "text/ping"},
+        {"Origin": "http://localhost", "Content-Type": "text/ping"},  # has no Referer
         {**BELOW_UI, "Origin": "http://evil.example"},
         {**BELOW_UI, "Origin": "null"},
         {"Referer": BELOW_UI["Referer"], "Sec-Fetch-Site": "cross-site"},
