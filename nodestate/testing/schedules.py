@@ -64,8 +64,8 @@ class At:
     status: int = 503
     applied: bool = False
     server: str = "leader"
-    seconds: float = 1.0
-    skew_s: float = 3600.0
+    seconds: float | timedelta = 1.0
+    skew_s: float | timedelta = 3600.0
 
     def __post_init__(self) -> None:
         for name in ("seconds", "skew_s"):
@@ -74,7 +74,7 @@ class At:
         check_count("request", self.request, 1)
         check_count("times", self.times, 1)
         check_count("status", self.status, 200, 599)
-        check_seconds(self.seconds)
+        check_seconds(in_seconds(self.seconds))
         for name in self._options():
             if name not in OPTIONS[self.kind]:
                 raise ValueError(
@@ -141,17 +141,16 @@ class Schedule:
                     self.begun.append(step)
 
     async def _begin(self, step: At) -> None:
+        seconds, skew_s = in_seconds(step.seconds), in_seconds(step.skew_s)
         if "server" in OPTIONS[step.kind]:
             servers = self._cluster.servers
-            fault = ServerFault(
-                step.kind, step.skew_s if step.kind == "skew_clock" else 0
-            )
+            fault = ServerFault(step.kind, skew_s if step.kind == "skew_clock" else 0)
             await servers.begin(fault, await servers.find(step.server))
-            self._endings[fault] = asyncio.create_task(self._end(fault, step.seconds))
+            self._endings[fault] = asyncio.create_task(self._end(fault, seconds))
             return
         broken = RequestFault(times=step.times)
         if step.kind == "slow":
-            broken.delay_s = step.seconds
+            broken.delay_s = seconds
         elif step.kind == "answer_with":
             broken.answer = plain_answer(step.status, "", {})
             broken.is_forwarded = step.applied
