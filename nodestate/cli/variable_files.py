@@ -47,7 +47,7 @@ def read_variable(session: Session, path: str, form: str | None) -> VariableShow
         if form == "json" or text.lstrip().startswith("{"):
             sent = msgspec.convert(decode_json(text, name), dict[str, Any])
         else:
-            sent = _from_hcl(text.replace("\r\n", "\n"))
+            sent = _from_hcl(re.sub("\r\n?", "\n", text))
         fields = known_keys(session, sent, VariableShown)
         return msgspec.convert(fields, VariableShown, strict=False)
     except (RequestError, TextError, msgspec.ValidationError) as error:
@@ -67,8 +67,8 @@ _INTERPOLATION: Final = r"\$\{[^{}\n]*\}"
 _TOKEN: Final = re.compile(
     rf"""(?:[\s,]|(?:\#|//).*|/\*(?s:.*?)\*/)*+
     (?: (?P<text>"(?:{_INTERPOLATION}|\\.|[^"\\\n])*+")
-      | (?P<heredoc><<(?P<dash>-?)(?P<mark>\w+)\n
-                    (?P<lines>(?:.*\n)*?)(?P<indent>[ \t]*)(?P=mark)$)
+      | (?P<heredoc><<(?P<dash>-?)(?P<mark>\w+)[ \t]*\n
+                    (?P<lines>(?:.*\n)*?)(?P<indent>[ \t]*)(?P=mark)[ \t]*$)
       | (?P<word>[\w.+-]+) | (?P<sign>[={{}}]) | (?P<end>\Z) | (?P<other>.) )""",
     re.VERBOSE | re.MULTILINE,
 )

@@ -113,8 +113,8 @@ async def test_a_file_replaces_only_the_version_that_it_was_read_from(var, form)
     await var("put", "a k=1 gone=1")
     text = (await var("get", f"-out {form} a")).out
 
-    first = await var("put", "-out json - k=2 gone=", typed=text)
-    late = await var("put", "- k=3", typed=text)
+    first = await var("put", f"-in {form} -out json - k=2 gone=", typed=text)
+    late = await var("put", f"-in {form} - k=3", typed=text)
 
     assert json.loads(first.out)["Items"] == {"k": "2"}
     assert (late.code, "-force" in late.hint) == (1, True)
@@ -181,3 +181,20 @@ async def test_bad_input_writes_nothing_and_quotes_no_value(var, rest, typed, sa
     assert said in refused.err + refused.hint
     assert "hidden" not in refused.err
     assert (await var("list")).out == "No variables found\n"
+
+
+async def test_a_dash_before_items_is_a_path_unless_a_format_is_named(var):
+    put = await var("put", "- k=v")
+
+    assert (put.code, "-in" in put.err) == (0, True)
+    assert (await shown(var, "-"))["Items"] == {"k": "v"}
+
+
+@pytest.mark.parametrize("line_end", ["\r\n", "\r", " \n"])
+async def test_a_file_is_read_however_its_lines_end(var, line_end):
+    lines = ["# keys", "items {", "a = <<EOT", "1", "EOT", "b = <<EOT", "2", "EOT", "}"]
+
+    await var("put", "a -", typed=line_end.join(lines))
+
+    end = " \n" if line_end == " \n" else "\n"
+    assert (await shown(var, "a"))["Items"] == {"a": f"1{end}", "b": f"2{end}"}
