@@ -12,7 +12,11 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from nodestate.cli.lookup import enter_variable_namespace, find_job_id, searchable
+from nodestate.cli.lookup import (
+    enter_job_namespace,
+    enter_variable_namespace,
+    searchable,
+)
 from nodestate.cli.session import (
     MORE_OF_ID,
     CommandError,
@@ -240,8 +244,8 @@ async def _show_record(session: Session, kind: str, named: str) -> None:
 
 async def _find_id(client: Client, kind: str, named: str) -> str:
     """Resolve an id's prefix or a name: among today's nodes, or else in the history."""
-    if kind == "job" and client.namespace == "*":
-        return await find_job_id(client, named, doing=_READING)
+    if kind == "job":
+        await enter_job_namespace(client, named)
     if kind == "variable":
         await enter_variable_namespace(client, named)
     if kind not in _KINDS_WITH_UUID or _UUID.fullmatch(named):

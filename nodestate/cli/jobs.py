@@ -31,8 +31,8 @@ from nodestate.cli.deployments import (
     show_deployment,
 )
 from nodestate.cli.lookup import (
-    act_on_job,
     agrees,
+    enter_job_namespace,
     find_job_id,
     job_table,
     status_text,
@@ -932,21 +932,20 @@ async def _scale(session: Session) -> int:
         raise session.refuse(
             "This command takes two or three arguments: <job> [<group>] <count>"
         )
-    named, *named_groups, number = session.args.arguments
+    job_id, *groups, number = session.args.arguments
     count = _whole_number(session, "count", number)
+    # No prefix: a script that scales a missing `web` to 0 must not stop `web-prod`.
     async with session.client() as client:
-
-        async def scale(job_id: str) -> JobWritten:
-            groups = named_groups or sorted(
+        with failing("Error scaling job"):
+            await enter_job_namespace(client, job_id)
+            groups = groups or sorted(
                 (await client.jobs.scale_status(job_id)).task_groups
             )
             if len(groups) != 1:
                 raise session.refuse(f"Name one of the groups: {', '.join(groups)}")
-            return await client.jobs.scale(
+            written = await client.jobs.scale(
                 job_id, groups[0], count, message=session.args.message
             )
-
-        written = await act_on_job(client, named, scale, doing="Error scaling job")
         return await _follow_unless_detached(session, client, written)
 
 

@@ -46,6 +46,13 @@ def enter_namespace(client: Client, namespaces: Iterable[str], what: str) -> Non
     client.namespace = first
 
 
+async def enter_job_namespace(client: Client, job_id: str) -> None:
+    if client.namespace == "*":
+        listed = await client.jobs.list(prefix=job_id)
+        having = [one.namespace for one in listed if one.id == job_id]
+        enter_namespace(client, having, f'Job "{job_id}"')
+
+
 async def enter_variable_namespace(client: Client, path: str) -> None:
     if client.namespace == "*":
         path = path.strip("/")
@@ -230,11 +237,11 @@ async def act_on_job(
     act: Callable[[str], Awaitable[Answer]],
     *,
     doing: str,
-    kind: str = "job",
+    kind: str,
 ) -> Answer:
     """Call `act` with the text as a job's id, and look for a prefix only if there is no such job.
 
-    A token for dispatching or scaling may not be allowed to list jobs.
+    A token for dispatching may not be allowed to list jobs.
     """
     missing = None
     with failing(doing):

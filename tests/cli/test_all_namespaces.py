@@ -62,7 +62,7 @@ async def test_the_only_job_with_an_id_is_used_in_its_namespace(site, everywhere
     assert ran.code == 0, ran.err
 
 
-@pytest.mark.parametrize("line", ["status same", "stop same", "scale same 0"])
+@pytest.mark.parametrize("line", ["status same", "stop same", "dispatch same"])
 async def test_jobs_with_one_id_are_listed_with_their_namespaces(everywhere, line):
     ran = await everywhere(f"job {line}")
 
@@ -72,6 +72,12 @@ async def test_jobs_with_one_id_are_listed_with_their_namespaces(everywhere, lin
         ["same", "default"],
     ]
     assert (ran.code, "-namespace" in ran.hint) == (1, True)
+
+
+async def test_neither_of_two_jobs_with_one_id_is_scaled(everywhere):
+    ran = await everywhere("job scale same 0")
+
+    assert (ran.code, "blue, default" in ran.err) == (1, True)
 
 
 @pytest.mark.parametrize(

@@ -165,7 +165,6 @@ async def test_a_prefix_names_a_parent_also_once_it_has_children(job, api):
         assert (await job("dispatch", "-detach -meta page=1 pri")).code == 0
         assert (await job("periodic force", "-detach clo")).code == 0
         api.clock.suspend(1)
-    assert (await job("scale", "-detach printe 2")).code == 0
 
     parents = [one.parent_id for one in api.replica.state().jobs.values()]
     assert (parents.count("print"), parents.count("clock")) == (2, 2)
@@ -180,3 +179,13 @@ async def test_a_token_that_may_not_list_jobs_hears_that_the_job_is_missing(
     scripted.on("/v1/jobs", Answer("Permission denied", status=403))
 
     assert "job not found" in (await run("job dispatch pri")).err
+
+
+@pytest.mark.parametrize("flags", ["-detach", "-detach -namespace *"])
+async def test_a_prefix_scales_no_job(job, api, flags):
+    await job("run", "-detach -", job_body("web-prod"))
+
+    ran = await job("scale", f"{flags} web 0")
+
+    assert (ran.code, "job not found" in ran.err) == (1, True)
+    assert [one.version for one in api.replica.state().jobs.values()] == [0]
