@@ -202,3 +202,13 @@ async def test_the_namespace_in_the_body_is_the_one_that_is_erased(api):
     await api.put(PATH, {"JobID": "web", "Namespace": "blue"})
 
     assert [*api.replica.state().erasures] == [("blue", "web")]
+
+
+async def test_an_erasure_that_is_asked_again_under_its_key_erases_no_more(api):
+    asked = "PUT", PATH, {"JobID": "web"}, {"Idempotency-Key": "once"}
+
+    first, again = await api.ask(*asked), await api.ask(*asked)
+
+    assert again.headers["idempotency-replayed"] == "true"
+    (erasure,) = api.replica.state().erasures.values()
+    assert erasure.modify_index == first.json["Index"] == again.json["Index"]

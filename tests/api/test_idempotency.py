@@ -78,7 +78,7 @@ NOT_LOGGED = {
     "search",
     "search.fuzzy",
 }
-# test_restores.py, test_acl_*.py, test_children.py and test_variables.py
+# test_restores.py, test_acl_*.py, test_children.py, test_erasures.py and test_variables.py
 ELSEWHERE = {
     "acl.bootstrap",
     "acl.policy_write",
@@ -86,6 +86,7 @@ ELSEWHERE = {
     "acl.role_update",
     "acl.token_create",
     "acl.token_update",
+    "history.erase",
     "job.dispatch",
     "job.force_launch",
     "operator.restore_snapshot",
