@@ -41,6 +41,7 @@ from nodestate.planning.drains import in_batches
 from nodestate.planning.fleet import Fleet
 from nodestate.planning.guard import of_job
 from nodestate.planning.plan import EvaluationResult, Scheduling, canceled, child_of
+from nodestate.planning.ranking import MISSING_CONSUL
 from nodestate.planning.roster import Rosters
 from nodestate.planning.vacancies import Endings, Vacancies, find_vacancies
 from nodestate.planning.views import JobViews
@@ -105,6 +106,21 @@ class BlockedEvaluations:
             one
             for one in self._waiting.values()
             if one.snapshot_index < _index_for(one, vacancies)
+        )
+
+    def unblock_kept_off(self, nodes_index: int) -> list[Evaluation]:
+        """Remove and return those kept off nodes without Consul, if nodes have changed since.
+
+        When the last node with Consul goes, the others fit, though none of them has changed.
+        """
+        return self._take(
+            one
+            for one in self._waiting.values()
+            if one.snapshot_index < nodes_index
+            and any(
+                MISSING_CONSUL in (metric.constraint_filtered or ())
+                for metric in (one.failed_tg_allocs or {}).values()
+            )
         )
 
     def unblock_failed(self) -> list[Evaluation]:
@@ -593,6 +609,7 @@ class Scheduler(LeaderService):
             return
         # Set before the search, so that `_block` can reset it meanwhile.
         self._room_index = index
+        self._enqueue_all(self._blocked.unblock_kept_off(state.table_index(NODES)))
         work = find_vacancies(state, self._blocked.seen_index(), self._endings)
         vacancies = await in_slices(work, self._term.clock)
         self._enqueue_all(self._blocked.unblock(vacancies))

@@ -35,6 +35,7 @@ from nodestate.planning.vacancies import find_vacancies
 from tests.fakes import FakeMetrics, settle
 from tests.fsm.saving import restoring
 from tests.leader.worlds import Clients
+from tests.planning import test_agents_that_fit as fit
 from tests.planning.clusters import JOB, roomy
 from tests.planning.test_scheduling import sized
 from tests.planning.works import SECOND_NS, group, job
@@ -180,6 +181,23 @@ async def test_room_that_comes_while_a_job_is_looked_at_is_not_missed(office):
     await office.run(2 * FOLLOW_REST_S)
 
     assert len(office.live()) == 1
+
+
+@pytest.mark.parametrize("kind", ["service", "system"])
+@pytest.mark.parametrize("is_purged", [True, False])
+async def test_work_waits_for_consul_only_while_a_node_has_it(office, kind, is_purged):
+    office.add(*fit.nodes(fit.NOMAD, fit.CONSUL)).set_eligibility(2, "ineligible")
+    office.register(fit.job({"Type": kind}, **fit.SERVICE))
+    await office.run(1)
+    assert not office.live()
+
+    if is_purged:
+        office.purge(2)
+    else:
+        office.add(roomy(2, attributes=fit.NOMAD))
+    await office.run(1)
+
+    assert len(office.on(1)) == 1
 
 
 @pytest.mark.row("BL13", "RC52")
