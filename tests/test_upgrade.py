@@ -6,6 +6,7 @@ import threading
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from itertools import product
 from pathlib import Path
 from typing import NamedTuple
 
@@ -15,7 +16,12 @@ from nodestate import __version__
 from nodestate.client import SyncClient
 from nodestate.errors import NodestateError, NoLeaderError, OutcomeUnknownError
 from nodestate.model.outcome import NOT_YET
-from nodestate.model.versions import HISTORY_VERSION, LATEST_VERSION, NAMESPACES_VERSION
+from nodestate.model.versions import (
+    HISTORY_VERSION,
+    LATEST_VERSION,
+    NAMESPACES_VERSION,
+    VARIABLES_VERSION,
+)
 from nodestate.testing import QUICK
 from nodestate.testing.cluster import Cluster
 from nodestate.testing.processes import ServerProcess, lay_out, take_free_ports
@@ -78,6 +84,7 @@ class Upgrade:
         self.old = list(cluster.processes)
         self.job_ids = set()
         self.node_ids = set()
+        self.paths = []
 
     def running(self):
         return [one for one in self.cluster.processes if one.is_running]
@@ -96,12 +103,25 @@ class Upgrade:
                 self.job_ids.add(job_id)
                 until(lambda job_id=job_id: self.client.jobs.allocations(job_id))
                 one.nodes.set_eligibility(node.id, "ineligible", reason="why")
+        if self.release.state_version >= VARIABLES_VERSION:
+            self.pass_variables_round()
         digests = until(self._digests_of_one_index)
         for one, digest in digests.items():
             for other, others_digest in digests.items():
                 is_same_release = (one in self.old) == (other in self.old)
                 if is_same_release or self.release.has_same_digests:
                     assert digest == others_digest, (one.files.name, other.files.name)
+
+    def pass_variables_round(self):
+        """Write a variable through each server, and read it and the first one through all."""
+        for process in self.running():
+            path = f"app/{len(self.paths)}"
+            with SyncClient(process.files.url) as one:
+                one.variables.put(path, {"own": path})
+            self.paths.append(path)
+            for other, known in product(self.running(), {self.paths[0], path}):
+                read = get(other, f"/v1/var/{known}?consistent")
+                assert read["Items"] == {"own": known}
 
     def _digests_of_one_index(self):
         stats = {one: raft_stats(one) for one in self.running()}
