@@ -6,12 +6,14 @@ off Nomad agents, and registration is refused where the job has no other nodes. 
 off our own agent what that would fail, and Consul services off Nomad agents without Consul.
 """
 
+import posixpath
 import re
 from collections.abc import Iterable, Iterator
 from typing import Final
 
 import msgspec
 
+from nodestate.jobspec.batch import payload_file
 from nodestate.jobspec.constraints import Matcher
 from nodestate.jobspec.defaults import dicts_in
 from nodestate.jobspec.task_blocks import (
@@ -38,6 +40,8 @@ BLOCKS_MAX: Final = 1_000
 """Services, checks, templates, artifacts and mounts of a job: each is filled in whenever
 an agent fetches an allocation."""
 CHECK_TIME_MIN_NS: Final = NANOSECONDS
+
+TASK_FOLDERS: Final = ("local", "secrets", "tmp")
 
 CONSUL_VERSION: Final = "${attr.consul.version}"
 has_consul: Final = Matcher(CONSUL_VERSION, "semver", ">= 1.7.0")
@@ -115,6 +119,15 @@ def why_own_agent_fails(task: Task) -> str:
     ):
         if blocks:
             return f"{name} blocks need Nomad's agent"
+    return ""
+
+
+def why_own_agent_refuses_payload(task: Task) -> str:
+    """Return why our own agent fails a dispatched task for its payload's place, `""` if it does not."""
+    name = payload_file(task)
+    path = posixpath.normpath(f"local/{name}")
+    if name and (path.partition("/")[0] == ".." or path in (".", *TASK_FOLDERS)):
+        return f'dispatch_payload: "{name}" is not a file in the task\'s directory'
     return ""
 
 

@@ -18,6 +18,7 @@ from nodestate.jobspec.agent_support import (
     is_nomad_agent,
     is_own_agent,
     why_own_agent_fails,
+    why_own_agent_refuses_payload,
     why_unsupported,
 )
 from nodestate.jobspec.constraints import (
@@ -421,7 +422,7 @@ def requirements_of(
         *_device_requirements(group),
         *_network_requirements(group),
         *_agent_requirements(job, group),
-        *_own_agent_requirements(group),
+        *_own_agent_requirements(job, group),
         *([_CONSUL] if requires_consul else ()),
     )
 
@@ -549,9 +550,12 @@ _CONSUL: Final = Requirement(
 )
 
 
-def _own_agent_requirements(group: TaskGroup) -> Iterator[Requirement]:
+def _own_agent_requirements(job: Job, group: TaskGroup) -> Iterator[Requirement]:
     for task in group.tasks:
-        if reason := why_own_agent_fails(task):
+        reason = why_own_agent_fails(task)
+        if not reason and job.dispatched:
+            reason = why_own_agent_refuses_payload(task)
+        if reason:
             text = f'{NOT_ON_OWN_AGENT}task "{task.name}": {reason}'
             yield Requirement(
                 text[:REASON_LENGTH_MAX], lambda node: not is_own_agent(node), None

@@ -3,10 +3,13 @@
 import pytest
 
 from nodestate.model.node import DrainStrategy
+from nodestate.planning.fleet import Fleet
 from nodestate.planning.preview import Fate
+from tests.fsm.pooling import dispatch
 from tests.planning.clusters import JOB, roomy
 from tests.planning.test_placement_rules import homes, job, run
 from tests.planning.test_preview import preview
+from tests.steps import finish
 
 SIGNALS = {"os.signals": "SIGINT,SIGTERM", "nomad.service_discovery": "true"}
 NOMAD = {"nomad.revision": "ca1fb85", "nomad.version": "1.6.3", **SIGNALS}
@@ -127,3 +130,55 @@ def test_a_running_allocation_is_not_stopped_for_a_version_that_its_agent_would_
 
     assert [one.id for one in cluster.live()] == running
     assert [one.job_key for one in cluster.state.blocked_evaluations()] == [JOB]
+
+
+@pytest.mark.parametrize(("attributes", "name"), [(OWN, "sigterm"), (CONSUL, "sigiot")])
+def test_a_signal_is_known_in_any_case(attributes, name):
+    assert homes(run(job(of_task={"KillSignal": name}), *nodes(attributes)))
+
+
+def test_a_simulated_node_takes_any_signal():
+    assert homes(run(job(of_task={"KillSignal": "SIGIOT"}), *nodes(SIGNALS)))
+
+
+def test_a_system_job_does_not_wait_for_an_agent_that_would_fail_it():
+    cluster = run(job({"Type": "system"}, TEMPLATE), *nodes(OWN, NOMAD))
+
+    assert not list(cluster.state.blocked_evaluations())
+
+
+def test_the_jobs_own_constraint_on_consul_takes_the_place_of_the_rule():
+    constraint = {"LTarget": "${attr.consul.version}", "Operand": "is_not_set"}
+
+    cluster = run(job({"Constraints": [constraint]}, **SERVICE), *nodes(NOMAD, CONSUL))
+
+    assert homes(cluster) == ["node-1"]
+
+
+def test_consul_is_looked_for_in_the_datacenters_of_each_job():
+    state, fleet = run(job(), roomy(1, attributes=CONSUL)).state, Fleet()
+    jobs = [job({"Datacenters": [name]}) for name in ("dc1", "dc2")]
+
+    assert [finish(fleet.has_consul(state, one)) for one in jobs] == [True, False]
+
+
+def test_an_allocation_that_is_spared_still_obeys_distinct_hosts():
+    cluster = run(job(Count=2, **SERVICE), *nodes(NOMAD))
+    cluster.add(roomy(2, attributes=CONSUL)).rest()
+
+    distinct = [{"Operand": "distinct_hosts"}]
+    cluster.register(job(Count=2, Constraints=distinct, **SERVICE)).rest()
+
+    assert sorted(homes(cluster)) == ["node-1", "node-2"]
+
+
+@pytest.mark.parametrize(("file", "count"), [("in", 1), ("../../alloc/data/in", 0)])
+def test_our_agent_gets_no_payload_that_it_would_not_write(file, count):
+    task = {"DispatchPayload": {"File": file}}
+    parent = job({"Type": "batch", "ParameterizedJob": {}}, task)
+    cluster = run(parent, *nodes(OWN))
+
+    cluster.accept(dispatch(parent))
+
+    assert len(cluster.settle().state.allocations) == count
+    assert homes(run(job(of_task=task), *nodes(OWN)))  # not dispatched: no payload

@@ -22,7 +22,11 @@ from nodestate.agents.host.directory import make_passable
 from nodestate.agents.host.facts import RAW_EXEC
 from nodestate.agents.host.supervisor import Launch
 from nodestate.errors import NodestateError
-from nodestate.jobspec.agent_support import why_own_agent_fails
+from nodestate.jobspec.agent_support import (
+    TASK_FOLDERS,
+    why_own_agent_fails,
+    why_own_agent_refuses_payload,
+)
 from nodestate.jobspec.batch import payload_file
 from nodestate.model.job import Task
 
@@ -34,7 +38,6 @@ INHERITED: Final = ("PATH", "HOME", "USER", "LANG", "LC_ALL", "TZ")
 
 SHARED: Final = "alloc"
 SECRETS: Final = "secrets"
-_OWN: Final = ("local", SECRETS, "tmp")
 
 
 class LaunchError(NodestateError):
@@ -103,11 +106,9 @@ def plan_payload(assignment: Assignment, task: Task) -> Payload | None:
     job, name = assignment.job, payload_file(task)
     if job is None or not job.dispatched or not name:
         return None
+    if reason := why_own_agent_refuses_payload(task):
+        raise LaunchError(reason)
     path = Path(os.path.normpath(f"local/{name}"))
-    if path.parts[:1] in ((), ("..",)) or str(path) in _OWN:
-        raise LaunchError(
-            f'dispatch_payload: "{name}" is not a file in the task\'s directory'
-        )
     try:
         os.fsencode(path)
     except UnicodeEncodeError:
@@ -140,7 +141,7 @@ def _make_own_directory(launch: Launch, payload: Payload | None) -> None:
     """
     own = Path(launch["directory"])
     new = Path(mkdtemp(prefix=".", dir=own.parent))
-    for name in _OWN:
+    for name in TASK_FOLDERS:
         (new / name).mkdir(0o700)
     if payload is not None:
         (new / payload.path).parent.mkdir(0o700, parents=True, exist_ok=True)
