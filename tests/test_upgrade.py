@@ -248,6 +248,9 @@ def check_history(upgrade):
         assert all(entry["Time"] for entry in page["Entries"][:1])
         lines = map(json.loads, process.log_text().splitlines())
         told = {line["event"] for line in lines if "history" in line["event"]}
+        # The first server was taken back, and the old release wrote to its file.
+        if process is upgrade.cluster.processes[0]:
+            told.discard("history index discarded")
         assert told <= {"history begins anew", "history copied"}
 
 

@@ -1,12 +1,16 @@
 """The service instances that our agents, real and simulated, register."""
 
 import pytest
+from msgspec.structs import replace
 
-from nodestate.agents.identities import FleetSpec, identities
+from nodestate.agents.fleet import AgentFleet
+from nodestate.agents.identities import Adoption, FleetSpec, identities
 from nodestate.agents.services import offered_by
 from nodestate.errors import ResponseError
+from nodestate.model.node import NodeStatus
 from tests.agents.assigned import ALLOCATION_ID, assigned
 from tests.agents.test_agent import World
+from tests.fakes import SequentialIds
 
 (NODE,) = identities(FleetSpec(node_count=1))
 PORTS = {"Shared": {"Ports": [{"Label": "http", "Value": 2000, "HostIP": "10.9.9.9"}]}}
@@ -153,3 +157,16 @@ async def test_the_next_agent_removes_the_services_that_went_meanwhile(left):
         await world.clock.step(60)
 
     assert (world.names(), world.cluster.service_call_count) == (left, 2)
+
+
+async def test_an_adopted_node_makes_no_call_for_work_without_services():
+    world = Offering()
+    async with world.running():
+        await world.place()
+    adoption = Adoption(status=NodeStatus.READY, instance_ids={})
+    spec = FleetSpec(node_count=1, nodes=(replace(NODE, adoption=adoption),))
+
+    async with AgentFleet([world.client], spec, clock=world.clock, ids=SequentialIds()):
+        await world.clock.step(60)
+
+    assert world.cluster.service_call_count == 0

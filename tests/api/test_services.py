@@ -205,3 +205,13 @@ async def test_a_change_wakes_only_those_who_wait_for_it(api, placed):
     assert api.gauge("nodestate_api_waiters") == len(others)
     api.services.stop()
     await asyncio.gather(*waiting)
+
+
+async def test_an_agent_replaces_all_instances_of_an_allocation(api, placed):
+    await register_services(api, instance_body(placed, "old"))
+
+    await register_services(api, instance_body(placed, "new"), Replace=[placed])
+
+    assert [one.service_name for one in api.replica.state().services.values()] == [
+        "new"
+    ]

@@ -220,3 +220,16 @@ async def test_among_10_000_variables_work_is_done_only_for_those_asked_for(
     assert (len(listed.json), len(rows), len(woken)) == (10, 10, 2)
     for one in reads[2:]:
         one.cancel()
+
+
+async def test_a_write_is_not_acknowledged_if_new_members_cannot_store_its_key(api):
+    api.proposer.gate.clear()
+    writing = asyncio.create_task(api.put("/v1/var/app", BODY))
+    await api.until(lambda: bool(api.proposer.gate._waiters))
+
+    api.admin.index += 1
+    api.leadership.addresses = ()
+    api.proposer.gate.set()
+    await api.pass_time(writing, 10)
+
+    assert (await writing).status == 504

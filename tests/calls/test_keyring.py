@@ -154,3 +154,11 @@ async def test_a_backup_on_one_server_opens_variables_on_all(servers):
     assert await servers.keyrings["b"].decrypt(variable) == ITEMS
     assert newer.key_id != variable.key_id
     assert [len(content.split()) for content in servers.files()[:2]] == [2, 2]
+
+
+async def test_what_is_no_key_stays_in_the_file(servers):
+    servers.disks["a"].replace_file(KEYRING_FILE, b"a typing error")
+
+    await servers.write("a")
+
+    assert servers.files()[0] == b"a typing error\n" + servers.files()[1]

@@ -15,6 +15,8 @@ from tests.api.conftest import running_api
 from tests.api.guarding import KINDS, guard
 from tests.cli.conftest import run_command
 from tests.cli.test_snapshots import META, snapshot_bytes
+from tests.fsm.acls import delete_tokens, uuid
+from tests.fsm.pooling import put_variable
 
 VARIABLE, BODY = "/v1/var/app/db", {"Items": {"password": "secret"}}
 OTHER_KEY = b64encode(bytes(32)) + b"\n"
@@ -193,6 +195,60 @@ async def test_the_keyring_and_the_snapshot_are_two_files(old, tmp_path):
     ran = await snapshot(old, "save -keyring ./backup.snap")
 
     assert (ran.code, list(tmp_path.iterdir())) == (1, [])
+
+
+async def test_keys_that_are_lost_are_named_and_hold_up_no_backup(old, new):
+    old.replica.apply(put_variable("lost"))
+
+    saved = await snapshot(old, "save -keyring keys")
+    restored = await snapshot(new, "restore -keyring keys")
+
+    assert (saved.code, restored.code) == (0, 0)
+    assert 'lacks keys that no server within reach has: "k"' in saved.err
+    assert 'has: "default/lost". Restore' in restored.err
+
+
+async def test_a_token_that_is_deleted_while_keys_are_fetched_gets_none():
+    async with running_api(acl_enabled=True) as api:
+        guarded = await guard(api)
+
+        async def fetch(_):
+            guarded.apply(delete_tokens(uuid(6)))
+
+        api.services.keyring.fetch = fetch
+        answer = await guarded.get("/v1/operator/snapshot/keyring", KINDS["management"])
+
+    assert answer.status == 403
+
+
+async def test_a_token_that_the_snapshot_has_too_is_not_said_to_stop_working():
+    async with running_api(acl_enabled=True) as api:
+        await guard(api)
+        await snapshot(api, "save", KINDS["management"])
+        api.admin.cluster_id = "new"
+
+        ran = await snapshot(api, "restore", KINDS["management"])
+
+    assert ("another cluster" in ran.err, "Your token" in ran.err) == (True, False)
+
+
+async def test_a_restore_that_is_repeated_warns_of_no_loss(old, new):
+    prepare_snapshot(old)
+    request = "PUT", "/v1/operator/snapshot", old.admin.snapshot_bytes
+
+    answers = [await new.ask(*request, {"Idempotency-Key": "k"}) for _ in range(2)]
+
+    assert ["cannot be read" in repr(one.headers) for one in answers] == [True, False]
+
+
+async def test_a_long_keyring_may_come_in_pieces(old, new):
+    prepare_snapshot(old)
+    keys = b"\n" * 600_000 + keys_of(old)
+    path = f"/v1/operator/snapshot?keyring_bytes={len(keys)}"
+
+    answer = await new.ask("PUT", path, keys + old.admin.snapshot_bytes)
+
+    assert (answer.status, keys_of(new)) == (200, keys_of(old))
 
 
 async def test_a_token_that_may_save_snapshots_gets_no_key(tmp_path):

@@ -291,3 +291,13 @@ def test_the_upgrade_mends_counts_that_a_restore_has_left_behind():
     family.accept(raise_version())
 
     assert family.counts() == (0, 1, 1)
+
+
+def test_a_restore_counts_no_child_of_a_purged_parent():
+    family = Family().begin(CLOCK).launch(60).settle()
+    family.deregister(is_purge=True).register(CLOCK)
+
+    for command in restoring(family.state):
+        family.accept(command)
+
+    assert family.counts() == (0, 0, 0)

@@ -3,10 +3,12 @@
 import pytest
 from msgspec.structs import replace
 
+from nodestate.fsm.variables import newest_root_key
 from nodestate.model.command import DeleteVariable
 from nodestate.model.outcome import CAS_CONFLICT, RefusalCode
 from tests.fsm.entries import START_NS, Log
 from tests.fsm.pooling import put_variable, raise_version
+from tests.fsm.saving import restoring
 
 KEY = ("default", "db")
 
@@ -50,3 +52,16 @@ def test_a_deleted_variable_leaves_the_record_of_its_key(log):
 
     assert (log.state.variables, list(log.state.root_keys)) == ({}, ["k"])
     assert log.apply(delete).events == ()
+
+
+def test_the_newest_key_stays_so_when_a_restore_makes_the_indexes_equal():
+    saved, younger = Log(*[raise_version()] * 9), Log(raise_version())
+    for number, key_id in enumerate("za"):
+        command = put_variable(key_id)
+        variable = replace(command.variable, key_id=key_id)
+        saved.accept(replace(command, variable=variable, at_ns=START_NS + number))
+
+    for command in restoring(saved.state):
+        younger.accept(command)
+
+    assert newest_root_key(younger.state).key_id == "a"

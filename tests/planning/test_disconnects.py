@@ -3,7 +3,9 @@
 import random
 
 import pytest
+from msgspec.structs import replace
 
+from nodestate.fsm.state import State
 from nodestate.jobspec.defaults import complete_job
 from nodestate.model.command import MarkAllocations
 from nodestate.model.node import NodeStatus
@@ -87,6 +89,23 @@ def test_after_a_reconnect_one_stays_and_nothing_waits(wanted, status, expected)
         status,
     ]
     assert cluster.evaluations("pending") == []
+
+
+@pytest.mark.parametrize(
+    ("strategy", "node"), [("keep_original", 1), ("keep_replacement", 2)]
+)
+def test_the_times_tell_the_original_where_a_restore_made_the_indexes_equal(
+    strategy, node
+):
+    cluster = disconnected(job(Reconcile=strategy))
+    for number in 1, 2:
+        (one,) = cluster.on(number)
+        restored = replace(one, create_index=1, create_time=number)
+        cluster.state.put(State.allocations, restored)
+
+    cluster.back(1, "running").rest()
+
+    assert [one.node_key for one in cluster.live()] == [cluster.key(node)]
 
 
 def test_a_replacement_with_newer_tasks_stays():

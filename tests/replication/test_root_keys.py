@@ -289,3 +289,40 @@ async def test_an_emptied_voter_counts_for_no_majority(cluster, leader):
 
     with pytest.raises(NoLeaderError):
         await leader.services.keyring.cipher_for_writing()
+
+
+@with_cluster()
+async def test_a_server_that_was_away_fetches_a_key_that_nothing_uses(cluster, leader):
+    away, _ = followers(cluster)
+    cluster.kill(away, has_power_loss=False)
+    variable = await first_variable(cluster)
+    command = DeleteVariable(at_ns=leader.clock.now_ns(), key=variable.key)
+    await leader.proposer.propose(command, deadline_s=3.0)
+    for number in range(300):  # so that it gets a snapshot, and never sees the variable
+        await register(leader, f"n{number}")
+
+    await cluster.start(away)
+
+    await until(lambda: key_ids(cluster, away) == {variable.key_id})
+
+
+@with_cluster(5)
+async def test_a_removal_that_waited_for_keys_undoes_no_other(cluster, leader):
+    await first_variable(cluster)
+    first, second, *_ = followers(cluster)
+    keyring, remove = leader.services.keyring, leader.administration.remove_server
+    hand_on = keyring.hand_on
+
+    async def slowly(holders):
+        await asyncio.sleep(0.5 if first in holders else 0)
+        await hand_on(holders)
+
+    keyring.hand_on = slowly
+    _, late = await asyncio.gather(
+        remove(first, deadline_s=3.0),
+        remove(second, deadline_s=3.0),
+        return_exceptions=True,
+    )
+
+    assert isinstance(late, NoLeaderError)
+    assert first not in voters(cluster)

@@ -274,6 +274,19 @@ def test_a_leader_of_two_that_is_deposed_amid_its_own_removal_finishes_it(cluste
     assert cluster["B"].engine.commit_index() > index
 
 
+def test_a_server_that_knows_of_its_committed_removal_never_stands(cluster, a):
+    a.engine.propose_members(a.engine.configuration().without("A"))
+    cluster.settle()
+    a.engine._was_asked_for_vote = True
+    for other in "BC":
+        cluster.disconnect("A", other)
+
+    cluster.clock.now_s += 2 * TIMEOUTS.election_s_max
+    a.step()
+
+    assert a.engine._pre_votes is None
+
+
 def test_a_single_server_grows_to_three():
     cluster = HandCluster("A")
     a = cluster["A"]
