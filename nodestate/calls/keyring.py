@@ -46,7 +46,7 @@ from nodestate.fsm.variables import newest_root_key
 from nodestate.model.variable import Variable, VariableKey, variable_text
 from nodestate.ports import Disk, StateView
 from nodestate.texts import key_words
-from nodestate.watch import Watch, WatchKey, table_key
+from nodestate.watch import Watch, table_key
 
 KEYRING_FILE: Final = "keyring"
 """One key on each line, in base64. Peers send each other the same."""
@@ -61,8 +61,6 @@ RETRY_S: Final = 0.1
 """How soon a write asks again, if no majority was reached."""
 ROUNDS_MAX: Final = 3
 """How often the leader hands on keys for one change of members, if new ones turn up."""
-PEERS_KEY: Final[WatchKey] = ("peers",)
-"""Wakes `Keyring.run` when there may be a new peer to ask."""
 
 KEY_MISSING: Final = (
     "the variable is encrypted with the key {}, which no server within reach has: add the "
@@ -273,7 +271,7 @@ class Keyring:
     async def run(self, watch: Watch) -> None:
         """Fetch every key that the state names, and keep the file whole."""
         reported: list[str] = []
-        with watch.waiter(table_key(VARIABLES), PEERS_KEY) as waiter:
+        with watch.waiter(table_key(VARIABLES)) as waiter:
             while True:
                 waiter.rearm()
                 self.mend_file()

@@ -15,7 +15,7 @@ from typing import Final
 
 import structlog
 
-from nodestate.calls.keyring import PEERS_KEY, Keyring, Members
+from nodestate.calls.keyring import Keyring, Members
 from nodestate.clock import Clock, IdSource, Timer, Wakeup
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import JournalError, NodestateError, NoLeaderError
@@ -701,7 +701,6 @@ class Replica:
     def on_connected(self, peer_id: str) -> None:
         """Take note that a peer can be sent messages."""
         self.peers.on_connected(peer_id)
-        self._watch.wake([PEERS_KEY])
         self._change_waiters.wake()
         if self.engine is not None:
             self.engine.on_connected(peer_id)
