@@ -6,9 +6,10 @@ from nodestate.api import request
 from nodestate.fsm.state import ACL_TOKENS
 from nodestate.model.command import UpsertTokens
 from nodestate.model.encoding import MSGPACK
-from tests.api.aclworld import UNKNOWN_SECRET, bootstrapped
+from tests.api.aclworld import UNKNOWN_SECRET, as_who, bootstrapped
 from tests.api.conftest import READ_HEADERS
 from tests.api.guarding import told
+from tests.api.streaming import streaming
 from tests.conformance.rows import rows
 
 UNKNOWN = "11111111-2222-3333-4444-555555555555"
@@ -523,3 +524,13 @@ async def test_without_acls_ones_own_says_so(api):
     assert token["Type"] == "client"
     assert token["SecretID"] == ""
     assert answer.index == 1
+
+
+async def test_a_tokens_event_has_an_empty_secret(acls):
+    made = (await acls.put(TOKEN, {"Type": "management"})).json
+    query = f"topic=ACLToken&index={made['CreateIndex']}"
+
+    async with streaming(acls.api, query, as_who(made["SecretID"])) as stream:
+        (event,) = await stream.events()
+
+    assert event["Payload"]["ACLToken"] == {**made, "SecretID": ""}

@@ -16,6 +16,7 @@ from nodestate.api.job_files import PARSER
 from nodestate.client import Client
 from nodestate.errors import TooBusyError
 from nodestate.wire.job_files import ParseSent
+from tests.api.aclworld import bootstrapped
 from tests.hcl.test_evaluator import TOO_MUCH
 from tests.jobspec.reading import case, task_of, task_with
 
@@ -112,6 +113,19 @@ async def test_a_client_with_many_files_delays_only_itself(api, stuck):
     assert {answer.body for answer in await asyncio.gather(*many)} == {of_another}
 
 
+async def test_two_tokens_at_one_address_are_two_clients(acl_api, stuck):
+    acls, body = await bootstrapped(acl_api), {"JobHCL": LEAST}
+    other = await acls.put("/v1/acl/token", {"Type": "management"})
+    slow = asyncio.create_task(acls.put(PATH, body))
+    await until_taken(acl_api)
+
+    async with asyncio.timeout(10):
+        assert (await acls.put(PATH, body, other.json["SecretID"])).status == 200
+
+    stuck.resume()
+    await slow
+
+
 async def test_the_clients_that_wait_are_bounded(monkeypatch):
     monkeypatch.setattr(job_files, "WAITING_MAX", 2)
     sent = ParseSent(job_hcl=LEAST)
@@ -160,6 +174,15 @@ def test_the_worker_ends_with_its_input():
     worker = [sys.executable, "-m", "nodestate.api.parse_worker"]
 
     assert subprocess.run(worker, input=b"", check=False).returncode == 0
+
+
+def test_the_worker_ends_when_a_file_has_used_its_time():
+    program = "from nodestate.api import parse_worker as w; w.PROCESSOR_S_MAX = 0.01; w.main()"
+    sent = json.dumps({"JobHCL": TOO_MUCH["dynamic in dynamic"]}).encode()
+
+    ran = subprocess.run([sys.executable, "-c", program], input=sent, check=False)
+
+    assert ran.returncode == -signal.SIGPROF
 
 
 async def test_the_client_parses(api):

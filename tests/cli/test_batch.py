@@ -172,6 +172,21 @@ async def test_a_prefix_names_a_parent_also_once_it_has_children(job, api):
     assert "Specified job" in (await job("dispatch", "printer")).err
 
 
+async def test_a_prefix_forces_the_dispatched_child_of_a_job_that_is_both(job):
+    await job("run", "-", {**CLOCK, "ParameterizedJob": {}})
+    await job("dispatch", "-detach clock")
+
+    assert (await job("periodic force", "-detach clo")).code == 0
+
+
+async def test_a_dispatch_that_has_failed_is_not_tried_on_another_job(scripted, run):
+    scripted.on("/v1/job/pri/dispatch", Answer("Permission denied", status=403))
+
+    await run("job dispatch pri")
+
+    assert scripted.queries("/v1/jobs") == []
+
+
 async def test_a_token_that_may_not_list_jobs_hears_that_the_job_is_missing(
     scripted, run
 ):

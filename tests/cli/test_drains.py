@@ -343,6 +343,10 @@ def planned(scripted):
     return scripted
 
 
+async def test_room_that_is_not_known_fails_a_plan_on_request(planned, run):
+    assert (await run("node drain -plan -exit-code", NODE_ID)).code == 1
+
+
 async def test_a_drain_is_shown_before_anything_is_done(planned, run):
     ran = await run("node drain -plan", NODE_ID)
 

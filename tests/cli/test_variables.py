@@ -198,3 +198,9 @@ async def test_a_file_is_read_however_its_lines_end(var, line_end):
 
     end = " \n" if line_end == " \n" else "\n"
     assert (await shown(var, "a"))["Items"] == {"a": f"1{end}", "b": f"2{end}"}
+
+
+async def test_an_empty_item_of_a_file_is_kept(var):
+    await var("put", "a - k=1", typed='items { empty = "" }')
+
+    assert (await shown(var, "a"))["Items"] == {"empty": "", "k": "1"}

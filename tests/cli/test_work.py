@@ -527,3 +527,11 @@ def test_a_tasks_port_that_is_listed_as_shared_too_is_shown_once_and_for_that_ta
     )
 
     assert (of_a, of_b) == (["http", "db"], ["http"])
+
+
+async def test_the_status_does_not_wait_for_a_silent_agent(checked, run, monkeypatch):
+    monkeypatch.setattr("nodestate.cli.work.CHECKS_S_MAX", 0)
+
+    ran = await run("alloc status", ALLOC_ID)
+
+    assert (ran.code, "Checks" in ran.out) == (0, False)

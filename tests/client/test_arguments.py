@@ -14,7 +14,7 @@ from nodestate.wire.nodes import DrainSpec
 from nodestate.wire.operator import AutopilotConfiguration
 from tests.api.conftest import SECRET, running_api
 from tests.build import NODE_ID, group_body, id_of, job_body
-from tests.scripted_server import Answer
+from tests.scripted_server import Answer, node
 
 HALF_HOUR, HALF_HOUR_NS = timedelta(minutes=30), 1800 * NANOSECONDS
 NAME = 'web "1"'
@@ -112,8 +112,8 @@ async def test_a_time_without_a_zone_is_local_everywhere(real):
     event = {"Message": "m", "Subsystem": "s", "Timestamp": naive}
     await real.agents.emit_events(NODE_ID, SECRET, [event])
 
-    node = await real.nodes.read(NODE_ID)
-    assert (node.holds[0].until, node.events[-1].timestamp) == (at, at)
+    held = await real.nodes.read(NODE_ID)
+    assert (held.holds[0].until, held.events[-1].timestamp) == (at, at)
     assert not (await real.history.list(since=at)).entries
 
 
@@ -165,3 +165,22 @@ async def test_a_name_must_be_that_of_exactly_one_node(real, api):
     assert NODE_ID in several.value.text
     assert none.value.status == 404
     assert len(await real.nodes.list()) == 2
+
+
+async def test_a_name_may_be_as_long_as_an_id(real, api):
+    await api.register(id_of(2), Name="w" * 36)
+
+    assert (await real.nodes.read("w" * 36)).id == id_of(2)
+
+
+async def test_a_watch_looks_a_name_up_once_and_without_blocking(scripted):
+    scripted.add_nodes(node())
+    path = f"/v1/node/{node()['ID']}"
+    scripted.on(path, Answer(node(), index=50), Answer(node(), index=51))
+
+    async with Client(scripted.address) as client:
+        watch = client.nodes.read("web", Query(index=42)).watch()
+        await anext(watch)
+        await anext(watch)
+
+    assert ["index" in one for one in scripted.queries("/v1/nodes")] == [False]
