@@ -9,6 +9,7 @@ import itertools
 import subprocess
 import sys
 import uuid
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -16,8 +17,9 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from cluster.history import NO_COMMAND, Change, Entry, Verb
-from nodestate.model.node import ELIGIBLE
+from cluster.checkers.node_model import STEPS
+from cluster.history import ABSENT, NO_COMMAND, Change, Entry, Verb, node_state
+from nodestate.model.node import ELIGIBLE, NodeStatus
 
 READ_S: Final = 120.0
 _STATUS_VERBS: Final = {
@@ -135,7 +137,10 @@ def _reaches_before(log: Sequence[Found], first: Found) -> bool:
 def to_entries(log: Sequence[Found]) -> list[Entry]:
     """Return the entries of a log; a repeated request changes nothing."""
     is_whole = bool(log) and log[0].index == 1
-    exists: dict[str, bool] = {}
+    unseen = (
+        ABSENT if is_whole else node_state(NodeStatus.READY, ELIGIBLE, drains=False)
+    )
+    states: dict[str, str] = defaultdict(lambda: unseen)
     floors: dict[str, int] = {}
     proposals: set[tuple[str, int]] = set()
     keys: set[tuple[str, str]] = set()
@@ -154,7 +159,7 @@ def to_entries(log: Sequence[Found]) -> list[Entry]:
             return False
         # An agent's request for an absent node does not use up its idempotency key.
         nodes = (one.node for one in found.changes if one.verb in _OF_AGENTS)
-        if all(exists.get(node, not is_whole) for node in nodes):
+        if all(states[node] != ABSENT for node in nodes):
             keys.add(key)
         return True
 
@@ -164,8 +169,7 @@ def to_entries(log: Sequence[Found]) -> list[Entry]:
         if is_new(found):
             entry = replace(entry, changes=found.changes, command=found.command)
         for change in entry.changes:
-            if change.verb in {Verb.REGISTER, Verb.PURGE}:
-                exists[change.node] = change.verb is Verb.REGISTER
+            states[change.node] = STEPS[change.verb][states[change.node]].after
         entries.append(entry)
     return entries
 

@@ -121,6 +121,16 @@ def test_an_agent_whose_node_was_gone_may_ask_again_under_its_key():
     assert [bool(entry.changes) for entry in to_entries(log)] == [True] * 5 + [False]
 
 
+def test_an_agent_uses_up_its_key_after_a_purge_that_a_hold_has_refused():
+    verbs = (Verb.REGISTER, Verb.HOLD, Verb.PURGE, Verb.EVENT, Verb.EVENT)
+    log = [
+        found(index, op=str(verb), changes=(Change(verb, "n"),))
+        for index, verb in enumerate(verbs, 1)
+    ]
+
+    assert [bool(entry.changes) for entry in to_entries(log)] == [True] * 4 + [False]
+
+
 def test_several_logs_are_one_even_if_each_lacks_something():
     log = [found(index) for index in range(1, 9)]
 
