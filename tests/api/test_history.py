@@ -6,7 +6,7 @@ from urllib.parse import quote
 import pytest
 
 from nodestate.fsm.tables import Change
-from nodestate.history import reading, recorder
+from nodestate.history import kinds, reading, recorder
 from nodestate.model.text import format_rfc3339
 from nodestate.wire.nodes import REASON_CHARACTERS_MAX
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID
@@ -365,6 +365,79 @@ async def test_a_reader_sees_and_counts_only_what_it_may_read(varied, rules, see
     assert names([diff]) == seen - {"member server2"}
     for part in (*found, diff):
         assert sum(part["Counts"].values()) == len(part["Changes"])
+
+
+def in_team(capability):
+    return f'namespace "team" {{ capabilities = ["{capability}"] }}'
+
+
+def at_path(path, capability):
+    rule = f'path "{path}" {{ capabilities = ["{capability}"] }}'
+    return f'namespace "team" {{ variables {{ {rule} }} }}'
+
+
+OF_CLUSTER = {"leader", "members"}
+OF_OPERATORS = OF_CLUSTER | {"settings", "restore"}
+OF_JOBS = {"jobs", "allocations", "evaluations", "deployments", "services", "erasures"}
+SEEN_WITH = {
+    'node { policy = "deny" }': set(),
+    'node { policy = "read" }': {"nodes", *OF_CLUSTER},
+    'node { policy = "write" }': {"nodes", *OF_CLUSTER},
+    'operator { policy = "read" }': OF_OPERATORS,
+    'operator { policy = "write" }': OF_OPERATORS,
+    'agent { policy = "write" }': set(),
+    'quota { policy = "write" }': set(),
+    'plugin { policy = "read" }': set(),
+    'host_volume "*" { policy = "write" }': set(),
+    'node_pool "team" { capabilities = ["read"] }': {"node_pools"},
+    'node_pool "team" { capabilities = ["write"] }': set(),
+    'node_pool "team" { capabilities = ["delete"] }': set(),
+    'node_pool "other" { policy = "write" }': set(),
+    'namespace "other" { policy = "write" }': set(),
+    in_team("read-job"): {"namespaces", *OF_JOBS},
+    in_team("list-jobs"): {"namespaces"},
+    in_team("submit-job"): {"namespaces"},
+    in_team("read-logs"): {"namespaces"},
+    in_team("read-job-scaling"): {"namespaces"},
+    in_team("deny"): set(),
+    at_path("team", "list"): {"variables"},
+    at_path("team", "read"): {"variables"},
+    at_path("team", "write"): set(),
+    at_path("team", "destroy"): set(),
+    at_path("other", "list"): set(),
+}
+"""The tables in which one right shows a record `team`, of the namespace `team`."""
+
+
+async def test_each_right_shows_its_kinds_and_no_other(guarded, monkeypatch):
+    asked, page = [], reading.Timeline.page
+
+    def noted(timeline, wanted):
+        asked.append(wanted)
+        return page(timeline, wanted)
+
+    async def seen_by(secret, namespace="*"):
+        await entries(guarded.api, f"namespace={namespace}", secret=secret)
+        wanted, seen = asked.pop(), set()
+        for table, kind in kinds.KINDS.items():
+            own = "team" if kind.namespace_of else ""
+            if wanted.sees(reading.Subject(table, "team", "team", "", own)):
+                assert table in wanted.tables or not kind.word
+                seen.add(table)
+        return seen
+
+    monkeypatch.setattr(reading.Timeline, "page", noted)
+    for rules, seen in SEEN_WITH.items():
+        secret = guarded.may(some=rules)
+        assert await seen_by(secret) == seen, rules
+        assert await seen_by(secret, "other") == seen - OF_JOBS - {"variables"}, rules
+    assert await seen_by(MANAGER, "team") == kinds.KINDS.keys()
+
+
+async def test_a_token_sees_no_change_of_its_own_policy_or_of_itself(guarded):
+    query = "kind=acl_policy,acl_role,acl_token"
+    assert await entries(guarded.api, query, secret=MANAGER)
+    assert await entries(guarded.api, query, secret=KINDS["write"]) == []
 
 
 async def test_a_search_tells_nothing_of_hidden_records(varied):
