@@ -11,7 +11,7 @@ from nodestate.model.text import NANOSECONDS, format_rfc3339
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID
 from tests.api.everything import ROUTE, fill, requests
 from tests.api.guarding import IN_TEAM, KINDS
-from tests.api.test_history import CLOSE, OPEN, set_node, write_down
+from tests.api.test_history import CLOSE, OPEN, entries, set_node, write_down
 from tests.api.test_restores import snapshot_of
 from tests.api.working import add_node, report, run_job, schedule, submit
 from tests.fsm.acls import change_token, put_policies
@@ -184,6 +184,24 @@ async def test_a_route_without_a_past_warns_that_it_answers_with_today(api, path
     assert answer.status == 200
     assert "has no effect" in answer.headers["x-nodestate-warning"]
     assert "x-nodestate-at-index" not in answer.headers
+
+
+async def test_what_a_change_left_is_not_read_from_a_later_restore(api):
+    await submit(api, Priority=10)
+    content = snapshot_of(api.replica.state())
+    await submit(api, Priority=20)
+    changed = await submit(api, Priority=30)
+    await api.put("/v1/operator/snapshot", content)
+
+    found = await entries(api, path="/v1/job/web/history")
+
+    (change,) = (
+        one
+        for entry in found
+        for one in entry["Changes"]
+        if (entry["Index"], one["Kind"]) == (changed.index, "job")
+    )
+    assert change["Fields"] is None
 
 
 async def test_the_past_ends_at_a_restore(api):

@@ -137,6 +137,25 @@ def test_a_groups_vault_may_have_later_arguments_as_in_nomad():
     assert task_of(job)["Vault"] == task_of(read(task_with("vault {}")))["Vault"]
 
 
+def test_a_task_takes_the_nearest_vault():
+    job = read("""job "j" {
+      vault { policies = ["job"] }
+      group "g" {
+        vault { policies = ["group"] }
+        task "own" {
+          vault { policies = ["task"] }
+        }
+        task "bare" {}
+      }
+      group "bare" {
+        task "bare" {}
+      }
+    }""")
+
+    tasks = [task for group in job["TaskGroups"] for task in group["Tasks"]]
+    assert [one["Vault"]["Policies"] for one in tasks] == [["task"], ["group"], ["job"]]
+
+
 def test_iterators_reach_nested_blocks_and_config():
     text = """job "j" {
       dynamic "group" {

@@ -70,7 +70,8 @@ async def test_children_come_on_time_and_a_change_counts_at_once(clocked):
 
 
 @pytest.mark.parametrize(
-    ("away_s", "launches"), [(50, [60, 120]), (70, [60, 120]), (190, [190, 240, 300])]
+    ("away_s", "launches"),
+    [(50, [60, 120]), (70, [60, 120]), (120, [120, 180]), (190, [190, 240, 300])],
 )
 async def test_a_new_leader_makes_one_child_for_what_was_missed(
     world, clocked, away_s, launches

@@ -97,6 +97,17 @@ def test_a_system_job_passes_over_a_node_that_is_gone_and_finds_a_new_one():
     assert sorted(map(home, cluster.live())) == [1, 2, 4]
 
 
+def test_a_system_job_passes_over_a_node_that_was_closed_meanwhile():
+    cluster = Cluster().add(*map(roomy, (1, 2, 3)))
+    cluster.register(job(group(count=1), kind=JobType.SYSTEM))
+
+    plans = interrupt(cluster, lambda: cluster.set_eligibility(3, "ineligible"))
+
+    placed = [one.node_key for plan in plans for one in plan.placements]
+    assert placed == [cluster.key(2)]
+    assert sorted(map(home, cluster.live())) == [1, 2]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(100, 110))
 def test_rollouts_keep_their_limits_in_short_plans(seed, monkeypatch):

@@ -14,6 +14,7 @@ from nodestate.model.settings import StateVersion
 from nodestate.planning.placement import SCORE_ALL_NODES_MAX
 from nodestate.planning.preview import Fate, Leaves, Rehearsal, private_copy
 from tests.planning.clusters import Cluster, roomy
+from tests.planning.flaky import disconnected
 from tests.planning.works import SECOND_NS, group, job
 from tests.steps import finish
 
@@ -186,6 +187,13 @@ def test_work_that_outlasts_a_lost_node_is_followed_to_its_replacement(patience)
     cluster.add(roomy(2)).rest()
 
     assert fates(cluster, [1], LOST) == {("web", Fate.MOVES, Leaves.SOON): 2}
+
+
+def test_work_of_a_disconnected_node_that_was_replaced_is_not_counted():
+    cluster = disconnected(sized("job", 1, max_client_disconnect=HOUR.deadline))
+    assert cluster.statuses() == ["unknown", "running"]
+
+    assert fates(cluster, [1], HOUR) == {}
 
 
 def test_a_drain_under_way_takes_its_room_first():
