@@ -1,5 +1,7 @@
 """What holds for the repository as a whole."""
 
+import importlib
+import json
 import os
 import re
 from pathlib import Path
@@ -10,6 +12,7 @@ from cluster.__main__ import _parser
 from scripts.reference import DOCS, PAGES
 
 ROOT = Path(__file__).parent.parent
+KITS = ROOT.parent / "shared" / "releases"
 SCRIPTS = (
     "scripts/run",
     "scripts/test",
@@ -142,6 +145,48 @@ def test_a_page_says_what_the_code_says(name):
     assert is_right, (
         f"docs/{name} is out of date: run .venv/bin/python -m scripts.reference"
     )
+
+
+# Public modules
+
+
+def public_modules():
+    page = Path(DOCS, "python.md").read_text(encoding="utf-8")
+    section = page.partition("## Public modules")[2].partition("\n## ")[0]
+    return set(re.findall(r"`(nodestate\.[\w.]+)`", section))
+
+
+def modules_used_in(paths):
+    """Return the modules that are imported, or named with one of their classes."""
+    text = "\n".join(path.read_text(encoding="utf-8") for path in paths)
+    return {
+        *re.findall(r"\bfrom (nodestate[\w.]*) import ", text),
+        *re.findall(r"\bimport (nodestate\.[\w.]+)", text),
+        *re.findall(r"\b(nodestate(?:\.[a-z_]+)+)\.[A-Z]", text),
+    }
+
+
+def test_every_public_module_can_be_imported():
+    assert [importlib.import_module(name) for name in public_modules()]
+
+
+def test_the_manual_imports_only_public_modules():
+    used = modules_used_in([ROOT / "README.md", *Path(DOCS).rglob("*.md")])
+
+    assert "nodestate.client" in used
+    assert used - public_modules() == set()
+
+
+@pytest.mark.skipif(not KITS.is_dir(), reason="there are no release kits")
+def test_the_checks_of_releases_import_only_public_modules():
+    used = modules_used_in(KITS.glob("*/*.py"))
+    for path in KITS.glob("*/program.json"):
+        names = json.loads(path.read_text(encoding="utf-8")).get("python", ())
+        used |= {
+            name.rpartition(".")[0] for name in names if name.startswith("nodestate.")
+        }
+
+    assert used - public_modules() == set()
 
 
 # The tree of tests mirrors the tree of the service: a folder for each package
