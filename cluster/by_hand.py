@@ -16,7 +16,7 @@ from typing_extensions import override
 
 from cluster.inside.orders import LISTEN_VARIABLE, ORDERS_VARIABLE
 from cluster.real.servers import CHECKOUT
-from nodestate.cli.up import DEMO_HELP, NODE_HELP, chosen_guests, show_status
+from nodestate.cli.cluster.up import DEMO_HELP, NODE_HELP, chosen_guests, show_status
 from nodestate.local.cluster import CONFIGS, SIGNALS, LocalCluster, Wording
 from nodestate.local.ending import EXIT_OK, ClusterError
 from nodestate.local.keeper import WATCH_S, Guest, Keeper, shown

@@ -5,6 +5,7 @@ import contextlib
 import difflib
 import ssl
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
+from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 
@@ -12,7 +13,7 @@ import msgspec
 from typing_extensions import override
 
 from nodestate.cli.terminal import Console, point_in_time
-from nodestate.cli.times import moment_flag
+from nodestate.cli.times import FORMS, FORMS_AHEAD, is_local, parse_time
 from nodestate.client_tls import client_context
 from nodestate.clock import Clock, IdSource
 from nodestate.errors import (
@@ -22,6 +23,7 @@ from nodestate.errors import (
     UnreachableError,
 )
 from nodestate.model.encoding import encode_json
+from nodestate.model.text import NANOSECONDS, format_rfc3339
 from nodestate.texts import FILE_BYTES_MAX, read_text
 
 # Go-style flags: one dash or two, `-flag value` or `-flag=value`. Arguments are
@@ -445,6 +447,44 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
             or self.environment.get(f"NOMAD_{variable}")
             or default
         )
+
+
+def time_flag(session: Session, flag: str, *, is_ahead: bool = False) -> int | None:
+    """Return the time that a flag names, in Unix nanoseconds; `None` if it is not given.
+
+    Commands print times in UTC, so a time that is read in another zone is pointed out.
+    """
+    text = getattr(session.args, flag, None)
+    if text is None:
+        return None
+    try:
+        at_ns = parse_time(text, session.clock.now_ns(), is_ahead=is_ahead)
+    except (ValueError, OverflowError) as error:
+        forms = FORMS_AHEAD if is_ahead else FORMS
+        raise session.refuse(f'-{flag} "{text}" is no time, such as {forms}') from error
+    local = datetime.fromtimestamp(at_ns // NANOSECONDS).astimezone()
+    if is_local(text) and local.utcoffset():
+        in_utc = format_rfc3339(at_ns)
+        session.console.error(
+            f'-{flag} "{text}" is local time ({local.tzname()}), which is {in_utc}; '
+            f'"{text.strip()} UTC" is in the zone of the output'
+        )
+        setattr(session.args, flag, in_utc)  # to say so only once
+    return at_ns
+
+
+def rfc3339_flag(session: Session, flag: str) -> str:
+    """Return the past time that a flag names, as servers take it; "" if it is not given."""
+    return format_rfc3339(time_flag(session, flag) or 0) or ""
+
+
+def moment_flag(session: Session, flag: str) -> str | int | None:
+    """Return the time of `-flag` or the index of `-flag-index`; `None` without both."""
+    at = rfc3339_flag(session, flag)
+    index: int | None = getattr(session.args, f"{flag}_index", None)
+    if at and index is not None:
+        raise session.refuse(f"-{flag} and -{flag}-index are mutually exclusive")
+    return at or index
 
 
 Run = Callable[[Session], Coroutine[Any, Any, int | None] | int | None]

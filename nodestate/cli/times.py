@@ -6,20 +6,12 @@ a command to run. Dates and times of day are left to `datetime`.
 
 import re
 from datetime import date, datetime, time, timedelta, tzinfo
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from nodestate.model.text import (
-    NANOSECONDS,
-    format_rfc3339,
-    parse_duration_ns,
-    parse_rfc3339,
-)
+from nodestate.model.text import NANOSECONDS, parse_duration_ns, parse_rfc3339
 
-if TYPE_CHECKING:
-    from nodestate.cli.session import Session
-
-_FORMS: Final = '14:00, "yesterday 14:00", "2026-01-31 14:00", "2h ago", or RFC 3339'
-_FORMS_AHEAD: Final = '18:00, "tomorrow 9:00", "2030-01-31 18:00", "in 2h", or RFC 3339'
+FORMS: Final = '14:00, "yesterday 14:00", "2026-01-31 14:00", "2h ago", or RFC 3339'
+FORMS_AHEAD: Final = '18:00, "tomorrow 9:00", "2030-01-31 18:00", "in 2h", or RFC 3339'
 _YEARS: Final = range(1971, 2262)
 """What nanoseconds since 1970 can say, in any zone."""
 _DAYS_AWAY: Final = {"yesterday": -1, "today": 0, "tomorrow": 1}
@@ -36,43 +28,10 @@ _DAY_AND_TIME: Final = re.compile(
 )
 
 
-def time_flag(session: "Session", flag: str, *, is_ahead: bool = False) -> int | None:
-    """Return the time that a flag names, in Unix nanoseconds; `None` if it is not given.
-
-    Commands print times in UTC, so a time that is read in another zone is pointed out.
-    """
-    text = getattr(session.args, flag, None)
-    if text is None:
-        return None
-    try:
-        at_ns = parse_time(text, session.clock.now_ns(), is_ahead=is_ahead)
-    except (ValueError, OverflowError) as error:
-        forms = _FORMS_AHEAD if is_ahead else _FORMS
-        raise session.refuse(f'-{flag} "{text}" is no time, such as {forms}') from error
-    local = datetime.fromtimestamp(at_ns // NANOSECONDS).astimezone()
+def is_local(text: str) -> bool:
+    """Say whether the text names a day or a time of day without a zone."""
     found = _DAY_AND_TIME.fullmatch(" ".join(text.lower().split()))
-    if found and not found[3] and local.utcoffset():
-        in_utc = format_rfc3339(at_ns)
-        session.console.error(
-            f'-{flag} "{text}" is local time ({local.tzname()}), which is {in_utc}; '
-            f'"{text.strip()} UTC" is in the zone of the output'
-        )
-        setattr(session.args, flag, in_utc)  # to say so only once
-    return at_ns
-
-
-def rfc3339_flag(session: "Session", flag: str) -> str:
-    """Return the past time that a flag names, as servers take it; "" if it is not given."""
-    return format_rfc3339(time_flag(session, flag) or 0) or ""
-
-
-def moment_flag(session: "Session", flag: str) -> str | int | None:
-    """Return the time of `-flag` or the index of `-flag-index`; `None` without both."""
-    at = rfc3339_flag(session, flag)
-    index: int | None = getattr(session.args, f"{flag}_index", None)
-    if at and index is not None:
-        raise session.refuse(f"-{flag} and -{flag}-index are mutually exclusive")
-    return at or index
+    return found is not None and not found[3]
 
 
 def parse_time(text: str, now_ns: int, *, is_ahead: bool = False) -> int:

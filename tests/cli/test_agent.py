@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from nodestate.cli import agent
+from nodestate.cli.cluster import agent
 from nodestate.cli.main import main
 from nodestate.config.settings import SECRET_SETTINGS, SETTINGS, ServerConfig
 from nodestate.errors import ConfigError

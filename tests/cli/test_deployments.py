@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from nodestate.cli.deployments import RETRIES_MAX
+from nodestate.cli.job.deployments import RETRIES_MAX
 from tests.api.leading import BROKEN, running_site, service
 from tests.cli.conftest import StoppedClock, run_command
 from tests.scripted_server import Answer

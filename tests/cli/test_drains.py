@@ -2,8 +2,8 @@
 
 import pytest
 
-from nodestate.cli.drains import DEADLINE_NS_DEFAULT, reason
-from nodestate.cli.previews import NO_PREVIEW
+from nodestate.cli.node.drains import DEADLINE_NS_DEFAULT, reason
+from nodestate.cli.node.previews import NO_PREVIEW
 from nodestate.planning.drains import Waits
 from nodestate.wire.nodes import GroupShown
 from tests.scripted_server import NODE_ID, OTHER_ID, Answer, node

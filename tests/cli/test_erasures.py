@@ -2,7 +2,7 @@
 
 import pytest
 
-from nodestate.cli import erasures
+from nodestate.cli.job import erasures
 from nodestate.ports import ServerAddress
 from tests.api.test_erasures import purge_all, writing_behind
 from tests.api.working import submit

@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from nodestate.cli import history
+from nodestate.cli.cluster import history
 from nodestate.cli.main import all_commands
 from nodestate.cli.session import Flags, is_read
 from nodestate.history import reading

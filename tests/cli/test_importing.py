@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from nodestate.cli.importing import ROWS_MAX
+from nodestate.cli.cluster.importing import ROWS_MAX
 from tests.cli.conftest import cells, run_command
 from tests.takeover.snapshots import (
     ALLOCATION,

@@ -128,7 +128,7 @@ async def test_an_example_is_the_same_job_in_both_forms(run, tmp_path, flags):
 
 
 def test_commands_and_servers_load_no_hcl_2_until_they_read_it():
-    code = "import sys, nodestate.cli.jobs, nodestate.server; print(*sys.modules)"
+    code = "import sys, nodestate.cli.job.jobs, nodestate.server; print(*sys.modules)"
 
     loaded = subprocess.check_output([sys.executable, "-c", code], text=True).split()
 

@@ -6,7 +6,7 @@ import textwrap
 import msgspec
 import pytest
 
-from nodestate.cli.jobs import diff_lines, updates_text
+from nodestate.cli.job.jobs import diff_lines, updates_text
 from nodestate.planning.job_diff import (
     DiffType,
     FieldDiff,

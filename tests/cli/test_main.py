@@ -347,8 +347,10 @@ def loaded_by(code):
 def test_a_command_that_asks_nobody_loads_no_client():
     loaded = loaded_by("from nodestate.cli.main import main\nmain(['version'])")
 
-    assert "nodestate.cli.agent" in loaded
-    assert loaded.isdisjoint({"aiohttp", "nodestate.client", "nodestate.cli.nodes"})
+    assert "nodestate.cli.cluster.agent" in loaded
+    assert loaded.isdisjoint(
+        {"aiohttp", "nodestate.client", "nodestate.cli.node.nodes"}
+    )
 
 
 @pytest.mark.slow

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from nodestate.cli.node_pools import read_pool
+from nodestate.cli.node.node_pools import read_pool
 from nodestate.cli.session import CommandError
 from nodestate.model.node import NodePool
 from tests.cli.test_session import make_session

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from nodestate.api.ignored import SCHEDULED_ROUTES
 from nodestate.api.routes import ROUTES
-from nodestate.cli import batch
+from nodestate.cli.job import batch
 from nodestate.cli.main import execute
 from nodestate.cli.session import Session
 from nodestate.cli.terminal import Console

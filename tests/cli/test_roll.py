@@ -9,8 +9,8 @@ import sys
 import pytest
 from msgspec.structs import replace
 
-from nodestate.cli.roll_program import process_mark
-from nodestate.cli.rolling import TELL_S
+from nodestate.cli.roll.roll_program import process_mark
+from nodestate.cli.roll.rolling import TELL_S
 from nodestate.errors import OutcomeUnknownError
 from nodestate.fsm.state import State
 from nodestate.model.allocation import DeploymentStatus

@@ -13,8 +13,8 @@ from aiohttp import web
 
 from nodestate.agents.fates import Behaviour, Span
 from nodestate.agents.identities import FleetSpec, identities
-from nodestate.cli import simulate_agents
 from nodestate.cli.main import all_commands
+from nodestate.cli.node import simulate_agents
 from nodestate.cli.session import CommandError, Flags, Session
 from nodestate.cli.terminal import Console
 from nodestate.clock import SystemClock, SystemIdSource

@@ -10,7 +10,7 @@ from unittest.mock import ANY
 import pytest
 from msgspec.structs import replace
 
-from nodestate.cli.snapshot_files import read_snapshot_file
+from nodestate.cli.cluster.snapshot_files import read_snapshot_file
 from nodestate.cli.terminal import size
 from nodestate.errors import SnapshotError
 from nodestate.fsm.snapshot import encode_pieces

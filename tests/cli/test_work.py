@@ -5,7 +5,12 @@ import textwrap
 
 import pytest
 
-from nodestate.cli.work import FOLLOWED_MAX, addresses_of, failure_lines, score_table
+from nodestate.cli.job.work import (
+    FOLLOWED_MAX,
+    addresses_of,
+    failure_lines,
+    score_table,
+)
 from nodestate.model.allocation import (
     AllocatedPort,
     AllocatedResources,
@@ -530,7 +535,7 @@ def test_a_tasks_port_that_is_listed_as_shared_too_is_shown_once_and_for_that_ta
 
 
 async def test_the_status_does_not_wait_for_a_silent_agent(checked, run, monkeypatch):
-    monkeypatch.setattr("nodestate.cli.work.CHECKS_S_MAX", 0)
+    monkeypatch.setattr("nodestate.cli.job.work.CHECKS_S_MAX", 0)
 
     ran = await run("alloc status", ALLOC_ID)
 

@@ -16,7 +16,7 @@ from cluster.__main__ import main
 from cluster.by_hand import open_cluster
 from cluster.fleet import make_node
 from cluster.real.servers import CHECKOUT
-from nodestate.cli.up import to_table
+from nodestate.cli.cluster.up import to_table
 from nodestate.client import SyncClient
 from nodestate.config.settings import split_address
 from nodestate.local.probe import Standing

@@ -2,7 +2,7 @@
 
 import pytest
 
-from nodestate.cli.snapshot_files import read_snapshot_file
+from nodestate.cli.cluster.snapshot_files import read_snapshot_file
 from nodestate.client import ONCE, Client
 from nodestate.testing.processes import take_free_ports
 from tests.cluster.running import wait_until

@@ -577,7 +577,7 @@ async def _set_scheduler(session: Session) -> int:
 # `operator snapshot`: the cluster's whole state in a file.
 
 if TYPE_CHECKING:
-    from nodestate.cli.snapshot_files import SnapshotFile
+    from nodestate.cli.cluster.snapshot_files import SnapshotFile
 
 
 ANOTHER_CLUSTER: Final = 412
@@ -772,7 +772,7 @@ def _state(session: Session) -> None:
 
 def _read(path: Path) -> "SnapshotFile":
     # Imported late: the module's other commands do not need the storage code.
-    from nodestate.cli.snapshot_files import read_snapshot_file  # noqa: PLC0415  above
+    from nodestate.cli.cluster.snapshot_files import read_snapshot_file  # noqa: PLC0415  above
 
     try:
         with failing(f"Error reading {path}"):

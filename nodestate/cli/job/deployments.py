@@ -4,7 +4,8 @@ from collections.abc import Iterator, Sequence
 from http import HTTPStatus
 from typing import Final
 
-from nodestate.cli.failures import TaskFailures
+from nodestate.cli.job.failures import TaskFailures
+from nodestate.cli.job.work import declare_monitor, follow_evaluations
 from nodestate.cli.lookup import find_by_id, with_namespaces
 from nodestate.cli.session import (
     EXIT_FAILED,
@@ -16,7 +17,6 @@ from nodestate.cli.session import (
     failing,
 )
 from nodestate.cli.terminal import bar, columns, pairs, point_in_time, short_id, yes_no
-from nodestate.cli.work import declare_monitor, follow_evaluations
 from nodestate.client import Client, Query
 from nodestate.errors import ResponseError, UnreachableError
 from nodestate.model.deployment import (

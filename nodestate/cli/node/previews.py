@@ -5,7 +5,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from nodestate.cli.node_choice import NodeChoice
+from nodestate.cli.node.node_choice import NodeChoice
 from nodestate.cli.terminal import columns, counted, short_id
 from nodestate.client import Client
 from nodestate.errors import NodestateError, ResponseError

@@ -10,8 +10,8 @@ from nodestate.agents.host.directory import open_directory
 from nodestate.agents.host.facts import HostSpec
 from nodestate.agents.host.service import HostAgent
 from nodestate.agents.links import HttpLink
+from nodestate.cli.node.simulate_agents import client_for_each_server
 from nodestate.cli.session import Flags, Session, command, failing
-from nodestate.cli.simulate_agents import client_for_each_server
 from nodestate.logs import configure_logging
 
 

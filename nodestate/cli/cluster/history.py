@@ -24,9 +24,11 @@ from nodestate.cli.session import (
     Session,
     command,
     failing,
+    moment_flag,
+    rfc3339_flag,
+    time_flag,
 )
 from nodestate.cli.terminal import SHORT_ID, counted, point_in_time, short_id
-from nodestate.cli.times import moment_flag, rfc3339_flag, time_flag
 from nodestate.cli.watching import LOOKS_APART_S, RETRY_S, is_temporary
 from nodestate.client import NOW, Client, Query, Read, Reading
 from nodestate.errors import NodestateError

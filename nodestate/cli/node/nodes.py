@@ -6,14 +6,15 @@ from typing import Any
 
 import msgspec
 
-from nodestate.cli.holds import hold_table
+from nodestate.cli.job.work import allocation_table
 from nodestate.cli.lookup import (
     find_node,
     named_node,
     newest_first,
     one_node_id,
 )
-from nodestate.cli.node_choice import (
+from nodestate.cli.node.holds import hold_table
+from nodestate.cli.node.node_choice import (
     NODES_OR_FILTER,
     check_choice,
     choose_nodes,
@@ -37,7 +38,6 @@ from nodestate.cli.terminal import (
     yes_no,
 )
 from nodestate.cli.watching import next_index, watch
-from nodestate.cli.work import allocation_table
 from nodestate.client import Client, Read
 from nodestate.model.encoding import encode_json
 from nodestate.model.node import (

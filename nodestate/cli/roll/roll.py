@@ -17,12 +17,17 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from nodestate.cli.holds import duration_ns
 from nodestate.cli.lookup import agreement, find_node
-from nodestate.cli.node_choice import NODES_OR_FILTER
-from nodestate.cli.previews import lacks
-from nodestate.cli.roll_program import PLACEHOLDER, arguments_for, living_pid, values_of
-from nodestate.cli.rolling import (
+from nodestate.cli.node.holds import duration_ns
+from nodestate.cli.node.node_choice import NODES_OR_FILTER
+from nodestate.cli.node.previews import lacks
+from nodestate.cli.roll.roll_program import (
+    PLACEHOLDER,
+    arguments_for,
+    living_pid,
+    values_of,
+)
+from nodestate.cli.roll.rolling import (
     FRESH,
     Options,
     Progress,

@@ -23,10 +23,10 @@ from typing import Any, Final, NamedTuple, TypeVar
 import msgspec
 from msgspec.structs import asdict, replace
 
-from nodestate.cli import drains
-from nodestate.cli.holds import drain_of
-from nodestate.cli.previews import lacks, missing_text
-from nodestate.cli.roll_program import PLAIN, living_pid, process_mark, running
+from nodestate.cli.node import drains
+from nodestate.cli.node.holds import drain_of
+from nodestate.cli.node.previews import lacks, missing_text
+from nodestate.cli.roll.roll_program import PLAIN, living_pid, process_mark, running
 from nodestate.cli.session import Session
 from nodestate.cli.terminal import bar, counted, short_id
 from nodestate.client import Client, NodeChangedError, Query, Read

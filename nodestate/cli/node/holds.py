@@ -5,14 +5,14 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from nodestate.cli.node_choice import (
+from nodestate.cli.node.node_choice import (
     NODES_OR_FILTER,
     NodeChoice,
     check_choice,
     choose_nodes,
     declare_choice,
 )
-from nodestate.cli.previews import warn_of_room
+from nodestate.cli.node.previews import warn_of_room
 from nodestate.cli.session import (
     EXIT_OK,
     CommandError,
@@ -20,9 +20,9 @@ from nodestate.cli.session import (
     Session,
     command,
     failing,
+    time_flag,
 )
 from nodestate.cli.terminal import columns, point_in_time, short_id, yes_no
-from nodestate.cli.times import time_flag
 from nodestate.client import Client
 from nodestate.model.holds import ELIGIBILITY, hold_of, hold_text
 from nodestate.model.node import ELIGIBLE, Hold, Node

@@ -4,6 +4,13 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
+from nodestate.cli.job.work import (
+    allocation_table,
+    cause_of,
+    declare_monitor,
+    follow,
+    newest_first,
+)
 from nodestate.cli.lookup import act_on_job, children_of, find_job_id, status_text
 from nodestate.cli.session import (
     EXIT_OK,
@@ -21,13 +28,6 @@ from nodestate.cli.terminal import (
     point_in_time,
     shell_quoted,
     short_id,
-)
-from nodestate.cli.work import (
-    allocation_table,
-    cause_of,
-    declare_monitor,
-    follow,
-    newest_first,
 )
 from nodestate.client import Client
 from nodestate.clock import in_slices

@@ -14,14 +14,14 @@ from typing import Any, Final
 
 import msgspec
 
-from nodestate.cli.batch import (
+from nodestate.cli.job.batch import (
     as_parent,
     launch_text,
     next_launch_text,
     next_run_text,
     show_parent,
 )
-from nodestate.cli.deployments import (
+from nodestate.cli.job.deployments import (
     check_wait,
     declare_change,
     declare_promotion,
@@ -29,6 +29,16 @@ from nodestate.cli.deployments import (
     progress_of,
     promote,
     show_deployment,
+)
+from nodestate.cli.job.work import (
+    addresses_of,
+    allocation_table,
+    cause_of,
+    declare_monitor,
+    failure_report,
+    failures_text,
+    follow,
+    newest_first,
 )
 from nodestate.cli.lookup import (
     agrees,
@@ -55,16 +65,6 @@ from nodestate.cli.terminal import (
     yes_no,
 )
 from nodestate.cli.watching import next_index, watch
-from nodestate.cli.work import (
-    addresses_of,
-    allocation_table,
-    cause_of,
-    declare_monitor,
-    failure_report,
-    failures_text,
-    follow,
-    newest_first,
-)
 from nodestate.client import Client, Read
 from nodestate.errors import NodestateError, RequestError, ResponseError
 from nodestate.jobspec.keys import read_keys
@@ -163,7 +163,7 @@ def read_job(
     with failing(_READING):
         text = session.read_text(path)
         if _is_hcl(path, text):
-            from nodestate.cli.job_files import read_hcl_job  # noqa: PLC0415
+            from nodestate.cli.job.job_files import read_hcl_job  # noqa: PLC0415
 
             return read_hcl_job(session, path, text)
         sent = decode_json(text, path)

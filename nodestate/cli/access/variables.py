@@ -3,6 +3,12 @@
 import re
 from typing import Final
 
+from nodestate.cli.access.variable_files import (
+    FORMATS,
+    as_hcl,
+    read_value,
+    read_variable,
+)
 from nodestate.cli.lookup import enter_variable_namespace
 from nodestate.cli.session import (
     STANDARD_INPUT,
@@ -14,7 +20,6 @@ from nodestate.cli.session import (
     failing,
 )
 from nodestate.cli.terminal import columns, go_time, pairs
-from nodestate.cli.variable_files import FORMATS, as_hcl, read_value, read_variable
 from nodestate.errors import ResponseError
 from nodestate.model.encoding import encode_json
 from nodestate.wire.variables import VariableShown

@@ -5,13 +5,13 @@ from typing import Final
 
 from msgspec import UNSET
 
-from nodestate.cli.node_choice import (
+from nodestate.cli.node.node_choice import (
     NodeChoice,
     check_choice,
     choose_nodes,
     declare_choice,
 )
-from nodestate.cli.previews import (
+from nodestate.cli.node.previews import (
     HIDDEN_JOB,
     NO_PREVIEW,
     lacks,

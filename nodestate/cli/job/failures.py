@@ -5,8 +5,8 @@ import math
 from functools import partial
 from typing import Final
 
+from nodestate.cli.job.tasks import last_lines
 from nodestate.cli.session import Session
-from nodestate.cli.tasks import last_lines
 from nodestate.cli.terminal import shell_quoted, short_id
 from nodestate.client import Client
 from nodestate.errors import NodestateError

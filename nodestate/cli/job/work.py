@@ -7,6 +7,7 @@ from typing import Final
 
 import msgspec
 
+from nodestate.cli.job.shortages import has_no_nodes, node_shortage
 from nodestate.cli.lookup import find_by_id, with_namespaces
 from nodestate.cli.session import (
     EXIT_FAILED,
@@ -18,7 +19,6 @@ from nodestate.cli.session import (
     command,
     failing,
 )
-from nodestate.cli.shortages import has_no_nodes, node_shortage
 from nodestate.cli.terminal import (
     NONE,
     age,

@@ -6,10 +6,10 @@ from contextlib import aclosing
 from functools import partial
 from typing import Final
 
+from nodestate.cli.job.work import find_allocation, newest_first
 from nodestate.cli.lookup import children_of, find_job_id
 from nodestate.cli.session import CommandError, Flags, Session, command, failing
 from nodestate.cli.terminal import columns, pairs, point_in_time, short_id, size
-from nodestate.cli.work import find_allocation, newest_first
 from nodestate.client import Client
 from nodestate.model.allocation import RUNNING
 from nodestate.model.text import NANOSECONDS

@@ -1,0 +1,1 @@
+"""Commands for who may read what: `acl`, `namespace` and `var`."""

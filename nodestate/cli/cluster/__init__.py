@@ -1,0 +1,1 @@
+"""Commands for the cluster itself: its servers, snapshots, certificates and history."""

@@ -1,0 +1,1 @@
+"""Commands for work: `job`, `deployment`, `alloc`, `eval` and `service`."""

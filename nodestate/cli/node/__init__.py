@@ -1,0 +1,1 @@
+"""Commands for nodes: `node` (but for `roll` and `history`) and `simulate-agents`."""

@@ -1,0 +1,1 @@
+"""`node roll`: maintain nodes one after another."""
