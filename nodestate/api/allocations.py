@@ -25,6 +25,7 @@ from nodestate.api.call import (
 )
 from nodestate.api.fields import FIELDS, AllocationFields
 from nodestate.api.lists import Selection, encode_parts
+from nodestate.api.past import PastState
 from nodestate.api.records import (
     NO_SHUTDOWN_DELAY,
     by_creation,
@@ -458,6 +459,31 @@ STATUS_AND_JOB: Final = (
     Parameter("job", "Only evaluations of this job."),
 )
 
+# What a read of the past loads
+
+
+async def _load_node_allocations(call: HttpCall, past: PastState) -> None:
+    key = call.node_key()
+    placed = await past.load(State.allocations, only=lambda one: one.node_key == key)
+    await past.load(State.job_versions, {one.version_key for one in placed})
+
+
+async def _load_allocations(call: HttpCall, past: PastState) -> None:
+    await past.load(State.allocations, is_listed=True)
+    if call.query.get("filter", ""):
+        await past.load(State.job_versions)
+
+
+async def _load_allocation(call: HttpCall, past: PastState) -> None:
+    found = await past.load(State.allocations, {record_id(call.id_text, ALLOCATION)})
+    await past.load(State.job_versions, {one.version_key for one in found})
+
+
+async def _load_evaluation(call: HttpCall, past: PastState) -> None:
+    keys = None if "related" in call.query else {record_id(call.id_text, EVALUATION)}
+    await past.load(State.evaluations, keys)
+
+
 ROUTES: Final = (
     Route(
         READS,
@@ -473,6 +499,7 @@ ROUTES: Final = (
                 "Send `Job` as null for complete and failed allocations.",
             ),
         ),
+        load=_load_node_allocations,
     ),
     Route(
         READS,
@@ -488,6 +515,7 @@ ROUTES: Final = (
             flag("task_states", "Show the states of tasks: on if left out."),
             FIELDS,
         ),
+        load=_load_allocations,
     ),
     Route(
         READS,
@@ -496,6 +524,7 @@ ROUTES: Final = (
         read_allocation,
         ALLOCATION_READ,
         read_of("Read an allocation", FullAllocation),
+        load=_load_allocation,
     ),
     Route(
         WRITES,
@@ -517,6 +546,7 @@ ROUTES: Final = (
             NAMESPACES,
             *STATUS_AND_JOB,
         ),
+        load=lambda _, past: past.load(State.evaluations),
     ),
     Route(
         DELETES,
@@ -558,6 +588,7 @@ ROUTES: Final = (
                 "related", "Add its previous, next and blocked evaluations, and theirs."
             ),
         ),
+        load=_load_evaluation,
     ),
     Route(
         READS,

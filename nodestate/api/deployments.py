@@ -24,6 +24,7 @@ from nodestate.api.call import (
     text_reply,
 )
 from nodestate.api.lists import encode_parts
+from nodestate.api.past import PastState
 from nodestate.api.records import by_creation, permit_change, visible, watched
 from nodestate.api.replies import JSON_TYPE, Reply
 from nodestate.api.route import (
@@ -298,6 +299,13 @@ def _action(
     )
 
 
+# What a read of the past loads
+
+
+async def _load_deployment(call: HttpCall, past: PastState) -> None:
+    await past.load(State.deployments, {record_id(call.id_text, DEPLOYMENT)})
+
+
 ROUTES: Final = (
     Route(
         READS,
@@ -306,6 +314,7 @@ ROUTES: Final = (
         list_deployments,
         NAMESPACE_READ_JOB,
         list_of("List deployments", list[Deployment], NAMESPACES),
+        load=lambda _, past: past.load(State.deployments),
     ),
     Route(
         READS,
@@ -314,6 +323,7 @@ ROUTES: Final = (
         read_deployment,
         DEPLOYMENT_READ,
         read_of("Read a deployment", Deployment),
+        load=_load_deployment,
     ),
     Route(
         WRITES,

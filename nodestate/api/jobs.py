@@ -1,8 +1,9 @@
 """Jobs as operators see them: listed, read, planned, written, reverted."""
 
 import re
+from functools import partial
 from itertools import pairwise
-from typing import Final
+from typing import Any, Final
 from urllib.parse import unquote
 
 from msgspec.structs import asdict, replace
@@ -34,6 +35,7 @@ from nodestate.api.call import (
 )
 from nodestate.api.lists import encode_parts
 from nodestate.api.namespaces import creation_warning
+from nodestate.api.past import PastState
 from nodestate.api.problems import no_such_path
 from nodestate.api.records import NO_SHUTDOWN_DELAY, skips_shutdown_delay
 from nodestate.api.replies import JSON_TYPE, Reply
@@ -95,6 +97,7 @@ from nodestate.fsm.keys import (
 from nodestate.fsm.namespaces import has_namespace, namespace_fault
 from nodestate.fsm.nodes import place_in_pool
 from nodestate.fsm.state import ALLOCATIONS, DEPLOYMENTS, EVALUATIONS, JOBS, State
+from nodestate.fsm.tables import Table
 from nodestate.jobspec.batch import has_newer_timetable
 from nodestate.jobspec.shown import shown_job
 from nodestate.jobspec.submission import Submission, read_submission, warnings_text
@@ -823,6 +826,43 @@ def _updates(changes: Changes) -> DesiredUpdates:
     )
 
 
+# What a read of the past loads
+
+
+async def load_jobs(_: HttpCall, past: PastState) -> None:
+    await past.load(State.jobs, is_listed=True)
+    await past.load(State.job_summaries)
+
+
+def _job_keys(call: HttpCall) -> set[JobKey]:
+    """Return what a path may name: also the job before its last slash, or with one more."""
+    namespace, id_ = key_of(call)[0], call.id_text
+    return {
+        JobKey((namespace, one)) for one in (id_, f"{id_}/", id_.rpartition("/")[0])
+    }
+
+
+async def _load_job(call: HttpCall, past: PastState) -> None:
+    await past.load(State.jobs, _job_keys(call))
+
+
+async def _load_job_summary(call: HttpCall, past: PastState) -> None:
+    await _load_job(call, past)
+    await past.load(State.job_summaries, _job_keys(call))
+
+
+async def _load_job_versions(call: HttpCall, past: PastState) -> None:
+    keys = _job_keys(call)
+    await _load_job(call, past)
+    await past.load(State.job_versions, only=lambda one: one.key in keys)
+
+
+async def _load_of_job(table: Table[Any, Any], call: HttpCall, past: PastState) -> None:
+    keys = _job_keys(call)
+    await _load_job(call, past)
+    await past.load(table, only=lambda one: one.job_key in keys)
+
+
 ROUTES: Final = (
     Route(
         READS,
@@ -836,6 +876,7 @@ ROUTES: Final = (
             NAMESPACES,
             WITH_META,
         ),
+        load=load_jobs,
     ),
     Route(
         WRITES,
@@ -867,6 +908,7 @@ ROUTES: Final = (
         read_job,
         NAMESPACE_READ_JOB,
         read_of("Read a job", Job, NAMESPACE),
+        load=_load_job,
     ),
     Route(
         WRITES,
@@ -909,6 +951,7 @@ ROUTES: Final = (
             NAMESPACE,
             flag("all", "Add allocations of purged jobs with the same id."),
         ),
+        load=partial(_load_of_job, State.allocations),
     ),
     Route(
         READS,
@@ -917,6 +960,7 @@ ROUTES: Final = (
         list_job_evaluations,
         NAMESPACE_READ_JOB,
         read_of("List a job's evaluations", list[Evaluation], NAMESPACE),
+        load=partial(_load_of_job, State.evaluations),
     ),
     Route(
         READS,
@@ -925,6 +969,7 @@ ROUTES: Final = (
         read_job_summary,
         NAMESPACE_READ_JOB,
         read_of("Read a job's summary", JobSummary, NAMESPACE),
+        load=_load_job_summary,
     ),
     Route(
         READS,
@@ -938,6 +983,7 @@ ROUTES: Final = (
             NAMESPACE,
             flag("diffs", "Add what each version changed."),
         ),
+        load=_load_job_versions,
     ),
     Route(
         READS,
@@ -959,6 +1005,7 @@ ROUTES: Final = (
         list_job_deployments,
         NAMESPACE_READ_JOB,
         read_of("List a job's deployments", list[Deployment], NAMESPACE),
+        load=partial(_load_of_job, State.deployments),
     ),
     Route(
         READS,
@@ -967,6 +1014,7 @@ ROUTES: Final = (
         read_job_deployment,
         NAMESPACE_READ_JOB,
         read_of("Read a job's latest deployment", Deployment | None, NAMESPACE),
+        load=partial(_load_of_job, State.deployments),
     ),
     Route(
         WRITES,

@@ -1,4 +1,4 @@
-"""Nodes and node pools as operators see them."""
+"""Nodes as operators see them."""
 
 import json
 from functools import partial
@@ -6,31 +6,24 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from nodestate.acl.policies import POOL_DELETE, POOL_READ, POOL_WRITE, Capability
-from nodestate.api import jobs, request, views
+from nodestate.api import request, views
 from nodestate.api.call import (
-    NAME_CHARACTERS_MAX,
     HttpCall,
     begin_read,
     filter_of,
     index_line,
-    list_by_name,
     read,
     read_headers,
     read_list,
     select_page,
     text_reply,
-    written,
 )
 from nodestate.api.fields import FIELDS, NodeFields
 from nodestate.api.lists import Selection
+from nodestate.api.past import PastState
 from nodestate.api.replies import Reply
 from nodestate.api.route import (
-    DELETES,
-    NAMESPACES,
-    NOTHING,
     READS,
-    WITH_META,
     WRITES,
     Operation,
     Parameter,
@@ -42,53 +35,41 @@ from nodestate.api.route import (
     write_of,
 )
 from nodestate.api.shapes import (
-    describe_pool,
     describe_update,
     encode,
     encode_node,
     encode_stub,
 )
 from nodestate.calls.agents import eligibility_of
-from nodestate.calls.authorization import authorize_if
 from nodestate.calls.decoding import META_BYTES_MAX, misfit_text
 from nodestate.calls.options import ReadOptions, parse_boolean
 from nodestate.calls.permissions import (
-    ANY_TOKEN,
-    NAMESPACE_READ_JOB,
-    NODE_POOL_DELETE,
-    NODE_POOL_WRITE,
     NODE_READ,
     NODE_READ_OR_AGENT,
     NODE_WRITE,
     NODE_WRITE_OR_OWN_AGENT,
 )
-from nodestate.calls.problems import Problem, ProblemError
+from nodestate.calls.problems import ProblemError
 from nodestate.errors import PermissionDeniedError, RequestError
-from nodestate.fsm.state import NODE_POOLS, NODES
+from nodestate.fsm.state import NODES, State
 from nodestate.model.command import (
     AGENT_PREFIX,
-    DeleteNodePools,
     EvaluateNode,
     PurgeNodes,
     ReleaseHold,
     SetDrain,
     SetEligibility,
     SetHold,
-    UpsertNodePools,
 )
 from nodestate.model.node import (
-    ALL_POOLS,
     ELIGIBLE,
     INELIGIBLE,
-    POOL_DESCRIPTION_MAX,
     DrainStrategy,
     Node,
     NodeKey,
-    NodePool,
-    is_pool_name,
 )
 from nodestate.model.node_id import node_key, node_key_prefix
-from nodestate.model.outcome import NODE_CHANGED, NODE_NOT_FOUND, NODE_POOL_NOT_FOUND
+from nodestate.model.outcome import NODE_CHANGED, NODE_NOT_FOUND
 from nodestate.query.paging import parse_token
 from nodestate.watch import record_key
 from nodestate.wire.nodes import (
@@ -100,12 +81,8 @@ from nodestate.wire.nodes import (
     NodeStub,
     NodeUpdated,
     NodeWritten,
-    PoolSchedulerSent,
-    PoolSent,
-    PoolShown,
     PurgeSent,
 )
-from nodestate.wire.work import JobStub
 
 INVALID_ENABLE: Final = "invalid enable value"
 NODE_EVENT_SET: Final = "node event must not be set"
@@ -365,125 +342,21 @@ def unless_changed(operation: Operation) -> Operation:
     )
 
 
-# Node pools: listed, read, written, deleted, and what is in one.
-#
-# Who may do what is a matter of each pool's name, so it is asked here and not by the need.
-
-OTHER_POOL: Final = "Node pool name does not match request path"
-NAME_RULE: Final = "must be 1 to 128 letters, digits, '-' and '_'"
-NO_SCHEDULER: Final = (
-    "SchedulerConfiguration is not supported: all pools are scheduled alike"
-)
+# What a read of the past loads
 
 
-# Read
-
-
-async def read_pool(call: HttpCall) -> Reply:
-    """Answer `GET /v1/node/pool/:name`."""
-    name = call.id_text
-    await _permit(call, name, POOL_READ)
-    options = await begin_read(call)
-    state, headers = await read(
-        call,
-        options,
-        lambda state: state.record_index(NODE_POOLS, state.node_pool(name)),
-        record_key(NODE_POOLS, name),
-    )
-    pool = state.node_pool(name)
-    if pool is None:
-        return text_reply(404, NODE_POOL_NOT_FOUND, headers)
-    return call.json(describe_pool(pool), headers=headers)
-
-
-# What is in one
-
-
-async def list_pool_nodes(call: HttpCall) -> Reply:
-    """Answer `GET /v1/node/pool/:name/nodes`: the list of nodes, of this pool alone."""
-    await _check_there(call)
-    if call.id_text != ALL_POOLS:
-        asked = call.query.get("filter", "")
-        # What is no expression by itself must not become one between the brackets.
-        filter_of(asked, Node)
-        wanted = f"NodePool == {json.dumps(call.id_text)}"
-        both = f"({asked}) and {wanted}" if asked else wanted
-        call.query = {**call.query, "filter": both}
-    return await list_nodes(call)
-
-
-async def list_pool_jobs(call: HttpCall) -> Reply:
-    """Answer `GET /v1/node/pool/:name/jobs`: the list of jobs that name this pool."""
-    await _check_there(call)
-    return await jobs.list_jobs_of_pool(call, call.id_text)
-
-
-async def _check_there(call: HttpCall) -> None:
-    """Refuse unless the pool exists and the caller may read it."""
-    await _permit(call, call.id_text, POOL_READ)
-    await begin_read(call)
-    if call.services.view.state().node_pool(call.id_text) is None:
-        raise ProblemError(Problem(404, NODE_POOL_NOT_FOUND))
-
-
-# Written
-
-
-async def write_pool(call: HttpCall) -> Reply:
-    """Answer `PUT /v1/node/pools` and `PUT /v1/node/pool/:name`."""
-    sent = await call.decoded(PoolSent)
-    await call.prepare_write()
-    if call.id_text and sent.name != call.id_text:
-        raise RequestError(OTHER_POOL)
-    await _permit(call, sent.name, POOL_WRITE)
-    command = UpsertNodePools(
-        at_ns=call.services.clock.now_ns(), pools=(_checked(sent),)
-    )
-    return written((await call.propose(command)).index)
-
-
-def _checked(sent: PoolSent) -> NodePool:
-    """Validate a pool that was sent, and return its record."""
-    if not is_pool_name(sent.name):
-        raise RequestError(f"invalid node pool {_quoted(sent.name)}: {NAME_RULE}")
-    if len(sent.description) > POOL_DESCRIPTION_MAX:
-        raise RequestError(
-            f"invalid node pool {_quoted(sent.name)}: "
-            f"description longer than {POOL_DESCRIPTION_MAX}"
+async def load_nodes(call: HttpCall, past: PastState) -> None:
+    await past.load(State.nodes, is_listed=True)
+    if "allocated" in call.query.get("fields", "").lower():
+        await past.load(
+            State.allocations,
+            only=lambda one: not one.is_client_terminal,
+            is_only_summed=True,
         )
-    if len(encode(sent.meta)) > META_BYTES_MAX:
-        raise RequestError(
-            f"invalid node pool {_quoted(sent.name)}: Meta of more than "
-            f"{META_BYTES_MAX} bytes"
-        )
-    if sent.scheduler_configuration not in (None, PoolSchedulerSent()):
-        raise ProblemError(Problem(501, NO_SCHEDULER))
-    return NodePool(name=sent.name, description=sent.description, meta=sent.meta)
 
 
-def _quoted(name: str) -> str:
-    return json.dumps(name[:NAME_CHARACTERS_MAX])
-
-
-async def delete_pool(call: HttpCall) -> Reply:
-    """Answer `DELETE /v1/node/pool/:name`."""
-    await call.prepare_write()
-    name = call.id_text
-    await _permit(call, name, POOL_DELETE)
-    if not is_pool_name(name):
-        raise ProblemError(Problem(404, NODE_POOL_NOT_FOUND))
-    command = DeleteNodePools(at_ns=call.services.clock.now_ns(), names=(name,))
-    return written((await call.propose(command)).index)
-
-
-async def _permit(call: HttpCall, name: str, capability: Capability) -> None:
-    """Require a capability on the pool, now and whenever the request is checked again."""
-
-    def check(asking: HttpCall) -> None:
-        if not asking.identity().permissions.allows_node_pool(name, capability):
-            raise PermissionDeniedError(f"node pool:{capability}")
-
-    await authorize_if(call, check)
+async def _load_node(call: HttpCall, past: PastState) -> None:
+    await past.load(State.nodes, {call.node_key()})
 
 
 NODE_DETAILS: Final = (
@@ -500,6 +373,7 @@ ROUTES: Final = (
         list_nodes,
         NODE_READ,
         list_of("List nodes", list[NodeStub], *NODE_DETAILS),
+        load=load_nodes,
     ),
     Route(
         READS,
@@ -508,6 +382,7 @@ ROUTES: Final = (
         read_node,
         NODE_READ_OR_AGENT,
         read_of("Read a node", FullNode),
+        load=_load_node,
     ),
     Route(
         WRITES,
@@ -557,72 +432,6 @@ ROUTES: Final = (
             write_of(
                 "Open or close a node for placements", NodeUpdated, body=EligibilitySent
             )
-        ),
-    ),
-    Route(
-        READS,
-        "/v1/node/pools",
-        "node_pools.list",
-        partial(list_by_name, views.NODE_POOLS),
-        ANY_TOKEN,
-        list_of("List node pools", list[PoolShown]),
-    ),
-    Route(
-        WRITES,
-        "/v1/node/pools",
-        "node_pools.write",
-        write_pool,
-        NODE_POOL_WRITE,
-        write_of("Write a node pool", NOTHING, body=PoolSent),
-    ),
-    Route(
-        READS,
-        "/v1/node/pool/:id",
-        "node_pool.read",
-        read_pool,
-        ANY_TOKEN,
-        read_of("Read a node pool", PoolShown),
-        missing_id=NODE_POOL_NOT_FOUND,
-        missing_status=404,
-    ),
-    Route(
-        WRITES,
-        "/v1/node/pool/:id",
-        "node_pool.write",
-        write_pool,
-        NODE_POOL_WRITE,
-        write_of("Write this node pool", NOTHING, body=PoolSent),
-    ),
-    Route(
-        DELETES,
-        "/v1/node/pool/:id",
-        "node_pool.delete",
-        delete_pool,
-        NODE_POOL_DELETE,
-        write_of("Delete a node pool", NOTHING),
-    ),
-    Route(
-        READS,
-        "/v1/node/pool/:id/nodes",
-        "node_pool.nodes",
-        list_pool_nodes,
-        NODE_READ,
-        list_of(
-            "List the nodes of a pool", list[NodeStub], *NODE_DETAILS, errors=(404,)
-        ),
-    ),
-    Route(
-        READS,
-        "/v1/node/pool/:id/jobs",
-        "node_pool.jobs",
-        list_pool_jobs,
-        NAMESPACE_READ_JOB,
-        list_of(
-            "List the jobs of a pool",
-            list[JobStub],
-            NAMESPACES,
-            WITH_META,
-            errors=(404,),
         ),
     ),
 )

@@ -7,16 +7,14 @@ from them: so the answer is what it was then. Who may see it is decided by today
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator
 from contextlib import asynccontextmanager
 from copy import copy
-from functools import partial
 from itertools import islice
 from typing import Any, Final, cast
 
 from msgspec.structs import replace
 
 from nodestate.acl.namespace_ages import ages_for
-from nodestate.api import jobs, request
+from nodestate.api import request
 from nodestate.api.call import HttpCall, begin_read
-from nodestate.api.deployments import DEPLOYMENT
 from nodestate.api.replies import Reply
 from nodestate.api.route import TEXT, Header, Parameter, Route, integer
 from nodestate.calls.options import Query
@@ -27,8 +25,6 @@ from nodestate.fsm.state import State
 from nodestate.fsm.tables import Table, in_order
 from nodestate.history.reading import Timeline, When, reading
 from nodestate.history.recorder import History
-from nodestate.model.job import JobKey
-from nodestate.model.node_id import ALLOCATION, EVALUATION, record_id
 from nodestate.model.text import parse_rfc3339
 from nodestate.ports import StateView
 from nodestate.wire.history import AT_INDEX_HEADER
@@ -176,129 +172,16 @@ class PastState:
         return records.values()
 
 
-# What each route reads
-
-
-async def _nodes(call: HttpCall, past: PastState) -> None:
-    await past.load(State.nodes, is_listed=True)
-    if "allocated" in call.query.get("fields", "").lower():
-        await past.load(
-            State.allocations,
-            only=lambda one: not one.is_client_terminal,
-            is_only_summed=True,
-        )
-
-
-async def _pool_nodes(call: HttpCall, past: PastState) -> None:
-    await past.load(State.node_pools)
-    await _nodes(call, past)
-
-
-async def _node(call: HttpCall, past: PastState) -> None:
-    await past.load(State.nodes, {call.node_key()})
-
-
-async def _node_allocations(call: HttpCall, past: PastState) -> None:
-    key = call.node_key()
-    placed = await past.load(State.allocations, only=lambda one: one.node_key == key)
-    await past.load(State.job_versions, {one.version_key for one in placed})
-
-
-async def _jobs(_: HttpCall, past: PastState) -> None:
-    await past.load(State.jobs, is_listed=True)
-    await past.load(State.job_summaries)
-
-
-async def _pool_jobs(call: HttpCall, past: PastState) -> None:
-    await past.load(State.node_pools)
-    await _jobs(call, past)
-
-
-def _job_keys(call: HttpCall) -> set[JobKey]:
-    """Return what a path may name: also the job before its last slash, or with one more."""
-    namespace, id_ = jobs.key_of(call)[0], call.id_text
-    return {
-        JobKey((namespace, one)) for one in (id_, f"{id_}/", id_.rpartition("/")[0])
-    }
-
-
-async def _job(call: HttpCall, past: PastState) -> None:
-    await past.load(State.jobs, _job_keys(call))
-
-
-async def _job_summary(call: HttpCall, past: PastState) -> None:
-    await _job(call, past)
-    await past.load(State.job_summaries, _job_keys(call))
-
-
-async def _job_versions(call: HttpCall, past: PastState) -> None:
-    keys = _job_keys(call)
-    await _job(call, past)
-    await past.load(State.job_versions, only=lambda one: one.key in keys)
-
-
-async def _of_job(table: Table[Any, Any], call: HttpCall, past: PastState) -> None:
-    keys = _job_keys(call)
-    await _job(call, past)
-    await past.load(table, only=lambda one: one.job_key in keys)
-
-
-async def _allocations(call: HttpCall, past: PastState) -> None:
-    await past.load(State.allocations, is_listed=True)
-    if call.query.get("filter", ""):
-        await past.load(State.job_versions)
-
-
-async def _allocation(call: HttpCall, past: PastState) -> None:
-    found = await past.load(State.allocations, {record_id(call.id_text, ALLOCATION)})
-    await past.load(State.job_versions, {one.version_key for one in found})
-
-
-async def _evaluation(call: HttpCall, past: PastState) -> None:
-    keys = None if "related" in call.query else {record_id(call.id_text, EVALUATION)}
-    await past.load(State.evaluations, keys)
-
-
-async def _deployment(call: HttpCall, past: PastState) -> None:
-    await past.load(State.deployments, {record_id(call.id_text, DEPLOYMENT)})
-
-
-Load = Callable[[HttpCall, PastState], Awaitable[object]]
-
-_LOADS: Final[dict[str, Load]] = {
-    "nodes.list": _nodes,
-    "node.read": _node,
-    "node.allocations": _node_allocations,
-    "node_pool.nodes": _pool_nodes,
-    "node_pool.jobs": _pool_jobs,
-    "jobs.list": _jobs,
-    "job.read": _job,
-    "job.summary": _job_summary,
-    "job.versions": _job_versions,
-    "job.allocations": partial(_of_job, State.allocations),
-    "job.evaluations": partial(_of_job, State.evaluations),
-    "job.deployments": partial(_of_job, State.deployments),
-    "job.deployment": partial(_of_job, State.deployments),
-    "allocations.list": _allocations,
-    "allocation.read": _allocation,
-    "evaluations.list": lambda _, past: past.load(State.evaluations),
-    "evaluation.read": _evaluation,
-    "deployments.list": lambda _, past: past.load(State.deployments),
-    "deployment.read": _deployment,
-}
-
-
 def with_past(route: Route) -> Route:
-    """Give a route `at` and `at_index`, if it is one that can read the past."""
-    load = _LOADS.get(route.name)
-    if load is None:
+    """Give a route `at` and `at_index`, if it has a `load`."""
+    if route.load is None:
         return route
     now = route.handler
 
     def handler(call: HttpCall) -> Awaitable[Reply]:
         query = call.query
         if query and (query.get("at") or query.get("at_index")):
-            return _read_past(call, route, load)
+            return _read_past(call, route)
         return now(call)
 
     about = route.operation
@@ -311,14 +194,15 @@ def with_past(route: Route) -> Route:
     return replace(route, handler=handler, operation=operation)
 
 
-async def _read_past(call: HttpCall, route: Route, load: Load) -> Reply:
+async def _read_past(call: HttpCall, route: Route) -> Reply:
     services, when = call.services, parse_when(call.query, "at")
     assert when is not None
+    assert route.load is not None
     async with travelling(call, when) as timeline:
         index = await timeline.index_at(when)
         past = PastState(call, timeline, index)
         past.state().indexes = await timeline.indexes_at(index)
-        await load(call, past)
+        await route.load(call, past)
         if services.config.acl_enabled:
             await past.load(State.acl_tokens, {call.asked_by()})
         call.settle_permissions(past.state())

@@ -100,7 +100,8 @@ class Route(msgspec.Struct, frozen=True):
     """One row of the route table; `name` is its operation id and metrics label.
 
     `need` is the permission required with ACLs on. `missing_id` and `missing_status`
-    override the error for a path without its id.
+    override the error for a path without its id. A route with `load` can read the past:
+    `load` fills a `past.PastState` with the tables that the handler reads.
     """
 
     methods: tuple[str, ...]
@@ -112,6 +113,7 @@ class Route(msgspec.Struct, frozen=True):
     missing_id: str = ""
     missing_status: int = 400
     audit: Audit = Audit.WRITES
+    load: Callable[[HttpCall, Any], Awaitable[object]] | None = None
 
     @property
     def is_write(self) -> bool:

@@ -23,6 +23,7 @@ from nodestate.api import (
     job_files,
     jobs,
     namespaces,
+    node_pools,
     nodes,
     operator,
     scaling,
@@ -54,16 +55,17 @@ def _document() -> bytes:
     return encode(describe(ROUTES))
 
 
-ROUTES: Final[tuple[Route, ...]] = (
-    *map(with_past, nodes.ROUTES),
+_DECLARED: Final = (
+    *nodes.ROUTES,
+    *node_pools.ROUTES,
     *drains.ROUTES,
     *holds.ROUTES,
     *agents.ROUTES,
-    *map(with_past, allocations.ROUTES),
-    *map(with_past, jobs.ROUTES),
+    *allocations.ROUTES,
+    *jobs.ROUTES,
     *job_files.ROUTES,
     *children.ROUTES,
-    *map(with_past, deployments.ROUTES),
+    *deployments.ROUTES,
     *scaling.ROUTES,
     *services.ROUTES,
     *namespaces.ROUTES,
@@ -89,6 +91,7 @@ ROUTES: Final[tuple[Route, ...]] = (
         ),
     ),
 )
+ROUTES: Final[tuple[Route, ...]] = tuple(map(with_past, _DECLARED))
 
 
 class Resource:
