@@ -16,7 +16,7 @@ import msgspec
 from cluster.checkers.raft import NO_SURPRISE, Violation
 from cluster.simulation.sender import DirectCall
 from cluster.simulation.servers import SimulatedCluster, SimulatedServer
-from nodestate.api import events
+from nodestate.api.endpoints import events
 from nodestate.api.event_lines import NOTHING, EventLines, select
 from nodestate.api.replies import EndlessReply
 from nodestate.errors import NoLeaderError

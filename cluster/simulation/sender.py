@@ -33,8 +33,8 @@ from cluster.simulation.servers import (
     table_index,
 )
 from cluster.variables import Answered, answer_of
-from nodestate.api import variables
 from nodestate.api.call import HttpCall, contact_lines
+from nodestate.api.endpoints import variables
 from nodestate.api.replies import Reply as HttpReply
 from nodestate.calls import waiting
 from nodestate.calls.options import ReadOptions

@@ -9,8 +9,8 @@ runs the handler, turns what went wrong into a status and a text by the one tabl
 `calls.problems`, measures, and writes the answer. `call` is what a handler is given, and asks for
 its rights before anything is read; `replies` is what it returns.
 
-A `route.Route` is one row in `ROUTES`, at the end of the module that has its handler: path,
-methods, permission, what it takes and answers. The OpenAPI document, docs/api.md, metric
+A `route.Route` is one row in `ROUTES`, at the end of its handler's module in `endpoints`:
+path, methods, permission, what it takes and answers. The OpenAPI document, docs/api.md, metric
 labels, the audit log and the error for a missing id follow from it.
 
 A read of a record is `begin_read`, then `read`; a list is `read_list`, of a table's `View` in

@@ -8,7 +8,8 @@ from urllib.parse import unquote
 import msgspec
 from msgspec.structs import replace
 
-from nodestate.api import (
+from nodestate.api.call import HttpCall
+from nodestate.api.endpoints import (
     acl,
     agent_proxy,
     agents,
@@ -34,7 +35,6 @@ from nodestate.api import (
     unsupported,
     variables,
 )
-from nodestate.api.call import HttpCall
 from nodestate.api.openapi import describe
 from nodestate.api.past import with_past
 from nodestate.api.replies import Reply

@@ -5,7 +5,7 @@ from urllib.parse import quote
 import aiohttp
 import pytest
 
-from nodestate.api import allocations as routes
+from nodestate.api.endpoints import allocations as routes
 from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS, State
 from nodestate.model.allocation import RUNNING
 from nodestate.model.command import CollectGarbage, DeregisterJob

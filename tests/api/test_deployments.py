@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from nodestate.api.deployments import _WAITS
+from nodestate.api.endpoints.deployments import _WAITS
 from nodestate.planning.deployments import DeploymentWaits
 from tests.api.conftest import UNKNOWN_ID
 from tests.api.guarding import KINDS

@@ -2,7 +2,7 @@
 
 import pytest
 
-from nodestate.api.drains import UNRELATED_S
+from nodestate.api.endpoints.drains import UNRELATED_S
 from nodestate.model.command import CollectGarbage
 from nodestate.model.node_id import node_key
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET
@@ -365,7 +365,7 @@ async def test_a_bad_preview_is_refused(working, body, status, text):
 async def test_a_limit_refuses_a_preview_but_not_the_view_of_a_drain(
     working, monkeypatch, limit, status
 ):
-    monkeypatch.setattr(f"nodestate.api.drains.{limit}", 0)
+    monkeypatch.setattr(f"nodestate.api.endpoints.drains.{limit}", 0)
 
     answer = await working.put(PREVIEW, {"NodeIDs": [NODE_ID]})
 

@@ -4,7 +4,7 @@ from urllib.parse import quote
 
 import pytest
 
-from nodestate.api import allocations as routes
+from nodestate.api.endpoints import allocations as routes
 from nodestate.client import ONCE, Client
 from nodestate.fsm.evaluations import BROKER_IS_ENABLED
 from tests.api.conftest import UNKNOWN_ID

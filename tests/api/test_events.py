@@ -5,8 +5,9 @@ import asyncio
 import msgspec
 import pytest
 
-from nodestate.api import events, replies
-from nodestate.api.events import (
+from nodestate.api import replies
+from nodestate.api.endpoints import events
+from nodestate.api.endpoints.events import (
     CUT_OFF,
     ENDED,
     HEARTBEAT_S,

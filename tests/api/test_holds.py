@@ -2,7 +2,7 @@
 
 import pytest
 
-from nodestate.api.holds import HOLD_META_BYTES_MAX
+from nodestate.api.endpoints.holds import HOLD_META_BYTES_MAX
 from nodestate.wire.nodes import REASON_CHARACTERS_MAX
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID
 from tests.api.test_restores import restore, snapshot_of

@@ -11,8 +11,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from nodestate.api import job_files
-from nodestate.api.job_files import PARSER
+from nodestate.api.endpoints import job_files
+from nodestate.api.endpoints.job_files import PARSER
 from nodestate.client import Client
 from nodestate.errors import TooBusyError
 from nodestate.wire.job_files import ParseSent

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from nodestate.api.jobs import DRY_RUNS_MAX
+from nodestate.api.endpoints.jobs import DRY_RUNS_MAX
 from nodestate.model.command import UpdateNodeStatus
 from nodestate.model.node import NodeStatus
 from nodestate.model.node_id import node_key
@@ -110,7 +110,7 @@ async def test_what_happens_meanwhile_is_not_in_it(api, monkeypatch):
         "seed": b"",
         "at_ns": api.clock.now_ns(),
     }
-    monkeypatch.setattr("nodestate.api.jobs.dry_run", interrupted)
+    monkeypatch.setattr("nodestate.api.endpoints.jobs.dry_run", interrupted)
 
     answer = await plan(api)
 
@@ -156,7 +156,7 @@ async def test_others_have_their_turn_and_there_are_not_too_many(api, monkeypatc
     async def give_way(*_):
         await asyncio.sleep(0)
 
-    monkeypatch.setattr("nodestate.api.jobs.dry_run", slow)
+    monkeypatch.setattr("nodestate.api.endpoints.jobs.dry_run", slow)
     monkeypatch.setattr("nodestate.clock.Pace.pause_if_due", give_way)
     body = {"Job": job_body()}
     runs = [

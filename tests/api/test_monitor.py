@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 import pytest
 import structlog
 
-from nodestate.api.status import FRAME_BYTES_MAX, NOT_PERMITTED, TOO_SLOW
+from nodestate.api.endpoints.status import FRAME_BYTES_MAX, NOT_PERMITTED, TOO_SLOW
 from nodestate.logs import LISTENERS_MAX, WAITING_BYTES_MAX, configure_logging
 from nodestate.ports import ServerAddress
 from tests.api.conftest import NODE_ID, UNKNOWN_ID

@@ -8,7 +8,8 @@ import hashlib
 import pytest
 from msgspec.structs import replace
 
-from nodestate.api import request, snapshots
+from nodestate.api import request
+from nodestate.api.endpoints import snapshots
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.fsm.snapshot import encode_pieces
 from nodestate.model.command import (

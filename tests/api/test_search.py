@@ -3,7 +3,7 @@
 import pytest
 from hypothesis import given, strategies as st
 
-from nodestate.api.search import FUZZY_MATCHES_MAX, MATCHES_MAX, Best
+from nodestate.api.endpoints.search import FUZZY_MATCHES_MAX, MATCHES_MAX, Best
 from tests.api.conftest import NODE_ID, OTHER_ID, READ_HEADERS
 from tests.api.guarding import KINDS, told
 from tests.api.working import evaluations, run_job, submit

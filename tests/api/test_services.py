@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from nodestate.api import services as routes
+from nodestate.api.endpoints import services as routes
 from nodestate.calls.decoding import NAME_CHARACTERS_MAX
 from nodestate.fsm.state import State
 from nodestate.model.settings import VERSION, StateVersion

@@ -629,7 +629,7 @@ async def test_the_room_that_a_node_under_way_will_need_is_not_taken(empty):
 
 
 async def test_a_cluster_too_large_for_a_preview_needs_the_flag(fleet, monkeypatch):
-    monkeypatch.setattr("nodestate.api.drains.PREVIEW_RECORDS_MAX", 1)
+    monkeypatch.setattr("nodestate.api.endpoints.drains.PREVIEW_RECORDS_MAX", 1)
 
     assert "-ignore-room" in (await fleet.roll("web1")).err
     assert (await fleet.roll("web1", "-ignore-room")).code == 0

@@ -5,6 +5,7 @@ from typing import Final
 
 from nodestate.api import request
 from nodestate.api.call import HttpCall, index_line
+from nodestate.api.endpoints.status import metrics_of
 from nodestate.api.replies import Reply
 from nodestate.api.route import (
     NAMESPACE,
@@ -16,7 +17,6 @@ from nodestate.api.route import (
     ask,
     write_of,
 )
-from nodestate.api.status import metrics_of
 from nodestate.calls.permissions import MANAGEMENT
 from nodestate.calls.waiting import wait_until_linearizable
 from nodestate.errors import RequestError

@@ -13,6 +13,14 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from nodestate.api.call import HttpCall, Services, index_line, no_effect
+from nodestate.api.endpoints.status import (
+    ALIVE,
+    FAILED,
+    RAFT_PROTOCOL,
+    LeaderReport,
+    ask_health,
+    member_name,
+)
 from nodestate.api.replies import (
     Body,
     Reply,
@@ -34,14 +42,6 @@ from nodestate.api.route import (
     Route,
     ask,
     integer,
-)
-from nodestate.api.status import (
-    ALIVE,
-    FAILED,
-    RAFT_PROTOCOL,
-    LeaderReport,
-    ask_health,
-    member_name,
 )
 from nodestate.calls.caller import LEADER_POLL_S, ask_leader
 from nodestate.calls.options import Query

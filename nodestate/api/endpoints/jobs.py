@@ -33,8 +33,8 @@ from nodestate.api.call import (
     select_page,
     text_reply,
 )
+from nodestate.api.endpoints.namespaces import creation_warning
 from nodestate.api.lists import encode_parts
-from nodestate.api.namespaces import creation_warning
 from nodestate.api.past import PastState
 from nodestate.api.problems import no_such_path
 from nodestate.api.records import NO_SHUTDOWN_DELAY, skips_shutdown_delay

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Final
 
 from nodestate.acl.policies import POOL_DELETE, POOL_READ, POOL_WRITE, Capability
-from nodestate.api import jobs, views
+from nodestate.api import views
 from nodestate.api.call import (
     NAME_CHARACTERS_MAX,
     HttpCall,
@@ -19,7 +19,8 @@ from nodestate.api.call import (
     text_reply,
     written,
 )
-from nodestate.api.nodes import NODE_DETAILS, list_nodes, load_nodes
+from nodestate.api.endpoints import jobs
+from nodestate.api.endpoints.nodes import NODE_DETAILS, list_nodes, load_nodes
 from nodestate.api.past import PastState
 from nodestate.api.replies import Reply
 from nodestate.api.route import (

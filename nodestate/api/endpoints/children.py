@@ -13,7 +13,12 @@ from nodestate.api.call import (
     read,
     text_reply,
 )
-from nodestate.api.jobs import OTHER_ID_IN_BODY, check_open, key_of, key_of_write
+from nodestate.api.endpoints.jobs import (
+    OTHER_ID_IN_BODY,
+    check_open,
+    key_of,
+    key_of_write,
+)
 from nodestate.api.replies import Reply
 from nodestate.api.route import (
     NAMESPACE,

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from nodestate.acl.permissions import Permissions
 from nodestate.acl.policies import POOL_READ, READ_JOB, VARIABLE_LIST
-from nodestate.api import jobs, request
+from nodestate.api import request
 from nodestate.api.call import (
     HttpCall,
     begin_read,
@@ -17,6 +17,7 @@ from nodestate.api.call import (
     read,
     read_headers,
 )
+from nodestate.api.endpoints import jobs
 from nodestate.api.past import (
     TIME,
     history_of,

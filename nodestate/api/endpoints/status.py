@@ -18,8 +18,8 @@ from nodestate.acl.permissions import (
     Identity,
 )
 from nodestate.api import request
-from nodestate.api.agent_proxy import SHOWN_MAX, stream_agent_log
 from nodestate.api.call import HttpCall, Services, no_effect
+from nodestate.api.endpoints.agent_proxy import SHOWN_MAX, stream_agent_log
 from nodestate.api.job_gauges import AUTOPILOT_HEALTHY, describe_gauge, job_gauges
 from nodestate.api.problems import INVALID_METHOD
 from nodestate.api.replies import JSON_TYPE, TEXT_TYPE, Body, EndlessReply, Reply

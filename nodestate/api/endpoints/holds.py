@@ -5,7 +5,7 @@ from typing import Final
 from urllib.parse import unquote
 
 from nodestate.api.call import HttpCall
-from nodestate.api.nodes import (
+from nodestate.api.endpoints.nodes import (
     WORD_SHOWN_MAX,
     reason_for,
     unless_changed,

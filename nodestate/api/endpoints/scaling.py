@@ -18,7 +18,7 @@ from nodestate.api.call import (
     select_page,
     text_reply,
 )
-from nodestate.api.jobs import check_open, key_of, read_job
+from nodestate.api.endpoints.jobs import check_open, key_of, read_job
 from nodestate.api.replies import Reply
 from nodestate.api.route import (
     NAMESPACE,
