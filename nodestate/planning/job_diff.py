@@ -7,7 +7,6 @@ between steps, since a job may have hundreds of thousands of fields.
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
-from enum import StrEnum
 from typing import Any, Final
 
 import msgspec
@@ -15,6 +14,14 @@ from msgspec.structs import replace
 
 from nodestate.jobspec.shown import shown_job
 from nodestate.model.job import SCALING_OF_SERVERS, Job, TaskGroup
+from nodestate.model.job_diff import (
+    DiffType,
+    FieldDiff,
+    GroupDiff,
+    JobDiff,
+    ObjectDiff,
+    TaskDiff,
+)
 from nodestate.model.node import Record
 from nodestate.planning.reconcile import Changes
 from nodestate.planning.steps import Steps
@@ -28,57 +35,6 @@ FORCES_REPLACEMENT: Final = "forces create/destroy update"
 STEP_FIELDS: Final = 512
 
 _Sent = dict[str, Any]
-
-
-class DiffType(StrEnum):
-    """How two versions differ in something."""
-
-    NONE = "None"
-    ADDED = "Added"
-    DELETED = "Deleted"
-    EDITED = "Edited"
-
-
-class FieldDiff(Record, frozen=True, kw_only=True):
-    """How a field differs."""
-
-    type: DiffType = DiffType.NONE
-    name: str = ""
-    old: str = ""
-    new: str = ""
-    annotations: tuple[str, ...] | None = None
-
-
-class ObjectDiff(Record, frozen=True, kw_only=True):
-    """How a block differs."""
-
-    type: DiffType = DiffType.NONE
-    name: str = ""
-    fields: tuple[FieldDiff, ...] | None = None
-    objects: tuple["ObjectDiff", ...] | None = None
-
-
-class TaskDiff(ObjectDiff, frozen=True, kw_only=True):
-    """How a task differs, and what that leads to."""
-
-    annotations: tuple[str, ...] | None = None
-
-
-class GroupDiff(ObjectDiff, frozen=True, kw_only=True):
-    """How a group differs; `updates` counts its allocations by kind of update."""
-
-    tasks: tuple[TaskDiff, ...] | None = None
-    updates: dict[str, int] | None = None
-
-
-class JobDiff(Record, frozen=True, kw_only=True):
-    """How a job differs."""
-
-    type: DiffType = DiffType.NONE
-    id: str = ""
-    fields: tuple[FieldDiff, ...] | None = None
-    objects: tuple[ObjectDiff, ...] | None = None
-    task_groups: tuple[GroupDiff, ...] | None = None
 
 
 _NOT_COMPARED: Final = frozenset(

@@ -5,7 +5,8 @@ From the socket up: `listener` accepts, `connection` runs `yamux` on the event l
 with a function of `endpoints`. The endpoints use `nodestate.calls`, as HTTP does; this
 package never imports `api`. `router` makes calls from any server to an agent. `client` is
 the agent's side, for simulated agents. `websocket` runs a connection in the WebSocket that
-our own agent opens to the HTTP port; only the server makes calls there.
+our own agent opens to the HTTP port; only the server makes calls there. `agent_allocation`
+gives an allocation the form that an agent can run.
 
 An agent trusts its servers blindly. So this must stay true:
 

@@ -66,12 +66,12 @@ from nodestate.model.text import NANOSECONDS
 from nodestate.model.variable import VariableKey, variable_text
 from nodestate.model.versions import DEPLOYMENTS_VERSION
 from nodestate.rpc.admissions import admit_caller
+from nodestate.rpc.agent_allocation import for_agent
 from nodestate.rpc.call import RpcCall
 from nodestate.rpc.codec import CALL_BYTES_MAX, LongList, Message, encode
 from nodestate.rpc.connection import TOO_MANY_STREAMS
 from nodestate.rpc.pages import page_of
 from nodestate.watch import WatchKey, prefix_key, record_key, table_key
-from nodestate.wire.agent_allocation import for_agent
 from nodestate.wire.nodes import (
     EventsSent,
     HeartbeatSent,

@@ -17,9 +17,9 @@ from nodestate.model.allocation import (
 from nodestate.model.deployment import GroupRollout
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import Job, JobSummary, Opaque
+from nodestate.model.job_diff import JobDiff
 from nodestate.model.node import LegacyResources, NetworkResource, Record
 from nodestate.model.text import NO_TIME, Timestamp
-from nodestate.planning.job_diff import JobDiff
 from nodestate.wire import MAY_BE_ABSENT, Handwritten
 
 

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from nodestate.cli.job.jobs import diff_lines, updates_text
-from nodestate.planning.job_diff import (
+from nodestate.model.job_diff import (
     DiffType,
     FieldDiff,
     GroupDiff,

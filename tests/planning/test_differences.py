@@ -10,14 +10,9 @@ from msgspec.structs import replace
 from nodestate.jobspec.defaults import complete_job
 from nodestate.model.encoding import encode_json
 from nodestate.model.job import Affinity, Constraint, EphemeralDisk, Job, VolumeRequest
+from nodestate.model.job_diff import DiffType, FieldDiff, JobDiff, ObjectDiff
 from nodestate.planning import job_diff
-from nodestate.planning.job_diff import (
-    STEP_FIELDS,
-    DiffType,
-    FieldDiff,
-    JobDiff,
-    ObjectDiff,
-)
+from nodestate.planning.job_diff import STEP_FIELDS
 from nodestate.planning.reconcile import Changes
 from tests.planning.works import changed, group, job, with_count
 from tests.steps import finish

@@ -119,11 +119,12 @@ from nodestate.model.job import (
     JobKey,
     JobSummary,
 )
+from nodestate.model.job_diff import JobDiff
 from nodestate.model.outcome import JOB_NOT_FOUND, NODE_POOL_OF_JOB_NOT_FOUND, Refused
 from nodestate.model.text import NANOSECONDS, listed
 from nodestate.model.versions import TIMETABLES_VERSION
 from nodestate.planning.forecast import forecast
-from nodestate.planning.job_diff import JobDiff, compare_jobs
+from nodestate.planning.job_diff import compare_jobs
 from nodestate.planning.launches import NO_TIME_LEFT, next_launch
 from nodestate.planning.plan import dry_run
 from nodestate.planning.reconcile import Changes

@@ -74,8 +74,7 @@ from nodestate.model.deployment import GroupRollout
 from nodestate.model.encoding import encode_json
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import Job, JobSummary, JobType
-from nodestate.model.text import format_duration
-from nodestate.planning.job_diff import (
+from nodestate.model.job_diff import (
     DiffType,
     FieldDiff,
     GroupDiff,
@@ -83,6 +82,7 @@ from nodestate.planning.job_diff import (
     ObjectDiff,
     TaskDiff,
 )
+from nodestate.model.text import format_duration
 from nodestate.texts import FILE_BYTES_MAX, decode_json
 from nodestate.wire.deployments import DeploymentProgress
 from nodestate.wire.work import Allocation, JobPlanned, JobWritten, SubmissionSent
