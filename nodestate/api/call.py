@@ -5,7 +5,9 @@ for, and then checks the caller's permission again.
 """
 
 import json
-from collections.abc import Callable, Hashable, Sequence
+from collections import Counter
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from contextlib import contextmanager
 from hmac import compare_digest
 from typing import Any, Final, TypeVar
 from urllib.parse import quote
@@ -53,7 +55,7 @@ from nodestate.calls.options import (
     parse_boolean,
 )
 from nodestate.calls.permissions import Need
-from nodestate.calls.problems import Problem, ProblemError
+from nodestate.calls.problems import Problem, ProblemError, too_many
 from nodestate.calls.waiting import (
     is_fresh,
     is_recovered,
@@ -124,12 +126,18 @@ class Services(Backend):
             "1 while the scheduler is paused.",
             lambda: self.view.state().scheduler.pause_eval_broker,
         )
-        self.snapshot_count = 0
-        self.dry_run_count = 0
-        self.preview_count = 0
-        self.restore_count = 0
-        self.history_read_count = 0
-        self.past_read_count = 0
+        self.running: Counter[str] = Counter()
+
+    @contextmanager
+    def limit(self, what: str, name: str, count_max: int) -> Iterator[None]:
+        """Count a request under the limit of this name; 429 if the limit is reached."""
+        if self.running[name] >= count_max:
+            raise too_many(what, name, count_max)
+        self.running[name] += 1
+        try:
+            yield
+        finally:
+            self.running[name] -= 1
 
     def renew_caches(self) -> None:
         self.nodes: RecordCache[NodeKey] = RecordCache()

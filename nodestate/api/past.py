@@ -18,7 +18,7 @@ from nodestate.api.call import HttpCall, begin_read
 from nodestate.api.replies import Reply
 from nodestate.api.route import TEXT, Header, Parameter, Route, integer
 from nodestate.calls.options import Query
-from nodestate.calls.problems import Problem, ProblemError, too_many
+from nodestate.calls.problems import Problem, ProblemError
 from nodestate.clock import Pace
 from nodestate.errors import HistoryError, RequestError, TrimmedHistoryError
 from nodestate.fsm.state import State
@@ -60,20 +60,20 @@ def history_of(call: HttpCall) -> History:
 @asynccontextmanager
 async def timeline_of(call: HttpCall) -> AsyncIterator[Timeline]:
     services = call.services
-    if services.history_read_count >= HISTORY_READS_MAX:
-        raise too_many("reads of the history", "HISTORY_READS_MAX", HISTORY_READS_MAX)
-    services.history_read_count += 1
-    try:
-        async with reading(history_of(call), services.view) as timeline:
-            call.permit_again()
-            timeline.ages = ages_for(services.view.state(), call.identity().permissions)
-            yield timeline
-    except HistoryError as error:
-        raise ProblemError(Problem(503, f"history cannot be read: {error}")) from error
-    except TrimmedHistoryError as error:
-        raise ProblemError(Problem(503, str(error) or TRIMMED)) from error
-    finally:
-        services.history_read_count -= 1
+    with services.limit("reads of the history", "HISTORY_READS_MAX", HISTORY_READS_MAX):
+        try:
+            async with reading(history_of(call), services.view) as timeline:
+                call.permit_again()
+                timeline.ages = ages_for(
+                    services.view.state(), call.identity().permissions
+                )
+                yield timeline
+        except HistoryError as error:
+            raise ProblemError(
+                Problem(503, f"history cannot be read: {error}")
+            ) from error
+        except TrimmedHistoryError as error:
+            raise ProblemError(Problem(503, str(error) or TRIMMED)) from error
 
 
 @asynccontextmanager
@@ -82,18 +82,13 @@ async def travelling(call: HttpCall, *moments: When | None) -> AsyncIterator[Tim
     services = call.services
     if (await begin_read(call)).index:
         raise RequestError("the past does not change: `index` cannot wait for it")
-    if services.past_read_count >= PAST_READS_MAX:
-        raise too_many("reads of the past", "PAST_READS_MAX", PAST_READS_MAX)
-    services.past_read_count += 1
-    try:
+    with services.limit("reads of the past", "PAST_READS_MAX", PAST_READS_MAX):
         wanted = max((one.index or 0 for one in moments if one), default=0)
         if wanted > services.view.applied_index():
             # Another server may have given the index, and be a moment ahead.
             await services.view.wait_until_applied(wanted, deadline_s=CATCH_UP_S_MAX)
         async with timeline_of(call) as timeline:
             yield timeline
-    finally:
-        services.past_read_count -= 1
 
 
 def parse_time(query: Query, name: str) -> int | None:

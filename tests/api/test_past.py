@@ -275,6 +275,6 @@ async def test_a_read_of_the_past_is_bounded(api, monkeypatch):
             patch.setattr(reading, limit, -1)
             answer = await api.get(f"/v1/nodes?at_index={first}")
         assert "too many nodes have changed" in answer.text
-    assert api.services.past_read_count == api.services.history_read_count == 0
-    api.services.past_read_count = past.PAST_READS_MAX
+    assert api.services.running == {"PAST_READS_MAX": 0, "HISTORY_READS_MAX": 0}
+    api.services.running["PAST_READS_MAX"] = past.PAST_READS_MAX
     assert (await api.get(f"/v1/nodes?at_index={first}")).status == 429

@@ -28,7 +28,7 @@ from nodestate.api.route import (
 from nodestate.calls.audit import Audit
 from nodestate.calls.options import Query
 from nodestate.calls.permissions import NODE_READ
-from nodestate.calls.problems import Problem, ProblemError, too_large, too_many
+from nodestate.calls.problems import Problem, ProblemError, too_large
 from nodestate.calls.waiting import wait_until_fresh, wait_until_past
 from nodestate.clock import in_slices, take_turn
 from nodestate.errors import RequestError
@@ -331,20 +331,15 @@ async def _preview(
     """Rehearse a drain of the chosen nodes, or their loss; `ProblemError` at a limit."""
     services = call.services
     state, index = services.view.state(), services.view.applied_index()
-    if services.preview_count >= PREVIEWS_MAX:
-        raise too_many("previews", "PREVIEWS_MAX", PREVIEWS_MAX)
-    if len(state.allocations) + len(state.evaluations) > PREVIEW_RECORDS_MAX:
-        what = "the number of allocations and evaluations"
-        raise too_large(what, "PREVIEW_RECORDS_MAX", PREVIEW_RECORDS_MAX)
-    services.preview_count += 1
-    try:
+    with services.limit("previews", "PREVIEWS_MAX", PREVIEWS_MAX):
+        if len(state.allocations) + len(state.evaluations) > PREVIEW_RECORDS_MAX:
+            what = "the number of allocations and evaluations"
+            raise too_large(what, "PREVIEW_RECORDS_MAX", PREVIEW_RECORDS_MAX)
         copy = private_copy(state)
         await take_turn(services.clock)
         keys = await in_slices(choose(copy), services.clock)
         work = _rehearsed(call, copy, index, keys, strategy, work_max)
         return await in_slices(work, services.clock)
-    finally:
-        services.preview_count -= 1
 
 
 def _rehearsed(

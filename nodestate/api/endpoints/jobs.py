@@ -83,7 +83,7 @@ from nodestate.calls.permissions import (
     NAMESPACE_READ_JOB,
     need_name,
 )
-from nodestate.calls.problems import Problem, ProblemError, refused, too_many
+from nodestate.calls.problems import Problem, ProblemError, refused
 from nodestate.calls.waiting import wait_until_fresh, wait_until_linearizable
 from nodestate.clock import Clock, in_slices
 from nodestate.errors import PermissionDeniedError, RequestError
@@ -754,14 +754,8 @@ async def plan_job(call: HttpCall) -> Reply:
     submission = await submitted_job(call, sent.job, PLAN_JOB, OTHER_ID_IN_BODY)
     await wait_until_fresh(call, options)
     job, warnings = submission.job, _warnings_before_registration(call, submission)
-    services = call.services
-    if services.dry_run_count >= DRY_RUNS_MAX:
-        raise too_many("dry runs", "DRY_RUNS_MAX", DRY_RUNS_MAX)
-    services.dry_run_count += 1
-    try:
+    with call.services.limit("dry runs", "DRY_RUNS_MAX", DRY_RUNS_MAX):
         return await _plan(call, job, warnings, shows_diff=sent.diff)
-    finally:
-        services.dry_run_count -= 1
 
 
 async def _plan(call: HttpCall, job: Job, warnings: str, *, shows_diff: bool) -> Reply:

@@ -55,7 +55,6 @@ from nodestate.calls.problems import (
     Problem,
     ProblemError,
     refused,
-    too_many,
 )
 from nodestate.calls.waiting import (
     wait_until_linearizable,
@@ -107,16 +106,12 @@ async def save_snapshot(call: HttpCall) -> Reply:
     """
     services, has_keyring = call.services, request.read_flag(call.query, "keyring")
     is_current = await _catch_up(call)
-    if services.snapshot_count >= SNAPSHOTS_MAX:
-        raise too_many("snapshots being made", "SNAPSHOTS_MAX", SNAPSHOTS_MAX)
-    services.snapshot_count += 1
-    try:
-        saved = await services.admin.save_snapshot(deadline_s=SNAPSHOT_S_MAX)
-        digest = await _digest(services, saved)
-    except SnapshotError as error:
-        raise ProblemError(Problem(500, f"snapshot failed: {error}")) from error
-    finally:
-        services.snapshot_count -= 1
+    with services.limit("snapshots being made", "SNAPSHOTS_MAX", SNAPSHOTS_MAX):
+        try:
+            saved = await services.admin.save_snapshot(deadline_s=SNAPSHOT_S_MAX)
+            digest = await _digest(services, saved)
+        except SnapshotError as error:
+            raise ProblemError(Problem(500, f"snapshot failed: {error}")) from error
     if not has_keyring and (variables := services.view.state().variables):
         call.warn(KEYS_APART.format(_count(variables, "variable")))
     options = replace(call.read_options(), is_consistent=is_current)
@@ -246,32 +241,31 @@ async def restore_snapshot(call: HttpCall) -> Reply:
     is_forced = request.read_flag(call.query, "force")
     is_own_only = request.read_flag(call.query, "same_cluster")
     keyring_bytes, services = _keyring_bytes(call), call.services
-    if services.restore_count >= RESTORES_MAX:
-        raise too_many("restores under way", "RESTORES_MAX", RESTORES_MAX)
-    services.restore_count += 1
-    upload = services.receive_snapshot()
-    try:
-        keyring = await _receive(call, upload, keyring_bytes or 0)
-        uploaded = await upload.finish()
-        ciphers = {} if keyring_bytes is None else _its_keys(uploaded.state, keyring)
-        foreign = _describe_if_foreign(call, uploaded)
-        unreadable = await _describe_unreadable(services, uploaded.state, ciphers)
-        warnings = [text for text in (foreign, unreadable) if text]
-        if foreign and is_own_only:
-            raise ProblemError(Problem(412, ". ".join(warnings)))
-        if ciphers:
-            call.restart_clock()
-            await services.keyring.store_on_majority(
-                ciphers.values(), call.remaining_s()
+    with services.limit("restores under way", "RESTORES_MAX", RESTORES_MAX):
+        upload = services.receive_snapshot()
+        try:
+            keyring = await _receive(call, upload, keyring_bytes or 0)
+            uploaded = await upload.finish()
+            ciphers = (
+                {} if keyring_bytes is None else _its_keys(uploaded.state, keyring)
             )
-        if is_forced:
-            await _abandon_other(call)
-        index = await _restore(call, upload, uploaded)
-    except SnapshotError as error:
-        raise ProblemError(Problem(500, f"not restored: {error}")) from error
-    finally:
-        upload.close()
-        services.restore_count -= 1
+            foreign = _describe_if_foreign(call, uploaded)
+            unreadable = await _describe_unreadable(services, uploaded.state, ciphers)
+            warnings = [text for text in (foreign, unreadable) if text]
+            if foreign and is_own_only:
+                raise ProblemError(Problem(412, ". ".join(warnings)))
+            if ciphers:
+                call.restart_clock()
+                await services.keyring.store_on_majority(
+                    ciphers.values(), call.remaining_s()
+                )
+            if is_forced:
+                await _abandon_other(call)
+            index = await _restore(call, upload, uploaded)
+        except SnapshotError as error:
+            raise ProblemError(Problem(500, f"not restored: {error}")) from error
+        finally:
+            upload.close()
     for text in () if call.is_replayed else warnings:
         call.warn(text)
     return Reply(200, index_line(index), Body(b""))
