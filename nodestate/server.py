@@ -21,7 +21,6 @@ from nodestate import __version__, metrics as nodestate_metrics
 from nodestate.api import server as api_server
 from nodestate.api.call import Services
 from nodestate.api.server import HttpListener
-from nodestate.calls.caller import Dependencies
 from nodestate.calls.sockets import most_with_clients
 from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.config.settings import ServerConfig
@@ -182,27 +181,25 @@ class Server:
         )
         router = self._route_to_agents(ids)
         services = Services(
-            Dependencies(
-                config=config,
-                proposer=proposer,
-                view=self.replica,
-                leadership=self.replica,
-                leader_calls=self.replica.peer_requests,
-                admin=self._administration,
-                is_in_dispute=self.replica.is_in_dispute,
-                receive_snapshot=lambda: DiskUpload(self._disk),
-                watch=self._watch,
-                event_buffer=self.replica.event_buffer,
-                history=history,
-                keyring=self.replica.keyring,
-                clock=clock,
-                ids=ids,
-                metrics=metrics,
-                logs=logs,
-                agents=router,
-                clock_warning=self._timekeeper.warning,
-                logger=self._logger,
-            )
+            config=config,
+            proposer=proposer,
+            view=self.replica,
+            leadership=self.replica,
+            leader_calls=self.replica.peer_requests,
+            admin=self._administration,
+            is_in_dispute=self.replica.is_in_dispute,
+            receive_snapshot=lambda: DiskUpload(self._disk),
+            watch=self._watch,
+            event_buffer=self.replica.event_buffer,
+            history=history,
+            keyring=self.replica.keyring,
+            clock=clock,
+            ids=ids,
+            metrics=metrics,
+            logs=logs,
+            agents=router,
+            clock_warning=self._timekeeper.warning,
+            logger=self._logger,
         )
         self._http = api_server.build_server(services)
         self._rpc = RpcListener(RpcServer(services, router), services, spawner)

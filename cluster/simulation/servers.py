@@ -15,7 +15,6 @@ from cluster.checkers.keys import KeyJudge
 from cluster.checkers.raft import STATE_MACHINE_SAFETY, Judge, Seen
 from cluster.stage import names_of
 from nodestate.api.call import Services
-from nodestate.calls.caller import Dependencies
 from nodestate.config.settings import ServerConfig, ServerEntry
 from nodestate.errors import SnapshotError
 from nodestate.fsm.state import NODES, State
@@ -260,25 +259,23 @@ class SimulatedServer:
             self.replica, config=config, clock=self.clock, logger=logger
         )
         self.services = Services(
-            Dependencies(
-                config=config,
-                proposer=self.proposer,
-                view=self.replica,
-                leadership=self.replica,
-                leader_calls=self.replica.peer_requests,
-                admin=self.administration,
-                is_in_dispute=self.replica.is_in_dispute,
-                receive_snapshot=lambda: DiskUpload(cluster.disks[name]),
-                watch=self.watch,
-                event_buffer=self.replica.event_buffer,
-                history=history,
-                keyring=self.replica.keyring,
-                clock=self.clock,
-                ids=self.ids,
-                metrics=metrics,
-                logs=LogFeed(),
-                logger=logger,
-            )
+            config=config,
+            proposer=self.proposer,
+            view=self.replica,
+            leadership=self.replica,
+            leader_calls=self.replica.peer_requests,
+            admin=self.administration,
+            is_in_dispute=self.replica.is_in_dispute,
+            receive_snapshot=lambda: DiskUpload(cluster.disks[name]),
+            watch=self.watch,
+            event_buffer=self.replica.event_buffer,
+            history=history,
+            keyring=self.replica.keyring,
+            clock=self.clock,
+            ids=self.ids,
+            metrics=metrics,
+            logs=LogFeed(),
+            logger=logger,
         )
         self.leader_services: LeaderServices | None = None
         if cluster.has_work:

@@ -41,7 +41,7 @@ from nodestate.api.shapes import (
     prettify_part,
 )
 from nodestate.api.view import Sees, View
-from nodestate.calls.caller import Backend, Caller, Dependencies
+from nodestate.calls.caller import Backend, Caller
 from nodestate.calls.decoding import (
     KEY_CHARACTERS_MAX,
     fit,
@@ -105,9 +105,10 @@ class Permitted(msgspec.Struct, frozen=True, gc=False):
 class Services(Backend):
     """What HTTP requests share beside the backend: caches, and counts of long requests."""
 
-    def __init__(self, dependencies: Dependencies) -> None:
-        super().__init__(dependencies)
-        self.bare_read = api_request.bare_read(dependencies.config)
+    @override
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self.bare_read = api_request.bare_read(self.config)
         self.renew_caches()
         self.event_lines = EventLines()
         self.streams_ended = self.metrics.counter(

@@ -3,6 +3,7 @@
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any, Final
 
@@ -104,8 +105,32 @@ UNASKED: Final = Identity(ANONYMOUS_TOKEN, NOTHING)
 NO_RIGHTS: Final = Permit(0, 0)
 
 
-class Dependencies(msgspec.Struct, frozen=True, kw_only=True):
-    """Everything that requests use; `server.py` puts it together.
+class WaiterCounts:
+    """How many blocking queries and event streams each client has."""
+
+    def __init__(self, config: ServerConfig) -> None:
+        self._limit = config.watchers_per_client_max
+        self._counts: Counter[str] = Counter()
+
+    def begin(self, client: str) -> None:
+        """Count one more waiter; `ProblemError` if the client has too many."""
+        if self._counts[client] >= self._limit:
+            raise too_many(
+                "blocking queries and event streams of one client",
+                "watchers_per_client_max",
+                self._limit,
+            )
+        self._counts[client] += 1
+
+    def end(self, client: str) -> None:
+        self._counts[client] -= 1
+        if not self._counts[client]:
+            del self._counts[client]
+
+
+@dataclass(kw_only=True, eq=False, repr=False)
+class Backend:
+    """What all requests share: the parts that `server.py` gives it, and counts of requests.
 
     `is_in_dispute` says whether no majority of servers has the same state;
     `receive_snapshot` starts receiving a snapshot that a client uploads; `clock_warning`
@@ -132,56 +157,10 @@ class Dependencies(msgspec.Struct, frozen=True, kw_only=True):
     clock_warning: Callable[[], str] = lambda: ""
     history: History | None = None
 
-
-class WaiterCounts:
-    """How many blocking queries and event streams each client has."""
-
-    def __init__(self, config: ServerConfig) -> None:
-        self._limit = config.watchers_per_client_max
-        self._counts: Counter[str] = Counter()
-
-    def begin(self, client: str) -> None:
-        """Count one more waiter; `ProblemError` if the client has too many."""
-        if self._counts[client] >= self._limit:
-            raise too_many(
-                "blocking queries and event streams of one client",
-                "watchers_per_client_max",
-                self._limit,
-            )
-        self._counts[client] += 1
-
-    def end(self, client: str) -> None:
-        self._counts[client] -= 1
-        if not self._counts[client]:
-            del self._counts[client]
-
-
-class Backend:
-    """What all requests share: the dependencies, and counts of running requests."""
-
-    def __init__(self, dependencies: Dependencies) -> None:
-        self.config = dependencies.config
-        self.proposer = dependencies.proposer
-        self.view = dependencies.view
-        self.leadership = dependencies.leadership
-        self.leader_calls = dependencies.leader_calls
-        self.agents = dependencies.agents
-        self.admin = dependencies.admin
-        self.is_in_dispute = dependencies.is_in_dispute
-        self.receive_snapshot = dependencies.receive_snapshot
-        self.watch = dependencies.watch
-        self.event_buffer = dependencies.event_buffer
-        self.history = dependencies.history
-        self.keyring = dependencies.keyring
-        self.clock = dependencies.clock
-        self.clock_warning = dependencies.clock_warning
-        self.ids = dependencies.ids
-        self.metrics = dependencies.metrics
-        self.logs = dependencies.logs
-        self.logger = dependencies.logger
+    def __post_init__(self) -> None:
         self.resolver = Resolver()
-        self.unasked = UNASKED if dependencies.config.acl_enabled else WITHOUT_ACLS
-        self.waiters = WaiterCounts(dependencies.config)
+        self.unasked = UNASKED if self.config.acl_enabled else WITHOUT_ACLS
+        self.waiters = WaiterCounts(self.config)
         self.waiting_count = 0
         self.metrics.gauge(
             "nodestate_api_waiters",

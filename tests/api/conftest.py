@@ -14,7 +14,6 @@ import structlog
 from nodestate.api.call import Services
 from nodestate.api.connections import ConnectionServer
 from nodestate.api.server import build_server
-from nodestate.calls.caller import Dependencies
 from nodestate.calls.keyring import Keyring, Members
 from nodestate.config.settings import ServerConfig
 from nodestate.fsm.namespaces import all_namespaces
@@ -269,25 +268,23 @@ async def running_api(**settings):
         )
         replica.history.begin(replica.state(), replica.applied_index())
     services = Services(
-        Dependencies(
-            config=config,
-            history=replica.history,
-            proposer=proposer,
-            view=replica,
-            leadership=leadership,
-            leader_calls=leader_calls,
-            admin=admin,
-            is_in_dispute=lambda: admin.in_dispute,
-            receive_snapshot=lambda: DiskUpload(disk),
-            watch=replica.watch,
-            event_buffer=replica.event_buffer,
-            keyring=keyring,
-            clock=clock,
-            ids=ids,
-            metrics=metrics,
-            logs=feed,
-            logger=logger_into(logs),
-        )
+        config=config,
+        history=replica.history,
+        proposer=proposer,
+        view=replica,
+        leadership=leadership,
+        leader_calls=leader_calls,
+        admin=admin,
+        is_in_dispute=lambda: admin.in_dispute,
+        receive_snapshot=lambda: DiskUpload(disk),
+        watch=replica.watch,
+        event_buffer=replica.event_buffer,
+        keyring=keyring,
+        clock=clock,
+        ids=ids,
+        metrics=metrics,
+        logs=feed,
+        logger=logger_into(logs),
     )
     server = build_server(services)
     loop = asyncio.get_running_loop()
