@@ -23,7 +23,7 @@ from nodestate.agents.links import Link
 from nodestate.agents.servers import Servers
 from nodestate.clock import Clock
 from nodestate.errors import NodestateError
-from nodestate.jobspec.task_blocks import NOMAD
+from nodestate.jobspec.blocks import NOMAD
 from nodestate.model.node import NodeKey, NodeStatus
 from nodestate.model.node_id import node_key
 from nodestate.testing.simulated.ports import SeededIds

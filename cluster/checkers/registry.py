@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from nodestate.fsm.state import State
-from nodestate.jobspec.task_blocks import services_of
+from nodestate.jobspec.blocks import blocks_of
 from nodestate.model.allocation import RUNNING
 
 REGISTRY: Final = "the registry lists what runs, and nothing else"
@@ -18,7 +18,7 @@ def mismatches(state: State) -> Iterator[str]:
         job = state.job_of(one)
         group = None if job is None else job.group(one.task_group)
         if job and group and one.client_status == RUNNING and not one.is_terminal:
-            names = (service.name for service in services_of(job, group, None))
+            names = (service.name for service in blocks_of(job).of(group).services)
             wanted.update((name, one.id, one.node_id) for name in names)
     listed = Counter(
         (one.service_name, one.alloc_id, one.node_id) for one in state.services.values()

@@ -7,8 +7,6 @@ and none from the moment the allocation begins to stop. Checks are not run.
 from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
-import msgspec
-
 from nodestate.agents.assignments import Assignment
 from nodestate.agents.environment import (
     environment_of,
@@ -16,7 +14,7 @@ from nodestate.agents.environment import (
     node_variables,
     ports_of,
 )
-from nodestate.jobspec.task_blocks import NOMAD, JobService, services_of
+from nodestate.jobspec.blocks import NOMAD, JobBlocks, JobService
 from nodestate.model.job import Job, Task
 from nodestate.model.service import ServiceInstance, id_prefix, instance_fault
 
@@ -35,14 +33,12 @@ def offered_by(
     offered, group = Offered([], []), assignment.group
     if not running or group is None or assignment.job is None:
         return offered
-    job = Job(name=assignment.job.name, namespace=assignment.namespace)
+    view = JobBlocks(Job(name=assignment.job.name, namespace=assignment.namespace))
     for task in (None, *(one for one in group.tasks if one.name in running)):
-        try:
-            services = services_of(job, group, task)
-        except msgspec.ValidationError as error:
-            offered.faults.append(f"Services are not registered: {error}")
-            continue
-        for service in services:
+        blocks = view.of(group, task)
+        if fault := blocks.faults.get("services"):
+            offered.faults.append(f"Services are not registered: {fault}")
+        for service in blocks.services:
             if service.provider != NOMAD:
                 continue
             instance = _instance(assignment, task, service, node)

@@ -2,8 +2,9 @@
 
 `submission.read_submission` is the entry. It calls `keys`, which reads the keys and warns of
 those without effect, and then `defaults`. `Submission.faults` validates with `rules`, and
-asks `agent_support` what Nomad's agents cannot run with these servers. `task_blocks` knows
-services, templates and artifacts, and `block_rules` warns of their faults. `constraints`
+asks `agent_support` what Nomad's agents cannot run with these servers. `blocks` reads
+services, templates and artifacts into records, for all who need them, and
+`block_rules` warns of their faults. `constraints`
 matches nodes against a job's rules, and `placement_rules` warns of the rules that cannot
 work. `mistakes` warns of port labels, config keys and durations that look like slips.
 `shown` adds what Nomad would show with a job that is read.

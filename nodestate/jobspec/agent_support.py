@@ -11,21 +11,17 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-import msgspec
-
 from nodestate.jobspec.batch import payload_file
-from nodestate.jobspec.constraints import Matcher
-from nodestate.jobspec.defaults import dicts_in
-from nodestate.jobspec.task_blocks import (
+from nodestate.jobspec.blocks import (
+    BLOCKS_MAX,
     CONSUL,
     NOMAD,
+    Blocks,
     JobService,
     Template,
-    artifacts_of,
-    mounts_of,
-    services_of,
-    templates_of,
+    blocks_of,
 )
+from nodestate.jobspec.constraints import Matcher
 from nodestate.model.job import Job, Task, TaskGroup
 from nodestate.model.node import REVISION, Node
 from nodestate.model.text import NANOSECONDS, format_duration
@@ -36,9 +32,6 @@ ADOPTED: Final = "unique.nodestate.adopted"
 """The attribute of a snapshot's node that a simulated agent runs; it changes no class."""
 REASON_LENGTH_MAX: Final = 256
 """Reasons quote the job, and are stored in evaluations."""
-BLOCKS_MAX: Final = 1_000
-"""Services, checks, templates, artifacts and mounts of a job: each is filled in whenever
-an agent fetches an allocation."""
 CHECK_TIME_MIN_NS: Final = NANOSECONDS
 
 TASK_FOLDERS: Final = ("local", "secrets", "tmp")
@@ -93,7 +86,7 @@ def refusals_of(job: Job, nodes: Iterable[Node]) -> list[str]:
 
 def unsupported_groups(job: Job) -> list[str]:
     """Return a sentence for each group that Nomad agents cannot run."""
-    if has_too_many_blocks(job):
+    if blocks_of(job).are_too_many:
         return [f"Nomad agents cannot run the job: {_TOO_MANY}"]
     return [
         f'Nomad agents cannot run group "{group.name}": {reason}'
@@ -104,7 +97,7 @@ def unsupported_groups(job: Job) -> list[str]:
 
 def why_unsupported(job: Job, group: TaskGroup) -> str:
     """Return the first reason why Nomad agents cannot run a group, `""` if they can."""
-    return _TOO_MANY if has_too_many_blocks(job) else _first_reason(job, group)
+    return _TOO_MANY if blocks_of(job).are_too_many else _first_reason(job, group)
 
 
 def why_own_agent_fails(task: Task) -> str:
@@ -132,73 +125,52 @@ def why_own_agent_refuses_payload(task: Task) -> str:
 
 
 def needs_consul(job: Job, group: TaskGroup) -> bool:
-    """Say whether a group has a Consul service, and no constraint on Consul of its own.
-
-    Ask `has_too_many_blocks` first: this reads the services.
-    """
-    blocks: list[Job | TaskGroup | Task] = [job, group, *group.tasks]
-    targets = (one.l_target for block in blocks for one in block.constraints or ())
-    try:
-        return CONSUL_VERSION not in targets and any(
-            service.provider == CONSUL
-            for task in (None, *group.tasks)
-            if (task or group).services
-            for service in services_of(job, group, task)
-        )
-    except msgspec.ValidationError:
-        return False  # no Nomad agent gets such a group
-
-
-def has_too_many_blocks(job: Job) -> bool:
-    """Say whether filling in the defaults of the job's blocks would cost too much."""
-    lists = [group.services for group in job.task_groups]
-    for group in job.task_groups:
-        for task in group.tasks:
-            lists += (task.services, task.templates, task.artifacts, task.volume_mounts)
-    blocks = [block for each in lists if isinstance(each, list) for block in each]
-    check_count = sum(
-        len(value)
-        for block in dicts_in(blocks)
-        for key, value in block.items()
-        if isinstance(value, list) and key.lower() == "checks"
+    """Say whether a group has a Consul service, and no constraint on Consul of its own."""
+    view = blocks_of(job)
+    if view.are_too_many:
+        return False  # no Nomad agent gets such a job
+    owners: list[Job | TaskGroup | Task] = [job, group, *group.tasks]
+    targets = (one.l_target for owner in owners for one in owner.constraints or ())
+    return CONSUL_VERSION not in targets and any(
+        service.provider == CONSUL for service in view.services_in(group)
     )
-    return len(blocks) + check_count > BLOCKS_MAX
 
 
 def _first_reason(job: Job, group: TaskGroup) -> str:
+    view = blocks_of(job)
     for task in (None, *group.tasks):
-        try:
-            reason = next(_reasons(job, group, task), "")
-        except msgspec.ValidationError as error:
-            reason = str(error)
-        if reason:
+        for reason in filter(None, _reasons(group, task, view.of(group, task))):
             place = "" if task is None else f'task "{task.name}": '
             return (place + reason)[:REASON_LENGTH_MAX]
     return ""
 
 
-def _reasons(job: Job, group: TaskGroup, task: Task | None) -> Iterator[str]:
+def _reasons(group: TaskGroup, task: Task | None, blocks: Blocks) -> Iterator[str]:
     restart = (task or group).restart_policy
     if restart is not None and restart.delay < 0:
         yield "the restart delay is negative"
-    for service in services_of(job, group, task):
+    yield blocks.faults.get("services", "")
+    for service in blocks.services:
         yield from _validate_service(service)
     if task is not None:
-        yield from _validate_task(group, task)
-        for template in templates_of(task):
+        yield from _validate_task(group, task, blocks)
+        yield blocks.faults.get("templates", "")
+        for template in blocks.templates:
             yield from _validate_template(template)
 
 
-def _validate_task(group: TaskGroup, task: Task) -> Iterator[str]:
+def _validate_task(group: TaskGroup, task: Task, blocks: Blocks) -> Iterator[str]:
     if task.vault is not None:
         yield "Vault not enabled but used in the job"
     if task.name in (".", "..", "alloc") or "\0" in task.name:
         yield "its name cannot be that of a task directory"
     if not isinstance(task.config, dict | None):
         yield "Config must be an object"
-    if not all(artifact.getter_source for artifact in artifacts_of(task)):
+    yield blocks.faults.get("artifacts", "")
+    if not all(artifact.getter_source for artifact in blocks.artifacts):
         yield "an artifact has no source"
-    for mount in mounts_of(task):
+    yield blocks.faults.get("volume_mounts", "")
+    for mount in blocks.volume_mounts:
         if mount.volume not in (group.volumes or ()):
             yield f'it mounts the undefined volume "{mount.volume}"'
 

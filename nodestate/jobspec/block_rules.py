@@ -8,21 +8,16 @@ import posixpath
 import re
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import suppress
 from typing import Final
 
-import msgspec
-
-from nodestate.jobspec.agent_support import has_too_many_blocks
-from nodestate.jobspec.task_blocks import (
+from nodestate.jobspec.blocks import (
     NOMAD,
+    Blocks,
+    JobBlocks,
     JobService,
     ServiceCheck,
     Template,
-    artifacts_of,
-    mounts_of,
-    services_of,
-    templates_of,
+    blocks_of,
 )
 from nodestate.model.job import Job, JobType, Task, TaskGroup
 from nodestate.model.node import PORT_MAX
@@ -56,20 +51,18 @@ _OF_CONSUL_CHECKS: Final = (
 
 def block_warnings(job: Job) -> Iterator[str]:
     """Yield each fault with the group or task that has it."""
-    if has_too_many_blocks(job):
+    view = blocks_of(job)
+    if view.are_too_many:
         return
     for group in job.task_groups:
-        # A malformed block has its own warning.
-        with suppress(msgspec.ValidationError):
-            for fault in _group_faults(job, group):
-                yield f'Group "{group.name}": {fault}'
+        for fault in _group_faults(group, view):
+            yield f'Group "{group.name}": {fault}'
         for task in group.tasks:
-            with suppress(msgspec.ValidationError):
-                for fault in _task_faults(job, group, task):
-                    yield f'Task "{group.name}.{task.name}": {fault}'
+            for fault in _task_faults(job, group, task, view.of(group, task)):
+                yield f'Task "{group.name}.{task.name}": {fault}'
 
 
-def _group_faults(job: Job, group: TaskGroup) -> Iterator[str]:
+def _group_faults(group: TaskGroup, view: JobBlocks) -> Iterator[str]:
     for network in group.networks or ():
         for port in network.ports:
             start = f'Port "{port.label}" cannot be mapped to'
@@ -77,7 +70,7 @@ def _group_faults(job: Job, group: TaskGroup) -> Iterator[str]:
                 yield f"{start} negative value {port.to}"
             elif port.to > PORT_MAX:
                 yield f"{start} a port ({port.to}) greater than {PORT_MAX}"
-    own = services_of(job, group, None)
+    own = view.of(group).services
     task_names = {task.name for task in group.tasks}
     for service in own:
         yield from _service_faults(service)
@@ -96,7 +89,7 @@ def _group_faults(job: Job, group: TaskGroup) -> Iterator[str]:
                 )
     services = [("group", one) for one in own]
     for task in group.tasks:
-        services += ((task.name, one) for one in services_of(job, group, task))
+        services += ((task.name, one) for one in view.of(group, task).services)
     ids = Counter(
         f"{owner}->{one.name}:{one.port_label}".removesuffix(":")
         for owner, one in services
@@ -158,21 +151,23 @@ def _check_faults(service: JobService, check: ServiceCheck) -> Iterator[str]:
         yield f"{name} may only be set for Consul service checks"
 
 
-def _task_faults(job: Job, group: TaskGroup, task: Task) -> Iterator[str]:
+def _task_faults(
+    job: Job, group: TaskGroup, task: Task, blocks: Blocks
+) -> Iterator[str]:
     yield from _time_faults(job, group, task)
     logs = task.log_config
     if logs.max_files < 1:
         yield f"minimum number of files is 1; got {logs.max_files}"
     if logs.max_file_size_mb < 1:
         yield f"minimum file size is 1MB; got {logs.max_file_size_mb}"
-    for service in services_of(job, group, task):
+    for service in blocks.services:
         yield from _service_faults(service)
         if service.task_name != task.name:
             yield (
                 f"Service {service.name} is invalid: may only specify task the service "
                 f'belongs to, got "{service.task_name}"'
             )
-    yield from _file_faults(task)
+    yield from _file_faults(blocks)
 
 
 def _time_faults(job: Job, group: TaskGroup, task: Task) -> Iterator[str]:
@@ -189,20 +184,20 @@ def _time_faults(job: Job, group: TaskGroup, task: Task) -> Iterator[str]:
         )
 
 
-def _file_faults(task: Task) -> Iterator[str]:
+def _file_faults(blocks: Blocks) -> Iterator[str]:
     numbers: dict[str, int] = {}
-    for number, template in enumerate(templates_of(task), 1):
+    for number, template in enumerate(blocks.templates, 1):
         for fault in _template_faults(template):
             yield f"Template {number} validation failed: {fault}"
         if (first := numbers.setdefault(template.dest_path, number)) != number:
             yield f"Template {number} has same destination as {first}"
-    for number, artifact in enumerate(artifacts_of(task), 1):
+    for number, artifact in enumerate(blocks.artifacts, 1):
         start = f"Artifact {number} validation failed:"
         if artifact.getter_mode not in ("", "any", "file", "dir"):
             yield f'{start} invalid artifact mode "{artifact.getter_mode}"'
         if _escapes(artifact.relative_dest or ""):
             yield f"{start} {ESCAPES}"
-    for number, mount in enumerate(mounts_of(task)):
+    for number, mount in enumerate(blocks.volume_mounts):
         if mount.propagation_mode not in _PROPAGATION:
             yield (
                 f"Volume Mount ({number}) has an invalid propagation mode: "

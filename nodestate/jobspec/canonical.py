@@ -10,7 +10,7 @@ from typing import Any, Final
 import msgspec
 
 from nodestate.jobspec import defaults
-from nodestate.jobspec.task_blocks import CONSUL, default_destination
+from nodestate.jobspec.blocks import CONSUL, default_destination
 from nodestate.model.job import (
     DEFAULT_NAMESPACE,
     DEFAULT_UPDATE,

@@ -6,17 +6,18 @@ unit. None of them may be false, so whatever could be right gets no warning.
 
 import difflib
 import re
-from collections.abc import Collection, Iterable, Iterator
-from contextlib import suppress
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import cache, partial
 from itertools import chain
 from typing import Final, NamedTuple
 
-import msgspec
-
-from nodestate.jobspec.agent_support import has_too_many_blocks
+from nodestate.jobspec.blocks import (
+    Blocks,
+    JobService,
+    Template,
+    blocks_of,
+)
 from nodestate.jobspec.defaults import dicts_in
-from nodestate.jobspec.task_blocks import JobService, services_of, templates_of
 from nodestate.model.encoding import encode_json
 from nodestate.model.job import Job, Task, TaskGroup
 from nodestate.model.text import NANOSECONDS
@@ -81,20 +82,21 @@ _DURATIONS: Final = {
 
 def mistake_warnings(job: Job) -> Iterator[str]:
     """Yield each likely mistake once, with the job, group or task that has it."""
-    if has_too_many_blocks(job):
+    view = blocks_of(job)
+    if view.are_too_many:
         return
     of_job = dict.fromkeys(_duration_faults(_durations(job)))
     yield from (f"Job: {fault}" for fault in of_job)
     for group in job.task_groups:
         ports = _Ports(group)
-        of_group = _faults(job, group, None, ports)
+        of_group = _faults(group, None, view.of(group), ports)
         # A group inherits the job's update block, and a task the group's restart block.
         yield from (
             f'Group "{group.name}": {one}' for one in of_group if one not in of_job
         )
         inherited = set(_duration_faults(_durations(group)))
         for task in group.tasks:
-            for fault in _faults(job, group, task, ports):
+            for fault in _faults(group, task, view.of(group, task), ports):
                 if not (fault.startswith("restart.") and fault in inherited):
                     yield f'Task "{group.name}.{task.name}": {fault}'
 
@@ -135,27 +137,26 @@ class _Ports:
 
 
 def _faults(
-    job: Job, group: TaskGroup, task: Task | None, ports: _Ports
+    group: TaskGroup, task: Task | None, blocks: Blocks, ports: _Ports
 ) -> Iterator[str]:
     """Yield the faults of a task, or without one those of the group itself, each once."""
-    seen: set[str] = set()
-    with suppress(msgspec.ValidationError):  # a malformed block has its own warning
-        services = services_of(job, group, task)
-        sources = [
-            _service_faults(services, ports),
-            _variable_faults(group, task, ports),
-        ]
+    if "services" in blocks.faults:
+        return  # a malformed block has its own warning
+    sources = [_service_faults(blocks.services, ports)]
+    if "templates" not in blocks.faults:  # which may set any variable
+        sources.append(_variable_faults(group, task, blocks.templates, ports))
         sources.append(_duration_faults(_durations(task or group)))
         if task is not None:
             sources.append(_config_faults(task, ports))
-            sources.append(_duration_faults(_template_durations(task)))
-        for fault in chain.from_iterable(sources):
-            if fault not in seen:
-                seen.add(fault)
-                yield fault
+            sources.append(_duration_faults(_template_durations(blocks.templates)))
+    seen: set[str] = set()
+    for fault in chain.from_iterable(sources):
+        if fault not in seen:
+            seen.add(fault)
+            yield fault
 
 
-def _service_faults(services: list[JobService], ports: _Ports) -> Iterator[str]:
+def _service_faults(services: Sequence[JobService], ports: _Ports) -> Iterator[str]:
     for service in services:
         # Connect adds ports of its own, and has its own warning.
         if service.connect is None:
@@ -168,10 +169,9 @@ def _service_faults(services: list[JobService], ports: _Ports) -> Iterator[str]:
 
 
 def _variable_faults(
-    group: TaskGroup, task: Task | None, ports: _Ports
+    group: TaskGroup, task: Task | None, templates: Sequence[Template], ports: _Ports
 ) -> Iterator[str]:
     parts: list[object] = [(task or group).services]
-    templates = [] if task is None else templates_of(task)
     own: set[str] = set()
     if task is not None:
         parts += (task.config, task.env, task.artifacts)
@@ -234,8 +234,10 @@ def _durations(owner: Job | TaskGroup | Task) -> Iterator[tuple[str, int | None]
             yield start + name, getattr(block, name, None)
 
 
-def _template_durations(task: Task) -> Iterator[tuple[str, int | None]]:
-    for one in templates_of(task):
+def _template_durations(
+    templates: Sequence[Template],
+) -> Iterator[tuple[str, int | None]]:
+    for one in templates:
         yield "template.splay", one.splay
         if one.wait is not None:
             yield "template.wait.min", one.wait.min

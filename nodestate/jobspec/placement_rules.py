@@ -6,15 +6,15 @@ Nomad's words where it has any.
 
 from collections.abc import Iterable, Iterator
 from itertools import islice
-from typing import Any, Final
+from typing import Final
 
 from nodestate.jobspec.agent_support import (
     has_consul,
-    has_too_many_blocks,
     is_nomad_agent,
     is_own_agent,
     needs_consul,
 )
+from nodestate.jobspec.blocks import NOMAD, blocks_of
 from nodestate.jobspec.constraints import (
     DISTINCT_HOSTS,
     DISTINCT_PROPERTY,
@@ -25,9 +25,7 @@ from nodestate.jobspec.constraints import (
     is_readable,
     is_unknown,
 )
-from nodestate.jobspec.defaults import dicts_in
 from nodestate.jobspec.rules import CONDITIONS_MAX, DATACENTERS_MAX
-from nodestate.jobspec.task_blocks import NOMAD, services_of, templates_of
 from nodestate.model.job import Affinity, Constraint, Job, Spread, Task, TaskGroup
 from nodestate.model.node import DEFAULT_NETWORK, Node
 
@@ -69,20 +67,18 @@ def implied_constraints(job: Job, group: TaskGroup) -> tuple[Constraint, ...]:
 
     Unlike in Nomad they are shown with the job but not stored in it: see `shown`.
     """
+    view = blocks_of(job)
+    read = [view.of(group, task) for task in (None, *group.tasks)]
+    if any("services" in one.faults or "templates" in one.faults for one in read):
+        return ()
     signals = {task.kill_signal.upper() for task in group.tasks if task.kill_signal}
     signals |= {
         template.change_signal
-        for task in group.tasks
-        for template in templates_of(task)
+        for blocks in read
+        for template in blocks.templates
         if template.change_mode == "signal"
     }
-    services = [
-        service
-        for task in (None, *group.tasks)
-        if (task or group).services
-        for service in services_of(job, group, task)
-        if service.provider == NOMAD
-    ]
+    services = [one for one in view.services_in(group) if one.provider == NOMAD]
     implied = []
     if signals:
         implied.append(
@@ -217,12 +213,11 @@ def _quoted(text: str) -> str:
 
 def agent_warnings(job: Job, nodes: Iterable[Node], *, has_acls: bool) -> Iterator[str]:
     """Yield what the agents among the job's nodes will not do as the job asks."""
-    uses_consul = not has_too_many_blocks(job) and any(
-        needs_consul(job, group) for group in job.task_groups
-    )
+    uses_consul = any(needs_consul(job, group) for group in job.task_groups)
     migrates = has_acls and any(one.ephemeral_disk.migrate for one in job.task_groups)
-    has_checks = any(
-        one.get("Checks") for group in job.task_groups for one in _services(group)
+    view = blocks_of(job)
+    has_checks = not view.are_too_many and any(
+        one.checks for group in job.task_groups for one in view.services_in(group)
     )
     lacks = _lacks_of_own_agent(job)
     # The job is not validated yet, and each node is matched against all its datacenters.
@@ -272,10 +267,3 @@ def _lacks_of_own_agent(job: Job) -> list[str]:
             ]
         found |= dict.fromkeys(text for text, value in asked if value)
     return list(found)
-
-
-def _services(group: TaskGroup) -> Iterator[dict[str, Any]]:
-    """Yield the services of a group and its tasks, as they were sent."""
-    yield from dicts_in(group.services)
-    for task in group.tasks:
-        yield from dicts_in(task.services)

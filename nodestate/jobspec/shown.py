@@ -6,23 +6,15 @@ and mounts, each task's restart policy, and the implied constraints. So a job of
 release reads like a new one, and neither changes when it is sent again.
 """
 
-from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
-from nodestate.jobspec.agent_support import has_too_many_blocks
+from nodestate.jobspec.blocks import Blocks, blocks_of
 from nodestate.jobspec.defaults import KILL_TIMEOUT_NS, RESOURCES, Sent
 from nodestate.jobspec.placement_rules import implied_constraints
-from nodestate.jobspec.task_blocks import (
-    artifacts_of,
-    mounts_of,
-    services_of,
-    templates_of,
-)
-from nodestate.model.job import Constraint, Job, Opaque, Task, TaskGroup
-from nodestate.model.node import Record
+from nodestate.model.job import Job, Opaque, Task, TaskGroup
 
 B = TypeVar("B", Task, TaskGroup)
 
@@ -33,7 +25,7 @@ _OF_LATER_NOMADS: Final = ("Once", "GetterInsecure", "Chown", "SELinuxLabel")
 def shown_job(job: Job) -> Job:
     """Return a stored job as it is read. The result is for answers only."""
     groups = job.task_groups
-    if not has_too_many_blocks(job):
+    if not blocks_of(job).are_too_many:
         groups = tuple(_completed_group(job, group) for group in groups)
     groups = tuple(
         replace(group, tasks=tuple(_shown_task(group, task) for task in group.tasks))
@@ -52,7 +44,7 @@ def _shown_task(group: TaskGroup, task: Task) -> Task:
 
 def _completed_group(job: Job, group: TaskGroup) -> TaskGroup:
     written = group.constraints or ()
-    added = (one for one in _implied(job, group) if one not in written)
+    added = (one for one in implied_constraints(job, group) if one not in written)
     return replace(
         group,
         constraints=(*written, *added) or None,
@@ -63,38 +55,25 @@ def _completed_group(job: Job, group: TaskGroup) -> TaskGroup:
     )
 
 
-def _implied(job: Job, group: TaskGroup) -> tuple[Constraint, ...]:
-    try:
-        return implied_constraints(job, group)
-    except msgspec.ValidationError:
-        return ()
-
-
 def _completed_fields(
     job: Job, group: TaskGroup, holder: Task | TaskGroup
 ) -> dict[str, Any]:
     """Return the fields of a group or task that can be written in more than one way."""
     if isinstance(holder, TaskGroup):
-        own = _completed(holder.services, lambda: services_of(job, holder, None))
-        return {"services": own}
-    task = holder
-    return {
-        "services": _completed(task.services, lambda: services_of(job, group, task)),
-        "templates": _completed(task.templates, lambda: templates_of(task)),
-        "artifacts": _completed(task.artifacts, lambda: artifacts_of(task)),
-        "volume_mounts": _completed(task.volume_mounts, lambda: mounts_of(task)),
-        "kill_timeout": task.kill_timeout or KILL_TIMEOUT_NS,
-    }
+        return {"services": _completed(holder, blocks_of(job).of(holder), "services")}
+    blocks = blocks_of(job).of(group, holder)
+    names = ("services", "templates", "artifacts", "volume_mounts")
+    fields = {name: _completed(holder, blocks, name) for name in names}
+    return fields | {"kill_timeout": holder.kill_timeout or KILL_TIMEOUT_NS}
 
 
-def _completed(written: Opaque, read: Callable[[], Sequence[Record]]) -> Opaque:
+def _completed(holder: Task | TaskGroup, blocks: Blocks, name: str) -> Opaque:
     """Return a list of blocks with their defaults; malformed ones stay as they are."""
-    if not written:
-        return None
-    try:
-        return list(map(_with_unknown_keys, msgspec.to_builtins(read()), written))
-    except msgspec.ValidationError:
+    written = getattr(holder, name)
+    if name in blocks.faults:
         return written
+    read = msgspec.to_builtins(getattr(blocks, name))
+    return list(map(_with_unknown_keys, read, written)) if read else None
 
 
 def _with_unknown_keys(block: Sent, written: Sent) -> Sent:
@@ -123,7 +102,7 @@ def _with_unknown_keys(block: Sent, written: Sent) -> Sent:
 
 def with_named_services(job: Job) -> Job:
     """Return a job with its services completed, so that its children keep their names."""
-    if has_too_many_blocks(job):
+    if blocks_of(job).are_too_many:
         return job
 
     def named(group: TaskGroup, holder: B) -> B:
@@ -147,9 +126,9 @@ def as_written(sent: Job, known: Job | None) -> Job:
     Clients read a job and send it back. An implied constraint that came back as a written
     one would bind all nodes, and stop the job on those that are no Nomad agents.
     """
-    if has_too_many_blocks(sent):
+    if blocks_of(sent).are_too_many:
         return sent
-    if known is None or has_too_many_blocks(known):
+    if known is None or blocks_of(known).are_too_many:
         known = Job()
     groups = tuple(_written_group(sent, group, known) for group in sent.task_groups)
     return replace(sent, task_groups=groups)
@@ -161,7 +140,7 @@ def _written_group(sent: Job, group: TaskGroup, known: Job) -> TaskGroup:
         return group
     constraints = group.constraints
     if constraints:
-        added = {*_implied(sent, group), *_implied(known, stored)}
+        added = {*implied_constraints(sent, group), *implied_constraints(known, stored)}
         added -= {*(stored.constraints or ())}
         constraints = tuple(one for one in constraints if one not in added) or None
     before = {task.name: task for task in stored.tasks}

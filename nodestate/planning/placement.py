@@ -25,7 +25,6 @@ from nodestate.fsm.capacity import (
 )
 from nodestate.fsm.state import State
 from nodestate.jobspec.agent_support import (
-    has_too_many_blocks,
     is_nomad_agent,
     needs_consul,
 )
@@ -620,10 +619,8 @@ class NodeSelector:
         if needs is None:
             state, occupancy, _, fleet, _ = self._context
             job = self._job
-            requires_consul = (
-                not has_too_many_blocks(job)
-                and needs_consul(job, group)
-                and (yield from fleet.has_consul(state, job))
+            requires_consul = needs_consul(job, group) and (
+                yield from fleet.has_consul(state, job)
             )
             needs = self._needs[group.name] = Needs(
                 job,

@@ -13,8 +13,7 @@ from msgspec.structs import replace
 
 from nodestate.fsm.jobs import is_same_spec
 from nodestate.fsm.state import State
-from nodestate.jobspec.shown import as_written
-from nodestate.jobspec.task_blocks import (
+from nodestate.jobspec.blocks import (
     Artifact,
     ChangeScript,
     Template,
@@ -22,6 +21,7 @@ from nodestate.jobspec.task_blocks import (
     VolumeMount,
     default_destination,
 )
+from nodestate.jobspec.shown import as_written
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.job import Identity, Job, Opaque, Task, TaskGroup
 from nodestate.model.node import NetworkResource

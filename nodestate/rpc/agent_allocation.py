@@ -6,31 +6,28 @@ allocation of the reply. So nothing that a user wrote goes out unchecked.
 """
 
 from base64 import b64decode
-from collections.abc import Callable
 from functools import lru_cache
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
-from typing_extensions import override
 
 from nodestate.jobspec.agent_support import why_unsupported
 from nodestate.jobspec.batch import payload_file
-from nodestate.jobspec.defaults import KILL_TIMEOUT_NS
-from nodestate.jobspec.task_blocks import (
+from nodestate.jobspec.blocks import (
+    Blocks,
+    JobBlocks,
     JobService,
-    artifacts_of,
-    mounts_of,
-    services_of,
-    templates_of,
+    blocks_of,
 )
+from nodestate.jobspec.defaults import KILL_TIMEOUT_NS
 from nodestate.model.allocation import (
     Allocation,
     legacy_shared,
     legacy_sum,
     legacy_tasks,
 )
-from nodestate.model.job import Job, Task, TaskGroup, version_key
+from nodestate.model.job import Job, Task, TaskGroup
 
 INT64_MAX: Final = 2**63 - 1
 JOBS_KEPT_MAX: Final = 64
@@ -43,8 +40,6 @@ _NOT_IN_NOMAD: Final = (
     "ConfirmedRestore",
 )  # fmt: skip
 
-T = TypeVar("T")
-
 
 def for_agent(allocation: Allocation, job: Job) -> dict[str, Any]:
     """Return the allocation, with the version of the job that it runs, for the codec.
@@ -56,7 +51,7 @@ def for_agent(allocation: Allocation, job: Job) -> dict[str, Any]:
     sent = _fields(allocation)
     for name in _NOT_IN_NOMAD:
         sent.pop(name, None)
-    sent["Job"], is_supported = _job(_Same(job), allocation.task_group)
+    sent["Job"], is_supported = _job(blocks_of(job), allocation.task_group)
     states = (allocation.task_states or {}).values()
     if not is_supported and not any(state.started_at.ns for state in states):
         # The scheduler places no unsupported group here. If one is here all the same, it
@@ -79,25 +74,10 @@ def _fields(record: msgspec.Struct) -> dict[str, Any]:
     return {key: value for key, value in fields if value is not msgspec.UNSET}
 
 
-class _Same:
-    """A job as a cache key, compared by identity: a record with maps has no hash."""
-
-    def __init__(self, job: Job) -> None:
-        self.job = job
-
-    @override
-    def __hash__(self) -> int:
-        return hash(version_key(self.job))
-
-    @override
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, _Same) and other.job is self.job
-
-
 @lru_cache(maxsize=JOBS_KEPT_MAX)
-def _job(key: _Same, group_name: str) -> tuple[dict[str, Any], bool]:
+def _job(view: JobBlocks, group_name: str) -> tuple[dict[str, Any], bool]:
     """Return the job with one group, and whether agents can run that group."""
-    job = key.job
+    job = view.job
     group = job.group(group_name) or TaskGroup(name=group_name)
     is_supported = not why_unsupported(job, group)
     # Agents read no affinities and spreads, and decode their weights into 8 bits.
@@ -128,11 +108,13 @@ def _as_snappy(payload: bytes) -> bytes:
 
 
 def _group(job: Job, group: TaskGroup) -> TaskGroup:
-    disconnect = group.on_disconnect
+    view, disconnect = blocks_of(job), group.on_disconnect
     return replace(
         group,
-        tasks=tuple(_task(job, group, task) for task in group.tasks),
-        services=_services(job, group, None),
+        tasks=tuple(
+            _task(job, group, task, view.of(group, task)) for task in group.tasks
+        ),
+        services=_services(view.of(group)),
         max_client_disconnect=disconnect.lost_after or None,
         stop_after_client_disconnect=disconnect.stop_on_client_after,
         affinities=None,
@@ -141,7 +123,7 @@ def _group(job: Job, group: TaskGroup) -> TaskGroup:
     )
 
 
-def _task(job: Job, group: TaskGroup, task: Task) -> Task:
+def _task(job: Job, group: TaskGroup, task: Task, blocks: Blocks) -> Task:
     # With a zero, the agent starts a new log file a thousand times a second.
     logs = replace(
         task.log_config,
@@ -153,10 +135,10 @@ def _task(job: Job, group: TaskGroup, task: Task) -> Task:
         log_config=logs,
         restart_policy=task.restart_policy or group.restart_policy,
         config=task.config if isinstance(task.config, dict) else None,
-        services=_services(job, group, task),
-        templates=_readable(lambda: templates_of(task)),
-        artifacts=_readable(lambda: artifacts_of(task)),
-        volume_mounts=_readable(lambda: mounts_of(task)),
+        services=_services(blocks),
+        templates=blocks.templates or None,
+        artifacts=blocks.artifacts or None,
+        volume_mounts=blocks.volume_mounts or None,
         kill_timeout=task.kill_timeout or KILL_TIMEOUT_NS,
         vault=None,
         csi_plugin_config=None,
@@ -165,18 +147,8 @@ def _task(job: Job, group: TaskGroup, task: Task) -> Task:
     )
 
 
-def _services(job: Job, group: TaskGroup, task: Task | None) -> list[JobService] | None:
-    return _readable(
-        lambda: [replace(one, connect=None) for one in services_of(job, group, task)]
-    )
-
-
-def _readable(read_blocks: Callable[[], list[T]]) -> list[T] | None:
-    """Return blocks of one kind; an unsupported group goes without those of a wrong type."""
-    try:
-        return read_blocks() or None
-    except msgspec.ValidationError:
-        return None
+def _services(blocks: Blocks) -> list[JobService] | None:
+    return [replace(one, connect=None) for one in blocks.services] or None
 
 
 def _plain(value: Any) -> Any:

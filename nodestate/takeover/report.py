@@ -20,8 +20,8 @@ from nodestate.jobspec.agent_support import (
     is_nomad_agent,
     why_unsupported,
 )
+from nodestate.jobspec.blocks import blocks_of
 from nodestate.jobspec.rules import faults_of
-from nodestate.jobspec.task_blocks import templates_of
 from nodestate.model.acl import ACLPolicy
 from nodestate.model.allocation import Allocation
 from nodestate.model.deployment import DEPLOYMENT_RUNNING
@@ -258,7 +258,9 @@ class Review:
             for field in self.dropped_fields.get(version_key(job), ())
             if field.startswith(in_group) and field.endswith(_VITAL_FIELDS)
         )
-        if job.namespace in self.lost_variables and _calls(group, _READS_VARIABLES):
+        if job.namespace in self.lost_variables and _calls(
+            job, group, _READS_VARIABLES
+        ):
             reasons.append("a template reads variables, which cannot be decrypted")
         owner = job.namespace, owner_of(state, job)
         reasons += (
@@ -267,7 +269,7 @@ class Review:
             if any(
                 Claims(*owner, name, one.name, "").fits(policy) for one in group.tasks
             )
-            and _calls(group, _NEEDS_TOKEN)
+            and _calls(job, group, _NEEDS_TOKEN)
         )
         return "; ".join(dict.fromkeys(reasons))
 
@@ -288,12 +290,10 @@ def _unsupported(job: Job, group: TaskGroup) -> Iterator[str]:
         yield "it uses devices, so it could not be placed again"
 
 
-def _calls(group: TaskGroup, functions: re.Pattern[str]) -> bool:
+def _calls(job: Job, group: TaskGroup, functions: re.Pattern[str]) -> bool:
     """Say whether a template may call one; a template in a file cannot be looked at."""
-    try:
-        templates = [one for task in group.tasks for one in templates_of(task)]
-    except msgspec.ValidationError:
-        return False
+    view = blocks_of(job)
+    templates = (one for task in group.tasks for one in view.of(group, task).templates)
     return any(
         one.source_path or functions.search(one.embedded_tmpl) for one in templates
     )

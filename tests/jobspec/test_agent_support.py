@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from nodestate.jobspec.agent_support import BLOCKS_MAX, refusals_of, unsupported_groups
+from nodestate.jobspec.agent_support import refusals_of, unsupported_groups
+from nodestate.jobspec.blocks import BLOCKS_MAX
 from nodestate.jobspec.defaults import complete_job
 from nodestate.jobspec.rules import faults_of
 from nodestate.jobspec.submission import read_submission

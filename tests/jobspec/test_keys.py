@@ -3,10 +3,10 @@
 import pytest
 
 from nodestate.errors import RequestError
+from nodestate.jobspec.blocks import blocks_of
 from nodestate.jobspec.defaults import complete_job
 from nodestate.jobspec.keys import WARNINGS_MAX, read_keys
 from nodestate.jobspec.submission import read_submission
-from nodestate.jobspec.task_blocks import artifacts_of, services_of
 from nodestate.model.encoding import encode_json
 from nodestate.texts import decode_json
 
@@ -111,7 +111,8 @@ def test_null_in_a_map_of_texts_is_the_empty_text():
 
     (group,) = job.task_groups
     (task,) = group.tasks
-    (artifact,), (service,) = artifacts_of(task), services_of(job, group, None)
+    (artifact,) = blocks_of(job).of(group, task).artifacts
+    (service,) = blocks_of(job).of(group).services
     maps = [job.meta, group.meta, task.meta, task.env]
     maps += [artifact.getter_options, artifact.getter_headers]
     maps += [service.meta, service.canary_meta, service.tagged_addresses]

@@ -164,6 +164,7 @@ def test_what_our_own_agent_does_not_do_for_a_service_is_warned_of():
     checked = plain | {"Checks": [check]}
 
     assert warnings(None, own, Services=[checked]) == [NO_CHECKS]
+    assert warnings(None, own, Services=[plain | {"checks": [check]}]) == [NO_CHECKS]
     assert warnings(None, own, Services=[{"Name": "web"}]) == [NO_CONSUL]
     assert not warnings(None, own, Services=[plain])
     assert not warnings(None, AGENT, Services=[checked])

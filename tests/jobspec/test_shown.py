@@ -8,10 +8,9 @@ import pytest
 
 from nodestate.fsm.jobs import is_same_spec
 from nodestate.fsm.state import State
-from nodestate.jobspec.agent_support import BLOCKS_MAX
+from nodestate.jobspec.blocks import BLOCKS_MAX, blocks_of
 from nodestate.jobspec.shown import shown_job
 from nodestate.jobspec.submission import read_submission
-from nodestate.jobspec.task_blocks import services_of
 from nodestate.model.encoding import encode_json
 from nodestate.model.job import Job
 from nodestate.model.settings import VERSION, StateVersion
@@ -166,7 +165,7 @@ def test_the_services_of_a_child_have_the_name_of_its_parent():
     child = msgspec.structs.replace(parent, name="web/dispatch-1-0a1b2c3d")
 
     (group,) = child.task_groups
-    names = [one.name for one in services_of(child, group, group.tasks[0])]
+    names = [one.name for one in blocks_of(child).of(group, group.tasks[0]).services]
     assert names == ["web", "web-g-t"]
 
 

@@ -1,19 +1,22 @@
 """Services, templates, artifacts and volume mounts, in the form that Nomad's agents read.
 
 A job stores these blocks as they were sent. Agents apply no defaults, match keys by case,
-and reject a whole message for one value of the wrong type. So the functions here fill in
-what a Nomad server would, and raise `msgspec.ValidationError` for a wrong type.
+and reject a whole message for one value of the wrong type. So `blocks_of` reads them into
+records, once for each job, and fills in what a Nomad server would.
 """
 
 import posixpath
 import re
-from typing import Final, TypeVar
+from collections.abc import Iterator, Mapping, Sequence
+from functools import cached_property, lru_cache
+from typing import Final, NamedTuple, TypeVar
 
 import msgspec
 from msgspec.structs import replace
+from typing_extensions import override
 
 from nodestate.errors import RequestError
-from nodestate.jobspec.defaults import fields_of
+from nodestate.jobspec.defaults import dicts_in, fields_of
 from nodestate.jobspec.keys import read_texts, text_maps_of
 from nodestate.model.job import NAME_LENGTH_MAX, Job, Opaque, Task, TaskGroup
 from nodestate.model.node import Record
@@ -23,6 +26,11 @@ R = TypeVar("R", bound=Record)
 
 NOMAD: Final = "nomad"
 CONSUL: Final = "consul"
+BLOCKS_MAX: Final = 1_000
+"""Services, checks, templates, artifacts and mounts of a job: each is filled in whenever
+an agent fetches an allocation."""
+VIEWS_KEPT_MAX: Final = 16
+"""Size of the cache of `blocks_of`, which keeps each of its jobs in memory."""
 NAME_PARTS_MAX: Final = 8
 """How many of `${JOB}` and the like are filled into one service name."""
 _NAME_PART: Final = re.compile(r"\$\{(JOB|TASKGROUP|TASK|BASE)\}")
@@ -146,26 +154,113 @@ class JobService(Record, frozen=True, kw_only=True):
     provider: str = ""
 
 
-def templates_of(task: Task) -> list[Template]:
-    """Return a task's templates."""
-    return [
-        replace(one, change_signal=one.change_signal.upper() or "SIGHUP")
-        if one.change_mode == "signal"
-        else one
-        for one in _read(task.templates, Template)
-    ]
+class Blocks(NamedTuple):
+    """The completed blocks of a task, or those of a group itself.
+
+    A list that has a value of the wrong type is empty, and `faults` says why by its name.
+    """
+
+    faults: Mapping[str, str]
+    services: Sequence[JobService] = ()
+    templates: Sequence[Template] = ()
+    artifacts: Sequence[Artifact] = ()
+    volume_mounts: Sequence[VolumeMount] = ()
 
 
-def artifacts_of(task: Task) -> list[Artifact]:
-    """Return a task's artifacts."""
-    return [
-        replace(
-            one, relative_dest=default_destination(one.getter_mode, one.getter_source)
+class JobBlocks:
+    """The blocks of one job; those of a group or task are read when first asked for."""
+
+    def __init__(self, job: Job) -> None:
+        self.job = job
+        self._read: dict[tuple[str, str | None], tuple[Task | TaskGroup, Blocks]] = {}
+
+    # As a cache key it stands for its job, by identity: a record with maps has no hash.
+    @override
+    def __hash__(self) -> int:
+        return id(self.job)
+
+    @override
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, JobBlocks) and other.job is self.job
+
+    def of(self, group: TaskGroup, task: Task | None = None) -> Blocks:
+        """Return the blocks of a task, or without one those of the group itself."""
+        key = group.name, task.name if task else None
+        known = self._read.get(key)
+        # A name may be repeated before validation, and `shown` asks about an earlier version.
+        if known is None or known[0] is not (task or group):
+            known = self._read[key] = task or group, _read_blocks(self.job, group, task)
+        return known[1]
+
+    def services_in(self, group: TaskGroup) -> Iterator[JobService]:
+        """Yield the services of a group and of its tasks."""
+        for task in (None, *group.tasks):
+            yield from self.of(group, task).services
+
+    @cached_property
+    def are_too_many(self) -> bool:
+        """Say whether filling in the defaults of the job's blocks would cost too much."""
+        lists = [group.services for group in self.job.task_groups]
+        for group in self.job.task_groups:
+            for task in group.tasks:
+                lists += (
+                    task.services,
+                    task.templates,
+                    task.artifacts,
+                    task.volume_mounts,
+                )
+        blocks = [block for each in lists if isinstance(each, list) for block in each]
+        check_count = sum(
+            len(value)
+            for block in dicts_in(blocks)
+            for key, value in block.items()
+            if isinstance(value, list) and key.lower() == "checks"
         )
-        if one.relative_dest is None
-        else one
-        for one in _read(task.artifacts, Artifact)
-    ]
+        return len(blocks) + check_count > BLOCKS_MAX
+
+
+def blocks_of(job: Job) -> JobBlocks:
+    """Return the view of a job's blocks, which all who ask about that record share."""
+    return _first_view(JobBlocks(job))
+
+
+@lru_cache(maxsize=VIEWS_KEPT_MAX)
+def _first_view(view: JobBlocks) -> JobBlocks:
+    return view
+
+
+def _read_blocks(job: Job, group: TaskGroup, task: Task | None) -> Blocks:
+    faults: dict[str, str] = {}
+
+    def read(name: str, kind: type[R]) -> list[R]:
+        if not (sent := getattr(task or group, name, None)):
+            return []
+        try:
+            return msgspec.convert(_respelled(sent, kind), list[kind])  # type: ignore[valid-type]
+        except (msgspec.ValidationError, RequestError) as error:
+            faults[name] = f"{kind.__name__.removeprefix('Job')}s: {error}"
+            return []
+
+    return Blocks(
+        faults,
+        [_service(job, group, task, one) for one in read("services", JobService)],
+        [_template(one) for one in read("templates", Template)],
+        [_artifact(one) for one in read("artifacts", Artifact)],
+        read("volume_mounts", VolumeMount),
+    )
+
+
+def _template(sent: Template) -> Template:
+    if sent.change_mode != "signal":
+        return sent
+    return replace(sent, change_signal=sent.change_signal.upper() or "SIGHUP")
+
+
+def _artifact(sent: Artifact) -> Artifact:
+    if sent.relative_dest is not None:
+        return sent
+    place = default_destination(sent.getter_mode, sent.getter_source)
+    return replace(sent, relative_dest=place)
 
 
 def default_destination(mode: object, source: str) -> str:
@@ -173,31 +268,24 @@ def default_destination(mode: object, source: str) -> str:
     return "local/" + (posixpath.basename(source.rstrip("/")) if mode == "file" else "")
 
 
-def mounts_of(task: Task) -> list[VolumeMount]:
-    """Return a task's volume mounts."""
-    return _read(task.volume_mounts, VolumeMount)
-
-
-def services_of(job: Job, group: TaskGroup, task: Task | None) -> list[JobService]:
-    """Return the services of a task, or without one those of the group itself."""
+def _service(
+    job: Job, group: TaskGroup, task: Task | None, sent: JobService
+) -> JobService:
     task_name = "" if task is None else task.name
     parts = {"JOB": job.name, "TASKGROUP": group.name, "TASK": task_name or "group"}
     parts["BASE"] = "-".join(parts.values())
     default_name = parts["BASE"] if task else f"{job.name}-{group.name}"
-    services = []
-    for sent in _read((task or group).services, JobService):
-        service = replace(
-            sent,
-            name=(_interpolated(sent.name, parts) or default_name)[:NAME_LENGTH_MAX],
-            task_name=sent.task_name or task_name,
-            address_mode=sent.address_mode or "auto",
-            on_update=sent.on_update or "require_healthy",
-            provider=sent.provider or CONSUL,
-            namespace=job.namespace if sent.provider == NOMAD else "default",
-        )
-        checks = [_check_of(service, check) for check in service.checks or ()]
-        services.append(replace(service, checks=checks or None, check_restart=None))
-    return services
+    service = replace(
+        sent,
+        name=(_interpolated(sent.name, parts) or default_name)[:NAME_LENGTH_MAX],
+        task_name=sent.task_name or task_name,
+        address_mode=sent.address_mode or "auto",
+        on_update=sent.on_update or "require_healthy",
+        provider=sent.provider or CONSUL,
+        namespace=job.namespace if sent.provider == NOMAD else "default",
+    )
+    checks = [_check_of(service, check) for check in service.checks or ()]
+    return replace(service, checks=checks or None, check_restart=None)
 
 
 def _interpolated(name: str, parts: dict[str, str]) -> str:
@@ -223,16 +311,6 @@ def _check_of(service: JobService, check: ServiceCheck) -> ServiceCheck:
         on_update=check.on_update or service.on_update,
         check_restart=restart,
     )
-
-
-def _read(sent: Opaque, kind: type[R]) -> list[R]:
-    if not sent:
-        return []
-    try:
-        return msgspec.convert(_respelled(sent, kind), list[kind])  # type: ignore[valid-type]
-    except (msgspec.ValidationError, RequestError) as error:
-        name = kind.__name__.removeprefix("Job")
-        raise msgspec.ValidationError(f"{name}s: {error}") from error
 
 
 def _respelled(sent: Opaque, kind: type[Record] | None) -> Opaque:

@@ -1,0 +1,36 @@
+"""The typed view of a job's blocks."""
+
+from msgspec.structs import replace
+
+from nodestate.jobspec.blocks import blocks_of
+from nodestate.jobspec.submission import read_submission
+
+
+def submitted(*tasks):
+    tasks = [{"Name": "t", **task} for task in tasks]
+    return read_submission({"ID": "web", "TaskGroups": [{"Name": "g", "Tasks": tasks}]})
+
+
+def test_the_blocks_of_a_job_are_read_once():
+    job, _ = submitted({"Services": [{}]})
+    (group,) = job.task_groups
+    (task,) = group.tasks
+
+    assert blocks_of(job).of(group, task) is blocks_of(job).of(group, task)
+    (service,) = blocks_of(replace(job, name="other")).services_in(group)
+    assert service.name == "other-g-t"
+
+
+def test_tasks_of_one_name_have_each_their_own_blocks():
+    job, _ = submitted({"Services": [{"Name": "a"}]}, {"Services": [{"Name": "b"}]})
+
+    services = blocks_of(job).services_in(job.task_groups[0])
+
+    assert [one.name for one in services] == ["a", "b"]
+
+
+def test_a_block_of_the_wrong_type_hides_no_other():
+    _, warnings = submitted({"Services": "web", "Templates": [{"Perms": "rw"}]})
+
+    assert "Services: Expected `array`" in warnings
+    assert 'Failed to parse "rw" as octal' in warnings
