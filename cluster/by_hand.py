@@ -20,7 +20,7 @@ from nodestate.cli.cluster.up import DEMO_HELP, NODE_HELP, chosen_guests, show_s
 from nodestate.local.cluster import CONFIGS, SIGNALS, LocalCluster, Wording
 from nodestate.local.ending import EXIT_OK, ClusterError
 from nodestate.local.keeper import WATCH_S, Guest, Keeper, shown
-from nodestate.testing.processes import ServerProcess, take_free_ports
+from nodestate.local.processes import ServerProcess, take_free_ports
 from nodestate.testing.relay import Links, Relay
 
 LOCAL: Final = Path(__file__).parent / "local"

@@ -36,7 +36,7 @@ from cluster.simulation import storm
 from cluster.simulation.storm import Played
 from cluster.stage import Engine
 from nodestate.local.ending import EXIT_FAILED, ClusterError
-from nodestate.testing.processes import tied_group
+from nodestate.local.processes import tied_group
 
 SEEDS: Final = 1000
 CHUNK_SEEDS: Final = 20

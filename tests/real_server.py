@@ -12,7 +12,7 @@ import time
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 
-from nodestate.testing.processes import ServerFiles, ServerProcess
+from nodestate.local.processes import ServerFiles, ServerProcess
 
 START_S = 30.0
 POLL_S = 0.02

@@ -20,7 +20,7 @@ import pytest
 from cluster import __main__ as lab
 from nodestate.cli.main import all_commands
 from nodestate.cli.session import Flags
-from nodestate.testing.processes import take_free_ports
+from nodestate.local.processes import take_free_ports
 from tests.cluster.running import STEADY, RunningCluster
 from tests.real_server import running_server
 from tests.warm_command_line import prepared

@@ -17,7 +17,7 @@ from hatchling.builders.wheel import WheelBuilder
 
 from nodestate.client import SyncClient
 from nodestate.local.node import loopback_interface
-from nodestate.testing.processes import tied_group
+from nodestate.local.processes import tied_group
 from tests.local.running import DONE_S, is_alive, running_up, wait_for
 from tests.test_documentation import ROOT, commands_of
 

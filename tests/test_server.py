@@ -17,9 +17,9 @@ from nodestate.config.settings import ServerConfig
 from nodestate.config.sources import dev_config, load_config
 from nodestate.errors import ConfigError, JournalError, NodestateError
 from nodestate.local.probe import open_session, wait_for_leader
+from nodestate.local.processes import lay_out
 from nodestate.logs import LogFeed
 from nodestate.storage import disk
-from nodestate.testing.processes import lay_out
 from tests.build import NODE_ID, node_body
 from tests.cluster.running import STEADY
 

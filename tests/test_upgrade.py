@@ -15,6 +15,7 @@ import pytest
 from nodestate import __version__
 from nodestate.client import SyncClient
 from nodestate.errors import NodestateError, NoLeaderError, OutcomeUnknownError
+from nodestate.local.processes import ServerProcess, lay_out, take_free_ports
 from nodestate.model.outcome import NOT_YET
 from nodestate.model.versions import (
     HISTORY_VERSION,
@@ -24,7 +25,6 @@ from nodestate.model.versions import (
 )
 from nodestate.testing import QUICK
 from nodestate.testing.cluster import Cluster
-from nodestate.testing.processes import ServerProcess, lay_out, take_free_ports
 from tests.api.working import DRIVERS, ROOM
 from tests.build import group_body, job_body
 from tests.cluster.running import STEADY, kill_all

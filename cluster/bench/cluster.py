@@ -18,7 +18,7 @@ import psutil
 from cluster.bench.load import Load, LoadPlan, Request
 from cluster.fleet import make_fleet, node_id
 from nodestate.local.probe import open_session, wait_for_leader
-from nodestate.testing.processes import (
+from nodestate.local.processes import (
     STOP_S,
     ServerProcess,
     lay_out,

@@ -22,7 +22,7 @@ import msgspec
 
 from nodestate.config.settings import split_address
 from nodestate.local.ending import ClusterError
-from nodestate.testing.processes import tied_group
+from nodestate.local.processes import tied_group
 
 WRK: Final = shutil.which("wrk")
 GENERATOR: Final = "wrk" if WRK else "asyncio sockets"

@@ -22,7 +22,7 @@ from typing_extensions import override
 from cluster.bench.agents import register_nodes
 from cluster.bench.cluster import BenchCluster, stopped_at_end
 from nodestate.local.ending import ClusterError
-from nodestate.testing.processes import ServerFiles, ServerProcess, take_free_ports
+from nodestate.local.processes import ServerFiles, ServerProcess, take_free_ports
 
 ROOT: Final = Path(__file__).parents[2]
 NOMAD: Final = ROOT / ".data/nomad/bin/nomad"

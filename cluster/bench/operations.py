@@ -30,7 +30,7 @@ from cluster.bench.cluster import (
 from cluster.bench.load import BUFFER_BYTES, Load, LoadPlan, Request
 from cluster.bench.report import Report
 from cluster.checkers.growth import disk_mib, memory_mib
-from nodestate.testing.processes import ServerFiles, stop_all, take_free_ports
+from nodestate.local.processes import ServerFiles, stop_all, take_free_ports
 
 START_POLL_S: Final = 0.002
 FOR_A_TEST: Final = """\

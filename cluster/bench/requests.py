@@ -22,7 +22,7 @@ from cluster.bench.load import Load, LoadPlan, Request, Watcher, fan_out
 from cluster.bench.report import Report, clients_text, median_rate
 from cluster.checkers.growth import memory_mib
 from cluster.fleet import node_id
-from nodestate.testing.processes import stop_all
+from nodestate.local.processes import stop_all
 
 NODE_COUNT: Final = 5000
 NODES_PER_LOAD: Final = 500

@@ -26,7 +26,7 @@ from cluster.bench.load import Connections, Load, Request
 from cluster.bench.report import Figure, Report
 from cluster.bench.steps import STAGES, STEPS, Run
 from cluster.checkers.growth import memory_mib
-from nodestate.testing.processes import stop_all
+from nodestate.local.processes import stop_all
 
 NODES: Final = 1000
 """N at scale 1; the stage `million` has half as many."""

@@ -25,7 +25,7 @@ from cluster.run import be_quiet, in_workers, play_one
 from cluster.scenario import Exhibit, Scenario, read_scenario
 from cluster.simulation.storm import Played
 from nodestate.local.ending import EXIT_FAILED, EXIT_OK, ClusterError
-from nodestate.testing.processes import tied_group
+from nodestate.local.processes import tied_group
 
 PIECES: Final = Path(__file__).parent.parent / "scenarios" / "museum"
 DIRECTED: Final = Path(__file__).parent.parent / "scenarios" / "directed"

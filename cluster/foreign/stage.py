@@ -20,7 +20,7 @@ from cluster.real.servers import Member
 from cluster.real.stage import RealStage
 from cluster.stage import Count
 from nodestate.local.probe import STANDING_S, Standing
-from nodestate.testing.processes import ServerFiles, Setting, tied_group
+from nodestate.local.processes import ServerFiles, Setting, tied_group
 from nodestate.testing.relay import CLIENTS, Relay
 
 NO_ANSWER: Final = (OSError, aiohttp.ClientError)

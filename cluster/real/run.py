@@ -42,7 +42,7 @@ from cluster.scenario import Scenario, Step
 from cluster.stage import WHOLE_S
 from nodestate import __version__
 from nodestate.local.ending import ClusterError
-from nodestate.testing.processes import Setting
+from nodestate.local.processes import Setting
 
 HISTORY_NAME: Final = "history.jsonl"
 LINE_LENGTH_MAX: Final = 160

@@ -20,7 +20,7 @@ from cluster.inside.orders import LISTEN_VARIABLE, ORDERS_VARIABLE, OrderFile, O
 from cluster.inside.power_loss import archive_of
 from cluster.stage import Harm
 from nodestate.local.probe import DOWN, Standing, ask_standing
-from nodestate.testing.processes import ServerFiles, ServerProcess, take_free_ports
+from nodestate.local.processes import ServerFiles, ServerProcess, take_free_ports
 
 CHECKOUT: Final = Path(__file__).parent.parent.parent
 LOGS_NAME: Final = "logs"

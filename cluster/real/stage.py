@@ -39,7 +39,7 @@ from cluster.stage import (
 from cluster.variables import VariableClients
 from nodestate.calls.keyring import KEYRING_FILE
 from nodestate.local.probe import ASK_S, DOWN, Standing, open_session
-from nodestate.testing.processes import Setting, lay_out, stop_all
+from nodestate.local.processes import Setting, lay_out, stop_all
 from nodestate.testing.relay import Links, Relay
 from nodestate.testing.simulated.network import Direction, Hindrance
 

@@ -7,7 +7,8 @@ killed when the keeper ends, even by SIGKILL.
 
 Other terminals act through `cluster`: by signals, and by files beside the data directories
 (the keeper's lock, requests to start a server). Servers are known only from outside, by
-their configuration files and over HTTP (`probe`).
+their configuration files and signals (`processes`), and over HTTP (`probe`).
+`nodestate.testing` and the lab use these two modules as well.
 
 Whatever else is to run beside the servers is one more `keeper.Guest`.
 """

@@ -30,7 +30,7 @@ from nodestate.local.probe import (
     open_session,
     wait_for_leader,
 )
-from nodestate.testing.processes import (
+from nodestate.local.processes import (
     STOP_S,
     ServerFiles,
     Setting,

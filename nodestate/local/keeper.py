@@ -15,7 +15,7 @@ import aiohttp
 from nodestate.local.cluster import SERVING_S, LocalCluster, rpc_address, start_request
 from nodestate.local.ending import ClusterError, call_at_end
 from nodestate.local.probe import ask_server, open_session, wait_for_leader
-from nodestate.testing.processes import (
+from nodestate.local.processes import (
     ServerFiles,
     ServerProcess,
     is_port_free,

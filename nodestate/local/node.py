@@ -16,8 +16,8 @@ from nodestate.local.cluster import NODE_STOP_S, SERVING_S, LocalCluster
 from nodestate.local.ending import ClusterError
 from nodestate.local.keeper import WATCH_S, Welcome, describe_exit, shown
 from nodestate.local.probe import POLL_S
+from nodestate.local.processes import ServerProcess
 from nodestate.model.node import NodeStatus
-from nodestate.testing.processes import ServerProcess
 
 NAME: Final = "local"
 

@@ -8,12 +8,15 @@ from typing import Any, Final
 import aiohttp
 import msgspec
 
+from nodestate.client import Client
 from nodestate.errors import system_reason
-from nodestate.testing.processes import ServerFiles
+from nodestate.local.processes import ServerFiles
 
 ASK_S: Final = 2.0
 STANDING_S: Final = 1.0
 POLL_S: Final = 0.05
+VOTING_S_MAX: Final = 120.0
+VOTING_POLL_S: Final = 0.1
 DOWN: Final = "down"
 NO_ANSWER: Final = "does not answer"
 
@@ -101,6 +104,16 @@ async def wait_for_leader(
                 f"no leader on all servers within {within_s:g} s ({said})"
             )
         await asyncio.sleep(POLL_S)
+
+
+async def until_all_vote(client: Client) -> None:
+    """Wait until a seeded server has taken the others in: until then it must not fail."""
+    async with asyncio.timeout(VOTING_S_MAX):
+        while True:
+            servers = (await client.operator.raft_configuration()).servers
+            if all(one.voter for one in servers):
+                return
+            await asyncio.sleep(VOTING_POLL_S)
 
 
 class Standing(msgspec.Struct, frozen=True, kw_only=True):

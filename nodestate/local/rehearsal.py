@@ -17,17 +17,16 @@ import msgspec
 
 from nodestate.agents.adoption import adopted_fleet
 from nodestate.agents.fleet import SETTLED_S_MAX, AgentFleet, connections_needed
-from nodestate.client import ONCE, Client, Retries
+from nodestate.client import ONCE, Client, Query, Retries
 from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.errors import NodestateError, TextError
 from nodestate.local.cluster import SECRET_NAME, LocalCluster, wait_until
 from nodestate.local.demo import FILES_SPARE
 from nodestate.local.ending import ClusterError
 from nodestate.local.keeper import WATCH_S, Welcome
+from nodestate.local.probe import until_all_vote
 from nodestate.portable import allow_open_files
 from nodestate.secret import Secret
-from nodestate.testing.servers import until_all_vote
-from nodestate.testing.states import CONSISTENT
 from nodestate.texts import read_text
 
 ANSWER_S_MAX: Final = 3 * SETTLED_S_MAX
@@ -120,7 +119,7 @@ async def _serve(requests: Path, client: Client, fleet: AgentFleet) -> None:
 
 async def _carry_out(request: _Request, client: Client, fleet: AgentFleet) -> _Answer:
     try:
-        listed = await client.nodes.list(CONSISTENT, filter=request.filter)
+        listed = await client.nodes.list(Query(consistent=True), filter=request.filter)
         node_ids = {one.id for one in listed} & {one.node_id for one in fleet.agents}
         if not node_ids:
             return _Answer(

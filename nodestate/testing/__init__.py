@@ -24,7 +24,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from nodestate.testing.processes import (
+from nodestate.local.processes import (
     ServerFiles,
     ServerProcess,
     Setting,

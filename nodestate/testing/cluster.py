@@ -17,12 +17,13 @@ from nodestate.client import SyncClient, sync
 from nodestate.client.times import in_seconds
 from nodestate.clock import SystemClock
 from nodestate.errors import ResponseError
+from nodestate.local.probe import until_all_vote
+from nodestate.local.processes import ServerProcess, stop_all
 from nodestate.model.node import Node
 from nodestate.portable import allow_open_files
 from nodestate.testing.agents import Agents
 from nodestate.testing.faults import HttpFaults, fault_block
-from nodestate.testing.processes import ServerProcess, stop_all
-from nodestate.testing.servers import POLL_S, ServerFault, Servers, until_all_vote
+from nodestate.testing.servers import POLL_S, ServerFault, Servers
 from nodestate.testing.states import CONSISTENT, nodes_now, states_since
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 
 from nodestate.client.sync import LoopThread
 from nodestate.client.times import in_seconds
-from nodestate.testing.processes import take_free_ports
+from nodestate.local.processes import take_free_ports
 from nodestate.testing.proxy import Exchange, Proxy, RequestFault, plain_answer
 
 EXCHANGES_KEPT_MAX: Final = 40

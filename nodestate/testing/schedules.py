@@ -21,10 +21,10 @@ from typing import Any, Final, NamedTuple, Self
 from typing_extensions import override
 
 from nodestate.client.times import in_seconds
+from nodestate.local.processes import Setting
 from nodestate.testing import running_cluster
 from nodestate.testing.cluster import Cluster
 from nodestate.testing.faults import check_count, check_seconds
-from nodestate.testing.processes import Setting
 from nodestate.testing.proxy import Exchange, RequestFault, plain_answer
 from nodestate.testing.servers import ServerFault
 from nodestate.testing.simulated.cluster import TIME_LIMIT_S, simulated_cluster

@@ -12,7 +12,7 @@ from typing import Final
 
 from nodestate.client import ONCE, Client, SyncClient
 from nodestate.errors import NodestateError
-from nodestate.testing.processes import ServerProcess
+from nodestate.local.processes import ServerProcess
 from nodestate.testing.proxy import ChooseFault, Proxy
 from nodestate.testing.states import CONSISTENT
 from nodestate.testing.switches import SwitchedProcess
@@ -20,8 +20,6 @@ from nodestate.testing.switches import SwitchedProcess
 READY_S_MAX: Final = 30.0
 CATCH_UP_S_MAX: Final = 10.0
 POLL_S: Final = 0.01
-VOTING_S_MAX: Final = 120.0
-VOTING_POLL_S: Final = 0.1
 SKEW_S_MAX: Final = 10 * 365 * 86_400
 
 
@@ -217,16 +215,6 @@ class Servers:
             for process in healthy.values():
                 if process in self._proxies:
                     await self._proxies[process].listen()
-
-
-async def until_all_vote(client: Client) -> None:
-    """Wait until a seeded server has taken the others in: until then it must not fail."""
-    async with asyncio.timeout(VOTING_S_MAX):
-        while True:
-            servers = (await client.operator.raft_configuration()).servers
-            if all(one.voter for one in servers):
-                return
-            await asyncio.sleep(VOTING_POLL_S)
 
 
 async def _common_leader(clients: Sequence[Client]) -> str:

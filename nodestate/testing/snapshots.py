@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from nodestate.errors import SnapshotError
-from nodestate.testing.processes import ServerFiles, Setting, lay_out
+from nodestate.local.processes import ServerFiles, Setting, lay_out
 
 if TYPE_CHECKING:
     from nodestate.takeover.rehearsal import Rehearsal

@@ -8,7 +8,7 @@ from typing import Final
 
 from typing_extensions import override
 
-from nodestate.testing.processes import ServerFiles, ServerProcess
+from nodestate.local.processes import ServerFiles, ServerProcess
 
 SWITCHES_VARIABLE: Final = "TESTING_SWITCHES"
 """The environment variable that tells a server where its switches are."""

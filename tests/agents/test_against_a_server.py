@@ -11,7 +11,7 @@ from nodestate.agents.identities import FleetSpec
 from nodestate.agents.rpc import RpcLink
 from nodestate.client import ONCE, Client
 from nodestate.clock import SystemClock, SystemIdSource
-from nodestate.testing.processes import take_free_ports
+from nodestate.local.processes import take_free_ports
 from tests.build import group_body, job_body
 from tests.real_server import running_server
 

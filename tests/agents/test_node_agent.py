@@ -10,7 +10,7 @@ import pytest
 
 from nodestate.client import Client, SyncClient
 from nodestate.client_tls import client_context
-from nodestate.testing.processes import tied_group
+from nodestate.local.processes import tied_group
 from tests.agents.hosts import WITH_A_CHILD, is_alive, script, take_pids, until
 from tests.authorities import make_authority, server_pair, write_authority, write_pair
 from tests.real_server import RealServer

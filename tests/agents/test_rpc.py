@@ -15,7 +15,7 @@ from nodestate.errors import (
     ResponseError,
     UnreachableError,
 )
-from nodestate.testing.processes import take_free_ports
+from nodestate.local.processes import take_free_ports
 from tests.real_server import running_server
 
 (NODE,) = identities(FleetSpec(node_count=1))

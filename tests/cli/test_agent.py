@@ -15,7 +15,7 @@ from nodestate.cli.cluster import agent
 from nodestate.cli.main import main
 from nodestate.config.settings import SECRET_SETTINGS, SETTINGS, ServerConfig
 from nodestate.errors import ConfigError
-from nodestate.testing.processes import tied_group
+from nodestate.local.processes import tied_group
 from tests.cli.conftest import cells, run_command
 from tests.scripted_server import NODE_ID
 

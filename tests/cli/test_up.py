@@ -6,7 +6,7 @@ import pytest
 
 from nodestate.client import SyncClient
 from nodestate.local.cluster import LocalCluster, rpc_address, write_configs
-from nodestate.testing.processes import take_free_ports
+from nodestate.local.processes import take_free_ports
 from tests.cli.conftest import run_command
 from tests.local.fleets import OF_NOMAD, all_bytes, secrets_of_nomad
 from tests.local.running import is_alive, running_up, wait_for

@@ -13,7 +13,7 @@ import msgspec
 
 from cluster.fleet import make_node, node_id, secret_id
 from nodestate.local.probe import ask_server, wait_for_leader
-from nodestate.testing.processes import ServerProcess, lay_out
+from nodestate.local.processes import ServerProcess, lay_out
 
 SERVING_S = 90.0
 POLL_S = 0.02

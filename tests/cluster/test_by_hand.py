@@ -20,8 +20,8 @@ from nodestate.cli.cluster.up import to_table
 from nodestate.client import SyncClient
 from nodestate.config.settings import split_address
 from nodestate.local.probe import Standing
+from nodestate.local.processes import ServerProcess, lay_out, tied_group
 from nodestate.testing import QUICK
-from nodestate.testing.processes import ServerProcess, lay_out, tied_group
 
 DONE_S = 60.0
 POLL_S = 0.1

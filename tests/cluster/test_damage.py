@@ -2,7 +2,7 @@
 
 import pytest
 
-from nodestate.testing.processes import ServerProcess
+from nodestate.local.processes import ServerProcess
 from tests.cluster.running import QUICK, SERVING_S, log_lines
 
 pytestmark = pytest.mark.slow

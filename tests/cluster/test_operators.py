@@ -4,7 +4,7 @@ import pytest
 
 from nodestate.cli.cluster.snapshot_files import read_snapshot_file
 from nodestate.client import ONCE, Client
-from nodestate.testing.processes import take_free_ports
+from nodestate.local.processes import take_free_ports
 from tests.cluster.running import wait_until
 from tests.real_server import RealServer
 

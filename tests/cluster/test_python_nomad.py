@@ -15,7 +15,7 @@ from nomad.api.exceptions import (
 )
 
 from cluster.fleet import make_node, node_id, secret_id
-from nodestate.testing.processes import take_free_ports
+from nodestate.local.processes import take_free_ports
 from tests.cluster.running import POLL_S, SERVING_S, RunningCluster
 from tests.real_server import HttpClient
 

@@ -16,7 +16,7 @@ from schemathesis.checks import CHECKS
 from nodestate.api.openapi import describe
 from nodestate.api.routes import ROUTES
 from nodestate.calls.problems import NO_LEADER, OUTCOME_UNKNOWN
-from nodestate.testing.processes import take_free_ports
+from nodestate.local.processes import take_free_ports
 from tests.api.everything import BOOTSTRAP, EVENTS, MANAGER, POLICY, ROLE, TOKEN
 from tests.api.working import DRIVERS, ROOM
 from tests.build import NODE_ID, SECRET_ID, group_body, job_body, node_body

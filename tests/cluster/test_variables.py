@@ -10,7 +10,7 @@ import zstandard
 
 from nodestate.calls.keyring import KEYRING_FILE
 from nodestate.client import SyncClient
-from nodestate.testing.processes import take_free_ports
+from nodestate.local.processes import take_free_ports
 from tests.real_server import START_S, RealServer, attempts, running_server
 
 pytestmark = pytest.mark.slow

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from nodestate.testing.processes import take_free_ports
+from nodestate.local.processes import take_free_ports
 from tests.real_server import RealServer, running_server
 
 

@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 
 import psutil
 
-from nodestate.testing.processes import tied_group
+from nodestate.local.processes import tied_group
 
 DONE_S = 100.0
 POLL_S = 0.1

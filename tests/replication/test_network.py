@@ -10,6 +10,7 @@ from structlog.testing import capture_logs
 
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import ConfigError, PeerRefusedError
+from nodestate.local.processes import take_free_ports
 from nodestate.replication.network import (
     ADDRESSES_MAX,
     Complaints,
@@ -17,7 +18,6 @@ from nodestate.replication.network import (
     TlsStream,
 )
 from nodestate.secret import Secret, new_cluster_key
-from nodestate.testing.processes import take_free_ports
 from nodestate.tls.contexts import PeerTls
 
 LOOPBACK = "127.0.0.1"

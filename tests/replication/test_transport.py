@@ -9,6 +9,7 @@ import pytest_asyncio
 
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import FrameError, PeerRefusedError
+from nodestate.local.processes import take_free_ports
 from nodestate.ports import ServerAddress
 from nodestate.raft.messages import (
     FRAME_BYTES_MAX,
@@ -38,7 +39,6 @@ from nodestate.replication.transport import (
     PeerTransport,
     try_handshake,
 )
-from nodestate.testing.processes import take_free_ports
 from tests.fakes import FakeClock, FakeMetrics, SequentialIds, settle
 from tests.replication.networks import (
     HOST,

@@ -9,7 +9,7 @@ import pytest
 
 from cluster.bench.nomad import BOX, ENVIRONMENT, NOMAD, ROOT, missing_for_box
 from nodestate.errors import NodestateError
-from nodestate.testing.processes import take_free_ports
+from nodestate.local.processes import take_free_ports
 from tests.authorities import make_authority, server_pair, write_authority, write_pair
 
 WAIT_S_MAX = 60

@@ -13,13 +13,13 @@ import urllib.request
 import psutil
 
 from nodestate.errors import NodestateError
-from nodestate.secret import new_cluster_key
-from nodestate.testing.processes import (
+from nodestate.local.processes import (
     ServerProcess,
     lay_out,
     stop_all,
     take_free_ports,
 )
+from nodestate.secret import new_cluster_key
 from tests.rpc.box import ENVIRONMENT, NOMAD, WAIT_S_MAX, Agent, nomad, until
 
 SERVER = """

@@ -7,13 +7,13 @@ import pytest
 
 from nodestate.errors import RpcError
 from nodestate.jobspec.agent_support import is_nomad_agent
+from nodestate.local.processes import take_free_ports
 from nodestate.model.settings import VERSION, StateVersion
 from nodestate.model.text import Timestamp
 from nodestate.model.versions import LATEST_VERSION
 from nodestate.ports import Recovery, ServerAddress
 from nodestate.rpc.endpoints import ENDPOINTS
 from nodestate.testing import running_cluster
-from nodestate.testing.processes import take_free_ports
 from tests.api.conftest import NODE_ID, OTHER_ID, SECRET, TTL_NS, UNKNOWN_ID, node_body
 from tests.api.guarding import KINDS, OTHER_SECRET, guard
 from tests.api.working import schedule, submit

@@ -11,8 +11,8 @@ from contextlib import contextmanager, suppress
 import pytest
 
 from nodestate.client import SyncClient
+from nodestate.local.processes import take_free_ports
 from nodestate.testing import running_cluster
-from nodestate.testing.processes import take_free_ports
 from tests.cli.conftest import run_command
 from tests.rpc.box import (
     Agent,

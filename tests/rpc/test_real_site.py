@@ -8,8 +8,8 @@ from contextlib import contextmanager
 
 import pytest
 
+from nodestate.local.processes import take_free_ports
 from nodestate.testing import running_cluster
-from nodestate.testing.processes import take_free_ports
 from nodestate.wire.nodes import DrainSpec
 from tests.rpc.box import (
     ENVIRONMENT,

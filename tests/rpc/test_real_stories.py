@@ -12,8 +12,8 @@ from contextlib import contextmanager
 import psutil
 import pytest
 
+from nodestate.local.processes import take_free_ports
 from nodestate.testing import running_cluster
-from nodestate.testing.processes import take_free_ports
 from tests.authorities import make_authority, server_pair, write_authority, write_pair
 from tests.rpc.box import Agent, nomad, play_in_box, until
 

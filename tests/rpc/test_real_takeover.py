@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from nodestate.testing.processes import take_free_ports
+from nodestate.local.processes import take_free_ports
 from tests.rpc.box import play_in_box, until
 from tests.rpc.moving import Site, tasks, tasks_of
 

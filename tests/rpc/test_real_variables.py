@@ -4,9 +4,9 @@ import json
 
 import pytest
 
+from nodestate.local.processes import ServerProcess, lay_out, take_free_ports
 from nodestate.testing import QUICK, running_cluster
 from nodestate.testing.cluster import Cluster
-from nodestate.testing.processes import ServerProcess, lay_out, take_free_ports
 from tests.cluster.running import STEADY
 from tests.rpc.box import Agent, nomad, play_in_box, until, with_tls
 from tests.test_upgrade import unpack_release

@@ -14,9 +14,9 @@ import aiohttp
 import pytest
 
 from nodestate.errors import RpcError
+from nodestate.local.processes import take_free_ports
 from nodestate.model.text import Timestamp, parse_rfc3339
 from nodestate.testing import running_cluster
-from nodestate.testing.processes import take_free_ports
 from tests.rpc.scripted import scripted_agent
 from tests.rpc.test_wire import recorded
 

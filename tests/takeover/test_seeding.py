@@ -10,9 +10,9 @@ import pytest
 from nodestate.config.settings import ServerConfig
 from nodestate.config.sources import load_config
 from nodestate.errors import ConfigError, JournalError
+from nodestate.local.processes import ServerProcess, lay_out, stop_all
 from nodestate.storage import disk
 from nodestate.takeover.seeding import seed_directory
-from nodestate.testing.processes import ServerProcess, lay_out, stop_all
 from tests.real_server import HttpClient, attempts
 from tests.takeover.snapshots import MANAGEMENT_SECRET, PASSWORD, recorded
 

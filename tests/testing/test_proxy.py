@@ -10,8 +10,8 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
+from nodestate.local.processes import take_free_ports
 from nodestate.testing import FaultProxy
-from nodestate.testing.processes import take_free_ports
 from nodestate.testing.proxy import Proxy
 
 LIKE_A_REQUEST = b"\r\n\r\nPOST /hit HTTP/1.1\r\n\r\n" * 5000

@@ -18,9 +18,9 @@ from cluster.report import to_page
 from cluster.verdicts import Wrong, held, violated
 from nodestate.client import SyncClient
 from nodestate.client.acl import TokenSpec
+from nodestate.local.processes import take_free_ports
 from nodestate.storage.applied import APPLIED_FILE
 from nodestate.testing import running_cluster
-from nodestate.testing.processes import take_free_ports
 from tests.build import instance_body
 from tests.rpc.box import until
 from tests.rpc.scripted import scripted_agent

@@ -39,13 +39,13 @@ from nodestate.local.ending import ClusterError
 from nodestate.local.keeper import Guest, Keeper
 from nodestate.local.node import local_node
 from nodestate.local.probe import DOWN, Standing
+from nodestate.local.processes import ServerFiles
 from nodestate.local.rehearsal import (
     adopted_nodes,
     is_rehearsal,
     set_silence,
     write_secret,
 )
-from nodestate.testing.processes import ServerFiles
 
 if TYPE_CHECKING:
     from nodestate.takeover.rehearsal import Rehearsal

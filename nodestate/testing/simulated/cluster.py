@@ -19,15 +19,15 @@ from nodestate import server
 from nodestate.client.times import in_seconds
 from nodestate.config.sources import load_config
 from nodestate.history.file import HistoryFile
-from nodestate.logs import LogFeed
-from nodestate.testing.cluster import Cluster
-from nodestate.testing.faults import check_count, check_seconds
-from nodestate.testing.processes import (
+from nodestate.local.processes import (
     LOG_TAIL_LINES,
     ServerFiles,
     Setting,
     take_free_ports,
 )
+from nodestate.logs import LogFeed
+from nodestate.testing.cluster import Cluster
+from nodestate.testing.faults import check_count, check_seconds
 from nodestate.testing.simulated.disk import MemoryDisk
 from nodestate.testing.simulated.driver import Driver
 from nodestate.testing.simulated.loop import Process

@@ -14,7 +14,7 @@ from cluster.inside.orders import OrderFile
 from cluster.real.servers import Member
 from cluster.real.stage import RealStage
 from cluster.scenario import Step
-from nodestate.testing.processes import stop_all
+from nodestate.local.processes import stop_all
 from nodestate.testing.simulated.network import Hindrance
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("processes")]

@@ -7,8 +7,8 @@ from typing import Any
 import msgspec
 import pytest
 
+from nodestate.local.processes import take_free_ports
 from nodestate.testing import relay as links
-from nodestate.testing.processes import take_free_ports
 from nodestate.testing.relay import CLIENTS, SNAPSHOT_CHUNK, Links, Relay
 
 WAIT_S = 10.0

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from nodestate.config.sources import load_config
-from nodestate.testing.processes import (
+from nodestate.local.processes import (
     FREE_PORTS,
     ServerProcess,
     is_port_free,
@@ -92,7 +92,7 @@ def test_the_end_of_a_log_can_be_had_when_the_log_is_gone(tmp_path):
 RUN = """
 import os, sys
 from pathlib import Path
-from nodestate.testing.processes import ServerProcess, read_server_files
+from nodestate.local.processes import ServerProcess, read_server_files
 
 directory = Path.cwd()
 server = ServerProcess(read_server_files(directory / "server1.toml", directory=directory))
@@ -143,7 +143,7 @@ def test_a_port_that_somebody_listens_at_is_not_free():
 
 def test_a_port_is_taken_once_even_if_nobody_listens_yet():
     command = (
-        "from nodestate.testing.processes import _claim_port; print(_claim_port({}))"
+        "from nodestate.local.processes import _claim_port; print(_claim_port({}))"
     )
     (port,) = take_free_ports(1)
 
