@@ -152,3 +152,10 @@ class UnreachableError(NodestateError):
 
 class ConfigError(NodestateError):
     """A setting cannot be used; the text names the setting and the value."""
+
+
+def is_temporary(error: object) -> bool:
+    """Say whether a client may get past an error by waiting: no leader, a restart, overload."""
+    if isinstance(error, ResponseError):
+        return error.status == 429 or (error.status >= 500 and error.status != 501)
+    return isinstance(error, UnreachableError | OutcomeUnknownError)

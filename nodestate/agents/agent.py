@@ -13,11 +13,11 @@ from typing import Final, TypeVar
 from nodestate.agents.assignments import Assignment
 from nodestate.agents.identities import Identity
 from nodestate.agents.links import Link
-from nodestate.agents.servers import Servers, may_pass
+from nodestate.agents.servers import Servers
 from nodestate.agents.services import offered_by
 from nodestate.agents.work import StartWork, Work
 from nodestate.clock import Clock, IdSource
-from nodestate.errors import NodestateError, ResponseError
+from nodestate.errors import NodestateError, ResponseError, is_temporary
 from nodestate.model.allocation import LOST
 from nodestate.model.node import NodeStatus
 from nodestate.wire.nodes import NodeWritten
@@ -335,7 +335,7 @@ class NodeAgent:
                     )
             machine.instance_ids = wanted
         except ResponseError as error:
-            if may_pass(error):
+            if is_temporary(error):
                 raise
             # Servers of earlier releases answer 404; they raise the index once upgraded.
             if error.status != HTTPStatus.NOT_FOUND:

@@ -24,11 +24,11 @@ from nodestate.agents.fates import Behaviour, draw
 from nodestate.agents.identities import FleetSpec, Identity, identities
 from nodestate.agents.links import HttpLink, Link
 from nodestate.agents.rpc import RpcLink
-from nodestate.agents.servers import Servers, may_pass
+from nodestate.agents.servers import Servers
 from nodestate.agents.simulated import AdoptedMachine, TaskMachine
 from nodestate.client import Client, Query
 from nodestate.clock import Clock, IdSource
-from nodestate.errors import NodestateError, ResponseError
+from nodestate.errors import NodestateError, ResponseError, is_temporary
 from nodestate.model.allocation import COMPLETE, FAILED, LOST, PENDING, RUNNING
 from nodestate.model.node import NodeStatus, Record
 from nodestate.wire.nodes import NodeRegistered
@@ -325,7 +325,7 @@ class AgentFleet:
                     await call(agent)
                 except NodestateError as error:
                     errors.append(error)
-                    if may_pass(error):
+                    if is_temporary(error):
                         return  # no server answers: the other nodes need not try
                     self._servers.note(error)
                 else:

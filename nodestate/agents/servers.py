@@ -14,6 +14,7 @@ from nodestate.errors import (
     OutcomeUnknownError,
     ResponseError,
     UnreachableError,
+    is_temporary,
 )
 
 BACKOFF_S_MIN: Final = 0.5
@@ -85,7 +86,7 @@ class Servers(Generic[C]):
             try:
                 answer = await question(server.client)
             except (UnreachableError, OutcomeUnknownError, ResponseError) as error:
-                if not may_pass(error):
+                if not is_temporary(error):
                     raise
                 self._back_off(server, error)
                 if self._clock.monotonic_s() >= deadline_s:
@@ -127,10 +128,3 @@ class Servers(Generic[C]):
             return  # others were told the same at the same time
         server.retry_at_s = now_s + server.backoff_s
         server.backoff_s = min(server.backoff_s * 2, BACKOFF_S_MAX)
-
-
-def may_pass(error: NodestateError) -> bool:
-    """Say whether an error is temporary, such as no leader or overload."""
-    if isinstance(error, ResponseError):
-        return error.status >= 500 or error.status == 429
-    return isinstance(error, UnreachableError | OutcomeUnknownError)

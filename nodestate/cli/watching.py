@@ -13,7 +13,7 @@ import msgspec
 
 from nodestate.cli.session import CommandError, Session
 from nodestate.client import Query, Reading
-from nodestate.errors import NodestateError, ResponseError
+from nodestate.errors import NodestateError, is_temporary
 
 DRAWS_APART_S: Final = 0.25
 """Minimum interval between redraws."""
@@ -22,7 +22,6 @@ LOOKS_APART_S: Final = 0.5
 RETRY_S: Final = 1.0
 
 _AGE: Final = re.compile(r"\S+ ago")
-_TOO_MANY: Final = 429
 
 Wait = Callable[[int], Awaitable[int]]
 """Blocks until the index exceeds the given one, and returns the new index."""
@@ -159,15 +158,6 @@ class _View:
             self._session.console.error(f"{self._session.now()}: {error}; asking again")
         self._last_error = str(error)
         await asyncio.sleep(RETRY_S)
-
-
-def is_temporary(error: object) -> bool:
-    """Say whether a read is worth repeating: the server may be restarting, or busy."""
-    if isinstance(error, ResponseError):
-        return error.status == _TOO_MANY or (
-            error.status >= 500 and error.status != 501
-        )
-    return isinstance(error, NodestateError)
 
 
 def news(before: str, after: str) -> list[str]:

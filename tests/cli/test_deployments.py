@@ -170,13 +170,16 @@ async def test_an_empty_variable_in_a_script_matches_nothing(run, line):
     }
 
 
-@pytest.mark.parametrize(("failures", "code"), [(2, 0), (RETRIES_MAX, 1)])
+@pytest.mark.parametrize(
+    ("status", "failures", "code"),
+    [(503, 2, 0), (503, RETRIES_MAX, 1), (500, 2, 0), (429, 2, 0), (501, 1, 1), (403, 1, 1)],
+)  # fmt: skip
 async def test_the_monitor_waits_for_a_leader_but_not_for_ever(
-    scripted, run, monkeypatch, failures, code
+    scripted, run, monkeypatch, status, failures, code
 ):
     monkeypatch.setattr(StoppedClock, "sleep", lambda *_: asyncio.sleep(0))
     done = {"ID": "abcd", "Status": "successful"}
-    leaderless = [Answer("No cluster leader", 503)] * failures
+    leaderless = [Answer("No cluster leader", status)] * failures
     scripted.on("/v1/deployments", Answer([done]))
     scripted.on("/v1/deployment/abcd", *leaderless, Answer(done))
     scripted.on("/v1/deployment/progress/abcd", Answer({"Deployment": done}))

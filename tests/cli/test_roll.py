@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from nodestate.cli.roll.roll_program import process_mark
 from nodestate.cli.roll.rolling import TELL_S
-from nodestate.errors import OutcomeUnknownError
+from nodestate.errors import OutcomeUnknownError, ResponseError
 from nodestate.fsm.state import State
 from nodestate.model.allocation import DeploymentStatus
 from nodestate.model.command import ReleaseHold, SetHold
@@ -730,6 +730,19 @@ async def test_every_other_write_may_have_an_unknown_outcome(fleet, is_applied):
 
     assert (ran.code, fleet.rebooted, fleet.closed()) == (0, THREE, [])
     assert "asking again" in ran.err
+
+
+async def test_a_roll_does_not_wait_for_what_the_servers_lack(fleet, monkeypatch):
+    async def lacking(*_, **__):
+        raise ResponseError(501, "no holds here")
+
+    monkeypatch.setattr("nodestate.client.nodes.Nodes.hold", lacking)
+
+    ran = await fleet.roll(*ALL)
+
+    assert (ran.code, fleet.rebooted) == (1, [])
+    assert "no holds here" in ran.err
+    assert "asking again" not in ran.err
 
 
 async def test_the_roll_outlasts_an_election(fleet):

@@ -16,9 +16,9 @@ from nodestate.agents.host.process import kill_leftovers
 from nodestate.agents.host.raw_exec import RawExec
 from nodestate.agents.identities import Identity
 from nodestate.agents.links import HttpLink, Link
-from nodestate.agents.servers import Servers, may_pass
+from nodestate.agents.servers import Servers
 from nodestate.clock import Clock, IdSource
-from nodestate.errors import NodestateError
+from nodestate.errors import NodestateError, is_temporary
 from nodestate.model.node import NodeStatus
 from nodestate.portable import allow_open_files
 
@@ -104,7 +104,7 @@ class HostAgent:
             try:
                 await self._register(NodeStatus.INITIALIZING)
             except NodestateError as error:
-                if not may_pass(error):
+                if not is_temporary(error):
                     raise
         async with asyncio.TaskGroup() as group:
             group.create_task(self._agent.run())

@@ -29,9 +29,9 @@ from nodestate.cli.session import (
     time_flag,
 )
 from nodestate.cli.terminal import SHORT_ID, counted, point_in_time, short_id
-from nodestate.cli.watching import LOOKS_APART_S, RETRY_S, is_temporary
+from nodestate.cli.watching import LOOKS_APART_S, RETRY_S
 from nodestate.client import NOW, Client, Query, Read, Reading
-from nodestate.errors import NodestateError
+from nodestate.errors import NodestateError, is_temporary
 from nodestate.model.command import AGENT_PREFIX
 from nodestate.model.encoding import encode_json
 from nodestate.model.job import DEFAULT_NAMESPACE

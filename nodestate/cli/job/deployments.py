@@ -1,7 +1,6 @@
 """`deployment`: list, status, promote, fail, pause, resume; and the deployment monitor."""
 
 from collections.abc import Iterator, Sequence
-from http import HTTPStatus
 from typing import Final
 
 from nodestate.cli.job.failures import TaskFailures
@@ -18,7 +17,7 @@ from nodestate.cli.session import (
 )
 from nodestate.cli.terminal import bar, columns, pairs, point_in_time, short_id, yes_no
 from nodestate.client import Client, Query
-from nodestate.errors import ResponseError, UnreachableError
+from nodestate.errors import ResponseError, UnreachableError, is_temporary
 from nodestate.model.deployment import (
     DEPLOYMENT_RUNNING,
     DEPLOYMENT_SUCCESSFUL,
@@ -261,11 +260,7 @@ async def _next_progress(
             return changed.index, await progress_of(client, changed.value)
         except (UnreachableError, ResponseError) as error:
             failure_count += 1
-            is_final = (
-                isinstance(error, ResponseError)
-                and error.status != HTTPStatus.SERVICE_UNAVAILABLE
-            )
-            if is_final or failure_count == RETRIES_MAX:
+            if not is_temporary(error) or failure_count == RETRIES_MAX:
                 raise
         session.console.progress("No answer, trying again …")
         await session.clock.sleep(RETRY_S)

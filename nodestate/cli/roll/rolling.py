@@ -17,7 +17,6 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from enum import StrEnum
 from functools import partial
-from http import HTTPStatus
 from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
@@ -30,7 +29,7 @@ from nodestate.cli.roll.roll_program import PLAIN, living_pid, process_mark, run
 from nodestate.cli.session import Session
 from nodestate.cli.terminal import bar, counted, short_id
 from nodestate.client import Client, NodeChangedError, Query, Read
-from nodestate.errors import NodestateError, ResponseError, system_reason
+from nodestate.errors import NodestateError, ResponseError, is_temporary, system_reason
 from nodestate.model.holds import AGENT, hold_of, hold_text
 from nodestate.model.node import ELIGIBLE, INELIGIBLE, Hold, Node, NodeStatus
 from nodestate.model.outcome import NODE_NOT_FOUND
@@ -671,12 +670,11 @@ class Roll:
             try:
                 answer = await ask()
             except NodestateError as error:
-                status = error.status if isinstance(error, ResponseError) else 503
                 if isinstance(error, ResponseError) and error.text == NODE_NOT_FOUND:
                     raise _GoneError(str(error)) from error
                 is_race = isinstance(error, NodeChangedError)
-                may_pass = status >= 500 or status == HTTPStatus.TOO_MANY_REQUESTS
-                if not (is_race or may_pass) or self._is_over(began_s, SERVERS_S_MAX):
+                may_pass = is_race or is_temporary(error)
+                if not may_pass or self._is_over(began_s, SERVERS_S_MAX):
                     raise StopError(str(error)) from error
                 if not is_race:
                     if not self._is_unanswered:
