@@ -1,4 +1,4 @@
-"""Services, templates, artifacts and volume mounts, in the form that Nomad's agents read.
+"""Services, templates, artifacts, mounts and Vault blocks, in the form that Nomad's agents read.
 
 A job stores these blocks as they were sent. Agents apply no defaults, match keys by case,
 and reject a whole message for one value of the wrong type. So `blocks_of` reads them into
@@ -23,6 +23,7 @@ from nodestate.model.node import Record
 from nodestate.model.text import NANOSECONDS
 
 R = TypeVar("R", bound=Record)
+S = TypeVar("S", "Template", "Vault")
 
 NOMAD: Final = "nomad"
 CONSUL: Final = "consul"
@@ -95,6 +96,20 @@ class VolumeMount(Record, frozen=True, kw_only=True):
     selinux_label: str = msgspec.field(name="SELinuxLabel", default="")
 
 
+class Vault(Record, frozen=True, kw_only=True):
+    """The Vault token that a task asks for; no agent is sent it."""
+
+    policies: list[str] | None = None
+    role: str = ""
+    namespace: str = ""
+    cluster: str = ""
+    env: bool = True
+    disable_file: bool = False
+    change_mode: str = "restart"
+    change_signal: str = ""
+    allow_token_expiration: bool = False
+
+
 class CheckRestart(Record, frozen=True, kw_only=True):
     """After how many failed checks a task is restarted."""
 
@@ -165,6 +180,8 @@ class Blocks(NamedTuple):
     templates: Sequence[Template] = ()
     artifacts: Sequence[Artifact] = ()
     volume_mounts: Sequence[VolumeMount] = ()
+    vault: Sequence[Vault] = ()
+    """One at most."""
 
 
 class JobBlocks:
@@ -233,7 +250,10 @@ def _read_blocks(job: Job, group: TaskGroup, task: Task | None) -> Blocks:
     faults: dict[str, str] = {}
 
     def read(name: str, kind: type[R]) -> list[R]:
-        if not (sent := getattr(task or group, name, None)):
+        sent = getattr(task or group, name, None)
+        if kind is Vault and sent is not None:
+            sent = [sent]
+        if not sent:
             return []
         try:
             return msgspec.convert(_respelled(sent, kind), list[kind])  # type: ignore[valid-type]
@@ -244,13 +264,14 @@ def _read_blocks(job: Job, group: TaskGroup, task: Task | None) -> Blocks:
     return Blocks(
         faults,
         [_service(job, group, task, one) for one in read("services", JobService)],
-        [_template(one) for one in read("templates", Template)],
+        [_with_signal(one) for one in read("templates", Template)],
         [_artifact(one) for one in read("artifacts", Artifact)],
         read("volume_mounts", VolumeMount),
+        [_with_signal(one) for one in read("vault", Vault)],
     )
 
 
-def _template(sent: Template) -> Template:
+def _with_signal(sent: S) -> S:
     if sent.change_mode != "signal":
         return sent
     return replace(sent, change_signal=sent.change_signal.upper() or "SIGHUP")

@@ -4,137 +4,31 @@ What the agent cannot change under a running task is compared here; everything e
 (counts, constraints, preferences, policies, services, …) goes over to the new version in place.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from itertools import chain
 from typing import Any, Final
 
-import msgspec
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from nodestate.fsm.jobs import is_same_spec
 from nodestate.fsm.state import State
-from nodestate.jobspec.blocks import (
-    Artifact,
-    ChangeScript,
-    Template,
-    TemplateWait,
-    VolumeMount,
-    default_destination,
-)
+from nodestate.jobspec.blocks import blocks_of
 from nodestate.jobspec.shown import as_written
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.job import Identity, Job, Opaque, Task, TaskGroup
-from nodestate.model.node import NetworkResource
+from nodestate.model.node import NetworkResource, Record
 from nodestate.model.versions import NAMESPACES_VERSION
 
 RELEASED_MBITS: Final = 10
 """The bandwidth that releases before state version 5 gave a network that named none."""
 
-# Normalising templates, artifacts and Vault blocks
-#
-# They are stored as sent, and clients differ: one omits what another writes as `null` or as
-# the default. Without defaults and unknown keys, and in Nomad's spelling, blocks that mean
-# the same are equal. Malformed values stay as they are.
-
-Block = dict[str, Any]
-
-
-class _Fields:
-    """The known fields of a block, with their defaults."""
-
-    def __init__(self, defaults: Mapping[str, Any]) -> None:
-        self._defaults = defaults
-        # Go reads keys in any case.
-        self._names = {name.lower(): name for name in defaults}
-
-    def non_default(self, sent: Block) -> Block:
-        """Return the known fields that are not default, `null` or empty."""
-        non_default: Block = {}
-        for key, value in sent.items():
-            name = self._names.get(key.lower())
-            if name is None or value is None or value in ([], {}):
-                continue
-            if value != self._defaults[name]:
-                non_default[name] = value
-        return non_default
-
-
-_TEMPLATE: Final = _Fields(msgspec.to_builtins(Template(uid=-1, gid=-1)))
-"""`VaultGrace` is not among them: no agent looks at it, and clients differ in its default."""
-_CHANGE_SCRIPT: Final = _Fields(msgspec.to_builtins(ChangeScript()))
-_WAIT: Final = _Fields(msgspec.to_builtins(TemplateWait()))
-_ARTIFACT: Final = _Fields(msgspec.to_builtins(Artifact()))
-_MOUNT: Final = _Fields(msgspec.to_builtins(VolumeMount()))
-_VAULT: Final = _Fields(
-    {
-        "Policies": None,
-        "Role": "",
-        "Namespace": "",
-        "Cluster": "",
-        "Env": True,
-        "DisableFile": False,
-        "ChangeMode": "restart",
-        "ChangeSignal": "",
-        "AllowTokenExpiration": False,
-    }
-)
-
-
-def terse_templates(sent: Opaque) -> Opaque:
-    return _each(sent, _terse_template)
-
-
-def terse_artifacts(sent: Opaque) -> Opaque:
-    return _each(sent, _terse_artifact)
-
-
-def terse_vault(sent: Opaque) -> Opaque:
-    if not isinstance(sent, dict):
-        return sent
-    vault = _VAULT.non_default(sent)
-    _drop(vault, "Cluster", "default")
-    _fold_signal(vault)
-    return vault
-
-
-def _each(sent: Opaque, terse: Callable[[Block], Block]) -> Opaque:
-    if not isinstance(sent, list):
-        return sent
-    return [terse(each) if isinstance(each, dict) else each for each in sent] or None
-
-
-def _terse_template(sent: Block) -> Block:
-    template = _TEMPLATE.non_default(sent)
-    _fold_signal(template)
-    for name, fields in (("ChangeScript", _CHANGE_SCRIPT), ("Wait", _WAIT)):
-        part = template.get(name)
-        if isinstance(part, dict):
-            template[name] = fields.non_default(part)
-    return template
-
-
-def _terse_artifact(sent: Block) -> Block:
-    artifact = _ARTIFACT.non_default(sent)
-    source = str(artifact.get("GetterSource", ""))
-    place = default_destination(artifact.get("GetterMode"), source)
-    _drop(artifact, "RelativeDest", place)
-    return artifact
-
-
-def _fold_signal(block: Block) -> None:
-    """Keep `ChangeSignal`, in capitals, only if it is used and is not the default."""
-    signal = block.pop("ChangeSignal", None)
-    if block.get("ChangeMode") == "signal" and isinstance(signal, str):
-        block["ChangeSignal"] = signal.upper()
-        _drop(block, "ChangeSignal", "SIGHUP")
-
-
-def _drop(block: Block, name: str, default: str) -> None:
-    if block.get(name) == default:
-        del block[name]
-
+_BLOCKS: Final = ("artifacts", "templates", "vault", "volume_mounts")
+"""The blocks that a task is started with; its services change in place."""
+_ALSO_UNSET: Final[Mapping[str, object]] = {"uid": -1, "gid": -1, "cluster": "default"}
+"""What some clients write for a field of a block that their user did not set."""
 
 _Texts = dict[str, str] | None
+_TaskOfJob = tuple[Job, TaskGroup, Task]
 
 
 def is_destructive(old: Job, new: Job, group_name: str) -> bool:
@@ -155,10 +49,42 @@ def is_destructive(old: Job, new: Job, group_name: str) -> bool:
     meta = _Meta((old.meta, old_group.meta), (new.meta, new_group.meta))
     return any(
         _task_facts(old_group, task) != _task_facts(new_group, new_tasks[name])
+        or _blocks_differ((old, old_group, task), (new, new_group, new_tasks[name]))
         or not is_same(task.config or None, new_tasks[name].config or None)
         or meta.differs(task.meta, new_tasks[name].meta)
         for name, task in old_tasks.items()
     )
+
+
+def _blocks_differ(old: _TaskOfJob, new: _TaskOfJob) -> bool:
+    """Compare the blocks' records; blocks that cannot be read are compared as sent."""
+    for name in _BLOCKS:
+        if getattr(old[-1], name) == getattr(new[-1], name):
+            continue
+        before, after = (
+            blocks_of(job).of(group, task) for job, group, task in (old, new)
+        )
+        if name in before.faults or name in after.faults:
+            return True
+        if _asked(getattr(before, name)) != _asked(getattr(after, name)):
+            return True
+    return False
+
+
+def _asked(value: object) -> object:
+    """Return records without the fields that ask for nothing: clients differ in those."""
+    if isinstance(value, list):
+        return [_asked(one) for one in value]
+    if not isinstance(value, Record):
+        return value
+    asked = {}
+    for name, default in asdict(type(value)()).items():
+        part = _asked(getattr(value, name))
+        if part not in (default, _ALSO_UNSET.get(name), [], {}):
+            asked[name] = part
+    if asked.get("change_mode") != "signal":
+        asked.pop("change_signal", None)
+    return asked
 
 
 class _Meta:
@@ -235,10 +161,6 @@ def _task_facts(group: TaskGroup, task: Task) -> tuple[Any, ...]:
         task.driver,
         task.user,
         task.env or {},
-        terse_artifacts(task.artifacts),
-        terse_vault(task.vault),
-        terse_templates(task.templates),
-        _each(task.volume_mounts, _MOUNT.non_default),
         task.lifecycle,
         task.identity or Identity(),
         task.log_config.disabled,

@@ -22,9 +22,6 @@ from nodestate.model.job import (
 from nodestate.model.node import NetworkResource, Port
 from nodestate.planning.updates import (
     is_destructive,
-    terse_artifacts,
-    terse_templates,
-    terse_vault,
 )
 from tests.planning.works import group, job
 
@@ -216,6 +213,10 @@ def test_a_group_that_is_not_in_both_has_to_be_replaced():
 # Templates, artifacts and Vault blocks, as different clients write them
 
 
+def differ(name, one, other):
+    return is_destructive(of_task(**{name: one}), of_task(**{name: other}), "web")
+
+
 S = 1_000_000_000
 TEMPLATE = {"EmbeddedTmpl": "x", "DestPath": "local/x"}
 TEMPLATE_OF_2019 = {
@@ -252,10 +253,11 @@ VAULT = {"Policies": ["p"]}
         TEMPLATE_OF_2025,
         {"embeddedtmpl": "x", "destPath": "local/x"},
         {**TEMPLATE, "OfALaterVersion": 1},
+        {**TEMPLATE, "Uid": -1, "Gid": -1, "Wait": {}},
     ],
 )
 def test_a_template_says_the_same_in_every_clients_words(same):
-    assert terse_templates([same]) == terse_templates([TEMPLATE])
+    assert not differ("templates", [same], [TEMPLATE])
 
 
 @pytest.mark.parametrize(
@@ -271,7 +273,7 @@ def test_a_template_says_the_same_in_every_clients_words(same):
     ],
 )
 def test_the_parts_of_a_template_have_defaults_too(one, same):
-    assert terse_templates([one]) == terse_templates([same])
+    assert not differ("templates", [one], [same])
 
 
 @pytest.mark.parametrize(
@@ -287,7 +289,7 @@ def test_the_parts_of_a_template_have_defaults_too(one, same):
     ],
 )
 def test_a_template_that_says_something_else_is_another(other):
-    assert terse_templates([{**TEMPLATE, **other}]) != terse_templates([TEMPLATE])
+    assert differ("templates", [{**TEMPLATE, **other}], [TEMPLATE])
 
 
 @pytest.mark.parametrize(
@@ -300,7 +302,7 @@ def test_a_template_that_says_something_else_is_another(other):
     ],
 )
 def test_an_artifact_says_the_same_in_every_clients_words(same):
-    assert terse_artifacts([{**ARTIFACT, **same}]) == terse_artifacts([ARTIFACT])
+    assert not differ("artifacts", [{**ARTIFACT, **same}], [ARTIFACT])
 
 
 @pytest.mark.parametrize(
@@ -311,7 +313,7 @@ def test_an_artifact_that_is_one_file_keeps_its_name(place, is_same):
     file = {**ARTIFACT, "GetterMode": "file"}
     placed = {**file, "RelativeDest": place}
 
-    assert (terse_artifacts([placed]) == terse_artifacts([file])) is is_same
+    assert (not differ("artifacts", [placed], [file])) is is_same
 
 
 @pytest.mark.parametrize(
@@ -320,23 +322,38 @@ def test_an_artifact_that_is_one_file_keeps_its_name(place, is_same):
         dict.fromkeys(("Env", "Namespace", "ChangeMode", "ChangeSignal")),
         {"Env": True, "ChangeMode": "restart", "ChangeSignal": "SIGHUP"},
         {"Role": "", "Cluster": "", "AllowTokenExpiration": False},
+        {"Cluster": "default"},
     ],
 )
 def test_a_vault_block_says_the_same_in_every_clients_words(same):
-    assert terse_vault({**VAULT, **same}) == terse_vault(VAULT)
+    assert not differ("vault", {**VAULT, **same}, VAULT)
 
 
 def test_a_vault_block_without_a_word_is_one():
-    assert terse_vault({}) is not None
-    assert terse_vault(None) is None
+    assert differ("vault", {}, None)
 
 
-@pytest.mark.parametrize("terse", [terse_templates, terse_artifacts])
-def test_no_blocks_are_none(terse):
-    assert terse([]) is terse(None) is None
+def test_of_two_spellings_the_one_that_agents_are_sent_is_compared():
+    private = {**TEMPLATE, "Perms": "0600"}
+    both = {**private, "perms": "0644"}
+
+    assert differ("templates", [private], [both])
+    assert not differ("templates", [TEMPLATE], [both])
+
+
+def test_mounts_are_compared_with_their_defaults():
+    mount = {"Volume": "data"}
+
+    assert not differ(
+        "volume_mounts", [mount], [{**mount, "PropagationMode": "private"}]
+    )
+    assert differ("volume_mounts", [mount], [{**mount, "ReadOnly": True}])
 
 
 @pytest.mark.parametrize("sent", ["x", 5, [5, None, ["x"]]])
-@pytest.mark.parametrize("terse", [terse_templates, terse_artifacts, terse_vault])
-def test_what_is_no_block_stays_as_it_is(terse, sent):
-    assert terse(sent) == sent
+@pytest.mark.parametrize("name", ["templates", "artifacts", "vault", "volume_mounts"])
+def test_what_is_no_block_is_compared_as_sent(name, sent):
+    assert not differ(name, sent, sent)
+    assert differ(name, sent, "y")
+    assert differ(name, sent, None)
+    assert differ(name, None, sent)
