@@ -18,9 +18,9 @@ def _is_secret(field: FieldInfo) -> bool:
 
 
 def holds_secrets(annotation: Any) -> bool:
-    """Say whether a value of this type may have a secret, at any depth."""
-    kinds = records_in(annotation)
-    return any(_is_secret(field) for kind in kinds for field in fields_of(kind))
+    """Say whether a value of this type is a secret, or may have one at any depth."""
+    inner = (field.type for kind in records_in(annotation) for field in fields_of(kind))
+    return any(one is Secret for each in (annotation, *inner) for one in types_in(each))
 
 
 def _emptied(field: FieldInfo, value: Any) -> Any:

@@ -8,7 +8,7 @@ import secrets
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -17,7 +17,6 @@ from nodestate.calls.keyring import KEY_BYTES, Cipher
 from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.config.sources import load_config
 from nodestate.fsm.state import State
-from nodestate.fsm.tables import Table
 from nodestate.jobspec.agent_support import ADOPTED
 from nodestate.model.acl import (
     MANAGEMENT,
@@ -26,7 +25,7 @@ from nodestate.model.acl import (
     secret_digest,
     token_hash,
 )
-from nodestate.model.fields import fields_of, records_in, types_in
+from nodestate.model.secrets import holds_secrets
 from nodestate.model.text import Timestamp
 from nodestate.model.variable import RootKey, Variable
 from nodestate.secret import Secret
@@ -95,15 +94,8 @@ def read_rehearsal(
     return Rehearsal(replace(read, state=state, root_keys=root_keys), secret, settings)
 
 
-def holds_secrets(table: Table[Any, Any]) -> bool:
-    """Say whether a table's declared type has a secret in it, so that no new one is missed."""
-    kind = table.types[1]
-    inner = (field.type for record in records_in(kind) for field in fields_of(record))
-    return any(one is Secret for each in (kind, *inner) for one in types_in(each))
-
-
 def _remove_secrets(state: State) -> None:
-    secret_tables = filter(holds_secrets, State.tables)
+    secret_tables = (one for one in State.tables if holds_secrets(one.types[1]))
     for table in (
         *secret_tables,
         State.acl_tokens,

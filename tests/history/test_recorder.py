@@ -280,7 +280,8 @@ def test_tables_of_bare_secrets_are_not_recorded():
     }
     assert {"node_secrets", "acl_secrets"} <= with_secrets
     assert not {*with_secrets, "job_sources", "root_keys"} & KINDS.keys()
-    assert holds_secrets(State.job_sources.types[1])
+    for table in State.job_sources, State.node_secrets, State.acl_secrets:
+        assert holds_secrets(table.types[1])
 
 
 def test_every_table_comes_back_from_a_chunk_but_for_its_secrets():

@@ -6,9 +6,10 @@ from msgspec.structs import replace
 from nodestate.fsm.snapshot import encode_pieces
 from nodestate.fsm.state import State
 from nodestate.model.node import compute_class
+from nodestate.model.secrets import holds_secrets
 from nodestate.takeover import rehearsal
 from nodestate.takeover.reading import read_snapshot
-from nodestate.takeover.rehearsal import PLACEHOLDER, holds_secrets, read_rehearsal
+from nodestate.takeover.rehearsal import PLACEHOLDER, read_rehearsal
 from tests.local.fleets import (
     KEPT,
     OF_NOMAD,
@@ -30,7 +31,7 @@ def encoded(state):
 
 def test_only_these_tables_are_emptied_for_their_secrets():
     """A secret field in a job or a node must be taken out by itself."""
-    tables = filter(holds_secrets, State.tables)
+    tables = (one for one in State.tables if holds_secrets(one.types[1]))
 
     assert {one.name for one in tables if one.is_restored} == WITH_SECRETS
 
