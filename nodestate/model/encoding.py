@@ -1,13 +1,15 @@
-"""Encoders: JSON as Nomad writes it, and MessagePack for log and disk.
+"""Encoders: JSON as Nomad writes it, and MessagePack for log and disk; Go's binary time.
 
 Only MessagePack contains the value of a `Secret`.
 """
 
+import struct
 from typing import Any, Final, TypeVar
 
 import msgspec
 
 from nodestate.model.text import (
+    NANOSECONDS,
     LocalTimestamp,
     Timestamp,
     format_rfc3339,
@@ -20,6 +22,9 @@ T = TypeVar("T")
 TIME_NS_MIN: Final = -(2**63)
 TIME_NS_MAX: Final = 2**64 - 1
 """The range of MessagePack's integers; the longest deadline from today ends in 2318."""
+GO_TIME: Final = struct.Struct(">BqIh")
+"""Go's binary time: version 1, seconds since the year 1, nanoseconds, zone offset (-1 is UTC)."""
+_UNIX_EPOCH_S: Final = 62_135_596_800
 
 
 def _to_json(value: Any) -> str | None:
@@ -81,3 +86,14 @@ def encode_json(value: object) -> bytes:
 def msgpack_decoder(kind: type[T]) -> msgspec.msgpack.Decoder[T]:
     """Return a decoder for values that `MSGPACK` wrote."""
     return msgspec.msgpack.Decoder(kind, dec_hook=_from_msgpack)
+
+
+def encode_go_time(unix_ns: int) -> bytes:
+    seconds, ns = divmod(unix_ns, NANOSECONDS)
+    return GO_TIME.pack(1, seconds + _UNIX_EPOCH_S if unix_ns else 0, ns, -1)
+
+
+def decode_go_time(raw: bytes) -> int | None:
+    """Return Unix nanoseconds, `None` for Go's zero time; version 2 has one more byte."""
+    _, seconds, ns, _ = GO_TIME.unpack_from(raw)
+    return (seconds - _UNIX_EPOCH_S) * NANOSECONDS + ns if seconds else None

@@ -5,7 +5,6 @@ UTF-8. Decoding gives the values that JSON would give, times as RFC 3339 text, s
 `calls.decoding` serves both protocols.
 """
 
-import struct
 from collections.abc import AsyncIterator, Iterable, Iterator
 from typing import Any, Final, NamedTuple, NoReturn
 
@@ -13,7 +12,8 @@ import msgpack
 import msgspec
 
 from nodestate.errors import FrameError, MessageTooLargeError, RpcError
-from nodestate.model.text import NANOSECONDS, Timestamp, format_rfc3339
+from nodestate.model.encoding import GO_TIME, decode_go_time, encode_go_time
+from nodestate.model.text import Timestamp, format_rfc3339
 from nodestate.rpc.values import READ_BYTES_MAX, ByteStream, Part, ValueReader, header
 
 # The first byte of a connection or a stream says what follows.
@@ -34,9 +34,6 @@ FLAT_BYTES_MAX: Final = 512
 """Headers, heartbeats and reads are small flat maps, which msgspec reads faster."""
 
 _FLAT: Final = msgspec.msgpack.Decoder(dict[str, str | int | bool | None])
-_TIME: Final = struct.Struct(">BqIh")
-"""Go's binary time: version 1, seconds since the year 1, nanoseconds, zone offset (-1 is UTC)."""
-_UNIX_EPOCH_S: Final = 62_135_596_800
 
 Message = dict[str, Any]
 
@@ -44,8 +41,7 @@ Message = dict[str, Any]
 def _encode_time(value: Any) -> bytes:
     if not isinstance(value, Timestamp):
         raise TypeError(f"agents are sent no {type(value).__name__}")
-    seconds, ns = divmod(value.ns, NANOSECONDS)
-    return _TIME.pack(1, seconds + _UNIX_EPOCH_S if value.ns else 0, ns, -1)
+    return encode_go_time(value.ns)
 
 
 encode: Final = msgspec.msgpack.Encoder(enc_hook=_encode_time).encode
@@ -75,10 +71,9 @@ def encode_in_pieces(message: Message, list_key: str) -> Iterator[bytes]:
 
 
 def _text(raw: bytes) -> str | None:
-    if len(raw) == _TIME.size and raw[0] == 1:
-        _, seconds, ns, _ = _TIME.unpack(raw)
-        unix_ns = (seconds - _UNIX_EPOCH_S) * NANOSECONDS + ns
-        return format_rfc3339(unix_ns) if seconds else None
+    if len(raw) == GO_TIME.size and raw[0] == 1:
+        unix_ns = decode_go_time(raw)
+        return None if unix_ns is None else format_rfc3339(unix_ns)
     return raw.decode("utf-8", "replace")
 
 

@@ -5,7 +5,6 @@ one it is. `nil` is the same as an omitted field. Errors name the field, never i
 """
 
 import math
-import struct
 from collections.abc import Callable
 from functools import cache
 from itertools import compress
@@ -16,8 +15,8 @@ import msgspec
 from msgspec import inspect
 
 from nodestate.calls.decoding import INTEGER_MAX, INTEGER_MIN, NESTING_MAX
-from nodestate.model.encoding import TIME_NS_MAX, TIME_NS_MIN
-from nodestate.model.text import NANOSECONDS, NO_TIME, Timestamp
+from nodestate.model.encoding import TIME_NS_MAX, TIME_NS_MIN, decode_go_time
+from nodestate.model.text import NO_TIME, Timestamp
 
 T = TypeVar("T")
 
@@ -28,9 +27,6 @@ KEY_SHOWN_MAX: Final = 64
 Fields = dict[bytes, Any]
 """A record as msgpack has it."""
 
-_TIME: Final = struct.Struct(">qI")
-"""Go's binary time, behind a version byte: seconds since the year 1, and nanoseconds."""
-_UNIX_EPOCH_S: Final = 62_135_596_800
 _PARTS: Final = msgspec.msgpack.Decoder(dict[str, msgspec.Raw])
 _NOT_A_RECORD: Final = "is not a record as Nomad writes it"
 
@@ -166,10 +162,8 @@ def _number(value: Any, _: set[str]) -> float:
 def _time(value: Any, _: set[str]) -> Timestamp:
     if type(value) is not bytes or len(value) not in (15, 16):
         raise RecordError("is not a time")
-    seconds, ns = _TIME.unpack_from(value, 1)
-    if not seconds:
+    if (unix_ns := decode_go_time(value)) is None:
         return NO_TIME
-    unix_ns = (seconds - _UNIX_EPOCH_S) * NANOSECONDS + ns
     return Timestamp(max(TIME_NS_MIN, min(unix_ns, TIME_NS_MAX)))
 
 
