@@ -9,6 +9,7 @@ from base64 import b64decode
 from functools import lru_cache
 from typing import Any, Final
 
+import cramjam
 import msgspec
 from msgspec.structs import replace
 
@@ -33,8 +34,6 @@ INT64_MAX: Final = 2**63 - 1
 JOBS_KEPT_MAX: Final = 64
 """Size of the cache of converted jobs: a group's allocations are fetched at about the same time."""
 
-_LITERAL: Final = bytes([61 << 2])
-"""Snappy's tag of a literal whose length, less one, follows in two bytes."""
 _NOT_IN_NOMAD: Final = (
     "JobType", "JobPriority", "NodeKey", "JobCreateIndex", "JobVersion", "JobModifyIndex",
     "ConfirmedRestore",
@@ -90,21 +89,9 @@ def _job(view: JobBlocks, group_name: str) -> tuple[dict[str, Any], bool]:
     )
     sent: dict[str, Any] = _plain(job)
     if job.dispatched:
-        sent["Payload"] = _as_snappy(b64decode(job.payload or ""))
+        payload = b64decode(job.payload or "")
+        sent["Payload"] = bytes(cramjam.snappy.compress_raw(payload))
     return sent, is_supported
-
-
-def _as_snappy(payload: bytes) -> bytes:
-    """Return up to 64 KiB in Snappy's block format, which agents expect: as one literal."""
-    if not payload:
-        return b"\0"
-    length, rest = bytearray(), len(payload)
-    while rest:
-        rest, low = divmod(rest, 128)
-        length.append(low | 128 if rest else low)
-    return b"".join(
-        (length, _LITERAL, (len(payload) - 1).to_bytes(2, "little"), payload)
-    )
 
 
 def _group(job: Job, group: TaskGroup) -> TaskGroup:

@@ -4,6 +4,7 @@ import json
 from base64 import b64encode
 from pathlib import Path
 
+import cramjam
 import pytest
 from msgspec.structs import replace
 
@@ -161,7 +162,7 @@ def test_an_unsupported_job_is_refused_only_if_all_its_nodes_are_nomad_agents():
 
 @pytest.mark.parametrize(
     ("payload", "head"),
-    [(b"", "00"), (b"hi", "02f40100"), (b"x" * 16384, "808001f4ff3f")],
+    [(b"", "00"), (b"hi", "02046869"), (b"x" * 16384, "808001")],
     ids=len,
 )
 def test_an_agent_gets_a_payload_in_snappys_block_format(payload, head):
@@ -170,5 +171,6 @@ def test_an_agent_gets_a_payload_in_snappys_block_format(payload, head):
 
     sent = for_agent(Allocation(task_group="g"), job)["Job"]
 
-    assert sent["Payload"] == bytes.fromhex(head) + payload
+    assert sent["Payload"].startswith(bytes.fromhex(head))
+    assert bytes(cramjam.snappy.decompress_raw(sent["Payload"])) == payload
     assert sent["TaskGroups"][0]["Tasks"][0]["DispatchPayload"] == {"File": "in.txt"}
