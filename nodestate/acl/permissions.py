@@ -119,8 +119,6 @@ class Permissions:
         "_node",
         "_node_pools",
         "_operator",
-        "_plugin",
-        "_quota",
         "_variables",
         "is_management",
         "task",
@@ -147,8 +145,6 @@ class Permissions:
         self._agent = _strongest(each.agent for each in policies)
         self._node = _strongest(each.node for each in policies)
         self._operator = _strongest(each.operator for each in policies)
-        self._quota = _strongest(each.quota for each in policies)
-        self._plugin = _strongest(each.plugin for each in policies)
         # A deny among the operator capabilities also overrides the operator level.
         capabilities = {one for each in policies for one in each.operator_capabilities}
         if DENY in capabilities:
@@ -224,22 +220,6 @@ class Permissions:
     def allows_snapshot_save(self) -> bool:
         """Note that a snapshot contains every secret."""
         return self.allows_operator_write or self._may_save
-
-    @property
-    def allows_quota_read(self) -> bool:
-        return self.is_management or self._quota in {READ, WRITE}
-
-    @property
-    def allows_quota_write(self) -> bool:
-        return self.is_management or self._quota == WRITE
-
-    @property
-    def allows_plugin_list(self) -> bool:
-        return self.is_management or self._plugin in {LIST, READ, WRITE}
-
-    @property
-    def allows_plugin_read(self) -> bool:
-        return self.is_management or self._plugin in {READ, WRITE}
 
 
 def _variable_rules(policies: Iterable[Policy], task: Claims | None) -> list[Rule]:

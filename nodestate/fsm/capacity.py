@@ -287,10 +287,6 @@ class Room:
     def free_memory_mb(self) -> int:
         return self.totals.memory_mb - self._usage.memory_mb
 
-    @property
-    def free_disk_mb(self) -> int:
-        return self.totals.disk_mb - self._usage.disk_mb
-
     def free_mbits(self, device: str) -> int:
         total = sum(one.mbits for one in self.totals.networks if one.device == device)
         return total - dict(self._usage.mbits).get(device, 0)

@@ -1,7 +1,6 @@
 """The replicated state: the declaration of every table and index, and how they are read."""
 
-from bisect import bisect_left
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from operator import attrgetter, itemgetter
 from typing import Final, NamedTuple, Protocol
 
@@ -328,16 +327,6 @@ class State(Tables):
         )
         removed_index = self.indexes.get(REMOVED_ALLOCATIONS, 0)
         return max(latest, self._restored_index(ALLOCATIONS), removed_index)
-
-    def nodes_under(self, prefix: str) -> Iterator[Node]:
-        """Yield the nodes whose key starts with `prefix`, in order; all for `""`."""
-        position = bisect_left(self.node_keys, prefix)
-        while position < len(self.node_keys):
-            key = self.node_keys[position]
-            if not key.startswith(prefix):
-                return
-            yield self.nodes[key]
-            position += 1
 
     def draining_nodes(self) -> list[tuple[NodeKey, Node]]:
         """Return the nodes that drain, sorted by key; most of the time there are none."""

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 import re2  # type: ignore[import-untyped]  # its wheel has no stubs
 
 from nodestate.model.job import Constraint
-from nodestate.model.node import UNIQUE_PREFIX, Node
+from nodestate.model.node import Node
 
 # Version constraints, such as `>= 1.2, < 2`
 #
@@ -252,12 +252,6 @@ def asks_distinct_hosts(constraints: Iterable[Constraint] | None) -> bool:
         one.r_target for one in constraints or () if one.operand == DISTINCT_HOSTS
     )
     return next(values, "false") not in _FALSE_TEXTS
-
-
-def is_escaped(*targets: str) -> bool:
-    """Say whether a target tells nodes of one computed class apart."""
-    prefixes = tuple(place + UNIQUE_PREFIX for place in (_ATTRIBUTE, _META, "${node."))
-    return any(target.startswith(prefixes) for target in targets)
 
 
 def holds(operand: str, left: str | None, right: str | None) -> bool:

@@ -80,7 +80,7 @@ async def test_a_read_does_not_wake_on_another_nodes_change(api):
     assert (await reading).index == index
 
 
-@rows("B11", "V46")
+@rows("B11", "V46", "S10")
 async def test_a_prefix_list_wakes_on_its_own_nodes_alone(api):
     await api.register(OTHER_ID)
     index = (await api.register()).index

@@ -14,7 +14,7 @@ from nodestate.model.evaluation import (
 )
 from nodestate.model.job import Job, JobKey, JobType, JobVersionKey
 from nodestate.model.node import NetworkResource, NodeKey
-from tests.build import id_of, key, node
+from tests.build import key, node
 from tests.conformance.rows import rows
 from tests.fsm.entries import (
     N1,
@@ -45,36 +45,15 @@ def test_a_new_state_is_empty():
 
     assert set(state.indexes.values()) == {0}
     assert state.node(N1) is None
-    assert list(state.nodes_under("")) == []
+    assert state.node_keys == []
     assert state.allocations_on(N1) == []
 
 
+@rows("S9")
 def test_nodes_are_in_the_order_of_their_keys():
     state = state_with(*reversed(KEYS))
 
     assert state.node_keys == KEYS
-    assert [found.id for found in state.nodes_under("")] == [id_of(each) for each in KEYS]  # fmt: skip
-
-
-@rows("S9", "S10")
-@pytest.mark.parametrize(
-    ("prefix", "found"),
-    [
-        ("1", KEYS[:4]),
-        ("11", KEYS[:4]),
-        ("11aa", KEYS[:2]),
-        ("11ab", KEYS[2:4]),
-        ("22", KEYS[4:]),
-        (KEYS[3], [KEYS[3]]),
-        ("00", []),
-        ("11b0", []),
-        ("ff", []),
-    ],
-)
-def test_nodes_are_found_by_the_start_of_their_key(prefix, found):
-    state = state_with(*KEYS)
-
-    assert [each.id for each in state.nodes_under(prefix)] == [id_of(each) for each in found]  # fmt: skip
 
 
 def test_a_node_written_again_takes_the_others_place():

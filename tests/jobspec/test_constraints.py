@@ -8,7 +8,6 @@ from nodestate.jobspec.constraints import (
     TEXT_LENGTH_MAX,
     Matcher,
     holds,
-    is_escaped,
     parse_version,
     semver_question,
     target_reader,
@@ -118,22 +117,6 @@ def test_targets(target, found):
 @pytest.mark.parametrize("target", ["${attr.arch}", "${meta.rack}"])
 def test_a_node_without_any_has_no_such_thing(target):
     assert target_reader(target)(Node()) is None
-
-
-@pytest.mark.parametrize(
-    ("target", "expected"),
-    [
-        example_of("FE23", "${node.unique.id}", True),
-        ("${attr.unique.hostname}", True),
-        ("${meta.unique.owner}", True),
-        ("${attr.kernel.name}", False),
-        ("${node.class}", False),
-        ("unique.hostname", False),
-    ],
-)
-def test_what_tells_nodes_of_one_class_apart(target, expected):
-    assert is_escaped(target, "literal") is expected
-    assert is_escaped("literal", target) is expected
 
 
 def test_a_pattern_is_compiled_once_however_many_there_are(monkeypatch):

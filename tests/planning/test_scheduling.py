@@ -45,7 +45,7 @@ def test_nothing_to_do_takes_no_plan():
     assert len(cluster.entries) == 3
 
 
-@pytest.mark.row("RC48")
+@pytest.mark.row("RC48", "FE23")
 def test_without_nodes_a_job_waits():
     cluster = Cluster().register(job()).settle()
 
@@ -59,7 +59,7 @@ def test_without_nodes_a_job_waits():
     assert complete.queued_allocations == {"web": 10}
     assert blocked.triggered_by == "queued-allocs"
     assert blocked.status_description == "created to place remaining allocations"
-    assert blocked.escaped_computed_class
+    assert blocked.escaped_computed_class  # always, whatever the constraints
     assert blocked.snapshot_index == 11
     assert blocked.create_index == complete.modify_index
     assert len(cluster.entries) == 2, "no plan"
