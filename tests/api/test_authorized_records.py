@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+from urllib.parse import unquote
 
 import pytest
 
@@ -592,3 +593,40 @@ async def test_a_pause_is_told_to_who_may_not_read_the_settings(guarded):
 
     assert (await guarded.get(settings, secret)).status == 403
     assert "the scheduler is paused" in view.headers["x-nodestate-warning"]
+
+
+@pytest.mark.parametrize(
+    ("capability", "path", "status", "is_namesake"),
+    [
+        ("read-job", "web/scale", 200, True),
+        ("read-job", "web/history", 200, True),
+        ("read-job", "web/submission", 200, True),
+        ("read-job", "web/submission?version=0", 404, False),
+        ("read-job", "web/stable", 200, True),
+        ("read-job-scaling", "web/scale", 200, False),
+        ("read-job-scaling", "web%2Fscale", 403, False),
+        ("read-job-scaling", "web/history", 403, False),
+        ("read-job-scaling", "web/submission", 403, False),
+        ("read-job-scaling", "web/stable", 403, False),
+        ("list-jobs", "web/scale", 403, False),
+    ],
+)
+async def test_a_job_called_like_an_action_is_shown_only_with_read_job(
+    guarded, capability, path, status, is_namesake
+):
+    id_ = unquote(path).partition("?")[0]
+    await guarded.run_job(id_)
+    rules = f'namespace "default" {{ capabilities = ["{capability}"] }}'
+    answer = await guarded.get(f"/v1/job/{path}", guarded.may(some=rules))
+    assert (answer.status, f'"ID":"{id_}"' in answer.text) == (status, is_namesake)
+
+
+async def test_a_wait_for_a_job_called_like_scale_ends_without_read_job(guarded):
+    await guarded.run_job("web/scale")
+    rules = 'namespace "default" { capabilities = ["read-job", "read-job-scaling"] }'
+    secret, api = guarded.may(some=rules), guarded.api
+    path = f"/v1/job/web/scale?index={api.replica.applied_index()}"
+    asking = asyncio.create_task(guarded.get(path, secret))
+    await api.until(lambda: api.services.waiting_count == 1)
+    guarded.apply(put_policies(**{"some-21": rules.replace('"read-job", ', "")}))
+    assert (await asking).status == 403
