@@ -160,11 +160,9 @@ async def list_record_history(table: str, call: HttpCall) -> Reply:
     """Answer `GET /v1/node/:id/history` and its like; the record need not exist any more."""
     if table != JOBS:
         return await _answer(call, [table], _key(call, table, call.id_text))
-    namespace, id_ = key = jobs.key_of(call)
-    if (namespace, f"{id_}/history") in call.services.view.state().jobs:
-        call.id_text = f"{id_}/history"
+    if jobs.take_namesake(call, "/history"):
         return await jobs.read_job(call)
-    return await _answer(call, [table], key)
+    return await _answer(call, [table], jobs.key_of(call))
 
 
 def _key(call: HttpCall, table: str, id_: str) -> Any:

@@ -177,6 +177,15 @@ def key_of(call: HttpCall) -> JobKey:
     return key
 
 
+def take_namesake(call: HttpCall, ending: str) -> bool:
+    """Make the call name the job `web/scale` in place of `web`, if there is such a job."""
+    namespace, id_ = key_of(call)
+    is_there = (namespace, id_ + ending) in call.services.view.state().jobs
+    if is_there:
+        call.id_text = id_ + ending
+    return is_there
+
+
 async def _begin(call: HttpCall) -> tuple[JobKey, ReadOptions]:
     """Parse the request, then wait until the replica is fresh enough."""
     options = call.read_options()
@@ -244,12 +253,9 @@ async def read_job_summary(call: HttpCall) -> Reply:
 
 async def read_job_submission(call: HttpCall) -> Reply:
     """Answer `GET /v1/job/:id/submission`; without a version, a job may have that path."""
-    namespace, id_ = key = key_of(call)
-    namesake = JobKey((namespace, f"{id_}/submission"))
-    if "version" not in call.query and call.services.view.state().job(namesake):
-        call.id_text = namesake[1]
+    if "version" not in call.query and take_namesake(call, "/submission"):
         return await read_job(call)
-    return await job_sources.read_source(call, key)
+    return await job_sources.read_source(call, key_of(call))
 
 
 async def list_job_versions(call: HttpCall) -> Reply:

@@ -18,7 +18,7 @@ from nodestate.api.call import (
     select_page,
     text_reply,
 )
-from nodestate.api.endpoints.jobs import check_open, key_of, read_job
+from nodestate.api.endpoints.jobs import check_open, key_of, read_job, take_namesake
 from nodestate.api.replies import Reply
 from nodestate.api.route import (
     NAMESPACE,
@@ -52,7 +52,7 @@ from nodestate.model.allocation import RUNNING, Allocation
 from nodestate.model.command import ScaleJob
 from nodestate.model.deployment import ScalingHistory
 from nodestate.model.encoding import MSGPACK
-from nodestate.model.job import Job, JobKey, Scaling
+from nodestate.model.job import Job, Scaling
 from nodestate.model.node_id import record_id, record_id_prefix
 from nodestate.model.outcome import JOB_NOT_FOUND
 from nodestate.query.paging import parse_record_token
@@ -118,12 +118,10 @@ async def scale_job(call: HttpCall) -> Reply:
 async def read_scale_status(call: HttpCall) -> Reply:
     """Answer `GET /v1/job/:id/scale`; a job whose id ends in `/scale` is read instead."""
     options = await begin_read(call)
-    namespace, job_id = key = key_of(call)
-    namesake = call.services.view.state().job(JobKey((namespace, f"{job_id}/scale")))
-    if namesake is not None and call.may(READ_JOB, namespace):
+    key = key_of(call)
+    if call.may(READ_JOB, key[0]) and take_namesake(call, "/scale"):
         if call.services.config.acl_enabled:
             call.permit(NAMESPACE_READ_JOB)
-        call.id_text = namesake.id
         return await read_job(call)
 
     def index(state: State) -> int:
