@@ -424,6 +424,7 @@ async def test_each_right_shows_its_kinds_and_no_other(guarded, monkeypatch):
             if wanted.sees(reading.Subject(table, "team", "team", "", own)):
                 assert table in wanted.tables or not kind.word
                 seen.add(table)
+        assert {*wanted.tables} >= OF_OPERATORS  # the answer's index follows from them
         return seen
 
     monkeypatch.setattr(reading.Timeline, "page", noted)

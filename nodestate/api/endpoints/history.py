@@ -1,14 +1,12 @@
 """The history of all records and of one, and what differs between two moments."""
 
 import json
-from collections.abc import Callable
 from functools import partial
+from types import SimpleNamespace
 from typing import Any, Final
 
 from msgspec.structs import replace
 
-from nodestate.acl.permissions import Permissions
-from nodestate.acl.policies import POOL_READ, READ_JOB, VARIABLE_LIST
 from nodestate.api import request
 from nodestate.api.call import (
     HttpCall,
@@ -41,6 +39,7 @@ from nodestate.api.route import (
     Route,
     integer,
 )
+from nodestate.api.views import VIEWS
 from nodestate.calls.options import ALL_NAMESPACES
 from nodestate.calls.permissions import (
     ANY_TOKEN,
@@ -55,11 +54,12 @@ from nodestate.fsm.state import (
     DEPLOYMENTS,
     EVALUATIONS,
     JOBS,
+    NODE_POOLS,
     NODES,
     VARIABLES,
     State,
 )
-from nodestate.history.kinds import KINDS, TABLE_OF_WORD
+from nodestate.history.kinds import KINDS, LEADER, MEMBERS, RESTORE, TABLE_OF_WORD
 from nodestate.history.reading import Sees, Subject, Wanted
 from nodestate.history.recorder import HISTORY_KEY
 from nodestate.model.node_id import node_key, record_id
@@ -71,25 +71,14 @@ PER_PAGE_MAX: Final = 200
 WORD_SHOWN_MAX: Final = 64
 
 _ERASURES: Final = State.erasures.name
-_WORK: Final = ("job", "allocation", "evaluation", "deployment", "service", "erasure")
-_MAY_SEE: Final[dict[str, Callable[[Permissions, Subject], bool]]] = {
-    "node": lambda may, _: may.allows_node_read,
-    **dict.fromkeys(
-        _WORK,
-        lambda may, one: may.allows_namespace(one.namespace, READ_JOB),
-    ),
-    "variable": lambda may, one: may.allows_variable(
-        one.namespace, one.id, VARIABLE_LIST
-    ),
-    "namespace": lambda may, one: may.allows_any_in_namespace(one.id),
-    "node_pool": lambda may, one: may.allows_node_pool(one.id, POOL_READ),
-    **dict.fromkeys(
-        ("leader", "member"),
-        lambda may, _: may.allows_operator_read or may.allows_node_read,
-    ),
-    **dict.fromkeys(("setting", "restore"), lambda may, _: may.allows_operator_read),
+_MAY_READ: Final = {
+    table: view.may_read
+    for table, view in (VIEWS | {_ERASURES: VIEWS[JOBS]}).items()
+    if view.may_read
 }
-"""Who sees the changes of a kind; any other kind is for management tokens."""
+"""The large tables: who may stream a namespace sees its changes."""
+_SEEN_AS_LISTED: Final = (State.namespaces.name, NODE_POOLS, VARIABLES)
+"""Tables whose `View.sees` decides. Not those of ACLs: they are for management tokens."""
 
 
 async def list_history(call: HttpCall) -> Reply:
@@ -145,9 +134,11 @@ def _tables(call: HttpCall) -> list[str]:
 def _readable(call: HttpCall, tables: list[str]) -> list[str]:
     """Leave out the large tables of which the caller may read nothing: they cost time."""
     may = call.identity().permissions
-    hidden = [] if may.allows_node_read else ["node"]
-    hidden += () if may.allows_some_namespace(READ_JOB) else _WORK
-    return [table for table in tables if KINDS[table].word not in hidden]
+    return [
+        table
+        for table in tables
+        if table not in _MAY_READ or _MAY_READ[table](may, ALL_NAMESPACES)
+    ]
 
 
 def _namespace(call: HttpCall) -> str:
@@ -183,12 +174,21 @@ def _sees(call: HttpCall, namespace: str) -> Sees:
     may = call.identity().permissions
     if may.is_management and namespace == ALL_NAMESPACES:
         return None
+    listed = {table: VIEWS[table].sees(call, namespace) for table in _SEEN_AS_LISTED}
 
     def sees(one: Subject) -> bool:
         if one.namespace and namespace not in {ALL_NAMESPACES, one.namespace}:
             return False
-        allows = _MAY_SEE.get(KINDS[one.table].word)
-        return may.is_management or (allows is not None and allows(may, one))
+        if one.table in _MAY_READ:
+            return _MAY_READ[one.table](may, one.namespace)
+        if is_seen := listed.get(one.table):
+            row = SimpleNamespace(namespace=one.namespace, name=one.id, path=one.id)
+            return is_seen(row)
+        if one.table in {LEADER, MEMBERS}:
+            return may.allows_operator_read or may.allows_node_read
+        if one.table in {State.settings.name, RESTORE}:
+            return may.allows_operator_read
+        return may.is_management
 
     return sees
 
