@@ -121,7 +121,10 @@ def parse_when(query: Query, name: str) -> When | None:
 
 
 class PastState:
-    """A `StateView` for handlers, of a state that gets the tables which they read."""
+    """A `StateView` for handlers, of a state that gets the tables which they read.
+
+    Reading a table that was not loaded raises: an empty one would give a wrong answer.
+    """
 
     def __init__(self, call: HttpCall, timeline: Timeline, index: int) -> None:
         self._view = call.services.view
@@ -129,6 +132,7 @@ class PastState:
         self._timeline = timeline
         self._index = index
         self._state = State()
+        self._parts = {one: vars(self._state).pop(one.name) for one in State.parts}
 
     def state(self) -> State:
         return self._state
@@ -150,6 +154,8 @@ class PastState:
         A table that `is_listed` gets no index but its order. One that `is_only_summed` also
         gets the records that the caller may not see.
         """
+        for part in (table, *table.indexes):
+            setattr(self._state, part.name, self._parts[part])
         records = await self._timeline.records_at(table.name, self._index, keys, only)
         indexes = [one for one in table.indexes if one is table.order or not is_listed]
         ordered: Iterator[Any] = in_order(records)

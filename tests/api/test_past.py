@@ -3,6 +3,7 @@
 import pytest
 
 from nodestate.api import past
+from nodestate.api.route import BOOLEAN
 from nodestate.api.routes import ROUTES
 from nodestate.history import reading, recorder
 from nodestate.history.chunks import Indexed
@@ -72,6 +73,34 @@ async def test_every_route_answers_as_it_did_after_every_kind_of_write(
             await write_down(api)
     assert {status for status, _, _ in witness.seen.values()} == {200, 404}
     await witness.compare()
+
+
+@pytest.mark.parametrize("is_refused", [False, True])
+async def test_no_flag_makes_a_route_read_a_table_that_it_did_not_load(
+    make_api, is_refused
+):
+    api = await make_api(real_agents_refused=is_refused)
+    await fill(api)
+    paths = {
+        f"{one.path({}).partition('?')[0]}?{flag.name}=true"
+        for one in requests(api)
+        if ROUTE[one.name] in WITH_PAST
+        for flag in ROUTE[one.name].operation.parameters
+        if flag.schema == BOOLEAN
+    }
+    witness = Witness(api, sorted(paths))
+    await witness.look()
+    await witness.compare()
+
+
+async def test_a_table_that_was_not_loaded_is_not_taken_for_empty(api, monkeypatch):
+    async def forget(*_, **__):
+        return ()
+
+    index = (await api.register()).index
+    monkeypatch.setattr(past.PastState, "load", forget)
+    for path in ("/v1/nodes", NODE_PATH):
+        assert (await api.get(f"{path}?at_index={index}")).status == 500
 
 
 async def test_the_index_of_a_read_knows_of_removals_before_the_history_began(api):
