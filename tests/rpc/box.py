@@ -40,7 +40,7 @@ client {{
   max_dynamic_port = {last_port}
   gc_disk_usage_threshold = 100
   options = {{
-    "driver.allowlist" = "raw_exec"
+    "driver.allowlist" = "{drivers}"
     "fingerprint.denylist" = "env_aws,env_gce,env_azure,env_digitalocean,consul,vault{denied}"
   }}
   {client}
@@ -55,7 +55,7 @@ plugin "raw_exec" {{
 """
 
 
-def play_in_box(story, directory):
+def play_in_box(story, directory, box=BOX):
     """Run `story(directory)` in a process of its own, in the box."""
     if missing := missing_for_box():
         pytest.skip(missing)
@@ -64,7 +64,7 @@ def play_in_box(story, directory):
         "story(pathlib.Path(sys.argv[1]))"
     )
     ran = subprocess.run(
-        [*BOX, sys.executable, "-c", program, directory],
+        [*box, sys.executable, "-c", program, directory],
         cwd=ROOT,
         check=False,
         timeout=600,
@@ -90,7 +90,17 @@ def until(look, wait_s_max=WAIT_S_MAX):
 
 
 class Agent:
-    def __init__(self, directory, number, server, *, client="", more="", denied=""):
+    def __init__(
+        self,
+        directory,
+        number,
+        server,
+        *,
+        client="",
+        more="",
+        denied="",
+        drivers="raw_exec",
+    ):
         self.name = f"client{number}"
         self.directory = directory / self.name
         (port,) = take_free_ports(1)
@@ -109,6 +119,7 @@ class Agent:
                 last_port=first_port + 999,
                 client=client,
                 more=more,
+                drivers=drivers,
                 denied=denied and f",{denied}",
             )
         )

@@ -17,6 +17,7 @@ from tests.api.conftest import NODE_ID, SECRET, Api, node_body, running_api
 from tests.api.working import DRIVERS, ROOM, schedule, submit
 from tests.authorities import make_authority, server_pair, write_authority, write_pair
 from tests.fakes import FakeLeadership, settle
+from tests.rpc.docker import play_with_docker  # noqa: F401  a fixture
 from tests.rpc.scripted import scripted_agent
 
 
