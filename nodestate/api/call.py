@@ -42,11 +42,6 @@ from nodestate.api.shapes import (
 )
 from nodestate.api.view import Sees, View
 from nodestate.calls.caller import Backend, Caller
-from nodestate.calls.decoding import (
-    KEY_CHARACTERS_MAX,
-    fit,
-    unused_keys,
-)
 from nodestate.calls.options import (
     ALL_NAMESPACES,
     STALE_READ,
@@ -70,6 +65,7 @@ from nodestate.errors import (
 from nodestate.fsm.acl import permit_of
 from nodestate.fsm.state import ACL_POLICIES, ACL_ROLES, State
 from nodestate.model.command import Command, Permit
+from nodestate.model.decoding import KEY_CHARACTERS_MAX, fit, unused_keys
 from nodestate.model.job import JobKey
 from nodestate.model.node import NodeKey
 from nodestate.model.outcome import (

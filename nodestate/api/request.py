@@ -15,9 +15,6 @@ from multidict import CIMultiDictProxy, istr
 
 from nodestate.api.problems import EMPTY_BODY
 from nodestate.api.replies import waits_to_be_asked
-from nodestate.calls.decoding import (
-    misfit_text,
-)
 from nodestate.calls.options import (
     ALL_NAMESPACES,
     CONSISTENT_READ,
@@ -30,6 +27,7 @@ from nodestate.calls.options import (
 from nodestate.calls.problems import Problem, ProblemError, too_large
 from nodestate.config.settings import CONSISTENT_READS, ServerConfig
 from nodestate.errors import RequestError
+from nodestate.model.decoding import misfit_text
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.job import DEFAULT_NAMESPACE
 from nodestate.model.text import parse_duration_ns
@@ -203,7 +201,7 @@ def parse_index(text: str) -> int:
 # Request bodies: read within limits, and parsed as leniently as Go does.
 #
 # The last value of a repeated key counts, and anything after the first JSON value is
-# ignored. `calls.decoding` turns the parsed value into a struct.
+# ignored. `model.decoding` turns the parsed value into a struct.
 
 BODY_S_MAX: Final = 10.0
 """How long a body may take to arrive; for a streamed upload, each piece."""

@@ -1,8 +1,8 @@
 """What a request needs, whichever protocol brought it: `api` (HTTP) and `rpc` share this.
 
 A protocol subclasses `caller.Caller`, and gets from here: permissions (`permissions`,
-`authorization`), fresh and blocking reads (`waiting`), proposals (`Caller.propose`), lenient
-decoding with size limits (`decoding`, `cutting`), one table of errors (`problems`) and the
+`authorization`), fresh and blocking reads (`waiting`), proposals (`Caller.propose`), size
+limits (`sizes`, `cutting`), one table of errors (`problems`) and the
 audit log.
 `agents` handles the requests of the nodes' agents, in either protocol, and `keyring` has
 the keys that encrypt variables.

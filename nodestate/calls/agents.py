@@ -22,7 +22,6 @@ from nodestate.calls.authorization import (
 )
 from nodestate.calls.caller import LEADER_POLL_S, Backend, Caller, ask_leader
 from nodestate.calls.cutting import REPORT_CUT, REPORT_LIMITS, cut_to_fit, note_cut
-from nodestate.calls.decoding import OversizeError, check_sizes
 from nodestate.calls.options import ReadOptions
 from nodestate.calls.problems import (
     NO_LEADER,
@@ -31,6 +30,7 @@ from nodestate.calls.problems import (
     refused,
     too_large,
 )
+from nodestate.calls.sizes import OversizeError, check_sizes
 from nodestate.calls.waiting import wait_until_past
 from nodestate.errors import NoLeaderError, OutcomeUnknownError, RequestError
 from nodestate.fsm.keys import node_allocations_key

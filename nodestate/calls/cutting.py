@@ -13,7 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from nodestate.calls.caller import Caller
-from nodestate.calls.decoding import (
+from nodestate.calls.sizes import (
     ENTRIES_MAX,
     NAME_CHARACTERS_MAX,
     TEXT_CHARACTERS_MAX,

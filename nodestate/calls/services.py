@@ -16,9 +16,9 @@ from typing import Any, Final
 from nodestate.calls import agents
 from nodestate.calls.authorization import make_fresh
 from nodestate.calls.caller import Caller
-from nodestate.calls.decoding import TEXT_CHARACTERS_MAX, check_sizes
 from nodestate.calls.options import ALL_NAMESPACES
 from nodestate.calls.problems import ProblemError, too_large
+from nodestate.calls.sizes import TEXT_CHARACTERS_MAX, check_sizes
 from nodestate.errors import RequestError
 from nodestate.fsm.state import State
 from nodestate.model.command import UpdateServices

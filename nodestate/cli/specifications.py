@@ -9,7 +9,7 @@ from nodestate.cli.session import CommandError, Session, failing
 from nodestate.errors import RequestError, TextError
 from nodestate.hcl.parser import TEXT_BYTES_MAX, parse_rules_text
 from nodestate.hcl.tree import Body, Item
-from nodestate.jobspec.keys import read_texts, text_maps_of
+from nodestate.model.decoding import Keys, keys_of, respelled
 from nodestate.texts import decode_json
 
 T = TypeVar("T")
@@ -36,15 +36,12 @@ def known_keys(
     session: Session, sent: dict[str, Any], kind: type[msgspec.Struct]
 ) -> dict[str, Any]:
     """Read keys as the API does: in any case, and `null` for "not set"; warn of others."""
-    names = {name.lower(): name for name in kind.__struct_encode_fields__}
-    fields = {}
-    for key, value in sent.items():
-        if key.lower() in names and value is not None:
-            name = names[key.lower()]
-            is_texts = name in text_maps_of(kind)
-            fields[name] = read_texts(value, name) if is_texts else value
-        elif value and key != "Hash":  # which a record read from the API has
+
+    def warn(_place: str, key: str, value: Any, _known: Keys) -> None:
+        if value and key != "Hash":  # which a record read from the API has
             session.console.error(f"Warning: unknown key {key!r} is ignored")
+
+    fields: dict[str, Any] = respelled(sent, keys_of(kind), on_unused=warn)
     return fields
 
 

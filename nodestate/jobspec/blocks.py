@@ -16,8 +16,7 @@ from msgspec.structs import replace
 from typing_extensions import override
 
 from nodestate.errors import RequestError
-from nodestate.jobspec.defaults import dicts_in, fields_of
-from nodestate.jobspec.keys import read_texts, text_maps_of
+from nodestate.model.decoding import dicts_in, keys_of, respelled
 from nodestate.model.job import NAME_LENGTH_MAX, Job, Opaque, Task, TaskGroup
 from nodestate.model.node import Record
 from nodestate.model.text import NANOSECONDS
@@ -256,7 +255,7 @@ def _read_blocks(job: Job, group: TaskGroup, task: Task | None) -> Blocks:
         if not sent:
             return []
         try:
-            return msgspec.convert(_respelled(sent, kind), list[kind])  # type: ignore[valid-type]
+            return msgspec.convert(respelled(sent, keys_of(kind)), list[kind])  # type: ignore[valid-type]
         except (msgspec.ValidationError, RequestError) as error:
             faults[name] = f"{kind.__name__.removeprefix('Job')}s: {error}"
             return []
@@ -332,19 +331,3 @@ def _check_of(service: JobService, check: ServiceCheck) -> ServiceCheck:
         on_update=check.on_update or service.on_update,
         check_restart=restart,
     )
-
-
-def _respelled(sent: Opaque, kind: type[Record] | None) -> Opaque:
-    """Return blocks as Go reads JSON: keys in any case, and `null` for "not set"."""
-    if kind is None or not isinstance(sent, dict | list):
-        return sent
-    if isinstance(sent, list):
-        return [_respelled(each, kind) for each in sent]
-    given = {key.lower(): value for key, value in sent.items() if value is not None}
-    return {
-        name: read_texts(given[name.lower()], name)
-        if name in text_maps_of(kind)
-        else _respelled(given[name.lower()], inside.record)
-        for name, inside in fields_of(kind).items()
-        if name.lower() in given
-    }

@@ -8,13 +8,14 @@ import json
 import re
 from collections.abc import Mapping
 from functools import cache
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, cast
 
 import msgspec
-from msgspec import inspect
 from msgspec.structs import replace
 
 from nodestate.errors import RequestError
+from nodestate.jobspec.keys import read_keys
+from nodestate.model.decoding import dicts_in
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.job import (
     DEFAULT_UPDATE,
@@ -89,12 +90,16 @@ _SERVER_FIELDS: Final = (
 
 
 def complete_job(sent: Mapping[str, Any], *, namespace: str = "default") -> Job:
-    """Return the job with its defaults; `RequestError` if a field has the wrong type.
+    """Like `complete_read`, for a job as it was sent."""
+    return complete_read(read_keys(sent)[0], namespace=namespace)
+
+
+def complete_read(job: Sent, *, namespace: str = "default") -> Job:
+    """Fill the defaults into what `read_keys` returned; `RequestError` for a wrong type.
 
     `namespace` is used if the job names none. An unknown job type is kept, for `faults_of`
     to report.
     """
-    job = _prune(dict(sent), Job)
     for name in _SERVER_FIELDS:
         job.pop(name, None)
     kind = _job_type(job.pop("Type", None))
@@ -105,18 +110,16 @@ def complete_job(sent: Mapping[str, Any], *, namespace: str = "default") -> Job:
         del job["Priority"]
     job["Datacenters"] = job.get("Datacenters") or ["*"]
     job["NodePool"] = job.get("NodePool") or DEFAULT_POOL
-    _fill_parent(job, sent)
-    _fill_groups(job, sent, kind)
+    _fill_parent(job)
+    _fill_groups(job, kind)
     return replace(_converted(job), type=kind)
 
 
-def _fill_parent(job: Sent, sent: Mapping[str, Any]) -> None:
-    """Keep a block that is empty, and read an empty text in it as the default."""
+def _fill_parent(job: Sent) -> None:
+    """Read an empty text in these blocks as the default."""
     for name in ("Periodic", "ParameterizedJob"):
-        if isinstance(sent.get(name), dict):
-            job[name] = {
-                key: one for key, one in job.get(name, {}).items() if one != ""
-            }
+        if isinstance(job.get(name), dict):
+            job[name] = {key: one for key, one in job[name].items() if one != ""}
 
 
 class _UnknownJobType(str):
@@ -189,70 +192,6 @@ def _converted(job: Sent) -> Job:
     return completed
 
 
-# What is absent, null or empty
-
-
-class FieldType(NamedTuple):
-    """A field's type: its record class if any, and whether it is optional or a map."""
-
-    record: type[Record] | None
-    may_be_unset: bool
-    is_map: bool
-
-
-@cache
-def fields_of(kind: type[Record]) -> dict[str, FieldType]:
-    """Return what each field of a record holds, by JSON key."""
-    info = inspect.type_info(kind)
-    assert isinstance(info, inspect.StructType)
-    return {field.encode_name: _field_type(field.type) for field in info.fields}
-
-
-def _field_type(kind: inspect.Type) -> FieldType:
-    if isinstance(kind, inspect.UnionType):
-        found = [_field_type(each) for each in kind.types]
-        return next(
-            (each._replace(may_be_unset=True) for each in found if each.record),
-            FieldType(None, may_be_unset=True, is_map=False),
-        )
-    if isinstance(kind, inspect.StructType):
-        assert issubclass(kind.cls, Record)
-        return FieldType(kind.cls, may_be_unset=False, is_map=False)
-    if isinstance(kind, inspect.DictType):
-        return _field_type(kind.value_type)._replace(is_map=True)
-    if isinstance(kind, inspect.ListType | inspect.VarTupleType):
-        return _field_type(kind.item_type)
-    return FieldType(None, may_be_unset=False, is_map=False)
-
-
-def _prune(sent: Sent, kind: type[Record]) -> Sent:
-    """Return it without nulls, and without empty lists and maps that may be unset.
-
-    What is opaque stays as it is.
-    """
-    kept: Sent = {}
-    for name, inside in fields_of(kind).items():
-        value = sent.get(name)
-        if value is None or (inside.may_be_unset and value in ([], {})):
-            continue
-        if inside.record is not None:
-            value = _pruned(value, inside.record, is_map=inside.is_map)
-        kept[name] = value
-    return kept
-
-
-def _pruned(value: Any, record: type[Record], *, is_map: bool) -> Any:
-    if isinstance(value, list):
-        return [_pruned(each, record, is_map=False) for each in value]
-    if not isinstance(value, dict):
-        return value
-    if is_map:
-        return {
-            name: _pruned(each, record, is_map=False) for name, each in value.items()
-        }
-    return _prune(value, record)
-
-
 def _filled(sent: Any, default: Record) -> Any:
     """Return the block with defaults for the fields that are absent."""
     if sent is not None and not isinstance(sent, dict):
@@ -268,8 +207,11 @@ def _as_sent(record: Record) -> Sent:
 # Groups
 
 
-def _fill_groups(job: Sent, sent: Mapping[str, Any], kind: JobType) -> None:
-    for_all = {name: _without_nulls(sent.get(name)) for name in _FOR_ALL}
+def _fill_groups(job: Sent, kind: JobType) -> None:
+    for_all = {
+        name: job[name] if isinstance(job.get(name), dict) else None
+        for name in _FOR_ALL
+    }
     groups = dicts_in(job.get("TaskGroups"))
     update = for_all["Update"]
     with_block = [one for one in groups if update is not None or "Update" in one]
@@ -285,12 +227,6 @@ def _fill_groups(job: Sent, sent: Mapping[str, Any], kind: JobType) -> None:
 
 
 _FOR_ALL: Final = ("Update", "Migrate", "Reschedule")
-
-
-def _without_nulls(block: Any) -> Sent | None:
-    if not isinstance(block, dict):
-        return None
-    return {name: value for name, value in block.items() if value is not None}
 
 
 def _fill_group(group: Sent, for_all: Mapping[str, Sent | None], kind: JobType) -> None:
@@ -390,10 +326,3 @@ def _fill_networks(holder: Sent) -> None:
         for name in ("ReservedPorts", "DynamicPorts"):
             for port in dicts_in(network.get(name)):
                 port["HostNetwork"] = port.get("HostNetwork") or DEFAULT_NETWORK
-
-
-def dicts_in(value: Any) -> list[Sent]:
-    """Return the dicts in a list; conversion reports other items later."""
-    if not isinstance(value, list):
-        return []
-    return [each for each in value if isinstance(each, dict)]

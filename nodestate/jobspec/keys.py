@@ -4,18 +4,15 @@ Like Nomad, we accept unknown keys. We warn of them, since a job with `Cuont` wo
 otherwise run once without a hint why.
 """
 
-import json
 from collections.abc import Mapping
 from difflib import get_close_matches
 from functools import cache
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import msgspec
 from typing_extensions import override
 
-from nodestate.errors import RequestError
-from nodestate.jobspec.defaults import Sent, fields_of
-from nodestate.model.fields import types_in
+from nodestate.model.decoding import Key, Keys, keys_of, respelled
 from nodestate.model.job import (
     Identity,
     Job,
@@ -26,7 +23,7 @@ from nodestate.model.job import (
     TaskGroup,
     VolumeRequest,
 )
-from nodestate.model.node import NetworkResource, Port, Record
+from nodestate.model.node import NetworkResource, Port
 
 WARNINGS_MAX: Final = 10
 """Warnings about keys that are spelled out; further ones are only counted."""
@@ -34,45 +31,21 @@ KEY_SHOWN_MAX: Final = 64
 LIKENESS_MIN: Final = 0.7
 """The similarity from which an unknown key gets a "did you mean"."""
 
-_KINDS: Final[Mapping[type, str]] = {
-    bool: "true or false",
-    int: "a whole number",
-    list: "a list",
-    dict: "an object",
-}
 _EMPTY: Final[tuple[object, ...]] = (None, "", [], {})
 _DEFAULTS: Final[tuple[object, ...]] = (None, "", 0, "default", [])
 """What clients write where their user wrote nothing."""
 
 
-class Key(NamedTuple):
-    """A known key, with its block or map of blocks; `is_ignored` ones have no effect."""
-
-    name: str
-    block: "Block | None" = None
-    is_map: bool = False
-    is_ignored: bool = False
-    has_texts: bool = False
+def _keys(*keys: Key) -> Keys:
+    return {key.name.lower(): key for key in keys}
 
 
-class Block(msgspec.Struct, frozen=True):
-    """The known keys of a block, by lower-case name; `is_kept` stores it as it was sent."""
-
-    keys: Mapping[str, Key]
-    is_kept: bool = False
-
-
-def _block(*keys: Key, is_kept: bool = False) -> Block:
-    return Block({key.name.lower(): key for key in keys}, is_kept)
-
-
-def _kept(names: str, ignored: str = "", **blocks: Block) -> Block:
+def _kept(names: str, ignored: str = "", **blocks: Keys) -> Keys:
     """Return a block that is stored as sent, with plain keys and nested blocks."""
-    return _block(
+    return _keys(
         *map(Key, names.split()),
         *(Key(name, is_ignored=True) for name in ignored.split()),
         *(Key(name, block) for name, block in blocks.items()),
-        is_kept=True,
     )
 
 
@@ -110,7 +83,7 @@ _KEPT: Final = {
 }
 """The blocks that are kept for agents, by the field that holds them."""
 
-_IGNORED: Final[Mapping[type[Record], str]] = {
+_IGNORED: Final[Mapping[type[msgspec.Struct], str]] = {
     Job: "Multiregion ConsulNamespace VaultNamespace UI",
     TaskGroup: "Consul PreventRescheduleOnLost MaxRunDuration",
     Task: "Actions Consul Identities ScalingPolicies Schedule Secrets",
@@ -120,7 +93,7 @@ _IGNORED: Final[Mapping[type[Record], str]] = {
     Port: "IgnoreCollision",
     VolumeRequest: "AccessMode AttachmentMode MountOptions PerAlloc Sticky",
 }
-_SERVER_KEYS: Final[Mapping[type[Record], str]] = {
+_SERVER_KEYS: Final[Mapping[type[msgspec.Struct], str]] = {
     Job: "VersionTag",
 }
 """Keys that Nomad's servers set. Dropped silently, as clients send back what they read."""
@@ -128,54 +101,43 @@ _FOR_ALL_GROUPS: Final = {"Migrate": MigrateStrategy, "Reschedule": ReschedulePo
 """Job-level blocks that are defaults for its groups."""
 
 
+_BY_PRESENCE: Final = ("Periodic", "ParameterizedJob")
+"""Blocks that mean something even when they are empty."""
+
+
 @cache
-def _block_of(kind: type[Record]) -> Block:
-    keys = [
-        Key(name, _block_of(inside.record), inside.is_map)
-        if inside.record
-        else Key(name, _KEPT.get(name), has_texts=name in text_maps_of(kind))
-        for name, inside in fields_of(kind).items()
-    ]
+def _keys_of(kind: type[msgspec.Struct]) -> Keys:
+    keys = []
+    for key in keys_of(kind).values():
+        unset: tuple[object, ...] = (None, [], {}) if key.is_optional else ()
+        if key.name in _BY_PRESENCE:
+            unset = (None, [])
+        if key.name in _KEPT:
+            keys.append(Key(key.name, _KEPT[key.name], is_kept=True, unset=(None,)))
+        else:
+            inner = _keys_of(key.record) if key.record else None
+            keys.append(key._replace(inner=inner, unset=unset))
     keys += (Key(name, is_ignored=True) for name in _IGNORED.get(kind, "").split())
     keys += map(Key, _SERVER_KEYS.get(kind, "").split())
     if kind is Job:
-        keys += (Key(name, _block_of(each)) for name, each in _FOR_ALL_GROUPS.items())
-    return _block(*keys)
+        keys += (Key(name, _keys_of(each)) for name, each in _FOR_ALL_GROUPS.items())
+    return _keys(*keys)
 
 
-@cache
-def text_maps_of(kind: type[msgspec.Struct]) -> frozenset[str]:
-    """Return the keys of a record's fields that are maps of texts."""
-    return frozenset(
-        field.encode_name
-        for field in msgspec.structs.fields(kind)
-        if dict[str, str] in types_in(field.type)
-    )
+def read_keys(sent: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
+    """Return a job with its keys as Nomad spells them, and warnings of unknown ones.
 
-
-def read_texts(sent: Any, place: str) -> Any:
-    """Read a map of texts as Go does, with `null` as `""`; an error names the key."""
-    if not isinstance(sent, dict):
-        return sent
-    for key, value in sent.items():
-        if not isinstance(value, str | None):
-            shown = json.dumps(key[:KEY_SHOWN_MAX])
-            raise RequestError(
-                f"{place}[{shown}]: found {_KINDS.get(type(value), 'a number')}, expected a text"
-            )
-    return {key: value or "" for key, value in sent.items()}
-
-
-def read_keys(sent: Mapping[str, Any]) -> tuple[Sent, list[str]]:
-    """Return a job with its keys as Nomad spells them, and warnings of unknown ones."""
+    What is `null` is left out, and so are the empty lists and maps that may be unset.
+    """
     key_warnings = _KeyWarnings()
-    return _read(sent, _block_of(Job), "Job", key_warnings), key_warnings.warnings()
+    read = respelled(sent, _keys_of(Job), "Job", key_warnings.note)
+    return read, key_warnings.warnings()
 
 
-def read_stored_keys(stored: Mapping[str, Any]) -> tuple[Sent, list[str]]:
+def read_stored_keys(stored: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
     """Like `read_keys`, for a job that Nomad stored: with the path of each key without effect."""
     paths = _KeyPaths()
-    return _read(stored, _block_of(Job), "Job", paths), paths.found
+    return respelled(stored, _keys_of(Job), "Job", paths.note), paths.found
 
 
 class _KeyWarnings:
@@ -185,7 +147,15 @@ class _KeyWarnings:
         self._texts: list[str] = []
         self._more_count = 0
 
-    def add(self, place: str, key: str, block: Block | None = None) -> None:
+    def note(self, place: str, written: str, value: Any, block: Keys) -> None:
+        """Take note of a key without effect, unless its value asks for nothing."""
+        key = block.get(written.lower())
+        if key is None and value not in _EMPTY:
+            self.add(place, written, block)
+        elif key is not None and not _is_default(value):
+            self.add(place, key.name)
+
+    def add(self, place: str, key: str, block: Keys | None = None) -> None:
         """Warn of an ignored key or, if `block` is given, of a key unknown in that block."""
         if len(self._texts) == WARNINGS_MAX:
             self._more_count += 1
@@ -212,60 +182,15 @@ class _KeyPaths(_KeyWarnings):
         self.found: list[str] = []
 
     @override
-    def add(self, place: str, key: str, block: Block | None = None) -> None:
+    def add(self, place: str, key: str, block: Keys | None = None) -> None:
         self.found.append(f"{place}.{key[:KEY_SHOWN_MAX]}")
 
 
-def _closest_key(key: str, block: Block) -> str:
+def _closest_key(key: str, block: Keys) -> str:
     """Return the known key closest to a misspelled one, `""` if none is close."""
     typed = key[:KEY_SHOWN_MAX].lower()
-    found = get_close_matches(typed, block.keys, n=1, cutoff=LIKENESS_MIN)
-    return block.keys[found[0]].name if found else ""
-
-
-def _read(
-    sent: Mapping[str, Any], block: Block, place: str, key_warnings: _KeyWarnings
-) -> Sent:
-    read: Sent = {}
-    for written, value in sent.items():
-        key = block.keys.get(written.lower())
-        if key is None:
-            if value not in _EMPTY:
-                key_warnings.add(place, written, block)
-        elif key.is_ignored:
-            if not _is_default(value):
-                key_warnings.add(place, key.name)
-        elif written == key.name or key.name not in sent:
-            # Of two spellings of a key, the exact one wins.
-            read[key.name] = value
-            if key.has_texts:
-                read[key.name] = read_texts(value, f"{place}.{key.name}")
-            elif key.block is not None:
-                inner = f"{place}.{key.name}"
-                read[key.name] = _read_under(
-                    value, key.block, inner, key_warnings, key.is_map
-                )
-    return dict(sent) if block.is_kept else read
-
-
-def _read_under(
-    value: Any, block: Block, place: str, key_warnings: _KeyWarnings, is_map: bool
-) -> Any:
-    if isinstance(value, list):
-        return [
-            _read_under(each, block, f"{place}[{number}]", key_warnings, is_map=False)
-            for number, each in enumerate(value)
-        ]
-    if not isinstance(value, dict):
-        return value
-    if is_map:
-        return {
-            name: _read_under(
-                each, block, f"{place}[{name}]", key_warnings, is_map=False
-            )
-            for name, each in value.items()
-        }
-    return _read(value, block, place, key_warnings)
+    found = get_close_matches(typed, block, n=1, cutoff=LIKENESS_MIN)
+    return block[found[0]].name if found else ""
 
 
 def _is_default(value: Any) -> bool:

@@ -17,7 +17,7 @@ from nodestate.jobspec.blocks import (
     Template,
     blocks_of,
 )
-from nodestate.jobspec.defaults import dicts_in
+from nodestate.model.decoding import dicts_in
 from nodestate.model.encoding import encode_json
 from nodestate.model.job import Job, Task, TaskGroup
 from nodestate.model.text import NANOSECONDS

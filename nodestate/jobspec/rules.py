@@ -5,7 +5,7 @@ from itertools import chain
 from typing import Final
 
 from nodestate.jobspec.batch import validate_parent
-from nodestate.jobspec.defaults import dicts_in
+from nodestate.model.decoding import dicts_in
 from nodestate.model.encoding import encode_json
 from nodestate.model.job import (
     BEST_SCORE,

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from nodestate.jobspec.blocks import Blocks, blocks_of
 from nodestate.jobspec.defaults import KILL_TIMEOUT_NS, RESOURCES, Sent
 from nodestate.jobspec.placement_rules import implied_constraints
+from nodestate.model.decoding import Key, respelled
 from nodestate.model.job import Job, Opaque, Task, TaskGroup
 
 B = TypeVar("B", Task, TaskGroup)
@@ -88,11 +89,9 @@ def _with_unknown_keys(block: Sent, written: Sent) -> Sent:
         shown["VaultGrace"] = 0
     if "Checks" in shown:
         del shown["CheckRestart"]  # each check has it
-        checks = {key.lower(): one for key, one in written.items() if one is not None}
         if shown["Checks"]:
-            shown["Checks"] = [
-                *map(_with_unknown_keys, shown["Checks"], checks["checks"])
-            ]
+            checks = respelled(written, {"checks": Key("Checks")})["Checks"]
+            shown["Checks"] = [*map(_with_unknown_keys, shown["Checks"], checks)]
     return shown | {
         key: value
         for key, value in written.items()

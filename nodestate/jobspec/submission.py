@@ -8,12 +8,13 @@ from nodestate.errors import RequestError
 from nodestate.jobspec.agent_support import refusals_of, unsupported_groups
 from nodestate.jobspec.batch import batch_warnings
 from nodestate.jobspec.block_rules import block_warnings
-from nodestate.jobspec.defaults import Sent, complete_job, dicts_in
+from nodestate.jobspec.defaults import Sent, complete_read
 from nodestate.jobspec.keys import WARNINGS_MAX, read_keys
 from nodestate.jobspec.mistakes import mistake_warnings
 from nodestate.jobspec.placement_rules import agent_warnings, placement_warnings
 from nodestate.jobspec.rules import faults_of, refuse_submission
 from nodestate.jobspec.shown import with_named_services
+from nodestate.model.decoding import dicts_in
 from nodestate.model.job import DEFAULT_NAMESPACE, Job, Task, TaskGroup
 from nodestate.model.node import Node
 from nodestate.model.text import listed
@@ -84,18 +85,19 @@ def read_submission(
     if not isinstance(sent, dict):
         raise RequestError("request body at Job: expected an object")
     read, of_keys = read_keys(sent)
-    if needs_id and read.get("ID") is None:
+    if needs_id and "ID" not in read:
         raise RequestError(NO_JOB_ID)
-    read["ID"] = "" if read.get("ID") is None else read["ID"]
+    read.setdefault("ID", "")
     read["Region"] = read.get("Region") or region
-    job = complete_job(read, namespace=namespace)
+    of_cores = list(_cores_warnings(read))
+    job = complete_read(read, namespace=namespace)
     of_job = chain(
         unsupported_groups(job),
         _group_warnings(job),
         batch_warnings(job),
         block_warnings(job),
         mistake_warnings(job),
-        _cores_warnings(read),
+        of_cores,
         _feature_warnings(job, oversubscribes=oversubscribes),
         agent_warnings(job, nodes, has_acls=has_acls),
         placement_warnings(job),
@@ -162,8 +164,8 @@ def _cores_warnings(read: Sent) -> Iterator[str]:
     """Look at the job as it was sent: with its defaults, every task has a `CPU`."""
     for group in dicts_in(read.get("TaskGroups")):
         for task in dicts_in(group.get("Tasks")):
-            resources = task.get("Resources") or {}
-            if resources.get("CPU") and resources.get("Cores"):
+            asked = task.get("Resources")
+            if isinstance(asked, dict) and asked.get("CPU") and asked.get("Cores"):
                 yield f'Task "{group.get("Name")}.{task.get("Name")}": {CPU_AND_CORES}'
 
 

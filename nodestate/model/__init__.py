@@ -4,6 +4,8 @@ A record is a frozen struct with snake_case fields; `text.nomad_name` gives each
 name in Nomad's JSON. Records are `gc=False`: they have no cycles, and a garbage collector
 that walks a hundred thousand of them stalls the event loop.
 
+`decoding` reads JSON into records as leniently as Go does.
+
 Nothing here knows the state, or how records are stored and sent.
 
 A `Command` is a request that enters the log, `Event`s are the changes that follow from it,

@@ -2,7 +2,7 @@
 
 In that dialect texts, byte arrays and times are all msgpack strings, so a string need not be
 UTF-8. Decoding gives the values that JSON would give, times as RFC 3339 text, so that
-`calls.decoding` serves both protocols.
+`model.decoding` serves both protocols.
 """
 
 from collections.abc import AsyncIterator, Iterable, Iterator

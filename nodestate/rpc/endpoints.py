@@ -23,7 +23,6 @@ from nodestate.calls.cutting import (
     cut_to_fit,
     note_cut,
 )
-from nodestate.calls.decoding import OversizeError, check_sizes, fit
 from nodestate.calls.options import ALL_NAMESPACES, ReadOptions
 from nodestate.calls.permissions import (
     ANY_TOKEN,
@@ -32,6 +31,7 @@ from nodestate.calls.permissions import (
     check_variable,
 )
 from nodestate.calls.problems import NO_LEADER, Problem, ProblemError
+from nodestate.calls.sizes import OversizeError, check_sizes
 from nodestate.calls.waiting import wait_until_past, wait_until_recovered
 from nodestate.clock import Pace
 from nodestate.errors import (
@@ -50,6 +50,7 @@ from nodestate.jobspec.agent_support import is_nomad_agent
 from nodestate.model.acl import ACLToken
 from nodestate.model.allocation import RUN, UNKNOWN, Allocation
 from nodestate.model.command import AGENT_PREFIX, SetDrain, SetForeignIndex
+from nodestate.model.decoding import fit
 from nodestate.model.job import DEFAULT_NAMESPACE, Job
 from nodestate.model.node import (
     NODE_EVENTS_MAX,

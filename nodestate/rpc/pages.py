@@ -3,8 +3,8 @@
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
-from nodestate.calls.decoding import fit
 from nodestate.clock import Pace
+from nodestate.model.decoding import fit
 from nodestate.model.node import Record
 from nodestate.model.service import ServiceInstance
 from nodestate.query.filters import compile_filter

@@ -25,7 +25,7 @@ from nodestate.fsm.sharing import share_loaded
 from nodestate.fsm.state import State
 from nodestate.fsm.tables import Table
 from nodestate.jobspec.batch import validate_parent
-from nodestate.jobspec.defaults import complete_job, dicts_in
+from nodestate.jobspec.defaults import complete_read
 from nodestate.jobspec.keys import read_stored_keys
 from nodestate.jobspec.shown import as_written
 from nodestate.model.acl import ACLBootstrap, ACLToken, RoleLink
@@ -39,6 +39,7 @@ from nodestate.model.allocation import (
     AllocState,
 )
 from nodestate.model.batch import PAYLOAD_BYTES_MAX, LaunchCursor
+from nodestate.model.decoding import dicts_in
 from nodestate.model.deployment import ScalingEvent, ScalingHistory
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import (
@@ -289,7 +290,7 @@ class Conversion:
         _drop_default_audiences(sent)
         try:
             read, dropped = read_stored_keys(sent)
-            job = complete_job(read)
+            job = complete_read(read)
         except RequestError:
             # That error's text may quote the job.
             raise RecordError("has a job with a field of the wrong type") from None

@@ -14,7 +14,7 @@ import msgpack
 import msgspec
 from msgspec import inspect
 
-from nodestate.calls.decoding import INTEGER_MAX, INTEGER_MIN, NESTING_MAX
+from nodestate.model.decoding import INTEGER_MAX, INTEGER_MIN, NESTING_MAX
 from nodestate.model.encoding import TIME_NS_MAX, TIME_NS_MIN, decode_go_time
 from nodestate.model.text import NO_TIME, Timestamp
 

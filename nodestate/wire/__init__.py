@@ -9,25 +9,14 @@ as they are (`Node`, `Job`, `Evaluation`, policies, roles) are in `nodestate.mod
 - A client ignores unknown keys, and missing keys have defaults: the servers may be older or
   newer than the client.
 - The class of a request body has the suffix `Sent`, and all of its fields are optional. A
-  `Handwritten` body is refused if it has a misspelt key.
+  `model.decoding.Handwritten` body is refused if it has a misspelt key.
 - The first sentence of a class's docstring is published in the OpenAPI document.
 """
 
-from typing import Any, ClassVar, Final
+from typing import Any, Final
 
 import msgspec
-
-from nodestate.model.node import Record
 
 ABSENT: Final[Any] = msgspec.UNSET
 """The value of a field that is left out of an answer, whatever the field's type."""
 MAY_BE_ABSENT: Final = msgspec.Meta(extra={"may_be_absent": True})
-
-
-class Handwritten(Record, frozen=True, kw_only=True):
-    """A body that people also write by hand, so a misspelt key is refused.
-
-    If `decisive_key` is missing from the body, every unknown key is refused.
-    """
-
-    decisive_key: ClassVar[str] = ""

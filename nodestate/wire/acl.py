@@ -4,9 +4,9 @@ from typing import Any, ClassVar
 
 import msgspec
 
+from nodestate.model.decoding import Handwritten
 from nodestate.model.node import Record
 from nodestate.model.text import NO_TIME, Timestamp
-from nodestate.wire import Handwritten
 
 
 class BootstrapSent(Handwritten, frozen=True, kw_only=True):

@@ -5,9 +5,9 @@ from typing import Any, Final, Self
 
 import msgspec
 
+from nodestate.model.decoding import Handwritten
 from nodestate.model.node import Record
 from nodestate.model.text import NO_TIME, Timestamp
-from nodestate.wire import Handwritten
 
 HEARTBEAT_S: Final = 1.0
 """How often a quiet stream has an empty frame."""

@@ -4,10 +4,10 @@ from typing import ClassVar
 
 import msgspec
 
+from nodestate.model.decoding import Handwritten
 from nodestate.model.deployment import Deployment, ScalingEvent
 from nodestate.model.job import Opaque
 from nodestate.model.node import Record
-from nodestate.wire import Handwritten
 
 
 class DeploymentWritten(Record, frozen=True, kw_only=True):

@@ -2,7 +2,7 @@
 
 import msgspec
 
-from nodestate.wire import Handwritten
+from nodestate.model.decoding import Handwritten
 
 
 class ParseSent(Handwritten, frozen=True, kw_only=True):

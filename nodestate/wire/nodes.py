@@ -4,6 +4,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final, Protocol
 
 import msgspec
 
+from nodestate.model.decoding import Handwritten
 from nodestate.model.node import (
     DrainStrategy,
     Driver,
@@ -19,7 +20,7 @@ from nodestate.model.node import (
     ReservedResources,
 )
 from nodestate.model.text import NO_TIME, Timestamp
-from nodestate.wire import MAY_BE_ABSENT, Handwritten
+from nodestate.wire import MAY_BE_ABSENT
 
 RPC_VERSION: Final = 1  # what servers of Nomad 0.10.9 say
 REASON_CHARACTERS_MAX: Final = 512

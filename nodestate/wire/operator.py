@@ -4,10 +4,11 @@ from typing import Annotated, ClassVar
 
 import msgspec
 
+from nodestate.model.decoding import Handwritten
 from nodestate.model.node import Record
 from nodestate.model.settings import BINPACK, FIRST_INDEX, MAX_TRAILING_LOGS
 from nodestate.model.text import NO_TIME, Timestamp
-from nodestate.wire import MAY_BE_ABSENT, Handwritten
+from nodestate.wire import MAY_BE_ABSENT
 
 
 class RaftServer(Record, frozen=True, kw_only=True):

@@ -4,9 +4,9 @@ from typing import Any, ClassVar
 
 from typing_extensions import override
 
+from nodestate.model.decoding import Handwritten
 from nodestate.model.node import Record
 from nodestate.model.variable import Variable
-from nodestate.wire import Handwritten
 
 
 class VariableSent(Handwritten, frozen=True, kw_only=True):

@@ -14,13 +14,14 @@ from nodestate.model.allocation import (
     RescheduleTracker,
     TaskState,
 )
+from nodestate.model.decoding import Handwritten
 from nodestate.model.deployment import GroupRollout
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import Job, JobSummary, Opaque
 from nodestate.model.job_diff import JobDiff
 from nodestate.model.node import LegacyResources, NetworkResource, Record
 from nodestate.model.text import NO_TIME, Timestamp
-from nodestate.wire import MAY_BE_ABSENT, Handwritten
+from nodestate.wire import MAY_BE_ABSENT
 
 
 class JobStub(Record, frozen=True, kw_only=True):

@@ -8,13 +8,13 @@ import pytest
 
 from nodestate.calls import agents as agent_calls
 from nodestate.calls.caller import Caller
-from nodestate.calls.decoding import fit
 from nodestate.calls.options import ReadOptions
 from nodestate.calls.problems import ProblemError
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.fsm.state import ALLOCATIONS
 from nodestate.model.allocation import TASK_EVENTS_MAX
 from nodestate.model.command import RegisterNodes
+from nodestate.model.decoding import fit
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.node_id import node_key
 from nodestate.model.outcome import Heartbeat, NotAnswered, StartTimers

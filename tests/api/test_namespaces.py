@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from nodestate.calls.decoding import META_BYTES_MAX
+from nodestate.calls.sizes import META_BYTES_MAX
 from nodestate.model.settings import VERSION, StateVersion
 from tests.api.guarding import IN_TEAM, KINDS, guard
 from tests.api.working import schedule, submit

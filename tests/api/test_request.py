@@ -19,11 +19,11 @@ from nodestate.api.request import (
     parse_read_options,
     read_namespace,
 )
-from nodestate.calls.decoding import UNKNOWN_KEYS_MAX, fit
 from nodestate.calls.options import parse_boolean
 from nodestate.calls.problems import ProblemError
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import RequestError
+from nodestate.model.decoding import UNKNOWN_KEYS_MAX, fit
 from nodestate.model.encoding import encode_json
 from nodestate.model.node import (
     DeviceResource,

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from nodestate.api.endpoints import services as routes
-from nodestate.calls.decoding import NAME_CHARACTERS_MAX
+from nodestate.calls.sizes import NAME_CHARACTERS_MAX
 from nodestate.fsm.state import State
 from nodestate.model.settings import VERSION, StateVersion
 from tests.api.conftest import NODE_ID, OTHER_ID

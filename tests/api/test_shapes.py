@@ -363,8 +363,8 @@ def test_keys_may_be_spelt_in_any_case(random):
     assert from_(respelled(FULL, spell)) == complete_job(FULL)
 
 
-def test_a_key_that_is_spelt_exactly_counts():
-    assert from_({"ID": "web", "id": "other"}).id == "web"
+def test_the_last_spelling_of_a_key_counts():
+    assert from_({"ID": "web", "id": "other"}).id == "other"
     assert from_({"id": "other", "ID": "web"}).id == "web"
 
 

@@ -6,8 +6,8 @@ import msgspec
 import pytest
 from hypothesis import given, strategies as st
 
-from nodestate.calls.decoding import WHERE_CHARACTERS_MAX, fit
 from nodestate.errors import RequestError
+from nodestate.model.decoding import WHERE_CHARACTERS_MAX, fit
 from nodestate.model.encoding import encode_json
 from nodestate.model.node import Record
 

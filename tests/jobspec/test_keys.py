@@ -85,6 +85,32 @@ def test_a_job_as_it_is_read_has_only_keys_that_are_known():
     assert read_keys(decode_json(encode_json(job).decode(), "job"))[1] == []
 
 
+@pytest.mark.parametrize(
+    ("sent", "name", "meta"),
+    [
+        ({"Name": "a", "name": "b"}, "b", None),
+        ({"name": "a", "Name": "b"}, "b", None),
+        ({"Name": "a", "name": None}, "a", None),
+        ({"Meta": None, "meta": {"a": "1"}}, "web", {"a": "1"}),
+        ({"meta": {"a": 1}, "Meta": None}, "web", None),
+    ],
+)
+def test_of_two_spellings_the_last_counts(sent, name, meta):
+    job, _ = read_submission({"ID": "web", **sent})
+
+    assert (job.name, job.meta) == (name, meta)
+
+
+@pytest.mark.parametrize(
+    ("sent", "is_set"),
+    [({}, False), ({"Name": "default", "Colour": "red"}, False), ({"Env": None}, True)],
+)
+def test_a_block_without_a_key_that_counts_is_none(sent, is_set):
+    job = complete_job({"TaskGroups": [{"Tasks": [{"Identity": sent}]}]})
+
+    assert (job.task_groups[0].tasks[0].identity is not None) is is_set
+
+
 def test_there_are_only_so_many_warnings_about_keys():
     found = warnings(**{f"x{number}": 1 for number in range(WARNINGS_MAX + 5)})
 

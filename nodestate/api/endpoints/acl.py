@@ -61,7 +61,6 @@ from nodestate.api.route import (
 from nodestate.calls.audit import Audit
 from nodestate.calls.authorization import authorize_if, make_current
 from nodestate.calls.caller import ask_leader
-from nodestate.calls.decoding import INTEGER_MAX, INTEGER_MIN
 from nodestate.calls.options import ReadOptions
 from nodestate.calls.permissions import ANY_TOKEN, MANAGEMENT, OPEN
 from nodestate.calls.problems import NO_LEADER, Problem, ProblemError
@@ -99,6 +98,7 @@ from nodestate.model.command import (
     UpsertRoles,
     UpsertTokens,
 )
+from nodestate.model.decoding import INTEGER_MAX, INTEGER_MIN
 from nodestate.model.node import Record
 from nodestate.model.node_id import record_id, record_id_prefix
 from nodestate.model.outcome import (

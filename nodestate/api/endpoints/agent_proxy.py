@@ -45,7 +45,6 @@ from nodestate.api.route import (
 from nodestate.api.simulated_agents import SimulatedAgents
 from nodestate.calls.audit import Audit
 from nodestate.calls.authorization import authorize_if, make_current
-from nodestate.calls.decoding import check_sizes
 from nodestate.calls.permissions import (
     ALLOCATION_READ,
     ANY_TOKEN,
@@ -54,6 +53,7 @@ from nodestate.calls.permissions import (
     need_name,
 )
 from nodestate.calls.problems import OUTCOME_IS_UNKNOWN, Problem, ProblemError
+from nodestate.calls.sizes import check_sizes
 from nodestate.errors import (
     FrameError,
     MessageTooLargeError,

@@ -38,7 +38,6 @@ from nodestate.api.route import (
     read_of,
     write_of,
 )
-from nodestate.calls.decoding import check_sizes
 from nodestate.calls.permissions import (
     DEPLOYMENT_CHANGE,
     DEPLOYMENT_READ,
@@ -46,6 +45,7 @@ from nodestate.calls.permissions import (
     in_some_namespace,
 )
 from nodestate.calls.problems import Problem, ProblemError, refused
+from nodestate.calls.sizes import check_sizes
 from nodestate.calls.waiting import wait_until_linearizable
 from nodestate.clock import in_slices
 from nodestate.errors import RequestError

@@ -15,10 +15,10 @@ from nodestate.api.replies import Reply
 from nodestate.api.request import read_cas
 from nodestate.api.route import DELETES, WRITES, Route, write_of
 from nodestate.api.shapes import encode
-from nodestate.calls.decoding import misfit_text
 from nodestate.calls.permissions import NODE_WRITE
 from nodestate.errors import RequestError
 from nodestate.model.command import ReleaseHold, SetHold
+from nodestate.model.decoding import misfit_text
 from nodestate.model.holds import OWNER_RULE, is_owner_name
 from nodestate.model.node import DrainStrategy
 from nodestate.wire.nodes import HoldSent, NodeUpdated

@@ -30,8 +30,8 @@ from nodestate.api.route import (
     write_of,
 )
 from nodestate.api.shapes import encode
-from nodestate.calls.decoding import META_BYTES_MAX
 from nodestate.calls.permissions import ANY_TOKEN, MANAGEMENT
+from nodestate.calls.sizes import META_BYTES_MAX
 from nodestate.errors import PermissionDeniedError, RequestError
 from nodestate.fsm.namespaces import all_namespaces
 from nodestate.fsm.state import State

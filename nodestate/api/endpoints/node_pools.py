@@ -37,7 +37,6 @@ from nodestate.api.route import (
 )
 from nodestate.api.shapes import describe_pool, encode
 from nodestate.calls.authorization import authorize_if
-from nodestate.calls.decoding import META_BYTES_MAX
 from nodestate.calls.permissions import (
     ANY_TOKEN,
     NAMESPACE_READ_JOB,
@@ -46,6 +45,7 @@ from nodestate.calls.permissions import (
     NODE_READ,
 )
 from nodestate.calls.problems import Problem, ProblemError
+from nodestate.calls.sizes import META_BYTES_MAX
 from nodestate.errors import PermissionDeniedError, RequestError
 from nodestate.fsm.state import NODE_POOLS, State
 from nodestate.model.command import DeleteNodePools, UpsertNodePools

@@ -41,7 +41,6 @@ from nodestate.api.shapes import (
     encode_stub,
 )
 from nodestate.calls.agents import eligibility_of
-from nodestate.calls.decoding import META_BYTES_MAX, misfit_text
 from nodestate.calls.options import ReadOptions, parse_boolean
 from nodestate.calls.permissions import (
     NODE_READ,
@@ -50,6 +49,7 @@ from nodestate.calls.permissions import (
     NODE_WRITE_OR_OWN_AGENT,
 )
 from nodestate.calls.problems import ProblemError
+from nodestate.calls.sizes import META_BYTES_MAX
 from nodestate.errors import PermissionDeniedError, RequestError
 from nodestate.fsm.state import NODES, State
 from nodestate.model.command import (
@@ -61,6 +61,7 @@ from nodestate.model.command import (
     SetEligibility,
     SetHold,
 )
+from nodestate.model.decoding import misfit_text
 from nodestate.model.node import (
     ELIGIBLE,
     INELIGIBLE,

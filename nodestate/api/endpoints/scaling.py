@@ -33,7 +33,6 @@ from nodestate.api.route import (
 )
 from nodestate.api.shapes import describe_job_write, encode
 from nodestate.calls.authorization import authorize_if
-from nodestate.calls.decoding import META_BYTES_MAX
 from nodestate.calls.options import ALL_NAMESPACES
 from nodestate.calls.permissions import (
     JOB_SCALE,
@@ -43,6 +42,7 @@ from nodestate.calls.permissions import (
     SCALING_POLICY_READ,
     sees_policies,
 )
+from nodestate.calls.sizes import META_BYTES_MAX
 from nodestate.errors import RequestError
 from nodestate.fsm.availability import health_of, is_canary
 from nodestate.fsm.keys import job_allocations_key, job_key

@@ -25,8 +25,6 @@ def _from_json(session: Session, sent: dict[str, Any]) -> Namespace:
     fields = known_keys(session, sent, Namespace)
     if fields.get("Quota") or fields.get("NodePoolConfiguration"):
         raise RequestError("'Quota' and 'NodePoolConfiguration' are not supported")
-    if isinstance(drivers := fields.get("Capabilities"), dict):
-        fields["Capabilities"] = known_keys(session, drivers, NamespaceCapabilities)
     return msgspec.convert(fields, Namespace)
 
 

@@ -1,45 +1,35 @@
-"""Converts parsed JSON into structs as leniently as Go does, and limits their sizes.
+"""Converts parsed JSON into structs as leniently as Go does.
 
 Keys match exactly, or else case-insensitively; the last match wins, and unknown keys are
 ignored (`unused_keys` names them). `null` is the same as an omitted field. Any other mismatch is an error that gives
 the path, the type that was found and the type that is expected, but never the value.
 
-Records from agents also have size limits, since other records repeat them: a node's name is
-in each of its allocations.
+`fit` converts at once. `respelled` only reads the keys, of jobs and their blocks.
 """
 
 import difflib
 import json
 import math
 import re
-from collections.abc import Callable, Hashable, Iterable, Mapping
+from collections.abc import Callable, Hashable, Mapping
 from functools import cache
-from typing import Any, Final, NamedTuple, TypeVar
+from types import NoneType
+from typing import Any, ClassVar, Final, NamedTuple, TypeVar, get_origin
 
 import msgspec
 from msgspec import inspect
 
 from nodestate.errors import RequestError
 from nodestate.model.encoding import from_json_value
-from nodestate.model.fields import types_in
+from nodestate.model.fields import fields_of, types_in
+from nodestate.model.node import Record
 from nodestate.model.text import IN_NANOSECONDS, Timestamp
-from nodestate.wire import Handwritten
 
 INTEGER_MAX: Final = (1 << 63) - 1
 INTEGER_MIN: Final = -(1 << 63)
 NESTING_MAX: Final = 64
 """Depth of free-form values, such as a task's `Config`."""
 WHERE_CHARACTERS_MAX: Final = 200
-NAME_CHARACTERS_MAX: Final = 256
-"""Length of a node's name, class or datacenter; a host name has 253 at most."""
-TEXT_CHARACTERS_MAX: Final = 16 << 10
-"""Length of any other text that agents send; a real node's longest has about 200."""
-ENTRIES_MAX: Final = 1000
-"""Entries of a map; real nodes have some dozen attributes."""
-RECORD_BYTES_MAX: Final = 512 << 10
-"""JSON size of one node, event or allocation; real ones have 5 to 50 KiB."""
-META_BYTES_MAX: Final = 64 << 10
-"""JSON size of a pool's or a drain's `Meta`."""
 UNKNOWN_KEYS_MAX: Final = 64
 KEY_CHARACTERS_MAX: Final = 64
 MISSPELT: Final = 0.75
@@ -58,11 +48,20 @@ T = TypeVar("T", bound=msgspec.Struct)
 _Fit = Callable[[Any], Any]
 
 
+class Handwritten(Record, frozen=True, kw_only=True):
+    """A body that people also write by hand, so a misspelt key is refused.
+
+    If `decisive_key` is missing from the body, every unknown key is refused.
+    """
+
+    decisive_key: ClassVar[str] = ""
+
+
 def fit(value: Any, kind: type[T]) -> T:
     """Convert parsed JSON into a struct, or raise `RequestError`; `null` counts as `{}`."""
     try:
         fitted: T = _plan(kind)({} if value is None else value)
-    except _MisfitError as misfit:
+    except MisfitError as misfit:
         raise RequestError(
             misfit_text(misfit.where(), misfit.found, misfit.expected)
         ) from None
@@ -122,7 +121,7 @@ def misfit_text(where: str, found: str, expected: str) -> str:
     return f"request body{place}: found {found}, expected {expected}"
 
 
-class _MisfitError(Exception):
+class MisfitError(Exception):
     """A value of the wrong type or size; each enclosing value adds its key to `path`."""
 
     def __init__(self, found: str, expected: str) -> None:
@@ -142,8 +141,8 @@ class _MisfitError(Exception):
         return text.removeprefix(".")
 
 
-def _unfit(value: Any, expected: str) -> _MisfitError:
-    return _MisfitError(_kind_of(value), expected)
+def _unfit(value: Any, expected: str) -> MisfitError:
+    return MisfitError(_kind_of(value), expected)
 
 
 def _kind_of(value: Any) -> str:
@@ -205,7 +204,7 @@ def _fit_integer(value: Any) -> int:
             expected += IN_NANOSECONDS
         raise _unfit(value, expected)
     if not INTEGER_MIN <= value <= INTEGER_MAX:
-        raise _MisfitError("a number out of range", "one of 64 bits")
+        raise MisfitError("a number out of range", "one of 64 bits")
     return value
 
 
@@ -217,7 +216,7 @@ def _fit_number(value: Any) -> float:
     except OverflowError:
         number = math.inf
     if not math.isfinite(number):
-        raise _MisfitError("a number out of range", "one of 64 bits")
+        raise MisfitError("a number out of range", "one of 64 bits")
     return number
 
 
@@ -225,16 +224,16 @@ def _fit_anything(value: Any, depth: int = 0) -> Any:
     """Accept any JSON within the depth limit; integers are not range-checked here."""
     if depth > NESTING_MAX:
         expected = f"at most {NESTING_MAX} inside each other (NESTING_MAX)"
-        raise _MisfitError("lists and objects too deep", expected)
+        raise MisfitError("lists and objects too deep", expected)
     match value:
         case dict():
             return {
-                key: _within(key, _fit_anything, part, depth + 1)
+                key: within(key, _fit_anything, part, depth + 1)
                 for key, part in value.items()
             }
         case list():
             return [
-                _within(position, _fit_anything, part, depth + 1)
+                within(position, _fit_anything, part, depth + 1)
                 for position, part in enumerate(value)
             ]
         case float():
@@ -243,11 +242,11 @@ def _fit_anything(value: Any, depth: int = 0) -> Any:
             return value
 
 
-def _within(step: str | int, fit_part: Callable[..., Any], *arguments: Any) -> Any:
+def within(step: str | int, fit_part: Callable[..., Any], *arguments: Any) -> Any:
     """Convert a nested value, adding its key to the path of an error."""
     try:
         return fit_part(*arguments)
-    except _MisfitError as misfit:
+    except MisfitError as misfit:
         misfit.path.append(step)
         raise
 
@@ -310,7 +309,7 @@ def _plan_struct(info: inspect.StructType) -> _Fit:
                 continue
             try:
                 found[name] = fit_part(part)
-            except _MisfitError as misfit:
+            except MisfitError as misfit:
                 misfit.path.append(step)
                 raise
         if has_unknown and decisive_key is not None:
@@ -333,7 +332,7 @@ def _refuse_misspelt(
     unknown = [key for key in sent if key.lower() not in known]
     if len(unknown) > UNKNOWN_KEYS_MAX:
         expected = f"at most {UNKNOWN_KEYS_MAX} (UNKNOWN_KEYS_MAX)"
-        raise _MisfitError("too many keys that nobody knows", expected)
+        raise MisfitError("too many keys that nobody knows", expected)
     for key in unknown:
         lower = key.lower()[:KEY_CHARACTERS_MAX]
         if lower in PASSED_KEYS:
@@ -342,7 +341,7 @@ def _refuse_misspelt(
         if similar or decisive_key.lower() in missing:
             meant = missing[similar[0]] if similar else decisive_key
             found = f"a key that nobody knows, {json.dumps(key[:KEY_CHARACTERS_MAX])}"
-            raise _MisfitError(found, meant)
+            raise MisfitError(found, meant)
 
 
 def _plan_map(info: inspect.DictType) -> _Fit:
@@ -354,7 +353,7 @@ def _plan_map(info: inspect.DictType) -> _Fit:
         if plan is _fit_text and _ONLY_TEXTS.issuperset(map(type, value.values())):
             return value
         return {
-            key: zero() if part is None else _within(key, plan, part)
+            key: zero() if part is None else within(key, plan, part)
             for key, part in value.items()
         }
 
@@ -372,7 +371,7 @@ def _plan_list(info: inspect.ListType | inspect.VarTupleType) -> _Fit:
         if not isinstance(value, list):
             raise _unfit(value, "a list")
         parts = [
-            zero() if part is None else _within(position, plan, part)
+            zero() if part is None else within(position, plan, part)
             for position, part in enumerate(value)
         ]
         return parts if is_list else tuple(parts)
@@ -406,80 +405,133 @@ def _zero_of(info: inspect.Type) -> Callable[[], Any]:
             raise AssertionError(f"no zero value for {info}")
 
 
-# Sizes
-
-# Measures every timestamp as the longest possible: formatting them would dominate the cost.
-_MEASURE: Final = msgspec.json.Encoder(
-    enc_hook=lambda _: "2006-01-02T15:04:05.999999999Z"
-)
+# Keys alone, for JSON that gets defaults or is stored before it is converted
 
 
-class OversizeError(RequestError):
-    """A record is over a limit; `reason` names the limit, and quotes nothing of the record."""
+class Key(NamedTuple):
+    """A known key, with the keys of the block, list of blocks or map of blocks under it."""
 
-    def __init__(self, where: str, found: str, expected: str) -> None:
-        super().__init__(misfit_text(where, found, expected))
-        self.where = where
-        self.reason = f"found {found}, expected {expected}"
-
-
-def check_sizes(
-    record: msgspec.Struct, where: str, *, names: Iterable[str] = ()
-) -> None:
-    """Raise `OversizeError` if a text, a map or the whole record is too large.
-
-    `names` are the fields that hold names, which are shorter than other texts.
-    """
-    encoded, keys = _MEASURE.encode(record), _keys_of(type(record))
-    try:
-        for name in names:
-            _within(keys[name], _check_name, getattr(record, name))
-        # A record that is within the limits of one text and one map cannot break them.
-        # Skipping the walk saves most of a registration's time.
-        if len(encoded) > TEXT_CHARACTERS_MAX or encoded.count(b'":') > ENTRIES_MAX:
-            _check_part(record)
-        if len(encoded) > RECORD_BYTES_MAX:
-            raise _oversized(
-                f"{len(encoded)} bytes", RECORD_BYTES_MAX, "RECORD_BYTES_MAX"
-            )
-    except _MisfitError as misfit:
-        misfit.path.append(where)
-        raise OversizeError(misfit.where(), misfit.found, misfit.expected) from None
+    name: str
+    inner: "Keys | None" = None
+    record: type[msgspec.Struct] | None = None
+    is_map: bool = False
+    is_optional: bool = False
+    has_texts: bool = False
+    is_ignored: bool = False
+    is_kept: bool = False
+    """Whether its value stays as it was sent, and is only searched for unused keys."""
+    unset: tuple[object, ...] = ()
+    """The values that unset it, also behind another spelling. Any other `null` is skipped."""
 
 
-def _oversized(found: str, limit: int, name: str) -> _MisfitError:
-    return _MisfitError(found, f"at most {limit} ({name})")
-
-
-def _check_name(text: str) -> None:
-    if len(text) > NAME_CHARACTERS_MAX:
-        found = f"{len(text)} characters"
-        raise _oversized(found, NAME_CHARACTERS_MAX, "NAME_CHARACTERS_MAX")
-
-
-def _check_part(value: Any) -> None:
-    match value:
-        case str():
-            if len(value) > TEXT_CHARACTERS_MAX:
-                found = f"{len(value)} characters"
-                raise _oversized(found, TEXT_CHARACTERS_MAX, "TEXT_CHARACTERS_MAX")
-        case dict():
-            if len(value) > ENTRIES_MAX:
-                raise _oversized(f"{len(value)} entries", ENTRIES_MAX, "ENTRIES_MAX")
-            for key, part in value.items():
-                _check_part(key)
-                _within(key, _check_part, part)
-        case list() | tuple():
-            for position, part in enumerate(value):
-                _within(position, _check_part, part)
-        case msgspec.Struct():
-            for name, key in _keys_of(type(value)).items():
-                _within(key, _check_part, getattr(value, name))
-        case _:
-            pass
+Keys = Mapping[str, Key]
+"""By lower-case name."""
+OnUnused = Callable[[str, str, Any, Keys], None]
+"""Is told the path of a block, an unknown or ignored key, its value, and the known keys."""
 
 
 @cache
-def _keys_of(kind: type[msgspec.Struct]) -> dict[str, str]:
-    """Return the fields of a struct, each with its key in JSON."""
-    return {field.name: field.encode_name for field in msgspec.structs.fields(kind)}
+def keys_of(kind: type[msgspec.Struct]) -> Keys:
+    """Return the keys of a struct's fields."""
+    keys = {}
+    for field in fields_of(kind):
+        types = list(types_in(field.type))
+        record = next(
+            (
+                one
+                for one in types
+                if isinstance(one, type) and issubclass(one, msgspec.Struct)
+            ),
+            None,
+        )
+        keys[field.encode_name.lower()] = Key(
+            field.encode_name,
+            keys_of(record) if record else None,
+            record,
+            is_map=any(get_origin(one) is dict for one in types),
+            is_optional=NoneType in types or msgspec.UnsetType in types,
+            has_texts=dict[str, str] in types,
+        )
+    return keys
+
+
+def respelled(
+    sent: Any, keys: Keys, place: str = "", on_unused: OnUnused | None = None
+) -> Any:
+    """Return a block or a list of blocks with the known keys alone, as Nomad spells them.
+
+    The result has no `null` fields. A value of the wrong type stays, for the conversion to
+    report, but one in a map of texts is a `RequestError`. Paths are made only from a `place`.
+    """
+    if isinstance(sent, list):
+        return [
+            respelled(each, keys, place and f"{place}[{number}]", on_unused)
+            for number, each in enumerate(sent)
+        ]
+    if not isinstance(sent, dict):
+        return sent
+    last = {
+        key.name: written
+        for written, value in sent.items()
+        if (key := keys.get(written.lower())) and (value is not None or key.unset)
+    }
+    read = {}
+    for written, value in sent.items():
+        key = keys.get(written.lower())
+        if key is None or key.is_ignored:
+            if on_unused is not None:
+                on_unused(place, written, value, keys)
+        elif last.get(key.name) == written:
+            under = _under(key, value, place and f"{place}.{key.name}", on_unused)
+            # A block of unused keys alone is empty; one with a known key that is `null` is not.
+            if under not in key.unset or _has_used_key(value, key.inner or {}):
+                read[key.name] = under
+    # In the struct's order, so that the same one of several wrong values is reported.
+    return {key.name: read[key.name] for key in keys.values() if key.name in read}
+
+
+def _has_used_key(value: Any, keys: Keys) -> bool:
+    known = (keys.get(one.lower()) for one in value) if isinstance(value, dict) else ()
+    return any(key and not key.is_ignored for key in known)
+
+
+def _under(key: Key, value: Any, place: str, on_unused: OnUnused | None) -> Any:
+    if key.has_texts:
+        return _read_texts(value, place or key.name)
+    if key.inner is None:
+        return value
+    if key.is_map and isinstance(value, dict):
+        return {
+            name: respelled(each, key.inner, place and f"{place}[{name}]", on_unused)
+            for name, each in value.items()
+        }
+    read = respelled(value, key.inner, place, on_unused)
+    return value if key.is_kept else read
+
+
+_KINDS: Final[Mapping[type, str]] = {
+    bool: "true or false",
+    int: "a whole number",
+    list: "a list",
+    dict: "an object",
+}
+
+
+def _read_texts(sent: Any, place: str) -> Any:
+    """Read a map of texts as Go does, with `null` as `""`; an error names the key."""
+    if not isinstance(sent, dict):
+        return sent
+    for key, value in sent.items():
+        if not isinstance(value, str | None):
+            shown = json.dumps(key[:KEY_CHARACTERS_MAX])
+            raise RequestError(
+                f"{place}[{shown}]: found {_KINDS.get(type(value), 'a number')}, expected a text"
+            )
+    return {key: value or "" for key, value in sent.items()}
+
+
+def dicts_in(value: Any) -> list[dict[str, Any]]:
+    """Return the dicts in a list; conversion reports other items later."""
+    if not isinstance(value, list):
+        return []
+    return [each for each in value if isinstance(each, dict)]
