@@ -10,7 +10,8 @@ work. `mistakes` warns of port labels, config keys and durations that look like 
 `shown` adds what Nomad would show with a job that is read.
 
 `job_file` turns a file in HCL into that JSON, by the table in `file_blocks`, and `canonical`
-fills in the defaults of Nomad's client.
+fills in the defaults of Nomad's client. A new field of a template or the like needs only its
+record in `blocks`, and a name in `file_blocks` if job files call it otherwise.
 
 The result is a `model.job.Job`. The state machine takes it as valid, and does not import
 this package.

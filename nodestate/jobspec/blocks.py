@@ -9,7 +9,7 @@ import posixpath
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property, lru_cache
-from typing import Final, NamedTuple, TypeVar
+from typing import Annotated, Final, NamedTuple, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -17,6 +17,7 @@ from typing_extensions import override
 
 from nodestate.errors import RequestError
 from nodestate.model.decoding import dicts_in, keys_of, respelled
+from nodestate.model.fields import fields_of, records_in, types_in
 from nodestate.model.job import NAME_LENGTH_MAX, Job, Opaque, Task, TaskGroup
 from nodestate.model.node import Record
 from nodestate.model.text import NANOSECONDS
@@ -36,20 +37,25 @@ NAME_PARTS_MAX: Final = 8
 _NAME_PART: Final = re.compile(r"\$\{(JOB|TASKGROUP|TASK|BASE)\}")
 
 
+Duration = Annotated[int, "nanoseconds"]
+LATER: Final = "of a later Nomad"
+"""Marks a field that Nomad 1.6.3 lacks: job files refuse it, and it is shown only if set."""
+
+
 class ChangeScript(Record, frozen=True, kw_only=True):
     """What runs when a template was rendered again."""
 
     command: str = ""
     args: list[str] | None = None
-    timeout: int = 5 * NANOSECONDS
+    timeout: Duration = 5 * NANOSECONDS
     fail_on_error: bool = False
 
 
 class TemplateWait(Record, frozen=True, kw_only=True):
     """How long a template's inputs have to be stable before it is rendered."""
 
-    min: int | None = None
-    max: int | None = None
+    min: Duration | None = None
+    max: Duration | None = None
 
 
 class Template(Record, frozen=True, kw_only=True):
@@ -61,8 +67,8 @@ class Template(Record, frozen=True, kw_only=True):
     change_mode: str = "restart"
     change_script: ChangeScript | None = None
     change_signal: str = ""
-    once: bool = False
-    splay: int = 5 * NANOSECONDS
+    once: Annotated[bool, LATER] = False
+    splay: Duration = 5 * NANOSECONDS
     perms: str = "0644"
     uid: int | None = None
     gid: int | None = None
@@ -80,9 +86,9 @@ class Artifact(Record, frozen=True, kw_only=True):
     getter_options: dict[str, str] | None = None
     getter_headers: dict[str, str] | None = None
     getter_mode: str = "any"
-    getter_insecure: bool = False
+    getter_insecure: Annotated[bool, LATER] = False
     relative_dest: str | None = None
-    chown: bool = False
+    chown: Annotated[bool, LATER] = False
 
 
 class VolumeMount(Record, frozen=True, kw_only=True):
@@ -92,28 +98,30 @@ class VolumeMount(Record, frozen=True, kw_only=True):
     destination: str = ""
     read_only: bool = False
     propagation_mode: str = "private"
-    selinux_label: str = msgspec.field(name="SELinuxLabel", default="")
+    selinux_label: Annotated[str, LATER] = msgspec.field(
+        name="SELinuxLabel", default=""
+    )
 
 
 class Vault(Record, frozen=True, kw_only=True):
     """The Vault token that a task asks for; no agent is sent it."""
 
     policies: list[str] | None = None
-    role: str = ""
+    role: Annotated[str, LATER] = ""
     namespace: str = ""
-    cluster: str = ""
+    cluster: Annotated[str, LATER] = ""
     env: bool = True
     disable_file: bool = False
     change_mode: str = "restart"
     change_signal: str = ""
-    allow_token_expiration: bool = False
+    allow_token_expiration: Annotated[bool, LATER] = False
 
 
 class CheckRestart(Record, frozen=True, kw_only=True):
     """After how many failed checks a task is restarted."""
 
     limit: int = 0
-    grace: int | None = None
+    grace: Duration | None = None
     ignore_warnings: bool = False
 
 
@@ -129,8 +137,8 @@ class ServiceCheck(Record, frozen=True, kw_only=True):
     port_label: str = ""
     expose: bool = False
     address_mode: str = ""
-    interval: int = 0
-    timeout: int = 0
+    interval: Duration = 0
+    timeout: Duration = 0
     initial_status: str = ""
     tls_server_name: str = ""
     tls_skip_verify: bool = False
@@ -166,6 +174,23 @@ class JobService(Record, frozen=True, kw_only=True):
     namespace: str = ""
     on_update: str = ""
     provider: str = ""
+
+
+RECORDS: Final[Mapping[str, type[Record]]] = {
+    "Services": JobService,
+    "Templates": Template,
+    "Artifacts": Artifact,
+    "VolumeMounts": VolumeMount,
+    "Vault": Vault,
+}
+"""By the key that holds them. Known keys, job files and defaults follow from these records."""
+LATER_KEYS: Final = frozenset(
+    field.encode_name
+    for record in RECORDS.values()
+    for kind in records_in(record)
+    for field in fields_of(kind)
+    if LATER in types_in(field.type)
+)
 
 
 class Blocks(NamedTuple):

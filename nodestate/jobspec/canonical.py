@@ -10,7 +10,16 @@ from typing import Any, Final
 import msgspec
 
 from nodestate.jobspec import defaults
-from nodestate.jobspec.blocks import CONSUL, default_destination
+from nodestate.jobspec.blocks import (
+    CONSUL,
+    LATER_KEYS,
+    Artifact,
+    ChangeScript,
+    Template,
+    Vault,
+    VolumeMount,
+    default_destination,
+)
 from nodestate.model.job import (
     DEFAULT_NAMESPACE,
     DEFAULT_UPDATE,
@@ -31,10 +40,11 @@ _JOB: Final = {
         "VaultNamespace", "NomadTokenID", "Status", "StatusDescription",
     ), ""),
 }  # fmt: skip
-_TEMPLATE: Final = {
-    "SourcePath": "", "DestPath": "", "EmbeddedTmpl": "", "LeftDelim": "{{",
-    "RightDelim": "}}", "Envvars": False, "VaultGrace": 0,
-}  # fmt: skip
+_OF_CLIENT: Final[Mapping[type[Record], Json]] = {
+    Template: {"VaultGrace": 0},
+    Vault: {"ChangeSignal": "SIGHUP"},
+}
+"""Where the client's defaults for a block are not those of its record."""
 
 
 def canonicalize(job: Json) -> None:
@@ -59,6 +69,13 @@ def canonicalize(job: Json) -> None:
 
 def _fill(block: Json, values: Mapping[str, Any]) -> None:
     block.update({key: one for key, one in values.items() if block.get(key) is None})
+
+
+def _fill_blocks(task: Json, kind: type[Record], *path: str) -> None:
+    """Fill a record's defaults into the blocks at a path."""
+    usual = _merged(_OF_CLIENT.get(kind), kind())
+    for block in _each(task, *path):
+        _fill(block, {key: one for key, one in usual.items() if key not in LATER_KEYS})
 
 
 def _drop_empty(block: Json, *keys: str) -> None:
@@ -140,21 +157,19 @@ def _fill_task(task: Json) -> None:
     _fill_weights(task)
     if task["Lifecycle"] and not task["Lifecycle"]["Hook"]:
         task["Lifecycle"] = None
+    _fill_blocks(task, Artifact, "Artifacts")
     for artifact in _each(task, "Artifacts"):
-        _fill(artifact, {"GetterMode": "any", "GetterSource": ""})
         _drop_empty(artifact, "GetterOptions", "GetterHeaders")
         mode, source = artifact["GetterMode"], artifact["GetterSource"]
         _fill(artifact, {"RelativeDest": default_destination(mode, source)})
     for template in _each(task, "Templates"):
         signal = "SIGHUP" if template["ChangeMode"] == "signal" else ""
-        _fill(template, {**_TEMPLATE, "ChangeSignal": signal})
+        _fill(template, {"ChangeSignal": signal})
         template["ChangeSignal"] = template["ChangeSignal"].upper()
-    for script in _each(task, "Templates", "ChangeScript"):
-        _fill(script, {"Command": ""})
-    for vault in _each(task, "Vault"):
-        _fill(vault, {"Namespace": "", "ChangeSignal": "SIGHUP"})
-    for mount in _each(task, "VolumeMounts"):
-        _fill(mount, {"PropagationMode": "private", "ReadOnly": False})
+    _fill_blocks(task, Template, "Templates")
+    _fill_blocks(task, ChangeScript, "Templates", "ChangeScript")
+    _fill_blocks(task, Vault, "Vault")
+    _fill_blocks(task, VolumeMount, "VolumeMounts")
     for plugin in _each(task, "CSIPluginConfig"):
         plugin["MountDir"] = plugin["MountDir"] or "/csi"
         plugin["StagePublishBaseDir"] = plugin["StagePublishBaseDir"] or "/local/csi"

@@ -1,7 +1,8 @@
 """The blocks and arguments of Nomad 1.6.3's job files, and the keys that they become.
 
 A key is the name in CamelCase unless `named` says otherwise. What a file leaves out is
-`null`, or for a `PLAIN_` kind the empty text, zero or false.
+`null`, or for a `PLAIN_` kind the empty text, zero or false. The arguments of the blocks
+that have a record in `blocks` follow from that record.
 """
 
 from collections.abc import Callable, Mapping
@@ -18,6 +19,9 @@ from nodestate.hcl.values import (
     as_strings,
     as_whole,
 )
+from nodestate.jobspec import blocks
+from nodestate.model.fields import fields_of, types_in
+from nodestate.model.node import Record
 from nodestate.model.text import parse_duration_ns
 
 
@@ -117,6 +121,38 @@ PLAIN_BOOL: Final = BOOL._replace(unset=False)
 PLAIN_DURATION: Final = DURATION._replace(unset=0)
 PAIRS: Final = Field(Form.PAIRS)
 FREE: Final = Field(Form.FREE)
+
+_BY_TYPE: Final[Mapping[object, Field]] = {
+    str: TEXT, int: INT, bool: BOOL, blocks.Duration: DURATION, list[str]: TEXTS,
+    dict[str, str]: PAIRS, dict[str, list[str]]: Field(Form.PAIRS, as_strings),
+}  # fmt: skip
+
+
+def _schema_of(
+    kind: type[Record],
+    names: Mapping[str, str] | None = None,
+    *,
+    filled: str | None = None,
+    more: Mapping[str, Field] | None = None,
+    later: str = "",
+) -> Schema:
+    """Return a block with an argument for each of a record's plain fields, and `more`.
+
+    `names` has the fields that a file names otherwise, or with `""` not at all. `filled` has
+    those whose default Nomad's parser fills in, if that is not all of them.
+    """
+    fields = {}
+    for one in fields_of(kind):
+        name = (names or {}).get(one.name, one.name)
+        field = next(filter(None, map(_BY_TYPE.get, types_in(one.type))), None)
+        if one.encode_name in blocks.LATER_KEYS:
+            later += f" {name}"
+        elif name and field:
+            is_filled = filled is None or one.name in filled.split()
+            unset = one.default if is_filled else None
+            fields[name] = field._replace(key=one.encode_name, unset=unset)
+    return _schema({**fields, **(more or {})}, later=later)
+
 
 # Placement
 
@@ -248,60 +284,40 @@ _CONNECT: Final = _schema({
 
 # Services
 
-_CHECK_RESTART: Final = _schema(
-    {"limit": PLAIN_INT, "grace": DURATION, "ignore_warnings": PLAIN_BOOL}
+_CHECK_RESTART: Final = _one(_schema_of(blocks.CheckRestart))
+_CHECK: Final = _schema_of(
+    blocks.ServiceCheck, {"port_label": "port", "task_name": "task"},
+    more={"advertise": PLAIN_TEXT, "check_restart": _CHECK_RESTART},
+    later="failures_before_warning notes",
 )
-_CHECK: Final = _schema({
-    "name": PLAIN_TEXT, "type": PLAIN_TEXT, "command": PLAIN_TEXT, "args": TEXTS,
-    "path": PLAIN_TEXT, "protocol": PLAIN_TEXT, "port": PLAIN_TEXT.named("PortLabel"),
-    "expose": PLAIN_BOOL, "address_mode": PLAIN_TEXT, "advertise": PLAIN_TEXT,
-    "interval": PLAIN_DURATION, "timeout": PLAIN_DURATION, "initial_status": PLAIN_TEXT,
-    "tls_server_name": PLAIN_TEXT.named("TLSServerName"),
-    "tls_skip_verify": PLAIN_BOOL.named("TLSSkipVerify"),
-    "header": Field(Form.PAIRS, as_strings), "method": PLAIN_TEXT, "body": PLAIN_TEXT,
-    "check_restart": _one(_CHECK_RESTART),
-    "grpc_service": PLAIN_TEXT.named("GRPCService"),
-    "grpc_use_tls": PLAIN_BOOL.named("GRPCUseTLS"), "task": PLAIN_TEXT.named("TaskName"),
-    "success_before_passing": PLAIN_INT, "failures_before_critical": PLAIN_INT,
-    "on_update": PLAIN_TEXT,
-}, later="failures_before_warning notes")
-_SERVICE: Final = _schema({
-    "name": PLAIN_TEXT, "provider": PLAIN_TEXT, "tags": TEXTS, "canary_tags": TEXTS,
-    "enable_tag_override": PLAIN_BOOL, "port": PLAIN_TEXT.named("PortLabel"),
-    "address_mode": PLAIN_TEXT, "address": PLAIN_TEXT, "check": _many(_CHECK, "Checks"),
-    "check_restart": _one(_CHECK_RESTART), "connect": _one(_CONNECT), "meta": PAIRS,
-    "canary_meta": PAIRS, "tagged_addresses": PAIRS,
-    "task": PLAIN_TEXT.named("TaskName"), "on_update": PLAIN_TEXT,
-}, later="cluster identity kind weights")
+_SERVICE: Final = _schema_of(
+    blocks.JobService, {"port_label": "port", "task_name": "task", "namespace": ""},
+    more={
+        "check": _many(_CHECK, "Checks"), "check_restart": _CHECK_RESTART,
+        "connect": _one(_CONNECT),
+    },
+    later="cluster identity kind weights",
+)
 
-# Tasks. Where `unset` has a value, Nomad's parser fills that in.
+# Tasks
 
-_FIVE_SECONDS: Final = DURATION._replace(unset=5_000_000_000)
-_RESTARTS: Final = TEXT._replace(unset="restart")
-
-_CHANGE_SCRIPT: Final = _schema({
-    "command": TEXT, "args": TEXTS._replace(unset=()), "timeout": _FIVE_SECONDS,
-    "fail_on_error": PLAIN_BOOL,
+_CHANGE_SCRIPT: Final = _schema_of(
+    blocks.ChangeScript, filled="timeout fail_on_error",
+    more={"args": TEXTS._replace(unset=())},
+)
+_TEMPLATE: Final = _schema_of(blocks.Template, {
+    "source_path": "source", "dest_path": "destination", "embedded_tmpl": "data",
+    "left_delim": "left_delimiter", "right_delim": "right_delimiter", "envvars": "env",
+    "err_missing_key": "error_on_missing_key",
+}, filled="change_mode splay perms err_missing_key", more={
+    "change_script": _one(_CHANGE_SCRIPT), "vault_grace": DURATION,
+    "wait": _one(_schema_of(blocks.TemplateWait)),
 })
-_TEMPLATE: Final = _schema({
-    "source": TEXT.named("SourcePath"), "destination": TEXT.named("DestPath"),
-    "data": TEXT.named("EmbeddedTmpl"), "change_mode": _RESTARTS, "change_signal": TEXT,
-    "change_script": _one(_CHANGE_SCRIPT), "splay": _FIVE_SECONDS,
-    "perms": TEXT._replace(unset="0644"), "uid": INT, "gid": INT,
-    "left_delimiter": TEXT.named("LeftDelim"),
-    "right_delimiter": TEXT.named("RightDelim"), "env": BOOL.named("Envvars"),
-    "vault_grace": DURATION, "wait": _one(_schema({"min": DURATION, "max": DURATION})),
-    "error_on_missing_key": PLAIN_BOOL.named("ErrMissingKey"),
-}, later="once")
-_ARTIFACT: Final = _schema({
-    "source": TEXT.named("GetterSource"), "options": PAIRS.named("GetterOptions"),
-    "headers": PAIRS.named("GetterHeaders"), "mode": TEXT.named("GetterMode"),
-    "destination": TEXT.named("RelativeDest"),
-}, later="chown insecure")
-VAULT: Final = _schema({
-    "policies": TEXTS, "namespace": TEXT, "env": BOOL._replace(unset=True),
-    "disable_file": PLAIN_BOOL, "change_mode": _RESTARTS, "change_signal": TEXT,
-}, later="allow_token_expiration cluster role")
+_ARTIFACT: Final = _schema_of(blocks.Artifact, {
+    "getter_source": "source", "getter_options": "options", "getter_headers": "headers",
+    "getter_mode": "mode", "getter_insecure": "insecure", "relative_dest": "destination",
+}, filled="")
+VAULT: Final = _schema_of(blocks.Vault, filled="env disable_file change_mode")
 GROUP_VAULT: Final = _schema(
     {**VAULT.fields, **{name: TEXT.named(name) for name in VAULT.later}}
 )
@@ -310,10 +326,7 @@ _RESTART: Final = _schema({
     "interval": DURATION, "attempts": INT, "delay": DURATION, "mode": TEXT,
     "render_templates": BOOL,
 })
-_VOLUME_MOUNT: Final = _schema(
-    {"volume": TEXT, "destination": TEXT, "read_only": BOOL, "propagation_mode": TEXT},
-    later="selinux_label",
-)
+_VOLUME_MOUNT: Final = _schema_of(blocks.VolumeMount, filled="")
 _CSI_PLUGIN: Final = _schema({
     "id": PLAIN_TEXT.named("ID"), "type": PLAIN_TEXT, "mount_dir": PLAIN_TEXT,
     "stage_publish_base_dir": PLAIN_TEXT, "health_timeout": PLAIN_DURATION,

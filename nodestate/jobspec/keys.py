@@ -12,6 +12,7 @@ from typing import Any, Final
 import msgspec
 from typing_extensions import override
 
+from nodestate.jobspec.blocks import RECORDS, JobService, ServiceCheck, Template
 from nodestate.model.decoding import Key, Keys, keys_of, respelled
 from nodestate.model.job import (
     Identity,
@@ -36,53 +37,6 @@ _DEFAULTS: Final[tuple[object, ...]] = (None, "", 0, "default", [])
 """What clients write where their user wrote nothing."""
 
 
-def _keys(*keys: Key) -> Keys:
-    return {key.name.lower(): key for key in keys}
-
-
-def _kept(names: str, ignored: str = "", **blocks: Keys) -> Keys:
-    """Return a block that is stored as sent, with plain keys and nested blocks."""
-    return _keys(
-        *map(Key, names.split()),
-        *(Key(name, is_ignored=True) for name in ignored.split()),
-        *(Key(name, block) for name, block in blocks.items()),
-    )
-
-
-_CHECK_RESTART: Final = _kept("Limit Grace IgnoreWarnings")
-_CHECK: Final = _kept(
-    "ID Name Type Command Args Path Protocol PortLabel Expose AddressMode Interval Timeout "
-    "InitialStatus TLSServerName TLSSkipVerify Header Method GRPCService GRPCUseTLS "
-    "TaskName SuccessBeforePassing FailuresBeforeCritical Body OnUpdate",
-    "Notes FailuresBeforeWarning",
-    CheckRestart=_CHECK_RESTART,
-)
-_KEPT: Final = {
-    "Services": _kept(
-        "ID Name Tags CanaryTags EnableTagOverride PortLabel AddressMode Address Connect "
-        "Meta CanaryMeta TaggedAddresses TaskName OnUpdate Provider Namespace",
-        "Identity Weights Cluster Kind",
-        Checks=_CHECK,
-        CheckRestart=_CHECK_RESTART,
-    ),
-    "Templates": _kept(
-        "SourcePath DestPath EmbeddedTmpl ChangeMode ChangeSignal Once Splay Perms Uid Gid "
-        "LeftDelim RightDelim Envvars VaultGrace ErrMissingKey",
-        ChangeScript=_kept("Command Args Timeout FailOnError"),
-        Wait=_kept("Min Max"),
-    ),
-    "Artifacts": _kept(
-        "GetterSource GetterOptions GetterHeaders GetterMode GetterInsecure RelativeDest "
-        "Chown"
-    ),
-    "Vault": _kept(
-        "Policies Role Namespace Cluster Env DisableFile ChangeMode ChangeSignal "
-        "AllowTokenExpiration"
-    ),
-    "VolumeMounts": _kept("Volume Destination ReadOnly PropagationMode SELinuxLabel"),
-}
-"""The blocks that are kept for agents, by the field that holds them."""
-
 _IGNORED: Final[Mapping[type[msgspec.Struct], str]] = {
     Job: "Multiregion ConsulNamespace VaultNamespace UI",
     TaskGroup: "Consul PreventRescheduleOnLost MaxRunDuration",
@@ -92,11 +46,16 @@ _IGNORED: Final[Mapping[type[msgspec.Struct], str]] = {
     Identity: "Name Audience ChangeMode ChangeSignal Filepath ServiceName TTL",
     Port: "IgnoreCollision",
     VolumeRequest: "AccessMode AttachmentMode MountOptions PerAlloc Sticky",
+    JobService: "Identity Weights Cluster Kind",
+    ServiceCheck: "Notes FailuresBeforeWarning",
 }
 _SERVER_KEYS: Final[Mapping[type[msgspec.Struct], str]] = {
     Job: "VersionTag",
+    JobService: "ID",
+    ServiceCheck: "ID",
+    Template: "VaultGrace",
 }
-"""Keys that Nomad's servers set. Dropped silently, as clients send back what they read."""
+"""Keys that Nomad's servers set. They get no warning, as clients send back what they read."""
 _FOR_ALL_GROUPS: Final = {"Migrate": MigrateStrategy, "Reschedule": ReschedulePolicy}
 """Job-level blocks that are defaults for its groups."""
 
@@ -106,22 +65,26 @@ _BY_PRESENCE: Final = ("Periodic", "ParameterizedJob")
 
 
 @cache
-def _keys_of(kind: type[msgspec.Struct]) -> Keys:
+def _keys_of(kind: type[msgspec.Struct], *, is_kept: bool = False) -> Keys:
+    """`is_kept` is for a block that is stored as sent: nothing in it is refused."""
     keys = []
     for key in keys_of(kind).values():
-        unset: tuple[object, ...] = (None, [], {}) if key.is_optional else ()
-        if key.name in _BY_PRESENCE:
-            unset = (None, [])
-        if key.name in _KEPT:
-            keys.append(Key(key.name, _KEPT[key.name], is_kept=True, unset=(None,)))
+        inner = _keys_of(key.record, is_kept=is_kept) if key.record else None
+        if is_kept:
+            keys.append(Key(key.name, inner))
+        elif key.name in RECORDS:
+            inner = _keys_of(RECORDS[key.name], is_kept=True)
+            keys.append(Key(key.name, inner, is_kept=True, unset=(None,)))
+        elif key.name in _BY_PRESENCE:
+            keys.append(Key(key.name, inner, unset=(None, [])))
         else:
-            inner = _keys_of(key.record) if key.record else None
+            unset: tuple[object, ...] = (None, [], {}) if key.is_optional else ()
             keys.append(key._replace(inner=inner, unset=unset))
     keys += (Key(name, is_ignored=True) for name in _IGNORED.get(kind, "").split())
     keys += map(Key, _SERVER_KEYS.get(kind, "").split())
     if kind is Job:
         keys += (Key(name, _keys_of(each)) for name, each in _FOR_ALL_GROUPS.items())
-    return _keys(*keys)
+    return {key.name.lower(): key for key in keys}
 
 
 def read_keys(sent: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:

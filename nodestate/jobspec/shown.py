@@ -6,21 +6,18 @@ and mounts, each task's restart policy, and the implied constraints. So a job of
 release reads like a new one, and neither changes when it is sent again.
 """
 
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
-from nodestate.jobspec.blocks import Blocks, blocks_of
+from nodestate.jobspec.blocks import LATER_KEYS, Blocks, blocks_of
 from nodestate.jobspec.defaults import KILL_TIMEOUT_NS, RESOURCES, Sent
 from nodestate.jobspec.placement_rules import implied_constraints
 from nodestate.model.decoding import Key, respelled
 from nodestate.model.job import Job, Opaque, Task, TaskGroup
 
 B = TypeVar("B", Task, TaskGroup)
-
-_OF_LATER_NOMADS: Final = ("Once", "GetterInsecure", "Chown", "SELinuxLabel")
-"""Keys that are shown only where they are set."""
 
 
 def shown_job(job: Job) -> Job:
@@ -83,7 +80,7 @@ def _with_unknown_keys(block: Sent, written: Sent) -> Sent:
     shown = {
         name: None if value in ([], {}) and name != "Connect" else value
         for name, value in block.items()
-        if value or name not in _OF_LATER_NOMADS
+        if value or name not in LATER_KEYS
     }
     if "EmbeddedTmpl" in shown:
         shown["VaultGrace"] = 0
