@@ -19,8 +19,11 @@ from nodestate.model.holds import HOLDS_MAX
 from nodestate.model.node import DrainStrategy, NodeStatus
 from nodestate.model.outcome import NODE_CHANGED, NOT_YET, RefusalCode
 from tests.build import SECOND_NS
+from tests.fsm.acls import new_token, put_tokens, uuid
 from tests.fsm.entries import (
     N1,
+    N2,
+    OTHER_SECRET,
     SECRET,
     SEED,
     START_NS,
@@ -105,6 +108,17 @@ FOREIGN = SetForeignIndex(
 )
 
 
+@pytest.mark.parametrize(
+    ("fields", "code"),
+    [
+        ({"secret_sha256": OTHER_SECRET}, RefusalCode.FORBIDDEN),
+        ({"key": N2}, RefusalCode.NOT_FOUND),
+    ],
+)
+def test_only_its_own_agent_has_a_node_closed_as_foreign(fields, code):
+    assert log_of().refuse(replace(FOREIGN, **fields)).code is code
+
+
 @pytest.mark.parametrize("closing", [eligibility("ineligible"), drain(), FOREIGN])
 @pytest.mark.parametrize("is_first", [True, False])
 def test_eligibility_is_one_more_owner(closing, is_first):
@@ -137,6 +151,15 @@ def test_eligibility_keeps_its_reason_past_the_drain_of_an_earlier_hold():
     log = log_of(closing, hold(deadline=0), release(), hold())
 
     assert log.node().holds[0].reason == "scale in"
+
+
+def test_a_hold_names_the_token_that_asked():
+    write = new_token(1, name="ada")
+
+    log = log_of(put_tokens(write), hold(asked_by=uuid(1)))
+
+    (held,) = log.node().holds
+    assert (held.actor, held.actor_name) == (uuid(1), "ada")
 
 
 def test_a_change_of_meta_alone_moves_the_index_and_adds_no_node_event():

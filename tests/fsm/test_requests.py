@@ -204,6 +204,19 @@ def test_sessions_are_bounded_by_use_and_never_while_young(monkeypatch):
     assert replica.repeat(request(3, 2, boot_id="b")).outcome == STALE
 
 
+@pytest.mark.parametrize(("age", "is_kept"), [(9, True), (10, False)])
+def test_a_session_is_young_for_an_exact_number_of_entries(monkeypatch, age, is_kept):
+    monkeypatch.setattr(requests, "SESSIONS_MAX", 1)
+    monkeypatch.setattr(requests, "SESSION_ENTRIES_MIN", 10)
+    replica = Replica()
+    replica.apply(request(boot_id="a"))
+
+    replica.index += age - 1
+    replica.apply(request(boot_id="b"))
+
+    assert (("A", "a") in replica.state.sessions) is is_kept
+
+
 def test_what_a_proposal_was_told_can_be_found():
     replica = Replica()
     applied = replica.apply(request(7))

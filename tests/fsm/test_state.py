@@ -148,6 +148,28 @@ def test_a_node_knows_what_is_taken_of_it():
     assert state.usage_by_node == {}
 
 
+def test_what_is_taken_follows_an_allocation_to_another_node():
+    state = State()
+    first = Allocation(id="a", node_key=N1, allocated_resources=resources(100))
+    state.put(State.allocations, first)
+    taken = state.usage_of(N1)
+
+    state.put(State.allocations, replace(first, node_key=N2))
+
+    assert state.usage_by_node == {N2: taken}
+
+
+def test_a_periodic_job_knows_its_childrens_allocations_until_they_end():
+    state, parent = State(), JobKey(("default", "tick"))
+    launched = Allocation(id="a", namespace="default", job_id="tick/periodic-60")
+    state.put(State.allocations, launched)
+    assert [*state.launched_allocations.group(parent)] == ["a"]
+
+    state.put(State.allocations, replace(launched, client_status="complete"))
+
+    assert not state.launched_allocations.group(parent)
+
+
 def test_work_is_counted_by_job():
     state = State()
     state.put(State.allocations, Allocation(id="a", job_id="web"))

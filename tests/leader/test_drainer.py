@@ -168,6 +168,7 @@ async def test_a_drain_ends_when_the_last_work_is_reported_over(world, drainer):
     placed = place(world, 2)
     drain(world, 1)
     await world.clock.step(REST_S_MIN)
+    assert world.replica.state().observers
 
     Clients(world).report(*placed, client_status="complete")
     await world.clock.step(REST_S_MIN)
@@ -175,6 +176,8 @@ async def test_a_drain_ends_when_the_last_work_is_reported_over(world, drainer):
     node = world.node(1)
     assert not node.drain
     assert node.events[-1].details is None
+    await world.clock.step(REST_S_MIN)
+    assert not world.replica.state().observers, "no write pays for an idle drainer"
 
 
 @pytest.mark.row("DR69")

@@ -12,6 +12,7 @@ from nodestate.leader import launcher
 from nodestate.model.batch import Periodic
 from nodestate.model.command import LaunchJobs
 from nodestate.model.job import JobType
+from nodestate.planning.guard import UNGUARDED
 from nodestate.testing import simulated_cluster
 from tests.build import job_body
 from tests.fakes import settle
@@ -143,6 +144,21 @@ async def test_a_clock_that_was_behind_for_a_moment_adds_no_launch(world, clocke
     await clocked.pass_time(60)
 
     assert clocked.launches() == [60, 120]
+
+
+@pytest.mark.parametrize(
+    ("ahead_s", "is_waited_for"),
+    [(launcher.CURSOR_AHEAD_S_MAX, True), (launcher.CURSOR_AHEAD_S_MAX + 1, False)],
+)
+async def test_a_cursor_in_the_future_is_waited_for_up_to_a_limit(
+    clocked, ahead_s, is_waited_for
+):
+    await clocked.every(MINUTELY)
+    timetable = launcher.Timetable(UNGUARDED)
+
+    list(timetable.follow(clocked.state, clocked.zero_s - ahead_s, ()))
+
+    assert (timetable.first_due_s > clocked.zero_s) is is_waited_for
 
 
 async def test_a_restored_timetable_replaces_the_one_before(world, clocked):

@@ -382,6 +382,18 @@ async def test_a_node_that_raises_keeps_no_job_off_the_other_nodes(
     assert (len(site.live()), site.said()) == (3, {})
 
 
+async def test_a_node_that_raises_again_stays_set_aside_without_a_new_plan(
+    site, defect
+):
+    defect.put(placement.NodeSearch, "visit", lambda _, key, __: key == BAD_NODE)
+
+    with structlog.testing.capture_logs() as logs:
+        await site.register(job(group(count=3))).step(9)
+
+    assert (len(site.live()), [*site.said()]) == (3, [BAD_NODE])
+    assert len([one for one in logs if one.get("exc_info")]) == 1
+
+
 async def test_a_job_that_raises_on_every_node_is_blamed_and_no_node(site, defect):
     defect.put(placement.NodeSearch, "visit", lambda *_: True)
 
@@ -429,6 +441,22 @@ async def test_the_next_leader_keeps_or_clears_what_a_status_says(
 
     assert bool(site.said()) is not is_mended
     assert len(world.proposed(commands.ExplainStatus)) == 1 + is_mended
+
+
+async def test_the_next_leader_clears_a_job_that_has_nothing_left_to_plan(site):
+    await site.register(job(group(count=1))).step(1)
+    key = site.named("job").key
+    site.accept(
+        commands.ExplainStatus(
+            at_ns=site.now_ns, job_key=key, reasons={"scheduler": "x"}
+        )
+    )
+    assert [*site.said()] == ["job"]
+
+    await site.change_leader()
+    await site.step(2)
+
+    assert (site.said(), await site.troubles()) == ({}, ())
 
 
 @pytest.mark.parametrize("name", ["version", "launcher", "scheduler", "nobody"])
