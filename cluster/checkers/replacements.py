@@ -62,24 +62,36 @@ def _unreplaced(state: State, job: Job, group: TaskGroup) -> list[Allocation]:
         if not one.is_terminal
         or (job.type.runs_to_completion and one.client_status == COMPLETE)
     ]
+    beyond: list[Allocation] = []
     if job.type.runs_on_every_node:
         place = attrgetter("node_key")
     elif len(filling) < group.count:
         place = attrgetter("index")
+        beyond = [one for one in members if one.index >= group.count and _waits(one)]
         members = [one for one in members if one.index < group.count]
     else:
         return []
     members.sort(key=attrgetter("create_index", "create_time"))
     newest, filled = {place(one): one for one in members}, set(map(place, filling))
-    return [
-        one
-        for one in newest.values()
-        if place(one) not in filled
-        and one.is_client_terminal
+    ended = [one for one in newest.values() if place(one) not in filled and _waits(one)]
+    # After scaling down, a place may have been filled under a higher number. Then that
+    # allocation is the place's last, and is judged.
+    for position, one in enumerate(ended):
+        later = next((it for it in beyond if it.create_index >= one.modify_index), None)
+        if later is not None:
+            beyond.remove(later)
+            ended[position] = later
+    return ended
+
+
+def _waits(one: Allocation) -> bool:
+    """Say whether an allocation has ended while it was wanted, and has no successor."""
+    return (
+        one.is_client_terminal
         and (one.client_status == LOST or not one.is_server_terminal)
         and one.desired_description != NOT_NEEDED
         and not one.next_allocation
-    ]
+    )
 
 
 def _has_reason(state: State, job: Job, group: TaskGroup, ended: Allocation) -> bool:

@@ -124,3 +124,15 @@ def test_an_update_may_stop_up_to_its_limit(block, limit, stopped_count):
 
     found = list(check_entry(before, cluster.state, NOTHING, events))
     assert len(found) == (stopped_count > limit)
+
+
+@pytest.mark.parametrize(("policy", "count"), [(NEVER, 0), (None, 1)])
+def test_a_place_that_is_filled_under_a_higher_number_is_judged_by_that(policy, count):
+    cluster = running(job(Count=1, ReschedulePolicy=policy))
+    (first,) = cluster.live()
+    change(cluster, first, client_status="lost")
+
+    higher = replace(first, id="later", name="job.web[1]", create_index=cluster.index)
+    change(cluster, higher, client_status="failed")
+
+    assert [text.split()[0] for text in gaps(cluster)] == ["job.web[1]"] * count
