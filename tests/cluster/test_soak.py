@@ -38,7 +38,12 @@ def test_each_piece_is_judged_without_the_log_before_it(tmp_path, monkeypatch):
     storm, calm = soak.draw_pieces(options, {})
     steps = (Step(at_ms=1000, fault="kill", target="all", for_ms=100),)
     storm = replace(storm, steps=steps, duration_ms=1500, quiet_ms=0)
-    monkeypatch.setattr(soak, "draw_pieces", lambda *_: (storm, calm))
+    # The log is shortened by whole files, and a busy machine fills few.
+    pieces = [
+        replace(one, settings={**one.settings, "segment_bytes": 64 << 10})
+        for one in (storm, calm)
+    ]
+    monkeypatch.setattr(soak, "draw_pieces", lambda *_: pieces)
 
     report = soak.soak(options, tmp_path)
 

@@ -361,7 +361,8 @@ def a_cluster_goes_back(directory):
     site.restart_agents()
     site.put_variable("nomad/jobs/reader", "third")
     until(lambda: site.rendered("reader") == ["third"])
-    assert tasks().keys() == kept | tasks_of("web")
+    # An agent that was killed while it stopped a task may start that again for a moment.
+    until(lambda: tasks().keys() == kept | tasks_of("web"))
     site.nomad("job stop -detach system")
     until(lambda: not tasks_of("system"))
 
