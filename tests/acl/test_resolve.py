@@ -287,6 +287,12 @@ def test_an_agent_is_found_by_its_nodes_secret():
     assert nodes_with_secret(log.state, one) == [N2]
 
 
+def test_no_secret_is_not_the_secret_of_a_node_that_has_an_empty_one():
+    log = Log(register(registration(N1, secret=sha256(b"").digest())))
+
+    assert nodes_with_secret(log.state, "") == []
+
+
 def test_a_node_that_comes_back_with_another_secret_has_only_that():
     log = Log(register(), purge(), register(registration(N1, secret=OTHER_SECRET)))
 

@@ -151,6 +151,22 @@ async def test_a_disk_that_hangs_is_waited_for_so_long(tmp_path, disk, monkeypat
     assert len(log.lines()) == 1
 
 
+async def test_closing_leaves_the_file_open_for_a_write_that_hangs(
+    tmp_path, disk, monkeypatch
+):
+    monkeypatch.setattr(audit, "WRITE_S_MAX", 0.02)
+    log = Log(tmp_path / "audit.jsonl")
+    disk.answers.clear()
+    log.take()
+
+    await log.audit.close()
+
+    disk.answers.set()
+    await until(lambda: log.audit._writing is None)
+    assert len(log.lines()) == 1
+    log.audit._file.close()
+
+
 @pytest.mark.parametrize("is_enforced", [False, True])
 async def test_what_cannot_be_written_down_is_done_or_not(
     make_api, tmp_path, disk, is_enforced

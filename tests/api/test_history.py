@@ -466,6 +466,18 @@ async def test_a_search_tells_nothing_of_hidden_records(varied):
     assert of_hidden.index == of_none.index
 
 
+async def test_only_a_reader_of_a_record_gets_the_records_own_index(guarded):
+    state, id_ = guarded.api.replica.state(), guarded.allocation_of("web")
+    own_index = state.allocations[id_].modify_index
+    path = f"/v1/allocation/{id_}/history"
+
+    assert (await guarded.get(path, KINDS["read"])).index == own_index
+    guarded.apply(put_policies(reading=IN_TEAM))
+    await guarded.run_job("later", "team")
+    hidden = await guarded.get(path, KINDS["read"])
+    assert hidden.index == state.table_index("allocations") > own_index
+
+
 @pytest.mark.parametrize("path", ["/v1/history", "/v1/history/diff?from_index=9"])
 async def test_an_answer_says_that_its_token_may_not_see_all(guarded, path):
     for secret in ("", KINDS["write"], MANAGER):

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from nodestate.calls.keyring import KEYRING_FILE, Cipher, Keyring, Members
 from nodestate.calls.problems import ProblemError
-from nodestate.errors import NoLeaderError, OutcomeUnknownError
+from nodestate.errors import JournalError, NoLeaderError, OutcomeUnknownError
 from tests.api.conftest import MemoryDisk, logger_into
 from tests.fakes import FakeClock, FakeReplica, settle
 from tests.fsm.pooling import put_variable, raise_version
@@ -22,6 +22,7 @@ class Servers:
         self.replica, self.logs = FakeReplica(), []
         self.replica.apply(raise_version(5))
         self.keyrings, self.disks, self.down = {}, {}, set()
+        self.silent = set()
         self.membership_index = 1
         for name in "abc":
             self.wipe(name)
@@ -48,6 +49,8 @@ class Servers:
 
     async def ask(self, name, keys, *, deadline_s):
         await asyncio.sleep(0)
+        if name in self.silent:
+            await asyncio.Event().wait()
         if name in self.down:
             raise NoLeaderError("not connected")
         return await self.keyrings[name].answer(keys)
@@ -78,6 +81,14 @@ async def test_a_key_encrypts_nothing_until_a_majority_has_it_on_disk(servers):
     servers.restart("b")
 
     assert await servers.keyrings["c"].decrypt(variable) == ITEMS
+
+
+async def test_a_key_that_no_variable_uses_yet_is_not_made_again(servers):
+    first = await servers.keyrings["a"].cipher_for_writing()
+
+    await servers.write("b")
+
+    assert servers.files() == [first.line] * 3
 
 
 async def test_members_that_change_before_the_commit_need_their_own_majority(servers):
@@ -128,6 +139,36 @@ async def test_a_wiped_server_fetches_the_key_without_being_asked(servers):
     assert servers.keyrings["c"].missing_key_ids() == []
 
 
+async def test_a_fetched_key_is_used_without_waiting_for_a_silent_peer(servers):
+    variable = await servers.write("a")
+    servers.wipe("c")
+    servers.silent = {"b"}
+
+    reading = asyncio.create_task(servers.keyrings["c"].decrypt(variable))
+    await settle()
+
+    assert reading.result() == ITEMS
+
+
+async def test_a_missing_key_is_logged_once(servers):
+    variable = await servers.write("a")
+    servers.wipe("c")
+    servers.down = {"a", "b"}
+    servers.logs.clear()
+
+    running = asyncio.create_task(servers.keyrings["c"].run(servers.replica.watch))
+    for path in "xyz":
+        servers.replica.apply(
+            replace(put_variable(path), variable=replace(variable, path=path))
+        )
+        await settle()
+    running.cancel()
+
+    assert [(line["event"], line["key_ids"]) for line in servers.logs] == [
+        ("root keys are missing", [variable.key_id])
+    ]
+
+
 async def test_a_damaged_key_is_not_used_but_fetched_again(servers):
     first = await servers.write("a")
     line = servers.files()[0]
@@ -154,6 +195,18 @@ async def test_a_backup_on_one_server_opens_variables_on_all(servers):
     assert await servers.keyrings["b"].decrypt(variable) == ITEMS
     assert newer.key_id != variable.key_id
     assert [len(content.split()) for content in servers.files()[:2]] == [2, 2]
+
+
+def test_a_failing_disk_is_logged_once(servers, monkeypatch):
+    def fail(_):
+        raise JournalError("input/output error")
+
+    monkeypatch.setattr(servers.disks["a"], "read_file", fail)
+
+    for _ in range(3):
+        servers.keyrings["a"].mend_file()
+
+    assert [line["event"] for line in servers.logs] == ["keyring is unusable"]
 
 
 async def test_what_is_no_key_stays_in_the_file(servers):

@@ -292,13 +292,24 @@ async def test_a_path_of_two_jobs_is_the_older_ones(task, first, second, path):
     guarded, _, _ = task
     await submit(guarded, first)
 
-    assert path in (await submit(guarded, second)).json["Warnings"]
+    for id_ in second, first, second:
+        warning = (await submit(guarded, id_)).json["Warnings"]
+        assert path in warning
+        assert f'older job "{first}": those of "{second}"' in warning
 
-    assert f'older job "{first}"' in (await submit(guarded, first)).json["Warnings"]
     for id_, is_readable in (first, True), (second, False):
         may = Permissions(task=await claims_in(guarded, id_))
         assert may.allows_variable("default", path, VARIABLE_READ) is is_readable
         assert may.allows_variable("default", "nomad/jobs", VARIABLE_READ)
+
+
+async def test_a_job_below_an_older_ones_id_keeps_the_paths_that_it_alone_has(task):
+    guarded, _, _ = task
+
+    assert "nomad/jobs" not in (await submit(guarded, "web/other")).json["Warnings"]
+
+    may = Permissions(task=await claims_in(guarded, "web/other"))
+    assert may.allows_variable("default", "nomad/jobs/web/other", VARIABLE_READ)
 
 
 async def test_a_token_ends_with_its_allocation_even_in_a_blocking_query(task):
