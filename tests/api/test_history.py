@@ -258,7 +258,11 @@ async def test_a_search_of_one_large_entry_lets_the_loop_turn(api, monkeypatch):
     wanted = reading.Wanted(tables=["nodes"], count=1, sees=looked_at.append)
     async with reading.reading(api.replica.history, api.replica) as timeline:
         await timeline.page(wanted)
-    assert {10, 20} <= {*pauses}
+        assert {10, 20} <= {*pauses}
+        pauses.clear()
+        monkeypatch.setattr(reading, "STEP_RECORDS", 1)
+        await timeline.page(reading.Wanted(tables=["nodes"], count=1, name="absent"))
+        assert len(pauses) >= len(nodes)
 
 
 @pytest.mark.parametrize("path", [f"{NODE_PATH}/history?", "/v1/history?kind=node&"])

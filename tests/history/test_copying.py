@@ -13,6 +13,7 @@ from nodestate.history.chunks import UNPACKED_BYTES_MAX, Stored
 from nodestate.model.encoding import MSGPACK
 from tests.build import key
 from tests.fsm.entries import eligibility
+from tests.steps import finish
 
 MIB = 1 << 20
 
@@ -175,6 +176,19 @@ async def test_a_bad_answer_does_no_harm_and_the_next_peer_is_asked(start, spoil
 
     await kept.check_from(1)
     assert kept.count("damages") == 0
+
+
+@pytest.mark.parametrize(("first", "last"), [(1, 1), (3, 3)])
+async def test_a_chunk_with_changes_of_other_entries_is_damaged(kept, first, last):
+    kept.change(1)
+    await kept.history.save(kept.index)
+    kept.change(1)
+    (batch,) = kept.history.unwritten(kept.index)
+    batch.first, batch.last = first, last
+    stored = Stored(finish(batch.pack({})).packed)
+
+    with pytest.raises(DamagedChunkError, match="columns are of other entries"):
+        stored.part("nodes").columns()
 
 
 @pytest.mark.parametrize("says_size", [True, False])

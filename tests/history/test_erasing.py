@@ -204,6 +204,17 @@ async def test_a_disk_without_room_for_the_copy_costs_the_oldest_history(
     assert len(kept.history.spans) > 2
 
 
+async def test_a_copy_that_fails_is_not_left_on_the_disk(kept):
+    await leak(kept)
+    kept.history.file._empty_log = lambda: 1 / 0
+
+    kept.apply(ERASE)
+
+    assert not await erased(kept)
+    assert kept.gauge("failing")
+    assert not kept.path.with_name(file.COPY_NAME).exists()
+
+
 async def test_a_second_erasure_covers_what_the_first_has_passed_by_then(
     kept, monkeypatch
 ):

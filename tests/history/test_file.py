@@ -123,6 +123,16 @@ async def test_a_file_that_is_deleted_under_the_server_is_made_again(kept, is_qu
     await kept.check_from(6)
 
 
+async def test_a_reader_finds_that_the_file_was_deleted(kept):
+    await kept.write()
+    kept.path.unlink()
+
+    with pytest.raises(HistoryError, match="deleted"):
+        await kept.page()
+
+    assert kept.path.exists()
+
+
 async def check_failing(kept, reason):
     """Check that the fault is told once, and that no snapshot waits for the file."""
     await kept.write(2)

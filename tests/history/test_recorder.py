@@ -13,7 +13,7 @@ from nodestate.fsm.state import State
 from nodestate.history import chunks, recorder
 from nodestate.history.kinds import KINDS
 from nodestate.history.patches import Undoing
-from nodestate.history.reading import When, reading
+from nodestate.history.reading import Wanted, When, reading
 from nodestate.model.secrets import holds_secrets
 from tests.build import key
 from tests.fakes import FakeClock, settle
@@ -45,10 +45,13 @@ async def test_a_replay_after_a_crash_doubles_and_misses_nothing(start, covered)
 
 async def test_data_without_a_history_gets_one_that_begins_then(start):
     kept = start(snapshot=[register(), eligibility("ineligible")])
+    began_ns = kept.clock.now_ns()
+    await kept.rest(1.0)
     await kept.write()
 
     await kept.check_from(3)
-    assert (await kept.page()).begins.index == 2
+    begins = (await kept.page()).begins
+    assert (begins.index, begins.time.ns) == (2, began_ns)
     assert kept.events() == ["history begins anew"]
 
 
@@ -67,19 +70,20 @@ async def test_what_happened_while_the_history_was_off_is_a_gap(start):
     assert await kept.indexes() == [*range(1, 6), *range(10, 15)]
 
 
-async def test_the_entry_that_formed_the_cluster_is_no_beginning(start):
+@pytest.mark.parametrize("covered", [2, 4])
+async def test_the_entry_that_formed_the_cluster_is_no_beginning(start, covered):
     """A server that joins an imported cluster has that entry, and then a snapshot."""
     before = start()
     await before.history.save(1)
     await before.stop()
-    before.change(4)
+    before.change(covered)
 
     kept = start(snapshot=before.commands)
     await kept.write()
 
     page = await kept.page()
-    assert (page.gaps, page.begins.index) == ((), 4)
-    await kept.check_from(5)
+    assert (page.gaps, page.begins.index) == ((), covered)
+    await kept.check_from(covered + 1)
 
 
 async def test_a_restore_is_told_and_ends_time_travel(kept):
@@ -133,6 +137,16 @@ async def test_few_large_entries_do_not_wait_in_memory(kept):
     await kept.rest()
 
     assert kept.history.unwritten(1) == []
+
+
+async def test_a_reader_holds_only_so_many_chunks(kept, monkeypatch):
+    monkeypatch.setattr("nodestate.history.reading.CACHED_CHUNKS_MAX", 2)
+    await kept.write(4)
+
+    async with reading(kept.history, kept.replica) as timeline:
+        page, _ = await timeline.page(Wanted(tables=["nodes"], count=100))
+
+    assert (len(page.entries), len(timeline._cached)) == (20, 2)
 
 
 async def test_packing_a_large_entry_gives_way_to_other_tasks(kept):

@@ -123,6 +123,22 @@ def test_node_is_known_by_its_secret(edited):
     assert state.nodes_with_secret(secret_digest(secret)) == state.node_keys
 
 
+@pytest.mark.parametrize(("pool", "kept"), [("", "default"), ("gpu", "gpu")])
+def test_node_stays_in_its_pool_or_gets_the_default(edited, pool, kept):
+    edited.first(NODE)["NodePool"] = pool
+
+    (node,) = edited.imported().state.nodes.values()
+
+    assert node.node_pool == kept
+
+
+def test_job_without_a_version_has_the_first(edited):
+    for job in edited.copies_of("sys"):
+        del job["Version"]
+
+    assert edited.imported().state.jobs["default", "sys"].version == 0
+
+
 def test_allocation_has_the_fields_of_the_job_that_it_runs(edited):
     for job in edited.copies_of("web"):
         job |= {"Priority": 70, "ModifyIndex": 380}
@@ -151,6 +167,23 @@ def test_version_that_only_an_allocation_has_is_kept(edited):
 
     check(state)
     assert [one.version for one in state.versions_of(WEB)] == [2, 0]
+
+
+def test_version_is_kept_as_its_first_allocation_has_it(edited):
+    edited.drop(VERSION, ID="web")
+    carried = [one["Job"] for one in edited.all(ALLOCATION, JobID="web")]
+    first, *later = (job for job in carried if job["Version"] == 2)
+    later[-1]["SubmitTime"] += 1
+
+    newest, _ = edited.imported().state.versions_of(WEB)
+
+    assert newest.submit_time == first["SubmitTime"]
+
+
+def test_versions_of_a_purged_job_stay_only_for_their_allocations(edited):
+    edited.drop(JOB, ID="web")
+
+    assert [one.version for one in edited.imported().state.versions_of(WEB)] == [2, 0]
 
 
 def test_allocations_outlive_their_purged_job(edited):

@@ -16,7 +16,7 @@ from nodestate.fsm.disconnects import restore_index
 from nodestate.model.versions import LATEST_VERSION
 from nodestate.storage.snapshots import SnapshotEncoder, SnapshotMeta
 from nodestate.takeover import archive, records
-from nodestate.takeover.reading import INDEX_MARGIN, read_snapshot
+from nodestate.takeover.reading import INDEX_MARGIN, INDEX_MAX, read_snapshot
 from tests.fsm import recordings
 from tests.fsm.saving import load, pieces_of
 from tests.takeover.snapshots import (
@@ -258,6 +258,13 @@ def test_our_variables_need_the_keyring(tmp_path):
         assert again.report.is_safe
         assert again.root_keys[0].line == first.root_keys[0].line
     assert "has no key" in refusal(path, KEY_FILE)
+
+
+@pytest.mark.parametrize("index", [0, INDEX_MAX])
+def test_snapshot_with_an_impossible_index_is_refused(tmp_path, index):
+    content = own_file(pieces_of(recorded().state), index)
+
+    assert refusal(written(tmp_path, content)) == f"it has the index {index}"
 
 
 def test_our_damaged_snapshot_is_refused(tmp_path):

@@ -17,6 +17,7 @@ from tests.local.fleets import (
     saved_fleet,
     secrets_of_nomad,
 )
+from tests.takeover.snapshots import VARIABLE
 
 REWRITTEN = {"nodes", "acl_tokens", "acl_bootstrap", "root_keys"}
 WITH_SECRETS = {
@@ -104,6 +105,14 @@ def test_variables_keep_their_paths_and_count_as_no_loss():
     items = {one.path: cipher.decrypt(one) for one in imported.state.variables.values()}
     assert items == {"nomad/jobs/usesvar": PLACEHOLDER}
     assert imported.report.is_safe
+
+
+def test_a_cluster_without_variables_gets_no_key(edited):
+    edited.drop(VARIABLE)
+
+    imported = read_rehearsal(edited.write()).imported
+
+    assert (imported.root_keys, imported.state.root_keys) == ((), {})
 
 
 @pytest.mark.parametrize("has_acls", [None, False])

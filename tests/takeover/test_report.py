@@ -29,6 +29,7 @@ def test_nothing_of_the_plain_cluster_is_lost():
     report = recorded().report
 
     assert report.is_safe
+    assert "a later Nomad" not in found(report.notes)
     assert (report.counts["allocations"], report.counts["variables"]) == (11, 1)
 
 

@@ -4,6 +4,7 @@ import asyncio
 import errno
 import os
 import stat
+from contextlib import closing
 
 import pytest
 
@@ -11,8 +12,11 @@ from nodestate.config.settings import ServerConfig
 from nodestate.config.sources import load_config
 from nodestate.errors import ConfigError, JournalError
 from nodestate.local.processes import ServerProcess, lay_out, stop_all
+from nodestate.raft.members import decode_image
 from nodestate.storage import disk
+from nodestate.storage.snapshots import SnapshotStore
 from nodestate.takeover.seeding import seed_directory
+from tests.fakes import FakeClock
 from tests.real_server import HttpClient, attempts
 from tests.takeover.snapshots import MANAGEMENT_SECRET, PASSWORD, recorded
 
@@ -114,6 +118,19 @@ async def test_only_the_founder_is_seeded(tmp_path, imported):
         await seed_directory(second, imported)
     with pytest.raises(ConfigError, match="join is set"):
         await seed_directory(config_for(tmp_path / "data", join=True), imported)
+
+
+async def test_the_founder_is_the_only_voter(tmp_path, imported):
+    first = lay_out(tmp_path)[0]
+    config = load_config(first.config_path, {}, {"data_dir": str(first.data_dir)})
+
+    await seed_directory(config, imported)
+
+    with closing(disk.SystemDisk(first.data_dir)) as seeded:
+        image = decode_image(SnapshotStore(seeded, FakeClock()).newest().configuration)
+    members = image.configuration.members
+    assert [one.is_voter for one in members] == [True, False, False]
+    assert [bool(one.incarnation) for one in members] == [True, False, False]
 
 
 def answer_of(files, path, is_wanted=lambda answer: answer.status == 200):
