@@ -305,6 +305,12 @@ def a_busy_cluster_is_taken_over(directory):
     assert notes(site, "sysbatch") == ["ran", "ran"]
 
 
+def is_collected(site, job_id):
+    """Collect garbage, and say whether the job's allocations are gone."""
+    site.nomad("system gc")
+    return all(one["JobID"] != job_id for one in site.ask("/v1/allocations"))
+
+
 def a_cluster_goes_back(directory):
     site = Site(directory)
     site.put_variable("nomad/jobs/reader", "first")
@@ -333,7 +339,8 @@ def a_cluster_goes_back(directory):
     site.until_deployed("web", 1)
     site.nomad("job stop -detach -purge work")
     until(lambda: tasks_of("new") and not tasks_of("work"))
-    site.nomad("system gc")
+    # Only what the agent has reported is collected; Nomad replaces what was just stopped.
+    until(lambda: is_collected(site, "work"))
     # A restarted task takes the token that our servers have sent.
     site.nomad(f"alloc restart {site.allocations('reader')[0]['ID']}")
     until(lambda: tasks_of("reader"))
@@ -361,8 +368,7 @@ def a_cluster_goes_back(directory):
     site.restart_agents()
     site.put_variable("nomad/jobs/reader", "third")
     until(lambda: site.rendered("reader") == ["third"])
-    # An agent that was killed while it stopped a task may start that again for a moment.
-    until(lambda: tasks().keys() == kept | tasks_of("web"))
+    assert tasks().keys() == kept | tasks_of("web")
     site.nomad("job stop -detach system")
     until(lambda: not tasks_of("system"))
 
