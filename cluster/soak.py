@@ -49,6 +49,7 @@ from cluster.verdicts import Result, Verdict, overall
 from nodestate.client import Client, Query
 from nodestate.errors import NodestateError
 from nodestate.local.ending import ClusterError, call_at_end
+from nodestate.model.holds import placed_holds
 
 CALM_SHARE: Final = 0.2
 PIECE_S_MAX: Final = 300.0
@@ -240,6 +241,10 @@ class _Soak:
         async with Client(list(self._stage.urls.values())) as client:
             while len(nodes := await client.nodes.list(Query(consistent=True))):
                 for node in nodes:
+                    # The purge of a held node is refused.
+                    whole = await client.nodes.read(node.id, Query(consistent=True))
+                    for hold in placed_holds(whole.holds or ()):
+                        await client.nodes.release_hold(node.id, hold.owner)
                     await client.nodes.purge(node.id)
         reply = await self._stage.clients.sender.send(
             self._stage.names[0], Request("", Verb.READ, ALL_NODES)

@@ -13,6 +13,7 @@ from cluster.checkers.log import check_by_log
 from cluster.history import read_history
 from cluster.scenario import Step
 from cluster.soak import SoakOptions, SoakReport, run_soak, to_text
+from nodestate.client import Client, Query
 
 PASSED = SoakReport(
     seed=7,
@@ -38,12 +39,16 @@ def test_each_piece_is_judged_without_the_log_before_it(tmp_path, monkeypatch):
     storm, calm = soak.draw_pieces(options, {})
     steps = (Step(at_ms=1000, fault="kill", target="all", for_ms=100),)
     storm = replace(storm, steps=steps, duration_ms=1500, quiet_ms=0)
-    # The log is shortened by whole files, and a busy machine fills few.
-    pieces = [
-        replace(one, settings={**one.settings, "segment_bytes": 64 << 10})
-        for one in (storm, calm)
-    ]
-    monkeypatch.setattr(soak, "draw_pieces", lambda *_: pieces)
+    monkeypatch.setattr(soak, "draw_pieces", lambda *_: (storm, calm))
+    storm_and_calm = soak.storm_and_calm
+
+    async def leave_nodes_held(stage, *rest):
+        await storm_and_calm(stage, *rest)
+        async with Client(list(stage.urls.values())) as client:
+            for node in await client.nodes.list(Query(consistent=True)):
+                await client.nodes.hold(node.id, "lab", reason="left behind")
+
+    monkeypatch.setattr(soak, "storm_and_calm", leave_nodes_held)
 
     report = soak.soak(options, tmp_path)
 
