@@ -280,7 +280,7 @@ def _read_blocks(job: Job, group: TaskGroup, task: Task | None) -> Blocks:
         if not sent:
             return []
         try:
-            return msgspec.convert(respelled(sent, keys_of(kind)), list[kind])  # type: ignore[valid-type]
+            return msgspec.convert(respelled(sent, keys_of(kind)), list[kind])  # type: ignore[valid-type]  # a type made at run time
         except (msgspec.ValidationError, RequestError) as error:
             faults[name] = f"{kind.__name__.removeprefix('Job')}s: {error}"
             return []

@@ -163,7 +163,7 @@ def read_job(
     with failing(_READING):
         text = session.read_text(path)
         if _is_hcl(path, text):
-            from nodestate.cli.job.job_files import read_hcl_job  # noqa: PLC0415
+            from nodestate.cli.job.job_files import read_hcl_job  # noqa: PLC0415  slow to load
 
             return read_hcl_job(session, path, text)
         sent = decode_json(text, path)
