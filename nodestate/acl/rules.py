@@ -235,8 +235,11 @@ def _out_of_bounds(word: str, bound_ns: int, distance_ns: int) -> str:
 def expired_accessors(
     state: State, now_ns: int, limit: int = EXPIRED_PER_ENTRY_MAX
 ) -> tuple[str, ...]:
-    """Return the lowest accessor ids of expired tokens, up to `limit`."""
-    expired = (id_ for id_, one in state.acl_tokens.items() if one.is_expired(now_ns))
+    """Return the lowest accessor ids of expired tokens and one-time tokens, up to `limit`."""
+    expired = {id_ for id_, one in state.acl_tokens.items() if one.is_expired(now_ns)}
+    expired |= {
+        id_ for id_, one in state.one_time_tokens.items() if one.is_expired(now_ns)
+    }
     return tuple(nsmallest(limit, expired))
 
 

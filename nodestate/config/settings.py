@@ -386,6 +386,10 @@ class ServerConfig(
     log_format: Annotated[
         str, _one_of("auto: human on a terminal, else json", "auto", "human", "json")
     ] = "auto"
+    metrics_of_dead_children: Annotated[
+        bool,
+        _switch("/v1/metrics has the summaries of dead periodic and dispatched jobs"),
+    ] = True
     namespaces_required: Annotated[
         bool,
         _switch("refuse a job whose namespace does not exist, rather than create it"),

@@ -53,6 +53,7 @@ from nodestate.model.event import (
     ACLTokenDeleted,
     ACLTokenUpserted,
     Event,
+    OneTimeTokenRemoved,
 )
 from nodestate.model.node_id import node_key
 from nodestate.model.outcome import (
@@ -225,8 +226,11 @@ def decide_expire_tokens(state: State, command: ExpireTokens, _: int) -> list[Ev
     events: list[Event] = []
     for accessor_id in dict.fromkeys(command.accessor_ids):
         token = state.acl_tokens.get(accessor_id)
+        one_time = state.one_time_tokens.get(accessor_id)
         if token is not None and token.is_expired(command.at_ns):
             events.append(ACLTokenDeleted(token))
+        elif one_time is not None and one_time.is_expired(command.at_ns):
+            events.append(OneTimeTokenRemoved(accessor_id))
     return events
 
 
@@ -373,6 +377,7 @@ def evolve_token_deleted(state: State, event: ACLTokenDeleted) -> None:
     state.remove(State.acl_tokens, event.token.accessor_id)
     state.remove(State.acl_secrets, event.token.accessor_id)
     state.remove(State.acl_digests, event.token.accessor_id)
+    state.remove(State.one_time_tokens, event.token.accessor_id)
 
 
 @evolves(ACLDigestKept)

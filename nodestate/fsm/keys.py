@@ -5,7 +5,7 @@ A key names a table, one record of it, or what belongs to something: a job's all
 
 from typing import Final
 
-from nodestate.fsm.state import JOBS, State
+from nodestate.fsm.state import JOBS, SERVICES
 from nodestate.model.event import (
     AllocationChanged,
     DeploymentChanged,
@@ -18,6 +18,7 @@ from nodestate.model.event import (
 )
 from nodestate.model.job import JobKey, job_text
 from nodestate.model.node import NodeKey
+from nodestate.model.service import ServiceInstance
 
 WatchKey = tuple[str, ...]
 
@@ -28,6 +29,7 @@ _JOB_DEPLOYMENTS: Final = "job_deployments"
 _EVALUATION_ALLOCATIONS: Final = "evaluation_allocations"
 _SERVICE: Final = "service"
 _NAMESPACE_SERVICES: Final = "namespace_services"
+_SERVICE_NAMES: Final = "service_names"
 _JOB_SERVICES: Final = "job_services"
 _ALLOCATION_SERVICES: Final = "allocation_services"
 
@@ -69,9 +71,15 @@ def service_key(namespace: str, name: str) -> WatchKey:
 
 def namespace_services_key(namespace: str) -> WatchKey:
     """Return the key of the service instances of a namespace, or for `*` of all."""
-    if namespace == "*":
-        return (State.services.name,)
-    return (_NAMESPACE_SERVICES, namespace)
+    return (SERVICES,) if namespace == "*" else (_NAMESPACE_SERVICES, namespace)
+
+
+def service_names_key(namespace: str) -> WatchKey:
+    """Return the key of the names and tags of a namespace's services, or for `*` of all.
+
+    No event tells whether those change: `calls.changes` touches this key.
+    """
+    return (_SERVICE_NAMES, namespace)
 
 
 def job_services_key(key: JobKey) -> WatchKey:
@@ -82,6 +90,16 @@ def job_services_key(key: JobKey) -> WatchKey:
 def allocation_services_key(id_: str) -> WatchKey:
     """Return the key of the service instances of an allocation."""
     return (_ALLOCATION_SERVICES, id_)
+
+
+def instance_keys(instance: ServiceInstance) -> tuple[WatchKey, ...]:
+    """Return the keys of the reads that an instance concerns, except its table's."""
+    return (
+        service_key(instance.namespace, instance.service_name),
+        namespace_services_key(instance.namespace),
+        job_services_key(instance.job_key),
+        allocation_services_key(instance.alloc_id),
+    )
 
 
 def keys_of(event: Event) -> tuple[WatchKey, ...]:
@@ -112,11 +130,5 @@ def _owner_keys(event: Event) -> tuple[WatchKey, ...]:
     if isinstance(event, ScalingEventAdded):
         return (job_key(event.key),)
     if isinstance(event, ServiceChanged):
-        instance = event.instance
-        return (
-            service_key(instance.namespace, instance.service_name),
-            namespace_services_key(instance.namespace),
-            job_services_key(instance.job_key),
-            allocation_services_key(instance.alloc_id),
-        )
+        return instance_keys(event.instance)
     return ()

@@ -16,8 +16,10 @@ from nodestate.fsm import (
     erasures,  # noqa: F401  it enters its functions in the rules
     foreign_agents,  # noqa: F401  it enters its functions in the rules
     holds,  # noqa: F401  it enters its functions in the rules
+    locks,
     node_rules,  # noqa: F401  it enters its functions in the rules
     nodes,
+    one_time_tokens,  # noqa: F401  it enters its functions in the rules
     plans,
     requests,
     restores,
@@ -48,6 +50,7 @@ from nodestate.model.command import (
     PromoteDeployment,
     RegisterJob,
     RegisterNodes,
+    RenewLock,
     ReportAllocations,
     Restoring,
     RevertJob,
@@ -239,6 +242,16 @@ def _apply_plan(state: State, index: int, command: ApplyPlan) -> Applied:
     return _write(state, events, index, plan=result)
 
 
+def _apply_renewal(state: State, index: int, command: RenewLock) -> Applied:
+    """Renew a lock without a trace: no index moves, and no stream or history is told."""
+    decided = locks.decide_renew_lock(state, command, index)
+    if isinstance(decided, Refused):
+        return Applied(decided, (), ())
+    for event in decided:
+        EVOLVE[type(event)](state, event)
+    return Applied(Accepted(index=index, node_count=len(state.nodes)), (), ())
+
+
 def check(state: State, command: Command) -> Refused | None:
     """Return why a command must not enter the log: some server may not know it yet.
 
@@ -364,6 +377,7 @@ _APPLY: Final[Mapping[type, Callable[[State, int, Any], Applied]]] = {
     RegisterNodes: _apply_registrations,
     ReportAllocations: _apply_reports,
     ApplyPlan: _apply_plan,
+    RenewLock: _apply_renewal,
     RegisterJob: _apply_to_job,
     DeregisterJob: _apply_to_job,
     EvaluateJob: _apply_to_job,

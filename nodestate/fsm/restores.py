@@ -14,9 +14,11 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from nodestate.errors import SnapshotError
+from nodestate.fsm.locks import keep_leases
+from nodestate.fsm.one_time_tokens import void_one_time_tokens
 from nodestate.fsm.requests import expired_keys_index
 from nodestate.fsm.snapshot import StateLoader, version_of_head
-from nodestate.fsm.state import BOOTSTRAP_KEY, State
+from nodestate.fsm.state import BOOTSTRAP_KEY, VARIABLES, State
 from nodestate.fsm.summaries import decide_children_recounted
 from nodestate.fsm.variables import keep_removals
 from nodestate.model.command import (
@@ -31,6 +33,7 @@ from nodestate.model.settings import StateVersion
 from nodestate.model.versions import (
     DEPLOYMENTS_VERSION,
     LATEST_VERSION,
+    LOCKS_VERSION,
     PERMITS_VERSION,
     RECONNECTS_VERSION,
     TRUE_COUNTS_VERSION,
@@ -182,7 +185,10 @@ def _finish(state: State, command: FinishRestore, index: int) -> None:
         _keep_bootstrap(state, restored, index)
     version = max(state.version, restored.version)
     if version >= DEPLOYMENTS_VERSION:
-        offsets = state.agent_index_offset, restored.agent_index_offset
+        offsets = [state.agent_index_offset, restored.agent_index_offset]
+        if restored.version >= LOCKS_VERSION:
+            # Above all of the snapshot's fencing numbers, whatever the clock says.
+            offsets.append(restored.agent_index_offset + restored.indexes[VARIABLES])
         restored.settings[StateVersion.kind] = replace(
             restored.settings.get(StateVersion.kind, StateVersion(create_index=index)),
             agent_index_offset=max(command.at_ns // 1000, *offsets),
@@ -195,6 +201,8 @@ def _finish(state: State, command: FinishRestore, index: int) -> None:
         for event in decide_children_recounted(restored, index):
             restored.put(State.job_summaries, event.summary)
     keep_removals(state, restored)
+    keep_leases(state, restored, index)
+    void_one_time_tokens(state)  # their tokens are being replaced
     state.replace_tables(restored)
     # An old server has no index to move for the tables that it does not know.
     unknown = {table.name for table in state.tables if table.since > version}

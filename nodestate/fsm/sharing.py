@@ -19,6 +19,8 @@ T = TypeVar("T")
 
 ATOMS_MAX: Final = 1 << 16
 """Texts and integers that are remembered: a few for each node of a large fleet."""
+NODES_MAX: Final = 1 << 14
+"""Nodes whose last score is remembered."""
 PARTS_MAX: Final = 1 << 13
 PART_BYTES_MAX: Final = 1 << 10
 """A longer part is not remembered: that bounds the memory that outlives allocations."""
@@ -27,6 +29,7 @@ _atoms: Final[dict[Any, Any]] = {}
 # By their encoding, which tells 0.0 from -0.0 and 1 from 1.0, as a digest does.
 _parts: Final[dict[bytes, Any]] = {}
 _scores: Final[dict[bytes, NodeScore]] = {}
+_last_scores: Final[dict[str, NodeScore]] = {}
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 _ATOM_FIELDS: Final = (
@@ -47,6 +50,14 @@ _ATOM_FIELDS: Final = (
     "modify_time",
 )
 _atoms_of: Final = attrgetter(*_ATOM_FIELDS)
+_COUNT_FIELDS: Final = (
+    "nodes_available",
+    "class_filtered",
+    "constraint_filtered",
+    "class_exhausted",
+    "dimension_exhausted",
+)
+"""In a fleet that fills up, nearly every search has met some nodes without room."""
 _NO_TRANSITION: Final = DesiredTransition()
 
 
@@ -58,13 +69,25 @@ def share_loaded(allocation: Allocation) -> None:
     deque(map(force_setattr, repeat(allocation), _ATOM_FIELDS, shared), maxlen=0)
     if allocation.desired_transition == _NO_TRANSITION:
         force_setattr(allocation, "desired_transition", _NO_TRANSITION)
-    share_placed(allocation)
+    # Only the parts of scores: in the order of ids, a node's equal scores are far apart.
+    atom = _atoms.setdefault
+    for score in _share_planned(allocation):
+        known = _scores.setdefault(_encode((score.norm_score, score.scores)), score)
+        force_setattr(score, "scores", known.scores)
+        force_setattr(score, "norm_score", known.norm_score)
+        force_setattr(score, "node_id", atom(score.node_id, score.node_id))
     if allocation.task_states:
         share_task_states(allocation)
 
 
 def share_placed(allocation: Allocation) -> None:
     """Share what a new allocation has from its plan; the rest is its job's and its node's."""
+    if scores := _share_planned(allocation):
+        force_setattr(allocation.metrics, "score_meta_data", _last_of(scores))  # type: ignore[arg-type]  # it has the scores
+
+
+def _share_planned(allocation: Allocation) -> tuple[NodeScore, ...]:
+    """Share what it has from its plan, but for the scores; return those."""
     if len(_atoms) > ATOMS_MAX:
         _atoms.clear()
     if len(_scores) > PARTS_MAX:
@@ -78,13 +101,33 @@ def share_placed(allocation: Allocation) -> None:
         force_setattr(allocation, "allocated_resources", _part(resources))
     metrics = allocation.metrics
     if metrics is None:
-        return
-    force_setattr(metrics, "nodes_available", _part(metrics.nodes_available))
-    for score in metrics.score_meta_data or ():
+        return ()
+    for name in _COUNT_FIELDS:
+        if counts := getattr(metrics, name):
+            force_setattr(metrics, name, _part(counts))
+    in_pool = metrics.nodes_in_pool
+    force_setattr(metrics, "nodes_in_pool", atom(in_pool, in_pool))
+    return metrics.score_meta_data or ()
+
+
+def _last_of(scores: tuple[NodeScore, ...]) -> tuple[NodeScore, ...]:
+    """Take each node's last score if it is equal, as it is until the node gets more work."""
+    if len(_last_scores) > NODES_MAX:
+        _last_scores.clear()
+    shared = []
+    for score in scores:
+        node_id = score.node_id
         known = _scores.setdefault(_encode((score.norm_score, score.scores)), score)
-        force_setattr(score, "scores", known.scores)
-        force_setattr(score, "norm_score", known.norm_score)
-        force_setattr(score, "node_id", atom(score.node_id, score.node_id))
+        parts, mean = known.scores, known.norm_score
+        last = _last_scores.get(node_id)
+        if last is None or last.scores is not parts or last.norm_score is not mean:
+            force_setattr(score, "scores", parts)
+            force_setattr(score, "norm_score", mean)
+            if last is not None:
+                force_setattr(score, "node_id", last.node_id)
+            last = _last_scores[node_id] = score
+        shared.append(last)
+    return tuple(shared)
 
 
 def share_task_states(allocation: Allocation) -> None:

@@ -32,6 +32,7 @@ from nodestate.model.acl import (
     ACLPolicy,
     ACLRole,
     ACLToken,
+    OneTimeToken,
     secret_digest,
 )
 from nodestate.model.admission import Admission
@@ -65,7 +66,7 @@ from nodestate.model.settings import (
     Setting,
     StateVersion,
 )
-from nodestate.model.variable import RootKey, Variable, VariableKey
+from nodestate.model.variable import Lease, RootKey, Variable, VariableKey
 from nodestate.secret import Secret
 
 REMOVED_ALLOCATIONS: Final = "removed_allocations"
@@ -315,6 +316,18 @@ class State(Tables):
 
     rule_budgets = Table[str, OverallBudget](lambda _: OVERALL, since=6)
 
+    leases = Table[VariableKey, Lease](lambda one: one.key, since=6, has_index=False)
+
+    # By accessor. A restore must not bring back one that is used.
+    one_time_tokens = Table[str, OneTimeToken](
+        lambda one: one.accessor_id, since=6, is_restored=False, check=_check_secret
+    )
+    accessors_by_one_time_digest = Unique(
+        one_time_tokens,
+        lambda one: one.secret_sha256,
+        lambda accessor_id, _: f"the one-time token of {accessor_id} is another's, too",
+    )
+
     def __init__(self) -> None:
         super().__init__()
         self.allocations_by_job.attach(self.allocations, self.allocations_by_node)
@@ -347,9 +360,10 @@ class State(Tables):
             return max(self.indexes[table], 1)
         if record.modify_index >= self.indexes[SETTINGS]:
             return record.modify_index  # the usual case: no restore can be newer
-        return max(record.modify_index, self._restored_index(table))
+        return max(record.modify_index, self.restored_index(table))
 
-    def _restored_index(self, table: str) -> int:
+    def restored_index(self, table: str) -> int:
+        """Return an index that every restore raises, and hardly anything else."""
         # Later tables have index 0 in a state that was restored before they existed.
         return int(min(self.indexes[table], *_first_indexes(self.indexes)))
 
@@ -367,7 +381,7 @@ class State(Tables):
             for one in map(self.allocations.__getitem__, ids)
         )
         removed_index = self.indexes.get(REMOVED_ALLOCATIONS, 0)
-        return max(latest, self._restored_index(ALLOCATIONS), removed_index)
+        return max(latest, self.restored_index(ALLOCATIONS), removed_index)
 
     def draining_nodes(self) -> list[tuple[NodeKey, Node]]:
         """Return the nodes that drain, sorted by key; most of the time there are none."""
@@ -498,6 +512,14 @@ class State(Tables):
         ) or self.accessors_by_digest.get(digest)
         return None if accessor_id is None else self.acl_tokens[accessor_id]
 
+    def one_time_token_of(self, digest: bytes, at_ns: int) -> OneTimeToken | None:
+        """Return the one-time token with this digest, unless it or its token has expired."""
+        accessor_id = self.accessors_by_one_time_digest.get(digest)
+        if accessor_id is None or self.acl_tokens[accessor_id].is_expired(at_ns):
+            return None
+        token = self.one_time_tokens[accessor_id]
+        return None if token.is_expired(at_ns) else token
+
     def acl_role_named(self, name: str) -> ACLRole | None:
         """Return the role, `None` if there is none of that name."""
         id_ = self.acl_role_ids.get(name)
@@ -557,7 +579,9 @@ NODE_POOLS: Final = State.node_pools.name
 SETTINGS: Final = State.settings.name
 DEPLOYMENTS: Final = State.deployments.name
 SCALING_POLICIES: Final = State.scaling_policies.name
+SERVICES: Final = State.services.name
 VARIABLES: Final = State.variables.name
+LEASES: Final = State.leases.name
 SCALING_EVENTS: Final = State.scaling_events.name
 LAUNCH_CURSORS: Final = State.launch_cursors.name
 

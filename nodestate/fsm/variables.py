@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from nodestate.fsm.rules import decides, evolves
 from nodestate.fsm.state import State
 from nodestate.model.command import (
+    AcquireLock,
     DeleteVariable,
     PutVariable,
     RekeyVariables,
@@ -19,6 +20,7 @@ from nodestate.model.command import (
 )
 from nodestate.model.event import (
     Event,
+    LeaseEnded,
     RootKeyAdded,
     RootKeyChanged,
     RootKeyRemoved,
@@ -28,8 +30,15 @@ from nodestate.model.event import (
     VariableRekeyed,
     VariableUpserted,
 )
-from nodestate.model.outcome import CAS_CONFLICT, KEY_NOT_ACTIVE, RefusalCode, Refused
-from nodestate.model.variable import RootKey, Variable, VariableKey
+from nodestate.model.outcome import (
+    CAS_CONFLICT,
+    KEY_NOT_ACTIVE,
+    LOCK_NOT_HELD,
+    LOCKED,
+    RefusalCode,
+    Refused,
+)
+from nodestate.model.variable import RootKey, Variable, VariableKey, VariableLock
 from nodestate.model.versions import ROTATIONS_VERSION
 
 KEY_IS_ACTIVE: Final = "active root key cannot be deleted - call rotate first"
@@ -39,6 +48,8 @@ AMID_RESTORE: Final = "no root key is removed while a restore is under way"
 
 _CONFLICT: Final = Refused(RefusalCode.CONFLICT, CAS_CONFLICT)
 _NOT_ACTIVE: Final = Refused(RefusalCode.CONFLICT, KEY_NOT_ACTIVE)
+_LOCKED: Final = Refused(RefusalCode.CONFLICT, LOCKED)
+NOT_HELD: Final = Refused(RefusalCode.CONFLICT, LOCK_NOT_HELD)
 
 
 def keys_under(state: State, namespace: str, prefix: str) -> list[VariableKey]:
@@ -63,6 +74,32 @@ def newest_root_key(state: State) -> RootKey | None:
 def decide_put_variable(
     state: State, command: PutVariable, index: int
 ) -> list[Event] | Refused:
+    key = command.variable.key
+    if refused := refuse_other_holder(state, key, command.lock_sha256):
+        return refused
+    lease = state.leases.get(key)
+    return decide_write(state, command, lease.lock if lease else None, index)
+
+
+def refuse_other_holder(
+    state: State, key: VariableKey, lock_sha256: bytes
+) -> Refused | None:
+    """Refuse a change unless it names the variable's lock, or there is neither.
+
+    A holder that has lost its lock must not write, even if nobody else has the lock.
+    """
+    lease = state.leases.get(key)
+    if not lock_sha256:
+        return None if lease is None else _LOCKED
+    return None if lease and lease.id_sha256 == lock_sha256 else NOT_HELD
+
+
+def decide_write(
+    state: State,
+    command: PutVariable | AcquireLock,
+    lock: VariableLock | None,
+    index: int,
+) -> list[Event] | Refused:
     """Create or replace a variable, and record its key if that is new."""
     sent, at_ns = command.variable, command.at_ns
     if sent.namespace not in state.namespaces:
@@ -74,8 +111,11 @@ def decide_put_variable(
     known = state.variables.get(sent.key)
     if _has_changed(known, command.cas_index):
         return _CONFLICT
+    if known and isinstance(command, AcquireLock) and command.keeps_items:
+        return [with_lock(known, lock, at_ns, index)]
     variable = replace(
         sent,
+        lock=lock,
         create_index=index if known is None else known.create_index,
         create_time=at_ns if known is None else known.create_time,
         modify_index=index,
@@ -87,16 +127,27 @@ def decide_put_variable(
     return events + _released(state, [known] if known else [], at_ns, index)
 
 
+def with_lock(
+    known: Variable, lock: VariableLock | None, at_ns: int, index: int
+) -> VariableUpserted:
+    changed = replace(known, lock=lock, modify_index=index, modify_time=at_ns)
+    return VariableUpserted(changed)
+
+
 @decides(DeleteVariable)
 def decide_delete_variable(
     state: State, command: DeleteVariable, index: int
 ) -> list[Event] | Refused:
-    known = state.variables.get(command.key)
+    if refused := refuse_other_holder(state, command.key, command.lock_sha256):
+        return refused
+    known, lease = state.variables.get(command.key), state.leases.get(command.key)
     if _has_changed(known, command.cas_index):
         return _CONFLICT
+    events: list[Event] = [LeaseEnded(lease)] if lease else []
     if known is None:
-        return []
-    return [VariableDeleted(known), *_released(state, [known], command.at_ns, index)]
+        return events
+    events.append(VariableDeleted(replace(known, lock=None)))
+    return events + _released(state, [known], command.at_ns, index)
 
 
 @decides(RotateRootKey)

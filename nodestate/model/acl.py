@@ -13,6 +13,7 @@ from typing import Annotated, Final
 import msgspec
 
 from nodestate.model.node import Record
+from nodestate.model.secrets import SecretBytes
 from nodestate.model.text import NO_TIME, Timestamp
 from nodestate.model.versions import Since
 
@@ -107,6 +108,22 @@ class ACLToken(Record, frozen=True, kw_only=True):
 
     def is_expired(self, at_ns: int) -> bool:
         return 0 < self.expiration_time.ns <= at_ns
+
+
+class OneTimeToken(Record, frozen=True, kw_only=True):
+    """The right to fetch a token once, by a secret of which only the digest is kept.
+
+    `sealed_secret` is the token's own secret, which only the one-time secret opens.
+    """
+
+    secret_sha256: SecretBytes
+    sealed_secret: SecretBytes = b""
+    accessor_id: str = ""
+    expires_at: Timestamp = NO_TIME
+    create_index: int = 0
+
+    def is_expired(self, at_ns: int) -> bool:
+        return self.expires_at.ns <= at_ns
 
 
 class ACLRole(Record, frozen=True, kw_only=True):

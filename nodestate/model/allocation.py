@@ -60,6 +60,9 @@ TASK_EVENTS_MAX: Final = 10
 FAILED_CHECK: Final = "healthcheck: "
 """How the reason of a restart by `check_restart` begins."""
 _ON_PURPOSE: Final = frozenset({"Killing", "Restart Signaled"})
+_NOT_STARTED: Final = frozenset(
+    {"Driver Failure", "Setup Failure", "Failed Validation", "Failed Artifact Download"}
+)
 
 
 # Allocated resources
@@ -204,7 +207,9 @@ class TaskEvent(Record, frozen=True, kw_only=True):
     def cause(self) -> str:
         """Return what a failure was, in one line."""
         if self.type == "Terminated":
-            return f"exited with code {self.exit_code}"
+            signal = f"signal {self.signal}" if self.signal else ""
+            notes = ", ".join(filter(None, (signal, " ".join(self.message.split()))))
+            return f"exited with code {self.exit_code}" + (notes and f" ({notes})")
         return " ".join((self.display_message or self.message or self.type).split())
 
 
@@ -233,7 +238,7 @@ class TaskState(Record, frozen=True, kw_only=True):
                 if (event.exit_code or has_failed) and not is_on_purpose:
                     return event
             elif (
-                event.type == "Driver Failure"
+                event.type in _NOT_STARTED
                 or event.restart_reason.startswith(FAILED_CHECK)
                 or (event.fails_task and event.type != "Not Restarting")
             ):
@@ -241,14 +246,22 @@ class TaskState(Record, frozen=True, kw_only=True):
         return None
 
 
-def failure_text(states: dict[str, TaskState] | None) -> str:
-    """Name a task that has failed or waits for its restart, and why; "" if there is none."""
+def failing_task(states: dict[str, TaskState] | None) -> tuple[str, TaskEvent] | None:
+    """Return a task that has failed or waits for its restart, and the event that says why."""
     failures = [
-        (event.type == "Sibling Task Failed", name, event.cause)
-        for name, state in (states or {}).items()
+        (name, event)
+        for name, state in sorted((states or {}).items())
         if (state.failed or state.state == PENDING) and (event := state.failure)
     ]
-    return 'task "{1}": {2}'.format(*min(failures)) if failures else ""
+    return min(
+        failures, key=lambda one: one[1].type == "Sibling Task Failed", default=None
+    )
+
+
+def failure_text(states: dict[str, TaskState] | None) -> str:
+    """Name a task that has failed or waits for its restart, and why; "" if there is none."""
+    found = failing_task(states)
+    return f'task "{found[0]}": {found[1].cause}' if found else ""
 
 
 class DeploymentStatus(Record, frozen=True, kw_only=True):

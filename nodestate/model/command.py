@@ -9,7 +9,7 @@ from typing import Annotated, ClassVar, Literal
 import msgspec
 from typing_extensions import override
 
-from nodestate.model.acl import ACLPolicy, ACLRole, ACLToken
+from nodestate.model.acl import ACLPolicy, ACLRole, ACLToken, OneTimeToken
 from nodestate.model.allocation import DesiredTransition, ReportedAllocation
 from nodestate.model.batch import LaunchCursor
 from nodestate.model.evaluation import Evaluation, Plan
@@ -41,8 +41,10 @@ from nodestate.model.versions import (
     JOB_KINDS_VERSION,
     JOIN_TOKENS_VERSION,
     LATEST_VERSION,
+    LOCKS_VERSION,
     NAMESPACES_VERSION,
     NODE_POOLS_VERSION,
+    ONE_TIME_TOKENS_VERSION,
     ROTATIONS_VERSION,
     SERVICES_VERSION,
     SET_ASIDE_VERSION,
@@ -813,9 +815,27 @@ class DeleteRoles(_Command, frozen=True, kw_only=True, tag="acl.role.delete"):
 
 
 class ExpireTokens(_Command, frozen=True, kw_only=True, tag="acl.token.expire"):
-    """Remove those of the tokens that have expired at `at_ns`."""
+    """Remove those of the tokens, and of their one-time tokens, that have expired at `at_ns`."""
 
     accessor_ids: tuple[str, ...]
+
+
+class CreateOneTimeToken(
+    _Command, frozen=True, kw_only=True, tag="acl.one_time.create"
+):
+    """Give a token a one-time token, in place of an earlier one."""
+
+    since: ClassVar[int] = ONE_TIME_TOKENS_VERSION
+
+    token: OneTimeToken
+
+
+class UseOneTimeToken(_Command, frozen=True, kw_only=True, tag="acl.one_time.use"):
+    """Remove a one-time token, if it and its token are valid at `at_ns`."""
+
+    since: ClassVar[int] = ONE_TIME_TOKENS_VERSION
+
+    secret_sha256: SecretBytes
 
 
 class UpsertNodePools(_Command, frozen=True, kw_only=True, tag="node_pool.upsert"):
@@ -855,21 +875,79 @@ class PutVariable(_Command, frozen=True, kw_only=True, tag="variable.put"):
     """Write an encrypted variable; its indexes and times are set when it is applied.
 
     With `cas_index` only if the stored variable has that index, or with 0 if there is none.
+    `lock_sha256` must be the digest of the lock's id, and empty if there is no lock.
     """
 
     since: ClassVar[int] = VARIABLES_VERSION
 
     variable: Variable
     cas_index: int | None = None
+    lock_sha256: Annotated[SecretBytes, Since(LOCKS_VERSION)] = b""
 
 
 class DeleteVariable(_Command, frozen=True, kw_only=True, tag="variable.delete"):
-    """Remove a variable, if there is one; `cas_index` is as for `PutVariable`."""
+    """Remove a variable, if there is one, and its lock; the conditions are `PutVariable`'s."""
 
     since: ClassVar[int] = VARIABLES_VERSION
 
     key: VariableKey
     cas_index: int | None = None
+    lock_sha256: Annotated[SecretBytes, Since(LOCKS_VERSION)] = b""
+
+
+class AcquireLock(_Command, frozen=True, kw_only=True, tag="lock.acquire"):
+    """Write a variable as `PutVariable` does, and lock it, unless it is locked.
+
+    With `keeps_items` a variable that exists keeps its items.
+    """
+
+    since: ClassVar[int] = LOCKS_VERSION
+
+    variable: Variable
+    lock_sha256: SecretBytes
+    ttl_ns: int
+    delay_ns: int
+    cas_index: int | None = None
+    keeps_items: bool = False
+
+
+class RenewLock(_Command, frozen=True, kw_only=True, tag="lock.renew"):
+    """Have the leader count a lock's time anew."""
+
+    since: ClassVar[int] = LOCKS_VERSION
+
+    key: VariableKey
+    lock_sha256: SecretBytes
+
+
+class ReleaseLock(_Command, frozen=True, kw_only=True, tag="lock.release"):
+    """Free a lock at once; the variable stays."""
+
+    since: ClassVar[int] = LOCKS_VERSION
+
+    key: VariableKey
+    lock_sha256: SecretBytes
+
+
+class RevokeLock(_Command, frozen=True, kw_only=True, tag="lock.revoke"):
+    """Take a lock from its holder. It runs out, or with `is_forced` is free at once.
+
+    `lock_index` is the lock's fencing number, or 0 for whichever lock is held.
+    """
+
+    since: ClassVar[int] = LOCKS_VERSION
+
+    key: VariableKey
+    lock_index: int = 0
+    is_forced: bool = False
+
+
+class ExpireLocks(_Command, frozen=True, kw_only=True, tag="lock.expire"):
+    """Free locks, each only if the renewal that the leader counted from is still the last."""
+
+    since: ClassVar[int] = LOCKS_VERSION
+
+    renewals: tuple[tuple[VariableKey, int], ...]
 
 
 class RotateRootKey(_Command, frozen=True, kw_only=True, tag="root_key.rotate"):
@@ -1016,6 +1094,8 @@ Command = (
     | UpsertRoles
     | DeleteRoles
     | ExpireTokens
+    | CreateOneTimeToken
+    | UseOneTimeToken
     | UpsertNodePools
     | DeleteNodePools
     | RaiseVersion
@@ -1040,6 +1120,11 @@ Command = (
     | DeleteNamespace
     | PutVariable
     | DeleteVariable
+    | AcquireLock
+    | RenewLock
+    | ReleaseLock
+    | RevokeLock
+    | ExpireLocks
     | RotateRootKey
     | RekeyVariables
     | RemoveRootKey

@@ -9,7 +9,7 @@ from typing import ClassVar
 import msgspec
 from typing_extensions import override
 
-from nodestate.model.acl import ACLBootstrap, ACLPolicy, ACLRole, ACLToken
+from nodestate.model.acl import ACLBootstrap, ACLPolicy, ACLRole, ACLToken, OneTimeToken
 from nodestate.model.admission import Admission
 from nodestate.model.allocation import Allocation
 from nodestate.model.batch import LaunchCursor
@@ -32,7 +32,7 @@ from nodestate.model.node_rule import NodeRule, OverallBudget, RuleCase
 from nodestate.model.secrets import SecretBytes
 from nodestate.model.service import ServiceInstance
 from nodestate.model.settings import Setting
-from nodestate.model.variable import RootKey, Variable, variable_text
+from nodestate.model.variable import Lease, RootKey, Variable, variable_text
 from nodestate.secret import Secret
 
 
@@ -438,6 +438,22 @@ class ACLDigestKept(_Event, frozen=True, tag="acl.digest_kept"):
     secret_sha256: SecretBytes
 
 
+class OneTimeTokenCreated(_Event, frozen=True, tag="acl.one_time_created"):
+    """A token has got a one-time token, in place of an earlier one."""
+
+    table: ClassVar[str] = "one_time_tokens"
+
+    token: OneTimeToken
+
+
+class OneTimeTokenRemoved(_Event, frozen=True, tag="acl.one_time_removed"):
+    """A token's one-time token was used, or has expired."""
+
+    table: ClassVar[str] = "one_time_tokens"
+
+    accessor_id: str
+
+
 class ACLRoleUpserted(ACLRoleChanged, frozen=True, tag="acl.role_upserted"):
     """A role was written, for the first time or anew."""
 
@@ -514,6 +530,27 @@ class VariableDeleted(VariableChanged, frozen=True, tag="variable.deleted"):
 
 class VariableRekeyed(VariableChanged, frozen=True, tag="variable.rekeyed"):
     """A variable has the same items and indexes under another key."""
+
+
+class LeaseChanged(_Event, frozen=True):
+    """Base of the events about a lease, which shares the index of the variables."""
+
+    table: ClassVar[str] = "variables"
+
+    lease: Lease
+
+    @property
+    @override
+    def record_id(self) -> str:
+        return variable_text(self.lease.key)
+
+
+class LeaseGranted(LeaseChanged, frozen=True, tag="lease.granted"):
+    """A lock was acquired or renewed, or is left to run out."""
+
+
+class LeaseEnded(LeaseChanged, frozen=True, tag="lease.ended"):
+    """A lock was released, has expired, or went with its variable; this is what it was."""
 
 
 class RootKeyChanged(_Event, frozen=True):
@@ -651,6 +688,8 @@ Event = (
     | ACLTokenDeleted
     | ACLBootstrapped
     | ACLDigestKept
+    | OneTimeTokenCreated
+    | OneTimeTokenRemoved
     | ACLRoleUpserted
     | ACLRoleDeleted
     | NodePoolUpserted
@@ -674,6 +713,8 @@ Event = (
     | VariableUpserted
     | VariableDeleted
     | VariableRekeyed
+    | LeaseGranted
+    | LeaseEnded
     | RootKeyAdded
     | RootKeyUpdated
     | RootKeyRemoved

@@ -296,6 +296,10 @@ class Scaling(Record, frozen=True, kw_only=True):
 # The job
 
 
+SIMULATED_FAILURE: Final = "simulated_failure"
+"""A key of a task's `meta`: on a simulated node the task fails, with the value as its stderr."""
+
+
 class Task(Record, frozen=True, kw_only=True):
     """One program, container or whatever a driver runs.
 

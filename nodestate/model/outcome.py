@@ -59,6 +59,11 @@ NODE_POOL_HAS_JOBS: Final = 'node pool "{}" has non-terminal jobs in it'
 NODE_POOL_OF_JOB_NOT_FOUND: Final = 'job "{}" is in nonexistent node pool "{}"'
 KEY_NOT_ACTIVE: Final = "nothing was changed: the root key was replaced meanwhile"
 CAS_CONFLICT: Final = "the variable has another index"
+LOCKED: Final = "the variable is locked"
+LOCK_NOT_HELD: Final = (
+    "the lock is not held with this ID: it has expired, or was released or revoked"
+)
+NOT_LOCKED: Final = "the variable is not locked"
 NODE_CHANGED: Final = "the node has another ModifyIndex"
 NOT_YET: Final = (
     "not until every server of the cluster runs a release that knows of this"

@@ -1,10 +1,10 @@
-"""Variables as they are stored, encrypted, and the records of the keys that encrypt them."""
+"""Variables as they are stored, encrypted, their locks, and the keys that encrypt them."""
 
 from typing import Annotated, Final, NewType
 
 from nodestate.model.node import Record
 from nodestate.model.secrets import SecretBytes
-from nodestate.model.versions import ROTATIONS_VERSION, Since
+from nodestate.model.versions import LOCKS_VERSION, ROTATIONS_VERSION, Since
 
 PATH_CHARACTERS_MAX: Final = 128
 
@@ -15,6 +15,32 @@ VariableKey = NewType("VariableKey", tuple[str, str])
 def variable_text(key: VariableKey) -> str:
     """Return a key as one text; the NUL lets paths be watched by prefix in a namespace."""
     return "\0".join(key)
+
+
+class VariableLock(Record, frozen=True, kw_only=True):
+    """What every reader may know of a lock. `index` is higher with each acquisition."""
+
+    ttl_ns: int = 0
+    delay_ns: int = 0
+    index: int = 0
+
+
+class Lease(Record, frozen=True, kw_only=True):
+    """A held lock. It is apart from its variable, so that a renewal changes no variable.
+
+    `id_sha256` is the digest of the holder's secret, and empty if nobody can renew it.
+    `renew_index` is the entry from which the leader counts.
+    """
+
+    namespace: str = ""
+    path: str = ""
+    lock: VariableLock = VariableLock()
+    id_sha256: SecretBytes = b""
+    renew_index: int = 0
+
+    @property
+    def key(self) -> VariableKey:
+        return VariableKey((self.namespace, self.path))
 
 
 class Variable(Record, frozen=True, kw_only=True):
@@ -28,6 +54,8 @@ class Variable(Record, frozen=True, kw_only=True):
     create_time: int = 0
     modify_index: int = 0
     modify_time: int = 0
+    lock: Annotated[VariableLock | None, Since(LOCKS_VERSION)] = None
+    """A copy from its lease, for lists, events and the history."""
 
     @property
     def key(self) -> VariableKey:

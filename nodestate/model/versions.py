@@ -66,6 +66,8 @@ ADMISSIONS_VERSION: Final = 6
 permit holds until its allocation has ended."""
 JOIN_TOKENS_VERSION: Final = 6
 """Adds join tokens, and the pool to which one binds its node."""
+ONE_TIME_TOKENS_VERSION: Final = 6
+"""Adds one-time tokens."""
 ALL_JOBS_VERSION: Final = 6
 """A policy that is written with the job `*` in its `JobACL` is for the whole namespace."""
 TIMETABLES_VERSION: Final = 6
@@ -87,6 +89,8 @@ CONDITIONS_VERSION: Final = 6
 """Adds the conditions of nodes, and the rules that act on them."""
 DEVICES_VERSION: Final = 6
 """A task that asks for devices gets healthy instances, and has them to itself."""
+LOCKS_VERSION: Final = 6
+"""Adds locks on variables."""
 LATEST_VERSION: Final = 6
 """The newest version of the state that this code knows."""
 

@@ -11,6 +11,8 @@ from msgspec.structs import replace
 from nodestate.calls.keyring import KEYRING_FILE, Cipher, ciphers_in
 from nodestate.errors import SnapshotError, system_reason
 from nodestate.fsm import machine
+from nodestate.fsm.locks import disown_leases
+from nodestate.fsm.one_time_tokens import void_one_time_tokens
 from nodestate.fsm.snapshot import StateLoader
 from nodestate.fsm.state import State
 from nodestate.model.command import SERVER, RaiseVersion
@@ -131,6 +133,8 @@ def _read_own(
         RaiseVersion(at_ns=now_ns, asked_by=SERVER, version=LATEST_VERSION),
     )
     _begin_at(state, index, now_ns // 1000)
+    disown_leases(state, index)
+    void_one_time_tokens(state)  # they may have been used since
     review = Review()
     for variable in state.variables.values():
         if opens_variables and variable.key_id not in keys:

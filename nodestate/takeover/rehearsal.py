@@ -131,7 +131,9 @@ def _add_variables(
     cipher = Cipher(secrets.token_bytes(KEY_BYTES))
     for variable in variables:
         ciphertext = cipher.encrypt(variable.key, PLACEHOLDER).ciphertext
-        filled = replace(variable, key_id=cipher.key_id, ciphertext=ciphertext)
+        filled = replace(
+            variable, key_id=cipher.key_id, ciphertext=ciphertext, lock=None
+        )
         state.put(State.variables, filled)
     root_key = RootKey(
         key_id=cipher.key_id,

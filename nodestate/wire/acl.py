@@ -3,6 +3,7 @@
 from typing import Any, ClassVar
 
 import msgspec
+from typing_extensions import override
 
 from nodestate.model.decoding import Handwritten
 from nodestate.model.node import Record
@@ -54,6 +55,33 @@ class TokenSent(Handwritten, frozen=True, kw_only=True):
     roles: tuple[RoleLinkSent, ...] | None = None
     expiration_time: Timestamp = NO_TIME
     expiration_ttl: Any = None
+
+
+class OneTimeTokenShown(Record, frozen=True, kw_only=True):
+    """A new one-time token, with its secret."""
+
+    one_time_secret_id: str = ""
+    accessor_id: str = ""
+    expires_at: Timestamp = NO_TIME
+    create_index: int = 0
+    modify_index: int = 0
+
+    @override
+    def __repr__(self) -> str:
+        return f"OneTimeTokenShown(accessor_id={self.accessor_id!r})"
+
+
+class OneTimeTokenAnswer(Record, frozen=True, kw_only=True):
+    """The answer to the creation of a one-time token."""
+
+    index: int
+    one_time_token: OneTimeTokenShown
+
+
+class ExchangeSent(Handwritten, frozen=True, kw_only=True):
+    """The secret of a one-time token."""
+
+    one_time_secret_id: str = ""
 
 
 class PolicyLinkSent(Handwritten, frozen=True, kw_only=True):

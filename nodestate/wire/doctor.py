@@ -3,6 +3,7 @@
 from typing import Final
 
 from nodestate.model.node import Record
+from nodestate.model.text import Timestamp
 
 CRITICAL: Final = "critical"
 WARNING: Final = "warning"
@@ -38,6 +39,20 @@ class Finding(Record, frozen=True, kw_only=True):
     command: str = ""
 
 
+class ServerShown(Record, frozen=True, kw_only=True):
+    """A member of the cluster; `Release` is `unknown` without `agent:read`.
+
+    `Certificates` has the end of each certificate file that the server has loaded, by its port
+    (`http`, `peer` or `rpc`). It is `null` if the server has not said.
+    """
+
+    name: str
+    http_address: str = ""
+    peer_address: str = ""
+    release: str = ""
+    certificates: dict[str, Timestamp] | None = None
+
+
 class Diagnosis(Record, frozen=True, kw_only=True):
     """The findings of the asked `Server`, the worst first; `Leader` is empty without one."""
 
@@ -45,3 +60,4 @@ class Diagnosis(Record, frozen=True, kw_only=True):
     leader: str = ""
     summary: str = ""
     findings: tuple[Finding, ...] = ()
+    servers: tuple[ServerShown, ...] = ()

@@ -15,7 +15,8 @@ class FieldChange(Record, frozen=True, kw_only=True):
     """A field before and after; `Name` is a path, such as `Meta.rack` or `Holds[oncall]`.
 
     The values are for people: without indexes, time stamps and unset fields, and cut with `…`
-    if long. `Events` has the texts of a node's or a task's new events.
+    if long. `Events` has the texts of a node's or a task's new events, and `Failure` says why
+    an allocation's task has failed or is restarted.
     """
 
     name: str = ""

@@ -2,15 +2,44 @@
 
 from typing import Any, ClassVar, Final
 
+from msgspec import UNSET, UnsetType
 from typing_extensions import override
 
 from nodestate.model.decoding import Handwritten
 from nodestate.model.node import Record
-from nodestate.model.variable import Variable
+from nodestate.model.text import format_duration
+from nodestate.model.variable import Variable, VariableLock
 
 WITHOUT_KEY: Final = "the variable is encrypted with the key"
 UNDECRYPTABLE: Final = "the variable cannot be decrypted"
 """How the errors begin whose cause is one variable, not the server. Agents match on both."""
+
+
+class LockSent(Handwritten, frozen=True, kw_only=True):
+    """`TTL` and `LockDelay`, such as `15s`, to acquire a lock; its `ID` for all else."""
+
+    id: str = ""
+    ttl: str = ""
+    lock_delay: str = ""
+    index: int = 0
+    """Names the lock to revoke. Clients also send it back with a variable that they read."""
+
+    @override
+    def __repr__(self) -> str:
+        return f"LockSent(ttl={self.ttl!r})"
+
+
+class LockShown(Record, frozen=True, kw_only=True):
+    """A held lock. Only its holder is shown the `ID`; `Index` is the fencing number."""
+
+    id: str = ""
+    ttl: str = ""
+    lock_delay: str = ""
+    index: int = 0
+
+    @override
+    def __repr__(self) -> str:
+        return f"LockShown(ttl={self.ttl!r}, index={self.index})"
 
 
 class VariableSent(Handwritten, frozen=True, kw_only=True):
@@ -20,7 +49,7 @@ class VariableSent(Handwritten, frozen=True, kw_only=True):
 
     items: dict[str, str] | None = None
     namespace: str = ""
-    lock: Any = None
+    lock: LockSent | None = None
     # Clients send these back with a variable that they have read.
     path: str = ""
     modify_time: int = 0
@@ -39,6 +68,7 @@ class VariableStub(Record, frozen=True, kw_only=True):
     create_time: int = 0
     modify_index: int = 0
     modify_time: int = 0
+    lock: LockShown | UnsetType = UNSET
 
 
 class VariableShown(VariableStub, frozen=True, kw_only=True):
@@ -82,9 +112,22 @@ def variable_stub(variable: Variable) -> VariableStub:
     return VariableStub(**_metadata(variable))
 
 
-def variable_shown(variable: Variable, items: dict[str, str] | None) -> VariableShown:
-    return VariableShown(**_metadata(variable), items=items)
+def variable_shown(
+    variable: Variable, items: dict[str, str] | None, lock_id: str = ""
+) -> VariableShown:
+    return VariableShown(**_metadata(variable, lock_id), items=items)
 
 
-def _metadata(variable: Variable) -> dict[str, Any]:
-    return {name: getattr(variable, name) for name in VariableStub.__struct_fields__}
+def _metadata(variable: Variable, lock_id: str = "") -> dict[str, Any]:
+    fields = {name: getattr(variable, name) for name in VariableStub.__struct_fields__}
+    fields["lock"] = _lock_shown(variable.lock, lock_id) if variable.lock else UNSET
+    return fields
+
+
+def _lock_shown(lock: VariableLock, id_: str) -> LockShown:
+    return LockShown(
+        id=id_,
+        ttl=format_duration(lock.ttl_ns),
+        lock_delay=format_duration(lock.delay_ns),
+        index=lock.index,
+    )

@@ -1,6 +1,6 @@
 """Jobs, allocations and evaluations."""
 
-from typing import Annotated, Any
+from typing import Annotated, Any, Final
 
 import msgspec
 
@@ -22,6 +22,9 @@ from nodestate.model.job_diff import JobDiff
 from nodestate.model.node import LegacyResources, NetworkResource, Record
 from nodestate.model.text import NO_TIME, Timestamp
 from nodestate.wire import MAY_BE_ABSENT
+
+CURSOR_HEADER: Final = "X-Nodestate-Cursor"
+PARTIAL_HEADER: Final = "X-Nodestate-Partial"
 
 
 class JobStub(Record, frozen=True, kw_only=True):

@@ -123,6 +123,7 @@ def test_every_setting_can_be_set_by_the_environment(setting):
         "acl_bootstrap_sha256": "0f" * 32,
         "paths_relative_to_file": "true",
         "namespaces_required": "true",
+        "metrics_of_dead_children": "false",
         "alertmanager_node_label": "node",
         "real_agents_refused": "true",
         "http_hosts_allowed": "nodes.example, nodes",

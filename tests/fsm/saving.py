@@ -65,7 +65,9 @@ def restoring(state, restore_id="r"):
 
 
 def set_offset(saved, index):
-    """Make the one change to a record that its restore makes."""
+    """Make the changes to records that their restore makes."""
+    for key, lease in saved.leases.items():
+        saved.leases[key] = replace(lease, id_sha256=b"", renew_index=index)
     if saved.version >= DEPLOYMENTS_VERSION:
         saved.settings[VERSION] = replace(
             saved.settings[VERSION], agent_index_offset=START_NS // 1000

@@ -2,9 +2,11 @@
 
 from nodestate.fsm import machine
 from nodestate.fsm.state import State
+from nodestate.model.acl import OneTimeToken
 from nodestate.model.command import (
     AdmitAgents,
     CreateJoinToken,
+    CreateOneTimeToken,
     EraseJob,
     RemoveRootKey,
     Restoring,
@@ -21,6 +23,7 @@ from tests.fsm.entries import N1, N2, drain, evaluate, register, registration
 from tests.fsm.pooling import pool_commands
 from tests.fsm.ruling import put_rule
 from tests.fsm.test_golden import commands
+from tests.fsm.test_locks import acquire
 from tests.fsm.work import Working, work
 
 
@@ -60,6 +63,9 @@ def full_state(observer=None):
     log.apply(EraseJob(at_ns=1, key=("default", "gone")))
     # Entries cannot make it here: this log has had its bootstrap.
     log.state.put_at(State.acl_digests, min(log.state.acl_tokens), b"d" * 32)
+    log.apply(acquire())
+    one_time = OneTimeToken(accessor_id=min(log.state.acl_tokens), secret_sha256=b"o")
+    log.apply(CreateOneTimeToken(at_ns=1, token=one_time))
     for key_id in "removed", "active":
         log.apply(RotateRootKey(at_ns=1, key_id=key_id))
     log.apply(RemoveRootKey(at_ns=1, key_id="removed"))

@@ -17,6 +17,7 @@ from nodestate.model.command import (
     PurgeNodes,
     RegisterJob,
     RegisterNodes,
+    RenewLock,
     RevertJob,
     ScaleJob,
     UpsertRoles,
@@ -284,7 +285,11 @@ def test_every_command_has_one_way_in():
     of_jobs |= set(DeploymentCommand.__subclasses__())
     with_ids = {UpsertTokens, BootstrapACL, UpsertRoles, DispatchJob}
     assert {*machine._APPLY, *machine.DECIDE} == set(get_args(Command))
-    assert machine._APPLY.keys() & machine.DECIDE.keys() == of_jobs | with_ids
+    assert machine._APPLY.keys() & machine.DECIDE.keys() == {
+        *of_jobs,
+        *with_ids,
+        RenewLock,
+    }
 
 
 def test_every_event_is_written_to_a_table():

@@ -35,6 +35,8 @@ from tests.fsm.work import job, register_job
 KEPT = {
     "erasures",
     "join_tokens",
+    "one_time_tokens",
+    "accessors_by_one_time_digest",
     "sessions",
     "session_outcomes",
     "idempotency_keys",

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from nodestate.model import command as c
-from nodestate.model.acl import ACLPolicy, ACLRole, ACLToken
+from nodestate.model.acl import ACLPolicy, ACLRole, ACLToken, OneTimeToken
 from nodestate.model.allocation import AllocatedResources, ReportedAllocation
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
 from nodestate.model.evaluation import (
@@ -133,6 +133,10 @@ COMMANDS = {
         at_ns=1, roles=(c.RoleWrite(ACLRole(id="r"), is_new=True),)
     ),
     "acl.role.delete": c.DeleteRoles(at_ns=1, ids=("r",)),
+    "acl.one_time.create": c.CreateOneTimeToken(
+        at_ns=1, token=OneTimeToken(secret_sha256=b"s")
+    ),
+    "acl.one_time.use": c.UseOneTimeToken(at_ns=1, secret_sha256=b"s"),
     "acl.token.expire": c.ExpireTokens(at_ns=1, accessor_ids=("a",)),
     "node_pool.upsert": c.UpsertNodePools(at_ns=1, pools=(NodePool(name="p"),)),
     "node_pool.delete": c.DeleteNodePools(at_ns=1, names=("p",)),
@@ -184,6 +188,13 @@ COMMANDS = {
     "variable.rekey": c.RekeyVariables(
         at_ns=1, key_id="k", variables=(c.Rekeyed(("n", "p"), b"new", b"digest"),)
     ),
+    "lock.acquire": c.AcquireLock(
+        at_ns=1, variable=Variable(path="p"), lock_sha256=b"d", ttl_ns=2, delay_ns=3
+    ),
+    "lock.renew": c.RenewLock(at_ns=1, key=("n", "p"), lock_sha256=b"d"),
+    "lock.release": c.ReleaseLock(at_ns=1, key=("n", "p"), lock_sha256=b"d"),
+    "lock.revoke": c.RevokeLock(at_ns=1, key=("n", "p"), lock_index=7, is_forced=True),
+    "lock.expire": c.ExpireLocks(at_ns=1, renewals=((("n", "p"), 7),)),
     "variable.delete": c.DeleteVariable(at_ns=1, key=("n", "p")),
     "job.erase": c.EraseJob(at_ns=1, key=("n", "j")),
     "namespace.delete": c.DeleteNamespace(at_ns=1, name="n"),

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from nodestate.model import event as e
-from nodestate.model.acl import ACLBootstrap, ACLPolicy, ACLRole, ACLToken
+from nodestate.model.acl import ACLBootstrap, ACLPolicy, ACLRole, ACLToken, OneTimeToken
 from nodestate.model.admission import Admission
 from nodestate.model.allocation import Allocation, AllocMetric, TaskEvent, TaskState
 from nodestate.model.deployment import Deployment, ScalingEvent
@@ -27,7 +27,7 @@ from nodestate.model.node import Node, NodeKey, NodePool
 from nodestate.model.node_rule import Budget, NodeRule, OverallBudget, RuleCase
 from nodestate.model.service import ServiceInstance
 from nodestate.model.settings import StateVersion
-from nodestate.model.variable import RootKey, Variable
+from nodestate.model.variable import Lease, RootKey, Variable
 from nodestate.secret import Secret
 from tests.fsm.pooling import CURSOR, SOURCE
 
@@ -97,9 +97,13 @@ EVENTS = {
     "join_token.upserted": e.JoinTokenUpserted(JoinToken(id="i", secret_sha256=b"s")),
     "join_token.deleted": e.JoinTokenDeleted(JoinToken(id="i", secret_sha256=b"s")),
     "admission.updated": e.AdmissionUpdated(KEY, Admission(is_agent=True)),
+    "acl.one_time_created": e.OneTimeTokenCreated(OneTimeToken(secret_sha256=b"s")),
+    "acl.one_time_removed": e.OneTimeTokenRemoved("a"),
     "acl.digest_kept": e.ACLDigestKept("a", b"d"),
     "task_key.added": e.TaskKeyAdded(b"k"),
     "variable.rekeyed": e.VariableRekeyed(Variable(path="p")),
+    "lease.granted": e.LeaseGranted(Lease(path="p", id_sha256=b"d")),
+    "lease.ended": e.LeaseEnded(Lease(path="p")),
     "root_key.updated": e.RootKeyUpdated(RootKey(key_id="k", is_rekeying=True)),
     "root_key.removed": e.RootKeyRemoved(RootKey(key_id="k")),
     "root_key.added": e.RootKeyAdded(RootKey(key_id="k")),

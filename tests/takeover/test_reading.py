@@ -20,6 +20,7 @@ from nodestate.takeover import archive, records
 from nodestate.takeover.reading import INDEX_MARGIN, INDEX_MAX, read_snapshot
 from tests.fsm import recordings
 from tests.fsm.saving import load, pieces_of
+from tests.fsm.test_locks import Cluster, acquire
 from tests.takeover.snapshots import (
     ALLOCATION,
     NODE,
@@ -254,6 +255,17 @@ def own_file(pieces, index):
     encoder = SnapshotEncoder()
     opening = encoder.opening(SnapshotMeta(index=index, term=3))
     return opening + encoder.frame(pieces) + encoder.footer()
+
+
+def test_an_imported_lock_is_held_by_nobody_until_it_runs_out(tmp_path):
+    old = Cluster()
+    old.takes(acquire())
+    file = written(tmp_path, own_file(pieces_of(old.state), old.index))
+
+    imported = read_snapshot(file, opens_variables=False)
+
+    (lease,) = imported.state.leases.values()
+    assert (lease.lock, lease.id_sha256) == (old.lock, b"")
 
 
 @pytest.mark.parametrize("name", ["ed888dc-v3", "1855ed5-v3", "1855ed5-v4"])

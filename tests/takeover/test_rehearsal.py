@@ -22,7 +22,7 @@ from tests.takeover.snapshots import VARIABLE
 REWRITTEN = {"nodes", "acl_tokens", "acl_bootstrap", "root_keys"}
 WITH_SECRETS = {
     *("node_secrets", "acl_secrets", "nomad_task_tokens", "task_keys"),
-    *("job_sources", "variables", "acl_digests"),
+    *("job_sources", "variables", "acl_digests", "leases"),
 }
 
 

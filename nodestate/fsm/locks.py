@@ -1,0 +1,134 @@
+"""Locks on variables. No time is compared here: the leader says when one has expired."""
+
+from msgspec.structs import replace
+
+from nodestate.fsm.rules import decides, evolves
+from nodestate.fsm.state import State
+from nodestate.fsm.variables import (
+    NOT_HELD,
+    decide_write,
+    refuse_other_holder,
+    with_lock,
+)
+from nodestate.model.command import (
+    AcquireLock,
+    ExpireLocks,
+    ReleaseLock,
+    RenewLock,
+    RevokeLock,
+)
+from nodestate.model.event import Event, LeaseEnded, LeaseGranted
+from nodestate.model.outcome import NOT_LOCKED, RefusalCode, Refused
+from nodestate.model.variable import Lease, VariableKey, VariableLock
+
+
+def held_lease(state: State, key: VariableKey, lock_sha256: bytes) -> Lease | None:
+    """Return a variable's lease, if it is held with the id that has this digest."""
+    lease = state.leases.get(key)
+    return lease if lease and lock_sha256 and lease.id_sha256 == lock_sha256 else None
+
+
+@decides(AcquireLock)
+def decide_acquire_lock(
+    state: State, command: AcquireLock, index: int
+) -> list[Event] | Refused:
+    namespace, path = key = command.variable.key
+    if refused := refuse_other_holder(state, key, b""):
+        return refused
+    lock = VariableLock(
+        ttl_ns=command.ttl_ns,
+        delay_ns=command.delay_ns,
+        # The index alone would go back after a restore into a shorter log.
+        index=index + state.agent_index_offset,
+    )
+    written = decide_write(state, command, lock, index)
+    if isinstance(written, Refused):
+        return written
+    lease = Lease(
+        namespace=namespace,
+        path=path,
+        lock=lock,
+        id_sha256=command.lock_sha256,
+        renew_index=index,
+    )
+    return [*written, LeaseGranted(lease)]
+
+
+@decides(RenewLock)
+def decide_renew_lock(
+    state: State, command: RenewLock, index: int
+) -> list[Event] | Refused:
+    lease = held_lease(state, command.key, command.lock_sha256)
+    return [LeaseGranted(replace(lease, renew_index=index))] if lease else NOT_HELD
+
+
+@decides(ReleaseLock)
+def decide_release_lock(
+    state: State, command: ReleaseLock, index: int
+) -> list[Event] | Refused:
+    lease = held_lease(state, command.key, command.lock_sha256)
+    return _ended(state, lease, command.at_ns, index) if lease else NOT_HELD
+
+
+@decides(RevokeLock)
+def decide_revoke_lock(
+    state: State, command: RevokeLock, index: int
+) -> list[Event] | Refused:
+    lease = state.leases.get(command.key)
+    if lease is None:
+        return Refused(RefusalCode.CONFLICT, NOT_LOCKED)
+    if command.lock_index not in {0, lease.lock.index}:
+        text = f"the lock is held with the index {lease.lock.index}, not {command.lock_index}"
+        return Refused(RefusalCode.CONFLICT, text)
+    if command.is_forced:
+        return _ended(state, lease, command.at_ns, index)
+    # The leader goes on counting from the last renewal, as the holder does.
+    events: list[Event] = [LeaseGranted(replace(lease, id_sha256=b""))]
+    if known := state.variables.get(lease.key):  # the history shows who asked
+        events.append(with_lock(known, lease.lock, command.at_ns, index))
+    return events
+
+
+@decides(ExpireLocks)
+def decide_expire_locks(state: State, command: ExpireLocks, index: int) -> list[Event]:
+    events: list[Event] = []
+    for key, renew_index in dict(command.renewals).items():
+        lease = state.leases.get(key)
+        if lease and lease.renew_index == renew_index:
+            events += _ended(state, lease, command.at_ns, index)
+    return events
+
+
+def _ended(state: State, lease: Lease, at_ns: int, index: int) -> list[Event]:
+    known = state.variables.get(lease.key)
+    if known is None:  # a restore has taken it
+        return [LeaseEnded(lease)]
+    return [with_lock(known, None, at_ns, index), LeaseEnded(lease)]
+
+
+def disown_leases(restored: State, index: int) -> None:
+    """Let the locks of a snapshot run out: none is free at once, and none can be renewed.
+
+    A holder may still be at work, or may have been followed by one with a higher number.
+    """
+    for lease in list(restored.leases.values()):
+        restored.put(State.leases, replace(lease, id_sha256=b"", renew_index=index))
+
+
+def keep_leases(state: State, restored: State, index: int) -> None:
+    """Carry the locks that are held now over a restore, even those without a variable."""
+    disown_leases(restored, index)
+    for key, lease in state.leases.items():
+        restored.put(State.leases, lease)
+        if known := restored.variables.get(key):
+            restored.put(State.variables, replace(known, lock=lease.lock))
+
+
+@evolves(LeaseGranted)
+def evolve_lease_granted(state: State, event: LeaseGranted) -> None:
+    state.put(State.leases, event.lease)
+
+
+@evolves(LeaseEnded)
+def evolve_lease_ended(state: State, event: LeaseEnded) -> None:
+    state.remove(State.leases, event.lease.key)

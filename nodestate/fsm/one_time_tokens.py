@@ -1,0 +1,55 @@
+"""One-time tokens: made by a token's holder, and removed by the entry that uses them.
+
+A token has at most one, as in Nomad, which bounds their number. They also go with their
+token and when they have expired (`fsm/acl.py`), and with a restore.
+"""
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from nodestate.fsm.rules import decides, evolves
+from nodestate.fsm.state import State
+from nodestate.model.command import CreateOneTimeToken, UseOneTimeToken
+from nodestate.model.event import Event, OneTimeTokenCreated, OneTimeTokenRemoved
+from nodestate.model.outcome import RefusalCode, Refused
+
+DENIED: Final = Refused(RefusalCode.FORBIDDEN, "Permission denied")
+"""Nomad's text; it does not tell what is unknown from what is used or has expired."""
+
+
+@decides(CreateOneTimeToken)
+def decide_create_one_time_token(
+    state: State, command: CreateOneTimeToken, index: int
+) -> list[Event] | Refused:
+    token = command.token
+    if (
+        token.accessor_id not in state.acl_tokens
+        or token.secret_sha256 in state.accessors_by_one_time_digest
+    ):
+        return DENIED
+    return [OneTimeTokenCreated(replace(token, create_index=index))]
+
+
+@decides(UseOneTimeToken)
+def decide_use_one_time_token(
+    state: State, command: UseOneTimeToken, _: int
+) -> list[Event] | Refused:
+    token = state.one_time_token_of(command.secret_sha256, command.at_ns)
+    return DENIED if token is None else [OneTimeTokenRemoved(token.accessor_id)]
+
+
+@evolves(OneTimeTokenCreated)
+def evolve_one_time_token_created(state: State, event: OneTimeTokenCreated) -> None:
+    state.put(State.one_time_tokens, event.token)
+
+
+@evolves(OneTimeTokenRemoved)
+def evolve_one_time_token_removed(state: State, event: OneTimeTokenRemoved) -> None:
+    state.remove(State.one_time_tokens, event.accessor_id)
+
+
+def void_one_time_tokens(state: State) -> None:
+    """Remove all, for a restore or an import."""
+    for accessor_id in list(state.one_time_tokens):
+        state.remove(State.one_time_tokens, accessor_id)

@@ -1,0 +1,178 @@
+"""Locks in the state machine: what a renewal and an expiry change, and what a restore keeps."""
+
+import pytest
+from msgspec.structs import replace
+
+from nodestate.fsm import machine
+from nodestate.fsm.state import State
+from nodestate.model.command import (
+    AcquireLock,
+    DeleteVariable,
+    ExpireLocks,
+    ReleaseLock,
+    RenewLock,
+    RevokeLock,
+)
+from nodestate.model.outcome import Accepted
+from nodestate.model.versions import LOCKS_VERSION
+from tests.build import SECOND_NS
+from tests.fsm.pooling import put_variable, raise_version
+from tests.fsm.saving import load, pieces_of, restoring
+
+KEY = ("default", "leader")
+
+
+def acquire(holder=b"a", path="leader", ttl_s=10, delay_s=5):
+    return AcquireLock(
+        at_ns=1,
+        variable=put_variable(path).variable,
+        lock_sha256=holder,
+        ttl_ns=ttl_s * SECOND_NS,
+        delay_ns=delay_s * SECOND_NS,
+    )
+
+
+def renew(holder=b"a"):
+    return RenewLock(at_ns=1, key=KEY, lock_sha256=holder)
+
+
+def release(holder=b"a"):
+    return ReleaseLock(at_ns=1, key=KEY, lock_sha256=holder)
+
+
+class Cluster:
+    def __init__(self, index=0):
+        self.state, self.index = State(), index
+        self.takes(raise_version())
+
+    def apply(self, command):
+        self.index += 1
+        return machine.apply(self.state, self.index, command)
+
+    def takes(self, *commands):
+        return all(type(self.apply(one).outcome) is Accepted for one in commands)
+
+    def expiry(self):
+        renewal = KEY, self.state.leases[KEY].renew_index
+        return ExpireLocks(at_ns=1, renewals=(renewal,))
+
+    def saved(self):
+        return load(pieces_of(self.state))
+
+    def restore(self, saved):
+        """Restore with a clock that is far behind."""
+        assert self.takes(*(replace(one, at_ns=1) for one in restoring(saved)))
+
+    @property
+    def lock(self):
+        return self.state.variables[KEY].lock
+
+
+@pytest.fixture
+def cluster():
+    return Cluster()
+
+
+def test_a_renewal_moves_no_index_and_tells_nobody(cluster):
+    cluster.takes(acquire())
+    before = cluster.state.indexes.copy(), cluster.state.variables.copy()
+
+    applied = cluster.apply(renew())
+
+    assert (applied.outcome.index, applied.events, applied.keys) == (3, (), ())
+    assert (cluster.state.indexes, cluster.state.variables) == before
+
+
+def test_a_renewal_wins_over_an_expiry_that_did_not_see_it(cluster):
+    cluster.takes(acquire())
+    late = cluster.expiry()
+
+    assert cluster.takes(renew(), late, renew())
+    assert cluster.takes(cluster.expiry())
+    assert (cluster.lock, cluster.takes(renew())) == (None, False)
+
+
+def test_a_late_expiry_spares_the_next_holder(cluster):
+    cluster.takes(acquire())
+    late = cluster.expiry()
+
+    assert cluster.takes(release(), acquire(b"b"), late, renew(b"b"))
+
+
+@pytest.mark.parametrize("earlier", [(), (put_variable("leader"),), (acquire(b"old"),)])
+def test_a_held_lock_outlasts_a_restore(cluster, earlier):
+    cluster.takes(*earlier)
+    saved = cluster.saved()
+    cluster.takes(release(b"old"))
+    cluster.takes(acquire())
+    held = cluster.lock
+
+    cluster.restore(saved)
+
+    assert not earlier or cluster.lock == held
+    assert not cluster.takes(acquire(b"b"))
+    assert not cluster.takes(renew(b"old"))
+    assert cluster.takes(renew(), release(), acquire(b"b"))
+    assert cluster.lock.index > held.index
+
+
+@pytest.mark.parametrize(
+    "ending",
+    [
+        DeleteVariable(at_ns=1, key=KEY, lock_sha256=b"a"),
+        RevokeLock(at_ns=1, key=KEY, is_forced=True),
+    ],
+)
+def test_a_lock_whose_variable_a_restore_has_taken_can_be_ended(cluster, ending):
+    saved = cluster.saved()
+    cluster.takes(acquire())
+    cluster.restore(saved)
+
+    assert cluster.takes(renew(), ending)
+    assert (cluster.state.leases, cluster.state.variables) == ({}, {})
+
+
+def test_a_restored_lock_runs_out_and_the_next_has_a_higher_number(cluster):
+    longer = Cluster(index=1_000_000)
+    longer.takes(acquire())
+
+    cluster.restore(longer.saved())
+
+    for refused in (
+        acquire(b"b"),
+        renew(),
+        renew(b""),
+        release(b""),
+        put_variable("leader"),
+    ):
+        assert not cluster.takes(refused)
+    assert cluster.takes(cluster.expiry(), acquire(b"b"))
+    assert cluster.lock.index > longer.lock.index
+
+
+@pytest.mark.parametrize(
+    "under_way",
+    [
+        (),
+        (replace(put_variable("leader"), lock_sha256=b"a"),),
+        (acquire(b"b", path="other"),),
+    ],
+)
+def test_replicas_agree_on_locks_after_a_restore_of_an_older_version(
+    cluster, under_way
+):
+    """One replica starts from a snapshot that was taken before the version is raised again."""
+    older = State()
+    machine.apply(older, 1, replace(raise_version(), version=LOCKS_VERSION - 1))
+    machine.apply(older, 2, put_variable("leader"))
+    cluster.takes(acquire())
+
+    cluster.restore(older)
+    cluster.takes(*under_way)
+    restarted = Cluster(cluster.index)
+    restarted.state, restarted.index = cluster.saved(), cluster.index
+
+    for one in (cluster, restarted):
+        assert one.takes(raise_version(), renew())
+        assert not one.takes(acquire(b"c"))
+    assert pieces_of(restarted.state) == pieces_of(cluster.state)
