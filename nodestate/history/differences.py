@@ -11,7 +11,15 @@ from typing import Any, Final
 
 import msgspec
 
-from nodestate.model.allocation import PENDING, RUN, Allocation, TaskEvent, TaskState
+from nodestate.model.allocation import (
+    FAILED,
+    PENDING,
+    RUN,
+    Allocation,
+    TaskEvent,
+    TaskState,
+    failure_text,
+)
 from nodestate.model.encoding import JSON
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.node import Condition, Node, NodeEvent
@@ -51,7 +59,8 @@ def differences(before: Any, after: Any) -> tuple[FieldChange, ...]:
     """Compare two records, or two maps of fields; `before` is `None` for a new one.
 
     A node's events mostly repeat its other fields, so they are shown only if nothing else
-    changed.
+    changed. An allocation whose task fails or restarts gets a field `Failure`: the event that
+    says why may be one of many, or have come with an earlier report.
     """
     if before is None and isinstance(after, msgspec.Struct):
         return tuple(
@@ -61,12 +70,25 @@ def differences(before: Any, after: Any) -> tuple[FieldChange, ...]:
             and getattr(after, attribute) not in {RUN, PENDING}
         )
     found = tuple(islice(_compare("", before, after), FIELDS_MAX))
+    if type(after) is Allocation and _setbacks(after) > _setbacks(before):
+        cause = failure_text(after.task_states)
+        return (
+            (*found[: FIELDS_MAX - 1], _change("Failure", None, cause))
+            if cause
+            else found
+        )
     return found if found or type(after) is not Node else (*_events("", before, after),)
 
 
 def shows_new(record_type: type) -> bool:
     """Say whether `differences` shows anything of a new record of this type."""
     return record_type in _OF_NEW
+
+
+def _setbacks(allocation: Allocation) -> int:
+    tasks = (allocation.task_states or {}).values()
+    has_failed = allocation.client_status == FAILED
+    return has_failed + sum(one.failed + one.restarts for one in tasks)
 
 
 def _compare(path: str, before: Any, after: Any) -> Iterator[FieldChange]:
@@ -92,8 +114,10 @@ def _members(before: Any, after: Any) -> list[tuple[str, Any, Any]] | None:
     """Pair the fields or items of two values; `None` if they are compared as wholes."""
     if isinstance(before, msgspec.Struct) and type(before) is type(after):
         return [
-            (f".{name}", getattr(before, attribute), getattr(after, attribute))
+            (f".{name}", old, new)
             for attribute, name, _ in _fields_of(type(before))
+            if (old := getattr(before, attribute))
+            is not (new := getattr(after, attribute))
         ]
     if isinstance(before or after, dict) and isinstance(after or before, dict):
         old, new = before or {}, after or {}

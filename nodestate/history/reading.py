@@ -14,9 +14,9 @@ from collections.abc import (
     Iterator,
     Sequence,
 )
-from contextlib import asynccontextmanager
-from itertools import compress, islice, repeat
-from operator import attrgetter, eq
+from contextlib import asynccontextmanager, suppress
+from itertools import islice, repeat
+from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -26,7 +26,7 @@ from nodestate.clock import Pace, in_slices
 from nodestate.errors import HistoryError, RequestError, TrimmedHistoryError
 from nodestate.fsm.state import ALLOCATIONS, JOBS, NODES, REMOVED_ALLOCATIONS, State
 from nodestate.fsm.tables import Change, Pinned
-from nodestate.history.chunks import Batch, Chunk, Entry, Span, Stored, key_hashes
+from nodestate.history.chunks import Batch, Chunk, Entry, Part, Span, Stored, key_hashes
 from nodestate.history.differences import differences, shows_new
 from nodestate.history.erasing import Erasures
 from nodestate.history.kinds import KINDS, RESTORE
@@ -141,7 +141,7 @@ class _Match(NamedTuple):
 
     entry: Entry
     counts: dict[str, int]
-    shown: list[_Found]
+    shown: list[_Found | RecordChange]
 
 
 @asynccontextmanager
@@ -222,7 +222,7 @@ class Timeline:
     # Chunks
 
     async def _walk(
-        self, spans: Iterable[Span], count: int = 4
+        self, spans: Iterable[Span], count: int = 4, *, is_cached: bool = True
     ) -> AsyncIterator[tuple[Span, Chunk]]:
         """Yield the chunks of spans, reading `count` of them first, and then ever more."""
         rest, count = iter(spans), min(count, FETCHED_CHUNKS_MAX)
@@ -244,10 +244,10 @@ class Timeline:
                     if span.first not in packed:
                         raise TrimmedHistoryError
                     chunk = Stored(packed[span.first])
-                    chunk = self._keep(
-                        span,
-                        chunk if self._is_file_erased else await self._erased(chunk),
-                    )
+                    if not self._is_file_erased:
+                        chunk = await self._erased(chunk)
+                    if is_cached:
+                        self._keep(span, chunk)
                 elif type(chunk) is Batch and chunk.first < self._erasures.index:
                     whole, _ = await in_slices(chunk.pack({}), self._history.clock)
                     chunk = self._keep(span, await self._erased(Stored(whole)))
@@ -537,7 +537,9 @@ class Timeline:
         """Return a page, and the index at which the next one begins; 0 after the last."""
         matches, next_index = await self._search(wanted)
         self._check_whole_after(next_index or wanted.after_index)
-        await self._look_up_next(one for each in matches for one in each.shown)
+        await self._look_up_next(
+            one for each in matches for one in each.shown if type(one) is _Found
+        )
         entries = [
             HistoryEntry(
                 index=entry.index,
@@ -547,7 +549,7 @@ class Timeline:
                 reason=entry.reason,
                 operation=entry.operation,
                 counts=counts,
-                changes=tuple([await self._shown(entry, one) for one in shown]),
+                changes=await self._all_shown(entry, shown),
             )
             for entry, counts, shown in matches
         ]
@@ -579,7 +581,11 @@ class Timeline:
         has_searched = False
         # One record mostly has a single change in a chunk.
         chunk_count = 1 if wanted.key is None else wanted.count + 1
-        async for span, chunk in self._walk(candidates, chunk_count):
+        # Patches are shown without their neighbours, so each chunk is let go of at once:
+        # the unpacked chunks of a whole page take megabytes.
+        is_patched = all(KINDS[one].is_patched for one in wanted.tables)
+        walk = self._walk(candidates, chunk_count, is_cached=not is_patched)
+        async for span, chunk in walk:
             if has_searched and self._age_s() > SEARCH_S_MAX:
                 return matches, span.last
             has_searched = True
@@ -594,6 +600,8 @@ class Timeline:
                 if match.shown and len(matches) == wanted.count:
                     return matches, entry.index
                 if match.shown:
+                    if is_patched:
+                        match.shown[:] = await self._all_shown(entry, match.shown)
                     matches.append(match)
         return matches, 0
 
@@ -632,6 +640,16 @@ class Timeline:
             return False
         is_own = subject.table == State.namespaces.name
         return self.ages.hides(subject.id if is_own else subject.namespace, index)
+
+    async def _all_shown(
+        self, entry: Entry, shown: Iterable[_Found | RecordChange]
+    ) -> tuple[RecordChange, ...]:
+        return tuple(
+            [
+                await self._shown(entry, one) if isinstance(one, _Found) else one
+                for one in shown
+            ]
+        )
 
     async def _shown(self, entry: Entry, found: _Found) -> RecordChange:
         subject = found.subject
@@ -752,13 +770,20 @@ def _positions(indexes: list[int], first: int, span: Span) -> range:
     return range(start, bisect_right(indexes, span.last))
 
 
+def _places(part: Part, key: Any) -> Iterator[int]:
+    """Yield the positions of one record's changes."""
+    at = -1
+    with suppress(ValueError):
+        while True:
+            yield (at := part.keys.index(key, at + 1))
+
+
 def _entries_of(span: Span, chunk: Chunk, wanted: Wanted | None = None) -> list[Entry]:
     """Return the entries within a span; with `wanted`, those that it may be about."""
     if wanted is not None and wanted.key is not None:
         own: set[int] = set()
         for part in map(chunk.part, filter(span.has, wanted.tables)):
-            is_own = map(eq, part.keys, repeat(wanted.key))
-            own.update(compress(part.columns().indexes, is_own))
+            own.update(part.columns().indexes[at] for at in _places(part, wanted.key))
         indexes = [one for one in sorted(own) if span.first <= one <= span.last]
         entries = [*map(chunk.entry, indexes)]
     else:

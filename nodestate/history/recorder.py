@@ -4,10 +4,13 @@ import asyncio
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from itertools import islice, pairwise, takewhile
 from operator import attrgetter
-from typing import Final, NamedTuple
+from typing import Final
+from zlib import crc32
 
 from structlog.typing import FilteringBoundLogger
 
@@ -46,7 +49,7 @@ BYTES_PER_CHANGE: Final = 1024
 """In the limits below, so many bytes of entries weigh as much as one more change."""
 CHUNK_CHANGES: Final = 256
 """A chunk is closed by the entry that brings it to this many changes."""
-WRITTEN_CHANGES_MIN: Final = 8192
+WRITTEN_CHANGES_MIN: Final = 2048
 """What waits before a transaction is worth its cost."""
 QUEUED_CHANGES_MAX: Final = 1 << 16
 """What may wait behind the oldest chunk; beyond that the oldest becomes a gap."""
@@ -68,9 +71,11 @@ _FIRST: Final = attrgetter("first")
 _UNUSUAL: Final = frozenset({AskOfMember, EraseJob, FinishRestore})
 
 
-class _Queued(NamedTuple):
+@dataclass(slots=True)
+class _Queued:
     batch: Batch
     weight: int
+    chunk: Indexed | None = None
 
 
 class History:
@@ -91,6 +96,7 @@ class History:
     ) -> None:
         self._age_s_max = config.history_age_s_max
         self._bounds = Bounds(config.history_bytes_max, config.history_free_bytes_min)
+        self._server_id = config.name
         self.file = file
         self.clock = clock
         self.logger = logger
@@ -129,6 +135,7 @@ class History:
         self._trimmed_index = 0
         self._file_lock = asyncio.Lock()
         self._woken = Wakeup()
+        self._batch_closed = asyncio.Event()
         self._saves: list[asyncio.Event] = []
         self._declare(metrics)
 
@@ -249,13 +256,18 @@ class History:
         # The newest does not count either: one entry may outweigh the limit.
         while self._queued_weight - self._queue[0].weight - weight > QUEUED_CHANGES_MAX:
             self._lose(self._dequeue(), "changes came faster than they were written")
-        if self._queued_weight >= WRITTEN_CHANGES_MIN:
+        # Each server waits for up to twice as much, and differently each time: if all wrote
+        # at the same index, no majority would be left undisturbed.
+        jitter = crc32(f"{self._server_id} {self._queue[0].batch.first}".encode())
+        if self._queued_weight >= WRITTEN_CHANGES_MIN + jitter % WRITTEN_CHANGES_MIN:
             self._woken.set()
+        else:
+            self._batch_closed.set()
 
     def _dequeue(self) -> Batch:
-        batch, weight = self._queue.popleft()
-        self._queued_weight -= weight
-        return batch
+        oldest = self._queue.popleft()
+        self._queued_weight -= oldest.weight
+        return oldest.batch
 
     def _lose(self, batch: Batch, reason: str, defect: Exception | None = None) -> None:
         if batch.last <= self._written_index():
@@ -335,6 +347,33 @@ class History:
         return len(missing) if await self._with_file(add) else 0
 
     # The file
+
+    async def pack_ahead(self) -> None:
+        """Pack each batch as soon as it is closed; a task, which never raises.
+
+        If a transaction's batches were packed only when it begins, the writes of that moment
+        would wait for all of that packing.
+        """
+        while True:
+            await self._batch_closed.wait()
+            async with self._file_lock:
+                self._batch_closed.clear()
+                if not self.problem:
+                    with suppress(Exception):  # `_pack` meets it again, and tells it
+                        await self._pack_queued()
+
+    async def _pack_queued(self) -> None:
+        known, pace = self._written_index(), Pace(self.clock)
+        for one in [one for one in self._queue if one.chunk is None]:
+            if one.batch.last > known:
+                await self._chunk_of(one)
+                await pace.pause_if_due()
+
+    async def _chunk_of(self, queued: _Queued) -> Indexed:
+        if queued.chunk is None:
+            packing = queued.batch.pack(self._node_change_counts)
+            queued.chunk = await in_slices(packing, self.clock)
+        return queued.chunk
 
     async def write_behind(self) -> None:
         """Write what waits, and trim the file; a task, which never raises."""
@@ -454,9 +493,9 @@ class History:
         while self._queue and self._queue[0].batch.last <= last:
             # One is enough to learn that the file still fails.
             count = 1 if self.problem else WRITTEN_CHUNKS_MAX
-            batches = [one.batch for one in islice(self._queue, count)]
-            await self._store(await self._pack(batches))
-            while self._queue and self._queue[0].batch.last <= batches[-1].last:
+            some = [*islice(self._queue, count)]
+            await self._store(await self._pack(some))
+            while self._queue and self._queue[0].batch.last <= some[-1].batch.last:
                 self._dequeue()
         if is_synced:
             await self.file.sync()
@@ -467,17 +506,16 @@ class History:
             self.problem, self._has_new_gap = "", True
             self.logger.info("history file usable again")
 
-    async def _pack(self, batches: list[Batch]) -> list[Indexed]:
+    async def _pack(self, some: list[_Queued]) -> list[Indexed]:
         """Pack what the file lacks: after a restart the log replays entries that it has."""
         chunks, known, pace = [], self._written_index(), Pace(self.clock)
-        for batch in batches:
+        for queued in some:
+            batch = queued.batch
             if batch.last <= known:
                 self._has_new_gap = True  # `gaps` looks no further than the replay
                 continue
             try:
-                chunk = await in_slices(
-                    batch.pack(self._node_change_counts), self.clock
-                )
+                chunk = await self._chunk_of(queued)
             except Exception as error:  # noqa: BLE001  or no later batch would be written
                 self._lose(batch, "a defect", error)
                 continue

@@ -25,7 +25,7 @@ from nodestate.fsm.digests import Digester
 from nodestate.fsm.state import State
 from nodestate.history import copying
 from nodestate.history.recorder import HISTORY_KEY, History
-from nodestate.model.command import AskOfMember
+from nodestate.model.command import AskOfMember, CollectGarbage
 from nodestate.model.event import Event
 from nodestate.model.outcome import Origin, Request
 from nodestate.ports import (
@@ -503,6 +503,8 @@ class Replica:
                 self._history.record(index, command, attribution, byte_count)
             for callback in self._on_applied:
                 callback(index, applied.events)
+            if type(command) is CollectGarbage:
+                self.snapshots.on_collected(len(applied.events))
         elif self._history is not None:
             self._history.pass_over()
             if type(command) is AskOfMember and not applied.is_repeat:
@@ -535,6 +537,7 @@ class Replica:
         answer = partial(copying.answer, history, self.applied_index)
         self.peer_requests.answer_with(answer, kind=HISTORY)
         self._spawner.spawn(history.write_behind(), name="history")
+        self._spawner.spawn(history.pack_ahead(), name="history packing")
         self._spawner.spawn(
             copying.fill_gaps(history, peer_ids, ask), name="history gaps"
         )

@@ -35,6 +35,8 @@ KEPT_IN_USE: Final = 6
 """How many snapshots are kept while one is sent, so that it is not removed meanwhile."""
 STATE_BYTES_PER_LOG_BYTE: Final = 2
 """A restart replays a byte of the log about as fast as it loads two of a snapshot."""
+ALLOCATION_BYTES: Final = 2000
+"""About what a new allocation adds to a snapshot."""
 NOT_NOW: Final = "no snapshot can be taken now"
 STOPPED: Final = "the server stopped before the snapshot was written"
 TAIL_BYTES_PER_ENTRY: Final = 2 << 10
@@ -99,6 +101,8 @@ class Compactor:
         self._applied = _AppliedAmount(0, 0)
         # The part of `_applied` that the newest snapshot covers.
         self._covered = _AppliedAmount(0, 0)
+        self._collected_count = 0  # of records, since the last capture or install
+        self._is_log_garbage = False
         # Set from the capture until the log is compacted; done once the snapshot is durable.
         self._under_way: asyncio.Future[SnapshotInfo] | None = None
         self._idle = asyncio.Event()
@@ -114,9 +118,22 @@ class Compactor:
             applied.entry_count + entry_count, applied.byte_count + byte_count
         )
 
+    def note_collected(self, count: int, *, left_count: int) -> None:
+        """Count records that garbage collection has removed; the state has `left_count`.
+
+        Once more are gone than are left, the log, which is in memory, is mostly about those,
+        and a snapshot is cheap. It waits until it frees as many entries as the tail keeps.
+        """
+        self._collected_count += count
+        self._is_log_garbage = (
+            self._collected_count > left_count
+            and self._entries_since() >= self._limits.tail_entries
+        )
+
     def note_installed(self) -> None:
         """Count from here: the leader's snapshot was installed."""
         self._covered = self._applied
+        self._collected_count, self._is_log_garbage = 0, False
 
     async def drop_superseded(self) -> None:
         """Remove the segments before the log's base, and older snapshots.
@@ -125,9 +142,12 @@ class Compactor:
         """
         await self._drop(self._journal.base_index())
 
-    def start_if_due(self) -> None:
-        """Begin to write a snapshot if it is time."""
-        if not self._is_due():
+    def start_if_due(self, added_count: int = 0) -> None:
+        """Begin to write a snapshot if it is time.
+
+        The state has `added_count` allocations more than the newest snapshot.
+        """
+        if not self._is_due(added_count):
             return
         if self._under_way is not None:
             return
@@ -155,19 +175,24 @@ class Compactor:
         """Wait until the snapshot under way, if any, and its compaction have ended."""
         await self._idle.wait()
 
-    def _is_due(self) -> bool:
-        if self._entries_since() >= self._limits.entries_max:
+    def _is_due(self, added_count: int) -> bool:
+        if self._is_log_garbage or self._entries_since() >= self._limits.entries_max:
             return True
         bytes_since = self._applied.byte_count - self._covered.byte_count
         # With a fixed limit, a state ten times as large would cost a hundred times the work.
-        grown_bytes = self._store.state_bytes // STATE_BYTES_PER_LOG_BYTE
-        return bytes_since >= max(self._limits.bytes_max, grown_bytes)
+        state_bytes = self._store.state_bytes
+        if state_bytes // STATE_BYTES_PER_LOG_BYTE <= self._limits.bytes_max:
+            return bytes_since >= self._limits.bytes_max
+        # What the log has added would have to be loaded too: that saves a restart little.
+        state_bytes += max(0, added_count) * ALLOCATION_BYTES
+        return bytes_since >= state_bytes // STATE_BYTES_PER_LOG_BYTE
 
     def _entries_since(self) -> int:
         return self._applied.entry_count - self._covered.entry_count
 
     def _start(self, captured: Capture) -> None:
         self._under_way = asyncio.get_running_loop().create_future()
+        self._collected_count, self._is_log_garbage = 0, False
         self._idle.clear()
         writing = self._write(captured, self._applied, self._under_way)
         self._spawner.spawn(writing, name="snapshot")
@@ -190,6 +215,8 @@ class Compactor:
             result.set_result(info)
             # The leader's may have been installed since, which covers more.
             self._covered = max(self._covered, applied)
+            # That was judged by the log before this snapshot.
+            self._is_log_garbage = False
             self._note_written(info, self._clock.monotonic_s() - started_s)
             await self._let_go(info.index)
         finally:
@@ -358,7 +385,14 @@ class Snapshotting:
     def on_applied(self, entry_count: int, byte_count: int) -> None:
         """Count what was applied, and begin to write a snapshot if it is time."""
         self._compactor.note_applied(entry_count, byte_count)
-        self._compactor.start_if_due()
+        count = len(self._owner.state().allocations)
+        self._compactor.start_if_due(count - self._store.allocation_count)
+
+    def on_collected(self, count: int) -> None:
+        """Count the records that an entry of the garbage collection has removed."""
+        state = self._owner.state()
+        left_count = sum(table.count(state) for table in state.tables)
+        self._compactor.note_collected(count, left_count=left_count)
 
     def on_elected(self) -> None:
         """Give up a snapshot that was being received: nobody sends to a leader."""

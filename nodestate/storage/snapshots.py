@@ -67,6 +67,8 @@ class SnapshotStore:
         self._infos: dict[str, SnapshotInfo] = {}
         self.state_bytes = 0
         """The uncompressed size of the state that was last written or loaded."""
+        self.allocation_count = 0
+        """How many allocations that state had."""
 
     def newest(self) -> SnapshotInfo | None:
         """Return the newest snapshot, `None` if there is none.
@@ -177,7 +179,7 @@ class SnapshotStore:
         if pieces:
             await self._append_frame(staged, encoder, pieces)
         await staged.append(encoder.footer())
-        self.state_bytes = state_bytes
+        self.state_bytes, self.allocation_count = state_bytes, len(state.allocations)
         return encoder.byte_count
 
     async def _append_frame(
@@ -224,6 +226,7 @@ class SnapshotStore:
     def _loaded(self, loader: StateLoader) -> State:
         state = loader.finish()
         self.state_bytes = loader.byte_count
+        self.allocation_count = len(state.allocations)
         if len(state.nodes) >= FROZEN_NODES_MIN:
             # Otherwise the next garbage collection would walk all of it in one pause.
             gc.freeze()

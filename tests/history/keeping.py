@@ -47,6 +47,7 @@ class Kept:
         self.replica.history = self.history
         self.history.begin(self.replica.state(), self.index)
         self.spawn(self.history.write_behind())
+        self.spawn(self.history.pack_ahead())
 
     def spawn(self, coroutine):
         self._tasks.append(asyncio.create_task(coroutine))

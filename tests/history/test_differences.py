@@ -65,6 +65,29 @@ def test_a_failed_task_says_why():
     }
 
 
+def test_a_failure_is_named_once_even_if_its_event_came_with_an_earlier_report():
+    ended = TaskEvent(type="Terminated", exit_code=3)
+    waiting = TaskState(state="pending", restarts=1, events=(ended,))
+    dead = replace(
+        waiting,
+        state="dead",
+        failed=True,
+        events=(ended, TaskEvent(type="Not Restarting", fails_task=True)),
+    )
+    running = Allocation(task_states={"app": TaskState(state="running")})
+    restarted = Allocation(task_states={"app": waiting})
+    failed = Allocation(task_states={"app": dead})
+
+    for told in (
+        shown(running, task_states=restarted.task_states),
+        shown(restarted, task_states=failed.task_states),
+        shown(failed, client_status="failed"),
+    ):
+        assert told["Failure"][1].startswith('task "app": exited with code 3')
+    assert "Failure" not in shown(failed, desired_status="stop")
+    assert "Failure" not in shown(running, client_status="failed")
+
+
 def test_a_nodes_events_are_shown_only_if_nothing_else_changed():
     events = (NodeEvent(message="Driver exec is unhealthy"),)
     assert shown(Node(), events=events) == {"Events": (None, events[0].message)}

@@ -106,6 +106,31 @@ async def test_no_page_of_the_file_or_its_log_keeps_any_of_the_job(kept):
     assert kept.events() == ["history erased"]
 
 
+async def test_a_page_hides_the_job_before_the_file_is_erased(kept):
+    await leak(kept)
+
+    async with kept.history._file_lock:
+        kept.apply(ERASE)
+        page = await kept.page()
+        assert has_password(on_disk(kept.path.parent))
+
+    kinds = {one.kind for entry in page.entries for one in entry.changes}
+    assert kinds == {"node", "erasure"}
+
+
+async def test_a_batch_that_was_packed_before_the_erasure_is_erased(kept, monkeypatch):
+    monkeypatch.setattr(recorder, "CHUNK_CHANGES", 1)
+    await kept.write()
+    kept.apply(*leaks())
+    await kept.rest()
+    assert all([one.chunk for one in kept.history._queue] or [None])
+
+    kept.apply(ERASE)
+    await kept.write()
+
+    await check_erased(kept)
+
+
 @pytest.mark.parametrize("step_count", [0, 1, 3])
 async def test_an_erasure_that_a_crash_cut_short_is_finished(
     start, monkeypatch, step_count

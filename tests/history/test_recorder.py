@@ -2,7 +2,9 @@
 
 import asyncio
 import stat
+import weakref
 from hashlib import sha256
+from itertools import pairwise
 
 import pytest
 from msgspec.structs import replace
@@ -13,7 +15,7 @@ from nodestate.event_buffer import Attribution
 from nodestate.fsm.state import State
 from nodestate.history import chunks, recorder
 from nodestate.history.kinds import KINDS
-from nodestate.history.patches import Undoing
+from nodestate.history.patches import WHOLE_EVERY, Undoing
 from nodestate.history.reading import Wanted, When, reading
 from nodestate.model.command import Rekeyed, RekeyVariables, RotateRootKey
 from nodestate.model.secrets import holds_secrets
@@ -23,6 +25,7 @@ from tests.fsm.entries import START_NS, eligibility, register, registration
 from tests.fsm.pooling import put_variable, raise_version
 from tests.fsm.saving import restoring
 from tests.fsm.states import full_state
+from tests.history.keeping import SHOWN_TABLES, Kept
 
 MIB = 1 << 20
 DAY_S = 86_400
@@ -170,9 +173,166 @@ async def test_a_reader_holds_only_so_many_chunks(kept, monkeypatch):
     await kept.write(4)
 
     async with reading(kept.history, kept.replica) as timeline:
-        page, _ = await timeline.page(Wanted(tables=["nodes"], count=100))
+        page, _ = await timeline.page(Wanted(tables=SHOWN_TABLES, count=100))
 
     assert (len(page.entries), len(timeline._cached)) == (20, 2)
+
+
+async def test_a_page_of_a_node_lets_go_of_each_chunk(kept, monkeypatch):
+    await kept.write(8, count=3)
+    alive, counts = weakref.WeakSet(), []
+
+    def unpack(packed):
+        counts.append(len(alive))
+        alive.add(stored := chunks.Stored(packed))
+        return stored
+
+    monkeypatch.setattr("nodestate.history.reading.Stored", unpack)
+    async with reading(kept.history, kept.replica) as timeline:
+        page, _ = await timeline.page(Wanted(tables=["nodes"], key=key(1), count=20))
+
+    assert len(page.entries) == len(counts) == 8
+    assert max(counts) <= 1
+
+
+@pytest.mark.parametrize("count", [1, 3, 100])
+async def test_the_pages_of_a_node_are_its_part_of_all_history(kept, count):
+    """Its changes are first, last, next to each other and twice in an entry of a chunk."""
+    own = [registration(key(1), meta={"n": str(number)}) for number in range(9)]
+    other = [registration(key(2), meta={"n": str(number)}) for number in range(9)]
+    for one in (0, 4):
+        kept.apply(register(own[one]), register(own[one + 1]), register(other[one]))
+        kept.apply(register(own[one + 2], other[one + 1], own[one + 3]))
+        await kept.history.save(kept.index)
+    kept.apply(register(own[8]))
+    told, next_index = [], None
+
+    async with reading(kept.history, kept.replica) as timeline:
+        while next_index != 0:
+            wanted = Wanted(
+                tables=["nodes"], key=key(1), count=count, last_index=next_index
+            )
+            page, next_index = await timeline.page(wanted)
+            told += [(one.index, *one.changes) for one in page.entries]
+        whole, _ = await timeline.page(Wanted(tables=SHOWN_TABLES, count=100))
+
+    assert [index for index, _ in told] == [9, 8, 6, 5, 4, 2, 1]
+    assert told == [
+        (entry.index, one)
+        for entry in whole.entries
+        for one in entry.changes
+        if one.id == own[0].node.id
+    ]
+
+
+@pytest.fixture
+def packed(monkeypatch):
+    """The first index of each batch that was packed; four of `change` close a batch."""
+    monkeypatch.setattr(recorder, "CHUNK_CHANGES", 8)
+    firsts, pack = [], chunks.Batch.pack
+
+    def counted(batch, counts):
+        firsts.append(batch.first)
+        return pack(batch, counts)
+
+    monkeypatch.setattr(chunks.Batch, "pack", counted)
+    return firsts
+
+
+async def test_a_batch_is_packed_when_it_closes_and_not_again(kept, packed):
+    await kept.rest()
+    for firsts in ([1], [1, 5], [1, 5, 9]):
+        kept.change(4)
+        await kept.rest()
+        assert (packed, kept.history.spans) == (firsts, [])
+
+    await kept.write(count=1)
+
+    assert packed == [1, 5, 9, 13]
+    await kept.check_from(1)
+
+
+async def test_batches_that_close_all_the_time_do_not_put_off_their_writing(
+    kept, packed
+):
+    await kept.rest()
+    for _ in range(3):
+        kept.change(4)
+        await kept.rest(recorder.UPKEEP_S / 3 + 0.1)
+
+    assert [one.first for one in kept.history.spans] == packed == [1, 5, 9]
+
+
+async def test_servers_seldom_begin_a_transaction_at_the_same_index(tmp_path):
+    """Each entry closes a batch."""
+    byte_count = recorder.CHUNK_CHANGES * recorder.BYTES_PER_CHANGE
+    fewest, written = recorder.WRITTEN_CHANGES_MIN // recorder.CHUNK_CHANGES, []
+    for name in ("server1", "server2", "server3"):
+        kept, ends = Kept(tmp_path / name, name=name), {0}
+        kept.start()
+        await kept.rest()
+        for index in range(1, 100):
+            who = Attribution(kept.clock.now_ns(), "", "", "")
+            kept.history.record(index, register(), who, byte_count)
+            await kept.rest()
+            ends.add(kept.history.unwritten_index() - 1)
+        await kept.stop()
+        assert all(fewest <= b - a <= 2 * fewest for a, b in pairwise(sorted(ends)))
+        written += ends - {0}
+
+    assert len({*written}) > 0.7 * len(written) > 12
+
+
+@pytest.mark.parametrize("is_open", [False, True])
+async def test_a_replay_packs_nothing_that_the_file_has(start, packed, is_open):
+    before = start()
+    await before.write(2, count=4)
+    await before.stop()
+    packed.clear()
+    kept = start()
+    if is_open:
+        await kept.rest()
+
+    kept.apply(*before.commands)
+    kept.change(4)
+    await kept.rest()
+
+    assert packed == [9]
+
+
+async def test_a_node_is_stored_whole_in_time_across_chunks(kept, monkeypatch):
+    monkeypatch.setattr(recorder, "CHUNK_CHANGES", 1)
+    kept.apply(register(registration(key(1))))
+    for word in ("ineligible", "eligible") * WHOLE_EVERY:
+        kept.apply(eligibility(word, key(1)))
+    await kept.history.save(kept.index)
+
+    stored = map(chunks.Stored, await kept.history.file.read(kept.history.spans[1:]))
+
+    assert sum(one.part("nodes").before(0).before is not None for one in stored) == 2
+
+
+async def test_nothing_is_packed_ahead_for_a_file_that_fails(kept, packed):
+    kept.history.file.check = lambda: 1 / 0
+    await kept.rest()
+
+    kept.change(4)
+    await kept.rest()
+
+    assert (packed, kept.gauge("failing")) == ([], True)
+
+
+async def test_a_defect_in_packing_ahead_ends_no_task(kept, packed, monkeypatch):
+    await kept.rest()
+    with monkeypatch.context() as patch:
+        patch.setattr(chunks.Batch, "pack", lambda *_: 1 / 0)
+        kept.change(4)
+        await kept.rest()
+
+    kept.change(4)
+    await kept.rest()
+
+    assert packed == [1, 5]
 
 
 async def test_packing_a_large_entry_gives_way_to_other_tasks(kept):

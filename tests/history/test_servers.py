@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from cluster.simulation.sender import registration
 from nodestate.calls.keyring import KEYRING_FILE
+from nodestate.history import recorder
 from nodestate.history.file import FILE_NAME
 from nodestate.history.reading import Wanted, reading
 from nodestate.model.acl import secret_digest
@@ -56,6 +57,20 @@ async def told_alike(cluster):
     assert all(one.entries == first.entries for one in others)
     assert not cluster.errors()
     return [entry.operation for entry in reversed(first.entries)]
+
+
+@with_cluster(history_enabled=True)
+async def test_every_server_packs_its_batches_before_it_writes_them(
+    cluster, monkeypatch
+):
+    monkeypatch.setattr(recorder, "CHUNK_CHANGES", 1)
+    await write(cluster, range(3))
+    await asyncio.sleep(1.0)
+
+    for one in servers(cluster):
+        waiting = one.services.history._queue
+        assert len(waiting) >= 3
+        assert all(queued.chunk for queued in waiting)
 
 
 @pytest.mark.parametrize("is_wiped", [False, True])

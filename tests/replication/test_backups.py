@@ -11,6 +11,7 @@ import threading
 from pathlib import Path
 from types import SimpleNamespace
 
+import aiohttp
 import pytest
 import structlog
 from msgspec.structs import replace
@@ -261,7 +262,7 @@ async def test_a_server_saves_a_backup_by_its_settings_alone(tmp_path):
     )
     try:
         url = await running.url()
-        async with open_session() as session, asyncio.timeout(STARTED_S_MAX):
+        async with aiohttp.ClientSession() as session, asyncio.timeout(STARTED_S_MAX):
             text = ""
             while "nodestate_backup_written_total 1" not in text:
                 answer = await session.get(f"{url}/v1/metrics?format=prometheus")

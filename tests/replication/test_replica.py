@@ -15,7 +15,8 @@ from nodestate.errors import (
     JournalError,
     OutcomeUnknownError,
 )
-from nodestate.model.node import NodeKey
+from nodestate.model.command import CollectGarbage, SeenNode
+from nodestate.model.node import NodeKey, NodeStatus
 from nodestate.ports import Role
 from nodestate.raft.members import ClusterImage, decode_image, encode_image
 from nodestate.raft.messages import (
@@ -287,6 +288,27 @@ async def test_applied_events_are_passed_on(leader):
     ((index, events),) = seen
     assert index == outcome.index
     assert events
+
+
+@with_cluster(1, snapshot_entries=1000, snapshot_tail_entries=5)
+async def test_the_log_is_cut_once_most_records_were_collected(leader):
+    replica, seen = leader.replica, []
+    for number in range(40):
+        command = registration(NodeKey(f"n{number}"))
+        (sent,) = command.registrations
+        down = replace(sent, node=replace(sent.node, status=NodeStatus.DOWN))
+        command = replace(command, registrations=(down,))
+        outcome = await leader.proposer.propose(command, deadline_s=1.0)
+        seen.append(SeenNode(sent.key, outcome.index))
+
+    for part in seen[:10], seen[10:]:
+        await asyncio.sleep(1)
+        assert replica.snapshots.log_ends().snapshot_index == 0
+        command = CollectGarbage(at_ns=1, nodes=tuple(part))
+        await leader.proposer.propose(command, deadline_s=1.0)
+
+    await until(lambda: replica.snapshots.log_ends().snapshot_index)
+    assert replica.state().nodes == {}
 
 
 @with_cluster(1, snapshot_entries=10, snapshot_tail_entries=1)

@@ -1,6 +1,7 @@
 """Compaction: in time, one at a time, and nothing is let go before the snapshot is there."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
@@ -14,6 +15,7 @@ from nodestate.replication.snapshotting import (
     Capture,
     Compactor,
     Limits,
+    Snapshotting,
 )
 from tests.fakes import FakeClock, FakeMetrics, settle
 from tests.replication.fakes import RecordingLogger
@@ -123,6 +125,58 @@ def server():
     return Server()
 
 
+def captures(server):
+    return [one for one in server.steps if one.startswith("capture")]
+
+
+async def test_a_snapshot_is_due_once_more_was_collected_than_is_left(server):
+    for count in (3, 2, 1):
+        server.apply(2)
+        assert captures(server) == []
+        server.compactor.note_collected(count, left_count=5)
+    server.apply(1)
+    await settle()
+
+    server.apply(LIMITS.tail_entries)
+    server.compactor.note_collected(5, left_count=5)
+    server.apply(1)
+
+    assert captures(server) == ["capture 7"]
+
+
+async def test_garbage_brings_no_snapshot_that_would_free_little(server):
+    server.apply(LIMITS.tail_entries - 1)
+    server.compactor.note_collected(100, left_count=0)
+
+    server.apply(LIMITS.tail_entries)
+
+    assert captures(server) == []
+
+
+async def test_garbage_before_an_install_brings_no_snapshot(server):
+    server.apply(LIMITS.tail_entries)
+    server.compactor.note_collected(100, left_count=0)
+    server.compactor.note_installed()
+
+    server.apply(LIMITS.tail_entries)
+    server.compactor.note_collected(1, left_count=5)
+    server.apply(1)
+
+    assert captures(server) == []
+
+
+async def test_garbage_during_a_snapshot_brings_no_second_one_at_once(server):
+    written = server.hold("write")
+    server.apply(LIMITS.entries_max)
+    server.compactor.note_collected(100, left_count=0)
+    written.set()
+    await settle()
+
+    server.apply(1)
+
+    assert captures(server) == ["capture 10"]
+
+
 async def test_a_snapshot_is_due_after_so_many_entries(server):
     server.apply(9)
     await settle()
@@ -155,6 +209,35 @@ async def test_a_large_state_waits_until_the_log_has_half_its_size(server):
     await settle()
 
     assert "write 8" in server.steps
+
+
+@pytest.mark.parametrize(
+    ("state_bytes", "added_count", "due_bytes"),
+    [(6000, 2, 5000), (6000, -2, 3000), (2000, 2, 1000)],
+    ids=["grown", "shrunk", "small"],
+)
+async def test_new_allocations_count_for_the_size_of_a_large_state(
+    server, state_bytes, added_count, due_bytes
+):
+    server.state_bytes, server.allocation_count, server.index = state_bytes, 5, 1
+    state = SimpleNamespace(allocations=range(5 + added_count))
+    snapshots = Snapshotting.__new__(Snapshotting)
+    snapshots._store, snapshots._compactor = server, server.compactor
+    snapshots._owner = SimpleNamespace(state=lambda: state)
+    for byte_count, is_due in ((due_bytes - 1, False), (1, True)):
+        snapshots.on_applied(1, byte_count)
+        await settle()
+
+        assert ("write 1" in server.steps) == is_due
+
+
+async def test_new_allocations_do_not_raise_the_limit_on_entries(server):
+    server.state_bytes, server.index = 6000, 1
+    server.compactor.note_applied(LIMITS.entries_max, 1)
+
+    server.compactor.start_if_due(added_count=1000)
+
+    assert captures(server) == ["capture 1"]
 
 
 async def test_of_large_entries_fewer_are_kept(server):

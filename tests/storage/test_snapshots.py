@@ -119,6 +119,9 @@ async def test_the_size_of_the_state_is_known_after_writing_and_after_loading(di
     again.load_now(info)
 
     assert store.state_bytes == again.state_bytes == sum(map(len, encode_pieces(state)))
+    assert (
+        store.allocation_count == again.allocation_count == len(state.allocations) > 0
+    )
 
 
 async def test_what_was_written_is_there_after_a_restart(disk):
