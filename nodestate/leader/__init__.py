@@ -8,7 +8,8 @@ of periodic jobs. `scheduler` processes evaluations, with several workers: they 
 idempotency keys and stalled restores, raises the state's version, and reads the ACL bootstrap
 reset file. `rekeying` encrypts variables again after a full rotation of the root key.
 `node_rules` takes the steps of node rules, and `rule_drains` finds room for their drains.
-`symptoms` writes the conditions of nodes that the servers find.
+`symptoms` writes the conditions of nodes that the servers find. `locks` frees the locks that
+were not renewed.
 
 One record never stops a service. Each service has a `guard`, which sets aside the job or node
 that raises, in planning or in the check of a proposal, and has it tried again. `statuses`

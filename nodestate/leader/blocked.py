@@ -1,95 +1,198 @@
-"""Blocked evaluations, and when each is worth another attempt."""
+"""Blocked evaluations, and when each is worth another attempt.
 
-from collections.abc import Iterable
+Evaluations with the same demand stand in one line. When capacity may have been freed, only the
+first of each line is called, and the next as soon as a worker takes that one. The first that finds
+no room closes its line again. So freed capacity costs as many attempts as it takes jobs, and a few
+more for each line, however long the lines are.
+"""
 
+from bisect import bisect_left, insort
+from collections.abc import Callable, Hashable, Iterable
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from typing_extensions import override
+
+from nodestate.fsm.state import EVALUATIONS, State
+from nodestate.fsm.tables import Change
+from nodestate.leader.broker import Rank, rank_of
 from nodestate.model.evaluation import Evaluation, Trigger
 from nodestate.model.job import JobKey
+from nodestate.planning.observers import StateObserver
 from nodestate.planning.vacancies import Vacancies
 
 _Place = tuple[JobKey, str]
 """What has at most one blocked evaluation: a job, and for a system job a node id."""
 
 
+@dataclass(slots=True)
+class _Line:
+    """`latest` is the member that has seen the most, and speaks for all; it may have left."""
+
+    demand: Hashable
+    latest: Evaluation
+    ranks: list[Rank] = field(default_factory=list)
+    room_index: int = 0
+    called_id: str = ""
+    """The member that was called, and that no worker has taken yet."""
+
+    @property
+    def is_open(self) -> bool:
+        return self.latest.snapshot_index < self.room_index
+
+
+class _Waiting(NamedTuple):
+    evaluation: Evaluation
+    line: _Line
+
+
 class BlockedEvaluations:
     """The evaluations that wait for capacity.
 
-    One is unblocked when capacity may have been freed after its `snapshot_index`. Comparing
-    indexes also catches changes between planning and blocking.
+    A line opens when capacity may have been freed after the `snapshot_index` of all its members.
+    Comparing indexes also catches changes between planning and blocking. Whoever is given an
+    evaluation by an `unblock` method has to pass it to `call_next` in the end.
     """
 
     def __init__(self) -> None:
-        self._waiting: dict[_Place, Evaluation] = {}
+        self._waiting: dict[str, _Waiting] = {}
+        self._places: dict[_Place, Evaluation] = {}
+        self._lines: dict[Hashable, _Line] = {}
+        self._called: dict[str, _Line] = {}
 
     def __len__(self) -> int:
         return len(self._waiting)
 
     def __contains__(self, eval_id: str) -> bool:
-        return any(one.id == eval_id for one in self._waiting.values())
+        return eval_id in self._waiting
 
     def seen_index(self) -> int:
-        """Return the lowest `snapshot_index`, 0 if nothing is blocked."""
-        return min((one.snapshot_index for one in self._waiting.values()), default=0)
+        """Return the lowest index that a line has seen, 0 if nothing is blocked."""
+        lines = self._lines.values()
+        return min((one.latest.snapshot_index for one in lines), default=0)
 
-    def block(self, evaluation: Evaluation) -> Evaluation | None:
+    def block(
+        self, evaluation: Evaluation, demand: Hashable | None = None
+    ) -> Evaluation | None:
         """Track an evaluation; return the duplicate that gives way, if any.
 
-        Of two for one place, the one with the later index stays; on a tie, the new one.
+        Of two for one place, the one with the later index stays; on a tie, the new one. Without
+        a demand the evaluation has a line of its own.
         """
-        place = evaluation.job_key, evaluation.node_id
-        known = self._waiting.get(place)
-        if known is None or known.id == evaluation.id:
-            self._waiting[place] = evaluation
-            return None
-        if _latest_index(evaluation) < _latest_index(known):
-            return evaluation
-        self._waiting[place] = evaluation
-        return known
+        known = self._places.get(_place_of(evaluation))
+        is_duplicate = known is not None and known.id != evaluation.id
+        if known is not None:
+            if is_duplicate and _latest_index(evaluation) < _latest_index(known):
+                return evaluation
+            self.untrack([known.id])
+        demand = demand or evaluation.id
+        line = self._lines.get(demand)
+        if line is None:
+            line = self._lines[demand] = _Line(demand, evaluation)
+        elif evaluation.snapshot_index > line.latest.snapshot_index:
+            line.latest = evaluation
+        insort(line.ranks, rank_of(evaluation))
+        self._waiting[evaluation.id] = _Waiting(evaluation, line)
+        self._places[_place_of(evaluation)] = evaluation
+        return known if is_duplicate else None
 
     def untrack(self, eval_ids: Iterable[str]) -> None:
-        gone = set(eval_ids)
-        self._waiting = {
-            place: one for place, one in self._waiting.items() if one.id not in gone
-        }
+        for eval_id in eval_ids:
+            if eval_id not in self._waiting:
+                continue
+            evaluation, line = self._waiting.pop(eval_id)
+            del self._places[_place_of(evaluation)]
+            del line.ranks[bisect_left(line.ranks, rank_of(evaluation))]
+            if not line.ranks:
+                del self._lines[line.demand]
 
     def waiting(self) -> list[Evaluation]:
         """Return all blocked evaluations, the oldest first."""
-        return sorted(self._waiting.values(), key=_order)
+        return sorted(self._places.values(), key=_order)
 
     def unblock(self, vacancies: Vacancies) -> list[Evaluation]:
-        """Remove and return those for which capacity may have been freed, the oldest first.
+        """Call the first of each line for which capacity may have been freed.
 
         A system job's evaluation waits for its own node only.
         """
-        return self._take(
-            one
-            for one in self._waiting.values()
-            if one.snapshot_index < _index_for(one, vacancies)
-        )
+        return self._open(lambda latest: _index_for(latest, vacancies))
 
     def unblock_kept_off(self, reason: str, index: int) -> list[Evaluation]:
-        """Remove and return those that were kept off nodes for `reason` before `index`."""
-        return self._take(
-            one
-            for one in self._waiting.values()
-            if one.snapshot_index < index
-            and any(
-                reason in (metric.constraint_filtered or ())
-                for metric in (one.failed_tg_allocs or {}).values()
+        """Call the first of each line that was kept off nodes for `reason` before `index`."""
+
+        def room_index(latest: Evaluation) -> int:
+            metrics = (latest.failed_tg_allocs or {}).values()
+            is_kept_off = any(
+                reason in (one.constraint_filtered or ()) for one in metrics
             )
-        )
+            return index if is_kept_off else 0
 
-    def unblock_failed(self) -> list[Evaluation]:
-        """Remove and return those that were blocked by repeated plan conflicts."""
-        return self._take(
+        return self._open(room_index)
+
+    def unblock_failed(self, *, is_early: bool = False) -> list[Evaluation]:
+        """Remove and return those that were blocked by repeated plan conflicts.
+
+        An early retry leaves out those that have found no room since.
+        """
+        failed = [
             one
-            for one in self._waiting.values()
+            for one in self._places.values()
             if one.triggered_by == Trigger.MAX_PLAN_ATTEMPTS
-        )
+            and not (is_early and one.failed_tg_allocs)
+        ]
+        self.untrack(one.id for one in failed)
+        return sorted(failed, key=_order)
 
-    def _take(self, evaluations: Iterable[Evaluation]) -> list[Evaluation]:
-        taken = sorted(evaluations, key=_order)
-        self.untrack(one.id for one in taken)
-        return taken
+    def call_next(self, eval_id: str) -> Evaluation | None:
+        """Remove and return the one behind a called evaluation, if their line is still open."""
+        line = self._called.pop(eval_id, None)
+        if line is None:
+            return None
+        line.called_id = ""
+        return self._call(line)
+
+    def _open(self, room_index: Callable[[Evaluation], int]) -> list[Evaluation]:
+        called = []
+        for line in list(self._lines.values()):
+            line.room_index = max(line.room_index, room_index(line.latest))
+            if (first := self._call(line)) is not None:
+                called.append(first)
+        return sorted(called, key=_order)
+
+    def _call(self, line: _Line) -> Evaluation | None:
+        if line.called_id or not (line.ranks and line.is_open):
+            return None
+        *_, eval_id = line.ranks[0]
+        evaluation = self._waiting[eval_id].evaluation
+        self.untrack([eval_id])
+        if line.ranks:
+            line.called_id, self._called[eval_id] = eval_id, line
+        return evaluation
+
+
+class EndedWaits(StateObserver):
+    """Collects the blocked evaluations that are ended or removed."""
+
+    @override
+    def _forget(self) -> None:
+        self._ids: list[str] = []
+
+    @override
+    def _note(self, state: State, change: Change) -> None:
+        is_blocked = (
+            change.table == EVALUATIONS and change.before and change.before.is_blocked
+        )
+        if is_blocked and (change.after is None or change.after.is_terminal):
+            self._ids.append(change.key)
+
+    def take(self) -> list[str]:
+        """Return their ids since the last call."""
+        ids, self._ids = self._ids, []
+        return ids
+
+
+def _place_of(evaluation: Evaluation) -> _Place:
+    return evaluation.job_key, evaluation.node_id
 
 
 def _latest_index(evaluation: Evaluation) -> int:

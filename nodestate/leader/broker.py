@@ -44,8 +44,18 @@ class _Outstanding:
     requeued: Evaluation | None = None
 
 
-_Ready = tuple[int, int, str]
-"""The order of a queue: the highest priority, then the oldest."""
+Rank = tuple[int, int, str]
+"""The order of a queue: the highest priority, then the oldest; and the evaluation's id."""
+
+
+def rank_of(evaluation: Evaluation) -> Rank:
+    """Return its rank; a blocked one is as old as its job.
+
+    By its own index, one that follows a plan conflict would go to the back, and take along
+    the whole line that it heads.
+    """
+    job_index = evaluation.job_modify_index if evaluation.is_blocked else 0
+    return -evaluation.priority, job_index or evaluation.create_index, evaluation.id
 
 
 class EvaluationBroker:
@@ -60,7 +70,8 @@ class EvaluationBroker:
         self._clock = clock
         self._ids = ids
         self._evaluations: dict[str, Evaluation] = {}
-        self._ready: dict[str, list[_Ready]] = {}
+        self._ready: dict[str, list[Rank]] = {}
+        self._ready_ids: set[str] = set()
         self._slots: dict[JobKey, str] = {}
         self._waiting: dict[JobKey, list[tuple[int, str]]] = {}
         self._outstanding: dict[str, _Outstanding] = {}
@@ -76,9 +87,11 @@ class EvaluationBroker:
 
     def ready_count(self) -> int:
         """Return how many could be dequeued now."""
-        return sum(
-            len(queue) for name, queue in self._ready.items() if name != FAILED_QUEUE
-        )
+        return len(self._ready_ids)
+
+    def is_ready(self, eval_id: str) -> bool:
+        """Say whether only other ready evaluations stand between this one and a worker."""
+        return eval_id in self._ready_ids
 
     # Enqueueing
 
@@ -128,8 +141,9 @@ class EvaluationBroker:
             heapq.heappush(waiting, (evaluation.create_index, evaluation.id))
 
     def _make_ready(self, queue: str, evaluation: Evaluation) -> None:
-        entry = (-evaluation.priority, evaluation.create_index, evaluation.id)
-        heapq.heappush(self._ready.setdefault(queue, []), entry)
+        heapq.heappush(self._ready.setdefault(queue, []), rank_of(evaluation))
+        if queue != FAILED_QUEUE:
+            self._ready_ids.add(evaluation.id)
 
     # Delivery
 
@@ -145,6 +159,7 @@ class EvaluationBroker:
         best = sorted(name for priority, name in heads if priority == highest)
         queue = best[int(self._ids.jitter() * len(best))]
         *_, eval_id = heapq.heappop(self._ready[queue])
+        self._ready_ids.discard(eval_id)
         evaluation = self._evaluations[eval_id]
         delivery = Delivery(evaluation, self._ids.new_id())
         due_s = self._clock.monotonic_s() + NACK_TIMEOUT_S

@@ -24,7 +24,9 @@ from nodestate.watch import WatchKey, table_key
 
 REST_S_MIN: Final = 0.02
 REST_SHARE: Final = 20
-"""The pause after a pass, as a multiple of its duration: passes take 5 % of the time."""
+"""The pause after a pass, as a multiple of its duration: short passes take 5 % of the time."""
+REST_S_MAX: Final = 0.5
+"""A pass may be long only because it waited for its turns, behind the scheduler."""
 IDLE_S_MAX: Final = 60.0
 """A pass is made at least this often, whatever happens."""
 
@@ -82,7 +84,7 @@ class Drainer(LeaderService):
         else:
             self._guard.end_retries()
         # Batch the changes that arrive meanwhile into the next pass.
-        await clock.sleep(max(REST_S_MIN, REST_SHARE * took_s))
+        await clock.sleep(min(max(REST_S_MIN, REST_SHARE * took_s), REST_S_MAX))
         if not plan.is_empty:
             return 0.0
         if plan.next_deadline_ns is None:

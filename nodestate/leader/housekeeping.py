@@ -1,6 +1,6 @@
 """The leader's periodic work: garbage collection, expiry, and raising the state's version.
 
-A pass proposes batches until none is left, and writes nothing if it finds nothing.
+A pass proposes its work in batches, and writes nothing if it finds nothing.
 """
 
 import asyncio
@@ -46,13 +46,18 @@ from nodestate.model.outcome import (
 )
 from nodestate.model.text import NANOSECONDS
 from nodestate.model.versions import DEPLOYMENTS_VERSION, LATEST_VERSION
-from nodestate.planning.garbage import ANY_AGE, Ages, plan_garbage
+from nodestate.planning.garbage import ANY_AGE, Ages, Sweep, plan_garbage
 from nodestate.planning.guard import Subject, of_owner
 from nodestate.ports import Metrics
 from nodestate.watch import WatchKey, table_key
 
 REST_S_MIN: Final = 0.02
 """The minimum pause between two batches; a slow batch is followed by an equal pause."""
+SWEEPS_MAX: Final = 2
+"""Sweeps over the tables in one pass: the second finds what the first has made garbage.
+
+In a busy cluster every sweep finds something, so a pass cannot go on until one does not.
+"""
 ANSWER_S_MAX: Final = 2.0
 """How long a forced collection is waited for; the pass continues after that."""
 DEMANDS_MAX: Final = 64
@@ -173,8 +178,9 @@ class GarbageCollector(LeaderService):
         counts = dict.fromkeys(KINDS, 0)
         answer: CollectedAnswer | NotAnswered = CollectedAnswer(is_whole=True)
         try:
-            while await self._remove_batch(ages, asked, counts):
-                pass
+            for _ in range(SWEEPS_MAX):
+                if not await self._sweep(ages, asked, counts):
+                    break
         except NoLeaderError as error:
             answer = NotAnswered(str(error), may_apply=False)
         except OutcomeUnknownError as error:
@@ -185,28 +191,31 @@ class GarbageCollector(LeaderService):
             self._logger.info("garbage collected", asked_by=asked.asked_by, **counts)
         return answer
 
-    async def _remove_batch(
+    async def _sweep(
         self, ages: Ages, asked: CollectNow, counts: dict[str, int]
     ) -> bool:
-        """Remove one batch; say whether to try another."""
-        clock = self._term.clock
-        began_s = clock.monotonic_s()
-        state = self._term.view.state()
-        work = plan_garbage(state, self.trusted_now_ns(), ages, guard=self._guard)
-        command = await in_slices(work, clock)
-        if command is None:
-            return False
-        command = replace(command, asked_by=asked.asked_by, note=asked.reason)
-        found = [
-            (table, one)
-            for table, name in _FIELDS.items()
-            for one in getattr(command, name)
-        ]
-        remove = partial(self._remove, command, counts)
-        is_removed = await self._guard.each(found, partial(_subject_of, state), remove)
-        await clock.sleep(max(REST_S_MIN, clock.monotonic_s() - began_s))
-        # If nothing could be removed after all, leave it to the next pass.
-        return is_removed
+        """Look at each record once; say whether another sweep may find more."""
+        clock, has_removed = self._term.clock, False
+        sweep: Sweep = {}
+        while True:
+            began_s = clock.monotonic_s()
+            state, now_ns = self._term.view.state(), self.trusted_now_ns()
+            work = plan_garbage(state, now_ns, ages, guard=self._guard, sweep=sweep)
+            command = await in_slices(work, clock)
+            if command is None:
+                return has_removed
+            command = replace(command, asked_by=asked.asked_by, note=asked.reason)
+            found = [
+                (table, one)
+                for table, name in _FIELDS.items()
+                for one in getattr(command, name)
+            ]
+            remove = partial(self._remove, command, counts)
+            subject_of = partial(_subject_of, state)
+            has_removed = await self._guard.each(found, subject_of, remove)
+            await clock.sleep(max(REST_S_MIN, clock.monotonic_s() - began_s))
+            if not has_removed:
+                return False  # leave it to the next pass
 
     async def _remove(
         self, batch: CollectGarbage, counts: dict[str, int], part: Sequence[_Garbage]
@@ -290,6 +299,8 @@ class TokenExpiry(LeaderService):
         )
 
     async def _remove(self, now_ns: int, ids: Sequence[str]) -> bool:
+        tokens = self._term.view.state().acl_tokens
+        count = sum(id_ in tokens and tokens[id_].is_expired(now_ns) for id_ in ids)
         command = ExpireTokens(at_ns=now_ns, asked_by=SERVER, accessor_ids=tuple(ids))
         outcome = await self.try_to_propose(command, "expired tokens not removed")
         if outcome is None:
@@ -297,7 +308,7 @@ class TokenExpiry(LeaderService):
         if isinstance(outcome, Refused):
             self._logger.error("expiry refused", reason=outcome.reason)
             return False
-        self._metrics.expired_tokens.add(len(ids))
+        self._metrics.expired_tokens.add(count)  # without one-time tokens
         return outcome.index != 0
 
 

@@ -6,6 +6,7 @@ leader rebuilds all this from the state.
 """
 
 import asyncio
+import math
 from collections.abc import Callable, Iterator
 from typing import Final
 
@@ -15,7 +16,7 @@ from typing_extensions import override
 from nodestate.clock import in_slices
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS, NODES, SETTINGS
-from nodestate.leader.blocked import BlockedEvaluations
+from nodestate.leader.blocked import BlockedEvaluations, EndedWaits
 from nodestate.leader.broker import (
     DELIVERIES_MAX,
     FAILED_QUEUE,
@@ -35,6 +36,7 @@ from nodestate.model.deployment import has_deployments
 from nodestate.model.evaluation import (
     EVAL_BLOCKED,
     EVAL_CANCELED,
+    EVAL_COMPLETE,
     EVAL_FAILED,
     Evaluation,
     Trigger,
@@ -42,6 +44,7 @@ from nodestate.model.evaluation import (
 from nodestate.model.job import JobKey
 from nodestate.model.outcome import Accepted, Refused
 from nodestate.model.text import NANOSECONDS
+from nodestate.planning.demands import demand_of
 from nodestate.planning.drains import in_batches
 from nodestate.planning.fleet import Fleet
 from nodestate.planning.guard import of_job
@@ -59,8 +62,13 @@ WORKER: Final = "worker"
 WORKERS: Final = 4
 """Concurrent evaluations: while one waits for the log, others plan."""
 FOLLOW_REST_S: Final = 0.25
-"""How long capacity changes are batched before evaluations are unblocked."""
+"""How long capacity changes are batched before evaluations are unblocked; a tenth of that
+while waiting jobs find room."""
 UNBLOCK_FAILED_S: Final = 60.0
+CONFLICT_REST_S: Final = 0.5
+CONFLICT_RETRIES_MAX: Final = 3
+"""How often in a row a job that lost its nodes to other plans is tried after `CONFLICT_REST_S`;
+then only every `UNBLOCK_FAILED_S`."""
 IDLE_S_MAX: Final = 60.0
 FAILED_FOLLOW_UP_S: Final = 60.0
 FAILED_FOLLOW_UP_SPREAD_S: Final = 300.0
@@ -113,10 +121,13 @@ class Scheduler(LeaderService):
         self._followed: dict[str, Evaluation] | None = None
         self._followed_index = -1
         self._room_index = -1
+        self._is_queue_moving = False
         self._unblock_at_s = term.clock.monotonic_s() + UNBLOCK_FAILED_S
+        self._retry_at_s = math.inf
         self._views = JobViews(self._guard)
         self._rosters = Rosters(self._guard)
         self._endings = Endings(self._guard)
+        self._ended_waits = EndedWaits(self._guard)
         self._suspects = SuspectNodes(self._guard)
         self._fleet = Fleet(self._suspects)
 
@@ -136,6 +147,7 @@ class Scheduler(LeaderService):
         finally:
             self._rosters.close()
             self._endings.close()
+            self._ended_waits.close()
 
     @override
     def watched(self) -> tuple[WatchKey, ...]:
@@ -161,7 +173,8 @@ class Scheduler(LeaderService):
             # Run again, now also watching nodes and allocations.
             return 0.0
         now_s = self._term.clock.monotonic_s()
-        rest_s = min(IDLE_S_MAX, max(0.0, self._unblock_at_s - now_s))
+        until_s = min(self._unblock_at_s, self._retry_at_s)
+        rest_s = min(IDLE_S_MAX, max(0.0, until_s - now_s))
         due_s = self._broker.seconds_until_due()
         return rest_s if due_s is None else min(rest_s, due_s)
 
@@ -225,26 +238,46 @@ class Scheduler(LeaderService):
             self._broker.enqueue(evaluation)
 
     def _block(self, evaluation: Evaluation) -> None:
-        if evaluation.id not in self._broker:
-            duplicate = self._blocked.block(evaluation)
+        if evaluation.id not in self._broker and self._stored(evaluation) is not None:
+            demand = demand_of(self._term.view.state(), evaluation)
+            duplicate = self._blocked.block(evaluation, demand)
             if duplicate is not None:
                 self._broker.enqueue(duplicate)
-        self._room_index = -1
+        self._room_index = min(self._room_index, evaluation.snapshot_index)
+        # There may be room all along, and no change of capacity to wait for.
+        if 0 < self._conflict_count(evaluation) <= CONFLICT_RETRIES_MAX:
+            soon_s = self._term.clock.monotonic_s() + CONFLICT_REST_S
+            self._retry_at_s = min(self._retry_at_s, soon_s)
+
+    def _conflict_count(self, blocked: Evaluation) -> int:
+        """Count the evaluations in a row that plan conflicts ended, up to one past the limit."""
+        evaluations = self._term.view.state().evaluations
+        one: Evaluation | None = blocked
+        count = 0
+        while one and one.triggered_by == Trigger.MAX_PLAN_ATTEMPTS:
+            one, count = evaluations.get(one.previous_eval), count + 1
+            if count > CONFLICT_RETRIES_MAX:
+                break
+        return count
 
     async def _unblock(self) -> None:
         """Unblock the evaluations for which capacity may have been freed."""
-        self._blocked.untrack(
-            one.id for one in self._blocked.waiting() if self._stored(one) is None
-        )
+        state = self._term.view.state()
+        if self._ended_waits.follow(state):
+            waiting = self._blocked.waiting()
+            self._blocked.untrack(one.id for one in waiting if not self._stored(one))
+        self._blocked.untrack(self._ended_waits.take())
         now_s = self._term.clock.monotonic_s()
         if now_s >= self._unblock_at_s:
             self._unblock_at_s = now_s + UNBLOCK_FAILED_S
             self._enqueue_all(self._blocked.unblock_failed())
-        state = self._term.view.state()
+        if now_s >= self._retry_at_s:
+            self._retry_at_s = math.inf
+            self._enqueue_all(self._blocked.unblock_failed(is_early=True))
         index = max(map(state.table_index, (NODES, ALLOCATIONS, SETTINGS)))
         if not len(self._blocked) or index <= self._room_index:
             return
-        # Set before the search, so that `_block` can reset it meanwhile.
+        # Set before the search, so that `_block` can lower it meanwhile.
         self._room_index = index
         # Nodes come to fit without a change of their own: when the last node with Consul
         # goes, and when the state's version is raised to one with devices.
@@ -254,13 +287,22 @@ class Scheduler(LeaderService):
             )
         work = find_vacancies(state, self._blocked.seen_index(), self._endings)
         vacancies = await in_slices(work, self._term.clock)
-        self._enqueue_all(self._blocked.unblock(vacancies))
+        if called := self._blocked.unblock(vacancies):
+            self._is_queue_moving = False
+            self._enqueue_all(called)
 
     def _enqueue_all(self, evaluations: list[Evaluation]) -> None:
         for evaluation in evaluations:
-            stored = self._stored(evaluation)
-            if stored is not None:
+            self._enqueue(evaluation)
+
+    def _enqueue(self, evaluation: Evaluation | None) -> None:
+        """Enqueue an evaluation; if that has ended or must wait, also the next in its line."""
+        while evaluation is not None:
+            if (stored := self._stored(evaluation)) is not None:
                 self._broker.enqueue(stored)
+            if self._broker.is_ready(evaluation.id):
+                return
+            evaluation = self._blocked.call_next(evaluation.id)
 
     async def _end_failed(self) -> bool:
         """Fail evaluations at their delivery limit, each with a delayed follow-up."""
@@ -305,12 +347,11 @@ class Scheduler(LeaderService):
     async def _batch_capacity_changes(self) -> None:
         """Wait up to 250 ms for more capacity changes, unless a new evaluation arrives."""
         until_s = self._term.clock.monotonic_s() + FOLLOW_REST_S
-        state = self._term.view.state()
-        index = state.table_index(EVALUATIONS)
         while self._term.clock.monotonic_s() < until_s:
-            if self._term.view.state().table_index(EVALUATIONS) != index:
-                return
             await self._term.clock.sleep(FOLLOW_REST_S / 10)
+            index = self._term.view.state().table_index(EVALUATIONS)
+            if self._is_queue_moving or index > self._followed_index:
+                return
 
     # Workers
 
@@ -325,6 +366,8 @@ class Scheduler(LeaderService):
                 await self._is_ready.wait()
                 continue
             try:
+                # The broker has the first of every open line, and so chooses among them all.
+                self._enqueue(self._blocked.call_next(delivery.evaluation.id))
                 await self._process(delivery)
             except (
                 NoLeaderError,
@@ -361,6 +404,7 @@ class Scheduler(LeaderService):
         self._guard.release(of_job(stored.job_key))
         status = result.changes[0].evaluation.status if result.changes else EVAL_BLOCKED
         self._metrics.evaluations.add(label=status)
+        self._is_queue_moving |= stored.is_blocked and status == EVAL_COMPLETE
         state = self._term.view.state()
         job = state.job(stored.job_key)
         superseded = self._broker.take_superseded(

@@ -27,6 +27,7 @@ from nodestate.leader.housekeeping import (
     no_file,
 )
 from nodestate.leader.launcher import Launcher
+from nodestate.leader.locks import LockExpiry
 from nodestate.leader.node_rules import RuleKeeper
 from nodestate.leader.rekeying import Rekeyer
 from nodestate.leader.rule_drains import RuleDrains
@@ -220,6 +221,7 @@ class LeaderServices:
             KeyExpiry(term),
             PolicyReview(term),
             RestoreExpiry(term),
+            LockExpiry(term),
             Rekeyer(term, self._keyring),
             VersionRaiser(term, self._known_version),
             StatusWriter(term),

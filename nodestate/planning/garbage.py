@@ -3,7 +3,7 @@
 `fsm.allocations` says whether a record is still needed, and checks again on apply.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -52,6 +52,9 @@ _ALWAYS_NS: Final = -(1 << 63)
 ANY_AGE: Final = Ages(_ALWAYS_NS, _ALWAYS_NS, _ALWAYS_NS, _ALWAYS_NS)
 """Collects regardless of age, even records with a timestamp in the future."""
 
+Sweep = dict[str, Iterator[Any]]
+"""The keys that are left of each table that a sweep has reached; empty at its start."""
+
 
 def plan_garbage(
     state: State,
@@ -60,14 +63,17 @@ def plan_garbage(
     *,
     count_max: int = RECORDS_PER_COMMAND_MAX,
     guard: Guard = UNGUARDED,
+    sweep: Sweep | None = None,
 ) -> Steps[CollectGarbage | None]:
     """Return a command that removes up to `count_max` records, `None` if none is due.
 
     The state may change between steps. A job that stays keeps its newest evaluation, which
     tells when the job ended.
+
+    With the `sweep` of an earlier batch, the search goes on where that batch was full.
     """
     survey = _GarbageBatch(state, now_ns, ages, count_max, guard)
-    yield from survey.take_all()
+    yield from survey.take_all({} if sweep is None else sweep)
     return survey.command()
 
 
@@ -107,30 +113,31 @@ class _GarbageBatch:
             deployment_ids=tuple(self._deployment_ids),
         )
 
-    def take_all(self) -> Steps[None]:
-        state = self._state
-        yield from self._visit(JOBS, sorted(state.jobs), self._take_job)
+    def take_all(self, sweep: Sweep) -> Steps[None]:
+        state, visit = self._state, partial(self._visit, sweep)
+        yield from visit(JOBS, state.job_keys, self._take_job)
         take = partial(self._take_allocation, frozenset(self._jobs))
-        yield from self._visit(ALLOCATIONS, state.allocations, take)
+        yield from visit(ALLOCATIONS, state.allocations, take)
         take = partial(self._take_evaluation, frozenset(self._allocation_ids), {})
-        yield from self._visit(EVALUATIONS, state.evaluations, take)
+        yield from visit(EVALUATIONS, state.evaluations, take)
         # Each one may have all allocations of its job looked at.
-        yield from self._visit(
-            DEPLOYMENTS, state.deployment_ids, self._take_deployment, 1
-        )
-        yield from self._visit(NODES, state.node_keys, self._take_node)
+        yield from visit(DEPLOYMENTS, state.deployment_ids, self._take_deployment, 1)
+        yield from visit(NODES, state.node_keys, self._take_node)
 
     def _visit(
         self,
+        sweep: Sweep,
         table: str,
         keys: Iterable[Any],
         take: Callable[[Any, Any], None],
         step_records: int = STEP_RECORDS,
     ) -> Steps[None]:
         """Call `take` with the keys that are still there, until the batch is full."""
-        for count, key in enumerate(list(keys)):
-            if self._room <= 0:
-                return
+        if self._room <= 0:
+            return
+        if table not in sweep:
+            sweep[table] = iter(list(keys))
+        for count, key in enumerate(sweep[table]):
             if count % step_records == 0:
                 yield
             record = getattr(self._state, table).get(key)
@@ -142,6 +149,8 @@ class _GarbageBatch:
                     take(key, record)
                 except Exception as error:  # noqa: BLE001  `around` would triple the cost
                     self._guard.blame(subject, error)
+            if self._room <= 0:
+                return
 
     def _age_of(self, evaluation: Evaluation) -> int:
         """Return the minimum age; the longer one for batch jobs ends with the job."""

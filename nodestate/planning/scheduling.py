@@ -336,8 +336,16 @@ def canceled(duplicate: Evaluation) -> Evaluation:
     )
 
 
+def _failed_counts(evaluation: Evaluation) -> dict[str, int]:
+    failed = evaluation.failed_tg_allocs or {}
+    return {group: one.coalesced_failures + 1 for group, one in failed.items()}
+
+
 def _end_generic(ended: Evaluation, writer: _EvaluationWriter) -> EvaluationResult:
     if ended.is_blocked:
+        # A plan lowers the summary's counts itself, so those show no partial placement.
+        if _failed_counts(ended) != _failed_counts(writer.stored):
+            return EvaluationResult((writer.change(ended),), blocked=ended)
         return _block_again(ended, writer)
     blocked = replace(
         writer.blocked(Trigger.QUEUED_ALLOCS, REMAINING),

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from tests.fakes import settle
+from tests.leader.offices import Office
 from tests.leader.worlds import World
 
 
@@ -23,3 +24,12 @@ async def services(world):
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
     assert task.cancelled(), "the services failed"
+
+
+@pytest.fixture
+async def office(world):
+    office = Office(world)
+    office.start()
+    await office.run()
+    yield office
+    await office.stop()

@@ -8,8 +8,13 @@ from structlog.testing import capture_logs
 from nodestate.acl.rules import EXPIRED_PER_ENTRY_MAX
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
-from nodestate.model.acl import ACLPolicy, JobACL
-from nodestate.model.command import SERVER, ExpireTokens, UpsertPolicies
+from nodestate.model.acl import ACLPolicy, JobACL, OneTimeToken
+from nodestate.model.command import (
+    SERVER,
+    CreateOneTimeToken,
+    ExpireTokens,
+    UpsertPolicies,
+)
 from nodestate.model.text import NANOSECONDS, Timestamp
 from tests.fsm.acls import new_token, put_tokens, uuid
 from tests.leader.worlds import World
@@ -42,6 +47,24 @@ async def test_a_token_goes_once_its_time_is_over(world, services):
     await world.clock.step(PASSES_S + 0.1)
     assert not world.replica.state().acl_tokens
     assert world.metrics.count(EXPIRED) == 2
+
+
+async def test_a_one_time_token_goes_and_its_token_stays(world, services):
+    add_tokens(world, 1, 2, after_s=1000 * PASSES_S)
+    for number in 1, 2:
+        ends_ns = world.clock.now_ns() + int((number - 0.5) * PASSES_S * NANOSECONDS)
+        token = OneTimeToken(
+            accessor_id=uuid(number),
+            secret_sha256=bytes(number),
+            expires_at=Timestamp(ends_ns),
+        )
+        world.replica.apply(CreateOneTimeToken(at_ns=1, token=token))
+
+    await world.clock.step(PASSES_S + 0.1)
+
+    state = world.replica.state()
+    assert (len(state.acl_tokens), list(state.one_time_tokens)) == (2, [uuid(2)])
+    assert world.metrics.count(EXPIRED) == 0
 
 
 async def test_where_there_is_none_nothing_is_written(world, services):

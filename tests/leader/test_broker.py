@@ -329,3 +329,12 @@ def test_hurrying_ends_a_delay_and_delivers_nothing_twice(desk):
     desk.broker.hurry(key)
 
     assert desk.take_ids() == ["e"]
+
+
+def test_only_a_blocked_evaluation_is_as_old_as_its_job():
+    desk = Desk()
+    desk.put("first", create_index=10)
+    desk.put("pending", create_index=11, job_modify_index=1)
+    desk.put("blocked", create_index=12, job_modify_index=2, status="blocked")
+
+    assert desk.take_ids() == ["blocked", "first", "pending"]

@@ -11,6 +11,7 @@ from nodestate.model.allocation import Allocation, DeploymentStatus
 from nodestate.model.command import CompleteDrains, SetDrain
 from nodestate.model.job import Job, MigrateStrategy, TaskGroup
 from nodestate.model.node import DrainStrategy, NodeStatus
+from nodestate.planning.drains import plan_drains
 from tests.fakes import FakeMetrics, settle
 from tests.leader.worlds import Clients, key_of
 
@@ -102,6 +103,27 @@ async def test_many_changes_are_looked_at_together(world, services):
     assert world.node(2).drain
     await world.clock.step(REST_S_MIN)
     assert not world.node(2).drain
+
+
+async def test_a_slow_pass_does_not_hold_up_the_next_drain(world, monkeypatch):
+    def slow(*arguments):
+        world.clock.pause(1)
+        return plan_drains(*arguments)
+
+    monkeypatch.setattr("nodestate.leader.drainer.plan_drains", slow)
+    world.register(1, 2)
+    drain(world, 1)
+    task = asyncio.create_task(drainer_of(world).run())
+    await settle()
+    assert not world.node(1).drain
+
+    drain(world, 2)
+    await world.clock.step(0.4)
+    assert world.node(2).drain
+    await world.clock.step(0.1)
+
+    assert not world.node(2).drain
+    task.cancel()
 
 
 # Work

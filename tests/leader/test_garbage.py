@@ -13,6 +13,7 @@ from nodestate.model.command import CollectGarbage, DeregisterJob, RegisterJob, 
 from nodestate.model.job import Job
 from nodestate.model.node import NodeStatus
 from nodestate.model.outcome import CollectedAnswer, CollectNow, NotAnswered
+from nodestate.planning import garbage
 from nodestate.planning.garbage import RECORDS_PER_COMMAND_MAX
 from tests.fakes import settle
 from tests.leader.worlds import World, ask, beat, key_of
@@ -122,6 +123,48 @@ async def test_much_goes_in_batches_with_rests_between(world, services, monkeypa
     assert [len(one.nodes) for one in world.proposed(CollectGarbage)] == [512, 512, 1]
     assert world.replica.state().nodes == {}
     assert await asked == CollectedAnswer(is_whole=False)
+
+
+async def test_what_stays_is_not_looked_at_again_for_each_batch(
+    world, services, monkeypatch
+):
+    staying, count = 20, 3 * RECORDS_PER_COMMAND_MAX
+    world.register(*range(count), status=NodeStatus.DOWN)
+    for number in range(staying):
+        wanted = Job(id=f"j{number}", datacenters=("dc1",))
+        world.replica.apply(RegisterJob(job=wanted, seed=b"r" * 16, at_ns=1))
+    looks = []
+    monkeypatch.setattr(garbage, "is_job_over", lambda _, job: looks.append(job.id))
+
+    asked = asyncio.create_task(ask(services, ASKED))
+    await world.clock.step(0.5)
+
+    assert await asked == CollectedAnswer(is_whole=True)
+    assert world.replica.state().nodes == {}
+    assert len(looks) == 2 * staying
+
+
+async def test_a_pass_that_finds_nothing_looks_once(world, services, monkeypatch):
+    wanted = Job(id="job", datacenters=("dc1",))
+    world.replica.apply(RegisterJob(job=wanted, seed=b"r" * 16, at_ns=1))
+    looks = []
+    monkeypatch.setattr(garbage, "is_job_over", lambda _, job: looks.append(job.id))
+
+    await told(world, services)
+
+    assert looks == ["job"]
+
+
+async def test_a_pass_ends_though_garbage_keeps_coming(world, services):
+    world.register(0, status=NodeStatus.DOWN)
+    asked = asyncio.create_task(ask(services, ASKED))
+
+    for number in range(1, 20):
+        await world.clock.step(housekeeping.REST_S_MIN / 2)
+        world.register(number, status=NodeStatus.DOWN)
+
+    assert asked.done()
+    assert len(world.proposed(CollectGarbage)) == 2
 
 
 async def test_who_asks_need_not_wait_until_it_is_old(world, services):

@@ -1,7 +1,5 @@
 """Evaluations are looked at, by whoever leads; ids of cases are the specification's."""
 
-import asyncio
-
 import pytest
 from msgspec.structs import replace
 
@@ -12,8 +10,6 @@ from nodestate.leader.scheduler import (
     FOLLOW_REST_S,
     IDLE_S_MAX,
     UNBLOCK_FAILED_S,
-    Scheduler,
-    SchedulerMetrics,
 )
 from nodestate.model.command import (
     ApplyPlan,
@@ -30,80 +26,11 @@ from nodestate.model.text import Timestamp
 from nodestate.model.versions import LATEST_VERSION
 from nodestate.planning.plan import compute_plan
 from nodestate.planning.vacancies import find_vacancies
-from tests.fakes import FakeMetrics, settle
 from tests.fsm.saving import restoring
-from tests.leader.worlds import Clients
 from tests.planning import test_agents_that_fit as fit, test_devices as devices
 from tests.planning.clusters import JOB, roomy
 from tests.planning.test_scheduling import sized
 from tests.planning.works import SECOND_NS, group, job
-
-ROUNDS = 20
-
-
-class Office(Clients):
-    """A leader's scheduler, and the log in which it reads and writes."""
-
-    def __init__(self, world):
-        super().__init__(world)
-        self.metrics = SchedulerMetrics(FakeMetrics())
-        self.tasks = []
-        self.scheduler = None
-
-    def start(self):
-        """Begin to lead, in the next term; who led before has nothing left."""
-        self.scheduler = Scheduler(self.world.term(), self.metrics)
-        works = [self.scheduler.run(), self.scheduler.work(), self.scheduler.work()]
-        self.tasks = [asyncio.create_task(work) for work in works]
-
-    async def stop(self):
-        for task in self.tasks:
-            task.cancel()
-        await asyncio.gather(*self.tasks, return_exceptions=True)
-        for task in self.tasks:
-            assert task.cancelled(), task
-
-    async def run(self, seconds=0):
-        """Let what can happen at once happen, and then some time pass."""
-        for _ in range(ROUNDS):
-            await settle()
-        if seconds:
-            await self.step(seconds)
-            for _ in range(ROUNDS):
-                await settle()
-
-    def put(self, id_, **fields):
-        """Put an evaluation into the state, as if an entry had made it."""
-        self.world.replica._index += 1
-        index = self.world.replica.applied_index()
-        known = {
-            "id": id_,
-            "job_id": "job",
-            "create_index": index,
-            "modify_index": index,
-        }
-        self.state.put(State.evaluations, Evaluation(**(known | fields)))
-        self.evaluate_nothing()
-
-    def evaluate_nothing(self):
-        """Wake whoever follows evaluations."""
-        self.world.replica.watch.wake([("evaluations",)])
-
-    def statuses(self):
-        return [one.status for one in self.evaluations()]
-
-    def only(self, status):
-        (found,) = self.evaluations(status)
-        return found
-
-
-@pytest.fixture
-async def office(world):
-    office = Office(world)
-    office.start()
-    await office.run()
-    yield office
-    await office.stop()
 
 
 @pytest.mark.row("BR10")

@@ -1,0 +1,74 @@
+"""Frees the locks whose holders have not renewed them for their TTL and their delay."""
+
+from collections.abc import Sequence
+from typing import Final
+
+from typing_extensions import override
+
+from nodestate.fsm.state import LEASES, VARIABLES
+from nodestate.leader.term import LeaderService, LeaderTerm
+from nodestate.model.command import SERVER, ExpireLocks
+from nodestate.model.outcome import Accepted
+from nodestate.model.text import NANOSECONDS
+from nodestate.model.variable import VariableKey
+from nodestate.watch import WatchKey, table_key
+
+LOCKS_PER_COMMAND_MAX: Final = 256
+REST_S: Final = 0.25
+"""The pause between passes while any lock is held: a renewal wakes nobody."""
+IDLE_S_MAX: Final = 60.0
+
+_Renewal = tuple[VariableKey, int]
+
+
+class LockExpiry(LeaderService):
+    """Counts on the monotonic clock, from when this term first saw each renewal.
+
+    That is later than the holder sent it, so the holder's own count ends first. No wall
+    clock has a part, and a new leader counts from the start.
+    """
+
+    name = "locks"
+
+    def __init__(self, term: LeaderTerm) -> None:
+        super().__init__(term)
+        self._ends_s: dict[_Renewal, float] = {}
+
+    @override
+    def watched(self) -> tuple[WatchKey, ...]:
+        return (table_key(VARIABLES),)
+
+    @override
+    async def look(self) -> float | None:
+        term = self._term
+        leases, now_s = term.view.state().leases, term.clock.monotonic_s()
+        known, self._ends_s = self._ends_s, {}
+        for key, lease in leases.items():
+            renewal = key, lease.renew_index
+            lasts_s = (lease.lock.ttl_ns + lease.lock.delay_ns) / NANOSECONDS
+            self._ends_s[renewal] = known.get(renewal, now_s + lasts_s)
+        if not leases:
+            return IDLE_S_MAX
+        due = [
+            renewal
+            for renewal, end_s in self._ends_s.items()
+            if end_s <= now_s and not self._guard.skips((LEASES, renewal[0]))
+        ]
+        if due:
+            is_written = await self._guard.each(
+                due[:LOCKS_PER_COMMAND_MAX], lambda one: (LEASES, one[0]), self._expire
+            )
+            return 0.0 if is_written else None
+        self._guard.end_retries()
+        await term.clock.sleep(REST_S)
+        return 0.0
+
+    async def _expire(self, renewals: Sequence[_Renewal]) -> bool:
+        at_ns = self._term.clock.now_ns()
+        command = ExpireLocks(at_ns=at_ns, asked_by=SERVER, renewals=tuple(renewals))
+        outcome = await self.try_to_propose(command, "locks not expired")
+        if not isinstance(outcome, Accepted):
+            return False
+        if outcome.index:
+            self._logger.info("locks expired", index=outcome.index)
+        return True

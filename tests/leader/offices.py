@@ -1,0 +1,67 @@
+"""A leader's scheduler with two workers, on a log in memory."""
+
+import asyncio
+
+from nodestate.fsm.state import State
+from nodestate.leader.scheduler import Scheduler, SchedulerMetrics
+from nodestate.model.evaluation import Evaluation
+from tests.fakes import FakeMetrics, settle
+from tests.leader.worlds import Clients
+
+ROUNDS = 20
+
+
+class Office(Clients):
+    """A leader's scheduler, and the log in which it reads and writes."""
+
+    def __init__(self, world):
+        super().__init__(world)
+        self.metrics = SchedulerMetrics(FakeMetrics())
+        self.tasks = []
+        self.scheduler = None
+
+    def start(self):
+        """Begin to lead, in the next term; who led before has nothing left."""
+        self.scheduler = Scheduler(self.world.term(), self.metrics)
+        works = [self.scheduler.run(), self.scheduler.work(), self.scheduler.work()]
+        self.tasks = [asyncio.create_task(work) for work in works]
+
+    async def stop(self):
+        for task in self.tasks:
+            task.cancel()
+        await asyncio.gather(*self.tasks, return_exceptions=True)
+        for task in self.tasks:
+            assert task.cancelled(), task
+
+    async def run(self, seconds=0):
+        """Let what can happen at once happen, and then some time pass."""
+        for _ in range(ROUNDS):
+            await settle()
+        if seconds:
+            await self.step(seconds)
+            for _ in range(ROUNDS):
+                await settle()
+
+    def put(self, id_, **fields):
+        """Put an evaluation into the state, as if an entry had made it."""
+        self.world.replica._index += 1
+        index = self.world.replica.applied_index()
+        known = {
+            "id": id_,
+            "job_id": "job",
+            "create_index": index,
+            "modify_index": index,
+        }
+        self.state.put(State.evaluations, Evaluation(**(known | fields)))
+        self.evaluate_nothing()
+
+    def evaluate_nothing(self):
+        """Wake whoever follows evaluations."""
+        self.world.replica.watch.wake([("evaluations",)])
+
+    def statuses(self):
+        return [one.status for one in self.evaluations()]
+
+    def only(self, status):
+        (found,) = self.evaluations(status)
+        return found

@@ -1,0 +1,76 @@
+"""The leader frees a lock after its TTL and its delay, by its own count and no wall clock."""
+
+import pytest
+
+from nodestate.config.settings import ServerConfig
+from nodestate.errors import OutcomeUnknownError
+from nodestate.model.command import ExpireLocks
+from tests.fsm.pooling import raise_version
+from tests.fsm.test_locks import KEY, acquire, renew
+from tests.leader.worlds import World
+
+
+@pytest.fixture
+async def world():
+    world = World(config=ServerConfig())
+    world.replica.apply(raise_version())
+    return world
+
+
+async def expect_end_after(world, seconds):
+    await world.clock.step(seconds - 0.1)
+    assert KEY in world.replica.state().leases
+    await world.clock.step(0.7)
+    assert KEY not in world.replica.state().leases
+
+
+async def test_a_lock_ends_after_its_ttl_and_its_delay(world, services):
+    await world.clock.step(1)
+    world.replica.apply(acquire(ttl_s=10, delay_s=5))
+    world.replica.apply(acquire(path="other", ttl_s=100))
+
+    await expect_end_after(world, 15)
+
+    assert (len(world.proposed(ExpireLocks)), len(world.replica.state().leases)) == (
+        1,
+        1,
+    )
+
+
+async def test_a_renewal_starts_the_count_anew(world, services):
+    world.replica.apply(acquire())
+    await world.clock.step(14)
+
+    world.replica.apply(renew())
+
+    await expect_end_after(world, 15)
+
+
+async def test_a_new_term_starts_the_count_anew(world, services):
+    world.replica.apply(acquire())
+    await world.clock.step(14)
+    world.leadership.lose(None)
+    await world.clock.step(5)
+
+    world.leadership.gain()
+
+    await expect_end_after(world, 15)
+
+
+async def test_a_wall_clock_that_jumps_ends_no_lock(world, services):
+    world.replica.apply(acquire())
+    await world.clock.step(1)
+
+    world.clock.suspend(7200)
+
+    await expect_end_after(world, 14)
+
+
+async def test_an_expiry_that_was_lost_is_proposed_again(world, services):
+    world.replica.apply(acquire())
+    await world.clock.step(14.9)
+    world.proposer.errors.append(OutcomeUnknownError("lost"))
+
+    await world.clock.step(2)
+
+    assert (world.proposer.errors, world.replica.state().leases) == ([], {})
