@@ -7,7 +7,7 @@ that no wake-up falls between.
 """
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from types import TracebackType
 from typing import Self
 
@@ -25,13 +25,17 @@ def record_key(table: str, key: str) -> WatchKey:
 
 
 class Waiter:
-    """One reader's registration, as a context manager."""
+    """One reader's registration, as a context manager.
 
-    __slots__ = ("_future", "_is_woken", "_keys", "_watch")
+    With `is_due`, a touched key wakes the reader only if that function says so.
+    """
+
+    __slots__ = ("_future", "_is_woken", "_keys", "_watch", "is_due")
 
     def __init__(self, watch: "Watch", keys: tuple[WatchKey, ...]) -> None:
         self._watch = watch
         self._keys = keys
+        self.is_due: Callable[[], bool] | None = None
         self._is_woken = False
         self._future: asyncio.Future[None] | None = None
 
@@ -50,6 +54,15 @@ class Waiter:
     def rearm(self) -> None:
         """Forget earlier wake-ups; call this before reading again."""
         self._is_woken = False
+
+    def touch(self) -> None:
+        """Wake the reader for one of its keys, unless the change is nothing to it."""
+        try:
+            if self._is_woken or (self.is_due is not None and not self.is_due()):
+                return
+        except Exception:  # noqa: BLE001, S110  the reader meets the error again, and reports it
+            pass  # raised from here, it would stop the server
+        self.wake()
 
     def wake(self) -> None:
         """Mark as woken, and let a waiting reader go on."""
@@ -132,7 +145,7 @@ class Watch:
                 self.wake_all()
                 return
             for waiter in self._waiters.get(key, ()):
-                waiter.wake()
+                waiter.touch()
             if self._prefixes and len(key) == 2:
                 self._wake_prefixes(key[0], key[1])
 
@@ -145,9 +158,13 @@ class Watch:
     def _wake_prefixes(self, table: str, record: str) -> None:
         for length in range(len(record) + 1):
             for waiter in self._prefixes.get((table, record[:length]), ()):
-                waiter.wake()
+                waiter.touch()
 
 
 def prefix_key(table: str, prefix: str) -> WatchKey:
     """Return the key of the records whose id starts with `prefix`."""
     return (table, "^", prefix)
+
+
+def is_prefix_key(key: WatchKey) -> bool:
+    return len(key) == 3

@@ -111,3 +111,14 @@ async def test_the_key_of_everything_wakes_everyone():
         waiters = [stack.enter_context(watch.waiter(key)) for key in keys]
         watch.wake([()])
         assert [await waiter.wait(0.0) for waiter in waiters] == [True] * 3
+
+
+async def test_an_error_of_a_readers_check_wakes_the_reader_and_stops_no_other():
+    watch, key = Watch(), table_key("nodes")
+    with watch.waiter(key) as failing, watch.waiter(key) as other:
+        failing.is_due = lambda: 1 / 0
+
+        watch.wake([key])
+
+        assert await failing.wait(0)
+        assert await other.wait(0)

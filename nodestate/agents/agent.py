@@ -5,12 +5,14 @@ Tasks keep running while the node is silent, as they do during a partition.
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from functools import partial
 from http import HTTPStatus
 from typing import Final, TypeVar
 
-from nodestate.agents.assignments import Assignment
+from typing_extensions import override
+
+from nodestate.agents.assignments import Assignment, Listing
 from nodestate.agents.identities import Identity
 from nodestate.agents.links import Link
 from nodestate.agents.servers import Servers
@@ -52,6 +54,25 @@ class Tally:
         self.reported_allocation_count = 0
 
 
+class _Assignments(Mapping[str, Assignment]):
+    """The assignments of machines, by id, without a pass over all of them."""
+
+    def __init__(self, machines: Mapping[str, Work]) -> None:
+        self._machines = machines
+
+    @override
+    def __getitem__(self, id_: str) -> Assignment:
+        return self._machines[id_].assignment
+
+    @override
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._machines)
+
+    @override
+    def __len__(self) -> int:
+        return len(self._machines)
+
+
 class NodeAgent:
     """The agent of one node. It has to register or adopt the node before it is run."""
 
@@ -79,6 +100,9 @@ class NodeAgent:
         self._clock = clock
         self._ids = ids
         self._index = 0
+        self._cursor = ""
+        self._unsettled: dict[str, Work] = {}
+        """The machines to look after. Finished ones stay for hours, and may be thousands."""
         self._ttl_s = TTL_S_MIN
         self._heard_s = clock.monotonic_s()
         self._work_changed = asyncio.Event()
@@ -141,7 +165,7 @@ class NodeAgent:
 
     def resume(self, assignments: list[Assignment]) -> None:
         """Go on with an earlier agent's work, until a server says what is assigned now."""
-        self._reconcile(assignments)
+        self._reconcile(Listing(0, assignments))
 
     def registered(self, written: NodeWritten) -> None:
         """Record the TTL from a registration or heartbeat."""
@@ -177,14 +201,17 @@ class NodeAgent:
             self._work_changed.clear()
             now_ns = self._clock.now_ns()
             due_ns: int | None = None
-            for machine in self.machines.values():
+            self._unsettled = {
+                id_: one for id_, one in self._unsettled.items() if not one.is_settled
+            }
+            for machine in self._unsettled.values():
                 machine.advance(now_ns)
                 next_ns = machine.due_at_ns
                 if next_ns is not None and (due_ns is None or next_ns < due_ns):
                     due_ns = next_ns
             if any(
                 one.is_unreported or one.has_service_news
-                for one in self.machines.values()
+                for one in self._unsettled.values()
             ):
                 self._has_reports.set()
             await self._until_changed(due_ns)
@@ -280,24 +307,33 @@ class NodeAgent:
                 await self._servers.pause(RETRY_S)
 
     async def _pull(self, index: int) -> None:
-        known = {id_: one.assignment for id_, one in self.machines.items()}
+        known = _Assignments(self.machines)
         # An adopted fleet would write once for each of its allocations.
         is_start = not self.has_read and self.identity.adoption is None
-        self._index, assignments = await self._ask(
-            lambda link: link.assignments(self.identity, index, known)
+        listing = await self._ask(
+            lambda link: link.pull(self.identity, index, self._cursor, known)
         )
+        self._index, self._cursor = listing.modify_index, listing.cursor
         self._tally.read_count += 1
-        self._reconcile(assignments)
+        self._reconcile(listing)
         if is_start:
             for machine in self.machines.values():
                 machine.is_inherited = not machine.is_over
 
-    def _reconcile(self, assignments: list[Assignment]) -> None:
-        """Start new allocations, update known ones, and stop those not listed."""
+    def _reconcile(self, listing: Listing) -> None:
+        """Start new allocations, update known ones, and stop those that are gone."""
         now_ns = self._clock.now_ns()
-        known, self.machines = self.machines, {}
-        for assignment in assignments:
-            machine = known.pop(assignment.id, None)
+        listed = {one.id: one for one in listing.assignments if not one.removed}
+        if listing.is_partial:
+            gone = [one.id for one in listing.assignments if one.removed]
+            # What came while a report was under way has not been compared with it yet.
+            for id_, unchanged in self._unsettled.items():
+                if id_ not in listed:
+                    unchanged.see(unchanged.assignment, now_ns)
+        else:
+            gone = [id_ for id_ in self.machines if id_ not in listed]
+        for id_, assignment in listed.items():
+            machine = self.machines.get(id_)
             # Work that was lost when first seen has never begun; a restore may bring it back.
             if machine is None or (
                 machine.client_status == LOST and assignment.client_status != LOST
@@ -306,9 +342,11 @@ class NodeAgent:
             elif assignment is not machine.assignment:
                 machine.advance(now_ns)
                 machine.see(assignment, now_ns)
-            self.machines[assignment.id] = machine
-        for machine in known.values():
-            if not (machine.is_over or machine.is_stopping):
+            self.machines[id_] = self._unsettled[id_] = machine
+        for id_ in gone:
+            self._unsettled.pop(id_, None)
+            machine = self.machines.pop(id_, None)
+            if machine is not None and not (machine.is_over or machine.is_stopping):
                 self.dropped.append(machine.assignment)
                 machine.stop(now_ns)
         self._work_changed.set()
@@ -327,9 +365,10 @@ class NodeAgent:
         if not self.has_read:
             return  # resumed work may have the health and tags of an earlier deployment
         # Services first: a deployment goes on as soon as an allocation is reported healthy.
-        for machine in [one for one in self.machines.values() if one.has_service_news]:
+        news = [one for one in self._unsettled.values() if one.has_service_news]
+        for machine in news:
             await self._send_services(machine)
-        unreported = [one for one in self.machines.values() if one.is_unreported]
+        unreported = [one for one in self._unsettled.values() if one.is_unreported]
         for first in range(0, len(unreported), REPORTS_PER_CALL_MAX):
             batch = unreported[first : first + REPORTS_PER_CALL_MAX]
             async with self._servers.reporting:

@@ -1,6 +1,6 @@
 """An allocation as its node reads it, and what the node reports of it."""
 
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -58,6 +58,8 @@ class Assignment(Record, frozen=True, kw_only=True):
     previous_allocation: str = ""
     alloc_modify_index: int = 0
     modify_time: int = 0
+    removed: bool = False
+    """Only in a partial listing, and with nothing else but the id."""
 
     @property
     def is_wanted(self) -> bool:
@@ -126,6 +128,15 @@ class Assignment(Record, frozen=True, kw_only=True):
             return True
         strategy = group.update if self.deployment_id else group.migrate
         return strategy is None or strategy.health_check != "task_states"
+
+
+class Listing(NamedTuple):
+    """A node's allocations at an index: all, or if `is_partial` only the changed ones."""
+
+    modify_index: int
+    assignments: list[Assignment]
+    cursor: str = ""
+    is_partial: bool = False
 
 
 class Report(Record, frozen=True, kw_only=True):

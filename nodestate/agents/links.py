@@ -5,9 +5,9 @@ from contextlib import asynccontextmanager
 from http import HTTPStatus
 from typing import Final, Protocol
 
-from nodestate.agents.assignments import Assignment, Report
+from nodestate.agents.assignments import Assignment, Listing, Report
 from nodestate.agents.identities import Identity
-from nodestate.client import Client, Query, Read
+from nodestate.client import Client, Query
 from nodestate.client.transport import Reply
 from nodestate.errors import ResponseError
 from nodestate.model.node import Condition
@@ -19,6 +19,8 @@ WATCH_S: Final = 60.0
 """Duration of a blocking query, and so the time it takes to notice a hung server."""
 
 _CONSISTENT: Final = Query(consistent=True)
+_NO_CURSOR: Final = "0"
+"""Asks for all allocations, and a cursor. Servers of earlier releases ignore `since`."""
 
 
 class Link(Protocol):
@@ -30,13 +32,13 @@ class Link(Protocol):
     async def heartbeat(self, node: Identity, status: str) -> NodeWritten:
         """Send a heartbeat with the status of the node."""
 
-    async def assignments(
-        self, node: Identity, index: int, known: Mapping[str, Assignment]
-    ) -> tuple[int, list[Assignment]]:
-        """Wait for a change after `index`; return the new index and all allocations.
+    async def pull(
+        self, node: Identity, index: int, cursor: str, known: Mapping[str, Assignment]
+    ) -> Listing:
+        """Wait for a change after `index`; `cursor` is that of the listing that gave `known`.
 
-        The node destroys whichever of `known` is left out. One that has not changed may
-        be returned as it is.
+        The node destroys whichever of `known` is removed, or left out of a whole listing.
+        One that has not changed may be returned as it is.
         """
 
     async def report(self, node: Identity, reports: Sequence[Report]) -> None:
@@ -74,19 +76,24 @@ class HttpLink:
                 raise ResponseError(HTTPStatus.NOT_FOUND, error.text) from error
             raise
 
-    async def assignments(
-        self, node: Identity, index: int, known: Mapping[str, Assignment]
-    ) -> tuple[int, list[Assignment]]:
-        query = Query(index=index, wait_s=WATCH_S) if index else _CONSISTENT
-        read = await self._read(node, query)
-        missing = known.keys() - {one.id for one in read.value}
-        if index and (
-            read.index < index or any(known[id_].is_wanted for id_ in missing)
+    async def pull(
+        self, node: Identity, index: int, cursor: str, known: Mapping[str, Assignment]
+    ) -> Listing:
+        if not index:
+            return await self._read(node, _CONSISTENT, _NO_CURSOR)
+        query = Query(index=index, wait_s=WATCH_S)
+        listing = await self._read(node, query, cursor or _NO_CURSOR)
+        if listing.is_partial:
+            gone = {one.id for one in listing.assignments if one.removed}
+        else:
+            gone = known.keys() - {one.id for one in listing.assignments}
+        if listing.modify_index < index or any(
+            id_ in known and known[id_].is_wanted for id_ in gone
         ):
             # Either this server lags or a snapshot was restored. Tasks would be killed
             # for it, so the leader has to say which.
-            read = await self._read(node, _CONSISTENT)
-        return read.index, read.value
+            return await self._read(node, _CONSISTENT, _NO_CURSOR)
+        return listing
 
     async def report(self, node: Identity, reports: Sequence[Report]) -> None:
         """Report; if that is over a server's limit, in halves, and at last in short."""
@@ -156,7 +163,13 @@ class HttpLink:
     async def _send(self, node: Identity, reports: Sequence[Report]) -> None:
         await self._agents.report(node.node_id, node.secret_id, reports)
 
-    async def _read(self, node: Identity, query: Query) -> Read[list[Assignment]]:
-        return await self._agents.allocations(
-            node.node_id, node.secret_id, Assignment, query, omit_finished_jobs=True
+    async def _read(self, node: Identity, query: Query, since: str) -> Listing:
+        read = await self._agents.allocations(
+            node.node_id,
+            node.secret_id,
+            Assignment,
+            query,
+            omit_finished_jobs=True,
+            since=since,
         ).answer()
+        return Listing(read.index, read.value, read.cursor, read.is_partial)

@@ -12,7 +12,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from nodestate.agents.assignments import Assignment, Report
+from nodestate.agents.assignments import Assignment, Listing, Report
 from nodestate.agents.identities import Identity
 from nodestate.agents.links import WATCH_S
 from nodestate.client_tls import reason_of
@@ -91,9 +91,16 @@ class RpcLink:
         body = {"NodeID": node.node_id, "Status": status}
         return await self._call(node, "Node.UpdateStatus", body, NodeWritten)
 
+    async def pull(
+        self, node: Identity, index: int, cursor: str, known: Mapping[str, Assignment]
+    ) -> Listing:
+        del cursor  # Nomad's protocol always lists all
+        return Listing(*await self.assignments(node, index, known))
+
     async def assignments(
         self, node: Identity, index: int, known: Mapping[str, Assignment]
     ) -> tuple[int, list[Assignment]]:
+        """Wait for a change after `index`; return the new index and all allocations."""
         body: Message = {
             "NodeID": node.node_id,
             "SecretID": node.secret_id,

@@ -33,7 +33,7 @@ from nodestate.model.allocation import (
     RUNNING,
     UNKNOWN,
 )
-from nodestate.model.job import POSTSTOP
+from nodestate.model.job import POSTSTOP, SIMULATED_FAILURE
 
 
 class Phase(StrEnum):
@@ -200,12 +200,18 @@ class TaskMachine(Work):
     # Shared by the steps
 
     def _fate(self) -> Fate:
-        return draw_fate(
+        fate = draw_fate(
             self._behaviour,
             self._origin,
             life=self._restart_count(),
             is_batch=self.assignment.is_batch,
         )
+        group = self.assignment.group
+        for task in group.tasks if group else ():
+            if SIMULATED_FAILURE in (task.meta or ()) and task.name in self._tasks:
+                number = sorted(self._tasks).index(task.name)
+                return Fate(fate.start_ns, 0, exit_code=1, task_number=number)
+        return fate
 
     def _restart_count(self) -> int:
         return sum(task.restarts for task in self._tasks.values())

@@ -95,6 +95,15 @@ class Work(ABC):
         """Say whether the registry has yet to be told something."""
         return self.is_inherited or self.serving() != self._registered
 
+    @property
+    def is_settled(self) -> bool:
+        """Say whether it is over and the servers know: only they can change that."""
+        return (
+            self.is_over
+            and not (self.is_unreported or self.has_service_news)
+            and not self._is_misjudged_by(self.assignment)
+        )
+
     def serving(self) -> Serving:
         """Return what to register for, and then to pass to `confirm_services`.
 

@@ -9,7 +9,7 @@ log line.
 from collections.abc import Iterable, Sequence
 from hashlib import sha256
 from http import HTTPStatus
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -22,7 +22,7 @@ from nodestate.calls.authorization import (
     may_add_nodes,
     may_know_nodes,
 )
-from nodestate.calls.caller import LEADER_POLL_S, Backend, Caller, ask_leader
+from nodestate.calls.caller import Backend, Caller, ask_leader
 from nodestate.calls.cutting import REPORT_CUT, REPORT_LIMITS, cut_to_fit, note_cut
 from nodestate.calls.options import ReadOptions
 from nodestate.calls.problems import (
@@ -472,7 +472,7 @@ async def _ask_until_answered(caller: Caller, question: Heartbeat) -> HeartbeatA
             case NotAnswered(may_apply=False):
                 if caller.is_out_of_time():
                     raise NoLeaderError(NO_LEADER)
-                await services.clock.sleep(min(LEADER_POLL_S, caller.remaining_s()))
+                await caller.pause()
             case _:
                 raise OutcomeUnknownError(OUTCOME_UNKNOWN)
 
@@ -651,26 +651,50 @@ def _shown(text: str) -> str:
     return quoted(text[:SHOWN_MAX])
 
 
+class NodeAllocations(NamedTuple):
+    """A node's allocations in `state`: all, or with `removed_ids` only the changed ones."""
+
+    state: State
+    modify_index: int
+    allocations: list[Allocation]
+    cursor: str = ""
+    removed_ids: list[str] | None = None
+
+
 async def allocations_of(
-    caller: Caller, options: ReadOptions
-) -> tuple[State, int, list[Allocation]]:
-    """Return the state, the index and the allocations of a node, which need not exist.
+    caller: Caller, options: ReadOptions, since: str = ""
+) -> NodeAllocations:
+    """Return the allocations of a node, which need not exist.
 
     Allocations that the caller may not read are left out, but still count for the index.
+    Only the node's agent is given a cursor, and only if it has sent some `since`.
     """
-    key = caller.node_key()
+    key, feeds = caller.node_key(), caller.services.feeds
+    digest = secret_digest(caller.token())
+
+    def has_feed(state: State) -> bool:
+        return bool(since) and not refuse_agent(state, key, digest)
 
     def index(state: State) -> int:
+        if has_feed(state):
+            return feeds.index(state, key)
         return state.node_allocations_index(key)
 
     if options.index:
         await wait_until_past(caller, options, node_allocations_key(key), index)
     state = caller.services.view.state()
-    seen = [
-        one for one in state.allocations_on(key) if caller.may(READ_JOB, one.namespace)
-    ]
+    cursor, changed_ids = "", None
+    if has_feed(state):
+        feed = feeds.of(state, key)
+        cursor, changed_ids = feed.cursor, feed.take_since(since)
+    if changed_ids is None:
+        found, removed_ids = state.allocations_on(key), None
+    else:
+        removed_ids = sorted(id_ for id_ in changed_ids if id_ not in state.allocations)
+        found = [state.allocations[id_] for id_ in changed_ids.difference(removed_ids)]
+    seen = [one for one in found if caller.may(READ_JOB, one.namespace)]
     restored = restore_index(state)
-    if restored and not refuse_agent(state, key, secret_digest(caller.token())):
+    if restored and not refuse_agent(state, key, digest):
         # As over RPC: the agent registers its services again when this index moves.
         seen = [
             one
@@ -678,7 +702,8 @@ async def allocations_of(
             else replace(one, alloc_modify_index=restored)
             for one in seen
         ]
-    return state, index(state), in_order_of_nodes(seen)
+    ordered = in_order_of_nodes(seen)
+    return NodeAllocations(state, index(state), ordered, cursor, removed_ids)
 
 
 def refuse_former_agent(caller: Caller, state: State) -> None:

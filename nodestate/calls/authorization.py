@@ -175,7 +175,7 @@ async def make_fresh(call: Caller) -> None:
                 raise
         else:
             return
-        await call.services.clock.sleep(min(LEADER_POLL_S, call.remaining_s()))
+        await call.pause()
 
 
 async def make_current(call: Caller) -> None:

@@ -21,7 +21,9 @@ from nodestate.acl.permissions import (
 )
 from nodestate.acl.policies import Capability
 from nodestate.calls.audit import AuditLog
+from nodestate.calls.changes import RecentChanges
 from nodestate.calls.checkups import Checkups
+from nodestate.calls.feeds import Feeds
 from nodestate.calls.keyring import Keyring
 from nodestate.calls.options import (
     Query,
@@ -94,6 +96,8 @@ from nodestate.wire.nodes import ServerListed
 
 LEADER_POLL_S: Final = 0.05
 """How often a request that needs a leader looks whether there is one."""
+POLLS_PER_SECOND_MAX: Final = 2000
+"""All such requests together look no more often: a whole fleet may be waiting."""
 VERSION_S_MAX: Final = 2.0
 """How long a write waits for the state version that it needs, as in a new cluster."""
 DEADLINE_S_MIN: Final = 0.001
@@ -163,6 +167,8 @@ class Backend:
         self.resolver = Resolver()
         self.unasked = UNASKED if self.config.acl_enabled else WITHOUT_ACLS
         self.waiters = WaiterCounts(self.config)
+        self.recent_changes = RecentChanges(self.watch)
+        self.feeds = Feeds(self.ids)
         self.waiting_count = 0
         self.metrics.gauge(
             "nodestate_api_waiters",
@@ -178,6 +184,7 @@ class Backend:
                 logger=self.logger,
             )
         self.writing_count = 0
+        self.polling_count = 0
         self.is_stopping = False
 
     def stop(self) -> None:
@@ -339,11 +346,14 @@ class Caller(ABC):
             self._rights = permit_of(past, self._identity.token.accessor_id)
         self._need = None
 
-    def permit_if_changed(self) -> None:
-        """Repeat the checks if the token, or any policy or role, has changed."""
+    def have_rights_changed(self) -> bool:
+        """Say whether the token, or any policy or role, has changed since the last check."""
         accessor_id = self._identity.token.accessor_id
         state = self.services.view.state()
-        if self._need is not None and permit_of(state, accessor_id) != self._rights:
+        return self._need is not None and permit_of(state, accessor_id) != self._rights
+
+    def permit_if_changed(self) -> None:
+        if self.have_rights_changed():
             self.permit_again()
 
     def rights_keys(self) -> tuple[WatchKey, ...]:
@@ -433,7 +443,17 @@ class Caller(ABC):
         while services.leadership.status().leader_id is None:
             if self.is_out_of_time():
                 raise NoLeaderError(NO_LEADER)
-            await services.clock.sleep(min(LEADER_POLL_S, self.remaining_s()))
+            await self.pause()
+
+    async def pause(self) -> None:
+        """Wait before the next look for a leader, but not beyond the deadline."""
+        services = self.services
+        services.polling_count += 1
+        pause_s = max(LEADER_POLL_S, services.polling_count / POLLS_PER_SECOND_MAX)
+        try:
+            await services.clock.sleep(min(pause_s, self.remaining_s()))
+        finally:
+            services.polling_count -= 1
 
     # Writing
 

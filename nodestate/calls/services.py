@@ -6,21 +6,23 @@ instances of other services.
 
 import re
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from hashlib import md5
 from heapq import nsmallest
 from itertools import groupby
 from operator import itemgetter
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from nodestate.calls import agents
 from nodestate.calls.authorization import make_fresh
 from nodestate.calls.caller import Caller
+from nodestate.calls.changes import Concern, Interest
 from nodestate.calls.options import ALL_NAMESPACES
 from nodestate.calls.problems import ProblemError, too_large
 from nodestate.calls.sizes import TEXT_CHARACTERS_MAX, check_sizes
 from nodestate.errors import RequestError
-from nodestate.fsm.state import State
+from nodestate.fsm.keys import service_key
+from nodestate.fsm.state import SERVICES, State
 from nodestate.model.command import UpdateServices
 from nodestate.model.service import ServiceInstance, instance_fault
 from nodestate.model.versions import SERVICES_VERSION
@@ -39,7 +41,7 @@ _CHOICE: Final = re.compile(r"\+?([0-9]{1,18})\|(.+)", re.DOTALL)
 
 def table_index(state: State) -> int:
     """Return the index of every read of the registry, as in Nomad."""
-    return state.table_index(State.services.name)
+    return state.table_index(SERVICES)
 
 
 def _end_of(rows: Sequence[tuple[Any, ...]], start: tuple[Any, ...]) -> int:
@@ -83,25 +85,50 @@ def services_in(
     ]
 
 
-def chooser(
-    choice: str,
-) -> Callable[[Iterable[ServiceInstance]], list[ServiceInstance]]:
-    """Parse `NUMBER|KEY`; return what picks that many instances, or all for `""`.
+class Choice(NamedTuple):
+    """So many instances for a key: rendezvous hashing, with Nomad's hash and so its result."""
 
-    This is rendezvous hashing with Nomad's hash, so a key gets the same instances there.
-    """
-    if not choice:
-        return list
-    found = _CHOICE.fullmatch(choice)
-    if found is None:
-        raise RequestError(BAD_CHOICE)
+    number: int
+    key: str
 
-    def rank(one: ServiceInstance) -> bytes:
+    def rank(self, one: ServiceInstance) -> bytes:
         texts = (one.alloc_id, one.id, one.namespace, one.address, one.service_name)
-        text = "".join((*texts, *one.tags, found[2])).encode(errors="surrogateescape")
+        text = "".join((*texts, *one.tags, self.key)).encode(errors="surrogateescape")
         return md5(one.port.to_bytes(8) + text, usedforsecurity=False).digest()
 
-    return lambda instances: nsmallest(int(found[1]), instances, key=rank)
+
+def parse_choice(text: str) -> Choice | None:
+    """Parse `NUMBER|KEY`; `None` for `""`."""
+    if not text:
+        return None
+    found = _CHOICE.fullmatch(text)
+    if found is None:
+        raise RequestError(BAD_CHOICE)
+    return Choice(int(found[1]), found[2])
+
+
+def chosen(
+    instances: list[ServiceInstance], choice: Choice | None
+) -> list[ServiceInstance]:
+    if choice is None:
+        return instances
+    return nsmallest(choice.number, instances, key=choice.rank)
+
+
+def interest_in(namespace: str, name: str, choice: Choice | None) -> Interest:
+    """Return what may change a read of a service; give only a choice among all instances."""
+    key = service_key(namespace, name)
+    if choice is None:
+        return Interest(SERVICES, key)
+
+    def concern_in(state: State) -> Concern:
+        best = chosen(instances_of(state, namespace, name), choice)
+        if len(best) < choice.number:
+            return lambda _: True
+        worst_rank = choice.rank(best[-1]) if best else b""
+        return lambda changed: choice.rank(changed) <= worst_rank
+
+    return Interest(SERVICES, key, concern_in)
 
 
 # Agents' writes

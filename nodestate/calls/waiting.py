@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Final
 
 from nodestate.calls.caller import Backend, Caller, client_of
+from nodestate.calls.changes import Interest
 from nodestate.calls.options import ReadOptions
 from nodestate.calls.problems import NO_LEADER, NOT_RECOVERED, ProblemError, too_many
 from nodestate.clock import TIMER_GRAIN_S
@@ -20,7 +21,6 @@ from nodestate.watch import WatchKey
 
 JITTER_PART: Final = 16
 """A wait is extended by up to 1/16, so that waiters do not all time out together."""
-FRESHNESS_POLL_S: Final = 0.05
 
 
 async def wait_until_fresh(call: Caller, options: ReadOptions) -> None:
@@ -58,7 +58,7 @@ async def wait_until_recovered(call: Caller) -> None:
         is_stuck = status.leader_id is None and not is_replaying
         if is_stuck or call.is_out_of_time() or services.is_stopping:
             raise ProblemError(NOT_RECOVERED[services.view.recovery()])
-        await services.clock.sleep(min(FRESHNESS_POLL_S, call.remaining_s()))
+        await call.pause()
 
 
 async def _wait_until_recent(call: Caller) -> None:
@@ -66,7 +66,7 @@ async def _wait_until_recent(call: Caller) -> None:
     while not is_fresh(services):
         if call.is_out_of_time() or services.is_stopping:
             raise NoLeaderError(NO_LEADER)
-        await services.clock.sleep(min(FRESHNESS_POLL_S, call.remaining_s()))
+        await call.pause()
 
 
 async def wait_until_linearizable(services: Backend, *, deadline_s: float) -> None:
@@ -86,23 +86,63 @@ def is_fresh(services: Backend) -> bool:
     return services.view.is_caught_up()
 
 
+async def wait_for_news(
+    call: Caller,
+    options: ReadOptions,
+    interest: Interest,
+    log_index: Callable[[State], int],
+    offset_of: Callable[[State], int] = lambda _: 0,
+) -> None:
+    """`wait_until_past`, but only a change of interest or of the caller's rights counts.
+
+    The client is shown `log_index` plus `offset_of`.
+    """
+    view, recent = call.services.view, call.services.recent_changes
+    concern, checked_index = None, 0
+    # A server that is behind the client does not know what the client was shown.
+    is_level = options.index - offset_of(view.state()) <= view.applied_index()
+    if interest.concern_in is not None and is_level:
+        concern = interest.concern_in(view.state())
+
+    def index_of_news(state: State) -> int:
+        nonlocal checked_index
+        offset, index = offset_of(state), 0
+        known_index = max(options.index - offset, checked_index)
+        if recent.has_news(state, interest, concern, known_index):
+            index = log_index(state)
+        else:
+            checked_index = state.table_index(interest.table)
+        return call.index_of(index) + offset
+
+    await wait_until_past(
+        call, options, interest.key, index_of_news, is_selective=concern is not None
+    )
+
+
 async def wait_until_past(
     call: Caller,
     options: ReadOptions,
     key: WatchKey,
     current_index: Callable[[State], int],
     *more_keys: WatchKey,
+    is_selective: bool = False,
 ) -> None:
     """Return when the result's index is past the one asked for, or the wait is over.
 
-    `current_index` is called again whenever one of the keys is touched. After a wait, which
-    may take minutes, freshness and permission are checked again. Raises
+    `current_index` is called again whenever one of the keys is touched: with `is_selective`
+    before the request is woken, which suits a cheap function that mostly finds nothing. After
+    a wait, which may take minutes, freshness and permission are checked again. Raises
     `ConnectionResetError` when the client has disconnected.
     """
     services = call.services
-    if call.index_of(current_index(services.view.state())) > options.index:
+
+    def is_past() -> bool:
+        return call.index_of(current_index(services.view.state())) > options.index
+
+    if is_past():
         return
-    await _wait_for_change(call, options, (key, *more_keys), current_index)
+    keys = (key, *more_keys)
+    await _wait_for_change(call, options, keys, is_past, is_selective=is_selective)
     if options.is_consistent:
         # The blocking wait does not count against the request's deadline.
         deadline_s = services.config.propose_timeout_s
@@ -118,7 +158,9 @@ async def _wait_for_change(
     call: Caller,
     options: ReadOptions,
     keys: tuple[WatchKey, ...],
-    current_index: Callable[[State], int],
+    is_past: Callable[[], bool],
+    *,
+    is_selective: bool,
 ) -> None:
     services = call.services
     limit = services.config.watchers_max
@@ -128,7 +170,7 @@ async def _wait_for_change(
     services.waiters.begin(client)
     services.waiting_count += 1
     try:
-        await _block(call, options, keys, current_index)
+        await _block(call, options, keys, is_past, is_selective=is_selective)
     finally:
         services.waiting_count -= 1
         services.waiters.end(client)
@@ -138,13 +180,17 @@ async def _block(
     call: Caller,
     options: ReadOptions,
     keys: tuple[WatchKey, ...],
-    current_index: Callable[[State], int],
+    is_past: Callable[[], bool],
+    *,
+    is_selective: bool,
 ) -> None:
     services = call.services
     wait_s = options.wait_s * (1 + services.ids.jitter() / JITTER_PART)
     is_over = False
     watched = dict.fromkeys((*keys, *call.rights_keys()))
     with services.watch.waiter(*watched) as waiter:
+        if is_selective:
+            waiter.is_due = lambda: call.have_rights_changed() or is_past()
 
         def end_wait() -> None:
             nonlocal is_over
@@ -158,9 +204,7 @@ async def _block(
             while True:
                 waiter.rearm()
                 call.permit_if_changed()
-                if call.index_of(current_index(services.view.state())) > options.index:
-                    return
-                if is_over or services.is_stopping:
+                if is_over or services.is_stopping or is_past():
                     return
                 if call.is_gone():
                     raise ConnectionResetError("the client has gone")

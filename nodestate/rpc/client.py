@@ -44,12 +44,13 @@ class RpcClient:
         except BaseException:
             bare.close()
             raise
-        transport, _ = await loop.create_connection(
-            lambda: connection,
-            sock=bare,
-            ssl=tls,
-            server_hostname=None if tls is None else f"server.{region}.nomad",
-        )
+        with connection.being_made():
+            transport, _ = await loop.create_connection(
+                lambda: connection,
+                sock=bare,
+                ssl=tls,
+                server_hostname=None if tls is None else f"server.{region}.nomad",
+            )
         transport.write(YAMUX)
         return cls(connection)
 

@@ -1,7 +1,8 @@
 """A yamux session on the event loop: streams to await, keep-alive, and a cap on memory."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Final, cast
 
 from typing_extensions import override
@@ -72,6 +73,17 @@ class Connection(asyncio.Protocol):
         self._is_client = is_client
         self._first_byte = first_byte
         self._silent_rounds = 0
+        self._timer: asyncio.TimerHandle | None = None
+
+    @contextmanager
+    def being_made(self) -> Iterator[None]:
+        """End the connection if the wait for its transport is cancelled."""
+        try:
+            yield
+        except asyncio.CancelledError:
+            # uvloop closes the transport then, but does not tell the protocol.
+            self.connection_lost(None)
+            raise
 
     @override
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -161,7 +173,8 @@ class Connection(asyncio.Protocol):
     @override
     def connection_lost(self, exc: Exception | None) -> None:
         self.closed.set()
-        self._timer.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
         self._budget.release(self)
         for stream in list(self.session.streams.values()):
             self.session.close(stream)

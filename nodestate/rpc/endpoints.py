@@ -1,8 +1,11 @@
 """The RPC methods that agents call. Logic shared with HTTP agents is in `calls.agents`."""
 
 from collections.abc import Awaitable, Callable, Container
+from contextlib import suppress
+from functools import partial
 from http import HTTPStatus
 from itertools import starmap
+from operator import attrgetter
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -11,9 +14,10 @@ from nodestate.acl.agent_rules import rules_for_agent
 from nodestate.acl.permissions import nodes_with_secret, policy_names
 from nodestate.acl.policies import VARIABLE_LIST, VARIABLE_READ, Policy
 from nodestate.acl.tasks import Signer, claims_of, signer_of
-from nodestate.calls import agents, services
+from nodestate.calls import agents, services, variables
 from nodestate.calls.authorization import authorize_if, make_fresh
 from nodestate.calls.caller import LEADER_POLL_S
+from nodestate.calls.changes import Interest
 from nodestate.calls.cutting import (
     EVENT_CUT,
     NODE_LIMITS,
@@ -23,7 +27,7 @@ from nodestate.calls.cutting import (
     cut_to_fit,
     note_cut,
 )
-from nodestate.calls.options import ALL_NAMESPACES, ReadOptions
+from nodestate.calls.options import ALL_NAMESPACES, PLAIN_READ, ReadOptions
 from nodestate.calls.permissions import (
     ANY_TOKEN,
     NAMESPACE_READ_JOB,
@@ -32,7 +36,12 @@ from nodestate.calls.permissions import (
 )
 from nodestate.calls.problems import NO_LEADER, Problem, ProblemError
 from nodestate.calls.sizes import OversizeError, check_sizes
-from nodestate.calls.waiting import wait_until_past, wait_until_recovered
+from nodestate.calls.waiting import (
+    wait_for_news,
+    wait_until_fresh,
+    wait_until_past,
+    wait_until_recovered,
+)
 from nodestate.clock import Pace
 from nodestate.errors import (
     NoLeaderError,
@@ -43,8 +52,12 @@ from nodestate.errors import (
 )
 from nodestate.fsm.admissions import is_trusted
 from nodestate.fsm.disconnects import is_unconfirmed, restore_index
-from nodestate.fsm.keys import namespace_services_key, node_allocations_key, service_key
-from nodestate.fsm.state import ALLOCATIONS, NODES, VARIABLES, State
+from nodestate.fsm.keys import (
+    namespace_services_key,
+    node_allocations_key,
+    service_names_key,
+)
+from nodestate.fsm.state import ALLOCATIONS, NODES, SERVICES, State
 from nodestate.fsm.variables import keys_under
 from nodestate.jobspec.agent_support import is_nomad_agent
 from nodestate.model.acl import ACLToken
@@ -64,15 +77,15 @@ from nodestate.model.node import (
 )
 from nodestate.model.service import ServiceInstance
 from nodestate.model.text import NANOSECONDS, SHOWN_MAX
-from nodestate.model.variable import VariableKey, variable_text
+from nodestate.model.variable import VariableKey
 from nodestate.model.versions import DEPLOYMENTS_VERSION
 from nodestate.rpc.admissions import admit_caller
 from nodestate.rpc.agent_allocation import for_agent
 from nodestate.rpc.call import RpcCall
 from nodestate.rpc.codec import CALL_BYTES_MAX, LongList, Message, encode
 from nodestate.rpc.connection import TOO_MANY_STREAMS
-from nodestate.rpc.pages import page_of
-from nodestate.watch import WatchKey, prefix_key, record_key, table_key
+from nodestate.rpc.pages import Paging, page_of
+from nodestate.watch import WatchKey, record_key, table_key
 from nodestate.wire.nodes import (
     EventsSent,
     HeartbeatSent,
@@ -317,16 +330,15 @@ async def _read(
     def index(state: State) -> int:
         return log_index(state) + state.agent_index_offset
 
-    config = call.services.config
+    known_index = call.index_of(index(call.services.view.state()))
+    if known_index <= sent.min_query_index:
+        # Agents repeat a refused blocking call at once and for ever, so it is refused only
+        # at its deadline. Otherwise a fleet would leave the servers no time for an election.
+        with suppress(NoLeaderError):
+            await wait_until_fresh(call, PLAIN_READ)
     await wait_until_recovered(call)
     if sent.min_query_index > 0:
-        wait_s = (
-            max(sent.max_query_time, 0) / NANOSECONDS or config.blocking_wait_s_default
-        )
-        options = ReadOptions(
-            sent.min_query_index, min(wait_s, config.blocking_wait_s_max), is_stale=True
-        )
-        await wait_until_past(call, options, watched, index)
+        await wait_until_past(call, _options(call, sent), watched, index)
         call.restart_clock()
     # An unchanged index tells the agent nothing new, so it needs no confirmation.
     is_news = index(call.services.view.state()) != sent.min_query_index
@@ -336,19 +348,35 @@ async def _read(
     return state, {"Index": call.index_of(index(state)), "KnownLeader": True}
 
 
+def _options(call: RpcCall, sent: Arguments) -> ReadOptions:
+    config = call.services.config
+    wait_s = max(sent.max_query_time, 0) / NANOSECONDS or config.blocking_wait_s_default
+    wait_s = min(wait_s, config.blocking_wait_s_max)
+    return ReadOptions(sent.min_query_index, wait_s, is_stale=True)
+
+
 async def _read_for_template(
-    call: RpcCall, watched: WatchKey, log_index: Callable[[State], int]
+    call: RpcCall, interest: Interest, log_index: Callable[[State], int]
 ) -> tuple[State, Message]:
     """Block as asked, and answer even without a leader, unless the template knows newer data.
 
     An agent kills a running task whose template has had errors for some minutes.
     """
     sent, call.outlasts_leader = fit(call.body, Arguments), True
-    state, reply = await _read(call, sent, watched, log_index, is_confirmed=False)
-    if reply["Index"] >= sent.min_query_index:
-        return state, reply
-    await make_fresh(call)
-    return await _read(call, Arguments(), watched, log_index, is_confirmed=False)
+    view, offset_of = call.services.view, attrgetter("agent_index_offset")
+
+    def index() -> int:
+        # The offset comes last: it would hide the index of the caller's rights.
+        state = view.state()
+        return call.index_of(log_index(state)) + state.agent_index_offset
+
+    await wait_until_recovered(call)
+    if sent.min_query_index > 0:
+        await wait_for_news(call, _options(call, sent), interest, log_index, offset_of)
+        call.restart_clock()
+        if index() < sent.min_query_index:
+            await make_fresh(call)
+    return view.state(), {"Index": index(), "KnownLeader": True}
 
 
 async def get_client_allocs(call: RpcCall) -> Message:
@@ -576,7 +604,7 @@ async def delete_service(call: RpcCall) -> Message:
 
 
 async def _read_services(
-    call: RpcCall, namespace: str, watched: WatchKey
+    call: RpcCall, namespace: str, interest: Interest
 ) -> tuple[State, Message]:
     def check(asking: RpcCall) -> None:
         if not asking.identity().permissions.allows_services(namespace):
@@ -584,7 +612,7 @@ async def _read_services(
 
     await call.authenticate_reader()
     await authorize_if(call, check)
-    return await _read_for_template(call, watched, services.table_index)
+    return await _read_for_template(call, interest, services.table_index)
 
 
 async def get_service(call: RpcCall) -> Message:
@@ -593,19 +621,27 @@ async def get_service(call: RpcCall) -> Message:
         call.text("Namespace") or DEFAULT_NAMESPACE,
         call.text("ServiceName"),
     )
-    choose = services.chooser(call.text("Choose"))
-    state, reply = await _read_services(call, namespace, service_key(namespace, name))
+    choice, paging = services.parse_choice(call.text("Choose")), fit(call.body, Paging)
+    interest = services.interest_in(
+        namespace, name, choice if paging.is_whole else None
+    )
+    state, reply = await _read_services(call, namespace, interest)
     found = services.instances_of(state, namespace, name)
-    page, token = await page_of(call, found, ServiceInstance, lambda one: one.id)
-    return {**reply, "Services": choose(page), "NextToken": token}
+    page, token = await page_of(
+        call, paging, found, ServiceInstance, lambda one: one.id
+    )
+    return {**reply, "Services": services.chosen(page, choice), "NextToken": token}
 
 
 async def list_services(call: RpcCall) -> Message:
     """Answer a template's `nomadServices`."""
     namespace = call.text("Namespace") or DEFAULT_NAMESPACE
-    state, reply = await _read_services(
-        call, namespace, namespace_services_key(namespace)
-    )
+    # A template watches each service that it reads. Other callers come through the HTTP API
+    # of Nomad's agent, and may wait on this list for a change of any instance.
+    is_task = claims_of(call.services.view.state(), call.token()) is not None
+    key_of = service_names_key if is_task else namespace_services_key
+    interest = Interest(SERVICES, key_of(namespace))
+    state, reply = await _read_services(call, namespace, interest)
     is_seen = call.identity().permissions.allows_services
     return {**reply, "Services": services.services_in(state, namespace, is_seen)}
 
@@ -619,9 +655,7 @@ async def read_variable(call: RpcCall) -> Message:
     await call.authenticate_reader()
     await authorize_if(call, check_variable(key, VARIABLE_READ))
     state, reply = await _read_for_template(
-        call,
-        record_key(VARIABLES, variable_text(key)),
-        lambda state: state.record_index(VARIABLES, state.variables.get(key)),
+        call, variables.interest_in(key), partial(variables.index_of, key)
     )
     variable = state.variables.get(key)
     if variable is None:
@@ -635,12 +669,8 @@ async def list_variables(call: RpcCall) -> Message:
     namespace, prefix = call.text("Namespace") or DEFAULT_NAMESPACE, call.text("Prefix")
     is_of_all = namespace == ALL_NAMESPACES
     await call.authenticate_reader()
-    beginning = "" if is_of_all else variable_text(VariableKey((namespace, prefix)))
-    state, reply = await _read_for_template(
-        call,
-        prefix_key(VARIABLES, beginning),
-        lambda state: state.table_index(VARIABLES),
-    )
+    interest = variables.interest_in_list(call, namespace, prefix)
+    state, reply = await _read_for_template(call, interest, variables.table_index)
     found = [
         state.variables[key]
         for name in (state.namespace_names if is_of_all else (namespace,))
@@ -651,7 +681,8 @@ async def list_variables(call: RpcCall) -> Message:
         if may.allows_variable(*one.key, VARIABLE_LIST):
             stubs.append(variable_stub(one))
         await pace.pause_if_due()
-    page, token = await page_of(call, stubs, VariableStub, lambda one: one.path)
+    paging = fit(call.body, Paging)
+    page, token = await page_of(call, paging, stubs, VariableStub, lambda one: one.path)
     return {**reply, "Data": page, "NextToken": token}
 
 

@@ -18,7 +18,8 @@ from nodestate.rpc.connection import Connection, Stream
 from nodestate.rpc.server import RpcServer
 from nodestate.tls.contexts import certificate_expires_at_s, rpc_context
 
-BACKLOG_MAX: Final = 1024
+BACKLOG_MAX: Final = 4096
+"""Linux's default limit. A fleet may connect at once, and who finds no room waits for seconds."""
 ACCEPT_RETRY_S: Final = 0.1
 WARNING_INTERVAL_S: Final = 10.0
 """Every dropped connection is counted; at most one per interval is logged."""
@@ -157,7 +158,8 @@ class RpcListener:
         connection = Connection(
             self._on_stream, self._budget, first_byte=b"" if tls is None else YAMUX
         )
-        await loop.connect_accepted_socket(lambda: connection, accepted, ssl=tls)
+        with connection.being_made():
+            await loop.connect_accepted_socket(lambda: connection, accepted, ssl=tls)
         return connection
 
     def _on_stream(self, stream: Stream) -> None:

@@ -4,7 +4,6 @@ from collections.abc import Callable, Sequence
 from typing import TypeVar
 
 from nodestate.clock import Pace
-from nodestate.model.decoding import fit
 from nodestate.model.node import Record
 from nodestate.model.service import ServiceInstance
 from nodestate.query.filters import compile_filter
@@ -14,21 +13,30 @@ from nodestate.wire.variables import VariableStub
 R = TypeVar("R", ServiceInstance, VariableStub)
 
 
-class _Paging(Record, frozen=True, kw_only=True):
+class Paging(Record, frozen=True, kw_only=True):
+    """The part of a list that a call asks for."""
+
     filter: str = ""
     per_page: int = 0
     next_token: str = ""
     reverse: bool = False
 
+    @property
+    def is_whole(self) -> bool:
+        return not (self.filter or self.per_page or self.next_token)
+
 
 async def page_of(
-    call: RpcCall, records: Sequence[R], kind: type[R], id_of: Callable[[R], str]
+    call: RpcCall,
+    sent: Paging,
+    records: Sequence[R],
+    kind: type[R],
+    id_of: Callable[[R], str],
 ) -> tuple[list[R], str]:
     """Return the page that a call asks for, and the token of the next one, as over HTTP.
 
     The records are sorted by namespace and id.
     """
-    sent = fit(call.body, _Paging)
     wanted = compile_filter(sent.filter, kind) if sent.filter else None
     first = tuple(sent.next_token.split(".", 1))
     page: list[R] = []

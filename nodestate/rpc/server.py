@@ -41,6 +41,9 @@ UNKNOWN_METHOD: Final = (
     'Unknown rpc method: "{}"; this port serves what agents need to run work, '
     "so point commands at a server's HTTP address"
 )
+CALLS_PER_TURN_MAX: Final = 16
+"""Calls that begin in one turn of the event loop; a report takes up to a millisecond."""
+HEARTBEAT: Final = "Node.UpdateStatus"
 UPDATE_ALLOC: Final = "Node.UpdateAlloc"
 SEND_AGAIN: Final = (
     f"a report of over {MESSAGE_BYTES_MAX} bytes was the first call of its connection; "
@@ -60,6 +63,7 @@ class RpcServer:
         self.router = router
         self._backend = backend
         self._reports = ReportBatcher()
+        self._turn = asyncio.Semaphore(CALLS_PER_TURN_MAX)
         self._streams: dict[Stream, None] = {}
         self._latency = backend.metrics.timing(
             "nodestate_rpc_call_seconds",
@@ -117,6 +121,11 @@ class RpcServer:
         method, sequence = _method(header.get("ServiceMethod")), header.get("Seq", 0)
         if not isinstance(sequence, int):
             raise FrameError("a call has no sequence number")
+        if method != HEARTBEAT:
+            # A fleet that calls at once would fill one turn of the event loop for seconds,
+            # and the leader would lose its majority. A heartbeat is cheap, and must not be late.
+            await self._turn.acquire()
+            asyncio.get_running_loop().call_soon(self._turn.release)
         if method == UPDATE_ALLOC:
             error, pieces = await self._answer_report(stream, messages)
         else:

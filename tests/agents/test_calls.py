@@ -432,7 +432,10 @@ def test_a_simulated_node_answers_without_a_connection():
 
         used = client.tasks.stats(one.id).resource_usage
         assert 0 < used.memory_stats.rss < 300 << 20
-        assert 0 < client.tasks.node_stats(one.node_id).cpu_ticks_consumed < 100
+        host = client.tasks.node_stats(one.node_id)
+        assert 0 < host.cpu_ticks_consumed < 100
+        disk = host.alloc_dir_stats
+        assert 0 < disk.used == disk.size - disk.available < 300 << 20
         assert b"simulated" in b"".join(client.tasks.logs(one.id, "web"))
         assert b"simulated" in next(client.tasks.logs(one.id, "web", follow=True))
         for refused in (client.tasks.restart, client.tasks.list_files):

@@ -298,7 +298,7 @@ async def test_nothing_is_reported_before_the_servers_list_is_read(host, monkeyp
         is_reading.set()
         await asyncio.Event().wait()
 
-    monkeypatch.setattr(test_host.HttpLink, "assignments", never)
+    monkeypatch.setattr(test_host.HttpLink, "pull", never)
     async with host.keeping():
         await until(is_reading.is_set)
 

@@ -439,3 +439,15 @@ def test_an_adopted_allocation_that_was_unknown_has_run_on():
 
     assert (work.is_unreported, report.client_status) == (True, "running")
     assert report.task_states["web"].started_at.ns < START
+
+
+def test_the_task_that_is_told_to_fail_exits_at_once_and_at_every_start():
+    tasks = [{"Name": "b", "Meta": {"simulated_failure": "no"}}, {"Name": "a"}]
+    work = machine(group={"Tasks": tasks})
+
+    steps(work, until=100)
+
+    states = work.report()[0].task_states
+    assert work.client_status == "failed"
+    assert (states["b"].failed, states["b"].restarts) == (True, 2)
+    assert not states["a"].failed

@@ -4,6 +4,7 @@ import asyncio
 import ssl
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 
 import pytest
 
@@ -74,42 +75,41 @@ class Served:
         return [line["reason"] for line in self.api.logs if "reason" in line]
 
 
+async def start_serving(stack, **settings):
+    api = await stack.enter_async_context(running_api(rpc="127.0.0.1:0", **settings))
+    spawner, addresses = Spawner(), {}
+    stack.push_async_callback(spawner.end)
+    peer = FakeLeadership()
+    peer.server_id = "server2"
+    peer.addresses = (*peer.addresses, ServerAddress("server2", "", ""))
+    here, there = (
+        Tunnels(
+            lambda _, body, __: here.answer(body),
+            clock=api.clock,
+            ids=api.ids,
+            spawner=spawner,
+        )
+        for _ in range(2)
+    )
+    budget = MemoryBudget(api.services.config.rpc_buffered_bytes_max)
+    router = api.services.agents = Router(
+        api.replica, api.leadership, here, addresses, budget
+    )
+    listener = RpcListener(RpcServer(api.services, router), api.services, spawner)
+    address = addresses["server1"] = listener.start()
+    return Served(
+        api,
+        address,
+        router,
+        Router(api.replica, peer, there, addresses, budget),
+        stack,
+    )
+
+
 @pytest.fixture
 async def serve():
-    async def start(**settings):
-        api = await stack.enter_async_context(
-            running_api(rpc="127.0.0.1:0", **settings)
-        )
-        spawner, addresses = Spawner(), {}
-        stack.push_async_callback(spawner.end)
-        peer = FakeLeadership()
-        peer.server_id = "server2"
-        peer.addresses = (*peer.addresses, ServerAddress("server2", "", ""))
-        here, there = (
-            Tunnels(
-                lambda _, body, __: here.answer(body),
-                clock=api.clock,
-                ids=api.ids,
-                spawner=spawner,
-            )
-            for _ in range(2)
-        )
-        budget = MemoryBudget(api.services.config.rpc_buffered_bytes_max)
-        router = api.services.agents = Router(
-            api.replica, api.leadership, here, addresses, budget
-        )
-        listener = RpcListener(RpcServer(api.services, router), api.services, spawner)
-        address = addresses["server1"] = listener.start()
-        return Served(
-            api,
-            address,
-            router,
-            Router(api.replica, peer, there, addresses, budget),
-            stack,
-        )
-
     async with AsyncExitStack() as stack:
-        yield start
+        yield partial(start_serving, stack)
 
 
 @pytest.fixture

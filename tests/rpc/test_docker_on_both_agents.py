@@ -100,10 +100,7 @@ def jobs(private_image):
         },
     ]
     volumes = {"v": {"Name": "v", "Type": "host", "Source": "given", "ReadOnly": True}}
-    # Docker may miss a kill for memory that is at once the container's end.
-    hungry = container(
-        "hungry", "dd if=/dev/zero of=/dev/null bs=64M count=1; sleep 1; exit 0"
-    )
+    hungry = container("hungry", "until [ -e /alloc/data/end ]; do sleep 0.1; done")
     # Another tag: Nomad's agent makes one pull of two for the same image.
     denied = container("denied", "", image=f"{private_image}0")
     opened = container(
@@ -227,7 +224,18 @@ def run_commands(site):
         assert told.read_text() == "second inside\n"
 
 
+def run_out_of_memory(site, docker, node):
+    """Docker misses a kill for memory while a container starts, and as it ends."""
+    hungry = allocation(site, f"hungry-{node}", "running")
+    name, eats = f"hungry-{hungry.id}", "dd if=/dev/zero of=/dev/null bs=64M count=1"
+    docker.run("exec", name, "sh", "-c", f"! {eats}")
+    noted = ("--since=1h", "--until=0s", "-f", "event=oom", "-f", f"container={name}")
+    until(lambda: docker.run("events", *noted))
+    (site.directory / node / "alloc" / hungry.id / "alloc/data/end").touch()
+
+
 def observed(site, docker, node):
+    run_out_of_memory(site, docker, node)
     web = allocation(site, f"web-{node}", "running")
     assert page(web) == (200, b"page\n")
     (shown,) = json.loads(docker.run("inspect", f"web-{web.id}"))

@@ -2,18 +2,23 @@
 
 import asyncio
 import random
-from contextlib import suppress
+import socket
+import ssl
+from contextlib import AsyncExitStack, suppress
 
 import pytest
+import uvloop
 
 from nodestate.config.settings import ServerConfig
 from nodestate.config.sources import load_config, warning_about_agents
 from nodestate.errors import ConfigError, RpcError
 from nodestate.rpc import connection, yamux
+from nodestate.rpc.client import RpcClient
 from nodestate.rpc.codec import CALLS, MESSAGE_BYTES_MAX, YAMUX, encode
 from nodestate.rpc.endpoints import ENDPOINTS
 from tests.api.conftest import NODE_ID, OTHER_ID, SECRET, node_body
 from tests.authorities import make_authority
+from tests.rpc.conftest import start_serving
 
 
 async def until_closed(reader):
@@ -40,6 +45,67 @@ async def test_who_is_no_agent_is_hung_up_on(serve, monkeypatch, sent, reason):
 
     await served.api.until(served.dropped_for)
     assert reason in served.dropped_for()[0]
+
+
+def cancel_when_made(monkeypatch, task):
+    """Return the list of connections that are made, each of which cancels the task."""
+    made, connection_made = [], connection.Connection.connection_made
+
+    def cancel(self, transport):
+        connection_made(self, transport)
+        made.append(self)
+        task().cancel()
+
+    monkeypatch.setattr(connection.Connection, "connection_made", cancel)
+    return made
+
+
+def has_ended(made):
+    return made.closed.is_set() and made._timer.cancelled()
+
+
+def test_a_connect_that_is_cancelled_as_it_succeeds_ends_its_connection(monkeypatch):
+    async def connect(address):
+        connecting = asyncio.create_task(RpcClient.connect(address))
+        made = cancel_when_made(monkeypatch, lambda: connecting)
+        with pytest.raises(asyncio.CancelledError):
+            await connecting
+        assert [has_ended(one) for one in made] == [True]
+
+    with socket.create_server(("127.0.0.1", 0)) as port:
+        uvloop.run(connect(f"127.0.0.1:{port.getsockname()[1]}"))
+
+
+def test_an_accept_that_is_cancelled_as_it_succeeds_ends_its_connection(monkeypatch):
+    def serving():
+        return next(t for t in asyncio.all_tasks() if t.get_name() == "rpc connection")
+
+    async def accept():
+        made = cancel_when_made(monkeypatch, serving)
+        async with AsyncExitStack() as stack:
+            served = await start_serving(stack)
+            async with served.raw() as (reader, writer):
+                writer.write(YAMUX)
+                await until_closed(reader)
+            await served.api.until(lambda: made and has_ended(made[0]))
+
+    uvloop.run(accept())
+
+
+async def test_a_connect_can_be_cancelled_in_its_tls_handshake():
+    async def cancel(reader, writer):
+        await reader.readexactly(2)  # the byte for TLS, and the first of the handshake
+        connecting.cancel()
+        await until_closed(reader)
+        writer.close()
+
+    async with await asyncio.start_server(cancel, "127.0.0.1", 0) as server:
+        address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        connecting = asyncio.create_task(
+            RpcClient.connect(address, tls=ssl.create_default_context())
+        )
+        with pytest.raises(asyncio.CancelledError):
+            await connecting
 
 
 @pytest.mark.parametrize(
@@ -251,3 +317,17 @@ def test_a_port_without_tls_is_warned_of_where_it_matters():
     assert "certificate" in warning_about_agents(
         ServerConfig(rpc="127.0.0.1:1", acl_enabled=True)
     )
+
+
+async def test_a_rush_of_agents_finds_room_to_wait(serve, monkeypatch):
+    backlogs, listen = [], socket.socket.listen
+
+    def note(self, backlog):
+        backlogs.append((self.getsockname()[1], backlog))
+        listen(self, backlog)
+
+    monkeypatch.setattr(socket.socket, "listen", note)
+
+    served = await serve()
+
+    assert dict(backlogs)[int(served.address.split(":")[1])] >= 4096

@@ -1,10 +1,14 @@
 """From HTTP to an agent: over its own connection, and through the server that has it."""
 
 import asyncio
+import json
+from contextlib import closing
 
 import aiohttp
 import pytest
 
+from nodestate.api import agent_exec
+from nodestate.api.merged_logs import WAITING_LINES_MAX, MergedLogs
 from nodestate.model.text import Timestamp
 from nodestate.rpc import tunnels
 from nodestate.rpc.codec import MESSAGE_BYTES_MAX
@@ -12,12 +16,15 @@ from nodestate.wire.agent_proxy import HEARTBEAT_S
 from tests import build
 from tests.api.conftest import NODE_ID, NODE_PATH, request_bytes
 from tests.api.guarding import OTHER_SECRET, guard
+from tests.api.test_web import OTHER, add_server
 from tests.api.working import DRIVERS
-from tests.fsm.acls import delete_tokens
+from tests.fsm.acls import delete_tokens, put_policies
 
 STATS = f"/v1/client/stats?node_id={NODE_ID}"
 LOGS = "/v1/client/fs/logs/{}?task=app&type=stdout&follow=true&plain=true"
+MERGED = "/v1/client/fs/merged-logs/{}?task=app&type=stderr&origin=end&offset=7"
 EXEC = '/v1/client/allocation/{}/exec?task=app&command=["sh"]&tty=true'
+BROWSERS_EXEC = EXEC + "&ws_handshake=true"
 UPGRADE = {"Connection": "Upgrade", "Upgrade": "websocket"}
 UPGRADE |= {"Sec-WebSocket-Version": "13", "Sec-WebSocket-Key": "A" * 22 + "=="}
 
@@ -116,6 +123,71 @@ async def test_a_followed_log_ends_with_its_reader(site):
     assert await stream.receive() is None
 
 
+async def next_record(answer):
+    while not (record := json.loads(await answer.content.readline())):
+        pass  # a heartbeat
+    return record
+
+
+async def test_merged_logs_go_on_without_one_that_fails_and_end_with_their_reader(site):
+    spellings = [site.allocation, site.allocation.replace("-", "")]
+    site.agent.streams["FileSystem.Logs"] = []
+    path = MERGED.format(",".join(["gone", *spellings, "gone"])) + "&follow=true"
+    async with site.http.get(path) as answer:
+        unknown = {"AllocID": "gone", "Error": 'Unknown allocation "gone"'}
+        assert await next_record(answer) == unknown
+        one, other = [await site.agent.open_streams.get() for _ in spellings]
+        await one.send({"Error": {"Code": 404, "Message": "not started"}})
+        failed = await next_record(answer)
+        await other.send({"Payload": b""}, {"Payload": b"\xffaa"})
+        written = await next_record(answer)
+
+    assert (failed["Error"], written["Data"]) == ("not started", "/2Fh")
+    assert {failed["AllocID"], written["AllocID"]} == set(spellings)
+    assert await asyncio.wait_for(other.receive(), 30) is None
+    wanted = {"LogType": "stderr", "Origin": "end", "Offset": 7, "Follow": True}
+    assert (wanted | {"PlainText": True}).items() <= site.agent.asked[0][1].items()
+
+
+async def test_merged_logs_are_read_no_faster_than_they_are_taken(served):
+    pieces = iter(range(1000))
+
+    async def log():
+        for _ in pieces:
+            yield b"a"
+
+    with closing(MergedLogs(served.api.clock, {"id": log()}, {})) as merged:
+        await merged.receive_payload()
+
+    assert next(pieces) <= WAITING_LINES_MAX + 2
+
+
+async def test_merged_logs_refuse_an_id_that_no_line_could_name(served):
+    await served.join()
+    path = MERGED.format(f"%ff,{await served.place()}")
+    async with served.api.connected() as (reader, writer):
+        writer.write(request_bytes("GET", path))
+
+        assert (await reader.readline()).startswith(b"HTTP/1.1 400")
+
+
+async def test_merged_logs_tell_of_a_lost_agent_and_end(site):
+    site.agent.streams["FileSystem.Logs"] = [{"Payload": b"aaa"}]
+    async with site.http.get(MERGED.format(site.allocation)) as answer:
+        assert (await next_record(answer))["Data"] == "YWFh"
+        site.agent.client.close()
+
+        assert "broke" in (await next_record(answer))["Error"]
+        assert await answer.read() == b""
+
+
+@pytest.mark.parametrize(("count", "status"), [(0, 400), (50, 404), (51, 400)])
+async def test_merged_logs_are_of_one_to_fifty_allocations(served, count, status):
+    answer = await served.api.get(MERGED.format(",".join(map(str, range(count)))))
+
+    assert answer.status == status
+
+
 async def test_a_lost_agent_breaks_the_answer_and_then_has_no_path(site):
     site.agent.streams["Agent.Monitor"] = [{"Payload": b"half"}]
     async with site.http.get(f"/v1/agent/monitor?node_id={NODE_ID}") as answer:
@@ -145,6 +217,7 @@ async def test_exec_relays_both_ways_and_interrupts_an_abandoned_terminal(site):
         assert (await stream.receive())["Stdin"]["Data"] == "aaa" * 100_000
 
     assert await stream.receive() == {"Stdin": {"Data": "\x03"}}
+    assert await stream.receive() == {"Stdin": {"Close": True}}
     assert await stream.receive() is None
 
 
@@ -169,13 +242,26 @@ async def test_exec_ends_with_a_caller_whose_input_is_not_read(site):
 async def test_exec_warns_of_the_handshake_that_it_does_not_take(site):
     site.agent.streams["Allocations.Exec"] = []
 
-    path = EXEC.format(site.allocation) + "&ws_handshake=true"
+    path = BROWSERS_EXEC.format(site.allocation)
     async with site.api.connected() as (reader, writer):
         writer.write(request_bytes("GET", path, headers=UPGRADE))
         head = await reader.readuntil(b"\r\n\r\n")
 
     assert head.startswith(b"HTTP/1.1 101")
     assert b'X-Nodestate-Warning: parameter "ws_handshake" has no effect' in head
+
+
+async def test_a_browser_is_told_on_the_socket_why_nothing_runs(serve, tmp_path):
+    served = await serve(audit_file=str(tmp_path / "audit"))
+    http = await http_session(served)
+    origin = f"http://127.0.0.1:{served.api.port}"
+    async with http.ws_connect(BROWSERS_EXEC.format("gone"), origin=origin) as socket:
+        last = await socket.receive(timeout=30)
+
+    assert (last.data, last.extra) == (1008, 'Unknown allocation "gone"')
+    await served.api.services.audit.wait_until_written()
+    audited = json.loads((tmp_path / "audit").read_text().splitlines()[-1])
+    assert (audited["route"], audited["status"]) == ("client.allocation_exec", 404)
 
 
 async def test_exec_tells_why_it_failed(site):
@@ -186,11 +272,22 @@ async def test_exec_tells_why_it_failed(site):
     assert (last.data, last.extra) == (1011, "ä" * 61)
 
 
+async def test_the_page_of_another_server_may_run_a_command(site):
+    add_server(site.api)
+    site.agent.streams["Allocations.Exec"] = [{"Payload": b"{}"}]
+    path = BROWSERS_EXEC.format(site.allocation)
+    async with site.http.ws_connect(path, origin=OTHER) as socket:
+        await socket.send_json({"version": 1})
+
+        assert await socket.receive_json() == {}
+
+
 async def test_a_page_of_another_site_runs_no_command(site):
-    with pytest.raises(aiohttp.WSServerHandshakeError, match="403"):
-        await site.http.ws_connect(
-            EXEC.format(site.allocation), origin="https://other.example"
-        )
+    for path in (EXEC, BROWSERS_EXEC):
+        with pytest.raises(aiohttp.WSServerHandshakeError, match="403"):
+            await site.http.ws_connect(
+                path.format(site.allocation), origin="https://other.example"
+            )
     linked = await site.api.get(
         f"/v1/client/gc?node_id={NODE_ID}", {"Sec-Fetch-Site": "cross-site"}
     )
@@ -265,6 +362,8 @@ def token_with(secured, *capabilities):
     [
         ("GET", LOGS, "alloc-exec", "read-logs"),
         ("GET", LOGS, "alloc-exec", "read-fs"),
+        ("GET", MERGED, "alloc-exec", "read-logs"),
+        ("GET", MERGED, "alloc-exec", "read-fs"),
         ("GET", "/v1/client/fs/ls/{}", "read-logs", "read-fs"),
         ("PUT", "/v1/client/allocation/{}/restart", "read-fs", "alloc-lifecycle"),
         ("PUT", "/v1/client/allocation/{}/signal", "read-fs", "alloc-lifecycle"),
@@ -296,6 +395,92 @@ async def test_exec_in_a_container_takes_only_alloc_exec(serve, monkeypatch):
 
     assert refused.status == 403
     assert "needs a WebSocket" in allowed.text
+
+
+async def test_the_token_of_a_handshake_counts_for_as_long_as_it_exists(secured):
+    token = token_with(secured, "alloc-exec", "alloc-node-exec")
+    http, path = await http_session(secured), BROWSERS_EXEC.format(secured.allocation)
+    secured.agent.streams = {"Allocations.Exec": [{"Payload": b"{}"}]}
+    for too_little in ("", "ä", OTHER_SECRET, token_with(secured, "alloc-exec")):
+        async with http.ws_connect(path) as socket:
+            await socket.send_json({"version": 1, "auth_token": too_little})
+            assert (await socket.receive(timeout=30)).data == 1008
+    assert secured.agent.asked == []
+
+    # With `stale`, a refusal is not checked a second time.
+    async with http.ws_connect(f"{path}&stale") as socket:
+        await socket.send_json({"version": 1, "auth_token": token})
+        assert await socket.receive_json() == {}
+        accessor = secured.api.replica.state().acl_token_of(token).accessor_id
+        secured.guarded.apply(delete_tokens(accessor))
+        await socket.send_json({})
+
+        assert (await socket.receive(timeout=30)).data == 1008
+
+
+async def test_a_token_in_a_header_waits_for_no_handshake(secured, monkeypatch):
+    monkeypatch.setattr(agent_exec, "HANDSHAKE_S_MAX", 600)
+    token = token_with(secured, "alloc-exec", "alloc-node-exec")
+    http = await http_session(secured, token)
+    secured.agent.streams = {"Allocations.Exec": [{"Payload": b"{}"}]}
+    async with http.ws_connect(BROWSERS_EXEC.format(secured.allocation)) as socket:
+        assert await socket.receive_json(timeout=30) == {}
+        await socket.send_json({"version": 1, "auth_token": token})
+
+        assert await (await secured.agent.open_streams.get()).receive() == {}
+
+
+@pytest.mark.parametrize("is_silent", [False, True])
+async def test_without_the_announced_handshake_the_caller_is_anonymous(
+    secured, monkeypatch, is_silent
+):
+    monkeypatch.setattr(agent_exec, "HANDSHAKE_S_MAX", 0 if is_silent else 600)
+    http, path = await http_session(secured), BROWSERS_EXEC.format(secured.allocation)
+    secured.agent.streams = {"Allocations.Exec": [{"Payload": b"{}"}]}
+    typed = {"stdin": {"data": "YWFh"}}
+    async with http.ws_connect(path) as socket:
+        if not is_silent:
+            await socket.send_json(typed)
+        assert (await socket.receive(timeout=30)).data == 1008
+    assert secured.agent.asked == []
+
+    rules = 'namespace "default" { capabilities = ["alloc-exec", "alloc-node-exec"] }'
+    secured.guarded.apply(put_policies(anonymous=rules))
+    async with http.ws_connect(path) as socket:
+        if not is_silent:
+            await socket.send_json(typed)
+        assert await socket.receive_json(timeout=30) == {}
+        await socket.send_json({"stdin": {"data": "YmJi"}})
+
+        stream = await secured.agent.open_streams.get()
+        for text in ["bbb"] if is_silent else ["aaa", "bbb"]:
+            assert (await stream.receive())["Stdin"]["Data"] == text
+
+
+@pytest.mark.parametrize("first", [b"a-secret", b"\xff", b'{"auth_token": "\xff"}'])
+async def test_a_first_message_that_is_no_json_runs_nothing(secured, first):
+    http = await http_session(secured)
+    async with http.ws_connect(BROWSERS_EXEC.format(secured.allocation)) as socket:
+        await socket.send_bytes(first)
+        last = await socket.receive(timeout=30)
+
+    assert (last.data, last.extra[:18]) == (1008, "ws_handshake: send")
+    assert secured.agent.asked == []
+
+
+async def test_quiet_merged_logs_end_with_their_token(secured):
+    token = token_with(secured, "read-logs")
+    http = await http_session(secured, token)
+    secured.agent.streams = {"FileSystem.Logs": []}
+    async with http.get(MERGED.format(secured.allocation)) as answer:
+        log = await secured.agent.open_streams.get()
+        accessor = secured.api.replica.state().acl_token_of(token).accessor_id
+        secured.guarded.apply(delete_tokens(accessor))
+        await secured.api.clock.step(HEARTBEAT_S)
+
+        with pytest.raises(aiohttp.ClientPayloadError):
+            await asyncio.wait_for(answer.read(), 30)
+        assert await log.receive() is None
 
 
 async def test_a_quiet_exec_ends_with_its_token(secured):

@@ -249,15 +249,20 @@ class HostAgent:
                 log.warning("node not updated", error=str(error))
 
     async def _remove_old_directories(self) -> None:
-        known = self._agent.machines
+        # Listed before the first await: what is started meanwhile is not in `kept`.
+        paths = list(self._directory.allocations.iterdir())
+        known = {
+            path.name: one
+            for path in paths
+            if (one := self._agent.machines.get(path.name))
+        }
         finished = [
             id_ for id_, one in known.items() if one.is_over and not one.is_unreported
         ]
         finished.sort(key=lambda id_: known[id_].assignment.modify_time)
         kept = known.keys() - set(finished[:-FINISHED_KEPT_MAX])
         kept |= {one.assignment.id for one in self._running}
-        # Listed before the first await: what is started meanwhile is not in `kept`.
-        for path in list(self._directory.allocations.iterdir()):
+        for path in paths:
             if path.name not in kept and _ALLOCATION_ID.fullmatch(path.name):
                 try:
                     await asyncio.to_thread(remove_tree, path)

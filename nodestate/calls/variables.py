@@ -1,0 +1,38 @@
+"""What the reads of variables wait for, over HTTP or RPC."""
+
+from nodestate.acl.policies import VARIABLE_LIST
+from nodestate.calls.caller import Caller
+from nodestate.calls.changes import Interest
+from nodestate.calls.options import ALL_NAMESPACES
+from nodestate.fsm.state import VARIABLES, State
+from nodestate.model.variable import VariableKey, variable_text
+from nodestate.watch import prefix_key, record_key
+
+
+def table_index(state: State) -> int:
+    return state.table_index(VARIABLES)
+
+
+def index_of(key: VariableKey, state: State) -> int:
+    """Return the index of a read of one variable: the table's, if there is none."""
+    return state.record_index(VARIABLES, state.variables.get(key))
+
+
+def interest_in(key: VariableKey) -> Interest:
+    return Interest(VARIABLES, record_key(VARIABLES, variable_text(key)))
+
+
+def interest_in_list(call: Caller, namespace: str, prefix: str) -> Interest:
+    """Return what may change a list: the variables under its prefix that the caller sees."""
+    is_of_all = namespace == ALL_NAMESPACES
+
+    def is_listed(key: VariableKey) -> bool:
+        if not (is_of_all or key[0] == namespace) or not key[1].startswith(prefix):
+            return False
+        may = call.identity().permissions
+        # A closed path opens when another job goes, and no index of the caller tells of that.
+        is_closed = may.task is not None and key[1] in may.task.closed_paths
+        return is_closed or may.allows_variable(*key, VARIABLE_LIST)
+
+    beginning = "" if is_of_all else variable_text(VariableKey((namespace, prefix)))
+    return Interest(VARIABLES, prefix_key(VARIABLES, beginning), lambda _: is_listed)

@@ -1,0 +1,59 @@
+"""Whatever answer a client has had, the recent changes never hide that it is outdated."""
+
+from random import Random
+
+import pytest
+
+from nodestate.calls import changes, services
+from nodestate.calls.changes import Interest, RecentChanges
+from nodestate.fsm.keys import service_names_key
+from nodestate.fsm.state import SERVICES, State
+from nodestate.watch import Watch
+from tests.fsm.work import instance
+
+NAMES = Interest(SERVICES, service_names_key("default"))
+CHOICES = [None, *(services.Choice(count, key) for count in (0, 1, 2) for key in "xy")]
+INTERESTS = [NAMES, *(services.interest_in("default", "a", one) for one in CHOICES)]
+
+
+def answers(state):
+    found = services.instances_of(state, "default", "a")
+    listed = services.services_in(state, "default", lambda _: True)
+    return [listed, *(services.chosen(found, choice) for choice in CHOICES)]
+
+
+@pytest.mark.parametrize("changes_max", [7, 1000])
+@pytest.mark.parametrize("seed", range(3))
+def test_an_answer_that_has_changed_has_news(seed, changes_max, monkeypatch):
+    monkeypatch.setattr(changes, "CHANGES_MAX", changes_max)
+    random, state, recent = Random(seed), State(), RecentChanges(Watch())
+    recent.has_news(state, NAMES, None, 0)
+    given, spared_count = {}, 0
+
+    for index in range(2, 60):
+        state.indexes[SERVICES] = index
+        for _ in range(random.choice([1, 1, 2])):
+            one = instance(
+                random.choice("1234"),
+                random.choice("aab"),
+                port=random.randrange(3),
+                tags=random.choice([(), (), ("t",)]),
+                modify_index=index,
+            )
+            if random.random() < 0.3:
+                state.remove(State.services, one.id)
+            else:
+                state.put(State.services, one)
+        given[index] = answers(state)
+
+        for place, interest in enumerate(INTERESTS):
+            concern = interest.concern_in and interest.concern_in(state)
+            for known in range(max(index - 6, 2), index):
+                if not recent.has_news(state, interest, concern, known):
+                    assert given[known][place] == given[index][place]
+                    spared_count += 1
+
+    assert spared_count > 50
+    kept = recent._tables[SERVICES].by_key.values()
+    assert all(kept)
+    assert sum(map(len, kept)) <= changes_max
