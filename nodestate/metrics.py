@@ -8,11 +8,9 @@ import gc
 import re
 import time
 from bisect import bisect_left
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from datetime import UTC, datetime
-from itertools import groupby
 from math import inf, isinf, isnan, sqrt
-from operator import attrgetter
 from typing import Final
 
 import msgspec
@@ -185,7 +183,7 @@ class MetricsRegistry:
             # Prometheus keeps this suffix for histograms, but a release had such a gauge.
             is_misnamed = declared.name.endswith("_count")
             lines += _heading(declared, "untyped" if is_misnamed else "gauge")
-            lines.append(_line(declared.name, [], read()))
+            lines.append(_line(declared.name, {}, read()))
         for declared, timing in self._timings:
             lines += _heading(declared, "histogram")
             for value, series in sorted(timing.series.items()):
@@ -233,17 +231,6 @@ class MetricsRegistry:
 # The two formats.
 
 
-def prometheus_lines(
-    gauges: Iterable[GaugeSummary], describe: Callable[[str], str]
-) -> Iterator[str]:
-    """Yield gauges of Nomad's JSON form, grouped by name, in Prometheus' text format."""
-    for dotted, series in groupby(gauges, attrgetter("name")):
-        name = dotted.replace(".", "_")
-        yield f"# HELP {name} {describe(dotted)}\n# TYPE {name} gauge\n"
-        for gauge in series:
-            yield _line(name, tuple(gauge.labels.items()), gauge.value) + "\n"
-
-
 def _heading(declared: _Declared, kind: str) -> list[str]:
     description = declared.description.replace("\\", r"\\").replace("\n", r"\n")
     return [
@@ -252,15 +239,18 @@ def _heading(declared: _Declared, kind: str) -> list[str]:
     ]
 
 
-def _labels(declared: _Declared, value: str) -> list[tuple[str, str]]:
-    return [(declared.label, value)] if declared.label else []
+def _labels(declared: _Declared, value: str) -> dict[str, str]:
+    return {declared.label: value} if declared.label else {}
 
 
-def _line(name: str, labels: Sequence[tuple[str, str]], value: float) -> str:
-    shown = ",".join(f'{label}="{_escaped(text)}"' for label, text in labels)
-    return (
-        f"{name}{{{shown}}} {_number(value)}" if shown else f"{name} {_number(value)}"
-    )
+def _line(name: str, labels: Mapping[str, str], value: float) -> str:
+    return f"{name}{prometheus_labels(labels)} {_number(value)}"
+
+
+def prometheus_labels(labels: Mapping[str, str]) -> str:
+    """Return what follows a metric's name in a line of Prometheus' text format."""
+    shown = ",".join([f'{label}="{_escaped(text)}"' for label, text in labels.items()])
+    return f"{{{shown}}}" if shown else ""
 
 
 def _escaped(text: str) -> str:
@@ -279,7 +269,7 @@ def _histogram(declared: _Declared, value: str, series: _Durations) -> Iterator[
     labels, up_to = _labels(declared, value), 0
     for bound, count in zip((*BUCKETS_S, inf), series.buckets, strict=True):
         up_to += count
-        bounded = [*labels, ("le", _number(bound))]
+        bounded = labels | {"le": _number(bound)}
         yield _line(f"{declared.name}_bucket", bounded, up_to)
     yield _line(f"{declared.name}_sum", labels, series.sum)
     yield _line(f"{declared.name}_count", labels, series.count)
@@ -300,7 +290,7 @@ def _counter_summary(
         max=one,
         mean=one,
         stddev=0.0,
-        labels=dict(_labels(declared, value)),
+        labels=_labels(declared, value),
     )
 
 
@@ -321,7 +311,7 @@ def _timing_summary(
         max=series.largest,
         mean=mean,
         stddev=sqrt(spread / (count - 1)) if count > 1 else 0.0,
-        labels=dict(_labels(declared, value)),
+        labels=_labels(declared, value),
     )
 
 

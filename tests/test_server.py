@@ -2,6 +2,7 @@
 
 import asyncio
 import errno
+import gc
 import resource
 import socket
 import threading
@@ -42,6 +43,10 @@ MEASURED = (
 
 class RunningServer:
     def __init__(self, config):
+        # A server collects garbage once it has caught up. With all that earlier tests have
+        # left in this process, that takes seconds, in which requests and elections time out.
+        gc.collect()
+        gc.freeze()
         self.stop, self.reload = asyncio.Event(), asyncio.Event()
         self.address = asyncio.get_running_loop().create_future()
         self.task = asyncio.create_task(

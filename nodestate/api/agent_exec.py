@@ -9,6 +9,7 @@ from aiohttp import WSCloseCode, WSMsgType, web
 
 from nodestate.api.call import HttpCall
 from nodestate.api.ignored import shown_warnings
+from nodestate.api.replies import UpgradeReply
 from nodestate.api.route import WARNING
 from nodestate.calls.problems import problem_of
 from nodestate.errors import FrameError, NodestateError, RequestError, RpcError
@@ -16,6 +17,7 @@ from nodestate.ports import AgentStream
 from nodestate.wire.agent_proxy import HEARTBEAT_S
 
 INPUT_BYTES_MAX: Final = 1 << 20
+HANDSHAKE_S_MAX: Final = 10.0
 CLOSE_S_MAX: Final = 2.0
 CLOSE_TEXT_BYTES_MAX: Final = 123
 """What a WebSocket's close frame has room for."""
@@ -45,6 +47,12 @@ class Input(msgspec.Struct):
     tty_size: TtySize | None = None
 
 
+class Handshake(Input):
+    """The first message, if `ws_handshake` announces it; it may be input all the same."""
+
+    auth_token: str | None = None
+
+
 def parse_command(text: str) -> list[str]:
     with suppress(msgspec.DecodeError):
         if command := msgspec.json.decode(text, type=list[str]):
@@ -63,16 +71,47 @@ def new_socket(call: HttpCall) -> web.WebSocketResponse:
     return socket
 
 
+async def read_handshake(socket: web.WebSocketResponse) -> Handshake | None:
+    """Return the first message, or `None` if the client is silent."""
+    try:
+        async with asyncio.timeout(HANDSHAKE_S_MAX):
+            frame = await socket.receive()
+    except TimeoutError:
+        return None
+    if frame.type in {WSMsgType.TEXT, WSMsgType.BINARY}:
+        with suppress(msgspec.DecodeError, UnicodeDecodeError):
+            return msgspec.json.decode(frame.data, type=Handshake)
+    raise RequestError('ws_handshake: send {"version": 1, "auth_token": "..."} first')
+
+
+def refusal(socket: web.WebSocketResponse, error: NodestateError) -> UpgradeReply:
+    """Refuse on a socket that is open already; the status is for the audit log."""
+    problem = problem_of(error)
+    is_ours = problem.status >= 500
+    code = WSCloseCode.INTERNAL_ERROR if is_ours else WSCloseCode.POLICY_VIOLATION
+    reply = UpgradeReply(lambda: _close(socket, code, problem.text))
+    reply.status = problem.status
+    return reply
+
+
 async def relay(
-    call: HttpCall, socket: web.WebSocketResponse, stream: AgentStream, *, has_tty: bool
+    call: HttpCall,
+    socket: web.WebSocketResponse,
+    stream: AgentStream,
+    first: Input | None,
+    *,
+    has_tty: bool,
 ) -> None:
-    """Relay until the command ends, or the client leaves or loses permission."""
+    """Relay until the command ends, or the client leaves or loses permission.
+
+    `first` is a message that has been read from the socket already.
+    """
     with closing(stream):
         await socket.prepare(call.request)
         output = asyncio.create_task(_send_output(call, socket, stream))
         tasks = (
             output,
-            asyncio.create_task(_send_input(call, socket, stream)),
+            asyncio.create_task(_send_input(call, socket, stream, first)),
             asyncio.create_task(_watch_client(call, socket)),
         )
         try:
@@ -83,11 +122,16 @@ async def relay(
             await asyncio.gather(*tasks, return_exceptions=True)
         error = (output if output in done else done.pop()).exception()
         if has_tty and (error or output.cancelled()):
-            # Closing the stream does not end the command.
+            # Closing the stream does not end the command, and Ctrl-C ends no shell.
             with suppress(ConnectionError, TimeoutError):
                 async with asyncio.timeout(CLOSE_S_MAX):
-                    await stream.send({"Stdin": {"Data": CTRL_C}})
-    code, text = _ending(error)
+                    await stream.send(
+                        {"Stdin": {"Data": CTRL_C}}, {"Stdin": {"Close": True}}
+                    )
+    await _close(socket, *_ending(error))
+
+
+async def _close(socket: web.WebSocketResponse, code: WSCloseCode, text: str) -> None:
     shortened = text.encode()[:CLOSE_TEXT_BYTES_MAX].decode(errors="ignore")
     await socket.close(code=code, message=shortened.encode())
 
@@ -128,18 +172,26 @@ async def _watch_client(call: HttpCall, socket: web.WebSocketResponse) -> None:
 
 
 async def _send_input(
-    call: HttpCall, socket: web.WebSocketResponse, stream: AgentStream
+    call: HttpCall,
+    socket: web.WebSocketResponse,
+    stream: AgentStream,
+    first: Input | None,
 ) -> None:
+    if first is not None:
+        await _pass_on(first, stream)
     async for frame in socket:
         if frame.type is WSMsgType.ERROR:
             return
         call.permit_again()
-        sent = msgspec.json.decode(frame.data, type=Input)
-        message: dict[str, Any] = {}
-        if sent.stdin is not None:
-            message["Stdin"] = {"Data": sent.stdin.data, "Close": sent.stdin.close}
-        if (size := sent.tty_size) is not None:
-            message["TtySize"] = {"Height": size.height, "Width": size.width}
-        # The command may have ended; the output task reports that.
-        with suppress(ConnectionError):
-            await stream.send(message)
+        await _pass_on(msgspec.json.decode(frame.data, type=Input), stream)
+
+
+async def _pass_on(sent: Input, stream: AgentStream) -> None:
+    message: dict[str, Any] = {}
+    if sent.stdin is not None:
+        message["Stdin"] = {"Data": sent.stdin.data, "Close": sent.stdin.close}
+    if (size := sent.tty_size) is not None:
+        message["TtySize"] = {"Height": size.height, "Width": size.width}
+    # The command may have ended; the output task reports that.
+    with suppress(ConnectionError):
+        await stream.send(message)

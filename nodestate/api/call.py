@@ -39,6 +39,7 @@ from nodestate.api.shapes import (
 )
 from nodestate.api.view import Sees, View
 from nodestate.calls.caller import Backend, Caller
+from nodestate.calls.changes import Interest
 from nodestate.calls.options import (
     ALL_NAMESPACES,
     STALE_READ,
@@ -51,6 +52,7 @@ from nodestate.calls.problems import Problem, ProblemError, too_many
 from nodestate.calls.waiting import (
     is_fresh,
     is_recovered,
+    wait_for_news,
     wait_until_fresh,
     wait_until_past,
 )
@@ -58,12 +60,13 @@ from nodestate.clock import take_turn
 from nodestate.errors import PermissionDeniedError, RequestError
 from nodestate.fsm.acl import permit_of
 from nodestate.fsm.keys import job_key
-from nodestate.fsm.state import ACL_POLICIES, ACL_ROLES, JOBS, State
+from nodestate.fsm.state import ACL_POLICIES, ACL_ROLES, JOBS, NODES, State
+from nodestate.fsm.tables import Change
 from nodestate.model.command import Command, Permit
 from nodestate.model.decoding import fit, unused_keys
 from nodestate.model.job import Job, JobKey
 from nodestate.model.node import NodeKey
-from nodestate.model.outcome import IdempotencyKey
+from nodestate.model.outcome import Accepted, IdempotencyKey
 from nodestate.model.text import NO_TIME, excerpt
 from nodestate.query.filters import Filter, compile_filter
 from nodestate.query.paging import parse_per_page
@@ -140,11 +143,29 @@ class Services(Backend):
         self.allocations = AllocationCache()
         self.lists = Lists(self.clock)
 
+    def observe_removals(self) -> None:
+        """Have the caches told of removed records; an installed snapshot is a new state."""
+        observers = self.view.state().observers
+        if self._note_change not in observers:
+            observers.append(self._note_change)
+
+    def _note_change(self, change: Change) -> None:
+        if change.after is not None:
+            return
+        table, key, removed, _ = change
+        if table == NODES:
+            self.nodes.drop(key)
+            key = removed.id  # as its list has it
+        elif table == JOBS:
+            self.jobs.drop(key)
+        self.allocations.note_removal(table, key)
+        self.lists.note_removal(table, key)
+
 
 class HttpCall(Caller):
     """One HTTP request."""
 
-    __slots__ = ("_is_plain", "_key", "content", "request", "warnings")
+    __slots__ = ("_is_plain", "_key", "content", "request", "socket_token", "warnings")
     services: Services  # type: ignore[mutable-override]  # set once, to this kind
 
     def __init__(
@@ -159,11 +180,14 @@ class HttpCall(Caller):
         if query is None:
             query = api_request.parse_query(query_text)
         Caller.__init__(self, services, id_text, query, started_at_s)
+        services.observe_removals()
         self.request = request
         self._is_plain = not query_text or query_text in STALE_QUERIES
         self.content = b""
         """The body, once a handler has read it."""
         self._key = ""
+        self.socket_token = ""
+        """The token in a WebSocket's first message: a browser can set no header there."""
         self.warnings: tuple[str, ...] = ()
         """The parts of the request that have no effect; see `ignored`."""
 
@@ -263,7 +287,7 @@ class HttpCall(Caller):
     @override
     def token(self) -> str:
         headers = self.request.headers
-        token = headers.get(X_NOMAD_TOKEN, "").strip()
+        token = self.socket_token or headers.get(X_NOMAD_TOKEN, "").strip()
         if token:
             return token
         scheme, *words = headers.get(AUTHORIZATION, "").split() or [""]
@@ -369,14 +393,19 @@ class HttpCall(Caller):
         if self.services.leadership.status().leader_id is None:
             await self.wait_for_leader()
 
-    async def propose_without_key(self, command: Command) -> None:
-        """Propose an early part of a write; the idempotency key goes with the last part."""
+    async def propose_without_key(self, command: Command) -> Accepted:
+        """Propose what must not be replayed, or a write's early part: the last has the key."""
         key, self._key = self._key, ""
         try:
-            await self.propose(command)
+            accepted = await self.propose(command)
         finally:
             self._key = key
         self.restart_clock()
+        return accepted
+
+    def drop_key(self) -> None:
+        """Go on without the idempotency key: what follows must happen with each repeat."""
+        self._key = ""
 
     @override
     def idempotency(self) -> IdempotencyKey | None:
@@ -461,6 +490,19 @@ async def read(
     """
     if options.index:
         await wait_until_past(call, options, watched, index, *more_watched)
+    state = call.services.view.state()
+    return state, read_headers(call, options, index(state))
+
+
+async def read_news(
+    call: HttpCall,
+    options: ReadOptions,
+    index: Callable[[State], int],
+    interest: Interest,
+) -> tuple[State, bytes]:
+    """`read` of services or variables, where the index also rises with others' changes."""
+    if options.index:
+        await wait_for_news(call, options, interest, index)
     state = call.services.view.state()
     return state, read_headers(call, options, index(state))
 

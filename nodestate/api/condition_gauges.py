@@ -1,12 +1,12 @@
 """The gauge of conditions by name, which only the leader shows."""
 
 from collections import Counter, defaultdict
-from collections.abc import Generator
 from typing import Final
 
+from nodestate.api.gauges import GaugeTable, gauge_table
 from nodestate.fsm.state import State
-from nodestate.metrics import GaugeSummary
 from nodestate.model.node import ConditionStatus
+from nodestate.planning.steps import Steps
 
 CONDITIONS_GAUGE: Final = "nodestate_node_conditions"
 NAMES_MAX: Final = 64
@@ -19,7 +19,7 @@ CONDITIONS_DESCRIPTION: Final = (
 STEP_NODES: Final = 256
 
 
-def condition_gauges(state: State) -> Generator[None, None, list[GaugeSummary]]:
+def condition_gauges(state: State) -> Steps[GaugeTable]:
     """Return the series; the state may change whenever this yields."""
     counts: dict[str, Counter[ConditionStatus]] = defaultdict(Counter)
     for step, node in enumerate([*state.nodes.values()], 1):
@@ -32,12 +32,8 @@ def condition_gauges(state: State) -> Generator[None, None, list[GaugeSummary]]:
     )
     for name in names[NAMES_MAX:]:
         counts[OTHERS].update(counts.pop(name))
-    return [
-        GaugeSummary(
-            CONDITIONS_GAUGE,
-            float(counts[name][status]),
-            {"condition": name, "status": status.value},
-        )
-        for name in sorted(counts)
-        for status in ConditionStatus
-    ]
+    table = gauge_table(CONDITIONS_GAUGE)
+    for name in sorted(counts):
+        for status in ConditionStatus:
+            table.add([counts[name][status]], condition=name, status=status.value)
+    return table

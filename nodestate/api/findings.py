@@ -11,7 +11,7 @@ import msgspec
 
 from nodestate.calls.checkups import Checkup
 from nodestate.metrics import FAILING_SERVICES, SET_ASIDE_RECORDS
-from nodestate.model.text import NANOSECONDS, format_duration
+from nodestate.model.text import NANOSECONDS, Timestamp, format_duration
 from nodestate.ports import UNKNOWN_RELEASE
 from nodestate.raft.members import VOTERS_MAX
 from nodestate.wire.doctor import (
@@ -22,6 +22,7 @@ from nodestate.wire.doctor import (
     WARNING,
     Diagnosis,
     Finding,
+    ServerShown,
 )
 
 DAY_S: Final = 86_400
@@ -45,6 +46,8 @@ class ServerFacts(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     is_voter: bool
     answers: bool
+    http_address: str = ""
+    peer_address: str = ""
     release: str = UNKNOWN_RELEASE
     gauges: Mapping[str, float] = {}
     checkup: Checkup | None = None
@@ -53,6 +56,15 @@ class ServerFacts(msgspec.Struct, frozen=True, kw_only=True):
 
     def gauge(self, name: str) -> float:
         return self.gauges.get(f"nodestate_{name}", 0.0)
+
+    @property
+    def certificate_ends_s(self) -> dict[str, float]:
+        """Return when the certificates end, by port; a port without one is left out."""
+        return {
+            port: end_s
+            for room, port in _PORTS.items()
+            if (end_s := self.gauge(f"{room}_certificate_expires_at_seconds"))
+        }
 
 
 class Facts(msgspec.Struct, frozen=True, kw_only=True):
@@ -109,6 +121,21 @@ def diagnose(facts: Facts) -> Diagnosis:
         leader=facts.leader,
         summary=_leadership(facts) + _newest_backup(facts),
         findings=tuple(findings),
+        servers=tuple(map(_shown, facts.servers)),
+    )
+
+
+def _shown(server: ServerFacts) -> ServerShown:
+    ends = {
+        port: Timestamp(int(end_s) * NANOSECONDS)
+        for port, end_s in server.certificate_ends_s.items()
+    }
+    return ServerShown(
+        name=server.name,
+        http_address=server.http_address,
+        peer_address=server.peer_address,
+        release=server.release,
+        certificates=ends if server.gauges else None,
     )
 
 
@@ -388,9 +415,8 @@ def _disk(server: ServerFacts, _: Facts) -> Iterator[Finding]:
 
 def _certificates(server: ServerFacts, facts: Facts) -> Iterator[Finding]:
     ports_by_end: dict[float, list[str]] = {}
-    for room, port in _PORTS.items():
-        if end_s := server.gauge(f"{room}_certificate_expires_at_seconds"):
-            ports_by_end.setdefault(end_s, []).append(port)
+    for port, end_s in server.certificate_ends_s.items():
+        ports_by_end.setdefault(end_s, []).append(port)
     for end_s, ports in sorted(ports_by_end.items()):
         if (left_s := end_s - facts.now_s) < CERTIFICATE_S_MIN:
             what = f"The certificate of {server.name} ({', '.join(ports)})"

@@ -5,20 +5,25 @@ sum over all servers counts each job once.
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Generator
+from collections.abc import Iterable
+from functools import cache
 from itertools import product
 from typing import Final
 
+from msgspec.structs import astuple
+
 from nodestate.acl.permissions import Permissions
 from nodestate.acl.policies import LIST_JOBS
+from nodestate.api.gauges import GaugeTable, gauge_table
 from nodestate.fsm.state import State
-from nodestate.metrics import GaugeSummary
 from nodestate.model.allocation import AllocMetric
 from nodestate.model.evaluation import Evaluation
-from nodestate.model.job import GroupSummary, JobStatus
+from nodestate.model.job import GroupSummary, JobKey, JobStatus
+from nodestate.planning.steps import STEP_RECORDS, Steps
 
 PREFIX: Final = "nomad.nomad."
 AUTOPILOT_HEALTHY: Final = PREFIX + "autopilot.healthy"
+_RESOURCES: Final = ("cpu", "memory")
 _DESCRIPTIONS: Final = {
     "autopilot.healthy": "1 if all servers are healthy, and the leader's services work.",
     "job_status": "Jobs that are {}.",
@@ -37,58 +42,69 @@ def describe_gauge(name: str) -> str:
 
 
 def job_gauges(
-    state: State, permissions: Permissions
-) -> Generator[None, None, list[GaugeSummary]]:
-    """Return the gauges, grouped by name; the state may change whenever this yields.
+    state: State, permissions: Permissions, *, has_dead_children: bool
+) -> Steps[list[GaugeTable]]:
+    """Return the gauges; the state may change whenever this yields.
 
     A series that names a job needs `list-jobs`, and one that names a datacenter `node:read`.
     """
-    summaries = list(state.job_summaries.values())
-    blocked = [(one, _failures_of(state, one)) for one in state.blocked_evaluations()]
-    statuses = Counter(job.status for job in state.jobs.values())
-    by_name: dict[str, list[GaugeSummary]] = defaultdict(list)
-
-    def add(name: str, value: int, **labels: str) -> None:
-        by_name[name].append(GaugeSummary(PREFIX + name, float(value), labels))
-
-    for status in JobStatus:
-        add(f"job_status.{status}", statuses[status])
-    add("blocked_evals.total_blocked", len(blocked))
-    for summary in summaries:
-        if not permissions.allows_namespace(summary.namespace, LIST_JOBS):
+    jobs, summaries = state.jobs.copy(), state.job_summaries.copy()
+    blocked = _blocked_gauges(state, list(state.blocked_ids), permissions)
+    may_list = cache(lambda name: permissions.allows_namespace(name, LIST_JOBS))
+    counts = dict.fromkeys(JobStatus, 0)
+    groups = _table("job_summary", GroupSummary.__struct_fields__)
+    for number, (key, job) in enumerate(jobs.items(), 1):
+        if number % STEP_RECORDS == 0:
+            yield
+        counts[job.status] += 1
+        if not has_dead_children and job.parent_id and job.status is JobStatus.DEAD:
             continue
+        if (summary := summaries.get(key)) is not None and may_list(job.namespace):
+            for name, group in summary.summary.items():
+                values = astuple(group)
+                groups.add(values, job=job.id, namespace=job.namespace, task_group=name)
+    statuses = _table("job_status", JobStatus)
+    statuses.add([*counts.values()])
+    total, *lacking = yield from blocked
+    return [statuses, total, groups, *lacking]
+
+
+def _blocked_gauges(
+    state: State, ids: list[str], permissions: Permissions
+) -> Steps[list[GaugeTable]]:
+    by_job: dict[JobKey, Counter[str]] = defaultdict(Counter)
+    by_place: dict[tuple[str, str], Counter[str]] = defaultdict(Counter)
+    for id_ in ids:
         yield
-        job = {"job": summary.job_id, "namespace": summary.namespace}
-        for group, counts in (summary.summary or {}).items():
-            for name in GroupSummary.__struct_fields__:
-                add(
-                    f"job_summary.{name}",
-                    getattr(counts, name),
-                    **job,
-                    task_group=group,
-                )
-    by_job: Counter[tuple[str, str, str]] = Counter()
-    by_place: Counter[tuple[str, str, str]] = Counter()
-    for evaluation, failures in blocked:
-        yield
+        if (evaluation := state.evaluations.get(id_)) is None:
+            continue
+        failures = _failures_of(state, evaluation)
+        lacking = _lacking(failures)
         datacenters = {name for one in failures for name in one.nodes_available or ()}
         classes = {name for one in failures for name in one.class_exhausted or ("",)}
-        for name, amount in _lacking(failures).items():
-            by_job[name, evaluation.namespace, evaluation.job_id] += amount
-            for place in product(sorted(datacenters), sorted(classes)):
-                by_place[name, *place] += amount
-    for (name, namespace, job_id), amount in by_job.items():
-        if permissions.allows_namespace(namespace, LIST_JOBS):
-            add(f"blocked_evals.job.{name}", amount, job=job_id, namespace=namespace)
-    for (name, datacenter, node_class), amount in by_place.items():
+        if permissions.allows_namespace(evaluation.namespace, LIST_JOBS):
+            by_job[evaluation.job_key].update(lacking)
         if permissions.allows_node_read:
-            add(
-                f"blocked_evals.{name}",
-                amount,
-                datacenter=datacenter,
-                node_class=node_class,
-            )
-    return [gauge for gauges in by_name.values() for gauge in gauges]
+            for place in product(sorted(datacenters), sorted(classes)):
+                by_place[place].update(lacking)
+    total = _table("blocked_evals", ["total_blocked"])
+    total.add([len(ids)])
+    jobs = _table("blocked_evals.job", _RESOURCES)
+    for (namespace, job_id), amounts in by_job.items():
+        yield
+        jobs.add([amounts[one] for one in _RESOURCES], job=job_id, namespace=namespace)
+    places = _table("blocked_evals", _RESOURCES)
+    for (datacenter, node_class), amounts in by_place.items():
+        places.add(
+            [amounts[one] for one in _RESOURCES],
+            datacenter=datacenter,
+            node_class=node_class,
+        )
+    return [total, jobs, places]
+
+
+def _table(family: str, members: Iterable[str]) -> GaugeTable:
+    return gauge_table(*(f"{PREFIX}{family}.{member}" for member in members))
 
 
 def _failures_of(state: State, blocked: Evaluation) -> list[AllocMetric]:

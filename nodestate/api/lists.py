@@ -1,7 +1,7 @@
 """Paging of lists, and caches of encoded records and lists.
 
 Records are immutable, so an encoding is valid while the state holds the same object. A list
-is valid for one index of its table.
+is valid for one index of its table. A record that is removed leaves the caches.
 """
 
 import asyncio
@@ -26,9 +26,7 @@ from nodestate.api.view import IsSeen, Rows, View
 from nodestate.calls.options import ALL_NAMESPACES
 from nodestate.clock import Clock, Pace
 from nodestate.fsm.indexes import ByCreation
-from nodestate.fsm.state import (
-    State,
-)
+from nodestate.fsm.state import ALLOCATIONS, State
 from nodestate.model.allocation import Allocation
 from nodestate.model.job import Job, JobKey, JobVersionKey, job_text
 from nodestate.query.paging import positions_from
@@ -143,6 +141,9 @@ class SortedRows(msgspec.Struct, frozen=True):
         )
 
 
+_NO_ROWS: Final = SortedRows(-1, {}, [])
+
+
 class Page(NamedTuple, Generic[T]):
     """Some records, in the order of the list, and the first one of the next page."""
 
@@ -244,7 +245,7 @@ class TableLists(Generic[R]):
             self._key_of = lambda row: (row.namespace, view.id_of(row))
         self._entries: dict[Hashable, tuple[R, bytes]] = {}
         self._entry_bytes = 0
-        self._copy = SortedRows(-1, {}, [])
+        self._copy = _NO_ROWS
         self._kept: dict[str, EncodedList] = {}
         self._under_way: dict[str, asyncio.Future[None]] = {}
 
@@ -363,6 +364,13 @@ class TableLists(Generic[R]):
     def _forget(self, id_: Hashable) -> None:
         self._entry_bytes -= len(self._entries.pop(id_)[1])
 
+    def note_removal(self, key: Hashable) -> None:
+        """Let go of a removed record, and of the lists, which are all out of date."""
+        if key in self._entries:
+            self._forget(key)
+        self._copy = _NO_ROWS
+        self._kept.clear()
+
     def copy(self, state: State) -> SortedRows:
         """Return a copy of the table as it is now, shared by all who ask at its index."""
         table = self._rows(state)
@@ -436,6 +444,11 @@ class Lists:
             lists = self._by_view[view] = TableLists(view, self._clock)
         return lists
 
+    def note_removal(self, table: str, key: Hashable) -> None:
+        for view, lists in self._by_view.items():
+            if view.table.name == table:
+                lists.note_removal(key)
+
 
 # Single records
 
@@ -466,16 +479,17 @@ class RecordCache(Generic[K]):
         if kept is not None:
             if kept.record is record and kept.other is other:
                 return kept.body
-            self._drop(key)
+            self.drop(key)
         body = Body(encode())
         self._kept[key] = _Kept(record, other, body)
         self._kept_bytes += len(body.plain)
         while self._kept_bytes > self._bytes_max and len(self._kept) > 1:
-            self._drop(next(iter(self._kept)))
+            self.drop(next(iter(self._kept)))
         return body
 
-    def _drop(self, key: K) -> None:
-        self._kept_bytes -= len(self._kept.pop(key).body.plain)
+    def drop(self, key: K) -> None:
+        if (kept := self._kept.pop(key, None)) is not None:
+            self._kept_bytes -= len(kept.body.plain)
 
 
 class AllocationCache:
@@ -484,6 +498,12 @@ class AllocationCache:
     def __init__(self) -> None:
         self._kept: RecordCache[str] = RecordCache()
         self._jobs: RecordCache[JobVersionKey] = RecordCache(JOB_BYTES_MAX)
+
+    def note_removal(self, table: str, key: Any) -> None:
+        if table == ALLOCATIONS:
+            self._kept.drop(key)
+        elif table == State.job_versions.name:
+            self._jobs.drop(key)
 
     def body(self, state: State, allocation: Allocation) -> Body:
         """Return an allocation that is read alone, with its job as `state` has it."""

@@ -334,6 +334,12 @@ class _Writer:
             content = _content(about.conflict, self._answer)
             found["409"] = {
                 "description": _phrase(409),
+                "headers": self._headers(
+                    [
+                        replace(one, is_certain=False)
+                        for one in (OUTCOME, *about.answer_headers)
+                    ]
+                ),
                 "content": content | {PLAIN_TEXT: {"schema": TEXT}},
             }
         return found

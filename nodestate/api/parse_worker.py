@@ -29,7 +29,8 @@ _NICENESS: Final = 5
 
 
 def parse(sent: ParseSent) -> object:
-    inputs = Inputs(files=[Source("variables.hcl", sent.variables)])
+    files = [Source("variables.hcl", sent.variables)]
+    inputs = Inputs(files=files, flags=sent.variable_flags or {})
     outside = {"uuidv4": Function(SystemIdSource().new_id)}
     try:
         job, _ = read_job_file(Source("input.hcl", sent.job_hcl), inputs, outside)

@@ -3,11 +3,11 @@
 from contextlib import suppress
 from typing import Final
 
+from nodestate.api.gauges import GaugeTable, gauge_table
 from nodestate.calls.rule_filters import RuleFilter
 from nodestate.errors import RequestError
 from nodestate.fsm.cases import ailment_of, cases_of, is_held
 from nodestate.fsm.state import State
-from nodestate.metrics import GaugeSummary
 from nodestate.model.node import NodeKey
 from nodestate.model.node_rule import Action, NodeRule, Standing, case_key
 from nodestate.planning.node_rules import pinned
@@ -21,10 +21,10 @@ RULE_GAUGES: Final = {
 }
 
 
-def rule_gauges(state: State, now_ns: int) -> Steps[list[GaugeSummary]]:
-    """Return the gauges, grouped by name; filters are tried only on unhealthy nodes."""
+def rule_gauges(state: State, now_ns: int) -> Steps[GaugeTable]:
+    """Return the gauges; filters are tried only on unhealthy nodes."""
     rules = [state.node_rules[name] for name in state.node_rule_names]
-    view, rows = pinned(state) if rules else state, []
+    view, table = pinned(state) if rules else state, gauge_table(*RULE_GAUGES)
     for rule in rules:
         yield
         held = [one for one in cases_of(view, rule.name) if is_held(view, one)]
@@ -39,12 +39,9 @@ def rule_gauges(state: State, now_ns: int) -> Steps[list[GaugeSummary]]:
             if one.postponed
         )
         is_suspended = rule.standing is Standing.SUSPENDED
-        rows.append((len(held), postponed_count, len(waiting), is_suspended))
-    return [
-        GaugeSummary(name, float(row[column]), {"rule": rule.name})
-        for column, name in enumerate(RULE_GAUGES)
-        for rule, row in zip(rules, rows, strict=True)
-    ]
+        values = len(held), postponed_count, len(waiting), int(is_suspended)
+        table.add(values, rule=rule.name)
+    return table
 
 
 def _waiting(state: State, rule: NodeRule, now_ns: int) -> Steps[list[NodeKey]]:

@@ -1,6 +1,7 @@
 """Answers `/v1/client/…` for simulated nodes, from the state: they hold no connection.
 
 A simulated task uses a share of what it has reserved, drawn from its id and drifting slowly.
+Its checks pass while it runs.
 """
 
 import math
@@ -12,12 +13,15 @@ from zlib import crc32
 from nodestate.clock import Clock
 from nodestate.errors import RpcError
 from nodestate.fsm.state import State
+from nodestate.jobspec.blocks import JobBlocks
 from nodestate.model.allocation import RUNNING, Allocation
+from nodestate.model.job import SIMULATED_FAILURE
 from nodestate.model.node import NodeKey, NodeResources
 from nodestate.model.text import NANOSECONDS
 from nodestate.wire.agent_proxy import (
     HEARTBEAT_S,
     AllocationStats,
+    CheckResult,
     CoreStats,
     CpuStats,
     DiskStats,
@@ -33,6 +37,7 @@ LOG: Final = (
     b"This node is simulated: its tasks are not processes, and write no logs.\n"
 )
 REFUSAL: Final = "the node is simulated: it has no processes and no files"
+CHECK_OUTPUT: Final = "the node is simulated: nothing was probed"
 DRIFT_S: Final = 20.0
 
 
@@ -55,7 +60,8 @@ class SimulatedAgents:
                 now_ns = self._clock.now_ns()
                 return {"Stats": AllocationStats.of(tasks, body["Task"], now_ns)}
             case "Allocations.Checks":
-                return {}
+                found = self._state.allocations.get(body["AllocID"])
+                return {"Results": {} if found is None else self._checks(found)}
             case _:
                 raise RpcError(REFUSAL, 404)
 
@@ -67,7 +73,50 @@ class SimulatedAgents:
     async def open(self, _key: NodeKey, method: str, body: dict[str, Any], /) -> "_Log":
         if method != "FileSystem.Logs":
             raise RpcError(REFUSAL, 404)
-        return _Log(self._clock, follows=body["Follow"], is_plain=body["PlainText"])
+        failure = self._failure(body["AllocID"], body["Task"])
+        text = failure if failure and body["LogType"] == "stderr" else LOG
+        return _Log(
+            self._clock, text, follows=body["Follow"], is_plain=body["PlainText"]
+        )
+
+    def _failure(self, allocation_id: str, task_name: str) -> bytes:
+        """Return what a task that is told to fail has on its stderr."""
+        allocation = self._state.allocations.get(allocation_id)
+        job = allocation and self._state.job_of(allocation)
+        group = allocation and job and job.group(allocation.task_group)
+        for task in group.tasks if group else ():
+            if task.name == task_name and task.meta and SIMULATED_FAILURE in task.meta:
+                return f"{task.meta[SIMULATED_FAILURE]}\n".encode()
+        return b""
+
+    def _checks(self, allocation: Allocation) -> dict[str, CheckResult]:
+        job = self._state.job_of(allocation)
+        group = job and job.group(allocation.task_group)
+        if not (job and group and allocation.client_status == RUNNING):
+            return {}
+        blocks = JobBlocks(job)
+        checks = [
+            (service, check)
+            for task in (None, *group.tasks)
+            for service in blocks.of(group, task).services
+            for check in service.checks or ()
+            if service.provider == "nomad"
+        ]
+        results = (
+            CheckResult(
+                id=f"{allocation.id}-{number}",
+                check=check.name,
+                group=allocation.name,
+                task=service.task_name,
+                service=service.name,
+                mode="readiness" if check.on_update == "ignore" else "healthiness",
+                status="success",
+                output=CHECK_OUTPUT,
+                timestamp=self._clock.now_ns() // NANOSECONDS,
+            )
+            for number, (service, check) in enumerate(checks)
+        )
+        return {one.id: one for one in results}
 
     def _usage(self, allocation: Allocation) -> dict[str, ResourceUsage]:
         node = self._state.nodes[allocation.node_key]
@@ -76,9 +125,9 @@ class SimulatedAgents:
         for name, state in (allocation.task_states or {}).items():
             reserved = allocation.allocated_resources.tasks.get(name)
             if reserved and state.state == allocation.client_status == RUNNING:
-                drawn = crc32(f"{allocation.id} {name}".encode())
-                share = 0.25 + drawn % 50 / 100
-                drift = math.sin(now_s / DRIFT_S + drawn)
+                seed = f"{allocation.id} {name}"
+                share = _share(seed)
+                drift = math.sin(now_s / DRIFT_S + crc32(seed.encode()))
                 mhz = reserved.cpu.cpu_shares * (share + drift / 8)
                 rss = int((reserved.memory.memory_mb << 20) * (share + drift / 50))
                 percent = 100 * mhz / core_mhz
@@ -92,16 +141,25 @@ class SimulatedAgents:
 
     def _host_stats(self, key: NodeKey) -> HostStats:
         node, now_ns = self._state.nodes[key], self._clock.now_ns()
+        allocations = [*self._state.allocations_on(key)]
         used = ResourceUsage.total(
-            usage
-            for allocation in self._state.allocations_on(key)
-            for usage in self._usage(allocation).values()
+            usage for one in allocations for usage in self._usage(one).values()
+        )
+        written = sum(
+            int((one.allocated_resources.shared.disk_mb << 20) * _share(one.id))
+            for one in allocations
+            if one.client_status == RUNNING
         )
         mhz, memory, disk = _capacity(node.node_resources)
         ticks, core_count = used.cpu_stats.total_ticks, _core_count(node.attributes)
         percent, free = 100 * ticks / mhz, max(memory - used.memory_stats.rss, 0)
         volume = DiskStats(
-            device="simulated", mountpoint="/", size=disk, available=disk
+            device="simulated",
+            mountpoint="/",
+            size=disk,
+            used=min(written, disk),
+            available=max(disk - written, 0),
+            used_percent=100 * min(written / (disk or 1), 1),
         )
         return HostStats(
             memory=HostMemory(
@@ -125,6 +183,10 @@ class SimulatedAgents:
         )
 
 
+def _share(seed: str) -> float:
+    return 0.25 + crc32(seed.encode()) % 50 / 100
+
+
 def _capacity(resources: NodeResources | None) -> tuple[int, int, int]:
     """Return MHz, and the bytes of memory and disk."""
     has = resources or NodeResources()
@@ -143,8 +205,11 @@ def _core_count(attributes: dict[str, str] | None) -> int:
 class _Log:
     """A `ports.AgentStream` with one line; a followed one stays open, as a real log does."""
 
-    def __init__(self, clock: Clock, *, follows: bool, is_plain: bool) -> None:
+    def __init__(
+        self, clock: Clock, text: bytes, *, follows: bool, is_plain: bool
+    ) -> None:
         self._clock = clock
+        self._text = text
         self._follows = follows
         self._is_plain = is_plain
         self._is_said = False
@@ -152,7 +217,7 @@ class _Log:
     async def receive_payload(self) -> bytes | None:
         frame = Frame()
         if not self._is_said:
-            self._is_said, frame = True, Frame(data=LOG, offset=len(LOG))
+            self._is_said, frame = True, Frame(data=self._text, offset=len(self._text))
         elif self._follows:
             await self._clock.sleep(HEARTBEAT_S)
         else:

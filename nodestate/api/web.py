@@ -14,7 +14,7 @@ from typing import Final
 from urllib.parse import quote
 
 from aiohttp import web
-from aiohttp.hdrs import ACCEPT, CONTENT_TYPE, ORIGIN, REFERER
+from aiohttp.hdrs import ACCEPT, CONTENT_TYPE, ORIGIN, REFERER, UPGRADE
 from multidict import istr
 
 from nodestate.api.call import Services, problem_reply
@@ -24,6 +24,8 @@ from nodestate.calls.problems import Problem
 from nodestate.config.settings import is_loopback
 
 DIRECTORY: Final = Path(__file__).parent.parent / "web"
+EXAMPLES: Final = DIRECTORY.parent / "examples"
+"""What `job init` writes; the editor offers the same."""
 ROOT: Final = "/ui/"
 ASSETS: Final = "/ui/assets/"
 INDEX: Final = "/ui/assets/index.html"
@@ -35,6 +37,7 @@ WITHOUT_PAGE_HEADER: Final = Problem(
 
 _TYPES: Final = {
     ".css": b"text/css; charset=utf-8",
+    ".hcl": b"text/plain; charset=utf-8",
     ".html": b"text/html; charset=utf-8",
     ".js": b"text/javascript; charset=utf-8",
     ".svg": b"image/svg+xml",
@@ -68,8 +71,9 @@ _ADDRESS: Final = re.compile(r"(?!0\.0\.0\.0:)([a-z0-9.-]+)(:[0-9]+)")
 def _files() -> Mapping[str, Body]:
     """Read all files once, by URL path: no request names a path on the disk."""
     return {
-        ASSETS + path.relative_to(DIRECTORY).as_posix(): Body(path.read_bytes())
-        for path in DIRECTORY.rglob("*")
+        prefix + path.relative_to(folder).as_posix(): Body(path.read_bytes())
+        for prefix, folder in ((ASSETS, DIRECTORY), (f"{ASSETS}examples/", EXAMPLES))
+        for path in folder.rglob("*")
         if path.suffix in _TYPES
     }
 
@@ -120,11 +124,18 @@ class WebPage:
         servers = " ".join(self._other_origins()).encode("ascii")
         if name == INDEX:
             body = Body(body.plain.replace(b"{{servers}}", servers))
-        return Reply(200, _FILE_HEADERS % (_TYPES[Path(name).suffix], servers), body)
+        # To the policy, `http://host` does not cover `ws://host`.
+        sockets = b"".join(
+            b" ws" + one.removeprefix(b"http") for one in servers.split()
+        )
+        headers = _FILE_HEADERS % (_TYPES[Path(name).suffix], servers + sockets)
+        return Reply(200, headers, body)
 
     def has_failed_over(self, request: web.BaseRequest) -> bool:
         """Say whether a request is from the page of another server of this cluster."""
-        return PAGE_HEADER in request.headers and self._trusts_origin(request)
+        # A WebSocket can have no header of ours, but only a script can open one.
+        is_script = PAGE_HEADER in request.headers or UPGRADE in request.headers
+        return is_script and self._trusts_origin(request)
 
     def share(self, request: web.BaseRequest, reply: Reply) -> None:
         """Add the CORS headers if a page that has failed over asks."""

@@ -100,7 +100,7 @@ class Told(NamedTuple):
     answer: Answer
 
 
-LOCKS = ("lock-acquire", "lock-release", "lock-renew")
+LOCKS = ("lock-acquire", "lock-release", "lock-renew", "lock-revoke", "force")
 NODE_SENT = {"Node": node_body(OTHER_ID, Name="beta", DrainStrategy=None)}
 EVENTS = [{"Message": "restarted", "Subsystem": "agent", "Details": {"a": "b"}}]
 
@@ -330,7 +330,12 @@ async def acl_requests(guarded):
     state = guarded.replica.state()
     role = next(iter(state.acl_roles))
     (token,) = [id_ for id_, one in state.acl_tokens.items() if one.name == "t"]
+    own = {"X-Nomad-Token": state.acl_secrets[token].reveal()}
+    made = (await guarded.ask("PUT", "/v1/acl/token/onetime", None, own)).json
+    one_time = {"OneTimeSecretID": made["OneTimeToken"]["OneTimeSecretID"]}
     return [
+        Asked("acl.one_time_exchange", body=one_time),
+        Asked("acl.one_time_create"),
         Asked("acl.policies"),
         Asked("acl.auth_methods"),
         Asked("acl.binding_rules"),

@@ -874,7 +874,7 @@ async def test_a_node_is_registered_kept_alive_and_told_of_its_work(api):
     beat = await agent_calls.heartbeat(Agent(api), HeartbeatSent(status="ready"))
     await submit(api)
     schedule(api)
-    state, index, (allocation,) = await agent_calls.allocations_of(
+    state, index, (allocation,), *_ = await agent_calls.allocations_of(
         Agent(api), ReadOptions()
     )
     running = AllocationSent(id=allocation.id, client_status="running")

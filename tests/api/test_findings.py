@@ -4,6 +4,7 @@ import pytest
 
 from nodestate.api.findings import Facts, ServerFacts, diagnose
 from nodestate.calls.checkups import Checkup
+from nodestate.model.text import Timestamp
 from nodestate.raft.members import VOTERS_MAX
 
 SAVING = {"backup_interval_seconds": 60, "backup_files": 1}
@@ -62,6 +63,16 @@ def test_the_summary_has_the_newest_backup_of_all_servers():
     saving = ({**SAVING, "backup_age_seconds": age_s} for age_s in (50, 7))
 
     assert diagnosis(*saving).summary.endswith("The newest backup is 7s old.")
+
+
+def test_a_server_without_certificates_is_told_from_one_that_has_not_said():
+    ends = {"api_certificate_expires_at_seconds": 2e9, "is_leader": 1}
+    plain = {"rpc_certificate_expires_at_seconds": 0}
+
+    servers = diagnosis(ends, plain, {"answers": False}).servers
+
+    http = {"http": Timestamp(2 * 10**18)}
+    assert [one.certificates for one in servers] == [http, {}, None]
 
 
 def test_a_learner_is_no_fault_where_no_more_servers_may_vote():

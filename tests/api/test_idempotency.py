@@ -87,6 +87,8 @@ NOT_LOGGED = {
 # test_restores.py, test_acl_*.py, and the test file of each other route's module
 ELSEWHERE = {
     "acl.bootstrap",
+    "acl.one_time_create",
+    "acl.one_time_exchange",
     "acl.policy_write",
     "acl.role_create",
     "acl.role_update",

@@ -110,6 +110,7 @@ NOMAD = {
     "search": Parts("namespace Prefix Context", "AllowStale WaitIndex Filter PerPage"),
     "search.fuzzy": Parts("namespace Text Context", "AllowStale WaitIndex Filter PerPage"),
     "acl.bootstrap": Parts("BootstrapSecret"),
+    "acl.one_time_exchange": Parts("OneTimeSecretID"),
     "acl.policies": Parts(PAGES),
     "acl.policy_write": Parts("Name Description Rules JobACL"),
     "acl.tokens": Parts(f"{PAGES} global"),
@@ -140,7 +141,7 @@ NOMAD = {
     "client.metadata": Parts("node_id"),
     "client.metadata_apply": Parts("node_id NodeID Meta"),
     "client.allocation_read": Parts("task"),
-    "client.allocation_exec": Parts("task command tty", "ws_handshake"),
+    "client.allocation_exec": Parts("task command tty ws_handshake"),
     "client.fs": Parts("path task type origin offset limit follow plain"),
 }  # fmt: skip
 """What Nomad 1.6.3's documentation, handlers and Go package have for each route.

@@ -48,6 +48,22 @@ async def test_the_answers_are_nomads(api):
             assert answer.text == step["text"]
 
 
+async def test_a_flag_is_read_by_its_variables_type_and_wins_over_the_file(api):
+    text = """variable "name" {}
+    variable "places" { type = list(string) }
+    job "a" {
+      name        = var.name
+      datacenters = var.places
+    }"""
+    flags = {"name": '["b"]', "places": '["b"]'}
+
+    answer = await api.put(
+        PATH, {"JobHCL": text, "Variables": 'name = "c"', "VariableFlags": flags}
+    )
+
+    assert (answer.json["Name"], answer.json["Datacenters"]) == ('["b"]', ["b"])
+
+
 async def test_a_server_reads_no_file_and_no_environment(api, tmp_path, monkeypatch):
     (tmp_path / "secret").write_text("s3cr3t")
     monkeypatch.setenv("NOMAD_VAR_a", "s3cr3t")

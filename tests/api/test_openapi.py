@@ -160,6 +160,17 @@ def test_all_that_is_referred_to_is_there_and_nothing_else():
             assert f'"#/components/{kind}/{name}"' in text, name
 
 
+async def test_a_conflict_with_a_lock_is_as_the_document_says(api):
+    await api.put("/v1/var/a?lock-acquire", {})
+    response = operation_of("variable.write", "PUT")["responses"]["409"]
+
+    for query in ("lock-acquire", "lock-acquire&cas=0"):
+        answer = await api.put(f"/v1/var/a?{query}", {})
+
+        assert answer.status == 409
+        assert _header_faults(response, answer) + _body_faults(response, answer) == []
+
+
 async def test_it_is_served_as_it_is_described(api):
     answer = await api.get(PATH)
 

@@ -1,12 +1,13 @@
 """How the web page is served, and which origins it may fail over from."""
 
 import gzip
+import json
 import re
 from posixpath import dirname, join, normpath
 
 import pytest
 
-from nodestate.api.web import DIRECTORY
+from nodestate.api.web import DIRECTORY, EXAMPLES
 from nodestate.ports import ServerAddress
 from tests.api.conftest import NODE_PATH
 
@@ -55,6 +56,17 @@ async def test_only_the_pages_own_files_are_served(api, name):
     assert (await api.get(f"/ui/assets/{name}")).status == 404
 
 
+async def test_the_editors_examples_are_those_of_job_init(api):
+    editor = (DIRECTORY / "views/editor.js").read_text("utf-8")
+    offered = json.loads(re.search(r"EXAMPLES = (.*);", editor)[1])
+    written = {path.name: path.read_text("utf-8") for path in EXAMPLES.glob("*.hcl")}
+
+    names = [f"{name}.nomad.hcl" for name in offered]
+    served = {one: (await api.get(f"/ui/assets/examples/{one}")).text for one in names}
+
+    assert served == written
+
+
 async def test_the_page_cannot_be_written(api):
     assert (await api.put("/ui/")).status == 405
 
@@ -62,7 +74,9 @@ async def test_the_page_cannot_be_written(api):
 async def test_every_module_that_is_imported_is_served(api):
     for path in DIRECTORY.rglob("*.js"):
         folder = dirname(f"/ui/assets/{path.relative_to(DIRECTORY)}")
-        for name in re.findall(r'from ?"(\S+\.js)"', path.read_text("utf-8")):
+        for name in re.findall(
+            r'(?:from ?|import\()"(\S+\.js)"', path.read_text("utf-8")
+        ):
             answer = await api.get(normpath(join(folder, name)))
             assert answer.headers["content-type"].startswith("text/javascript"), name
 
@@ -81,6 +95,7 @@ async def test_what_the_first_view_loads_is_under_150_kb_as_sent(api):
         waiting += [normpath(join(dirname(path), name)) for name in named]
 
     assert {"/ui/assets/style.css", "/ui/assets/map/paint.js"} <= sent.keys()
+    assert "/ui/assets/views/job.js" not in sent
     assert sum(sent.values()) < FIRST_VIEW_BYTES_MAX
 
 
@@ -100,7 +115,8 @@ async def test_the_page_is_told_of_the_other_servers(api, http, origin):
     answer = await api.get("/ui/")
 
     assert f'name="other-servers" content="{origin}"' in answer.text
-    assert f"connect-src 'self' {origin};" in answer.headers["content-security-policy"]
+    allowed = origin and f"{origin} {origin.replace('http', 'ws')}"
+    assert f"connect-src 'self' {allowed};" in answer.headers["content-security-policy"]
 
 
 @pytest.mark.parametrize("origin", [OTHER, "http://localhost:5646", "http://a.example"])

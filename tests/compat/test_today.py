@@ -110,11 +110,12 @@ def rules_of(word):
     return f'{block} {{ policy = "{policy}" }}'
 
 
-async def add_token(player, number, rules):
+async def add_token(player, number, rules, name=""):
     """Make the token that a step was asked with."""
-    name = f"of-{number}"
+    name = name or f"of-{number}"
     await player.put(f"/v1/acl/policy/{name}", {"Name": name, "Rules": rules})
-    token = await player.put("/v1/acl/token", {"Type": "client", "Policies": [name]})
+    body = {"Name": name, "Type": "client", "Policies": [name]}
+    token = await player.put("/v1/acl/token", body)
     player.ours[secret_of(player, number)] = token.json["SecretID"]
 
 
@@ -138,6 +139,6 @@ async def add_what_the_notes_say(player):
     instance["ID"] = f"_nomad-task-{web['ID']}-group-g-web-"
     body = {"SecretID": SECRET_ID, "Services": [instance]}
     await player.put(f"/v1/node/{ALPHA['ID']}/services", body)
-    await add_token(player, 25, player.steps[1]["body"]["Rules"])
+    await add_token(player, 25, player.steps[1]["body"]["Rules"], "every")
     await add_token(player, 34, 'namespace "default" { policy = "read" }')
     await add_token(player, 43, 'namespace "ops-*" { policy = "read" }')

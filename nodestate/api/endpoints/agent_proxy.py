@@ -7,10 +7,12 @@ own configuration.
 import asyncio
 import re
 from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager, closing
+from http import HTTPStatus
 from typing import Any, Final, NoReturn, TypeVar
 
 import msgspec
+from aiohttp.web import WebSocketResponse
 from msgspec.structs import replace
 
 from nodestate.acl.policies import (
@@ -20,7 +22,8 @@ from nodestate.acl.policies import (
     Capability,
 )
 from nodestate.api import agent_exec
-from nodestate.api.call import HttpCall, begin_read
+from nodestate.api.call import HttpCall, begin_read, no_effect
+from nodestate.api.merged_logs import HEARTBEAT, MERGED_LOGS_MAX, Log, MergedLogs
 from nodestate.api.problems import no_such_path, wrong_method
 from nodestate.api.replies import (
     JSON_TYPE,
@@ -44,7 +47,7 @@ from nodestate.api.route import (
 )
 from nodestate.api.simulated_agents import SimulatedAgents
 from nodestate.calls.audit import Audit
-from nodestate.calls.authorization import authorize_if, make_current
+from nodestate.calls.authorization import authorize, authorize_if, make_current
 from nodestate.calls.permissions import (
     ALLOCATION_READ,
     ANY_TOKEN,
@@ -155,22 +158,22 @@ async def _stream(
 ) -> Reply:
     """Answer with what the agent streams; an error in its first message is the status."""
     key, common = await _arguments(call, target)
-    with ExitStack() as closing:
+    with ExitStack() as stack:
         async with _agents(call, key) as agents:
             stream = await agents.open(key, method, common | fields)
-            closing.callback(stream.close)
+            stack.callback(stream.close)
             call.call_when_gone(stream.close)
             first = await stream.receive_payload()
         return EndlessReply(
             TEXT_TYPE if fields["PlainText"] else JSON_TYPE,
             _payloads(call, stream, first),
             last_words=lambda: _cut_off(call),
-            release=closing.pop_all().close,
+            release=stack.pop_all().close,
         )
 
 
 async def _payloads(
-    call: HttpCall, stream: AgentStream, payload: bytes | None
+    call: HttpCall, stream: AgentStream | MergedLogs, payload: bytes | None
 ) -> AsyncGenerator[bytes, None]:
     """Yield for as long as the caller may read; a quiet agent sends empty ones."""
     try:
@@ -371,6 +374,32 @@ async def collect_allocation(call: HttpCall) -> Reply:
 
 
 async def execute(call: HttpCall) -> Reply:
+    headers = call.request.headers
+    if not (call.lenient_flag("ws_handshake") and "Upgrade" in headers):
+        return await _execute(call)
+    lacks_token = call.services.config.acl_enabled and not call.token()
+    # A browser shows a script no status, so its socket is opened even for a refusal.
+    if not lacks_token and "Origin" not in headers:
+        call.warn(f"{no_effect('parameter', 'ws_handshake')} unless a token is missing")
+        return await _execute(call)
+    socket = agent_exec.new_socket(call)
+    await socket.prepare(call.request)
+    try:
+        first = await agent_exec.read_handshake(socket) if lacks_token else None
+        call.restart_clock()
+        if first is not None:
+            call.socket_token = (first.auth_token or "").strip()
+            await authorize(call, ANY_TOKEN)
+        return await _execute(call, socket, first)
+    except NodestateError as error:
+        return agent_exec.refusal(socket, error)
+
+
+async def _execute(
+    call: HttpCall,
+    opened: WebSocketResponse | None = None,
+    first: agent_exec.Input | None = None,
+) -> Reply:
     allocation = await _allocation(call, call.id_text, ALLOC_EXEC)
     name = _text(call, "task")
     job = call.services.view.state().job_of(allocation)
@@ -383,7 +412,7 @@ async def execute(call: HttpCall) -> Reply:
     _check_as_write(call)
     has_tty = read_word_flag(call.query, "tty")
     command = agent_exec.parse_command(_text(call, "command"))
-    socket = agent_exec.new_socket(call)
+    socket = agent_exec.new_socket(call) if opened is None else opened
     key, common = await _arguments(call, allocation)
     async with _agents(call, key) as agents:
         stream = await agents.open(
@@ -391,7 +420,9 @@ async def execute(call: HttpCall) -> Reply:
             "Allocations.Exec",
             {**common, "Task": name, "Cmd": command, "Tty": has_tty},
         )
-    return UpgradeReply(lambda: agent_exec.relay(call, socket, stream, has_tty=has_tty))
+    return UpgradeReply(
+        lambda: agent_exec.relay(call, socket, stream, first, has_tty=has_tty)
+    )
 
 
 # Files
@@ -428,6 +459,8 @@ async def ask_files(call: HttpCall) -> Reply:
     what, _, id_text = call.id_text.partition("/")
     if what == "logs":
         return await _logs(call, await _allocation(call, id_text, READ_LOGS, READ_FS))
+    if what == "merged-logs":
+        return await _merged_logs(call, id_text)
     if what not in {"cat", "ls", "readat", "stat", "stream"}:
         raise ProblemError(no_such_path(call.request.path))
     allocation, path = await _allocation(call, id_text, READ_FS), _text(call, "path")
@@ -492,21 +525,62 @@ async def _joined(
         await parts.aclose()
 
 
-async def _logs(call: HttpCall, allocation: Allocation) -> Reply:
+def _which_log(call: HttpCall) -> dict[str, Any]:
     task, kind = _text(call, "task"), _text(call, "type")
     if not task:
         raise RequestError("must provide task name")
     if kind not in {"stdout", "stderr"}:
         raise RequestError("must provide log type (stdout/stderr)")
+    return {"Task": task, "LogType": kind, **_position(call, follows=False)}
+
+
+async def _logs(call: HttpCall, allocation: Allocation) -> Reply:
+    fields = _which_log(call)
+    is_plain = read_word_flag(call.query, "plain")
     return await _stream(
-        call,
-        allocation,
-        "FileSystem.Logs",
-        Task=task,
-        LogType=kind,
-        PlainText=read_word_flag(call.query, "plain"),
-        **_position(call, follows=False),
+        call, allocation, "FileSystem.Logs", PlainText=is_plain, **fields
     )
+
+
+async def _merged_logs(call: HttpCall, id_text: str) -> Reply:
+    if not id_text.isascii():  # the answer repeats them, and JSON is UTF-8
+        raise RequestError("allocation IDs must be ASCII")
+    ids = dict.fromkeys(id_text.split(","))
+    if len(ids) > MERGED_LOGS_MAX:
+        raise RequestError(f"at most {MERGED_LOGS_MAX} allocations (MERGED_LOGS_MAX)")
+    fields = {**_which_log(call), "PlainText": True}
+    logs, unknown = {}, {}
+    for id_ in ids:
+        try:
+            allocation = await _allocation(call, id_, READ_LOGS, READ_FS)
+        except ProblemError as error:
+            if error.problem.status != HTTPStatus.NOT_FOUND:
+                raise
+            unknown[id_] = error.problem.text
+        else:
+            key, common = await _arguments(call, allocation)
+            logs[id_] = _read_log(call, key, common | fields)
+    if not logs:
+        raise ProblemError(Problem(404, next(iter(unknown.values()))))
+    merged = MergedLogs(call.services.clock, logs, unknown)
+    call.call_when_gone(merged.close)
+    return EndlessReply(
+        JSON_TYPE,
+        _payloads(call, merged, HEARTBEAT),
+        last_words=lambda: _cut_off(call),
+        release=merged.close,
+    )
+
+
+async def _read_log(call: HttpCall, key: NodeKey, body: dict[str, Any]) -> Log:
+    async with _agents(call, key) as agents:
+        stream = await agents.open(key, "FileSystem.Logs", body)
+    with closing(stream):
+        try:
+            while (payload := await stream.receive_payload()) is not None:
+                yield payload
+        except RpcError as error:
+            raise ProblemError(Problem(error.status, str(error))) from None
 
 
 def _of_agent(
@@ -609,6 +683,7 @@ ROUTES: Final = (
             TASK,
             Parameter("command", "The program and its arguments, as a list in JSON."),
             flag("tty", "Give the command a terminal."),
+            flag("ws_handshake", "The token comes in the first message."),
             answer=NEVER,
         ),
         audit=Audit.SECRETS,
@@ -621,7 +696,8 @@ ROUTES: Final = (
         ANY_TOKEN,
         _of_agent(
             "Ask for `ls/ID`, `stat/ID`, `cat/ID`, `readat/ID`, `stream/ID` or `logs/ID`"
-            " of an allocation; takes `read-fs`, or for logs `read-logs`",
+            " of an allocation, or for `merged-logs/ID,ID`; takes `read-fs`, or for logs"
+            " `read-logs`",
             Parameter("path", "The file, from the allocation's directory."),
             TASK,
             Parameter("type", "Which log: `stdout` or `stderr`."),

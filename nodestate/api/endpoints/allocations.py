@@ -17,6 +17,7 @@ from nodestate.api.call import (
     filter_of,
     index_line,
     list_body,
+    no_effect,
     read,
     read_headers,
     read_list,
@@ -39,9 +40,11 @@ from nodestate.api.route import (
     DELETES,
     FILTER,
     NAMESPACES,
+    OF_READ,
     PREFIX,
     READS,
     WRITES,
+    Header,
     Parameter,
     Route,
     flag,
@@ -75,6 +78,7 @@ from nodestate.model.allocation import (
     legacy_tasks,
 )
 from nodestate.model.command import DeleteEvaluations, MarkAllocations
+from nodestate.model.encoding import encode_json
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import Job
 from nodestate.model.node import LegacyResources
@@ -85,6 +89,8 @@ from nodestate.query.filters import Filter, compile_filter
 from nodestate.query.paging import parse_record_token
 from nodestate.watch import table_key
 from nodestate.wire.work import (
+    CURSOR_HEADER,
+    PARTIAL_HEADER,
     AllocationStopped,
     AllocationStub,
     EvaluationsCounted,
@@ -217,10 +223,15 @@ async def list_node_allocations(call: HttpCall) -> Reply:
     """Answer `GET /v1/node/:id/allocations`."""
     omits_jobs = request.read_word_flag(call.query, "omit_finished_jobs")
     options = await begin_read(call)
-    state, index, allocations = await allocations_of(call, options)
+    listed = await allocations_of(call, options, call.query.get("since", ""))
+    state, allocations = listed.state, listed.allocations
     if call.services.config.real_agents_refused:
         refuse_former_agent(call, state)
-    headers = JSON_TYPE + read_headers(call, options, index)
+    headers = JSON_TYPE + read_headers(call, options, listed.modify_index)
+    if listed.cursor:
+        headers += f"{CURSOR_HEADER}: {listed.cursor}\r\n".encode("ascii")
+    if listed.removed_ids is not None:
+        headers += f"{PARTIAL_HEADER}: true\r\n".encode("ascii")
     omitted = (COMPLETE, FAILED) if omits_jobs else ()
     # The state may change while the list is sent, so the jobs are picked now.
     jobs = [
@@ -228,13 +239,17 @@ async def list_node_allocations(call: HttpCall) -> Reply:
         for one in allocations
     ]
     bodies = map(call.services.allocations.with_job, allocations, jobs)
+    entries = chain(
+        (body.plain for body in bodies),
+        (encode_json({"ID": id_, "Removed": True}) for id_ in listed.removed_ids or ()),
+    )
     parts: list[bytes] = []
     byte_count = 0
-    for body in bodies:
-        parts.append(body.plain)
-        byte_count += len(body.plain)
+    for entry in entries:
+        parts.append(entry)
+        byte_count += len(entry)
         if byte_count > WHOLE_LIST_BYTES_MAX and not call.is_pretty():
-            pieces = _in_pieces(chain(parts, (one.plain for one in bodies)))
+            pieces = _in_pieces(chain(parts, entries))
             return EndlessReply(headers, pieces, last_words=bytes, release=lambda: None)
     return Reply(200, headers, await list_body(call, parts))
 
@@ -434,6 +449,14 @@ def _wanted(query: Query) -> Callable[[Evaluation], bool] | None:
     return is_wanted
 
 
+CURSOR: Final = Header(
+    CURSOR_HEADER, "The value of `since` for the next read.", is_certain=False
+)
+PARTIAL: Final = Header(
+    PARTIAL_HEADER,
+    "`true` if only changes are listed; a removed allocation has only `ID` and `Removed`.",
+    is_certain=False,
+)
 STATUS_AND_JOB: Final = (
     Parameter("status", "Only evaluations with this status."),
     Parameter("job", "Only evaluations of this job."),
@@ -443,6 +466,9 @@ STATUS_AND_JOB: Final = (
 
 
 async def _load_node_allocations(call: HttpCall, past: PastState) -> None:
+    if call.query.get("since", ""):
+        call.warn(f"{no_effect('parameter', 'since')} on a read of the past")
+        call.query = {**call.query, "since": ""}
     key = call.node_key()
     if call.services.config.real_agents_refused:
         # `refuse_former_agent` looks for the node. Agents read no past, so it finds none.
@@ -476,13 +502,20 @@ ROUTES: Final = (
         "node.allocations",
         list_node_allocations,
         NODE_READ_OR_OWN_AGENT,
-        read_of(
-            "List the allocations on a node",
-            list[FullAllocation],
-            flag(
-                "omit_finished_jobs",
-                "Send `Job` as null for complete and failed allocations.",
+        replace(
+            read_of(
+                "List the allocations on a node",
+                list[FullAllocation],
+                flag(
+                    "omit_finished_jobs",
+                    "Send `Job` as null for complete and failed allocations.",
+                ),
+                Parameter(
+                    "since",
+                    "For the node's agent: `0`, or its last cursor to get only changes.",
+                ),
             ),
+            answer_headers=(*OF_READ, CURSOR, PARTIAL),
         ),
         load=_load_node_allocations,
     ),

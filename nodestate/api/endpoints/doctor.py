@@ -178,6 +178,13 @@ async def _ask_servers(services: Services) -> list[ServerFacts]:
         checkup=checkup,
     )
     servers = {one.name: one for one in (own, *others)}
+    for address in services.leadership.servers():
+        if address.server_id in servers:
+            servers[address.server_id] = replace(
+                servers[address.server_id],
+                http_address=address.http_address,
+                peer_address=address.peer_address,
+            )
     last_index = max((one.last_index for one in health), default=0)
     for one in health:
         if one.server_id in servers:

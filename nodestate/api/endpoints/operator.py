@@ -39,7 +39,7 @@ from nodestate.api.route import (
     ask,
     integer,
 )
-from nodestate.calls.caller import LEADER_POLL_S, ask_leader
+from nodestate.calls.caller import ask_leader
 from nodestate.calls.options import Query
 from nodestate.calls.permissions import MANAGEMENT, OPERATOR_READ, OPERATOR_WRITE
 from nodestate.calls.problems import (
@@ -278,7 +278,7 @@ async def _administer(call: HttpCall, change: Callable[[float], Awaitable[T]]) -
         except NoLeaderError:
             if call.is_out_of_time():
                 raise
-        await call.services.clock.sleep(min(LEADER_POLL_S, call.remaining_s()))
+        await call.pause()
 
 
 # Cluster settings are written whole, optionally by check-and-set. Some of Nomad's have
@@ -410,7 +410,7 @@ async def _ask_health(call: HttpCall) -> LeaderReport:
             # This is a read, so it has no unknown outcome.
             if call.is_out_of_time():
                 raise NoLeaderError("no leader said how the servers do") from None
-        await services.clock.sleep(min(LEADER_POLL_S, call.remaining_s()))
+        await call.pause()
 
 
 def summarize(
@@ -526,11 +526,10 @@ async def collect_garbage(call: HttpCall) -> Reply:
     Collection is idempotent, so it is retried across leaders.
     """
     await call.prepare_write()
-    clock = call.services.clock
     while (failure := await _try_collect(call)) is not None:
         if call.is_out_of_time():
             raise failure
-        await clock.sleep(min(LEADER_POLL_S, call.remaining_s()))
+        await call.pause()
     return Reply(200, b"", Body(b""))
 
 

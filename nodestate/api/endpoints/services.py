@@ -19,7 +19,7 @@ from nodestate.api.call import (
     list_body,
     next_page_line,
     no_effect,
-    read,
+    read_news,
     written,
 )
 from nodestate.api.lists import encode_parts, slices
@@ -44,6 +44,7 @@ from nodestate.api.route import (
 )
 from nodestate.api.shapes import encode
 from nodestate.calls import services as registry
+from nodestate.calls.changes import Interest
 from nodestate.calls.options import ALL_NAMESPACES
 from nodestate.calls.permissions import (
     ALLOCATION_READ,
@@ -54,16 +55,15 @@ from nodestate.calls.permissions import (
     SERVICE_READ,
 )
 from nodestate.calls.problems import ProblemError
-from nodestate.calls.waiting import wait_until_past
+from nodestate.calls.waiting import wait_for_news
 from nodestate.clock import Pace
 from nodestate.errors import RequestError
 from nodestate.fsm.keys import (
     allocation_services_key,
     job_services_key,
     namespace_services_key,
-    service_key,
 )
-from nodestate.fsm.state import State
+from nodestate.fsm.state import SERVICES, State
 from nodestate.model.command import DeleteService
 from nodestate.model.job import JobKey
 from nodestate.model.service import ServiceInstance
@@ -82,8 +82,9 @@ async def list_services(call: HttpCall) -> Reply:
     """Answer `GET /v1/services`; released versions answer any token, so none is refused."""
     options = await begin_read(call)
     namespace = request.read_namespace(call.query, may_be_all=True)
-    watched = namespace_services_key(namespace)
-    state, headers = await read(call, options, registry.table_index, watched)
+    # Not only names and tags: a proxy may wait here alone, and then read each service again.
+    interest = Interest(SERVICES, namespace_services_key(namespace))
+    state, headers = await read_news(call, options, registry.table_index, interest)
     permissions = call.identity().permissions
     assert SERVICE_READ.is_met is not None
     if not SERVICE_READ.is_met(permissions, call.query):
@@ -108,14 +109,15 @@ async def read_service(call: HttpCall) -> Reply:
     if more:
         raise ProblemError(wrong_method(b"DELETE"))
     query, backend, namespace = call.query, call.services, _one_namespace(call)
-    choose = registry.chooser(query.get("choose", ""))
+    choice = registry.parse_choice(query.get("choose", ""))
     wanted = filter_of(query.get("filter", ""), ServiceInstance)
     per_page = parse_per_page(query.get("per_page", ""))
     first_id = query.get("next_token", "").removeprefix(f"{namespace}.")
     options = await begin_read(call)
     if options.index:
-        watched = service_key(namespace, name)
-        await wait_until_past(call, options, watched, registry.table_index)
+        is_whole = wanted is None and not per_page and not first_id
+        interest = registry.interest_in(namespace, name, choice if is_whole else None)
+        await wait_for_news(call, options, interest, registry.table_index)
 
     def index() -> int:
         return call.index_of(registry.table_index(backend.view.state()))
@@ -130,7 +132,9 @@ async def read_service(call: HttpCall) -> Reply:
         if 0 < per_page < len(found):
             headers += next_page_line(f"{namespace}.{found[per_page].id}")
             del found[per_page:]
-        parts = await encode_parts(backend.clock, choose(found), encode)
+        parts = await encode_parts(
+            backend.clock, registry.chosen(found, choice), encode
+        )
         return headers, await list_body(call, parts)
 
     contact = contact_lines(backend, options)
@@ -153,8 +157,8 @@ async def list_job_services(call: HttpCall) -> Reply:
     """Answer `GET /v1/job/:id/services`."""
     options = await begin_read(call)
     key = JobKey((_one_namespace(call), call.id_text))
-    watched = job_services_key(key)
-    state, headers = await read(call, options, registry.table_index, watched)
+    interest = Interest(SERVICES, job_services_key(key))
+    state, headers = await read_news(call, options, registry.table_index, interest)
     return await _reply(call, state, state.services_by_job.group(key), headers)
 
 
@@ -163,8 +167,8 @@ async def list_allocation_services(call: HttpCall) -> Reply:
     options, id_ = await begin_read(call), call.id_text.lower()
     known = call.services.view.state().allocations.get(id_)
     is_hidden = known is not None and visible(call, known) is None
-    watched = allocation_services_key("" if is_hidden else id_)
-    state, headers = await read(call, options, registry.table_index, watched)
+    interest = Interest(SERVICES, allocation_services_key("" if is_hidden else id_))
+    state, headers = await read_news(call, options, registry.table_index, interest)
     is_seen = visible(call, state.allocations.get(id_)) is not None
     ids = state.services_by_allocation.group(id_) if is_seen else ()
     return await _reply(call, state, ids, headers)

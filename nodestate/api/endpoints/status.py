@@ -25,6 +25,7 @@ from nodestate.api.condition_gauges import (
     condition_gauges,
 )
 from nodestate.api.endpoints.agent_proxy import SHOWN_MAX, stream_agent_log
+from nodestate.api.gauges import GaugeTable, json_parts, prometheus_parts
 from nodestate.api.job_gauges import AUTOPILOT_HEALTHY, describe_gauge, job_gauges
 from nodestate.api.problems import INVALID_METHOD
 from nodestate.api.replies import JSON_TYPE, TEXT_TYPE, Body, EndlessReply, Reply
@@ -52,7 +53,7 @@ from nodestate.calls.options import Query, parse_boolean
 from nodestate.calls.permissions import AGENT_READ, AGENT_WRITE, NODE_READ, OPEN
 from nodestate.calls.problems import Problem, ProblemError, too_many
 from nodestate.calls.waiting import is_fresh
-from nodestate.clock import Pace, in_slices
+from nodestate.clock import in_slices
 from nodestate.config.settings import LOG_LEVELS, ServerConfig, split_address
 from nodestate.errors import (
     NoLeaderError,
@@ -64,10 +65,8 @@ from nodestate.fsm.state import ACL_TOKENS
 from nodestate.logs import LISTENERS_MAX, Listener
 from nodestate.metrics import (
     PROMETHEUS_CONTENT_TYPE,
-    GaugeSummary,
     MetricsSummary,
     ServerMetrics,
-    prometheus_lines,
 )
 from nodestate.model.node import Record
 from nodestate.model.outcome import ReadTroubles, Trouble, TroublesAnswer
@@ -636,30 +635,23 @@ class Monitor:
 PEER_METRICS_S_MAX: Final = 1.0
 
 
-LINES_PER_STEP: Final = 512
-
-
 async def read_metrics(call: HttpCall) -> Reply:
     """Answer `GET /v1/metrics`."""
     services = call.services
     of_leader = await _state_gauges(call) + await _health_gauges(call)
     if call.query.get("format", "") == "prometheus":
         header = f"Content-Type: {PROMETHEUS_CONTENT_TYPE}\r\n".encode("ascii")
-        lines, pace = [services.metrics.to_prometheus()], Pace(services.clock)
-        for line in prometheus_lines(of_leader, _describe):
-            lines.append(line)
-            if len(lines) % LINES_PER_STEP == 0:
-                await pace.pause_if_due()
-        return Reply(200, header, Body("".join(lines).encode()))
+        declared = services.metrics.to_prometheus().encode()
+        text = await in_slices(prometheus_parts(of_leader, _describe), services.clock)
+        return Reply(200, header, Body(b"".join([declared, *text])))
     if call.query.get("format", "") not in {"", "json"}:
         call.warn(f"{no_effect('parameter', 'format')} unless it is prometheus")
     summary = services.metrics.summary(services.clock.now_ns())
-    return call.json(
-        msgspec.structs.replace(summary, gauges=summary.gauges + of_leader)
-    )
+    parts = await in_slices(json_parts(of_leader), services.clock)
+    return call.json(msgspec.structs.replace(summary, gauges=[*summary.gauges, *parts]))
 
 
-async def _state_gauges(call: HttpCall) -> list[GaugeSummary]:
+async def _state_gauges(call: HttpCall) -> list[GaugeTable]:
     """Return the leader's gauges. The route is open, so names take a token's rights."""
     services = call.services
     if not services.leadership.status().is_leader:
@@ -670,11 +662,13 @@ async def _state_gauges(call: HttpCall) -> list[GaugeSummary]:
         permissions = (
             found.permissions if isinstance(found, Identity) else NOTHING_PERMITTED
         )
-    gauges = await in_slices(job_gauges(state, permissions), services.clock)
+    has_dead_children = services.config.metrics_of_dead_children
+    of_jobs = job_gauges(state, permissions, has_dead_children=has_dead_children)
+    gauges = await in_slices(of_jobs, services.clock)
     if permissions.allows_node_read:
-        gauges += await in_slices(condition_gauges(state), services.clock)
+        gauges.append(await in_slices(condition_gauges(state), services.clock))
         work = rule_gauges(services.view.state(), services.clock.now_ns())
-        gauges += await in_slices(work, services.clock)
+        gauges.append(await in_slices(work, services.clock))
     return gauges
 
 
@@ -683,7 +677,7 @@ def _describe(name: str) -> str:
     return ours.get(name) or describe_gauge(name)
 
 
-async def _health_gauges(call: HttpCall) -> list[GaugeSummary]:
+async def _health_gauges(call: HttpCall) -> list[GaugeTable]:
     """Return what `operator autopilot health` says, on the leader alone, as in Nomad."""
     if not call.services.leadership.status().is_leader:
         return []
@@ -691,7 +685,7 @@ async def _health_gauges(call: HttpCall) -> list[GaugeSummary]:
         health = await ask_health(call.services, PEER_METRICS_S_MAX)
     except (NoLeaderError, OutcomeUnknownError):
         return []
-    return [GaugeSummary(AUTOPILOT_HEALTHY, float(health.is_healthy), {})]
+    return [GaugeTable([AUTOPILOT_HEALTHY], [{}], [[int(health.is_healthy)]])]
 
 
 class LeaderReport(NamedTuple):

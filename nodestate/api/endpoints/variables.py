@@ -1,8 +1,9 @@
-"""`/v1/vars`, `/v1/var/…` and the root keys."""
+"""`/v1/vars`, `/v1/var/…` with its locks, and the root keys."""
 
 import re
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from http import HTTPStatus
 from typing import Final
 
@@ -14,14 +15,16 @@ from nodestate.acl.policies import (
     VARIABLE_WRITE,
     Capability,
 )
-from nodestate.api import request, views
+from nodestate.api import locks, request, views
 from nodestate.api.call import (
     HttpCall,
     begin_read,
     filter_of,
     index_line,
+    no_effect,
     read,
     read_list,
+    read_news,
     select_page,
     text_reply,
 )
@@ -41,6 +44,7 @@ from nodestate.api.route import (
     read_of,
     write_of,
 )
+from nodestate.calls import variables
 from nodestate.calls.audit import Audit
 from nodestate.calls.authorization import authorize_if
 from nodestate.calls.keyring import ALGORITHM, Cipher
@@ -51,27 +55,32 @@ from nodestate.calls.permissions import (
     of_some_variable,
 )
 from nodestate.calls.problems import Problem, ProblemError
-from nodestate.calls.waiting import wait_until_fresh
-from nodestate.errors import RequestError
-from nodestate.fsm.state import VARIABLES, State
+from nodestate.calls.waiting import wait_for_news, wait_until_fresh
+from nodestate.errors import PermissionDeniedError, RequestError
+from nodestate.fsm.locks import held_lease
+from nodestate.fsm.state import State
 from nodestate.fsm.variables import KEY_NOT_FOUND, newest_root_key
 from nodestate.model.command import (
+    AcquireLock,
     DeleteVariable,
     PutVariable,
+    ReleaseLock,
     RemoveRootKey,
+    RenewLock,
+    RevokeLock,
     RotateRootKey,
 )
-from nodestate.model.outcome import CAS_CONFLICT, KEY_NOT_ACTIVE
+from nodestate.model.outcome import CAS_CONFLICT, KEY_NOT_ACTIVE, LOCK_NOT_HELD, LOCKED
 from nodestate.model.text import LONG_SHOWN_MAX, excerpt
 from nodestate.model.variable import (
     PATH_CHARACTERS_MAX,
     RootKey,
     Variable,
     VariableKey,
-    variable_text,
 )
-from nodestate.watch import record_key, table_key
+from nodestate.watch import table_key
 from nodestate.wire.variables import (
+    LockSent,
     RootKeyInBackups,
     RootKeyRotated,
     RootKeyShown,
@@ -88,7 +97,7 @@ NOT_FOUND: Final = "variable not found"
 MISSING_PATH: Final = "missing variable path"
 NO_ITEMS: Final = "variable missing required Items object"
 TOO_LARGE: Final = "variables are limited to 64KiB in total size"
-NO_LOCKS: Final = "variable locks are not supported: {}"
+NO_LOCK_ID: Final = "{} needs the ID of the lock in Lock.ID"
 KEY_GONE: Final = (
     "the key was rotated, and a restore or a removal has taken the new key since"
 )
@@ -109,7 +118,7 @@ RESERVED_TEMPLATES: Final = (
 _PATH: Final = re.compile(f"[a-zA-Z0-9_~/-]{{1,{PATH_CHARACTERS_MAX}}}")
 _KEY_ID: Final = re.compile("[0-9a-f-]{36}")
 _CAS: Final = re.compile("[0-9]{1,18}")
-_LOCKS: Final = ("lock-acquire", "lock-release", "lock-renew")
+_NO_LOCK: Final = LockSent()
 
 
 async def list_variables(call: HttpCall) -> Reply:
@@ -125,17 +134,22 @@ async def list_variables(call: HttpCall) -> Reply:
         is_wanted=None if wanted is None else wanted.matches,
     )
     await wait_until_fresh(call, options)
-    return await read_list(call, options, views.VARIABLES, selection)
+    if options.index:
+        interest = variables.interest_in_list(
+            call, selection.namespace, selection.prefix
+        )
+        await wait_for_news(call, options, interest, variables.table_index)
+    return await read_list(call, replace(options, index=0), views.VARIABLES, selection)
 
 
 async def read_variable(call: HttpCall) -> Reply:
     """Answer `GET /v1/var/:path`."""
     key = await _permitted_key(call, request.read_namespace(call.query), VARIABLE_READ)
-    state, headers = await read(
+    state, headers = await read_news(
         call,
         await begin_read(call),
-        lambda state: state.record_index(VARIABLES, state.variables.get(key)),
-        record_key(VARIABLES, variable_text(key)),
+        partial(variables.index_of, key),
+        variables.interest_in(key),
     )
     variable = state.variables.get(key)
     if variable is None:
@@ -145,23 +159,49 @@ async def read_variable(call: HttpCall) -> Reply:
 
 
 async def write_variable(call: HttpCall) -> Reply:
-    """Answer `PUT /v1/var/:path`."""
-    sent, services = await call.decoded(VariableSent), call.services
+    """Answer `PUT /v1/var/:path`, which also acquires, renews and ends its lock."""
+    sent = await call.decoded(VariableSent)
     call.take_namespace(sent.namespace, overrides=True)
     namespace = request.read_namespace(call.query)
     key = await _permitted_key(call, namespace, VARIABLE_WRITE)
-    items, cas_index = _checked_items(call, sent), _cas_index(call)
+    operation, lock = locks.operation_of(call), sent.lock or _NO_LOCK
+    if operation not in {"", locks.ACQUIRE} and "cas" in call.query:
+        raise RequestError(f"cas cannot be used with {operation}")
+    if operation == locks.REVOKE:
+        return await _revoke(call, key, lock)
+    if "force" in call.query:
+        call.warn(f"{no_effect('parameter', 'force')} without {locks.REVOKE}")
+    if operation in {locks.RENEW, locks.RELEASE}:
+        return await _renew_or_release(call, operation, key, sent)
+    if not sent.items and not operation:
+        raise RequestError(NO_ITEMS)
+    items, cas_index = _checked_items(sent), _cas_index(call)
     _check_path(call.id_text)
+    if operation:
+        durations_ns = locks.ttl_ns(lock), locks.delay_ns(lock)
+        acquire = partial(_acquire, call, key, items, cas_index, durations_ns)
+        return await _with_cipher(call, AcquireLock.since, acquire)
+    if not lock.id and (lock.ttl or lock.lock_delay):
+        call.warn(f"{no_effect('field', 'Lock')} without its ID or {locks.ACQUIRE}")
+    _check_durations(call, key, lock)
+    put = partial(_put, call, key, items, cas_index, lock.id)
+    return await _with_cipher(call, PutVariable.since, put)
+
+
+async def _with_cipher(
+    call: HttpCall, version: int, write: Callable[[Cipher], Awaitable[Reply]]
+) -> Reply:
+    """Write with the active root key, and again if that is replaced meanwhile."""
     await call.prepare_write()
     # Servers of an older release would not answer when they are offered the key.
-    await call.require_version(PutVariable.since)
-    content = call.content
+    await call.require_version(version)
+    services, content = call.services, call.content
     while True:
         active = newest_root_key(services.view.state())
         cipher = await services.keyring.cipher_for_writing(call.remaining_s())
         _stand_for_digest(call, content, cipher)
         try:
-            return await _put(call, cipher, key, items, cas_index)
+            return await write(cipher)
         except ProblemError as error:
             # After a rotation that this server had not seen, both the ciphertext and the
             # digest of a repeated request were made with the wrong key.
@@ -197,19 +237,21 @@ def _stand_for_digest(call: HttpCall, content: bytes, cipher: Cipher) -> None:
 
 async def _put(
     call: HttpCall,
-    cipher: Cipher,
     key: VariableKey,
     items: dict[str, str],
     cas_index: int | None,
+    lock_id: str,
+    cipher: Cipher,
 ) -> Reply:
     services = call.services
     command = PutVariable(
         at_ns=services.clock.now_ns(),
         variable=cipher.encrypt(key, items),
         cas_index=cas_index,
+        lock_sha256=locks.digest_of(lock_id),
     )
 
-    def written(index: int) -> Reply:
+    async def written(index: int) -> Reply:
         variable = services.view.state().variables.get(key)
         if variable is None or variable.create_index > index:  # deleted meanwhile
             variable = replace(
@@ -217,11 +259,140 @@ async def _put(
             )
         if variable.modify_index != index:
             variable = replace(variable, modify_index=index, modify_time=command.at_ns)
-        return call.json(variable_shown(variable, items), headers=index_line(index))
+        lease = held_lease(services.view.state(), key, command.lock_sha256)
+        variable = replace(variable, lock=lease.lock if lease else None)
+        shown = variable_shown(variable, items, lock_id)
+        return call.json(shown, headers=index_line(index))
 
     reply = await _change(call, command, key, written)
     await services.keyring.confirm(cipher, call.remaining_s())
     return reply
+
+
+async def _acquire(
+    call: HttpCall,
+    key: VariableKey,
+    items: dict[str, str],
+    cas_index: int | None,
+    durations_ns: tuple[int, int],
+    cipher: Cipher,
+) -> Reply:
+    services, lock_id = call.services, locks.new_id(call)
+    command = AcquireLock(
+        at_ns=services.clock.now_ns(),
+        variable=cipher.encrypt(key, items),
+        lock_sha256=locks.digest_of(lock_id),
+        ttl_ns=durations_ns[0],
+        delay_ns=durations_ns[1],
+        cas_index=cas_index,
+        keeps_items=not items,
+    )
+
+    async def acquired(index: int) -> Reply:
+        if call.is_replayed:
+            # The caller counts from this request, and the leader from the first one.
+            try:
+                await _renew(call, key, lock_id)
+            except ProblemError as error:
+                # That the lock has ended is final too: a client in doubt may stop asking.
+                if error.problem.text != LOCK_NOT_HELD:
+                    raise
+            call.is_replayed = True
+        variable = _held_variable(call, key, lock_id)
+        shown = variable_shown(variable, items or await _items(call, variable), lock_id)
+        return call.json(shown, headers=index_line(index) + NO_STORE)
+
+    reply = await _change(call, command, key, acquired)
+    await services.keyring.confirm(cipher, call.remaining_s())
+    return reply
+
+
+async def _renew_or_release(
+    call: HttpCall, operation: str, key: VariableKey, sent: VariableSent
+) -> Reply:
+    """Neither touches the items, which Nomad's client sends with every renewal."""
+    lock = sent.lock or _NO_LOCK
+    _check_path(call.id_text)
+    if not lock.id:
+        raise RequestError(NO_LOCK_ID.format(operation))
+    _check_durations(call, key, lock)
+    await call.prepare_write()
+    if operation == locks.RENEW:
+        await _renew(call, key, lock.id)
+        variable = _held_variable(call, key, lock.id)
+        shown = variable_shown(variable, None, lock.id)
+        return call.json(shown, headers=index_line(variable.modify_index) + NO_STORE)
+    if sent.items:
+        call.warn(no_effect("field", "Items"))
+    digest, at_ns = locks.digest_of(lock.id), call.services.clock.now_ns()
+    call.stand_for(digest)
+    outcome = await call.propose(ReleaseLock(at_ns=at_ns, key=key, lock_sha256=digest))
+    shown = variable_shown(replace(_stored(call, key), lock=None), None)
+    return call.json(shown, headers=index_line(outcome.index))
+
+
+def _check_management(call: HttpCall) -> None:
+    """`write` is not enough: every contender has that."""
+    if not call.identity().permissions.is_management:
+        raise PermissionDeniedError(MANAGEMENT.name)
+
+
+async def _revoke(call: HttpCall, key: VariableKey, lock: LockSent) -> Reply:
+    await authorize_if(call, _check_management)
+    _check_path(call.id_text)
+    if not _CAS.fullmatch(str(lock.index)):
+        raise RequestError("Lock.Index must be the lock's fencing number")
+    is_forced = request.read_flag(call.query, "force")
+    await call.prepare_write()
+    # Not the body, which may have items.
+    call.stand_for(str(lock.index).encode())
+    command = RevokeLock(
+        at_ns=call.services.clock.now_ns(),
+        key=key,
+        lock_index=lock.index,
+        is_forced=is_forced,
+    )
+    index = (await call.propose(command)).index
+    lease = call.services.view.state().leases.get(key)
+    left = lease.lock if lease and not lease.id_sha256 else None
+    shown = variable_shown(replace(_stored(call, key), lock=left), None)
+    return call.json(shown, headers=index_line(index))
+
+
+async def _renew(call: HttpCall, key: VariableKey, lock_id: str) -> None:
+    # An outcome from an earlier request would promise a time that nobody counts.
+    call.drop_key()
+    digest, at_ns = locks.digest_of(lock_id), call.services.clock.now_ns()
+    await call.propose(RenewLock(at_ns=at_ns, key=key, lock_sha256=digest))
+
+
+def _check_durations(call: HttpCall, key: VariableKey, lock: LockSent) -> None:
+    if lease := held_lease(call.services.view.state(), key, locks.digest_of(lock.id)):
+        locks.check_unchanged(lock, lease.lock)
+
+
+def _held_variable(call: HttpCall, key: VariableKey, lock_id: str) -> Variable:
+    """Return the variable with the caller's lock; 409 if that has ended already."""
+    lease = held_lease(call.services.view.state(), key, locks.digest_of(lock_id))
+    if lease is None:
+        raise ProblemError(Problem(409, LOCK_NOT_HELD))
+    return replace(_stored(call, key), lock=lease.lock)
+
+
+def _stored(call: HttpCall, key: VariableKey) -> Variable:
+    """Return the variable, or one with nothing but its key."""
+    known = call.services.view.state().variables.get(key)
+    return known or Variable(namespace=key[0], path=key[1])
+
+
+async def _items(call: HttpCall, variable: Variable) -> dict[str, str] | None:
+    """Return a variable's items for the answer to a write, if the caller may read them."""
+    may_read = call.identity().permissions.allows_variable(*variable.key, VARIABLE_READ)
+    if variable.ciphertext and may_read:
+        # Without its key a variable can still be locked, replaced or deleted.
+        with suppress(ProblemError):
+            return await call.services.keyring.decrypt(variable)
+    return None
 
 
 async def delete_variable(call: HttpCall) -> Reply:
@@ -232,13 +403,35 @@ async def delete_variable(call: HttpCall) -> Reply:
     if _PATH.fullmatch(call.id_text) is None:
         # No variable has such a path, which need not even be text that the log can hold.
         key = VariableKey((namespace, ""))
+    digest = locks.digest_of(await _lock_id_of_delete(call))
     await call.prepare_write()
     command = DeleteVariable(
-        at_ns=call.services.clock.now_ns(), key=key, cas_index=cas_index
+        at_ns=call.services.clock.now_ns(),
+        key=key,
+        cas_index=cas_index,
+        lock_sha256=digest,
     )
-    return await _change(
-        call, command, key, lambda index: Reply(204, index_line(index), Body(b""))
-    )
+
+    async def deleted(index: int) -> Reply:
+        return Reply(204, index_line(index), Body(b""))
+
+    return await _change(call, command, key, deleted)
+
+
+async def _lock_id_of_delete(call: HttpCall) -> str:
+    """Return the `Lock.ID` of the body. Any other body is ignored, as it always was."""
+    if (
+        not 0
+        < (call.request.content_length or 0)
+        <= call.services.config.body_bytes_max
+    ):
+        return ""
+    lock = None
+    with suppress(RequestError):
+        lock = (await call.decoded(VariableSent)).lock
+    lock_id = lock.id if lock else ""
+    call.stand_for(locks.digest_of(lock_id))
+    return lock_id
 
 
 async def _permitted_key(
@@ -251,37 +444,33 @@ async def _permitted_key(
 
 async def _change(
     call: HttpCall,
-    command: PutVariable | DeleteVariable,
+    command: PutVariable | DeleteVariable | AcquireLock,
     key: VariableKey,
-    done: Callable[[int], Reply],
+    done: Callable[[int], Awaitable[Reply]],
 ) -> Reply:
-    """Propose a change. If its `cas` fails, answer with the variable as it is now."""
+    """Propose a change. If one with `cas` conflicts, answer with the variable as it is now.
+
+    Nomad's client reads a variable out of every 409 to such a request.
+    """
     try:
-        return done((await call.propose(command)).index)
+        outcome = await call.propose(command)
     except ProblemError as error:
-        if error.problem.text != CAS_CONFLICT:
+        is_conflict = error.problem.text in {CAS_CONFLICT, LOCKED, LOCK_NOT_HELD}
+        if not is_conflict or command.cas_index is None:
             raise
-    namespace, path = key
-    variable, items = call.services.view.state().variables.get(key), None
-    may_read = call.identity().permissions.allows_variable(*key, VARIABLE_READ)
-    if variable is not None and may_read:
-        # Without its key a variable can still be replaced or deleted, by its index.
-        with suppress(ProblemError):
-            items = await call.services.keyring.decrypt(variable)
-    shown = variable_shown(variable or Variable(namespace=namespace, path=path), items)
+    else:
+        return await done(outcome.index)
+    variable = _stored(call, key)
+    shown = variable_shown(variable, await _items(call, variable))
     return call.json(shown, headers=index_line(shown.modify_index), status=409)
 
 
-def _checked_items(call: HttpCall, sent: VariableSent) -> dict[str, str]:
-    lock = next((name for name in _LOCKS if name in call.query), "")
-    if lock or sent.lock:
-        raise RequestError(NO_LOCKS.format(lock or "Lock"))
-    if not sent.items:
-        raise RequestError(NO_ITEMS)
-    texts = (*sent.items, *sent.items.values())
+def _checked_items(sent: VariableSent) -> dict[str, str]:
+    items = sent.items or {}
+    texts = (*items, *items.values())
     if sum(len(text.encode()) for text in texts) > ITEMS_BYTES_MAX:
         raise RequestError(TOO_LARGE)
-    return sent.items
+    return items
 
 
 def _check_path(path: str) -> None:
@@ -414,14 +603,22 @@ ROUTES: Final = (
         of_some_variable(VARIABLE_WRITE),
         replace(
             write_of(
-                "Create or replace a variable",
+                "Create, replace or lock a variable",
                 VariableShown,
                 NAMESPACE,
                 CAS,
-                *(
-                    Parameter(name, "Refused: locks are not supported.")
-                    for name in _LOCKS
+                Parameter(
+                    locks.ACQUIRE,
+                    "Also lock it, for `Lock.TTL`; 409 if it is locked. Needs no items.",
                 ),
+                Parameter(locks.RENEW, "Only renew the lock that has `Lock.ID`."),
+                Parameter(locks.RELEASE, "Only release the lock that has `Lock.ID`."),
+                Parameter(
+                    locks.REVOKE,
+                    "Only take the lock from its holder, and let it run out. "
+                    "Needs a management token.",
+                ),
+                flag("force", f"With `{locks.REVOKE}`: free the lock at once."),
                 body=VariableSent,
             ),
             conflict=VariableShown,

@@ -1,0 +1,76 @@
+"""The logs of several allocations as one stream of JSON lines.
+
+A browser has six connections to a server, so a page cannot follow each log on its own.
+"""
+
+import asyncio
+from collections.abc import AsyncGenerator, Mapping
+from contextlib import aclosing
+from typing import Final
+
+import msgspec
+
+from nodestate.calls.problems import problem_of
+from nodestate.clock import Clock
+from nodestate.errors import FrameError, NodestateError
+from nodestate.wire.agent_proxy import HEARTBEAT_S
+
+MERGED_LOGS_MAX: Final = 50
+WAITING_LINES_MAX: Final = 8
+"""Behind these, each log waits its turn with one piece, and its agent is slowed down."""
+HEARTBEAT: Final = b"{}\n"
+BROKEN: Final = "the stream to the node's agent broke"
+
+Log = AsyncGenerator[bytes, None]
+
+
+class MergedLogs:
+    """Reads all logs at once. One that fails or stalls holds up no other."""
+
+    def __init__(
+        self, clock: Clock, logs: Mapping[str, Log], failed: Mapping[str, str]
+    ) -> None:
+        """Both are by allocation ID; `failed` says why the others cannot be read."""
+        self._lines: asyncio.Queue[bytes | None] = asyncio.Queue(WAITING_LINES_MAX)
+        self._tasks = (
+            asyncio.create_task(self._read_all(logs, failed)),
+            asyncio.create_task(self._beat(clock)),
+        )
+
+    async def receive_payload(self) -> bytes | None:
+        """Return the next line, or `None` when all logs have ended."""
+        return await self._lines.get()
+
+    def close(self) -> None:
+        """End all logs, and wake the reader."""
+        for task in self._tasks:
+            task.cancel()
+        if self._lines.empty():
+            self._lines.put_nowait(None)
+
+    async def _read_all(
+        self, logs: Mapping[str, Log], failed: Mapping[str, str]
+    ) -> None:
+        for id_, reason in failed.items():
+            await self._put(id_, Error=reason)
+        await asyncio.gather(*(self._read(id_, log) for id_, log in logs.items()))
+        await self._lines.put(None)
+
+    async def _read(self, id_: str, log: Log) -> None:
+        try:
+            async with aclosing(log):
+                async for data in log:
+                    if data:
+                        await self._put(id_, Data=data)
+        except (ConnectionError, FrameError):
+            await self._put(id_, Error=BROKEN)
+        except NodestateError as error:
+            await self._put(id_, Error=problem_of(error).text)
+
+    async def _beat(self, clock: Clock) -> None:
+        while True:
+            await clock.sleep(HEARTBEAT_S)
+            await self._lines.put(HEARTBEAT)
+
+    async def _put(self, id_: str, **fields: bytes | str) -> None:
+        await self._lines.put(msgspec.json.encode({"AllocID": id_, **fields}) + b"\n")
