@@ -300,7 +300,7 @@ def agrees(session: Session, named: str, job_id: str, *, doing: str) -> bool:
     session.console.output(
         "For confirmation, an exact 'y' is required."
         if answer and answer[0] not in "nN"
-        else "Cancelling job stop"
+        else f"Cancelling {session.command}"
     )
     return False
 

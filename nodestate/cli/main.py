@@ -16,6 +16,7 @@ import msgspec
 
 from nodestate import __version__
 from nodestate.cli import completion
+from nodestate.cli.nomad_commands import SHORT_FORMS, spelled_out, why_absent
 from nodestate.cli.session import (
     EXIT_FAILED,
     EXIT_OK,
@@ -56,6 +57,11 @@ MODULES: Final = {
     "job erase": "job.erasures",
     "job inspect": "job.batch",
     "job periodic": "job.batch",
+    "job restart": "job.restarts",
+    "job start": "job.starts",
+    "job scaling-events": "job.scaling",
+    "scaling": "job.scaling",
+    "job deployments": "job.deployments",
     "deployment": "job.deployments",
     "alloc": "job.work",
     "alloc checks": "job.tasks",
@@ -65,6 +71,8 @@ MODULES: Final = {
     "alloc restart": "job.tasks",
     "alloc signal": "job.tasks",
     "eval": "job.work",
+    "eval delete": "job.evaluations",
+    "status": "cluster.any_status",
     "history": "cluster.history",
     "node history": "cluster.history",
     "alloc history": "cluster.history",
@@ -72,6 +80,8 @@ MODULES: Final = {
     "service": "job.services",
     "namespace": "access.namespaces",
     "var": "access.variables",
+    "var lock": "access.locks",
+    "var unlock": "access.locks",
     "acl": "access.acl",
     "server": "cluster.operator",
     "doctor": "cluster.doctor",
@@ -80,6 +90,9 @@ MODULES: Final = {
     "operator": "cluster.operator",
     "operator root": "cluster.root_keys",
     "operator import": "cluster.importing",
+    "operator api": "cluster.requests",
+    "operator metrics": "cluster.figures",
+    "server info": "cluster.figures",
     "cluster": "cluster.folders",
     "tls": "cluster.tls",
     "simulate-agents": "node.simulate_agents",
@@ -90,12 +103,6 @@ MODULES: Final = {
 """Command prefix to module; the longest prefix wins."""
 
 
-ALIASES: Final = {
-    ("node", "list"): "status",
-    ("job", "list"): "status",
-    ("alloc", "list"): "status",
-}
-"""What people type, and the verb that it stands for."""
 _DESTROYING: Final = frozenset(
     {"stop", "purge", "delete", "drain", "fail", "gc", "restore", "remove-peer"}
     | {"revert", "restart", "signal", "roll", "kill", "pause", "down", "silence"}
@@ -111,8 +118,7 @@ _SLIP_RATIO_MIN: Final = 0.75
 
 def find(arguments: Sequence[str]) -> tuple[Command | None, Sequence[str]]:
     """Return the command that the first words name, if any, and the remaining words."""
-    if arguments[1:] and (verb := ALIASES.get((arguments[0], arguments[1]))):
-        arguments = [arguments[0], verb, *arguments[2:]]
+    arguments = spelled_out(arguments)
     beginnings = [" ".join(arguments[:length]) for length in range(WORDS_MAX, 0, -1)]
     module = next((MODULES[name] for name in beginnings if name in MODULES), None)
     if module is None:
@@ -302,7 +308,9 @@ def _complete(arguments: Sequence[str], session: Session) -> int:
     words = completion.joined(arguments)
     command, rest = find(words[:-1])
     if command is None:
-        lines = completion.next_words(all_commands(), words)
+        commands = all_commands()
+        short = {name: commands[meant] for name, meant in SHORT_FORMS.items()}
+        lines = completion.next_words({**commands, **short}, words)
     else:
         lines = completion.within(command, [*rest, words[-1]], session)
     if lines:
@@ -380,7 +388,8 @@ def _overview(names: Iterable[str]) -> str:
         for noun, each in verbs.items()
     ]
     hint = "-help behind a noun or a command says more, as in 'nodestate node -help'."
-    return "\n".join([*lines, hint]).replace(_NO_BREAK, " ")
+    short = f"Short forms: {', '.join(SHORT_FORMS)}."
+    return "\n".join([*lines, short, hint]).replace(_NO_BREAK, " ")
 
 
 def _without_command(arguments: Sequence[str], console: Console) -> int:
@@ -392,9 +401,13 @@ def _without_command(arguments: Sequence[str], console: Console) -> int:
     commands = all_commands()
     listed = _commands_under(words)
     is_all = len(listed) == len(commands)
+    is_help = flags & {"h", "help"} and (not words or not is_all)
+    if reason := why_absent(words):
+        console.error(reason)
+        return EXIT_OK if is_help else EXIT_USAGE
     text = _overview(commands) if is_all else f"\n{_synopses(listed)}"
     usage = f"Usage: nodestate <command> [options]\n{text}"
-    if flags & {"h", "help"} and (not words or not is_all):
+    if is_help:
         console.output(usage)
         return EXIT_OK
     if words and not listed[0].startswith(f"{' '.join(words)} "):

@@ -517,14 +517,14 @@ Run = Callable[[Session], Coroutine[Any, Any, int | None] | int | None]
 
 _READ_VERBS: Final = frozenset(
     {"status", "list", "info", "inspect", "history", "get", "get-config"}
-    | {"allocs", "nodes", "jobs", "diff"}
+    | {"allocs", "nodes", "jobs", "diff", "deployments", "scaling-events"}
 )
 _WRITE_VERBS: Final = frozenset(
     {"apply", "bootstrap", "create", "delete", "dispatch", "eval", "evaluate", "fail"}
     | {"force", "gc", "pause", "promote", "purge", "put", "register", "release"}
     | {"restore", "resume", "revert", "run", "scale", "set-config", "stop", "update"}
     | {"add-peer", "erase", "remove-peer", "transfer", "transfer-leadership"}
-    | {"clear", "remove", "rotate"}
+    | {"api", "clear", "lock", "remove", "rotate", "start", "unlock"}
 )
 """Of commands that write to the log; each takes `-m`."""
 _WITH_PAST: Final = frozenset(
@@ -700,6 +700,7 @@ _STATUS_COMMANDS: Final = {
     "alloc": "alloc status",
     "eval": "eval list",
     "acl": "acl token list",
+    "var": "var get",
     "operator": "operator raft list-peers",
 }
 """For each noun, the command that shows whether a write was applied."""

@@ -140,6 +140,11 @@ class Console:
         return self._source.isatty() and self._out.isatty()
 
     @property
+    def is_typed_into(self) -> bool:
+        """Say whether standard input is a terminal, and not a pipe or a file."""
+        return self._source.isatty()
+
+    @property
     def input_descriptor(self) -> int:
         return self._source.fileno()
 

@@ -20,8 +20,9 @@ The client bounds every wait, follows no redirect, and imports nothing of the se
 """
 
 from nodestate.client.client import Client
+from nodestate.client.locks import Lock, LockBusyError, LockLostError
 from nodestate.client.nodes import NodeChangedError
-from nodestate.client.sync import SyncClient
+from nodestate.client.sync import SyncClient, SyncLock
 from nodestate.client.transport import (
     DEFAULT_ADDRESS,
     NOW,
@@ -39,12 +40,16 @@ __all__ = [
     "NOW",
     "ONCE",
     "Client",
+    "Lock",
+    "LockBusyError",
+    "LockLostError",
     "NodeChangedError",
     "Query",
     "Read",
     "Reading",
     "Retries",
     "SyncClient",
+    "SyncLock",
     "Watch",
     "because",
 ]

@@ -27,7 +27,7 @@ from nodestate.model.acl import (
     RoleLink,
 )
 from nodestate.model.text import nomad_name
-from nodestate.wire.acl import PermissionsShown
+from nodestate.wire.acl import OneTimeTokenAnswer, OneTimeTokenShown, PermissionsShown
 
 
 class Token(ACLToken, frozen=True, kw_only=True):
@@ -38,6 +38,10 @@ class Token(ACLToken, frozen=True, kw_only=True):
     @override
     def __repr__(self) -> str:
         return f"Token(accessor_id={self.accessor_id!r})"
+
+
+class _Exchanged(msgspec.Struct, frozen=True, rename=nomad_name):
+    token: Token
 
 
 class TokenSpec(msgspec.Struct, frozen=True, kw_only=True, rename=nomad_name):
@@ -160,6 +164,19 @@ class Acl(Part):
     ) -> None:
         """Remove a token."""
         await self._delete("token", accessor_id, idempotency_key)
+
+    async def create_one_time_token(self) -> OneTimeTokenShown:
+        """Make a secret that fetches this client's token once, within ten minutes."""
+        path = path_of("acl", "token", "onetime")
+        reply = await self._calls.change(path, repeat=Repeat.HARMLESS)
+        return reply.decoded(OneTimeTokenAnswer).one_time_token
+
+    async def exchange_one_time_token(self, secret: str) -> Token:
+        """Use up a one-time token, and return its token; this needs no token."""
+        path = path_of("acl", "token", "onetime", "exchange")
+        body = {"OneTimeSecretID": secret}
+        reply = await self._calls.change(path, body, repeat=Repeat.NEVER)
+        return reply.decoded(_Exchanged).token
 
     # Roles
 

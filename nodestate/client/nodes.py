@@ -432,14 +432,18 @@ class Agents(Part):
         query: Query = NOW,
         *,
         omit_finished_jobs: bool = False,
+        since: str = "",
     ) -> Reading[list[T]]:
         """Read a node's full allocations, each decoded as `kind`.
 
+        With `since`, which is "0" or the last answer's `cursor`, the answer may be partial.
         Not compressed: the answer is small, frequent, and has only one reader.
         """
         path = path_of("node", node_id, "allocations")
         headers = {"X-Nomad-Token": secret_id, "Accept-Encoding": "identity"}
-        parameters = {"omit_finished_jobs": "true"} if omit_finished_jobs else None
+        parameters = {"omit_finished_jobs": "true"} if omit_finished_jobs else {}
+        if since:
+            parameters["since"] = since
         return self._calls.read(path, list[kind], query, parameters, headers=headers)  # type: ignore[valid-type]
 
     def conditions(

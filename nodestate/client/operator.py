@@ -48,6 +48,9 @@ UNHEALTHY: Final = 429
 STREAM_IDLE_S: Final = 120.0
 """Longest silence during a download; the server may first have to take the snapshot."""
 RESTORE_S_MAX: Final = 3600.0
+REQUEST_S_MAX: Final = 660.0
+"""Longest silence in a request of any kind; a blocking query may wait ten minutes."""
+_SUCCESSES: Final = frozenset(range(200, 300))
 _PEER: Final = path_of("operator", "raft", "peer")
 _AUTOPILOT: Final = path_of("operator", "autopilot", "configuration")
 _SCHEDULER: Final = path_of("operator", "scheduler", "configuration")
@@ -99,11 +102,7 @@ class Operator(Part):
         return reply.decoded(PeerAdded).index
 
     async def remove_peer(self, *, server_id: str = "", address: str = "") -> None:
-        """Remove a server, by id or address.
-
-        aiohttp repeats a DELETE if the connection breaks, so a successful removal can
-        end in an error that there is no such peer.
-        """
+        """Remove a server, by id or address."""
         parameters = written_out(id=server_id, address=address)
         await self._calls.change(
             _PEER, method="DELETE", parameters=parameters, repeat=Repeat.NEVER
@@ -183,6 +182,36 @@ class Operator(Part):
         """Do nothing, as job summaries are always current; kept for compatibility."""
         path = path_of("system", "reconcile", "summaries")
         await self._calls.change(path, method="PUT", repeat=Repeat.HARMLESS)
+
+    async def request(
+        self,
+        method: str,
+        path: str,
+        *,
+        parameters: Mapping[str, str | Sequence[str]] | None = None,
+        headers: Mapping[str, str] | None = None,
+        body: bytes = b"",
+    ) -> AsyncGenerator[bytes, None]:
+        """Send any request, and yield the answer's body; `path` is already URL-encoded.
+
+        A write that may have arrived is never sent again.
+        """
+        request = Request(
+            method=method,
+            path=path,
+            parameters=parameters or {},
+            headers=headers or {},
+            body=body or None,
+            repeat=Repeat.HARMLESS if method == "GET" else Repeat.NEVER,
+            answers=_SUCCESSES,
+            timeout_s=REQUEST_S_MAX,
+        )
+        if method != "GET":
+            yield (await self._calls.send(request)).body
+            return
+        async with await self._calls.stream(request) as response:
+            async for piece in response.content.iter_any():
+                yield piece
 
     async def save_snapshot(
         self,

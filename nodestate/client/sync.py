@@ -23,6 +23,7 @@ from nodestate.client.client import Client
 from nodestate.client.events import Events
 from nodestate.client.history import History
 from nodestate.client.join_tokens import JoinTokens
+from nodestate.client.locks import Lock
 from nodestate.client.node_rules import NodeRules
 from nodestate.client.nodes import Agents, Nodes
 from nodestate.client.operator import Namespaces, NodePools, Operator, Search, Status
@@ -351,6 +352,72 @@ class Iterating(Iterator[T]):
             raise StopIteration from None
 
 
+class SyncLock:
+    """A lock for `with`. The client's thread renews it, and cannot interrupt the block.
+
+    So ask `is_held` before each step, and rest with `wait_until_lost`. If the lock was lost,
+    leaving the block raises `LockLostError`.
+    """
+
+    def __init__(self, loop: LoopThread, lock: Lock) -> None:
+        self._loop = loop
+        self._lock = lock
+        self._ended = threading.Event()
+
+    @property
+    def id(self) -> str:
+        """Return the secret with which the holder writes the variable."""
+        return self._lock.id
+
+    @property
+    def index(self) -> int:
+        """Return the fencing number."""
+        return self._lock.index
+
+    @property
+    def is_held(self) -> bool:
+        return self._lock.is_held
+
+    @property
+    def remaining_s(self) -> float:
+        return self._lock.remaining_s
+
+    def wait_until_lost(self, timeout_s: float | None = None) -> bool:
+        """Wait, at most `timeout_s`; say whether the lock is lost."""
+        if self.is_held:
+            self._ended.wait(timeout_s)
+        return not self.is_held
+
+    def __enter__(self) -> Self:
+        ended = threading.Event()
+        self._loop.run(self._lock.acquire(ended.set))
+        self._ended = ended
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        was_held = self.is_held
+        self._loop.run(self._lock.release())
+        if error is None and not was_held:
+            raise self._lock.lost_error()
+
+
+def _locking(
+    method: Callable[Concatenate[Any, P], Lock],
+) -> Callable[Concatenate[_SyncPart, P], SyncLock]:
+    """Wrap a method that returns a lock."""
+
+    @functools.wraps(method)
+    def call(part: _SyncPart, /, *args: P.args, **kwargs: P.kwargs) -> SyncLock:
+        return SyncLock(part.loop, method(part.asynchronous, *args, **kwargs))
+
+    return call
+
+
 class SyncNodes(_SyncPart):
     """The nodes of a cluster."""
 
@@ -497,6 +564,8 @@ class SyncAcl(_SyncPart):
     create_token = _blocking(Acl.create_token)
     update_token = _blocking(Acl.update_token)
     delete_token = _blocking(Acl.delete_token)
+    create_one_time_token = _blocking(Acl.create_one_time_token)
+    exchange_one_time_token = _blocking(Acl.exchange_one_time_token)
     roles = SyncRead(Acl.roles)
     role = SyncRead(Acl.role)
     role_named = SyncRead(Acl.role_named)
@@ -519,6 +588,7 @@ class SyncOperator(_SyncPart):
     set_scheduler_configuration = _blocking(Operator.set_scheduler_configuration)
     collect_garbage = _blocking(Operator.collect_garbage)
     reconcile_summaries = _blocking(Operator.reconcile_summaries)
+    request = _iterating(Operator.request)
     save_snapshot = _blocking(Operator.save_snapshot)
     restore_snapshot = _blocking(Operator.restore_snapshot)
 
@@ -583,6 +653,11 @@ class SyncVariables(_SyncPart):
     read = SyncRead(Variables.read)
     put = _blocking(Variables.put)
     delete = _blocking(Variables.delete)
+    lock = _locking(Variables.lock)
+    acquire_lock = _blocking(Variables.acquire_lock)
+    renew_lock = _blocking(Variables.renew_lock)
+    release_lock = _blocking(Variables.release_lock)
+    revoke_lock = _blocking(Variables.revoke_lock)
     root_keys = SyncRead(Variables.root_keys)
     rotate_root_key = _blocking(Variables.rotate_root_key)
     remove_root_key = _blocking(Variables.remove_root_key)

@@ -47,6 +47,7 @@ from nodestate.errors import (
 from nodestate.model.encoding import encode_json
 from nodestate.portable import end_when_silent
 from nodestate.wire.history import AT_INDEX_HEADER
+from nodestate.wire.work import CURSOR_HEADER, PARTIAL_HEADER
 
 # Requests and replies
 
@@ -139,7 +140,8 @@ class Read(msgspec.Struct, Generic[T], frozen=True, kw_only=True):
     """A value with its index, the server's freshness, and the raw body.
 
     `at_index` is the index that a read of the past was answered at. `warnings` are those
-    of this answer; the client's `on_warning` hears each only once.
+    of this answer; the client's `on_warning` hears each only once. `cursor` and `is_partial`
+    answer the `since` of `agents.allocations`.
     """
 
     value: T
@@ -150,6 +152,8 @@ class Read(msgspec.Struct, Generic[T], frozen=True, kw_only=True):
     next_token: str = ""
     at_index: int | None = None
     warnings: tuple[str, ...] = ()
+    cursor: str = ""
+    is_partial: bool = False
 
 
 class Repeat(StrEnum):
@@ -316,6 +320,7 @@ class Connections:
         self._tls_server_name = tls_server_name or None
         self._session: aiohttp.ClientSession | None = None
         self._tracing_session: aiohttp.ClientSession | None = None
+        self._once_session: aiohttp.ClientSession | None = None
         self._socket_session: aiohttp.ClientSession | None = None
 
     def open(self) -> None:
@@ -333,8 +338,10 @@ class Connections:
         refusing.on_request_redirect.append(_refuse_redirect)
         refusing.on_request_end.append(_raise_refusal)
         self._socket_session = self._new_session(connector, refusing)
-        # Opening a socket may run a command, so aiohttp must not repeat it by itself.
-        self._socket_session._retry_connection = False  # noqa: SLF001  it has no public setting
+        self._once_session = self._new_session(connector)
+        # aiohttp must repeat neither `Repeat.NEVER` nor a socket, which may run a command.
+        for session in (self._once_session, self._socket_session):
+            session._retry_connection = False  # noqa: SLF001  it has no public setting
 
     def _new_session(
         self, connector: aiohttp.TCPConnector, *traces: aiohttp.TraceConfig
@@ -348,7 +355,12 @@ class Connections:
 
     async def close(self) -> None:
         """Close all connections; harmless if there are none."""
-        for session in (self._session, self._tracing_session, self._socket_session):
+        for session in (
+            self._session,
+            self._tracing_session,
+            self._once_session,
+            self._socket_session,
+        ):
             if session is not None:
                 await session.close()
 
@@ -415,8 +427,10 @@ class Connections:
         body: bytes | BinaryIO | AsyncIterator[bytes] | None,
         silence_s: float,
     ) -> aiohttp.ClientResponse:
-        is_traced = request.method in _SENT_AGAIN
-        session = self._tracing_session if is_traced else self._session
+        session = self._session
+        if request.method in _SENT_AGAIN:
+            is_once = request.repeat is Repeat.NEVER
+            session = self._once_session if is_once else self._tracing_session
         if session is None:
             raise RuntimeError(
                 "use the client as a context: `async with Client() as …`"
@@ -797,6 +811,10 @@ class Transport:
         return self.addresses[self._turn % len(self.addresses)]
 
     @property
+    def clock(self) -> Clock:
+        return self._clock
+
+    @property
     def attempts_max(self) -> int:
         """Return how often one request is sent at most."""
         return self._retries.rounds * len(self.addresses)
@@ -941,6 +959,8 @@ class Transport:
                     for name, text in reply.headers.items()
                     if name == WARNING_HEADER
                 ),
+                cursor=reply.headers.get(CURSOR_HEADER, ""),
+                is_partial=PARTIAL_HEADER in reply.headers,
             )
 
         return Reading(ask, query, len(self.addresses))
@@ -1009,11 +1029,7 @@ class Transport:
         answers: frozenset[int] = OK,
         timeout_s: float = REQUEST_TIMEOUT_S,
     ) -> Reply:
-        """Send a write and return the raw reply.
-
-        aiohttp repeats PUT and DELETE when a keep-alive connection breaks, so these
-        need a key unless they are safe to repeat.
-        """
+        """Send a write and return the raw reply."""
         request = Request(
             method=method,
             path=path,

@@ -1,20 +1,28 @@
-"""Variables, and the keys that encrypt them."""
+"""Variables, their locks, and the keys that encrypt them."""
 
 import builtins
 from collections.abc import Mapping
+from datetime import timedelta
+from functools import partial
+from math import ceil, inf
 from typing import Final, Unpack
 
+from nodestate.client.locks import DEFAULT_S, POLL_S, Lock, LockCalls
+from nodestate.client.times import in_seconds
 from nodestate.client.transport import (
     NOW,
+    REQUEST_TIMEOUT_S,
     ListOptions,
     Part,
     Query,
     Reading,
+    Repeat,
     Reply,
     path_of,
     written_out,
 )
 from nodestate.errors import ResponseError
+from nodestate.model.outcome import LOCK_NOT_HELD, LOCKED
 from nodestate.wire.variables import (
     RootKeyInBackups,
     RootKeyRotated,
@@ -24,6 +32,7 @@ from nodestate.wire.variables import (
 )
 
 _ANSWERS: Final = frozenset({200, 204, 409})
+RENEWAL_TIMEOUT_S_MIN: Final = 1.0
 
 
 def _path(path: str) -> str:
@@ -31,11 +40,20 @@ def _path(path: str) -> str:
     return path_of("var", path.strip("/"))
 
 
+def _duration(seconds: float | timedelta) -> str:
+    return f"{ceil(in_seconds(seconds) * 1000)}ms"
+
+
+def _proof(lock_id: str) -> dict[str, object]:
+    return {"Lock": {"ID": lock_id}} if lock_id else {}
+
+
 class Variables(Part):
     """The encrypted variables of the client's namespace.
 
     With `cas`, a change needs that `ModifyIndex`, or with 0 that there is no variable. Else
-    it raises a `ResponseError` of status 409, whose text has no item.
+    it raises a `ResponseError` of status 409, whose text has no item. So does a change of a
+    locked variable without its `lock_id`.
     """
 
     def list(
@@ -56,18 +74,130 @@ class Variables(Part):
         items: Mapping[str, str],
         *,
         cas: int | None = None,
+        lock_id: str = "",
         idempotency_key: str = "",
     ) -> VariableShown:
         """Create a variable, or replace all of its items."""
-        body = {"Items": dict(items)}
-        reply = await self._change("PUT", path, body, cas, idempotency_key)
+        body = {"Items": dict(items), **_proof(lock_id)}
+        reply = await self._change("PUT", path, body, cas, lock_id, idempotency_key)
         return reply.decoded(VariableShown)
 
     async def delete(
-        self, path: str, *, cas: int | None = None, idempotency_key: str = ""
+        self,
+        path: str,
+        *,
+        cas: int | None = None,
+        lock_id: str = "",
+        idempotency_key: str = "",
     ) -> None:
         """Delete a variable, if it exists."""
-        await self._change("DELETE", path, None, cas, idempotency_key)
+        body = _proof(lock_id) or None
+        await self._change("DELETE", path, body, cas, lock_id, idempotency_key)
+
+    def lock(
+        self,
+        path: str,
+        *,
+        ttl_s: float | timedelta = DEFAULT_S,
+        delay_s: float | timedelta = DEFAULT_S,
+        items: Mapping[str, str] | None = None,
+        wait_s: float | timedelta | None = None,
+        poll_s: float | timedelta = POLL_S,
+    ) -> Lock:
+        """Return a context that waits for a variable's lock, renews it, and releases it."""
+        path, ttl_s, delay_s = path.strip("/"), in_seconds(ttl_s), in_seconds(delay_s)
+        # A server that hangs must leave time to ask another.
+        timeout_s = min(max(ttl_s / 5, RENEWAL_TIMEOUT_S_MIN), REQUEST_TIMEOUT_S)
+        calls = LockCalls(
+            lambda key: self.acquire_lock(
+                path, ttl_s=ttl_s, delay_s=delay_s, items=items, idempotency_key=key
+            ),
+            partial(self.renew_lock, path, timeout_s=timeout_s),
+            partial(self.release_lock, path),
+            # Not a read, each of which is in the audit log.
+            partial(self.list, prefix=path, per_page=1),
+        )
+        return Lock(
+            path,
+            calls,
+            self._calls.clock,
+            ttl_s=ttl_s,
+            delay_s=delay_s,
+            wait_s=inf if wait_s is None else in_seconds(wait_s),
+            poll_s=in_seconds(poll_s),
+        )
+
+    async def acquire_lock(
+        self,
+        path: str,
+        *,
+        ttl_s: float | timedelta = DEFAULT_S,
+        delay_s: float | timedelta = DEFAULT_S,
+        items: Mapping[str, str] | None = None,
+        idempotency_key: str = "",
+    ) -> VariableShown:
+        """Try once to lock a variable; the answer's `lock` has the `id` and the `index`."""
+        lock = {"TTL": _duration(ttl_s), "LockDelay": _duration(delay_s)}
+        reply = await self._calls.change(
+            _path(path),
+            {"Items": dict(items or {}), "Lock": lock},
+            method="PUT",
+            parameters={"lock-acquire": ""},
+            key=idempotency_key,
+        )
+        variable = reply.decoded(VariableShown)
+        if not variable.lock:  # Nomad 1.6 ignores the parameter
+            raise ResponseError(
+                501, "the server has written the variable without a lock"
+            )
+        return variable
+
+    async def renew_lock(
+        self,
+        path: str,
+        lock_id: str,
+        *,
+        timeout_s: float | timedelta = REQUEST_TIMEOUT_S,
+    ) -> None:
+        """Start a lock's TTL anew; `timeout_s` is for each server that is asked."""
+        await self._calls.change(
+            _path(path),
+            _proof(lock_id),
+            method="PUT",
+            parameters={"lock-renew": ""},
+            repeat=Repeat.HARMLESS,
+            timeout_s=in_seconds(timeout_s),
+        )
+
+    async def release_lock(
+        self, path: str, lock_id: str, *, idempotency_key: str = ""
+    ) -> None:
+        """Free a lock; its variable stays."""
+        await self._calls.change(
+            _path(path),
+            _proof(lock_id),
+            method="PUT",
+            parameters={"lock-release": ""},
+            key=idempotency_key,
+        )
+
+    async def revoke_lock(
+        self,
+        path: str,
+        *,
+        index: int = 0,
+        force: bool = False,
+        idempotency_key: str = "",
+    ) -> VariableShown:
+        """Take a lock from its holder; it runs out, or with `force` is free at once."""
+        reply = await self._calls.change(
+            _path(path),
+            {"Lock": {"Index": index}},
+            method="PUT",
+            parameters={"lock-revoke": "", "force": str(force).lower()},
+            key=idempotency_key,
+        )
+        return reply.decoded(VariableShown)
 
     def root_keys(self, query: Query = NOW) -> Reading[builtins.list[RootKeyShown]]:
         """List the ids of the keys that have encrypted variables."""
@@ -94,7 +224,13 @@ class Variables(Part):
         return reply.decoded(RootKeyInBackups)
 
     async def _change(
-        self, method: str, path: str, body: object, cas: int | None, key: str
+        self,
+        method: str,
+        path: str,
+        body: object,
+        cas: int | None,
+        lock_id: str,
+        key: str,
     ) -> Reply:
         reply = await self._calls.change(
             _path(path),
@@ -109,6 +245,10 @@ class Variables(Part):
         if not reply.body.startswith(b"{"):
             raise reply.error()
         # The body has the stored items, which must not reach a log with the error.
-        index = reply.index()
+        index, is_locked = reply.index(), bool(reply.decoded(VariableShown).lock)
+        if is_locked and not lock_id:
+            raise ResponseError(409, LOCKED, outcome="none")
+        if lock_id and (index == cas or not is_locked):
+            raise ResponseError(409, LOCK_NOT_HELD, outcome="none")
         found = f"has ModifyIndex {index}" if index else "does not exist"
         raise ResponseError(409, f"cas conflict: the variable {found}", outcome="none")

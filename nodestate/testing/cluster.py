@@ -22,6 +22,7 @@ from nodestate.errors import ResponseError
 from nodestate.local.probe import until_all_vote
 from nodestate.local.processes import ServerProcess, stop_all
 from nodestate.model.node import Node
+from nodestate.model.outcome import NOT_LOCKED
 from nodestate.portable import allow_open_files
 from nodestate.testing.agents import Agents
 from nodestate.testing.faults import HttpFaults, fault_block
@@ -194,7 +195,7 @@ class Cluster(HttpFaults):
         """End faults, stop agents, start killed servers, and restore the checkpoint.
 
         Indexes go on rising, and an idempotency key that was used stays used.
-        `to_first` forgets all checkpoints but the first.
+        No variable is locked. `to_first` forgets all checkpoints but the first.
         """
         if not self._checkpoints:
             raise RuntimeError("there is nothing to rewind to: call checkpoint() first")
@@ -205,12 +206,29 @@ class Cluster(HttpFaults):
         if self.servers.faults or self.request_faults or not are_running:
             self._loop.run(self._heal())
         self._stop_agents()
+        self._free_locks()  # a restore would keep them, even without their variables
         self._first_index = self.client.operator.restore_snapshot(snapshot, force=True)
+        self._free_locks()  # those of the checkpoint
         self._first_nodes = nodes
         self._loop.run(self.servers.catch_up())
         self.servers.turn_client()
         self._secrets = dict(secrets)
         self._adopt()
+
+    def _free_locks(self) -> None:
+        client, variables = self.client.asynchronous, self.client.variables
+        namespace, client.namespace = client.namespace, "*"
+        try:
+            for one in variables.list(CONSISTENT):
+                if one.lock:
+                    client.namespace = one.namespace
+                    try:
+                        variables.revoke_lock(one.path, force=True)
+                    except ResponseError as error:
+                        if error.text != NOT_LOCKED:  # it has just run out
+                            raise
+        finally:
+            client.namespace = namespace
 
     def add_node(self, **fields: object) -> Node:
         """Register a node that is ready, with Nomad's names for its fields; return it.

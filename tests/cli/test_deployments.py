@@ -122,6 +122,41 @@ async def test_fail_follows_the_rollback(site):
     assert "Auto-reverted to job version 0." in ran.out
 
 
+@pytest.mark.parametrize("verb", ["promote", "fail", "pause", "resume"])
+async def test_a_refusal_comes_without_its_status_code(site, verb):
+    id_ = (await site.deployment())["ID"]
+
+    ran = await typing(site, f"deployment {verb} {id_}")
+
+    assert (ran.code, "response code" in ran.err) == (1, False), ran.err
+    assert f"deployment status {id_}" in ran.hint
+
+
+async def test_promote_says_that_the_canaries_are_not_healthy_yet(site):
+    await site.begin(service("2", Canary=1))
+
+    ran = await typing(site, "job promote web")
+
+    assert ran.code == 1
+    assert '"grp" has 0/1 healthy' in ran.err
+    assert "response code" not in ran.err
+
+
+async def test_a_job_lists_its_own_deployments_or_shows_the_latest(site):
+    first = (await site.deployment())["ID"]
+    second = await site.deploy(service("2", Canary=1))
+    await site.begin({**service(), "ID": "other"})
+
+    listed = await typing(site, "job deployments web")
+    latest = await typing(site, "job deployments -latest web")
+    as_json = await typing(site, "job deployments -latest -json web")
+
+    assert [line[:8] for line in listed.out.splitlines()[1:]] == [second[:8], first[:8]]
+    assert words(latest).startswith(f"ID = {second[:8]}")
+    assert "Waits For" in latest.out
+    assert json.loads(as_json.out)["ID"] == second
+
+
 async def test_history_shows_what_scaling_and_reverting_did(site):
     for line in ("job scale web 5", "job revert web 0"):
         assert (await typing(site, line)).out.endswith(SUCCESS)
@@ -149,7 +184,10 @@ async def test_run_can_preserve_counts(site):
         ("job revert web 9", "at version 9 not found"),
         ("job history -version 9 web", "has no version 9: it has 0"),
         ("job promote -group gpr web", 'no task group "gpr": it has grp'),
-        ("job promote web", "can't promote terminal deployment"),
+        (
+            "job promote web",
+            'deployment: can\'t promote terminal deployment; it has ended as "successful"',
+        ),
         ("deployment fail ffffff", "No deployment(s) with prefix"),
     ],
 )

@@ -638,6 +638,8 @@ async def test_only_a_token_with_agent_read_learns_more_than_the_open_metrics():
         is_permitted = kind in {"read", "write", "management", "agent"}
         told = (WARNING, ["agents-without-tls"]), (UNKNOWN, ["token"])
         assert one.verdict == told[not is_permitted], kind
+        (server,) = json.loads(one.text)["Servers"]
+        assert (server["Release"] == "unknown") != is_permitted, kind
 
 
 async def test_an_audit_log_that_cannot_be_written(tmp_path, monkeypatch):

@@ -153,6 +153,7 @@ async def test_routine_is_left_out_and_a_failure_is_told_whole(scripted, run):
             ("ClientDescription", "No tasks have started", "Failed tasks"),
             ("TaskStates.app.State", "pending", "dead"),
             (events, None, f"Received: Task received; {message}"),
+            ("Failure", None, 'task "app": denied'),
         ),
     ]
     scripted.on("/v1/history", Answer({"Entries": entries}))
@@ -314,6 +315,7 @@ def test_every_command_that_writes_to_the_log_takes_a_reason():
         "doctor",
         "node rule test",
         "operator autopilot health",
+        "operator metrics",
         "operator raft list-peers",
         "operator snapshot save",
         "system reconcile summaries",

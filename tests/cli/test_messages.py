@@ -62,7 +62,7 @@ def test_ctrl_c_while_the_command_is_imported_ends_it_quietly(monkeypatch):
         *(
             (line, None)
             for line in (
-                "job restart hello",
+                "job reboot hello",
                 "job kill hello",
                 "alloc kill",
                 "alloc pause",

@@ -254,6 +254,18 @@ async def test_status_shows_how_each_child_has_ended(site):
     ]
 
 
+async def test_status_of_a_parent_ends_with_why_its_latest_child_fails(site):
+    await site.api.put("/v1/jobs", {"Job": PRINT})
+    id_ = await end(site, await child(site), "failed", NO_PROGRAM)
+
+    failing = cells((await typing(site, "job status print")).out)
+    await child(site)
+    over = cells((await typing(site, "job status print")).out)
+
+    assert failing[-1] == f'{id_[:8]}|grp|task "app": no /bin/nosuch'
+    assert "Failures" not in over
+
+
 @pytest.mark.parametrize("statuses", [("failed", "complete"), ("complete", "failed")])
 def test_a_child_for_every_node_has_failed_if_it_has_on_one(statuses):
     ended = [
@@ -278,6 +290,23 @@ async def test_the_logs_of_a_parent_are_those_of_its_newest_child(site):
 
 
 # No nodes
+
+
+async def test_a_placement_failure_is_that_after_a_partial_placement(site):
+    job = service(count=3) | {"Datacenters": ["fra"]}
+    cpu = int(0.6 * ROOM["Cpu"]["CpuShares"])
+    job["TaskGroups"][0]["Tasks"][0]["Resources"] = {"CPU": cpu}
+    await site.api.put("/v1/jobs", {"Job": job})
+    await site.api.clock.step(2)
+    await site.api.register(
+        OTHER_ID, Datacenter="fra", NodeResources=ROOM, Drivers=DRIVERS, Status="ready"
+    )
+    await site.api.clock.step(2)
+
+    ran = await typing(site, "job status web")
+
+    assert "(failed to place 2 allocations)" in ran.out
+    assert 'Dimension "cpu" exhausted' in ran.out
 
 
 @pytest.mark.parametrize("line", ["job run -", "job plan -", "job status web"])

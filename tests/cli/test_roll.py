@@ -206,6 +206,8 @@ async def test_a_drain_that_ends_otherwise_stops_the_roll(empty, meddle, said):
 
     ran = await empty.play(task)
     assert (ran.code, said in ran.err, empty.rebooted) == (1, True, [])
+    assert stopped_marks(empty) == ["True"] * len(empty.steps())
+    assert meddle is not cancel_drain or not empty.node("web1").is_draining
 
 
 # When the work is healthy elsewhere
@@ -664,6 +666,41 @@ async def test_an_interrupted_roll_goes_on_where_it_was(fleet, step):
     assert (fleet.rebooted, fleet.closed()) == (THREE, [])
 
 
+def rolled_by_count(nodes):
+    """Return how many nodes are done, and of how many, as the web page counts."""
+    metas = [one.holds[0].meta for one in nodes if one.holds]
+    counts = [(int(one["reached_count"]), int(one["total"])) for one in metas]
+    return (max(counts)[0] - len(metas), max(counts)[1]) if metas else None
+
+
+async def test_a_roll_that_goes_on_counts_the_nodes_before_and_not_those_skipped(fleet):
+    await fleet.add("web4")
+    await interrupted(fleet, "web2", "drain")
+    assert rolled_by_count(fleet.state.nodes.values()) == (1, 4)
+
+    task = fleet.start(*ALL, "-skip", "web2")
+    await fleet.until(lambda: fleet.steps() == {"web3": "return"})
+    counted = rolled_by_count(fleet.state.nodes.values())
+    await fleet.until(task.done)
+
+    assert counted == (1, 3)
+
+
+def stopped_marks(fleet):
+    nodes = fleet.state.nodes.values()
+    return [hold.meta.get("stopped") for one in nodes for hold in one.holds or ()]
+
+
+async def test_the_holds_say_that_a_roll_has_stopped_until_it_goes_on(fleet):
+    await interrupted(fleet, "web1", "drain")
+    assert stopped_marks(fleet) == ["True"]
+
+    task = fleet.start(*ALL)
+    await fleet.until(lambda: fleet.steps() == {"web1": "return"})
+    assert stopped_marks(fleet) == [None]
+    await fleet.until(task.done)
+
+
 async def test_after_every_write_the_holds_say_which_nodes_are_done(empty):
     """The second node is slow, so that later ones finish before it."""
     await empty.add(*THREE, "web4", "web5")
@@ -685,6 +722,7 @@ async def test_after_every_write_the_holds_say_which_nodes_are_done(empty):
             if not one.holds and f"{one.create_index:020d} {one.id}" <= reached
         }
         told.append(done == released or len(released) == 5)
+        told.append(rolled_by_count(nodes) in {(len(released), 5), None})
 
     empty.state.observers.append(note)
 
@@ -697,12 +735,14 @@ async def test_a_node_under_way_may_get_another_name_and_leave_the_filter(fleet,
     task = fleet.start(*old, program=[str(fleet.script), "{id}"])
     await fleet.until(lambda: fleet.steps() == {"web1": "return"})
     task.cancel()
+    await fleet.play(task)
     await fleet.api.register(
         id_of(1), Name="zzz", NodeResources=ROOM, Drivers=DRIVERS, Status="ready"
     )
     task = fleet.start(*old, program=[str(fleet.script), "{id}"])
     await fleet.until(lambda: fleet.steps() == {"web2": "drain"})
     task.cancel()
+    await fleet.play(task)
 
     ran = await fleet.roll(*old, program=[str(fleet.script), "{id}"])
 

@@ -52,6 +52,23 @@ def test_nodes_of_a_checkpoint_stay_apart_from_those_added_after_a_rewind():
         assert statuses == {"kept": "down", "new": "ready"}
 
 
+def test_no_lock_outlasts_a_rewind():
+    with simulated_cluster(1) as cluster:
+        client = cluster.client
+        client.variables.acquire_lock("saved", ttl_s=3600)
+        cluster.checkpoint()
+        client.namespaces.put("other")
+        client.asynchronous.namespace = "other"
+        client.variables.acquire_lock("later", ttl_s=3600)
+
+        cluster.rewind()
+
+        client.namespaces.put("other")
+        assert client.variables.acquire_lock("later").namespace == "other"
+        client.asynchronous.namespace = "default"
+        client.variables.acquire_lock("saved")
+
+
 def test_a_node_that_fell_ill_recovers_however_the_block_ends():
     def reports(node_id):
         found = cluster.client.nodes.conditions(node_id)

@@ -14,6 +14,7 @@ import msgspec
 from nodestate.cli.session import STANDARD_INPUT, CommandError, Session, failing
 from nodestate.cli.specifications import known_keys
 from nodestate.errors import RequestError, TextError
+from nodestate.model.text import nomad_name
 from nodestate.texts import FILE_BYTES_MAX, decode_json, place_of
 from nodestate.wire.variables import VariableShown
 
@@ -91,6 +92,8 @@ def _from_hcl(text: str) -> dict[str, Any]:
         if key not in _FIELDS:
             raise TextError(f"unknown key {key!r}: the keys are {', '.join(_FIELDS)}")
         fields[_FIELDS[key]] = value
+    if isinstance(lock := fields.get("Lock"), dict):
+        fields["Lock"] = {nomad_name(key): value for key, value in lock.items()}
     return fields
 
 

@@ -3,6 +3,8 @@
 import re
 from typing import Final
 
+from msgspec.structs import replace
+
 from nodestate.cli.access.variable_files import (
     FORMATS,
     as_hcl,
@@ -22,20 +24,44 @@ from nodestate.cli.session import (
 from nodestate.cli.terminal import columns, go_time, pairs
 from nodestate.errors import ResponseError
 from nodestate.model.encoding import encode_json
+from nodestate.model.outcome import LOCK_NOT_HELD, LOCKED
 from nodestate.wire.variables import VariableShown
 
+LOCK_ID: Final = "NODESTATE_LOCK_ID"
+"""The environment variable in which `var lock` gives its command the lock's id."""
+
+_LOCKED_HINT: Final = (
+    "under `var lock`, add -locked; `var unlock` takes a lock from its holder"
+)
 _PATH: Final = "<path>"
 _OUTPUTS: Final = (*FORMATS, "table", "none")
 
 
-def _declare_check_index(flags: Flags) -> None:
+def _declare_conditions(flags: Flags) -> None:
     flags.value(
         "check-index", "<index>", "only if the variable has this check index", kind=int
     )
+    flags.switch("locked", f"as the holder of its lock, whose id is in {LOCK_ID}")
+
+
+def _lock_id(session: Session) -> str:
+    if not session.args.locked:
+        return ""
+    if lock_id := session.environment.get(LOCK_ID):
+        return lock_id
+    raise session.refuse(f"-locked needs {LOCK_ID}, which `var lock` sets")
+
+
+def _refusal(error: CommandError) -> str:
+    """Return the server's text, if the cause is a conflict."""
+    cause = error.__cause__
+    if isinstance(cause, ResponseError) and cause.status == 409:
+        return cause.text
+    return ""
 
 
 def _declare_put(flags: Flags) -> None:
-    _declare_check_index(flags)
+    _declare_conditions(flags)
     flags.switch("force", "replace the variable if it exists")
     flags.choice("in", FORMATS, "the file's format; else its name or content tells")
     flags.choice("out", _OUTPUTS, "write the stored variable, with its items")
@@ -106,6 +132,9 @@ def _write(session: Session, variable: VariableShown, form: str) -> None:
             ("Modify Time", go_time(variable.modify_time)),
             ("Check Index", str(variable.modify_index)),
         ]
+        if lock := variable.lock:
+            times = f"TTL {lock.ttl}, delay {lock.lock_delay}"
+            rows.append(("Lock", f"held with the index {lock.index} ({times})"))
         console.output(pairs(rows))
         console.heading("Items")
         console.output(pairs(sorted((variable.items or {}).items())))
@@ -125,26 +154,34 @@ async def _put(session: Session) -> None:
     args = session.args
     if args.force and args.check_index is not None:
         raise session.refuse("-force can't be combined with -check-index")
-    sent = _to_put(session)
+    lock_id, sent = _lock_id(session), _to_put(session)
     cas = sent.modify_index if args.check_index is None else args.check_index
+    # A locked variable always exists, and is its holder's to replace.
+    is_forced = args.force or (lock_id and not cas and args.check_index is None)
     try:
         async with session.client() as client:
             if sent.namespace:
                 client.namespace = sent.namespace
             with failing("Error writing variable"):
                 variable = await client.variables.put(
-                    sent.path, sent.items or {}, cas=None if args.force else cas
+                    sent.path,
+                    sent.items or {},
+                    cas=None if is_forced else cas,
+                    lock_id=lock_id,
                 )
     except CommandError as error:
-        cause = error.__cause__
-        is_conflict = isinstance(cause, ResponseError) and cause.status == 409
-        if is_conflict and cas == 0:
+        is_conflict = _refusal(error) not in {"", LOCK_NOT_HELD}
+        if _refusal(error) == LOCKED:
+            error.hint = _LOCKED_HINT
+        elif is_conflict and cas == 0:
             error.hint = "-force replaces a variable that exists"
         elif is_conflict and args.check_index is None:
             error.hint = (
                 f"the file was read at index {cas}; -force writes it all the same"
             )
         raise
+    if variable.lock:  # its id is a secret, and output ends up in logs
+        variable = replace(variable, lock=replace(variable.lock, id=""))
     if session.wrote_json(variable):
         return
     if args.out in {None, "none"}:
@@ -224,11 +261,18 @@ async def _list(session: Session) -> None:
     "Delete a variable for good.",
     "nodestate var purge nomad/jobs/web",
     arguments=_PATH,
-    flags=_declare_check_index,
+    flags=_declare_conditions,
 )
 async def _purge(session: Session) -> None:
     path, cas = session.one_argument("path"), session.args.check_index
-    await session.asked(
-        "Error purging variable", lambda client: client.variables.delete(path, cas=cas)
-    )
+    lock_id = _lock_id(session)
+    try:
+        await session.asked(
+            "Error purging variable",
+            lambda client: client.variables.delete(path, cas=cas, lock_id=lock_id),
+        )
+    except CommandError as error:
+        if _refusal(error) == LOCKED:
+            error.hint = _LOCKED_HINT
+        raise
     session.console.output(f'Successfully purged variable "{path}"!')

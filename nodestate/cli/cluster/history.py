@@ -92,9 +92,10 @@ _ROUTINE: Final = re.compile(
     r"|ClientDescription=All tasks have completed"
     r"|TaskStates\..*\.State=.*"
     r"|TaskStates\..*\.Events=((Received|Task Setup|Started)(: [^;]*)?(; |$))+"
-    r"|FollowupEvalID=.*|NetworkStatus=\{\}"
+    r"|FollowupEvalID=.*|NetworkStatus=\{\}|Failure=.*"
     r"|Conditions\.[^=]*\.(Healthy=(True|False)|Alerts\.\w+=.*)"
     r"|Holds\[.*\]\.Meta\.(drivers|process|program|reached|ready_index|run)=.*"
+    r"|Holds\[.*\]\.Meta\.(reached_count|total)=.*"
 )
 """Fields, as `name=after`, that repeat another, come with every start, or are a roll's notes."""
 _KINDS_WITH_UUID: Final = frozenset(

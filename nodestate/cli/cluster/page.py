@@ -1,19 +1,82 @@
 """`ui`: open the web page."""
 
 import webbrowser
+from typing import Final
+from urllib.parse import quote, urlencode
 
-from nodestate.cli.session import Flags, Session, command
+from nodestate.cli.lookup import enter_job_namespace
+from nodestate.cli.session import (
+    MORE_OF_ID,
+    CommandError,
+    Flags,
+    Session,
+    command,
+    failing,
+)
+from nodestate.client import Client
+
+_SECTIONS: Final = {"jobs": "jobs", "nodes": "clients", "allocs": "allocations"}
+"""The contexts of a search, and their sections of the page."""
 
 
 def _declare(flags: Flags) -> None:
+    flags.switch("authenticate", "sign the browser in, with a one-time token")
     flags.switch("show-url", "only print the address")
 
 
 @command(
-    "ui", "Open the web page in a browser.", "nodestate ui -show-url", flags=_declare
+    "ui",
+    "Open the web page, or its view of a job, node or allocation.",
+    "nodestate ui -authenticate web",
+    arguments="[<identifier>]",
+    flags=_declare,
 )
-def _open_page(session: Session) -> None:
-    address = session.client().addresses[0]
-    session.console.output(f"URL for web UI: {address}/ui/")
-    if session.console.is_live and not session.args.show_url:
-        webbrowser.open(f"{address}/ui/")
+async def _open_page(session: Session) -> None:
+    if len(session.args.arguments) > 1:
+        raise session.refuse("This command takes at most one argument: <identifier>")
+    async with session.client() as client:
+        page = f"{client.addresses[0]}/ui/"
+        for identifier in session.args.arguments:
+            page += await _path_of(client, identifier)
+        query = await _sign_in_query(client) if session.args.authenticate else ""
+    console = session.console
+    is_opened = console.is_live and not session.args.show_url
+    if not query:
+        console.output(f"URL for web UI: {page}")
+        if is_opened:
+            webbrowser.open(page)
+    elif is_opened and webbrowser.open(page + query):
+        console.output(f'Opening URL "{page}" with one-time token')
+    else:  # only the user can take the secret to a browser
+        console.output(f"URL for web UI: {page}{query}")
+
+
+async def _sign_in_query(client: Client) -> str:
+    with failing("Could not get one-time token"):
+        if not (await client.acl.permissions()).acls_enabled:
+            return ""
+        token = await client.acl.create_one_time_token()
+    return f"?{urlencode({'ott': token.one_time_secret_id})}"
+
+
+async def _path_of(client: Client, identifier: str) -> str:
+    """Return the view of the one record with this id, or else with this start of an id."""
+    with failing("Error querying search"):
+        matches = (await client.search.by_prefix(identifier)).matches
+        found = [(kind, id_) for kind in _SECTIONS for id_ in matches.get(kind) or ()]
+        found = [one for one in found if one[1] == identifier][:1] or found
+        if not found:
+            raise CommandError(
+                f'No job, node or allocation with prefix or id "{identifier}" found'
+            )
+        if len(found) > 1:
+            lines = "\n".join(f"{kind}: {id_}" for kind, id_ in found)
+            raise CommandError(
+                f'Multiple matches found for id "{identifier}"\n\n{lines}',
+                hint=MORE_OF_ID,
+            )
+        ((kind, id_),) = found
+        if kind == "jobs":
+            await enter_job_namespace(client, id_)
+            id_ += f"@{client.namespace or 'default'}"
+    return f"{_SECTIONS[kind]}/{quote(id_, safe='@')}"

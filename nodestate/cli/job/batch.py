@@ -4,6 +4,9 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
+from msgspec.structs import replace
+
+from nodestate.cli.job.health import show_failures
 from nodestate.cli.job.work import (
     allocation_table,
     cause_of,
@@ -226,8 +229,10 @@ async def next_launch_text(session: Session, client: Client, job: Job) -> str:
     return f"none ({reason})" if reason else launch_text(session, at)
 
 
-async def show_parent(session: Session, client: Client, job: Job) -> None:
-    """Print what a periodic or parameterized job takes, and its children."""
+async def show_parent(
+    session: Session, client: Client, job: Job, *, asks_agents: bool
+) -> None:
+    """Print what a parent takes, its children, and why the latest one fails."""
     console, block = session.console, job.parameterized_job
     if block is not None and job.is_parameterized:
         console.heading("Parameterized Job")
@@ -262,6 +267,15 @@ async def show_parent(session: Session, client: Client, job: Job) -> None:
         "Dispatched Jobs" if job.is_parameterized else "Previously Launched Jobs"
     )
     console.output(columns(table) if children else "None")
+    latest = max(children, key=lambda one: one.create_index, default=None)
+    if latest is None or job.stop:
+        return
+    own = allocations.get(latest.id, ())
+    if not own and latest.status == JobStatus.RUNNING:  # a task may be restarting
+        with failing("Error querying job allocations"):
+            own = await client.jobs.allocations(latest.id)
+    child = replace(job, stop=latest.stop)
+    await show_failures(session, client, child, own, asks_agents=asks_agents)
 
 
 def _counts(child: JobStub) -> list[GroupSummary]:

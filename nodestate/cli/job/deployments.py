@@ -1,11 +1,13 @@
 """`deployment`: list, status, promote, fail, pause, resume; and the deployment monitor."""
 
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from http import HTTPStatus
 from typing import Final
 
 from nodestate.cli.job.failures import TaskFailures
 from nodestate.cli.job.work import declare_monitor, follow_evaluations
-from nodestate.cli.lookup import find_by_id, with_namespaces
+from nodestate.cli.lookup import find_by_id, find_job_id, with_namespaces
 from nodestate.cli.session import (
     EXIT_FAILED,
     EXIT_OK,
@@ -42,6 +44,7 @@ NO_DEPLOYMENT: Final = (
 )
 
 _READING: Final = "Error retrieving deployment"
+_NONE_FOUND: Final = "No deployments found"
 
 # Output
 
@@ -304,9 +307,57 @@ async def _list(session: Session) -> None:
     )
     if not session.wrote_json(listed):
         found = listed.value
-        session.console.output(
-            _table(session, found) if found else "No deployments found"
-        )
+        session.console.output(_table(session, found) if found else _NONE_FOUND)
+
+
+def _declare_of_job(flags: Flags) -> None:
+    flags.switch("latest", "show the latest one in full")
+    flags.switch("all", "as in Nomad; a purge removes deployments, so it adds none")
+    flags.switch("verbose", "full ids")
+
+
+@command(
+    "job deployments",
+    "List the deployments of a job, the newest first.",
+    "nodestate job deployments -latest web",
+    arguments="<job>",
+    shows_json=True,
+    flags=_declare_of_job,
+)
+async def _of_job(session: Session) -> None:
+    doing, console = "Error retrieving deployments", session.console
+    async with session.client() as client:
+        job_id = await find_job_id(client, session.one_argument("job"), doing=doing)
+        with failing(doing):
+            if not session.args.latest:
+                listed = await client.jobs.deployments(job_id).answer()
+                if not session.wrote_json(listed):
+                    found = listed.value
+                    console.output(_table(session, found) if found else _NONE_FOUND)
+                return
+            latest = await client.jobs.deployment(job_id).answer()
+            if session.wrote_json(latest):
+                return
+            if latest.value is None:
+                console.output(_NONE_FOUND)
+            else:
+                show_deployment(session, await progress_of(client, latest.value))
+
+
+@contextmanager
+def _changing(doing: str, deployment: Deployment) -> Iterator[None]:
+    """Like `failing`, but a refusal comes without its status code, and with the state."""
+    with failing(doing):
+        try:
+            yield
+        except ResponseError as error:
+            if error.status not in {HTTPStatus.BAD_REQUEST, HTTPStatus.CONFLICT}:
+                raise
+            text = f"{doing}: {error.text.strip()}"
+            if not deployment.is_active:
+                text += f'; it has ended as "{deployment.status}"'
+            hint = f"'nodestate deployment status {deployment.id}' shows how far it got"
+            raise CommandError(text, hint=hint) from error
 
 
 async def _find(session: Session, client: Client) -> Deployment:
@@ -373,7 +424,7 @@ async def promote(session: Session, client: Client, deployment: Deployment) -> i
             f'The deployment has no task group "{unknown[0]}": '
             f"it has {', '.join(sorted(deployment.task_groups))}"
         )
-    with failing("Error promoting deployment"):
+    with _changing("Error promoting deployment", deployment):
         written = await client.deployments.promote(
             deployment.id, groups=session.args.group or None
         )
@@ -405,7 +456,7 @@ def _report_and_detach(
 async def _fail(session: Session) -> int:
     async with session.client() as client:
         deployment = await _find(session, client)
-        with failing("Error failing deployment"):
+        with _changing("Error failing deployment", deployment):
             written = await client.deployments.fail(deployment.id)
         done, version = "failed", written.reverted_job_version
         if version is not None:
@@ -426,7 +477,7 @@ async def _fail(session: Session) -> int:
 async def _pause(session: Session) -> None:
     async with session.client() as client:
         deployment = await _find(session, client)
-        with failing("Error pausing deployment"):
+        with _changing("Error pausing deployment", deployment):
             written = await client.deployments.pause(deployment.id)
     if not session.wrote_json(written):
         session.console.output(f'Deployment "{_id(session, deployment)}" paused')
@@ -443,7 +494,7 @@ async def _pause(session: Session) -> None:
 async def _resume(session: Session) -> int:
     async with session.client() as client:
         deployment = await _find(session, client)
-        with failing("Error resuming deployment"):
+        with _changing("Error resuming deployment", deployment):
             written = await client.deployments.resume(deployment.id)
         if _report_and_detach(session, deployment, "resumed", written):
             return EXIT_OK

@@ -82,20 +82,31 @@ class TaskFailures:
             session.console.output(f"{start} failed: {event.cause}")
             return
         session.console.output(f"{start} exited with code {event.exit_code}")
-        source = partial(self._client.tasks.logs, allocation.id, task, stderr=True)
-        try:
-            async with asyncio.timeout(LOG_S_MAX):
-                end = await last_lines(source, LINES_MAX, BYTES_MAX)
-        except (NodestateError, TimeoutError) as error:
-            reason = str(error) or "no answer in time"
-            session.console.output(f"      Its stderr cannot be read: {reason}")
-            return
-        # `output` escapes control characters; the bar keeps a line from passing for ours.
-        for line in end.decode(errors="replace").splitlines()[-LINES_MAX:]:
-            session.console.output(f"      | {line[:LINE_CHARACTERS_MAX]}")
-        lead, flag = (
-            ("More", "-stderr") if end else ("Nothing on stderr; try", "-stdout")
-        )
-        session.console.output(
-            f"      {lead}: nodestate alloc logs {flag} {shown} {shell_quoted(task)}"
-        )
+        for line in await stderr_lines(
+            session, self._client, allocation.id, task, LINE_CHARACTERS_MAX
+        ):
+            session.console.output(f"      {line}")
+
+
+async def stderr_lines(
+    session: Session,
+    client: Client,
+    allocation_id: str,
+    task: str,
+    line_characters_max: int | None = None,
+) -> list[str]:
+    """Return the end of a task's stderr and the command for more, or why it is not there."""
+    source = partial(client.tasks.logs, allocation_id, task, stderr=True)
+    try:
+        async with asyncio.timeout(LOG_S_MAX):
+            end = await last_lines(source, LINES_MAX, BYTES_MAX)
+    except (NodestateError, TimeoutError) as error:
+        return [f"Its stderr cannot be read: {str(error) or 'no answer in time'}"]
+    # `output` escapes control characters; the bar keeps a line from passing for ours.
+    lines = end.decode(errors="replace").splitlines()[-LINES_MAX:]
+    lead, flag = ("More", "-stderr") if end else ("Nothing on stderr; try", "-stdout")
+    shown = short_id(allocation_id, verbose=session.args.verbose)
+    return [
+        *(f"| {line[:line_characters_max]}" for line in lines),
+        f"{lead}: nodestate alloc logs {flag} {shown} {shell_quoted(task)}",
+    ]

@@ -8,7 +8,6 @@ from contextlib import suppress
 from functools import partial
 from http import HTTPStatus
 from importlib.resources import files
-from itertools import islice
 from pathlib import Path
 from typing import Any, Final
 
@@ -30,10 +29,10 @@ from nodestate.cli.job.deployments import (
     promote,
     show_deployment,
 )
+from nodestate.cli.job.health import show_failures, show_services
 from nodestate.cli.job.work import (
     addresses_of,
     allocation_table,
-    cause_of,
     declare_monitor,
     failure_report,
     failures_text,
@@ -69,10 +68,10 @@ from nodestate.client import Client, Read
 from nodestate.errors import NodestateError, RequestError, ResponseError
 from nodestate.jobspec.keys import read_keys
 from nodestate.jobspec.submission import read_submission
-from nodestate.model.allocation import FAILED, RUN, RUNNING
+from nodestate.model.allocation import RUNNING
 from nodestate.model.deployment import GroupRollout
 from nodestate.model.encoding import encode_json
-from nodestate.model.evaluation import Evaluation
+from nodestate.model.evaluation import EVAL_CANCELED, Evaluation
 from nodestate.model.job import Job, JobSummary, JobType
 from nodestate.model.job_diff import (
     DiffType,
@@ -320,8 +319,6 @@ async def _eval(session: Session) -> int:
 
 ADDRESSES_MAX: Final = 10
 """Allocations whose addresses `job status` shows."""
-CAUSES_MAX: Final = 5
-"""Different causes of failures that `job status` shows."""
 FAILED_GROUPS_MAX: Final = 5
 """How many groups' failures are shown; the evaluation has the rest."""
 
@@ -410,7 +407,7 @@ async def _show_job(session: Session, client: Client, named: str) -> None:
     if args.short:
         return
     if job.is_parent:
-        await show_parent(session, client, job)
+        await show_parent(session, client, job, asks_agents=found.at_index is None)
         return
     with failing("Error querying job summary"):
         summary = await client.jobs.summary(job_id)
@@ -436,24 +433,11 @@ async def _show_job(session: Session, client: Client, named: str) -> None:
             show_deployment(session, progress)
     console.heading("Allocations")
     console.output(allocation_table(session, allocations.value))
-    _show_causes(session, allocations.value)
+    is_now = found.at_index is None  # agents know only the present
+    if is_now:
+        await show_services(session, client, job, allocations.value)
     await _show_addresses(session, client, job, allocations.value)
-
-
-def _show_causes(session: Session, allocations: Sequence[Allocation]) -> None:
-    """Print why allocations have failed or restart a task; of those alike, the newest."""
-    newest: dict[tuple[str, str], str] = {}
-    for one in newest_first(allocations):
-        is_down = one.client_status == FAILED or one.desired_status == RUN
-        if is_down and (cause := cause_of(one)):
-            newest.setdefault((one.task_group, cause), one.id)
-    rows = [
-        [short_id(id_, verbose=session.args.verbose), *key]
-        for key, id_ in islice(newest.items(), CAUSES_MAX)
-    ]
-    if rows:
-        session.console.heading("Failures")
-        session.console.output(columns([["ID", "Task Group", "Cause"], *rows]))
+    await show_failures(session, client, job, allocations.value, asks_agents=is_now)
 
 
 async def _show_addresses(
@@ -551,7 +535,13 @@ async def _show_failure(
     """Print the latest placement failures, if an evaluation is still blocked."""
     if not any(each.is_blocked for each in evaluations):
         return
-    failed = [each for each in _newest_first(evaluations) if each.failed_tg_allocs]
+    # A blocked evaluation is written again when it has placed a part of its work.
+    by_change = sorted(_newest_first(evaluations), key=lambda each: -each.modify_index)
+    failed = [
+        each
+        for each in by_change
+        if each.failed_tg_allocs and each.status != EVAL_CANCELED
+    ]
     if not failed:
         return
     metrics = dict(sorted((failed[0].failed_tg_allocs or {}).items()))

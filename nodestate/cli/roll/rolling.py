@@ -43,6 +43,8 @@ LOOK_S: Final = 2.0
 RETRY_S: Final = 1.0
 SERVERS_S_MAX: Final = 300.0
 """How long the servers may be without an answer: the program may restart one of them."""
+LAST_NOTE_S_MAX: Final = 5.0
+"""How long a roll that has stopped, perhaps for lack of servers, tries to note that."""
 TELL_S: Final = 30.0
 """How long a drain or a restart may take before a line says what it waits for."""
 NO_RESTART: Final = (
@@ -76,11 +78,18 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
     has had a hold. `run` is the id of the run that has the hold, on `host`, where `process`
     and `program` are the marks of its processes. `ready_index` and `drivers` are what the
     node had before the program.
+
+    For the web page: `reached_count` of the `total` nodes have had a hold. It rises with
+    `reached`, so the largest in any hold, less the holds, is the number that are done.
+    `stopped` is set by a run that fails or is interrupted; one that is killed cannot.
     """
 
     step: Step
     choice: str
     reached: str = ""
+    reached_count: int = 0
+    total: int = 0
+    stopped: bool = False
     run: str = ""
     host: str = ""
     process: str = ""
@@ -234,13 +243,24 @@ class Roll:
 
     async def run(self) -> None:
         """Roll until all nodes are done, or `failures` says why not."""
-        async with asyncio.TaskGroup() as group:
-            try:
-                await self._take_over()
-                await self._await_earlier_work()
-                await self._dispatch(group)
-            except StopError as error:
-                self._fail(str(error))
+        try:
+            async with asyncio.TaskGroup() as group:
+                try:
+                    await self._take_over()
+                    await self._await_earlier_work()
+                    await self._dispatch(group)
+                except StopError as error:
+                    self._fail(str(error))
+        finally:
+            await self._note_stop()
+
+    async def _note_stop(self) -> None:
+        """Mark the holds that are left, with one attempt each: only the page reads the mark."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(LAST_NOTE_S_MAX):
+                for id_ in list(self.held):
+                    with suppress(StopError, NodestateError):
+                        await self._write(self.targets[id_], None, {"stopped": True})
 
     async def _take_over(self) -> None:
         for id_ in list(self.held):
@@ -614,8 +634,15 @@ class Roll:
                 raise StopError(f"it is {node.status}")
             noted = replace(noted, ready_index=hold.ready_index)
         reached = max(self._reached, target.place)
+        taken = (self._taken | {target.id}) - options.skipped
         noted = replace(
-            noted, step=step or noted.step, reached=reached, **self._identity, **more
+            noted,
+            step=step or noted.step,
+            reached=reached,
+            reached_count=len(self._done_before) + len(taken),
+            total=self.total,
+            **self._identity,
+            **{"stopped": False, **more},
         )
         await self._nodes.hold(
             target.id,

@@ -1,0 +1,242 @@
+"""`var lock`: run a command while a variable's lock is held, and no longer; `var unlock`."""
+
+import asyncio
+import os
+import signal
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Final
+
+from nodestate.cli.access import lock_guard
+from nodestate.cli.access.variable_files import read_variable
+from nodestate.cli.access.variables import LOCK_ID
+from nodestate.cli.session import (
+    EXIT_OK,
+    CommandError,
+    Flags,
+    Session,
+    command,
+    failing,
+)
+from nodestate.client.locks import DEFAULT_S, POLL_S, Lock, LockBusyError
+from nodestate.errors import NodestateError, is_temporary
+from nodestate.model.text import NANOSECONDS, parse_duration_ns
+from nodestate.wire.variables import LockShown, VariableShown
+
+RETRIES_DEFAULT: Final = 5
+CALM_S: Final = 120.0
+"""After so long without a failure, `-max-retry` counts from the start."""
+TERM_PART: Final = 0.2
+KILL_PART: Final = 0.05
+"""The parts of the lease that are left when the command gets SIGTERM, and SIGKILL."""
+LOOK_S: Final = 0.05
+"""How often the lease is looked at while the command runs."""
+PASSED_ON: Final = (
+    *(signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM),
+    *(signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH),
+)
+_EXIT_SIGNALLED: Final = 128
+
+
+def _declare(flags: Flags) -> None:
+    flags.value("ttl", "<duration>", "how long a renewal lasts (default 15s)")
+    flags.value(
+        "delay",
+        "<duration>",
+        "how long a lost lock stays closed after that (default 15s)",
+    )
+    flags.switch("early-return", "if another has the lock, run nothing and exit with 0")
+    flags.value(
+        "max-retry",
+        "<count>",
+        "attempts to repeat while no server takes the request for the lock",
+        default=RETRIES_DEFAULT,
+        kind=int,
+    )
+    flags.value("backoff", "<duration>", "the pause between attempts (default 1s)")
+    flags.boolean("shell", "run the words as one line of $SHELL; on unless =false")
+    flags.switch("verbose", "say when the lock is acquired and released")
+    flags.end_at_first_argument()
+
+
+def _seconds(session: Session, flag: str, in_file: str, default_s: float) -> float:
+    text = getattr(session.args, flag) or in_file
+    with suppress(ValueError):
+        if (seconds := parse_duration_ns(text or f"{default_s}s") / NANOSECONDS) >= 0:
+            return seconds
+    raise session.refuse(f'-{flag} "{text}" is no duration, such as 15s')
+
+
+def _arguments(session: Session) -> tuple[str, VariableShown, list[str]]:
+    """Return the path, what the file has if one is named, and the command."""
+    words, read = [*session.args.arguments], VariableShown()
+    path = words.pop(0) if words and not words[0].startswith("@") else ""
+    if words and words[0].startswith("@"):
+        read = read_variable(session, words.pop(0)[1:], None)
+        words = words[words[:1] == ["--"] :]
+    if not (path or read.path) or not words:
+        raise session.refuse("This command takes a <path> or a @file, and a <command>")
+    if words[0].startswith("-"):
+        raise session.refuse(f"Flags go before the path: {words[0]}")
+    if session.args.shell is not False:
+        words = [session.environment.get("SHELL") or "/bin/sh", "-c", " ".join(words)]
+    return path or read.path, read, words
+
+
+@command(
+    "var lock",
+    "Wait for a variable's lock, and run a command while it is held. The command finds the "
+    "fencing number in NODESTATE_LOCK_INDEX, and is stopped if the lock cannot be renewed.",
+    "nodestate var lock locks/report ./report.sh",
+    arguments="[<path>] [@<file>] <command>...",
+    flags=_declare,
+)
+async def _lock(session: Session) -> int:
+    args, (path, read, words) = session.args, _arguments(session)
+    in_file, pause_s = (
+        read.lock or LockShown(),
+        _seconds(session, "backoff", "", POLL_S),
+    )
+    async with session.client() as client:
+        if read.namespace and not args.namespace:
+            client.namespace = read.namespace
+        lock = client.variables.lock(
+            path,
+            ttl_s=_seconds(session, "ttl", in_file.ttl, DEFAULT_S),
+            delay_s=_seconds(session, "delay", in_file.lock_delay, DEFAULT_S),
+            items=read.items,
+            wait_s=0 if args.early_return else None,
+            poll_s=pause_s,
+        )
+        with failing("Error acquiring the lock"):
+            try:
+                await _acquire(session, lock, pause_s)
+            except LockBusyError as error:
+                session.console.error(f"Nothing was run: {error}")
+                return EXIT_OK
+        try:
+            if args.verbose:
+                session.console.error(f"Acquired the lock with the index {lock.index}")
+            return await _run(session, lock, words)
+        finally:
+            if args.verbose and lock.is_held:
+                session.console.error("Releasing the lock")
+            await lock.release()
+
+
+async def _acquire(session: Session, lock: Lock, pause_s: float) -> None:
+    failure_count, failed_at_s = 0, session.clock.monotonic_s()
+    while True:
+        try:
+            return await lock.acquire()
+        except NodestateError as error:
+            # A contender that waits for months outlasts more than a few elections.
+            now_s = session.clock.monotonic_s()
+            is_in_a_row = now_s - failed_at_s < pause_s + CALM_S
+            failure_count, failed_at_s = failure_count * is_in_a_row + 1, now_s
+            if not is_temporary(error) or failure_count > session.args.max_retry:
+                raise
+        await session.clock.sleep(pause_s)
+
+
+async def _run(session: Session, lock: Lock, words: list[str]) -> int:
+    """Return the command's exit code; nothing of its process group is left by then."""
+    environment = {
+        **session.environment,
+        "NODESTATE_LOCK_INDEX": str(lock.index),
+        LOCK_ID: lock.id,
+    }
+    told_s, margin_s, is_stopped = lock.ends_at_s, lock.lease_s * KILL_PART, False
+    from_here, to_guard = os.pipe()
+    os.set_blocking(to_guard, False)
+    with (
+        os.fdopen(from_here, "rb") as guards_end,
+        os.fdopen(to_guard, "wb", buffering=0) as deadlines,
+        _noting_signals() as signals,
+    ):
+        process = await asyncio.create_subprocess_exec(
+            *(sys.executable, "-I", "-S", lock_guard.__file__),
+            *(str(from_here), str(told_s - margin_s), *words),
+            env=environment,
+            pass_fds=[from_here],
+            start_new_session=True,
+        )
+        guards_end.close()
+        ending = asyncio.create_task(process.wait())
+        try:
+            while not ending.done() and lock.remaining_s > margin_s:
+                if not is_stopped and lock.remaining_s < lock.lease_s * TERM_PART:
+                    is_stopped = True
+                    signals.append(signal.SIGTERM)
+                if not is_stopped and lock.ends_at_s > told_s:
+                    told_s = lock.ends_at_s
+                    with suppress(OSError):  # the guard has ended the command
+                        deadlines.write(b"%f\n" % (told_s - margin_s))
+                while signals:
+                    _signal_group(process.pid, signals.pop(0))
+                await asyncio.wait([ending], timeout=LOOK_S)
+        finally:
+            _signal_group(process.pid, signal.SIGKILL)
+            code = await ending
+    if is_stopped or lock.remaining_s <= margin_s:
+        raise CommandError(f"The command was stopped, since {lock.lost_error()}")
+    return code if code >= 0 else _EXIT_SIGNALLED - code
+
+
+def _signal_group(group: int, number: int) -> None:
+    with suppress(OSError):  # it has ended
+        os.killpg(group, number)
+
+
+@contextmanager
+def _noting_signals() -> Iterator[list[int]]:
+    """Yield a list that gets the signals to pass on; those ignored, as by nohup, stay so."""
+    loop, noted = asyncio.get_running_loop(), list[int]()
+    numbers = [one for one in PASSED_ON if signal.getsignal(one) != signal.SIG_IGN]
+    if threading.current_thread() is not threading.main_thread():
+        numbers = []  # `main` was called by a program that has its own handlers
+    for number in numbers:
+        loop.add_signal_handler(number, noted.append, number)
+    try:
+        yield noted
+    finally:
+        for number in numbers:
+            loop.remove_signal_handler(number)
+
+
+def _declare_unlock(flags: Flags) -> None:
+    flags.switch(
+        "force", "free the lock at once, though its holder may still be at work"
+    )
+    flags.value("index", "<index>", "only the lock with this fencing number", kind=int)
+
+
+@command(
+    "var unlock",
+    "Take a variable's lock from its holder, which can then neither renew it nor write. The "
+    "lock is free once its TTL and delay are over. Needs a management token.",
+    "nodestate var unlock locks/report",
+    arguments="<path>",
+    flags=_declare_unlock,
+)
+async def _unlock(session: Session) -> None:
+    args, path = session.args, session.one_argument("path")
+    variable = await session.asked(
+        "Error revoking the lock",
+        lambda client: client.variables.revoke_lock(
+            path, index=args.index or 0, force=args.force
+        ),
+    )
+    text = f'Revoked the lock on "{path}".'
+    if args.force:
+        session.console.error(
+            "Warning: its holder may still be at work until it next tries to renew the lock"
+        )
+    elif lock := variable.lock:
+        text += (
+            f" It is free {lock.ttl} and a delay of {lock.lock_delay} after its last"
+            " renewal; if its holder is dead, -force frees it at once."
+        )
+    session.console.output(text)

@@ -1,0 +1,69 @@
+"""`operator api`: any request, with the address, token and certificates of all commands."""
+
+import re
+from contextlib import aclosing
+from typing import Final
+from urllib.parse import parse_qs, quote
+
+from nodestate.cli.session import (
+    STANDARD_INPUT,
+    CommandError,
+    Flags,
+    Session,
+    command,
+    failing,
+)
+
+BODY_BYTES_MAX: Final = 64 << 20
+_HEADER: Final = re.compile(r"([\w-]+): *([ -~]*)", re.ASCII)
+
+
+def _declare(flags: Flags) -> None:
+    flags.choice(
+        "X",
+        ("GET", "PUT", "POST", "DELETE"),
+        "the method; by default GET, or POST if a body is piped in",
+    )
+    flags.texts("H", "a header, as 'Name: value'; may be given several times")
+    flags.value("filter", "<expression>", "only the records that match")
+
+
+@command(
+    "operator api",
+    "Send a request to the HTTP API, and write the answer; standard input is the body.",
+    "nodestate operator api '/v1/nodes?resources=true'",
+    arguments="<request>",
+    flags=_declare,
+)
+async def _api(session: Session) -> None:
+    args = session.args
+    path, _, query = session.one_argument("request").partition("?")
+    if not path.startswith("/"):
+        raise session.refuse("The request begins with /v1/; -address names the server")
+    parameters = parse_qs(query, keep_blank_values=True)
+    if args.filter:
+        parameters["filter"] = [args.filter]
+    headers = {}
+    for text in args.H:
+        if (header := _HEADER.fullmatch(text)) is None:
+            raise session.refuse("-H takes 'Name: value', in ASCII")
+        headers[header[1]] = header[2]
+    body = b""
+    if args.X != "GET" and not session.console.is_typed_into:
+        body = session.read_bytes(STANDARD_INPUT, BODY_BYTES_MAX + 1)
+    if len(body) > BODY_BYTES_MAX:
+        raise CommandError(f"The body is larger than {BODY_BYTES_MAX} bytes")
+    async with session.client() as client:
+        answer = client.operator.request(
+            args.X or ("POST" if body else "GET"),
+            quote(path, safe="/%"),
+            parameters=parameters,
+            headers=headers,
+            body=body,
+        )
+        with failing("Error performing request"), session.console.copying() as write:
+            async with aclosing(answer):
+                async for piece in answer:
+                    write(piece)
+    if session.console.is_terminal:
+        session.console.output("")

@@ -1,0 +1,220 @@
+"""What `job status` says of a job's health: failures with stderr, services and checks.
+
+Logs and checks come from agents, any of which may be what is broken. So few are asked, all
+at once, and one that does not answer in time is named and fails nothing.
+"""
+
+import asyncio
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from nodestate.cli.job.failures import stderr_lines
+from nodestate.cli.job.work import CHECKS_S_MAX, cause_of, newest_first
+from nodestate.cli.session import Session
+from nodestate.cli.terminal import columns, short_id
+from nodestate.client import Client
+from nodestate.errors import NodestateError
+from nodestate.model.allocation import FAILED, RUN, RUNNING, failing_task
+from nodestate.model.job import Job, TaskGroup
+from nodestate.wire.agent_proxy import CheckResult
+from nodestate.wire.work import Allocation
+
+CAUSES_MAX: Final = 5
+"""Different causes of failures that are shown, of current ones and of past ones."""
+CHECKED_MAX: Final = 20
+"""Allocations whose agents are asked for their checks."""
+
+_UNHEALTHY: Final = "Alloc Unhealthy"
+_AFTER_RUNNING: Final = frozenset({"Terminated", "Restart Signaled", _UNHEALTHY})
+"""After other failures the task has not run, and its log is empty or of an earlier run."""
+
+# Failures
+
+
+class _Failure(NamedTuple):
+    allocation: Allocation
+    cause: str
+    logging_task: str
+    """The task whose stderr may say more, if any."""
+
+
+def _is_unhealthy(one: Allocation) -> bool:
+    return one.deployment_status is not None and one.deployment_status.healthy is False
+
+
+def _failure_of(one: Allocation) -> _Failure | None:
+    is_down = one.client_status == FAILED
+    is_up = one.desired_status == RUN and one.client_status in {"pending", RUNNING}
+    if not (is_down or is_up):
+        return None
+    if found := failing_task(one.task_states):
+        task, event = found
+        return _Failure(
+            one, cause_of(one), task if event.type in _AFTER_RUNNING else ""
+        )
+    for task, state in sorted((one.task_states or {}).items()):
+        for event in reversed(state.events or ()):
+            if event.type == _UNHEALTHY and _is_unhealthy(one):
+                return _Failure(one, f'task "{task}": {event.cause}', task)
+    if is_down or _is_unhealthy(one):
+        return _Failure(one, cause_of(one) or "its node has reported no cause", "")
+    return None
+
+
+def _failures(
+    job: Job, allocations: Sequence[Allocation]
+) -> tuple[list[_Failure], list[_Failure]]:
+    """Return the current failures and those that are over; of those alike, the newest."""
+    current: dict[tuple[str, str], _Failure] = {}
+    past: dict[tuple[str, str], _Failure] = {}
+    newest_index: dict[tuple[str, str], int] = {}
+    for one in newest_first(allocations):
+        # A replacement has the same name; those of system jobs differ only by their nodes.
+        slot = one.name, one.node_id if job.type.runs_on_every_node else ""
+        is_replaced = newest_index.setdefault(slot, one.create_index) > one.create_index
+        if failure := _failure_of(one):
+            is_over = job.stop or one.desired_status != RUN
+            is_over |= is_replaced and one.client_status == FAILED
+            key = one.task_group, failure.cause
+            (past if is_over else current).setdefault(key, failure)
+    others = [one for key, one in past.items() if key not in current]
+    return [*current.values()][:CAUSES_MAX], others[:CAUSES_MAX]
+
+
+async def show_failures(
+    session: Session,
+    client: Client,
+    job: Job,
+    allocations: Sequence[Allocation],
+    *,
+    asks_agents: bool,
+) -> None:
+    """Print why allocations have failed, and last why they fail now, with their stderr."""
+    console, verbose = session.console, session.args.verbose
+    current, past = _failures(job, allocations)
+    for title, failures in ("Past Failures", past), ("Failures", current):
+        rows = [
+            [short_id(one.id, verbose=verbose), one.task_group, cause]
+            for one, cause, _ in failures
+        ]
+        if rows:
+            console.heading(title)
+            console.output(columns([["ID", "Task Group", "Cause"], *rows]))
+    logged = [(one.id, task) for one, _, task in current if task and asks_agents]
+    tails = await asyncio.gather(
+        *(stderr_lines(session, client, id_, task) for id_, task in logged)
+    )
+    for (id_, task), lines in zip(logged, tails, strict=True):
+        console.heading(f'Stderr of task "{task}" in {short_id(id_, verbose=verbose)}')
+        for line in lines:
+            console.output(line)
+
+
+# Services and checks
+
+
+def _services_of(group: TaskGroup) -> list[Mapping[str, object]]:
+    blocks = (group.services, *(task.services for task in group.tasks))
+    lists = (one for one in blocks if isinstance(one, list))
+    return [one for each in lists for one in each if isinstance(one, dict)]
+
+
+async def _checks_of(client: Client, allocation_id: str) -> list[CheckResult] | None:
+    try:
+        async with asyncio.timeout(CHECKS_S_MAX):
+            return [*(await client.tasks.checks(allocation_id)).values()]
+    except (NodestateError, TimeoutError):
+        return None
+
+
+def _health(results: Iterable[CheckResult] | None, service: str) -> str:
+    if results is None:
+        return "unknown"
+    statuses = {one.status for one in results if one.service == service}
+    if not statuses:
+        return "without checks"
+    if "failure" in statuses:
+        return "failing"
+    return "healthy" if statuses == {"success"} else "pending"
+
+
+async def show_services(
+    session: Session, client: Client, job: Job, allocations: Sequence[Allocation]
+) -> None:
+    """Print each service with its healthy instances, and the checks with their output."""
+    services = {group.name: _services_of(group) for group in job.task_groups}
+    if not any(services.values()):
+        return
+    checked = [
+        one.id
+        for one in sorted(newest_first(allocations), key=_is_unhealthy, reverse=True)
+        if one.client_status == RUNNING
+        and (
+            one.version != job.version
+            or any(each.get("Checks") for each in services.get(one.task_group, ()))
+        )
+    ]
+    asked = checked[:CHECKED_MAX]
+    answers = await asyncio.gather(*(_checks_of(client, id_) for id_ in asked))
+    results: dict[str, list[CheckResult] | None] = {
+        one.id: [] for one in allocations if one.client_status == RUNNING
+    }
+    results |= dict.fromkeys(checked) | dict(zip(asked, answers, strict=True))
+    await _show_instances(session, client, job, results)
+    _show_checks(session, results)
+    if len(checked) > len(asked):
+        session.console.output(
+            f"The checks of {len(checked) - len(asked)} more allocations were not read: "
+            "'nodestate alloc checks' shows those of each"
+        )
+
+
+async def _show_instances(
+    session: Session,
+    client: Client,
+    job: Job,
+    results: Mapping[str, list[CheckResult] | None],
+) -> None:
+    try:
+        instances = await client.services.of_job(job.id)
+    except NodestateError as error:
+        session.console.heading("Services")
+        session.console.output(f"They cannot be read: {error}")
+        return
+    counts: dict[str, Counter[str]] = {}
+    for one in instances:
+        health = _health(results.get(one.alloc_id), one.service_name)
+        counts.setdefault(one.service_name, Counter())[health] += 1
+    rows = [
+        [
+            name,
+            str(each.total()),
+            ", ".join(f"{n} {k}" for k, n in sorted(each.items())),
+        ]
+        for name, each in sorted(counts.items())
+    ]
+    if rows:
+        session.console.heading("Services")
+        session.console.output(columns([["Name", "Instances", "Health"], *rows]))
+
+
+def _show_checks(
+    session: Session, results: Mapping[str, list[CheckResult] | None]
+) -> None:
+    """Print a row for each check and status, with the output of one allocation."""
+    alike: dict[tuple[str, str, str], list[tuple[str, CheckResult]]] = {}
+    for id_, checks in results.items():
+        for one in checks or ():
+            alike.setdefault((one.service, one.check, one.status), []).append(
+                (id_, one)
+            )
+    rows = [["Service", "Check", "Status", "Allocations", "Example", "Output"]]
+    for key, found in sorted(alike.items()):
+        id_, one = found[0]
+        shown = short_id(id_, verbose=session.args.verbose)
+        code = f"HTTP {one.status_code}: " if one.status_code else ""
+        rows.append([*key, str(len(found)), shown, code + " ".join(one.output.split())])
+    if alike:
+        session.console.heading("Checks")
+        session.console.output(columns(rows))

@@ -1,0 +1,142 @@
+"""`job scaling-events` and `scaling policy`: what autoscalers may do, and what they did."""
+
+from collections.abc import Sequence
+
+from nodestate.cli.lookup import find_job_id
+from nodestate.cli.session import (
+    MORE_OF_ID,
+    CommandError,
+    Flags,
+    Session,
+    command,
+    failing,
+)
+from nodestate.cli.terminal import columns, pairs, point_in_time, short_id, yes_no
+from nodestate.model.encoding import encode_json
+from nodestate.wire.deployments import ScalingPolicyStub
+
+
+@command(
+    "job scaling-events",
+    "List how the counts of a job's groups were changed, the newest first.",
+    "nodestate job scaling-events -verbose web",
+    arguments="<job>",
+    shows_json=True,
+    flags=lambda flags: flags.switch("verbose", "messages and evaluations too"),
+)
+async def _events(session: Session) -> None:
+    doing = "Error listing scaling events"
+    async with session.client() as client:
+        job_id = await find_job_id(client, session.one_argument("job"), doing=doing)
+        with failing(doing):
+            status = await client.jobs.scale_status(job_id).answer()
+    if session.wrote_json(status):
+        return
+    events = [
+        (name, event)
+        for name, group in status.value.task_groups.items()
+        for event in group.events or ()
+    ]
+    rows = [["Task Group", "Count", "PrevCount", "Error", "Message", "Eval ID", "Date"]]
+    rows += [
+        [
+            name,
+            "" if event.count is None else str(event.count),
+            str(event.previous_count),
+            yes_no(event.error),
+            event.message,
+            event.eval_id or "",
+            point_in_time(event.time),
+        ]
+        for name, event in sorted(events, key=lambda one: -one[1].create_index)
+    ]
+    if not session.args.verbose:
+        rows = [[*row[:3], row[-1]] for row in rows]
+    session.console.output(columns(rows) if events else "No events found")
+
+
+def _declare_list(flags: Flags) -> None:
+    flags.value("job", "<id>", "only those of this job", default="")
+    flags.value("type", "<type>", "only those of this type", default="")
+    flags.switch("verbose", "full ids")
+
+
+@command(
+    "scaling policy list",
+    "List the scaling blocks of all jobs.",
+    "nodestate scaling policy list -job web",
+    shows_json=True,
+    flags=_declare_list,
+)
+async def _list(session: Session) -> None:
+    args = session.args
+    listed = await session.asked(
+        "Error listing scaling policies",
+        lambda client: client.scaling_policies.list(
+            job=args.job, type=args.type
+        ).answer(),
+    )
+    if not session.wrote_json(listed):
+        found = listed.value
+        session.console.output(_table(session, found) if found else "No policies found")
+
+
+@command(
+    "scaling policy info",
+    "Show a scaling policy, by its id or an id prefix.",
+    "nodestate scaling policy info 7c1e40a2",
+    arguments="<policy>",
+    shows_json=True,
+    flags=lambda flags: flags.switch("verbose", "full ids"),
+)
+async def _info(session: Session) -> None:
+    named = session.one_argument("policy")
+    async with session.client() as client:
+        with failing("Error retrieving scaling policy"):
+            listed = await client.scaling_policies.list()
+            found = [one for one in listed if named and one.id.startswith(named)]
+            if not found:
+                raise CommandError(
+                    f'No scaling policies with prefix or id "{named}" found',
+                    hint="'nodestate scaling policy list' lists them",
+                )
+            if len(found) > 1:
+                raise CommandError(
+                    f"Prefix matched multiple scaling policies\n\n{_table(session, found)}",
+                    hint=MORE_OF_ID,
+                )
+            read = await client.scaling_policies.read(found[0].id).answer()
+    if session.wrote_json(read):
+        return
+    policy = read.value
+    rows = [
+        ("ID", short_id(policy.id, verbose=session.args.verbose)),
+        ("Enabled", yes_no(policy.enabled)),
+        ("Type", policy.type),
+        ("Target", _target_text(policy.target)),
+        ("Min", str(policy.min)),
+        ("Max", str(policy.max)),
+    ]
+    session.console.output(pairs(rows))
+    if policy.policy:
+        session.console.heading("Policy:")
+        session.console.output(encode_json(policy.policy).decode())
+
+
+def _table(session: Session, policies: Sequence[ScalingPolicyStub]) -> str:
+    rows = sorted(
+        [
+            short_id(one.id, verbose=session.args.verbose),
+            yes_no(one.enabled),
+            one.type,
+            _target_text(one.target),
+        ]
+        for one in policies
+    )
+    return columns([["ID", "Enabled", "Type", "Target"], *rows])
+
+
+def _target_text(target: dict[str, str] | None) -> str:
+    known = target or {}
+    keys = ("Namespace", "Job", "Group")
+    return ",".join(f"{key}:{known[key]}" for key in keys if key in known)

@@ -1,0 +1,121 @@
+"""`job start`: run a stopped job again."""
+
+from http import HTTPStatus
+
+import msgspec
+
+from nodestate.cli.job.batch import next_run_text
+from nodestate.cli.job.deployments import check_wait, declare_change, follow_change
+from nodestate.cli.lookup import agrees, find_job_id
+from nodestate.cli.session import (
+    EXIT_OK,
+    CommandError,
+    Flags,
+    Session,
+    command,
+    failing,
+)
+from nodestate.cli.terminal import shell_quoted
+from nodestate.client import Client, Query, Read
+from nodestate.errors import ResponseError
+from nodestate.model.job import Job
+from nodestate.model.job_diff import DiffType
+from nodestate.wire.work import JobWritten, SubmissionSent
+
+
+def _declare(flags: Flags) -> None:
+    declare_change(flags)
+    flags.switch("yes", "do not ask for confirmation")
+
+
+@command(
+    "job start",
+    "Run a stopped job again as it was, and follow its deployment.",
+    "nodestate job start web",
+    arguments="<job>",
+    shows_json=True,
+    flags=_declare,
+)
+async def _start(session: Session) -> int:
+    check_wait(session)
+    console, named = session.console, session.one_argument("job")
+    doing = "Error starting job"
+    async with session.client() as client:
+        job_id = await find_job_id(client, named, doing=doing)
+        if not agrees(session, named, job_id, doing="start job"):
+            return EXIT_OK
+        with failing(doing):
+            found = await client.jobs.read(job_id, Query(consistent=True)).answer()
+            job = found.value
+            if not job.stop:
+                raise CommandError(
+                    f'Job "{job_id}" is not stopped: it is {job.status}',
+                    hint="'nodestate job restart' restarts the tasks that run",
+                )
+            written = await _register_unstopped(client, found)
+        if session.wrote_json(written):
+            return EXIT_OK
+        if not written.eval_id:
+            console.output(f'Job "{job_id}" is started')
+            started = msgspec.structs.replace(job, stop=False)
+            console.output(await next_run_text(session, client, started))
+        elif session.args.detach:
+            console.output(f"Evaluation ID: {written.eval_id}")
+        else:
+            return await follow_change(session, client, written)
+    return EXIT_OK
+
+
+async def _register_unstopped(client: Client, found: Read[Job]) -> JobWritten:
+    """Register the job as it was read, with its file, unless it has changed since.
+
+    Reverting to the version before would undo what was changed while the job was stopped.
+    """
+    job = found.value
+    try:
+        return await client.jobs.register(
+            {**msgspec.json.decode(found.body), "Stop": False},
+            enforced_index=job.job_modify_index,
+            submission=await _source_of(client, job),
+        )
+    except ResponseError as error:
+        if "Enforcing job modify index" not in error.text:
+            raise
+        raise CommandError(
+            f'Job "{job.id}" was changed by somebody else just now, and stays as it is',
+            hint=f"to see the change: nodestate job history -p {shell_quoted(job.id)}",
+        ) from error
+
+
+async def _source_of(client: Client, job: Job) -> SubmissionSent | None:
+    """Return the job's file. If older servers stopped the job, the version before has it."""
+    source = await _submission(client, job.id, job.version)
+    if source is not None:
+        return source
+    kept = await client.jobs.versions(job.id, diffs=True)
+    if not kept.diffs:
+        return None
+    diff = kept.diffs[0]
+    fields = [one.name for one in diff.fields or () if one.type is not DiffType.NONE]
+    kinds = {one.type for one in diff.objects or ()}
+    kinds |= {one.type for one in diff.task_groups or ()}
+    if fields != ["Stop"] or kinds - {DiffType.NONE}:
+        return None
+    return await _submission(client, job.id, kept.versions[1].version)
+
+
+async def _submission(
+    client: Client, job_id: str, version: int
+) -> SubmissionSent | None:
+    try:
+        kept = await client.jobs.submission(job_id, version)
+    except ResponseError as error:
+        if error.status != HTTPStatus.NOT_FOUND:
+            raise
+        return None
+    return SubmissionSent(
+        source=kept.source,
+        format=kept.format,
+        variable_flags=kept.variable_flags,
+        variables=kept.variables,
+    )

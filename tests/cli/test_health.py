@@ -1,0 +1,205 @@
+"""`job status` says why a job is broken: current failures, stderr, services and checks."""
+
+import pytest
+
+from nodestate.cli.job.health import CHECKED_MAX
+from tests.cli.conftest import cells
+from tests.scripted_server import Answer
+from tests.scripted_work import allocation, evaluation, job, job_stub
+
+EXITED = {"Type": "Terminated", "ExitCode": 3}
+EXIT_3 = 'cache|task "app": exited with code 3'
+HEAD = "ID|Task Group|Cause"
+LONG_LINE = "no database at " + "x" * 400
+
+
+def id_of(number):
+    return f"{number:08x}-0000-4000-8000-000000000000"
+
+
+def placed(number, status, *events, slot=0, state="dead", **fields):
+    task = {"State": state, "Failed": status == "failed", "Events": events}
+    return allocation(
+        ID=id_of(number),
+        Name=f"web.cache[{slot}]",
+        CreateIndex=number,
+        ClientStatus=status,
+        TaskStates={"app": task},
+        **fields,
+    )
+
+
+def logs_of(number):
+    return f"/v1/client/fs/logs/{id_of(number)}"
+
+
+@pytest.fixture
+def status(scripted, run, monkeypatch):
+    # These run on real time, which a busy machine can use up.
+    monkeypatch.setattr("nodestate.cli.job.health.CHECKS_S_MAX", 60)
+    monkeypatch.setattr("nodestate.cli.job.failures.LOG_S_MAX", 60)
+    scripted.on("/v1/jobs", Answer([job_stub()]))
+    scripted.on("/v1/job/web/summary", Answer({"JobID": "web"}))
+    scripted.on("/v1/job/web/evaluations", Answer([evaluation()]))
+    scripted.on("/v1/job/web/deployment", Answer("null"))
+
+    async def after_allocations(*allocations, at_index=0, **fields):
+        past = {"X-Nodestate-At-Index": str(at_index)} if at_index else {}
+        scripted.on("/v1/job/web", Answer(job(**fields), headers=past))
+        scripted.on("/v1/job/web/allocations", Answer(allocations))
+        ran = await run("job status web")
+        assert (ran.code, ran.err) == (0, "")
+        return cells(ran.out.partition("\nAllocations\n")[2].partition("\n\n")[2])
+
+    return after_allocations
+
+
+async def test_a_failure_is_shown_with_the_end_of_its_stderr_whole(scripted, status):
+    scripted.on(logs_of(2), Answer(f"starting\n{LONG_LINE}\n"))
+
+    shown = await status(placed(1, "failed", EXITED), placed(2, "failed", EXITED))
+
+    assert shown == [
+        *("Failures", HEAD, f"00000002|{EXIT_3}", ""),
+        'Stderr of task "app" in 00000002',
+        *("| starting", f"| {LONG_LINE}"),
+        "More: nodestate alloc logs -stderr 00000002 'app'",
+    ]
+
+
+@pytest.mark.parametrize("code", [403, 404])
+async def test_a_log_that_cannot_be_read_fails_nothing(scripted, status, code):
+    scripted.on(logs_of(1), Answer("refused", code))
+
+    shown = await status(placed(1, "pending", EXITED, state="pending"))
+
+    assert shown[2] == f"00000001|{EXIT_3}"
+    assert shown[-1].startswith("Its stderr cannot be read")
+
+
+@pytest.mark.parametrize(
+    ("allocations", "fields"),
+    [
+        ([placed(1, "failed", EXITED), placed(2, "running")], {}),
+        ([placed(1, "failed", EXITED, DesiredStatus="stop")], {}),
+        ([placed(1, "failed", EXITED)], {"Stop": True}),
+    ],
+    ids=["replaced", "not wanted", "stopped job"],
+)
+async def test_a_failure_that_is_over_is_past(status, allocations, fields):
+    shown = await status(*allocations, **fields)
+
+    assert shown == ["Past Failures", HEAD, f"00000001|{EXIT_3}"]
+
+
+async def test_another_slot_or_node_is_no_replacement(status):
+    failed = placed(1, "failed", {"Type": "Driver Failure", "Message": "no file"})
+
+    in_other_slot = await status(failed, placed(2, "running", slot=1))
+    on_other_node = await status(
+        failed, placed(2, "running", NodeID=id_of(9)), Type="system"
+    )
+
+    current = ["Failures", HEAD, '00000001|cache|task "app": no file']
+    assert in_other_slot == on_other_node == current
+
+
+async def test_a_task_that_runs_again_has_no_failure(status):
+    assert await status(placed(1, "running", EXITED, state="running")) == []
+
+
+async def test_an_unhealthy_allocation_says_why(status):
+    event = {"Type": "Alloc Unhealthy", "DisplayMessage": "checks not passing: alive"}
+    unhealthy = {"state": "running", "DeploymentStatus": {"Healthy": False}}
+
+    shown = await status(placed(1, "running", event, **unhealthy))
+
+    assert shown[2] == '00000001|cache|task "app": checks not passing: alive'
+
+
+def served(checks):
+    services = [{"Name": "shop", "Checks": checks}]
+    return {"TaskGroups": [{"Name": "cache", "Services": services}], "Version": 0}
+
+
+def serve(scripted, count):
+    numbers = range(1, count + 1)
+    instances = [{"AllocID": id_of(n), "ServiceName": "shop"} for n in numbers]
+    scripted.on("/v1/job/web/services", Answer(instances))
+    return [placed(n, "running", slot=n, JobVersion=0) for n in numbers]
+
+
+def answer_check(scripted, number, status, service="shop", **more):
+    result = {"Check": "alive", "Service": service, "Status": status, **more}
+    scripted.on(f"/v1/client/allocation/{id_of(number)}/checks", Answer({"1": result}))
+
+
+async def test_services_count_their_healthy_instances_by_their_checks(scripted, status):
+    answer_check(scripted, 1, "success", Output="ok")
+    answer_check(scripted, 2, "failure", StatusCode=503, Output="no\ndatabase")
+    answer_check(scripted, 3, "failure", service="other", Output="down")
+
+    shown = await status(*serve(scripted, 4), **served([{"Name": "alive"}]))
+
+    assert shown == [
+        *("Services", "Name|Instances|Health"),
+        "shop|4|1 failing, 1 healthy, 1 unknown, 1 without checks",
+        *("", "Checks", "Service|Check|Status|Allocations|Example|Output"),
+        "other|alive|failure|1|00000003|down",
+        "shop|alive|failure|1|00000002|HTTP 503: no database",
+        "shop|alive|success|1|00000001|ok",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("checks", "asked", "said"),
+    [([{}], CHECKED_MAX, "30 unknown"), (None, 0, "30 without checks")],
+)
+async def test_few_agents_are_asked_for_checks(scripted, status, checks, asked, said):
+    shown = await status(*serve(scripted, 30), **served(checks))
+
+    assert shown[2] == f"shop|30|{said}"
+    assert sum(one.path.endswith("/checks") for one in scripted.asked) == asked
+
+
+async def test_an_unhealthy_allocation_is_among_those_that_are_asked(scripted, status):
+    oldest, *others = serve(scripted, 30)
+    oldest["DeploymentStatus"] = {"Healthy": False}
+    answer_check(scripted, 1, "failure")
+
+    shown = await status(oldest, *others, **served([{}]))
+
+    assert shown[2] == "shop|30|1 failing, 29 unknown"
+
+
+async def test_an_instance_is_healthy_only_once_all_checks_pass(scripted, status):
+    results = {
+        one: {"Service": "shop", "Status": one} for one in ("success", "pending")
+    }
+    scripted.on(f"/v1/client/allocation/{id_of(1)}/checks", Answer(results))
+
+    shown = await status(*serve(scripted, 1), **served([{}]))
+
+    assert shown[2] == "shop|1|1 pending"
+
+
+async def test_no_agent_is_asked_about_the_past(scripted, status):
+    allocations = [*serve(scripted, 1), placed(2, "failed", EXITED)]
+
+    shown = await status(*allocations, at_index=7, **served([{}]))
+
+    assert shown == ["Failures", HEAD, f"00000002|{EXIT_3}"]
+
+
+async def test_the_checks_of_an_older_version_are_read(scripted, status):
+    answer_check(scripted, 1, "failure")
+
+    shown = await status(*serve(scripted, 1), **served(None) | {"Version": 1})
+
+    assert shown[2] == "shop|1|1 failing"
+
+
+async def test_a_task_that_keeps_crashing_beside_its_canary_is_not_past(status):
+    crashing = placed(1, "pending", EXITED, state="pending")
+
+    assert (await status(crashing, placed(2, "running")))[0] == "Failures"

@@ -1,0 +1,148 @@
+"""`job start`, against a real leader."""
+
+import asyncio
+
+import pytest
+
+from nodestate.cli.job import starts
+from nodestate.fsm import jobs
+from tests.api.leading import running_site, service
+from tests.cli.conftest import run_command
+
+FILE = """
+variable "word" {}
+job "web" {
+  # A comment that only the file has.
+  group "grp" {
+    count = 2
+    update { max_parallel = 2 }
+    scaling { max = 9 }
+    network {
+      port "http" {}
+    }
+    service {
+      provider = "nomad"
+      port     = "http"
+    }
+    task "app" {
+      driver = "raw_exec"
+      config { command = "/bin/${var.word}" }
+    }
+  }
+}
+"""
+
+
+async def typing(site, line, typed=""):
+    environment = {"NODESTATE_ADDR": site.url}
+    return await site.serving(
+        asyncio.to_thread(
+            run_command, line.split(), environment=environment, typed=typed
+        )
+    )
+
+
+@pytest.fixture
+async def site():
+    async with running_site() as running:
+        ran = await typing(running, "run -detach -var word=sleep -", FILE)
+        assert ran.code == 0, ran
+        yield running
+
+
+def stored(site):
+    return site.api.replica.state().job(("default", "web"))
+
+
+@pytest.mark.parametrize("stop_keeps_source", [True, False])
+async def test_a_job_starts_as_it_was_and_keeps_its_file(
+    site, monkeypatch, stop_keeps_source
+):
+    before = stored(site)
+    if not stop_keeps_source:
+        monkeypatch.setattr(jobs, "decide_same_source", lambda *_: [])
+    await typing(site, "stop -detach web")
+
+    ran = await typing(site, "job start -detach web")
+
+    kept = (await site.api.get("/v1/job/web/submission?version=2")).json
+    assert (ran.code, ran.err, stored(site).version) == (0, "", 2)
+    assert jobs.is_same_spec(before, stored(site))
+    assert (kept["Source"], kept["VariableFlags"]) == (FILE, {"word": "sleep"})
+
+
+async def test_a_job_keeps_its_files_of_variables(site, tmp_path):
+    (tmp_path / "words.hcl").write_text('word = "true"')
+    await typing(site, f"run -detach -var-file {tmp_path}/words.hcl -", FILE)
+    await typing(site, "stop -detach web")
+
+    await typing(site, "job start -detach web")
+
+    kept = (await site.api.get("/v1/job/web/submission?version=3")).json
+    assert 'word = "true"' in kept["Variables"]
+
+
+async def test_a_change_of_the_stopped_job_is_started_without_the_older_file(site):
+    await site.api.put("/v1/jobs", {"Job": {**service("2", count=1), "Stop": True}})
+
+    ran = await typing(site, "job start web")
+
+    assert ran.out.endswith("Deployment completed successfully\n")
+    assert stored(site).task_groups[0].tasks[0].env == {"RELEASE": "2"}
+    assert (await site.api.get("/v1/job/web/submission?version=2")).status == 404
+
+
+async def test_a_change_of_one_field_is_enough_to_drop_the_older_file(site):
+    job = (await site.api.get("/v1/job/web")).json
+    await site.api.put("/v1/jobs", {"Job": {**job, "Priority": 70, "Stop": True}})
+
+    await typing(site, "job start -detach web")
+
+    assert (stored(site).priority, stored(site).stop) == (70, False)
+    assert (await site.api.get("/v1/job/web/submission?version=2")).status == 404
+
+
+async def test_a_colleagues_change_between_read_and_write_stays(site, monkeypatch):
+    source_of = starts._source_of
+
+    async def after_a_change(client, job):
+        await client.jobs.register(service("theirs"))
+        return await source_of(client, job)
+
+    await typing(site, "stop -detach web")
+    monkeypatch.setattr(starts, "_source_of", after_a_change)
+
+    ran = await typing(site, "job start web")
+
+    assert (ran.code, "changed by somebody else" in ran.err) == (1, True)
+    assert stored(site).task_groups[0].tasks[0].env == {"RELEASE": "theirs"}
+
+
+async def test_a_job_that_is_not_stopped_is_left_alone(site):
+    ran = await typing(site, "job start web")
+
+    assert (ran.code, "is not stopped" in ran.err, stored(site).version) == (1, True, 0)
+
+
+@pytest.mark.parametrize("verb", ["start", "restart"])
+async def test_a_prefix_is_asked_about(site, verb):
+    await typing(site, "stop -detach web")
+
+    ran = await typing(site, f"job {verb} we", "n\n")
+
+    assert (ran.out.endswith(f"Cancelling job {verb}\n"), stored(site).stop) == (
+        True,
+        True,
+    )
+
+
+async def test_a_periodic_job_says_when_it_launches(site):
+    (group,) = service()["TaskGroups"]
+    del group["Update"]
+    job = {"ID": "nightly", "Type": "batch", "TaskGroups": [group]}
+    await site.api.put("/v1/jobs", {"Job": {**job, "Periodic": {"Spec": "@daily"}}})
+    await typing(site, "stop nightly")
+
+    ran = await typing(site, "job start nightly")
+
+    assert (ran.code, "next launch time: 20" in ran.out) == (0, True), ran
