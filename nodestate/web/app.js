@@ -7,6 +7,7 @@
 // The whole tree is rendered again after each change (live/redraw.js).
 import { clock } from "./format.js";
 import { html, render, useErrorBoundary } from "./html.js";
+import { lazy } from "./lazy.js";
 import { onRedraw, redraw } from "./live/redraw.js";
 import { isLeaderless, pause, startSampling } from "./live/servers.js";
 import { may, session, startSession } from "./live/session.js";
@@ -14,19 +15,20 @@ import { address, link, route, startRouting } from "./route.js";
 import { startTheme, toggleTheme } from "./theme.js";
 import { accessLabel, AccessView } from "./views/access.js";
 import { Toast } from "./views/actions.js";
-import { AllocationView } from "./views/allocation.js";
 import { FleetView } from "./views/fleet.js";
 import { HistoryView } from "./views/history.js";
-import { JobsView } from "./views/jobs.js";
+import { InvitationView, isInvited, takeInvitation } from "./views/invitation.js";
+import { JobPage, JobsView } from "./views/jobs.js";
 import { KeyHelp, onShortcut } from "./views/keys.js";
 import { Blank } from "./views/parts.js";
 import { Search } from "./views/search.js";
 import { ServersBadge, ServersView } from "./views/servers.js";
-import { ServicesView } from "./views/services.js";
-import { VariablesView } from "./views/variables.js";
 
 /** A failover that takes less than this is not worth a warning. */
 const LOST_NOTICE_MS = 2000;
+const AllocationView = lazy(() => import("./views/allocation.js"), "AllocationView");
+const ServicesView = lazy(() => import("./views/services.js"), "ServicesView");
+const VariablesView = lazy(() => import("./views/variables.js"), "VariablesView");
 const SECTIONS = new Map([
   ["clients", { title: "Fleet", View: FleetView }],
   ["jobs", { title: "Jobs", View: JobsView }],
@@ -123,6 +125,7 @@ function Content() {
   if (error) {
     return html`<${Blank} title="This view has failed"><p>${String(error)}</p><//>`;
   }
+  if (isInvited()) return html`<${InvitationView} />`;
   if (session.phase === "loading") return html`<${Loading} />`;
   if (session.phase === "denied") return html`<${AccessView} />`;
   const section = SECTIONS.get(route.section);
@@ -131,11 +134,20 @@ function Content() {
     : html`<${Blank} title="There is no such view" />`;
 }
 
+// Scripts come only from the server that sent the page, and that server may die. So the
+// everyday views are fetched as soon as somebody is there who may want them.
+function loadViews() {
+  for (const View of [JobPage, AllocationView, ServicesView, VariablesView]) View.load();
+}
+
+takeInvitation();
 startTheme();
 startRouting();
 startSession();
 startSampling(() => route.section === "servers");
 addEventListener("keydown", onShortcut);
+addEventListener("keydown", loadViews, { once: true });
+addEventListener("pointerdown", loadViews, { once: true });
 onRedraw(() => {
   document.title = `${SECTIONS.get(route.section)?.title ?? "Not found"} · nodestate`;
   render(html`<${App} />`, document.getElementById("page"));

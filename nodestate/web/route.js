@@ -20,9 +20,13 @@ export const link = (section, id = "", changes = {}) =>
 
 export const nodeLink = (id) => link("clients", id);
 export const jobLink = (key, tab, params) => address(["jobs", key, tab], params);
+/** The editor: of a new job, or of a version of the job with that key. */
+export const editorLink = (edit, version) => address(["jobs", "run"], { edit, version });
 export const allocationLink = (id) => address(["allocations", id]);
 export const serviceLink = (name, namespace) =>
   address(["services", `${name}@${namespace}`]);
+export const variableLink = (path, namespace) =>
+  address(["variables", "var", `${path}@${namespace}`]);
 
 /** Split "web@team". Nomad's commands also link to `web?namespace=team`. */
 export function splitKey(key) {

@@ -4,6 +4,8 @@ import pytest
 from playwright.sync_api import expect
 
 from cluster.browser import CHROMIUM, NO_CHROMIUM, running_browser
+from nodestate.local.processes import take_free_ports
+from nodestate.testing import running_cluster
 
 WAIT_MS_MAX = 30_000
 DESKTOP = {"width": 1280, "height": 720}
@@ -61,3 +63,21 @@ def own_page(browser):
     yield page
     page.close()
     assert faults == []
+
+
+@pytest.fixture(scope="module")
+def rpc_address():
+    return f"127.0.0.1:{take_free_ports(1)[0]}"
+
+
+@pytest.fixture(scope="module")
+def shared_server(browser, rpc_address):
+    with running_cluster(settings={"rpc": rpc_address}) as cluster:
+        cluster.checkpoint()
+        yield cluster
+
+
+@pytest.fixture
+def server(shared_server):
+    yield shared_server
+    shared_server.rewind()

@@ -8,7 +8,6 @@ from datetime import UTC, datetime
 from functools import partial
 
 import pytest
-from axe_playwright_python.sync_playwright import Axe
 from msgspec.structs import replace
 from playwright.sync_api import expect
 
@@ -17,29 +16,35 @@ from cluster.imagined import Drawn, draw_history
 from cluster.report import to_page
 from cluster.verdicts import Wrong, held, violated
 from nodestate.client import SyncClient
-from nodestate.client.acl import TokenSpec
-from nodestate.local.processes import take_free_ports
 from nodestate.storage.applied import APPLIED_FILE
 from nodestate.testing import running_cluster
 from tests.build import instance_body
 from tests.rpc.box import until
 from tests.rpc.scripted import scripted_agent
 from tests.web.conftest import DESKTOP
+from tests.web.driving import (
+    EMPTY_PAGE,
+    MARKUP,
+    PHONE,
+    assert_accessible,
+    assert_shown_well,
+    click,
+    client_tokens,
+    condition,
+    details,
+    enter,
+    headline,
+    job,
+    lines,
+    main,
+    now_ms,
+    rows,
+    sign_in,
+    visit,
+)
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("browser")]
 
-PHONE = {"width": 375, "height": 740}
-EMPTY_PAGE = "/ui/assets/icon.svg"  # for a test of one module
-MARKUP = "<img/src=x/onerror=alert(1)>\"'</script>&amp;%2F?#"
-NOTHING_IS_CUT_OFF = """[...document.querySelectorAll(".stage, .table, .choices, nav")]
-    .every((box) => box.scrollWidth <= box.clientWidth)"""
-# Lighter rules are not run. Preloading would fetch the style sheet, for none of these.
-GRAVE_VIOLATIONS = """async () => {
-  const light = axe._audit.rules.filter(({ impact }) => /minor|moderate/.test(impact));
-  const rules = Object.fromEntries(light.map(({ id }) => [id, { enabled: false }]));
-  const found = await axe.run({ rules, resultTypes: ["violations"], preload: false });
-  return found.violations.flatMap(({ help, nodes }) => nodes.map(({ html }) => [help, html]));
-}"""
 LISTS_VARIABLES = """namespace "default" {
   variables { path "a/*" { capabilities = ["list"] } }
 }"""
@@ -49,94 +54,6 @@ SERVED = {
         {"Name": "shop", "Provider": "nomad", "PortLabel": "http", "Tags": [MARKUP]}
     ],
 }
-
-
-@pytest.fixture(scope="module")
-def rpc_address():
-    return f"127.0.0.1:{take_free_ports(1)[0]}"
-
-
-@pytest.fixture(scope="module")
-def shared_server(browser, rpc_address):
-    with running_cluster(settings={"rpc": rpc_address}) as cluster:
-        cluster.checkpoint()
-        yield cluster
-
-
-@pytest.fixture
-def server(shared_server):
-    yield shared_server
-    shared_server.rewind()
-
-
-def job(name="web", *, count=1, cpu=100, command="serve", **group):
-    task = {
-        "Name": "app",
-        "Driver": "exec",
-        "Config": {"command": command},
-        "Resources": {"CPU": cpu},
-    }
-    groups = [{"Name": "main", "Count": count, "Tasks": [task], **group}]
-    return {"ID": name, "TaskGroups": groups}
-
-
-def headline(page):
-    return page.get_by_role("heading", level=1)
-
-
-def details(page):
-    return page.get_by_role("complementary", name="Details")
-
-
-def main(page):
-    return page.get_by_role("main")
-
-
-def rows(page):
-    return page.locator("tbody tr")
-
-
-def lines(page):
-    return page.locator(".changes summary")
-
-
-def condition(page):
-    return page.locator(".condition")
-
-
-def now_ms():
-    """Return a millisecond that is after all writes so far, and before all later ones."""
-    moment = time.time_ns() // 10**6 + 1
-    until(lambda: time.time_ns() // 10**6 > moment)
-    return moment
-
-
-def click(page, role, name):
-    page.get_by_role(role, name=name).first.click()
-
-
-def visit(page, address):
-    """Go to an address as a link does, without loading the page again."""
-    page.evaluate("async (to) => (await import('/ui/assets/route.js')).go(to)", address)
-
-
-def enter(page, text):
-    page.keyboard.insert_text(text)
-    page.keyboard.press("Enter")
-
-
-def assert_accessible(page):
-    if not page.evaluate("'axe' in window"):
-        page.evaluate(Axe().axe_script)
-    assert page.evaluate(GRAVE_VIOLATIONS) == []
-    assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
-    assert page.evaluate(NOTHING_IS_CUT_OFF)
-
-
-def assert_shown_well(page, text=MARKUP):
-    expect(main(page)).to_contain_text(text)
-    expect(page.locator("main img, main script")).to_have_count(0)
-    assert_accessible(page)
 
 
 # The fleet
@@ -646,6 +563,24 @@ def test_a_server_that_has_not_recovered_gives_its_reason_and_no_empty_fleet(pag
         expect(headline(page)).to_have_text("The one node is ready", timeout=20_000)
 
 
+def test_a_view_that_cannot_be_loaded_says_so_and_leads_to_a_new_page(server, page):
+    page.route("**/views/variables.js", lambda route: route.abort(), times=1)
+    page.goto(f"{server.url}/ui/variables")
+    expect(main(page)).to_contain_text("could not be loaded")
+
+    click(page, "link", "Load the page again")
+
+    expect(headline(page)).to_have_text("Variables")
+
+
+def test_everyday_views_are_fetched_before_their_server_may_die(server, page):
+    page.goto(server.url)
+    expect(headline(page)).to_contain_text("No machine has joined yet")
+
+    with page.expect_response("**/views/job.js"):
+        page.keyboard.press("Shift")
+
+
 def test_a_write_whose_answer_is_lost_is_done_once(server, page):
     node = server.add_node(Name="web1")
     server.set_status(node.id, "down")
@@ -750,6 +685,15 @@ def test_a_job_says_why_it_waits_and_its_canary_is_promoted(server, page):
     expect(lines(page)).to_contain_text(told)
 
 
+def test_a_job_in_an_empty_pool_is_told_where_the_nodes_are(server, page):
+    server.add_node(NodePool="demo", Datacenter="fra1")
+    server.client.jobs.register(job())
+
+    page.goto(f"{server.url}/ui/jobs")
+
+    expect(main(page)).to_contain_text('node_pool "demo" has 1 ready node, in fra1')
+
+
 def test_a_bad_version_is_read_failed_reverted_and_scaled(server, page):
     source = f'job "a/web" {{\n  # {MARKUP}\n}}'
     server.client.jobs.register(job("a/web"))
@@ -817,7 +761,7 @@ def test_children_are_made_and_listed_on_their_parents_page(server, page):
         server.client.jobs.register(job(name) | {"Type": "batch"} | block)
 
     page.goto(f"{server.url}/ui/jobs/clock")
-    expect(details(page)).to_contain_text(re.compile(r"Next launchin [\d,]+ days"))
+    expect(main(page)).to_contain_text(re.compile(r"Next launch in [\d,]+ days"))
     click(page, "button", "Launch now…")
     click(page, "button", "Launch clock")
     expect(rows(page)).to_have_text([re.compile(r"periodic-\d+no place")])
@@ -950,7 +894,7 @@ def test_a_service_leads_to_its_instances_and_goes_with_its_job(server, page):
     expect(main(page)).to_contain_text("1 instance in default")
 
     click(page, "link", "Services")
-    expect(rows(page)).to_contain_text([MARKUP])
+    expect(rows(page)).to_contain_text([f"1 instance: 1 without checksdefault{MARKUP}"])
     server.client.jobs.stop("web")
     expect(headline(page)).to_have_text("There is no service")
 
@@ -1003,22 +947,6 @@ def test_a_variable_is_hidden_and_never_overwritten_unseen(server, page):
 # Access
 
 
-def sign_in(page, secret):
-    page.get_by_label("Secret ID").fill(secret)
-    page.keyboard.press("Enter")
-
-
-def client_tokens(client, **rules_by_name):
-    for name, rules in rules_by_name.items():
-        client.acl.put_policy(name, rules)
-    return {
-        name: client.acl.create_token(
-            TokenSpec(name=name, type="client", policies=[name])
-        )
-        for name in rules_by_name
-    }
-
-
 def assert_no_rule_can_be_resumed(page, manager):
     manager.agents.register_batch(make_fleet([1, 2]))
     suspend_a_rule(manager, (1, 2))
@@ -1056,6 +984,19 @@ def test_a_rule_with_a_job_is_resumed_only_by_whoever_may_dispatch_it(page):
                 expect(details(page).get_by_role("button")).to_have_count(button_count)
                 signed_in.click()
                 click(page, "button", "Sign out")
+
+
+def assert_a_failure_is_told_without_its_log(page, client):
+    expect(page.get_by_text("Your token may not read logs.")).to_be_visible()
+    (placed,) = client.jobs.allocations("web")
+    task = {
+        "State": "pending",
+        "Events": [{"Type": "Terminated", "ExitCode": 3}],
+    }
+    report = {"ClientStatus": "pending", "TaskStates": {"app": task}}
+    client.agents.report(node_id(0), secret_id(0), [report | {"ID": placed.id}])
+    why = page.get_by_role("region", name="Why it fails")
+    expect(why).to_contain_text(re.compile(r"code 3.*may not read logs"))
 
 
 def test_a_token_is_asked_for_and_offered_only_what_it_may_do(page):
@@ -1098,7 +1039,7 @@ def test_a_token_is_asked_for_and_offered_only_what_it_may_do(page):
             )
             click(page, "link", "History")
             expect(lines(page).filter(has_text="web")).to_have_count(0)
-            click(page, "button", "1 walt")
+            click(page, "button", "by walt")
             expect(lines(page)).to_have_count(1)
             click(page, "link", "Fleet")
 
@@ -1108,7 +1049,7 @@ def test_a_token_is_asked_for_and_offered_only_what_it_may_do(page):
             expect(main(page)).to_contain_text("Your token may not change this job")
             expect(page.get_by_role("button", name="…")).to_have_count(0)
             click(page, "link", "web.main[0]")
-            expect(page.get_by_text("Your token may not read logs.")).to_be_visible()
+            assert_a_failure_is_told_without_its_log(page, client)
             click(page, "link", "Files")
             expect(main(page)).to_contain_text("Your token may not read files")
             click(page, "link", "Variables")

@@ -192,11 +192,26 @@ export async function* streamText(path, query, signal) {
   }
 }
 
+/** Open a WebSocket. It can have no headers, so its first message has the token. */
+export function openSocket(path, query) {
+  const url = new URL(path, currentOrigin().replace("http", "ws"));
+  url.search = new URLSearchParams({ ...query, ws_handshake: true });
+  const socket = new WebSocket(url);
+  const handshake = JSON.stringify({ version: 1, auth_token: token.get() });
+  socket.addEventListener("open", () => socket.send(handshake));
+  return socket;
+}
+
 /** Yield the lines of the event stream; a heartbeat is `{}`. */
-export async function* streamEvents(query, signal) {
+export function streamEvents(query, signal) {
   const wanted = { stale: "", details: true, namespace: "*", ...query };
+  return streamRecords("/v1/event/stream", wanted, signal);
+}
+
+/** Yield the records of an endless answer that has one in each line. */
+export async function* streamRecords(path, query, signal) {
   let rest = "";
-  for await (const text of streamText("/v1/event/stream", wanted, signal)) {
+  for await (const text of streamText(path, query, signal)) {
     const lines = text.split("\n");
     lines[0] = rest + lines[0];
     rest = lines.pop();

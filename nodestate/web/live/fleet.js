@@ -1,7 +1,9 @@
 // The page's copy of the cluster's state. Records are cut down to what is drawn.
-import { hostPort, plural, sum } from "../format.js";
+import { hostPort, join, plural, some, sum } from "../format.js";
+import { failureOf } from "./failures.js";
 
 const ENDED_ALLOCATIONS_MAX = 5000;
+const NO_NODE = "no node is ready in its datacenters and pool";
 
 export const fleet = {
   nodes: new Map(),
@@ -41,7 +43,20 @@ export function clearFleet() {
 export const GROUPINGS = ["datacenter", "pool", "class", "rack"];
 export const NODE_FIELDS =
   "Name,Datacenter,NodePool,NodeClass,Meta.rack,Status,StatusUpdatedAt," +
-  "SchedulingEligibility,Drain,Capacity,ModifyIndex";
+  "SchedulingEligibility,Drain,Capacity,ModifyIndex,Attributes.nomad.version," +
+  "Attributes.nodestate.version,Attributes.nomad.revision," +
+  "Attributes.nomad.advertise.address,Attributes.unique.nodestate.adopted";
+
+/** Which agent runs a node, by the rules of jobspec/agent_support.py. */
+export function agentOf({ Attributes: attributes }) {
+  const { "nodestate.version": own, "nomad.version": version = "" } = attributes ?? {};
+  const has = (name) => name in (attributes ?? {});
+  if (has("unique.nodestate.adopted") || (own && has("nomad.advertise.address"))) {
+    return "simulated";
+  }
+  if (version.endsWith("+nodestate")) return join(["nodestate", own], " ");
+  return has("nomad.revision") ? `Nomad ${version}` : "";
+}
 
 /** Status, drain and eligibility in one word. */
 export function stateOf(raw) {
@@ -53,6 +68,7 @@ export function stateOf(raw) {
 
 const cpuOf = (resources) => resources?.Cpu?.CpuShares ?? 0;
 const memoryOf = (resources) => resources?.Memory?.MemoryMB ?? 0;
+const diskOf = (resources) => resources?.Disk?.DiskMB ?? 0;
 
 export const placeOf = (raw) => ({
   name: raw.Name,
@@ -78,7 +94,7 @@ export const conditionOf = (raw) => ({
 function newNode(id) {
   const live = allocationsOn(id).filter(isLive);
   const total = (resource) => sum(live, (allocation) => allocation[resource]);
-  return { id, used: { cpu: total("cpu"), memory: total("memory") } };
+  return { id, used: { cpu: total("cpu"), memory: total("memory"), disk: total("disk") } };
 }
 
 /** Take a node from the list or an event. It stays the same object: the map holds it. */
@@ -91,9 +107,11 @@ export function keepNode(raw) {
   const condition = conditionOf(raw);
   if (String(node.ailments) !== String(condition.ailments)) fleet.healthVersion++;
   Object.assign(node, place, condition, {
+    agent: agentOf(raw),
     capacity: {
       cpu: raw.Capacity?.CPU ?? available(cpuOf),
       memory: raw.Capacity?.MemoryMB ?? available(memoryOf),
+      disk: raw.Capacity?.DiskMB ?? available(diskOf),
     },
   });
   fleet.nodes.set(node.id, node);
@@ -168,8 +186,10 @@ export function toAllocation(raw) {
     index: raw.ModifyIndex,
     cpu: raw.Allocated?.CPU ?? sum(tasks, cpuOf),
     memory: raw.Allocated?.MemoryMB ?? sum(tasks, memoryOf),
-    // The list is read without resources, which are most of an allocation.
+    disk: raw.Allocated?.DiskMB ?? raw.AllocatedResources?.Shared?.DiskMB ?? 0,
+    // The list is read without resources and tasks, which are most of an allocation.
     addresses: raw.AllocatedResources && addressesOf(raw.AllocatedResources),
+    failure: raw.TaskStates && failureOf(raw),
   };
 }
 
@@ -212,6 +232,7 @@ function addUse(allocation, sign) {
   if (!node || !isLive(allocation)) return;
   node.used.cpu += sign * allocation.cpu;
   node.used.memory += sign * allocation.memory;
+  node.used.disk += sign * allocation.disk;
 }
 
 // Jobs
@@ -236,7 +257,8 @@ export function keepJob(raw) {
     isStopped: raw.Stop,
     submittedAt: raw.SubmitTime / 1e6,
     // After a restore, only the summary has an index of this log.
-    createIndex: raw.JobSummary?.CreateIndex ?? fleet.jobs.get(key)?.createIndex ?? raw.CreateIndex,
+    createIndex:
+      raw.JobSummary?.CreateIndex ?? fleet.jobs.get(key)?.createIndex ?? raw.CreateIndex,
     index: raw.ModifyIndex,
     evaluatedIndex: fleet.jobs.get(key)?.evaluatedIndex,
   };
@@ -266,12 +288,16 @@ export const listedJobs = () =>
     (job) => !job.parentKey || (!fleet.jobs.has(job.parentKey) && job.status !== "dead"),
   );
 
-export const newestFirst = (a, b) => b.createIndex - a.createIndex || b.submittedAt - a.submittedAt;
+export const newestFirst = (a, b) =>
+  b.createIndex - a.createIndex || b.submittedAt - a.submittedAt;
 
 /** Keep the latest deployment of each job. */
 export function keepDeployment(raw) {
   const known = fleet.deployments.get(jobKey(raw));
-  if (!known || (known.CreateIndex - raw.CreateIndex || known.JobVersion - raw.JobVersion) <= 0) {
+  if (
+    !known ||
+    (known.CreateIndex - raw.CreateIndex || known.JobVersion - raw.JobVersion) <= 0
+  ) {
     fleet.deployments.set(jobKey(raw), raw);
   }
 }
@@ -315,12 +341,25 @@ export function whyUnplaced(metrics) {
       ([constraint, count]) => `${plural(count, "node")} ruled out: ${constraint}`,
     ),
   ];
-  return reasons.length ? reasons : ["no node is ready in its datacenters and pool"];
+  return reasons.length ? reasons : [NO_NODE + whereNodesAreReady()];
+}
+
+/** A job that names no pool, or a wrong datacenter, finds none of the fleet's nodes. */
+function whereNodesAreReady() {
+  const ready = [...fleet.nodes.values()].filter((node) => node.state === "ready");
+  const [largest] = [...Map.groupBy(ready, (node) => node.pool)].sort(
+    (a, b) => b[1].length - a[1].length,
+  );
+  if (!largest) return "";
+  const [pool, nodes] = largest;
+  const datacenters = some([...new Set(nodes.map((node) => node.datacenter))].sort());
+  return `; node_pool "${pool}" has ${plural(nodes.length, "ready node")}, in ${datacenters}`;
 }
 
 /**
- * A job's allocations in counts; `failed` are those that have no replacement. A parent
- * has the work of its children, and has failed if its latest child has.
+ * A job's allocations in counts; `failed` are those that have no replacement. `troubled`
+ * lists these and the ones that restart a task or are unhealthy, the newest first. A parent
+ * has the work of its children, and the failures of its latest child.
  */
 export function workOf(job) {
   if (job.spawns) {
@@ -330,12 +369,15 @@ export function workOf(job) {
       children[0],
     );
     const total = (name) => sum(children, (child) => workOf(child)[name]);
-    const failed = latest && !job.isStopped ? workOf(latest).failed : 0;
-    return { running: total("running"), starting: total("starting"), failed, complete: 0 };
+    const { failed = 0, troubled = [] } = latest && !job.isStopped ? workOf(latest) : {};
+    const [running, starting] = [total("running"), total("starting")];
+    return { running, starting, failed, complete: 0, troubled };
   }
   if (!workByJob.has(job.key)) workByJob.set(job.key, countWork(job));
   return workByJob.get(job.key);
 }
+
+const isNewer = (one, other) => one?.createIndex > other?.createIndex;
 
 function countWork(job) {
   const work = { running: 0, starting: 0, failed: 0, complete: 0 };
@@ -345,17 +387,23 @@ function countWork(job) {
     (one) => one.createIndex >= job.createIndex,
   );
   const failures = new Map();
+  const ailing = [];
   for (const one of allocations) {
     if (!one.isWanted) continue;
     if (one.status === "running") work.running++;
     else if (one.status === "complete") work.complete++;
     else if (isLive(one)) work.starting++;
-    else if (one.status === "failed" && !job.isStopped) {
-      failures.set(slotOf(one), Math.max(one.createIndex, failures.get(slotOf(one)) ?? 0));
+    if (job.isStopped) continue;
+    if (isLive(one) && (one.failure || one.isHealthy === false)) ailing.push(one);
+    if (one.status === "failed" && !isNewer(failures.get(slotOf(one)), one)) {
+      failures.set(slotOf(one), one);
     }
   }
   for (const one of failures.size ? allocations : []) {
-    if (one.createIndex > failures.get(slotOf(one))) failures.delete(slotOf(one));
+    if (isNewer(one, failures.get(slotOf(one)))) failures.delete(slotOf(one));
   }
-  return { ...work, failed: failures.size };
+  const troubled = [...failures.values(), ...ailing].sort(
+    (a, b) => b.createIndex - a.createIndex || a.slot - b.slot || (a.id < b.id ? -1 : 1),
+  );
+  return { ...work, failed: failures.size, troubled };
 }

@@ -1,6 +1,6 @@
 // Reads the server's history, the newest first, and keeps what was read current.
 import { readPage, sleep } from "./api.js";
-import { changesOf, isVerb, toLines } from "./sentences.js";
+import { changesOf, isRoutine, isVerb, toLines } from "./sentences.js";
 
 const PAGES_MAX = 4;
 const ENTRIES_PER_LINE = 4;
@@ -63,10 +63,12 @@ function prepend(fresh, read) {
 }
 
 /** Read pages until they fill `lineCount` lines, at most `PAGES_MAX` of them. */
-async function readBack({ lineCount, showsMinor }, { text = "", ...query }, signal) {
+async function readBack(wanted, { text = "", ...query }, signal) {
+  const { lineCount, showsMinor, hidesRoutine } = wanted;
   const verb = isVerb(text) ? text : "";
   const isWanted = (one) =>
     (showsMinor || !one.isMinor) &&
+    !(hidesRoutine && isRoutine(one)) &&
     [one.verb, one.name, one.who, one.why].join("\n").toLowerCase().includes(verb);
   const read = { changes: [], count: 0, next: query.next_token ?? "" };
   for (let left = PAGES_MAX; left; left--) {

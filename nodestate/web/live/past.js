@@ -90,7 +90,7 @@ export async function loadTurns(lastIndex, signal) {
   }
   const turns = [];
   for (const { index, at, sign, verb, unshown, fields } of changes.toReversed()) {
-    const isTurn = !/^(changed|reported)/.test(verb) || unshown || !fields;
+    const isTurn = !/^(changed|reported|registered)/.test(verb) || unshown || !fields;
     if (isTurn && index > past.begins.index)
       addTurn(turns, { index, at, sign, count: 1 + unshown });
   }

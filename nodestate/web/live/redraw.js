@@ -7,16 +7,25 @@ const DRAWING_SHARE_MAX = 0.2;
 let draw = () => {};
 let timer = 0;
 let nextAt = 0;
+let isDrawing = false;
 
 export function onRedraw(callback) {
   draw = callback;
 }
 
 export function redraw() {
+  // Preact runs an effect that is still due in the middle of the next drawing. If that
+  // effect drew at once, the view would keep what it shows for ever.
+  if (isDrawing) return queueMicrotask(redraw);
   clearTimeout(timer);
   timer = 0;
   const startedAt = performance.now();
-  draw();
+  isDrawing = true;
+  try {
+    draw();
+  } finally {
+    isDrawing = false;
+  }
   const drawMs = performance.now() - startedAt;
   nextAt = startedAt + Math.max(REDRAW_MS, drawMs / DRAWING_SHARE_MAX);
 }

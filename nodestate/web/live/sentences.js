@@ -25,7 +25,7 @@ const RULES = {
     [/^SchedulingEligibility:/, "opened", "ready"],
     [/^Status:.*>ready/, "became ready", "ready"],
     [/^Status:/, "restarted", "starting"],
-    [/^/, "changed", "ready", /^Events/],
+    [/^/, "changed", "ready"],
   ],
   job: [
     [/^job\.(force_)?launch/, "launched"],
@@ -48,12 +48,12 @@ const RULES = {
   ],
   allocation: [
     [/^created/, "placed"],
-    [/^ClientStatus:.*>failed/, "failed", "down", /\.Events$|^ClientDescription/],
+    [/^ClientStatus:.*>failed/, "failed", "down", /^Failure$|\.Events$|^ClientDescription/],
     [/^ClientStatus:.*>lost/, "lost", "down", /^DesiredDescription/],
     [/^ClientStatus:.*>unknown/, "disconnected", "down"],
     [/^DesiredStatus:run/, "told to stop", "job", /^DesiredDescription/],
     [/^ClientStatus:.*>complete/, "ended"],
-    [/\.Restarts:/, "restarted"],
+    [/\.Restarts:/, "restarted", "job", /^Failure$/],
     [/^ClientStatus:.*>running/, "started"],
     [/^DeploymentStatus.Healthy:.*>false/, "became unhealthy", "down"],
     [/^JobVersion:/, "updated in place"],
@@ -66,6 +66,31 @@ const RULES = {
   ],
   restore: [[/^/, "restored", "go"]],
 };
+/** What a node's field is about, by the first part of its path. */
+const NODE_PARTS = {
+  Meta: "metadata",
+  Attributes: "attributes",
+  Drivers: "drivers",
+  NodeResources: "resources",
+  ReservedResources: "resources",
+  Resources: "resources",
+  Reserved: "resources",
+  HostVolumes: "volumes",
+  HostNetworks: "networks",
+  HTTPAddr: "address",
+  Name: "name",
+  Datacenter: "datacenter",
+  NodeClass: "class",
+  NodePool: "pool",
+  DrainStrategy: "drain",
+  LastDrain: "drain",
+  Holds: "holds",
+  Conditions: "conditions",
+};
+const FIELDS_TOLD_MAX = 3;
+const VALUE_CHARACTERS_MAX = 60;
+const ROUTINE_VERBS =
+  /^(placed|told to stop|started|ended|updated in place|changed|created|began to deploy|launched|became ready)/;
 const PLAIN_VERBS = { created: "created", updated: "changed", removed: "deleted" };
 const VERB_WORDS = Object.values(RULES).flatMap((rules) =>
   rules.flatMap(([, verb = ""]) => [verb, ...verb.split(" ")]),
@@ -89,18 +114,23 @@ export const holderOf = (hold) =>
 export const causeOf = ({ verb = "", person, why }) =>
   join([person && !verb.includes(`by ${person}`) && `by ${person}`, why], ": ");
 
+/** What servers and agents do all day steps back behind what people do, and trouble. */
+export const isRoutine = ({ who, reason, verb }) =>
+  !reason && /^(servers|agent)$/.test(who) && ROUTINE_VERBS.test(verb);
+
 /** An entry's changes, each with its words; one that `isMinor` is bookkeeping. */
 export function changesOf(entry) {
   const { Actor: actor, Operation: operation } = entry;
   const isAgent =
-    actor.startsWith("client:") || /^(allocation.report|node.status)/.test(operation);
+    actor.startsWith("client:") ||
+    /^(allocation.report|node.(status|register|events))/.test(operation);
   const person = actorName(actor, entry.ActorName);
   const common = {
     index: entry.Index,
     at: Date.parse(entry.Time) || 0,
     operation,
     person,
-    who: person || (actor === "server" ? "servers" : isAgent ? "agent" : ""),
+    who: person || (actor === "server" ? "servers" : isAgent ? "agent" : actor),
     by: entry.ActorName || (isAgent && !person ? "" : actor),
   };
   const changes = entry.Changes.map((raw) => ({ ...common, ...describe(raw, entry) }));
@@ -142,8 +172,10 @@ function describe(raw, { Operation: operation, Reason: reason, formerLeader }) {
   };
   if (operation === "node.miss_heartbeat") change.why = "no heartbeat in time";
   if (operation === "node.end_holds") change.why = "the hold's time was over";
-  if (verb === "changed") Object.assign(change, conditionWords(fields, reason));
-  else if (verb === "held" || verb === "released") change.verb += holdWords(fields, verb);
+  if (verb === "changed") {
+    const words = conditionWords(fields) || nodeWords(raw.Fields, operation);
+    Object.assign(change, words, reason && { why: reason });
+  } else if (verb === "held" || verb === "released") change.verb += holdWords(fields, verb);
   else if (verb === "scaled" && field(/\.Count$/)) {
     change.verb += ` from ${field(/\.Count$/).Before} to ${field(/\.Count$/).After}`;
   } else if (verb === "updated") change.verb += ` to version ${field(/^Version$/).After}`;
@@ -153,22 +185,65 @@ function describe(raw, { Operation: operation, Reason: reason, formerLeader }) {
 }
 
 /** "reported disk unhealthy"; nothing if no condition has another status. */
-function conditionWords(fields, reason) {
+function conditionWords(fields) {
   const turns = fields.flatMap(({ Name: path, Before: before, After: after }) => {
     if (!path.startsWith("Conditions.")) return [];
     const name = path.slice("Conditions.".length);
     if ((after ?? before)?.Status) return [{ Status: "cleared", ...after, Name: name }];
     if (!path.endsWith(".Status")) return [];
     const message = fields.find((one) => one.Name === path.replace(/Status$/, "Message"));
-    return [{ Name: name.replace(/\.Status$/, ""), Status: after, Message: message?.After }];
+    return [
+      { Name: name.replace(/\.Status$/, ""), Status: after, Message: message?.After },
+    ];
   });
   return (
     turns.length > 0 && {
       verb: `reported ${join(turns.map((one) => `${one.Name} ${one.Status}`))}`,
       sign: turns.some((one) => one.Status === "unhealthy") ? "unhealthy" : "ready",
-      why: reason || join(turns.map((one) => one.Message), "; "),
+      why: join(
+        turns.map((one) => one.Message),
+        "; ",
+      ),
     }
   );
+}
+
+/** "changed metadata", "Meta.rack: r1 → r2": for a node's change that has no verb. */
+function nodeWords(fields, operation) {
+  if (!fields) return { why: "how is lost in a gap of the history" };
+  if (!fields.length) {
+    const verb = operation === "node.register" ? "registered again" : "changed bookkeeping";
+    return { verb, isMinor: true };
+  }
+  if (fields[0].Name === "Events")
+    return { verb: "reported an event", why: fields[0].After };
+  const driver = fields.find((one) => /^Drivers\..*\.Healthy$/.test(one.Name));
+  if (driver) {
+    const health = driver.After ? "healthy" : "unhealthy";
+    return {
+      verb: `reported driver ${driver.Name.split(".")[1]} ${health}`,
+      sign: driver.After ? "ready" : "unhealthy",
+      why: fields.find((one) => one.Name === `${driver.Name.slice(0, -1)}Description`)
+        ?.After,
+    };
+  }
+  const parts = fields.map((one) => NODE_PARTS[one.Name.split(/[.[]/)[0]] ?? "details");
+  const text = (value) => (value === null || value === "" ? "none" : String(value));
+  const fits = (value) =>
+    !(value instanceof Object) && text(value).length <= VALUE_CHARACTERS_MAX;
+  // Values that differ on each node would give each node a line.
+  const told = fields
+    .slice(0, FIELDS_TOLD_MAX)
+    .map(({ Name: name, Before: before, After: after }) =>
+      fits(before) && fits(after) && !name.includes(".unique.")
+        ? `${name}: ${text(before)} → ${text(after)}`
+        : name,
+    );
+  const left = fields.length - told.length;
+  return {
+    verb: `changed ${join([...new Set(parts)])}`,
+    why: join([...told, left && `${left} more`], "; "),
+  };
 }
 
 function holdWords(fields, verb) {

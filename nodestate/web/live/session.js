@@ -5,11 +5,13 @@ import {
   currentServerLeft,
   read,
   readList,
+  readPage,
   request,
   sleep,
   streamEvents,
   token,
 } from "./api.js";
+import { failureOf } from "./failures.js";
 import * as store from "./fleet.js";
 import { clearPast, loadTurns, noteTurns } from "./past.js";
 import { redraw, redrawSoon } from "./redraw.js";
@@ -21,6 +23,7 @@ const SILENCE_MS_MAX = 45_000;
 /** Long enough to try each of five servers once. */
 const PROBLEM_KEPT_MS = 5 * RETRY_MS_MAX;
 const REFRESH_MS = 30_000;
+const RESTARTING_MAX = 1000;
 const ALL = { namespace: "*" };
 
 const { fleet } = store;
@@ -49,6 +52,14 @@ export const may = {
     const isGranted = (one) => Array.isArray(granted) && granted.includes(one);
     return may.doAnything() || capabilities.some(isGranted);
   },
+  /** Whether it may parse, plan and register a job there; without a name, anywhere. */
+  runJobs: (name) =>
+    name === undefined
+      ? may.doAnything() || Object.keys(session.permissions.Namespaces).some(may.runJobs)
+      : may.inNamespace(name, "submit-job") ||
+        ["parse-job", "plan-job", "register-job"].every((one) =>
+          may.inNamespace(name, one),
+        ),
   /** Whether it may "list", "read", "write" or "destroy" the variables of any path. */
   withVariables: (...capabilities) =>
     may.doAnything() ||
@@ -71,6 +82,7 @@ export function startSession() {
 }
 
 export function signIn(secret) {
+  if (!secret) dispatchEvent(new Event("signout"));
   token.set(secret);
   forget("loading");
   restart();
@@ -158,10 +170,26 @@ async function readAllowed(path, query, convert) {
 
 /** During an upgrade, the server that is asked may not know the newest fields yet. */
 const readNodes = (newer = ["Holds", "Conditions"]) =>
-  readAllowed("/v1/nodes", { fields: [store.NODE_FIELDS, ...newer].join() }).catch((error) => {
-    if (error.status !== 400 || !newer.length) throw error;
-    return readNodes(newer.slice(0, -1));
+  readAllowed("/v1/nodes", { fields: [store.NODE_FIELDS, ...newer].join() }).catch(
+    (error) => {
+      if (error.status !== 400 || !newer.length) throw error;
+      return readNodes(newer.slice(0, -1));
+    },
+  );
+
+/** Only its tasks tell an allocation that waits for a restart from one that starts. */
+async function readRestarts(allocations) {
+  const pending = allocations.filter((one) => one.status === "pending");
+  if (!pending.length) return;
+  const { record } = await readPage("/v1/allocations", {
+    ...ALL,
+    filter: 'ClientStatus == "pending" and TaskStates is not empty',
+    fields: "TaskStates,DeploymentStatus",
+    per_page: RESTARTING_MAX,
   });
+  const failures = new Map(record.map((raw) => [raw.ID, failureOf(raw)]));
+  for (const one of pending) one.failure = failures.get(one.id);
+}
 
 async function load(signal) {
   const left = currentServerLeft();
@@ -181,6 +209,7 @@ async function load(signal) {
     readAllowed("/v1/deployments", ALL),
     readAllowed("/v1/evaluations", { ...ALL, filter: "FailedTGAllocs is not empty" }),
   ]);
+  await readRestarts(allocations);
   signal.throwIfAborted();
   // Another server's lists may be older than the index: events would be missed.
   left.throwIfAborted();
@@ -280,7 +309,8 @@ async function refreshUse() {
   if (may.doAnything() || !may.readNodes()) return;
   for (const raw of await readList("/v1/nodes", { fields: "Allocated" })) {
     const node = fleet.nodes.get(raw.ID);
-    if (node) node.used = { cpu: raw.Allocated.CPU, memory: raw.Allocated.MemoryMB };
+    const { CPU: cpu, MemoryMB: memory, DiskMB: disk } = raw.Allocated;
+    if (node) node.used = { cpu, memory, disk };
   }
   redrawSoon();
 }

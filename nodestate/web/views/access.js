@@ -1,10 +1,34 @@
 // Who may read the page, and signing in with an ACL token.
 import { join } from "../format.js";
 import { html } from "../html.js";
+import { lazy } from "../lazy.js";
 import { token } from "../live/api.js";
 import { may, session, signIn } from "../live/session.js";
-import { go, link, route } from "../route.js";
-import { Blank, Facts } from "./parts.js";
+import { address, go, link, route } from "../route.js";
+import { Blank, Facts, Heading, Tabs } from "./parts.js";
+
+const TokensView = lazy(() => import("./tokens.js"), "TokensView");
+const PoliciesView = lazy(() => import("./policies.js"), "PoliciesView");
+
+// As in Nomad's UI, /ui/settings/tokens is about the user's own token.
+export const tokenLink = (id) => address(["settings", "all-tokens", id]);
+export const policyLink = (name) => address(["settings", "policies", name]);
+
+/** The frame of the tabs about access. */
+export function AccessPage({ tab, title, actions, children }) {
+  const tabs = [
+    ["Your access", address(["settings", "tokens"])],
+    may.doAnything() && ["Tokens", tokenLink()],
+    ["Policies", policyLink()],
+  ];
+  return html`
+    <div class="stage alone record">
+      <${Tabs} tabs=${tabs.filter(Boolean)} current=${tab} />
+      <div class="title"><${Heading} trail=${[]} title=${title} />${actions}</div>
+      ${children}
+    </div>
+  `;
+}
 
 export function accessLabel() {
   if (session.permissions?.ACLsEnabled === false) return "Open to anyone";
@@ -35,6 +59,8 @@ export function AccessView() {
       <//>
     `;
   }
+  if (route.parts[0] === "all-tokens") return html`<${TokensView} />`;
+  if (route.parts[0] === "policies") return html`<${PoliciesView} />`;
   const namespaces = Object.keys(permissions.Namespaces);
   const where = (right) =>
     join(namespaces.filter((name) => may.inNamespace(name, right))) || "no namespace";
@@ -47,15 +73,18 @@ export function AccessView() {
     "Change jobs in": where("submit-job"),
     "Variables, on some path": join(permissions.Variables ?? []) || "no access",
   };
-  const signOut = html`
-    <p><button class="button" onClick=${() => signIn("")}>Sign out</button></p>
-  `;
+  if (!token.get()) {
+    return html`
+      <${Blank} title="What anyone may do without a token">
+        <${Facts} facts=${rights} />
+        <${TokenForm} />
+      <//>
+    `;
+  }
+  const signOut = html`<button class="button" onClick=${() => signIn("")}>Sign out</button>`;
   return html`
-    <${Blank}
-      title=${token.get() ? "What this token may do" : "What anyone may do without a token"}
-    >
+    <${AccessPage} tab="Your access" title="What this token may do" actions=${signOut}>
       <${Facts} facts=${rights} />
-      ${token.get() ? signOut : html`<${TokenForm} />`}
     <//>
   `;
 }
@@ -79,7 +108,7 @@ function TokenForm() {
           autofocus
         />
       </label>
-      <p class="dim">It is kept in this tab, and forgotten when the tab is closed.</p>
+      <p class="dim">It is kept in this tab, and forgotten when the tab is closed. “nodestate ui -authenticate” signs you in without typing it.</p>
       <p><button class="button main">Sign in</button></p>
     </form>
   `;

@@ -13,7 +13,7 @@ let toast = null;
 let toastTimer = 0;
 
 /** Show `{text, undo}` for a while, or with null nothing. */
-function showToast(next) {
+export function showToast(next) {
   toast = next;
   clearTimeout(toastTimer);
   if (next) toastTimer = setTimeout(showToast, TOAST_MS, null);
@@ -62,8 +62,9 @@ export function useNodeChange(nodes) {
 /**
  * A button for each action `{label, name, key, Form}`, or the form of the one that was chosen.
  * A form is given the other properties, and `onClose`. Actions that are false are left out.
+ * The children are buttons that need no form.
  */
-export function Actions({ actions, ...props }) {
+export function Actions({ actions, children, ...props }) {
   const [chosen, setChosen] = useState(null);
   const frame = useRef();
   function close() {
@@ -85,7 +86,7 @@ export function Actions({ actions, ...props }) {
       ${
         chosen
           ? html`<${chosen.Form} ...${props} onClose=${close} />`
-          : actions.filter(Boolean).map(button)
+          : [children, actions.filter(Boolean).map(button)]
       }
     </div>
   `;

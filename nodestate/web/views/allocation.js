@@ -1,16 +1,25 @@
 // An allocation: its state, what its tasks write and use, and its files.
 import { bytes, capitalize, join, number } from "../format.js";
-import { html, useState } from "../html.js";
+import { html, useEffect, useState } from "../html.js";
+import { lazy } from "../lazy.js";
 import { tellAgent, write } from "../live/api.js";
-import { fleet, hasFailed, isLive, toAllocation } from "../live/fleet.js";
+import {
+  ALLOCATION_FIELDS,
+  fleet,
+  hasFailed,
+  isLive,
+  toAllocation,
+} from "../live/fleet.js";
 import { may } from "../live/session.js";
-import { address, jobLink, nodeLink, route, setParams } from "../route.js";
+import { address, go, jobLink, nodeLink, route } from "../route.js";
 import { ActionForm, Actions } from "./actions.js";
 import { statusOf } from "./allocations.js";
+import { AllocationChecks } from "./checks.js";
 import { Files } from "./files.js";
 import { RecordHistory, useRecordHistory } from "./history.js";
-import { Log } from "./log.js";
+import { AllocationLogs } from "./logs.js";
 import {
+  AllocationList,
   Bar,
   Blank,
   Choice,
@@ -23,9 +32,12 @@ import {
   useTicks,
 } from "./parts.js";
 import { AllocationServices } from "./services.js";
+import { ShellButton } from "./shell-button.js";
+import { AllocationFailure } from "./why.js";
 
-const LOG_TAIL_BYTES = 50_000;
+const Shell = lazy(() => import("./shell.js"), "Shell");
 const STATS_REREAD_MS = 3000;
+const MATCHES_MAX = 20;
 const SIGNALS = ["SIGHUP", "SIGINT", "SIGTERM", "SIGUSR1", "SIGUSR2", "SIGKILL"];
 const RESTART = { label: "Restart", Form: RestartForm };
 const SIGNAL = { label: "Signal", Form: SignalForm };
@@ -35,7 +47,45 @@ const tasksOf = (record) => Object.keys(record.AllocatedResources?.Tasks ?? {});
 
 export function AllocationView() {
   const [id = ""] = route.parts;
-  return html`<${Allocation} key=${id} id=${id} />`;
+  const View = /^[0-9a-f][0-9a-f-]{1,34}$/i.test(id) ? ShortId : Allocation;
+  return html`<${View} key=${id} id=${id} />`;
+}
+
+/** Commands print the start of an ID. The address gets the whole one, if only one fits. */
+function ShortId({ id }) {
+  const start = id.toLowerCase();
+  // The servers take only an even number of digits.
+  const isOdd = start.replaceAll("-", "").length % 2;
+  const { record, error } = useRecord("/v1/allocations", {
+    namespace: "*",
+    prefix: isOdd ? start.replace(/.-*$/, "") : start,
+    ...(isOdd && { filter: `ID matches "^${start}"` }),
+    fields: ALLOCATION_FIELDS,
+    per_page: MATCHES_MAX,
+  });
+  const whole = record?.length === 1 && record[0].ID;
+  useEffect(() => {
+    const parts = ["allocations", whole, ...route.parts.slice(1)];
+    if (whole) go(address(parts, route.params), { replace: true });
+  }, [whole]);
+  if (error?.status < 500 || record?.length === 0) return html`<${Missing} id=${id} />`;
+  if (!record || whole) {
+    return html`<${Blank} title="Reading the allocation…">${error?.message}<//>`;
+  }
+  return html`
+    <${Blank} title="Several allocations begin with ${id}">
+      <${AllocationList} allocations=${record.map(toAllocation)} noteOf=${(one) => one.id.slice(0, 13)} />
+    <//>
+  `;
+}
+
+function Missing({ id }) {
+  return html`
+    <${Blank} title="No such allocation">
+      <p>It ended a while ago, or your token may not read it.</p>
+      <a class="link" href=${address(["history"], { kind: "allocation", [id.length < 36 ? "q" : "id"]: id })}>Show its history</a>
+    <//>
+  `;
 }
 
 function Allocation({ id }) {
@@ -44,14 +94,7 @@ function Allocation({ id }) {
     {},
     fleet.allocations.get(id)?.index,
   );
-  if (error?.status < 500) {
-    return html`
-      <${Blank} title="No such allocation">
-        <p>It ended a while ago, or your token may not read it.</p>
-        <a class="link" href=${address(["history"], { kind: "allocation", id })}>Show its history</a>
-      <//>
-    `;
-  }
+  if (error?.status < 500) return html`<${Missing} id=${id} />`;
   if (!record) return html`<${Blank} title="Reading the allocation…">${error?.message}<//>`;
   const allocation = toAllocation(record);
   const mayChange =
@@ -66,14 +109,17 @@ function Allocation({ id }) {
   ];
   // Nomad's addresses are ID/fs/PATH, ID/TASK/fs/PATH and ID/TASK/logs.
   const [, ...words] = route.parts;
+  const isShell = words.join("/") === "shell";
   const task = words[0] !== "fs" && tasksOf(record).includes(words[0]) ? words.shift() : "";
   const files = words[0] === "fs" && [task, ...words.slice(1)].filter(Boolean);
   const tabs = [
     ["Logs", address(["allocations", id])],
     ["Files", address(["allocations", id, "fs"])],
+    ...(isShell ? [["Shell", address(["allocations", id, "shell"])]] : []),
   ];
-  let content = html`<${Output} record=${record} named=${task} />`;
-  if (files) {
+  let content = html`<${AllocationLogs} record=${record} tasks=${tasksOf(record)} named=${task} />`;
+  if (isShell) content = html`<${Shell} record=${record} />`;
+  else if (files) {
     content = may.inNamespace(record.Namespace, "read-fs")
       ? html`<${Files} key=${route.id} id=${record.ID} parts=${files} />`
       : html`<p class="dim">Your token may not read files.</p>`;
@@ -86,9 +132,12 @@ function Allocation({ id }) {
             ${join([capitalize(statusOf(allocation)), record.DesiredDescription], ": ")}
           </p>
         <//>
-        <${Actions} actions=${actions} record=${record} />
+        <${Actions} actions=${actions} record=${record}>
+          ${!isShell && html`<${ShellButton} allocation=${allocation} job=${record.Job} />`}
+        <//>
       </div>
-      <${Tabs} tabs=${tabs} current=${files ? "Files" : "Logs"} />
+      <${AllocationFailure} allocation=${allocation} />
+      <${Tabs} tabs=${tabs} current=${isShell ? "Shell" : files ? "Files" : "Logs"} />
       ${content}
     </div>
     <${Details} record=${record} allocation=${allocation} />
@@ -131,6 +180,7 @@ function Details({ record, allocation }) {
         `
       }
       <${AllocationServices} id=${record.ID} />
+      <${AllocationChecks} allocation=${allocation} record=${record.Job} />
       ${allocation.status === "running" && html`<${Use} allocation=${allocation} />`}
       <${RecordHistory} history=${history} />
       <section>
@@ -183,46 +233,6 @@ function taskEvents(record) {
     .flatMap(ofTask)
     .sort((a, b) => a.at - b.at)
     .reverse();
-}
-
-function Output({ record, named }) {
-  if (!may.inNamespace(record.Namespace, "read-logs", "read-fs")) {
-    return html`<p class="dim">Your token may not read logs.</p>`;
-  }
-  const tasks = tasksOf(record);
-  const task = tasks.includes(route.params.task) ? route.params.task : named || tasks[0];
-  const type = route.params.type === "stderr" ? "stderr" : "stdout";
-  const query = {
-    task,
-    type,
-    follow: true,
-    plain: true,
-    origin: "end",
-    offset: LOG_TAIL_BYTES,
-  };
-  return html`
-    <div class="choices">
-      <${Choice}
-        label="task"
-        options=${tasks}
-        value=${task}
-        onChoose=${(task) => setParams({ task })}
-      />
-      <${Choice}
-        label="log"
-        options=${["stdout", "stderr"]}
-        value=${type}
-        onChoose=${(type) => setParams({ type })}
-      />
-    </div>
-    <${Log}
-      key=${task + type}
-      label="Output"
-      path="/v1/client/fs/logs/${record.ID}"
-      query=${query}
-      repeatsTail
-    />
-  `;
 }
 
 /** Returns the chosen task, "" for all that run, and the field that chooses it. */

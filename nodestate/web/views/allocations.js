@@ -1,27 +1,21 @@
 // A job's allocations: old, new and canaries told apart, by group and one by one.
 import { join, number, shortId, span } from "../format.js";
-import { html, useEffect, useMemo } from "../html.js";
-import { read } from "../live/api.js";
-import {
-  addressesOf,
-  allocationsOf,
-  fleet,
-  hasFailed,
-  isLive,
-  workOf,
-} from "../live/fleet.js";
-import { redrawSoon } from "../live/redraw.js";
+import { html, useMemo } from "../html.js";
+import { allocationsOf, fleet, hasFailed, isLive, workOf } from "../live/fleet.js";
 import { allocationLink, nodeLink, route, setParams } from "../route.js";
+import { useDetails } from "./asking.js";
 import { isActive } from "./deployment.js";
 import { Bar, Filter, filterText } from "./parts.js";
+import { hasShell, ShellButton } from "./shell-button.js";
 import { nameColumn, Table } from "./table.js";
+import { causeOf } from "./why.js";
 
 /** In the order of the table. "new" is called "current" unless something is replaced. */
-const KINDS = ["canary", "new", "old", "failed", "ended"];
+const KINDS = ["canary", "new", "old", "failed", "lost", "ended"];
 const LIVE_KINDS = KINDS.slice(0, 3);
 
 function kindOf(allocation, version) {
-  if (!isLive(allocation)) return hasFailed(allocation) ? "failed" : "ended";
+  if (!isLive(allocation)) return hasFailed(allocation) ? allocation.status : "ended";
   if (allocation.version < version) return "old";
   return allocation.isCanary ? "canary" : "new";
 }
@@ -105,8 +99,9 @@ export function Allocations({ job, record }) {
 export function statusOf(allocation) {
   if (!isLive(allocation)) return allocation.status;
   if (!allocation.isWanted) return "stopping";
+  const isRestarting = allocation.status === "pending" && allocation.failure?.restarts > 0;
   return join([
-    allocation.status,
+    isRestarting ? "restarting" : allocation.status,
     { true: "healthy", false: "unhealthy" }[allocation.isHealthy],
   ]);
 }
@@ -140,11 +135,8 @@ function AllocationTable({ rows, record, wordOf }) {
     {
       title: "Status",
       value: statusOf,
-      cell: (one) => html`
-        <span class=${hasFailed(one) || one.isHealthy === false ? "is-down" : "dim"}>
-          ${statusOf(one)}
-        </span>
-      `,
+      look: "prose",
+      cell: (one) => html`<${Status} allocation=${one} />`,
     },
     {
       title: "Node",
@@ -155,7 +147,7 @@ function AllocationTable({ rows, record, wordOf }) {
     hasPorts && {
       title: "Address",
       look: "optional",
-      cell: (one) => isLive(one) && html`<${Addresses} allocation=${one} job=${record} />`,
+      cell: (one) => isLive(one) && html`<${Addresses} allocation=${one} />`,
     },
     {
       title: "Age",
@@ -167,6 +159,11 @@ function AllocationTable({ rows, record, wordOf }) {
       title: "ID",
       look: "dim optional",
       cell: (one) => html`<code>${shortId(one.id)}</code>`,
+    },
+    rows.some((one) => hasShell(one, record)) && {
+      title: "Action",
+      look: "right",
+      cell: (one) => html`<${ShellButton} allocation=${one} job=${record} look="link" />`,
     },
   ];
   return html`
@@ -181,33 +178,17 @@ function AllocationTable({ rows, record, wordOf }) {
   `;
 }
 
-/** The last read of each of a few queues; a browser has six connections to a server. */
-const lastReads = Array.from({ length: 3 }, () => Promise.resolve());
+function Status({ allocation }) {
+  useDetails([allocation.status !== "complete" && allocation]);
+  const cause = causeOf(allocation);
+  const isBad = cause || hasFailed(allocation) || allocation.isHealthy === false;
+  return html`
+    <span class="status ${isBad ? "is-down" : "dim"}">${statusOf(allocation)}</span>
+    ${cause && html`<p class="dim">${cause}</p>`}
+  `;
+}
 
-/** Events bring addresses along. The others are read when they are shown. */
-function Addresses({ allocation, job }) {
-  useEffect(() => {
-    let isShown = true;
-    async function readAddresses() {
-      if (!isShown || allocation.addresses) return;
-      const query = {
-        namespace: job.Namespace,
-        prefix: allocation.id,
-        fields: "AllocatedResources",
-      };
-      const [found] = await read("/v1/allocations", query);
-      allocation.addresses = found ? addressesOf(found.AllocatedResources) : [];
-      redrawSoon();
-    }
-    // The allocation's own page has its addresses too, and says why if it cannot.
-    lastReads.push(
-      lastReads
-        .shift()
-        .then(readAddresses)
-        .catch(() => {}),
-    );
-    return () => (isShown = false);
-  }, [allocation]);
+function Addresses({ allocation }) {
   const [[label, first] = [], ...others] = allocation.addresses ?? [];
   return html`
     <code title=${label}>${first}</code>

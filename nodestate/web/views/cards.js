@@ -6,9 +6,9 @@ import { allocationsOn, isLive, listedJobs } from "../live/fleet.js";
 import { may } from "../live/session.js";
 import { allocationLink, jobLink, nodeLink } from "../route.js";
 import { FirstJob, JobRows, noJobs } from "./jobs.js";
-import { Reserved } from "./node.js";
 import { Ailments, State } from "./nodes.js";
 import { Paged } from "./parts.js";
+import { Resources } from "./resources.js";
 
 export const CARDS_MAX = 5;
 const JOBS_MAX = 6;
@@ -52,6 +52,7 @@ function Card({ node, look, isSelected, isPast }) {
         <strong class="cut">${node.name}</strong>
         <${State} of=${look.state} />
       </a>
+      ${!isPast && html`<p class="dim cut">${node.agent}</p>`}
       ${look.isUnhealthy && html`<${Ailments} node=${node} />`}
       ${!isPast && html`<${Work} node=${node} />`}
     </div>
@@ -72,8 +73,7 @@ function Work({ node }) {
     </a>
   `;
   return html`
-    <h2>Reserved</h2>
-    <${Reserved} node=${node} />
+    <${Resources} node=${node} />
     <${Paged} items=${jobs} step=${JOBS_MAX} row=${row} />
     ${!jobs.length && may.doAnything() && html`<p class="dim">Nothing runs here.</p>`}
   `;

@@ -1,24 +1,45 @@
 // Periodic and parameterized jobs: their children, and making another.
-import { bytes, plural, span, when } from "../format.js";
+import { bytes, plural, when } from "../format.js";
 import { html, useState } from "../html.js";
 import { write } from "../live/api.js";
-import { childrenOf, newestFirst, unplacedCount, workOf } from "../live/fleet.js";
+import {
+  childrenOf,
+  newestFirst,
+  unplacedCount,
+  unplacedReason,
+  workOf,
+} from "../live/fleet.js";
 import { jobLink } from "../route.js";
 import { ActionForm } from "./actions.js";
-import { Filter, filterText, useRecord, useTicks } from "./parts.js";
+import { useDetails } from "./asking.js";
+import { Filter, filterText } from "./parts.js";
 import { nameColumn, Table } from "./table.js";
+import { causeOf, NextLaunch } from "./why.js";
 
 const PAYLOAD_BYTES_MAX = 16 << 10;
-const LAUNCH_REREAD_MS = 5000;
 
 function stateOf(child) {
-  const { failed, running, starting, complete } = workOf(child);
+  const { failed, running, starting, complete, troubled } = workOf(child);
   if (unplacedCount(child)) return "no place";
   if (child.isStopped) return "stopped";
   if (failed) return "failed";
+  if (troubled.length) return "restarting";
   if (child.status !== "dead") return starting && !running ? "starting" : child.status;
   // The page may have forgotten the allocations of a child that ended long ago.
   return complete ? "complete" : "ended";
+}
+
+function Outcome({ child }) {
+  const [troubled] = workOf(child).troubled;
+  useDetails([troubled]);
+  const cause = unplacedCount(child)
+    ? unplacedReason(child)
+    : troubled && causeOf(troubled);
+  const isBad = troubled || unplacedCount(child);
+  return html`
+    <span class="status ${isBad ? "is-down" : "dim"}">${stateOf(child)}</span>
+    ${cause && html`<p class="dim">${cause}</p>`}
+  `;
 }
 
 export function Children({ job }) {
@@ -29,12 +50,9 @@ export function Children({ job }) {
     { ...nameColumn((child) => jobLink(child.key), nameOf), title: "Child" },
     {
       title: "State",
+      look: "prose",
       value: stateOf,
-      cell: (child) => html`
-        <span class=${["failed", "no place"].includes(stateOf(child)) ? "is-down" : "dim"}>
-          ${stateOf(child)}
-        </span>
-      `,
+      cell: (child) => html`<${Outcome} child=${child} />`,
     },
     {
       title: "Submitted",
@@ -45,6 +63,7 @@ export function Children({ job }) {
   ];
   const matches = (child) => `${child.name} ${stateOf(child)}`.toLowerCase().includes(text);
   return html`
+    ${job.spawns === "periodic" && html`<p><${NextLaunch} job=${job} /></p>`}
     <div class="tools">
       <h2>${plural(children.length, "child", "children")}</h2>
       <${Filter} label="Filter by name or state" />
@@ -58,17 +77,6 @@ export function Children({ job }) {
       empty=${text ? "No child matches this filter." : "The servers keep no child of this job."}
     />
   `;
-}
-
-export function NextLaunch({ job }) {
-  const { record, error } = useRecord(
-    `/v1/launch/${encodeURIComponent(job.name)}`,
-    { namespace: job.namespace },
-    [job.index, useTicks(LAUNCH_REREAD_MS)].join(),
-  );
-  if (!record) return error ? "unknown" : "…";
-  const at = Date.parse(record.NextLaunch);
-  return at > 0 ? `in ${span(at - Date.now())}, ${when(at)} your time` : "none";
 }
 
 export function LaunchForm({ job, onClose }) {

@@ -1,6 +1,7 @@
 // The Fleet view: what is not normal, and where?
 import { capitalize, join, moment, number, plural, sum } from "../format.js";
 import { html, useMemo, useState } from "../html.js";
+import { lazy } from "../lazy.js";
 import { currentOrigin } from "../live/api.js";
 import {
   fleet,
@@ -26,12 +27,14 @@ import { Blank, Choice, Command, Sign, timeIn } from "./parts.js";
 import { search } from "./search.js";
 import { Timeline } from "./timeline.js";
 
+const HoldList = lazy(() => import("./held.js"), "HoldList");
 const UNUSUAL_STATES = ["down", "draining", "closed"];
 /** Parameters of the address and their values; the first is the default. */
-const OPTIONS = { by: GROUPINGS, fill: ["cpu", "memory"], as: ["map", "list"] };
+const OPTIONS = { by: GROUPINGS, fill: ["cpu", "memory"], as: ["map", "list", "holds"] };
 const UNUSED_OPTIONS = new Map([
   [Cards, ["fill"]],
   [NodeList, ["by", "fill"]],
+  [HoldList, ["by", "fill"]],
 ]);
 
 const option = (name) =>
@@ -127,6 +130,7 @@ function Stage({ pinnedAt }) {
   `;
   let Nodes = nodes.length <= CARDS_MAX ? Cards : FleetMap;
   if (option("as") === "list" || !nodes.length) Nodes = NodeList;
+  if (option("as") === "holds") Nodes = HoldList;
   const counts = countStates(all, stateOf);
   const unused = UNUSED_OPTIONS.get(Nodes) ?? (pinnedAt ? ["fill"] : []);
 

@@ -5,7 +5,7 @@ import { sleep } from "../live/api.js";
 import { fleet } from "../live/fleet.js";
 import { followHistory } from "../live/history.js";
 import { timeParameter } from "../live/past.js";
-import { causeOf } from "../live/sentences.js";
+import { causeOf, isRoutine } from "../live/sentences.js";
 import { may } from "../live/session.js";
 import { address, allocationLink, jobLink, route, setParams } from "../route.js";
 import {
@@ -150,7 +150,7 @@ function Filters({ lines }) {
     </button>
   `;
   const actorChip = ([key, own]) =>
-    chip(html`<strong>${own.length}</strong> ${own[0].who}`, false, { by: key });
+    chip(`by ${own[0].who}`, false, { by: key });
   const time = (key, label) => html`
     <${TimeField} label=${label} value=${timeIn(key)} onChoose=${(at) => set({ [key]: at })} />
   `;
@@ -168,14 +168,10 @@ function Filters({ lines }) {
     </div>
     <div class="chips" role="group" aria-label="Who">
       ${record && chip(record, true, { id: "", name: "", namespace: "" })}
-      ${by ? chip(`by ${lines[0]?.who || by}`, true, { by: "" }) : actors.slice(0, ACTORS_MAX).sort().map(actorChip)}
+      ${by ? chip(`by ${lines.find((line) => line.by === by)?.who || by}`, true, { by: "" }) : actors.slice(0, ACTORS_MAX).sort().map(actorChip)}
     </div>
   `;
 }
-
-/** What servers and agents do all day steps back behind what people do, and trouble. */
-const isRoutine = (line) =>
-  line.sign === "job" && !line.reason && /^(servers|agent)$/.test(line.who);
 
 function Row({ line, isOpen, onToggle }) {
   const isSpread = line.changes.length > 1 && clock(line.firstAt) !== clock(line.at);

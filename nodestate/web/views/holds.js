@@ -1,18 +1,21 @@
 // A node's holds: several owners keep it closed, each with a reason and an end.
-import { join, when } from "../format.js";
+import { join, number, plural, some, when } from "../format.js";
 import { html, useState } from "../html.js";
 import { token } from "../live/api.js";
+import { fleet } from "../live/fleet.js";
+import { holdsOn, rollsIn, stepOf } from "../live/rolls.js";
 import { actorName, holderOf } from "../live/sentences.js";
 import { session } from "../live/session.js";
+import { address } from "../route.js";
 import { ActionForm, Actions, useNodeChange } from "./actions.js";
 import { useDrainSpec, usePreview } from "./drain.js";
-import { Checkbox, Choice, TimeField } from "./parts.js";
+import { Bar, Checkbox, Choice, Paged, Sign, TimeField } from "./parts.js";
 
 const HOURS = { released: 0, "1 h": 1, "4 h": 4, "1 day": 24, "a time": 0 };
 const OWNER = String.raw`[a-zA-Z0-9][\w.:@\-]{0,63}`;
 const RELEASE = { label: "Release", Form: ReleaseForm };
 
-const endOf = (hold) => Date.parse(hold.Until) || 0;
+export const endOf = (hold) => Date.parse(hold.Until) || 0;
 const pathOf = (owner) => `hold/${encodeURIComponent(owner)}`;
 
 /** "by oncall until 18:00: packet loss"; with several holds, the list has their reasons. */
@@ -24,15 +27,64 @@ export function heldBy(holds) {
   return join([`by ${owners} until ${end}`, isAlone && holds[0].Reason], ": ");
 }
 
+/** What there is to say of a hold besides its owner, its reason and its times. */
+export function notesOn(hold) {
+  const person = actorName(hold.Actor, hold.ActorName);
+  return [
+    hold.Owner === "eligibility" && "closed",
+    person && person !== holderOf(hold) && `by ${person}`,
+    stepOf(hold) || (hold.Drain && "drains it"),
+  ];
+}
+
+/** With `href` it is a link. */
+export function Roll({ roll, href }) {
+  const { owner, held, reason, total, done, hasStopped } = roll;
+  const Tag = href ? "a" : "div";
+  const steps = [...Map.groupBy(held, ({ hold }) => stepOf(hold))].map(
+    ([step, own]) => `${some(own.map(({ node }) => node.name))}: ${step}`,
+  );
+  return html`
+    <${Tag} class="item" href=${href}>
+      <${Sign} of=${hasStopped ? "down" : "draining"} />
+      <strong>${reason || owner}${hasStopped && ": stopped"}</strong>
+      <span class="dim">${total > 0 && `${number(done)} of ${number(total)} rolled`}</span>
+      ${total > 0 && html`<${Bar} parts=${{ running: done, [hasStopped ? "failed" : "moving"]: held.length }} total=${total} />`}
+      <p>${join(steps, "; ")}</p>
+    <//>
+  `;
+}
+
+/** Beside the map: the rolls, and how many nodes others hold. */
+export function HoldSummary() {
+  const holds = holdsOn(fleet.nodes.values());
+  if (!holds.length) return null;
+  const href = address(["clients"], { as: "holds" });
+  const others = holds.filter(({ hold }) => !stepOf(hold) && hold.Owner !== "eligibility");
+  const count = new Set(others.map(({ node }) => node)).size;
+  const ofOthers = html`
+    <a class="item" href=${href}>
+      <${Sign} of="closed" />
+      <strong>${count > 1 ? `${plural(count, "node")} are` : `${others[0]?.node.name} is`} held</strong>
+      <p>by ${some(new Set(others.map(({ hold }) => hold.Owner)))}</p>
+    </a>
+  `;
+  const row = (roll) => html`<${Roll} key=${roll.owner} roll=${roll} href=${href} />`;
+  return html`
+    <section aria-label="Holds">
+      <h2>Holds<a href=${href}>All holds</a></h2>
+      <${Paged} items=${rollsIn(holds)} step=${3} row=${row} />
+      ${count > 0 && ofOthers}
+    </section>
+  `;
+}
+
 export function Holds({ node, mayChange }) {
   function item(hold) {
-    const person = actorName(hold.Actor, hold.ActorName);
     const notes = [
-      hold.Owner === "eligibility" && "closed",
-      person && person !== holderOf(hold) && `by ${person}`,
+      ...notesOn(hold),
       hold.Since && `since ${when(Date.parse(hold.Since))}`,
       endOf(hold) && `until ${when(endOf(hold))}`,
-      hold.Drain && "drains it",
     ];
     const release = { ...RELEASE, name: `Release the hold of ${holderOf(hold)}` };
     return html`

@@ -1,7 +1,8 @@
 // A job's page: its frame, its facts, and what changes the job as a whole.
 import { capitalize, join, number, plural, shortId, when } from "../format.js";
 import { html, useMemo, useState } from "../html.js";
-import { write } from "../live/api.js";
+import { lazy } from "../lazy.js";
+import { read, write } from "../live/api.js";
 import {
   allocationsOf,
   childrenOf,
@@ -12,15 +13,18 @@ import {
   whyUnplaced,
   workOf,
 } from "../live/fleet.js";
+import { startJob } from "../live/jobfiles.js";
 import { may } from "../live/session.js";
 import { groupNodes } from "../map/layout.js";
 import { FleetMap } from "../map/map.js";
-import { address, jobLink, nodeLink, route, splitKey } from "../route.js";
+import { address, go, jobLink, nodeLink, route, splitKey } from "../route.js";
 import { ActionForm, Actions } from "./actions.js";
 import { Allocations } from "./allocations.js";
-import { Children, DispatchForm, LaunchForm, NextLaunch } from "./children.js";
+import { JobChecks } from "./checks.js";
+import { Children, DispatchForm, LaunchForm } from "./children.js";
 import { Deployment, isActive } from "./deployment.js";
 import { RecordHistory, useRecordHistory } from "./history.js";
+import { typeOf } from "./jobs.js";
 import {
   Blank,
   Choice,
@@ -34,11 +38,14 @@ import {
 } from "./parts.js";
 import { JobServices } from "./services.js";
 import { Table } from "./table.js";
-import { Definition, Versions } from "./versions.js";
+import { Definition, EditButton, mayEdit, Versions } from "./versions.js";
+import { Failures } from "./why.js";
 
 const EVALUATIONS_MAX = 200;
 const SCALE = { label: "Scale", Form: ScaleForm };
 const STOP = { label: "Stop", Form: StopForm };
+const START = { label: "Start", Form: StartForm };
+const PURGE = { label: "Purge", Form: PurgeForm };
 const LAUNCH = { label: "Launch now", Form: LaunchForm };
 const DISPATCH = { label: "Dispatch", Form: DispatchForm };
 /** By the last word of the address. Nomad's other words lead to the first. */
@@ -48,9 +55,8 @@ const TABS = new Map([
   ["versions", Versions],
   ["evaluations", Evaluations],
   ["services", JobServices],
+  ["logs", lazy(() => import("./logs.js"), "JobLogs")],
 ]);
-
-export const typeOf = (job) => join([job.spawns, job.type], " ");
 
 /** The job that the address names, and the word after it. A name may have slashes. */
 function findJob() {
@@ -100,7 +106,11 @@ function Job({ job: short, tab }) {
   const mayChange = (...rights) =>
     !job.isStopped && may.inNamespace(job.namespace, ...rights);
   const isScalable = !job.spawns && !job.type.startsWith("sys");
+  // A start is tied to the record, which is read a moment after the event.
+  const mayIfStopped = (right) => record?.Stop && may.inNamespace(job.namespace, right);
   const actions = [
+    !job.parentKey && mayIfStopped("register-job") && START,
+    mayIfStopped("purge-job") && PURGE,
     job.spawns === "parameterized" && mayChange("dispatch-job") && DISPATCH,
     job.spawns === "periodic" &&
       mayChange("dispatch-job", "submit-job", "force-periodic-job") &&
@@ -108,14 +118,14 @@ function Job({ job: short, tab }) {
     isScalable && mayChange("scale-job", "submit-job") && SCALE,
     mayChange("submit-job", "deregister-job") && STOP,
   ];
-  const isReadOnly = !job.isStopped && !actions.some(Boolean);
+  const isReadOnly = !mayEdit(job) && !actions.some(Boolean);
   return html`
     <div class="stage record">
       <div class="title">
         <${Heading} trail=${trail} title=${job.name}>
           <p class="dim">${sentence(job)}</p>
         <//>
-        ${record && html`<${Actions} actions=${actions} job=${job} record=${record} />`}
+        ${record && html`<${Actions} actions=${actions} job=${job} record=${record}><${EditButton} job=${job} /><//>`}
         ${isReadOnly && html`<p class="dim">Your token may not change this job.</p>`}
       </div>
       <${Tabs}
@@ -137,11 +147,13 @@ function Job({ job: short, tab }) {
 }
 
 function sentence(job) {
-  const { running, starting, failed, complete } = workOf(job);
+  const { running, starting, failed, complete, troubled } = workOf(job);
+  const restarting = troubled.filter((one) => one.status === "pending").length;
   const unplaced = unplacedCount(job);
   const counts = join([
     running && plural(running, "allocation runs", "allocations run"),
-    starting && `${number(starting)} starting`,
+    starting > restarting && `${number(starting - restarting)} starting`,
+    restarting && `${number(restarting)} restarting`,
     unplaced && `${number(unplaced)} without a place`,
     failed && (job.spawns ? "the latest child failed" : `${number(failed)} failed`),
     complete && `${number(complete)} complete`,
@@ -156,8 +168,10 @@ function Summary({ job, record }) {
     isActive(deployment) ||
     (deployment?.Status === "failed" && deployment.JobVersion === record.Version);
   return html`
+    <${Failures} job=${job} />
     ${unplacedCount(job) > 0 && html`<${Unplaced} job=${job} />`}
     ${isShown && html`<${Deployment} key=${deployment.ID} deployment=${deployment} />`}
+    <${JobChecks} job=${job} record=${record} />
     <${job.spawns ? Children : Allocations} job=${job} record=${record} />
   `;
 }
@@ -230,7 +244,6 @@ function JobFacts({ job, record }) {
     Schedule: periodic && specs.map((spec) => html`<p><code>${spec}</code></p>`),
     "Time zone": periodic && (periodic.TimeZone || "UTC"),
     Overlap: periodic?.ProhibitOverlap && "prohibited",
-    "Next launch": job.spawns === "periodic" && html`<${NextLaunch} job=${job} />`,
     Payload: job.spawns === "parameterized" && parameters?.Payload,
     Version: join([String(record.Version), record.Stable && "stable"]),
     Submitted: when(job.submittedAt),
@@ -379,7 +392,53 @@ function StopForm({ job, onClose }) {
       done="${job.name} is stopping."
       onClose=${onClose}
     >
-      <p>${effect} Reverting to this version runs it again.</p>
+      <p>${effect} ${!job.parentKey && "It can be started again."}</p>
+    <//>
+  `;
+}
+
+function StartForm({ job, record, onClose }) {
+  // If somebody changes the job while this form is open, the start is refused.
+  const [seen] = useState(record);
+  const counts = seen.TaskGroups.map(
+    ({ Name: name, Count: count }) => `${number(count)} of ${name}`,
+  );
+  const effect = job.spawns
+    ? "It makes children again."
+    : `It runs as before: ${join(counts)}.`;
+  return html`
+    <${ActionForm}
+      submit="Start ${job.name}"
+      reasonHint="the database is back"
+      run=${(reason) => startJob(job.name, job.namespace, seen.JobModifyIndex, reason)}
+      done="${job.name} is starting."
+      onClose=${onClose}
+    >
+      <p>${job.type.startsWith("sys") && !job.spawns ? "It runs as before." : effect}</p>
+    <//>
+  `;
+}
+
+function PurgeForm({ job, onClose }) {
+  const query = { namespace: job.namespace };
+  async function purge(reason) {
+    // A purge takes no index, so look once more.
+    if (!(await read(job.path, { ...query, stale: null })).Stop) {
+      throw new Error(`${job.name} was started meanwhile, so nothing was done.`);
+    }
+    const options = { method: "DELETE", query: { ...query, purge: true }, reason };
+    await write(job.path, undefined, options);
+    if (findJob()[0]?.key === job.key) go(address(["jobs"]));
+  }
+  return html`
+    <${ActionForm}
+      submit="Purge ${job.name}"
+      reasonHint="no longer needed"
+      run=${purge}
+      done="${job.name} is purged."
+      onClose=${onClose}
+    >
+      <p>The job is deleted with all its versions and their files. This cannot be undone.</p>
     <//>
   `;
 }

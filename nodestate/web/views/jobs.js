@@ -1,29 +1,28 @@
 // The Jobs view: does all work have a place?
 import { byName, join, number, plural, some } from "../format.js";
 import { html } from "../html.js";
+import { lazy } from "../lazy.js";
 import { currentOrigin } from "../live/api.js";
-import {
-  childrenOf,
-  fleet,
-  listedJobs,
-  unplacedCount,
-  unplacedReason,
-  workOf,
-} from "../live/fleet.js";
+import { childrenOf, fleet, listedJobs, unplacedCount, workOf } from "../live/fleet.js";
 import { pause } from "../live/servers.js";
 import { may } from "../live/session.js";
-import { jobLink, route } from "../route.js";
+import { editorLink, jobLink, route } from "../route.js";
 import { deploymentNote } from "./deployment.js";
-import { JobPage, typeOf } from "./job.js";
 import { Overview } from "./overview.js";
 import { Bar, Blank, Command, Filter, filterText, Paged, Sign } from "./parts.js";
 
 /** A shorter list needs no filter. */
 const UNFILTERED_MAX = 12;
 
-const hasFailures = (job) => workOf(job).failed > 0;
+export const JobPage = lazy(() => import("./job.js"), "JobPage");
+const Editor = lazy(() => import("./editor.js"), "Editor");
+export const typeOf = (job) => join([job.spawns, job.type], " ");
+const RowNotes = lazy(() => import("./why.js"), "RowNotes");
+const hasFailures = (job) => workOf(job).troubled.length > 0;
 
 export function JobsView() {
+  // The job that is named "run" is at `run@default` and `run?namespace=default`.
+  if (route.id === "run" && !route.params.namespace) return html`<${Editor} />`;
   if (!may.readJobs()) return html`<${Blank} title="Your token may not read jobs" />`;
   if (route.id) return html`<${JobPage} />`;
   const jobs = listedJobs();
@@ -36,7 +35,10 @@ export function JobsView() {
   );
   return html`
     <div class="stage">
-      <h1>${pause()?.Title ?? headline(jobs)}</h1>
+      <div class="headline">
+        <h1>${pause()?.Title ?? headline(jobs)}</h1>
+        <${RunLink} />
+      </div>
       ${
         (text || jobs.length > UNFILTERED_MAX) &&
         html`<div class="tools"><${Filter} label="Filter by name, namespace or type" /></div>`
@@ -52,9 +54,13 @@ export const noJobs = () =>
     ? "No job has been registered"
     : "There is no job that your token may list";
 
+const RunLink = () =>
+  may.runJobs() && html`<a class="button" href=${editorLink()}>Run a job</a>`;
+
 export function FirstJob() {
   return html`
-    <p class="dim">Write an example, and run it:</p>
+    <div><${RunLink} /></div>
+    <p class="dim">On the command line, write an example and run it:</p>
     <${Command} text="nodestate job init example.nomad.hcl" />
     <${Command} text="nodestate job run -address ${currentOrigin()} example.nomad.hcl" />
   `;
@@ -65,7 +71,7 @@ function headline(jobs) {
   const have = (troubled) =>
     `${some(troubled.map((job) => job.name))} ${troubled.length === 1 ? "has" : "have"}`;
   if (waiting.length) return `${have(waiting)} work without a place`;
-  if (failing.length) return `${have(failing)} failed allocations`;
+  if (failing.length) return `${have(failing)} failing allocations`;
   return `All work of ${plural(jobs.length, "job")} has a place`;
 }
 
@@ -87,31 +93,36 @@ export function JobRows({ jobs }) {
 }
 
 function JobRow({ job }) {
-  const { running, starting, failed, complete } = workOf(job);
+  const { running, starting, failed, complete, troubled } = workOf(job);
   const unplaced = unplacedCount(job);
   const wanted = running + starting + unplaced + failed;
+  const restarting = troubled.filter((one) => one.status === "pending").length;
   const note =
-    (unplaced && unplacedReason(job)) ||
+    (unplaced && `${number(unplaced)} without a place`) ||
     deploymentNote(fleet.deployments.get(job.key)) ||
     join([
       job.spawns && plural(childrenOf(job).length, "child", "children"),
       failed && (job.spawns ? "the latest failed" : `${number(failed)} failed`),
-      starting && `${number(starting)} starting`,
+      restarting && `${number(restarting)} restarting`,
+      starting > restarting && `${number(starting - restarting)} starting`,
     ]);
   let state = complete ? `${number(complete)} complete` : "nothing runs";
   if (!may.inNamespace(job.namespace, "read-job")) state = "no right to read";
   else if (wanted) state = `${number(running)} of ${number(wanted)} run`;
   else if (job.isStopped) state = "stopped";
-  const parts = { running, moving: starting, failed: unplaced + failed };
+  const isBroken = unplaced > 0 || troubled.length > 0;
+  // The bar fills with what runs or is about to.
+  const parts = { running, moving: starting - restarting };
   return html`
     <a href=${jobLink(job.key)}>
-      <${Sign} of=${unplaced || failed ? "down" : "ready"} />
+      <${Sign} of=${isBroken ? "down" : "ready"} />
       <strong class="cut">${job.name}</strong>
       <span class="dim cut optional">
         ${join([typeOf(job), job.namespace !== "default" && job.namespace, note], " · ")}
       </span>
       ${wanted ? html`<${Bar} parts=${parts} total=${wanted} />` : html`<span />`}
-      <span class="dim right">${state}</span>
+      <span class="${isBroken ? "is-down" : "dim"} right">${state}</span>
+      ${(isBroken || job.spawns === "periodic") && html`<${RowNotes} job=${job} />`}
     </a>
   `;
 }

@@ -1,16 +1,14 @@
 // A node's details: may it be taken out of service?
-import {
-  byName,
-  capitalize,
-  join,
-  moment,
-  number,
-  plural,
-  shortId,
-  when,
-} from "../format.js";
+import { byName, capitalize, join, moment, plural, shortId, when } from "../format.js";
 import { html, useState } from "../html.js";
-import { allocationsOn, conditionOf, fleet, isLive, toAllocation } from "../live/fleet.js";
+import {
+  agentOf,
+  allocationsOn,
+  conditionOf,
+  fleet,
+  isLive,
+  toAllocation,
+} from "../live/fleet.js";
 import { timeParameter } from "../live/past.js";
 import { actorName } from "../live/sentences.js";
 import { may } from "../live/session.js";
@@ -20,8 +18,10 @@ import { DrainForm, DrainProgress, StopDrainForm } from "./drain.js";
 import { Conditions, Devices } from "./health.js";
 import { RecordHistory, useRecordHistory } from "./history.js";
 import { heldBy, HoldForm, Holds } from "./holds.js";
-import { AllocationList, Bar, Facts, Panel, Unread, useRecord } from "./parts.js";
+import { AllocationList, Facts, Panel, Unread, useRecord } from "./parts.js";
+import { Resources } from "./resources.js";
 
+const SIMULATED = "The node is simulated, so its use is made up from what is reserved.";
 const CLOSE = { label: "Close to new work", key: "c", Form: CloseForm };
 const OPEN = { label: "Open", key: "o", Form: OpenForm };
 const DRAIN = { label: "Drain", key: "d", Form: DrainForm };
@@ -114,14 +114,18 @@ const noteOf = ({ id }) => html`<code>${shortId(id)}</code>`;
 
 function Work({ node }) {
   const allocations = allocationsOn(node.id).filter(isLive).sort(byName);
-  return html`
+  const list = html`
     <section>
-      <h3>
-        ${may.readJobs() ? `Reserved by ${plural(allocations.length, "allocation")}` : "Reserved"}
-      </h3>
-      <${Reserved} node=${node} />
+      <h3>${plural(allocations.length, "allocation")}</h3>
       <${AllocationList} allocations=${allocations} noteOf=${noteOf} />
     </section>
+  `;
+  return html`
+    <section>
+      <${Resources} node=${node} />
+      ${node.agent === "simulated" && html`<p class="dim">${SIMULATED}</p>`}
+    </section>
+    ${may.readJobs() && list}
   `;
 }
 
@@ -152,24 +156,6 @@ function toEvent({ Message: message, Timestamp: timestamp, Details: details }) {
   };
 }
 
-export function Reserved({ node }) {
-  return html`
-    <div class="gauges">
-      <${Gauge} node=${node} resource="cpu" label="CPU" unit="GHz" scale=${1000} />
-      <${Gauge} node=${node} resource="memory" label="Memory" unit="GiB" scale=${1024} />
-    </div>
-  `;
-}
-
-function Gauge({ node, resource, label, unit, scale }) {
-  const [used, total] = [node.used[resource], node.capacity[resource]];
-  return html`
-    <span class="dim">${label}</span>
-    <${Bar} parts=${{ used }} total=${total} />
-    <span class="right">${number(used / scale)} of ${number(total / scale)} ${unit}</span>
-  `;
-}
-
 function NodeFacts({ record }) {
   const drivers = Object.entries(record.Drivers ?? {}).filter(
     ([, driver]) => driver.Detected,
@@ -179,7 +165,9 @@ function NodeFacts({ record }) {
     Pool: record.NodePool,
     Class: record.NodeClass,
     Rack: record.Meta?.rack,
-    Address: record.HTTPAddr,
+    Agent: agentOf(record),
+    // nodestate's agent listens on no port.
+    Address: record.HTTPAddr?.replace(/^\[?(.*?)]?:0$/, "$1"),
     Drivers: join(
       drivers.map(([name, driver]) => (driver.Healthy ? name : `${name} (unhealthy)`)),
     ),

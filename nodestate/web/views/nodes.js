@@ -84,6 +84,7 @@ export function NodeList({ groups, lookOf, selectedId, isPast }) {
       `,
     },
     ...GROUPINGS.filter((key) => key === "datacenter" || differs(key)).map(place),
+    !isPast && nodes.some((node) => node.agent) && place("agent"),
     !isPast &&
       may.readJobs() && {
         title: "Allocations",

@@ -12,6 +12,7 @@ import {
   workOf,
 } from "../live/fleet.js";
 import { timeParameter } from "../live/past.js";
+import { holdsOn, rollsIn } from "../live/rolls.js";
 import { causeOf } from "../live/sentences.js";
 import { alarms } from "../live/servers.js";
 import { may } from "../live/session.js";
@@ -19,6 +20,7 @@ import { address, jobLink, link, nodeLink, route } from "../route.js";
 import { awaitsPromotion } from "./deployment.js";
 import { ruleLink, Rules } from "./health.js";
 import { lineLink, LineText, NoLines, TOLD_KINDS, useHistory } from "./history.js";
+import { HoldSummary } from "./holds.js";
 import { Paged, Sign } from "./parts.js";
 import { signOf } from "./servers.js";
 
@@ -28,19 +30,19 @@ const FEED_LINES = 25;
 export function Overview({ at }) {
   const history = useHistory(
     { kind: TOLD_KINDS, until: timeParameter(at) },
-    { lineCount: FEED_LINES, ...(at && { version: 0 }) },
+    { lineCount: FEED_LINES, hidesRoutine: true, ...(at && { version: 0 }) },
   );
   return html`
     <aside class="side" aria-label="Overview">
       ${!at && html`<${Care} />`}
-      ${!at && route.section === "clients" && html`<${Rules} />`}
+      ${!at && route.section === "clients" && html`<${HoldSummary} /><${Rules} />`}
       <section>
         <h2>
           ${at ? "What led up to it" : "As it happens"}
           <a href=${address(["history"], { until: at })}>All changes</a>
         </h2>
         ${history.lines?.slice(0, FEED_LINES).map(feedRow)}
-        <${NoLines} ...${history} />
+        <${NoLines} ...${history} empty="Nothing but routine lately." />
       </section>
     </aside>
   `;
@@ -50,9 +52,12 @@ function Care() {
   const nodes = Object.groupBy(fleet.nodes.values(), (node) => node.state);
   const concerns = [
     // Unhealthy nodes have an item of their own.
-    ...alarms().filter((one) => one.Check !== "unhealthy-nodes").map(findingConcern),
+    ...alarms()
+      .filter((one) => one.Check !== "unhealthy-nodes")
+      .map(findingConcern),
     nodes.down && downConcern(nodes.down),
     ailingConcern([...fleet.nodes.values()].filter(isAiling)),
+    ...rollsIn(holdsOn(fleet.nodes.values())).map(rollConcern),
     ...listedJobs().map(jobConcern),
     ...(nodes.draining ?? []).map(drainConcern),
   ].filter(Boolean);
@@ -105,12 +110,22 @@ function ailingConcern(nodes) {
   return (
     first && {
       sign: "unhealthy",
-      title: second ? `${number(nodes.length)} nodes are unhealthy` : `${first.name} is unhealthy`,
+      title: second
+        ? `${number(nodes.length)} nodes are unhealthy`
+        : `${first.name} is unhealthy`,
       note: some(new Set(nodes.flatMap((node) => node.ailments))),
       href: second ? link("clients", "", { state: "unhealthy" }) : nodeLink(first.id),
     }
   );
 }
+
+const rollConcern = ({ hasStopped, owner, reason, held }) =>
+  hasStopped && {
+    sign: "closed",
+    title: `A roll has stopped: ${reason || owner}`,
+    note: `it keeps ${some(held.map(({ node }) => node.name))} closed`,
+    href: address(["clients"], { as: "holds" }),
+  };
 
 function jobConcern(job) {
   const concern = (sign, what, note) => ({
@@ -124,9 +139,15 @@ function jobConcern(job) {
   if (unplaced) {
     return concern("down", `${number(unplaced)} without a place`, unplacedReason(job));
   }
-  const { failed } = workOf(job);
+  const { failed, troubled } = workOf(job);
+  const cause = troubled[0]?.failure?.text;
+  const restarting = troubled.filter((one) => one.status === "pending");
+  if (restarting.length && !failed) {
+    return concern("down", `${number(restarting.length)} restarting`, cause);
+  }
   if (failed && job.spawns) return concern("down", "its latest child failed");
-  if (failed) return concern("down", `${number(failed)} failed`, "not replaced yet");
+  if (failed)
+    return concern("down", `${number(failed)} failed`, cause ?? "not replaced yet");
   const deployment = fleet.deployments.get(job.key);
   if (!deployment || job.isStopped) return null;
   if (deployment.Status === "failed") {
@@ -161,6 +182,6 @@ const feedRow = (line) => html`
     <${Sign} of=${line.sign} />
     <${LineText} line=${line} />
     <time>${line.at > 0 && when(line.at)}</time>
-    <p class="cut">${causeOf(line)}</p>
+    <p>${causeOf(line)}</p>
   </a>
 `;

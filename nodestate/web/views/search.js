@@ -1,24 +1,38 @@
-// One field that finds nodes, jobs and allocations.
+// One field that finds nodes, jobs, allocations, services and variables.
 import { byName, plural, shortId } from "../format.js";
-import { html, useMemo, useRef, useState } from "../html.js";
+import { html, useEffect, useMemo, useRef, useState } from "../html.js";
+import { readUntil, sleep } from "../live/api.js";
 import { fleet, nodeMatches } from "../live/fleet.js";
 import { redraw } from "../live/redraw.js";
-import { allocationLink, go, jobLink, link, nodeLink } from "../route.js";
+import { may } from "../live/session.js";
+import {
+  allocationLink,
+  go,
+  jobLink,
+  link,
+  nodeLink,
+  serviceLink,
+  variableLink,
+} from "../route.js";
 import { Sign } from "./parts.js";
 
 const RESULTS_OF_A_KIND_MAX = 5;
-const LABEL = "Find a node, job or allocation";
+const TYPING_PAUSE_MS = 150;
+/** What the servers' fuzzy search takes. */
+const ASKED_TEXT = /^.{2,256}$/u;
+const LABEL = "Find a node, job, allocation, service or variable";
 
 /** The map lights what matches while it is typed. */
 export const search = { typed: "" };
 
+const first = (records) =>
+  records
+    .sort((a, b) => a.name.length - b.name.length || byName(a, b))
+    .slice(0, RESULTS_OF_A_KIND_MAX);
+
 function find(typed) {
   if (!typed) return [];
   const text = typed.toLowerCase();
-  const first = (records) =>
-    records
-      .sort((a, b) => a.name.length - b.name.length || byName(a, b))
-      .slice(0, RESULTS_OF_A_KIND_MAX);
   const nodes = [...fleet.nodes.values()].filter((node) => nodeMatches(node, text));
   // Children would crowd out other jobs: they are found once their parent is typed out.
   const jobs = [...fleet.jobs.values()].filter(
@@ -59,12 +73,68 @@ function find(typed) {
   return results.sort((a, b) => (b.name === typed) - (a.name === typed));
 }
 
+async function askForServices(signal) {
+  if (!may.readJobs()) return [];
+  const listed = await readUntil(signal, "/v1/services", { namespace: "*" }, {});
+  return listed.flatMap(({ Namespace: namespace, Services: services }) =>
+    services.map(({ ServiceName: name }) => ({
+      name,
+      sign: "job",
+      note: `service in ${namespace}`,
+      href: serviceLink(name, namespace),
+    })),
+  );
+}
+
+async function askForVariables(signal, text) {
+  if (!may.withVariables("list") || !ASKED_TEXT.test(text)) return [];
+  const body = { Text: text, Context: "vars" };
+  const found = await readUntil(signal, "/v1/search/fuzzy", { namespace: "*" }, { body });
+  return (found.Matches.vars ?? []).map(({ ID: name, Scope: [namespace] }) => ({
+    name,
+    sign: "job",
+    note: `variable in ${namespace}`,
+    href: variableLink(name, namespace),
+  }));
+}
+
+/** The page has no copy of services and variables. Returns the results, and what to say without any. */
+function useAsked(typed) {
+  const [asked, setAsked] = useState({ typed: "", answers: [] });
+  useEffect(() => {
+    if (!typed) return setAsked({ typed, answers: [] }); // the next search may have another token
+    const outdated = new AbortController();
+    const { signal } = outdated;
+    sleep(TYPING_PAUSE_MS).then(async () => {
+      if (signal.aborted) return;
+      const answers = await Promise.allSettled([
+        askForServices(signal),
+        askForVariables(signal, typed),
+      ]);
+      if (!signal.aborted) setAsked({ typed, answers });
+    });
+    return () => outdated.abort();
+  }, [typed]);
+  const matches = ({ name }) => typed && name.toLowerCase().includes(typed.toLowerCase());
+  const results = asked.answers.flatMap(({ value = [] }) => first(value.filter(matches)));
+  if (asked.typed !== typed) return [results, "Searching…"];
+  const hasFailed = asked.answers.some(({ reason }) => reason);
+  return [
+    results,
+    hasFailed
+      ? "Services or variables could not be searched."
+      : `Nothing is called “${typed}”.`,
+  ];
+}
+
 export function Search() {
   const input = useRef();
   const [position, setPosition] = useState(0);
   const typed = search.typed.trim();
   const versions = [typed, fleet.layoutVersion, fleet.healthVersion, fleet.jobs.size];
-  const results = useMemo(() => find(typed), versions);
+  const [asked, instead] = useAsked(typed);
+  // What comes late goes last, so that Enter takes what the user has seen.
+  const results = [...useMemo(() => find(typed), versions), ...asked];
 
   function type(text) {
     search.typed = text;
@@ -108,7 +178,7 @@ export function Search() {
       <input
         ref=${input}
         value=${search.typed}
-        placeholder=${LABEL}
+        placeholder="Find a node, job, service…"
         autocomplete="off"
         spellcheck=${false}
         role="combobox"
@@ -134,7 +204,7 @@ export function Search() {
       ${
         typed &&
         !results.length &&
-        html`<p class="results dim" role="status">Nothing is called “${typed}”.</p>`
+        html`<p class="results dim" role="status">${instead}</p>`
       }
     </div>
   `;

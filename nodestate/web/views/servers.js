@@ -1,5 +1,5 @@
 // The Servers view: do they agree, and who leads? One lane of time for each server.
-import { number } from "../format.js";
+import { join, number, span } from "../format.js";
 import { html } from "../html.js";
 import { currentOrigin } from "../live/api.js";
 import { alarms, diagnosis, roleIn, samples } from "../live/servers.js";
@@ -7,10 +7,17 @@ import { may } from "../live/session.js";
 import { link } from "../route.js";
 import { Log } from "./log.js";
 import { Blank, Sign } from "./parts.js";
+import { Table } from "./table.js";
 
 const SPANS_MINUTES = [1, 2, 5];
 /** A sample says nothing about the time before this, when the tab was hidden. */
 const SAMPLE_REACH_MS = 8000;
+const DATE = new Intl.DateTimeFormat("en-GB", { dateStyle: "medium" });
+const SYNC_NOTE =
+  "A disk sync makes a write durable. A disk is idle if it had none in the last ten seconds.";
+const COMPARISON_NOTE =
+  "The servers compare their whole states every 25,000 entries, unless" +
+  " digest_entries says otherwise. A quiet cluster takes long to get there after a start.";
 
 export const signOf = ({ Severity }) =>
   ({ critical: "down", warning: "closed" })[Severity] ?? "ready";
@@ -46,6 +53,9 @@ export function ServersView() {
       to: position(own.at),
     }))
     .filter(({ to }) => to > 0);
+  const isUncompared =
+    sample.servers.length > 1 &&
+    sample.servers.some((one) => one.answers && !one.agreedIndex);
   const log = html`
     <h2>Log of ${new URL(currentOrigin()).host}, which this page asks</h2>
     <${Log}
@@ -80,11 +90,56 @@ export function ServersView() {
             )}
           </p>
         </div>
+        <p class="faint">${SYNC_NOTE}</p>
+        ${isUncompared && html`<p class="faint">${COMPARISON_NOTE}</p>`}
       </div>
       <div>${diagnosis.Findings.map(findingRow)}</div>
+      ${diagnosis.Servers && html`<${Members} />`}
       ${may.readServerLog() && log}
     </div>
   `;
+}
+
+function Members() {
+  const column = (title, look, cell) => ({ title, look, cell });
+  const columns = [
+    column("Server", "name", (one) => html`<strong>${one.Name}</strong>`),
+    column("Address", "prose", (one) => one.HTTPAddress),
+    column("Address for peers", "prose dim optional", (one) => one.PeerAddress),
+    column("Release", "prose", releaseOf),
+    column("Certificates", "prose", certificatesOf),
+  ];
+  return html`
+    <div>
+      <${Table} label="Servers" columns=${columns} rows=${diagnosis.Servers} keyOf=${(one) => one.Name} />
+    </div>
+  `;
+}
+
+function releaseOf({ Release: release }) {
+  if (release !== "unknown") return release;
+  return html`<span class="dim">${may.readServerLog() ? release : "needs agent:read"}</span>`;
+}
+
+/** Ports whose certificates end together share a line. */
+function certificatesOf({ Name: name, Certificates: ends }) {
+  const ports = Object.keys(ends ?? {});
+  if (!ports.length) return html`<span class="dim">${ends ? "none set" : "unknown"}</span>`;
+  const isWarned = alarms().some(
+    (one) => one.Check === "certificate-expiry" && one.Server === name,
+  );
+  const groups = [...Map.groupBy(ports, (port) => Date.parse(ends[port]))];
+  return groups
+    .sort(([a], [b]) => a - b)
+    .map(([end, own], position) => {
+      const leftMs = end - Date.now();
+      const text =
+        leftMs > 0
+          ? `until ${DATE.format(end)}, ${span(leftMs)} left`
+          : `expired on ${DATE.format(end)}`;
+      const look = leftMs <= 0 || (isWarned && !position) ? "is-down" : "";
+      return html`<p class=${look}>${join(own)}: ${text}</p>`;
+    });
 }
 
 const findingRow = (finding) => html`
@@ -157,10 +212,10 @@ function ServerLane({ server, sample, slices }) {
   const figures = [
     [number(Math.max(0, sample.commitIndex - server.appliedIndex)), "entries behind"],
     server.syncMs === null
-      ? ["–", "no sync lately"]
+      ? ["idle", "no write to sync"]
       : [`${number(server.syncMs)} ms`, "a disk sync"],
-    agreement(server),
-  ];
+    sample.servers.length > 1 && agreement(server),
+  ].filter(Boolean);
   return html`
     <${Lane} name=${server.name} note=${note} figures=${server.answers ? figures : []}>
       ${stretches.map(
@@ -174,5 +229,5 @@ function agreement({ isInDispute, agreedIndex }) {
   if (isInDispute) return [html`<span class="is-down">differs</span>`, "from the others"];
   return agreedIndex
     ? ["same state", `at index ${number(agreedIndex)}`]
-    : ["–", "not compared yet"];
+    : ["not due", "first comparison"];
 }

@@ -12,10 +12,15 @@ import {
   serviceLink,
   splitKey,
 } from "../route.js";
+import { askServers, useInSight, usePolled } from "./asking.js";
+import { CHECKS_REREAD_MS, Healths, outputOf, withHealth } from "./checks.js";
 import { Blank, Facts, Filter, filterText, Heading, Unread, useRecord } from "./parts.js";
 import { nameColumn, RowLink, Table } from "./table.js";
 
 const TAGS_MAX = 8;
+/** A check's output may be a whole error page, which its allocation's view has. */
+const OUTPUT_CHARACTERS_MAX = 150;
+const LIST_REREAD_MS = 30_000;
 const HOW = 'A service block with provider = "nomad" registers one while its task runs.';
 
 const useServices = (path, query) => useRecord(path, query, fleet.servicesVersion);
@@ -49,8 +54,13 @@ function ServiceList() {
   const columns = [
     nameColumn((one) => serviceLink(one.name, one.namespace)),
     {
+      title: "Instances",
+      look: "prose",
+      cell: (one) => html`<${InstanceCount} service=${one} />`,
+    },
+    {
       title: "Namespace",
-      look: "dim",
+      look: "dim optional",
       value: (one) => one.namespace,
       cell: (one) => one.namespace,
     },
@@ -70,6 +80,32 @@ function ServiceList() {
       />
     </div>
   `;
+}
+
+/** Read only while its row is in sight. */
+function InstanceCount({ service: { name, namespace } }) {
+  const [element, isInSight] = useInSight();
+  const path = `/v1/service/${encodeURIComponent(name)}`;
+  const list = (signal) => askServers(signal, path, { namespace });
+  const { value: all, error } = usePolled(
+    isInSight && list,
+    fleet.servicesVersion,
+    LIST_REREAD_MS,
+  );
+  const judged = useHealth(isInSight && all, LIST_REREAD_MS);
+  return html`
+    <span ref=${element}>
+      ${all ? plural(all.length, "instance") : error ? "unknown" : "…"}
+      ${judged?.length > 0 && html`: <${Healths} instances=${judged} />`}
+    </span>
+  `;
+}
+
+/** Returns the instances with their health, once that is read. */
+function useHealth(instances, ms) {
+  const version = instances && instances.map((one) => one.ID).join();
+  return usePolled(instances && ((signal) => withHealth(signal, instances)), version, ms)
+    .value;
 }
 
 function Tags({ tags }) {
@@ -121,6 +157,21 @@ function Instances({ instances, isOfJob, empty }) {
     join([one.ServiceName, addressOf(one), nodeName(one), ...(one.Tags ?? [])], " ")
       .toLowerCase()
       .includes(text);
+  const shown = text ? instances.filter(matches) : instances;
+  const judged = useHealth(shown, CHECKS_REREAD_MS);
+  const byId = new Map(judged?.map((one) => [one.ID, one]));
+  function health(instance) {
+    const { health: word = "…", checks = [] } = byId.get(instance.ID) ?? {};
+    function output(one) {
+      const said = join([one.Check, outputOf(one)], ": ");
+      const isCut = said.length > OUTPUT_CHARACTERS_MAX;
+      return html`<p class="dim">${said.slice(0, OUTPUT_CHARACTERS_MAX)}${isCut && "…"}</p>`;
+    }
+    return html`
+      <span class="status ${word === "failing" ? "is-down" : "dim"}">${word}</span>
+      ${checks.filter((one) => one.Status === "failure").map(output)}
+    `;
+  }
   const columns = [
     isOfJob && {
       title: "Service",
@@ -133,9 +184,10 @@ function Instances({ instances, isOfJob, empty }) {
       value: addressOf,
       cell: (one) => html`<code>${addressOf(one)}</code>`,
     },
+    { title: "Health", look: "prose", cell: health },
     {
       title: "Allocation",
-      look: isOfJob ? "name optional" : "name",
+      look: "name optional",
       cell: ({ AllocID: id }) => html`
         <${RowLink} href=${allocationLink(id)}>
           ${fleet.allocations.get(id)?.name ?? shortId(id)}
@@ -166,12 +218,17 @@ function Instances({ instances, isOfJob, empty }) {
   return html`
     ${
       instances.length > 0 &&
-      html`<div class="tools"><${Filter} label="Filter by address, node or tag" /></div>`
+      html`
+        <div class="tools">
+          <p>${judged && html`<${Healths} instances=${judged} />`}</p>
+          <${Filter} label="Filter by address, node or tag" />
+        </div>
+      `
     }
     <${Table}
       label="Instances"
       columns=${columns}
-      rows=${text ? instances.filter(matches) : instances}
+      rows=${shown}
       keyOf=${(one) => one.ID}
       order=${order}
       empty=${instances.length ? "No instance matches this filter." : empty}

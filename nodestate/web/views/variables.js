@@ -4,7 +4,7 @@ import { byName, join, plural, when } from "../format.js";
 import { html, useState } from "../html.js";
 import { write } from "../live/api.js";
 import { may, session } from "../live/session.js";
-import { address, go, route, splitKey } from "../route.js";
+import { address, go, route, splitKey, variableLink } from "../route.js";
 import { ActionForm, Actions } from "./actions.js";
 import {
   Blank,
@@ -32,8 +32,6 @@ const DELETE = { label: "Delete", Form: DeleteForm };
 
 const apiPath = (path) => `/v1/var/${encodeURIComponent(path)}`;
 // The addresses are those of Nomad's UI.
-const variableLink = (path, namespace) =>
-  address(["variables", "var", `${path}@${namespace}`]);
 const folderLink = (parts) => address(["variables", parts.length && "path", ...parts]);
 
 /** The folders above a path, from the top. */
@@ -94,7 +92,12 @@ function Folder({ parts }) {
 function Entries({ variables, parts, prefix }) {
   const text = filterText();
   const entries = new Map();
-  for (const { Path: path, Namespace: namespace, ModifyTime: time } of variables) {
+  for (const {
+    Path: path,
+    Namespace: namespace,
+    ModifyTime: time,
+    Lock: lock,
+  } of variables) {
     if (!path.toLowerCase().includes(text)) continue;
     const name = path.slice(prefix.length);
     const folder = text ? "" : /^[^/]+(?=\/)/.exec(name)?.[0];
@@ -104,6 +107,7 @@ function Entries({ variables, parts, prefix }) {
       href,
       name: folder ? `${folder}/` : name || path,
       namespace: folder ? "" : namespace,
+      isLocked: !folder && Boolean(lock),
       count: known.count + 1,
       at: Math.max(known.at, time / 1e6),
     });
@@ -116,6 +120,7 @@ function Entries({ variables, parts, prefix }) {
       cell: (one) => html`
         <${RowLink} href=${one.href}>${one.name}<//>
         ${!one.namespace && html`<span class="dim"> ${plural(one.count, "variable")}</span>`}
+        ${one.isLocked && html`<span class="dim"> locked</span>`}
       `,
     },
     { title: "Namespace", look: "dim", cell: (one) => one.namespace },
@@ -143,18 +148,20 @@ function Variable({ path, namespace }) {
   // Each read is in the audit log, so there is one on opening and one after a write.
   const [reads, setReads] = useState(0);
   const { record, error } = useRecord(apiPath(path), { namespace, ...CURRENT }, reads);
+  const lock = record?.Lock;
   const actions = [
-    record && may.withVariables("write") && EDIT,
-    (record || error?.status === 403) && may.withVariables("destroy") && DELETE,
+    record && !lock && may.withVariables("write") && EDIT,
+    (record || error?.status === 403) && !lock && may.withVariables("destroy") && DELETE,
   ];
   const changed = record && `changed ${when(record.ModifyTime / 1e6)}`;
-  const isReadOnly = record && !actions.some(Boolean);
+  const isReadOnly = record && !lock && !actions.some(Boolean);
   const item = ([name, value]) => html`
     <${Item} key=${name + record.ModifyIndex} name=${name} value=${value} />
   `;
   let content = html`<${Unread} what="this variable" error=${error} />`;
-  if (record)
-    content = html`<div class="items">${Object.entries(record.Items).map(item)}</div>`;
+  const items = Object.entries(record?.Items ?? {});
+  if (items.length) content = html`<div class="items">${items.map(item)}</div>`;
+  else if (record) content = html`<p class="dim">It has no items.</p>`;
   else if (error?.status === 404)
     content = html`<p class="dim">There is no such variable.</p>`;
   return html`
@@ -170,6 +177,17 @@ function Variable({ path, namespace }) {
         />
         ${isReadOnly && html`<p class="dim">Your token may not change it.</p>`}
       </div>
+      ${
+        lock &&
+        html`
+          <p>
+            <strong>Locked</strong> with the fencing number ${lock.Index}: only its holder can
+            change it. The lock ends when it is released, or ${lock.TTL} and a delay of${" "}
+            ${lock.LockDelay} after its last renewal. An operator can take it from its holder
+            with <code>nodestate var unlock</code>.
+          </p>
+        `
+      }
       ${content}
     </div>
   `;
@@ -254,6 +272,11 @@ async function change({ path, namespace }, cas, method, body, reason, onChange) 
     });
   } catch (error) {
     if (error.status !== 409 || !error.message.startsWith("{")) throw error;
+    if (JSON.parse(error.message).Lock) {
+      throw new Error(
+        "It is locked, so only its holder can change it. Nothing was changed.",
+      );
+    }
     throw new Error(
       cas
         ? "Somebody has changed or deleted it meanwhile. Nothing was changed: cancel to see it as it is now."

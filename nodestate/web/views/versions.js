@@ -1,18 +1,30 @@
 // What a job is, and what it was: its definition, and its versions with what changed.
-import { join, when } from "../format.js";
-import { html, useState } from "../html.js";
+import { join, number, when } from "../format.js";
+import { html, useEffect, useState } from "../html.js";
 import { write } from "../live/api.js";
 import { fleet } from "../live/fleet.js";
+import { countsInFile, fileOf } from "../live/jobfiles.js";
 import { may } from "../live/session.js";
-import { jobLink, route, setParams } from "../route.js";
+import { editorLink, go, jobLink, route, setParams } from "../route.js";
 import { ActionForm, Actions } from "./actions.js";
-import { Choice, Facts, Paged, Source, Unread, useRecord } from "./parts.js";
+import { Changes } from "./changes.js";
+import { Choice, Facts, Source, Unread, useRecord } from "./parts.js";
 
 const REVERT = { label: "Revert", Form: RevertForm };
-const CHANGES_AT_ONCE = 12;
 
 const useVersions = (job, diffs) =>
   useRecord(`${job.path}/versions`, { namespace: job.namespace, diffs }, job.index);
+
+/** A child is made from its parent, which is what one edits. */
+export const mayEdit = (job) => !job.parentKey && may.runJobs(job.namespace);
+
+export const EditButton = ({ job, version }) =>
+  mayEdit(job) &&
+  html`
+    <button class="button" onClick=${() => go(editorLink(job.key, version))}>
+      ${version ? "Edit from here" : "Edit"}
+    </button>
+  `;
 
 export function Definition({ job, record }) {
   const { version = String(record.Version) } = route.params;
@@ -55,6 +67,7 @@ function Written({ job, record }) {
       <h2>Version ${record.Version}</h2>
       ${file?.Source ? choice : html`<span class="dim">${why}</span>`}
     </div>
+    ${showsFile && html`<${ScaledNote} file=${file} record=${record} />`}
     <${Source} label="Definition" text=${showsFile ? file.Source : json()} />
     ${
       showsFile &&
@@ -66,6 +79,25 @@ function Written({ job, record }) {
       `
     }
   `;
+}
+
+/** A version that scaling made has the file of the one before, with that file's counts. */
+function ScaledNote({ file, record }) {
+  const [filed, setFiled] = useState();
+  useEffect(() => {
+    countsInFile(fileOf(file), record.Namespace).then(setFiled, () => setFiled(null));
+  }, [file]);
+  if (filed === undefined) return null;
+  const notes = record.TaskGroups.filter(
+    (group) => filed?.get(group.Name) !== group.Count,
+  ).map(({ Name: name, Count: count }) =>
+    filed?.has(name)
+      ? `${name} is scaled to ${number(count)}; the file says ${filed.get(name)}.`
+      : `${name} has a count of ${number(count)}, whatever the file says.`,
+  );
+  return (
+    notes.length > 0 && html`<p class=${filed ? "notice" : "dim"}>${join(notes, " ")}</p>`
+  );
 }
 
 export function Versions({ job, record: current }) {
@@ -104,41 +136,15 @@ export function Versions({ job, record: current }) {
           <${Actions}
             actions=${[position > 0 && mayRevert && !one.Stop && REVERT]}
             ...${{ job, version, current }}
-          />
+          >
+            ${position > 0 && html`<${EditButton} job=${job} version=${String(version)} />`}
+          <//>
         </div>
         ${diff && html`<${Changes} diff=${diff} />`}
       </section>
     `;
   }
   return record.Versions.map(section);
-}
-
-/** Flatten a diff into its changed fields, each with the blocks that it is in. */
-function changesIn(diff, path = []) {
-  const fields = (diff.Fields ?? [])
-    .filter((field) => field.Type !== "None")
-    .map((field) => ({ ...field, path }));
-  const blocks = [diff.Objects, diff.TaskGroups, diff.Tasks].flatMap((some) => some ?? []);
-  return [...fields, ...blocks.flatMap((block) => changesIn(block, [...path, block.Name]))];
-}
-
-function Changes({ diff }) {
-  const changes = changesIn(diff);
-  if (!changes.length)
-    return html`<p class="dim">Nothing differs from the version before.</p>`;
-  const row = ({ path, Name: name, Type: type, Old: before, New: after }) => html`
-    <p>
-      <span class="dim">${path.map((block) => `${block} › `)}</span>
-      ${name}
-    </p>
-    <code>
-      ${type !== "Added" && html`<del>${before || '""'}</del>`}
-      ${type !== "Deleted" && html`<ins>${after || '""'}</ins>`}
-    </code>
-  `;
-  return html`
-    <div class="diff"><${Paged} items=${changes} step=${CHANGES_AT_ONCE} row=${row} /></div>
-  `;
 }
 
 function RevertForm({ job, version, current, onClose }) {

@@ -1,0 +1,35 @@
+// The way to an allocation's shell. The shell itself is loaded when it is shown.
+import { html } from "../html.js";
+import { fleet } from "../live/fleet.js";
+import { may } from "../live/session.js";
+import { address, go } from "../route.js";
+
+/** A command in a task of any other driver may see the node's own files. */
+const ISOLATING_DRIVERS = ["docker", "exec", "podman"];
+
+/** An address alone starts no command: any site can link to one. The button does. */
+export const asked = { id: "" };
+
+/** The tasks of a job's group in which the token may run commands. */
+export function shellTasks(job, groupName) {
+  const has = (capability) => may.inNamespace(job?.Namespace, capability);
+  const isAllowed = ({ Driver: driver }) =>
+    has("alloc-exec") && (ISOLATING_DRIVERS.includes(driver) || has("alloc-node-exec"));
+  const group = job?.TaskGroups.find((one) => one.Name === groupName);
+  return (group?.Tasks ?? []).filter(isAllowed).map((task) => task.Name);
+}
+
+/** `allocation` is the page's short record, `job` the whole job. */
+export const hasShell = (allocation, job) =>
+  allocation.status === "running" &&
+  fleet.nodes.get(allocation.nodeId)?.agent !== "simulated" &&
+  shellTasks(job, allocation.group).length > 0;
+
+export function ShellButton({ allocation, job, look = "button" }) {
+  if (!hasShell(allocation, job)) return null;
+  function open() {
+    asked.id = allocation.id;
+    go(address(["allocations", allocation.id, "shell"]));
+  }
+  return html`<button class=${look} onClick=${open}>Shell</button>`;
+}

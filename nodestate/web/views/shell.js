@@ -1,0 +1,97 @@
+// An allocation's shell: which command runs in which task, and how it ended.
+import { html, useEffect, useRef, useState } from "../html.js";
+import { useStyle } from "../lazy.js";
+import { Checkbox, Select } from "./parts.js";
+import { asked, shellTasks } from "./shell-button.js";
+import { openTerminal, runCommand } from "./terminal.js";
+
+useStyle("shell");
+
+/** Agents set no `TERM` outside of containers, and editors and pagers need one. */
+const SHELL = "/bin/sh -c 'TERM=xterm-256color exec /bin/sh'";
+const LOST = "The connection was lost. Whether the command still runs is unknown.";
+
+/** Split at spaces, except within quotes. */
+const wordsOf = (line) =>
+  (line.match(/(?:"[^"]*"|'[^']*'|\S)+/g) ?? []).map((word) =>
+    word.replace(/"([^"]*)"|'([^']*)'/g, "$1$2"),
+  );
+
+export function Shell({ record }) {
+  const tasks = shellTasks(record.Job, record.TaskGroup);
+  return tasks.length
+    ? html`<${Session} record=${record} tasks=${tasks} />`
+    : html`<p class="dim">Your token may not run commands here.</p>`;
+}
+
+function Session({ record, tasks }) {
+  const isUp = (name) => record.TaskStates?.[name]?.State === "running";
+  const [task, setTask] = useState(tasks.find(isUp) ?? tasks[0]);
+  const [line, setLine] = useState(SHELL);
+  const [state, setState] = useState({ text: "No command runs." });
+  const [isSpoken, setSpoken] = useState(false);
+  const box = useRef();
+  const own = useRef({}).current;
+
+  function start() {
+    const { terminal } = own;
+    const words = wordsOf(line);
+    terminal.reset();
+    terminal.focus();
+    own.hangUp = runCommand(terminal, { id: record.ID, task, words, onEnd });
+    const text = `${words[0]} in ${task}. Leaving this view hangs up. Shift+Tab leaves the terminal.`;
+    setState({ text, isRunning: true });
+  }
+  function onEnd({ code, reason }) {
+    let text = `The command ended with exit code ${code}.`;
+    if (code === undefined) text = reason ? `Failed: ${reason}` : LOST;
+    setState({ text, isBad: code !== 0 });
+  }
+  function onSubmit(event) {
+    event.preventDefault();
+    if (!state.isRunning) return start();
+    own.hangUp();
+    setState({ text: "You have hung up." });
+  }
+  function speak(isOn) {
+    own.terminal.options.screenReaderMode = isOn;
+    setSpoken(isOn);
+  }
+  useEffect(() => {
+    own.terminal = openTerminal(box.current);
+    if (asked.id === record.ID) start();
+    asked.id = "";
+    return () => {
+      own.hangUp?.();
+      own.terminal.dispose();
+    };
+  }, []);
+
+  return html`
+    <form class="shell-command" onSubmit=${onSubmit}>
+      <fieldset disabled=${state.isRunning}>
+        ${
+          tasks.length > 1 &&
+          html`<${Select} label="Task" options=${tasks.map((one) => [one, one])} value=${task} onChoose=${setTask} />`
+        }
+        <input
+          aria-label="Command"
+          required
+          pattern=".*\\S.*"
+          autocapitalize="off"
+          spellcheck=${false}
+          value=${line}
+          onInput=${(event) => setLine(event.target.value)}
+        />
+      </fieldset>
+      <button class="button ${state.isRunning ? "" : "main"}">
+        ${state.isRunning ? "Hang up" : "Start"}
+      </button>
+    </form>
+    <div class="shell-screen" role="group" aria-label="Terminal"><div ref=${box} /></div>
+    <div class="tools">
+      <p class=${state.isBad ? "is-down" : "dim"} aria-live="polite">${state.text}</p>
+      <${Checkbox} label="For a screen reader" checked=${isSpoken} onChange=${speak} />
+    </div>
+  `;
+}

@@ -1,0 +1,18 @@
+"""A locked variable on the page."""
+
+import pytest
+from playwright.sync_api import expect
+
+pytestmark = pytest.mark.slow
+
+
+def test_a_locked_variable_says_so_and_offers_no_change(server, page):
+    url = f"{server.url}/v1/var/leader?lock-acquire"
+    lock = page.request.put(url, data={"Lock": {"TTL": "1h"}}).json()["Lock"]
+
+    page.goto(f"{server.url}/ui/variables")
+    expect(page.get_by_role("row", name="leader locked")).to_be_visible()
+    page.get_by_role("link", name="leader").click()
+
+    expect(page.get_by_role("main")).to_contain_text(f"fencing number {lock['Index']}")
+    expect(page.get_by_role("main").get_by_role("button")).to_have_count(0)

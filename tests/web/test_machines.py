@@ -1,0 +1,299 @@
+"""What the web page says of nodes' use, of holds and rolls, of servers, and in its feed."""
+
+import re
+from contextlib import AsyncExitStack
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from playwright.sync_api import expect
+
+from cluster.fleet import make_fleet, node_id, secret_id
+from nodestate import __version__
+from tests.rpc.box import until
+from tests.rpc.scripted import scripted_agent
+from tests.web.driving import (
+    EMPTY_PAGE,
+    MARKUP,
+    PHONE,
+    assert_shown_well,
+    click,
+    details,
+    job,
+    lines,
+    main,
+    rows,
+    visit,
+)
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("browser")]
+
+GIB = 1 << 30
+OWN_AGENT = {"nodestate.version": "0.9.1", "nomad.version": "1.6.3+nodestate"}
+NOMAD = {"nomad.version": "1.6.3", "nomad.revision": "abc"}
+
+
+def card(page, name):
+    return page.locator(".card").filter(has_text=name)
+
+
+def on_a_dark_phone(page):
+    page.set_viewport_size(PHONE)
+    page.emulate_media(color_scheme="dark")
+
+
+def test_use_stands_beside_what_is_reserved_until_the_agent_is_gone(
+    server, rpc_address, own_page
+):
+    page = own_page
+    run, stack = server.client.run, AsyncExitStack()
+    server.client.agents.register_batch(make_fleet([0]))
+    server.client.jobs.register(job(cpu=2000, EphemeralDisk={"SizeMB": 3072}))
+    agent = run(
+        stack.enter_async_context(scripted_agent(rpc_address, node_id(0), secret_id(0)))
+    )
+    try:
+        run(agent.call("Node.UpdateStatus", Status="ready"))
+        agent.replies["ClientStats.Stats"] = {
+            "HostStats": {
+                "CPU": [{"TotalPercent": 50.0}, {"TotalPercent": 20.0}],
+                "Memory": {"Used": 3 * GIB, "Total": 8 * GIB},
+                "AllocDirStats": {"Size": 99 * GIB, "Used": 19 * GIB, "Available": GIB},
+            }
+        }
+        page.clock.install()
+        page.goto(f"{server.url}/ui/clients/{node_id(0)}")
+
+        told = ["0.7 of 2 cores2 of", "3 of 8 GiB0.3 of", "19 of 20 GiB3 of"]
+        expect(details(page).get_by_role("row")).to_contain_text(told)
+        expect(card(page, "worker").get_by_role("row")).to_contain_text(told)
+        expect(details(page).locator(".resources .is-down")).to_have_text(
+            ["19 of 20 GiB"]
+        )
+        # The event of an allocation has its disk in another place than the list.
+        server.client.jobs.register(job("db", EphemeralDisk={"SizeMB": 2048}))
+        expect(details(page)).to_contain_text("19 of 20 GiB5 of")
+        assert_shown_well(page, "In use")
+    finally:
+        run(stack.aclose())
+
+    page.clock.fast_forward(5000)
+    expect(details(page)).to_contain_text("agent is not connected")
+    expect(details(page)).not_to_contain_text("of 2 cores")
+
+    # Nobody asks for a node that is down, or out of sight.
+    server.client.agents.heartbeat(node_id(0), secret_id(0), "down")
+    expect(details(page)).to_contain_text("Down since")
+    watched = "async (id) => (await import('/ui/assets/live/usage.js')).usageOf(id)"
+    until(lambda: page.evaluate(watched, node_id(0)) == {})
+
+
+def test_agents_are_named_and_one_that_hangs_is_given_up(server, own_page):
+    page = own_page
+    own = server.add_node(Name="a-own", HTTPAddr="[::1]:0", Attributes=OWN_AGENT)
+    server.add_node(Name="b-nomad", Attributes=NOMAD)
+    page.route(f"**/stats?*{own.id}", lambda _: None)
+    page.clock.install()
+    with page.expect_request(f"**/stats?*{own.id}"):
+        page.goto(f"{server.url}/ui/clients/{own.id}")
+    page.clock.fast_forward(10_000)
+
+    expect(details(page)).to_contain_text("The node's agent does not answer")
+    expect(details(page)).to_contain_text("Agentnodestate 0.9.1Address::1Drivers")
+    expect(card(page, "b-nomad")).to_contain_text("Nomad 1.6.3")
+    page.unroute_all(behavior="ignoreErrors")
+    page.clock.fast_forward(10_000)  # past a second request that hangs
+    server.run_agents()
+    expect(card(page, "simulated")).to_contain_text(re.compile(r"0 of \d+ cores"))
+    adopted = NOMAD | {"unique.nodestate.adopted": "1"}
+    server.add_node(Name="c-rehearsed", Attributes=adopted)
+    click(page, "button", "list")
+    agents = ["nodestate 0.9.1", "Nomad 1.6.3", "simulated", "simulated"]
+    expect(rows(page)).to_contain_text(agents)
+
+
+def test_all_holds_are_in_one_list_below_the_progress_of_rolls(server, page):
+    def roll(number, step, reached_count, **more):
+        meta = {"step": step, "choice": "c", "host": MARKUP, "total": "7", **more}
+        meta["reached_count"] = str(reached_count)
+        nodes.hold(node_id(number), "roll-1", reason="new kernel", meta=meta)
+
+    nodes = server.client.nodes
+    server.client.agents.register_batch(make_fleet(range(9)))
+    page.goto(f"{server.url}/ui/clients?as=holds")
+    expect(main(page)).to_contain_text("No node is held.")
+    roll(1, "return", 2)
+    roll(4, "drain", 5)
+    roll(3, "command", 4)
+    nodes.set_eligibility(node_id(8), "ineligible")
+    nodes.hold(node_id(8), "oncall", reason=MARKUP, meta={"step": "drain"})
+    nodes.hold(node_id(1), "disks", until=datetime.now(UTC) + timedelta(hours=1))
+
+    summary = page.get_by_role("region", name="Holds")
+    expect(summary).to_contain_text("new kernel2 of 7 rolledworker-00001")
+    expect(summary).to_contain_text("2 nodes are heldby disks and oncall")
+    told = [
+        r"1.*disks.*\d$",
+        "1.*back",
+        "3.*command",
+        "4.*drained",
+        "8.*closed",
+        "oncall<",
+    ]
+    expect(rows(page)).to_have_text([*map(re.compile, told)])
+    assert_shown_well(page, f"last run on {MARKUP}")
+
+    # A filter hides holds, and leaves the roll's count as it is.
+    visit(page, "/ui/clients?as=holds&q=00004")
+    nodes.release_hold(node_id(1), "roll-1")
+    expect(page.get_by_role("region", name="roll-1")).to_contain_text("3 of 7 rolled")
+    expect(rows(page)).to_have_count(1)
+    click(page, "button", "“00004”")
+    on_a_dark_phone(page)
+    assert_shown_well(page, f"oncall{MARKUP}")
+    click(page, "link", "worker-00004")
+    expect(details(page)).to_contain_text("being drained, since")
+
+    visit(page, "/ui/clients")
+    expect(summary).to_contain_text("new kernel3 of 7")
+    expect(page.get_by_text("A roll has stopped")).to_have_count(0)
+    roll(4, "drain", 5, stopped="True")
+    expect(summary).to_contain_text(re.compile("kernel: stopped3.*net: stopped at"))
+    expect(page.get_by_text("A roll has stopped: new kernel")).to_be_visible()
+
+
+def test_each_server_has_its_address_release_and_certificates(server, page):
+    page.goto(f"{server.url}/ui/servers")
+    address = server.url.removeprefix("http://")
+    (peer,) = server.client.status.peers()
+    expect(rows(page)).to_have_text([f"server1{address}{peer}{__version__}none set"])
+    expect(main(page)).not_to_contain_text("comparison")
+
+    later = (datetime.now(UTC) + timedelta(days=400)).isoformat()
+    ends = {"http": later, "peer": "2020-03-04T12:00:00Z", "rpc": later}
+    servers = [
+        {"Name": MARKUP, "HTTPAddress": "s.example:4646", "Certificates": ends},
+        {"Name": "silent", "Release": "unknown", "Certificates": None},
+    ]
+    servers.append({"Name": "soon", "Certificates": {"http": later}})
+    warning = {
+        "Check": "certificate-expiry",
+        "Severity": "warning",
+        "Server": "soon",
+        "Title": "Soon",
+    }
+    page.route(
+        "**/v1/status/doctor*",
+        lambda route: route.fulfill(json={"Findings": [warning], "Servers": servers}),
+    )
+    told = r"peer: expired on \d Mar 2020http, rpc: until .*, 400 days left"
+    expect(rows(page)).to_contain_text([re.compile(told), "silentunknownunknown"])
+    red = [re.compile("^peer: "), re.compile("^http: ")]
+    expect(rows(page).locator(".is-down")).to_have_text(red)
+    on_a_dark_phone(page)
+    assert_shown_well(page)
+
+
+def test_the_feed_leaves_out_routine_and_tells_a_failure_whole(server, page):
+    server.client.agents.register_batch(make_fleet([0]))
+    server.client.jobs.register(
+        job("shop", ReschedulePolicy={"Attempts": 0, "Unlimited": False})
+    )
+    (allocation,) = until(lambda: server.client.nodes.allocations(node_id(0)))
+    cause = f"{MARKUP} {'is not there, ' * 12}at all"
+    events = [
+        {"Type": "Received", "DisplayMessage": "Task received by client"},
+        {"Type": "Driver Failure", "DisplayMessage": cause},
+        {
+            "Type": "Not Restarting",
+            "DisplayMessage": "Unrecoverable",
+            "FailsTask": True,
+        },
+    ]
+    state = {"State": "dead", "Failed": True, "Events": events}
+    report = {
+        "ID": allocation.id,
+        "ClientStatus": "failed",
+        "TaskStates": {"app": state},
+    }
+    server.client.agents.report(node_id(0), secret_id(0), [report])
+    page.goto(server.url)
+
+    feed = page.locator(".news")
+    expect(feed.filter(has_text="shop registered")).to_have_count(1)
+    why = feed.filter(has_text="shop.main[0]").locator("p")
+    expect(why).to_have_text([f'task "app": {cause}'])
+    expect(feed.filter(has_text="shop began to deploy")).to_have_count(0)
+    assert why.evaluate("(box) => box.scrollWidth <= box.clientWidth")
+
+    click(page, "link", "History")
+    expect(lines(page).filter(has_text="shop.main[0] placed")).to_have_count(1)
+    expect(
+        lines(page).filter(has_text="net joined").locator(".who").first
+    ).to_have_text("agent")
+    chips = page.get_by_role("group", name="Who").get_by_role("button")
+    expect(chips).to_have_text(["by anonymous", "by servers"])
+    chips.first.click()
+    expect(lines(page).filter(has_text="shop")).to_contain_text(
+        ["anonymousshop registered"]
+    )
+    expect(lines(page).filter(has_text="placed")).to_have_count(0)
+
+
+def test_only_what_servers_and_agents_do_without_a_reason_is_routine(server, page):
+    changes = [
+        {"who": "servers", "verb": "launched"},
+        {"who": "agent", "verb": "started"},
+        {"who": "anonymous", "verb": "launched"},
+        {"who": "servers", "verb": "told to stop", "reason": "fan"},
+        {"who": "agent", "verb": "restarted"},
+        {"who": "servers", "verb": "updated to version 3"},
+    ]
+    page.goto(server.url + EMPTY_PAGE)
+
+    judge = "async (all) => all.map((await import('/ui/assets/live/sentences.js')).isRoutine)"
+
+    assert page.evaluate(judge, changes) == [True, True, False, False, False, False]
+
+
+def test_a_nodes_change_says_what_changed(server, page):
+    def entry(*fields, operation="node.register"):
+        named = [
+            dict(zip(("Name", "Before", "After"), one, strict=True)) for one in fields
+        ]
+        change = {"Kind": "node", "ID": "n", "Action": "updated", "Fields": named}
+        common = {"Actor": "anonymous", "Operation": operation, "Counts": {"node": 1}}
+        return common | {"Changes": [change]}
+
+    entries = [
+        entry(("Meta.rack", "r1", "r2"), ("Meta.old", "x", None)),
+        entry(
+            ("Attributes.unique.storage.bytesfree", "1", "2"),
+            ("NodeResources.Networks", None, [{}]),
+            ("NodeClass", "", "x" * 61),
+            ("CgroupParent", "a", "b"),
+        ),
+        entry(
+            ("Drivers.docker.Healthy", True, False),
+            ("Drivers.docker.HealthDescription", "Healthy", "no daemon"),
+        ),
+        entry(("Events", None, "Disk is slow")),
+        entry(),
+    ]
+    page.goto(server.url + EMPTY_PAGE)
+
+    told = page.evaluate(
+        """async (entries) => {
+          const { changesOf } = await import("/ui/assets/live/sentences.js");
+          return entries.flatMap(changesOf).map((one) => [one.verb, one.why, one.isMinor]);
+        }""",
+        entries,
+    )
+
+    names = "Attributes.unique.storage.bytesfree; NodeResources.Networks; NodeClass"
+    assert told == [
+        ["changed metadata", "Meta.rack: r1 → r2; Meta.old: x → none", False],
+        ["changed attributes, resources, class, details", f"{names}; 1 more", False],
+        ["reported driver docker unhealthy", "no daemon", False],
+        ["reported an event", "Disk is slow", False],
+        ["registered again", "", True],
+    ]
