@@ -9,7 +9,7 @@ import itertools
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -20,14 +20,23 @@ from nodestate.client import ONCE, Client
 from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.errors import NodestateError
 from nodestate.local.cluster import LocalCluster
+from nodestate.local.demo_jobs import (
+    JOBS,
+    POOL,
+    REPORT,
+    SEARCH,
+    THUMBNAILS,
+    DemoJob,
+    job_file,
+)
 from nodestate.local.ending import ClusterError
 from nodestate.local.keeper import Welcome
 from nodestate.model.node_rule import Action, Budget, NodeRule, Relapses
 from nodestate.model.text import NANOSECONDS
 from nodestate.portable import allow_open_files
 from nodestate.wire.nodes import DrainSpec
+from nodestate.wire.work import SubmissionSent
 
-POOL: Final = "demo"
 DATACENTERS: Final = ("fra1", "iad1", "sin1")
 RACK_NODES: Final = 4
 DEAD_RACK: Final = "fra1-r02"
@@ -56,16 +65,6 @@ class _Class(NamedTuple):
     devices: tuple[DeviceSpec, ...] = ()
 
 
-class _Job(NamedTuple):
-    name: str
-    type: str
-    node_class: str
-    instances: int
-    cpu_mhz: int
-    memory_mb: int
-    gpu_count: int = 0
-
-
 _GPUS: Final = DeviceSpec("nvidia/gpu/A100", 4, {"memory": "80 GiB"})
 _CLASSES: Final = (
     _Class("edge", 36, 4000, 8192),
@@ -73,20 +72,6 @@ _CLASSES: Final = (
     _Class("memory", 54, 8000, 131_072),
     _Class("gpu", 12, 16_000, 131_072, (_GPUS,)),
 )
-_SEARCH: Final = _Job("search", "service", "memory", 30, 1800, 32_768)
-_REPORT: Final = _Job("report", "batch", "", 2, 500, 1024)
-_JOBS: Final = (
-    _Job("logs", "system", "", 1, 300, 256),
-    _Job("proxy", "service", "edge", 40, 1000, 1024),
-    _Job("api", "service", "general", 180, 1400, 4096),
-    _Job("checkout", "service", "general", 90, 2000, 6144),
-    _Job("cache", "service", "memory", 45, 1200, 49_152),
-    _Job("inference", "service", "gpu", 18, 4000, 32_768, gpu_count=2),
-    _SEARCH,
-    _REPORT,
-    _Job("warehouse", "service", "memory", 6, 2000, 196_608),  # fits on no node
-)
-_WITH_SERVICES: Final = ("proxy", "search")
 
 
 @asynccontextmanager
@@ -99,8 +84,8 @@ async def demo_fleet(cluster: LocalCluster) -> AsyncIterator[Welcome]:
     cluster.say(f"starting {len(nodes)} simulated nodes")
     try:
         async with fleet, Client(cluster.addresses) as client:
-            for job in _JOBS:
-                await client.jobs.register(_definition(job))
+            for job in JOBS:
+                await run_job(client, job)
             await client.node_rules.put(RULE.name, RULE)
             playing = asyncio.create_task(_play(client, fleet))
             try:
@@ -144,47 +129,10 @@ def demo_nodes() -> tuple[Identity, ...]:
     return tuple(nodes)
 
 
-def _definition(job: _Job, release: int = 0) -> dict[str, Any]:
-    resources: dict[str, Any] = {"CPU": job.cpu_mhz, "MemoryMB": job.memory_mb}
-    if job.gpu_count:
-        resources["Devices"] = [{"Name": "nvidia/gpu", "Count": job.gpu_count}]
-    group: dict[str, Any] = {
-        "Name": job.name,
-        "Count": job.instances,
-        "Tasks": [
-            {
-                "Name": job.name,
-                "Driver": "docker",
-                "Config": {"image": f"{job.name}:1.{release}"},
-                "Resources": resources,
-            }
-        ],
-    }
-    if job.type == "service":
-        group |= {
-            "Constraints": [
-                {"LTarget": "${node.class}", "Operand": "=", "RTarget": job.node_class}
-            ],
-            "Update": {"MaxParallel": 3, "MinHealthyTime": 3 * NANOSECONDS},
-            # Slow, so that a drain can be watched.
-            "Migrate": {"MaxParallel": 1, "MinHealthyTime": 100 * NANOSECONDS},
-        }
-    if job.name in _WITH_SERVICES:
-        group |= {
-            "Networks": [{"DynamicPorts": [{"Label": "http"}]}],
-            "Services": [{"Name": job.name, "Provider": "nomad", "PortLabel": "http"}],
-        }
-    definition = {
-        "ID": job.name,
-        "Type": job.type,
-        "NodePool": POOL,
-        "TaskGroups": [group],
-    }
-    if job.type == "batch":
-        return definition | {
-            "Periodic": {"Spec": "*/5 * * * *", "ProhibitOverlap": True}
-        }
-    return definition
+async def run_job(client: Client, job: DemoJob, release: int = 0) -> None:
+    text = job_file(job, release)
+    submission = SubmissionSent(source=text, format="hcl2")
+    await client.jobs.register(await client.jobs.parse(text), submission=submission)
 
 
 async def _play(client: Client, fleet: AgentFleet) -> None:
@@ -196,10 +144,10 @@ async def _play(client: Client, fleet: AgentFleet) -> None:
             nodes[2].node_id, "storage", reason="reallocated sectors on nvme1"
         )
     with suppress(NodestateError):
-        await client.jobs.force_launch(_REPORT.name)
-    with suppress(
-        NodestateError
-    ):  # also if an earlier demo has left it, perhaps changed
+        await client.jobs.force_launch(REPORT.name)
+        await client.jobs.dispatch(THUMBNAILS.name, meta={"album": "holidays"})
+    # Also refused if an earlier demo has left the variable, perhaps changed.
+    with suppress(NodestateError):
         items = {"database": "postgres://db.example/shop", "currency": "EUR"}
         await client.variables.put("nomad/jobs/checkout", items, cas=0)
     await asyncio.sleep(STEP_S)
@@ -221,7 +169,7 @@ async def _play(client: Client, fleet: AgentFleet) -> None:
             for node_id in drained:
                 await client.nodes.drain(node_id, None, mark_eligible=True)
             drained = await _drain_two(client)
-            await client.jobs.register(_definition(_SEARCH, release))
+            await run_job(client, SEARCH, release)
         await overheat(client, nodes[-1].node_id)
 
 

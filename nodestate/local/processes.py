@@ -199,7 +199,7 @@ class ServerProcess:
         self, files: ServerFiles, environment: Mapping[str, str] = os.environ
     ) -> None:
         self.files = files
-        self._environment = environment
+        self.environment = environment
         self._process: subprocess.Popen[bytes] | None = None
 
     @property
@@ -234,7 +234,7 @@ class ServerProcess:
             self._process = subprocess.Popen(
                 command or self.files.command,
                 cwd=self.files.directory,
-                env={**self._environment, **(environment or {})},
+                env={**self.environment, **(environment or {})},
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,

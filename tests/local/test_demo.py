@@ -1,5 +1,6 @@
 """The fleet of `up -demo`."""
 
+import asyncio
 from collections import Counter
 from functools import partial
 from itertools import groupby
@@ -7,7 +8,9 @@ from itertools import groupby
 import pytest
 
 from nodestate.client import SyncClient
-from nodestate.local.demo import DEAD_RACK, POOL, RULE, demo_nodes, overheat
+from nodestate.local.demo import DEAD_RACK, POOL, RULE, demo_nodes, overheat, run_job
+from nodestate.local.demo_jobs import JOBS, SEARCH, job_file
+from nodestate.model.job import SIMULATED_FAILURE
 from nodestate.testing import simulated_cluster
 from tests.cli.test_up import SLEEPER
 from tests.local.running import running_up, wait_for
@@ -44,6 +47,60 @@ def test_the_rule_is_for_no_real_node():
         cluster.client.node_rules.put(RULE.name, RULE)
 
         assert cluster.client.node_rules.status(RULE.name).matching_count == 0
+
+
+def test_the_broken_job_cannot_land_in_the_dead_rack_where_no_log_is_read():
+    (broken,) = (job for job in JOBS if SIMULATED_FAILURE in job_file(job))
+    nodes = [one.node for one in demo_nodes()]
+    dead = {one["NodeClass"] for one in nodes if one["Meta"]["rack"] == DEAD_RACK}
+
+    assert broken.node_class not in {"", *dead}
+
+
+def only_allocation(client, job_id, status):
+    while not (found := client.jobs.allocations(job_id)) or (
+        found[0].client_status != status
+    ):
+        client.run(asyncio.sleep(1))  # of virtual time
+    return found[0]
+
+
+@pytest.mark.slow
+def test_each_job_is_accepted_and_keeps_its_file():
+    with simulated_cluster(1) as cluster:
+        client = cluster.client
+        cluster.add_node(NodePool=POOL)
+
+        for job in JOBS:
+            client.run(run_job(client.asynchronous, job))
+
+            assert client.jobs.submission(job.name, 0).source == job_file(job)
+
+
+@pytest.mark.slow
+def test_a_job_says_why_it_fails_and_another_has_checks_that_pass():
+    with simulated_cluster(1) as cluster:
+        client = cluster.client
+        cluster.run_agents(1)
+        for job in (JOBS[-1], SEARCH._replace(instances=1, memory_mb=64, cpu_mhz=50)):
+            sent = client.jobs.parse(job_file(job)) | {"NodePool": "default"}
+            sent["TaskGroups"][0]["Constraints"] = None
+            client.jobs.register(sent)
+
+        failed = only_allocation(client, "mailer", "failed")
+        running = only_allocation(client, "search", "running")
+
+        stderr = b"".join(client.tasks.logs(failed.id, "mailer", stderr=True))
+        assert stderr == b"cannot reach smtp.example:587: connection refused\n"
+        assert b"simulated" in b"".join(client.tasks.logs(failed.id, "mailer"))
+        (check,) = client.tasks.checks(running.id).values()
+        assert (check.service, check.check, check.status) == (
+            "search",
+            "ready",
+            "success",
+        )
+        client.jobs.stop("search")
+        assert not client.tasks.checks(only_allocation(client, "search", "complete").id)
 
 
 @pytest.mark.story
