@@ -64,19 +64,29 @@ async def register_nodes(address: str, numbers: range) -> None:
 
 
 class Agents:
-    """Reports for the nodes of `cluster.fleet`, through the servers in turn."""
+    """Reports for the nodes of `cluster.fleet`, through the servers in turn.
 
-    def __init__(self, clients: Sequence[RpcClient], node_count: int) -> None:
+    With `do_tasks_end`, the first report of an allocation says that it is complete.
+    """
+
+    def __init__(
+        self, clients: Sequence[RpcClient], node_count: int, *, do_tasks_end: bool
+    ) -> None:
+        self._do_tasks_end = do_tasks_end
         self._clients = itertools.cycle(clients)
         self._secrets = {node_id(one): secret_id(one) for one in range(node_count)}
         self._reported: dict[str, str] = {}
         """By allocation, the client status that was last sent."""
 
+    @property
+    def reported_count(self) -> int:
+        return len(self._reported)
+
     def _reports_of(self, allocations: Iterable[Allocation]) -> Iterable[list[Any]]:
         """Return, node by node, the reports that these allocations still need."""
         by_node, now = defaultdict(list), Timestamp(time.time_ns())
         for one in allocations:
-            is_run = one.desired_status == "run"
+            is_run = one.desired_status == "run" and not self._do_tasks_end
             status = "running" if is_run else "complete"
             if status in {one.client_status, self._reported.get(one.id)}:
                 continue
@@ -136,11 +146,11 @@ class Agents:
 
 @asynccontextmanager
 async def connected_agents(
-    addresses: Iterable[str], node_count: int
+    addresses: Iterable[str], node_count: int, *, do_tasks_end: bool = False
 ) -> AsyncIterator[Agents]:
     with ExitStack() as stack:
         clients = [
             stack.enter_context(closing(await RpcClient.connect(address)))
             for address in addresses
         ]
-        yield Agents(clients, node_count)
+        yield Agents(clients, node_count, do_tasks_end=do_tasks_end)

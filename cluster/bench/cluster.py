@@ -13,10 +13,13 @@ from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from pathlib import Path
 from typing import IO, Final
 
+import msgspec
 import psutil
 
+from cluster.bench import slices
 from cluster.bench.load import Load, LoadPlan, Request
 from cluster.fleet import make_fleet, node_id
+from nodestate.config.settings import ServerConfig
 from nodestate.local.probe import open_session, wait_for_leader
 from nodestate.local.processes import (
     STOP_S,
@@ -31,11 +34,12 @@ THIS: Final = "this"
 BATCH_NODES: Final = 500
 SERVING_S: Final = 60.0
 ROLES: Final = ("leader", "follower")
+TTLS: Final = ("heartbeat_ttl_s_min", "failover_heartbeat_ttl_s")
 SETTINGS: Final = {
-    "heartbeat_ttl_s_min": 86_400.0,
-    "failover_heartbeat_ttl_s": 86_400.0,
+    **dict.fromkeys(TTLS, 86_400.0),
+    "rpc_connections_per_address_max": 1_000_000,
 }
-"""Long TTLs, since most nodes here send no heartbeats; other settings are defaults."""
+"""Most nodes here send no heartbeats, and all have one address; the rest are defaults."""
 
 
 class BenchCluster:
@@ -48,6 +52,9 @@ class BenchCluster:
         self.token = ""
         self.rpc: dict[str, str] = {}
         """The addresses for agents by server name, after `open_rpc`."""
+        self.turn_paths: dict[str, Path] = {}
+        """Where each server notes the long turns of its event loop, after `note_turns`."""
+        self._environment: dict[str, str] = {}
 
     @property
     def followers(self) -> list[ServerProcess]:
@@ -68,10 +75,33 @@ class BenchCluster:
             one.name: f"127.0.0.1:{take_free_ports(1)[0]}" for one in self.servers
         }
 
+    def note_turns(self) -> None:
+        """Let the servers time the turns of their event loops, from their next start on."""
+        self.turn_paths = {
+            one.name: one.directory / f"{one.name}.turns" for one in self.servers
+        }
+
+    def use_default_ttls(self) -> None:
+        """Let the servers expect heartbeats, from their next start on."""
+        self._environment = {
+            f"NODESTATE_{one.name.upper()}": str(one.default)
+            for one in msgspec.structs.fields(ServerConfig)
+            if one.name in TTLS
+        }
+
     def start_processes(self) -> None:
         for process in self.processes:
             rpc = self.rpc.get(process.files.name)
-            process.start({"NODESTATE_RPC": rpc} if rpc else None)
+            path = self.turn_paths.get(process.files.name)
+            command = slices.command_of(path, process.files.command) if path else ()
+            listening = {"NODESTATE_RPC": rpc} if rpc else {}
+            process.start(self._environment | listening, command=command)
+
+    def lose_leader(self) -> None:
+        """Kill the leader, and go on with the other servers."""
+        self.leader.kill()
+        self.processes = self.followers
+        self.servers = [process.files for process in self.processes]
 
     def start(self) -> float:
         """Start all servers, and return the seconds until all of them serve."""

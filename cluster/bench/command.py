@@ -1,6 +1,7 @@
 """The flags of `scripts/bench`, and the parts that it can measure."""
 
 import argparse
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -8,6 +9,9 @@ from typing import Final
 from cluster.arguments import above_zero, count
 from cluster.bench import (
     comparisons,
+    dispatches,
+    finished_children,
+    fleet,
     history,
     idle_tasks,
     importing,
@@ -17,10 +21,13 @@ from cluster.bench import (
     requests,
     rules,
     scheduling,
+    watchers,
     work,
+    writes,
 )
 from cluster.bench.cluster import THIS, Sides, laid_out_cluster
 from cluster.bench.report import Report
+from cluster.bench.rounds import Rounds
 from cluster.bench.steps import STEPS
 from nodestate.local.ending import (
     EXIT_FAILED,
@@ -39,16 +46,25 @@ PARTS: Final = {
     "acls": comparisons.measure_acls,
     "events": requests.measure_events,
     "agents": work.measure_agents,
-    "history": history.measure_history,
     "rules": rules.measure_rules,
     "page": page.measure_page,
     "import": importing.measure_import,
 }
-ALL_PARTS: Final = (*PARTS, "scheduling", "agent")
-COMPARABLE: Final = ("loads", "scheduling", "agent")
+PARTS_IN_ROUNDS: Final[dict[str, Callable[[Report, Rounds], None]]] = {
+    "queue": dispatches.measure_queue,
+    "children": dispatches.measure_children,
+    "metrics": dispatches.measure_metrics,
+    "watchers": watchers.measure_watchers,
+    "writes": writes.measure_writes,
+    "history": history.measure_history,
+    "dispatch": finished_children.measure_dispatch,
+    "fleet": fleet.measure_fleet,
+}
+ALL_PARTS: Final = (*PARTS, "scheduling", "agent", *PARTS_IN_ROUNDS)
+COMPARABLE: Final = ("loads", "scheduling", "agent", *PARTS_IN_ROUNDS)
 NO_HISTORY: Final = "no-history"
 STARTS: Final = 6
-AGENT_STARTS: Final = 3
+ROUNDS: Final = 3
 QUICK_SCALE: Final = 0.1
 
 
@@ -58,13 +74,20 @@ def add_bench_arguments(command: argparse.ArgumentParser) -> None:
     add("--quick", action="store_true", help="short and coarse")
     add("--only", action="extend", nargs="+", choices=ALL_PARTS, help="these parts")
 
-    meaning = "of the parts loads (the default), scheduling and agent, turn about"
+    meaning = f"of the parts {', '.join(COMPARABLE)}, turn about; by default of loads"
     add = command.add_argument_group("comparisons", meaning).add_argument
     add("--against", type=Path, metavar="PATH", help="with another checkout")
     meaning = "with Nomad, or with this checkout without its history"
     add("--versus", choices=[comparisons.NOMAD, NO_HISTORY], help=meaning)
-    meaning = f"new clusters for loads (default: {STARTS}) and agent ({AGENT_STARTS})"
+    meaning = f"rounds of loads (default: {STARTS}), scheduling (1), others ({ROUNDS})"
     add("--starts", type=count, metavar="N", help=meaning)
+    add(
+        "--limit",
+        type=above_zero,
+        default=scheduling.LIMIT_S,
+        metavar="SECONDS",
+        help="for each step of a part; default: %(default)g",
+    )
 
     add = command.add_argument_group("the part scheduling").add_argument
     meaning = f"sizes of the fleet, in units of {scheduling.NODES:,} nodes; default: 1"
@@ -77,13 +100,7 @@ def add_bench_arguments(command: argparse.ArgumentParser) -> None:
         metavar="STEP",
         help=f"of {', '.join(STEPS)}, and those they need; default: all but million",
     )
-    add(
-        "--limit",
-        type=above_zero,
-        default=scheduling.LIMIT_S,
-        metavar="SECONDS",
-        help="for each step; default: %(default)g",
-    )
+    add("--slices", action="store_true", help="also time the event loops' turns")
 
 
 def run_bench(options: argparse.Namespace) -> int:
@@ -94,6 +111,8 @@ def run_bench(options: argparse.Namespace) -> int:
         raise ClusterError(f"only these parts can be compared: {', '.join(COMPARABLE)}")
     if "agent" in parts and sides.keys() - {THIS, comparisons.NOMAD}:
         raise ClusterError("the part agent can be compared only with Nomad")
+    if "history" in parts and options.versus:
+        raise ClusterError("the part history can be compared only with a checkout")
     report = Report()
     allow_open_files()
     with interrupted_at_end():
@@ -128,10 +147,16 @@ def _measure(
 ) -> None:
     if part == "scheduling":
         scales = options.scale or [QUICK_SCALE if options.quick else 1]
-        plan = scheduling.Plan(scales, options.steps, options.limit)
+        plan = scheduling.Plan(
+            scales, options.steps, options.limit, options.starts or 1, options.slices
+        )
         scheduling.measure_scheduling(report, sides, plan)
+    elif part in PARTS_IN_ROUNDS:
+        starts = options.starts or (1 if options.quick else ROUNDS)
+        rounds = Rounds(sides, starts, options.limit, options.quick)
+        PARTS_IN_ROUNDS[part](report, rounds)
     elif part == "agent":
-        starts = options.starts or (1 if options.quick else AGENT_STARTS)
+        starts = options.starts or (1 if options.quick else ROUNDS)
         sizes = idle_tasks.QUICK if options.quick else idle_tasks.FULL
         idle_tasks.measure_agent(report, list(sides), sizes, starts=starts)
     elif len(sides) > 1:

@@ -37,11 +37,12 @@ CLIENTS: Final = 64
 AGAINST_CLIENTS: Final = (1, 64, 256)
 AGAINST_ROUNDS: Final = 2
 AGAINST_LOAD_S: Final = 1.5
-AGAINST_NODES_PER_LOAD: Final = 300
+AGAINST_NODES_PER_LOAD: Final = 512
+"""A multiple of the clients, or two of them share a node, and some writes change nothing."""
 REGISTRATIONS: Final = 1500
 WATCHERS: Final = 1000
 ACL_NODES: Final = 1000
-ACL_NODES_PER_LOAD: Final = 100
+ACL_NODES_PER_LOAD: Final = 128
 ACL_ROUNDS: Final = 3
 ACL_LOAD_S: Final = 1.0
 ACL_STARTS_QUICK: Final = 2

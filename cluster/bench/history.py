@@ -1,72 +1,96 @@
-"""Part `history`: reading a history of a million changes, and the disk that it takes."""
+"""Part `history`: reading a history of a million changes, and the disk that it takes.
+
+A comparison has fewer changes, so that it has time for several rounds.
+"""
 
 import json
 import time
+from functools import partial
 from statistics import median
-from typing import Final
+from typing import Final, NamedTuple
 
-from cluster.bench.cluster import (
-    BenchCluster,
-    eligibility_writes,
-    laid_out_cluster,
-    node_path,
-)
+from cluster.bench.cluster import BenchCluster, cpu_s_of, eligibility_writes, node_path
 from cluster.bench.load import LoadPlan
 from cluster.bench.report import Report
+from cluster.bench.rounds import Measured, Round, Rounds, measure_in_rounds
+from cluster.bench.scheduling import memory_at_rest_mib
 from cluster.checkers.growth import MIB
 
-NODES: Final = 5000
-CHANGES: Final = 1_000_000
-QUICK_CHANGES: Final = 20_000
+
+class HistorySizes(NamedTuple):
+    """`changes` are those of each node: an even number, and enough for a whole page."""
+
+    nodes: int
+    changes: int
+
+
+FULL: Final = HistorySizes(5000, 200)
+COMPARED: Final = HistorySizes(5000, 30)
+QUICK: Final = HistorySizes(1000, 22)
 CLIENTS: Final = 64
+PAGE_ENTRIES: Final = 20
 PAGES: Final = 50
 LISTS: Final = 3
 
 
-def measure_history(report: Report, *, is_quick: bool) -> None:
+def measure_history(report: Report, rounds: Rounds) -> None:
     """Close and open all nodes again and again, and then read from the leader."""
-    writes = eligibility_writes(0, NODES)
-    # All are closed before any is opened, or a late write would change nothing.
-    halves = [LoadPlan(one, CLIENTS) for one in (writes[:NODES], writes[NODES:])]
-    rounds = (QUICK_CHANGES if is_quick else CHANGES) // len(writes)
-    with laid_out_cluster() as cluster:
-        cluster.start()
-        cluster.register(range(NODES))
-        first_index = cluster.index()
-        for plan in halves * rounds:
-            assert not cluster.load(plan).failed, "a write failed"
-        cluster.get("/v1/operator/snapshot")  # the history is written first
-        count = rounds * len(writes)
-        title = f"{count:,} changes of {NODES:,} nodes"
-        files = cluster.leader.files.data_dir.glob("history.sqlite*")
-        byte_count = sum(one.stat().st_size for one in files)
-        report.add("history_disk", f"{title}: disk", byte_count / MIB, "MB", "leader")
-        if json.loads(cluster.get("/v1/history?per_page=1"))["Gaps"]:
-            report.fail(f"{title}: the history has gaps")
+    sizes = COMPARED
+    if len(rounds.sides) == 1:
+        sizes, rounds = FULL, rounds._replace(starts=1)
+    measure_in_rounds(
+        report, rounds, partial(_play, QUICK if rounds.is_quick else sizes)
+    )
 
-        middle = (first_index + cluster.index()) // 2
-        nodes = [node_path(number * NODES // PAGES) for number in range(PAGES)]
-        for name, what, paths in (
-            ("page", "a page of one node's history", [f"{n}/history" for n in nodes]),
-            ("all_page", "a page of all history", ["/v1/history"] * PAGES),
-            (
-                "node_then",
-                "one node at the first index",
-                [f"{one}?at_index={first_index}" for one in nodes],
-            ),
-            (
-                "list_first",
-                "all nodes at the first index",
-                [f"/v1/nodes?at_index={first_index}"] * LISTS,
-            ),
-            (
-                "list_middle",
-                "all nodes at the middle index",
-                [f"/v1/nodes?at_index={middle}"] * LISTS,
-            ),
-        ):
-            took_ms = median(_took_ms(cluster, path) for path in paths)
-            report.add(f"history_{name}", f"{title}: {what}", took_ms, "ms", "leader")
+
+def _play(sizes: HistorySizes, cluster: BenchCluster) -> Round:
+    cluster.start()
+    cluster.register(range(sizes.nodes))
+    first_index = cluster.index()
+    writes = eligibility_writes(0, sizes.nodes)
+    # All are closed before any is opened, or a late write would change nothing.
+    for half in [writes[: sizes.nodes], writes[sizes.nodes :]] * (sizes.changes // 2):
+        assert not cluster.load(LoadPlan(half, CLIENTS)).failed, "a write failed"
+    cluster.get("/v1/operator/snapshot")  # the history is written first
+    memory_at_rest_mib(cluster)
+
+    title = f"{sizes.nodes * sizes.changes:,} changes of {sizes.nodes:,} nodes"
+    files = cluster.leader.files.data_dir.glob("history.sqlite*")
+    mib = sum(one.stat().st_size for one in files) / MIB
+    found = {"history_disk": Measured(f"{title}: disk", mib, "MB")}
+    page = json.loads(cluster.get(f"{node_path(1)}/history"))
+    assert not page["Gaps"], "the history has gaps"
+    assert len(page["Entries"]) == PAGE_ENTRIES, "a node's page is not full"
+
+    middle = (first_index + cluster.index()) // 2
+    nodes = [node_path(number * sizes.nodes // PAGES) for number in range(PAGES)]
+    for name, what, paths in (
+        ("page", "a page of one node's history", [f"{n}/history" for n in nodes]),
+        ("all_page", "a page of all history", ["/v1/history"] * PAGES),
+        (
+            "node_then",
+            "one node at the first index",
+            [f"{one}?at_index={first_index}" for one in nodes],
+        ),
+        (
+            "list_first",
+            "all nodes at the first index",
+            [f"/v1/nodes?at_index={first_index}"] * LISTS,
+        ),
+        (
+            "list_middle",
+            "all nodes at the middle index",
+            [f"/v1/nodes?at_index={middle}"] * LISTS,
+        ),
+    ):
+        before_s = cpu_s_of(cluster.leader.pid)
+        took_ms = median(_took_ms(cluster, path) for path in paths)
+        cpu_ms = (cpu_s_of(cluster.leader.pid) - before_s) * 1e3 / len(paths)
+        found[f"history_{name}"] = Measured(f"{title}: {what}", took_ms, "ms")
+        found[f"history_{name}_cpu"] = Measured(
+            f"{title}: {what}, processor time", cpu_ms, "ms"
+        )
+    return found
 
 
 def _took_ms(cluster: BenchCluster, path: str) -> float:

@@ -82,7 +82,9 @@ def measure_agent(
             with laid_out_cluster(1, **SERVER_SETTINGS) as cluster:
                 cluster.open_rpc()
                 cluster.start()
-                with _running_agent(side, cluster) as agent:
+                with running_agent(
+                    cluster, "-keep-tasks", is_nomad=side == NOMAD
+                ) as agent:
                     rounds[side].append(_costs(agent, cluster, sizes))
     for name, (what, unit) in FIGURES.items():
         title, medians = f"{sizes.task_count} idle tasks: {what}", {}
@@ -110,18 +112,18 @@ def _costs(
     def is_all_healthy() -> bool:
         return bool(read(f"/v1/job/{JOB}/deployment")["Status"] == "successful")
 
-    _wait(is_node_ready, agent, "a ready node")
+    wait_for(is_node_ready, agent, "a ready node")
     cluster.send(put(f"/v1/var/nomad/jobs/{JOB}", Items={"status": "200"}))
     time.sleep(sizes.settle_s)  # the agent's own start is not measured
 
     empty_cpu_s, began_s = _cpu_s([agent]), time.monotonic()
     cluster.send(put("/v1/jobs", Job=_job(sizes)))
-    _wait(is_all_running, agent, "running tasks")
+    wait_for(is_all_running, agent, "running tasks")
     running_s = time.monotonic() - began_s
     counted, _ = _processes(agent)
     start_cpu_s = _cpu_s(counted) - empty_cpu_s
 
-    _wait(is_all_healthy, agent, "passing checks")
+    wait_for(is_all_healthy, agent, "passing checks")
     time.sleep(sizes.settle_s)  # the last starts are not rest
     counted, tasks = _processes(agent)
     busy_cpu_s, began_s = _cpu_s(counted), time.monotonic()
@@ -173,21 +175,35 @@ def _job(sizes: Sizes) -> dict[str, object]:
 
 
 @contextmanager
-def _running_agent(side: str, cluster: BenchCluster) -> Iterator[psutil.Process]:
-    """Kill the agent and its descendants after the block; print its log if that fails."""
+def running_agent(
+    cluster: BenchCluster, *flags: str, is_nomad: bool
+) -> Iterator[psutil.Process]:
+    """Run Nomad's agent, or that of the servers' checkout with more `flags`.
+
+    Kill the agent and its descendants after the block; print its log if that fails.
+    """
     with tempfile.TemporaryDirectory(prefix="nodestate-bench-agent-") as text:
         directory, leader = Path(text), cluster.leader.files
-        if side == NOMAD:
+        checkout = cluster.leader.environment.get("PYTHONPATH", "")
+        if is_nomad:
             command = nomad.agent_command(directory, cluster.rpc[leader.name])
         else:
-            flags = "-raw-exec -keep-tasks -network-interface lo -cpu 4000"
+            usual = "-raw-exec -network-interface lo -cpu 4000"
             command = [sys.executable, "-m", "nodestate", "node", "agent"]
-            command += [*flags.split(), "-address", leader.url, "-data-dir", text]
+            command += [
+                *usual.split(),
+                *flags,
+                "-address",
+                leader.url,
+                "-data-dir",
+                text,
+            ]
         log_path = directory / "agent.log"
         with log_path.open("wb") as log:
             agent = psutil.Popen(
                 command,
-                env=nomad.ENVIRONMENT,
+                cwd=directory,  # `python -m` would find this checkout first
+                env=nomad.ENVIRONMENT | {"PYTHONPATH": checkout},
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -197,7 +213,7 @@ def _running_agent(side: str, cluster: BenchCluster) -> Iterator[psutil.Process]
             yield agent
         except Exception:  # raised again, once the log is shown
             lines = log_path.read_text("utf-8", "replace").splitlines()
-            print(f"{side}:", *lines[-LOG_TAIL_LINES:], sep="\n", file=sys.stderr)
+            print("agent:", *lines[-LOG_TAIL_LINES:], sep="\n", file=sys.stderr)
             raise
         finally:
             _kill_with_descendants(agent)
@@ -218,7 +234,7 @@ def _kill_with_descendants(agent: psutil.Process) -> None:
     psutil.wait_procs(processes, STOP_S)
 
 
-def _wait(is_so: Callable[[], bool], agent: psutil.Process, what: str) -> None:
+def wait_for(is_so: Callable[[], bool], agent: psutil.Process, what: str) -> None:
     deadline_s = time.monotonic() + WAIT_S_MAX
     while not is_so():
         if agent.status() == psutil.STATUS_ZOMBIE:

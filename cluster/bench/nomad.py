@@ -43,6 +43,9 @@ ENVIRONMENT: Final = {
 FIRST_TASK_PORT: Final = 61_000
 """Above the ports of servers, of our agent's tasks, and of outgoing connections."""
 IN_BOX: Final = "BENCH_IS_IN_BOX"
+LONG_TTLS: Final = 'min_heartbeat_ttl = "24h"\n  failover_heartbeat_ttl = "24h"'
+PATIENT_RAFT: Final = "raft_multiplier = 5"
+"""Makes Nomad less likely to lose its leader while a fleet joins on the same two cores."""
 SERVER_CONFIGURATION: Final = """
 name = "{name}"
 data_dir = "{data_dir}"
@@ -72,8 +75,7 @@ limits {{
 server {{
   enabled = true
   bootstrap_expect = 3
-  min_heartbeat_ttl = "24h"
-  failover_heartbeat_ttl = "24h"
+  {ttls}
   # One consumer reads the events of all nodes, and must not be dropped.
   event_buffer_size = 1000
   server_join {{
@@ -194,6 +196,16 @@ class NomadCluster(BenchCluster):
         self.rpc = {one.name: one.peer for one in self.servers}
 
     @override
+    def note_turns(self) -> None:
+        """Nomad has no event loop."""
+
+    @override
+    def use_default_ttls(self) -> None:
+        for path in (one.config_path for one in self.servers):
+            text = path.read_text("utf-8").replace(LONG_TTLS, PATIENT_RAFT)
+            path.write_text(text, "utf-8")
+
+    @override
     def register(self, numbers: range) -> float:
         began_s = time.monotonic()
         asyncio.run(register_nodes(self.leader.files.peer, numbers))
@@ -224,6 +236,7 @@ def laid_out_nomad() -> Iterator[BenchCluster]:
                 rpc=rpc,
                 serf=serf,
                 peers=peers,
+                ttls=LONG_TTLS,
             )
             files.config_path.write_text(configuration, "utf-8")
             processes.append(_NomadProcess(files, ENVIRONMENT))

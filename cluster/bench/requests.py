@@ -25,7 +25,7 @@ from cluster.fleet import node_id
 from nodestate.local.processes import stop_all
 
 NODE_COUNT: Final = 5000
-NODES_PER_LOAD: Final = 500
+NODES_PER_LOAD: Final = 512
 """Each load of writes has nodes of its own, so that every write changes something."""
 READ_PATH: Final = node_path(NODE_COUNT - 1)
 """No write reaches this node."""

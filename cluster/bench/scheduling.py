@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 
 import uvloop
 
+from cluster.bench import slices
 from cluster.bench.cluster import (
     SERVING_S,
     THIS,
@@ -24,9 +25,10 @@ from cluster.bench.cluster import (
 )
 from cluster.bench.load import Connections, Load, Request
 from cluster.bench.report import Figure, Report
+from cluster.bench.rounds import Measured, add_median
 from cluster.bench.steps import STAGES, STEPS, Run
 from cluster.checkers.growth import memory_mib
-from nodestate.local.processes import stop_all
+from nodestate.local.processes import ServerProcess, stop_all
 
 NODES: Final = 1000
 """N at scale 1; the stage `million` has half as many."""
@@ -40,9 +42,10 @@ REST_S: Final = 0.2
 REST_S_MAX: Final = 10.0
 REST_SHARE: Final = 0.25
 """The servers are at rest when together they use less than this share of a core."""
+SLICE_MS_MAX: Final = 20
 KIB: Final = 1024
 CPU_USERS: Final = ("leader", "servers", "clients")
-COMPARED: Final = (*STEPS, "_cpu_leader", "_cpu_servers", "_memory")
+COMPARED: Final = (*STEPS, "_cpu_leader", "_cpu_servers", "_memory", "_read_p99")
 """The figures whose names end so are compared between scales and between sides."""
 
 
@@ -52,9 +55,39 @@ class Plan(NamedTuple):
     scales: Sequence[float]
     steps: Collection[str]
     limit_s: float
+    starts: int = 1
+    has_slices: bool = False
 
 
 def measure_scheduling(report: Report, sides: Sides, plan: Plan) -> None:
+    """Measure in rounds; a ratio or a growth is a figure of each round, like any other."""
+    if plan.starts == 1:
+        _measure_round(report, sides, plan)
+        return
+    rounds: list[Report] = []
+    try:
+        for start in range(plan.starts):
+            print(f"  round {start + 1} of {plan.starts}", flush=True)
+            rounds.append(Report())
+            _measure_round(rounds[-1], sides, plan)
+            sides = dict(reversed([*sides.items()]))
+    finally:
+        print("  medians", flush=True)
+        _add_medians(report, rounds)
+
+
+def _add_medians(report: Report, rounds: Sequence[Report]) -> None:
+    alike: dict[tuple[str, str], list[Figure]] = {}
+    for one in rounds:
+        report.failures += one.failures
+        for figure in one.figures:
+            alike.setdefault((figure.name, figure.where), []).append(figure)
+    for (name, where), found in alike.items():
+        values = [Measured(one.title, one.value, one.unit, one.bound) for one in found]
+        add_median(report, name, where, values)
+
+
+def _measure_round(report: Report, sides: Sides, plan: Plan) -> None:
     wanted = {*plan.steps, *(one for name in plan.steps for one in STEPS[name].needs)}
     order = list(sides)
     rows: dict[tuple[str, str, str], dict[int, Figure]] = {}
@@ -64,14 +97,14 @@ def measure_scheduling(report: Report, sides: Sides, plan: Plan) -> None:
         for scale in plan.scales:
             nodes = max(NODES_MIN, round(NODES * scale / (1 + (stage == "million"))))
             for side in order:
-                played = _Stage(report, sides, side, nodes, plan.limit_s)
+                played = _Stage(report, sides, side, nodes, plan)
                 played.run(names)
                 for (name, title), figure in played.compared.items():
                     rows.setdefault((name, title, side), {})[nodes] = figure
             order.reverse()
     for (name, title, side), by_nodes in rows.items():
         few, many = min(by_nodes), max(by_nodes)
-        if few < many and by_nodes[few].unit == "s":
+        if few < many and by_nodes[few].unit in {"s", "ms"}:
             text = f"{title}: growth from {few:,} to {many:,} nodes"
             _add_ratio(report, f"{name}_growth", text, by_nodes[many], by_nodes[few])
         for size, other in by_nodes.items():
@@ -90,13 +123,14 @@ class _Stage:
     """The steps of one stage, on one side and at one scale."""
 
     def __init__(
-        self, report: Report, sides: Sides, side: str, nodes: int, limit_s: float
+        self, report: Report, sides: Sides, side: str, nodes: int, plan: Plan
     ) -> None:
         self.report = report
         self.lay_out = sides[side]
         self.side = side
         self.nodes = nodes
-        self.limit_s = limit_s
+        self.limit_s = plan.limit_s
+        self.has_slices = plan.has_slices
         self.compared: dict[tuple[str, str], Figure] = {}
         """The figures of which ratios are made, by name and title without the size."""
         self._added: set[str] = set()
@@ -123,10 +157,12 @@ class _Stage:
     def _run_on(self, cluster: BenchCluster, left: list[str]) -> None:
         """Play steps and take them off `left`, until one is over its limit."""
         cluster.open_rpc()
+        if self.has_slices:
+            cluster.note_turns()
         cluster.start()
-        empty_mib = _memory_at_rest_mib(cluster)
+        empty_mib = memory_at_rest_mib(cluster)
         cluster.register(range(self.nodes))
-        fleet_mib, played = _memory_at_rest_mib(cluster), set[str]()
+        fleet_mib, played = memory_at_rest_mib(cluster), set[str]()
         while left:
             name = next((n for n in STEPS[left[0]].needs if n not in played), left[0])
             self._playing = name
@@ -139,7 +175,7 @@ class _Stage:
                 del left[0]
             if name == "failover":  # the last of its stage
                 return
-            mib = _memory_at_rest_mib(cluster)
+            mib = memory_at_rest_mib(cluster)
             if name == "one_job":
                 each = (fleet_mib - empty_mib) * KIB / self.nodes
                 self._add("memory_node", "memory for a node", each, "KB")
@@ -171,13 +207,28 @@ class _Stage:
         self._add(name, step.title, seconds, "s", bound=bound)
         if before_s:
             self._add_costs(name, before_s, _cpu_s(cluster), reads_s, bound)
+            if cluster.turn_paths:
+                self._add_slices(name, cluster, run.began_s)
         if name == "million":
-            for process in cluster.processes:
-                server = f"{process.files.name} ({cluster.role(process)})"
-                peak_mib = _peak_memory_mib(process.pid)
-                title = f"{step.title}: peak RSS of {server}"
-                self._add(f"million_peak_{process.files.name}", title, peak_mib, "MB")
+            for role, processes in _by_role(cluster).items():
+                peak_mib = max(_peak_memory_mib(one.pid) for one in processes)
+                title = f"{step.title}: peak RSS of the {role}"
+                self._add(f"million_peak_{role}", title, peak_mib, "MB")
         return not bound
+
+    def _add_slices(self, name: str, cluster: BenchCluster, since_s: float) -> None:
+        for role, processes in _by_role(cluster).items():
+            paths = (cluster.turn_paths[one.files.name] for one in processes)
+            turns_ms = [ms for path in paths for ms in slices.turns_ms(path, since_s)]
+            stem = f"{name}_turns_{role}"
+            title = f"{STEPS[name].title}: turns of the event loop of the {role}"
+            longest_ms = max(turns_ms, default=slices.NOTED_MS_MIN)
+            bound = "" if turns_ms else "under"
+            self._add(
+                f"{stem}_longest", f"{title}, longest", longest_ms, "ms", bound=bound
+            )
+            count = sum(ms > SLICE_MS_MAX for ms in turns_ms)
+            self._add(f"{stem}_over", f"{title} over {SLICE_MS_MAX} ms", count, "")
 
     def _add_costs(
         self,
@@ -230,11 +281,15 @@ async def _probe(address: str, took_s: list[float]) -> None:
             await asyncio.sleep(PROBE_PAUSE_S)
 
 
+def _by_role(cluster: BenchCluster) -> dict[str, list[ServerProcess]]:
+    return {"leader": [cluster.leader], "followers": cluster.followers}
+
+
 def _cpu_s(cluster: BenchCluster) -> tuple[float, float, float]:
     return cpu_s_of(cluster.leader.pid), cluster.cpu_s(), time.process_time()
 
 
-def _memory_at_rest_mib(cluster: BenchCluster) -> float:
+def memory_at_rest_mib(cluster: BenchCluster) -> float:
     """Wait for the servers to rest, and return the median of their memory.
 
     Mapped files are left out: Nomad maps its log.

@@ -3,9 +3,11 @@
 import asyncio
 import json
 import select
+import shutil
 import subprocess
 import sys
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, nullcontext
+from types import SimpleNamespace
 
 import pytest
 from aiohttp import web
@@ -15,6 +17,8 @@ from cluster.__main__ import main
 from cluster.bench import (
     cluster,
     comparisons,
+    dispatches,
+    finished_children,
     history,
     idle_tasks,
     nomad,
@@ -22,12 +26,16 @@ from cluster.bench import (
     requests,
     rules,
     scheduling,
+    slices,
     steps,
+    watchers,
     work,
+    writes,
 )
 from cluster.bench.comparisons import Trial, report_against
 from cluster.bench.load import Connections, Load, LoadPlan, Request, Watcher, fan_out
 from cluster.bench.report import Report
+from cluster.bench.rounds import Measured, Rounds, measure_in_rounds, ratio
 from cluster.fleet import make_fleet, node_id
 
 
@@ -134,6 +142,41 @@ def test_a_ratio_is_the_median_of_the_rounds_ratios_and_failures_are_told():
     }
 
 
+def test_sides_take_turns_and_a_failed_round_is_in_no_ratio():
+    rates = {"this": [10, 30, 50, 8], "nomad": [10, 5, None, 2]}
+    sides = {side: lambda side=side: nullcontext(side) for side in rates}
+    order, report = [], Report()
+
+    def play(side):
+        order.append(side)
+        return {"rate": Measured("rate", float(rates[side].pop(0)), "/s")}
+
+    measure_in_rounds(report, Rounds(sides, 4, 1.0, is_quick=True), play)
+
+    assert order == ["this", "nomad", "nomad", "this"] * 2
+    assert values(report) == {"rate_this": 20, "rate_nomad": 5, "rate_ratio_nomad": 4}
+    assert [one.partition(":")[0] for one in report.failures] == [
+        "round 3 of 4 [nomad]"
+    ]
+
+
+@pytest.mark.parametrize(
+    ("a", "b", "bound"),
+    [
+        ("", "", ""),
+        ("over", "", "over"),
+        ("", "over", "under"),
+        ("", "under", "over"),
+        ("over", "under", "over"),
+        ("over", "over", None),
+    ],
+)
+def test_the_ratio_of_a_bound_is_a_bound(a, b, bound):
+    found = ratio("ratio", Measured("a", 6, "s", a), Measured("b", 3, "s", b))
+
+    assert found == (None if bound is None else Measured("ratio", 2, "x", bound))
+
+
 def test_a_report_tells_bounds_and_failures():
     report = Report()
     report.add("reads", "reads", 44_000, "/s")
@@ -159,6 +202,44 @@ def test_writes_close_all_their_nodes_and_then_open_them():
     assert node_id(1) in writes[3].path
 
 
+@pytest.mark.parametrize(
+    ("counts", "node_count"),
+    [
+        (writes.CLIENTS, writes.NODES_PER_LOAD),
+        (requests.WRITE_CLIENTS, requests.NODES_PER_LOAD),
+        (comparisons.AGAINST_CLIENTS, comparisons.AGAINST_NODES_PER_LOAD),
+        ([comparisons.CLIENTS], comparisons.ACL_NODES_PER_LOAD),
+    ],
+)
+def test_no_two_clients_write_to_the_same_node(counts, node_count):
+    """Their writes would overtake each other, and some would change nothing."""
+    paths = [one.path for one in cluster.eligibility_writes(0, node_count)]
+
+    for count in counts:
+        assert sum(len({*paths[at::count]}) for at in range(count)) == node_count
+
+
+@pytest.mark.parametrize(
+    ("status", "body", "error"),
+    [
+        (404, b"", None),
+        (501, b"", None),
+        (500, b"", OSError),
+        (200, b'{"Problem": "", "Gaps": []}', None),
+        (200, b'{"Problem": "no room", "Gaps": []}', AssertionError),
+        (200, b'{"Problem": "", "Gaps": [{}]}', AssertionError),
+    ],
+)
+def test_writes_count_only_with_a_whole_history_or_none(status, body, error):
+    def get(path):
+        if status != 200:
+            raise OSError(f"{path}: {status} {body!r}")
+        return body
+
+    with pytest.raises(error) if error else nullcontext():
+        writes.check_history(SimpleNamespace(get=get))
+
+
 def test_a_fleet_is_the_same_each_time_and_every_node_is_another():
     assert make_fleet(range(3)) == make_fleet(range(3))
     assert len({node_id(number) for number in range(1000)}) == 1000
@@ -167,6 +248,11 @@ def test_a_fleet_is_the_same_each_time_and_every_node_is_another():
 def test_a_directory_that_is_no_checkout_is_refused(tmp_path, capsys):
     assert main(["bench", "--against", str(tmp_path)]) == 1
     assert "is no checkout" in capsys.readouterr().err
+
+
+def test_the_history_is_compared_only_with_a_checkout(capsys):
+    assert main(["bench", "--only", "history", "--versus", "no-history"]) == 1
+    assert "only with a checkout" in capsys.readouterr().err
 
 
 def test_the_agent_is_compared_only_with_nomad(capsys):
@@ -196,7 +282,7 @@ def measure(monkeypatch, tmp_path):
 def test_acls_are_measured(measure):
     once = {"ACL_STARTS_QUICK": 1, "ACL_ROUNDS": 1, "ROLES": ["follower"]}
 
-    found = measure("acls", comparisons, ACL_NODES=101, ACL_LOAD_S=0.3, **once)
+    found = measure("acls", comparisons, ACL_NODES=129, ACL_LOAD_S=0.3, **once)
 
     assert {name for name, value in found.items() if value > 0} == {
         f"acl_{load}_{what}"
@@ -233,11 +319,27 @@ def test_scale_is_measured(measure):
 
 
 @pytest.mark.story
-def test_the_history_is_measured(measure):
-    found = measure("history", history, NODES=10, QUICK_CHANGES=40, PAGES=2, LISTS=1)
+def test_writes_are_compared_with_and_without_the_history(measure):
+    tiny = {"CLIENTS": (2,), "NODES_PER_LOAD": 4, "QUICK_LOAD_S": 0.1}
 
-    assert {name for name, value in found.items() if value > 0} == {
-        f"history_{name}"
+    found = measure("writes", writes, "--versus=no-history", **tiny)
+
+    assert found["writes_2_p99_ratio_no-history"] == pytest.approx(
+        found["writes_2_p99_this"] / found["writes_2_p99_no-history"]
+    )
+    assert found["writes_2_rate_this"] > 0
+
+
+@pytest.mark.story
+def test_the_history_is_measured(measure):
+    tiny = history.HistorySizes(nodes=4, changes=20)
+
+    found = measure("history", history, QUICK=tiny, PAGES=2, LISTS=1)
+
+    # Processor time is counted in steps that are longer than these reads.
+    assert "history_page_cpu_this" in found
+    assert {name for name, value in found.items() if value and "_cpu" not in name} == {
+        f"history_{name}_this"
         for name in (
             "disk",
             "page",
@@ -272,13 +374,97 @@ def test_work_is_measured(measure):
 @pytest.mark.slow
 @pytest.mark.story
 def test_every_step_of_scheduling_is_measured(measure):
-    flags = ("--scale=0.01", "--limit=60")
+    flags = ("--scale=0.01", "--limit=60", "--slices")
 
     found = measure("scheduling", scheduling, *flags, REST_S_MAX=0)
 
     for name in scheduling.DEFAULT_STEPS:
         assert 0 < found[f"scheduling_{name}_10"] < 60, name
     assert found["scheduling_system_job_memory_10"] > 10
+    for role in ("leader", "followers"):
+        longest_ms = found[f"scheduling_one_job_turns_{role}_longest_10"]
+        assert longest_ms >= slices.NOTED_MS_MIN
+
+
+async def test_a_long_turn_is_noted_by_its_processor_time(tmp_path, monkeypatch):
+    path, is_last = tmp_path / "turns", asyncio.Event()
+    used_s = [10.001, 10.031, 10.033, 10.04]
+
+    def thread_time():
+        if len(used_s) > 1:
+            return used_s.pop(0)
+        is_last.set()
+        return used_s[0]
+
+    clock = SimpleNamespace(thread_time=thread_time, monotonic=lambda: -len(used_s))
+    monkeypatch.setattr(slices, "time", clock)
+    monkeypatch.setattr(slices, "TICK_S", 0)
+    with path.open("w") as file:
+        slices.note_turns(file, 10.0)
+        await is_last.wait()
+        monkeypatch.setattr(slices, "note_turns", lambda *_: None)
+        await asyncio.sleep(0.001)
+        file.write("-1 99")  # a line that is still being written
+
+    assert slices.turns_ms(path, -2) == pytest.approx([30, 7])
+    assert slices.turns_ms(path, -1) == pytest.approx([7])
+
+
+def test_rounds_of_scheduling_take_turns_and_give_medians(monkeypatch):
+    order, seconds = [], {"this": [1, 2, 9], "other": [4, 1, 10]}
+
+    def run(stage, _):
+        order.append(stage.side)
+        stage._add("one_job", "one job", seconds[stage.side].pop(0), "s")
+        if len(order) == 1:
+            stage.report.fail("a failure")
+
+    monkeypatch.setattr(scheduling._Stage, "run", run)
+    report, plan = Report(), scheduling.Plan([1], ["one_job"], 60, starts=3)
+
+    scheduling.measure_scheduling(report, dict.fromkeys(seconds), plan)
+
+    assert order == ["this", "other", "other", "this", "this", "other"]
+    assert {one.where: one.value for one in report.figures} == {
+        "this": 2,
+        "other": 4,
+        "this / other": 0.9,
+    }
+    assert report.failures == ["a failure"]
+
+
+TINY_DISPATCHES = dispatches.Sizes(12, 25, wave=5, warm_up=5, collected=5, dead=7)
+
+
+@pytest.mark.story
+def test_a_queue_is_measured(measure):
+    found = measure("queue", dispatches, QUICK=TINY_DISPATCHES, QUEUE_NODES=1)
+
+    assert found["queue_25_dispatched_this"] == 25
+    assert found["queue_25_rate_this"] * found[
+        "queue_25_seconds_this"
+    ] == pytest.approx(25)
+
+
+@pytest.mark.story
+def test_what_children_leave_behind_is_measured(measure, monkeypatch):
+    monkeypatch.setattr(scheduling, "REST_S_MAX", 0)
+
+    found = measure("children", dispatches, QUICK=TINY_DISPATCHES)
+    found |= measure("metrics", dispatches, METRICS_READS=1)
+
+    assert found["children_memory_after_this"] > 10
+    assert found["metrics_json_size_this"] > 0
+
+
+@pytest.mark.story
+def test_watchers_are_measured(measure):
+    tiny = {"QUICK_NODES": 6, "INSTANCES": 2, "SETTLE_S": 0.2, "CATCH_UP_S_MAX": 40.0}
+
+    found = measure("watchers", watchers, **tiny)
+
+    assert found["watchers_update_this"] > 0
+    assert found["watchers_answers_this"] > found["watchers_in_vain_this"]
 
 
 @pytest.mark.story
@@ -310,6 +496,35 @@ def test_nomad_does_the_same_work(tmp_path):
     compared = {one["name"] for one in figures if one["where"] == "this / nomad"}
     assert compared >= {f"scheduling_{n}_10_ratio" for n in scheduling.DEFAULT_STEPS}
     assert not any(one["bound"] for one in figures)
+
+
+def test_another_connection_from_the_same_port_is_not_the_agents(monkeypatch):
+    shown = "".join(
+        f"ESTAB 0 0 127.0.0.1:40000 127.0.0.1:{port}\n\t cubic bytes_received:{count}\n"
+        for port, count in ((4646, 5000), (8080, 7))
+    )
+    own = SimpleNamespace(
+        laddr=("127.0.0.1", 40000), raddr=("127.0.0.1", 4646), status="ESTABLISHED"
+    )
+    listening = SimpleNamespace(laddr=("127.0.0.1", 4000), raddr=(), status="LISTEN")
+    agent = SimpleNamespace(net_connections=lambda _: [own, listening])
+    monkeypatch.setattr(subprocess, "check_output", lambda *_, **__: shown)
+
+    assert finished_children.received_by(agent) == {(40000, 4646): 5000}
+
+
+@pytest.mark.story
+@pytest.mark.skipif(not shutil.which("ss"), reason="needs ss")
+def test_a_real_agent_runs_children_and_its_bytes_are_counted(tmp_path):
+    path = tmp_path / "figures.json"
+    flags = "-m cluster bench --quick --only dispatch --json"
+
+    subprocess.run([sys.executable, *flags.split(), path], cwd=nomad.ROOT, check=True)
+
+    figures = json.loads(path.read_bytes())["figures"]
+    found = {one["name"]: one["value"] for one in figures}
+    assert found["dispatch_bytes_10_this"] > 1  # kB; an allocation alone has more
+    assert "dispatch_bytes_growth_this" in found
 
 
 @pytest.mark.story
