@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from typing_extensions import override
 
 from nodestate.agents.agent import RETRY_S, NodeAgent
-from nodestate.agents.assignments import Assignment
+from nodestate.agents.assignments import Assignment, Listing
 from nodestate.agents.fates import Behaviour, Span
 from nodestate.agents.simulated import Phase, TaskMachine
 from nodestate.model.allocation import UNKNOWN
@@ -106,7 +106,7 @@ class Agent(NodeAgent):
         self._forget_work()
 
     def _forget_work(self) -> None:
-        self.machines = {}
+        self.machines, self._unsettled = {}, {}
 
 
 class NomadAgent(Agent):
@@ -125,6 +125,7 @@ class NomadAgent(Agent):
         ]
         for id_ in finished[:-FINISHED_KEPT_MAX]:
             del self.machines[id_]
+            self._unsettled.pop(id_, None)
 
     @override
     async def _communicate(self) -> None:
@@ -135,8 +136,8 @@ class NomadAgent(Agent):
         await super()._communicate()
 
     @override
-    def _reconcile(self, assignments: list[Assignment]) -> None:
-        super()._reconcile(assignments)
+    def _reconcile(self, listing: Listing) -> None:
+        super()._reconcile(listing)
         if self._is_restarted:
             self._is_restarted = False
             for one in self.machines.values():

@@ -30,6 +30,7 @@ DOWN_MS: Final = 1200
 WORK: Final = "work"
 VARIABLES: Final = "variables"
 HEALTH: Final = "health"
+LOCKS: Final = "locks"
 VERBS: Final = (
     "register",
     "down",
@@ -182,6 +183,9 @@ SCENARIOS: Final = {
     HEALTH: f"{_KILLS} pause cut isolate slow slow_disk transfer save_snapshot",
     VARIABLES: f"{_KILLS} {_RESTARTS} pause cut isolate break|refuse slow slow_disk"
     " fail_disk|read_only|fill_disk transfer save_snapshot",
+    LOCKS: f"{_KILLS} {_RESTARTS} pause pause slow_process cut isolate flap|chase_leader"
+    " break|refuse slow linger slow_disk transfer starve save_snapshot jump_clock jump_clock"
+    " drift_clock cut_clients|lose_answers",
 }
 """The kinds of fault in each family of scenarios; kinds joined by `|` are drawn as one."""
 _CLOCK_FAULTS: Final = ("jump_clock", "drift_clock")
@@ -257,6 +261,18 @@ BUDGETS: Final = ((1, 0), (2, 0), (3, 0), (0, 10), (0, 40), (0, 50), (2, 75))
 """A number of nodes and a share."""
 ALL_CLOCKS_EVERY: Final = 3
 """In one seed of this many of the scenario `health`, all clocks jump, and no job runs."""
+
+CONTENDER_FIELDS: Final[Mapping[str, Sequence[Any]]] = {
+    "ttl_ms": (1000, 1000, 2000, 4000),
+    "delay_ms": (0, 0, 300, 1000),
+    "wait_ms": (0, 2000, 6000),
+    "hold_ms": (0, 500, 1500, 4000),
+    "renew_ms": (100, 300, 900, 1000),
+    "pause_ms": (0, 0, 0, 1000, 1300, 2500),
+    "dies": (False, False, True),
+    "has_keys": _EITHER,
+}
+"""A renewal or a pause of about one TTL races with the lock's expiry."""
 
 
 def _draw_step(
@@ -335,7 +351,7 @@ def draw_scenario(
     rng = random.Random(f"schedule {seed}")  # noqa: S311  it has to be repeatable
     drawn_count = rng.choice(SERVER_COUNTS)
     count = server_count or drawn_count
-    has_jobs = kinds in {WORK, VARIABLES, HEALTH}
+    has_jobs = kinds in {WORK, VARIABLES, HEALTH, LOCKS}
     duration_ms = WORK_DURATION_MS if has_jobs else duration_ms
     names = names_of(count)
     lengths = 1 if has_jobs else max(duration_ms // DURATION_MS, 1)
@@ -350,6 +366,8 @@ def draw_scenario(
         has_work = seed % ALL_CLOCKS_EVERY != 0
         steps += _draw_wrong_clock(seed, names) if has_work else _draw_wrong_time(rng)
         operations = list(_draw_health(rng, names, has_work=has_work))
+    elif kinds == LOCKS:
+        operations = [*_draw_contenders(rng, names), *_draw_rotations(seed, names)]
     elif kinds == WORK:
         operations = _add_agent_trouble(seed, names, list(_draw_work(rng, names)))
     else:
@@ -376,7 +394,7 @@ def draw_scenario(
             chunk_bytes=rng.choice((300, 1000, 256 << 10)),
         ),
         has_jobs=has_jobs,
-        quiet_ms=rng.choice(WORK_QUIET_MS) if has_jobs else 0,
+        quiet_ms=rng.choice(WORK_QUIET_MS) if has_jobs and kinds != LOCKS else 0,
         settings={
             **(WORK_SETTINGS if has_jobs else SETTINGS),
             "segment_bytes": rng.choice((4096, 8192, 65536)),
@@ -544,6 +562,24 @@ def _draw_secrets_and_restores(
         drawn.append(ops.SaveState(**draw.request(saved_ms)))
         drawn.append(ops.RestoreState(**draw.request(at_ms)))
     return drawn
+
+
+def _draw_contenders(rng: random.Random, servers: Sequence[str]) -> Iterator[Operation]:
+    """Draw the contenders for a few locks, and an operator who restores a snapshot."""
+    paths = [f"locks/{number}" for number in range(rng.choice((1, 2, 3)))]
+    draw = WorkDraw(rng, servers, (), ())
+    for _ in range(rng.choice((4, 6)) * len(paths)):
+        request = draw.request(rng.randrange(WORK_DURATION_MS - WORK_BEGINNING_MS))
+        fields = {name: rng.choice(values) for name, values in CONTENDER_FIELDS.items()}
+        yield ops.Contend(**request, **fields, path=rng.choice(paths))
+    if rng.random() < TROUBLE_SHARE:
+        times_ms = range(WORK_BEGINNING_MS, WORK_DURATION_MS - WORK_BEGINNING_MS)
+        saved_ms, *restored_ms = sorted(rng.sample(times_ms, 3))
+        # A snapshot of the very beginning has an older state version, without locks.
+        saved_ms = rng.choice((saved_ms, saved_ms, saved_ms, 100))
+        yield ops.SaveState(**draw.request(saved_ms))
+        for at_ms in restored_ms:
+            yield ops.RestoreState(**draw.request(at_ms))
 
 
 def _draw_rotations(seed: int, servers: Sequence[str]) -> Iterator[Operation]:

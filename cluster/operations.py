@@ -90,6 +90,25 @@ class ReadVariable(_Request, frozen=True, kw_only=True, tag="read_variable"):
     path: str
 
 
+class Contend(_Request, frozen=True, kw_only=True, tag="contend"):
+    """Ask for a variable's lock for up to `wait_ms`, and keep it for `hold_ms`.
+
+    The holder writes and renews every `renew_ms`. Then it stands still for `pause_ms`, if
+    that is set, and renews and writes once more. At last it releases the lock, or dies.
+    With `has_keys`, it repeats a request under the same idempotency key.
+    """
+
+    path: str
+    ttl_ms: int
+    delay_ms: int
+    wait_ms: int = 0
+    hold_ms: int = 0
+    renew_ms: int = 300
+    pause_ms: int = 0
+    dies: bool = False
+    has_keys: bool = False
+
+
 # Agents and operators. An operator's request is sent once, to one server.
 
 
@@ -308,4 +327,4 @@ OrderStep = (
     | RuleStep
 )
 WorkStep = AgentStep | OrderStep
-Operation = ClientStep | WorkStep
+Operation = ClientStep | WorkStep | Contend

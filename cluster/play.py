@@ -14,7 +14,14 @@ from msgspec.structs import replace
 from cluster.clients import is_set
 from cluster.faults.catalogue import CATALOGUE, Act
 from cluster.history import Fault
-from cluster.operations import ClientStep, Follow, Operation, VariableStep, WorkStep
+from cluster.operations import (
+    ClientStep,
+    Contend,
+    Follow,
+    Operation,
+    VariableStep,
+    WorkStep,
+)
 from cluster.scenario import Scenario, Step
 from cluster.stage import LEADER, Engine, Stage
 
@@ -53,6 +60,7 @@ class Player:
         self,
         operations: Sequence[Operation],
         take_work: Callable[[WorkStep], None] = lambda _: None,
+        take_contender: Callable[[Contend], None] = lambda _: None,
     ) -> None:
         """Run all steps and operations, and return when every fault is undone."""
         stage, scenario, loop = self._stage, self._scenario, asyncio.get_running_loop()
@@ -77,6 +85,8 @@ class Player:
                         else stage.clients.take(step, server)
                     )
                     self._clients.append((step, stage.begin(asking)))
+            elif isinstance(step, Contend):
+                take_contender(step)
             elif not isinstance(step, Step):
                 take_work(step)
             elif self._is_lonely(step):

@@ -32,6 +32,7 @@ from cluster.history import (
 from cluster.inside.orders import FLAW_VARIABLE
 from cluster.operations import (
     ClientStep,
+    Contend,
     Follow,
     Read,
     VariableStep,
@@ -145,7 +146,7 @@ def read_playable(path: Path) -> Scenario:
     return scenario
 
 
-def is_playable(operation: ClientStep | WorkStep) -> bool:
+def is_playable(operation: ClientStep | WorkStep | Contend) -> bool:
     """Say whether real clients can send an operation: by HTTP, for a node like `n3`."""
     if not isinstance(operation, Write | Read | Follow):
         return isinstance(operation, VariableStep)

@@ -24,7 +24,7 @@ from cluster.simulation.agent_rpc import NomadLink, RpcPorts
 from cluster.simulation.sender import DEADLINE_S, KEYS_S_MAX, DirectCall, ask_blocking
 from cluster.simulation.servers import SimulatedCluster, SimulatedServer
 from cluster.simulation.stage import SimulatedStage
-from nodestate.agents.assignments import AssignedJob, Assignment, Report
+from nodestate.agents.assignments import AssignedJob, Assignment, Listing, Report
 from nodestate.agents.identities import Identity
 from nodestate.agents.links import WATCH_S, HttpLink, Link
 from nodestate.api.endpoints import conditions
@@ -33,7 +33,7 @@ from nodestate.calls.keyring import Cipher
 from nodestate.calls.options import ReadOptions
 from nodestate.calls.problems import ProblemError
 from nodestate.calls.waiting import wait_until_fresh
-from nodestate.client import Query, Read
+from nodestate.client import Query
 from nodestate.errors import (
     NoLeaderError,
     ResponseError,
@@ -375,9 +375,9 @@ class _DirectLink(HttpLink):
             return await self._stage.sender.ask_once(what, server, asked, limit_s)
 
     @override
-    async def _read(self, node: Identity, query: Query) -> Read[list[Assignment]]:
+    async def _read(self, node: Identity, query: Query, since: str) -> Listing:
         with self._connected() as server:
-            asked = _assignments(DirectCall(server, node.node_id), query)
+            asked = _assignments(DirectCall(server, node.node_id), query, since)
             return await ask_blocking(server, asked)
 
     @contextmanager
@@ -390,18 +390,16 @@ class _DirectLink(HttpLink):
             raise ResponseError(error.problem.status, str(error)) from error
 
 
-async def _assignments(call: DirectCall, query: Query) -> Read[list[Assignment]]:
+async def _assignments(call: DirectCall, query: Query, since: str) -> Listing:
     options = ReadOptions(query.index, WATCH_S, is_consistent=query.consistent)
     await wait_until_fresh(call, options)
-    state, index, allocations = await agents.allocations_of(call, options)
-    value = []
-    for one in allocations:
-        job = state.job_of(one)
+    listed = await agents.allocations_of(call, options, since)
+    value = [Assignment(id=id_, removed=True) for id_ in listed.removed_ids or ()]
+    for one in listed.allocations:
+        job = listed.state.job_of(one)
         value.append(_as(Assignment, one, job=job and _as(AssignedJob, job)))
-    index = call.index_of(index)
-    return Read(
-        value=value, body=b"", index=index, known_leader=True, last_contact_ms=0
-    )
+    index = call.index_of(listed.modify_index)
+    return Listing(index, value, listed.cursor, listed.removed_ids is not None)
 
 
 def _as(kind: type[msgspec.Struct], record: msgspec.Struct, **more: object) -> Any:

@@ -8,11 +8,13 @@ read is up to date, and that a blocking read is woken promptly.
 import re
 from collections.abc import Coroutine
 from contextlib import suppress
+from http import HTTPStatus
 from types import SimpleNamespace
 from typing import Any, Final, TypeVar
 from zlib import crc32
 
 import msgspec
+from multidict import CIMultiDict
 from typing_extensions import override
 
 from cluster.checkers.log import LINEARIZABLE
@@ -38,6 +40,7 @@ from cluster.variables import Answered, answer_of
 from nodestate.api.call import HttpCall, contact_lines
 from nodestate.api.endpoints import variables
 from nodestate.api.replies import Reply as HttpReply
+from nodestate.api.request import IDEMPOTENCY_KEY
 from nodestate.calls import waiting
 from nodestate.calls.options import ReadOptions
 from nodestate.calls.problems import ProblemError, problem_of
@@ -142,6 +145,25 @@ class DirectSender:
             answer = answer_of(problem.status, problem.outcome.decode())
             return Answered(answer, body=problem.text.encode())
         return Answered(answer_of(reply.status, ""), index, reply.body.plain)
+
+    async def send_lock(
+        self, server: str, path: str, query: str, body: bytes, key: str
+    ) -> tuple[int, int, bytes]:
+        """Call the handler of a variable's write; return the status, index and body."""
+        asked = self._cluster.running(server)
+        if asked is None:
+            return HTTPStatus.SERVICE_UNAVAILABLE, 0, b""
+        call = DirectCall(asked, path, query, f"/v1/var/{path}", "PUT", body, key=key)
+        limit_s = asked.config.propose_timeout_s + KEYS_S_MAX
+        try:
+            writing = variables.write_variable(call)
+            reply = await self.ask_once(f"{path}?{query}", asked, writing, limit_s)
+        except (NoLeaderError, OutcomeUnknownError, ProblemError) as error:
+            problem = problem_of(error)
+            return problem.status, 0, problem.text.encode()
+        found = _INDEX.search(reply.headers)
+        assert found is not None
+        return reply.status, int(found[1]), reply.body.plain
 
     async def rotate_key(self, asked: SimulatedServer, *, is_full: bool) -> None:
         """Call the handler of a rotation, and check where the new key is."""
@@ -359,6 +381,8 @@ class DirectCall(HttpCall):
         path: str = "",
         method: str = "GET",
         body: bytes = b"",
+        *,
+        key: str = "",
     ) -> None:
         self._connection = SimpleNamespace(address="client", on_lost=None)
         request: Any = SimpleNamespace(
@@ -366,7 +390,9 @@ class DirectCall(HttpCall):
             path=path,
             raw_path=f"{path}?{query}",
             rel_url=SimpleNamespace(raw_path=path),
-            headers={},
+            body_exists=bool(body),
+            content_length=len(body),
+            headers=CIMultiDict({IDEMPOTENCY_KEY: key}) if key else {},
             content=SimpleNamespace(is_eof=lambda: True, read_nowait=lambda: body),
             transport=SimpleNamespace(get_extra_info=lambda _: None),
         )

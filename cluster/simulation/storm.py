@@ -17,6 +17,7 @@ from cluster.checkers.clocks import TIMELY, untimely
 from cluster.checkers.everything import check_history
 from cluster.checkers.jobs import DRAINS, Reference, WorkJudge, left_behind
 from cluster.checkers.keys import KEYS_KEPT
+from cluster.checkers.locks import check_locks
 from cluster.checkers.node_rules import RuleJudge
 from cluster.checkers.raft import (
     NO_SURPRISE,
@@ -34,6 +35,7 @@ from cluster.logs import Found, changes_of, to_entries
 from cluster.play import Player
 from cluster.scenario import Scenario
 from cluster.simulation.consumers import Consumers
+from cluster.simulation.contenders import Contenders
 from cluster.simulation.jobs import (
     REPORT_ALLOCATIONS_MAX,
     REPORT_PART_BYTES_MAX,
@@ -125,21 +127,20 @@ async def _play(
         await asyncio.wait([raising], timeout=SETTLE_S_MAX)
     consumers = Consumers(cluster, scenario.seed)
     traveller = Traveller(cluster, scenario.seed)
-    await player.play(operations_of(scenario), jobs.take)
+    contenders = Contenders(stage)
+    await player.play(operations_of(scenario), jobs.take, contenders.take)
     await stage.calm_down()
     healed_ns = stage.now()
     await asyncio.wait([raising], timeout=SETTLE_S_MAX)
     await _demand_progress(stage)
+    await contenders.demand_freedom()
     if scenario.has_jobs and not judge.violations:
         await jobs.demand_rest(scenario.quiet_ms / 1000)
     served = list(jobs.agents)
     await jobs.finish()
     await player.end_clients()
     if stage.variables.paths:
-        await _demand_votes(stage)
-        await _demand_rekeyed(stage)
-        await _demand_keys(stage)
-        await stage.variables.read_all([one.server_id for one in stage.members()])
+        await _demand_variables(stage)
     await consumers.finish()
     await traveller.finish()
 
@@ -149,6 +150,7 @@ async def _play(
     _judge_servers(cluster, reference)
     judge.violations += [*consumers.violations(reference.events), *work.violations]
     judge.violations += _judge_rules(work.rules, jobs, reference.state)
+    judge.violations += check_locks(contenders.tenures)
     for text in left_behind(reference.state, work.drained, served):
         judge.blame(DRAINS, text)
     true_ns = range(loop.START_NS, SimulatedClock().now_ns())
@@ -244,6 +246,13 @@ async def _demand_progress(stage: SimulatedStage) -> None:
             return
     lacking = "a member does not catch up" if cluster.leader() else "there is no leader"
     cluster.judge.blame(PROGRESS, lacking)
+
+
+async def _demand_variables(stage: SimulatedStage) -> None:
+    await _demand_votes(stage)
+    await _demand_rekeyed(stage)
+    await _demand_keys(stage)
+    await stage.variables.read_all([one.server_id for one in stage.members()])
 
 
 async def _demand_votes(stage: SimulatedStage) -> None:

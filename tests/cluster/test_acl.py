@@ -50,6 +50,7 @@ async def test_who_may_do_what_is_one_thing_on_all_servers(guarded):
     token = (await ask(guarded, second, "PUT", TOKEN, manager, body)).json
 
     await check_token_is_one(guarded, manager, token)
+    await check_one_time_token_is_used_once(guarded, token)
     node = {"Node": make_node(0)}
     made = await ask(guarded, third, "PUT", "/v1/nodes", token["SecretID"], node)
     assert made.status == 200, made.body
@@ -75,6 +76,17 @@ async def check_token_is_one(cluster, manager, token):
 
     assert len({answer.body for answer in read}) == 1
     assert read[0].json == token
+
+
+async def check_one_time_token_is_used_once(cluster, token):
+    path = f"{TOKEN}/onetime"
+    made = await ask(cluster, cluster.servers[0], "PUT", path, token["SecretID"])
+    body = {"OneTimeSecretID": made.json["OneTimeToken"]["OneTimeSecretID"]}
+
+    answers = await everywhere(cluster, "PUT", f"{path}/exchange", "", body)
+
+    assert sorted(answer.status for answer in answers) == [200, 403, 403]
+    assert [one.json["Token"] for one in answers if one.status == 200] == [token]
 
 
 async def check_policy_counts_at_once(cluster, manager, secret):

@@ -31,6 +31,7 @@ ACCESS = """
 0    acl bootstrap                                   Type = management
 1    acl bootstrap                                   ACL bootstrap already done
 0    acl token self                                  Type = management
+0    ui -authenticate -show-url                      ?ott=
 0    acl policy apply anonymous all.hcl              Successfully wrote
 0    acl policy info anonymous                       Name = anonymous
 0    acl policy list                                 anonymous

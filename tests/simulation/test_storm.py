@@ -12,7 +12,7 @@ from cluster.checkers.everything import check_history
 from cluster.checkers.log import ONE_BODY, PROMISES, TRUTH
 from cluster.checkers.raft import Trace
 from cluster.checkers.watches import SHOWN
-from cluster.generator import HEALTH, SCENARIOS, VARIABLES, WORK, draw_scenario
+from cluster.generator import HEALTH, LOCKS, SCENARIOS, VARIABLES, WORK, draw_scenario
 from cluster.history import LAB_WORKS
 from cluster.operations import Workload
 from cluster.run import play_seeds
@@ -45,7 +45,7 @@ for seed in range(20, 26):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kinds", sorted(set(SCENARIOS) - {"all", WORK, HEALTH}))
+@pytest.mark.parametrize("kinds", sorted(set(SCENARIOS) - {"all", WORK, HEALTH, LOCKS}))
 def test_each_kind_of_fault_alone(kinds):
     verdicts = play_seeds(range(500, 505), 3, kinds=kinds)
 
