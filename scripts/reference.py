@@ -22,6 +22,7 @@ from nodestate.api.openapi import describe
 from nodestate.api.routes import ROUTES
 from nodestate.api.rule_gauges import RULE_GAUGES
 from nodestate.cli.main import all_commands
+from nodestate.cli.nomad_commands import ABSENT, ALIASES
 from nodestate.cli.session import Command, Flags, declare_connection
 from nodestate.client import Client
 from nodestate.config.settings import SETTINGS
@@ -92,6 +93,9 @@ _NOMADS_GAUGES: Final = """\
 These gauges have Nomad's names, so that autoscalers and dashboards find them. Only the leader
 serves them, so a sum over all servers counts each job once. With ACLs on, a series is left out
 unless the request's token has the permission under "Needs".
+
+A dead child of a periodic or parameterized job keeps its `job_summary` series until it is
+collected. To leave those out, turn the setting `metrics_of_dead_children` off.
 """
 
 _TITLES: Final = {"acl": "ACL", "openapi": "OpenAPI"}
@@ -242,6 +246,15 @@ def commands_page() -> str:
     parts.append(_flag_table(shared, leave_out=set()))
     for noun, described in sorted(by_noun.items()):
         parts += [f"## {noun}\n", *described]
+    parts += ["## Aliases\n", "| Alias | Stands for |\n| --- | --- |"]
+    parts += [_row(f"`{alias}`", f"`{meant}`") for alias, meant in ALIASES.items()]
+    parts += [
+        "\n## Nomad's commands that are missing\n",
+        "Each of these answers with its reason, and exits with 2.\n",
+        "| Command | Why, or what to use |\n| --- | --- |",
+        *(_row(f"`{name}`", reason) for name, reason in ABSENT.items()),
+        "",
+    ]
     return _handwritten("cli.md") + "\n".join(parts)
 
 
