@@ -262,7 +262,8 @@ async def _propose_registrations(
         )
         if result.refused is None and not result.is_down
     )
-    started = iter(await _start_timers(caller.services, alive) if alive else ())
+    question = StartTimers(alive, accepted.index)
+    started = iter(await _start_timers(caller.services, question) if alive else ())
     ttls_ns = tuple(
         0 if result.refused is not None or result.is_down else next(started)
         for result in accepted.registrations
@@ -298,9 +299,7 @@ async def _without_hints(caller: Caller, accepted: Accepted) -> Accepted:
     return replace(accepted, registrations=told)
 
 
-async def _start_timers(
-    services: Backend, keys: tuple[NodeKey, ...]
-) -> tuple[int, ...]:
+async def _start_timers(services: Backend, question: StartTimers) -> tuple[int, ...]:
     """Start the heartbeat timers on the leader, and return their TTLs.
 
     The nodes are registered already, so if the leader does not answer they get the shortest
@@ -308,11 +307,11 @@ async def _start_timers(
     """
     shortest_ns = int(services.config.heartbeat_ttl_s_min * NANOSECONDS)
     try:
-        answer = await ask_leader(services, StartTimers(keys), deadline_s=TIMERS_S_MAX)
+        answer = await ask_leader(services, question, deadline_s=TIMERS_S_MAX)
     except (NoLeaderError, OutcomeUnknownError):
         answer = None
     if not isinstance(answer, TimersAnswer):
-        return (shortest_ns,) * len(keys)
+        return (shortest_ns,) * len(question.keys)
     return tuple(ttl_ns or shortest_ns for ttl_ns in answer.ttls_ns)
 
 

@@ -207,6 +207,8 @@ class Heartbeats(LeaderService):
         # yet. An overdue node that has a timer again is not proposed.
         self._overdue: dict[NodeKey, None] = {}
         self._proposed: dict[NodeKey, None] = {}
+        # By node, the index of a registration that a follower has applied before this server.
+        self._announced: dict[NodeKey, int] = {}
         self._followed_index = -1
         self._followed_s = self._seen_s - FOLLOW_S
         self._sync_timers()
@@ -262,6 +264,8 @@ class Heartbeats(LeaderService):
         if question.key in self._proposed:
             # It may yet be marked down, and must be written ready after that.
             return None
+        if question.key in self._announced:
+            return None
         self._detect_pause()
         self._metrics.received.add()
         accepted = Accepted(node_count=len(state.nodes))
@@ -269,6 +273,10 @@ class Heartbeats(LeaderService):
 
     async def heartbeat(self, question: Heartbeat) -> HeartbeatAnswer | NotAnswered:
         """Restart a node's timer; write only what changes its status."""
+        is_known = _has_secret(self._term.view.state(), question)
+        is_in_doubt = not is_known or question.key in self._announced
+        if is_in_doubt and (behind := await self._term.catch_up()):
+            return behind
         renewed = self.renew(question)
         if renewed is not None:
             return renewed
@@ -286,10 +294,30 @@ class Heartbeats(LeaderService):
             return HeartbeatAnswer(Accepted(node_count=len(state.nodes)), ttl_ns=0)
         return await self._write_status(question, _wanted_status(node, question.status))
 
-    def start_timers(self, question: StartTimers) -> TimersAnswer:
-        """Start the timers of nodes that have just registered."""
+    def start_timers(self, question: StartTimers) -> TimersAnswer | None:
+        """Start the timers of nodes that have just registered; `None` before that is applied."""
+        if self._term.view.applied_index() < question.index:
+            return None
+        return self._restart_all(question.keys)
+
+    async def start_timers_later(self, question: StartTimers) -> TimersAnswer:
+        """Wait until the registration is applied here, and start the timers."""
+        keys, index = question.keys, question.index
+        self._restart_all(keys)  # a known node's old timer must not fire meanwhile
+        self._announced.update(dict.fromkeys(keys, index))
+        try:
+            await self._term.view.wait_until_applied(
+                index, deadline_s=self._term.config.propose_timeout_s
+            )
+        finally:
+            for key in keys:
+                if self._announced.get(key) == index:
+                    del self._announced[key]
+        return self._restart_all(keys)
+
+    def _restart_all(self, keys: Iterable[NodeKey]) -> TimersAnswer:
         self._detect_pause()
-        return TimersAnswer(tuple(self._restart_if_up(key) for key in question.keys))
+        return TimersAnswer(tuple(self._restart_if_up(key) for key in keys))
 
     async def _write_status(
         self, question: Heartbeat, status: NodeStatus

@@ -147,6 +147,8 @@ class GarbageCollector(LeaderService):
 
     async def collect_now(self, question: CollectNow) -> CollectedAnswer | NotAnswered:
         """Force a collection, and wait up to `ANSWER_S_MAX` for its end."""
+        if behind := await self._term.catch_up():
+            return behind
         if len(self._demands) >= DEMANDS_MAX:
             return NotAnswered(TOO_MANY, may_apply=False)
         demand = _ForcedCollection(question)

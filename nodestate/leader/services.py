@@ -181,7 +181,7 @@ class LeaderServices:
             case Heartbeat():
                 return await heartbeats.heartbeat(asked)
             case StartTimers():
-                return heartbeats.start_timers(asked)
+                return await heartbeats.start_timers_later(asked)
             case CollectNow():
                 return await collector.collect_now(asked)
             case ReadResetFile():

@@ -10,7 +10,7 @@ from nodestate.config.settings import ServerConfig
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.leader.guard import ServiceGuard
 from nodestate.model.command import Command
-from nodestate.model.outcome import Outcome
+from nodestate.model.outcome import NotAnswered, Outcome
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.guard import Subject
 from nodestate.ports import Counter, Proposer, StateView
@@ -61,6 +61,19 @@ class LeaderTerm:
         return await self.proposer.propose_as_leader(
             command, term=self.number, deadline_s=self.config.propose_timeout_s
         )
+
+    async def catch_up(self) -> NotAnswered | None:
+        """Wait until every acknowledged write is applied here; else return what to answer.
+
+        A follower acknowledges a write once it has applied it, which may be before the leader.
+        """
+        try:
+            await self.view.wait_until_linearizable(
+                deadline_s=self.config.propose_timeout_s
+            )
+        except NoLeaderError as error:
+            return NotAnswered(str(error), may_apply=False)
+        return None
 
     async def pause(self, failure_count: int) -> None:
         """Back off exponentially, with jitter, after `failure_count` failures in a row."""

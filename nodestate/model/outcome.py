@@ -231,6 +231,8 @@ class StartTimers(msgspec.Struct, frozen=True, gc=False, tag="start_timers"):
     """Nodes have just registered: start their timers."""
 
     keys: tuple[NodeKey, ...]
+    index: int = 0
+    """Of their registration; servers of earlier releases do not send it."""
 
 
 class CollectNow(msgspec.Struct, frozen=True, gc=False, tag="collect_now"):

@@ -67,7 +67,7 @@ async def test_a_registration_is_answered(api):
             }
         ],
     }
-    assert api.questions == [StartTimers((KEY,))]
+    assert api.questions == [StartTimers((KEY,), api.replica.applied_index())]
 
 
 async def test_only_the_digest_of_the_secret_goes_on(api):

@@ -1,0 +1,120 @@
+"""A follower may apply a write, and acknowledge it, before the leader has applied it."""
+
+import asyncio
+
+import pytest
+
+from nodestate.errors import NoLeaderError
+from nodestate.model.node import NodeStatus
+from nodestate.model.outcome import (
+    Accepted,
+    CollectNow,
+    NotAnswered,
+    StartTimers,
+    TimersAnswer,
+)
+from tests.build import key
+from tests.fakes import settle
+from tests.leader.worlds import ask, heartbeat_of
+
+TTL_NS = 15_000_000_000
+OWN_S = 25.0  # that TTL, and the grace
+
+
+@pytest.fixture
+async def lag(world, monkeypatch):
+    """Return the event that ends the waits for what the leader has yet to apply."""
+    gate = world.replica.read_gate
+
+    async def wait_until_applied(index, *, deadline_s):
+        await gate.wait()
+        return world.replica.applied_index() >= index
+
+    monkeypatch.setattr(world.replica, "wait_until_applied", wait_until_applied)
+    gate.clear()
+    return gate
+
+
+async def begin(services, question):
+    asking = asyncio.create_task(ask(services, question))
+    await settle()
+    return asking
+
+
+def announcement(world):
+    return StartTimers((key(1),), index=world.replica.applied_index() + 1)
+
+
+async def test_the_first_heartbeat_finds_its_node(world, services, lag):
+    beating = await begin(services, heartbeat_of(1))
+    world.register(1)
+    lag.set()
+
+    answer = await beating
+    assert (answer.outcome, answer.ttl_ns) == (Accepted(node_count=1), TTL_NS)
+
+
+async def test_a_new_node_gets_its_own_timer(world, services, lag):
+    starting = await begin(services, announcement(world))
+    world.register(1)
+    lag.set()
+
+    assert await starting == TimersAnswer((TTL_NS,))
+    await world.clock.step(OWN_S + 1)
+    assert world.down() == {1}
+
+
+async def test_a_restarted_agent_that_says_ready_is_ready(world, services, lag):
+    world.register(1)
+    starting = await begin(services, announcement(world))
+    beating = await begin(services, heartbeat_of(1))
+    world.register(1, status=NodeStatus.INITIALIZING)
+    lag.set()
+    await asyncio.gather(starting, beating)
+
+    assert world.node(1).status is NodeStatus.READY
+    read_count = len(world.replica.linearizable_deadlines_s)
+    await ask(services, heartbeat_of(1))
+    assert len(world.replica.linearizable_deadlines_s) == read_count
+
+
+async def test_the_old_timer_of_a_restarted_agent_does_not_fire(world, services, lag):
+    world.register(1)
+    await ask(services, heartbeat_of(1))
+    await world.clock.step(OWN_S - 1)
+    starting = await begin(services, announcement(world))
+    await world.clock.step(2)
+
+    assert world.down() == set()
+    lag.set()
+    await starting
+
+
+async def test_the_heartbeats_of_other_nodes_do_not_wait(world, services, lag):
+    world.register(2)
+    starting = await begin(services, announcement(world))
+
+    assert (await begin(services, heartbeat_of(2))).done()
+    lag.set()
+    await starting
+
+
+async def test_a_forced_collection_sees_the_last_write(world, services, lag):
+    world.register(1)
+    collecting = await begin(services, CollectNow(asked_by="anonymous"))
+    world.set_status(1, NodeStatus.DOWN)
+    lag.set()
+    await world.clock.step(1)
+
+    assert collecting.done()
+    assert not world.replica.state().nodes
+
+
+@pytest.mark.parametrize("question", [heartbeat_of(1), CollectNow(asked_by="me")])
+async def test_a_leader_that_cannot_catch_up_does_not_answer(world, services, question):
+    world.replica.read_errors.append(NoLeaderError("No cluster leader"))
+
+    answer = await ask(services, question)
+
+    assert isinstance(answer, NotAnswered)
+    assert not answer.may_apply
