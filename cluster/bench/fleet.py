@@ -171,8 +171,10 @@ class Fleet:
     async def count_harm(self, step: str) -> None:
         """Add what has happened since the last count."""
         await self.cluster.find_leader()
+        # If the limit has cut `join` short, the servers do not know the other nodes.
+        joined = [number for number, one in enumerate(self.agents) if one.heard_at_s]
         harm = await self.insist(
-            partial(find_harm, self.cluster.address(), self.sizes.nodes, self.placed)
+            partial(find_harm, self.cluster.address(), joined, self.placed)
         )
         self.add(step, "down", harm.downs - self._harm.downs)
         self.add(step, "lost", harm.lost - self._harm.lost)
@@ -276,7 +278,9 @@ class _Node(msgspec.Struct, rename="pascal"):
     events: list[_NodeEvent]
 
 
-async def find_harm(address: str, nodes: int, placed: Iterable[str]) -> Harm:
+async def find_harm(
+    address: str, numbers: Iterable[int], placed: Iterable[str]
+) -> Harm:
     """Ask a server; a node's events also tell of a node that is ready again by now."""
     downs = 0
 
@@ -287,7 +291,7 @@ async def find_harm(address: str, nodes: int, placed: Iterable[str]) -> Harm:
         downs += sum(one.message == HEARTBEAT_MISSED for one in events)
 
     with closing(Connections(address)) as server:
-        await in_parallel(map(count, range(nodes)), CLIENTS)
+        await in_parallel(map(count, numbers), CLIENTS)
         body = await server.send(Request("GET", "/v1/allocations?task_states=false"))
     running = {
         one.id

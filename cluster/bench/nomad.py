@@ -1,7 +1,7 @@
 """Nomad 1.6.3: three servers as a `BenchCluster`, an agent, and the box that they run in.
 
 The box has only loopback and no cgroups, and no process survives it. Nomad keeps its
-defaults, except for limits that a fleet on one address would hit.
+defaults, except as "How Nomad is measured" in docs/internals/performance.md says.
 """
 
 import asyncio

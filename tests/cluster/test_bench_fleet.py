@@ -2,19 +2,22 @@
 
 import asyncio
 from collections import Counter
+from types import SimpleNamespace
 
 import pytest
 
 from cluster.bench import cluster, fleet, fleet_agents, nomad
-from cluster.bench.fleet import Harm, find_harm
+from cluster.bench.fleet import Fleet, FleetSizes, Harm, find_harm
 from cluster.bench.fleet_agents import FleetAgent
 from cluster.bench.steps import job
 from cluster.fleet import node_id
 from nodestate.local.processes import ServerProcess, take_free_ports
 from nodestate.model.command import SERVER, MissHeartbeats
 from nodestate.model.node_id import node_key
+from nodestate.rpc.client import RpcClient
 from tests.api.working import schedule
 from tests.cluster.test_bench import measure  # noqa: F401  a fixture
+from tests.fakes import settle
 from tests.rpc.conftest import serve  # noqa: F401  a fixture
 
 
@@ -29,7 +32,7 @@ async def test_a_node_that_was_down_counts_although_it_is_back(serve):  # noqa: 
     schedule(api)
     await api.until(lambda: len(agent.running) == 2 and agent.is_level)
     placed = set(agent.running)
-    assert await find_harm(address, 1, placed) == Harm(downs=0, lost=0)
+    assert await find_harm(address, [0], placed) == Harm(downs=0, lost=0)
 
     key, now_ns = node_key(node_id(0)), api.clock.now_ns()
     api.replica.apply(
@@ -40,7 +43,7 @@ async def test_a_node_that_was_down_counts_although_it_is_back(serve):  # noqa: 
     schedule(api)
     await api.until(lambda: api.replica.state().nodes[key].status == "ready")
 
-    assert await find_harm(address, 1, placed) == Harm(downs=1, lost=2)
+    assert await find_harm(address, [0], placed) == Harm(downs=1, lost=2)
 
 
 async def test_an_agent_goes_on_to_the_next_server(serve, monkeypatch):  # noqa: F811  the fixture
@@ -54,6 +57,86 @@ async def test_an_agent_goes_on_to_the_next_server(serve, monkeypatch):  # noqa:
 
     assert errors.total() == 1
     assert served.api.gauge("nodestate_rpc_connections") == 1
+
+
+@pytest.fixture
+async def two_agents(serve, monkeypatch):  # noqa: F811  the fixture
+    """A server, and a fleet of two that has not joined it yet and makes no pauses."""
+    monkeypatch.setattr(fleet, "POLL_S", 0)
+    monkeypatch.setattr(fleet, "RETRY_S", 0)
+    served = await serve()
+    one_server = SimpleNamespace(
+        rpc={"server1": served.address},
+        address=lambda: f"127.0.0.1:{served.api.port}",
+        find_leader=settle,
+    )
+    return served, Fleet(one_server, FleetSizes(2, 0, 0), limit_s=60)
+
+
+async def test_agents_ask_for_work_only_once_all_is_placed(two_agents, monkeypatch):
+    (served, two), methods, call = two_agents, set(), RpcClient.call
+    api = served.api
+
+    def note(self, method, body):
+        methods.add(method)
+        return call(self, method, body)
+
+    monkeypatch.setattr(RpcClient, "call", note)
+    async with two._group as group:
+        joining = group.create_task(two.join())
+        await api.until(lambda: api.replica.state().jobs)
+        await settle()
+        before_placing = set(methods)
+        schedule(api)
+        await api.until(joining.done)
+        await two.disconnect()
+
+    assert before_placing == {"Node.Register", "Node.UpdateStatus"}
+    assert two.placed == set(api.replica.state().allocations)
+    assert len(two.placed) == 2 * fleet.PER_NODE
+
+
+def failing(errors):
+    """Return a request that takes each error out of the list and raises it, then succeeds."""
+
+    async def request():
+        if errors:
+            raise errors.pop(0)
+        return "answer"
+
+    return request
+
+
+async def test_a_failed_request_is_repeated_and_counted(two_agents):
+    _, two = two_agents
+    # Requests that are sent in parallel fail as a group.
+    errors = [OSError("no leader"), ExceptionGroup("", [OSError("no leader")])]
+
+    assert await two.insist(failing(errors)) == "answer"
+    assert two.errors == {"OSError('no leader')": 2}
+
+
+@pytest.mark.parametrize(
+    ("kind", "attempts"), [(OSError, fleet.ATTEMPTS_MAX), (ValueError, 1)]
+)
+async def test_a_request_that_keeps_failing_is_given_up(two_agents, kind, attempts):
+    _, two = two_agents
+    errors = [kind(f"attempt {number}") for number in range(1, 100)]
+
+    with pytest.raises(kind, match=f"^attempt {attempts}$"):
+        await two.insist(failing(errors))
+
+
+async def test_harm_is_counted_when_the_limit_cuts_the_registering_short(two_agents):
+    served, two = two_agents
+    agent = two.agents[1]
+    served.stack.callback(asyncio.create_task(agent.run(is_start=True)).cancel)
+    await served.api.until(lambda: agent.heard_at_s and agent.is_level)
+
+    await two.count_harm("join")
+
+    assert two.figures["fleet_join_down"].value == 0
+    assert not two.errors
 
 
 def test_both_systems_get_their_default_ttls(monkeypatch):
@@ -71,6 +154,7 @@ def test_both_systems_get_their_default_ttls(monkeypatch):
             "ttl" in one.config_path.read_text().split("server {")[1]
             for one in theirs.servers
         )
+        assert "raft_multiplier = 5" in theirs.servers[0].config_path.read_text()
     assert started == [
         {
             "NODESTATE_HEARTBEAT_TTL_S_MIN": "10.0",
@@ -89,7 +173,7 @@ def test_a_fleet_is_measured(measure, monkeypatch):  # noqa: F811  the fixture
         fleet_agents, "RETRY_S", dict.fromkeys(fleet_agents.RETRY_S, 0.1)
     )
 
-    found = measure("fleet", fleet, QUICK=fleet.FleetSizes(6, 0, 0.1))
+    found = measure("fleet", fleet, QUICK=FleetSizes(6, 0, 0.1))
 
     for step in ("rest", "failover", "reconnect", "restart"):
         assert found[f"fleet_{step}_down_this"] == found[f"fleet_{step}_lost_this"] == 0
