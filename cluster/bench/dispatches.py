@@ -331,18 +331,21 @@ def _metrics_figures(cluster: BenchCluster, dead_count: int) -> dict[str, Measur
         raise ValueError("not every dead child is there")
     found: dict[str, Measured] = {}
     for name, query in METRICS_FORMATS.items():
-        took_s, size, before_s = [], 0, cpu_s_of(cluster.leader.pid)
+        took_s, body, before_s = [], b"", cpu_s_of(cluster.leader.pid)
         for _ in range(METRICS_READS):
             began_s = time.monotonic()
-            size = len(cluster.get(f"/v1/metrics{query}"))
+            body = cluster.get(f"/v1/metrics{query}")
             took_s.append(time.monotonic() - began_s)
         cpu_s = (cpu_s_of(cluster.leader.pid) - before_s) / METRICS_READS
+        # Only the leader has these series: after an election, this would time a follower.
+        if body.count(f"{PARENT}/dispatch-".encode()) < dead_count:
+            raise ValueError(f"/v1/metrics ({name}) lacks dead children")
         title = f"/v1/metrics ({name}) with {dead_count:,} dead children"
         found |= {
             f"metrics_{name}": Measured(title, median(took_s) * 1e3, "ms"),
             f"metrics_{name}_cpu": Measured(
                 f"{title}: processor time", cpu_s * 1e3, "ms"
             ),
-            f"metrics_{name}_size": Measured(f"{title}: size", size / 1e6, "MB"),
+            f"metrics_{name}_size": Measured(f"{title}: size", len(body) / 1e6, "MB"),
         }
     return found

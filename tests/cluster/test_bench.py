@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import os
 import select
 import shutil
 import subprocess
@@ -455,6 +456,39 @@ def test_what_children_leave_behind_is_measured(measure, monkeypatch):
 
     assert found["children_memory_after_this"] > 10
     assert found["metrics_json_size_this"] > 0
+
+
+def leader_with_two_children(prometheus, as_json):
+    answers = {
+        "/v1/jobs": b"[{}, {}, {}]",
+        "/v1/metrics?format=prometheus": prometheus,
+        "/v1/metrics": as_json,
+    }
+    return SimpleNamespace(get=answers.get, leader=SimpleNamespace(pid=os.getpid()))
+
+
+def test_metrics_are_timed_in_both_formats_by_their_median(monkeypatch):
+    times_s = iter([0, 9, 10, 12, 20, 21, 30, 33, 40, 44, 50, 58])
+    monkeypatch.setattr(dispatches, "time", SimpleNamespace(monotonic=times_s.__next__))
+    monkeypatch.setattr(dispatches, "METRICS_READS", 3)
+    series = b"queue/dispatch-1 queue/dispatch-2"
+    leader = leader_with_two_children(series.ljust(1000), series.ljust(2000))
+
+    found = dispatches._metrics_figures(leader, 2)
+
+    assert {name: one.value for name, one in found.items() if "_cpu" not in name} == {
+        "metrics_prometheus": 2000,
+        "metrics_prometheus_size": 0.001,
+        "metrics_json": 4000,
+        "metrics_json_size": 0.002,
+    }
+
+
+def test_metrics_without_the_children_give_no_figure():
+    deposed = leader_with_two_children(b"nodestate_nodes 3", b'{"Gauges": []}')
+
+    with pytest.raises(ValueError, match="lacks dead children"):
+        dispatches._metrics_figures(deposed, 2)
 
 
 @pytest.mark.story
