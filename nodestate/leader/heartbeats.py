@@ -275,6 +275,8 @@ class Heartbeats(LeaderService):
         """Restart a node's timer; write only what changes its status."""
         is_known = _has_secret(self._term.view.state(), question)
         is_in_doubt = not is_known or question.key in self._announced
+        if is_known and is_in_doubt:
+            self._restart_all([question.key])  # it was heard, however long it waits
         if is_in_doubt and (behind := await self._term.catch_up()):
             return behind
         renewed = self.renew(question)

@@ -28,7 +28,7 @@ from nodestate.fsm.state import (
     SETTINGS,
     State,
 )
-from nodestate.leader.term import LeaderService, LeaderTerm
+from nodestate.leader.term import TERM_OVER, LeaderService, LeaderTerm
 from nodestate.model.command import (
     SERVER,
     AbandonRestore,
@@ -62,7 +62,6 @@ ANSWER_S_MAX: Final = 2.0
 """How long a forced collection is waited for; the pass continues after that."""
 DEMANDS_MAX: Final = 64
 TOO_MANY: Final = "too many garbage collections asked for at once"
-TERM_OVER: Final = "this server no longer leads"
 
 KINDS: Final = ("jobs", "allocations", "evaluations", "nodes", "deployments")
 """The kinds of garbage, as logs and metrics name them."""

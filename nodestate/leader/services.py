@@ -191,8 +191,10 @@ class LeaderServices:
 
     async def _serve(self, number: int) -> None:
         """Run the services until the term is over; then none of their tasks is left."""
+        term: LeaderTerm
         term = self._term = LeaderTerm(
             number=number,
+            is_on=lambda: self._term is term and self._is_term_on(),
             config=self._config,
             proposer=self._proposer,
             view=self._view,

@@ -1,5 +1,6 @@
 """One term of leadership, and the loop that each of its services runs."""
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import ClassVar, Final
 
@@ -21,6 +22,7 @@ PAUSE_S_MAX: Final = 5.0
 CLOCK_JUMP_NS_MIN: Final = 60 * NANOSECONDS
 CLOCK_DISTRUST_S: Final = 3600.0
 """For how long a forward jump of the wall clock is ignored."""
+TERM_OVER: Final = "this server no longer leads"
 STATUSES: Final = "statuses"
 """The name of the service that shows what the others have set aside."""
 
@@ -30,6 +32,7 @@ class LeaderTerm:
     """One term of leadership, and the dependencies of its services."""
 
     number: int
+    is_on: Callable[[], bool]
     config: ServerConfig
     proposer: Proposer
     view: StateView
@@ -73,7 +76,8 @@ class LeaderTerm:
             )
         except NoLeaderError as error:
             return NotAnswered(str(error), may_apply=False)
-        return None
+        # The wait also succeeds under the next leader.
+        return None if self.is_on() else NotAnswered(TERM_OVER, may_apply=False)
 
     async def pause(self, failure_count: int) -> None:
         """Back off exponentially, with jitter, after `failure_count` failures in a row."""

@@ -118,3 +118,49 @@ async def test_a_leader_that_cannot_catch_up_does_not_answer(world, services, qu
 
     assert isinstance(answer, NotAnswered)
     assert not answer.may_apply
+
+
+@pytest.mark.parametrize("question", [heartbeat_of(1), CollectNow(asked_by="me")])
+@pytest.mark.parametrize("leads_again", [False, True])
+async def test_a_term_that_ends_meanwhile_does_not_answer(
+    world, services, lag, question, leads_again
+):
+    asking = await begin(services, question)
+    world.leadership.lose()
+    await settle()
+    if leads_again:
+        world.leadership.gain()
+        await settle()
+    world.register(1)
+    lag.set()
+    await world.clock.step(3)
+
+    answer = await asking
+    assert isinstance(answer, NotAnswered)
+    assert not answer.may_apply
+
+
+async def test_a_heartbeat_that_waits_keeps_its_node_up(world, services, lag):
+    world.register(1)
+    starting = await begin(services, announcement(world))
+    await world.clock.step(OWN_S - 1)
+    beating = await begin(services, heartbeat_of(1))
+    await world.clock.step(2)
+
+    assert world.down() == set()
+    lag.set()
+    await asyncio.gather(starting, beating)
+
+
+async def test_a_wrong_secret_waits_like_an_unknown_node(world, services, lag):
+    """Else the time of the refusal would tell whether the node exists."""
+    world.register(1)
+    await ask(services, heartbeat_of(1))
+    await world.clock.step(OWN_S - 1)
+    beating = await begin(services, heartbeat_of(1, secret_sha256=bytes(32)))
+    await world.clock.step(2)
+
+    assert not beating.done()
+    assert world.down() == {1}
+    lag.set()
+    await beating

@@ -83,6 +83,7 @@ class World:
     def term(self):
         return LeaderTerm(
             number=self.leadership.term,
+            is_on=self.leadership.is_ready_to_lead,
             config=self.config,
             proposer=self.proposer,
             view=self.replica,
