@@ -22,6 +22,8 @@ PAUSE_S_MAX: Final = 5.0
 CLOCK_JUMP_NS_MIN: Final = 60 * NANOSECONDS
 CLOCK_DISTRUST_S: Final = 3600.0
 """For how long a forward jump of the wall clock is ignored."""
+CATCH_UP_S_MAX: Final = 1.0
+"""How long a question waits for the leader's replica; then the asking server tries again."""
 TERM_OVER: Final = "this server no longer leads"
 STATUSES: Final = "statuses"
 """The name of the service that shows what the others have set aside."""
@@ -71,9 +73,7 @@ class LeaderTerm:
         A follower acknowledges a write once it has applied it, which may be before the leader.
         """
         try:
-            await self.view.wait_until_linearizable(
-                deadline_s=self.config.propose_timeout_s
-            )
+            await self.view.wait_until_linearizable(deadline_s=CATCH_UP_S_MAX)
         except NoLeaderError as error:
             return NotAnswered(str(error), may_apply=False)
         # The wait also succeeds under the next leader.

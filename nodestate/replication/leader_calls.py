@@ -158,15 +158,16 @@ class PeerRequests:
         is_answered = (
             is_leader or request.kind in {TUNNELS, KEYRING, HISTORY, CHECKUP}
         ) and request.kind in self._answerers
-        reason = "" if is_answered else NO_LEADER
-        if self._answering_count >= PEER_REQUESTS_MAX:
-            reason = TOO_MANY_PEER_REQUESTS
-        if reason:
-            self._send(peer_id, PeerReply(request.request_id, b"", reason))
+        if not is_answered:
+            self._send(peer_id, PeerReply(request.request_id, b"", NO_LEADER))
             return
         answer = self._quick_answerers[request.kind](request.body)
         if answer is not None:
             self._send(peer_id, PeerReply(request.request_id, answer, ""))
+            return
+        if self._answering_count >= PEER_REQUESTS_MAX:
+            reply = PeerReply(request.request_id, b"", TOO_MANY_PEER_REQUESTS)
+            self._send(peer_id, reply)
             return
         self._answering_count += 1
         self._spawner.spawn(self._answer(peer_id, request), name="answer")

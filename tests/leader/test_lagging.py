@@ -118,6 +118,8 @@ async def test_a_leader_that_cannot_catch_up_does_not_answer(world, services, qu
 
     assert isinstance(answer, NotAnswered)
     assert not answer.may_apply
+    # Else the asker gives up first, and has to say "outcome unknown".
+    assert world.replica.linearizable_deadlines_s[0] < world.config.propose_timeout_s
 
 
 @pytest.mark.parametrize("question", [heartbeat_of(1), CollectNow(asked_by="me")])

@@ -159,6 +159,22 @@ async def test_there_is_a_limit_to_what_may_be_unanswered(desk, monkeypatch):
     assert await again == b"b"
 
 
+async def test_requests_that_wait_do_not_crowd_out_quick_ones(desk, monkeypatch):
+    monkeypatch.setattr(leader_calls, "PEER_REQUESTS_MAX", 1)
+    desk.peer_requests.answer_with(echo, at_once={b"quick": b"at once"}.get)
+    desk.follow("server1")
+
+    for number, body in enumerate([b"slow", b"slow", b"quick"]):
+        desk.peer_requests.on_request("server3", PeerRequest(number, body))
+    await desk.tasks.run()
+
+    assert [reply for _, reply in desk.wire.sent] == [
+        PeerReply(1, b"", leader_calls.TOO_MANY_PEER_REQUESTS),
+        PeerReply(2, b"at once", ""),
+        PeerReply(0, b"answer to slow", ""),
+    ]
+
+
 async def test_a_leader_answers_its_peers(desk):
     desk.peer_requests.answer_with(echo)
 
