@@ -51,11 +51,21 @@ class ClusterClock:
         self._offset_ns: int | None = None
         self._is_set = asyncio.Event()
         self._checks_stamps_until_s = -math.inf
+        self._start_offset_ns = self._own_offset_ns()
+        self._has_jumped = False
 
     def now_ns(self) -> int:
-        if self._offset_ns is None:
-            return self.own.now_ns()
-        return self._offset_ns + math.floor(self.monotonic_s() * 1e9)
+        if self._offset_ns is not None:
+            return self._offset_ns + math.floor(self.monotonic_s() * 1e9)
+        if not self._is_set.is_set():
+            # The machine's clock may be right again by the time of the first `set`, and a
+            # write that it has stamped meanwhile still waits.
+            moved_ns = abs(self._own_offset_ns() - self._start_offset_ns)
+            self._has_jumped |= moved_ns > APART_NS_MAX
+        return self.own.now_ns()
+
+    def _own_offset_ns(self) -> int:
+        return self.own.now_ns() - math.floor(self.monotonic_s() * 1e9)
 
     def set(self, offset_ns: int | None, *, request_s_max: float = 0.0) -> None:
         """Set the time, with `None` to this machine's wall clock.
@@ -65,7 +75,8 @@ class ClusterClock:
         before_ns = self.now_ns()
         self._offset_ns = offset_ns
         self._is_set.set()
-        if abs(self.now_ns() - before_ns) > STAMP_ERROR_NS_MAX:
+        if self._has_jumped or abs(self.now_ns() - before_ns) > STAMP_ERROR_NS_MAX:
+            self._has_jumped = False
             self._checks_stamps_until_s = self.monotonic_s() + request_s_max
         self.is_steady = self.monotonic_s() >= self._checks_stamps_until_s
 
