@@ -16,11 +16,15 @@ from unittest import mock
 from structlog.testing import capture_logs
 
 from nodestate import metrics, server
-from nodestate.api.condition_gauges import CONDITIONS_DESCRIPTION, CONDITIONS_GAUGE
-from nodestate.api.job_gauges import PREFIX, describe_gauge
+from nodestate.api.endpoints.metrics.gauges import (
+    CONDITIONS_DESCRIPTION,
+    CONDITIONS_GAUGE,
+    PREFIX,
+    RULE_GAUGES,
+    describe_gauge,
+)
 from nodestate.api.openapi import describe
 from nodestate.api.routes import ROUTES
-from nodestate.api.rule_gauges import RULE_GAUGES
 from nodestate.cli.main import all_commands
 from nodestate.cli.nomad_commands import ABSENT, ALIASES
 from nodestate.cli.session import Command, Flags, declare_connection

@@ -11,14 +11,12 @@ from msgspec.structs import replace
 from nodestate.api.call import HttpCall
 from nodestate.api.endpoints import (
     acl,
-    agent_proxy,
     agents,
     alerts,
     allocations,
     children,
     conditions,
     deployments,
-    doctor,
     drains,
     erasures,
     events,
@@ -29,7 +27,6 @@ from nodestate.api.endpoints import (
     join_tokens,
     namespaces,
     node_pools,
-    node_rules,
     nodes,
     one_time_tokens,
     operator,
@@ -41,6 +38,10 @@ from nodestate.api.endpoints import (
     unsupported,
     variables,
 )
+from nodestate.api.endpoints.agent_proxy import handlers as agent_proxy
+from nodestate.api.endpoints.doctor import handlers as doctor
+from nodestate.api.endpoints.metrics import handlers as metrics
+from nodestate.api.endpoints.node_rules import handlers as node_rules
 from nodestate.api.openapi import describe
 from nodestate.api.past import with_past
 from nodestate.api.replies import Reply
@@ -97,6 +98,7 @@ _DECLARED: Final = (
     *operator.ROUTES,
     *snapshots.ROUTES,
     *status.ROUTES,
+    *metrics.ROUTES,
     *doctor.ROUTES,
     *agent_proxy.ROUTES,
     *unsupported.ROUTES,

@@ -9,6 +9,7 @@ from nodestate.fsm.state import State
 from nodestate.model.holds import hold_of
 from nodestate.model.node import ELIGIBLE, Node, NodeKey, NodeStatus
 from nodestate.model.node_rule import NodeRule
+from nodestate.planning.node_rules import RulePlan, judge_rule
 from nodestate.planning.steps import Steps, filtered
 from nodestate.query.filters import compile_filter
 
@@ -60,3 +61,9 @@ def matching_keys(state: State, rule: NodeRule) -> Steps[Collection[NodeKey]]:
         return nodes.keys()
     keys = yield from filtered(lambda key: wanted.matches(nodes[key]), list(nodes))
     return set(keys)
+
+
+def current_plan(state: State, rule: NodeRule, now_ns: int) -> Steps[RulePlan]:
+    """Judge a rule in a `pinned` state."""
+    matching = yield from matching_keys(state, rule)
+    return (yield from judge_rule(state, rule, matching, now_ns))

@@ -9,7 +9,7 @@ from urllib.parse import quote
 import pytest
 
 from nodestate.agents.links import HttpLink
-from nodestate.api.condition_gauges import NAMES_MAX
+from nodestate.api.endpoints.metrics.gauges import NAMES_MAX
 from nodestate.client import Client
 from nodestate.errors import NoLeaderError
 from nodestate.model.command import ConditionReport, SetConditions

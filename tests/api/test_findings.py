@@ -2,7 +2,7 @@
 
 import pytest
 
-from nodestate.api.findings import Facts, ServerFacts, diagnose
+from nodestate.api.endpoints.doctor.findings import Facts, ServerFacts, diagnose
 from nodestate.calls.checkups import Checkup
 from nodestate.model.text import Timestamp
 from nodestate.raft.members import VOTERS_MAX

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 from nodestate.acl.permissions import MANAGEMENT, NOTHING
-from nodestate.api import gauges
-from nodestate.api.job_gauges import job_gauges
+from nodestate.api.endpoints.metrics import gauges
+from nodestate.api.endpoints.metrics.gauges import job_gauges
 from nodestate.api.shapes import encode
 from nodestate.fsm.state import State
 from nodestate.model.job import GroupSummary, Job, JobSummary

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from nodestate.api import rule_trial
+from nodestate.api.endpoints.node_rules import trial as rule_trial
 from nodestate.history import recorder
 from nodestate.model.command import MissHeartbeats
 from nodestate.model.node_id import node_key

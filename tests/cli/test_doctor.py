@@ -20,7 +20,7 @@ import pytest
 from msgspec.structs import replace
 
 from nodestate import server
-from nodestate.api import findings
+from nodestate.api.endpoints.doctor import findings
 from nodestate.calls.audit import AuditFile
 from nodestate.cli.cluster import doctor as doctor_command
 from nodestate.clock import SystemClock, SystemIdSource

@@ -4,7 +4,7 @@ import socket
 
 import pytest
 
-from nodestate.api.findings import READ_LOG, RESTART
+from nodestate.api.endpoints.doctor.findings import READ_LOG, RESTART
 from nodestate.cli.cluster.doctor import _without_systemd
 from nodestate.client import SyncClient
 from nodestate.local.cluster import LocalCluster, rpc_address, write_configs

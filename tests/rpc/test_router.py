@@ -7,8 +7,11 @@ from contextlib import closing
 import aiohttp
 import pytest
 
-from nodestate.api import agent_exec
-from nodestate.api.merged_logs import WAITING_LINES_MAX, MergedLogs
+from nodestate.api.endpoints.agent_proxy import agent_exec
+from nodestate.api.endpoints.agent_proxy.merged_logs import (
+    WAITING_LINES_MAX,
+    MergedLogs,
+)
 from nodestate.model.text import Timestamp
 from nodestate.rpc import tunnels
 from nodestate.rpc.codec import MESSAGE_BYTES_MAX

@@ -5,7 +5,7 @@ from typing import Final
 
 from nodestate.api import request
 from nodestate.api.call import HttpCall, index_line
-from nodestate.api.endpoints.status import metrics_of
+from nodestate.api.endpoints.metrics.handlers import metrics_of
 from nodestate.api.replies import Reply
 from nodestate.api.route import (
     NAMESPACE,

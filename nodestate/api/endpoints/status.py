@@ -1,9 +1,8 @@
-"""`/v1/status/…`, `/v1/agent/…` and `/v1/metrics`: health, members, logs, metrics.
+"""`/v1/status/…` and `/v1/agent/…`: health, members and logs.
 
 These answers have no index: they describe servers, not replicated data.
 """
 
-import asyncio
 import sys
 from collections.abc import AsyncGenerator, Iterator
 from platform import machine, python_version
@@ -12,21 +11,9 @@ from typing import Final, NamedTuple
 import msgspec
 
 from nodestate import __version__
-from nodestate.acl.permissions import (
-    MANAGEMENT as MANAGEMENT_PERMISSIONS,
-    NOTHING as NOTHING_PERMITTED,
-    Identity,
-)
 from nodestate.api import request
-from nodestate.api.call import HttpCall, Services, no_effect
-from nodestate.api.condition_gauges import (
-    CONDITIONS_DESCRIPTION,
-    CONDITIONS_GAUGE,
-    condition_gauges,
-)
-from nodestate.api.endpoints.agent_proxy import SHOWN_MAX, stream_agent_log
-from nodestate.api.gauges import GaugeTable, json_parts, prometheus_parts
-from nodestate.api.job_gauges import AUTOPILOT_HEALTHY, describe_gauge, job_gauges
+from nodestate.api.call import HttpCall, Services
+from nodestate.api.endpoints.agent_proxy.handlers import SHOWN_MAX, stream_agent_log
 from nodestate.api.problems import INVALID_METHOD
 from nodestate.api.replies import JSON_TYPE, TEXT_TYPE, Body, EndlessReply, Reply
 from nodestate.api.request import check_region
@@ -46,28 +33,19 @@ from nodestate.api.route import (
     flag,
     unsupported,
 )
-from nodestate.api.rule_gauges import RULE_GAUGES, rule_gauges
 from nodestate.api.shapes import encode
 from nodestate.calls.caller import ask_leader
 from nodestate.calls.options import Query, parse_boolean
 from nodestate.calls.permissions import AGENT_READ, AGENT_WRITE, NODE_READ, OPEN
 from nodestate.calls.problems import Problem, ProblemError, too_many
 from nodestate.calls.waiting import is_fresh
-from nodestate.clock import in_slices
 from nodestate.config.settings import LOG_LEVELS, ServerConfig, split_address
 from nodestate.errors import (
-    NoLeaderError,
-    OutcomeUnknownError,
     PermissionDeniedError,
     RequestError,
 )
 from nodestate.fsm.state import ACL_TOKENS
 from nodestate.logs import LISTENERS_MAX, Listener
-from nodestate.metrics import (
-    PROMETHEUS_CONTENT_TYPE,
-    MetricsSummary,
-    ServerMetrics,
-)
 from nodestate.model.node import Record
 from nodestate.model.outcome import ReadTroubles, Trouble, TroublesAnswer
 from nodestate.model.text import NANOSECONDS, format_duration
@@ -630,62 +608,7 @@ class Monitor:
             yield encode(frame) + b"\n"
 
 
-# Metrics, in Nomad's JSON or in Prometheus' text.
-
-PEER_METRICS_S_MAX: Final = 1.0
-
-
-async def read_metrics(call: HttpCall) -> Reply:
-    """Answer `GET /v1/metrics`."""
-    services = call.services
-    of_leader = await _state_gauges(call) + await _health_gauges(call)
-    if call.query.get("format", "") == "prometheus":
-        header = f"Content-Type: {PROMETHEUS_CONTENT_TYPE}\r\n".encode("ascii")
-        declared = services.metrics.to_prometheus().encode()
-        text = await in_slices(prometheus_parts(of_leader, _describe), services.clock)
-        return Reply(200, header, Body(b"".join([declared, *text])))
-    if call.query.get("format", "") not in {"", "json"}:
-        call.warn(f"{no_effect('parameter', 'format')} unless it is prometheus")
-    summary = services.metrics.summary(services.clock.now_ns())
-    parts = await in_slices(json_parts(of_leader), services.clock)
-    return call.json(msgspec.structs.replace(summary, gauges=[*summary.gauges, *parts]))
-
-
-async def _state_gauges(call: HttpCall) -> list[GaugeTable]:
-    """Return the leader's gauges. The route is open, so names take a token's rights."""
-    services = call.services
-    if not services.leadership.status().is_leader:
-        return []
-    state, permissions = services.view.state(), MANAGEMENT_PERMISSIONS
-    if services.config.acl_enabled:
-        found = services.resolver.resolve(state, call.token(), services.clock.now_ns())
-        permissions = (
-            found.permissions if isinstance(found, Identity) else NOTHING_PERMITTED
-        )
-    has_dead_children = services.config.metrics_of_dead_children
-    of_jobs = job_gauges(state, permissions, has_dead_children=has_dead_children)
-    gauges = await in_slices(of_jobs, services.clock)
-    if permissions.allows_node_read:
-        gauges.append(await in_slices(condition_gauges(state), services.clock))
-        work = rule_gauges(services.view.state(), services.clock.now_ns())
-        gauges.append(await in_slices(work, services.clock))
-    return gauges
-
-
-def _describe(name: str) -> str:
-    ours = {CONDITIONS_GAUGE: CONDITIONS_DESCRIPTION, **RULE_GAUGES}
-    return ours.get(name) or describe_gauge(name)
-
-
-async def _health_gauges(call: HttpCall) -> list[GaugeTable]:
-    """Return what `operator autopilot health` says, on the leader alone, as in Nomad."""
-    if not call.services.leadership.status().is_leader:
-        return []
-    try:
-        health = await ask_health(call.services, PEER_METRICS_S_MAX)
-    except (NoLeaderError, OutcomeUnknownError):
-        return []
-    return [GaugeTable([AUTOPILOT_HEALTHY], [{}], [[int(health.is_healthy)]])]
+# The health of the whole cluster, as the leader sees it.
 
 
 class LeaderReport(NamedTuple):
@@ -707,58 +630,6 @@ async def ask_health(services: Services, deadline_s: float) -> LeaderReport:
     # A leader of 0.2.0 does not know the question, and a new one has no services yet.
     troubles = answer.services if isinstance(answer, TroublesAnswer) else ()
     return LeaderReport(members, troubles)
-
-
-async def list_server_metrics(call: HttpCall) -> Reply:
-    """Answer `GET /v1/metrics/servers`; it needs no leader."""
-    services = call.services
-
-    async def gather() -> tuple[bytes, Body]:
-        members = services.admin.membership().members
-        found = await asyncio.gather(
-            *(metrics_of(services, member.server_id) for member in members)
-        )
-        servers = [
-            ServerMetrics(
-                name=member.server_id,
-                voter=member.is_voter,
-                metrics=metrics,
-            )
-            for member, metrics in zip(members, found, strict=True)
-        ]
-        return b"", Body(encode(servers))
-
-    # This route is open and shares Raft's connections. So concurrent requests share one
-    # round, whatever their prefix, and each peer gets one call at a time.
-    shared = await services.lists.shared.at(lambda: 0, ServerMetrics, gather)
-    servers = msgspec.json.decode(shared.plain, type=list[ServerMetrics])
-    prefix = call.query.get("prefix", "")
-    return call.json([_under_prefix(server, prefix) for server in servers])
-
-
-async def metrics_of(services: Services, server_id: str) -> MetricsSummary | None:
-    if server_id == services.leadership.status().server_id:
-        return services.metrics.summary(services.clock.now_ns())
-    try:
-        encoded = await services.leader_calls.ask_metrics(
-            server_id, deadline_s=PEER_METRICS_S_MAX
-        )
-        return msgspec.json.decode(encoded, type=MetricsSummary)
-    except (NoLeaderError, OutcomeUnknownError, msgspec.DecodeError):
-        return None
-
-
-def _under_prefix(server: ServerMetrics, prefix: str) -> ServerMetrics:
-    metrics = server.metrics
-    if metrics is None:
-        return server
-    wanted = msgspec.structs.replace(
-        metrics,
-        gauges=[one for one in metrics.gauges if one.name.startswith(prefix)],
-        counters=[one for one in metrics.counters if one.name.startswith(prefix)],
-        samples=[one for one in metrics.samples if one.name.startswith(prefix)],
-    )
-    return msgspec.structs.replace(server, metrics=wanted)
 
 
 ROUTES: Final = (
@@ -892,33 +763,5 @@ ROUTES: Final = (
         list_members,
         NODE_READ,
         ask("List the servers in full", Members, PRETTY),
-    ),
-    Route(
-        READS,
-        "/v1/metrics",
-        "metrics",
-        read_metrics,
-        OPEN,
-        Operation(
-            summary="Read this server's metrics",
-            parameters=(
-                PRETTY,
-                Parameter("format", "`prometheus` for the text format.", TEXT),
-            ),
-            answer=MetricsSummary,
-            has_text=True,
-        ),
-    ),
-    Route(
-        READS,
-        "/v1/metrics/servers",
-        "metrics.servers",
-        list_server_metrics,
-        OPEN,
-        Operation(
-            summary="Read the metrics of all servers",
-            parameters=(PRETTY, Parameter("prefix", "Only names with this prefix.")),
-            answer=list[ServerMetrics],
-        ),
     ),
 )

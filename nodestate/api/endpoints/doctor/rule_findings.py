@@ -8,8 +8,7 @@ from collections.abc import Iterator, Sequence
 from heapq import nsmallest
 from typing import Final
 
-from nodestate.api.rule_plans import current_plan
-from nodestate.calls.rule_filters import RuleFilter
+from nodestate.calls.rule_filters import RuleFilter, current_plan
 from nodestate.fsm.state import State
 from nodestate.model.node import ConditionStatus, NodeKey
 from nodestate.model.node_rule import Standing

@@ -11,6 +11,13 @@ from msgspec.structs import replace
 from nodestate.acl.policies import DISPATCH_JOB, READ_JOB
 from nodestate.api.call import HttpCall, begin_read, read, text_reply, written
 from nodestate.api.endpoints.jobs import check_open
+from nodestate.api.endpoints.node_rules.checks import (
+    dispatch_warnings,
+    is_rule_name,
+    parse_overall_budget,
+    parse_rule,
+)
+from nodestate.api.endpoints.node_rules.trial import try_rule
 from nodestate.api.past import TIME, parse_time, travelling
 from nodestate.api.replies import Reply
 from nodestate.api.request import read_cas
@@ -28,18 +35,11 @@ from nodestate.api.route import (
     read_of,
     write_of,
 )
-from nodestate.api.rule_checks import (
-    dispatch_warnings,
-    is_rule_name,
-    parse_overall_budget,
-    parse_rule,
-)
-from nodestate.api.rule_plans import current_plan
-from nodestate.api.rule_trial import try_rule
 from nodestate.calls.audit import Audit
 from nodestate.calls.authorization import authorize_if, make_fresh
 from nodestate.calls.permissions import NODE_READ, NODE_WRITE, need_name
 from nodestate.calls.problems import refused
+from nodestate.calls.rule_filters import current_plan
 from nodestate.clock import in_slices
 from nodestate.errors import PermissionDeniedError
 from nodestate.fsm.cases import cases_of, is_held

@@ -21,9 +21,15 @@ from nodestate.acl.policies import (
     READ_JOB,
     Capability,
 )
-from nodestate.api import agent_exec
 from nodestate.api.call import HttpCall, begin_read, no_effect
-from nodestate.api.merged_logs import HEARTBEAT, MERGED_LOGS_MAX, Log, MergedLogs
+from nodestate.api.endpoints.agent_proxy import agent_exec
+from nodestate.api.endpoints.agent_proxy.merged_logs import (
+    HEARTBEAT,
+    MERGED_LOGS_MAX,
+    Log,
+    MergedLogs,
+)
+from nodestate.api.endpoints.agent_proxy.simulated_agents import SimulatedAgents
 from nodestate.api.problems import no_such_path, wrong_method
 from nodestate.api.replies import (
     JSON_TYPE,
@@ -45,7 +51,6 @@ from nodestate.api.route import (
     flag,
     integer,
 )
-from nodestate.api.simulated_agents import SimulatedAgents
 from nodestate.calls.audit import Audit
 from nodestate.calls.authorization import authorize, authorize_if, make_current
 from nodestate.calls.permissions import (

@@ -1,4 +1,4 @@
-"""`/v1/status/doctor`: gathers the facts that `api/findings.py` judges.
+"""`/v1/status/doctor`: gathers the facts that `findings` judges.
 
 The route needs neither a leader nor a token: without a leader, a token may be unknown just
 when it is needed. What goes beyond the open metrics takes `agent:read`, or `node:read`.
@@ -16,15 +16,15 @@ from nodestate import __version__
 from nodestate.acl.permissions import Identity
 from nodestate.acl.policies import REGISTER_JOB
 from nodestate.api.call import HttpCall, Services
-from nodestate.api.findings import Facts, ServerFacts, diagnose
-from nodestate.api.replies import Body, Reply
-from nodestate.api.request import check_region
-from nodestate.api.route import PRETTY, READS, REGION, Route, ask
-from nodestate.api.rule_findings import (
+from nodestate.api.endpoints.doctor.findings import Facts, ServerFacts, diagnose
+from nodestate.api.endpoints.doctor.rule_findings import (
     RULES_NEED_TOKEN,
     RULES_TOO_SLOW,
     find_about_nodes,
 )
+from nodestate.api.replies import Body, Reply
+from nodestate.api.request import check_region
+from nodestate.api.route import PRETTY, READS, REGION, Route, ask
 from nodestate.calls.authorization import authorize
 from nodestate.calls.checkups import Checkup
 from nodestate.calls.permissions import AGENT_READ, NODE_READ, OPEN, Need

@@ -1,0 +1,1 @@
+"""Requests that a server forwards to an agent, or answers for a simulated one."""

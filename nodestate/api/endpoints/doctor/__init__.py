@@ -1,0 +1,1 @@
+"""`doctor`: `handlers` gathers facts, and `findings` and `rule_findings` judge them."""

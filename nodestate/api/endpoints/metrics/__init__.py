@@ -1,0 +1,1 @@
+"""The metrics of servers, and the `gauges` that the leader reads from the state."""

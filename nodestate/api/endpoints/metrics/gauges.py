@@ -1,0 +1,267 @@
+"""Gauges of jobs, conditions and node rules, and their two encodings.
+
+They are read from the state at each scrape. Only the leader shows them, as in Nomad, so a sum
+over all servers counts each job once. There are seven series for each job, so a table's labels
+are encoded once for all its gauges, and in steps.
+"""
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from functools import cache
+from itertools import product
+from typing import Final, NamedTuple
+
+import msgspec
+from msgspec.structs import astuple
+
+from nodestate.acl.permissions import Permissions
+from nodestate.acl.policies import LIST_JOBS
+from nodestate.api.shapes import encode
+from nodestate.calls.rule_filters import RuleFilter
+from nodestate.errors import RequestError
+from nodestate.fsm.cases import ailment_of, cases_of, is_held
+from nodestate.fsm.state import State
+from nodestate.metrics import prometheus_labels
+from nodestate.model.allocation import AllocMetric
+from nodestate.model.evaluation import Evaluation
+from nodestate.model.job import GroupSummary, JobKey, JobStatus
+from nodestate.model.node import ConditionStatus, NodeKey
+from nodestate.model.node_rule import Action, NodeRule, Standing, case_key
+from nodestate.planning.node_rules import pinned
+from nodestate.planning.steps import STEP_RECORDS, Steps, filtered, mapped
+
+
+class GaugeTable(NamedTuple):
+    """Gauges with the same series: `values[i]` has each gauge's value for `labels[i]`."""
+
+    names: Sequence[str]
+    labels: list[dict[str, str]]
+    values: list[Sequence[int]]
+
+    def add(self, values: Sequence[int], **labels: str) -> None:
+        self.labels.append(labels)
+        self.values.append(values)
+
+
+def gauge_table(*names: str) -> GaugeTable:
+    return GaugeTable(names, [], [])
+
+
+def prometheus_parts(
+    tables: Sequence[GaugeTable], describe: Callable[[str], str]
+) -> Steps[list[bytes]]:
+    """Return the pieces of Prometheus' text format; a gauge without series is left out."""
+    parts = []
+    for table in (one for one in tables if one.labels):
+        texts = yield from mapped(prometheus_labels, table.labels)
+        for column, dotted in enumerate(table.names):
+            name = dotted.replace(".", "_")
+            heading = f"# HELP {name} {describe(dotted)}\n# TYPE {name} gauge\n"
+            parts.append(heading.encode())
+            for start in range(0, len(texts), STEP_RECORDS):
+                yield
+                piece = slice(start, start + STEP_RECORDS)
+                rows = zip(texts[piece], table.values[piece], strict=True)
+                lines = [f"{name}{text} {values[column]}\n" for text, values in rows]
+                parts.append("".join(lines).encode())
+    return parts
+
+
+def json_parts(tables: Sequence[GaugeTable]) -> Steps[list[msgspec.Raw]]:
+    """Return the items of a list of `GaugeSummary`, several in each part."""
+    parts = []
+    for table in tables:
+        texts = yield from mapped(encode, table.labels)
+        for column, name in enumerate(table.names):
+            form = b'{"Name":' + encode(name) + b',"Value":%d.0,"Labels":%b}'
+            for start in range(0, len(texts), STEP_RECORDS):
+                yield
+                piece = slice(start, start + STEP_RECORDS)
+                rows = zip(texts[piece], table.values[piece], strict=True)
+                items = [form % (values[column], text) for text, values in rows]
+                parts.append(msgspec.Raw(b",".join(items)))
+    return parts
+
+
+# Jobs and blocked evaluations, under Nomad's names: scaling policies query them.
+
+PREFIX: Final = "nomad.nomad."
+AUTOPILOT_HEALTHY: Final = PREFIX + "autopilot.healthy"
+_RESOURCES: Final = ("cpu", "memory")
+_DESCRIPTIONS: Final = {
+    "autopilot.healthy": "1 if all servers are healthy, and the leader's services work.",
+    "job_status": "Jobs that are {}.",
+    "job_summary": "A task group's allocations that are {}.",
+    "blocked_evals": "The {} that blocked evaluations lack (cpu in MHz, memory in MiB).",
+    "blocked_evals.job": "The {} that a job's blocked evaluation lacks (cpu in MHz, memory in MiB).",
+    "blocked_evals.total_blocked": "Evaluations that wait for room.",
+}
+
+
+def describe_gauge(name: str) -> str:
+    """Return the text of a gauge's `HELP` line."""
+    name = name.removeprefix(PREFIX)
+    family, _, member = name.rpartition(".")
+    return _DESCRIPTIONS.get(name) or _DESCRIPTIONS[family].format(member)
+
+
+def job_gauges(
+    state: State, permissions: Permissions, *, has_dead_children: bool
+) -> Steps[list[GaugeTable]]:
+    """Return the gauges; the state may change whenever this yields.
+
+    A series that names a job needs `list-jobs`, and one that names a datacenter `node:read`.
+    """
+    jobs, summaries = state.jobs.copy(), state.job_summaries.copy()
+    blocked = _blocked_gauges(state, list(state.blocked_ids), permissions)
+    may_list = cache(lambda name: permissions.allows_namespace(name, LIST_JOBS))
+    counts = dict.fromkeys(JobStatus, 0)
+    groups = _table("job_summary", GroupSummary.__struct_fields__)
+    for number, (key, job) in enumerate(jobs.items(), 1):
+        if number % STEP_RECORDS == 0:
+            yield
+        counts[job.status] += 1
+        if not has_dead_children and job.parent_id and job.status is JobStatus.DEAD:
+            continue
+        if (summary := summaries.get(key)) is not None and may_list(job.namespace):
+            for name, group in summary.summary.items():
+                values = astuple(group)
+                groups.add(values, job=job.id, namespace=job.namespace, task_group=name)
+    statuses = _table("job_status", JobStatus)
+    statuses.add([*counts.values()])
+    total, *lacking = yield from blocked
+    return [statuses, total, groups, *lacking]
+
+
+def _blocked_gauges(
+    state: State, ids: list[str], permissions: Permissions
+) -> Steps[list[GaugeTable]]:
+    by_job: dict[JobKey, Counter[str]] = defaultdict(Counter)
+    by_place: dict[tuple[str, str], Counter[str]] = defaultdict(Counter)
+    for id_ in ids:
+        yield
+        if (evaluation := state.evaluations.get(id_)) is None:
+            continue
+        failures = _failures_of(state, evaluation)
+        lacking = _lacking(failures)
+        datacenters = {name for one in failures for name in one.nodes_available or ()}
+        classes = {name for one in failures for name in one.class_exhausted or ("",)}
+        if permissions.allows_namespace(evaluation.namespace, LIST_JOBS):
+            by_job[evaluation.job_key].update(lacking)
+        if permissions.allows_node_read:
+            for place in product(sorted(datacenters), sorted(classes)):
+                by_place[place].update(lacking)
+    total = _table("blocked_evals", ["total_blocked"])
+    total.add([len(ids)])
+    jobs = _table("blocked_evals.job", _RESOURCES)
+    for (namespace, job_id), amounts in by_job.items():
+        yield
+        jobs.add([amounts[one] for one in _RESOURCES], job=job_id, namespace=namespace)
+    places = _table("blocked_evals", _RESOURCES)
+    for (datacenter, node_class), amounts in by_place.items():
+        places.add(
+            [amounts[one] for one in _RESOURCES],
+            datacenter=datacenter,
+            node_class=node_class,
+        )
+    return [total, jobs, places]
+
+
+def _table(family: str, members: Iterable[str]) -> GaugeTable:
+    return gauge_table(*(f"{PREFIX}{family}.{member}" for member in members))
+
+
+def _failures_of(state: State, blocked: Evaluation) -> list[AllocMetric]:
+    """Return why each group found no place; a new blocked evaluation's predecessor says so."""
+    previous = state.evaluations.get(blocked.previous_eval, blocked)
+    return list((blocked.failed_tg_allocs or previous.failed_tg_allocs or {}).values())
+
+
+def _lacking(failures: list[AllocMetric]) -> dict[str, int]:
+    tasks = [
+        task for one in failures for task in (one.resources_exhausted or {}).values()
+    ]
+    return {
+        "cpu": sum(task.cpu for task in tasks),
+        "memory": sum(task.memory_mb for task in tasks),
+    }
+
+
+# Conditions of nodes, by name.
+
+CONDITIONS_GAUGE: Final = "nodestate_node_conditions"
+NAMES_MAX: Final = 64
+"""Whoever reports chooses a condition's name, and each name makes three series."""
+OTHERS: Final = "(others)"
+CONDITIONS_DESCRIPTION: Final = (
+    f"Nodes by condition and status. Beyond {NAMES_MAX} names, "
+    f"those with the fewest unhealthy nodes are summed as {OTHERS}."
+)
+STEP_NODES: Final = 256
+
+
+def condition_gauges(state: State) -> Steps[GaugeTable]:
+    """Return the series; the state may change whenever this yields."""
+    counts: dict[str, Counter[ConditionStatus]] = defaultdict(Counter)
+    for step, node in enumerate([*state.nodes.values()], 1):
+        for name, condition in (node.conditions or {}).items():
+            counts[name][condition.status] += 1
+        if step % STEP_NODES == 0:
+            yield
+    names = sorted(
+        counts, key=lambda name: (-counts[name][ConditionStatus.UNHEALTHY], name)
+    )
+    for name in names[NAMES_MAX:]:
+        counts[OTHERS].update(counts.pop(name))
+    table = gauge_table(CONDITIONS_GAUGE)
+    for name in sorted(counts):
+        for status in ConditionStatus:
+            table.add([counts[name][status]], condition=name, status=status.value)
+    return table
+
+
+# Node rules.
+
+RULE_GAUGES: Final = {
+    "nodestate_rule_nodes_closed": "Nodes that a rule holds.",
+    "nodestate_rule_nodes_needing_room": "Held nodes whose drain waits for room.",
+    "nodestate_rule_nodes_waiting": "Nodes that a rule should close, but has not.",
+    "nodestate_rule_suspended": "1 if a rule is suspended.",
+}
+
+
+def rule_gauges(state: State, now_ns: int) -> Steps[GaugeTable]:
+    """Return the gauges; filters are tried only on unhealthy nodes."""
+    rules = [state.node_rules[name] for name in state.node_rule_names]
+    view, table = pinned(state) if rules else state, gauge_table(*RULE_GAUGES)
+    for rule in rules:
+        yield
+        held = [one for one in cases_of(view, rule.name) if is_held(view, one)]
+        waiting = []
+        with suppress(
+            RequestError
+        ):  # the leader reports a filter that does not compile
+            waiting = yield from _waiting(view, rule, now_ns)
+        postponed_count = (rule.action is Action.DRAIN) * sum(
+            ailment_of(rule, view.nodes[one.node_key], one) is not None
+            for one in held
+            if one.postponed
+        )
+        is_suspended = rule.standing is Standing.SUSPENDED
+        values = len(held), postponed_count, len(waiting), int(is_suspended)
+        table.add(values, rule=rule.name)
+    return table
+
+
+def _waiting(state: State, rule: NodeRule, now_ns: int) -> Steps[list[NodeKey]]:
+    wanted = RuleFilter(rule)
+
+    def is_waiting(key: NodeKey) -> bool:
+        node, case = state.nodes[key], state.rule_cases.get(case_key(rule.name, key))
+        condition = ailment_of(rule, node, case)
+        if condition is None or condition.since.ns + rule.for_ > now_ns:
+            return False
+        return not is_held(state, case) and wanted.matches(node)
+
+    return filtered(is_waiting, list(state.unhealthy_keys))
