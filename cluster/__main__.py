@@ -8,9 +8,17 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
-from cluster import by_hand
-from cluster.arguments import above_zero, count
 from cluster.bench.command import add_bench_arguments, run_bench
+from cluster.commands import by_hand
+from cluster.commands.arguments import above_zero, count
+from cluster.commands.report import add_report_arguments, run_report
+from cluster.commands.run import (
+    add_replay_arguments,
+    add_run_arguments,
+    replay,
+    run_scenarios,
+)
+from cluster.commands.soak import SoakOptions, run_soak
 from cluster.flaws.museum import (
     add_museum_arguments,
     add_mutants_arguments,
@@ -20,9 +28,6 @@ from cluster.flaws.museum import (
 from cluster.foreign.storm import add_foreign_arguments, run_foreign
 from cluster.real.doctor import run_doctor
 from cluster.real.storm import add_storm_arguments, run_storm
-from cluster.report import add_report_arguments, run_report
-from cluster.run import add_replay_arguments, add_run_arguments, replay, run_scenarios
-from cluster.soak import SoakOptions, run_soak
 from nodestate.cli.terminal import open_streams, restart_in_utf8
 from nodestate.local.ending import EXIT_FAILED, ClusterError, interrupted_at_end
 

@@ -11,7 +11,7 @@ a `type`:
 - `replacement`: a member that was replaced by an empty one;
 - `fault`: an injected fault, and its observed effect;
 - `server`: a server's status: role, term, indexes, digest of its state;
-- `entry`: an entry of the log, and what it does to nodes (`cluster.logs` reads them);
+- `entry`: an entry of the log, and what it does to nodes (`checkers.logs` reads them);
 - `remark`: a violation that the lab saw directly, such as a server that exited.
 
 Times are integer nanoseconds since the run began, by the lab's one clock. Equal times

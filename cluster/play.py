@@ -11,10 +11,12 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from cluster.clients import is_set
 from cluster.faults.catalogue import CATALOGUE, Act
 from cluster.history import Fault
-from cluster.operations import (
+from cluster.scenario import Scenario, Step
+from cluster.stage import LEADER, Engine, Stage
+from cluster.workload.clients import is_set
+from cluster.workload.operations import (
     ClientStep,
     Contend,
     Follow,
@@ -22,8 +24,6 @@ from cluster.operations import (
     VariableStep,
     WorkStep,
 )
-from cluster.scenario import Scenario, Step
-from cluster.stage import LEADER, Engine, Stage
 
 AGAIN_MS: Final = 3000
 """The least duration of a fault that is repeated because it had no effect."""

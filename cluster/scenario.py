@@ -26,8 +26,8 @@ from msgspec import Meta
 
 from cluster.faults.catalogue import CATALOGUE, CONDITIONS, FaultKind, Value
 from cluster.history import Part
-from cluster.operations import Operation, Workload
 from cluster.stage import TARGETS, Engine, names_of
+from cluster.workload.operations import Operation, Workload
 from nodestate.config.settings import ServerConfig
 from nodestate.model.versions import LATEST_VERSION
 

@@ -12,10 +12,10 @@ from enum import StrEnum
 from random import Random
 from typing import Any, Final, Literal, NamedTuple
 
-from cluster.clients import Clients
 from cluster.history import LAB_WORKS, AnyRecord, Remark
 from cluster.inside.orders import DiskOrder
-from cluster.variables import VariableClients
+from cluster.workload.clients import Clients
+from cluster.workload.variables import VariableClients
 from nodestate.testing.simulated.network import Hindrance
 
 LEADER: Final = "leader"

@@ -2,8 +2,8 @@
 
 import argparse
 
-from cluster import by_hand
 from cluster.__main__ import Run, main
+from cluster.commands import by_hand
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(prog="scripts/run")

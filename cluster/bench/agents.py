@@ -17,7 +17,7 @@ from typing import Any, Final
 import msgspec
 
 from cluster.bench.load import Request, in_parallel, read_chunks
-from cluster.fleet import make_node, node_id, secret_id
+from cluster.workload.fleet import make_node, node_id, secret_id
 from nodestate.config.settings import split_address
 from nodestate.model.text import Timestamp
 from nodestate.rpc.client import RpcClient
@@ -64,7 +64,7 @@ async def register_nodes(address: str, numbers: range) -> None:
 
 
 class Agents:
-    """Reports for the nodes of `cluster.fleet`, through the servers in turn.
+    """Reports for the nodes of `workload.fleet`, through the servers in turn.
 
     With `do_tasks_end`, the first report of an allocation says that it is complete.
     """

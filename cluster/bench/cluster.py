@@ -18,7 +18,7 @@ import psutil
 
 from cluster.bench import slices
 from cluster.bench.load import Load, LoadPlan, Request
-from cluster.fleet import make_fleet, node_id
+from cluster.workload.fleet import make_fleet, node_id
 from nodestate.config.settings import ServerConfig
 from nodestate.local.probe import open_session, wait_for_leader
 from nodestate.local.processes import (

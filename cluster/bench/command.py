@@ -6,7 +6,6 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from cluster.arguments import above_zero, count
 from cluster.bench import (
     comparisons,
     dispatches,
@@ -29,6 +28,7 @@ from cluster.bench.cluster import THIS, Sides, laid_out_cluster
 from cluster.bench.report import Report
 from cluster.bench.rounds import Rounds
 from cluster.bench.steps import STEPS
+from cluster.commands.arguments import above_zero, count
 from nodestate.local.ending import (
     EXIT_FAILED,
     EXIT_OK,

@@ -30,7 +30,7 @@ from cluster.bench.cluster import (
 from cluster.bench.load import Load, LoadPlan, Request
 from cluster.bench.report import Report, clients_text
 from cluster.bench.requests import SETTLE_S, WATCHED_NODE, wake_watchers
-from cluster.fleet import secret_id
+from cluster.workload.fleet import secret_id
 
 NOMAD: Final = "nomad"
 CLIENTS: Final = 64

@@ -45,7 +45,7 @@ QUICK: Final = Sizes(200, 2_000, wave=250, warm_up=250, collected=2_000, dead=1_
 QUEUE_NODES: Final = 10
 PLACES_PER_NODE: Final = 10
 TASK_MEMORY_MB: Final = 6000
-"""A node of `cluster.fleet` has room for `PLACES_PER_NODE` such tasks."""
+"""A node of `workload.fleet` has room for `PLACES_PER_NODE` such tasks."""
 PARENT: Final = "queue"
 DISPATCH: Final = put(f"/v1/job/{PARENT}/dispatch", JobID=PARENT)
 METRICS_READS: Final = 9

@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from cluster.bench.agents import TASK
-from cluster.fleet import make_node, node_id, secret_id
+from cluster.workload.fleet import make_node, node_id, secret_id
 from nodestate.calls.problems import NO_LEADER
 from nodestate.errors import RpcError
 from nodestate.model.text import NANOSECONDS, Timestamp
@@ -53,7 +53,7 @@ EMPTY_EVENT: Final = {
 
 
 class FleetAgent:
-    """The agent of one node of `cluster.fleet`; `errors` counts failed calls by their text.
+    """The agent of one node of `workload.fleet`; `errors` counts failed calls by their text.
 
     `heard_at_s` is when the last heartbeat that was answered had been sent. `is_level` says
     whether it has read its allocations since `run` began, and has reported on all.

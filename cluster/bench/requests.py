@@ -21,7 +21,7 @@ from cluster.bench.cluster import (
 from cluster.bench.load import Load, LoadPlan, Request, Watcher, fan_out
 from cluster.bench.report import Report, clients_text, median_rate
 from cluster.checkers.growth import memory_mib
-from cluster.fleet import node_id
+from cluster.workload.fleet import node_id
 from nodestate.local.processes import stop_all
 
 NODE_COUNT: Final = 5000

@@ -21,7 +21,7 @@ from cluster.bench.load import Connections, Request, in_parallel
 from cluster.bench.report import Report
 from cluster.bench.rounds import Measured, Round, Rounds, measure_in_rounds
 from cluster.bench.steps import Run
-from cluster.fleet import node_id, secret_id
+from cluster.workload.fleet import node_id, secret_id
 from nodestate.errors import RpcError
 from nodestate.model.service import id_prefix
 from nodestate.model.text import NANOSECONDS

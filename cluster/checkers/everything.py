@@ -11,9 +11,9 @@ from cluster.checkers.servers import (
     check_replicas,
 )
 from cluster.checkers.variables import check_variables
+from cluster.checkers.verdicts import Verdict, Wrong, inconclusive, violated
 from cluster.checkers.watches import check_watches
 from cluster.history import LAB_WORKS, History, Operation, Remark, Watch
-from cluster.verdicts import Verdict, Wrong, inconclusive, violated
 
 
 def check_history(history: History, *, steps_max: int = STEPS_MAX) -> list[Verdict]:

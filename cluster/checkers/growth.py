@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 from typing_extensions import override
 
-from cluster.verdicts import Verdict, Wrong, judge
+from cluster.checkers.verdicts import Verdict, Wrong, judge
 
 PROC: Final = Path("/proc")
 MIB: Final = 1 << 20

@@ -17,8 +17,8 @@ from cluster.checkers.raft import Violation
 from cluster.checkers.registry import REGISTRY, mismatches
 from cluster.checkers.replacements import REPLACED, unexplained_gaps
 from cluster.checkers.rollouts import ROLLOUTS, check_entry, unfinished_deployments
+from cluster.checkers.verdicts import Verdict, Wrong, inconclusive, judge
 from cluster.history import NO_COMMAND, Entry, History, Part, find_gap
-from cluster.verdicts import Verdict, Wrong, inconclusive, judge
 from nodestate.fsm import machine
 from nodestate.fsm.availability import is_canary
 from nodestate.fsm.snapshot import StateLoader

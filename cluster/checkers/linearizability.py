@@ -14,6 +14,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 from cluster.checkers.node_model import STATES, STEPS
+from cluster.checkers.verdicts import Verdict, Wrong, inconclusive, judge
 from cluster.history import (
     ABSENT,
     ALL_NODES,
@@ -24,7 +25,6 @@ from cluster.history import (
     Verb,
     find_gap,
 )
-from cluster.verdicts import Verdict, Wrong, inconclusive, judge
 
 SOME_ORDER: Final = "some order explains each node"
 STEPS_MAX: Final = 500_000

@@ -15,6 +15,7 @@ from operator import attrgetter
 from typing import Final
 
 from cluster.checkers.node_model import STEPS
+from cluster.checkers.verdicts import Verdict, Wrong, inconclusive, judge
 from cluster.history import (
     ABSENT,
     ALL_NODES,
@@ -29,7 +30,6 @@ from cluster.history import (
     list_state,
     node_mark,
 )
-from cluster.verdicts import Verdict, Wrong, inconclusive, judge
 
 NO_LOSS: Final = "no acknowledged write lost"
 TRUTH: Final = "answers are what the log says"

@@ -17,8 +17,8 @@ from cluster.checkers.linearizability import (
     by_node,
 )
 from cluster.checkers.servers import EFFECT, PROGRESS
+from cluster.checkers.verdicts import Verdict, inconclusive, judge
 from cluster.history import ABSENT, Answer, History, Operation, Verb
-from cluster.verdicts import Verdict, inconclusive, judge
 
 ENGINE: Final = "registers"
 LINEARIZABLE: Final = "each register is linearizable"

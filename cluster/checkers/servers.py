@@ -10,8 +10,15 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from cluster.checkers.verdicts import (
+    Verdict,
+    Wrong,
+    held,
+    inconclusive,
+    judge,
+    violated,
+)
 from cluster.history import Answer, Fault, History, Operation, ServerState, Verb
-from cluster.verdicts import Verdict, Wrong, held, inconclusive, judge, violated
 
 ALIKE: Final = "all servers are in one state"
 ELECTION: Final = "one leader a term"

@@ -9,9 +9,9 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from cluster.clients import UNANSWERED
+from cluster.checkers.verdicts import Verdict, Wrong, inconclusive, judge
 from cluster.history import NEVER, Answer, History, Part, VariableCall, VariableVerb
-from cluster.verdicts import Verdict, Wrong, inconclusive, judge
+from cluster.workload.clients import UNANSWERED
 from nodestate.fsm.state import State
 
 DECRYPTS: Final = "every acknowledged variable decrypts"

@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from cluster.checkers.log import Replay, Versions
+from cluster.checkers.verdicts import Verdict, Wrong, inconclusive, judge
 from cluster.history import (
     ABSENT,
     NEVER,
@@ -25,7 +26,6 @@ from cluster.history import (
     Watch,
     find_gap,
 )
-from cluster.verdicts import Verdict, Wrong, inconclusive, judge
 
 FORWARD: Final = "watchers never go back"
 SHOWN: Final = "watchers are shown what was so"

@@ -15,9 +15,9 @@ from cluster.faults.catalogue import Act, fault
 from cluster.faults.disks import slow_syncs
 from cluster.faults.links import both_ways, outward
 from cluster.faults.processes import allow_to_die
-from cluster.fleet import make_node
 from cluster.inside.orders import JOURNAL
 from cluster.real.packets import Loss
+from cluster.workload.fleet import make_node
 from nodestate.config.settings import split_address
 from nodestate.testing.relay import CLIENTS
 from nodestate.testing.simulated.network import Hindrance

@@ -4,12 +4,12 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import Final
 
-from cluster.clients import Request
 from cluster.faults.catalogue import Act, fault
 from cluster.faults.disks import slow_syncs
 from cluster.faults.links import isolated, reset
 from cluster.history import ALL_NODES, Answer, Verb
 from cluster.stage import Engine
+from cluster.workload.clients import Request
 
 STARVED_S: Final = 2.0
 SNAPSHOTS_MAX: Final = 15

@@ -6,9 +6,9 @@ from contextlib import ExitStack, contextmanager
 from typing import Any, Final, NamedTuple
 from unittest import mock
 
-from cluster.generator import draw_scenario
-from cluster.run import play_one
+from cluster.commands.run import play_one
 from cluster.scenario import Scenario
+from cluster.scenarios.generator import draw_scenario
 from cluster.simulation.storm import Played
 from nodestate.replication.cluster_time import ClusterClock
 

@@ -9,7 +9,7 @@ from typing_extensions import override
 from cluster.checkers.devices import DEVICES_ASKED, DEVICES_ONCE
 from cluster.checkers.node_rules import BUDGET, CAUSE, DUE, REPAIRED_ONCE, REPORTS_KEPT
 from cluster.flaws.catalogue import Patches, flaw, instead_of
-from cluster.generator import HEALTH
+from cluster.scenarios.generator import HEALTH
 from nodestate.api.endpoints import conditions
 from nodestate.fsm import capacity, cases, node_rules, plans, rules
 from nodestate.fsm.state import State

@@ -6,7 +6,7 @@ from typing import Any
 from cluster.checkers.keys import KEYS_KEPT
 from cluster.checkers.variables import DECRYPTS
 from cluster.flaws.catalogue import Patches, flaw, instead_of
-from cluster.generator import VARIABLES
+from cluster.scenarios.generator import VARIABLES
 from nodestate.calls import keyring
 from nodestate.calls.keyring import Cipher, Keyring
 from nodestate.replication.administration import Administration

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from cluster.checkers.locks import FENCING, FREED, GUARDED, LOCK_KEPT, ONE_HOLDER
 from cluster.flaws.catalogue import Patches, flaw, instead_of
-from cluster.generator import LOCKS
+from cluster.scenarios.generator import LOCKS
 from nodestate.api.call import HttpCall
 from nodestate.api.endpoints import variables as endpoints
 from nodestate.fsm import restores, rules, variables

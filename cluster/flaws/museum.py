@@ -18,10 +18,10 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from cluster.checkers.raft import Violation
+from cluster.commands.run import be_quiet, in_workers, play_one
 from cluster.faults.catalogue import CATALOGUE
 from cluster.flaws import FLAWS, find, is_shown, play_broken
 from cluster.real.servers import CHECKOUT
-from cluster.run import be_quiet, in_workers, play_one
 from cluster.scenario import Exhibit, Scenario, read_scenario
 from cluster.simulation.storm import Played
 from nodestate.local.ending import EXIT_FAILED, EXIT_OK, ClusterError

@@ -13,7 +13,7 @@ from cluster.checkers.raft import STATE_MACHINE_SAFETY
 from cluster.checkers.replacements import REPLACED
 from cluster.checkers.rollouts import ROLLOUTS
 from cluster.flaws.catalogue import Patches, WallClock, flaw, instead_of
-from cluster.generator import WORK
+from cluster.scenarios.generator import WORK
 from cluster.simulation.jobs import BEATS, QUIET
 from nodestate.calls import agents
 from nodestate.clock import in_slices

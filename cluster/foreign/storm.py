@@ -17,9 +17,11 @@ from typing import Final
 import aiohttp
 from msgspec.structs import replace
 
-from cluster.arguments import above_zero
 from cluster.checkers.registers import ENGINE, SWAPPED_TO, VALUES
 from cluster.checkers.servers import PROGRESS
+from cluster.checkers.verdicts import Result, overall
+from cluster.commands.arguments import above_zero
+from cluster.commands.report import report
 from cluster.faults.catalogue import Value
 from cluster.foreign.stage import NO_ANSWER, ForeignServer, ForeignStage
 from cluster.foreign.system import System, addresses, load_adapter, read_system
@@ -36,9 +38,7 @@ from cluster.history import (
 from cluster.play import Player
 from cluster.real.doctor import enter_own_network, examine
 from cluster.real.run import recording
-from cluster.report import report
 from cluster.scenario import Scenario, Step
-from cluster.verdicts import Result, overall
 from nodestate.local.ending import (
     EXIT_FAILED,
     EXIT_OK,

@@ -9,15 +9,15 @@ from typing import Final
 from msgspec.structs import replace
 from typing_extensions import override
 
-from cluster import operations as ops
-from cluster.agents import MS
 from cluster.checkers.jobs import unfinished_in
 from cluster.checkers.launches import SILENT_S_MAX
-from cluster.clients import is_set
-from cluster.generator import JOBS, WorkDraw, with_services
 from cluster.history import Part
-from cluster.jobs import LOOK_S, SPARES, Jobs, identity_of, job_of
 from cluster.real.stage import RealStage
+from cluster.scenarios.generator import JOBS, WorkDraw, with_services
+from cluster.workload import operations as ops
+from cluster.workload.agents import MS
+from cluster.workload.clients import is_set
+from cluster.workload.jobs import LOOK_S, SPARES, Jobs, identity_of, job_of
 from nodestate.agents.assignments import Assignment
 from nodestate.agents.identities import Identity
 from nodestate.agents.links import HttpLink, Link

@@ -14,8 +14,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from cluster.checkers.jobs import state_in
+from cluster.checkers.logs import LogError, read_logs
 from cluster.checkers.variables import kept_in
-from cluster.clients import ATTEMPTS_MAX, Request
 from cluster.faults.catalogue import Value
 from cluster.history import (
     ALL_NODES,
@@ -31,8 +31,6 @@ from cluster.history import (
     Verb,
 )
 from cluster.inside.orders import FLAW_VARIABLE
-from cluster.logs import LogError, read_logs
-from cluster.operations import Workload
 from cluster.play import Player
 from cluster.real.jobs import RealJobs
 from cluster.real.packets import Packets
@@ -40,6 +38,8 @@ from cluster.real.servers import LOGS_NAME
 from cluster.real.stage import LOOK_S, RealStage
 from cluster.scenario import Scenario, Step
 from cluster.stage import WHOLE_S
+from cluster.workload.clients import ATTEMPTS_MAX, Request
+from cluster.workload.operations import Workload
 from nodestate import __version__
 from nodestate.local.ending import ClusterError
 from nodestate.local.processes import Setting

@@ -12,8 +12,6 @@ from typing import Any, Final
 import aiohttp
 import msgspec
 
-from cluster.clients import KEYLESS, Reply, Request
-from cluster.fleet import make_node, node_id, secret_id
 from cluster.history import (
     ABSENT,
     ALL_NODES,
@@ -25,7 +23,9 @@ from cluster.history import (
     node_mark,
     node_state,
 )
-from cluster.variables import Answered, answer_of
+from cluster.workload.clients import KEYLESS, Reply, Request
+from cluster.workload.fleet import make_node, node_id, secret_id
+from cluster.workload.variables import Answered, answer_of
 from nodestate.model.node import ELIGIBLE, INELIGIBLE
 from nodestate.model.outcome import NOT_YET
 
@@ -38,7 +38,7 @@ ASK_S: Final = 5.0
 DRAIN_NS: Final = 3_600_000_000_000
 DIGEST_LENGTH: Final = 16
 NODE: Final = re.compile("n([0-9]{1,7})")
-"""A scenario's name for a node of `cluster.fleet`; any other name is a node id."""
+"""A scenario's name for a node of `workload.fleet`; any other name is a node id."""
 _VARIABLE_REQUESTS: Final = {
     VariableVerb.PUT: ("POST", "/v1/var/{}"),
     VariableVerb.DELETE: ("DELETE", "/v1/var/{}"),
@@ -172,7 +172,7 @@ def to_request(
 ) -> tuple[str, dict[str, Any]]:
     """Return the path and the body of a write to a node.
 
-    `number` is the node's number in `cluster.fleet`; `word` is a node event's message.
+    `number` is the node's number in `workload.fleet`; `word` is a node event's message.
     """
     path = f"/v1/node/{node}"
     secret = {"SecretID": secret_id(number)}

@@ -17,7 +17,6 @@ import msgspec
 from msgspec.structs import replace
 from typing_extensions import override
 
-from cluster.clients import Clients
 from cluster.history import LAB_WORKS, AnyRecord, ServerState
 from cluster.inside.orders import CLOCK_ORDER, DiskOrder, Orders
 from cluster.inside.power_loss import lose_power
@@ -36,7 +35,8 @@ from cluster.stage import (
     Members,
     Stage,
 )
-from cluster.variables import VariableClients
+from cluster.workload.clients import Clients
+from cluster.workload.variables import VariableClients
 from nodestate.calls.keyring import KEYRING_FILE
 from nodestate.local.probe import ASK_S, DOWN, Standing, open_session
 from nodestate.local.processes import Setting, lay_out, stop_all

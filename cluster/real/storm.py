@@ -15,11 +15,10 @@ from typing import Any, Final
 import aiohttp
 import msgspec
 
-from cluster.arguments import above_zero, count
-from cluster.clients import WEIGHTS, Clients
+from cluster.commands.arguments import above_zero, count
+from cluster.commands.report import exit_code, fault_table, report
+from cluster.commands.run import load_scenario
 from cluster.flaws import FLAWS
-from cluster.fleet import make_node
-from cluster.generator import draw_storm
 from cluster.history import (
     Answer,
     Fault,
@@ -30,7 +29,16 @@ from cluster.history import (
     read_history,
 )
 from cluster.inside.orders import FLAW_VARIABLE
-from cluster.operations import (
+from cluster.real.doctor import enter_own_network, examine
+from cluster.real.packets import Packets
+from cluster.real.run import HISTORY_NAME, play_real, stage_for
+from cluster.real.sender import NODE, HttpSender
+from cluster.scenario import Scenario, encode_scenario
+from cluster.scenarios.generator import draw_storm
+from cluster.stage import Engine
+from cluster.workload.clients import WEIGHTS, Clients
+from cluster.workload.fleet import make_node
+from cluster.workload.operations import (
     ClientStep,
     Contend,
     Follow,
@@ -40,14 +48,6 @@ from cluster.operations import (
     WorkStep,
     Write,
 )
-from cluster.real.doctor import enter_own_network, examine
-from cluster.real.packets import Packets
-from cluster.real.run import HISTORY_NAME, play_real, stage_for
-from cluster.real.sender import NODE, HttpSender
-from cluster.report import exit_code, fault_table, report
-from cluster.run import load_scenario
-from cluster.scenario import Scenario, encode_scenario
-from cluster.stage import Engine
 from nodestate.local.ending import ClusterError, call_at_end
 from nodestate.local.probe import open_session
 

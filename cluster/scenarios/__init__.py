@@ -1,1 +1,1 @@
-"""The directory of the named scenarios, one per file."""
+"""The named scenarios, one per file, and the `generator`, which draws others from seeds."""

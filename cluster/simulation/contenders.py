@@ -11,11 +11,11 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from cluster.agents import MS
 from cluster.checkers.locks import FREED, Tenure
-from cluster.operations import Contend
 from cluster.simulation.stage import SimulatedStage
 from cluster.stage import LEADER
+from cluster.workload.agents import MS
+from cluster.workload.operations import Contend
 from nodestate.api.locks import ACQUIRE, RELEASE, RENEW
 from nodestate.model.outcome import LOCK_NOT_HELD, LOCKED
 

@@ -11,19 +11,19 @@ import msgspec
 from msgspec.structs import replace
 from typing_extensions import override
 
-from cluster import operations as ops
-from cluster.agents import MS, is_broken
 from cluster.checkers.jobs import REST, unfinished
 from cluster.checkers.node_rules import PER_RACK, Acknowledged
 from cluster.checkers.raft import OP
 from cluster.checkers.registry import REGISTRY, mismatches
 from cluster.checkers.replacements import REPLACED, shown_as_live
 from cluster.checkers.variables import kept_in
-from cluster.jobs import LOOK_S, Jobs, identity_of, job_of
 from cluster.simulation.agent_rpc import NomadLink, RpcPorts
 from cluster.simulation.sender import DEADLINE_S, KEYS_S_MAX, DirectCall, ask_blocking
 from cluster.simulation.servers import SimulatedCluster, SimulatedServer
 from cluster.simulation.stage import SimulatedStage
+from cluster.workload import operations as ops
+from cluster.workload.agents import MS, is_broken
+from cluster.workload.jobs import LOOK_S, Jobs, identity_of, job_of
 from nodestate.agents.assignments import AssignedJob, Assignment, Listing, Report
 from nodestate.agents.identities import Identity
 from nodestate.agents.links import WATCH_S, HttpLink, Link

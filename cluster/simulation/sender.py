@@ -19,7 +19,6 @@ from typing_extensions import override
 
 from cluster.checkers.log import LINEARIZABLE
 from cluster.checkers.raft import ENDINGS, WATCHERS
-from cluster.clients import Reply, Request
 from cluster.history import (
     ABSENT,
     OWNER,
@@ -36,7 +35,8 @@ from cluster.simulation.servers import (
     SimulatedServer,
     table_index,
 )
-from cluster.variables import Answered, answer_of
+from cluster.workload.clients import Reply, Request
+from cluster.workload.variables import Answered, answer_of
 from nodestate.api.call import HttpCall, contact_lines
 from nodestate.api.endpoints import variables
 from nodestate.api.replies import Reply as HttpReply

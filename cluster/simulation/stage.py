@@ -9,7 +9,6 @@ from msgspec.structs import replace
 from typing_extensions import override
 
 from cluster.checkers.raft import NO_SURPRISE
-from cluster.clients import Clients, is_set
 from cluster.history import AnyRecord, History, ServerState
 from cluster.inside.orders import SNAPSHOT, DiskOrder, Effect
 from cluster.simulation.sender import DEADLINE_S, DirectSender
@@ -25,7 +24,8 @@ from cluster.stage import (
     Members,
     Stage,
 )
-from cluster.variables import VariableClients
+from cluster.workload.clients import Clients, is_set
+from cluster.workload.variables import VariableClients
 from nodestate.calls.keyring import KEYRING_FILE
 from nodestate.config.settings import split_address
 from nodestate.errors import (

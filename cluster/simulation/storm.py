@@ -18,6 +18,7 @@ from cluster.checkers.everything import check_history
 from cluster.checkers.jobs import DRAINS, Reference, WorkJudge, left_behind
 from cluster.checkers.keys import KEYS_KEPT
 from cluster.checkers.locks import check_locks
+from cluster.checkers.logs import Found, changes_of, to_entries
 from cluster.checkers.node_rules import RuleJudge
 from cluster.checkers.raft import (
     NO_SURPRISE,
@@ -28,12 +29,10 @@ from cluster.checkers.raft import (
     Violation,
 )
 from cluster.checkers.servers import PROGRESS, RENEWED
-from cluster.clients import UNANSWERED, Request
-from cluster.generator import moves_time_far, operations_of
 from cluster.history import Answer, History, Run, Verb
-from cluster.logs import Found, changes_of, to_entries
 from cluster.play import Player
 from cluster.scenario import Scenario
+from cluster.scenarios.generator import moves_time_far, operations_of
 from cluster.simulation.consumers import Consumers
 from cluster.simulation.contenders import Contenders
 from cluster.simulation.jobs import (
@@ -46,6 +45,7 @@ from cluster.simulation.servers import SimulatedCluster, SimulatedServer
 from cluster.simulation.stage import SimulatedStage
 from cluster.simulation.travellers import Traveller
 from cluster.stage import Engine
+from cluster.workload.clients import UNANSWERED, Request
 from nodestate.calls import agents
 from nodestate.errors import NodestateError
 from nodestate.fsm.snapshot import encode_pieces

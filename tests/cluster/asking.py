@@ -5,12 +5,12 @@ import time
 from contextlib import asynccontextmanager
 
 from cluster.checkers.everything import check_history
-from cluster.clients import Clients
+from cluster.checkers.logs import read_logs
+from cluster.checkers.verdicts import Result
 from cluster.history import Answer, Fault, History, Operation, Verb
-from cluster.logs import read_logs
-from cluster.operations import Workload
 from cluster.real.sender import HttpSender
-from cluster.verdicts import Result
+from cluster.workload.clients import Clients
+from cluster.workload.operations import Workload
 from tests.cluster.running import wait_until
 
 WRITES_BETWEEN = 40

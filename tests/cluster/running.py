@@ -11,7 +11,7 @@ import json
 import aiohttp
 import msgspec
 
-from cluster.fleet import make_node, node_id, secret_id
+from cluster.workload.fleet import make_node, node_id, secret_id
 from nodestate.local.probe import ask_server, wait_for_leader
 from nodestate.local.processes import ServerProcess, lay_out
 

@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from cluster.fleet import make_node, node_id
+from cluster.workload.fleet import make_node, node_id
 from tests.cluster.running import Answer
 from tests.conformance.rows import rows
 

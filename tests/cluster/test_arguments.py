@@ -4,7 +4,7 @@ from argparse import ArgumentTypeError
 
 import pytest
 
-from cluster.arguments import above_zero, count, server_counts
+from cluster.commands.arguments import above_zero, count, server_counts
 
 
 def test_what_can_be_used_is_returned():

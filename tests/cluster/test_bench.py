@@ -37,7 +37,7 @@ from cluster.bench.comparisons import Trial, report_against
 from cluster.bench.load import Connections, Load, LoadPlan, Request, Watcher, fan_out
 from cluster.bench.report import Report
 from cluster.bench.rounds import Measured, Rounds, measure_in_rounds, ratio
-from cluster.fleet import make_fleet, node_id
+from cluster.workload.fleet import make_fleet, node_id
 
 
 def values(report):

@@ -10,7 +10,7 @@ from cluster.bench import cluster, fleet, fleet_agents, nomad
 from cluster.bench.fleet import Fleet, FleetSizes, Harm, find_harm
 from cluster.bench.fleet_agents import FleetAgent
 from cluster.bench.steps import job
-from cluster.fleet import node_id
+from cluster.workload.fleet import node_id
 from nodestate.local.processes import ServerProcess, take_free_ports
 from nodestate.model.command import SERVER, MissHeartbeats
 from nodestate.model.node_id import node_key

@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 
 from cluster.__main__ import main
-from cluster.by_hand import open_cluster
-from cluster.fleet import make_node
+from cluster.commands.by_hand import open_cluster
 from cluster.real.servers import CHECKOUT
+from cluster.workload.fleet import make_node
 from nodestate.cli.cluster.up import to_table
 from nodestate.client import SyncClient
 from nodestate.config.settings import split_address

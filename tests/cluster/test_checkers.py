@@ -16,6 +16,7 @@ from cluster.checkers.servers import (
     check_progress,
     check_replicas,
 )
+from cluster.checkers.verdicts import Result, overall
 from cluster.checkers.watches import WOKEN, check_watches
 from cluster.history import (
     LAB_WORKS,
@@ -32,7 +33,6 @@ from cluster.history import (
     Watch,
 )
 from cluster.imagined import Drawn, draw_history
-from cluster.verdicts import Result, overall
 from tests.cluster.told import told
 
 DRAWN = Drawn(200)

@@ -5,9 +5,9 @@ import itertools
 
 import pytest
 
-from cluster.clients import Clients, Reply, Request
 from cluster.history import Answer, History, Verb
-from cluster.operations import Workload
+from cluster.workload.clients import Clients, Reply, Request
+from cluster.workload.operations import Workload
 from nodestate.testing.simulated import loop
 
 

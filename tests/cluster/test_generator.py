@@ -4,17 +4,17 @@ import pytest
 from hypothesis import given, strategies as st
 
 from cluster.faults.catalogue import CATALOGUE
-from cluster.generator import (
+from cluster.history import Part
+from cluster.scenario import Scenario, decode_scenario, encode_scenario
+from cluster.scenarios.generator import (
     SCENARIOS,
     VARIABLES,
     draw_scenario,
     draw_storm,
     operations_of,
 )
-from cluster.history import Part
-from cluster.operations import Workload, Write
-from cluster.scenario import Scenario, decode_scenario, encode_scenario
 from cluster.stage import Engine
+from cluster.workload.operations import Workload, Write
 
 SEEDS = st.integers(0, 1_000_000)
 

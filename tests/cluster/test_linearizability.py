@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from cluster.checkers.linearizability import Search, check_by_search
 from cluster.checkers.node_model import STATES, STEPS
+from cluster.checkers.verdicts import Result
 from cluster.history import (
     ABSENT,
     NEVER,
@@ -20,7 +21,6 @@ from cluster.history import (
     Verb,
 )
 from cluster.imagined import Drawn, draw_history
-from cluster.verdicts import Result
 from tests.cluster.told import told
 
 seeds = st.integers(0, 1 << 32)

@@ -15,6 +15,7 @@ from cluster.checkers.log import (
     check_bodies,
     check_by_log,
 )
+from cluster.checkers.verdicts import Result, overall
 from cluster.history import (
     ABSENT,
     ALL_NODES,
@@ -29,7 +30,6 @@ from cluster.history import (
     node_mark,
 )
 from cluster.imagined import Drawn, draw_history
-from cluster.verdicts import Result, overall
 from tests.cluster.told import told
 
 DRAWN = Drawn(OPERATIONS_MIN, node_count=3, drain_end_share=0.3, unknown_share=0)

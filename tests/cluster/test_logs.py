@@ -6,11 +6,11 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from cluster.clients import WEIGHTS
-from cluster.fleet import node_id
+from cluster.checkers.logs import Found, LogError, merge_logs, parse_journal, to_entries
 from cluster.history import NO_COMMAND, Change, Entry, Verb
-from cluster.logs import Found, LogError, merge_logs, parse_journal, to_entries
 from cluster.simulation.sender import command_of
+from cluster.workload.clients import WEIGHTS
+from cluster.workload.fleet import node_id
 from nodestate.model.command import (
     Command,
     CompletedDrain,

@@ -5,9 +5,9 @@ import structlog
 
 from cluster.__main__ import main
 from cluster.checkers.raft import DURABLE
+from cluster.commands.run import be_quiet
 from cluster.flaws import FLAWS, museum
 from cluster.flaws.museum import Piece, look_for, read_pieces, show
-from cluster.run import be_quiet
 from cluster.scenario import Exhibit, Scenario
 
 PIECES = list(read_pieces())

@@ -3,9 +3,9 @@
 from hypothesis import given, strategies as st
 
 from cluster.checkers.node_model import STATES, STEPS
-from cluster.clients import WEIGHTS
 from cluster.history import ABSENT, Answer, Verb
 from cluster.simulation.sender import _ANSWERS, command_of, state_of
+from cluster.workload.clients import WEIGHTS
 from nodestate.fsm.machine import apply
 from nodestate.fsm.state import State
 from nodestate.model.command import CompletedDrain, CompleteDrains, RaiseVersion

@@ -7,13 +7,13 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from cluster import report
+from cluster.checkers.verdicts import Wrong, held, inconclusive, violated
+from cluster.commands import report
+from cluster.commands.report import to_page
 from cluster.faults.catalogue import CATALOGUE
 from cluster.history import ABSENT, NEVER, Answer, Fault, History, Run, Verb
 from cluster.imagined import Drawn, draw_history
-from cluster.report import to_page
 from cluster.stage import Engine
-from cluster.verdicts import Wrong, held, inconclusive, violated
 from tests.cluster.told import told
 
 

@@ -14,7 +14,7 @@ from nomad.api.exceptions import (
     URLNotFoundNomadException,
 )
 
-from cluster.fleet import make_node, node_id, secret_id
+from cluster.workload.fleet import make_node, node_id, secret_id
 from nodestate.local.processes import take_free_ports
 from tests.cluster.running import POLL_S, SERVING_S, RunningCluster
 from tests.real_server import HttpClient

@@ -8,7 +8,7 @@ from nomad.api.exceptions import (
     URLNotFoundNomadException,
 )
 
-from cluster.fleet import make_node, node_id
+from cluster.workload.fleet import make_node, node_id
 from nodestate.client import SyncClient
 from nodestate.testing import running_cluster
 from tests.cluster.running import SERVING_S, STEADY, kill_all

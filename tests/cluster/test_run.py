@@ -5,9 +5,9 @@ import re
 import pytest
 import structlog
 
-from cluster import run
 from cluster.__main__ import main
 from cluster.checkers.raft import Violation
+from cluster.commands import run
 from cluster.scenario import Scenario, Step, encode_scenario, read_scenario
 from cluster.simulation import storm
 from cluster.simulation.storm import Played

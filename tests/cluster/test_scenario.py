@@ -4,7 +4,6 @@ import pytest
 from hypothesis import given, strategies as st
 
 from cluster.faults.catalogue import CATALOGUE, CONDITIONS
-from cluster.operations import Follow, Read, RunJob, Workload, Write
 from cluster.scenario import (
     Environment,
     Exhibit,
@@ -16,6 +15,7 @@ from cluster.scenario import (
     read_scenario,
 )
 from cluster.stage import TARGETS, Engine
+from cluster.workload.operations import Follow, Read, RunJob, Workload, Write
 
 WHOLE = Scenario(
     name="all that can be said",

@@ -6,13 +6,13 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from cluster import soak
 from cluster.__main__ import main
 from cluster.checkers.growth import Sample, Trend, check_growth, find_trends
 from cluster.checkers.log import check_by_log
+from cluster.commands import soak
+from cluster.commands.soak import SoakOptions, SoakReport, run_soak, to_text
 from cluster.history import read_history
 from cluster.scenario import Step
-from cluster.soak import SoakOptions, SoakReport, run_soak, to_text
 from nodestate.client import Client, Query
 
 PASSED = SoakReport(

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from cluster.checkers.servers import check_replacements
 from cluster.checkers.variables import KEY_CHANGES, READ_BACK_MIN, check_variables
+from cluster.checkers.verdicts import Result
 from cluster.history import (
     Answer,
     History,
@@ -16,7 +17,6 @@ from cluster.history import (
     VariableCall,
     VariableVerb,
 )
-from cluster.verdicts import Result
 
 
 def call(verb: VariableVerb, **fields) -> VariableCall:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from cluster.verdicts import (
+from cluster.checkers.verdicts import (
     SHOWN_MAX,
     Result,
     Wrong,

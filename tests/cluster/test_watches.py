@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from cluster.checkers.verdicts import Result
 from cluster.checkers.watches import (
     ALONE_NS,
     CUT_OFF,
@@ -28,7 +29,6 @@ from cluster.history import (
     list_state,
     node_mark,
 )
-from cluster.verdicts import Result
 
 S = 1_000_000_000
 ENTRIES = [

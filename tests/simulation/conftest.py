@@ -3,7 +3,7 @@
 import pytest
 import structlog
 
-from cluster.run import be_quiet
+from cluster.commands.run import be_quiet
 
 
 @pytest.fixture(autouse=True)

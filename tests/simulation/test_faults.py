@@ -3,13 +3,13 @@
 import pytest
 
 from cluster.checkers.raft import EXACTLY_ONCE
+from cluster.commands.run import play_one
 from cluster.faults.catalogue import CATALOGUE, Value
 from cluster.flaws import play_broken
-from cluster.generator import SETTINGS
-from cluster.operations import Workload, Write
-from cluster.run import play_one
 from cluster.scenario import Environment, Scenario, Step
+from cluster.scenarios.generator import SETTINGS
 from cluster.stage import FOLLOWER, LEADER, Engine
+from cluster.workload.operations import Workload, Write
 
 SIMULATED = [
     name

@@ -4,8 +4,8 @@ from collections import Counter
 
 import pytest
 
-from cluster.generator import HEALTH
-from cluster.run import play_seeds
+from cluster.commands.run import play_seeds
+from cluster.scenarios.generator import HEALTH
 
 
 @pytest.mark.slow

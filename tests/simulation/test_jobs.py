@@ -5,9 +5,11 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
-from cluster.generator import WORK, draw_scenario
-from cluster.jobs import SPARES
-from cluster.operations import (
+from cluster.commands.run import play_one, play_seeds
+from cluster.scenario import Scenario
+from cluster.scenarios.generator import WORK, draw_scenario
+from cluster.workload.jobs import SPARES
+from cluster.workload.operations import (
     CompleteTask,
     DrainNode,
     Enlist,
@@ -23,8 +25,6 @@ from cluster.operations import (
     SaveState,
     StopJob,
 )
-from cluster.run import play_one, play_seeds
-from cluster.scenario import Scenario
 
 GROUPS = [(1, 3, 8), pytest.param(105, 5, 4, marks=pytest.mark.story), (201, 1, 6)]
 

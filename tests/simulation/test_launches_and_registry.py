@@ -7,12 +7,12 @@ from msgspec.structs import replace
 from cluster.checkers.jobs import check_work
 from cluster.checkers.launches import GO_ON, LAUNCHED_ONCE, SILENT_S_MAX, LaunchJudge
 from cluster.checkers.registry import REGISTRY
+from cluster.checkers.verdicts import Result
 from cluster.history import Entry, History, Part, Run
-from cluster.jobs import job_of
-from cluster.operations import RunJob
 from cluster.scenario import Scenario
 from cluster.simulation.storm import play
-from cluster.verdicts import Result
+from cluster.workload.jobs import job_of
+from cluster.workload.operations import RunJob
 from nodestate.fsm import children, services
 from nodestate.jobspec.defaults import complete_job
 from nodestate.model.command import (

@@ -12,8 +12,8 @@ from cluster.checkers.locks import (
     Tenure,
     check_locks,
 )
-from cluster.generator import LOCKS
-from cluster.run import play_seeds
+from cluster.commands.run import play_seeds
+from cluster.scenarios.generator import LOCKS
 
 
 @pytest.mark.slow

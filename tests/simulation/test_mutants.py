@@ -8,12 +8,12 @@ that chance hardly ever brings about, which have scenarios or schedules directed
 import pytest
 from msgspec.structs import replace
 
+from cluster.commands.run import play_one
 from cluster.flaws import FLAWS, broken, find, is_shown
 from cluster.flaws.museum import read_directed, read_pieces
-from cluster.operations import Write
-from cluster.run import play_one
 from cluster.scenario import Scenario, Step
 from cluster.simulation.jobs import BEATS
+from cluster.workload.operations import Write
 from nodestate.errors import NodestateError
 from nodestate.leader import heartbeats
 from tests.fsm import test_plans

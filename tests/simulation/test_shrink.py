@@ -2,9 +2,9 @@
 
 from hypothesis import given, strategies as st
 
-from cluster.operations import Read, Workload
+from cluster.commands.shrink import shrink
 from cluster.scenario import Environment, Scenario, Step
-from cluster.shrink import shrink
+from cluster.workload.operations import Read, Workload
 
 
 def scenario_of(count: int) -> Scenario:

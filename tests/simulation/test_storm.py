@@ -11,11 +11,10 @@ import pytest
 from cluster.checkers.everything import check_history
 from cluster.checkers.log import ONE_BODY, PROMISES, TRUTH
 from cluster.checkers.raft import Trace
+from cluster.checkers.verdicts import Result
 from cluster.checkers.watches import SHOWN
-from cluster.generator import HEALTH, LOCKS, SCENARIOS, VARIABLES, WORK, draw_scenario
+from cluster.commands.run import play_seeds
 from cluster.history import LAB_WORKS
-from cluster.operations import Workload
-from cluster.run import play_seeds
 from cluster.scenario import (
     Scenario,
     Step,
@@ -23,10 +22,18 @@ from cluster.scenario import (
     encode_scenario,
     read_scenario,
 )
+from cluster.scenarios.generator import (
+    HEALTH,
+    LOCKS,
+    SCENARIOS,
+    VARIABLES,
+    WORK,
+    draw_scenario,
+)
 from cluster.simulation import sender, storm
 from cluster.simulation.stage import SimulatedStage
 from cluster.simulation.storm import play
-from cluster.verdicts import Result
+from cluster.workload.operations import Workload
 from nodestate.model.versions import LATEST_VERSION
 
 SCENARIO_FILES = Path(__file__).parent / "scenarios"

@@ -5,8 +5,8 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
+from cluster.commands.run import play_one
 from cluster.flaws.museum import read_directed
-from cluster.run import play_one
 
 
 @pytest.mark.slow

@@ -5,17 +5,17 @@ import pytest
 from cluster.checkers.keys import KEYS_KEPT, KeyJudge
 from cluster.checkers.raft import Judge
 from cluster.checkers.servers import PROGRESS, RENEWED
-from cluster.operations import (
+from cluster.scenario import Scenario, Step
+from cluster.simulation import storm
+from cluster.simulation.servers import SimulatedCluster
+from cluster.simulation.stage import SimulatedStage
+from cluster.workload.operations import (
     PutVariable,
     RemoveKeys,
     RestoreState,
     RotateKey,
     SaveState,
 )
-from cluster.scenario import Scenario, Step
-from cluster.simulation import storm
-from cluster.simulation.servers import SimulatedCluster
-from cluster.simulation.stage import SimulatedStage
 from nodestate.calls.keyring import KEYRING_FILE, Cipher, Keyring
 from nodestate.errors import RequestError
 from nodestate.leader import rekeying

@@ -4,8 +4,8 @@ import msgspec
 import pytest
 
 from cluster.checkers.jobs import DRAINS, REST, UNITS, check_work
+from cluster.checkers.verdicts import Result
 from cluster.history import Entry, History, Run
-from cluster.verdicts import Result
 from nodestate.model.command import AdmitAgents, Command, CompletedDrain, CompleteDrains
 from nodestate.model.encoding import encode_json
 from nodestate.replication.inspection import redacted

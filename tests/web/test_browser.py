@@ -11,10 +11,10 @@ import pytest
 from msgspec.structs import replace
 from playwright.sync_api import expect
 
-from cluster.fleet import make_fleet, node_id, secret_id
+from cluster.checkers.verdicts import Wrong, held, violated
+from cluster.commands.report import to_page
 from cluster.imagined import Drawn, draw_history
-from cluster.report import to_page
-from cluster.verdicts import Wrong, held, violated
+from cluster.workload.fleet import make_fleet, node_id, secret_id
 from nodestate.client import SyncClient
 from nodestate.storage.applied import APPLIED_FILE
 from nodestate.testing import running_cluster

@@ -7,7 +7,7 @@ import pytest
 from msgspec import json
 from playwright.sync_api import expect
 
-from cluster.fleet import make_fleet, node_id, secret_id
+from cluster.workload.fleet import make_fleet, node_id, secret_id
 from nodestate.agents import tasks
 from nodestate.model.allocation import TaskEvent, TaskState, failure_text
 from nodestate.model.encoding import encode_json

@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from playwright.sync_api import expect
 
-from cluster.fleet import make_fleet, node_id, secret_id
+from cluster.workload.fleet import make_fleet, node_id, secret_id
 from nodestate import __version__
 from tests.rpc.box import until
 from tests.rpc.scripted import scripted_agent

@@ -3,7 +3,6 @@
 import msgspec
 import pytest
 
-from cluster.clients import WEIGHTS
 from cluster.history import (
     ALL_NODES,
     Answer,
@@ -12,6 +11,7 @@ from cluster.history import (
     node_mark,
 )
 from cluster.real.sender import to_answer, to_request, to_seen
+from cluster.workload.clients import WEIGHTS
 
 
 @pytest.mark.parametrize(

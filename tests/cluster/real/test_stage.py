@@ -7,14 +7,14 @@ import pytest
 
 from cluster.checkers.everything import check_history
 from cluster.checkers.jobs import check_work
+from cluster.checkers.verdicts import Result
 from cluster.faults.catalogue import CATALOGUE, Act
-from cluster.fleet import node_id
 from cluster.history import LAB_WORKS, Answer, History, VariableVerb, Verb, read_history
-from cluster.operations import Follow, Read, Write
 from cluster.play import NOBODY, TOO_FEW
 from cluster.real.run import play_real, stage_for
 from cluster.scenario import Scenario, Step, decode_scenario
-from cluster.verdicts import Result
+from cluster.workload.fleet import node_id
+from cluster.workload.operations import Follow, Read, Write
 
 pytestmark = pytest.mark.slow
 

@@ -6,10 +6,10 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.checkers.everything import check_history
+from cluster.checkers.verdicts import Result
 from cluster.history import Answer, Fault, read_history
-from cluster.operations import Follow, Workload, Write
 from cluster.real.storm import OPERATORS, drive, is_playable, read_playable, to_ledger
-from cluster.verdicts import Result
+from cluster.workload.operations import Follow, Workload, Write
 from nodestate.local.ending import ClusterError
 from tests.cluster.running import RunningCluster
 

@@ -6,8 +6,8 @@ from typing import Final
 
 from msgspec.structs import asdict, replace
 
-from cluster.generator import operations_of
 from cluster.scenario import Environment, Scenario, Step
+from cluster.scenarios.generator import operations_of
 
 PLAYS_MAX: Final = 600
 

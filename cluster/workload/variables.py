@@ -14,9 +14,9 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from cluster import operations as ops
-from cluster.clients import UNANSWERED, is_set
 from cluster.history import Answer, VariableCall, VariableVerb
+from cluster.workload import operations as ops
+from cluster.workload.clients import UNANSWERED, is_set
 
 ITEM: Final = "value"
 SHARED_PATHS: Final = ("shared/a", "shared/b", "shared/c")

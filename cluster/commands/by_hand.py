@@ -23,7 +23,7 @@ from nodestate.local.keeper import WATCH_S, Guest, Keeper, shown
 from nodestate.local.processes import ServerProcess, take_free_ports
 from nodestate.testing.relay import Links, Relay
 
-LOCAL: Final = Path(__file__).parent / "local"
+LOCAL: Final = Path(__file__).parents[1] / "local"
 """The default directory of the servers' configuration files."""
 
 Add = Callable[..., argparse.ArgumentParser]

@@ -28,9 +28,7 @@ from cluster.checkers.growth import (
     disk_mib,
     find_trends,
 )
-from cluster.clients import UNANSWERED, Request
-from cluster.fleet import node_id, secret_id
-from cluster.generator import draw_storm
+from cluster.checkers.verdicts import Result, Verdict, overall
 from cluster.history import ALL_NODES, LAB_WORKS, Answer, Verb, read_history
 from cluster.inside.power_loss import archive_of
 from cluster.play import Player
@@ -45,7 +43,9 @@ from cluster.real.run import (
 from cluster.real.servers import LOGS_NAME
 from cluster.real.storm import SCENARIO_NAME, workload_of
 from cluster.scenario import Scenario, encode_scenario
-from cluster.verdicts import Result, Verdict, overall
+from cluster.scenarios.generator import draw_storm
+from cluster.workload.clients import UNANSWERED, Request
+from cluster.workload.fleet import node_id, secret_id
 from nodestate.client import Client, Query
 from nodestate.errors import NodestateError
 from nodestate.local.ending import ClusterError, call_at_end

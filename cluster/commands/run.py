@@ -23,15 +23,15 @@ from typing import Final, TypeVar
 import structlog
 from msgspec.structs import replace
 
-from cluster.arguments import above_zero, count, server_counts
 from cluster.checkers import raft
 from cluster.checkers.raft import Trace, Violation
+from cluster.commands.arguments import above_zero, count, server_counts
+from cluster.commands.report import fault_table, report
+from cluster.commands.shrink import PLAYS_MAX, shrink
 from cluster.faults.catalogue import CATALOGUE
-from cluster.generator import DURATION_MS, SCENARIOS, draw_scenario
 from cluster.history import History, write_history
-from cluster.report import fault_table, report
 from cluster.scenario import Scenario, ScenarioError, encode_scenario, read_scenario
-from cluster.shrink import PLAYS_MAX, shrink
+from cluster.scenarios.generator import DURATION_MS, SCENARIOS, draw_scenario
 from cluster.simulation import storm
 from cluster.simulation.storm import Played
 from cluster.stage import Engine

@@ -18,6 +18,7 @@ from typing import Any, Final
 import msgspec
 
 from cluster.checkers.everything import check_history
+from cluster.checkers.verdicts import Result, Verdict, overall, to_text
 from cluster.faults.catalogue import CATALOGUE
 from cluster.history import (
     NEVER,
@@ -30,7 +31,6 @@ from cluster.history import (
     read_history,
 )
 from cluster.stage import Engine
-from cluster.verdicts import Result, Verdict, overall, to_text
 from nodestate.local.ending import EXIT_FAILED, EXIT_OK, ClusterError
 
 TEMPLATE: Final = Path(__file__).with_name("report.html")

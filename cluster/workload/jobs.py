@@ -1,6 +1,6 @@
 """Agents and operators, for simulated and real servers.
 
-Answers to agents (`cluster.agents`) and operators are not in the history: their effects are
+Answers to agents (`agents`) and operators are not in the history: their effects are
 in the log, which `cluster.checkers.jobs` checks.
 """
 
@@ -14,9 +14,9 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from cluster import operations as ops
-from cluster.agents import BROKEN_COMMAND, MS, Agent, NomadAgent, Task
 from cluster.stage import Stage
+from cluster.workload import operations as ops
+from cluster.workload.agents import BROKEN_COMMAND, MS, Agent, NomadAgent, Task
 from nodestate.agents.agent import NodeAgent, Tally
 from nodestate.agents.identities import FleetSpec, Identity, identities
 from nodestate.agents.links import Link

@@ -16,12 +16,12 @@ from typing import Any, Final, NamedTuple
 from msgspec.structs import replace
 from typing_extensions import override
 
-from cluster import operations as ops
 from cluster.faults.catalogue import CATALOGUE, Value
 from cluster.history import ALL_NODES, Part, Verb
-from cluster.operations import Operation, Workload
 from cluster.scenario import Environment, Scenario, Step
 from cluster.stage import FOLLOWER, LEADER, names_of
+from cluster.workload import operations as ops
+from cluster.workload.operations import Operation, Workload
 from nodestate.model.versions import LATEST_VERSION, PERMITS_VERSION
 
 DURATION_MS: Final = 4000

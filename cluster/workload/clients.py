@@ -12,7 +12,7 @@ from random import Random
 from typing import Final, NamedTuple, Protocol
 
 from cluster.history import ALL_NODES, Answer, Operation, Verb, Watch
-from cluster.operations import Follow, Read, Workload, Write
+from cluster.workload.operations import Follow, Read, Workload, Write
 
 ATTEMPTS_MAX: Final = 4
 RETRY_S: Final = 0.1
