@@ -3,6 +3,7 @@
 import gzip
 import json
 import re
+from graphlib import TopologicalSorter
 from posixpath import dirname, join, normpath
 
 import pytest
@@ -16,6 +17,18 @@ BELOW_UI = {"Origin": "http://localhost", "Referer": "http://localhost/ui/jobs"}
 FROM_PAGE = {"X-Nodestate-Page": "1"}
 FIRST_VIEW_BYTES_MAX = 150_000
 LOADED_AT_ONCE = re.compile(r'(?:from ?|import ?|src=|href=)"(\S+\.(?:js|css|svg))"')
+IMPORTED = re.compile(r'(?:from ?|import ?\(?)"(\S+\.js)"')
+
+
+def imports_of_modules():
+    """Return what each module of the page imports, at once or later."""
+    return {
+        path: [
+            (path.parent / name).resolve()
+            for name in IMPORTED.findall(path.read_text("utf-8"))
+        ]
+        for path in DIRECTORY.resolve().rglob("*.js")
+    }
 
 
 def add_server(api, http="127.0.0.1:5646"):
@@ -72,13 +85,13 @@ async def test_the_page_cannot_be_written(api):
 
 
 async def test_every_module_that_is_imported_is_served(api):
-    for path in DIRECTORY.rglob("*.js"):
-        folder = dirname(f"/ui/assets/{path.relative_to(DIRECTORY)}")
-        for name in re.findall(
-            r'(?:from ?|import\()"(\S+\.js)"', path.read_text("utf-8")
-        ):
-            answer = await api.get(normpath(join(folder, name)))
-            assert answer.headers["content-type"].startswith("text/javascript"), name
+    for path in set().union(*imports_of_modules().values()):
+        answer = await api.get(f"/ui/assets/{path.relative_to(DIRECTORY.resolve())}")
+        assert answer.headers["content-type"].startswith("text/javascript"), path
+
+
+def test_no_modules_import_each_other_in_a_circle():
+    TopologicalSorter(imports_of_modules()).prepare()  # raises `CycleError`
 
 
 async def test_what_the_first_view_loads_is_under_150_kb_as_sent(api):

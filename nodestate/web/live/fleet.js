@@ -239,6 +239,7 @@ function addUse(allocation, sign) {
 
 /** "web@default", of a job or of any record that belongs to one. */
 export const jobKey = (raw) => `${raw.JobID ?? raw.ID}@${raw.Namespace}`;
+export const typeOf = (job) => join([job.spawns, job.type], " ");
 
 export function keepJob(raw) {
   const key = jobKey(raw);

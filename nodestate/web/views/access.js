@@ -4,31 +4,12 @@ import { html } from "../html.js";
 import { lazy } from "../lazy.js";
 import { token } from "../live/api.js";
 import { may, session, signIn } from "../live/session.js";
-import { address, go, link, route } from "../route.js";
-import { Blank, Facts, Heading, Tabs } from "./parts.js";
+import { go, link, route } from "../route.js";
+import { AccessPage } from "./access-page.js";
+import { Blank, Facts } from "./parts.js";
 
 const TokensView = lazy(() => import("./tokens.js"), "TokensView");
 const PoliciesView = lazy(() => import("./policies.js"), "PoliciesView");
-
-// As in Nomad's UI, /ui/settings/tokens is about the user's own token.
-export const tokenLink = (id) => address(["settings", "all-tokens", id]);
-export const policyLink = (name) => address(["settings", "policies", name]);
-
-/** The frame of the tabs about access. */
-export function AccessPage({ tab, title, actions, children }) {
-  const tabs = [
-    ["Your access", address(["settings", "tokens"])],
-    may.doAnything() && ["Tokens", tokenLink()],
-    ["Policies", policyLink()],
-  ];
-  return html`
-    <div class="stage alone record">
-      <${Tabs} tabs=${tabs.filter(Boolean)} current=${tab} />
-      <div class="title"><${Heading} trail=${[]} title=${title} />${actions}</div>
-      ${children}
-    </div>
-  `;
-}
 
 export function accessLabel() {
   if (session.permissions?.ACLsEnabled === false) return "Open to anyone";

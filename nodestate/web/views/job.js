@@ -9,6 +9,7 @@ import {
   failuresOf,
   fleet,
   isLive,
+  typeOf,
   unplacedCount,
   whyUnplaced,
   workOf,
@@ -24,7 +25,6 @@ import { JobChecks } from "./checks.js";
 import { Children, DispatchForm, LaunchForm } from "./children.js";
 import { Deployment, isActive } from "./deployment.js";
 import { RecordHistory, useRecordHistory } from "./history.js";
-import { typeOf } from "./jobs.js";
 import {
   Blank,
   Choice,

@@ -3,7 +3,14 @@ import { byName, join, number, plural, some } from "../format.js";
 import { html } from "../html.js";
 import { lazy } from "../lazy.js";
 import { currentOrigin } from "../live/api.js";
-import { childrenOf, fleet, listedJobs, unplacedCount, workOf } from "../live/fleet.js";
+import {
+  childrenOf,
+  fleet,
+  listedJobs,
+  typeOf,
+  unplacedCount,
+  workOf,
+} from "../live/fleet.js";
 import { pause } from "../live/servers.js";
 import { may } from "../live/session.js";
 import { editorLink, jobLink, route } from "../route.js";
@@ -16,7 +23,6 @@ const UNFILTERED_MAX = 12;
 
 export const JobPage = lazy(() => import("./job.js"), "JobPage");
 const Editor = lazy(() => import("./editor.js"), "Editor");
-export const typeOf = (job) => join([job.spawns, job.type], " ");
 const RowNotes = lazy(() => import("./why.js"), "RowNotes");
 const hasFailures = (job) => workOf(job).troubled.length > 0;
 

@@ -4,7 +4,7 @@ import { html, useState } from "../html.js";
 import { read, write } from "../live/api.js";
 import { may } from "../live/session.js";
 import { go, route } from "../route.js";
-import { AccessPage, policyLink, tokenLink } from "./access.js";
+import { AccessPage, policyLink, tokenLink } from "./access-page.js";
 import { ActionForm, Actions } from "./actions.js";
 import {
   Facts,

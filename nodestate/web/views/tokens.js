@@ -6,7 +6,7 @@ import { useStyle } from "../lazy.js";
 import { write } from "../live/api.js";
 import { may, session, signIn } from "../live/session.js";
 import { go, route } from "../route.js";
-import { AccessPage, policyLink, tokenLink } from "./access.js";
+import { AccessPage, policyLink, tokenLink } from "./access-page.js";
 import { ActionForm, Actions } from "./actions.js";
 import {
   Checkbox,
