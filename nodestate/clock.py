@@ -5,6 +5,7 @@ can decide what time it is and which ids come next.
 """
 
 import asyncio
+import math
 import os
 import random
 import time
@@ -94,6 +95,22 @@ class Wakeup:
         loop = None if self._future is None else self._future.get_loop()
         self._future = asyncio.Future(loop=loop)
         return self._future
+
+
+class Backoff:
+    """Pauses that double from `min_s` up to `max_s`; the latest one ends at `due_s`."""
+
+    def __init__(self, min_s: float, max_s: float) -> None:
+        self._min_s, self._max_s = min_s, max_s
+        self.reset()
+
+    def reset(self) -> None:
+        self.pause_s, self.due_s = 0.0, -math.inf
+
+    def next_pause_s(self, now_s: float = 0.0) -> float:
+        self.pause_s = min(max(2 * self.pause_s, self._min_s), self._max_s)
+        self.due_s = now_s + self.pause_s
+        return self.pause_s
 
 
 SEED_BYTES: Final = 16

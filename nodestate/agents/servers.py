@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, Generic, TypeVar
 
-from nodestate.clock import Clock, IdSource
+from nodestate.clock import Backoff, Clock, IdSource
 from nodestate.errors import (
     NodestateError,
     OutcomeUnknownError,
@@ -36,8 +36,7 @@ class _Server(Generic[C]):
 
     def __init__(self, client: C) -> None:
         self.client = client
-        self.retry_at_s = 0.0
-        self.backoff_s = BACKOFF_S_MIN
+        self.backoff = Backoff(BACKOFF_S_MIN, BACKOFF_S_MAX)
 
 
 class Servers(Generic[C]):
@@ -78,7 +77,7 @@ class Servers(Generic[C]):
             if self.latency_s > 0:
                 await self.pause(self.latency_s)
             server = self._server_for(number)
-            remaining_s = server.retry_at_s - self._clock.monotonic_s()
+            remaining_s = server.backoff.due_s - self._clock.monotonic_s()
             if remaining_s > 0:
                 await self._clock.sleep(
                     remaining_s + BACKOFF_S_MIN * self._ids.jitter()
@@ -92,7 +91,7 @@ class Servers(Generic[C]):
                 if self._clock.monotonic_s() >= deadline_s:
                     raise
             else:
-                server.backoff_s = BACKOFF_S_MIN
+                server.backoff.pause_s = 0.0  # a pause that others began goes on
                 return answer
 
     def note(self, error: NodestateError) -> None:
@@ -113,18 +112,15 @@ class Servers(Generic[C]):
         """
         now_s = self._clock.monotonic_s()
         round_number, own = divmod(number, len(self._servers))
-        if self._servers[own].retry_at_s <= now_s:
+        if self._servers[own].backoff.due_s <= now_s:
             return self._servers[own]
         others = self._servers[own + 1 :] + self._servers[:own]
         first = round_number % max(len(others), 1)
         turns = [*others[first:], *others[:first], self._servers[own]]
-        available = [server for server in turns if server.retry_at_s <= now_s]
-        return available[0] if available else min(turns, key=lambda one: one.retry_at_s)
+        return min(turns, key=lambda one: max(one.backoff.due_s, now_s))
 
     def _back_off(self, server: _Server[C], error: NodestateError) -> None:
         self.note(error)
         now_s = self._clock.monotonic_s()
-        if server.retry_at_s > now_s:
-            return  # others were told the same at the same time
-        server.retry_at_s = now_s + server.backoff_s
-        server.backoff_s = min(server.backoff_s * 2, BACKOFF_S_MAX)
+        if server.backoff.due_s <= now_s:  # else others were just told the same
+            server.backoff.next_pause_s(now_s)

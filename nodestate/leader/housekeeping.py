@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from typing_extensions import override
 
 from nodestate.acl.rules import EXPIRED_PER_ENTRY_MAX, NO_JOB, expired_accessors
-from nodestate.clock import in_slices
+from nodestate.clock import Backoff, in_slices
 from nodestate.errors import JournalError, NoLeaderError, OutcomeUnknownError
 from nodestate.fsm.requests import KEY_AGE_NS, expired_keys_index, latest_key
 from nodestate.fsm.restores import StagedRestore
@@ -434,7 +434,7 @@ class VersionRaiser(LeaderService):
     def __init__(self, term: LeaderTerm, known_version: Callable[[], int]) -> None:
         super().__init__(term)
         self._known_version = known_version
-        self._look_s = LOOK_S_MIN
+        self._looks = Backoff(LOOK_S_MIN, LOOK_S_MAX)
 
     @override
     def watched(self) -> tuple[WatchKey, ...]:
@@ -452,8 +452,7 @@ class VersionRaiser(LeaderService):
             assert not isinstance(outcome, Refused), outcome
             if outcome is not None:
                 self._logger.info("state version raised", version=version)
-        look_s, self._look_s = self._look_s, min(2 * self._look_s, LOOK_S_MAX)
-        return look_s
+        return self._looks.next_pause_s()
 
 
 RESET_FILE: Final = "acl-bootstrap-reset"

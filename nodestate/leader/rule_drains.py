@@ -10,7 +10,7 @@ from typing import Final
 from msgspec.structs import replace
 from typing_extensions import override
 
-from nodestate.clock import in_slices
+from nodestate.clock import Backoff, in_slices
 from nodestate.fsm.node_rules import strategy_of
 from nodestate.fsm.state import ALLOCATIONS, JOBS, NODES, SETTINGS, State
 from nodestate.leader.term import LeaderService, LeaderTerm
@@ -35,8 +35,7 @@ class _Wanted:
     """A drain that is due; `tried_index` is the state in which it last found no room."""
 
     command: TakeRuleStep
-    due_s: float
-    pause_s: float = 0.0
+    backoff: Backoff
     tried_index: int = -1
 
 
@@ -60,7 +59,8 @@ class RuleDrains(LeaderService):
             key = case_key(command.rule, command.key)
             one = known.get(key)
             if one is None or _grounds(one.command) != _grounds(command):
-                one = _Wanted(command, self._term.clock.monotonic_s())
+                one = _Wanted(command, Backoff(RETRY_S_MIN, RETRY_S_MAX))
+                one.backoff.due_s = self._term.clock.monotonic_s()
                 self.wake()
             self._wanted[key] = one
 
@@ -72,7 +72,7 @@ class RuleDrains(LeaderService):
     async def look(self) -> float | None:
         clock, index = self._term.clock, _room_index(self._term.view.state())
         candidates = [
-            (one.due_s, key)
+            (one.backoff.due_s, key)
             for key, one in self._wanted.items()
             if one.tried_index != index
             and not self._guard.skips((State.rule_cases.name, key))
@@ -127,8 +127,7 @@ class RuleDrains(LeaderService):
                     node_id=hyphenated(command.key),
                 )
         wanted.tried_index = room_index
-        wanted.pause_s = min(max(2 * wanted.pause_s, RETRY_S_MIN), RETRY_S_MAX)
-        wanted.due_s = term.clock.monotonic_s() + wanted.pause_s
+        wanted.backoff.next_pause_s(term.clock.monotonic_s())
         return True
 
 

@@ -111,7 +111,10 @@ def of_case(rule: NodeRule, key: NodeKey) -> Subject:
 
 
 def pinned(state: State) -> State:
-    """Return a state for `judge_rule` whose nodes and cases stay as they are now."""
+    """Return a state for `judge_rule` whose nodes and cases stay as they are now.
+
+    The rest stays live: trying a dispatch reads the jobs, which are too many to copy each pass.
+    """
     view = copy(state)
     view.nodes = state.nodes.copy()
     view.unhealthy_keys = state.unhealthy_keys.copy()

@@ -8,11 +8,11 @@ whole file is verified, durable and the state that it serves (F7).
 import asyncio
 import math
 from collections.abc import Callable
-from typing import Final, NamedTuple
+from typing import Final
 
 import structlog
 
-from nodestate.clock import Clock, Timer
+from nodestate.clock import Backoff, Clock, Timer
 from nodestate.errors import JournalError, NodestateError, SnapshotError
 from nodestate.fsm.state import State
 from nodestate.ports import Metrics, Spawner
@@ -35,11 +35,6 @@ BACKOFF_S_MAX: Final = 60.0
 
 class _NotTakenError(NodestateError):
     """A peer does not answer, or says why it cannot take the snapshot."""
-
-
-class _Backoff(NamedTuple):
-    backoff_s: float
-    not_before_s: float
 
 
 class _Sending:
@@ -120,7 +115,7 @@ class SnapshotSender:
         self._logger = logger
         self._sequence = 0
         self._sendings: dict[str, _Sending] = {}
-        self._backoffs: dict[str, _Backoff] = {}
+        self._backoffs: dict[str, Backoff] = {}
         self._declare(metrics)
 
     def offer(self, peer_id: str, term: int) -> None:
@@ -130,7 +125,7 @@ class SnapshotSender:
             return
         now_s = self._clock.monotonic_s()
         backoff = self._backoffs.get(peer_id)
-        if backoff is not None and now_s < backoff.not_before_s:
+        if backoff is not None and now_s < backoff.due_s:
             return
         newest = self._store.newest()
         if newest is None:
@@ -283,18 +278,16 @@ class SnapshotSender:
         return False
 
     def _put_off(self, peer_id: str, error: Exception) -> None:
-        before = self._backoffs.get(peer_id)
-        backoff_s = BACKOFF_S_MIN
-        if before is not None:
-            backoff_s = min(2 * before.backoff_s, BACKOFF_S_MAX)
-        not_before_s = self._clock.monotonic_s() + backoff_s
-        self._backoffs[peer_id] = _Backoff(backoff_s, not_before_s)
+        backoff = self._backoffs.setdefault(
+            peer_id, Backoff(BACKOFF_S_MIN, BACKOFF_S_MAX)
+        )
+        backoff.next_pause_s(self._clock.monotonic_s())
         self._failed.add()
         self._logger.warning(
             "snapshot not installed by peer",
             peer=peer_id,
             reason=str(error),
-            retry_s=backoff_s,
+            retry_s=backoff.pause_s,
         )
 
     def _declare(self, metrics: Metrics) -> None:

@@ -7,14 +7,13 @@ that is a little behind can then be sent entries instead of a snapshot.
 """
 
 import asyncio
-import math
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
 
 import msgspec
 import structlog
 
-from nodestate.clock import Clock
+from nodestate.clock import Backoff, Clock
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import JournalError, SnapshotError
 from nodestate.fsm.state import State
@@ -107,8 +106,7 @@ class Compactor:
         self._under_way: asyncio.Future[SnapshotInfo] | None = None
         self._idle = asyncio.Event()
         self._idle.set()
-        self._backoff_s = 0.0
-        self._not_before_s = -math.inf
+        self._backoff = Backoff(BACKOFF_S_MIN, BACKOFF_S_MAX)
         self._declare(metrics)
 
     def note_applied(self, entry_count: int, byte_count: int) -> None:
@@ -151,7 +149,7 @@ class Compactor:
             return
         if self._under_way is not None:
             return
-        if self._clock.monotonic_s() < self._not_before_s:
+        if self._clock.monotonic_s() < self._backoff.due_s:
             return
         captured = self._capture()
         if captured is not None:
@@ -245,14 +243,12 @@ class Compactor:
 
     def _put_off(self, error: Exception) -> None:
         self._failed.add()
-        if self._backoff_s == 0.0:
+        if self._backoff.pause_s == 0.0:
             self._logger.error("snapshot cannot be written", error=str(error))
-        self._backoff_s = min(max(2 * self._backoff_s, BACKOFF_S_MIN), BACKOFF_S_MAX)
-        self._not_before_s = self._clock.monotonic_s() + self._backoff_s
+        self._backoff.next_pause_s(self._clock.monotonic_s())
 
     def _note_written(self, info: SnapshotInfo, seconds: float) -> None:
-        self._backoff_s = 0.0
-        self._not_before_s = -math.inf
+        self._backoff.reset()
         self._written.add()
         self._written_bytes.add(info.byte_count)
         self._timing.observe(seconds)

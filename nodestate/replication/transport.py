@@ -12,7 +12,7 @@ from typing import Final, Protocol
 
 import structlog
 
-from nodestate.clock import Clock, IdSource, Timer
+from nodestate.clock import Backoff, Clock, IdSource, Timer
 from nodestate.config.settings import split_address
 from nodestate.errors import FrameError, PeerRefusedError
 from nodestate.ports import (
@@ -391,7 +391,7 @@ class PeerTransport:
         this returns.
         """
         peer = self._peers[peer_id]
-        peer.backoff_s = BACKOFF_S_MIN
+        peer.backoff.reset()
         peer.wake.set()
         if peer.link is not None:
             peer.link.end("dropped")
@@ -422,7 +422,7 @@ class PeerTransport:
         # Connected: a request to dial at once is fulfilled.
         peer.wake.clear()
         peer.has_failed = False
-        peer.backoff_s = BACKOFF_S_MIN
+        peer.backoff.reset()
         log.info("peer connected", peer_id=peer.peer_id)
         self._receiver.on_connected(peer.peer_id)
         return True
@@ -478,7 +478,7 @@ class PeerTransport:
             peer = self._peers[hello.server_id]
             if not peer.is_up:
                 # The peer is up, since it has just dialled: skip the back-off.
-                peer.backoff_s = BACKOFF_S_MIN
+                peer.backoff.reset()
                 peer.wake.set()
         return answer
 
@@ -541,8 +541,7 @@ class PeerTransport:
 
     async def _back_off(self, peer: "_DialledPeer") -> None:
         """Wait for the back-off with jitter, or until `peer.wake` is set."""
-        pause_s = peer.backoff_s * (0.5 + self._ids.jitter() / 2)
-        peer.backoff_s = min(2 * peer.backoff_s, BACKOFF_S_MAX)
+        pause_s = peer.backoff.next_pause_s() * (0.5 + self._ids.jitter() / 2)
         timer = self._clock.call_later(pause_s, peer.wake.set)
         try:
             await peer.wake.wait()
@@ -566,7 +565,7 @@ class _DialledPeer:
         self.is_up = False
         self.is_gone = False
         self.has_failed = False
-        self.backoff_s = BACKOFF_S_MIN
+        self.backoff = Backoff(BACKOFF_S_MIN, BACKOFF_S_MAX)
         self.wake = asyncio.Event()
 
 
