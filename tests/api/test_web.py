@@ -8,6 +8,7 @@ from posixpath import dirname, join, normpath
 
 import pytest
 
+from nodestate.api.endpoints.agent_proxy.handlers import ISOLATING_DRIVERS
 from nodestate.api.web import DIRECTORY, EXAMPLES
 from nodestate.ports import ServerAddress
 from tests.api.conftest import NODE_PATH
@@ -78,6 +79,13 @@ async def test_the_editors_examples_are_those_of_job_init(api):
     served = {one: (await api.get(f"/ui/assets/examples/{one}")).text for one in names}
 
     assert served == written
+
+
+def test_the_page_knows_the_same_isolating_drivers_as_the_servers():
+    button = (DIRECTORY / "views/shell-button.js").read_text("utf-8")
+    listed = json.loads(re.search(r"ISOLATING_DRIVERS = (.*);", button)[1])
+
+    assert set(listed) == ISOLATING_DRIVERS
 
 
 async def test_the_page_cannot_be_written(api):

@@ -3,12 +3,15 @@
 import re
 from contextlib import AsyncExitStack
 from datetime import UTC, datetime, timedelta
+from itertools import product
 
 import pytest
 from playwright.sync_api import expect
 
 from cluster.workload.fleet import make_fleet, node_id, secret_id
 from nodestate import __version__
+from nodestate.jobspec.agent_support import ADOPTED, is_simulated, runs_real_tasks
+from tests import build
 from tests.rpc.box import until
 from tests.rpc.scripted import scripted_agent
 from tests.web.driving import (
@@ -297,3 +300,17 @@ def test_a_nodes_change_says_what_changed(server, page):
         ["reported an event", "Disk is slow", False],
         ["registered again", "", True],
     ]
+
+
+def test_the_page_and_the_servers_agree_on_which_agent_runs_a_node(server, page):
+    page.goto(server.url + EMPTY_PAGE)
+    ours = {"nomad.version": "1.6.3+nodestate", "nodestate.version": "1"}
+    marks = [{}, {"nomad.advertise.address": "a"}, {ADOPTED: "1"}]
+    for agent, mark in product([{}, NOMAD, ours], marks):
+        said = page.evaluate(
+            'async (raw) => (await import("/ui/assets/live/fleet.js")).agentOf(raw)',
+            {"Attributes": agent | mark},
+        )
+        record = build.node(attributes=agent | mark)
+        assert (said == "simulated") == is_simulated(record)
+        assert (said in {"Nomad 1.6.3", "nodestate 1"}) == runs_real_tasks(record)
