@@ -97,7 +97,7 @@ class RulePlan(NamedTuple):
 
 
 def has_work(state: State, rule: NodeRule) -> bool:
-    """Say whether `plan_rule` can find anything; this reads no filter."""
+    """Say whether `judge_rule` can find anything; this reads no filter."""
     return bool(
         rule.standing is Standing.RESUMED
         or state.cases_by_rule.count(rule.name)
@@ -121,19 +121,6 @@ def pinned(state: State) -> State:
     view.rule_cases = state.rule_cases.copy()
     view.cases_by_rule = State.cases_by_rule.copy(state.cases_by_rule)
     return view
-
-
-def plan_rule(
-    state: State, rule: NodeRule, matching: Collection[NodeKey], now_ns: int
-) -> RulePlan:
-    """Return what `judge_rule` finds, without a pause."""
-    work = judge_rule(state, rule, matching, now_ns)
-    try:
-        while True:
-            next(work)
-    except StopIteration as end:
-        plan: RulePlan = end.value
-        return plan
 
 
 def judge_rule(

@@ -7,13 +7,14 @@ from nodestate.model.holds import is_owner_name
 from nodestate.model.node_id import node_key
 from nodestate.model.node_rule import Repair, Standing
 from nodestate.model.outcome import Accepted
-from nodestate.planning.node_rules import plan_rule, standing_command, step_command
+from nodestate.planning.node_rules import standing_command, step_command
 from nodestate.query.filters import compile_filter
 from tests.api.conftest import NODE_ID
 from tests.api.guarding import DENIED, KINDS, NODE_WRITER, told
 from tests.api.test_history import entries
 from tests.build import SECOND_NS, job_body
 from tests.fsm import ruling
+from tests.fsm.ruling import plan_rule
 
 PATH = "/v1/node-rule/disk"
 ADMIN = KINDS["management"]

@@ -3,9 +3,10 @@
 from msgspec.structs import replace
 
 from nodestate.model.node_rule import Step
-from nodestate.planning.node_rules import plan_rule, step_command
+from nodestate.planning.node_rules import step_command
 from tests.api.guarding import guard
 from tests.api.test_node_rules import ADMIN, NODE_READER, act, add_nodes, put_rule, tell
+from tests.fsm.ruling import plan_rule
 
 PATH = "/v1/metrics?format=prometheus"
 

@@ -10,9 +10,14 @@ from nodestate.model.command import (
 )
 from nodestate.model.node_rule import NodeRule
 from nodestate.model.versions import LATEST_VERSION
-from nodestate.planning.node_rules import plan_rule, standing_command, step_command
+from nodestate.planning.node_rules import judge_rule, standing_command, step_command
 from tests.build import SECOND_NS, key
 from tests.fsm.entries import SEED, START_NS, Log, complete, register, registration
+from tests.steps import finish
+
+
+def plan_rule(state, rule, matching, now_ns):
+    return finish(judge_rule(state, rule, matching, now_ns))
 
 
 def report(number=1, healthy=False, *, name="disk", at_ns=START_NS, **fields):

@@ -27,13 +27,13 @@ from nodestate.model.event import StateRestored
 from nodestate.model.node import compute_class
 from nodestate.model.node_rule import Action, Budget, Relapses, Repair, Standing
 from nodestate.model.versions import LATEST_VERSION
-from nodestate.planning.node_rules import plan_rule, standing_command, step_command
+from nodestate.planning.node_rules import standing_command, step_command
 from tests import build
 from tests.build import SECOND_NS, key
 from tests.fsm import entries, invariants, work
 from tests.fsm.entries import SEED, START_NS
 from tests.fsm.images import decode_state, encode_state
-from tests.fsm.ruling import put_rule, report
+from tests.fsm.ruling import plan_rule, put_rule, report
 from tests.fsm.saving import load, pieces_of, restoring
 
 pytestmark = pytest.mark.slow

@@ -26,7 +26,7 @@ from nodestate.planning.room import GIVEN_UP, TAKEN
 from nodestate.query.filters import Filter
 from tests import build
 from tests.build import SECOND_NS
-from tests.fsm.ruling import put_rule
+from tests.fsm.ruling import plan_rule, put_rule
 from tests.leader.worlds import Clients, World
 from tests.planning.clusters import roomy
 from tests.planning.works import group, job
@@ -89,9 +89,7 @@ class Fleet(Clients):
 
     def findings(self, name="disk"):
         state = self.state
-        plan = planning.plan_rule(
-            state, state.node_rules[name], state.nodes, self.now_ns
-        )
+        plan = plan_rule(state, state.node_rules[name], state.nodes, self.now_ns)
         return [(one.phase, one.description) for one in plan.findings]
 
     def put_repair_job(self):
