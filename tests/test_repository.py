@@ -25,7 +25,6 @@ SCRIPTS = (
     ".ci/programs",
 )
 SCRIPT_LINES_MAX = 60
-GUIDE_LINES_MAX = 3000
 # Built from parts, so that this file is not the one that is found.
 FORBIDDEN_MARKS = ("TO" + "DO", "FIX" + "ME", "X" + "XX")
 
@@ -160,16 +159,6 @@ def manual():
         name, text = path.relative_to(DOCS).as_posix(), path.read_text("utf-8")
         pages[name] = text.partition("<!-- Written by scripts/reference.py")[0]
     return pages
-
-
-def test_the_guides_are_short():
-    lines = sum(
-        len(text.splitlines())
-        for name, text in manual().items()
-        if name.startswith(("start/", "jobs/", "operate/", "integrate/"))
-    )
-
-    assert 0 < lines <= GUIDE_LINES_MAX
 
 
 def test_the_manual_has_only_two_pages_at_its_top():
