@@ -45,6 +45,7 @@ RELEASES = (
     Release("ed888dc", "0.1.0", 3, has_same_digests=False),
     Release("1855ed5", "0.1.0", 4),
     Release("e2988a8", "0.2.0", 5),
+    Release("b7e7e3b", "0.3.0", 6),
 )
 HISTORY_NEWS = {"history begins anew", "history copied"}
 SETTINGS = {

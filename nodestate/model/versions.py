@@ -91,7 +91,7 @@ DEVICES_VERSION: Final = 6
 """A task that asks for devices gets healthy instances, and has them to itself."""
 LOCKS_VERSION: Final = 6
 """Adds locks on variables."""
-LATEST_VERSION: Final = 6
+LATEST_VERSION: Final = 7
 """The newest version of the state that this code knows."""
 
 LAYOUT_VERSION_MIN: Final = DEPLOYMENTS_VERSION

@@ -29,7 +29,18 @@ from nodestate.model.versions import LATEST_VERSION
 from nodestate.raft.entries import decode_body, encode_command
 
 FOLDER = Path(__file__).parent / "golden"
-SOURCES = ("tests/fsm", "tests/leader", "tests/planning")
+SOURCES = (
+    "tests/fsm",
+    "tests/leader",
+    "tests/planning",
+    # Commands that only these apply.
+    "tests/api/test_erasures.py",
+    "tests/api/test_first_token.py",
+    "tests/api/test_join_tokens.py",
+    "tests/api/test_one_time_tokens.py",
+    "tests/api/test_root_keys.py",
+    "tests/rpc/test_admissions.py",
+)
 LOG_ENTRIES_MAX = 100
 LOG_BYTES_MAX = 64 << 10
 DIGEST_BYTES = 4

@@ -5,6 +5,7 @@ import json
 import pytest
 
 from nodestate.local.processes import ServerProcess, lay_out, take_free_ports
+from nodestate.model.versions import LATEST_VERSION
 from nodestate.testing import QUICK, running_cluster
 from nodestate.testing.cluster import Cluster
 from tests.cluster.running import STEADY
@@ -177,7 +178,8 @@ def a_task_keeps_its_token_through_the_upgrade(directory):
         until(lambda number=number: f"OWN={number}" in rendered.read_text())
         assert ask("var get -item word nomad/jobs/web", token) == str(number)
 
-    until(lambda: 'version":6' in "".join(one.log_text() for one in servers))
+    raised = f'version":{LATEST_VERSION}'
+    until(lambda: raised in "".join(one.log_text() for one in servers))
     assert ask("var get -item word nomad/jobs/web", token) == "2"
     ask("var put -force nomad/jobs/web word=last")
     until(lambda: "OWN=last" in rendered.read_text())

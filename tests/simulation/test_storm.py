@@ -185,7 +185,7 @@ def test_a_fault_that_the_lab_fails_to_do_fails_the_scenario(monkeypatch):
     assert broken_promises() == {LAB_WORKS}
 
 
-@pytest.mark.parametrize(("seed", "version"), [(4, LATEST_VERSION), (5, 4), (10, 5)])
+@pytest.mark.parametrize(("seed", "version"), [(4, LATEST_VERSION), (5, 4), (15, 6)])
 def test_each_fifth_seed_stays_at_the_state_version_of_a_release(seed, version):
     played = play(draw_scenario(seed, 3, "crashes"))
 
