@@ -28,7 +28,8 @@ from nodestate.local.node import loopback_interface
 from nodestate.local.processes import take_free_ports, tied_group
 from nodestate.testing import running_cluster
 from tests.cluster.running import STEADY
-from tests.local.running import DONE_S, wait_for
+from tests.local.running import DONE_S
+from tests.waiting import until
 from tests.warm_command_line import prepared
 
 ROOT = Path(__file__).parents[1]
@@ -183,7 +184,7 @@ def surroundings_of(page, directory):
             stack.callback(agent.wait, DONE_S)
             stack.callback(agent.terminate)
             nodes = cluster.client.nodes
-            wait_for(lambda: [one.status for one in nodes.list()] == ["ready"])
+            until(lambda: [one.status for one in nodes.list()] == ["ready"])
         # A server that is to be added, and is not there: a user's own servers may be.
         peer, http = take_free_ports(2)
         yield {

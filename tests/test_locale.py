@@ -9,9 +9,10 @@ import pytest
 
 from cluster.scenario import Scenario, encode_scenario
 from nodestate.client import Client
-from tests.agents.hosts import script, until
+from tests.agents.hosts import script
 from tests.agents.test_node_agent import agent
 from tests.real_server import RealServer
+from tests.waiting import soon
 
 pytestmark = [pytest.mark.slow, pytest.mark.unforked]
 ROOT = Path(__file__).parents[1]
@@ -64,7 +65,7 @@ async def test_a_job_with_accents_is_run_and_found(tmp_path):
         async with Client(url) as client:
             await client.jobs.register(job)
         with agent(tmp_path / "node", NODESTATE_ADDR=url, **ASCII):
-            (path,) = await until(lambda: list(tmp_path.glob("node/*/*/tâche/said")))
-            assert await until(path.read_bytes) == "ë €\n".encode()
+            (path,) = await soon(lambda: list(tmp_path.glob("node/*/*/tâche/said")))
+            assert await soon(path.read_bytes) == "ë €\n".encode()
 
         assert "Zoë" in run("-m", "nodestate", "job", "status", "-address", url, "Zoë")

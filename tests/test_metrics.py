@@ -27,7 +27,8 @@ from tests.authorities import (
 )
 from tests.build import group_body, job_body, node_body
 from tests.fakes import FakeClock
-from tests.real_server import START_S, attempts, running_server
+from tests.real_server import running_server
+from tests.waiting import read_until
 
 NOW_NS = 1_000_000_000_000_000_000
 
@@ -285,10 +286,10 @@ def test_the_manual_names_every_series_that_a_leader_serves(tmp_path):
         assert server.put(disk, {"Healthy": True}).status == 200
         assert server.put("/v1/jobs", {"Job": too_large}).status == 200
         assert server.put("/v1/node-rule/disk", {"Condition": "disk"}).status == 200
-        for _ in attempts(START_S):
-            served = server.get("/v1/metrics?format=prometheus").text
-            if "nomad_nomad_blocked_evals_job_memory" in served:
-                break
+        served = read_until(
+            lambda: server.get("/v1/metrics?format=prometheus").text,
+            lambda text: "nomad_nomad_blocked_evals_job_memory" in text,
+        )
 
     kinds = dict(re.findall(r"^# TYPE (\w+) (\w+)", served, re.MULTILINE))
     assert kinds == {name: kind for name, (kind, _) in listed.items()}

@@ -17,8 +17,9 @@ from hatchling.builders.wheel import WheelBuilder
 from nodestate.client import SyncClient
 from nodestate.local.node import loopback_interface
 from nodestate.local.processes import tied_group
-from tests.local.running import DONE_S, is_alive, running_up, wait_for
+from tests.local.running import DONE_S, is_alive, running_up
 from tests.test_documentation import ROOT, commands_of, text_of
+from tests.waiting import until
 
 pytestmark = [
     pytest.mark.slow,
@@ -112,18 +113,18 @@ def test_the_commands_of_the_readme(programs, tmp_path):
         assert ran.returncode == 0, ran.stdout
         assert '"Name": "local"' in ran.stdout
         assert '"SchedulingEligibility": "ineligible"' in ran.stdout
-        wait_for(lambda: not client.nodes.list()[0].drain)
+        until(lambda: not client.nodes.list()[0].drain)
 
         reader.play("nodestate node eligibility")
         reader.play("nodestate job init")
         reader.play("nodestate job run")
-        wait_for(lambda: _running_on(client, "web") == ["local"] * 3)
+        until(lambda: _running_on(client, "web") == ["local"] * 3)
         address = re.search(r"127\.0\.0\.1:\d+", reader.play("nodestate job status"))[0]
-        wait_for(lambda: reader.run(f"curl -s {address}").stdout == "Hello")
+        until(lambda: reader.run(f"curl -s {address}").stdout == "Hello")
         checks = f"nodestate alloc checks {client.jobs.allocations('web')[0].id}"
-        wait_for(lambda: "success" in reader.run(checks).stdout)
+        until(lambda: "success" in reader.run(checks).stdout)
         reader.play("nodestate var put")
-        wait_for(lambda: reader.run(f"curl -s {address}").stdout == "Welcome")
+        until(lambda: reader.run(f"curl -s {address}").stdout == "Welcome")
         assert "drain" in reader.play("nodestate node history").lower()
         reader.take("export NODESTATE_ADDR=")
         reader.environment["NODESTATE_ADDR"] = ",".join(up.addresses.split(",")[:2])
@@ -169,17 +170,17 @@ def test_the_quick_start(programs, tmp_path):
             process_group=tied_group(),
         )
         stack.callback(stack.enter_context(agent).terminate)
-        wait_for(lambda: [one.status for one in client.nodes.list()] == ["ready"] * 2)
+        until(lambda: [one.status for one in client.nodes.list()] == ["ready"] * 2)
         reader.play("nodestate node drain")
         assert '"new disks"' in reader.play("nodestate node history")
-        wait_for(lambda: _running_on(client, "hello") == ["two", "two"])
+        until(lambda: _running_on(client, "hello") == ["two", "two"])
 
         killed = reader.play("nodestate local kill leader").split()[1].rstrip(",")
         curl = reader.take("curl")
-        wait_for(lambda: "Directory listing" in reader.run(curl).stdout)
+        until(lambda: "Directory listing" in reader.run(curl).stdout)
         assert f"started {killed}" in reader.play("nodestate local heal")
         status = reader.take("nodestate local status")
-        wait_for(lambda: reader.run(status).returncode == 0)
+        until(lambda: reader.run(status).returncode == 0)
         assert reader.left == []
 
         # What `up` itself suggests first.
@@ -192,7 +193,7 @@ def test_the_quick_start(programs, tmp_path):
         processes = up.descendants()
         up.process.send_signal(signal.SIGINT)
         assert up.process.wait(DONE_S) == 0
-        wait_for(lambda: not any(map(is_alive, processes)))
+        until(lambda: not any(map(is_alive, processes)))
     assert list(reader.temporary.glob("nodestate-up-*")) == []
 
 

@@ -29,7 +29,7 @@ from nodestate.testing.cluster import Cluster
 from tests.api.working import DRIVERS, ROOM
 from tests.build import group_body, job_body
 from tests.cluster.running import STEADY, kill_all
-from tests.rpc.box import until
+from tests.waiting import until
 
 
 class Release(NamedTuple):

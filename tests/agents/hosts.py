@@ -1,6 +1,5 @@
 """Tasks that are shell scripts, and waiting for what real processes do."""
 
-import asyncio
 import signal
 import time
 from contextlib import suppress
@@ -9,6 +8,7 @@ from pathlib import Path
 import psutil
 
 from tests.agents.assigned import NODE_ID
+from tests.waiting import soon
 
 NODE = {
     "ID": NODE_ID,
@@ -28,14 +28,6 @@ def script(text, name="web", **fields):
     return {"Name": name, "Driver": "raw_exec", "Config": config, **fields}
 
 
-async def until(look):
-    async with asyncio.timeout(30):
-        while True:
-            if found := look():
-                return found
-            await asyncio.sleep(0.02)
-
-
 async def take_pids(path):
     """Return the processes that a task has written down, and remove the file."""
 
@@ -45,7 +37,7 @@ async def take_pids(path):
         path.unlink()
         return [psutil.Process(int(pid)) for pid in text.split()]
 
-    return await until(take)
+    return await soon(take)
 
 
 def is_alive(process):

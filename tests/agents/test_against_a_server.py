@@ -2,6 +2,7 @@
 
 import asyncio
 from collections import Counter
+from functools import partial
 
 import pytest
 
@@ -15,11 +16,10 @@ from nodestate.client import ONCE, Client
 from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.local.processes import take_free_ports
 from tests.build import group_body, job_body
-from tests.real_server import attempts, running_server
+from tests.real_server import running_server
+from tests.waiting import read_soon, soon
 
 COUNT = 6
-SETTLED_S = 30.0
-POLL_S = 0.1
 
 MIGRATE = {"MaxParallel": 3, "MinHealthyTime": 10**9, "HealthyDeadline": 60 * 10**9}
 TASK = {
@@ -42,19 +42,9 @@ def fleet_for(server, rpc, spec=None):
     )
 
 
-async def allocations(server):
+async def allocations_at(server):
     answer = await asyncio.to_thread(server.get, "/v1/job/web/allocations")
     return answer.json
-
-
-async def until(server, condition):
-    """Return the job's allocations as soon as they are as asked for."""
-    listed = []
-    for _ in range(round(SETTLED_S / POLL_S)):
-        if condition(listed := await allocations(server)):
-            return listed
-        await asyncio.sleep(POLL_S)
-    raise AssertionError(f"not within {SETTLED_S} s: {listed}")
 
 
 def healthy(listed):
@@ -75,18 +65,21 @@ async def test_work_runs_moves_when_a_node_drains_and_is_taken_up_again(
     rpc = address if protocol == "rpc" else ""
     with running_server(tmp_path, rpc=address) as server:
         # Until then a new cluster tells an agent that registers over RPC to try again.
-        assert any("state version raised" in server.log() for _ in attempts(SETTLED_S))
+        await soon(lambda: "state version raised" in server.log())
+        allocations = partial(allocations_at, server)
         async with fleet_for(server, rpc) as fleet:
             await asyncio.to_thread(server.put, "/v1/jobs", {"Job": JOB})
-            listed = await until(server, lambda all_: len(healthy(all_)) == COUNT)
+            listed = await read_soon(
+                allocations, lambda all_: len(healthy(all_)) == COUNT
+            )
             ((node_id, moving_count),) = Counter(
                 one["NodeID"] for one in listed
             ).most_common(1)
             drain = {"DrainSpec": {"Deadline": 60_000_000_000}}
             await asyncio.to_thread(server.put, f"/v1/node/{node_id}/drain", drain)
 
-            listed = await until(
-                server,
+            listed = await read_soon(
+                allocations,
                 lambda all_: (
                     len(healthy(all_)) == COUNT
                     and Counter(one["ClientStatus"] for one in all_)["complete"]
@@ -102,15 +95,12 @@ async def test_work_runs_moves_when_a_node_drains_and_is_taken_up_again(
 
         # The same nodes, from nothing but the seed and what the server knows.
         async with fleet_for(server, rpc) as fleet:
-            for _ in range(round(SETTLED_S / POLL_S)):
-                if fleet.counts().allocations["running"] == COUNT:
-                    break
-                await asyncio.sleep(POLL_S)
+            await soon(lambda: fleet.counts().allocations["running"] == COUNT)
 
             counts = fleet.counts()
             assert counts.allocations["running"] == COUNT
             assert counts.allocations_reported == 0
-            assert await allocations(server) == listed
+            assert await allocations() == listed
 
             await fleet.leave()
             nodes = await asyncio.to_thread(server.get, "/v1/nodes")
@@ -128,15 +118,15 @@ async def test_a_job_waits_for_a_healthy_device_and_its_agent_learns_the_id(
     job = job_body(TaskGroups=[group_body(Count=2, Tasks=[task])])
     spec = FleetSpec(node_count=1, devices=(DeviceSpec("nvidia/gpu/T4", 2),))
     with running_server(tmp_path, rpc=address) as server:
-        assert any("state version raised" in server.log() for _ in attempts(SETTLED_S))
+        await soon(lambda: "state version raised" in server.log())
         async with fleet_for(server, rpc, spec) as fleet:
             (agent,) = fleet.agents
             await fleet.set_device_health(agent.node_id, "0", healthy=False)
             await asyncio.to_thread(server.put, "/v1/jobs", {"Job": job})
-            await until(server, lambda _: len(agent.machines) == 1)
+            await soon(lambda: len(agent.machines) == 1)
             (first,) = agent.machines.values()
             assert exclusive_parts(first.assignment) == {("nvidia", "gpu", "T4", "1")}
 
             await fleet.set_device_health(agent.node_id, "0", healthy=True)
 
-            await until(server, lambda _: len(agent.machines) == 2)
+            await soon(lambda: len(agent.machines) == 2)

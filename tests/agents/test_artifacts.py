@@ -27,9 +27,10 @@ from nodestate.agents.host.launch import make_directories, plan_launch
 from nodestate.agents.host.unpacking import ArtifactError
 from tests.agents.assigned import assigned
 from tests.agents.downloads import MODIFIED_S, serving, tar_of, zip_of
-from tests.agents.hosts import NODE, script, until
+from tests.agents.hosts import NODE, script
 from tests.agents.test_host import host, idle
 from tests.authorities import make_authority, server_pair, write_authority, write_pair
+from tests.waiting import soon
 
 __all__ = ["host", "idle"]
 
@@ -353,7 +354,7 @@ async def test_a_bad_chunk_ends_the_download(alloc, monkeypatch):
     is_read = threading.Event()
     monkeypatch.setattr(artifacts, "ARTIFACT_S_MAX", 30)
     refusal = asyncio.create_task(alloc.refusal("f", page))
-    await until(lambda: b"hi" in alloc.files().values())
+    await soon(lambda: b"hi" in alloc.files().values())
     is_read.set()
 
     assert "is not HTTP" in await refusal
@@ -432,7 +433,7 @@ async def test_a_cancelled_fetch_waits_for_the_end_of_its_unpacking(alloc, monke
 
     monkeypatch.setattr(unpacking, "_copy", slow_copy)
     fetching = asyncio.create_task(alloc.fetch("f.tar", TAR))
-    await until(lambda: steps)
+    await soon(lambda: steps)
 
     fetching.cancel()
     await asyncio.wait([fetching])
@@ -532,7 +533,7 @@ async def test_a_download_can_be_the_command(host, web, command):
     config = {"command": command, "args": ["hi"]}
     host.add("batch", with_artifacts("", web, "false") | {"Config": config})
 
-    await until(lambda: host.stored.client_status in ("complete", "failed"))
+    await soon(lambda: host.stored.client_status in ("complete", "failed"))
 
     assert host.text("alloc/logs/web.stdout.0") == "hi\n"
 
@@ -543,7 +544,7 @@ async def test_each_task_gets_its_own_copy_of_one_artifact(host, web):
     task = with_artifacts("cat local/f", web, "f")
     host.add("batch", task | {"Name": "first", "Lifecycle": {"Hook": "prestart"}}, task)
 
-    await until(lambda: host.stored.client_status in ("complete", "failed"))
+    await soon(lambda: host.stored.client_status in ("complete", "failed"))
 
     assert host.text("alloc/logs/web.stdout.0") == "hi"
 
@@ -564,11 +565,11 @@ async def test_a_failed_download_is_tried_again_by_the_restart_policy(host, web)
 async def test_a_stop_cancels_a_download(host, web):
     web.pages["/f"] = stalled
     host.add("service", with_artifacts("", web, "f"))
-    await until(lambda: web.requests)
+    await soon(lambda: web.requests)
 
     host.stop()
 
     await host.becomes("complete")
-    await until(lambda: "closed" in web.requests)
+    await soon(lambda: "closed" in web.requests)
     assert host.events() == ["Received", "Downloading Artifacts", "Killed"]
     assert not list((host.files / "web/local").iterdir())

@@ -24,8 +24,9 @@ from nodestate.client import ONCE, Client
 from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.errors import ResponseError, RpcError
 from nodestate.testing import running_cluster
-from tests.agents.hosts import is_alive, script, take_pids, until
+from tests.agents.hosts import is_alive, script, take_pids
 from tests.real_server import HttpClient
+from tests.waiting import read_soon, soon
 
 LOOPBACK = "lo" if psutil.LINUX else "lo0"
 SECRET = b"not for callers"
@@ -149,12 +150,12 @@ async def site(cluster, tmp_path):
             running = asyncio.create_task(agent.run(told))
             try:
                 await client.jobs.register(JOB)
-                (task,) = await until(lambda: list(tmp_path.glob("alloc/*/web")))
+                (task,) = await soon(lambda: list(tmp_path.glob("alloc/*/web")))
                 log = task.parent / "alloc/logs/web.stderr.0"
-                await until(lambda: log.exists() and log.read_text())
+                await soon(lambda: log.exists() and log.read_text())
                 # A task can write before the agent has heard of its start.
                 work = agent._calls._agent.machines[task.parent.name]
-                await until(lambda: work.state_of("web").state == "running")
+                await soon(lambda: work.state_of("web").state == "running")
                 yield SimpleNamespace(
                     client=client,
                     tasks=client.tasks,
@@ -201,12 +202,8 @@ async def test_metadata_is_applied_and_read_through_another_server(site):
         "All Meta\nb.c-d = x=y\n\nDynamic Meta\nb.c-d = x=y\n\nStatic Meta\n<none>\n",
     )
     async with asyncio.timeout(10):  # sooner than the agent's next look at the machine
-        while True:
-            if (await site.client.nodes.read(site.node.node_id)).meta == {
-                "b.c-d": "x=y"
-            }:
-                break
-            await asyncio.sleep(0.02)
+        read = partial(site.client.nodes.read, site.node.node_id)
+        await read_soon(read, lambda node: node.meta == {"b.c-d": "x=y"})
 
 
 @pytest.mark.slow
@@ -231,7 +228,7 @@ async def test_a_command_runs_beside_a_task_and_ends_with_its_caller(site):
     words = ["sh", "-c", "echo $$; exec sleep 300"]
     async with aclosing(site.tasks.execute(site.id, "web", words)) as outputs:
         process = psutil.Process(int((await anext(outputs)).stdout.data))
-    await until(lambda: not is_alive(process))
+    await soon(lambda: not is_alive(process))
 
     async with aclosing(site.tasks.execute(site.id, "web", words)) as outputs:
         await anext(outputs)
@@ -339,12 +336,12 @@ async def test_a_stalled_reader_of_a_large_log_costs_only_the_buffers(
             site.tasks.logs(site.id, "web", offset=5, from_end=True)
         ) == bytes(5)
         assert counts == [5]
-        await until(lambda: site.calls._stream_count == 1)
+        await soon(lambda: site.calls._stream_count == 1)
         async with aclosing(site.tasks.logs(site.id, "web")) as second:
             await anext(second)
             with pytest.raises(ResponseError, match="STREAMS_MAX"):
                 await whole(site.tasks.logs(site.id, "web"))
-    await until(lambda: site.calls._stream_count == 0)
+    await soon(lambda: site.calls._stream_count == 0)
 
 
 @pytest.mark.slow

@@ -15,8 +15,9 @@ from nodestate.agents.host.probes import Finding, Probe
 from nodestate.clock import SystemIdSource
 from nodestate.model.allocation import failure_text
 from tests.agents.assigned import SECOND, assigned
-from tests.agents.hosts import NODE, script, until
+from tests.agents.hosts import NODE, script
 from tests.fakes import FakeClock
+from tests.waiting import soon
 
 PORTS = {"Shared": {"Ports": [{"Label": "http", "Value": 2000, "HostIP": "127.0.0.2"}]}}
 UPDATE = {
@@ -105,10 +106,10 @@ class Site:
     async def until(self, second, status):
         self.status = status
         while self.clock.now_ns() < self._began_ns + second * SECOND:
-            await until(self._is_settled)
+            await soon(self._is_settled)
             await self.clock.step(1)
             self.work.advance(self.clock.now_ns())
-        await until(self._is_settled)
+        await soon(self._is_settled)
 
     def _is_settled(self):
         are_up = {one.state for one in self.states.values()} == {"running"}

@@ -11,7 +11,8 @@ import pytest
 
 from nodestate.agents.host.commands import run_command
 from nodestate.errors import RpcError
-from tests.agents.hosts import is_alive, take_pids, until
+from tests.agents.hosts import is_alive, take_pids
+from tests.waiting import soon
 
 pytestmark = pytest.mark.slow
 WITH_A_DAEMON = "(setsid sleep 300 & echo $! >daemon); echo $$ $(cat daemon) >pids"
@@ -56,7 +57,7 @@ class Caller:
 async def caller(tmp_path):
     before = psutil.Process().num_fds()
     yield Caller(tmp_path)
-    await until(lambda: psutil.Process().num_fds() <= before)
+    await soon(lambda: psutil.Process().num_fds() <= before)
 
 
 async def test_a_command_has_the_tasks_environment_and_the_callers_input(
@@ -78,7 +79,7 @@ async def test_a_terminal_has_the_callers_size_and_its_ctrl_c(caller):
         {"Stdin": {"Data": b"\r"}},
         has_tty=True,
     )
-    await until(lambda: "40 100\r\n" in caller.text())
+    await soon(lambda: "40 100\r\n" in caller.text())
 
     caller.inputs.put_nowait({"Stdin": {"Data": b"\x03"}})
     await running
@@ -107,7 +108,7 @@ async def test_nothing_is_left_of_a_command_whoever_ends(caller, tmp_path, who):
 async def test_a_caller_that_does_not_read_costs_one_piece(caller):
     caller.reads.clear()
     running = caller.start("yes")
-    await until(lambda: caller.outputs)
+    await soon(lambda: caller.outputs)
     for _ in range(100):
         await asyncio.sleep(0)
 

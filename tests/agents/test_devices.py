@@ -11,7 +11,7 @@ from tests.agents.hosts import script
 from tests.agents.test_node_agent import agent
 from tests.fakes import FakeClock, SequentialIds
 from tests.planning.test_devices import ask
-from tests.rpc.box import until
+from tests.waiting import until
 
 
 def test_a_device_is_registered_with_typed_attributes():

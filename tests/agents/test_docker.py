@@ -23,9 +23,9 @@ from nodestate.errors import ConfigError, RpcError
 from nodestate.model.node import HostVolume
 from tests.agents.assigned import ALLOCATION_ID, given_devices
 from tests.agents.engine import FakeEngine
-from tests.agents.hosts import until
 from tests.agents.test_commands import Caller
 from tests.agents.test_host import IDS, Host
+from tests.waiting import soon
 
 NOW_NS = 100 * 10**9
 PORT = {"Label": "http", "Value": 20_001, "To": 80, "HostIP": "127.0.0.1"}
@@ -107,9 +107,9 @@ async def host(idle):
 
 async def test_a_container_completes_with_each_line_once_and_is_removed(host, engine):
     host.add("batch", container(args=["${NOMAD_TASK_DIR}", 80, True], ports=["http"]))
-    web = await until(engine.running)
+    web = await soon(engine.running)
     web.say("one\n")
-    await until(lambda: host.files.joinpath(".web.copied.json").exists())
+    await soon(lambda: host.files.joinpath(".web.copied.json").exists())
     web.say("two\n")  # with the time of the first line
     web.say("oh\n", 2)
     web.end(0)
@@ -143,7 +143,7 @@ async def test_a_container_asks_docker_for_its_gpus(idle, engine, task, visible)
             group={"Tasks": [task]},
             AllocatedResources=given_devices("1", "3"),
         )
-        body = (await until(engine.running)).body
+        body = (await soon(engine.running)).body
 
     assert body["HostConfig"]["DeviceRequests"] == [
         {"Driver": "nvidia", "DeviceIDs": ["1", "3"], "Capabilities": [["gpu"]]}
@@ -157,7 +157,7 @@ async def test_names_of_labels_are_filled_in_and_those_of_variables_stay(host, e
     named = {"Env": {"log4j-level": "1", "a=b": "2", "NOMAD_META_a-b": "3"}}
     host.add("service", container(fields=named, labels=[{"r.${NOMAD_TASK_NAME}": 1}]))
 
-    body = (await until(engine.running)).body
+    body = (await soon(engine.running)).body
 
     assert body["Labels"].get("r.web") == "1"
     given = {one for one in body["Env"] if "level" in one or "b=" in one}
@@ -166,18 +166,18 @@ async def test_names_of_labels_are_filled_in_and_those_of_variables_stay(host, e
 
 async def test_a_container_that_ran_out_of_memory_says_so_and_restarts(host, engine):
     host.add("service", container())
-    (await until(engine.running)).end(137, is_oom_killed=True)
+    (await soon(engine.running)).end(137, is_oom_killed=True)
 
-    await until(lambda: host.stored.task_states and host.events().count("Started") == 2)
+    await soon(lambda: host.stored.task_states and host.events().count("Started") == 2)
 
     assert 'Exit Code: 137, Exit Message: "OOM Killed"' in host.messages()
 
 
 async def test_a_kill_for_memory_fails_a_container_that_exits_with_0(host, engine):
     host.add("batch", container(), RestartPolicy={"Attempts": 0, "Mode": "fail"})
-    (await until(engine.running)).end(0, is_oom_killed=True)
+    (await soon(engine.running)).end(0, is_oom_killed=True)
 
-    await until(lambda: host.stored.client_status in ("complete", "failed"))
+    await soon(lambda: host.stored.client_status in ("complete", "failed"))
 
     assert host.stored.client_status == "failed"
 
@@ -190,7 +190,7 @@ async def test_port_map_and_a_named_volume_reach_the_container(
     mount = {"type": "volume", "source": "kept", "target": "/v", "readonly": True}
     async with idle.running("docker.volumes"):
         idle.add("service", container(port_map=[{"db": 5432}], mount=[mount]))
-        body = (await until(engine.running)).body
+        body = (await soon(engine.running)).body
 
     assert "NOMAD_PORT_db=5432" in body["Env"]
     assert body["HostConfig"]["PortBindings"]["5432/tcp"] == [
@@ -210,7 +210,7 @@ async def test_an_image_that_is_there_is_pulled_if_forced_or_latest(
     engine.images.add("box:latest")
     host.add("service", container(**config))
 
-    await until(engine.running)
+    await soon(engine.running)
 
     assert bool(engine.pulls) == is_pulled
 
@@ -235,7 +235,7 @@ async def test_a_failed_pull_follows_the_restart_policy_and_hides_the_password(
 async def test_a_stop_does_not_wait_for_a_pull(host, engine):
     engine.may_pull.clear()
     host.add("service", container(image="slow:1"))
-    await until(lambda: engine.pulls)
+    await soon(lambda: engine.pulls)
 
     host.stop()
 
@@ -284,7 +284,7 @@ async def test_consent_and_host_volumes_reach_the_container(idle, engine, tmp_pa
         "docker.privileged", "docker.volumes", host_volumes=(volume,)
     ):
         idle.add("service", task, Volumes={"v": {"Type": "host", "Source": "given"}})
-        made = (await until(engine.running)).body["HostConfig"]
+        made = (await soon(engine.running)).body["HostConfig"]
 
     assert made["Privileged"]
     assert made["Binds"] == [f"{tmp_path}:/x:ro"]
@@ -308,7 +308,7 @@ async def test_the_group_or_the_task_can_make_a_host_volume_read_only(
         idle.add(
             "service", container(fields={"VolumeMounts": [mount]}), Volumes={"v": asked}
         )
-        made = (await until(engine.running)).body["HostConfig"]
+        made = (await soon(engine.running)).body["HostConfig"]
 
     assert made["Mounts"][-1]["ReadOnly"] == (by != "nobody")
 
@@ -320,7 +320,7 @@ async def test_a_container_gets_its_limits_and_its_way_to_stop(
     fields = {"KillSignal": "SIGQUIT", "KillTimeout": 7 * 10**9}
     async with idle.running(cpu_mhz=100):
         idle.add("service", container(fields=fields, cpu_hard_limit=True))
-        body = (await until(engine.running)).body
+        body = (await soon(engine.running)).body
 
     made = body["HostConfig"]
     assert (body["StopSignal"], body["StopTimeout"]) == ("SIGQUIT", 7)
@@ -332,7 +332,7 @@ async def test_a_container_gets_its_limits_and_its_way_to_stop(
 async def test_a_group_without_a_network_gets_none_and_publishes_no_port(host, engine):
     host.add("service", container(ports=["http"]), Networks=[{"Mode": "none"}])
 
-    web, holder = await until(engine.running), engine.running("nomad_init")
+    web, holder = await soon(engine.running), engine.running("nomad_init")
 
     made = holder.body["HostConfig"]
     assert (made["NetworkMode"], made["PortBindings"]) == ("none", {})
@@ -345,14 +345,14 @@ async def test_a_container_that_somebody_removes_has_not_completed(host, engine)
 
     engine.containers.pop(engine.running().id).end(0)
 
-    await until(lambda: host.stored.client_status in ("complete", "failed"))
+    await soon(lambda: host.stored.client_status in ("complete", "failed"))
     assert host.stored.client_status == "failed"
 
 
 async def test_a_log_block_keeps_the_bound_that_it_does_not_set(host, engine):
     host.add("service", container(logging=[{"config": [{"max-file": 5}]}]))
 
-    assert (await until(engine.running)).body["HostConfig"]["LogConfig"] == {
+    assert (await soon(engine.running)).body["HostConfig"]["LogConfig"] == {
         "Type": "json-file",
         "Config": {"max-file": "5", "max-size": "20m"},
     }
@@ -363,7 +363,7 @@ async def test_a_link_that_an_earlier_run_has_made_is_not_mounted(
     host, engine, tmp_path, source
 ):
     host.add("service", container(volumes=[f"{source}:/x"]))
-    first = await until(engine.running)
+    first = await soon(engine.running)
     (host.files / "web/local/link").symlink_to(tmp_path)
 
     first.end(1)
@@ -391,7 +391,7 @@ async def test_a_sibling_that_could_swap_a_bound_path_is_paused_for_the_start(
     side = container("side", SIDECAR, volumes=of_side)
     host.add("service", side, container(volumes=of_web))
 
-    await until(lambda: engine.running() and engine.running("side"))
+    await soon(lambda: engine.running() and engine.running("side"))
 
     around = [("pause", "side"), ("start", "web"), ("unpause", "side")]
     assert engine.calls[1:] == (around if is_paused else [("start", "web")])
@@ -400,13 +400,13 @@ async def test_a_sibling_that_could_swap_a_bound_path_is_paused_for_the_start(
 async def test_a_sibling_whose_bound_folder_was_renamed_is_paused_too(host, engine):
     side = container("side", SIDECAR, volumes=["../web/local/old:/x"])
     host.add("service", side, container(volumes=["local/new/below:/x"]))
-    first = await until(lambda: engine.running("side") and engine.running())
+    first = await soon(lambda: engine.running("side") and engine.running())
     (host.files / "web/local/old/below").mkdir(parents=True)
     (host.files / "web/local/old").rename(host.files / "web/local/new")
 
     first.end(1)
 
-    await until(lambda: engine.running("side") and engine.running())
+    await soon(lambda: engine.running("side") and engine.running())
     assert engine.calls[-3:] == [
         ("pause", "side"),
         ("start", "web"),
@@ -422,7 +422,7 @@ async def test_a_sibling_that_ends_as_it_is_paused_fails_no_start(host, engine):
     side = container("side", SIDECAR)
     host.add("service", side, container(volumes=["../alloc/data:/x"]))
 
-    await until(lambda: "Started" in (host.events() if host.stored.task_states else ()))
+    await soon(lambda: "Started" in (host.events() if host.stored.task_states else ()))
 
     assert "Driver Failure" not in host.events()
 
@@ -437,7 +437,7 @@ async def test_a_signal_resumes_no_sibling_during_a_start(host, engine):
     side = container("side", SIDECAR)
     host.add("service", side, container(volumes=["../alloc/data:/x"]))
 
-    await until(lambda: ("kill", "side") in engine.calls)
+    await soon(lambda: ("kill", "side") in engine.calls)
 
     assert engine.calls[2:] == [("start", "web"), ("unpause", "side"), ("kill", "side")]
 
@@ -470,7 +470,7 @@ async def test_a_command_ends_with_its_task(host, engine, tmp_path):
     caller = Caller(tmp_path)
     caller.inputs.put_nowait({"Stdin": {"Data": b"x"}})
     running = execute(host, caller, "0")
-    await until(lambda: caller.outputs)
+    await soon(lambda: caller.outputs)
 
     host.stop()
 
@@ -502,7 +502,7 @@ async def test_a_command_waits_while_its_container_is_paused(host, engine, tmp_p
     side = container("side", SIDECAR)
     host.add("service", side, container(volumes=["../alloc/data:/x"]))
 
-    await (await until(lambda: running))[0]
+    await (await soon(lambda: running))[0]
 
     assert caller.code == 0
 
@@ -514,7 +514,7 @@ async def test_tasks_on_a_bridge_join_one_container_that_holds_the_ports(host, e
         container("side", extra_hosts=["db:127.0.0.2"]),
         Networks=[{"Mode": "bridge", "Hostname": "pair"}],
     )
-    tasks = [await until(lambda n=n: engine.running(n)) for n in ("web", "side")]
+    tasks = [await soon(lambda n=n: engine.running(n)) for n in ("web", "side")]
     holder = engine.running("nomad_init")
 
     assert len(engine.containers) == 3
@@ -555,7 +555,7 @@ async def test_a_kept_container_is_taken_up_with_its_output_and_exit_code(
         await idle.becomes("running")
         web = engine.running()
         web.say("before\n")
-        await until(idle.files.joinpath(".web.copied.json").exists)
+        await soon(idle.files.joinpath(".web.copied.json").exists)
     web.say("meanwhile\n")
     assert engine.running("nomad_init")
     if ends_meanwhile:
@@ -564,7 +564,7 @@ async def test_a_kept_container_is_taken_up_with_its_output_and_exit_code(
         web.state = "paused"  # as when the agent dies during a sibling's start
 
     async with idle.running(keeps_tasks=True):
-        await until(lambda: web.state != "paused")
+        await soon(lambda: web.state != "paused")
         web.end(0)
         await idle.becomes("complete")
 
@@ -586,7 +586,7 @@ async def test_a_kept_container_that_a_shutdown_ended_runs_again(
         monkeypatch.setattr(module, "boot_id", lambda: "another")
 
     async with idle.running(keeps_tasks=True):
-        await until(lambda: idle.events()[2:] not in ([], ["Interrupted"]))
+        await soon(lambda: idle.events()[2:] not in ([], ["Interrupted"]))
 
     assert idle.events() == ["Received", "Started", "Interrupted", "Started"]
     assert idle.text("alloc/logs/web.stdout.0") == "told to stop\n"
@@ -602,21 +602,21 @@ async def test_a_kept_container_that_nobody_claims_is_removed(idle, engine):
         path.unlink()
 
     async with idle.running(keeps_tasks=True):
-        await until(lambda: not engine.containers)
+        await soon(lambda: not engine.containers)
 
 
 async def test_a_container_outlives_a_short_absence_of_the_daemon(host, engine):
     host.add("service", container())
-    web = await until(engine.running)
+    web = await soon(engine.running)
     await host.becomes("running")
 
     await engine.stop()
-    await until(lambda: not host.is_healthy())
+    await soon(lambda: not host.is_healthy())
     web.say("meanwhile\n")
     await engine.start()
 
-    await until(host.is_healthy)
-    await until(host.files.joinpath(".web.copied.json").exists)
+    await soon(host.is_healthy)
+    await soon(host.files.joinpath(".web.copied.json").exists)
     assert host.text("alloc/logs/web.stdout.0") == "meanwhile\n"
     assert host.events() == ["Received", "Started"]
 
@@ -635,7 +635,7 @@ async def test_a_container_that_a_stopping_daemon_ends_has_not_completed(
     await engine.start()
 
     if not has_live_restore:
-        await until(lambda: engine.running() or host.stored.client_status == "complete")
+        await soon(lambda: engine.running() or host.stored.client_status == "complete")
         assert engine.running()
         engine.running().end(0)
     await host.becomes("complete")
@@ -653,7 +653,7 @@ async def test_a_long_absence_fails_the_task_and_its_container_goes_later(
     await host.becomes("failed")
     await engine.start()
 
-    await until(lambda: not engine.containers)
+    await soon(lambda: not engine.containers)
     assert not host.agent._docker._lost.is_set()  # or each new run would end at once
 
 

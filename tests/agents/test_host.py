@@ -26,7 +26,8 @@ from nodestate.wire.nodes import NodeWritten
 from tests.agents import cluster
 from tests.agents.assigned import ALLOCATION_ID, SECOND, given_devices
 from tests.agents.cluster import FakeClient, FakeCluster, unreachable
-from tests.agents.hosts import WITH_A_CHILD, is_alive, script, take_pids, until
+from tests.agents.hosts import WITH_A_CHILD, is_alive, script, take_pids
+from tests.waiting import soon
 
 pytestmark = pytest.mark.slow
 IDS = SystemIdSource()
@@ -78,7 +79,7 @@ class Host:
         return (self.files / name).read_text()
 
     async def becomes(self, status, id_=ALLOCATION_ID):
-        await until(lambda: self.cluster.status_of(self.node_id, id_) == status)
+        await soon(lambda: self.cluster.status_of(self.node_id, id_) == status)
 
     async def pids(self):
         return await take_pids(self.files / "web/pids")
@@ -147,7 +148,7 @@ async def test_tasks_start_and_stop_in_the_order_of_their_lifecycle(host):
         script("", "first", Lifecycle={"Hook": "prestart"}),
         Migrate={"MinHealthyTime": 1000, "HealthyDeadline": 60 * SECOND},
     )
-    await until(
+    await soon(
         lambda: host.stored.deployment_status and "Terminated" in host.events("after")
     )
     host.stop()
@@ -203,7 +204,7 @@ async def test_the_healthy_deadline_of_a_replacement_counts_from_its_turn(host):
 
     await host.becomes("complete")
     stored = host.cluster.allocations[host.node_id]
-    verdict = await until(lambda: stored[OTHER_ID].deployment_status)
+    verdict = await soon(lambda: stored[OTHER_ID].deployment_status)
     assert verdict.timestamp.ns >= host.stored.task_states["web"].finished_at.ns
 
 
@@ -249,7 +250,7 @@ async def test_a_forgotten_allocation_leaves_no_file_and_not_even_a_daemon(host)
 
     host.cluster.allocations.clear()
     host.cluster.change()
-    await until(lambda: not host.files.exists())
+    await soon(lambda: not host.files.exists())
 
     assert not is_alive(process)
 
@@ -279,7 +280,7 @@ async def test_a_task_of_another_user_opens_its_streams_by_name(host):
     text = "echo out >/dev/stdout && echo err >/dev/stderr"
     host.add("batch", script(text, User="nobody"))
 
-    await until(lambda: host.stored.client_status in {"complete", "failed"})
+    await soon(lambda: host.stored.client_status in {"complete", "failed"})
 
     assert host.text("alloc/logs/web.stderr.0") == "err\n"
     assert host.text("alloc/logs/web.stdout.0") == "out\n"
@@ -390,13 +391,13 @@ async def test_a_group_may_ask_to_be_stopped_when_the_node_is_cut_off(
         idle.client.error = unreachable()
         monkeypatch.setattr(SystemClock, "monotonic_s", lambda _: later_s)
 
-        await until(lambda: not any(map(is_alive, processes)))
+        await soon(lambda: not any(map(is_alive, processes)))
 
     assert "stop_after_client_disconnect" in idle.text(".tasks.json")
 
 
 async def test_a_machine_that_changes_registers_again(host, monkeypatch):
-    await until(lambda: host.cluster.statuses.get(host.node_id) == "ready")
+    await soon(lambda: host.cluster.statuses.get(host.node_id) == "ready")
     register, names = host.client.register, []
     host.client.register = lambda node, **_: (
         names.append(node["Name"]) or register(node)
@@ -404,7 +405,7 @@ async def test_a_machine_that_changes_registers_again(host, monkeypatch):
 
     monkeypatch.setattr(socket, "gethostname", lambda: "renamed")
 
-    assert await until(lambda: names) == ["renamed"]
+    assert await soon(lambda: names) == ["renamed"]
 
 
 async def test_a_purged_node_joins_again_by_its_token(idle):
@@ -419,7 +420,7 @@ async def test_a_purged_node_joins_again_by_its_token(idle):
     )
 
     async with idle.running("secret"):
-        await until(lambda: shown[:2] == ["secret"] * 2)
+        await soon(lambda: shown[:2] == ["secret"] * 2)
 
 
 async def test_tasks_are_told_the_pool_that_the_join_token_gave(idle):

@@ -21,14 +21,9 @@ from nodestate.errors import RpcError
 from tests.agents import test_host
 from tests.agents.assigned import ALLOCATION_ID, SECOND, assigned
 from tests.agents.cluster import unreachable
-from tests.agents.hosts import (
-    WITH_A_CHILD,
-    is_alive,
-    kill_all_in,
-    script,
-    until,
-)
+from tests.agents.hosts import WITH_A_CHILD, is_alive, kill_all_in, script
 from tests.agents.test_host import ONE_RESTART, Host
+from tests.waiting import soon
 
 pytestmark = pytest.mark.slow
 ON_CUE = "echo run; mkfifo cue; echo $PPID $$ >pids; read code <cue; rm cue; echo end; exit $code"
@@ -51,7 +46,7 @@ class KeepingHost(Host):
         async with self.keeping():
             self.add(kind, *tasks, **group)
             processes = await self.pids()
-            await until(lambda: self.has_event("Started"))
+            await soon(lambda: self.has_event("Started"))
         return processes
 
     def has_event(self, kind):
@@ -59,7 +54,7 @@ class KeepingHost(Host):
 
     async def end_with(self, code, processes):
         await asyncio.to_thread((self.files / "web/cue").write_text, f"{code}\n")
-        await until(lambda: not any(map(is_alive, processes)))
+        await soon(lambda: not any(map(is_alive, processes)))
 
 
 @pytest.fixture
@@ -86,7 +81,7 @@ async def test_the_next_agent_takes_up_a_task_and_can_stop_it(host):
 
     async with host.keeping():
         reported = len(host.cluster.reports)
-        await until(lambda: host.cluster.reports[reported:])
+        await soon(lambda: host.cluster.reports[reported:])
         assert all(map(is_alive, processes))
         assert host.stored.client_status == "running"
         host.stop()
@@ -127,7 +122,7 @@ async def test_the_restart_policy_counts_across_agents_that_reach_no_server(host
     await host.end_with(1, processes)
 
     async with host.keeping():
-        await until(lambda: not host.kept.exists())
+        await soon(lambda: not host.kept.exists())
     host.client.error = None
     async with host.keeping():
         await host.becomes("failed")
@@ -140,7 +135,7 @@ async def test_the_delay_of_a_restart_is_not_cut_short(host):
     policy = {**ONE_RESTART, "Delay": SECOND // 2}
     async with host.keeping():
         host.add("batch", script("test -e once || ! : >once"), RestartPolicy=policy)
-        await until(lambda: host.has_event("Restarting"))
+        await soon(lambda: host.has_event("Restarting"))
 
     async with host.keeping():
         await host.becomes("complete")
@@ -155,14 +150,14 @@ async def test_a_stop_goes_on_without_a_server_and_the_poststop_task_runs(host):
     async with host.keeping():
         host.add("service", stubborn, last)
         processes = await host.pids()
-        await until(lambda: host.has_event("Started"))
+        await soon(lambda: host.has_event("Started"))
         host.stop()
-        await until(lambda: host.has_event("Killing"))
+        await soon(lambda: host.has_event("Killing"))
     host.client.error = unreachable()
     await host.end_with(1, processes)
 
     async with host.keeping():
-        await until(lambda: not host.kept.exists())
+        await soon(lambda: not host.kept.exists())
 
     assert host.output == ["run", "end"]
     assert host.text("alloc/logs/last.stdout.0") == "last\n"
@@ -193,9 +188,9 @@ async def leave_restarting(host, monkeypatch):
         host.add("batch", task, RestartPolicy=None)
         processes = await host.pids()
         await host.becomes("running")
-        await until(lambda: host.output)
+        await soon(lambda: host.output)
         restart = asyncio.create_task(works[0].restart("web"))
-        await until(lambda: host.has_event("Restart Signaled"))
+        await soon(lambda: host.has_event("Restart Signaled"))
         restart.cancel()
     return processes
 
@@ -208,7 +203,7 @@ async def test_a_restart_on_request_is_neither_a_failure_nor_completion(
     async with host.keeping():
         await host.pids()
 
-    await until(lambda: host.output == ["run", "end", "run"])
+    await soon(lambda: host.output == ["run", "end", "run"])
 
 
 async def test_a_restart_that_a_power_cut_ended_does_not_stop_the_next_run(
@@ -222,7 +217,7 @@ async def test_a_restart_that_a_power_cut_ended_does_not_stop_the_next_run(
     await host.end_with(0, processes)
 
     async with host.keeping():
-        await until(lambda: not host.kept.exists() or host.output.count("run") > 2)
+        await soon(lambda: not host.kept.exists() or host.output.count("run") > 2)
 
     assert host.output == ["run", "run", "end"]
 
@@ -244,7 +239,7 @@ async def test_a_start_that_was_not_noted_is_reported(host):
     )
 
     async with host.keeping():
-        await until(lambda: host.events() == ["Started"])
+        await soon(lambda: host.events() == ["Started"])
 
     assert host.stored.client_status == "running"
     assert all(map(is_alive, processes))
@@ -276,14 +271,14 @@ async def test_a_task_knows_the_pool_of_the_join_token_without_a_server(host):
     async with host.keeping():
         await host.pids()
 
-    await until(lambda: "gpu" in host.output)
+    await soon(lambda: "gpu" in host.output)
 
 
 async def test_an_agent_that_ends_leaves_the_next_a_whole_ttl(host, monkeypatch):
     monkeypatch.setattr(service, "LEAVE_S_MAX", 30)
     monkeypatch.setattr(agent, "TTL_S_MIN", 1e6)
     async with host.keeping():
-        await until(lambda: host.cluster.statuses.get(host.node_id) == "ready")
+        await soon(lambda: host.cluster.statuses.get(host.node_id) == "ready")
         host.cluster.statuses.clear()
 
     assert host.cluster.statuses == {host.node_id: "ready"}
@@ -300,7 +295,7 @@ async def test_nothing_is_reported_before_the_servers_list_is_read(host, monkeyp
 
     monkeypatch.setattr(test_host.HttpLink, "pull", never)
     async with host.keeping():
-        await until(is_reading.is_set)
+        await soon(is_reading.is_set)
 
     assert not host.cluster.reports[reported:]
 
@@ -316,7 +311,7 @@ async def test_what_the_servers_no_longer_want_is_stopped(host, fate, is_damaged
         (host.kept / ".assignment.json").write_text("{")
 
     async with host.keeping():
-        await until(lambda: not host.kept.exists())
+        await soon(lambda: not host.kept.exists())
 
     assert not any(map(is_alive, processes[1:]))
 
@@ -326,7 +321,7 @@ async def test_a_damaged_assignment_costs_no_restart(host):
     (host.kept / ".assignment.json").write_text("{")
 
     async with host.keeping():
-        await until(lambda: (host.kept / ".assignment.json").read_text() != "{")
+        await soon(lambda: (host.kept / ".assignment.json").read_text() != "{")
         await host.end_with(0, processes)
         await host.becomes("complete")
 
@@ -340,12 +335,12 @@ async def test_a_task_whose_supervisor_is_killed_is_cleared_away_first(
     processes = await host.leave_running("service", script(WITH_A_CHILD))
     if not is_watched:
         processes[0].kill()
-        await until(lambda: not is_alive(processes[0]))
+        await soon(lambda: not is_alive(processes[0]))
 
     async with host.keeping():
         if is_watched:
             reported = len(host.cluster.reports)
-            await until(lambda: host.cluster.reports[reported:])
+            await soon(lambda: host.cluster.reports[reported:])
             processes[0].kill()
         await host.pids()
 
@@ -380,18 +375,18 @@ async def test_a_task_that_a_shutdown_ended_runs_again_if_the_servers_want_it(
     processes = await host.leave_running("batch", task, RestartPolicy=None)
     for process in processes[:2]:
         process.terminate()
-    await until(lambda: not any(map(is_alive, processes)))
+    await soon(lambda: not any(map(is_alive, processes)))
     reboot(monkeypatch)
     host.client.error, host.client.asked_count = unreachable(), 0
     async with host.keeping():
-        await until(lambda: host.client.asked_count)
+        await soon(lambda: host.client.asked_count)
         await asyncio.sleep(0)
     assert "exited 0" in (host.kept / "web/record").read_text()
     host.client.error = None
 
     async with host.keeping():
         await host.pids()
-        await until(lambda: host.events()[-2:] == ["Interrupted", "Started"])
+        await soon(lambda: host.events()[-2:] == ["Interrupted", "Started"])
 
 
 async def test_a_task_that_was_replaced_meanwhile_is_not_started_again(
@@ -399,7 +394,7 @@ async def test_a_task_that_was_replaced_meanwhile_is_not_started_again(
 ):
     monkeypatch.setattr(service, "HEAD_START_S", 30)
     await host.leave_running("batch", script(ON_CUE))
-    await until(lambda: host.output)
+    await soon(lambda: host.output)
     kill_all_in(host.path)
     host.cluster.update(host.node_id, ALLOCATION_ID, client_status="lost")
     register = host.client.register
@@ -410,7 +405,7 @@ async def test_a_task_that_was_replaced_meanwhile_is_not_started_again(
 
     host.client.register = slowly
     async with host.keeping():
-        await until(lambda: not host.kept.exists())
+        await soon(lambda: not host.kept.exists())
 
     assert host.output == ["run"]
 
@@ -423,7 +418,7 @@ async def test_an_agent_without_the_flag_takes_tasks_up_and_stops_them_at_its_en
 
     async with host.running():
         reported = len(host.cluster.reports)
-        await until(lambda: host.cluster.reports[reported:])
+        await soon(lambda: host.cluster.reports[reported:])
         assert all(map(is_alive, processes))
 
     assert not any(map(is_alive, processes[1:]))
@@ -451,7 +446,7 @@ async def test_a_verdict_on_health_stays_though_the_agent_never_read_it_back(
     host.add("service", script(ON_CUE), Migrate=migrate, RestartPolicy=None)
     async with host.keeping():
         processes = await host.pids()
-        verdict = await until(lambda: host.stored.deployment_status)
+        verdict = await soon(lambda: host.stored.deployment_status)
     await host.end_with(1, processes)
 
     async with host.keeping():
@@ -511,8 +506,8 @@ async def test_what_a_full_disk_refused_is_saved_once_there_is_room(host, monkey
             disk.setattr(kept_process, "_make_files", make_files)
             await host.end_with(1, first)
             second = await host.pids()
-            await until(lambda: host.events().count("Started") == 2)
-        await until(lambda: "Restarting" in host.text(".tasks.json"))
+            await soon(lambda: host.events().count("Started") == 2)
+        await soon(lambda: "Restarting" in host.text(".tasks.json"))
     await host.end_with(1, second)
 
     async with host.keeping():
@@ -571,11 +566,11 @@ async def test_no_step_is_missed_or_taken_twice_wherever_the_agent_is_killed(
         one.client.report = lambda *_: asyncio.sleep(0)
         async with one.keeping():
             one.add("batch", script("echo run; test -e once || ! : >once"))
-            await until(lambda: steps_left < 0 or has_ended(one))  # noqa: B023  called at once
+            await soon(lambda: steps_left < 0 or has_ended(one))  # noqa: B023  called at once
         was_killed, steps_left = steps_left < 0, 1000
         del one.client.report
         async with one.keeping():
-            await until(lambda: one.stored.client_status in ("complete", "failed"))  # noqa: B023  awaited in this round
+            await soon(lambda: one.stored.client_status in ("complete", "failed"))  # noqa: B023  awaited in this round
 
         state = one.stored.task_states["web"]
         assert (one.output, state.restarts, state.failed) == (["run"] * 2, 1, False)
@@ -609,9 +604,9 @@ async def test_a_kept_supervisor_takes_the_orders_of_the_first_release(host):
     orders = host.kept / "web/orders"
 
     orders.write_bytes(b"\xc8\x01")
-    await until(lambda: host.output == ["hup"])
+    await soon(lambda: host.output == ["hup"])
     orders.write_bytes(b"\x00")
-    await until(lambda: not any(map(is_alive, processes)))
+    await soon(lambda: not any(map(is_alive, processes)))
 
     assert "\nexited -9 " in (host.kept / "web/record").read_text()
 

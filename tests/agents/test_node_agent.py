@@ -14,11 +14,12 @@ from aiohttp import web
 from nodestate.client import Client, SyncClient
 from nodestate.client_tls import client_context
 from nodestate.local.processes import tied_group
-from tests.agents.hosts import WITH_A_CHILD, is_alive, script, take_pids, until
+from tests.agents.hosts import WITH_A_CHILD, is_alive, script, take_pids
 from tests.authorities import make_authority, server_pair, write_authority, write_pair
 from tests.cli.test_joining import OTHER, OURS, SECRET, TOKEN, pem_of
 from tests.real_server import RealServer
 from tests.rpc import box
+from tests.waiting import soon, until
 
 GROUP = {
     "Name": "grp",
@@ -62,10 +63,10 @@ async def test_it_joins_runs_a_job_and_leaves_no_process_however_it_ends(
             await client.jobs.register(JOB)
 
             with agent(data, NODESTATE_TOKEN=token, **reach) as process:
-                (task,) = await until(lambda: list(data.glob("alloc/*/web")))
+                (task,) = await soon(lambda: list(data.glob("alloc/*/web")))
                 first = await take_pids(task / "pids")
                 process.kill()
-                await until(lambda: not any(map(is_alive, first)))
+                await soon(lambda: not any(map(is_alive, first)))
 
             # From now on without a token. Agent and supervisor are killed together.
             with agent(data, **reach) as process:
@@ -132,7 +133,7 @@ async def test_a_server_of_another_ca_is_sent_no_secret(tmp_path, capfd, shown):
             data, "-join", TOKEN, NODESTATE_ADDR=url, NOMAD_TOKEN=SECRET, **unsafe
         ) as process:
             if shown == pem_of(OURS):  # anybody can show it, but not sign with it
-                await until(
+                await soon(
                     lambda: said.append(capfd.readouterr().err) or "TLS:" in said[-1]
                 )
             else:
@@ -155,7 +156,7 @@ async def test_a_token_is_all_that_a_machine_needs_and_only_once(tmp_path, capfd
 
     async def registers(url, *flags, **environment):
         with agent(data, *flags, NODESTATE_ADDR=url, **environment) as process:
-            await until(
+            await soon(
                 lambda: (
                     logs.append(capfd.readouterr().err) or "node registered" in logs[-1]
                 )
@@ -202,7 +203,7 @@ async def test_a_joining_agent_waits_for_its_servers_until_it_is_stopped(
         closed.bind(("127.0.0.1", 0))
         url = f"https://127.0.0.1:{closed.getsockname()[1]}"
         with agent(tmp_path, "-join", TOKEN, NODESTATE_ADDR=url) as process:
-            await until(lambda: "request failed" in capfd.readouterr().err)
+            await soon(lambda: "request failed" in capfd.readouterr().err)
             process.terminate()
             assert await asyncio.to_thread(process.wait, 30) == 0
 
@@ -240,18 +241,18 @@ def nomads_commands(directory):
             agent(data, NODESTATE_TOKEN=token, NODESTATE_ADDR=url, NODESTATE_CACERT=ca),
         ):
             client.jobs.register({**JOB, "TaskGroups": [{**GROUP, "Tasks": [task]}]})
-            (one,) = box.until(lambda: client.jobs.allocations("web"))
-            box.until(lambda: b"".join(client.tasks.logs(one.id, "web")))
+            (one,) = until(lambda: client.jobs.allocations("web"))
+            until(lambda: b"".join(client.tasks.logs(one.id, "web")))
 
             assert nomad("alloc logs -job web") == "hello\n"
             nomad(f"alloc signal -s SIGHUP {one.id}")
-            box.until(lambda: nomad(f"alloc logs -tail -n 1 {one.id}") == "hup\n")
+            until(lambda: nomad(f"alloc logs -tail -n 1 {one.id}") == "hup\n")
             assert "web.stdout.0" in nomad(f"alloc fs {one.id} alloc/logs")
             assert "hello" in nomad(f"alloc fs {one.id} alloc/logs/web.stdout.0")
             assert "Memory Stats" in nomad(f"alloc status -stats {one.id}")
             assert "CPU Stats" in nomad(f"node status -stats {one.node_id}")
             nomad(f"alloc restart {one.id}")
-            box.until(lambda: nomad(f"alloc logs {one.id}").count("hello") == 2)
+            until(lambda: nomad(f"alloc logs {one.id}").count("hello") == 2)
 
 
 @pytest.mark.story

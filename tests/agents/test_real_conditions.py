@@ -12,10 +12,11 @@ import pytest
 
 from nodestate.client import Client
 from tests.agents.assigned import SECOND
-from tests.agents.hosts import WITH_A_CHILD, is_alive, script, take_pids, until
+from tests.agents.hosts import WITH_A_CHILD, is_alive, script, take_pids
 from tests.agents.test_node_agent import agent
 from tests.history.test_short_disk import OWN_MOUNTS
 from tests.real_server import running_server
+from tests.waiting import read_soon, soon
 
 pytestmark = pytest.mark.skipif(
     sys.platform != "linux", reason="names Linux's loopback interface"
@@ -29,19 +30,11 @@ async def cluster(directory):
     """Yield an operator's client, and the environment of an agent that may join."""
     with running_server(directory / "server", acl_enabled=True) as server:
         url = f"http://{server.address}"
-        await until(lambda: "state version raised" in server.log())
+        await soon(lambda: "state version raised" in server.log())
         async with Client(url) as anybody:
             token = (await anybody.acl.bootstrap()).secret_id
         async with Client(url, token=token) as client:
             yield client, {"NODESTATE_ADDR": url, "NODESTATE_TOKEN": token}
-
-
-async def eventually(read, is_so):
-    for _ in range(1200):
-        if is_so(found := await read()):
-            return found
-        await asyncio.sleep(0.05)
-    raise AssertionError(f"still {found}")
 
 
 def job(id_, task, count=1, **fields):
@@ -79,22 +72,22 @@ async def test_a_hung_check_ends_with_its_agent_and_the_next_reports_recovery(tm
         with agent(data, *hung, *failing, "-check-timeout=gpu=1h", **joining):
             processes = await take_pids(tmp_path / "pids")
             (node,) = await client.nodes.list()
-            known = await eventually(lambda: client.nodes.conditions(node.id), bool)
+            known = await read_soon(lambda: client.nodes.conditions(node.id), bool)
             assert [(x.name, x.message) for x in known.values()] == [
                 ("gpu", "fell off")
             ]
-        await until(lambda: not any(map(is_alive, processes)))
+        await soon(lambda: not any(map(is_alive, processes)))
 
         del joining["NODESTATE_TOKEN"]
         passing = "-check=gpu=true", "-check-count=gpu=1", "-check-timeout=gpu=1h"
         with agent(data, *hung, *passing, **joining) as process:
             processes = await take_pids(tmp_path / "pids")
-            await eventually(
+            await read_soon(
                 lambda: client.nodes.conditions(node.id), lambda x: x["gpu"].healthy
             )
             process.terminate()
             assert await asyncio.to_thread(process.wait, 60) == 0
-            await until(lambda: not any(map(is_alive, processes)))
+            await soon(lambda: not any(map(is_alive, processes)))
 
 
 @pytest.mark.story
@@ -128,23 +121,23 @@ async def test_a_node_whose_disk_fills_is_drained_repaired_and_opened(tmp_path):
         await client.jobs.register(repair)
         await client.node_rules.put("disk", rule | {"RecoverAfter": SECOND})
         with agent(data, *small, inside=inside, **joining) as process:
-            await eventually(instances, lambda all_: len(healthy(all_)) == COUNT)
+            await read_soon(instances, lambda all_: len(healthy(all_)) == COUNT)
             (node,) = await client.nodes.list()
             # Where the repair job finds the disk, as it would a machine by its name.
             (disks / "small").symlink_to(Path(f"/proc/{process.pid}/root{data}"))
             with agent(tmp_path / "large", "-name=large", **joining):
-                await eventually(
+                await read_soon(
                     client.nodes.list, lambda x: [n.status for n in x] == ["ready"] * 2
                 )
 
                 with pytest.raises(OSError, match=f"Errno {errno.ENOSPC}"):
                     fill(disks / "small/ballast")
 
-                opened = await eventually(
+                opened = await read_soon(
                     lambda: client.nodes.read(node.id),
                     lambda x: x.last_drain and x.scheduling_eligibility == "eligible",
                 )
-                moved = await eventually(instances, lambda x: len(healthy(x)) == COUNT)
+                moved = await read_soon(instances, lambda x: len(healthy(x)) == COUNT)
                 assert not (disks / "small/ballast").exists()
                 (child,) = await client.jobs.list(prefix="repair/")
                 (fixer,) = await client.jobs.allocations(child.id)

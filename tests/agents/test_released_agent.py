@@ -9,10 +9,11 @@ import pytest
 
 from nodestate import __version__
 from nodestate.client import Client
-from tests.agents.hosts import is_alive, kill_all_in, script, take_pids, until
+from tests.agents.hosts import is_alive, kill_all_in, script, take_pids
 from tests.agents.test_node_agent import agent
 from tests.real_server import RealServer
 from tests.test_upgrade import unpack_release
+from tests.waiting import soon
 
 TASK = script("echo $$ >pids; exec sleep 300")
 
@@ -48,7 +49,7 @@ async def test_an_upgrade_from_0_2_0_and_the_way_back_leave_no_double(
 
         async def next_task(version):
             """Return the process of the task's next run, on the same node as ever."""
-            (path,) = await until(lambda: list(data.glob("alloc/*/web/pids")))
+            (path,) = await soon(lambda: list(data.glob("alloc/*/web/pids")))
             (task,) = await take_pids(path)
             (listed,) = await client.nodes.list()
             node = await client.nodes.read(listed.id)
@@ -74,7 +75,7 @@ async def test_an_upgrade_from_0_2_0_and_the_way_back_leave_no_double(
             assert is_alive(second)
             process = start(PYTHONPATH=str(old))
             third = await next_task("0.2.0")
-            await until(lambda: not is_alive(second))
+            await soon(lambda: not is_alive(second))
 
             # What today's agent has kept is out of date by now.
             await end(process, signal.SIGKILL)
@@ -83,8 +84,8 @@ async def test_an_upgrade_from_0_2_0_and_the_way_back_leave_no_double(
             assert not is_alive(third)
 
             await client.jobs.stop("web")
-            await until(lambda: not is_alive(fourth))
-            await until(lambda: not list((data / "kept").iterdir()))
+            await soon(lambda: not is_alive(fourth))
+            await soon(lambda: not list((data / "kept").iterdir()))
 
     assert (tmp_path / "runs").read_text() == "run\n"
     assert "Traceback" not in capfd.readouterr().err

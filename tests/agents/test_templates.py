@@ -21,8 +21,9 @@ from nodestate.errors import ResponseError
 from nodestate.wire.nodes import TaskTokens
 from tests.agents.assigned import SECOND
 from tests.agents.cluster import FakeClient, unreachable
-from tests.agents.hosts import is_alive, kill_all_in, script, take_pids, until
+from tests.agents.hosts import is_alive, kill_all_in, script, take_pids
 from tests.agents.test_host import idle  # noqa: F401  a fixture
+from tests.waiting import soon
 
 pytestmark = pytest.mark.slow
 WORD = '{{ with nomadVar "a" }}{{ .word }}{{ end }}'
@@ -70,7 +71,7 @@ class Server(FakeClient):
     async def after_reads(self, count=1):
         count += len(self.reads)
         self.wake()
-        await until(lambda: len(self.reads) >= count)
+        await soon(lambda: len(self.reads) >= count)
 
 
 @pytest.fixture
@@ -106,7 +107,7 @@ def run(host, *blocks, text=SAYS, kind="service", **fields):
 
 async def says(host, *lines):
     path = host.files / "web/said"
-    await until(lambda: path.exists() and path.read_text().count("\n") >= len(lines))
+    await soon(lambda: path.exists() and path.read_text().count("\n") >= len(lines))
     assert path.read_text().splitlines() == list(lines)
 
 
@@ -116,11 +117,11 @@ def messages(host):
 
 
 async def tells(host, part):
-    return await until(lambda: next((x for x in messages(host) if part in x), None))
+    return await soon(lambda: next((x for x in messages(host) if part in x), None))
 
 
 async def holds(host, text, name="web/local/env"):
-    await until(lambda: host.text(name) == text)
+    await soon(lambda: host.text(name) == text)
 
 
 async def test_a_task_gets_files_and_an_environment_without_any_read(host):
@@ -174,7 +175,7 @@ async def test_a_task_waits_for_its_variable_and_restarts_once_for_two_files(hos
         await host.client.after_reads()
         host.client.put(a="second")
         await says(host, "first", "second")
-        await until(lambda: host.events().count("Started") == 2)
+        await soon(lambda: host.events().count("Started") == 2)
 
         assert messages(host).count(RESTARTED) == 1
 
@@ -246,7 +247,7 @@ async def test_a_script_leaves_no_process_behind(host):
         (child,) = await take_pids(host.files / "web/pids")
         await tells(host, "Template successfully ran script")
 
-        await until(lambda: not is_alive(child))
+        await soon(lambda: not is_alive(child))
 
 
 async def test_a_script_ends_with_an_agent_that_is_killed(tmp_path):
@@ -264,7 +265,7 @@ async def test_a_script_ends_with_an_agent_that_is_killed(tmp_path):
         agent.kill()
         await agent.wait()
 
-    await until(lambda: not any(map(is_alive, processes)))
+    await soon(lambda: not any(map(is_alive, processes)))
 
 
 async def test_a_change_waits_for_rest_but_no_longer_than_its_maximum(host):
@@ -347,7 +348,7 @@ async def test_a_server_that_lags_restarts_nothing_and_a_restore_does(host):
     async with host.running():
         run(host, block())
         await says(host, "second")
-        await until(lambda: host.client.reads[-1].index)
+        await soon(lambda: host.client.reads[-1].index)
 
         host.client.lagging = 1, {"a": "first"}
         await host.client.after_reads(2)
@@ -402,7 +403,7 @@ async def test_reads_beyond_the_limit_poll_and_others_rest(host, monkeypatch):
     async with host.running():
         run(host, block(both, ChangeMode="noop"))
         await says(host, "firstone")
-        await until(lambda: len(host.client.reads) > 6)
+        await soon(lambda: len(host.client.reads) > 6)
         assert sum(bool(one.index) for one in host.client.reads) == 1
 
         host.client.put(a="second", b="two")
@@ -580,10 +581,10 @@ async def test_a_change_during_the_first_use_of_a_variable_is_not_lost(
         run(host, block(f"WORD={UNLESS_FIRST}", ChangeMode="noop"), other)
         await says(host, "first")
         host.client.put(a="second")
-        await until(is_rendered.is_set)
+        await soon(is_rendered.is_set)
         host.client.put(b="two")
         reads, index = host.client.reads, host.client.index
-        await until(lambda: sum(one.index == index for one in reads) == 2)
+        await soon(lambda: sum(one.index == index for one in reads) == 2)
         may_end.set()
 
         await holds(host, "WORD=secondtwo")

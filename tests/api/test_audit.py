@@ -1,6 +1,5 @@
 """The audit log when all is well, when the disk is full, and when it hangs."""
 
-import asyncio
 import errno
 import json
 import threading
@@ -13,7 +12,8 @@ from nodestate.config.settings import ServerConfig
 from nodestate.errors import ConfigError
 from nodestate.metrics import MetricsRegistry
 from tests.api.conftest import NODE_PATH, SECRET, logger_into
-from tests.fakes import FakeClock, settle
+from tests.fakes import FakeClock
+from tests.waiting import soon
 
 INELIGIBLE = {"Eligibility": "ineligible"}
 
@@ -106,7 +106,7 @@ async def test_a_full_disk_is_said_once_and_nothing_is_lost(tmp_path, disk):
         log.take(index=number)
         await log.audit.wait_until_written()
         await log.clock.step(audit.RETRY_S)
-        await until(lambda: log.audit._writing is None)
+        await soon(lambda: log.audit._writing is None)
     assert [line["event"] for line in log.said] == ["audit log cannot be written"]
     assert "No space left on device" in log.said[0]["error"]
     assert log.counted("failing") == 1
@@ -114,7 +114,7 @@ async def test_a_full_disk_is_said_once_and_nothing_is_lost(tmp_path, disk):
     assert log.audit.problem() is None
     disk.is_full = False
     await log.clock.step(audit.RETRY_S)
-    await until(lambda: log.counted("failing") == 0)
+    await soon(lambda: log.counted("failing") == 0)
     await log.audit.close()
 
     assert [line["index"] for line in log.lines()] == [0, 1, 2]
@@ -146,7 +146,7 @@ async def test_a_disk_that_hangs_is_waited_for_so_long(tmp_path, disk, monkeypat
 
     assert log.audit.problem() is not None
     disk.answers.set()
-    await until(lambda: log.audit.problem() is None)
+    await soon(lambda: log.audit.problem() is None)
     await log.audit.close()
     assert len(log.lines()) == 1
 
@@ -162,7 +162,7 @@ async def test_closing_leaves_the_file_open_for_a_write_that_hangs(
     await log.audit.close()
 
     disk.answers.set()
-    await until(lambda: log.audit._writing is None)
+    await soon(lambda: log.audit._writing is None)
     assert len(log.lines()) == 1
     log.audit._file.close()
 
@@ -212,10 +212,3 @@ def test_a_key_is_told_from_others_and_not_shown():
     assert key_digest("") == ""
     assert len({key_digest("a"), key_digest("b"), key_digest("\ud800")}) == 3
     assert "secret" not in key_digest("secret")
-
-
-async def until(is_true):
-    """Let the loop run until something has come true, on a thread as may be."""
-    async with asyncio.timeout(10):
-        while not is_true():
-            await settle()

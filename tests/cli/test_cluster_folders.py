@@ -9,6 +9,7 @@ import subprocess
 import sys
 import time
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
 import pyrage
@@ -22,10 +23,10 @@ from nodestate.model.acl import secret_digest
 from nodestate.tls.certificates import expires_at_s, subject_of
 from nodestate.tls.contexts import Holder, holder_of
 from tests.cli.conftest import run_command
+from tests.waiting import read_until
 
 DOCS = Path(__file__).parents[2] / "docs"
 THREE = "-server a=10.0.0.1 -server b=B.example.org:5000 -server c=[fd00::3]"
-READY_S_MAX = 60
 
 
 @pytest.fixture(autouse=True)
@@ -300,11 +301,8 @@ def test_a_cluster_starts_grows_and_keeps_its_first_token_deleted():
         return process
 
     def until(words, text, environment):
-        deadline_s = time.monotonic() + READY_S_MAX
-        while text not in (ran := run(words, environment=environment)).out + ran.err:
-            assert time.monotonic() < deadline_s, ran
-            time.sleep(0.05)
-        return ran.out
+        read = partial(run, words, environment=environment)
+        return read_until(read, lambda ran: text in ran.out + ran.err).out
 
     with ExitStack() as stack:
         good(f"cluster init -out prod -server a=127.0.0.1:{free_ports()}")

@@ -37,11 +37,11 @@ from tests.authorities import server_pair, write_authority, write_pair
 from tests.cli.conftest import NO_SERVER, run_command
 from tests.cli.test_cluster_folders import admin_environment, free_ports
 from tests.fsm.acls import put_policies
-from tests.real_server import RealServer, attempts
+from tests.real_server import RealServer
 from tests.test_server import RunningServer, quick_config
+from tests.waiting import read_until
 
 OK, WARNING, CRITICAL, UNKNOWN = range(4)
-SETTLED_S_MAX = 60
 DOCTOR = "/v1/status/doctor"
 REFERENCE = Path(__file__).parents[2] / "docs/reference/doctor.md"
 
@@ -74,10 +74,7 @@ def doctor(addresses, *flags, **more):
 
 def until(is_so, *arguments, **more):
     """For real time: ask until the servers have got there."""
-    for _ in attempts(SETTLED_S_MAX):
-        if is_so(said := doctor(*arguments, **more)):
-            return said
-    raise AssertionError(said.text)
+    return read_until(lambda: doctor(*arguments, **more), is_so)
 
 
 def doctor_until(*arguments):

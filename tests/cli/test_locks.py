@@ -15,6 +15,7 @@ from nodestate.client import LockLostError
 from nodestate.clock import SystemClock
 from tests.api.conftest import running_api
 from tests.scripted_server import Answer
+from tests.waiting import soon
 
 LONG = "-ttl 1h"
 STUBBORN = 'trap "" TERM; sleep 600 & trap "echo term" TERM; echo ready; wait; wait'
@@ -108,9 +109,7 @@ async def test_an_unknown_outcome_points_to_the_variable(run, scripted, line):
 
 
 async def appears(path, text):
-    async with asyncio.timeout(30):
-        while not path.exists() or text not in path.read_text():  # noqa: ASYNC110  another process writes it
-            await asyncio.sleep(0.01)
+    await soon(lambda: path.exists() and text in path.read_text())
 
 
 async def test_a_lease_that_runs_out_brings_sigterm_and_then_sigkill(tmp_path):

@@ -12,7 +12,8 @@ from nodestate.local.processes import take_free_ports
 from nodestate.wire.doctor import Finding
 from tests.cli.conftest import run_command
 from tests.local.fleets import OF_NOMAD, all_bytes, secrets_of_nomad
-from tests.local.running import is_alive, running_up, wait_for
+from tests.local.running import is_alive, running_up
+from tests.waiting import until
 
 SLEEPER = {
     "ID": "sleeper",
@@ -118,7 +119,7 @@ def test_a_lone_server_is_healed_and_no_process_outlives_a_killed_up(tmp_path):
         address = f"-address={up.addresses}"
         with SyncClient(up.addresses) as client:
             client.jobs.register(SLEEPER)
-        wait_for(lambda: "sleep" in {one.name() for one in up.descendants()})
+        until(lambda: "sleep" in {one.name() for one in up.descendants()})
 
         assert (
             "no rehearsal"
@@ -130,19 +131,19 @@ def test_a_lone_server_is_healed_and_no_process_outlives_a_killed_up(tmp_path):
         assert f"process {up.process.pid} keeps a cluster there" in second.err
 
         assert run_command(["local", "kill", "leader", address]).code == 0
-        wait_for(lambda: f"nodestate local heal {address}" in up.output())
+        until(lambda: f"nodestate local heal {address}" in up.output())
         advised = run_command(["doctor", address]).out
         assert f"nodestate local heal {address}" in advised
         assert "systemctl" not in advised
         assert "healed" in run_command(["local", "heal", address]).out
         assert run_command(["local", "status", address]).code == 0
-        wait_for(lambda: run_command(["doctor", "-ignore=disk", address]).code == 0)
+        until(lambda: run_command(["doctor", "-ignore=disk", address]).code == 0)
         assert run_command(["local", "restart", "server1", address]).code == 0
         assert " down " not in run_command(["local", "status", address]).out
 
         processes = up.descendants()
         up.process.kill()
-        wait_for(lambda: not any(map(is_alive, processes)))
+        until(lambda: not any(map(is_alive, processes)))
 
     with running_up(tmp_path, "-data-dir=kept") as up:
         with SyncClient(up.addresses) as client:
@@ -223,5 +224,5 @@ def test_a_rehearsal_loses_a_datacenter_is_kept_and_has_no_secret(tmp_path):
     with running_up(tmp_path, *flags) as up, client:
         assert "0 up, 1 silent" in up.output()
         assert run_command(["local", "revive", dc1, address]).code == 0
-        wait_for(lambda: client.jobs.summary("web").summary["g"].running == 3)
+        until(lambda: client.jobs.summary("web").summary["g"].running == 3)
         assert len(up.descendants()) == 2  # the server, and the shell that ends it

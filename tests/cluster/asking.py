@@ -11,7 +11,7 @@ from cluster.history import Answer, Fault, History, Operation, Verb
 from cluster.real.sender import HttpSender
 from cluster.workload.clients import Clients
 from cluster.workload.operations import Workload
-from tests.cluster.running import wait_until
+from tests.waiting import soon
 
 WRITES_BETWEEN = 40
 WORKLOAD = Workload(clients=9, operations_per_s=150, nodes=27, watchers=3)
@@ -40,7 +40,7 @@ class Asking:
     async def go_on(self):
         """Return once some more writes are acknowledged: the cluster goes on."""
         goal = self.write_count + WRITES_BETWEEN
-        await wait_until(lambda: self.write_count >= goal)
+        await soon(lambda: self.write_count >= goal)
 
 
 @asynccontextmanager

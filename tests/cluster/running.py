@@ -4,8 +4,6 @@ By default it is `STEADY`, and a test may rely on who leads. A test that kills o
 the leader passes `QUICK`, and must then expect an election at any moment.
 """
 
-import asyncio
-import inspect
 import json
 
 import aiohttp
@@ -14,6 +12,7 @@ import msgspec
 from cluster.workload.fleet import make_node, node_id, secret_id
 from nodestate.local.probe import ask_server, wait_for_leader
 from nodestate.local.processes import ServerProcess, lay_out
+from tests.waiting import read_soon, soon
 
 SERVING_S = 90.0
 POLL_S = 0.02
@@ -159,7 +158,7 @@ class RunningCluster:
             lists = [await self.read(f, "/v1/nodes?consistent") for f in self.running]
             return len({one.index for one in lists}) == 1 and lists
 
-        first, *others = await wait_until(at_one_index)
+        first, *others = await soon(at_one_index)
         assert all(other == first for other in others)
         return first
 
@@ -173,21 +172,9 @@ def kill_all(processes):
 
 async def served(ask):
     """Return an answer that must be 200; ask again if an election came in between."""
-    async with asyncio.timeout(SERVING_S):
-        while (answer := await ask()).status in {503, 504}:  # noqa: ASYNC110
-            await asyncio.sleep(POLL_S)
+    answer = await read_soon(ask, lambda one: one.status not in {503, 504})
     assert answer.status == 200, answer.body
     return answer
-
-
-async def wait_until(find, *, within_s=SERVING_S):
-    """Return what `find` does, once that is true; fail if it is not in time."""
-    async with asyncio.timeout(within_s):
-        while True:
-            found = find()
-            if found := await found if inspect.isawaitable(found) else found:
-                return found
-            await asyncio.sleep(POLL_S)
 
 
 def log_lines(process, event):

@@ -19,14 +19,14 @@ from nodestate.local.processes import take_free_ports, tied_group
 from nodestate.testing.agents import Agents
 from tests.build import SECOND_NS, group_body, job_body
 from tests.history.test_short_disk import OWN_MOUNTS
-from tests.real_server import HttpClient, attempts, running_server
+from tests.real_server import HttpClient, running_server
+from tests.waiting import until
 
 UNPACKED = Path(__file__).parents[2] / ".data/alertmanager/usr"
 ALERTMANAGER = UNPACKED / "bin/prometheus-alertmanager"
 # Debian's build does not start without its templates at their installed place.
 WITH_TEMPLATES = 'mount --bind "$0/share" /usr/share && exec "$@"'
 TOKEN = "0b7c1f5e-52f3-4b6c-9d0e-7a41c2d9e8f1"
-WAIT_S_MAX = 90
 COUNT = 6
 SETTINGS = {
     "acl_enabled": True,
@@ -61,13 +61,6 @@ REPAIR = job_body(
     "repair", Type="batch", ParameterizedJob={"MetaRequired": ["node_id", "node_name"]}
 )
 RULE = {"Condition": "DiskFull", "Action": "drain", "Dispatch": {"JobID": "repair"}}
-
-
-def until(look):
-    for _ in attempts(WAIT_S_MAX):
-        if found := look():
-            return found
-    raise AssertionError(f"not so after {WAIT_S_MAX} s")
 
 
 @contextmanager

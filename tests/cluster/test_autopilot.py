@@ -2,7 +2,8 @@
 
 import pytest
 
-from tests.cluster.running import QUICK, wait_until
+from tests.cluster.running import QUICK
+from tests.waiting import soon
 
 pytestmark = pytest.mark.slow
 
@@ -26,7 +27,7 @@ async def health_without(cluster, *lost):
         return unwell == failed == set(lost) and len(ends) == 1 and servers
 
     for files in cluster.running:
-        servers = await wait_until(lambda files=files: says_so(files))
+        servers = await soon(lambda files=files: says_so(files))
     return servers
 
 

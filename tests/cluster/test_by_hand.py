@@ -6,8 +6,6 @@ import signal
 import socket
 import subprocess
 import sys
-import time
-from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -23,16 +21,9 @@ from nodestate.config.settings import split_address
 from nodestate.local.probe import Standing
 from nodestate.local.processes import ServerProcess, lay_out, tied_group
 from nodestate.testing import QUICK
+from tests.waiting import until
 
 DONE_S = 60.0
-POLL_S = 0.1
-
-
-def wait_for(condition: Callable[[], object]) -> None:
-    end_s = time.monotonic() + DONE_S
-    while not condition():
-        assert time.monotonic() < end_s
-        time.sleep(POLL_S)
 
 
 class Terminal(ExitStack):
@@ -63,7 +54,7 @@ class Terminal(ExitStack):
                 process_group=tied_group(),
             )
         self.callback(self.enter_context(up).terminate)
-        wait_for(lambda: "\nready\n" in self.output() or up.poll() is not None)
+        until(lambda: "\nready\n" in self.output() or up.poll() is not None)
         return up
 
     def leader(self) -> str:
@@ -97,18 +88,18 @@ def test_a_cluster_is_cut_killed_and_healed_and_ctrl_c_stops_all(terminal):
     deposed = terminal.leader() or "server1"
     for other in set(terminal.pids()) - {deposed}:
         do("cut", deposed, other)
-    wait_for(lambda: terminal.leader() not in {"", deposed})
+    until(lambda: terminal.leader() not in {"", deposed})
     do("heal")
-    wait_for(terminal.is_well)
+    until(terminal.is_well)
 
     do("kill", "server2")
-    wait_for(lambda: "to start it again: " in terminal.output())
+    until(lambda: "to start it again: " in terminal.output())
     assert "server2 was killed by SIGKILL" in terminal.output()
     assert "server2: does not answer" in do("status", code=1)
     advice = terminal.output().partition("to start it again: ")[2].splitlines()[0]
     assert shlex.split(advice)[1:3] == ["local", "heal"]
     assert "started server2" in subprocess.check_output(shlex.split(advice), text=True)
-    wait_for(lambda: "server2 serves again" in terminal.output())
+    until(lambda: "server2 serves again" in terminal.output())
 
     do("pause", "server3")
     up.send_signal(signal.SIGINT)
@@ -129,7 +120,7 @@ def test_data_outlives_a_killed_keeper_unless_it_is_to_be_fresh(terminal):
         client.agents.register(make_node(1))
         up.kill()
         up.wait()
-        wait_for(lambda: not terminal.pids())
+        until(lambda: not terminal.pids())
 
         up = terminal.up()
         assert len(client.nodes.list()) == 1
@@ -159,7 +150,7 @@ def test_down_also_stops_a_server_that_was_started_by_hand(terminal):
     server = ServerProcess(terminal.servers[0])
     server.start()
     terminal.callback(server.kill)
-    wait_for(lambda: "leads" in terminal.do("status", code=None))
+    until(lambda: "leads" in terminal.do("status", code=None))
 
     assert "not started by `scripts/run`" in terminal.do("restart", "server1", code=1)
     assert "left behind" in terminal.do("down")

@@ -3,8 +3,9 @@
 import pytest
 
 from tests.build import NODE_ID, SECOND_NS
-from tests.cluster.running import QUICK, wait_until
+from tests.cluster.running import QUICK
 from tests.real_server import HttpClient
+from tests.waiting import soon
 
 pytestmark = pytest.mark.slow
 
@@ -28,7 +29,7 @@ async def test_a_server_without_a_majority_says_so_and_answers_stale_reads(
         assert {answer.status for answer in writes} <= {503, 504}
         assert {*outcomes} <= {"none", "unknown"}
 
-        await wait_until(lambda: survivor.get("/v1/nodes").status == 503)
+        await soon(lambda: survivor.get("/v1/nodes").status == 503)
         for query in ("?stale=false", "?consistent"):
             answer = survivor.get(f"/v1/nodes{query}")
             assert (answer.status, answer.text) == (503, "No cluster leader")

@@ -5,8 +5,8 @@ import pytest
 from nodestate.cli.cluster.snapshot_files import read_snapshot_file
 from nodestate.client import ONCE, Client
 from nodestate.local.processes import take_free_ports
-from tests.cluster.running import wait_until
 from tests.real_server import RealServer
+from tests.waiting import soon
 
 pytestmark = pytest.mark.slow
 
@@ -37,14 +37,14 @@ async def test_members_come_and_go_whichever_server_is_asked(make_cluster):
             async with Client(gone.url, retries=ONCE) as client:
                 return "not a member" in (await client.status.health()).message
 
-        await wait_until(says_so)
+        await soon(says_so)
         async with Client(other.url, retries=ONCE) as client:
             await client.operator.add_peer(gone.name, address=gone.peer, http=gone.http)
 
         async def votes_again():
             return (await voters(other)).get(gone.name, False)
 
-        await wait_until(votes_again)
+        await soon(votes_again)
         await cluster.settle()
         assert len((await cluster.get(gone, "/v1/nodes?stale")).json) == 10
 
@@ -64,7 +64,7 @@ async def test_a_server_joins_a_cluster_that_does_not_have_it_in_its_settings(
             async def votes():
                 return (await voters(first)).get("late", False)
 
-            await wait_until(votes)
+            await soon(votes)
             assert len(late.get("/v1/nodes?consistent").json) == 10
             assert "operator raft add-peer -peer-id late" in late.log()
 

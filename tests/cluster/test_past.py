@@ -3,6 +3,7 @@
 import asyncio
 import json
 from contextlib import suppress
+from functools import partial
 
 import aiohttp
 import pytest
@@ -11,7 +12,8 @@ from nodestate.clock import SystemClock, SystemIdSource
 from tests.api.working import DRIVERS, ROOM
 from tests.build import NODE_ID, job_body, node_body
 from tests.cli.conftest import run_command
-from tests.cluster.running import POLL_S, QUICK, kill_all, served, wait_until
+from tests.cluster.running import POLL_S, QUICK, kill_all, served
+from tests.waiting import read_soon, soon
 
 pytestmark = pytest.mark.slow
 
@@ -55,10 +57,8 @@ async def play(cluster, tokens):
         return ran.code == 0
 
     async def until_node(is_so):
-        async def look():
-            return is_so((await cluster.read(cluster.running[0], NODE)).json)
-
-        await wait_until(look)
+        read = partial(cluster.read, cluster.running[0], NODE)
+        await read_soon(read, lambda answer: is_so(answer.json))
 
     leader, follower, other = await cluster.roles()
     await run("ci", "node eligibility -disable web1", "kernel update", on=follower)
@@ -73,9 +73,7 @@ async def play(cluster, tokens):
     await cluster.wait_for_leader()
     # On a busy machine the end may have passed before the write arrives.
     shorten = "node hold add -owner alice -for 500ms web1"
-    await wait_until(
-        lambda: run("alice", shorten, "nearly done", on=other, may_fail=True)
-    )
+    await soon(lambda: run("alice", shorten, "nearly done", on=other, may_fail=True))
     await until_node(lambda node: "Holds" not in node)
     await run("ci", "node eligibility -enable web1", "updated", on=follower)
     await run("alice", "operator raft transfer", "tired", on=other, may_fail=True)
@@ -104,7 +102,7 @@ async def test_all_servers_tell_the_story_and_answer_as_they_did(make_cluster):
         async def is_placed():
             return (await cluster.read(first, "/v1/allocations")).json
 
-        await wait_until(is_placed)
+        await soon(is_placed)
         await put("/v1/nodes", {"Node": node_body(OTHER_ID, Name="web2", **fields)})
         seen = {}
         async with asyncio.TaskGroup() as group:
@@ -123,7 +121,7 @@ async def test_all_servers_tell_the_story_and_answer_as_they_did(make_cluster):
             is_alike = len({json.dumps(one["Entries"]) for one in pages}) == 1
             return is_alike and not any(one["Gaps"] for one in pages) and pages[0]
 
-        entries = (await wait_until(told_alike))["Entries"][::-1]
+        entries = (await soon(told_alike))["Entries"][::-1]
         of_node = (await cluster.read(first, f"{NODE}/history")).json["Entries"][::-1]
         assert [(e["Operation"], e["ActorName"], e["Reason"]) for e in of_node] == STORY
         drained, held_again = of_node[4]["Index"], of_node[5]["Index"]

@@ -5,7 +5,8 @@ from contextlib import suppress
 
 import pytest
 
-from tests.cluster.running import QUICK, served, wait_until
+from tests.cluster.running import QUICK, served
+from tests.waiting import soon
 
 pytestmark = pytest.mark.slow
 
@@ -36,7 +37,7 @@ async def test_a_frozen_leader_marks_no_node_down(count, make_cluster):
         async def down_after_one_heartbeat():
             await served(lambda: cluster.heartbeat(leader, 0))
             with suppress(TimeoutError):  # another election: another hour
-                return await wait_until(down, within_s=2 * PAST_EVERY_TTL_S)
+                return await soon(down, deadline_s=2 * PAST_EVERY_TTL_S)
 
         # Timers do run: a node that is heard of once more goes down, and no other.
-        assert await wait_until(down_after_one_heartbeat) == nodes[:1]
+        assert await soon(down_after_one_heartbeat) == nodes[:1]

@@ -4,7 +4,6 @@ Every call is made twice, to the leader and to a server that follows.
 """
 
 import asyncio
-import time
 
 import nomad
 import pytest
@@ -16,8 +15,9 @@ from nomad.api.exceptions import (
 
 from cluster.workload.fleet import make_node, node_id, secret_id
 from nodestate.local.processes import take_free_ports
-from tests.cluster.running import POLL_S, SERVING_S, RunningCluster
+from tests.cluster.running import SERVING_S, RunningCluster
 from tests.real_server import HttpClient
+from tests.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -84,17 +84,6 @@ class Site:
     def _put(self, path, body):
         answer = HttpClient(self.asked.http).put(path, body)
         assert answer.status == 200, answer.text
-
-
-def until(find):
-    """Return what is found, once it is."""
-    give_up_at_s = time.monotonic() + SERVING_S
-    while True:
-        found = find()
-        if found:
-            return found
-        assert time.monotonic() < give_up_at_s, "it never came true"
-        time.sleep(POLL_S)
 
 
 @pytest.fixture(scope="module")

@@ -21,7 +21,8 @@ from tests.api.everything import BOOTSTRAP, EVENTS, MANAGER, POLICY, ROLE, TOKEN
 from tests.api.working import DRIVERS, ROOM
 from tests.build import NODE_ID, SECRET_ID, group_body, job_body, node_body
 from tests.cluster.running import STEADY
-from tests.real_server import attempts, running_server
+from tests.real_server import running_server
+from tests.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -86,7 +87,7 @@ class World:
         self.put("/v1/jobs", ROLLED)
         self.put("/v1/var/app", VARIABLE)
         self.refill()
-        assert any(self.list("/v1/deployments") for _ in attempts(ANSWER_S))
+        until(lambda: self.list("/v1/deployments"))
         self.refill()
         self.snapshot = self.session.get(f"{self.url}/v1/operator/snapshot").content
 

@@ -7,7 +7,8 @@ import aiohttp
 import pytest
 
 from tests.cluster.asking import asking
-from tests.cluster.running import QUICK, wait_until
+from tests.cluster.running import QUICK
+from tests.waiting import soon
 
 pytestmark = pytest.mark.slow
 
@@ -53,7 +54,7 @@ async def first_answer(cluster, files, path):
         with suppress(aiohttp.ClientConnectionError):
             return await cluster.get(files, path)
 
-    return await wait_until(ask)
+    return await soon(ask)
 
 
 async def kill_leader(cluster, asked):

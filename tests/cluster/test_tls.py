@@ -26,7 +26,8 @@ from tests.authorities import (
     write_secret,
 )
 from tests.cluster.asking import asking
-from tests.cluster.running import log_lines, wait_until
+from tests.cluster.running import log_lines
+from tests.waiting import soon
 
 pytestmark = pytest.mark.slow
 
@@ -40,7 +41,7 @@ async def reload_all(cluster):
     for files in cluster.servers:
         before = reloads(cluster, files)
         os.kill(cluster.processes[files.name].pid, signal.SIGHUP)
-        await wait_until(
+        await soon(
             lambda f=files, n=before: reloads(cluster, f) > n
         )  # mypy infers no lambda with defaults
 
@@ -153,9 +154,7 @@ async def test_certificates_are_exchanged_while_writes_go_on(make_cluster):
         peer_settings(follower.directory / f"tls-{follower.name}", expired, new)
         process = cluster.processes[follower.name]
         os.kill(process.pid, signal.SIGHUP)
-        (line,) = await wait_until(
-            lambda: log_lines(process, "certificates not reloaded")
-        )
+        (line,) = await soon(lambda: log_lines(process, "certificates not reloaded"))
         assert "peers would refuse it: certificate has expired" in line["error"]
         assert "PRIVATE" not in process.log_text()
 
@@ -222,7 +221,7 @@ async def test_clients_and_commands_are_served_over_tls(make_cluster, tmp_path):
             except aiohttp.ClientConnectorError:
                 return False
 
-        await wait_until(is_serving)
+        await soon(is_serving)
         body = {"Nodes": [{"ID": "x"}]}
         async with session.post(f"{files.url}/v1/nodes", json=body) as answer:
             assert answer.status == 200

@@ -11,16 +11,13 @@ import zstandard
 from nodestate.calls.keyring import KEYRING_FILE
 from nodestate.client import SyncClient
 from nodestate.local.processes import take_free_ports
-from tests.real_server import START_S, RealServer, attempts, running_server
+from tests.real_server import RealServer, running_server
+from tests.waiting import until
 
 pytestmark = pytest.mark.slow
 
 PATH, VALUE = "/v1/var/app/findable", "correct-horse-battery-staple"
 ITEMS = {"name-of-item": VALUE}
-
-
-def until(condition):
-    assert any(condition() for _ in attempts(START_S))
 
 
 def key_of(directory):

@@ -4,10 +4,9 @@ import threading
 import uuid
 
 from tests.build import node_body
-from tests.real_server import attempts
+from tests.waiting import read_until
 
 HOUR_NS = 3_600_000_000_000
-SETTLED_S = 15.0
 
 
 class Agent:
@@ -55,10 +54,7 @@ class Agent:
 
     def read_until(self, condition):
         """Return the node as soon as it is as asked for."""
-        for _ in attempts(SETTLED_S):
-            if condition(node := self.read()):
-                return node
-        raise AssertionError(f"not within {SETTLED_S} s: {self.read()}")
+        return read_until(self.read, condition)
 
     def stub(self, parameters=""):
         """Return the node as the list shows it."""

@@ -10,7 +10,7 @@ import pytest
 from nodestate.testing import running_cluster
 from tests.conformance.agents import Agent, registered
 from tests.conformance.rows import rows
-from tests.rpc.box import until
+from tests.waiting import until
 
 
 @pytest.fixture(scope="module")

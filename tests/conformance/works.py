@@ -5,9 +5,7 @@ import uuid
 from tests.api.working import DRIVERS, ROOM
 from tests.build import group_body, job_body
 from tests.conformance.agents import Agent
-from tests.real_server import attempts
-
-PLACED_S = 10.0
+from tests.waiting import read_until
 
 
 class Site:
@@ -48,13 +46,12 @@ class Site:
 
     def listed_once(self, job_id, is_it):
         """Return the node's allocations of a job once they are as asked for."""
-        found = []
-        for _ in attempts(PLACED_S):
+
+        def read():
             listed = self.server.get(self.list_path).json
-            found = [one for one in listed if one["JobID"] == job_id]
-            if is_it(found):
-                return found
-        raise AssertionError(f"not within {PLACED_S} s: {found}")
+            return [one for one in listed if one["JobID"] == job_id]
+
+        return read_until(read, is_it)
 
     def report(self, *allocations, status="running", **fields):
         """Say how allocations do, as the agent."""

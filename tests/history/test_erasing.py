@@ -24,8 +24,9 @@ from tests.fsm.work import WEB, register_job, stop_job
 from tests.history.test_copying import Peers
 from tests.history.test_file import run_sql
 from tests.history.test_servers import ON, told_alike, write
-from tests.real_server import attempts, running_server
+from tests.real_server import running_server
 from tests.replication.clusters import leader_of, servers, with_cluster
+from tests.waiting import until
 
 PASSWORD = "hunter2-hunter2"
 ERASE = EraseJob(at_ns=START_NS, key=WEB)
@@ -346,5 +347,5 @@ def test_a_real_server_says_what_is_true_also_with_its_history_off(tmp_path):
         assert "delete the file" in unfinished(server)["server1"]
 
     with running_server(tmp_path) as server:
-        assert any(not unfinished(server) for _ in attempts(30.0))
+        until(lambda: not unfinished(server))
         assert not has_password(on_disk(tmp_path / "data"))

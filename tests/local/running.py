@@ -3,24 +3,15 @@
 import re
 import subprocess
 import sys
-import time
 from contextlib import contextmanager, suppress
 
 import psutil
 
 from nodestate.local.processes import tied_group
+from tests.waiting import until
 
 DONE_S = 100.0
-POLL_S = 0.1
 NODESTATE = (sys.executable, "-m", "nodestate")
-
-
-def wait_for(condition):
-    end_s = time.monotonic() + DONE_S
-    while not (result := condition()):
-        assert time.monotonic() < end_s
-        time.sleep(POLL_S)
-    return result
 
 
 def is_alive(process):
@@ -59,7 +50,7 @@ def running_up(directory, *flags, program=NODESTATE, environment=None):
     with process:
         try:
             up = Up(process, path)
-            wait_for(lambda: "Ctrl-C" in up.output() or process.poll() is not None)
+            until(lambda: "Ctrl-C" in up.output() or process.poll() is not None)
             assert process.poll() is None, up.output()
             yield up
         finally:

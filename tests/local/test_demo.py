@@ -13,7 +13,8 @@ from nodestate.local.demo_jobs import JOBS, SEARCH, job_file
 from nodestate.model.job import SIMULATED_FAILURE
 from nodestate.testing import simulated_cluster
 from tests.cli.test_up import SLEEPER
-from tests.local.running import running_up, wait_for
+from tests.local.running import running_up
+from tests.waiting import until
 
 
 def test_nodes_are_distinct_and_spread_over_datacenters_and_racks():
@@ -110,7 +111,7 @@ def test_the_demo_lives_and_takes_no_real_work(tmp_path):
         SyncClient(up.addresses) as client,
     ):
         client.jobs.register(SLEEPER)
-        wait_for(lambda: any(one.drain for one in client.nodes.list()))
+        until(lambda: any(one.drain for one in client.nodes.list()))
 
         assert Counter(one.status for one in client.nodes.list())["down"] == 4
         assert "running" in {
@@ -122,6 +123,6 @@ def test_the_demo_lives_and_takes_no_real_work(tmp_path):
         assert sum(bool(one.holds) for one in client.nodes.list()) >= 1
         assert any(one.parent_id == "report" for one in client.jobs.list())
         placed = partial(client.jobs.allocations, "inference")
-        wait_for(lambda: sum(one.desired_status == "run" for one in placed()) == 18)
+        until(lambda: sum(one.desired_status == "run" for one in placed()) == 18)
         assert client.node_rules.status(RULE.name).matching_count == 12
-        wait_for(lambda: RULE.condition in client.nodes.conditions("gpu-299"))
+        until(lambda: RULE.condition in client.nodes.conditions("gpu-299"))

@@ -36,6 +36,7 @@ from tests.cli.conftest import run_command
 from tests.cli.test_snapshots import META, file_bytes
 from tests.cluster.running import STEADY
 from tests.test_server import QUICK, STARTED_S_MAX, RunningServer, quick_config
+from tests.waiting import soon
 
 HOUR_S = 3600
 ITEMS = {"password": "hunter2"}
@@ -287,11 +288,11 @@ async def test_backups_go_on_in_a_shared_directory_after_a_failover(tmp_path):
     }
 
     async def backed_up(name, index):
-        while True:
-            for one in path.glob(f"backup-{name}-*"):
-                if int(one.stem.rpartition("-")[2]) >= index:
-                    return one
-            await asyncio.sleep(0.02)
+        def newer():
+            files = path.glob(f"backup-{name}-*")
+            return [one for one in files if int(one.stem.rpartition("-")[2]) >= index]
+
+        return (await soon(newer))[0]
 
     try:
         async with open_session() as session, asyncio.timeout(STARTED_S_MAX):

@@ -3,7 +3,6 @@
 import json
 import subprocess
 import sys
-import time
 
 import pytest
 
@@ -16,7 +15,6 @@ from cluster.bench.nomad import (
     ROOT,
     missing_for_box,
 )
-from nodestate.errors import NodestateError
 from nodestate.local.processes import take_free_ports
 from tests.authorities import make_authority, server_pair, write_authority, write_pair
 from tests.fork_server import is_forking
@@ -44,19 +42,6 @@ def play_in_box(story, directory, box=BOX, wait_s_max=600):
     for path in sorted(directory.glob("*.log")):
         sys.stdout.write(f"{path.name}:\n{path.read_text()[-1500:]}\n")
     assert ran.returncode == 0, ran.stderr
-
-
-def until(look, wait_s_max=WAIT_S_MAX):
-    """Return what `look` does, once that is something; servers may be away meanwhile."""
-    deadline = time.monotonic() + wait_s_max
-    while True:
-        try:
-            if found := look():
-                return found
-        except NodestateError as error:
-            found = error
-        assert time.monotonic() < deadline, f"still {found!r}"
-        time.sleep(0.05)  # between two looks at other processes
 
 
 class Agent:

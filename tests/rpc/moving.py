@@ -20,7 +20,8 @@ from nodestate.local.processes import (
     take_free_ports,
 )
 from nodestate.secret import new_cluster_key
-from tests.rpc.box import ENVIRONMENT, NOMAD, WAIT_S_MAX, Agent, nomad, until
+from tests.rpc.box import ENVIRONMENT, NOMAD, WAIT_S_MAX, Agent, nomad
+from tests.waiting import until
 
 SERVER = """
 name = "nomad{number}"

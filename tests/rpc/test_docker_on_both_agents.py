@@ -13,10 +13,11 @@ from itertools import product
 import pytest
 
 from cluster.bench.nomad import ENVIRONMENT, NOMAD
-from tests.rpc.box import WAIT_S_MAX, nomad, until
+from tests.rpc.box import WAIT_S_MAX, nomad
 from tests.rpc.docker import IMAGE, INFRA_IMAGE, Docker, busybox_archive
 from tests.rpc.registry import PASSWORD, USER, serve_image
 from tests.rpc.test_real_stories import ask, job, running_site
+from tests.waiting import until
 
 OURS, NOMADS = "ours", "client1"
 TELLS = """

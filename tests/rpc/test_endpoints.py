@@ -21,8 +21,8 @@ from tests.build import group_body
 from tests.fsm.pooling import raise_version
 from tests.fsm.test_restores import restoring
 from tests.planning import test_devices as devices
-from tests.rpc.box import until
 from tests.rpc.scripted import scripted_agent
+from tests.waiting import until
 
 
 async def blocked(served, agent):

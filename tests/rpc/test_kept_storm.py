@@ -19,11 +19,12 @@ import nodestate
 from nodestate.client import SyncClient
 from nodestate.local.processes import ServerProcess, lay_out
 from tests.agents.hosts import processes_in, script
-from tests.rpc.box import WAIT_S_MAX, until
+from tests.rpc.box import WAIT_S_MAX
 from tests.rpc.docker import INFRA_IMAGE, PROGRAMS, Docker
 from tests.rpc.test_docker_on_both_agents import container
 from tests.rpc.test_real_site import visit
 from tests.rpc.test_real_stories import SECOND, job
+from tests.waiting import DEADLINE_S, until
 
 KILLS = int(os.environ.get("STORM_KILLS", "6"))
 SEED = int(os.environ.get("STORM_SEED", "1"))
@@ -129,7 +130,7 @@ class Machine:
             listed = [one for one in listed if one.job_id.startswith(prefix)]
             return [one.client_status for one in listed] == [status] * count and listed
 
-        return until(found, WAIT_S_MAX + count)
+        return until(found, DEADLINE_S + count)
 
     def output(self, one):
         path = self.data / "alloc" / one.id / "alloc/logs/web.stdout.0"

@@ -20,9 +20,9 @@ from tests.rpc.box import (
     open_agents_ports,
     play_in_box,
     start_nomad,
-    until,
     with_tls,
 )
+from tests.waiting import until
 
 SETTINGS = {
     "election_timeout_s_min": 0.5,

@@ -3,7 +3,8 @@
 import pytest
 
 from nodestate.testing import running_cluster
-from tests.rpc.box import Agent, nomad, open_agents_ports, play_in_box, until
+from tests.rpc.box import Agent, nomad, open_agents_ports, play_in_box
+from tests.waiting import until
 
 JOB = """
 job "%s" {

@@ -16,8 +16,9 @@ from cluster.bench.nomad import ENVIRONMENT, NOMAD
 from nodestate.agents.host.checks import check_id
 from nodestate.jobspec.blocks import ServiceCheck
 from nodestate.testing import running_cluster
-from tests.rpc.box import Agent, nomad, open_agents_ports, play_in_box, until
+from tests.rpc.box import Agent, nomad, open_agents_ports, play_in_box
 from tests.rpc.test_real_stories import ask
+from tests.waiting import until
 
 OURS = (sys.executable, "-m", "nodestate")
 NODES = ("client1", "ours")

@@ -7,7 +7,8 @@ import sys
 import pytest
 
 from cluster.bench.nomad import AGENT_CONFIGURATION, ENVIRONMENT, FIRST_TASK_PORT, NOMAD
-from tests.rpc.box import play_in_box, until
+from tests.rpc.box import play_in_box
+from tests.waiting import until
 
 
 @pytest.mark.story

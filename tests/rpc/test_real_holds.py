@@ -5,8 +5,9 @@ import sys
 
 import pytest
 
-from tests.rpc.box import nomad, play_in_box, until
+from tests.rpc.box import nomad, play_in_box
 from tests.rpc.test_real_stories import SECOND, running_site, sleeping
+from tests.waiting import until
 
 DRAINS_ON_SHUTDOWN = {
     "client": 'drain_on_shutdown { deadline = "10s" }',

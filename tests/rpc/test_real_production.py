@@ -17,8 +17,9 @@ from cluster.bench.nomad import ROOT
 from nodestate.client import SyncClient
 from nodestate.config.settings import environment_name
 from tests.cluster.running import STEADY
-from tests.rpc.box import play_in_box, until
+from tests.rpc.box import play_in_box
 from tests.rpc.machines import Network, missing_for_machines
+from tests.waiting import until
 
 PAGE = ROOT / "docs/operate/production.md"
 SERVERS = ("10.0.0.1", "10.0.0.2", "10.0.0.3")

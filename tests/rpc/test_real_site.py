@@ -18,8 +18,8 @@ from tests.rpc.box import (
     nomad,
     open_agents_ports,
     play_in_box,
-    until,
 )
+from tests.waiting import until
 
 TRAEFIK = ROOT / ".data/traefik/bin/traefik"
 INSTALL = "micromamba create -y -p .data/traefik -c conda-forge --override-channels traefik=3.7"

@@ -15,7 +15,8 @@ import pytest
 from nodestate.local.processes import take_free_ports
 from nodestate.testing import running_cluster
 from tests.authorities import make_authority, server_pair, write_authority, write_pair
-from tests.rpc.box import Agent, nomad, play_in_box, until
+from tests.rpc.box import Agent, nomad, play_in_box
+from tests.waiting import DEADLINE_S, until
 
 SECOND = 10**9
 SETTINGS = {"heartbeat_ttl_s_min": 0.5, "heartbeat_grace_s": 600.0}
@@ -81,7 +82,7 @@ class Site:
     def statuses(self, job_id):
         return sorted(one.client_status for one in self.client.jobs.allocations(job_id))
 
-    def run(self, id_, number, count=1, wait_s_max=60, **group):
+    def run(self, id_, number, count=1, wait_s_max=DEADLINE_S, **group):
         """Run a service until it is shown as running; return its processes."""
         self.client.jobs.register(job(id_, task(number), Count=count, **group))
         until(lambda: self.statuses(id_).count("running") == count, wait_s_max)

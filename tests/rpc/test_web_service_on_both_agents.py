@@ -7,11 +7,12 @@ from collections import Counter
 
 import pytest
 
-from tests.rpc.box import nomad, until
+from tests.rpc.box import nomad
 from tests.rpc.docker import IMAGE, Docker
 from tests.rpc.test_docker_on_both_agents import NOMADS, OURS, start_ours
 from tests.rpc.test_real_site import INSTALL, TRAEFIK, start_traefik, visit, visiting
 from tests.rpc.test_real_stories import running_site
+from tests.waiting import until
 
 JOB = """
 variable "page" { default = "index.html" }

@@ -12,8 +12,9 @@ import requests
 
 from nodestate.local.processes import take_free_ports
 from nodestate.testing import running_cluster
-from tests.rpc.box import Agent, play_in_box, until
+from tests.rpc.box import Agent, play_in_box
 from tests.templating.cases import ENVIRONMENT, RECORDED, read_cases
+from tests.waiting import until
 
 TASKS_AT_ONCE = 8
 VARIABLES = {

@@ -6,7 +6,7 @@ from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import expect
 
 from nodestate.client.acl import TokenSpec
-from tests.rpc.box import until
+from tests.waiting import until
 
 PHONE = {"width": 375, "height": 740}
 EMPTY_PAGE = "/ui/assets/icon.svg"  # for a test of one module

@@ -19,8 +19,8 @@ from nodestate.client import SyncClient
 from nodestate.storage.applied import APPLIED_FILE
 from nodestate.testing import running_cluster
 from tests.build import instance_body
-from tests.rpc.box import until
 from tests.rpc.scripted import scripted_agent
+from tests.waiting import until
 from tests.web.conftest import DESKTOP
 from tests.web.driving import (
     EMPTY_PAGE,

@@ -10,7 +10,8 @@ from playwright.sync_api import expect
 from nodestate.client import SyncClient
 from nodestate.testing import running_cluster
 from tests.agents.test_node_agent import agent
-from tests.local.running import running_up, wait_for
+from tests.local.running import running_up
+from tests.waiting import until
 from tests.web.conftest import DESKTOP
 from tests.web.driving import (
     MARKUP,
@@ -109,7 +110,7 @@ def site(browser, tmp_path_factory):
             SyncClient(cluster.url, token=root) as client,
             agent(data, NODESTATE_ADDR=cluster.url, NODESTATE_TOKEN=root),
         ):
-            wait_for(lambda: any(one.status == "ready" for one in client.nodes.list()))
+            until(lambda: any(one.status == "ready" for one in client.nodes.list()))
             yield SimpleNamespace(url=cluster.url, root=root, client=client)
 
 
@@ -169,7 +170,7 @@ def test_a_token_that_only_reads_is_offered_no_change(site, page):
     client.jobs.register(batch | {"ID": "ended", "Stop": True})
     client.variables.put("seen", {"a": "b"})
     (node,) = client.nodes.list()
-    running = wait_for(
+    running = until(
         lambda: [
             one.id
             for one in client.jobs.allocations("seen")

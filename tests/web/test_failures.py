@@ -12,8 +12,8 @@ from nodestate.agents import tasks
 from nodestate.model.allocation import TaskEvent, TaskState, failure_text
 from nodestate.model.encoding import encode_json
 from tests.build import instance_body
-from tests.rpc.box import until
 from tests.rpc.scripted import scripted_agent
+from tests.waiting import until
 from tests.web.driving import (
     EMPTY_PAGE,
     MARKUP,

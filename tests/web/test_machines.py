@@ -12,8 +12,8 @@ from cluster.workload.fleet import make_fleet, node_id, secret_id
 from nodestate import __version__
 from nodestate.jobspec.agent_support import ADOPTED, is_simulated, runs_real_tasks
 from tests import build
-from tests.rpc.box import until
 from tests.rpc.scripted import scripted_agent
+from tests.waiting import until
 from tests.web.driving import (
     EMPTY_PAGE,
     MARKUP,

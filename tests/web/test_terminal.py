@@ -14,7 +14,7 @@ from nodestate.client import SyncClient
 from nodestate.testing import running_cluster
 from tests.agents.hosts import script
 from tests.agents.test_node_agent import agent
-from tests.rpc.box import until
+from tests.waiting import until
 from tests.web.driving import (
     MARKUP,
     PHONE,
