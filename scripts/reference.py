@@ -25,9 +25,10 @@ from nodestate.api.endpoints.metrics.gauges import (
 )
 from nodestate.api.openapi import describe
 from nodestate.api.routes import ROUTES
-from nodestate.cli.main import all_commands
+from nodestate.cli.catalog import all_commands
+from nodestate.cli.flags import Flags
 from nodestate.cli.nomad_commands import ABSENT, ALIASES
-from nodestate.cli.session import Command, Flags, declare_connection
+from nodestate.cli.session import Command, declare_connection
 from nodestate.client import Client
 from nodestate.config.settings import SETTINGS
 from nodestate.config.sources import dev_config
@@ -240,7 +241,8 @@ def _shapes(schemas: Mapping[str, Mapping[str, Any]]) -> str:
 
 def commands_page() -> str:
     """Return the page of the command line: what people wrote, and behind it each command."""
-    shared = _flags_of("", declare_connection)
+    shared = Flags("", "", "")
+    declare_connection(shared)
     common = {name for name, _, _ in shared.described()}
     by_noun: dict[str, list[str]] = {}
     for command in all_commands().values():
@@ -268,23 +270,17 @@ def _handwritten(name: str) -> str:
 
 
 def _command(command: Command, common: set[str]) -> str:
-    flags = _flags_of(command.words, command.declare)
+    flags = command.parser()
     lines = [
         f"### nodestate {command.words}\n",
         f"{command.synopsis}\n",
         f"```\nnodestate {command.words} [options] {flags.places}".rstrip(),
-        f"\n{command.example}\n```\n",
+        f"\n{command.whole_example}\n```\n",
     ]
     if command.words == "agent":
         common = common | {name.replace("_", "-") for name in SETTINGS}
         lines.append("Every [setting](settings.md) is a flag as well.\n")
     return "\n".join(lines) + _flag_table(flags, leave_out=common)
-
-
-def _flags_of(words: str, declare: Callable[[Flags], None]) -> Flags:
-    flags = Flags(words, "", "")
-    declare(flags)
-    return flags
 
 
 def _flag_table(flags: Flags, *, leave_out: set[str]) -> str:

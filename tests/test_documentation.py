@@ -22,8 +22,7 @@ from pathlib import Path
 import pytest
 
 from cluster import __main__ as lab
-from nodestate.cli.main import all_commands
-from nodestate.cli.session import Flags
+from nodestate.cli.catalog import find
 from nodestate.local.node import loopback_interface
 from nodestate.local.processes import take_free_ports, tied_group
 from nodestate.testing import running_cluster
@@ -260,13 +259,7 @@ def test_what_is_not_run_is_spelt_right():
 
 def parse(words):
     if words[0] == "nodestate":
-        name = next(
-            name
-            for name in all_commands()
-            if words[1:][: len(name.split())] == name.split()
-        )
-        flags = Flags(name, "", "")
-        all_commands()[name].declare(flags)
-        flags.parse(words[1 + len(name.split()) :])
+        command, rest = find(words[1:])
+        command.parser().parse(rest)
     else:
         lab._parser().parse_args(words[1:])

@@ -9,19 +9,12 @@ import argparse
 import asyncio
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 
-from nodestate.cli.session import (
-    Command,
-    CommandError,
-    Flags,
-    HelpWantedError,
-    Session,
-    UsageError,
-    command,
-)
+from nodestate.cli.flags import Flags, HelpWantedError, UsageError
+from nodestate.cli.session import Command, CommandError, Session, command
 from nodestate.errors import NodestateError
 
 HIDDEN_COMMAND: Final = "__complete"
@@ -115,8 +108,7 @@ def next_words(commands: Mapping[str, Command], words: Sequence[str]) -> list[st
 
 def within(command: Command, words: Sequence[str], session: Session) -> list[str]:
     """Complete a flag or argument; `words` are those after the command's name."""
-    flags = Flags(command.words, command.synopsis, command.example)
-    command.declare(flags)
+    flags = command.parser()
     typed, current = words[:-1], words[-1]
     wanted = flags.value_wanted(typed)
     if wanted is not None:
@@ -173,13 +165,13 @@ def _lines(offered: Iterable[tuple[str, str]], begun: str) -> list[str]:
 
 @command(
     "completion",
-    "Print a shell script that completes commands, flags and ids.",
-    "nodestate completion bash",
-    asks_server=False,
-    arguments="<bash|zsh|fish>",
+    "bash",
+    does="read",
+    asks="nobody",
+    takes="one argument: bash, zsh or fish",
 )
-def _completion(session: Session) -> None:
-    arguments = session.args.arguments
-    if len(arguments) != 1 or arguments[0] not in SCRIPTS:
+def _completion(session: Session, shell: Annotated[str, "<bash|zsh|fish>"]) -> None:
+    """Print a shell script that completes commands, flags and ids."""
+    if shell not in SCRIPTS:
         raise session.refuse("This command takes one argument: bash, zsh or fish")
-    session.console.output(SCRIPTS[arguments[0]].strip("\n"))
+    session.console.output(SCRIPTS[shell].strip("\n"))

@@ -11,15 +11,18 @@ from typing import Final, TypeVar
 import msgspec
 
 from nodestate.cli.session import (
+    EXIT_FAILED,
+    EXIT_OK,
     MORE_OF_ID,
     NAME_NAMESPACE,
     CommandError,
+    DeclinedError,
     Session,
     failing,
 )
 from nodestate.cli.terminal import SHORT_ID, columns, point_in_time, short_id, yes_no
 from nodestate.client import Client, Read
-from nodestate.errors import ResponseError
+from nodestate.errors import NodestateError, ResponseError
 from nodestate.model.deployment import Deployment
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import DEFAULT_NAMESPACE
@@ -74,19 +77,7 @@ def with_namespaces(
 # Nodes
 
 
-def one_node_id(session: Session) -> str:
-    return session.one_argument("node")
-
-
-async def named_node(session: Session, client: Client) -> str:
-    """Return the argument, or with `-self` the id of the agent's own node."""
-    arguments = session.args.arguments
-    if session.args.self:
-        return await _own_node_id(client)
-    return str(arguments[0])
-
-
-async def _own_node_id(client: Client) -> str:
+async def own_node_id(client: Client) -> str:
     with failing("Error querying agent info"):
         agent = await client.status.agent()
     about_client = agent.get("stats", {}).get("client")
@@ -101,7 +92,6 @@ async def find_node(
     client: Client,
     text: str,
     *,
-    doing: str,
     verbose: bool = True,
     described_as: str = "prefix or id",
 ) -> Read[Node]:
@@ -109,13 +99,12 @@ async def find_node(
     if len(text) == 1:
         raise CommandError("Identifier must contain at least two characters.")
     matched, stubs = "Prefix", list[NodeStub]()
-    with failing(doing):
-        if typed_digits(text) is not None:
-            stubs = _with_prefix(await client.nodes.list(prefix=searchable(text)), text)
-        if not stubs:
-            matched = "Name"
-            quoted = msgspec.json.encode(text).decode()
-            stubs = await client.nodes.list(filter=f"Name == {quoted}")
+    if typed_digits(text) is not None:
+        stubs = _with_prefix(await client.nodes.list(prefix=searchable(text)), text)
+    if not stubs:
+        matched = "Name"
+        quoted = msgspec.json.encode(text).decode()
+        stubs = await client.nodes.list(filter=f"Name == {quoted}")
     if not stubs:
         raise CommandError(
             f'No node(s) with {described_as} "{text}" found',
@@ -126,8 +115,7 @@ async def find_node(
         raise CommandError(
             f"{matched} matched multiple nodes\n\n{table}", hint=MORE_OF_ID
         )
-    with failing(doing):
-        return await client.nodes.read(stubs[0].id).answer()
+    return await client.nodes.read(stubs[0].id).answer()
 
 
 def searchable(text: str) -> str:
@@ -165,34 +153,18 @@ def stub_table(stubs: Sequence[NodeStub], *, verbose: bool) -> str:
     return columns(rows)
 
 
-def confirm(
-    session: Session, named: str, node_id: str, *, doing: str, cancelled: str
-) -> int | None:
-    """Ask before acting on a node that was not named by its whole id.
-
-    Returns `None` to go on, or the exit code to leave with.
-    """
-    if session.args.yes or searchable(named) == node_id:
-        return None
-    return agreement(session, f'{doing} "{node_id}"', cancelled)
-
-
-def agreement(session: Session, doing: str, cancelled: str) -> int | None:
-    """Ask; return `None` to go on, or the exit code to leave with."""
-    console = session.console
+def confirm(session: Session, doing: str, cancelled: str) -> None:
+    """Ask, and raise `DeclinedError` unless the answer is an exact y."""
     answer = session.ask(f"Are you sure you want to {doing}? [y/N]")
     if answer == "y":
-        return None
+        return
+    text, code = "For confirmation, an exact 'y' is required.", EXIT_OK
     if not answer or answer[0] in "nN":
-        console.output(cancelled)
-        return 0
-    if answer[0] in "yY" and len(answer) > 1:
-        console.output("For confirmation, an exact 'y' is required.")
-        return 0
-    console.output(
-        "No confirmation detected. For confirmation, an exact 'y' is required."
-    )
-    return 1
+        text = cancelled
+    elif answer[0] not in "yY" or len(answer) == 1:
+        text, code = f"No confirmation detected. {text}", EXIT_FAILED
+    session.console.output(text)
+    raise DeclinedError(code)
 
 
 # Jobs
@@ -204,15 +176,12 @@ _JOB_KINDS: Final[dict[str, Callable[[JobStub], bool]]] = {
 }
 
 
-async def find_job_id(
-    client: Client, text: str, *, doing: str, kind: str = "job"
-) -> str:
+async def find_job_id(client: Client, text: str, *, kind: str = "job") -> str:
     """Find one job by exact id or, failing that, by prefix among the jobs of a kind."""
     text = text.strip()
     if not text:
         raise CommandError("The job's id is empty")
-    with failing(doing):
-        listed = await client.jobs.list(prefix=text)
+    listed = await client.jobs.list(prefix=text)
     exact = [stub for stub in listed if stub.id == text]
     stubs = exact or [*filter(_JOB_KINDS[kind], listed)]
     if not stubs:
@@ -232,33 +201,27 @@ async def find_job_id(
 
 
 async def act_on_job(
-    client: Client,
-    text: str,
-    act: Callable[[str], Awaitable[Answer]],
-    *,
-    doing: str,
-    kind: str,
+    client: Client, text: str, act: Callable[[str], Awaitable[Answer]], *, kind: str
 ) -> Answer:
     """Call `act` with the text as a job's id, and look for a prefix only if there is no such job.
 
     A token for dispatching may not be allowed to list jobs.
     """
     missing = None
-    with failing(doing):
-        if client.namespace != "*":
-            try:
-                return await act(text)
-            except ResponseError as error:
-                if error.status != HTTPStatus.NOT_FOUND:
-                    raise
-                missing = error
+    if client.namespace != "*":
         try:
-            job_id = await find_job_id(client, text, doing=doing, kind=kind)
-        except CommandError as error:
-            if missing and error.__cause__:  # the list could not be read
-                raise missing from None
-            raise
-        return await act(job_id)
+            return await act(text)
+        except ResponseError as error:
+            if error.status != HTTPStatus.NOT_FOUND:
+                raise
+            missing = error
+    try:
+        job_id = await find_job_id(client, text, kind=kind)
+    except NodestateError:
+        if missing:  # the list could not be read
+            raise missing from None
+        raise
+    return await act(job_id)
 
 
 def job_table(stubs: Sequence[JobStub], *, with_namespace: bool) -> str:
@@ -290,19 +253,18 @@ def status_text(status: str, *, is_stopped: bool) -> str:
     return f"{status} (stopped)" if is_stopped else status
 
 
-def agrees(session: Session, named: str, job_id: str, *, doing: str) -> bool:
-    """Ask before acting on a job that was named by a prefix only."""
+def confirm_job(session: Session, named: str, job_id: str, *, doing: str) -> None:
+    """Ask before acting on a job that was named by a prefix only; raises `DeclinedError`."""
     if session.args.yes or named.strip() == job_id:
-        return True
+        return
     answer = session.ask(f'Are you sure you want to {doing} "{job_id}"? [y/N]')
-    if answer == "y":
-        return True
-    session.console.output(
-        "For confirmation, an exact 'y' is required."
-        if answer and answer[0] not in "nN"
-        else f"Cancelling {session.command}"
-    )
-    return False
+    if answer != "y":
+        session.console.output(
+            "For confirmation, an exact 'y' is required."
+            if answer and answer[0] not in "nN"
+            else f"Cancelling {session.command}"
+        )
+        raise DeclinedError(EXIT_OK)
 
 
 # Allocations, evaluations and deployments

@@ -7,144 +7,27 @@ import gc
 import os
 import sys
 import textwrap
-from collections.abc import Coroutine, Iterable, Iterator, Mapping, Sequence
-from functools import cache
-from importlib import import_module
+from collections.abc import Coroutine, Iterable, Iterator, Sequence
 from typing import Final
 
 import msgspec
 
 from nodestate import __version__
 from nodestate.cli import completion
-from nodestate.cli.nomad_commands import SHORT_FORMS, spelled_out, why_absent
+from nodestate.cli.catalog import all_commands, find
+from nodestate.cli.flags import HelpWantedError, UsageError
+from nodestate.cli.hints import explain
+from nodestate.cli.nomad_commands import SHORT_FORMS, why_absent
 from nodestate.cli.session import (
     EXIT_FAILED,
     EXIT_OK,
     EXIT_USAGE,
     Command,
     CommandError,
-    Flags,
-    HelpWantedError,
     Session,
-    UsageError,
-    is_read,
 )
 from nodestate.cli.terminal import Console, open_streams, restart_in_utf8, wants_colour
 from nodestate.clock import SystemClock, SystemIdSource
-
-# The command table. Importing every module would take longer than most commands run.
-
-WORDS_MAX: Final = 4
-"""Most words in a command's name."""
-
-MODULES: Final = {
-    "up": "cluster.up",
-    "local": "cluster.up",
-    "agent": "cluster.agent",
-    "node": "node.nodes",
-    "node agent": "node.node_agent",
-    "node join-token": "node.join_tokens",
-    "node meta": "node.metadata",
-    "node pool": "node.node_pools",
-    "node rule": "node.node_rules",
-    "node drain": "node.drains",
-    "node hold": "node.holds",
-    "node condition": "node.conditions",
-    "node roll": "roll.roll",
-    "job": "job.jobs",
-    "job allocs": "job.batch",
-    "job dispatch": "job.batch",
-    "job erase": "job.erasures",
-    "job inspect": "job.batch",
-    "job periodic": "job.batch",
-    "job restart": "job.restarts",
-    "job start": "job.starts",
-    "job scaling-events": "job.scaling",
-    "scaling": "job.scaling",
-    "job deployments": "job.deployments",
-    "deployment": "job.deployments",
-    "alloc": "job.work",
-    "alloc checks": "job.tasks",
-    "alloc exec": "job.shell",
-    "alloc fs": "job.tasks",
-    "alloc logs": "job.tasks",
-    "alloc restart": "job.tasks",
-    "alloc signal": "job.tasks",
-    "eval": "job.work",
-    "eval delete": "job.evaluations",
-    "status": "cluster.any_status",
-    "history": "cluster.history",
-    "node history": "cluster.history",
-    "alloc history": "cluster.history",
-    "diff": "cluster.history",
-    "service": "job.services",
-    "namespace": "access.namespaces",
-    "var": "access.variables",
-    "var lock": "access.locks",
-    "var unlock": "access.locks",
-    "acl": "access.acl",
-    "server": "cluster.operator",
-    "doctor": "cluster.doctor",
-    "monitor": "cluster.operator",
-    "system": "cluster.operator",
-    "operator": "cluster.operator",
-    "operator root": "cluster.root_keys",
-    "operator import": "cluster.importing",
-    "operator api": "cluster.requests",
-    "operator metrics": "cluster.figures",
-    "server info": "cluster.figures",
-    "cluster": "cluster.folders",
-    "tls": "cluster.tls",
-    "simulate-agents": "node.simulate_agents",
-    "ui": "cluster.page",
-    "completion": "completion",
-    "version": "cluster.agent",
-}
-"""Command prefix to module; the longest prefix wins."""
-
-
-_DESTROYING: Final = frozenset(
-    {"stop", "purge", "delete", "drain", "fail", "gc", "restore", "remove-peer"}
-    | {"revert", "restart", "signal", "roll", "kill", "pause", "down", "silence"}
-    | {"remove"}
-)
-_HARMLESS: Final = frozenset(
-    {"logs", "fs", "checks", "init", "validate", "plan", "run", "health", "list-peers"}
-    | {"members", "self", "monitor"}
-)
-"""Verbs that, like those of reads, may be offered for another noun than the one typed."""
-_SLIP_RATIO_MIN: Final = 0.75
-
-
-def find(arguments: Sequence[str]) -> tuple[Command | None, Sequence[str]]:
-    """Return the command that the first words name, if any, and the remaining words."""
-    arguments = spelled_out(arguments)
-    beginnings = [" ".join(arguments[:length]) for length in range(WORDS_MAX, 0, -1)]
-    module = next((MODULES[name] for name in beginnings if name in MODULES), None)
-    if module is None:
-        return None, arguments
-    commands = _commands(module)
-    for length in range(WORDS_MAX, 0, -1):
-        command = commands.get(" ".join(arguments[:length]))
-        if command is not None:
-            return command, arguments[length:]
-    return None, arguments
-
-
-@cache
-def all_commands() -> Mapping[str, Command]:
-    """Return every command by its name, in the order in which they are listed."""
-    return {
-        name: command
-        for module in dict.fromkeys(MODULES.values())
-        for name, command in _commands(module).items()
-    }
-
-
-def _commands(module: str) -> Mapping[str, Command]:
-    declared = vars(import_module(f"nodestate.cli.{module}")).values()
-    return {each.words: each for each in declared if isinstance(each, Command)}
-
 
 # Faster imports. These tricks change process-wide state, so only `main` and `agent` use
 # them, never library code.
@@ -210,6 +93,9 @@ EXIT_INTERRUPTED: Final = 130
 OVERVIEW_WIDTH: Final = 80
 NOUN_WIDTH: Final = 10
 """A longer noun moves only its own line: the others need the room for their verbs."""
+WORDS_MAX: Final = 4
+"""Most words that are quoted of an unknown command."""
+_SLIP_RATIO_MIN: Final = 0.75
 _NO_BREAK: Final = "\N{NO-BREAK SPACE}"
 """Placeholder for spaces at which `textwrap` must not break."""
 
@@ -268,14 +154,10 @@ def execute(arguments: Sequence[str], session: Session) -> int:
     console = session.console
     if command is None:
         return _without_command(arguments, console)
-    flags = Flags(command.words, command.synopsis, command.example)
-    command.declare(flags)
+    flags = command.parser()
     session = msgspec.structs.replace(session, command=command.words)
     try:
-        args = flags.parse(rest)
-        if args.arguments and command.arguments == "":
-            raise session.refuse("This command takes no arguments")
-        session = msgspec.structs.replace(session, args=args)
+        session = msgspec.structs.replace(session, args=flags.parse(rest))
         outcome = command.run(session)
         if isinstance(outcome, Coroutine):
             outcome = asyncio.run(outcome)
@@ -286,7 +168,7 @@ def execute(arguments: Sequence[str], session: Session) -> int:
         console.error(f"{error}\n{session.usage_hint()}")
         return command.error_code or EXIT_USAGE
     except CommandError as error:
-        text, hint = session.explain(error)
+        text, hint = explain(session, error)
         console.error(text)
         if hint:
             console.error(f"Hint: {hint}")
@@ -334,18 +216,19 @@ def _unknown_command(words: Sequence[str]) -> str:
     if command is not None:
         return f"Flags go behind the command: nodestate {command.words} [options]"
     named = " ".join(words[:WORDS_MAX])
-    offered = [name for name in all_commands() if _may_be_meant(name, words)]
+    offered = [
+        one.words for one in all_commands().values() if _may_be_meant(one, words)
+    ]
     similar = difflib.get_close_matches(named, offered, n=1)
     meant = f"; did you mean '{similar[0]}'?" if similar else ""
     return f"No command is called '{named}'{meant}"
 
 
-def _may_be_meant(name: str, words: Sequence[str]) -> bool:
+def _may_be_meant(command: Command, words: Sequence[str]) -> bool:
     """Offer a write only for its own noun, and one that destroys only for its own verb too."""
-    *noun, verb = name.split()
-    if is_read(name) or verb in _HARMLESS:
+    if command.does == "read":
         return True
-    wanted = [*noun, verb] if verb in _DESTROYING else noun
+    wanted = command.words.split()[: None if command.does == "destroy" else -1]
     nouns = {word for one in all_commands() for word in one.split()[:-1]}
     return len(words) >= len(wanted) and all(
         typed == word

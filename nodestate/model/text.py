@@ -229,6 +229,19 @@ def format_duration(ns: int) -> str:
     return f"{minutes}m{seconds}" if minutes else seconds
 
 
+# Booleans, as Go's `strconv.ParseBool` reads them
+
+_BOOLEANS: Final = {
+    **dict.fromkeys(("1", "t", "T", "TRUE", "true", "True"), True),
+    **dict.fromkeys(("0", "f", "F", "FALSE", "false", "False"), False),
+}
+
+
+def parse_bool(text: str) -> bool | None:
+    """Return `None` for a text that is none of Go's words for true and false."""
+    return _BOOLEANS.get(text)
+
+
 # Wildcards, as in `dc*`
 
 

@@ -11,7 +11,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from nodestate.cli.main import find
-from nodestate.cli.session import CommandError, Flags, Session
+from nodestate.cli.session import CommandError, Session
 from nodestate.cli.terminal import Console
 from nodestate.clock import SystemIdSource
 from nodestate.fsm.availability import health_of, is_available
@@ -234,8 +234,6 @@ class Fleet:
 
     async def _execute(self, words, typed, out):
         command, _ = find(["node", "roll"])
-        flags = Flags(command.words, "", "")
-        command.declare(flags)
         out, err = out or io.StringIO(), io.StringIO()
         ran = partial(_ran, out, err)
         session = Session(
@@ -243,7 +241,7 @@ class Fleet:
             environment=self.environment,
             clock=self.api.clock,
             ids=SystemIdSource(),
-            args=flags.parse(words),
+            args=command.parser().parse(words),
         )
         try:
             return ran(await command.run(session))

@@ -4,9 +4,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from nodestate.cli.flags import Flags
 from nodestate.cli.node.check_flags import declare_checks, read_checks
 from nodestate.cli.node.flag_file import declare_flag_file
-from nodestate.cli.session import Flags
 from tests.cli.test_joining import typed
 
 

@@ -6,17 +6,15 @@ from pathlib import Path
 
 import pytest
 
+from nodestate.cli.flags import UsageError
 from nodestate.cli.main import find
-from nodestate.cli.session import Flags, UsageError
 
 MANUAL = Path(__file__).parents[2] / "docs/reference/agents.md"
 
 
 def declared():
     command, _ = find(["node", "agent"])
-    flags = Flags(command.words, "", "")
-    command.declare(flags)
-    return flags
+    return command.parser()
 
 
 @pytest.fixture

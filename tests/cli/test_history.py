@@ -6,8 +6,6 @@ import json
 import pytest
 
 from nodestate.cli.cluster import history
-from nodestate.cli.main import all_commands
-from nodestate.cli.session import Flags, is_read
 from nodestate.history import reading
 from tests.api.conftest import NODE_PATH, OTHER_ID, running_api
 from tests.api.test_history import CLOSE, OPEN, set_node
@@ -290,34 +288,3 @@ async def test_a_server_that_ignores_at_is_not_believed(scripted, run):
 def test_what_makes_no_sense_is_refused_before_a_server_is_asked(line, text):
     ran = run_command(line.split())
     assert (ran.code, text in ran.err) == (1, True), ran.err
-
-
-def test_every_command_that_writes_to_the_log_takes_a_reason():
-    without = set()
-    for name, command in all_commands().items():
-        flags = Flags(name, "", "")
-        command.declare(flags)
-        has_reason = any(flag == "m" for flag, _, _ in flags.described())
-        if command.asks_server and not is_read(name) and not has_reason:
-            without.add(name)
-    of_agents = {"node agent", "node heartbeat", "simulate-agents"}
-    to_agents = {
-        "alloc checks",
-        "alloc exec",
-        "alloc fs",
-        "alloc logs",
-        "alloc restart",
-        "alloc signal",
-        "node meta apply",
-        "node meta read",
-    }
-    reading_only = {"acl token self", "job plan", "monitor", "server members", "ui"} | {
-        "doctor",
-        "node rule test",
-        "operator autopilot health",
-        "operator metrics",
-        "operator raft list-peers",
-        "operator snapshot save",
-        "system reconcile summaries",
-    }
-    assert without == of_agents | to_agents | reading_only

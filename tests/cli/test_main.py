@@ -16,10 +16,10 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
-from nodestate import __version__
-from nodestate.cli import main as main_module
-from nodestate.cli.main import MODULES, all_commands, find, loading, main
-from nodestate.cli.session import Flags
+from nodestate import __version__, cli
+from nodestate.cli import catalog, main as main_module
+from nodestate.cli.catalog import all_commands, find
+from nodestate.cli.main import loading, main
 from nodestate.cli.terminal import open_streams
 from nodestate.model.versions import LATEST_VERSION
 from tests.cli.conftest import NO_SERVER, run_command
@@ -134,10 +134,8 @@ def test_help_may_come_first():
 @pytest.mark.parametrize("name", COMMANDS)
 def test_every_command_has_help_with_an_example_of_itself(name):
     command, words = COMMANDS[name], name.split()
-    flags = Flags(name, command.synopsis, command.example)
-    command.declare(flags)
 
-    flags.parse(shlex.split(command.example)[1 + len(words) :])
+    command.parser().parse(shlex.split(command.example))
     helped, wrong = run_command([*words, "-h"]), run_command([*words, "-frobnicate"])
 
     assert find([*words, "-x"]) == (command, ["-x"])
@@ -318,9 +316,26 @@ def test_a_full_disk_is_named(monkeypatch, capfd):
 # Commands are found by the module that has them.
 
 
-def test_every_beginning_is_that_of_a_command():
-    for beginning in MODULES:
-        assert any(f"{name} ".startswith(f"{beginning} ") for name in all_commands())
+NEW_COMMAND = """
+from nodestate.cli.session import command
+
+@command("fleet paint", "red", does="write")
+def _paint(session, wall_colour, coats="1"):
+    'Paint all nodes.'
+    session.console.output(f"{wall_colour} {coats} {session.args.history_reason}")
+"""
+
+
+def test_a_new_command_needs_only_its_function(tmp_path, monkeypatch, request):
+    (tmp_path / "paints.py").write_text(NEW_COMMAND)
+    monkeypatch.setattr(cli, "__path__", [*cli.__path__, str(tmp_path)])
+    request.addfinalizer(catalog._files.cache_clear)
+    catalog._files.cache_clear()
+
+    assert run_command(["fleet", "paint", "-m", "why", "red"]).out == "red 1 why\n"
+    assert "<wall-colour> [<coats>]" in run_command(["fleet", "paint"]).err
+    assert "\n  fleet       paint\nShort forms" in run_command(["help"]).out
+    assert run_command(["__complete", "fleet", ""]).out == "paint\tPaint all nodes.\n"
 
 
 @pytest.mark.parametrize(

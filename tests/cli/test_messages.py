@@ -3,7 +3,7 @@
 import pytest
 
 from nodestate.__main__ import main
-from nodestate.cli.session import is_read
+from nodestate.cli.catalog import all_commands
 from tests.api.conftest import running_api
 from tests.cli.conftest import NO_SERVER
 from tests.scripted_server import Answer
@@ -91,7 +91,7 @@ async def test_no_write_on_another_noun_is_offered(run, line, meant):
     noun = line.rpartition(" ")[0].removesuffix(" purge")
     if meant is None:
         is_own = offered.rpartition(" ")[0] in {noun, line.partition(" ")[0]}
-        assert not offered or is_read(offered) or is_own
+        assert not offered or is_own or all_commands()[offered].does == "read"
         assert offered != "node purge"
     else:
         assert offered == meant

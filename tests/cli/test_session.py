@@ -5,16 +5,14 @@ import io
 
 import pytest
 
-from nodestate.cli import session as texts
+from nodestate.cli import hints as texts
+from nodestate.cli.flags import Flags, HelpWantedError, UsageError
+from nodestate.cli.hints import advice
 from nodestate.cli.session import (
     EXIT_FAILED,
     EXIT_UNKNOWN,
     CommandError,
-    Flags,
-    HelpWantedError,
     Session,
-    UsageError,
-    advice,
     failing,
 )
 from nodestate.cli.terminal import Console

@@ -4,7 +4,6 @@ import pytest
 
 from nodestate.cli.job.shell import Escapes
 from nodestate.cli.main import all_commands
-from nodestate.cli.session import Flags
 
 
 @pytest.mark.parametrize(
@@ -28,8 +27,7 @@ def test_only_the_escape_at_the_start_of_a_line_leaves(typed, sent):
 
 @pytest.mark.parametrize("between", ["", "--"])
 def test_flags_after_the_allocation_belong_to_the_command(between):
-    flags = Flags("alloc exec", "", "")
-    all_commands()["alloc exec"].declare(flags)
+    flags = all_commands()["alloc exec"].parser()
 
     args = flags.parse(f"-i=false -job web {between} ls -t -h -- x".split())
 

@@ -16,7 +16,7 @@ from nodestate.agents.fates import Behaviour, Span
 from nodestate.agents.identities import FleetSpec, identities
 from nodestate.cli.main import all_commands
 from nodestate.cli.node import simulate_agents
-from nodestate.cli.session import CommandError, Flags, Session
+from nodestate.cli.session import CommandError, Session
 from nodestate.cli.terminal import Console
 from nodestate.clock import SystemClock, SystemIdSource
 from tests.cli.conftest import run_command
@@ -220,9 +220,7 @@ async def test_a_fleet_that_is_told_to_stop_ends_well(cluster):
 
 
 def parsed(*words):
-    flags = Flags("simulate-agents", "", "")
-    command = all_commands()["simulate-agents"]
-    command.declare(flags)
+    flags = all_commands()["simulate-agents"].parser()
     return Session(
         console=Console(io.StringIO(), io.StringIO(), io.StringIO()),
         environment={"NODESTATE_ADDR": "http://a:1, http://b:2,"},

@@ -2,17 +2,14 @@
 
 import argparse
 from collections.abc import Sequence
-from typing import Final
+from typing import Annotated, Final
 
 from msgspec.structs import astuple
 
-from nodestate.cli.session import (
-    Flags,
-    Session,
-    command,
-    failing,
-)
+from nodestate.cli.flags import Flags
+from nodestate.cli.session import Session, command, failing
 from nodestate.cli.terminal import NONE, Console, columns, go_time, pairs, yes_no
+from nodestate.client import Client
 from nodestate.client.acl import RoleSpec, Token, TokenSpec
 from nodestate.model.acl import CLIENT, ACLPolicy, ACLRole, JobACL, PolicyLink, RoleLink
 from nodestate.model.job import DEFAULT_NAMESPACE
@@ -131,6 +128,9 @@ def _policies_of(role: ACLRole) -> str:
 # `acl bootstrap` and `acl token`: create, info, self, list, update, delete.
 
 
+_AccessorId = Annotated[str, "<accessor id>"]
+
+
 def _declare_token_fields(flags: Flags, *, default_type: str) -> None:
     flags.value("name", "<name>", "a descriptive name", default="")
     flags.value("type", "<client|management>", "the token's type", default=default_type)
@@ -141,30 +141,16 @@ def _declare_token_fields(flags: Flags, *, default_type: str) -> None:
 
 @command(
     "acl bootstrap",
-    "Create the first management token; its secret is generated, "
-    "or read from a file (- for standard input).",
-    "nodestate acl bootstrap",
-    arguments="[<path>]",
-    shows_json=True,
+    does="write",
+    json=True,
+    failing="Error bootstrapping",
+    takes="at most one argument: <path>",
 )
-async def _bootstrap(session: Session) -> None:
-    secret = _chosen_secret(session)
-    token = await session.asked(
-        "Error bootstrapping", lambda client: client.acl.bootstrap(secret)
-    )
-    show_token(session, token)
-
-
-def _chosen_secret(session: Session) -> str:
-    """Read the secret from the given file; "" lets the server generate one."""
-    arguments = session.args.arguments
-    if not arguments:
-        return ""
-    if len(arguments) > 1:
-        raise session.refuse("This command takes at most one argument: <path>")
-    (path,) = arguments
+async def _bootstrap(session: Session, client: Client, path: str | None = None) -> None:
+    """Create the first management token; its secret is generated, or read from a file (- for standard input)."""
     with failing("Error reading bootstrap token"):
-        return session.read_text(path).strip()
+        secret = "" if path is None else session.read_text(path).strip()
+    show_token(session, await client.acl.bootstrap(secret))
 
 
 def _declare_token_create(flags: Flags) -> None:
@@ -175,12 +161,14 @@ def _declare_token_create(flags: Flags) -> None:
 
 @command(
     "acl token create",
-    "Create a token.",
-    "nodestate acl token create -name ops -policy node-admin -ttl 8h",
-    shows_json=True,
+    "-name ops -policy node-admin -ttl 8h",
+    does="write",
+    json=True,
     flags=_declare_token_create,
+    failing="Error creating token",
 )
-async def _create_token(session: Session) -> None:
+async def _create_token(session: Session, client: Client) -> None:
+    """Create a token."""
     args = session.args
     spec = TokenSpec(
         name=args.name,
@@ -190,12 +178,7 @@ async def _create_token(session: Session) -> None:
         is_global=getattr(args, "global"),
         expiration_ttl=args.ttl,
     )
-    token = await session.asked(
-        "Error creating token",
-        lambda client: client.acl.create_token(
-            spec, idempotency_key=session.ids.new_id()
-        ),
-    )
+    token = await client.acl.create_token(spec, idempotency_key=session.ids.new_id())
     show_token(session, token)
 
 
@@ -208,84 +191,81 @@ def _roles(args: argparse.Namespace) -> list[RoleLink]:
 
 @command(
     "acl token info",
-    "Show a token, its secret too.",
-    "nodestate acl token info 3f1c7a52-09be-4c61-a1d3-5b8e2f6d9c04",
-    arguments="<accessor id>",
-    shows_json=True,
+    "3f1c7a52-09be-4c61-a1d3-5b8e2f6d9c04",
+    does="read",
+    json=True,
+    failing="Error fetching token",
 )
-async def _show_token(session: Session) -> None:
-    accessor_id = session.one_argument("accessor id")
-    token = await session.asked(
-        "Error fetching token", lambda client: client.acl.token(accessor_id)
-    )
-    show_token(session, token)
+async def _show_token(
+    session: Session, client: Client, accessor_id: _AccessorId
+) -> None:
+    """Show a token, its secret too."""
+    show_token(session, await client.acl.token(accessor_id))
 
 
 @command(
     "acl token self",
-    "Show the token that you use.",
-    "nodestate acl token self",
-    shows_json=True,
+    does="read",
+    asks="server",
+    json=True,
+    failing="Error fetching self token",
 )
-async def _self(session: Session) -> None:
-    token = await session.asked(
-        "Error fetching self token", lambda client: client.acl.own_token()
-    )
-    show_token(session, token)
+async def _self(session: Session, client: Client) -> None:
+    """Show the token that you use."""
+    show_token(session, await client.acl.own_token())
 
 
 @command(
     "acl token list",
-    "List the tokens, without their secrets.",
-    "nodestate acl token list",
-    shows_json=True,
+    does="read",
+    json=True,
+    failing="Error listing tokens",
+    lists="acl",
 )
-async def _list_tokens(session: Session) -> None:
-    read = await session.asked(
-        "Error listing tokens", lambda client: client.acl.tokens().answer()
-    )
+async def _list_tokens(session: Session, client: Client) -> None:
+    """List the tokens, without their secrets."""
+    read = await client.acl.tokens().answer()
     if not session.wrote_json(read):
         show_tokens(session.console, read.value, session.clock.now_ns())
 
 
 @command(
     "acl token update",
-    "Update the given fields of a token.",
-    "nodestate acl token update -policy reader 3f1c7a52-09be-4c61-a1d3-5b8e2f6d9c04",
-    arguments="<accessor id>",
-    shows_json=True,
+    "-policy reader 3f1c7a52-09be-4c61-a1d3-5b8e2f6d9c04",
+    does="write",
+    json=True,
     flags=lambda flags: _declare_token_fields(flags, default_type=""),
+    failing="Error updating token",
 )
-async def _update_token(session: Session) -> None:
-    accessor_id = session.one_argument("accessor id")
+async def _update_token(
+    session: Session, client: Client, accessor_id: _AccessorId
+) -> None:
+    """Update the given fields of a token."""
     args = session.args
-    async with session.client() as client:
-        with failing("Error fetching token"):
-            known = await client.acl.token(accessor_id)
-        spec = TokenSpec(
-            accessor_id=known.accessor_id,
-            name=args.name or known.name,
-            type=args.type or known.type,
-            policies=args.policy or known.policies or (),
-            roles=_roles(args) or known.roles or (),
-            is_global=known.is_global,
-        )
-        with failing("Error updating token"):
-            token = await client.acl.update_token(spec)
-    show_token(session, token)
+    with failing("Error fetching token"):
+        known = await client.acl.token(accessor_id)
+    spec = TokenSpec(
+        accessor_id=known.accessor_id,
+        name=args.name or known.name,
+        type=args.type or known.type,
+        policies=args.policy or known.policies or (),
+        roles=_roles(args) or known.roles or (),
+        is_global=known.is_global,
+    )
+    show_token(session, await client.acl.update_token(spec))
 
 
 @command(
     "acl token delete",
-    "Delete a token; it is refused at once.",
-    "nodestate acl token delete 3f1c7a52-09be-4c61-a1d3-5b8e2f6d9c04",
-    arguments="<accessor id>",
+    "3f1c7a52-09be-4c61-a1d3-5b8e2f6d9c04",
+    does="destroy",
+    failing="Error deleting token",
 )
-async def _delete_token(session: Session) -> None:
-    accessor_id = session.one_argument("accessor id")
-    await session.asked(
-        "Error deleting token", lambda client: client.acl.delete_token(accessor_id)
-    )
+async def _delete_token(
+    session: Session, client: Client, accessor_id: _AccessorId
+) -> None:
+    """Delete a token; it is refused at once."""
+    await client.acl.delete_token(accessor_id)
     session.console.output(f"Token {accessor_id} successfully deleted")
 
 
@@ -306,16 +286,14 @@ def _declare_policy_fields(flags: Flags) -> None:
 
 @command(
     "acl policy apply",
-    "Create or replace a policy from an HCL or JSON file (- for standard input).",
-    "nodestate acl policy apply -description 'May read nodes' reader reader.hcl",
-    arguments="<name> <path>",
+    "-description 'May read nodes' reader reader.hcl",
+    does="write",
     flags=_declare_policy_fields,
+    failing="Error writing ACL policy",
+    takes="two arguments: <name> and <path>",
 )
-async def _apply(session: Session) -> None:
-    arguments = session.args.arguments
-    if len(arguments) != 2:
-        raise session.refuse("This command takes two arguments: <name> and <path>")
-    name, path = arguments
+async def _apply(session: Session, client: Client, name: str, path: str) -> None:
+    """Create or replace a policy from an HCL or JSON file (- for standard input)."""
     with failing("Failed to read file"):
         rules = session.read_text(path)
     args, job_acl = session.args, None
@@ -326,61 +304,48 @@ async def _apply(session: Session) -> None:
             group=args.group,
             task=args.task,
         )
-    await session.asked(
-        "Error writing ACL policy",
-        lambda client: client.acl.put_policy(
-            name, rules, description=args.description, job_acl=job_acl
-        ),
+    await client.acl.put_policy(
+        name, rules, description=args.description, job_acl=job_acl
     )
     session.console.output(f'Successfully wrote "{name}" ACL policy!')
 
 
 @command(
-    "acl policy list",
-    "List the policies that your token may see.",
-    "nodestate acl policy list",
-    shows_json=True,
+    "acl policy list", does="read", json=True, failing="Error listing ACL policies"
 )
-async def _list_policies(session: Session) -> None:
-    read = await session.asked(
-        "Error listing ACL policies", lambda client: client.acl.policies().answer()
-    )
+async def _list_policies(session: Session, client: Client) -> None:
+    """List the policies that your token may see."""
+    read = await client.acl.policies().answer()
     if not session.wrote_json(read):
         show_policies(session.console, read.value)
 
 
 @command(
     "acl policy info",
-    "Show a policy and its rules.",
-    "nodestate acl policy info reader",
-    arguments="<name>",
-    shows_json=True,
+    "reader",
+    does="read",
+    json=True,
+    failing="Error fetching info on ACL policy",
 )
-async def _show_policy(session: Session) -> None:
-    name = session.one_argument("name")
-    read = await session.asked(
-        "Error fetching info on ACL policy",
-        lambda client: client.acl.policy(name).answer(),
-    )
+async def _show_policy(session: Session, client: Client, name: str) -> None:
+    """Show a policy and its rules."""
+    read = await client.acl.policy(name).answer()
     if not session.wrote_json(read):
         show_policy(session, read.value)
 
 
 @command(
-    "acl policy delete",
-    "Delete a policy; tokens lose its rights at once.",
-    "nodestate acl policy delete reader",
-    arguments="<name>",
+    "acl policy delete", "reader", does="destroy", failing="Error deleting ACL policy"
 )
-async def _delete_policy(session: Session) -> None:
-    name = session.one_argument("name")
-    await session.asked(
-        "Error deleting ACL policy", lambda client: client.acl.delete_policy(name)
-    )
+async def _delete_policy(session: Session, client: Client, name: str) -> None:
+    """Delete a policy; tokens lose its rights at once."""
+    await client.acl.delete_policy(name)
     session.console.output(f"Successfully deleted {name} policy!")
 
 
 # `acl role`: create, list, info, update, delete.
+
+_RoleId = Annotated[str, "<role id>"]
 
 NO_NAME: Final = "ACL role name must be specified using the -name flag"
 NO_POLICY: Final = "At least one policy name must be specified using the -policy flag"
@@ -395,12 +360,14 @@ def _declare_role_fields(flags: Flags) -> None:
 
 @command(
     "acl role create",
-    "Create a role: a named set of policies that tokens link to.",
-    "nodestate acl role create -name ops -policy node-admin -policy reader",
-    shows_json=True,
+    "-name ops -policy node-admin -policy reader",
+    does="write",
+    json=True,
     flags=_declare_role_fields,
+    failing="Error creating ACL role",
 )
-async def _create_role(session: Session) -> None:
+async def _create_role(session: Session, client: Client) -> None:
+    """Create a role: a named set of policies that tokens link to."""
     args = session.args
     if not args.name:
         raise session.refuse(NO_NAME)
@@ -409,12 +376,7 @@ async def _create_role(session: Session) -> None:
     spec = RoleSpec(
         name=args.name, description=args.description, policies=_links(args.policy)
     )
-    role = await session.asked(
-        "Error creating ACL role",
-        lambda client: client.acl.create_role(
-            spec, idempotency_key=session.ids.new_id()
-        ),
-    )
+    role = await client.acl.create_role(spec, idempotency_key=session.ids.new_id())
     show_role(session, role)
 
 
@@ -422,36 +384,28 @@ def _links(names: list[str]) -> list[PolicyLink]:
     return [PolicyLink(name=name) for name in dict.fromkeys(names)]
 
 
-@command(
-    "acl role list",
-    "List the roles that your token may see.",
-    "nodestate acl role list",
-    shows_json=True,
-)
-async def _list_roles(session: Session) -> None:
-    read = await session.asked(
-        "Error listing ACL roles", lambda client: client.acl.roles().answer()
-    )
+@command("acl role list", does="read", json=True, failing="Error listing ACL roles")
+async def _list_roles(session: Session, client: Client) -> None:
+    """List the roles that your token may see."""
+    read = await client.acl.roles().answer()
     if not session.wrote_json(read):
         show_roles(session.console, read.value)
 
 
 @command(
     "acl role info",
-    "Show a role.",
-    "nodestate acl role info -by-name ops",
-    arguments="<role id>",
-    shows_json=True,
+    "-by-name ops",
+    does="read",
+    json=True,
     flags=lambda flags: flags.switch("by-name", "look the role up by name"),
+    failing="Error reading ACL role",
 )
-async def _show_role(session: Session) -> None:
-    named = session.one_argument("role id")
-    async with session.client() as client:
-        with failing("Error reading ACL role"):
-            if session.args.by_name:
-                role = await client.acl.role_named(named)
-            else:
-                role = await client.acl.role(named)
+async def _show_role(session: Session, client: Client, role_id: _RoleId) -> None:
+    """Show a role."""
+    if session.args.by_name:
+        role = await client.acl.role_named(role_id)
+    else:
+        role = await client.acl.role(role_id)
     show_role(session, role)
 
 
@@ -462,14 +416,14 @@ def _declare_role_update(flags: Flags) -> None:
 
 @command(
     "acl role update",
-    "Change a role; policies are added to those that it has.",
-    "nodestate acl role update -policy reader 3f1c7a52-09be-4c61-a1d3-5b8e2f6d9c04",
-    arguments="<role id>",
-    shows_json=True,
+    "-policy reader 3f1c7a52-09be-4c61-a1d3-5b8e2f6d9c04",
+    does="write",
+    json=True,
     flags=_declare_role_update,
+    failing="Error updating ACL role",
 )
-async def _update_role(session: Session) -> None:
-    role_id = session.one_argument("role id")
+async def _update_role(session: Session, client: Client, role_id: _RoleId) -> None:
+    """Change a role; policies are added to those that it has."""
     args = session.args
     if not (args.name or args.description or args.policy):
         raise session.refuse(NO_FLAG)
@@ -483,30 +437,25 @@ async def _update_role(session: Session) -> None:
         description=args.description,
         policies=_links(args.policy),
     )
-    async with session.client() as client:
-        if not args.no_merge:
-            with failing("Error reading ACL role"):
-                known = await client.acl.role(role_id)
-            spec = RoleSpec(
-                id=known.id,
-                name=args.name or known.name,
-                description=args.description or known.description,
-                policies=_links([*(one.name for one in known.policies), *args.policy]),
-            )
-        with failing("Error updating ACL role"):
-            role = await client.acl.update_role(spec)
-    show_role(session, role)
+    if not args.no_merge:
+        with failing("Error reading ACL role"):
+            known = await client.acl.role(role_id)
+        spec = RoleSpec(
+            id=known.id,
+            name=args.name or known.name,
+            description=args.description or known.description,
+            policies=_links([*(one.name for one in known.policies), *args.policy]),
+        )
+    show_role(session, await client.acl.update_role(spec))
 
 
 @command(
     "acl role delete",
-    "Delete a role; tokens lose its rights at once.",
-    "nodestate acl role delete 3f1c7a52-09be-4c61-a1d3-5b8e2f6d9c04",
-    arguments="<role id>",
+    "3f1c7a52-09be-4c61-a1d3-5b8e2f6d9c04",
+    does="destroy",
+    failing="Error deleting ACL role",
 )
-async def _delete_role(session: Session) -> None:
-    role_id = session.one_argument("role id")
-    await session.asked(
-        "Error deleting ACL role", lambda client: client.acl.delete_role(role_id)
-    )
+async def _delete_role(session: Session, client: Client, role_id: _RoleId) -> None:
+    """Delete a role; tokens lose its rights at once."""
+    await client.acl.delete_role(role_id)
     session.console.output(f"ACL role {role_id} successfully deleted")

@@ -7,19 +7,14 @@ import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import Final
+from typing import Annotated, Final
 
 from nodestate.cli.access import lock_guard
 from nodestate.cli.access.variable_files import read_variable
 from nodestate.cli.access.variables import LOCK_ID
-from nodestate.cli.session import (
-    EXIT_OK,
-    CommandError,
-    Flags,
-    Session,
-    command,
-    failing,
-)
+from nodestate.cli.flags import Flags
+from nodestate.cli.session import EXIT_OK, CommandError, Session, command
+from nodestate.client import Client
 from nodestate.client.locks import DEFAULT_S, POLL_S, Lock, LockBusyError
 from nodestate.errors import NodestateError, is_temporary
 from nodestate.model.text import NANOSECONDS, parse_duration_ns
@@ -69,9 +64,11 @@ def _seconds(session: Session, flag: str, in_file: str, default_s: float) -> flo
     raise session.refuse(f'-{flag} "{text}" is no duration, such as 15s')
 
 
-def _arguments(session: Session) -> tuple[str, VariableShown, list[str]]:
+def _arguments(
+    session: Session, words: list[str]
+) -> tuple[str, VariableShown, list[str]]:
     """Return the path, what the file has if one is named, and the command."""
-    words, read = [*session.args.arguments], VariableShown()
+    read = VariableShown()
     path = words.pop(0) if words and not words[0].startswith("@") else ""
     if words and words[0].startswith("@"):
         read = read_variable(session, words.pop(0)[1:], None)
@@ -87,43 +84,47 @@ def _arguments(session: Session) -> tuple[str, VariableShown, list[str]]:
 
 @command(
     "var lock",
-    "Wait for a variable's lock, and run a command while it is held. The command finds the "
-    "fencing number in NODESTATE_LOCK_INDEX, and is stopped if the lock cannot be renewed.",
-    "nodestate var lock locks/report ./report.sh",
-    arguments="[<path>] [@<file>] <command>...",
+    "locks/report ./report.sh",
+    does="write",
     flags=_declare,
+    failing="Error acquiring the lock",
 )
-async def _lock(session: Session) -> int:
-    args, (path, read, words) = session.args, _arguments(session)
-    in_file, pause_s = (
-        read.lock or LockShown(),
-        _seconds(session, "backoff", "", POLL_S),
+async def _lock(
+    session: Session,
+    client: Client,
+    *given: Annotated[str, "[<path>] [@<file>] <command>..."],
+) -> int:
+    """Wait for a variable's lock, and run a command while it is held.
+
+    The command finds the fencing number in NODESTATE_LOCK_INDEX, and is stopped if the lock
+    cannot be renewed.
+    """
+    args, (path, read, words) = session.args, _arguments(session, [*given])
+    in_file = read.lock or LockShown()
+    pause_s = _seconds(session, "backoff", "", POLL_S)
+    if read.namespace and not args.namespace:
+        client.namespace = read.namespace
+    lock = client.variables.lock(
+        path,
+        ttl_s=_seconds(session, "ttl", in_file.ttl, DEFAULT_S),
+        delay_s=_seconds(session, "delay", in_file.lock_delay, DEFAULT_S),
+        items=read.items,
+        wait_s=0 if args.early_return else None,
+        poll_s=pause_s,
     )
-    async with session.client() as client:
-        if read.namespace and not args.namespace:
-            client.namespace = read.namespace
-        lock = client.variables.lock(
-            path,
-            ttl_s=_seconds(session, "ttl", in_file.ttl, DEFAULT_S),
-            delay_s=_seconds(session, "delay", in_file.lock_delay, DEFAULT_S),
-            items=read.items,
-            wait_s=0 if args.early_return else None,
-            poll_s=pause_s,
-        )
-        with failing("Error acquiring the lock"):
-            try:
-                await _acquire(session, lock, pause_s)
-            except LockBusyError as error:
-                session.console.error(f"Nothing was run: {error}")
-                return EXIT_OK
-        try:
-            if args.verbose:
-                session.console.error(f"Acquired the lock with the index {lock.index}")
-            return await _run(session, lock, words)
-        finally:
-            if args.verbose and lock.is_held:
-                session.console.error("Releasing the lock")
-            await lock.release()
+    try:
+        await _acquire(session, lock, pause_s)
+    except LockBusyError as error:
+        session.console.error(f"Nothing was run: {error}")
+        return EXIT_OK
+    try:
+        if args.verbose:
+            session.console.error(f"Acquired the lock with the index {lock.index}")
+        return await _run(session, lock, words)
+    finally:
+        if args.verbose and lock.is_held:
+            session.console.error("Releasing the lock")
+        await lock.release()
 
 
 async def _acquire(session: Session, lock: Lock, pause_s: float) -> None:
@@ -215,19 +216,19 @@ def _declare_unlock(flags: Flags) -> None:
 
 @command(
     "var unlock",
-    "Take a variable's lock from its holder, which can then neither renew it nor write. The "
-    "lock is free once its TTL and delay are over. Needs a management token.",
-    "nodestate var unlock locks/report",
-    arguments="<path>",
+    "locks/report",
+    does="write",
     flags=_declare_unlock,
+    failing="Error revoking the lock",
 )
-async def _unlock(session: Session) -> None:
-    args, path = session.args, session.one_argument("path")
-    variable = await session.asked(
-        "Error revoking the lock",
-        lambda client: client.variables.revoke_lock(
-            path, index=args.index or 0, force=args.force
-        ),
+async def _unlock(session: Session, client: Client, path: str) -> None:
+    """Take a variable's lock from its holder, which can then neither renew it nor write.
+
+    The lock is free once its TTL and delay are over. Needs a management token.
+    """
+    args = session.args
+    variable = await client.variables.revoke_lock(
+        path, index=args.index or 0, force=args.force
     )
     text = f'Revoked the lock on "{path}".'
     if args.force:

@@ -1,7 +1,7 @@
 """`var`: put, get, list, purge."""
 
 import re
-from typing import Final
+from typing import Annotated, Final
 
 from msgspec.structs import replace
 
@@ -11,17 +11,18 @@ from nodestate.cli.access.variable_files import (
     read_value,
     read_variable,
 )
+from nodestate.cli.flags import Flags
 from nodestate.cli.lookup import enter_variable_namespace
 from nodestate.cli.session import (
     STANDARD_INPUT,
     CommandError,
-    Flags,
     Session,
     as_json,
     command,
     failing,
 )
 from nodestate.cli.terminal import columns, go_time, pairs
+from nodestate.client import Client
 from nodestate.errors import ResponseError
 from nodestate.model.encoding import encode_json
 from nodestate.model.outcome import LOCK_NOT_HELD, LOCKED
@@ -33,7 +34,6 @@ LOCK_ID: Final = "NODESTATE_LOCK_ID"
 _LOCKED_HINT: Final = (
     "under `var lock`, add -locked; `var unlock` takes a lock from its holder"
 )
-_PATH: Final = "<path>"
 _OUTPUTS: Final = (*FORMATS, "table", "none")
 
 
@@ -86,9 +86,9 @@ def _items(session: Session, words: list[str]) -> dict[str, str]:
     return items
 
 
-def _to_put(session: Session) -> VariableShown:
+def _to_put(session: Session, words: list[str]) -> VariableShown:
     """Return what the arguments describe; `modify_index` is that of a variable read before."""
-    args, words = session.args, [*session.args.arguments]
+    args = session.args
     is_path = words and words[0] != STANDARD_INPUT and not words[0].startswith("@")
     if words[:1] == [STANDARD_INPUT] and words[1:] and not getattr(args, "in"):
         is_path = True
@@ -142,33 +142,38 @@ def _write(session: Session, variable: VariableShown, form: str) -> None:
 
 @command(
     "var put",
-    "Create a variable, or replace all of its items. @file is read from that file and - from "
-    "standard input: as a value, or as a whole variable in HCL or JSON.",
-    "nodestate var put nomad/jobs/web user=admin password=@password.txt\n"
-    "  nodestate var put app/new @old.nv.hcl",
-    arguments="[<path>] [@<file>|-] [<key>=<value>...]",
+    "nomad/jobs/web user=admin password=@password.txt\n  nodestate var put app/new @old.nv.hcl",
+    does="write",
+    json=True,
     flags=_declare_put,
-    shows_json=True,
 )
-async def _put(session: Session) -> None:
+async def _put(
+    session: Session,
+    client: Client,
+    *words: Annotated[str, "[<path>] [@<file>|-] [<key>=<value>...]"],
+) -> None:
+    """Create a variable, or replace all of its items.
+
+    @file is read from that file and - from standard input: as a value, or as a whole
+    variable in HCL or JSON.
+    """
     args = session.args
     if args.force and args.check_index is not None:
         raise session.refuse("-force can't be combined with -check-index")
-    lock_id, sent = _lock_id(session), _to_put(session)
+    lock_id, sent = _lock_id(session), _to_put(session, [*words])
     cas = sent.modify_index if args.check_index is None else args.check_index
     # A locked variable always exists, and is its holder's to replace.
     is_forced = args.force or (lock_id and not cas and args.check_index is None)
+    if sent.namespace:
+        client.namespace = sent.namespace
     try:
-        async with session.client() as client:
-            if sent.namespace:
-                client.namespace = sent.namespace
-            with failing("Error writing variable"):
-                variable = await client.variables.put(
-                    sent.path,
-                    sent.items or {},
-                    cas=None if is_forced else cas,
-                    lock_id=lock_id,
-                )
+        with failing("Error writing variable"):
+            variable = await client.variables.put(
+                sent.path,
+                sent.items or {},
+                cas=None if is_forced else cas,
+                lock_id=lock_id,
+            )
     except CommandError as error:
         is_conflict = _refusal(error) not in {"", LOCK_NOT_HELD}
         if _refusal(error) == LOCKED:
@@ -199,18 +204,18 @@ def _declare_get(flags: Flags) -> None:
 
 @command(
     "var get",
-    "Show a variable with its items.",
-    "nodestate var get -item password nomad/jobs/web",
-    arguments=_PATH,
+    "-item password nomad/jobs/web",
+    does="read",
+    json=True,
     flags=_declare_get,
-    shows_json=True,
+    failing="Error retrieving variable",
+    lists="var",
 )
-async def _get(session: Session) -> None:
-    path, key = session.one_argument("path"), session.args.item
-    async with session.client() as client:
-        with failing("Error retrieving variable"):
-            await enter_variable_namespace(client, path)
-            read = await client.variables.read(path).answer()
+async def _get(session: Session, client: Client, path: str) -> None:
+    """Show a variable with its items."""
+    key = session.args.item
+    await enter_variable_namespace(client, path)
+    read = await client.variables.read(path).answer()
     items = read.value.items or {}
     if key is not None:
         if key not in items:
@@ -222,24 +227,20 @@ async def _get(session: Session) -> None:
 
 @command(
     "var list",
-    "List the variables that your token may list, without their items.",
-    "nodestate var list nomad/jobs/",
-    arguments="[<prefix>]",
+    "nomad/jobs/",
+    does="read",
+    json=True,
     flags=lambda flags: flags.choice(
         "out",
         ("json", "table", "terse"),
         "a table by default; terse is a path per line",
     ),
-    shows_json=True,
+    failing="Error retrieving variables",
+    takes="at most one argument: <prefix>",
 )
-async def _list(session: Session) -> None:
-    prefix, *others = session.args.arguments or [""]
-    if others:
-        raise session.refuse("This command takes at most one argument: <prefix>")
-    read = await session.asked(
-        "Error retrieving variables",
-        lambda client: client.variables.list(prefix=prefix).answer(),
-    )
+async def _list(session: Session, client: Client, prefix: str = "") -> None:
+    """List the variables that your token may list, without their items."""
+    read = await client.variables.list(prefix=prefix).answer()
     session.args.json |= session.args.out == "json"
     if session.wrote_json(read):
         return
@@ -256,21 +257,13 @@ async def _list(session: Session) -> None:
     )
 
 
-@command(
-    "var purge",
-    "Delete a variable for good.",
-    "nodestate var purge nomad/jobs/web",
-    arguments=_PATH,
-    flags=_declare_conditions,
-)
-async def _purge(session: Session) -> None:
-    path, cas = session.one_argument("path"), session.args.check_index
-    lock_id = _lock_id(session)
+@command("var purge", "nomad/jobs/web", does="destroy", flags=_declare_conditions)
+async def _purge(session: Session, client: Client, path: str) -> None:
+    """Delete a variable for good."""
+    cas, lock_id = session.args.check_index, _lock_id(session)
     try:
-        await session.asked(
-            "Error purging variable",
-            lambda client: client.variables.delete(path, cas=cas, lock_id=lock_id),
-        )
+        with failing("Error purging variable"):
+            await client.variables.delete(path, cas=cas, lock_id=lock_id)
     except CommandError as error:
         if _refusal(error) == LOCKED:
             error.hint = _LOCKED_HINT

@@ -6,18 +6,14 @@ import tempfile
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
+from typing import Annotated
 
 import msgspec
 
 from nodestate import __version__
+from nodestate.cli.flags import Flags
 from nodestate.cli.main import loading
-from nodestate.cli.session import (
-    EXIT_OK,
-    CommandError,
-    Flags,
-    Session,
-    command,
-)
+from nodestate.cli.session import EXIT_OK, CommandError, Session, command
 from nodestate.config.settings import (
     SECRET_SETTINGS,
     SETTINGS,
@@ -86,14 +82,9 @@ def _declare(flags: Flags) -> None:
                     _declare_setting(flags, setting)
 
 
-@command(
-    "agent",
-    "Run a server until it is interrupted.",
-    "nodestate agent -dev -port 0",
-    asks_server=False,
-    flags=_declare,
-)
+@command("agent", "-dev -port 0", does="write", asks="nobody", flags=_declare)
 def _agent(session: Session) -> int:
+    """Run a server until it is interrupted."""
     args = session.args
     if args.dev and args.config:
         raise session.refuse("-dev can't be combined with -config")
@@ -170,13 +161,8 @@ def _run_server(
     return server.run(config, greet)
 
 
-@command(
-    "version",
-    "Show the version.",
-    "nodestate version",
-    asks_server=False,
-    arguments=None,
-)
-def _version(session: Session) -> None:
+@command("version", does="read", asks="nobody")
+def _version(session: Session, *_ignored: Annotated[str, ""]) -> None:
+    """Show the version."""
     session.console.output(f"nodestate v{__version__}")
     session.console.output(f"Newest state version {LATEST_VERSION}")

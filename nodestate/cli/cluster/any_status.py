@@ -5,8 +5,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from nodestate.cli.main import find
-from nodestate.cli.session import CommandError, Flags, Session, command
+from nodestate.cli.catalog import find
+from nodestate.cli.session import CommandError, Session, command
+from nodestate.client import Client
 
 _NOUNS: Final = {
     "jobs": "job",
@@ -21,37 +22,33 @@ _NOUNS: Final = {
 
 @command(
     "status",
-    "List the jobs, or show whatever has this id or id prefix.",
-    "nodestate status 0af996ed",
-    arguments="[<id>]",
-    shows_json=True,
+    "0af996ed",
+    does="read",
+    json=True,
     flags=lambda flags: flags.switch("verbose", "full ids, and more detail"),
+    failing="Error querying search with id",
 )
-async def _status(session: Session) -> int | None:
-    arguments = session.args.arguments
-    if len(arguments) > 1:
-        raise session.refuse("This command takes either no arguments or one: <id>")
-    noun = "job"
-    if arguments:
-        noun, id_ = await _identify(session, arguments[0].strip())
-        arguments = [id_]
+async def _status(
+    session: Session, client: Client, id_: str | None = None
+) -> int | None:
+    """List the jobs, or show whatever has this id or id prefix."""
+    noun, ids = "job", []
+    if id_ is not None:
+        noun, id_ = await _identify(client, id_.strip())
+        ids = [id_]
     shown, _ = find([noun, "status"])
     assert shown is not None
-    flags = Flags(shown.words, shown.synopsis, shown.example)
-    shown.declare(flags)
-    args = flags.parse([])
-    vars(args).update(vars(session.args), arguments=arguments)
+    args = shown.parser().parse([])
+    vars(args).update(vars(session.args), arguments=ids)
     showing = shown.run(replace(session, command=shown.words, args=args))
     return await showing if isinstance(showing, Coroutine) else showing
 
 
-async def _identify(session: Session, text: str) -> tuple[str, str]:
+async def _identify(client: Client, text: str) -> tuple[str, str]:
     """Return the noun and id of the one record that has this id, or else this prefix."""
     if not text:
         raise CommandError("The id is empty")
-    found = await session.asked(
-        "Error querying search with id", lambda client: client.search.by_prefix(text)
-    )
+    found = await client.search.by_prefix(text)
     # Servers match ids by whole bytes, so they pass over an odd last digit.
     matches = [
         (noun, id_)

@@ -10,7 +10,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from nodestate.cli.session import NO_SERVER, Flags, Session, advice, command
+from nodestate.cli.flags import Flags
+from nodestate.cli.hints import NO_SERVER, advice
+from nodestate.cli.session import Session, command
 from nodestate.errors import NodestateError, ResponseError, UnreachableError
 from nodestate.local.cluster import LocalCluster, find_running, hosts_in
 from nodestate.wire.doctor import (
@@ -39,13 +41,15 @@ def _declare(flags: Flags) -> None:
 
 @command(
     "doctor",
-    "Say what is wrong with servers and node rules, and what mends it.",
-    "nodestate doctor -ignore backups-off",
-    shows_json=True,
+    "-ignore backups-off",
+    does="read",
+    asks="server",
+    json=True,
     flags=_declare,
     error_code=EXIT_CODES[UNKNOWN],
 )
 async def _doctor(session: Session) -> int:
+    """Say what is wrong with servers and node rules, and what mends it."""
     for name in session.args.ignore:
         if name not in CHECKS:
             similar = difflib.get_close_matches(name, CHECKS, n=1)

@@ -1,19 +1,15 @@
 """`server info` and `operator metrics`: the figures of the one server that is asked."""
 
-from nodestate.cli.session import Flags, Session, as_json, command
+from nodestate.cli.flags import Flags
+from nodestate.cli.session import Session, as_json, command
 from nodestate.cli.terminal import pairs
+from nodestate.client import Client
 
 
-@command(
-    "server info",
-    "Show the figures that a server gives of itself, as Nomad's agent-info does.",
-    "nodestate server info",
-    shows_json=True,
-)
-async def _info(session: Session) -> None:
-    read = await session.asked(
-        "Error querying agent info", lambda client: client.status.agent().answer()
-    )
+@command("server info", does="read", json=True, failing="Error querying agent info")
+async def _info(session: Session, client: Client) -> None:
+    """Show the figures that a server gives of itself, as Nomad's agent-info does."""
+    read = await client.status.agent().answer()
     if session.wrote_json(read):
         return
     for name, figures in sorted(read.value.get("stats", {}).items()):
@@ -32,17 +28,18 @@ def _declare_metrics(flags: Flags) -> None:
 
 @command(
     "operator metrics",
-    "Write a server's metrics.",
-    "nodestate operator metrics -format prometheus",
+    "-format prometheus",
+    does="read",
+    asks="server",
     flags=_declare_metrics,
+    failing="Error getting metrics",
 )
-async def _metrics(session: Session) -> None:
-    args, doing = session.args, "Error getting metrics"
+async def _metrics(session: Session, client: Client) -> None:
+    """Write a server's metrics."""
+    args = session.args
     if args.format == "prometheus":
-        text = await session.asked(doing, lambda client: client.status.metrics_text())
+        text = await client.status.metrics_text()
     else:
-        read = await session.asked(
-            doing, lambda client: client.status.metrics().answer()
-        )
+        read = await client.status.metrics().answer()
         text = as_json(read.body) if args.pretty or args.json else read.body.decode()
     session.console.output(text.rstrip("\n"))

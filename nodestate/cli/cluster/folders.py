@@ -30,7 +30,8 @@ from nodestate.cli.cluster.tls import (
     read_file,
     write_new,
 )
-from nodestate.cli.session import CommandError, Flags, Session, command
+from nodestate.cli.flags import Flags
+from nodestate.cli.session import CommandError, Session, command
 from nodestate.config.settings import (
     NAME_RULE,
     PEER_DOMAIN,
@@ -166,12 +167,13 @@ def _declare_init(flags: Flags) -> None:
 
 @command(
     "cluster init",
-    "Write a folder for each server of a new cluster, with TLS and ACLs.",
-    "nodestate cluster init -out prod -server server1=10.0.0.1",
-    asks_server=False,
+    "-out prod -server server1=10.0.0.1",
+    does="write",
+    asks="nobody",
     flags=_declare_init,
 )
 def _init(session: Session) -> None:
+    """Write a folder for each server of a new cluster, with TLS and ACLs."""
     args = session.args
     if not args.out or len(args.server) not in CLUSTER_SIZES:
         raise session.refuse("-out is needed, and -server one, three or five times")
@@ -219,12 +221,13 @@ def _declare_add_server(flags: Flags) -> None:
 
 @command(
     "cluster add-server",
-    "Write the folder for one more server.",
-    "nodestate cluster add-server -dir prod -server server4=10.0.0.4",
-    asks_server=False,
+    "-dir prod -server server4=10.0.0.4",
+    does="write",
+    asks="nobody",
     flags=_declare_add_server,
 )
 def _add_server(session: Session) -> None:
+    """Write the folder for one more server."""
     args = session.args
     if len(args.server) != 1:
         raise session.refuse("-server is needed, once")
@@ -256,12 +259,13 @@ def _declare_nomad_agent(flags: Flags) -> None:
 
 @command(
     "cluster nomad-agent",
-    "Write the folder for one of Nomad's agents.",
-    "nodestate cluster nomad-agent -dir prod -name node1",
-    asks_server=False,
+    "-dir prod -name node1",
+    does="write",
+    asks="nobody",
     flags=_declare_nomad_agent,
 )
 def _nomad_agent(session: Session) -> None:
+    """Write the folder for one of Nomad's agents."""
     name = session.args.name
     if not name:
         raise session.refuse("-name is needed")
@@ -317,14 +321,11 @@ def _declare_renew(flags: Flags) -> None:
 
 
 @command(
-    "cluster renew",
-    "Renew the certificates of all servers and agents in a cluster's folder.",
-    "nodestate cluster renew -dir prod",
-    asks_server=False,
-    flags=_declare_renew,
+    "cluster renew", "-dir prod", does="write", asks="nobody", flags=_declare_renew
 )
 def _renew(session: Session) -> None:
-    """Keep the keys: then a machine needs one new file, which is no secret."""
+    """Renew the certificates of all servers and agents in a cluster's folder."""
+    # Keep the keys: then a machine needs one new file, which is no secret.
     folder, authority = _open_cluster(session)
     validity = certificates.validity_of(session.clock.now_ns(), checked_days(session))
     chains = {

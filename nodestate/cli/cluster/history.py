@@ -8,10 +8,11 @@ from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
 from contextlib import aclosing
 from functools import partial
 from os.path import commonprefix
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 from msgspec.structs import replace
 
+from nodestate.cli.flags import Flags
 from nodestate.cli.lookup import (
     enter_job_namespace,
     enter_variable_namespace,
@@ -20,7 +21,6 @@ from nodestate.cli.lookup import (
 from nodestate.cli.session import (
     MORE_OF_ID,
     CommandError,
-    Flags,
     Session,
     command,
     failing,
@@ -114,6 +114,9 @@ Ask = Callable[..., Reading[HistoryPage]]
 # Commands
 
 
+_KindAndId = Annotated[str, "[<node|job|alloc|eval|deployment|var|namespace> <id>]"]
+
+
 def _declare_entries(flags: Flags) -> None:
     flags.value("since", "<time>", "only from then on: 1h, 14:00, 'yesterday 14:00'")
     flags.value("until", "<time>", "only up to then")
@@ -138,47 +141,35 @@ def _declare_history(flags: Flags) -> None:
 
 @command(
     "history",
-    "Show who changed what, when and why.",
-    "nodestate history -since 1h -by ci\n  nodestate history job web",
-    arguments="[<node|job|alloc|eval|deployment|var|namespace> <id>]",
-    shows_json=True,
+    "-since 1h -by ci\n  nodestate history job web",
+    does="read",
+    json=True,
     flags=_declare_history,
 )
-async def _history(session: Session) -> None:
-    arguments = session.args.arguments
-    if len(arguments) == 2 and not session.args.kind:
-        await _show_record(session, _kind(arguments[0]), arguments[1])
-    elif arguments:
+async def _history(session: Session, client: Client, *words: _KindAndId) -> None:
+    """Show who changed what, when and why."""
+    if len(words) == 2 and not session.args.kind:
+        await _show_record(session, client, _kind(words[0]), words[1])
+    elif words:
         raise session.refuse(
             "This command takes -kind, or a kind and an id, as in 'history job web'"
         )
     else:
-        async with session.client() as client:
-            await _show(session, partial(client.history.list, *_kinds(session)))
+        await _show(session, partial(client.history.list, *_kinds(session)))
 
 
-@command(
-    "node history",
-    "Show who changed a node, when and why; it may have been purged.",
-    "nodestate node history web1",
-    arguments="<node>",
-    shows_json=True,
-    flags=_declare_entries,
-)
-async def _node_history(session: Session) -> None:
-    await _show_record(session, "node", session.one_argument("node"))
+@command("node history", "web1", does="read", json=True, flags=_declare_entries)
+async def _node_history(session: Session, client: Client, node: str) -> None:
+    """Show who changed a node, when and why; it may have been purged."""
+    await _show_record(session, client, "node", node)
 
 
-@command(
-    "alloc history",
-    "Show what became of an allocation; it may have been collected.",
-    "nodestate alloc history 0af996ed",
-    arguments="<allocation>",
-    shows_json=True,
-    flags=_declare_entries,
-)
-async def _allocation_history(session: Session) -> None:
-    await _show_record(session, "allocation", session.one_argument("allocation"))
+@command("alloc history", "0af996ed", does="read", json=True, flags=_declare_entries)
+async def _allocation_history(
+    session: Session, client: Client, allocation: str
+) -> None:
+    """Show what became of an allocation; it may have been collected."""
+    await _show_record(session, client, "allocation", allocation)
 
 
 def _declare_diff(flags: Flags) -> None:
@@ -192,19 +183,18 @@ def _declare_diff(flags: Flags) -> None:
 
 @command(
     "diff",
-    "Show what differs between two moments.",
-    "nodestate diff -from 'yesterday 14:00' -to 'yesterday 15:00'",
-    shows_json=True,
+    "-from 'yesterday 14:00' -to 'yesterday 15:00'",
+    does="read",
+    json=True,
     flags=_declare_diff,
+    failing="Error comparing",
 )
-async def _diff(session: Session) -> None:
+async def _diff(session: Session, client: Client) -> None:
+    """Show what differs between two moments."""
     first, last = moment_flag(session, "from"), moment_flag(session, "to")
     if first is None:
         raise session.refuse("-from or -from-index must say what to compare with")
-    found = await session.asked(
-        "Error comparing",
-        lambda client: client.history.diff(first, last, *_kinds(session)).answer(),
-    )
+    found = await client.history.diff(first, last, *_kinds(session)).answer()
     if session.wrote_json(found):
         return
     diff, console = found.value, session.console
@@ -235,13 +225,12 @@ def _kinds(session: Session) -> list[str]:
 # Finding a record, which may be gone
 
 
-async def _show_record(session: Session, kind: str, named: str) -> None:
+async def _show_record(session: Session, client: Client, kind: str, named: str) -> None:
     if not named:
         raise session.refuse(f"The {kind}'s id is empty")
-    async with session.client() as client:
-        with failing(_READING):
-            id_ = await _find_id(client, kind, named)
-        is_found = await _show(session, partial(client.history.of, kind, id_))
+    with failing(_READING):
+        id_ = await _find_id(client, kind, named)
+    is_found = await _show(session, partial(client.history.of, kind, id_))
     if not is_found and kind in {"job", "variable"}:
         namespace = client.namespace or DEFAULT_NAMESPACE
         session.console.error(

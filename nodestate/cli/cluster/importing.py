@@ -6,14 +6,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from nodestate.cli.cluster.operator import declare_identity, identity_file
-from nodestate.cli.session import (
-    CommandError,
-    Flags,
-    Session,
-    as_json,
-    command,
-    failing,
-)
+from nodestate.cli.flags import Flags
+from nodestate.cli.session import CommandError, Session, as_json, command, failing
 from nodestate.cli.terminal import Console, bar, columns, counted, short_id
 from nodestate.config.settings import ServerConfig
 from nodestate.config.sources import load_config
@@ -43,18 +37,18 @@ def _declare(flags: Flags) -> None:
 
 @command(
     "operator import",
-    "Write a new cluster's data directory from a snapshot of Nomad or nodestate.",
-    "nodestate operator import -config server1.toml -check backup.snap",
-    asks_server=False,
-    arguments="<file>",
+    "-config server1.toml -check backup.snap",
+    does="write",
+    asks="nobody",
     flags=_declare,
 )
-def _import(session: Session) -> None:
+def _import(session: Session, file: str) -> None:
+    """Write a new cluster's data directory from a snapshot of Nomad or nodestate."""
     # Imported late: help and completion do not need the server's storage.
     from nodestate.takeover import reading, report as reports, seeding  # noqa: PLC0415
 
     args, console = session.args, session.console
-    path = Path(session.one_argument("file"))
+    path = Path(file)
     if not (args.config or args.check):
         raise session.refuse("-config names the server whose data directory is written")
     config = None

@@ -5,18 +5,17 @@ import os
 import shlex
 import tempfile
 from collections.abc import Callable, Iterator
-from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Annotated, Final, TypeVar
 
 import msgspec
 from msgspec.structs import asdict, replace
 
+from nodestate.cli.flags import Flags
 from nodestate.cli.session import (
     EXIT_FAILED,
     EXIT_OK,
     CommandError,
-    Flags,
     Session,
     as_json,
     command,
@@ -42,20 +41,21 @@ def _declare_members(flags: Flags) -> None:
 
 @command(
     "server members",
-    "List the servers of the cluster.",
-    "nodestate server members -address http://127.0.0.1:5646",
+    "-address http://127.0.0.1:5646",
+    does="read",
+    asks="server",
     flags=_declare_members,
+    failing="Error querying servers",
 )
-async def _members(session: Session) -> int:
+async def _members(session: Session, client: Client) -> int:
+    """List the servers of the cluster."""
     args, console = session.args, session.console
-    async with session.client() as client:
-        with failing("Error querying servers"):
-            listed = await client.status.members()
-        if listed.members is None:
-            console.output("Agent doesn't know about server members")
-            return 0
-        members = sorted(listed.members, key=lambda member: member.name)
-        leaders, complaint = await _leaders(client, members)
+    listed = await client.status.members()
+    if listed.members is None:
+        console.output("Agent doesn't know about server members")
+        return 0
+    members = sorted(listed.members, key=lambda member: member.name)
+    leaders, complaint = await _leaders(client, members)
     if args.json:
         shown = [
             msgspec.structs.replace(
@@ -132,51 +132,42 @@ def _declare_monitor(flags: Flags) -> None:
 
 @command(
     "monitor",
-    "Show what a server logs, as it logs it, until interrupted.",
-    "nodestate monitor -log-level debug",
+    "-log-level debug",
+    does="read",
+    asks="server",
     flags=_declare_monitor,
+    failing="Error starting monitor",
 )
-async def _monitor(session: Session) -> None:
+async def _monitor(session: Session, client: Client) -> None:
+    """Show what a server logs, as it logs it, until interrupted."""
     args, rest = session.args, b""
-    async with session.client() as client:
-        with failing("Error starting monitor"):
-            log = client.status.log(
-                level=args.log_level or "",
-                is_json=args.json,
-                server_id=args.server_id or "",
-            )
-            async for piece in log:
-                *lines, rest = (rest + piece).split(b"\n")
-                for line in lines:
-                    session.console.output(line.decode(errors="replace"))
+    log = client.status.log(
+        level=args.log_level or "", is_json=args.json, server_id=args.server_id or ""
+    )
+    async for piece in log:
+        *lines, rest = (rest + piece).split(b"\n")
+        for line in lines:
+            session.console.output(line.decode(errors="replace"))
 
 
 # `system`
 
 
-@command(
-    "system gc",
-    "Remove ended jobs, allocations, evaluations and deployments, and empty "
-    "nodes that are down, whatever their age.",
-    "nodestate system gc",
-)
-async def _collect_garbage(session: Session) -> None:
-    await session.asked(
-        "Error running system garbage-collection",
-        lambda client: client.operator.collect_garbage(),
-    )
+@command("system gc", does="destroy", failing="Error running system garbage-collection")
+async def _collect_garbage(_session: Session, client: Client) -> None:
+    """Remove ended jobs, allocations, evaluations and deployments, and empty nodes that are down, whatever their age."""
+    await client.operator.collect_garbage()
 
 
 @command(
     "system reconcile summaries",
-    "Do nothing: the summaries of jobs are always right.",
-    "nodestate system reconcile summaries",
+    does="write",
+    asks="server",
+    failing="Error running system summary reconciliation",
 )
-async def _reconcile_summaries(session: Session) -> None:
-    await session.asked(
-        "Error running system summary reconciliation",
-        lambda client: client.operator.reconcile_summaries(),
-    )
+async def _reconcile_summaries(_session: Session, client: Client) -> None:
+    """Do nothing: the summaries of jobs are always right."""
+    await client.operator.reconcile_summaries()
 
 
 # `operator autopilot`
@@ -190,15 +181,13 @@ CHANGED_MEANWHILE: Final = (
 
 @command(
     "operator autopilot get-config",
-    "Show the autopilot settings.",
-    "nodestate operator autopilot get-config",
-    shows_json=True,
+    does="read",
+    json=True,
+    failing="Error querying Autopilot configuration",
 )
-async def _get_autopilot(session: Session) -> None:
-    read = await session.asked(
-        "Error querying Autopilot configuration",
-        lambda client: client.operator.autopilot_configuration().answer(),
-    )
+async def _get_autopilot(session: Session, client: Client) -> None:
+    """Show the autopilot settings."""
+    read = await client.operator.autopilot_configuration().answer()
     if session.wrote_json(read):
         return
     settings = read.value
@@ -235,30 +224,30 @@ def _declare_autopilot_set(flags: Flags) -> None:
 
 @command(
     "operator autopilot set-config",
-    "Change the given autopilot settings.",
-    "nodestate operator autopilot set-config -cleanup-dead-servers=true",
+    "-cleanup-dead-servers=true",
+    does="write",
     flags=_declare_autopilot_set,
+    failing="Error setting Autopilot configuration",
 )
-async def _set_autopilot(session: Session) -> int:
-    async with session.client() as client:
-        with failing("Error setting Autopilot configuration"):
-            before = await client.operator.autopilot_configuration()
-            is_done = await client.operator.set_autopilot_configuration(
-                with_flags(before, session), cas=before.modify_index
-            )
+async def _set_autopilot(session: Session, client: Client) -> int:
+    """Change the given autopilot settings."""
+    before = await client.operator.autopilot_configuration()
+    is_done = await client.operator.set_autopilot_configuration(
+        with_flags(before, session), cas=before.modify_index
+    )
     return report_update(session, is_done=is_done)
 
 
 @command(
     "operator autopilot health",
-    "Show the servers' health; fails if one is unhealthy, or a service of the leader fails.",
-    "nodestate operator autopilot health",
-    shows_json=True,
+    does="read",
+    asks="server",
+    json=True,
+    failing="Error querying Autopilot health",
 )
-async def _health(session: Session) -> int:
-    health = await session.asked(
-        "Error querying Autopilot health", lambda client: client.operator.health()
-    )
+async def _health(session: Session, client: Client) -> int:
+    """Show the servers' health; fails if one is unhealthy, or a service of the leader fails."""
+    health = await client.operator.health()
     if not session.wrote_json(health):
         rows = [
             ("Healthy", yes_no(health.healthy)),
@@ -317,18 +306,13 @@ def report_update(session: Session, *, is_done: bool) -> int:
 # `operator journal`: the entries of a stopped server, as lines of JSON.
 
 
-@command(
-    "operator journal",
-    "Write a stopped server's entries as lines of JSON.",
-    "nodestate operator journal /var/lib/nodestate",
-    asks_server=False,
-    arguments="<data directory>",
-)
-def _journal(session: Session) -> None:
+@command("operator journal", "/var/lib/nodestate", does="read", asks="nobody")
+def _journal(session: Session, directory: Annotated[str, "<data directory>"]) -> None:
+    """Write a stopped server's entries as lines of JSON."""
     from nodestate.replication.inspection import FaultFound, read_entries  # noqa: PLC0415  other commands need no storage code
     from nodestate.storage.disk import SystemDisk  # noqa: PLC0415  other commands need no storage code
 
-    path = Path(session.one_argument("data directory"))
+    path = Path(directory)
     disk = SystemDisk(path)
     with contextlib.closing(disk), failing(f"Error reading {path}"):
         disk.lock_to_read()
@@ -347,29 +331,26 @@ def _journal(session: Session) -> None:
 
 @command(
     "operator hand-back",
-    "Copy the snapshot of Nomad that was imported, so that Nomad can take over again.",
-    "nodestate operator hand-back -latest latest.snap backup.snap back.snap",
-    asks_server=False,
-    arguments="<imported> <copy>",
+    "-latest latest.snap backup.snap back.snap",
+    does="write",
+    asks="nobody",
     flags=lambda flags: flags.value(
         "latest", "<file>", "this cluster's last snapshot, which says what has ended"
     ),
 )
-def _hand_back(session: Session) -> None:
+def _hand_back(session: Session, imported: str, copy: str) -> None:
+    """Copy the snapshot of Nomad that was imported, so that Nomad can take over again."""
     from nodestate.takeover import handing_back, reading  # noqa: PLC0415  other commands need no storage code
 
     args, console = session.args, session.console
-    if len(args.arguments) != len(("imported", "copy")):
-        raise session.refuse("This command takes two arguments: <imported> <copy>")
-    imported, copy = map(Path, args.arguments)
     if os.path.lexists(copy):
         raise CommandError(f"{copy} exists: the copy must be a new file")
     with failing(f"Error reading {args.latest}"):
         latest = reading.read_snapshot(Path(args.latest)) if args.latest else None
     try:
-        with failing(f"Error copying {imported}"), imported.open("rb") as file:
+        with failing(f"Error copying {imported}"), Path(imported).open("rb") as file:
             back = handing_back.HandBack(file, latest, session.ids.new_id)
-            with _writing(copy) as write:
+            with _writing(Path(copy)) as write:
                 for piece in back.pieces():
                     write(piece)
     except OSError as error:
@@ -389,7 +370,7 @@ def _hand_back(session: Session) -> None:
         console.output(pairs(rows))
     console.output(
         "Stop these servers, start Nomad's, and run:\n"
-        f"  nomad operator snapshot restore {shlex.quote(str(copy))}"
+        f"  nomad operator snapshot restore {shlex.quote(copy)}"
     )
 
 
@@ -403,16 +384,17 @@ def _declare_list(flags: Flags) -> None:
 
 @command(
     "operator raft list-peers",
-    "List the members of the cluster.",
-    "nodestate operator raft list-peers -stale",
+    "-stale",
+    does="read",
+    asks="server",
     flags=_declare_list,
+    failing="Failed to retrieve raft configuration",
+    lists="operator",
 )
-async def _list_peers(session: Session) -> None:
+async def _list_peers(session: Session, client: Client) -> None:
+    """List the members of the cluster."""
     args, console = session.args, session.console
-    listed = await session.asked(
-        "Failed to retrieve raft configuration",
-        lambda client: client.operator.raft_configuration(stale=args.stale),
-    )
+    listed = await client.operator.raft_configuration(stale=args.stale)
     if session.wrote_json(listed):
         return
     rows = [["Node", "ID", "Address", "State", "Voter", "RaftProtocol"]]
@@ -431,20 +413,18 @@ def _declare_add(flags: Flags) -> None:
 
 @command(
     "operator raft add-peer",
-    "Add a server to the cluster, or change its addresses.",
-    "nodestate operator raft add-peer -peer-id server4 "
-    "-peer-address 10.0.0.4:4647 -peer-http 10.0.0.4:4646",
+    "-peer-id server4 -peer-address 10.0.0.4:4647 -peer-http 10.0.0.4:4646",
+    does="write",
     flags=_declare_add,
+    failing="Error adding peer",
 )
-async def _add_peer(session: Session) -> None:
+async def _add_peer(session: Session, client: Client) -> None:
+    """Add a server to the cluster, or change its addresses."""
     args = session.args
     if not (args.peer_id and args.peer_address and args.peer_http):
         raise session.refuse("-peer-id, -peer-address and -peer-http are all required")
-    await session.asked(
-        "Error adding peer",
-        lambda client: client.operator.add_peer(
-            args.peer_id, address=args.peer_address, http=args.peer_http
-        ),
+    await client.operator.add_peer(
+        args.peer_id, address=args.peer_address, http=args.peer_http
     )
     session.console.output(
         f'Added peer with id "{args.peer_id}": it votes once it has caught up'
@@ -458,48 +438,46 @@ def _declare_peer(flags: Flags) -> None:
 
 @command(
     "operator raft remove-peer",
-    "Remove a server from the cluster.",
-    "nodestate operator raft remove-peer -peer-id server3",
+    "-peer-id server3",
+    does="destroy",
     flags=_declare_peer,
+    failing="Error removing peer",
 )
-async def _remove_peer(session: Session) -> None:
+async def _remove_peer(session: Session, client: Client) -> None:
+    """Remove a server from the cluster."""
     args = session.args
     server_id, address = _named_peer(session)
     if not (server_id or address):
         raise session.refuse("An address or id is required for the peer to remove")
-    await session.asked(
-        "Error removing peer",
-        lambda client: client.operator.remove_peer(
-            server_id=server_id, address=address
-        ),
-    )
+    await client.operator.remove_peer(server_id=server_id, address=address)
     by = f'id "{server_id}"' if server_id else f'address "{args.peer_address}"'
     session.console.output(f"Removed peer with {by}")
 
 
-async def _transfer(session: Session) -> None:
+@command(
+    "operator raft transfer-leadership",
+    "-peer-id server2",
+    does="write",
+    flags=_declare_peer,
+    failing="Error transferring leadership",
+)
+@command(
+    "operator raft transfer",
+    "-peer-id server2",
+    does="write",
+    flags=_declare_peer,
+    failing="Error transferring leadership",
+)
+async def _transfer(session: Session, client: Client) -> None:
+    """Transfer leadership, by default to the most up-to-date server."""
     server_id, address = _named_peer(session)
-    done = await session.asked(
-        "Error transferring leadership",
-        lambda client: client.operator.transfer_leadership(
-            server_id=server_id, address=address
-        ),
+    done = await client.operator.transfer_leadership(
+        server_id=server_id, address=address
     )
     to = f'"{done.to.id}" ({done.to.address})'
     session.console.output(
         f"Server {to} leads already" if done.noop else f"Leadership transferred to {to}"
     )
-
-
-transfer_leadership, transfer = (
-    command(
-        words,
-        "Transfer leadership, by default to the most up-to-date server.",
-        f"nodestate {words} -peer-id server2",
-        flags=_declare_peer,
-    )(_transfer)
-    for words in ("operator raft transfer-leadership", "operator raft transfer")
-)
 
 
 def _named_peer(session: Session) -> tuple[str, str]:
@@ -515,15 +493,13 @@ def _named_peer(session: Session) -> tuple[str, str]:
 
 @command(
     "operator scheduler get-config",
-    "Show the scheduler's settings.",
-    "nodestate operator scheduler get-config",
+    does="read",
     flags=lambda flags: flags.switch("json", "write the settings as JSON"),
+    failing="Error querying scheduler configuration",
 )
-async def _get_scheduler(session: Session) -> None:
-    settings = await session.asked(
-        "Error querying scheduler configuration",
-        lambda client: client.operator.scheduler_configuration(),
-    )
+async def _get_scheduler(session: Session, client: Client) -> None:
+    """Show the scheduler's settings."""
+    settings = await client.operator.scheduler_configuration()
     if session.wrote_json(settings):
         return
     session.console.output(
@@ -558,19 +534,19 @@ def _declare_scheduler_set(flags: Flags) -> None:
 
 @command(
     "operator scheduler set-config",
-    "Change the given scheduler settings.",
-    "nodestate operator scheduler set-config -scheduler-algorithm spread",
+    "-scheduler-algorithm spread",
+    does="write",
     flags=_declare_scheduler_set,
+    failing="Error setting scheduler configuration",
 )
-async def _set_scheduler(session: Session) -> int:
+async def _set_scheduler(session: Session, client: Client) -> int:
+    """Change the given scheduler settings."""
     check_index = session.args.check_index
-    async with session.client() as client:
-        with failing("Error setting scheduler configuration"):
-            before = await client.operator.scheduler_configuration()
-            is_done = await client.operator.set_scheduler_configuration(
-                with_flags(before, session),
-                cas=before.modify_index if check_index is None else check_index,
-            )
+    before = await client.operator.scheduler_configuration()
+    is_done = await client.operator.set_scheduler_configuration(
+        with_flags(before, session),
+        cas=before.modify_index if check_index is None else check_index,
+    )
     return report_update(session, is_done=is_done)
 
 
@@ -600,24 +576,24 @@ def _declare_save(flags: Flags) -> None:
 
 @command(
     "operator snapshot save",
-    "Save the cluster's state to a file, which alone cannot open its variables.",
-    "nodestate operator snapshot save -keyring backup.keyring backup.snap",
-    arguments="<file>",
+    "-keyring backup.keyring backup.snap",
+    does="read",
+    asks="server",
     flags=_declare_save,
 )
-async def _save(session: Session) -> None:
-    path, keyring = _one_file(session), _keyring_file(session)
+async def _save(session: Session, client: Client, file: str) -> None:
+    """Save the cluster's state to a file, which alone cannot open its variables."""
+    path, keyring = Path(file), _keyring_file(session, file)
     check_public_keys("-public-key", session.args.public_key)
-    async with session.client() as client:
-        with _writing(path) as write, failing("Failed to get snapshot file"):
-            if session.args.public_key:
-                await _save_sealed(session, client, write, keyring)
-            else:
-                await client.operator.save_snapshot(
-                    _counted(session, write), stale=session.args.stale, keyring=keyring
-                )
+    with _writing(path) as write, failing("Failed to get snapshot file"):
+        if session.args.public_key:
+            await _save_sealed(session, client, write, keyring)
+        else:
+            await client.operator.save_snapshot(
+                _counted(session, write), stale=session.args.stale, keyring=keyring
+            )
     # With /dev/stdout as the target, this line would corrupt the snapshot.
-    if path.is_file() and (keyring is None or keyring.is_file()):
+    if path.is_file() and (keyring is None or keyring.is_file()):  # noqa: ASYNC240  nothing else runs
         session.console.output(f"State file written to {path}")
         if keyring is not None:
             session.console.output(f"Keyring written to {keyring}: keep the two apart")
@@ -656,12 +632,12 @@ async def _save_sealed(
             write(piece)
 
 
-def _keyring_file(session: Session) -> Path | None:
+def _keyring_file(session: Session, snapshot: str) -> Path | None:
     if session.args.keyring == "":
         raise session.refuse("-keyring needs the name of a file")
     if session.args.keyring is None:
         return None
-    if os.path.realpath(session.args.keyring) == os.path.realpath(_one_file(session)):
+    if os.path.realpath(session.args.keyring) == os.path.realpath(snapshot):
         raise session.refuse("-keyring must name another file than the snapshot")
     return Path(session.args.keyring)
 
@@ -715,23 +691,24 @@ def _declare_restore(flags: Flags) -> None:
 
 @command(
     "operator snapshot restore",
-    "Replace the cluster's state with a snapshot.",
-    "nodestate operator snapshot restore -keyring backup.keyring backup.snap",
-    arguments="<file>",
+    "-keyring backup.keyring backup.snap",
+    does="destroy",
     flags=_declare_restore,
+    failing="Failed to restore snapshot",
 )
-async def _restore(session: Session) -> None:
-    path, keyring, console = _one_file(session), _keyring_file(session), session.console
+async def _restore(session: Session, client: Client, file: str) -> None:
+    """Replace the cluster's state with a snapshot."""
+    path, keyring, console = Path(file), _keyring_file(session, file), session.console
     with failing("Error reading the keyring"):
         keys = None if keyring is None else files.read_keyring(keyring)
     if identity := identity_file(session):
         keys = (keys or b"") + _unsealed(path, identity)
 
-    async def restore(client: Client, *, asks: bool) -> str:
+    async def restore(*, asks: bool) -> str:
         """Return the server's description of another cluster's snapshot, or "" if done."""
         try:
             console.progress(
-                f"Sending {size(path.stat().st_size)}, until every server has it …"
+                f"Sending {size(path.stat().st_size)}, until every server has it …"  # noqa: ASYNC240  nothing else runs
             )
             await client.operator.restore_snapshot(
                 path, force=session.args.force, keyring=keys, same_cluster=asks
@@ -748,29 +725,25 @@ async def _restore(session: Session) -> None:
             return error.text
         return ""
 
-    doing, asks = (
-        "Failed to restore snapshot",
-        console.is_interactive and not session.args.yes,
-    )
-    if foreign := await session.asked(doing, partial(restore, asks=asks)):
+    if foreign := await restore(asks=console.is_interactive and not session.args.yes):
         console.progress("")
         console.output(f"Warning: {foreign}.")
         if session.ask("Restore it all the same? [y/N]").lower() not in {"y", "yes"}:
             raise CommandError("Not restored, and nothing was changed")
-        await session.asked(doing, partial(restore, asks=False))
+        await restore(asks=False)
     console.output("Snapshot Restored")
 
 
 @command(
     "operator snapshot inspect",
-    "Check a snapshot file, and show what is in it and whether it needs a keyring.",
-    "nodestate operator snapshot inspect backup.snap",
-    asks_server=False,
-    arguments="<file>",
+    "backup.snap",
+    does="read",
+    asks="nobody",
     flags=lambda flags: flags.switch("json", "write what is found as JSON"),
 )
-def _inspect(session: Session) -> None:
-    path, console = _one_file(session), session.console
+def _inspect(session: Session, file: str) -> None:
+    """Check a snapshot file, and show what is in it and whether it needs a keyring."""
+    path, console = Path(file), session.console
     found = _read(path)
     if session.args.json:
         console.output(as_json(encode_json(_description(found))))
@@ -834,18 +807,18 @@ def _declare_verify(flags: Flags) -> None:
 
 @command(
     "operator snapshot verify",
-    "Show what a snapshot would restore, and fail unless every variable opens.",
-    "nodestate operator snapshot verify -keyring backup.keyring backup.snap",
-    asks_server=False,
-    arguments="<file>",
+    "-keyring backup.keyring backup.snap",
+    does="read",
+    asks="nobody",
     flags=_declare_verify,
 )
-def _verify(session: Session) -> None:
+def _verify(session: Session, file: str) -> None:
+    """Show what a snapshot would restore, and fail unless every variable opens."""
     from nodestate.calls.keyring import ciphers_in  # noqa: PLC0415  slow to import
     from nodestate.storage.snapshots import find_misfit  # noqa: PLC0415  slow to import
     from nodestate.takeover.keystore import read_keyring  # noqa: PLC0415  slow to import
 
-    path, keyring, console = _one_file(session), _keyring_file(session), session.console
+    path, keyring, console = Path(file), _keyring_file(session, file), session.console
     with failing("Error reading the keyring"):
         ciphers = {} if keyring is None else read_keyring(keyring)
     found = _read(path)
@@ -887,15 +860,10 @@ def _verdict(unreadable: "list[Unreadable]") -> str:
     return columns(rows) + more
 
 
-@command(
-    "operator snapshot state",
-    "Write the records of a snapshot file as lines of JSON.",
-    "nodestate operator snapshot state backup.snap",
-    asks_server=False,
-    arguments="<file>",
-)
-def _state(session: Session) -> None:
-    records = _read(_one_file(session)).records()
+@command("operator snapshot state", "backup.snap", does="read", asks="nobody")
+def _state(session: Session, file: str) -> None:
+    """Write the records of a snapshot file as lines of JSON."""
+    records = _read(Path(file)).records()
     for count, (table, key, record) in enumerate(records, start=1):
         line = encode_json({"Table": table, "Key": key, "Record": record})
         session.console.output(line.decode())
@@ -925,7 +893,3 @@ def _writing(path: Path) -> Iterator[Callable[[bytes], int]]:
             yield write
     except OSError as error:
         raise CommandError(f"Error writing {path}: {error.strerror}") from error
-
-
-def _one_file(session: Session) -> Path:
-    return Path(session.one_argument("file"))

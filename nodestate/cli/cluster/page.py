@@ -4,15 +4,9 @@ import webbrowser
 from typing import Final
 from urllib.parse import quote, urlencode
 
+from nodestate.cli.flags import Flags
 from nodestate.cli.lookup import enter_job_namespace
-from nodestate.cli.session import (
-    MORE_OF_ID,
-    CommandError,
-    Flags,
-    Session,
-    command,
-    failing,
-)
+from nodestate.cli.session import MORE_OF_ID, CommandError, Session, command, failing
 from nodestate.client import Client
 
 _SECTIONS: Final = {"jobs": "jobs", "nodes": "clients", "allocs": "allocations"}
@@ -26,19 +20,20 @@ def _declare(flags: Flags) -> None:
 
 @command(
     "ui",
-    "Open the web page, or its view of a job, node or allocation.",
-    "nodestate ui -authenticate web",
-    arguments="[<identifier>]",
+    "-authenticate web",
+    does="read",
+    asks="server",
     flags=_declare,
+    takes="at most one argument: <identifier>",
 )
-async def _open_page(session: Session) -> None:
-    if len(session.args.arguments) > 1:
-        raise session.refuse("This command takes at most one argument: <identifier>")
-    async with session.client() as client:
-        page = f"{client.addresses[0]}/ui/"
-        for identifier in session.args.arguments:
-            page += await _path_of(client, identifier)
-        query = await _sign_in_query(client) if session.args.authenticate else ""
+async def _open_page(
+    session: Session, client: Client, identifier: str | None = None
+) -> None:
+    """Open the web page, or its view of a job, node or allocation."""
+    page = f"{client.addresses[0]}/ui/"
+    if identifier is not None:
+        page += await _path_of(client, identifier)
+    query = await _sign_in_query(client) if session.args.authenticate else ""
     console = session.console
     is_opened = console.is_live and not session.args.show_url
     if not query:

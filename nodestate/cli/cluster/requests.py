@@ -5,14 +5,15 @@ from contextlib import aclosing
 from typing import Final
 from urllib.parse import parse_qs, quote
 
+from nodestate.cli.flags import Flags
 from nodestate.cli.session import (
     STANDARD_INPUT,
     CommandError,
-    Flags,
     Session,
     command,
     failing,
 )
+from nodestate.client import Client
 
 BODY_BYTES_MAX: Final = 64 << 20
 _HEADER: Final = re.compile(r"([\w-]+): *([ -~]*)", re.ASCII)
@@ -28,16 +29,11 @@ def _declare(flags: Flags) -> None:
     flags.value("filter", "<expression>", "only the records that match")
 
 
-@command(
-    "operator api",
-    "Send a request to the HTTP API, and write the answer; standard input is the body.",
-    "nodestate operator api '/v1/nodes?resources=true'",
-    arguments="<request>",
-    flags=_declare,
-)
-async def _api(session: Session) -> None:
+@command("operator api", "'/v1/nodes?resources=true'", does="write", flags=_declare)
+async def _api(session: Session, client: Client, request: str) -> None:
+    """Send a request to the HTTP API, and write the answer; standard input is the body."""
     args = session.args
-    path, _, query = session.one_argument("request").partition("?")
+    path, _, query = request.partition("?")
     if not path.startswith("/"):
         raise session.refuse("The request begins with /v1/; -address names the server")
     parameters = parse_qs(query, keep_blank_values=True)
@@ -53,17 +49,16 @@ async def _api(session: Session) -> None:
         body = session.read_bytes(STANDARD_INPUT, BODY_BYTES_MAX + 1)
     if len(body) > BODY_BYTES_MAX:
         raise CommandError(f"The body is larger than {BODY_BYTES_MAX} bytes")
-    async with session.client() as client:
-        answer = client.operator.request(
-            args.X or ("POST" if body else "GET"),
-            quote(path, safe="/%"),
-            parameters=parameters,
-            headers=headers,
-            body=body,
-        )
-        with failing("Error performing request"), session.console.copying() as write:
-            async with aclosing(answer):
-                async for piece in answer:
-                    write(piece)
+    answer = client.operator.request(
+        args.X or ("POST" if body else "GET"),
+        quote(path, safe="/%"),
+        parameters=parameters,
+        headers=headers,
+        body=body,
+    )
+    with failing("Error performing request"), session.console.copying() as write:
+        async with aclosing(answer):
+            async for piece in answer:
+                write(piece)
     if session.console.is_terminal:
         session.console.output("")

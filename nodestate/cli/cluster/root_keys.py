@@ -2,8 +2,10 @@
 
 from collections.abc import Iterable
 
-from nodestate.cli.session import CommandError, Flags, Session, command, failing
+from nodestate.cli.flags import Flags
+from nodestate.cli.session import CommandError, Session, command
 from nodestate.cli.terminal import columns, point_in_time, short_id
+from nodestate.client import Client
 from nodestate.client.transport import Query
 from nodestate.wire.variables import RootKeyShown
 
@@ -15,14 +17,13 @@ def _declare_output(flags: Flags) -> None:
 
 @command(
     "operator root keyring list",
-    "List the keys that encrypt variables.",
-    "nodestate operator root keyring list",
+    does="read",
     flags=_declare_output,
+    failing="Error listing root keys",
 )
-async def _list(session: Session) -> None:
-    keys = await session.asked(
-        "Error listing root keys", lambda client: client.variables.root_keys()
-    )
+async def _list(session: Session, client: Client) -> None:
+    """List the keys that encrypt variables."""
+    keys = await client.variables.root_keys()
     if not session.wrote_json(keys):
         session.console.output(_table(session, keys) if keys else "No root keys found")
 
@@ -34,15 +35,14 @@ def _declare_rotate(flags: Flags) -> None:
 
 @command(
     "operator root keyring rotate",
-    "Encrypt variables with a new key from now on.",
-    "nodestate operator root keyring rotate -full",
+    "-full",
+    does="write",
     flags=_declare_rotate,
+    failing="Error rotating the root key",
 )
-async def _rotate(session: Session) -> None:
-    key = await session.asked(
-        "Error rotating the root key",
-        lambda client: client.variables.rotate_root_key(full=session.args.full),
-    )
+async def _rotate(session: Session, client: Client) -> None:
+    """Encrypt variables with a new key from now on."""
+    key = await client.variables.rotate_root_key(full=session.args.full)
     if session.wrote_json(key):
         return
     session.console.output(_table(session, [key]))
@@ -53,27 +53,23 @@ async def _rotate(session: Session) -> None:
 
 @command(
     "operator root keyring remove",
-    "Erase a key that no variable needs from every server; save the keyring first.",
-    "nodestate operator root keyring remove 8d87a371",
-    arguments="<key>",
+    "8d87a371",
+    does="destroy",
     flags=_declare_output,
+    failing="Error removing the root key",
 )
-async def _remove(session: Session) -> None:
-    prefix = session.one_argument("key")
-    async with session.client() as client:
-        with failing("Error removing the root key"):
-            keys = await client.variables.root_keys(Query(consistent=True))
-            found = [one.key_id for one in keys if one.key_id.startswith(prefix)]
-            if len(found) > 1 or not prefix:
-                raise CommandError(
-                    f'"{prefix}" names no single key: give more of its id'
-                )
-            key = await client.variables.remove_root_key(found[0] if found else prefix)
-    if not session.wrote_json(key):
-        session.console.output(f"Removed encryption key {key.key_id}")
+async def _remove(session: Session, client: Client, key: str) -> None:
+    """Erase a key that no variable needs from every server; save the keyring first."""
+    keys = await client.variables.root_keys(Query(consistent=True))
+    found = [one.key_id for one in keys if one.key_id.startswith(key)]
+    if len(found) > 1 or not key:
+        raise CommandError(f'"{key}" names no single key: give more of its id')
+    removed = await client.variables.remove_root_key(found[0] if found else key)
+    if not session.wrote_json(removed):
+        session.console.output(f"Removed encryption key {removed.key_id}")
         session.console.output(
-            f"Snapshots from {point_in_time(key.used_from_time)} to "
-            f"{point_in_time(key.used_until_time)} need it: "
+            f"Snapshots from {point_in_time(removed.used_from_time)} to "
+            f"{point_in_time(removed.used_until_time)} need it: "
             "restore those with a -keyring from before the removal, "
             "or with -identity if their keys are sealed"
         )

@@ -11,7 +11,8 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from nodestate.cli.session import CommandError, Flags, Session, command
+from nodestate.cli.flags import Flags
+from nodestate.cli.session import CommandError, Session, command
 from nodestate.config.settings import PEER_DOMAIN, is_name, peer_dns_name
 from nodestate.errors import ConfigError
 from nodestate.secret import new_cluster_key
@@ -35,14 +36,9 @@ def _declare_ca(flags: Flags) -> None:
     )
 
 
-@command(
-    "tls ca create",
-    "Create a certificate authority.",
-    "nodestate tls ca create -days 1825",
-    asks_server=False,
-    flags=_declare_ca,
-)
+@command("tls ca create", "-days 1825", does="write", asks="nobody", flags=_declare_ca)
 def _create_ca(session: Session) -> None:
+    """Create a certificate authority."""
     from nodestate.tls import certificates  # noqa: PLC0415  only needed here, and large
 
     args = session.args
@@ -67,12 +63,13 @@ def _declare_certificate(flags: Flags) -> None:
 
 @command(
     "tls cert create",
-    "Make a certificate for a server, an agent or the command line.",
-    "nodestate tls cert create -server server1 -region global",
-    asks_server=False,
+    "-server server1 -region global",
+    does="write",
+    asks="nobody",
     flags=_declare_certificate,
 )
 def _create_certificate(session: Session) -> None:
+    """Make a certificate for a server, an agent or the command line."""
     from nodestate.tls import certificates  # noqa: PLC0415  only needed here, and large
 
     args = session.args
@@ -121,13 +118,9 @@ def _subject(session: Session) -> tuple["Subject", str]:
     return subject, stem
 
 
-@command(
-    "tls key create",
-    "Print a new cluster key, with which servers prove who they are.",
-    "nodestate tls key create",
-    asks_server=False,
-)
+@command("tls key create", does="write", asks="nobody")
 def _create_key(session: Session) -> None:
+    """Print a new cluster key, with which servers prove who they are."""
     session.console.output(new_cluster_key())
 
 

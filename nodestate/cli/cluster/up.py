@@ -4,20 +4,19 @@ import asyncio
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
 import psutil
 
+from nodestate.cli.flags import Flags
 from nodestate.cli.session import (
     EXIT_FAILED,
     EXIT_OK,
-    Command,
     CommandError,
-    Flags,
     Session,
     command,
     failing,
@@ -29,7 +28,6 @@ from nodestate.local.cluster import (
     LEADER,
     PORT_STEP,
     SECRET_NAME,
-    SIGNALS,
     LocalCluster,
     find_running,
     hosts_in,
@@ -83,14 +81,9 @@ def _declare_up(flags: Flags) -> None:
     )
 
 
-@command(
-    "up",
-    "Run a cluster on this machine until it is interrupted.",
-    "nodestate up -node",
-    asks_server=False,
-    flags=_declare_up,
-)
+@command("up", "-node", does="write", asks="nobody", flags=_declare_up)
 def _up(session: Session) -> None:
+    """Run a cluster on this machine until it is interrupted."""
     args = session.args
     if args.docker and not args.node:
         raise session.refuse("-docker needs -node")
@@ -221,63 +214,33 @@ def _cluster_errors() -> Iterator[None]:
 # From a second terminal
 
 
-def _local(
-    verb: str,
-    synopsis: str,
-    act: Callable[..., int | None],
-    *,
-    takes_server: bool = False,
-    takes_filter: bool = False,
-) -> Command:
-    """Declare `local VERB`, which calls `act` with the cluster, and the server or filter."""
+# `local …`
 
-    def declare(flags: Flags) -> None:
-        if takes_filter:
-            flags.value("filter", "<expression>", "which nodes, as for 'node status'")
-        flags.value(
-            "address",
-            "<url>",
-            f"a server of it; else NODESTATE_ADDR, NOMAD_ADDR, {DEFAULT_ADDRESS}",
+_Server = Annotated[str, f"<server|{LEADER}>"]
+_FILTER_EXAMPLE: Final = """-filter 'Datacenter == "dc2"'"""
+
+
+def _declare(flags: Flags) -> None:
+    text = f"a server of it; else NODESTATE_ADDR, NOMAD_ADDR, {DEFAULT_ADDRESS}"
+    flags.value("address", "<url>", text)
+
+
+def _declare_filter(flags: Flags) -> None:
+    flags.value("filter", "<expression>", "which nodes, as for 'node status'")
+    _declare(flags)
+
+
+@contextmanager
+def _running(session: Session) -> Iterator[LocalCluster]:
+    hosts = hosts_in(session.setting("address", "ADDR", DEFAULT_ADDRESS))
+    cluster = find_running(hosts, session.console.output)
+    if cluster is None:
+        raise CommandError(
+            f"No cluster of 'nodestate up' runs at {', '.join(hosts)}",
+            hint="'nodestate up' starts one; -address or NODESTATE_ADDR names another",
         )
-
-    def run(session: Session) -> int | None:
-        chosen = [session.one_argument("server")] if takes_server else []
-        if takes_filter:
-            if not (session.args.filter or "").strip():
-                raise session.refuse("-filter must say which nodes")
-            chosen = [session.args.filter]
-        address = session.setting("address", "ADDR", DEFAULT_ADDRESS)
-        hosts = hosts_in(address)
-        cluster = find_running(hosts, session.console.output)
-        if cluster is None:
-            raise CommandError(
-                f"No cluster of 'nodestate up' runs at {', '.join(hosts)}",
-                hint="'nodestate up' starts one; -address or NODESTATE_ADDR names another",
-            )
-        with _cluster_errors():
-            return act(cluster, *chosen)
-
-    example = f" {LEADER}" if takes_server else ""
-    if takes_filter:
-        example = """ -filter 'Datacenter == "dc2"'"""
-    return Command(
-        words=f"local {verb}",
-        synopsis=synopsis,
-        example=f"nodestate local {verb}{example}",
-        arguments=f"<server|{LEADER}>" if takes_server else "",
-        asks_server=False,
-        flags=declare,
-        run=run,
-    )
-
-
-def _signal(verb: str) -> Command:
-    return _local(
-        verb,
-        f"{SIGNALS[verb][1].capitalize()}.",
-        lambda cluster, server: cluster.send_signal(server, verb),
-        takes_server=True,
-    )
+    with _cluster_errors():
+        yield cluster
 
 
 def show_status(cluster: LocalCluster, *, live: bool = False) -> int:
@@ -315,27 +278,77 @@ def to_table(
     return columns(rows)
 
 
-_status = _local("status", "Say which server of 'nodestate up' leads.", show_status)
-_kill, _pause, _resume = map(_signal, SIGNALS)
-_restart = _local(
-    "restart",
-    "Stop a server if it runs, and start it.",
-    LocalCluster.restart,
-    takes_server=True,
+@command("local status", does="read", asks="nobody", flags=_declare)
+def _status(session: Session) -> int:
+    """Say which server of 'nodestate up' leads."""
+    with _running(session) as cluster:
+        return show_status(cluster)
+
+
+@command("local kill", LEADER, does="destroy", asks="nobody", flags=_declare)
+def _kill(session: Session, server: _Server) -> None:
+    """End a server as a power cut would."""
+    with _running(session) as cluster:
+        cluster.send_signal(server, "kill")
+
+
+@command("local pause", LEADER, does="destroy", asks="nobody", flags=_declare)
+def _pause(session: Session, server: _Server) -> None:
+    """Stop a server in its tracks."""
+    with _running(session) as cluster:
+        cluster.send_signal(server, "pause")
+
+
+@command("local resume", LEADER, does="write", asks="nobody", flags=_declare)
+def _resume(session: Session, server: _Server) -> None:
+    """Let a paused server go on."""
+    with _running(session) as cluster:
+        cluster.send_signal(server, "resume")
+
+
+@command("local restart", LEADER, does="destroy", asks="nobody", flags=_declare)
+def _restart(session: Session, server: _Server) -> None:
+    """Stop a server if it runs, and start it."""
+    with _running(session) as cluster:
+        cluster.restart(server)
+
+
+@command("local heal", does="write", asks="nobody", flags=_declare)
+def _heal(session: Session) -> None:
+    """Start killed servers, and resume paused ones."""
+    with _running(session) as cluster:
+        cluster.heal()
+
+
+@command(
+    "local silence",
+    _FILTER_EXAMPLE,
+    does="destroy",
+    asks="nobody",
+    flags=_declare_filter,
 )
-_heal = _local(
-    "heal", "Start killed servers, and resume paused ones.", LocalCluster.heal
+def _silence(session: Session) -> None:
+    """Cut off simulated agents of a rehearsal: their nodes go down."""
+    _set_silence(session, is_silencing=True)
+
+
+@command(
+    "local revive", _FILTER_EXAMPLE, does="write", asks="nobody", flags=_declare_filter
 )
-_silence = _local(
-    "silence",
-    "Cut off simulated agents of a rehearsal: their nodes go down.",
-    partial(set_silence, is_silencing=True),
-    takes_filter=True,
-)
-_revive = _local(
-    "revive",
-    "Bring silent agents of a rehearsal back.",
-    partial(set_silence, is_silencing=False),
-    takes_filter=True,
-)
-_down = _local("down", "Stop the cluster, as Ctrl-C does.", LocalCluster.down)
+def _revive(session: Session) -> None:
+    """Bring silent agents of a rehearsal back."""
+    _set_silence(session, is_silencing=False)
+
+
+def _set_silence(session: Session, *, is_silencing: bool) -> None:
+    if not (session.args.filter or "").strip():
+        raise session.refuse("-filter must say which nodes")
+    with _running(session) as cluster:
+        set_silence(cluster, session.args.filter, is_silencing=is_silencing)
+
+
+@command("local down", does="destroy", asks="nobody", flags=_declare)
+def _down(session: Session) -> None:
+    """Stop the cluster, as Ctrl-C does."""
+    with _running(session) as cluster:
+        cluster.down()

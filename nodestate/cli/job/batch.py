@@ -2,10 +2,11 @@
 
 from collections.abc import Sequence
 from functools import partial
-from typing import Final
+from typing import Annotated, Final
 
 from msgspec.structs import replace
 
+from nodestate.cli.flags import Flags
 from nodestate.cli.job.health import show_failures
 from nodestate.cli.job.work import (
     allocation_table,
@@ -18,7 +19,6 @@ from nodestate.cli.lookup import act_on_job, children_of, find_job_id, status_te
 from nodestate.cli.session import (
     EXIT_OK,
     CommandError,
-    Flags,
     Session,
     as_json,
     command,
@@ -58,42 +58,39 @@ def _declare_dispatch(flags: Flags) -> None:
 
 @command(
     "job dispatch",
-    "Run a child of a parameterized job, with a file or standard input as its payload.",
-    "nodestate job dispatch -meta page=7 print in.txt",
-    arguments="<job> [<file>|-]",
-    shows_json=True,
+    "-meta page=7 print in.txt",
+    does="write",
+    json=True,
     flags=_declare_dispatch,
+    failing="Failed to dispatch job",
 )
-async def _dispatch(session: Session) -> int:
+async def _dispatch(
+    session: Session,
+    client: Client,
+    job: str,
+    path: Annotated[str | None, "[<file>|-]"] = None,
+) -> int:
+    """Run a child of a parameterized job, with a file or standard input as its payload."""
     args = session.args
-    if len(args.arguments) not in {1, 2}:
-        raise session.refuse(
-            "This command takes one or two arguments: <job> [<file>|-]"
-        )
-    named, *paths = args.arguments
-    payload = _read_payload(session, paths[0]) if paths else b""
-    async with session.client() as client:
-        dispatch = partial(
-            client.jobs.dispatch,
-            payload=payload,
-            meta=dict(args.meta),
-            id_prefix=args.id_prefix_template,
-            idempotency_token=args.idempotency_token,
-        )
-        doing, kind = "Failed to dispatch job", "parameterized job"
-        child = await act_on_job(client, named, dispatch, doing=doing, kind=kind)
-        if session.wrote_json(child):
-            return EXIT_OK
-        rows = [("Dispatched Job ID", child.dispatched_job_id)]
-        if child.eval_id:
-            rows.append(
-                ("Evaluation ID", short_id(child.eval_id, verbose=args.verbose))
-            )
-        session.console.output(pairs(rows))
-        if args.detach or not child.eval_id:
-            return EXIT_OK
-        session.console.output("")
-        return await follow(session, client, child.eval_id)
+    payload = b"" if path is None else _read_payload(session, path)
+    dispatch = partial(
+        client.jobs.dispatch,
+        payload=payload,
+        meta=dict(args.meta),
+        id_prefix=args.id_prefix_template,
+        idempotency_token=args.idempotency_token,
+    )
+    child = await act_on_job(client, job, dispatch, kind="parameterized job")
+    if session.wrote_json(child):
+        return EXIT_OK
+    rows = [("Dispatched Job ID", child.dispatched_job_id)]
+    if child.eval_id:
+        rows.append(("Evaluation ID", short_id(child.eval_id, verbose=args.verbose)))
+    session.console.output(pairs(rows))
+    if args.detach or not child.eval_id:
+        return EXIT_OK
+    session.console.output("")
+    return await follow(session, client, child.eval_id)
 
 
 def _read_payload(session: Session, path: str) -> bytes:
@@ -105,26 +102,25 @@ def _read_payload(session: Session, path: str) -> bytes:
 
 @command(
     "job periodic force",
-    "Launch a child of a periodic job now.",
-    "nodestate job periodic force backup",
-    arguments="<job>",
-    shows_json=True,
+    "backup",
+    does="write",
+    json=True,
     flags=declare_monitor,
+    failing="Error forcing periodic job",
 )
-async def _force(session: Session) -> int:
-    named, doing = session.one_argument("job"), "Error forcing periodic job"
-    async with session.client() as client:
-        launched = await act_on_job(
-            client, named, client.jobs.force_launch, doing=doing, kind="periodic job"
+async def _force(session: Session, client: Client, job: str) -> int:
+    """Launch a child of a periodic job now."""
+    launched = await act_on_job(
+        client, job, client.jobs.force_launch, kind="periodic job"
+    )
+    if session.wrote_json(launched):
+        return EXIT_OK
+    if session.args.detach:
+        session.console.output(
+            f"Force periodic successful\nEvaluation ID: {launched.eval_id}"
         )
-        if session.wrote_json(launched):
-            return EXIT_OK
-        if session.args.detach:
-            session.console.output(
-                f"Force periodic successful\nEvaluation ID: {launched.eval_id}"
-            )
-            return EXIT_OK
-        return await follow(session, client, launched.eval_id)
+        return EXIT_OK
+    return await follow(session, client, launched.eval_id)
 
 
 def _declare_allocs(flags: Flags) -> None:
@@ -134,20 +130,19 @@ def _declare_allocs(flags: Flags) -> None:
 
 @command(
     "job allocs",
-    "List the allocations of a job.",
-    "nodestate job allocs web",
-    arguments="<job>",
-    shows_json=True,
+    "web",
+    does="read",
+    json=True,
+    past=True,
     flags=_declare_allocs,
+    failing="Error querying job allocations",
 )
-async def _allocs(session: Session) -> None:
-    doing = "Error querying job allocations"
-    async with session.client() as client:
-        job_id = await find_job_id(client, session.one_argument("job"), doing=doing)
-        with failing(doing):
-            listed = await client.jobs.allocations(
-                job_id, all_incarnations=session.args.all
-            ).answer()
+async def _allocs(session: Session, client: Client, job: str) -> None:
+    """List the allocations of a job."""
+    job_id = await find_job_id(client, job)
+    listed = await client.jobs.allocations(
+        job_id, all_incarnations=session.args.all
+    ).answer()
     if not session.wrote_json(listed):
         session.console.output(allocation_table(session, listed.value))
 
@@ -160,32 +155,29 @@ def _declare_inspect(flags: Flags) -> None:
 
 @command(
     "job inspect",
-    "Write a job with all its defaults, as JSON that `job run` takes.",
-    "nodestate job inspect web",
-    arguments="<job>",
+    "web",
+    does="read",
     flags=_declare_inspect,
+    failing="Error inspecting job",
 )
-async def _inspect(session: Session) -> None:
-    args, doing = session.args, "Error inspecting job"
-    async with session.client() as client:
-        job_id = await find_job_id(client, session.one_argument("job"), doing=doing)
-        with failing(doing):
-            versions = (await client.jobs.versions(job_id)).versions
-            job = next(
-                (one for one in versions if args.version in {None, one.version}), None
-            )
-            if job is None:
-                numbers = ", ".join(str(one.version) for one in versions)
-                raise CommandError(
-                    f'Job "{job_id}" has no version {args.version}: it has {numbers}'
-                )
-            if args.hcl:
-                written = await client.jobs.submission(job_id, job.version)
-                session.console.output(written.source.rstrip("\n"))
-                return
-            if job is versions[0]:
-                job = await client.jobs.read(job_id)  # a version has no current status
-    session.console.output(as_json(encode_json(job if args.json else {"Job": job})))
+async def _inspect(session: Session, client: Client, job: str) -> None:
+    """Write a job with all its defaults, as JSON that `job run` takes."""
+    args = session.args
+    job_id = await find_job_id(client, job)
+    versions = (await client.jobs.versions(job_id)).versions
+    shown = next((one for one in versions if args.version in {None, one.version}), None)
+    if shown is None:
+        numbers = ", ".join(str(one.version) for one in versions)
+        raise CommandError(
+            f'Job "{job_id}" has no version {args.version}: it has {numbers}'
+        )
+    if args.hcl:
+        written = await client.jobs.submission(job_id, shown.version)
+        session.console.output(written.source.rstrip("\n"))
+        return
+    if shown is versions[0]:
+        shown = await client.jobs.read(job_id)  # a version has no current status
+    session.console.output(as_json(encode_json(shown if args.json else {"Job": shown})))
 
 
 # Parents, in `job run`, `job plan` and `job status`

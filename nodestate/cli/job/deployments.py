@@ -5,6 +5,7 @@ from contextlib import contextmanager
 from http import HTTPStatus
 from typing import Final
 
+from nodestate.cli.flags import Flags
 from nodestate.cli.job.failures import TaskFailures
 from nodestate.cli.job.work import declare_monitor, follow_evaluations
 from nodestate.cli.lookup import find_by_id, find_job_id, with_namespaces
@@ -12,7 +13,6 @@ from nodestate.cli.session import (
     EXIT_FAILED,
     EXIT_OK,
     CommandError,
-    Flags,
     Session,
     command,
     failing,
@@ -294,17 +294,17 @@ def _declare_list(flags: Flags) -> None:
 
 @command(
     "deployment list",
-    "List deployments, the newest first.",
-    "nodestate deployment list",
-    shows_json=True,
+    does="read",
+    json=True,
+    past=True,
     flags=_declare_list,
+    failing="Error retrieving deployments",
+    lists="deployment",
 )
-async def _list(session: Session) -> None:
+async def _list(session: Session, client: Client) -> None:
+    """List deployments, the newest first."""
     wanted = session.args.filter or ""
-    listed = await session.asked(
-        "Error retrieving deployments",
-        lambda client: client.deployments.list(filter=wanted).answer(),
-    )
+    listed = await client.deployments.list(filter=wanted).answer()
     if not session.wrote_json(listed):
         found = listed.value
         session.console.output(_table(session, found) if found else _NONE_FOUND)
@@ -318,30 +318,29 @@ def _declare_of_job(flags: Flags) -> None:
 
 @command(
     "job deployments",
-    "List the deployments of a job, the newest first.",
-    "nodestate job deployments -latest web",
-    arguments="<job>",
-    shows_json=True,
+    "-latest web",
+    does="read",
+    json=True,
     flags=_declare_of_job,
+    failing="Error retrieving deployments",
 )
-async def _of_job(session: Session) -> None:
-    doing, console = "Error retrieving deployments", session.console
-    async with session.client() as client:
-        job_id = await find_job_id(client, session.one_argument("job"), doing=doing)
-        with failing(doing):
-            if not session.args.latest:
-                listed = await client.jobs.deployments(job_id).answer()
-                if not session.wrote_json(listed):
-                    found = listed.value
-                    console.output(_table(session, found) if found else _NONE_FOUND)
-                return
-            latest = await client.jobs.deployment(job_id).answer()
-            if session.wrote_json(latest):
-                return
-            if latest.value is None:
-                console.output(_NONE_FOUND)
-            else:
-                show_deployment(session, await progress_of(client, latest.value))
+async def _of_job(session: Session, client: Client, job: str) -> None:
+    """List the deployments of a job, the newest first."""
+    console = session.console
+    job_id = await find_job_id(client, job)
+    if not session.args.latest:
+        listed = await client.jobs.deployments(job_id).answer()
+        if not session.wrote_json(listed):
+            found = listed.value
+            console.output(_table(session, found) if found else _NONE_FOUND)
+        return
+    latest = await client.jobs.deployment(job_id).answer()
+    if session.wrote_json(latest):
+        return
+    if latest.value is None:
+        console.output(_NONE_FOUND)
+    else:
+        show_deployment(session, await progress_of(client, latest.value))
 
 
 @contextmanager
@@ -360,10 +359,10 @@ def _changing(doing: str, deployment: Deployment) -> Iterator[None]:
             raise CommandError(text, hint=hint) from error
 
 
-async def _find(session: Session, client: Client) -> Deployment:
+async def _find(session: Session, client: Client, named: str) -> Deployment:
     return await find_by_id(
         client,
-        session.one_argument("deployment"),
+        named,
         lambda prefix: client.deployments.list(prefix=prefix),
         lambda found: _table(session, found),
         noun="deployment",
@@ -378,23 +377,21 @@ def _declare_status(flags: Flags) -> None:
 
 @command(
     "deployment status",
-    "Show how far a deployment is, and what it waits for.",
-    "nodestate deployment status -monitor 5b1c8e2a",
-    arguments="<deployment>",
-    shows_json=True,
+    "-monitor 5b1c8e2a",
+    does="read",
+    json=True,
     flags=_declare_status,
+    failing=_READING,
 )
-async def _status(session: Session) -> int:
+async def _status(session: Session, client: Client, deployment: str) -> int:
+    """Show how far a deployment is, and what it waits for."""
     if session.args.monitor and session.args.json:
         raise session.refuse("The -monitor flag cannot be used with -json")
-    async with session.client() as client:
-        deployment = await _find(session, client)
-        if session.args.monitor:
-            return await _monitor(session, client, deployment.id)
-        if not session.wrote_json(deployment):
-            with failing(_READING):
-                progress = await progress_of(client, deployment)
-            show_deployment(session, progress)
+    found = await _find(session, client, deployment)
+    if session.args.monitor:
+        return await _monitor(session, client, found.id)
+    if not session.wrote_json(found):
+        show_deployment(session, await progress_of(client, found))
     return EXIT_OK
 
 
@@ -404,16 +401,11 @@ def declare_promotion(flags: Flags) -> None:
 
 
 @command(
-    "deployment promote",
-    "Accept a deployment's canaries, and follow the rest of the update.",
-    "nodestate deployment promote 5b1c8e2a",
-    arguments="<deployment>",
-    shows_json=True,
-    flags=declare_promotion,
+    "deployment promote", "5b1c8e2a", does="write", json=True, flags=declare_promotion
 )
-async def _promote(session: Session) -> int:
-    async with session.client() as client:
-        return await promote(session, client, await _find(session, client))
+async def _promote(session: Session, client: Client, deployment: str) -> int:
+    """Accept a deployment's canaries, and follow the rest of the update."""
+    return await promote(session, client, await _find(session, client, deployment))
 
 
 async def promote(session: Session, client: Client, deployment: Deployment) -> int:
@@ -446,56 +438,45 @@ def _report_and_detach(
 
 
 @command(
-    "deployment fail",
-    "Stop a deployment; with AutoRevert, follow the rollback.",
-    "nodestate deployment fail 5b1c8e2a",
-    arguments="<deployment>",
-    shows_json=True,
-    flags=declare_monitor,
+    "deployment fail", "5b1c8e2a", does="destroy", json=True, flags=declare_monitor
 )
-async def _fail(session: Session) -> int:
-    async with session.client() as client:
-        deployment = await _find(session, client)
-        with _changing("Error failing deployment", deployment):
-            written = await client.deployments.fail(deployment.id)
-        done, version = "failed", written.reverted_job_version
-        if version is not None:
-            done += f". Auto-reverted to job version {version}."
-        if _report_and_detach(session, deployment, done, written) or version is None:
-            return EXIT_OK
-        return await _follow_rollback(session, client, deployment)
+async def _fail(session: Session, client: Client, deployment: str) -> int:
+    """Stop a deployment; with AutoRevert, follow the rollback."""
+    found = await _find(session, client, deployment)
+    with _changing("Error failing deployment", found):
+        written = await client.deployments.fail(found.id)
+    done, version = "failed", written.reverted_job_version
+    if version is not None:
+        done += f". Auto-reverted to job version {version}."
+    if _report_and_detach(session, found, done, written) or version is None:
+        return EXIT_OK
+    return await _follow_rollback(session, client, found)
 
 
 @command(
     "deployment pause",
-    "Replace no more allocations until the deployment is resumed.",
-    "nodestate deployment pause 5b1c8e2a",
-    arguments="<deployment>",
-    shows_json=True,
+    "5b1c8e2a",
+    does="destroy",
+    json=True,
     flags=lambda flags: flags.switch("verbose", "full ids"),
 )
-async def _pause(session: Session) -> None:
-    async with session.client() as client:
-        deployment = await _find(session, client)
-        with _changing("Error pausing deployment", deployment):
-            written = await client.deployments.pause(deployment.id)
+async def _pause(session: Session, client: Client, deployment: str) -> None:
+    """Replace no more allocations until the deployment is resumed."""
+    found = await _find(session, client, deployment)
+    with _changing("Error pausing deployment", found):
+        written = await client.deployments.pause(found.id)
     if not session.wrote_json(written):
-        session.console.output(f'Deployment "{_id(session, deployment)}" paused')
+        session.console.output(f'Deployment "{_id(session, found)}" paused')
 
 
 @command(
-    "deployment resume",
-    "Let a paused deployment go on, and follow it.",
-    "nodestate deployment resume 5b1c8e2a",
-    arguments="<deployment>",
-    shows_json=True,
-    flags=declare_monitor,
+    "deployment resume", "5b1c8e2a", does="write", json=True, flags=declare_monitor
 )
-async def _resume(session: Session) -> int:
-    async with session.client() as client:
-        deployment = await _find(session, client)
-        with _changing("Error resuming deployment", deployment):
-            written = await client.deployments.resume(deployment.id)
-        if _report_and_detach(session, deployment, "resumed", written):
-            return EXIT_OK
-        return await _monitor(session, client, deployment.id)
+async def _resume(session: Session, client: Client, deployment: str) -> int:
+    """Let a paused deployment go on, and follow it."""
+    found = await _find(session, client, deployment)
+    with _changing("Error resuming deployment", found):
+        written = await client.deployments.resume(found.id)
+    if _report_and_detach(session, found, "resumed", written):
+        return EXIT_OK
+    return await _monitor(session, client, found.id)

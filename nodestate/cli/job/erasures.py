@@ -1,10 +1,11 @@
 """`job erase`: take a job's past out of the history of all servers."""
 
 import asyncio
-from typing import Final
+from typing import Annotated, Final
 
-from nodestate.cli.lookup import agreement
-from nodestate.cli.session import CommandError, Flags, Session, command, failing
+from nodestate.cli.flags import Flags
+from nodestate.cli.lookup import confirm
+from nodestate.cli.session import CommandError, Session, command, failing
 from nodestate.client import Client
 from nodestate.errors import ResponseError
 from nodestate.model.job import DEFAULT_NAMESPACE
@@ -18,8 +19,6 @@ ELSEWHERE: Final = """\
 Other copies remain, so change any secret that the job had. Each server's journal, snapshots and
 events file may hold the job until the server has written two more snapshots, and its journal has
 gone on by snapshot_tail_entries and one segment. Saved snapshots and backups hold it for good."""
-
-_ERASING: Final = "Error erasing job"
 
 
 def _declare(flags: Flags) -> None:
@@ -37,46 +36,44 @@ def _declare(flags: Flags) -> None:
 
 @command(
     "job erase",
-    "Erase a purged job's past from the history of all servers, for good.",
-    "nodestate job erase -m 'leaked a password' web",
-    arguments="<job>",
-    shows_json=True,
+    "-m 'leaked a password' web",
+    does="destroy",
+    json=True,
     flags=_declare,
+    failing="Error erasing job",
 )
-async def _erase(session: Session) -> int:
+async def _erase(
+    session: Session, client: Client, *jobs: Annotated[str, "<job>"]
+) -> int:
+    """Erase a purged job's past from the history of all servers, for good."""
     if session.args.status:
-        if session.args.arguments:
+        if jobs:
             raise session.refuse("-status takes no job")
-        progress = await session.asked(_ERASING, lambda one: one.history.erasures())
+        progress = await client.history.erasures()
         return _tell(session, progress, "No server has an erasure left to do")
-    job_id = session.one_argument("job")
+    if len(jobs) != 1:
+        raise session.refuse("This command takes one argument: <job>")
+    (job_id,) = jobs
     namespace = session.setting("namespace", "NAMESPACE", DEFAULT_NAMESPACE)
     named = f'job "{job_id}" in namespace "{namespace}"'
     if not job_id:
         raise session.refuse("The job's id is empty")
-    async with session.client() as client:
-        with failing(_ERASING):
-            # A typing error must not pass for the erasure of what was meant.
-            if not session.args.force and await _is_unknown(client, job_id):
-                raise CommandError(
-                    f"This server's history has no {named}",
-                    hint="give the whole id; -force erases it from all servers anyway",
-                )
-            doing = f"erase the past of {named} for good"
-            if not session.args.yes and (
-                (code := agreement(session, doing, "Nothing was erased")) is not None
-            ):
-                return code
-            progress = await client.history.erase(job_id)
-        with failing("The erasure is in the log, but its progress cannot be read"):
-            if any(one.id == job_id for one in await client.jobs.list(prefix=job_id)):
-                session.console.error(
-                    "The job is registered: its present version stays"
-                )
-            end_s = session.clock.monotonic_s() + session.args.timeout
-            while progress.unfinished and session.clock.monotonic_s() < end_s:
-                await asyncio.sleep(LOOKS_APART_S)
-                progress = await client.history.erasures()
+    # A typing error must not pass for the erasure of what was meant.
+    if not session.args.force and await _is_unknown(client, job_id):
+        raise CommandError(
+            f"This server's history has no {named}",
+            hint="give the whole id; -force erases it from all servers anyway",
+        )
+    if not session.args.yes:
+        confirm(session, f"erase the past of {named} for good", "Nothing was erased")
+    progress = await client.history.erase(job_id)
+    with failing("The erasure is in the log, but its progress cannot be read"):
+        if any(one.id == job_id for one in await client.jobs.list(prefix=job_id)):
+            session.console.error("The job is registered: its present version stays")
+        end_s = session.clock.monotonic_s() + session.args.timeout
+        while progress.unfinished and session.clock.monotonic_s() < end_s:
+            await asyncio.sleep(LOOKS_APART_S)
+            progress = await client.history.erasures()
     code = _tell(
         session, progress, f"Erased the past of {named} from every server's history"
     )

@@ -1,8 +1,12 @@
 """`eval delete`: clear a backlog of evaluations while the scheduler is paused."""
 
-from nodestate.cli.lookup import agreement
-from nodestate.cli.session import EXIT_OK, Flags, Session, command
+from typing import Annotated
+
+from nodestate.cli.flags import Flags
+from nodestate.cli.lookup import confirm
+from nodestate.cli.session import Session, command
 from nodestate.cli.terminal import counted
+from nodestate.client import Client
 
 
 def _declare(flags: Flags) -> None:
@@ -14,22 +18,20 @@ def _declare(flags: Flags) -> None:
 
 @command(
     "eval delete",
-    "Delete an evaluation by its full id, or many; the broker must be paused.",
-    "nodestate eval delete -filter 'JobID == \"web\"'",
-    arguments="[<evaluation>]",
+    "-filter 'JobID == \"web\"'",
+    does="destroy",
     flags=_declare,
+    failing="Error deleting evaluations",
 )
-async def _delete(session: Session) -> int:
+async def _delete(
+    session: Session, client: Client, *ids: Annotated[str, "[<evaluation>]"]
+) -> None:
+    """Delete an evaluation by its full id, or many; the broker must be paused."""
     args = session.args
-    if len(args.arguments) + bool(args.filter) != 1:
+    if len(ids) + bool(args.filter) != 1:
         raise session.refuse("This command takes either one <evaluation> or -filter")
     if args.filter and not args.yes:
         doing = "delete the evaluations that match, in all namespaces"
-        if (code := agreement(session, doing, "Cancelling eval delete")) is not None:
-            return code
-    deleted = await session.asked(
-        "Error deleting evaluations",
-        lambda client: client.evaluations.delete(*args.arguments, filter=args.filter),
-    )
+        confirm(session, doing, "Cancelling eval delete")
+    deleted = await client.evaluations.delete(*ids, filter=args.filter)
     session.console.output(f"Deleted {counted(deleted.count, 'evaluation')}")
-    return EXIT_OK

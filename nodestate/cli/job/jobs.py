@@ -9,10 +9,11 @@ from functools import partial
 from http import HTTPStatus
 from importlib.resources import files
 from pathlib import Path
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import msgspec
 
+from nodestate.cli.flags import Flags
 from nodestate.cli.job.batch import (
     as_parent,
     launch_text,
@@ -40,7 +41,7 @@ from nodestate.cli.job.work import (
     newest_first,
 )
 from nodestate.cli.lookup import (
-    agrees,
+    confirm_job,
     enter_job_namespace,
     find_job_id,
     job_table,
@@ -50,19 +51,12 @@ from nodestate.cli.session import (
     EXIT_FAILED,
     EXIT_OK,
     CommandError,
-    Flags,
     Session,
     as_json,
     command,
     failing,
 )
-from nodestate.cli.terminal import (
-    columns,
-    pairs,
-    point_in_time,
-    short_id,
-    yes_no,
-)
+from nodestate.cli.terminal import columns, pairs, point_in_time, short_id, yes_no
 from nodestate.cli.watching import next_index, watch
 from nodestate.client import Client, Read
 from nodestate.errors import NodestateError, RequestError, ResponseError
@@ -94,6 +88,9 @@ HCL_SUFFIXES: Final = (".hcl", ".nomad")
 _TYPES: Final = ", ".join(JobType)
 
 
+_JobFile = Annotated[str, "<file>|-"]
+
+
 def _declare_init(flags: Flags) -> None:
     flags.switch("short", "only the required fields")
     flags.switch("hcl", f"write HCL, by default to {DEFAULT_HCL_FILE}")
@@ -104,19 +101,19 @@ def _declare_init(flags: Flags) -> None:
 
 @command(
     "job init",
-    "Write an example of a job file: JSON, or HCL for a name in .hcl or .nomad.",
-    "nodestate job init -type batch report.json",
-    asks_server=False,
-    arguments="[<file>]",
+    "-type batch report.json",
+    does="write",
+    asks="nobody",
     flags=_declare_init,
+    takes="one argument at most: <file>",
 )
-def _init(session: Session) -> None:
+def _init(session: Session, file: str | None = None) -> None:
+    """Write an example of a job file: JSON, or HCL for a name in .hcl or .nomad."""
     args = session.args
-    if len(args.arguments) > 1:
-        raise session.refuse("This command takes one argument at most: <file>")
     if args.type not in tuple(JobType):
         raise session.refuse(f'No job type "{args.type}": it is one of {_TYPES}')
-    (path,) = args.arguments or [DEFAULT_HCL_FILE if args.hcl else DEFAULT_FILE]
+    default = DEFAULT_HCL_FILE if args.hcl else DEFAULT_FILE
+    path = default if file is None else file
     if args.hcl and path.endswith(".json"):
         raise session.refuse("-hcl does not go with a name in .json")
     name = "short" if args.short else args.type
@@ -125,8 +122,8 @@ def _init(session: Session) -> None:
     if args.short:
         text = text.replace(f'"{JobType.SERVICE}"', f'"{args.type}"')
     try:
-        with Path(path).open("x", encoding="utf-8") as file:
-            file.write(text)
+        with Path(path).open("x", encoding="utf-8") as created:
+            created.write(text)
     except FileExistsError as error:
         raise CommandError(f"{path} is there already, and stays as it is") from error
     except OSError as error:
@@ -134,7 +131,7 @@ def _init(session: Session) -> None:
     other = "It is JSON; 'nodestate job init -hcl' writes HCL.\n"
     session.console.output(
         f"Example job file written to {path}\n\n"
-        f"{'' if args.hcl or args.arguments else other}"
+        f"{'' if args.hcl or file else other}"
         "It runs as it is on a node with raw_exec and python3:\n\n"
         f"nodestate job validate {path}\n"
         f"nodestate job plan {path}\n"
@@ -225,17 +222,12 @@ def _declare_run(flags: Flags) -> None:
     flags.switch("json", "write the server's answer, and do not wait")
 
 
-@command(
-    "job run",
-    "Register a job, or a new version of it, and follow its deployment.",
-    "nodestate job run web.json",
-    arguments="<file>|-",
-    flags=_declare_run,
-)
-async def _run(session: Session) -> int:
+@command("job run", "web.json", does="write", flags=_declare_run)
+async def _run(session: Session, path: _JobFile) -> int:
+    """Register a job, or a new version of it, and follow its deployment."""
     check_wait(session)
     args, console = session.args, session.console
-    job, submission = read_job(session, session.one_argument("file"))
+    job, submission = read_job(session, path)
     if args.output:
         console.output(as_json(encode_json({"Job": job})))
         return 0
@@ -292,27 +284,19 @@ def _declare_eval(flags: Flags) -> None:
 
 
 @command(
-    "job eval",
-    "Create a new evaluation for a job.",
-    "nodestate job eval web",
-    arguments="<job>",
-    flags=_declare_eval,
+    "job eval", "web", does="write", flags=_declare_eval, failing="Error evaluating job"
 )
-async def _eval(session: Session) -> int:
+async def _eval(session: Session, client: Client, job: str) -> int:
+    """Create a new evaluation for a job."""
     args, console = session.args, session.console
-    doing = "Error evaluating job"
-    async with session.client() as client:
-        job_id = await find_job_id(client, session.one_argument("job"), doing=doing)
-        with failing(doing):
-            written = await client.jobs.evaluate(
-                job_id, force_reschedule=args.force_reschedule
-            )
-        if session.wrote_json(written):
-            return 0
-        if args.detach:
-            console.output(f'Created eval ID: "{written.eval_id}"')
-            return 0
-        return await follow(session, client, written.eval_id)
+    job_id = await find_job_id(client, job)
+    written = await client.jobs.evaluate(job_id, force_reschedule=args.force_reschedule)
+    if session.wrote_json(written):
+        return 0
+    if args.detach:
+        console.output(f'Created eval ID: "{written.eval_id}"')
+        return 0
+    return await follow(session, client, written.eval_id)
 
 
 # `job status`
@@ -337,35 +321,24 @@ def _declare_status(flags: Flags) -> None:
 
 @command(
     "job status",
-    "List all jobs, or show one by its id or an id prefix.",
-    "nodestate job status web",
-    arguments="[<job>]",
+    "web",
+    does="read",
+    past=True,
     flags=_declare_status,
+    failing=_JOB,
+    lists="job",
 )
-async def _status(session: Session) -> int:
-    arguments = session.args.arguments
-    if len(arguments) > 1:
-        raise session.refuse("This command takes either no arguments or one: <job>")
-    async with session.client() as client:
-        if session.args.watch:
-            return await _watch(session, client)
-        await _show(session, client)
-    return 0
-
-
-async def _show(session: Session, client: Client) -> None:
-    arguments = session.args.arguments
-    if arguments:
-        await _show_job(session, client, str(arguments[0]))
-    else:
-        await _list_jobs(session, client)
-
-
-async def _watch(session: Session, client: Client) -> int:
-    arguments = session.args.arguments
+async def _status(session: Session, client: Client, job: str | None = None) -> int:
+    """List all jobs, or show one by its id or an id prefix."""
+    show = partial(_list_jobs, client=client)
+    if job is not None:
+        show = partial(_show_job, client=client, named=job)
+    if not session.args.watch:
+        await show(session)
+        return 0
     waits = [next_index(client.jobs.list)]
-    if arguments:
-        job_id = await find_job_id(client, str(arguments[0]), doing=_JOB)
+    if job is not None:
+        job_id = await find_job_id(client, job)
         waits = [
             next_index(partial(client.jobs.read, job_id)),
             next_index(partial(client.jobs.summary, job_id)),
@@ -373,7 +346,7 @@ async def _watch(session: Session, client: Client) -> int:
             next_index(partial(client.jobs.evaluations, job_id)),
             next_index(partial(client.jobs.deployment, job_id)),
         ]
-    return await watch(session, partial(_show, client=client), waits)
+    return await watch(session, show, waits)
 
 
 async def _list_jobs(session: Session, client: Client) -> None:
@@ -393,8 +366,8 @@ def _repeat_warnings(session: Session, read: Read[Any]) -> None:
 
 async def _show_job(session: Session, client: Client, named: str) -> None:
     args, console = session.args, session.console
-    job_id = await find_job_id(client, named, doing=_JOB)
     with failing(_JOB):
+        job_id = await find_job_id(client, named)
         found = await client.jobs.read(job_id).answer()
     if session.wrote_json(found):
         return
@@ -568,36 +541,30 @@ def _declare_stop(flags: Flags) -> None:
 
 @command(
     "job stop",
-    "Stop a job and its allocations.",
-    "nodestate job stop -purge web",
-    arguments="<job>",
+    "-purge web",
+    does="destroy",
     flags=_declare_stop,
+    failing="Error deregistering job",
 )
-async def _stop(session: Session) -> int:
+async def _stop(session: Session, client: Client, job: str) -> int:
+    """Stop a job and its allocations."""
     args, console = session.args, session.console
-    doing = "Error deregistering job"
-    named = session.one_argument("job")
-    async with session.client() as client:
-        job_id = await find_job_id(client, named, doing=doing)
-        if not agrees(session, named, job_id, doing="stop job"):
-            return 0
-        with failing(doing):
-            written = await client.jobs.stop(
-                job_id, purge=args.purge, no_shutdown_delay=args.no_shutdown_delay
-            )
-        if args.json:
-            console.output(as_json(encode_json(written)))
-        elif not written.job_modify_index:
-            console.output(f'Job "{job_id}" is gone')
-        elif not written.eval_id:
-            done = "purged" if args.purge else "stopped"
-            console.output(
-                f'Job "{job_id}" is {done}; its children are left as they are'
-            )
-        elif args.detach:
-            console.output(written.eval_id)
-        else:
-            return await follow(session, client, written.eval_id)
+    job_id = await find_job_id(client, job)
+    confirm_job(session, job, job_id, doing="stop job")
+    written = await client.jobs.stop(
+        job_id, purge=args.purge, no_shutdown_delay=args.no_shutdown_delay
+    )
+    if args.json:
+        console.output(as_json(encode_json(written)))
+    elif not written.job_modify_index:
+        console.output(f'Job "{job_id}" is gone')
+    elif not written.eval_id:
+        done = "purged" if args.purge else "stopped"
+        console.output(f'Job "{job_id}" is {done}; its children are left as they are')
+    elif args.detach:
+        console.output(written.eval_id)
+    else:
+        return await follow(session, client, written.eval_id)
     return 0
 
 
@@ -700,16 +667,13 @@ def _declare_plan(flags: Flags) -> None:
     flags.switch("json", "write the server's answer")
 
 
-@command(
-    "job plan",
-    "Preview a job file; exit code 1 if allocations change, 255 on errors.",
-    "nodestate job plan web.json",
-    arguments="<file>|-",
-    flags=_declare_plan,
-)
-async def _plan(session: Session) -> int:
+@command("job plan", "web.json", does="read", asks="server", flags=_declare_plan)
+async def _plan(session: Session, *paths: _JobFile) -> int:
+    """Preview a job file; exit code 1 if allocations change, 255 on errors."""
     try:
-        path = session.one_argument("file")
+        if len(paths) != 1:  # counted here, for the exit code
+            raise session.refuse("This command takes one argument: <file>")
+        (path,) = paths
         job, _ = read_job(session, path)
         async with client_for(session, job) as client:
             with failing("Error during plan"):
@@ -791,16 +755,12 @@ def _rollout_lines(name: str, rollout: GroupRollout) -> Iterator[str]:
 
 
 @command(
-    "job validate",
-    "Check a job file, without any server.",
-    "nodestate job validate web.json",
-    asks_server=False,
-    arguments="<file>|-",
-    flags=_declare_variables,
+    "job validate", "web.json", does="read", asks="nobody", flags=_declare_variables
 )
-def _validate(session: Session) -> int:
-    """Validate offline, with the same rules as this release's servers."""
-    sent, _ = read_job(session, session.one_argument("file"))
+def _validate(session: Session, path: _JobFile) -> int:
+    """Check a job file, without any server."""
+    # Validate offline, with the same rules as this release's servers.
+    sent, _ = read_job(session, path)
     try:
         submission = read_submission(sent)
     except RequestError as error:
@@ -824,20 +784,19 @@ def _declare_history(flags: Flags) -> None:
 
 @command(
     "job history",
-    "List the versions of a job, and which of them are stable.",
-    "nodestate job history -p web",
-    arguments="<job>",
-    shows_json=True,
+    "-p web",
+    does="read",
+    json=True,
     flags=_declare_history,
+    failing="Error retrieving job versions",
 )
-async def _history(session: Session) -> None:
-    args, doing = session.args, "Error retrieving job versions"
-    async with session.client() as client:
-        job_id = await find_job_id(client, session.one_argument("job"), doing=doing)
-        with failing(doing):
-            kept = await client.jobs.versions(job_id, diffs=args.p)
-    shown = [job for job in kept.versions if args.version in {None, job.version}]
-    numbers = [job.version for job in kept.versions]
+async def _history(session: Session, client: Client, job: str) -> None:
+    """List the versions of a job, and which of them are stable."""
+    args = session.args
+    job_id = await find_job_id(client, job)
+    kept = await client.jobs.versions(job_id, diffs=args.p)
+    shown = [one for one in kept.versions if args.version in {None, one.version}]
+    numbers = [one.version for one in kept.versions]
     if not shown:
         raise CommandError(
             f'Job "{job_id}" has no version {args.version}: '
@@ -846,7 +805,7 @@ async def _history(session: Session) -> None:
     if session.wrote_json(shown):
         return
     diffs = dict(zip(numbers, kept.diffs or (), strict=False))
-    texts = (_version_text(job, diffs.get(job.version)) for job in shown)
+    texts = (_version_text(one, diffs.get(one.version)) for one in shown)
     session.console.output("\n\n".join(texts))
 
 
@@ -862,23 +821,18 @@ def _version_text(job: Job, diff: JobDiff | None) -> str:
 
 @command(
     "job revert",
-    "Go back to an earlier version of a job, and follow its deployment.",
-    "nodestate job revert web 3",
-    arguments="<job> <version>",
-    shows_json=True,
+    "web 3",
+    does="destroy",
+    json=True,
     flags=declare_change,
+    failing="Error reverting job",
 )
-async def _revert(session: Session) -> int:
+async def _revert(session: Session, client: Client, job: str, version: str) -> int:
+    """Go back to an earlier version of a job, and follow its deployment."""
     check_wait(session)
-    if len(session.args.arguments) != 2:
-        raise session.refuse("This command takes two arguments: <job> <version>")
-    named, number = session.args.arguments
-    version, doing = _whole_number(session, "version", number), "Error reverting job"
-    async with session.client() as client:
-        job_id = await find_job_id(client, named, doing=doing)
-        with failing(doing):
-            written = await client.jobs.revert(job_id, version)
-        return await _follow_unless_detached(session, client, written)
+    number = _whole_number(session, "version", version)
+    written = await client.jobs.revert(await find_job_id(client, job), number)
+    return await _follow_unless_detached(session, client, written)
 
 
 def _whole_number(session: Session, name: str, text: str) -> int:
@@ -910,49 +864,46 @@ def _declare_scale(flags: Flags) -> None:
 
 @command(
     "job scale",
-    "Change the count of a group; a job's only group need not be named.",
-    "nodestate job scale web frontend 12",
-    arguments="<job> [<group>] <count>",
-    shows_json=True,
+    "web frontend 12",
+    does="write",
+    json=True,
     flags=_declare_scale,
+    failing="Error scaling job",
 )
-async def _scale(session: Session) -> int:
+async def _scale(
+    session: Session, client: Client, *words: Annotated[str, "<job> [<group>] <count>"]
+) -> int:
+    """Change the count of a group; a job's only group need not be named."""
     check_wait(session)
-    if len(session.args.arguments) not in {2, 3}:
+    if len(words) not in {2, 3}:
         raise session.refuse(
             "This command takes two or three arguments: <job> [<group>] <count>"
         )
-    job_id, *groups, number = session.args.arguments
+    job_id, *groups, number = words
     count = _whole_number(session, "count", number)
     # No prefix: a script that scales a missing `web` to 0 must not stop `web-prod`.
-    async with session.client() as client:
-        with failing("Error scaling job"):
-            await enter_job_namespace(client, job_id)
-            groups = groups or sorted(
-                (await client.jobs.scale_status(job_id)).task_groups
-            )
-            if len(groups) != 1:
-                raise session.refuse(f"Name one of the groups: {', '.join(groups)}")
-            written = await client.jobs.scale(
-                job_id, groups[0], count, message=session.args.message
-            )
-        return await _follow_unless_detached(session, client, written)
+    await enter_job_namespace(client, job_id)
+    groups = groups or sorted((await client.jobs.scale_status(job_id)).task_groups)
+    if len(groups) != 1:
+        raise session.refuse(f"Name one of the groups: {', '.join(groups)}")
+    written = await client.jobs.scale(
+        job_id, groups[0], count, message=session.args.message
+    )
+    return await _follow_unless_detached(session, client, written)
 
 
 @command(
     "job promote",
-    "Accept the canaries of a job's latest deployment, and follow the rest.",
-    "nodestate job promote web",
-    arguments="<job>",
-    shows_json=True,
+    "web",
+    does="write",
+    json=True,
     flags=declare_promotion,
+    failing="Error promoting job",
 )
-async def _promote(session: Session) -> int:
-    doing = "Error promoting job"
-    async with session.client() as client:
-        job_id = await find_job_id(client, session.one_argument("job"), doing=doing)
-        with failing(doing):
-            deployment = await client.jobs.deployment(job_id)
-        if deployment is None:
-            raise CommandError(f'Job "{job_id}" has no deployment to promote')
-        return await promote(session, client, deployment)
+async def _promote(session: Session, client: Client, job: str) -> int:
+    """Accept the canaries of a job's latest deployment, and follow the rest."""
+    job_id = await find_job_id(client, job)
+    deployment = await client.jobs.deployment(job_id)
+    if deployment is None:
+        raise CommandError(f'Job "{job_id}" has no deployment to promote')
+    return await promote(session, client, deployment)

@@ -7,6 +7,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, TypeVar
 
+from nodestate.cli.flags import Flags
+from nodestate.cli.hints import advice
 from nodestate.cli.job.restart_health import (
     Starts,
     awaited_check,
@@ -15,15 +17,13 @@ from nodestate.cli.job.restart_health import (
     starts_of,
 )
 from nodestate.cli.job.work import failure_lines
-from nodestate.cli.lookup import agrees, find_job_id
+from nodestate.cli.lookup import confirm_job, find_job_id
 from nodestate.cli.session import (
     EXIT_FAILED,
     EXIT_OK,
     EXIT_UNKNOWN,
     CommandError,
-    Flags,
     Session,
-    advice,
     command,
     failing,
 )
@@ -83,14 +83,11 @@ def _declare(flags: Flags) -> None:
 
 
 @command(
-    "job restart",
-    "Restart a job's allocations in batches, and wait until each batch is healthy.",
-    "nodestate job restart -batch-size 2 web",
-    arguments="<job>",
-    flags=_declare,
+    "job restart", "-batch-size 2 web", does="destroy", flags=_declare, failing=_DOING
 )
-async def _restart(session: Session) -> int:
-    args, named = session.args, session.one_argument("job")
+async def _restart(session: Session, client: Client, job: str) -> int:
+    """Restart a job's allocations in batches, and wait until each batch is healthy."""
+    args = session.args
     size = re.fullmatch("0*([1-9][0-9]{0,8})(%?)", args.batch_size)
     if size is None:
         raise session.refuse(
@@ -103,17 +100,14 @@ async def _restart(session: Session) -> int:
         raise session.refuse(f"The -{other} option cannot be used with -task")
     if args.no_shutdown_delay and not args.reschedule:
         session.console.error("Warning: -no-shutdown-delay needs -reschedule")
-    async with session.client() as client:
-        job_id = await find_job_id(client, named, doing=_DOING)
-        if not agrees(session, named, job_id, doing="restart job"):
-            return EXIT_OK
-        with failing(_DOING):
-            listed = await client.jobs.allocations(job_id, _LATEST)
-            versions = (await client.jobs.versions(job_id, _LATEST)).versions
-        restart = _Restart(session, client, versions, pause_ns)
-        chosen = restart.choose(listed)
-        count = -(-len(chosen) * int(size[1]) // 100) if size[2] else int(size[1])
-        return await restart.run(chosen, count)
+    job_id = await find_job_id(client, job)
+    confirm_job(session, job, job_id, doing="restart job")
+    listed = await client.jobs.allocations(job_id, _LATEST)
+    versions = (await client.jobs.versions(job_id, _LATEST)).versions
+    restart = _Restart(session, client, versions, pause_ns)
+    chosen = restart.choose(listed)
+    count = -(-len(chosen) * int(size[1]) // 100) if size[2] else int(size[1])
+    return await restart.run(chosen, count)
 
 
 def _checked_pause_ns(session: Session) -> int | None:

@@ -2,34 +2,27 @@
 
 from collections.abc import Sequence
 
+from nodestate.cli.flags import Flags
 from nodestate.cli.lookup import find_job_id
-from nodestate.cli.session import (
-    MORE_OF_ID,
-    CommandError,
-    Flags,
-    Session,
-    command,
-    failing,
-)
+from nodestate.cli.session import MORE_OF_ID, CommandError, Session, command
 from nodestate.cli.terminal import columns, pairs, point_in_time, short_id, yes_no
+from nodestate.client import Client
 from nodestate.model.encoding import encode_json
 from nodestate.wire.deployments import ScalingPolicyStub
 
 
 @command(
     "job scaling-events",
-    "List how the counts of a job's groups were changed, the newest first.",
-    "nodestate job scaling-events -verbose web",
-    arguments="<job>",
-    shows_json=True,
+    "-verbose web",
+    does="read",
+    json=True,
     flags=lambda flags: flags.switch("verbose", "messages and evaluations too"),
+    failing="Error listing scaling events",
 )
-async def _events(session: Session) -> None:
-    doing = "Error listing scaling events"
-    async with session.client() as client:
-        job_id = await find_job_id(client, session.one_argument("job"), doing=doing)
-        with failing(doing):
-            status = await client.jobs.scale_status(job_id).answer()
+async def _events(session: Session, client: Client, job: str) -> None:
+    """List how the counts of a job's groups were changed, the newest first."""
+    job_id = await find_job_id(client, job)
+    status = await client.jobs.scale_status(job_id).answer()
     if session.wrote_json(status):
         return
     events = [
@@ -63,19 +56,16 @@ def _declare_list(flags: Flags) -> None:
 
 @command(
     "scaling policy list",
-    "List the scaling blocks of all jobs.",
-    "nodestate scaling policy list -job web",
-    shows_json=True,
+    "-job web",
+    does="read",
+    json=True,
     flags=_declare_list,
+    failing="Error listing scaling policies",
 )
-async def _list(session: Session) -> None:
+async def _list(session: Session, client: Client) -> None:
+    """List the scaling blocks of all jobs."""
     args = session.args
-    listed = await session.asked(
-        "Error listing scaling policies",
-        lambda client: client.scaling_policies.list(
-            job=args.job, type=args.type
-        ).answer(),
-    )
+    listed = await client.scaling_policies.list(job=args.job, type=args.type).answer()
     if not session.wrote_json(listed):
         found = listed.value
         session.console.output(_table(session, found) if found else "No policies found")
@@ -83,44 +73,42 @@ async def _list(session: Session) -> None:
 
 @command(
     "scaling policy info",
-    "Show a scaling policy, by its id or an id prefix.",
-    "nodestate scaling policy info 7c1e40a2",
-    arguments="<policy>",
-    shows_json=True,
+    "7c1e40a2",
+    does="read",
+    json=True,
     flags=lambda flags: flags.switch("verbose", "full ids"),
+    failing="Error retrieving scaling policy",
 )
-async def _info(session: Session) -> None:
-    named = session.one_argument("policy")
-    async with session.client() as client:
-        with failing("Error retrieving scaling policy"):
-            listed = await client.scaling_policies.list()
-            found = [one for one in listed if named and one.id.startswith(named)]
-            if not found:
-                raise CommandError(
-                    f'No scaling policies with prefix or id "{named}" found',
-                    hint="'nodestate scaling policy list' lists them",
-                )
-            if len(found) > 1:
-                raise CommandError(
-                    f"Prefix matched multiple scaling policies\n\n{_table(session, found)}",
-                    hint=MORE_OF_ID,
-                )
-            read = await client.scaling_policies.read(found[0].id).answer()
+async def _info(session: Session, client: Client, policy: str) -> None:
+    """Show a scaling policy, by its id or an id prefix."""
+    listed = await client.scaling_policies.list()
+    found = [one for one in listed if policy and one.id.startswith(policy)]
+    if not found:
+        raise CommandError(
+            f'No scaling policies with prefix or id "{policy}" found',
+            hint="'nodestate scaling policy list' lists them",
+        )
+    if len(found) > 1:
+        raise CommandError(
+            f"Prefix matched multiple scaling policies\n\n{_table(session, found)}",
+            hint=MORE_OF_ID,
+        )
+    read = await client.scaling_policies.read(found[0].id).answer()
     if session.wrote_json(read):
         return
-    policy = read.value
+    shown = read.value
     rows = [
-        ("ID", short_id(policy.id, verbose=session.args.verbose)),
-        ("Enabled", yes_no(policy.enabled)),
-        ("Type", policy.type),
-        ("Target", _target_text(policy.target)),
-        ("Min", str(policy.min)),
-        ("Max", str(policy.max)),
+        ("ID", short_id(shown.id, verbose=session.args.verbose)),
+        ("Enabled", yes_no(shown.enabled)),
+        ("Type", shown.type),
+        ("Target", _target_text(shown.target)),
+        ("Min", str(shown.min)),
+        ("Max", str(shown.max)),
     ]
     session.console.output(pairs(rows))
-    if policy.policy:
+    if shown.policy:
         session.console.heading("Policy:")
-        session.console.output(encode_json(policy.policy).decode())
+        session.console.output(encode_json(shown.policy).decode())
 
 
 def _table(session: Session, policies: Sequence[ScalingPolicyStub]) -> str:

@@ -2,8 +2,9 @@
 
 from typing import Final
 
+from nodestate.cli.flags import Flags
 from nodestate.cli.lookup import enter_namespace
-from nodestate.cli.session import Flags, Session, command, failing
+from nodestate.cli.session import Session, command
 from nodestate.cli.terminal import columns, pairs, shell_quoted, short_id
 from nodestate.client import Client
 from nodestate.model.service import ServiceInstance
@@ -18,15 +19,13 @@ def _tags(tags: tuple[str, ...]) -> str:
 
 @command(
     "service list",
-    "List the registered services, with the tags of their instances.",
-    "nodestate service list",
-    shows_json=True,
+    does="read",
+    json=True,
+    failing="Error listing service registrations",
 )
-async def _list(session: Session) -> None:
-    read = await session.asked(
-        "Error listing service registrations",
-        lambda client: client.services.list().answer(),
-    )
+async def _list(session: Session, client: Client) -> None:
+    """List the registered services, with the tags of their instances."""
+    read = await client.services.list().answer()
     if session.wrote_json(read):
         return
     rows = [["Service Name", "Namespace", "Tags"]] + [
@@ -58,23 +57,22 @@ def _declare_info(flags: Flags) -> None:
 
 @command(
     "service info",
-    "Show the instances of a service.",
-    "nodestate service info web",
-    arguments="<service>",
+    "web",
+    does="read",
+    json=True,
     flags=_declare_info,
-    shows_json=True,
+    failing="Error listing service registrations",
 )
-async def _info(session: Session) -> None:
-    name, args = session.one_argument("service"), session.args
-    async with session.client() as client:
-        with failing("Error listing service registrations"):
-            await _enter_namespace(client, name)
-            read = await client.services.read(
-                name,
-                filter=args.filter or "",
-                per_page=args.per_page or 0,
-                next_token=args.page_token or "",
-            ).answer()
+async def _info(session: Session, client: Client, service: str) -> None:
+    """Show the instances of a service."""
+    args = session.args
+    await _enter_namespace(client, service)
+    read = await client.services.read(
+        service,
+        filter=args.filter or "",
+        per_page=args.per_page or 0,
+        next_token=args.page_token or "",
+    ).answer()
     if session.wrote_json(read):
         return
     instances = sorted(read.value, key=lambda one: one.job_id)
@@ -119,16 +117,12 @@ def _in_full(one: ServiceInstance) -> str:
 
 @command(
     "service delete",
-    "Delete one instance of a service; `service info -verbose` shows its id.",
-    "nodestate service delete web _nomad-task-017adef7-aa72-4dad-6e31-1e87355a8856-app-web-http",
-    arguments="<service> <id>",
+    "web _nomad-task-017adef7-aa72-4dad-6e31-1e87355a8856-app-web-http",
+    does="destroy",
+    failing="Error deleting service registration",
 )
-async def _delete(session: Session) -> None:
-    if len(session.args.arguments) != 2:
-        raise session.refuse("This command takes two arguments: <service> <id>")
-    name, id_ = session.args.arguments
-    async with session.client() as client:
-        with failing("Error deleting service registration"):
-            await _enter_namespace(client, name)
-            await client.services.delete(name, id_)
+async def _delete(session: Session, client: Client, service: str, id_: str) -> None:
+    """Delete one instance of a service; `service info -verbose` shows its id."""
+    await _enter_namespace(client, service)
+    await client.services.delete(service, id_)
     session.console.output("Successfully deleted service registration")

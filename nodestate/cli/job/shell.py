@@ -7,10 +7,12 @@ import termios
 import tty
 from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import ExitStack, aclosing, contextmanager, suppress
-from typing import Final
+from typing import Annotated, Final
 
+from nodestate.cli.flags import Flags
 from nodestate.cli.job.tasks import declare_allocation, named_allocation, task_of
-from nodestate.cli.session import CommandError, Flags, Session, command, failing
+from nodestate.cli.session import CommandError, Session, command, failing
+from nodestate.client import Client
 from nodestate.wire.agent_proxy import ExecOutput, TerminalSize
 
 READ_BYTES_MAX: Final = 32 << 10
@@ -51,37 +53,35 @@ def _declare(flags: Flags) -> None:
     flags.end_at_first_argument()
 
 
-@command(
-    "alloc exec",
-    "Run a command in a task, and exit with the command's code.",
-    "nodestate alloc exec -job web /bin/sh",
-    arguments="<allocation> <command>...",
-    flags=_declare,
-)
-async def _exec(session: Session) -> int:
+@command("alloc exec", "-job web /bin/sh", does="write", asks="server", flags=_declare)
+async def _exec(
+    session: Session,
+    client: Client,
+    *given: Annotated[str, "<allocation> <command>..."],
+) -> int:
+    """Run a command in a task, and exit with the command's code."""
     args, console = session.args, session.console
-    if len(args.arguments) < 2:
+    if len(given) < 2:
         raise session.refuse("This command takes an <allocation> and a <command>")
     if args.e != "none" and len(args.e.encode()) != 1:
         raise session.refuse("-e takes one ASCII character, or none")
-    named, *words = args.arguments
+    named, *words = given
     has_input = args.i is not False
     has_tty = has_input and console.is_interactive if args.t is None else args.t
-    async with session.client() as client:
-        allocation = await named_allocation(session, client, named)
-        task = task_of(allocation, args.task, is_required=True)
-        with failing("Error running the command"), ExitStack() as stack:
-            stdin: bytes | AsyncGenerator[bytes | TerminalSize, None] = b""
-            if has_input and has_tty and os.isatty(console.input_descriptor):
-                leave = stack.enter_context(_raw(console.input_descriptor))
-                escapes = Escapes(b"" if args.e == "none" else args.e.encode())
-                stdin = _typed(console.input_descriptor, escapes, leave)
-            elif has_input:
-                stdin = _piped(console.input_descriptor)
-            outputs = client.tasks.execute(
-                allocation.id, task, words, stdin=stdin, tty=has_tty
-            )
-            return await _write(session, outputs, has_tty=has_tty)
+    allocation = await named_allocation(session, client, named)
+    task = task_of(allocation, args.task, is_required=True)
+    with failing("Error running the command"), ExitStack() as stack:
+        stdin: bytes | AsyncGenerator[bytes | TerminalSize, None] = b""
+        if has_input and has_tty and os.isatty(console.input_descriptor):
+            leave = stack.enter_context(_raw(console.input_descriptor))
+            escapes = Escapes(b"" if args.e == "none" else args.e.encode())
+            stdin = _typed(console.input_descriptor, escapes, leave)
+        elif has_input:
+            stdin = _piped(console.input_descriptor)
+        outputs = client.tasks.execute(
+            allocation.id, task, words, stdin=stdin, tty=has_tty
+        )
+        return await _write(session, outputs, has_tty=has_tty)
 
 
 async def _write(

@@ -4,17 +4,11 @@ from http import HTTPStatus
 
 import msgspec
 
+from nodestate.cli.flags import Flags
 from nodestate.cli.job.batch import next_run_text
 from nodestate.cli.job.deployments import check_wait, declare_change, follow_change
-from nodestate.cli.lookup import agrees, find_job_id
-from nodestate.cli.session import (
-    EXIT_OK,
-    CommandError,
-    Flags,
-    Session,
-    command,
-    failing,
-)
+from nodestate.cli.lookup import confirm_job, find_job_id
+from nodestate.cli.session import EXIT_OK, CommandError, Session, command
 from nodestate.cli.terminal import shell_quoted
 from nodestate.client import Client, Query, Read
 from nodestate.errors import ResponseError
@@ -30,39 +24,36 @@ def _declare(flags: Flags) -> None:
 
 @command(
     "job start",
-    "Run a stopped job again as it was, and follow its deployment.",
-    "nodestate job start web",
-    arguments="<job>",
-    shows_json=True,
+    "web",
+    does="write",
+    json=True,
     flags=_declare,
+    failing="Error starting job",
 )
-async def _start(session: Session) -> int:
+async def _start(session: Session, client: Client, job: str) -> int:
+    """Run a stopped job again as it was, and follow its deployment."""
     check_wait(session)
-    console, named = session.console, session.one_argument("job")
-    doing = "Error starting job"
-    async with session.client() as client:
-        job_id = await find_job_id(client, named, doing=doing)
-        if not agrees(session, named, job_id, doing="start job"):
-            return EXIT_OK
-        with failing(doing):
-            found = await client.jobs.read(job_id, Query(consistent=True)).answer()
-            job = found.value
-            if not job.stop:
-                raise CommandError(
-                    f'Job "{job_id}" is not stopped: it is {job.status}',
-                    hint="'nodestate job restart' restarts the tasks that run",
-                )
-            written = await _register_unstopped(client, found)
-        if session.wrote_json(written):
-            return EXIT_OK
-        if not written.eval_id:
-            console.output(f'Job "{job_id}" is started')
-            started = msgspec.structs.replace(job, stop=False)
-            console.output(await next_run_text(session, client, started))
-        elif session.args.detach:
-            console.output(f"Evaluation ID: {written.eval_id}")
-        else:
-            return await follow_change(session, client, written)
+    console = session.console
+    job_id = await find_job_id(client, job)
+    confirm_job(session, job, job_id, doing="start job")
+    found = await client.jobs.read(job_id, Query(consistent=True)).answer()
+    stopped = found.value
+    if not stopped.stop:
+        raise CommandError(
+            f'Job "{job_id}" is not stopped: it is {stopped.status}',
+            hint="'nodestate job restart' restarts the tasks that run",
+        )
+    written = await _register_unstopped(client, found)
+    if session.wrote_json(written):
+        return EXIT_OK
+    if not written.eval_id:
+        console.output(f'Job "{job_id}" is started')
+        started = msgspec.structs.replace(stopped, stop=False)
+        console.output(await next_run_text(session, client, started))
+    elif session.args.detach:
+        console.output(f"Evaluation ID: {written.eval_id}")
+    else:
+        return await follow_change(session, client, written)
     return EXIT_OK
 
 

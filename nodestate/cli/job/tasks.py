@@ -4,11 +4,12 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
 from functools import partial
-from typing import Final
+from typing import Annotated, Final
 
+from nodestate.cli.flags import Flags
 from nodestate.cli.job.work import find_allocation, newest_first
 from nodestate.cli.lookup import children_of, find_job_id
-from nodestate.cli.session import CommandError, Flags, Session, command, failing
+from nodestate.cli.session import CommandError, Session, command, failing
 from nodestate.cli.terminal import columns, pairs, point_in_time, short_id, size
 from nodestate.client import Client
 from nodestate.model.allocation import RUNNING
@@ -40,6 +41,9 @@ async def last_lines(
         window = min(window * 8, bytes_max)
 
 
+_AndTask = Annotated[str, "<allocation> [<task>]"]
+
+
 def declare_allocation(flags: Flags) -> None:
     flags.switch(
         "job",
@@ -56,9 +60,10 @@ def _declare_reading(flags: Flags) -> None:
     flags.value("c", "<bytes>", "begin with the last so many bytes", kind=int)
 
 
-def _arguments(session: Session, second: str) -> tuple[str, str]:
+def _arguments(
+    session: Session, arguments: Sequence[str], second: str
+) -> tuple[str, str]:
     """Return the allocation or job, and the optional argument after it."""
-    arguments = session.args.arguments
     if len(arguments) not in (1, 2):
         first = "job" if session.args.job else "allocation"
         raise session.refuse(
@@ -69,7 +74,8 @@ def _arguments(session: Session, second: str) -> tuple[str, str]:
 
 async def named_allocation(session: Session, client: Client, named: str) -> Allocation:
     if session.args.job:
-        job_id = await find_job_id(client, named, doing="Error querying job")
+        with failing("Error querying job"):
+            job_id = await find_job_id(client, named)
         with failing("Error querying job allocations"):
             listed = newest_first(await client.jobs.allocations(job_id))
             while not listed and (child := await _newest_child(client, job_id)):
@@ -164,26 +170,26 @@ def _declare_logs(flags: Flags) -> None:
 
 @command(
     "alloc logs",
-    "Write a task's output, or follow it.",
-    "nodestate alloc logs -stderr -tail -f -job web",
-    arguments="<allocation> [<task>]",
+    "-stderr -tail -f -job web",
+    does="read",
+    asks="server",
     flags=_declare_logs,
+    failing="Error reading logs",
 )
-async def _logs(session: Session) -> None:
+async def _logs(session: Session, client: Client, *words: _AndTask) -> None:
+    """Write a task's output, or follow it."""
     args, is_tail = session.args, _is_tail(session)
-    named, task = _arguments(session, "task")
+    named, task = _arguments(session, words, "task")
     is_both = args.f and not is_tail and args.stdout == args.stderr
     if args.stdout and args.stderr and not is_both:
         raise session.refuse("Only -f alone shows both stdout and stderr")
-    async with session.client() as client:
-        allocation = await named_allocation(session, client, named)
-        task = task_of(allocation, args.task or task, is_required=True)
-        source = partial(client.tasks.logs, allocation.id, task)
-        with failing("Error reading logs"):
-            if is_both:
-                await _follow_both(session, source)
-            else:
-                await _write(session, partial(source, stderr=args.stderr))
+    allocation = await named_allocation(session, client, named)
+    task = task_of(allocation, args.task or task, is_required=True)
+    source = partial(client.tasks.logs, allocation.id, task)
+    if is_both:
+        await _follow_both(session, source)
+    else:
+        await _write(session, partial(source, stderr=args.stderr))
 
 
 async def _follow_both(session: Session, source: Source) -> None:
@@ -205,25 +211,27 @@ def _declare_files(flags: Flags) -> None:
 
 @command(
     "alloc fs",
-    "List a directory of an allocation, or write one of its files.",
-    "nodestate alloc fs 0af996ed alloc/logs",
-    arguments="<allocation> [<path>]",
+    "0af996ed alloc/logs",
+    does="read",
+    asks="server",
     flags=_declare_files,
+    failing="Error reading files",
 )
-async def _files(session: Session) -> None:
-    named, path = _arguments(session, "path")
+async def _files(
+    session: Session, client: Client, *words: Annotated[str, "<allocation> [<path>]"]
+) -> None:
+    """List a directory of an allocation, or write one of its files."""
+    named, path = _arguments(session, words, "path")
     path = path or "/"
-    async with session.client() as client:
-        id_ = (await named_allocation(session, client, named)).id
-        with failing("Error reading files"):
-            found = await client.tasks.stat_file(id_, path)
-            if session.args.stat:
-                session.console.output(_file_table(session, [found]))
-            elif found.is_dir:
-                listed = await client.tasks.list_files(id_, path)
-                session.console.output(_file_table(session, listed))
-            else:
-                await _write(session, partial(client.tasks.read_file, id_, path))
+    id_ = (await named_allocation(session, client, named)).id
+    found = await client.tasks.stat_file(id_, path)
+    if session.args.stat:
+        session.console.output(_file_table(session, [found]))
+    elif found.is_dir:
+        listed = await client.tasks.list_files(id_, path)
+        session.console.output(_file_table(session, listed))
+    else:
+        await _write(session, partial(client.tasks.read_file, id_, path))
 
 
 def _file_table(session: Session, files: Sequence[FileInfo]) -> str:
@@ -242,18 +250,18 @@ def _file_table(session: Session, files: Sequence[FileInfo]) -> str:
 
 @command(
     "alloc checks",
-    "Show the latest results of the checks of an allocation's services.",
-    "nodestate alloc checks -job web",
-    arguments="<allocation>",
-    shows_json=True,
+    "-job web",
+    does="read",
+    asks="server",
+    json=True,
     flags=declare_allocation,
+    failing="Error querying allocation checks",
 )
-async def _checks(session: Session) -> None:
-    named, console = session.one_argument("allocation"), session.console
-    async with session.client() as client:
-        allocation = await named_allocation(session, client, named)
-        with failing("Error querying allocation checks"):
-            checks = await client.tasks.checks(allocation.id)
+async def _checks(session: Session, client: Client, allocation: str) -> None:
+    """Show the latest results of the checks of an allocation's services."""
+    console = session.console
+    found = await named_allocation(session, client, allocation)
+    checks = await client.tasks.checks(found.id)
     if session.wrote_json(checks):
         return
     console.output(f"Status of {len(checks)} Nomad Service Checks")
@@ -283,21 +291,21 @@ def _declare_restart(flags: Flags) -> None:
 
 @command(
     "alloc restart",
-    "Restart the tasks of an allocation in place.",
-    "nodestate alloc restart 0af996ed",
-    arguments="<allocation> [<task>]",
+    "0af996ed",
+    does="destroy",
+    asks="server",
     flags=_declare_restart,
+    failing="Error restarting allocation",
 )
-async def _restart(session: Session) -> None:
+async def _restart(session: Session, client: Client, *words: _AndTask) -> None:
+    """Restart the tasks of an allocation in place."""
     args = session.args
-    named, task = _arguments(session, "task")
+    named, task = _arguments(session, words, "task")
     if args.all_tasks and (args.task or task):
         raise session.refuse("-all-tasks cannot be used with the name of a task")
-    async with session.client() as client:
-        allocation = await named_allocation(session, client, named)
-        task = task_of(allocation, args.task or task)
-        with failing("Error restarting allocation"):
-            await client.tasks.restart(allocation.id, task, all_tasks=args.all_tasks)
+    allocation = await named_allocation(session, client, named)
+    task = task_of(allocation, args.task or task)
+    await client.tasks.restart(allocation.id, task, all_tasks=args.all_tasks)
 
 
 def _declare_signal(flags: Flags) -> None:
@@ -308,16 +316,16 @@ def _declare_signal(flags: Flags) -> None:
 
 @command(
     "alloc signal",
-    "Send a signal to the tasks of an allocation.",
-    "nodestate alloc signal -s SIGHUP 0af996ed",
-    arguments="<allocation> [<task>]",
+    "-s SIGHUP 0af996ed",
+    does="destroy",
+    asks="server",
     flags=_declare_signal,
+    failing="Error signalling allocation",
 )
-async def _signal(session: Session) -> None:
+async def _signal(session: Session, client: Client, *words: _AndTask) -> None:
+    """Send a signal to the tasks of an allocation."""
     args = session.args
-    named, task = _arguments(session, "task")
-    async with session.client() as client:
-        allocation = await named_allocation(session, client, named)
-        task = task_of(allocation, args.task or task)
-        with failing("Error signalling allocation"):
-            await client.tasks.signal(allocation.id, args.s, task)
+    named, task = _arguments(session, words, "task")
+    allocation = await named_allocation(session, client, named)
+    task = task_of(allocation, args.task or task)
+    await client.tasks.signal(allocation.id, args.s, task)

@@ -7,13 +7,13 @@ from typing import Final
 
 import msgspec
 
+from nodestate.cli.flags import Flags
 from nodestate.cli.job.shortages import has_no_nodes, node_shortage
 from nodestate.cli.lookup import find_by_id, with_namespaces
 from nodestate.cli.session import (
     EXIT_FAILED,
     EXIT_OK,
     CommandError,
-    Flags,
     Session,
     as_json,
     command,
@@ -361,26 +361,24 @@ def _declare_status(flags: Flags) -> None:
 
 @command(
     "alloc status",
-    "List all allocations, or show one by its id or an id prefix.",
-    "nodestate alloc status 0af996ed",
-    arguments="[<allocation>]",
+    "0af996ed",
+    does="read",
+    past=True,
     flags=_declare_status,
+    failing=_LISTING,
+    lists="alloc",
 )
-async def _status(session: Session) -> None:
-    arguments = session.args.arguments
-    if len(arguments) > 1:
-        raise session.refuse(
-            "This command takes either no arguments or one: <allocation>"
-        )
-    async with session.client() as client:
-        if arguments:
-            found = await find_allocation(session, client, str(arguments[0]))
-            _show(session, found, await _checks_to_show(session, client, found))
-        else:
-            with failing(_LISTING):
-                listed = await client.allocations.list().answer()
-            if not session.wrote_json(listed):
-                session.console.output(_table(session, listed.value))
+async def _status(
+    session: Session, client: Client, allocation: str | None = None
+) -> None:
+    """List all allocations, or show one by its id or an id prefix."""
+    if allocation is not None:
+        found = await find_allocation(session, client, allocation)
+        _show(session, found, await _checks_to_show(session, client, found))
+    else:
+        listed = await client.allocations.list().answer()
+        if not session.wrote_json(listed):
+            session.console.output(_table(session, listed.value))
 
 
 def _table(session: Session, allocations: Sequence[Allocation]) -> str:
@@ -611,26 +609,24 @@ def _declare_stop(flags: Flags) -> None:
 
 @command(
     "alloc stop",
-    "Stop an allocation, and have it replaced elsewhere.",
-    "nodestate alloc stop 0af996ed",
-    arguments="<allocation>",
+    "0af996ed",
+    does="destroy",
     flags=_declare_stop,
+    failing="Error stopping allocation",
 )
-async def _stop(session: Session) -> int:
+async def _stop(session: Session, client: Client, allocation: str) -> int:
+    """Stop an allocation, and have it replaced elsewhere."""
     args, console = session.args, session.console
-    named = session.one_argument("allocation")
-    async with session.client() as client:
-        found = await find_allocation(session, client, named)
-        with failing("Error stopping allocation"):
-            written = await client.allocations.stop(
-                found.value.id, no_shutdown_delay=args.no_shutdown_delay
-            )
-        if args.json:
-            console.output(as_json(encode_json(written)))
-        elif args.detach or not written.eval_id:
-            console.output(written.eval_id or "It is stopped already")
-        else:
-            return await follow(session, client, written.eval_id)
+    found = await find_allocation(session, client, allocation)
+    written = await client.allocations.stop(
+        found.value.id, no_shutdown_delay=args.no_shutdown_delay
+    )
+    if args.json:
+        console.output(as_json(encode_json(written)))
+    elif args.detach or not written.eval_id:
+        console.output(written.eval_id or "It is stopped already")
+    else:
+        return await follow(session, client, written.eval_id)
     return 0
 
 
@@ -649,30 +645,28 @@ def _declare_eval_status(flags: Flags) -> None:
 
 @command(
     "eval status",
-    "Show an evaluation, by its id or an id prefix.",
-    "nodestate eval status -monitor 2ae0e6a5",
-    arguments="<evaluation>",
+    "-monitor 2ae0e6a5",
+    does="read",
     flags=_declare_eval_status,
+    failing="Error querying allocations",
 )
-async def _eval_status(session: Session) -> int:
+async def _eval_status(session: Session, client: Client, evaluation: str) -> int:
+    """Show an evaluation, by its id or an id prefix."""
     args = session.args
-    named = session.one_argument("evaluation")
-    async with session.client() as client:
-        found = await _find_evaluation(session, client, named)
-        if session.wrote_json(found):
-            return 0
-        if args.monitor:
-            return await follow(session, client, found.value.id)
-        with failing("Error querying allocations"):
-            placed = await client.evaluations.allocations(found.value.id)
-        failures = await _report_failures(client, found.value)
-    evaluation = found.value
-    session.console.output(pairs(_evaluation_basics(session, evaluation)))
-    if evaluation.failed_tg_allocs:
+    found = await _find_evaluation(session, client, evaluation)
+    if session.wrote_json(found):
+        return 0
+    if args.monitor:
+        return await follow(session, client, found.value.id)
+    placed = await client.evaluations.allocations(found.value.id)
+    failures = await _report_failures(client, found.value)
+    shown = found.value
+    session.console.output(pairs(_evaluation_basics(session, shown)))
+    if shown.failed_tg_allocs:
         session.console.heading("Failed Placements")
         session.console.output(failures)
-        if evaluation.blocked_eval:
-            blocked = short_id(evaluation.blocked_eval, verbose=args.verbose)
+        if shown.blocked_eval:
+            blocked = short_id(shown.blocked_eval, verbose=args.verbose)
             session.console.output(
                 f'\nEvaluation "{blocked}" waiting for additional capacity to place '
                 "remainder"
@@ -744,22 +738,22 @@ def _declare_list(flags: Flags) -> None:
 
 @command(
     "eval list",
-    "List evaluations, the newest first.",
-    "nodestate eval list -status blocked",
+    "-status blocked",
+    does="read",
     flags=_declare_list,
+    failing=_LISTING_EVALUATIONS,
+    lists="eval",
 )
-async def _list_evaluations(session: Session) -> None:
+async def _list_evaluations(session: Session, client: Client) -> None:
+    """List evaluations, the newest first."""
     args, console = session.args, session.console
-    listed = await session.asked(
-        _LISTING_EVALUATIONS,
-        lambda client: client.evaluations.list(
-            job=args.job or "",
-            status=args.status or "",
-            filter=args.filter or "",
-            per_page=args.per_page or 0,
-            next_token=args.page_token or "",
-        ).answer(),
-    )
+    listed = await client.evaluations.list(
+        job=args.job or "",
+        status=args.status or "",
+        filter=args.filter or "",
+        per_page=args.per_page or 0,
+        next_token=args.page_token or "",
+    ).answer()
     if session.wrote_json(listed):
         return
     found = listed.value

@@ -12,7 +12,8 @@ from nodestate.agents.host.node_checks import (
     built_in_checks,
     command_check,
 )
-from nodestate.cli.session import Flags, Session
+from nodestate.cli.flags import Flags
+from nodestate.cli.session import Session
 from nodestate.model.conditions import NAME_RULE, is_condition_name
 from nodestate.model.text import NANOSECONDS, excerpt, parse_duration_ns
 

@@ -1,19 +1,20 @@
 """`node condition set`, `clear` and `list`: what is reported about the health of nodes."""
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 from http import HTTPStatus
 from typing import Final
 
+from nodestate.cli.flags import Flags
 from nodestate.cli.lookup import find_node
 from nodestate.cli.node.holds import duration_ns
-from nodestate.cli.session import CommandError, Flags, Session, command, failing
+from nodestate.cli.session import CommandError, Session, command
 from nodestate.cli.terminal import columns, point_in_time, short_id
 from nodestate.client import Client
 from nodestate.errors import ResponseError
 from nodestate.model.node import Condition, ConditionStatus, Node
 from nodestate.model.node_id import ID_LENGTH, KEY_LENGTH, typed_digits
 from nodestate.model.text import format_duration
-from nodestate.wire.nodes import NodeStub, NodeWritten
+from nodestate.wire.nodes import NodeStub
 
 _HEADER: Final = ("Condition", "Status", "Since", "TTL", "Source", "Message")
 
@@ -54,80 +55,63 @@ def _declare_set(flags: Flags) -> None:
 
 @command(
     "node condition set",
-    "Report a condition of a node as healthy or unhealthy.",
-    "nodestate node condition set -unhealthy -m 'fan 2 has stopped' web1 fan",
-    arguments="<node> <condition>",
-    shows_json=True,
+    "-unhealthy -m 'fan 2 has stopped' web1 fan",
+    does="write",
+    json=True,
     flags=_declare_set,
+    failing="Error setting condition",
 )
-async def _set(session: Session) -> None:
+async def _set(session: Session, client: Client, node: str, condition: str) -> None:
+    """Report a condition of a node as healthy or unhealthy."""
     args = session.args
     if args.healthy == args.unhealthy:
         raise session.refuse("Either -healthy or -unhealthy must be given")
     ttl_ns = duration_ns(session, "ttl")
-    source = args.source or session.environment.get("USER", "")
-
-    def report(client: Client, node: Node, name: str) -> Awaitable[NodeWritten]:
-        return client.nodes.set_condition(
-            node.id,
-            name,
-            healthy=args.healthy,
-            message=args.m,
-            source=source,
-            ttl=ttl_ns,
+    found = await _find(client, node)
+    written = await client.nodes.set_condition(
+        found.id,
+        condition,
+        healthy=args.healthy,
+        message=args.m,
+        source=args.source or session.environment.get("USER", ""),
+        ttl=ttl_ns,
+    )
+    if not session.wrote_json(written):
+        health = "healthy" if args.healthy else "unhealthy"
+        session.console.output(
+            f'Condition {condition} of node "{found.id}" is {health}'
         )
-
-    done = "is healthy" if args.healthy else "is unhealthy"
-    await _write(session, "Error setting condition", report, done)
 
 
 @command(
     "node condition clear",
-    "Remove a condition from a node.",
-    "nodestate node condition clear web1 fan",
-    arguments="<node> <condition>",
-    shows_json=True,
+    "web1 fan",
+    does="write",
+    json=True,
+    failing="Error clearing condition",
 )
-async def _clear(session: Session) -> None:
-    async def clear(client: Client, node: Node, name: str) -> NodeWritten:
-        written = await client.nodes.clear_condition(node.id, name)
-        if not written.index and node.condition(name) is None:
-            known = ", ".join(node.conditions or ()) or "none"
-            raise CommandError(
-                f'Node "{node.id}" has no condition {name}; it has {known}'
-            )
-        return written
-
-    await _write(session, "Error clearing condition", clear, "is cleared")
-
-
-async def _write(
-    session: Session,
-    doing: str,
-    write: Callable[[Client, Node, str], Awaitable[NodeWritten]],
-    done: str,
-) -> None:
-    if len(session.args.arguments) != 2:
-        raise session.refuse("This command takes two arguments: <node> <condition>")
-    named, name = session.args.arguments
-    async with session.client() as client:
-        node = await _find(client, named, doing)
-        with failing(doing):
-            written = await write(client, node, name)
+async def _clear(session: Session, client: Client, node: str, condition: str) -> None:
+    """Remove a condition from a node."""
+    found = await _find(client, node)
+    written = await client.nodes.clear_condition(found.id, condition)
+    if not written.index and found.condition(condition) is None:
+        known = ", ".join(found.conditions or ()) or "none"
+        raise CommandError(
+            f'Node "{found.id}" has no condition {condition}; it has {known}'
+        )
     if not session.wrote_json(written):
-        session.console.output(f'Condition {name} of node "{node.id}" {done}')
+        session.console.output(f'Condition {condition} of node "{found.id}" is cleared')
 
 
-async def _find(client: Client, named: str, doing: str) -> Node:
+async def _find(client: Client, named: str) -> Node:
     """Read a whole id without listing nodes, which a node's own secret may not."""
     if len(named) == ID_LENGTH and len(typed_digits(named) or "") == KEY_LENGTH:
-        with failing(doing):
-            try:
-                return await client.nodes.read(named)
-            except ResponseError as error:
-                if error.status != HTTPStatus.NOT_FOUND:  # it may be a name
-                    raise
-    return (await find_node(client, named, doing=doing)).value
+        try:
+            return await client.nodes.read(named)
+        except ResponseError as error:
+            if error.status != HTTPStatus.NOT_FOUND:  # it may be a name
+                raise
+    return (await find_node(client, named)).value
 
 
 def _declare_list(flags: Flags) -> None:
@@ -138,22 +122,19 @@ def _declare_list(flags: Flags) -> None:
 
 @command(
     "node condition list",
-    "List the conditions of all nodes, or of one.",
-    "nodestate node condition list -unhealthy",
-    arguments="[<node>]",
-    shows_json=True,
+    "-unhealthy",
+    does="read",
+    json=True,
+    past=True,
     flags=_declare_list,
+    failing="Error listing conditions",
+    takes="either one or no arguments",
 )
-async def _list(session: Session) -> None:
-    args, doing = session.args, "Error listing conditions"
-    if len(args.arguments) > 1:
-        raise session.refuse("This command takes either one or no arguments")
-    async with session.client() as client:
-        node_id = ""
-        if args.arguments:
-            node_id = (await find_node(client, args.arguments[0], doing=doing)).value.id
-        with failing(doing):
-            stubs = await client.nodes.list(prefix=node_id, filter=args.filter)
+async def _list(session: Session, client: Client, node: str | None = None) -> None:
+    """List the conditions of all nodes, or of one."""
+    args = session.args
+    node_id = "" if node is None else (await find_node(client, node)).value.id
+    stubs = await client.nodes.list(prefix=node_id, filter=args.filter)
     found = [
         (stub, one)
         for stub in sorted(stubs, key=lambda stub: stub.name)

@@ -1,7 +1,8 @@
 """`-device`, of simulated nodes and of our agent."""
 
 from nodestate.agents.devices import DeviceSpec, parse_device, registered_devices
-from nodestate.cli.session import Flags, Session
+from nodestate.cli.flags import Flags
+from nodestate.cli.session import Session
 
 
 def declare_devices(flags: Flags) -> None:

@@ -10,7 +10,8 @@ from nodestate.agents.host.docker_engine import host_of
 from nodestate.agents.host.docker_plan import split_image
 from nodestate.agents.host.facts import DockerSpec
 from nodestate.agents.host.launch import LaunchError
-from nodestate.cli.session import Flags, Session
+from nodestate.cli.flags import Flags
+from nodestate.cli.session import Session
 from nodestate.errors import ConfigError
 from nodestate.jobspec.docker_config import (
     ALL,

@@ -1,12 +1,15 @@
 """`node drain`: start, change, stop or watch the drains of nodes."""
 
 import asyncio
+from collections.abc import Sequence
 from typing import Final
 
 from msgspec import UNSET
 
+from nodestate.cli.flags import Flags
 from nodestate.cli.node.node_choice import (
     NodeChoice,
+    NodeName,
     check_choice,
     choose_nodes,
     declare_choice,
@@ -22,7 +25,6 @@ from nodestate.cli.session import (
     EXIT_FAILED,
     EXIT_OK,
     CommandError,
-    Flags,
     Session,
     command,
     failing,
@@ -363,38 +365,35 @@ def _declare(flags: Flags) -> None:
 
 @command(
     "node drain",
-    "Move everything off nodes, or stop doing so.",
-    "nodestate node drain -enable -deadline 30m -m 'new disks' f7476465",
-    arguments="<node>...",
+    "-enable -deadline 30m -m 'new disks' f7476465",
+    does="destroy",
     flags=_declare,
 )
-async def _drain(session: Session) -> int:
-    _check_flags(session)
+async def _drain(session: Session, client: Client, *nodes: NodeName) -> int:
+    """Move everything off nodes, or stop doing so."""
+    _check_flags(session, nodes)
     args = session.args
     spec = DrainSpec(
         deadline=_deadline_ns(session), ignore_system_jobs=args.ignore_system
     )
-    async with session.client() as client:
-        choice = await choose_nodes(
-            session, client, _PLANNING if args.plan else _TOGGLING
-        )
-        if args.plan:
-            if choice.is_single and not args.lost:
-                has_room = await show_plan(session, client, choice.nodes[0], spec)
-            else:
-                has_room = await _show_preview(client, choice, spec)
-            return EXIT_FAILED if args.exit_code and not has_room else EXIT_OK
-        if args.monitor:
-            for found in choice.reads:
-                await monitor_only(session, client, found.value, found.index)
+    choice = await choose_nodes(
+        session, client, nodes, _PLANNING if args.plan else _TOGGLING
+    )
+    if args.plan:
+        if choice.is_single and not args.lost:
+            has_room = await show_plan(session, client, choice.nodes[0], spec)
         else:
-            if args.enable:
-                await warn_of_room(client, choice, spec)
-            verb = "disable" if args.disable else "enable"
-            code = choice.confirm(f"{verb} drain mode for", "Canceling drain toggle")
-            if code is not None:
-                return code
-            await _toggle(client, choice, spec if args.enable else None)
+            has_room = await _show_preview(client, choice, spec)
+        return EXIT_FAILED if args.exit_code and not has_room else EXIT_OK
+    if args.monitor:
+        for found in choice.reads:
+            await monitor_only(session, client, found.value, found.index)
+    else:
+        if args.enable:
+            await warn_of_room(client, choice, spec)
+        verb = "disable" if args.disable else "enable"
+        choice.confirm(f"{verb} drain mode for", "Canceling drain toggle")
+        await _toggle(client, choice, spec if args.enable else None)
     return EXIT_OK
 
 
@@ -431,7 +430,7 @@ async def _toggle(client: Client, choice: NodeChoice, spec: DrainSpec | None) ->
             await monitor(session, client, node.id, written.index)
 
 
-def _check_flags(session: Session) -> None:
+def _check_flags(session: Session, nodes: Sequence[str]) -> None:
     args = session.args
     if args.plan and (args.monitor or args.disable):
         raise session.refuse(
@@ -447,7 +446,7 @@ def _check_flags(session: Session) -> None:
         raise session.refuse(
             "Either the '-enable' or '-disable' flag must be set, unless using '-monitor'"
         )
-    check_choice(session, "Node ID must be specified if -self isn't being used")
+    check_choice(session, nodes, "Node ID must be specified if -self isn't being used")
     how = args.deadline is not None or args.force or args.no_deadline
     if args.lost and (how or args.ignore_system or not args.plan):
         raise session.refuse(

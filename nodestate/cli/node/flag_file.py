@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from nodestate.cli.session import Flags, UsageError
+from nodestate.cli.flags import Flags, UsageError
 from nodestate.errors import TextError
 from nodestate.texts import read_text
 

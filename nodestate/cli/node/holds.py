@@ -5,23 +5,17 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from nodestate.cli.flags import Flags
 from nodestate.cli.node.node_choice import (
     NODES_OR_FILTER,
     NodeChoice,
+    NodeName,
     check_choice,
     choose_nodes,
     declare_choice,
 )
 from nodestate.cli.node.previews import warn_of_room
-from nodestate.cli.session import (
-    EXIT_OK,
-    CommandError,
-    Flags,
-    Session,
-    command,
-    failing,
-    time_flag,
-)
+from nodestate.cli.session import CommandError, Session, command, failing, time_flag
 from nodestate.cli.terminal import columns, point_in_time, short_id, yes_no
 from nodestate.client import Client
 from nodestate.model.holds import ELIGIBILITY, hold_of, hold_text
@@ -95,51 +89,47 @@ def _declare_add(flags: Flags) -> None:
 
 @command(
     "node hold add",
-    "Keep nodes closed, or change your hold on them.",
-    "nodestate node hold add -owner oncall -for 2h -m 'packet loss' web1",
-    arguments="<node>...",
-    shows_json=True,
+    "-owner oncall -for 2h -m 'packet loss' web1",
+    does="write",
+    json=True,
     flags=_declare_add,
 )
-async def _add(session: Session) -> int:
+async def _add(session: Session, client: Client, *nodes: NodeName) -> None:
+    """Keep nodes closed, or change your hold on them."""
     args, doing = session.args, "Error holding node"
-    check_choice(session, NODES_OR_FILTER)
+    check_choice(session, nodes, NODES_OR_FILTER)
     owner, until, drain = _owner(session), _until(session), None
     if args.drain:
         deadline_ns = duration_ns(session, "deadline")
         drain = DrainSpec(deadline=deadline_ns, ignore_system_jobs=args.ignore_system)
     elif args.deadline or args.ignore_system:
         raise session.refuse("-deadline and -ignore-system need -drain")
-    async with session.client() as client:
-        choice = await choose_nodes(session, client, doing)
-        if args.filter:
-            code = choice.confirm("hold", "Canceling hold")
-            if code is not None:
-                return code
+    choice = await choose_nodes(session, client, nodes, doing)
+    if args.filter:
+        choice.confirm("hold", "Canceling hold")
 
-        def hold(node: Node, drain: DrainSpec | None) -> Awaitable[NodeWritten]:
-            # The request replaces the hold: one that is prolonged must not lose its drain.
-            known = hold_of(node, owner) or Hold()
-            return client.nodes.hold(
-                node.id,
-                owner,
-                reason=args.m or known.reason,
-                until=until,
-                drain=drain or drain_of(known),
-                meta=known.meta,
-                cas=args.cas,
-            )
+    def hold(node: Node, drain: DrainSpec | None) -> Awaitable[NodeWritten]:
+        # The request replaces the hold: one that is prolonged must not lose its drain.
+        known = hold_of(node, owner) or Hold()
+        return client.nodes.hold(
+            node.id,
+            owner,
+            reason=args.m or known.reason,
+            until=until,
+            drain=drain or drain_of(known),
+            meta=known.meta,
+            cas=args.cas,
+        )
 
-        if drain is not None:
-            await warn_of_room(client, choice, drain)
-        if drain is not None and len(choice.nodes) > 1:
-            # Or the work of the first node would move to the last, and then move again.
-            for node in choice.nodes:
-                if node.scheduling_eligibility == ELIGIBLE:
-                    with failing(f'Error closing node "{node.id}" before the drains'):
-                        await hold(node, None)
-        await _write(client, choice, doing, lambda node: hold(node, drain))
-    return EXIT_OK
+    if drain is not None:
+        await warn_of_room(client, choice, drain)
+    if drain is not None and len(choice.nodes) > 1:
+        # Or the work of the first node would move to the last, and then move again.
+        for node in choice.nodes:
+            if node.scheduling_eligibility == ELIGIBLE:
+                with failing(f'Error closing node "{node.id}" before the drains'):
+                    await hold(node, None)
+    await _write(client, choice, doing, lambda node: hold(node, drain))
 
 
 async def _write(
@@ -177,37 +167,33 @@ def _declare_release(flags: Flags) -> None:
 
 @command(
     "node hold release",
-    "Release a hold; a node opens when its last one goes.",
-    "nodestate node hold release -owner oncall web1",
-    arguments="<node>...",
-    shows_json=True,
+    "-owner oncall web1",
+    does="write",
+    json=True,
     flags=_declare_release,
 )
-async def _release(session: Session) -> int:
+async def _release(session: Session, client: Client, *nodes: NodeName) -> None:
+    """Release a hold; a node opens when its last one goes."""
     args, owner, doing = session.args, _owner(session), "Error releasing hold"
-    check_choice(session, NODES_OR_FILTER)
-    async with session.client() as client:
-        choice = await choose_nodes(session, client, doing)
-        held = [one for one in choice.reads if hold_of(one.value, owner)]
-        if args.filter and not held:
-            raise CommandError(f"{owner} has no hold on a node that matches the filter")
-        for node in () if args.filter else choice.nodes:
-            if hold_of(node, owner) is None:
-                raise CommandError(f"{owner} has no hold. {_standing(node)}")
-        choice = replace(choice, reads=held)
-        if args.filter:
-            code = choice.confirm("release", "Canceling release")
-            if code is not None:
-                return code
-        await _write(
-            client,
-            choice,
-            doing,
-            lambda node: client.nodes.release_hold(
-                node.id, owner, reason=args.m or "", cas=args.cas
-            ),
-        )
-    return EXIT_OK
+    check_choice(session, nodes, NODES_OR_FILTER)
+    choice = await choose_nodes(session, client, nodes, doing)
+    held = [one for one in choice.reads if hold_of(one.value, owner)]
+    if args.filter and not held:
+        raise CommandError(f"{owner} has no hold on a node that matches the filter")
+    for node in () if args.filter else choice.nodes:
+        if hold_of(node, owner) is None:
+            raise CommandError(f"{owner} has no hold. {_standing(node)}")
+    choice = replace(choice, reads=held)
+    if args.filter:
+        choice.confirm("release", "Canceling release")
+    await _write(
+        client,
+        choice,
+        doing,
+        lambda node: client.nodes.release_hold(
+            node.id, owner, reason=args.m or "", cas=args.cas
+        ),
+    )
 
 
 def _standing(node: Node) -> str:
@@ -226,14 +212,16 @@ def _declare_list(flags: Flags) -> None:
 
 @command(
     "node hold list",
-    "List the holds on all nodes.",
-    "nodestate node hold list",
-    shows_json=True,
+    does="read",
+    json=True,
+    past=True,
     flags=_declare_list,
+    failing="Error listing holds",
 )
-async def _list(session: Session) -> None:
+async def _list(session: Session, client: Client) -> None:
+    """List the holds on all nodes."""
     owner = session.args.owner
-    stubs = await session.asked("Error listing holds", lambda one: one.nodes.list())
+    stubs = await client.nodes.list()
     held = [
         (stub, hold)
         for stub in sorted(stubs, key=lambda stub: stub.name)

@@ -3,8 +3,10 @@
 import re
 from typing import Final
 
-from nodestate.cli.session import Flags, Session, command, failing
+from nodestate.cli.flags import Flags
+from nodestate.cli.session import Session, command
 from nodestate.cli.terminal import columns, pairs, point_in_time
+from nodestate.client import Client
 from nodestate.model.join_token import ID_BYTES
 from nodestate.wire.join_tokens import JoinTokenShown
 
@@ -24,17 +26,17 @@ def _declare_create(flags: Flags) -> None:
 
 @command(
     "node join-token create",
-    "Create a token with which new agents join.",
-    "nodestate node join-token create -ttl 2h -uses 10",
+    "-ttl 2h -uses 10",
+    does="write",
     flags=_declare_create,
+    failing="Error creating join token",
 )
-async def _create(session: Session) -> None:
+async def _create(session: Session, client: Client) -> None:
+    """Create a token with which new agents join."""
     args, console = session.args, session.console
-    async with session.client() as client:
-        with failing("Error creating join token"):
-            text, token = await client.join_tokens.create(
-                ttl=args.ttl, uses=args.uses, node_pool=args.node_pool
-            )
+    text, token = await client.join_tokens.create(
+        ttl=args.ttl, uses=args.uses, node_pool=args.node_pool
+    )
     if not text.fingerprint:
         console.error(NO_FINGERPRINT)
     if args.quiet:
@@ -64,14 +66,14 @@ def _described(session: Session, token: JoinTokenShown) -> list[tuple[str, str]]
 
 @command(
     "node join-token list",
-    "List the join tokens, without their secrets.",
-    "nodestate node join-token list",
-    shows_json=True,
+    does="read",
+    json=True,
+    failing="Error listing join tokens",
+    lists="node join-token",
 )
-async def _list(session: Session) -> None:
-    read = await session.asked(
-        "Error listing join tokens", lambda client: client.join_tokens.list().answer()
-    )
+async def _list(session: Session, client: Client) -> None:
+    """List the join tokens, without their secrets."""
+    read = await client.join_tokens.list().answer()
     if session.wrote_json(read):
         return
     rows = [dict(_described(session, one)) for one in read.value]
@@ -84,18 +86,16 @@ async def _list(session: Session) -> None:
 
 @command(
     "node join-token delete",
-    "Delete a join token; its nodes stay.",
-    "nodestate node join-token delete 5f1c0e7a9b3d2c48",
-    arguments="<id>",
+    "5f1c0e7a9b3d2c48",
+    does="destroy",
+    failing="Error deleting join token",
 )
-async def _delete(session: Session) -> None:
-    id_ = session.one_argument("id")
+async def _delete(session: Session, client: Client, id_: str) -> None:
+    """Delete a join token; its nodes stay."""
     if not re.fullmatch(f"[0-9a-f]{{{2 * ID_BYTES}}}", id_):
         # It may be the token itself, which belongs in no URL and no error.
         raise session.refuse(
             "This is no ID of a join token: 'nodestate node join-token list' shows them"
         )
-    await session.asked(
-        "Error deleting join token", lambda client: client.join_tokens.delete(id_)
-    )
+    await client.join_tokens.delete(id_)
     session.console.output(f"Deleted join token {id_}")

@@ -1,9 +1,11 @@
 """`node meta`: read, apply."""
 
 from collections.abc import Mapping
+from typing import Annotated
 
+from nodestate.cli.flags import Flags
 from nodestate.cli.lookup import find_node
-from nodestate.cli.session import Flags, Session, command, failing
+from nodestate.cli.session import Session, command, failing
 from nodestate.cli.terminal import pairs
 from nodestate.client import Client
 
@@ -20,22 +22,23 @@ def _declare_apply(flags: Flags) -> None:
 async def _node_id(session: Session, client: Client) -> str:
     if not session.args.node_id:
         raise session.refuse("-node-id is required: it names the node to ask")
-    found = await find_node(client, session.args.node_id, doing="Error querying node")
-    return found.value.id
+    with failing("Error querying node"):
+        return (await find_node(client, session.args.node_id)).value.id
 
 
 @command(
     "node meta read",
-    "Ask a node's agent for its metadata.",
-    "nodestate node meta read -node-id web1",
-    shows_json=True,
+    "-node-id web1",
+    does="read",
+    asks="server",
+    json=True,
     flags=_declare_node,
+    failing="Error reading dynamic node metadata",
 )
-async def _read(session: Session) -> None:
-    async with session.client() as client:
-        node_id = await _node_id(session, client)
-        with failing("Error reading dynamic node metadata"):
-            read = await client.tasks.node_meta(node_id)
+async def _read(session: Session, client: Client) -> None:
+    """Ask a node's agent for its metadata."""
+    node_id = await _node_id(session, client)
+    read = await client.tasks.node_meta(node_id)
     if session.wrote_json(read):
         return
     parts = {"All": read.meta, "Dynamic": read.dynamic, "Static": read.static}
@@ -52,18 +55,20 @@ def _rows(meta: Mapping[str, str | None] | None) -> str:
 
 @command(
     "node meta apply",
-    "Set or remove metadata of a node, without restarting its agent.",
-    "nodestate node meta apply -node-id web1 -unset spare rack=r2",
-    arguments="[<key>=<value>...]",
+    "-node-id web1 -unset spare rack=r2",
+    does="write",
+    asks="server",
     flags=_declare_apply,
+    failing="Error applying dynamic node metadata",
 )
-async def _apply(session: Session) -> None:
-    words = (word.partition("=") for word in session.args.arguments)
-    meta: dict[str, str | None] = {key: text for key, _, text in words}
+async def _apply(
+    session: Session, client: Client, *words: Annotated[str, "[<key>=<value>...]"]
+) -> None:
+    """Set or remove metadata of a node, without restarting its agent."""
+    parts = (word.partition("=") for word in words)
+    meta: dict[str, str | None] = {key: text for key, _, text in parts}
     meta |= dict.fromkeys(filter(None, ",".join(session.args.unset).split(",")))
     if not meta:
         raise session.refuse("Must specify -unset or at least 1 key=value pair")
-    async with session.client() as client:
-        node_id = await _node_id(session, client)
-        with failing("Error applying dynamic node metadata"):
-            await client.tasks.apply_node_meta(node_id, meta)
+    node_id = await _node_id(session, client)
+    await client.tasks.apply_node_meta(node_id, meta)

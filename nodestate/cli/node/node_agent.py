@@ -11,6 +11,7 @@ from nodestate.agents.host.facts import HostSpec
 from nodestate.agents.host.service import HostAgent
 from nodestate.agents.host.template_reads import AGENT_CONNECTIONS_MAX
 from nodestate.agents.links import HttpLink
+from nodestate.cli.flags import Flags
 from nodestate.cli.node.check_flags import declare_checks, read_checks
 from nodestate.cli.node.device_flags import declare_devices, read_devices
 from nodestate.cli.node.docker_flags import (
@@ -21,7 +22,7 @@ from nodestate.cli.node.docker_flags import (
 from nodestate.cli.node.flag_file import declare_flag_file
 from nodestate.cli.node.joining import read_join_token, trusting
 from nodestate.cli.node.simulate_agents import client_for_each_server
-from nodestate.cli.session import Flags, Session, command, failing
+from nodestate.cli.session import Session, command, failing
 from nodestate.logs import configure_logging
 
 
@@ -52,11 +53,13 @@ def _declare(flags: Flags) -> None:
 
 @command(
     "node agent",
-    "Make this machine a node, and run its tasks.",
-    "nodestate node agent -data-dir /var/lib/nodestate-node -raw-exec",
+    "-data-dir /var/lib/nodestate-node -raw-exec",
+    does="write",
+    asks="server",
     flags=_declare,
 )
 async def _node_agent(session: Session) -> None:
+    """Make this machine a node, and run its tasks."""
     args = session.args
     if not args.data_dir:
         raise session.refuse("-data-dir is required: it keeps the node's identity")

@@ -1,24 +1,20 @@
 """The nodes that a command acts on: one, several, or those that match `-filter`."""
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 
-from nodestate.cli.lookup import (
-    agreement,
-    confirm,
-    find_node,
-    named_node,
-    searchable,
-)
-from nodestate.cli.session import CommandError, Flags, Session, as_json, failing
+from nodestate.cli.flags import Flags
+from nodestate.cli.lookup import confirm, find_node, own_node_id, searchable
+from nodestate.cli.session import CommandError, Session, as_json, failing
 from nodestate.cli.terminal import columns, counted, short_id
 from nodestate.client import Client, Read
 from nodestate.model.encoding import encode_json
 from nodestate.model.node import Node
 from nodestate.wire.nodes import NodeWritten
 
+NodeName = Annotated[str, "<node>..."]
 NODES_OR_FILTER: Final = "This command takes one or more nodes, or -filter"
 
 
@@ -27,15 +23,15 @@ def declare_choice(flags: Flags) -> None:
     flags.value("cas", "<index>", "only if the node has this ModifyIndex", kind=int)
 
 
-def check_choice(session: Session, missing: str) -> None:
+def check_choice(session: Session, names: Sequence[str], missing: str) -> None:
     """Refuse unless nodes are chosen in exactly one way; an empty filter chooses none."""
     args = session.args
     is_self = getattr(args, "self", False)
-    if args.filter and (args.arguments or is_self):
+    if args.filter and (names or is_self):
         raise session.refuse("-filter cannot be combined with naming a node")
-    if not args.filter and bool(args.arguments) == is_self:
+    if not args.filter and bool(names) == is_self:
         raise session.refuse(missing)
-    if args.cas is not None and (args.filter or len(args.arguments) > 1):
+    if args.cas is not None and (args.filter or len(names) > 1):
         raise session.refuse("-cas is the index of one node: name only that node")
 
 
@@ -55,16 +51,14 @@ class NodeChoice(msgspec.Struct, frozen=True):
         """Say whether one node was named; a filter's output has one form for any number."""
         return len(self.names) == 1
 
-    def confirm(self, doing: str, cancelled: str) -> int | None:
-        """Ask unless each node was named by its whole id; return as `confirm` does."""
+    def confirm(self, doing: str, cancelled: str) -> None:
+        """Ask unless each node was named by its whole id; raises `DeclinedError`."""
         session, nodes = self.session, self.nodes
-        if self.is_single:
-            named, doing = self.names[0], f"{doing} node"
-            return confirm(
-                session, named, nodes[0].id, doing=doing, cancelled=cancelled
-            )
         if session.args.yes or {*map(searchable, self.names)} == {n.id for n in nodes}:
-            return None
+            return
+        if self.is_single:
+            confirm(session, f'{doing} node "{nodes[0].id}"', cancelled)
+            return
         rows = [["ID", "DC", "Name", "Eligibility", "Status"]]
         rows += [
             [
@@ -77,7 +71,7 @@ class NodeChoice(msgspec.Struct, frozen=True):
             for one in nodes
         ]
         session.console.output(f"{columns(rows)}\n")
-        return agreement(session, f"{doing} {counted(len(nodes), 'node')}", cancelled)
+        confirm(session, f"{doing} {counted(len(nodes), 'node')}", cancelled)
 
     async def write(
         self, doing: str, write: Callable[[Node], Awaitable[NodeWritten]], done: str
@@ -100,20 +94,21 @@ class NodeChoice(msgspec.Struct, frozen=True):
         return answers
 
 
-async def choose_nodes(session: Session, client: Client, doing: str) -> NodeChoice:
+async def choose_nodes(
+    session: Session, client: Client, names: Sequence[str], doing: str
+) -> NodeChoice:
     """Find all the nodes before any is changed, so that a wrong name changes nothing."""
     args = session.args
-    names: list[str] = []
-    if args.filter:
-        with failing(doing):
+    with failing(doing):
+        if args.filter:
             stubs = await client.nodes.list(filter=args.filter)
             stubs.sort(key=lambda stub: (stub.name, stub.id))
             reads = [await client.nodes.read(stub.id).answer() for stub in stubs]
-        if not reads:
-            raise CommandError("No nodes match the filter")
-    else:
-        names = args.arguments or [await named_node(session, client)]
-        reads = [await find_node(client, name, doing=doing) for name in names]
+        else:
+            names = names or [await own_node_id(client)]
+            reads = [await find_node(client, name) for name in names]
+    if not reads:
+        raise CommandError("No nodes match the filter")
     return NodeChoice(
         session, list({one.value.id: one for one in reads}.values()), names
     )

@@ -6,12 +6,10 @@ from typing import Any, Final
 import msgspec
 
 from nodestate.cli.lookup import job_table, stub_table
-from nodestate.cli.session import (
-    Session,
-    command,
-)
+from nodestate.cli.session import Session, command
 from nodestate.cli.specifications import known_keys, read_specification, text_of
 from nodestate.cli.terminal import columns, pairs
+from nodestate.client import Client
 from nodestate.errors import RequestError
 from nodestate.hcl.tree import Body, Item
 from nodestate.model.decoding import value_at
@@ -56,19 +54,10 @@ def _pool(body: Body) -> NodePool:
     return NodePool(name=name, description=description, meta=meta or None)
 
 
-_POOL = "<node-pool>"
-
-
-@command(
-    "node pool list",
-    "List the node pools that your token may read.",
-    "nodestate node pool list",
-    shows_json=True,
-)
-async def _list(session: Session) -> None:
-    read = await session.asked(
-        "Error querying node pools", lambda client: client.node_pools.list().answer()
-    )
+@command("node pool list", does="read", json=True, failing="Error querying node pools")
+async def _list(session: Session, client: Client) -> None:
+    """List the node pools that your token may read."""
+    read = await client.node_pools.list().answer()
     if session.wrote_json(read):
         return
     rows = [["Name", "Description"]]
@@ -77,17 +66,11 @@ async def _list(session: Session) -> None:
 
 
 @command(
-    "node pool info",
-    "Show a node pool.",
-    "nodestate node pool info gpu",
-    arguments=_POOL,
-    shows_json=True,
+    "node pool info", "gpu", does="read", json=True, failing="Error querying node pool"
 )
-async def _info(session: Session) -> None:
-    name = session.one_argument("node-pool")
-    read = await session.asked(
-        "Error querying node pool", lambda client: client.node_pools.read(name).answer()
-    )
+async def _info(session: Session, client: Client, node_pool: str) -> None:
+    """Show a node pool."""
+    read = await client.node_pools.read(node_pool).answer()
     console, pool = session.console, read.value
     if session.wrote_json(read):
         return
@@ -97,50 +80,33 @@ async def _info(session: Session) -> None:
 
 
 @command(
-    "node pool apply",
-    "Create or update a node pool from an HCL or JSON file (- for standard input).",
-    "nodestate node pool apply gpu.nomad.hcl",
-    arguments="<path>",
+    "node pool apply", "gpu.nomad.hcl", does="write", failing="Error applying node pool"
 )
-async def _apply(session: Session) -> None:
-    pool = read_pool(session, session.one_argument("path"))
-    await session.asked(
-        "Error applying node pool",
-        lambda client: client.node_pools.put(
-            pool.name, description=pool.description, meta=pool.meta
-        ),
-    )
+async def _apply(session: Session, client: Client, path: str) -> None:
+    """Create or update a node pool from an HCL or JSON file (- for standard input)."""
+    pool = read_pool(session, path)
+    await client.node_pools.put(pool.name, description=pool.description, meta=pool.meta)
     session.console.output(f'Successfully applied node pool "{pool.name}"!')
 
 
-@command(
-    "node pool delete",
-    "Delete a node pool in which there are no nodes and no jobs.",
-    "nodestate node pool delete gpu",
-    arguments=_POOL,
-)
-async def _delete(session: Session) -> None:
-    name = session.one_argument("node-pool")
-    await session.asked(
-        "Error deleting node pool", lambda client: client.node_pools.delete(name)
-    )
-    session.console.output(f'Successfully deleted node pool "{name}"!')
+@command("node pool delete", "gpu", does="destroy", failing="Error deleting node pool")
+async def _delete(session: Session, client: Client, node_pool: str) -> None:
+    """Delete a node pool in which there are no nodes and no jobs."""
+    await client.node_pools.delete(node_pool)
+    session.console.output(f'Successfully deleted node pool "{node_pool}"!')
 
 
 @command(
     "node pool nodes",
-    "List the nodes of a pool.",
-    "nodestate node pool nodes gpu",
-    arguments=_POOL,
-    shows_json=True,
+    "gpu",
+    does="read",
+    json=True,
     flags=lambda flags: flags.switch("verbose", "full ids"),
+    failing="Error querying node pool nodes",
 )
-async def _nodes(session: Session) -> None:
-    name = session.one_argument("node-pool")
-    read = await session.asked(
-        "Error querying node pool nodes",
-        lambda client: client.node_pools.nodes(name).answer(),
-    )
+async def _nodes(session: Session, client: Client, node_pool: str) -> None:
+    """List the nodes of a pool."""
+    read = await client.node_pools.nodes(node_pool).answer()
     if session.wrote_json(read):
         return
     table = stub_table(read.value, verbose=session.args.verbose)
@@ -149,17 +115,14 @@ async def _nodes(session: Session) -> None:
 
 @command(
     "node pool jobs",
-    "List the jobs that name a pool.",
-    "nodestate node pool jobs gpu",
-    arguments=_POOL,
-    shows_json=True,
+    "gpu",
+    does="read",
+    json=True,
+    failing="Error querying node pool jobs",
 )
-async def _jobs(session: Session) -> None:
-    name = session.one_argument("node-pool")
-    read = await session.asked(
-        "Error querying node pool jobs",
-        lambda client: client.node_pools.jobs(name).answer(),
-    )
+async def _jobs(session: Session, client: Client, node_pool: str) -> None:
+    """List the jobs that name a pool."""
+    read = await client.node_pools.jobs(node_pool).answer()
     if not session.wrote_json(read):
         table = job_table(read.value, with_namespace=session.is_in_all_namespaces)
         session.console.output(table if read.value else "No jobs")

@@ -2,9 +2,11 @@
 
 from collections.abc import Sequence
 
+from nodestate.cli.flags import Flags
 from nodestate.cli.node.rule_files import read_rule
-from nodestate.cli.session import Flags, Session, command, failing, rfc3339_flag
+from nodestate.cli.session import Session, command, failing, rfc3339_flag
 from nodestate.cli.terminal import columns, counted, pairs, point_in_time, short_id
+from nodestate.client import Client
 from nodestate.model.node_rule import Action, Budget, NodeRule, Standing
 from nodestate.model.text import NANOSECONDS, format_duration
 from nodestate.wire.node_rules import RuleTrial, TrialSpan
@@ -25,16 +27,15 @@ def _declare_apply(flags: Flags) -> None:
 
 @command(
     "node rule apply",
-    "Create or replace a node rule from an HCL or JSON file (- for standard input).",
-    "nodestate node rule apply disk.hcl",
-    arguments="<path>",
+    "disk.hcl",
+    does="write",
     flags=_declare_apply,
+    failing="Error applying node rule",
 )
-async def _apply(session: Session) -> None:
-    name, sent = read_rule(session)
-    async with session.client() as client:
-        with failing("Error applying node rule"):
-            await client.node_rules.put(name, sent, cas=session.args.check_index)
+async def _apply(session: Session, client: Client, path: str) -> None:
+    """Create or replace a node rule from an HCL or JSON file (- for standard input)."""
+    name, sent = read_rule(session, path)
+    await client.node_rules.put(name, sent, cas=session.args.check_index)
     session.console.output(f'Applied node rule "{name}"')
 
 
@@ -47,14 +48,14 @@ def _budget_text(budget: Budget) -> str:
 
 @command(
     "node rule list",
-    "List the rules that close unhealthy nodes.",
-    "nodestate node rule list",
-    shows_json=True,
+    does="read",
+    json=True,
+    failing="Error listing node rules",
+    lists="node rule",
 )
-async def _list(session: Session) -> None:
-    read = await session.asked(
-        "Error listing node rules", lambda client: client.node_rules.list().answer()
-    )
+async def _list(session: Session, client: Client) -> None:
+    """List the rules that close unhealthy nodes."""
+    read = await client.node_rules.list().answer()
     if session.wrote_json(read):
         return
     rows = [
@@ -98,18 +99,15 @@ def _described(rule: NodeRule) -> list[tuple[str, str]]:
 
 @command(
     "node rule status",
-    "Show a node rule, and what it is doing about each node.",
-    "nodestate node rule status disk",
-    arguments="<name>",
-    shows_json=True,
+    "disk",
+    does="read",
+    json=True,
     flags=lambda flags: flags.switch("verbose", "full ids"),
+    failing="Error querying node rule",
 )
-async def _status(session: Session) -> None:
-    name = session.one_argument("name")
-    read = await session.asked(
-        "Error querying node rule",
-        lambda client: client.node_rules.status(name).answer(),
-    )
+async def _status(session: Session, client: Client, name: str) -> None:
+    """Show a node rule, and what it is doing about each node."""
+    read = await client.node_rules.status(name).answer()
     if session.wrote_json(read):
         return
     console, status = session.console, read.value
@@ -138,59 +136,42 @@ async def _status(session: Session) -> None:
         )
 
 
-@command(
-    "node rule resume",
-    "Let a rule go on that was suspended because most of its nodes were unhealthy.",
-    "nodestate node rule resume disk",
-    arguments="<name>",
-)
-async def _resume(session: Session) -> None:
-    name = session.one_argument("name")
-    await session.asked(
-        "Error resuming node rule", lambda client: client.node_rules.resume(name)
-    )
+@command("node rule resume", "disk", does="write", failing="Error resuming node rule")
+async def _resume(session: Session, client: Client, name: str) -> None:
+    """Let a rule go on that was suspended because most of its nodes were unhealthy."""
+    await client.node_rules.resume(name)
     session.console.output(f'Node rule "{name}" acts, within its budget')
 
 
-@command(
-    "node rule delete",
-    "Delete a node rule, and release its holds.",
-    "nodestate node rule delete disk",
-    arguments="<name>",
-)
-async def _delete(session: Session) -> None:
-    name = session.one_argument("name")
-    await session.asked(
-        "Error deleting node rule", lambda client: client.node_rules.delete(name)
-    )
+@command("node rule delete", "disk", does="destroy", failing="Error deleting node rule")
+async def _delete(session: Session, client: Client, name: str) -> None:
+    """Delete a node rule, and release its holds."""
+    await client.node_rules.delete(name)
     session.console.output(f'Deleted node rule "{name}"')
 
 
 def _declare_budget(flags: Flags) -> None:
     flags.value("nodes", "<count>", "close at most so many; 0 for no limit", kind=int)
     flags.value("percent", "<share>", "at most this share of all nodes", kind=int)
-    flags.value("m", "<text>", "why, for the history", stored_as="history_reason")
 
 
 @command(
     "node rule budget",
-    "Show or replace the budget of all node rules together.",
-    "nodestate node rule budget -nodes 20 -percent 5",
-    shows_json=True,
+    "-nodes 20 -percent 5",
+    does="write",
+    json=True,
     flags=_declare_budget,
+    failing="Error setting the budget",
 )
-async def _budget(session: Session) -> None:
+async def _budget(session: Session, client: Client) -> None:
+    """Show or replace the budget of all node rules together."""
     nodes, percent = session.args.nodes, session.args.percent
     budget = Budget(nodes=nodes or 0, percent=percent or 0)
-    async with session.client() as client:
-        if nodes is None and percent is None:
-            with failing("Error querying the budget"):
-                budget = await client.node_rules.budget()
-        else:
-            with failing("Error setting the budget"):
-                await client.node_rules.set_budget(
-                    nodes=budget.nodes, percent=budget.percent
-                )
+    if nodes is None and percent is None:
+        with failing("Error querying the budget"):
+            budget = await client.node_rules.budget()
+    else:
+        await client.node_rules.set_budget(nodes=budget.nodes, percent=budget.percent)
     if not session.wrote_json(budget):
         session.console.output(f"Budget over all rules: {_budget_text(budget)}")
 
@@ -203,19 +184,18 @@ def _declare_test(flags: Flags) -> None:
 
 @command(
     "node rule test",
-    "Say from the history what a rule would have done; nothing is changed.",
-    "nodestate node rule test -since 7d disk.hcl",
-    arguments="<path>",
-    shows_json=True,
+    "-since 7d disk.hcl",
+    does="read",
+    asks="server",
+    json=True,
     flags=_declare_test,
+    failing="Error testing node rule",
 )
-async def _test(session: Session) -> None:
-    name, sent = read_rule(session)
+async def _test(session: Session, client: Client, path: str) -> None:
+    """Say from the history what a rule would have done; nothing is changed."""
+    name, sent = read_rule(session, path)
     since = rfc3339_flag(session, "since")
-    trial = await session.asked(
-        "Error testing node rule",
-        lambda client: client.node_rules.test(name, sent, since=since),
-    )
+    trial = await client.node_rules.test(name, sent, since=since)
     if session.wrote_json(trial):
         return
     console = session.console

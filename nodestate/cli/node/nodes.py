@@ -6,30 +6,20 @@ from typing import Any
 
 import msgspec
 
+from nodestate.cli.flags import Flags
 from nodestate.cli.job.work import allocation_table
-from nodestate.cli.lookup import (
-    find_node,
-    named_node,
-    newest_first,
-    one_node_id,
-)
+from nodestate.cli.lookup import find_node, newest_first, own_node_id
 from nodestate.cli.node.conditions import condition_table, troubles_of
 from nodestate.cli.node.devices import show_devices
 from nodestate.cli.node.holds import hold_table
 from nodestate.cli.node.node_choice import (
     NODES_OR_FILTER,
+    NodeName,
     check_choice,
     choose_nodes,
     declare_choice,
 )
-from nodestate.cli.session import (
-    CommandError,
-    Flags,
-    Session,
-    as_json,
-    command,
-    failing,
-)
+from nodestate.cli.session import CommandError, Session, as_json, command, failing
 from nodestate.cli.terminal import (
     columns,
     pairs,
@@ -81,37 +71,30 @@ def _declare(flags: Flags) -> None:
 
 @command(
     "node status",
-    "List all nodes, or show one by its id, an id prefix or its name.",
-    "nodestate node status f7476465",
-    arguments="[<node>]",
+    "f7476465",
+    does="read",
+    past=True,
     flags=_declare,
+    takes="either one or no arguments",
 )
-async def _status(session: Session) -> int:
-    arguments = session.args.arguments
-    if len(arguments) > 1:
-        raise session.refuse("This command takes either one or no arguments")
-    async with session.client() as client:
-        is_one = bool(arguments) or session.args.self
-        if session.args.watch:
-            return await (_watch_node if is_one else _watch_nodes)(session, client)
-        return await (_show_node if is_one else _list_nodes)(session, client)
-
-
-async def _watch_nodes(session: Session, client: Client) -> int:
-    # One node is enough: the index covers the whole table.
-    waits = [next_index(partial(client.nodes.list, per_page=1))]
-    if session.args.allocs:
-        waits.append(next_index(client.allocations.list))
-    return await watch(session, partial(_list_nodes, client=client), waits)
-
-
-async def _watch_node(session: Session, client: Client) -> int:
-    node_id = (await _find(session, client)).value.id
+async def _status(session: Session, client: Client, node: str | None = None) -> int:
+    """List all nodes, or show one by its id, an id prefix or its name."""
+    if node is None and not session.args.self:
+        if not session.args.watch:
+            return await _list_nodes(session, client)
+        # One node is enough: the index covers the whole table.
+        waits = [next_index(partial(client.nodes.list, per_page=1))]
+        if session.args.allocs:
+            waits.append(next_index(client.allocations.list))
+        return await watch(session, partial(_list_nodes, client=client), waits)
+    if not session.args.watch:
+        return await _show_node(session, client, node)
+    node_id = (await _find(session, client, node)).value.id
     waits = [
         next_index(partial(client.nodes.read, node_id)),
         next_index(partial(client.nodes.allocations, node_id)),
     ]
-    return await watch(session, partial(_show_node, client=client), waits)
+    return await watch(session, partial(_show_node, client=client, named=node), waits)
 
 
 async def _list_nodes(session: Session, client: Client) -> int:
@@ -185,19 +168,18 @@ def _next_page(session: Session, listed: Read[list[NodeStub]]) -> str:
     )
 
 
-async def _find(session: Session, client: Client) -> Read[Node]:
-    return await find_node(
-        client,
-        await named_node(session, client),
-        doing="Error querying node info",
-        verbose=session.args.verbose,
-        described_as="prefix",
-    )
+async def _find(session: Session, client: Client, named: str | None) -> Read[Node]:
+    if named is None or session.args.self:
+        named = await own_node_id(client)
+    with failing("Error querying node info"):
+        return await find_node(
+            client, named, verbose=session.args.verbose, described_as="prefix"
+        )
 
 
-async def _show_node(session: Session, client: Client) -> int:
+async def _show_node(session: Session, client: Client, named: str | None) -> int:
     args, console = session.args, session.console
-    found = await _find(session, client)
+    found = await _find(session, client, named)
     if session.wrote_json(found):
         return 0
     node = found.value
@@ -384,22 +366,22 @@ def _declare_register(flags: Flags) -> None:
 
 @command(
     "node register",
-    "Register a node as its agent would; without flags, this machine.",
-    "nodestate node register -name web1 -class large -attribute kernel.name=linux",
+    "-name web1 -class large -attribute kernel.name=linux",
+    does="write",
     flags=_declare_register,
+    failing=_REGISTERING,
 )
-async def _register(session: Session) -> int:
+async def _register(session: Session, client: Client) -> int:
+    """Register a node as its agent would; without flags, this machine."""
     nodes, is_batch = _nodes_to_register(session)
     secret_id = _given_secret_id(session)
     generated = [_ensure_secret(session, node, secret_id) for node in nodes]
-    async with session.client() as client:
-        with failing(_REGISTERING):
-            if is_batch:
-                batch = await client.agents.register_batch(nodes)
-                results = list(batch.results)
-            else:
-                written = await client.agents.register(nodes[0])
-                results = [_as_result(written, nodes[0])]
+    if is_batch:
+        batch = await client.agents.register_batch(nodes)
+        results = list(batch.results)
+    else:
+        written = await client.agents.register(nodes[0])
+        results = [_as_result(written, nodes[0])]
     if session.args.json:
         session.console.output(_register_json(results, generated, is_batch=is_batch))
     else:
@@ -525,26 +507,23 @@ def _declare_heartbeat(flags: Flags) -> None:
 
 @command(
     "node heartbeat",
-    "Send a heartbeat for a node, named by its full id.",
-    "nodestate node heartbeat -secret-id-file /opt/nomad/data/client/secret-id "
-    "f7476465-4d6e-c0de-26d0-e383c49be941",
-    arguments="<node>",
+    "-secret-id-file /opt/nomad/data/client/secret-id f7476465-4d6e-c0de-26d0-e383c49be941",
+    does="write",
+    asks="server",
     flags=_declare_heartbeat,
+    failing="Error sending heartbeat",
 )
-async def _heartbeat(session: Session) -> None:
-    node_id = one_node_id(session)
+async def _heartbeat(session: Session, client: Client, node: str) -> None:
+    """Send a heartbeat for a node, named by its full id."""
     secret_id = _given_secret_id(session)
     if not secret_id:
         raise session.refuse(
             f"The node's secret must be given by {SECRET_ID_VARIABLE} or -secret-id-file"
         )
-    written = await session.asked(
-        "Error sending heartbeat",
-        lambda client: client.agents.heartbeat(node_id, secret_id, session.args.status),
-    )
+    written = await client.agents.heartbeat(node, secret_id, session.args.status)
     if not session.wrote_json(written):
         ttl = format_duration(written.heartbeat_ttl)
-        session.console.output(f'Node "{node_id}" heartbeat accepted')
+        session.console.output(f'Node "{node}" heartbeat accepted')
         session.console.output(f"Heartbeat TTL = {ttl}")
 
 
@@ -562,49 +541,40 @@ def _declare_eligibility(flags: Flags) -> None:
 
 
 @command(
-    "node eligibility",
-    "Open nodes for new allocations, or close them.",
-    "nodestate node eligibility -disable f7476465",
-    arguments="<node>...",
-    flags=_declare_eligibility,
+    "node eligibility", "-disable f7476465", does="write", flags=_declare_eligibility
 )
-async def _set_eligibility(session: Session) -> int:
+async def _set_eligibility(session: Session, client: Client, *nodes: NodeName) -> None:
+    """Open nodes for new allocations, or close them."""
     args = session.args
     if args.enable == args.disable:
         raise session.refuse("Either the '-enable' or '-disable' flag must be set")
-    check_choice(session, "Node ID must be specified if -self isn't being used")
+    check_choice(session, nodes, "Node ID must be specified if -self isn't being used")
     doing = "Error updating scheduling eligibility"
     eligibility = ELIGIBLE if args.enable else INELIGIBLE
-    async with session.client() as client:
-        choice = await choose_nodes(session, client, doing)
-        if args.filter:
-            verb = "open" if args.enable else "close"
-            code = choice.confirm(verb, "Canceling eligibility toggle")
-            if code is not None:
-                return code
-        await choice.write(
-            doing,
-            lambda node: client.nodes.set_eligibility(
-                node.id, eligibility, reason=args.m or "", cas=args.cas
-            ),
-            f"scheduling eligibility set: {eligibility} for scheduling",
-        )
-    return 0
+    choice = await choose_nodes(session, client, nodes, doing)
+    if args.filter:
+        verb = "open" if args.enable else "close"
+        choice.confirm(verb, "Canceling eligibility toggle")
+    await choice.write(
+        doing,
+        lambda node: client.nodes.set_eligibility(
+            node.id, eligibility, reason=args.m or "", cas=args.cas
+        ),
+        f"scheduling eligibility set: {eligibility} for scheduling",
+    )
 
 
 @command(
     "node evaluate",
-    "Create evaluations for the jobs that concern a node.",
-    "nodestate node evaluate f7476465",
-    arguments="<node>",
-    shows_json=True,
+    "f7476465",
+    does="write",
+    json=True,
+    failing="Error evaluating node",
 )
-async def _evaluate(session: Session) -> None:
-    doing = "Error evaluating node"
-    async with session.client() as client:
-        found = await find_node(client, one_node_id(session), doing=doing)
-        with failing(doing):
-            written = await client.nodes.evaluate(found.value.id)
+async def _evaluate(session: Session, client: Client, node: str) -> None:
+    """Create evaluations for the jobs that concern a node."""
+    found = await find_node(client, node)
+    written = await client.nodes.evaluate(found.value.id)
     lines = [f'Node "{found.value.id}" evaluated']
     lines += [f'Created eval ID: "{eval_id}"' for eval_id in written.eval_ids or ()]
     if not written.eval_ids:
@@ -619,30 +589,19 @@ def _declare_purge(flags: Flags) -> None:
     flags.switch("json", "write the server's answer")
 
 
-@command(
-    "node purge",
-    "Remove nodes; one whose agent still runs registers again.",
-    "nodestate node purge -yes f7476465",
-    arguments="<node>...",
-    flags=_declare_purge,
-)
-async def _purge(session: Session) -> int:
+@command("node purge", "-yes f7476465", does="destroy", flags=_declare_purge)
+async def _purge(session: Session, client: Client, *nodes: NodeName) -> None:
+    """Remove nodes; one whose agent still runs registers again."""
     doing = "Error purging node"
-    check_choice(session, NODES_OR_FILTER)
+    check_choice(session, nodes, NODES_OR_FILTER)
     reason = session.args.m or ""
-    async with session.client() as client:
-        choice = await choose_nodes(session, client, doing)
-        code = choice.confirm("purge", "Canceling purge")
-        if code is not None:
-            return code
-        await choice.write(
-            doing,
-            lambda node: client.nodes.purge(
-                node.id, reason=reason, cas=session.args.cas
-            ),
-            "purged",
-        )
-    return 0
+    choice = await choose_nodes(session, client, nodes, doing)
+    choice.confirm("purge", "Canceling purge")
+    await choice.write(
+        doing,
+        lambda node: client.nodes.purge(node.id, reason=reason, cas=session.args.cas),
+        "purged",
+    )
 
 
 def _report(session: Session, written: NodeWritten, text: str) -> None:

@@ -24,12 +24,11 @@ _OF_SERVERS: Final = frozenset(
 )
 
 
-def read_rule(session: Session) -> tuple[str, Sent]:
-    """Return the name and the JSON of the rule that the command names; servers validate it.
+def read_rule(session: Session, path: str) -> tuple[str, Sent]:
+    """Return the name and the JSON of the rule in a file; servers validate it.
 
     The name is that of `-name`, else the one in the file, else the file's own.
     """
-    path = session.one_argument("path")
     sent: Sent = read_specification(session, path, dict, _rule)
     of_file = "" if path == STANDARD_INPUT else PurePath(path).name.partition(".")[0]
     name = session.args.name or value_at(sent, "Name") or of_file

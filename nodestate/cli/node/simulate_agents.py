@@ -15,11 +15,11 @@ from nodestate.agents.fates import Behaviour, Span
 from nodestate.agents.fleet import AgentFleet, FleetCounts, connections_needed
 from nodestate.agents.identities import NODES_MAX, FleetSpec
 from nodestate.agents.rpc import RpcLink
+from nodestate.cli.flags import Flags
 from nodestate.cli.node.device_flags import declare_devices, read_devices
 from nodestate.cli.session import (
     EXIT_FAILED,
     EXIT_OK,
-    Flags,
     Session,
     as_json,
     command,
@@ -132,12 +132,13 @@ def _declare(flags: Flags) -> None:
 
 @command(
     "simulate-agents",
-    "Simulate many nodes and their tasks in one process.",
-    "nodestate simulate-agents -nodes 500 -seed 7 -lose 20 -lose-after 1m",
+    "-nodes 500 -seed 7 -lose 20 -lose-after 1m",
+    does="write",
+    asks="server",
     flags=_declare,
 )
 def _simulate(session: Session) -> int:
-    """Validate the flags, then run the fleet on uvloop."""
+    """Simulate many nodes and their tasks in one process."""
     _check(session)
     rpc = _rpc_links(session)
     fleet = AgentFleet(

@@ -17,9 +17,10 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from nodestate.cli.lookup import agreement, find_node
+from nodestate.cli.flags import Flags
+from nodestate.cli.lookup import confirm, find_node
 from nodestate.cli.node.holds import duration_ns
-from nodestate.cli.node.node_choice import NODES_OR_FILTER
+from nodestate.cli.node.node_choice import NODES_OR_FILTER, NodeName
 from nodestate.cli.node.previews import lacks
 from nodestate.cli.roll.roll_program import (
     PLACEHOLDER,
@@ -46,7 +47,6 @@ from nodestate.cli.session import (
     EXIT_FAILED,
     EXIT_OK,
     CommandError,
-    Flags,
     Session,
     command,
     failing,
@@ -107,44 +107,40 @@ def _declare(flags: Flags) -> None:
 
 @command(
     "node roll",
-    "Drain nodes in turn, run a command for each, and open it when it is back.",
-    "nodestate node roll -filter 'Meta.rack == \"r1\"' -parallel 2 -- ./reboot {}",
-    arguments="<node>...",
+    "-filter 'Meta.rack == \"r1\"' -parallel 2 -- ./reboot {}",
+    does="destroy",
     flags=_declare,
+    failing=_DOING,
 )
-async def _roll(session: Session) -> int:
-    _check_flags(session)
-    options, console = _options(session), session.console
-    async with session.client() as client:
-        skipped = [
-            await find_node(client, one, doing=_DOING) for one in session.args.skip
-        ]
-        options = replace(options, skipped=frozenset(one.value.id for one in skipped))
-        survey = await _survey(session, client, options)
-        console.output(_headline(survey, options))
-        if session.args.plan:
-            return await _show_plan(session, client, survey, options)
-        _check_last_run(session, survey, options)
-        if obstacle := _obstacle(survey, options):
-            raise CommandError(obstacle)
-        if not session.args.yes:
-            console.output(f"\n{_table(survey)}\n")
-            doing = f"roll {counted(len(survey.left), 'node')}"
-            if (code := agreement(session, doing, "Canceling roll")) is not None:
-                return code
-            # The answer may have taken long, and another run may have gone on meanwhile.
-            if (await _survey(session, client, options)).held != survey.held:
-                raise CommandError("The holds of the roll have changed meanwhile")
-        if survey.held and not session.args.m:
-            holds = survey.fleet[next(iter(survey.held))].holds
-            reason = next(one.reason for one in holds if one.owner == options.owner)
-            options = replace(options, reason=reason)
-        roll = Roll(session, client, options, survey.targets, survey.held, survey.done)
-        try:
-            await roll.run()
-        except asyncio.CancelledError:
-            console.error(f"Interrupted\n{_way_on(roll, options)}")
-            raise
+async def _roll(session: Session, client: Client, *nodes: NodeName) -> int:
+    """Drain nodes in turn, run a command for each, and open it when it is back."""
+    _check_flags(session, nodes)
+    options, console = _options(session, nodes), session.console
+    skipped = [await find_node(client, one) for one in session.args.skip]
+    options = replace(options, skipped=frozenset(one.value.id for one in skipped))
+    survey = await _survey(session, client, nodes, options)
+    console.output(_headline(survey, options))
+    if session.args.plan:
+        return await _show_plan(session, client, survey, options)
+    _check_last_run(session, survey, options)
+    if obstacle := _obstacle(survey, options):
+        raise CommandError(obstacle)
+    if not session.args.yes:
+        console.output(f"\n{_table(survey)}\n")
+        confirm(session, f"roll {counted(len(survey.left), 'node')}", "Canceling roll")
+        # The answer may have taken long, and another run may have gone on meanwhile.
+        if (await _survey(session, client, nodes, options)).held != survey.held:
+            raise CommandError("The holds of the roll have changed meanwhile")
+    if survey.held and not session.args.m:
+        holds = survey.fleet[next(iter(survey.held))].holds
+        reason = next(one.reason for one in holds if one.owner == options.owner)
+        options = replace(options, reason=reason)
+    roll = Roll(session, client, options, survey.targets, survey.held, survey.done)
+    try:
+        await roll.run()
+    except asyncio.CancelledError:
+        console.error(f"Interrupted\n{_way_on(roll, options)}")
+        raise
     if roll.failures:
         reasons = [f"Roll stopped: {text}" for text in dict.fromkeys(roll.failures)]
         raise CommandError("\n".join([*reasons, _way_on(roll, options)]))
@@ -152,11 +148,11 @@ async def _roll(session: Session) -> int:
     return EXIT_OK
 
 
-def _check_flags(session: Session) -> None:
+def _check_flags(session: Session, nodes: Sequence[str]) -> None:
     args = session.args
     if not args.program:
         raise session.refuse("The command for each node goes behind --")
-    if bool(args.filter) == bool(args.arguments):
+    if bool(args.filter) == bool(nodes):
         raise session.refuse(NODES_OR_FILTER)
     program, *words = args.program
     # Without one, `-- reboot` would reboot this machine.
@@ -175,9 +171,9 @@ def _check_flags(session: Session) -> None:
         raise CommandError(f'The command "{program}" is not found, or not executable')
 
 
-def _options(session: Session) -> Options:
+def _options(session: Session, nodes: Sequence[str]) -> Options:
     args = session.args
-    choice = _digest([args.filter or "", *args.arguments])
+    choice = _digest([args.filter or "", *nodes])
     return Options(
         owner=args.owner or f"roll-{_digest([choice, *args.program])}",
         choice=choice,
@@ -219,22 +215,21 @@ class _Survey(msgspec.Struct, frozen=True, kw_only=True):
     done: Sequence[Target]
 
 
-async def _survey(session: Session, client: Client, options: Options) -> _Survey:
+async def _survey(
+    session: Session, client: Client, nodes: Sequence[str], options: Options
+) -> _Survey:
     args = session.args
-    with failing(_DOING):
-        if args.filter:
-            # Not by name: the command may change it, and new nodes have to come last.
-            places = {
-                one.id: f"{one.create_index:020d} {one.id}"
-                for one in await client.nodes.list(FRESH, filter=args.filter)
-            }
-        else:
-            named = [
-                await find_node(client, one, doing=_DOING) for one in args.arguments
-            ]
-            ids = dict.fromkeys(one.value.id for one in named)
-            places = {id_: f"{number:09d}" for number, id_ in enumerate(ids)}
-        fleet = {one.id: one for one in await client.nodes.list(FRESH)}
+    if args.filter:
+        # Not by name: the command may change it, and new nodes have to come last.
+        places = {
+            one.id: f"{one.create_index:020d} {one.id}"
+            for one in await client.nodes.list(FRESH, filter=args.filter)
+        }
+    else:
+        named = [await find_node(client, one) for one in nodes]
+        ids = dict.fromkeys(one.value.id for one in named)
+        places = {id_: f"{number:09d}" for number, id_ in enumerate(ids)}
+    fleet = {one.id: one for one in await client.nodes.list(FRESH)}
     held = _progress_by_node(fleet, options)
     if not (places or held):
         raise CommandError("No nodes match the filter")

@@ -1,0 +1,69 @@
+"""Find a command in the source text, so that only its own module has to be imported.
+
+Importing every module would take longer than most commands run.
+"""
+
+import re
+from collections.abc import Mapping, Sequence
+from functools import cache
+from importlib import import_module
+from pathlib import Path
+from typing import Final
+
+from nodestate import cli
+from nodestate.cli.nomad_commands import spelled_out
+from nodestate.cli.session import DECLARED, Command
+
+_DECLARATION: Final = re.compile(rb'\n@command\(\s*(?:"([^"]+)")?')
+_LISTED_FIRST: Final = (
+    "cluster/up", "cluster/agent", "node/nodes", "node/node_agent", "node/join_tokens",
+    "node/metadata", "node/node_pools", "node/node_rules", "node/drains", "node/holds",
+    "node/conditions", "roll/roll", "job/jobs", "job/batch", "job/erasures", "job/restarts",
+    "job/starts", "job/scaling", "job/deployments", "job/work", "job/tasks", "job/shell",
+    "job/evaluations", "cluster/any_status", "cluster/history", "job/services",
+    "access/namespaces", "access/variables", "access/locks", "access/acl",
+    "cluster/operator", "cluster/doctor", "cluster/root_keys", "cluster/importing",
+    "cluster/requests", "cluster/figures", "cluster/folders", "cluster/tls",
+    "node/simulate_agents", "cluster/page", "completion",
+)  # fmt: skip
+"""The order of the help. A file needs no entry here: other files follow, by their names."""
+
+
+def find(arguments: Sequence[str]) -> tuple[Command | None, Sequence[str]]:
+    """Return the command that the first words name, if any, and the remaining words."""
+    arguments = spelled_out(arguments)
+    named = [one for one in _files() if one.split() == [*arguments[: len(one.split())]]]
+    if not named:
+        return None, arguments
+    words = max(named, key=len)
+    return _load(words), arguments[len(words.split()) :]
+
+
+def all_commands(noun: str = "") -> Mapping[str, Command]:
+    """Return every command, or those with this first word, in the order of the help."""
+    return {one: _load(one) for one in _files() if noun in {"", one.split()[0]}}
+
+
+def _load(words: str) -> Command:
+    import_module(f"nodestate.cli.{_files()[words].replace('/', '.')}")
+    return DECLARED[words]
+
+
+@cache
+def _files() -> Mapping[str, str]:
+    """Return the file of each command, such as `node/nodes`, by the command's words."""
+    paths = {
+        path.relative_to(root).as_posix().removesuffix(".py"): path
+        for root in cli.__path__
+        for path in sorted(Path(root).rglob("[a-z]*.py"))
+    }
+    files: dict[str, str] = {}
+    for file in dict.fromkeys([*_LISTED_FIRST, *paths]):
+        for found in _DECLARATION.findall(
+            paths[file].read_bytes() if file in paths else b""
+        ):
+            words = found.decode()
+            assert words, f"{file}: @command must begin with a text in double quotes"
+            assert words not in files, f"{file}: '{words}' is declared twice"
+            files[words] = file
+    return files

@@ -1,0 +1,142 @@
+"""The hint below an error: what to try next, by what went wrong."""
+
+from typing import Final
+
+from nodestate.cli.catalog import all_commands
+from nodestate.cli.session import DECLARED, NAME_NAMESPACE, CommandError, Session
+from nodestate.errors import (
+    NodestateError,
+    OutcomeUnknownError,
+    ResponseError,
+    UnreachableError,
+)
+
+NO_SERVER: Final = (
+    "'nodestate up' starts servers here; -address or NODESTATE_ADDR names another"
+)
+PAGE_ADDRESS: Final = (
+    "that is the address of the web page: leave out /ui and what follows"
+)
+OTHER_PORT: Final = "this may be the port for peers or agents: the one for HTTP is wanted, 4646 by default"
+NOT_TRUSTED: Final = (
+    "-ca-cert or NODESTATE_CACERT names the file of the CA that vouches for the server"
+)
+OTHER_NAME: Final = (
+    "-tls-server-name or NODESTATE_TLS_SERVER_NAME gives the name in its certificate"
+)
+NO_TLS: Final = "the server speaks plain HTTP: its address begins with http://"
+MAYBE_TLS: Final = "if the server has TLS, its address begins with https://"
+MAYBE_CLIENT_CERT: Final = (
+    "if the server wants to see a certificate, -client-cert and -client-key show one"
+)
+NO_LEADER: Final = (
+    "the servers elect a leader within seconds, if a majority of them runs; "
+    "'nodestate operator raft list-peers -stale' names them"
+)
+BAD_TOKEN: Final = "-token or NODESTATE_TOKEN gives the Secret ID of one that is valid"  # noqa: S105  a text
+NEW_JOIN_TOKEN: Final = "'nodestate node join-token create' makes a new join token"  # noqa: S105  a text
+NO_ACLS: Final = (
+    "acl_enabled = true in the settings of every server turns ACLs on; "
+    "until then no token is needed"
+)
+TOO_BUSY: Final = "try again in a moment; the text says what there is too much of"
+
+_BAD_FILTER: Final = "failed to read filter expression: "
+
+
+def explain(session: Session, error: CommandError) -> tuple[str, str]:
+    """Return an error's text and hint; of several addresses, by the most telling one."""
+    text, cause = str(error), error.__cause__
+    said = {address: str(one) for address, one in session.failures.items()}
+    if len(said) > 1 and str(cause) in said.values():
+        answers = (
+            one for one in session.failures.values() if isinstance(one, ResponseError)
+        )
+        if isinstance(cause, UnreachableError):
+            telling = next(answers, cause)
+            text, cause = text.replace(str(cause), str(telling)), telling
+        text += "".join(f"\n  {address}: {one}" for address, one in said.items())
+    if isinstance(cause, ResponseError) and _BAD_FILTER in cause.text:
+        text = f"Invalid filter: {cause.text.partition(_BAD_FILTER)[2]}"
+    hint = error.hint or advice(cause, session.command)
+    if isinstance(cause, NodestateError) and any(
+        "/ui/" in f"{address.partition('//')[2] or address}/".replace("#", "/")
+        for address in session.setting("address", "ADDR").split(",")
+    ):
+        hint = PAGE_ADDRESS
+    return text, hint
+
+
+def advice(error: BaseException | None, command: str) -> str:
+    """Return a hint for an error, or "" if there is none."""
+    match error:
+        case UnreachableError():
+            return _connection_hint(str(error))
+        case OutcomeUnknownError():
+            return _unknown_outcome_hint(command)
+        case ResponseError():
+            return _response_hint(error, command)
+        case NodestateError() | _:
+            return ""
+
+
+def _connection_hint(text: str) -> str:
+    if "certificate is not valid for" in text:
+        return OTHER_NAME
+    if "CERTIFICATE" in text.upper():
+        return NOT_TRUSTED
+    if "wrong version number" in text:
+        return NO_TLS
+    if "disconnected" in text:
+        return (
+            MAYBE_CLIENT_CERT if "https://" in text else f"{MAYBE_TLS}; or {OTHER_PORT}"
+        )
+    if any(
+        sign in text for sign in ("reset by peer", "Bad status line", "Expected HTTP/")
+    ):
+        return OTHER_PORT
+    return NO_SERVER
+
+
+def _response_hint(error: ResponseError, command: str) -> str:
+    if error.outcome == "unknown":
+        return _unknown_outcome_hint(command)
+    if error.status == 403 and "join token" in error.text:
+        return NEW_JOIN_TOKEN
+    if error.status == 403:
+        return BAD_TOKEN if "token" in error.text else _permission_hint(error.need)
+    if error.status == 503 and "leader" in error.text:
+        takes_stale = command in DECLARED and DECLARED[command].takes_stale
+        return f"{NO_LEADER}; -stale reads without one" if takes_stale else NO_LEADER
+    if error.status == 429 or error.text.startswith("too m"):
+        return TOO_BUSY
+    if error.text.startswith("namespace must be one"):
+        return NAME_NAMESPACE
+    if "UUID" in error.text:
+        return (
+            f"an id is wanted, or the start of one: 'nodestate {_listing(command)}' "
+            "lists them"
+        )
+    return NO_ACLS if "ACL support disabled" in error.text else ""
+
+
+def _permission_hint(need: str) -> str:
+    what = f"this takes {need}" if need else "the token does not allow this"
+    return (
+        f"{what}; -token or NODESTATE_TOKEN gives the Secret ID of a token that has it"
+    )
+
+
+def _unknown_outcome_hint(command: str) -> str:
+    return (
+        f"look with 'nodestate {_listing(command)}' whether it was done before you "
+        "repeat it"
+    )
+
+
+def _listing(command: str) -> str:
+    """Return the command that lists what `command` changes, by the longest `lists`."""
+    words = command.split()
+    lists = {one.lists: one.words for one in all_commands(words[0]).values()}
+    groups = (" ".join(words[:length]) for length in range(len(words), 0, -1))
+    return next((lists[group] for group in groups if group in lists), "node status")
