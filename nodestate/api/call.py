@@ -40,13 +40,7 @@ from nodestate.api.shapes import (
 from nodestate.api.view import Sees, View
 from nodestate.calls.caller import Backend, Caller
 from nodestate.calls.changes import Interest
-from nodestate.calls.options import (
-    ALL_NAMESPACES,
-    STALE_READ,
-    Query,
-    ReadOptions,
-    parse_boolean,
-)
+from nodestate.calls.options import ALL_NAMESPACES, STALE_READ, Query, ReadOptions
 from nodestate.calls.permissions import Need
 from nodestate.calls.problems import Problem, ProblemError, too_many
 from nodestate.calls.waiting import (
@@ -67,7 +61,7 @@ from nodestate.model.decoding import fit, unused_keys
 from nodestate.model.job import Job, JobKey
 from nodestate.model.node import NodeKey
 from nodestate.model.outcome import Accepted, IdempotencyKey
-from nodestate.model.text import NO_TIME, excerpt
+from nodestate.model.text import NO_TIME, excerpt, parse_bool
 from nodestate.query.filters import Filter, compile_filter
 from nodestate.query.paging import parse_per_page
 from nodestate.tls.contexts import Holder, holder_of
@@ -273,7 +267,7 @@ class HttpCall(Caller):
 
     def lenient_flag(self, name: str) -> bool:
         """Return a flag that releases ignored: a wrong value is a warning, not an error."""
-        value = parse_boolean(self.query.get(name, "") or "false")
+        value = parse_bool(self.query.get(name, "") or "false")
         if value is None:
             self.warn(f"{no_effect('parameter', name)} unless it is true or false")
         return bool(value)

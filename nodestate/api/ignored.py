@@ -12,7 +12,8 @@ from typing import Final
 from nodestate.api.call import HttpCall, no_effect
 from nodestate.api.request import parse_query
 from nodestate.api.route import WARNING, Route
-from nodestate.calls.options import Query, parse_boolean
+from nodestate.calls.options import Query
+from nodestate.model.text import parse_bool
 
 WARNINGS_MAX: Final = 10
 """Warnings in one answer; further ones are only counted."""
@@ -77,7 +78,7 @@ class ParameterCheck:
             elif name == "region":
                 if value not in {"", self._region}:
                     yield no_effect("parameter", name)
-            elif parse_boolean(value) is not False:
+            elif parse_bool(value) is not False:
                 yield no_effect("parameter", name)
         if query_text.count("&") >= len(query):
             yield from _dropped_pairs(query, query_text)

@@ -22,7 +22,6 @@ from nodestate.calls.options import (
     PLAIN_READ,
     Query,
     ReadOptions,
-    parse_boolean,
 )
 from nodestate.calls.problems import Problem, ProblemError, too_large
 from nodestate.config.settings import CONSISTENT_READS, ServerConfig
@@ -30,7 +29,7 @@ from nodestate.errors import RequestError
 from nodestate.model.decoding import misfit_text
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.job import DEFAULT_NAMESPACE
-from nodestate.model.text import SHOWN_MAX, excerpt, parse_duration_ns
+from nodestate.model.text import SHOWN_MAX, excerpt, parse_bool, parse_duration_ns
 from nodestate.texts import BYTE_ORDER_MARK, is_utf16, json_misfit
 from nodestate.wire.nodes import REASON_CHARACTERS_MAX
 
@@ -85,7 +84,7 @@ def read_flag(query: Query, name: str) -> bool:
     text = query.get(name)
     if text is None:
         return False
-    value = True if text == "" else parse_boolean(text)
+    value = True if text == "" else parse_bool(text)
     if value is None:
         raise RequestError(
             f"Expect `true` or `false` for `{name}` query string parameter"
@@ -96,7 +95,7 @@ def read_flag(query: Query, name: str) -> bool:
 def read_field_flag(query: Query, name: str) -> bool:
     """Return a flag of the node list, such as `resources`; empty means false."""
     text = query.get(name, "")
-    value = parse_boolean(text) if text else False
+    value = parse_bool(text) if text else False
     if value is None:
         raise RequestError(
             f'Failed to parse node list fields: Failed to parse value of "{name}" '
@@ -108,7 +107,7 @@ def read_field_flag(query: Query, name: str) -> bool:
 def read_word_flag(query: Query, name: str) -> bool:
     """Return a flag of the job endpoints; empty means false."""
     text = query.get(name, "")
-    value = parse_boolean(text) if text else False
+    value = parse_bool(text) if text else False
     if value is None:
         raise RequestError(
             f'Failed to parse value of "{name}" ({text[:SHOWN_MAX]}) as a bool: '

@@ -14,7 +14,6 @@ from typing import Any, Final
 
 from nodestate.acl.tasks import awaits_admission, is_task_token
 from nodestate.calls.caller import LEADER_POLL_S, Caller
-from nodestate.calls.options import parse_boolean
 from nodestate.calls.permissions import NODE_READ_OR_AGENT, NODE_WRITE, Need
 from nodestate.calls.problems import (
     NO_LEADER,
@@ -28,19 +27,13 @@ from nodestate.calls.waiting import (
     wait_until_linearizable,
     wait_until_recovered,
 )
-from nodestate.errors import (
-    NoLeaderError,
-    OutcomeUnknownError,
-    PermissionDeniedError,
-)
+from nodestate.errors import NoLeaderError, OutcomeUnknownError, PermissionDeniedError
 from nodestate.fsm.state import State
-from nodestate.model.acl import (
-    canonical_uuid,
-    secret_digest,
-)
+from nodestate.model.acl import canonical_uuid, secret_digest
 from nodestate.model.command import SERVER, BootstrapByDigest
 from nodestate.model.node import NodeKey
 from nodestate.model.outcome import Refused
+from nodestate.model.text import parse_bool
 
 FRESH_S_MAX: Final = 1.0
 """How long a refusal may wait for this server to catch up with the leader."""
@@ -144,7 +137,7 @@ def _may_be_stale(call: Caller) -> bool:
     if not call.is_reading():
         return False
     word = call.query.get("stale")
-    return word is not None and (word == "" or parse_boolean(word) is True)
+    return word is not None and (word == "" or parse_bool(word) is True)
 
 
 async def _is_made_fresh(call: Caller) -> bool:

@@ -8,8 +8,6 @@ import msgspec
 NO_SUCH_REGION: Final = "No path to region"
 ALL_NAMESPACES: Final = "*"
 
-_TRUE: Final = frozenset({"1", "t", "T", "TRUE", "true", "True"})
-_FALSE: Final = frozenset({"0", "f", "F", "FALSE", "false", "False"})
 
 Query = Mapping[str, str]
 NO_QUERY: Final[Query] = {}
@@ -30,10 +28,3 @@ class ReadOptions(msgspec.Struct, frozen=True):
 PLAIN_READ: Final = ReadOptions()
 CONSISTENT_READ: Final = ReadOptions(is_consistent=True)
 STALE_READ: Final = ReadOptions(is_stale=True)
-
-
-def parse_boolean(text: str) -> bool | None:
-    """Parse a boolean as Go does; `None` if the text is not a boolean."""
-    if text in _TRUE:
-        return True
-    return False if text in _FALSE else None

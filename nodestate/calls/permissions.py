@@ -41,9 +41,10 @@ from nodestate.acl.policies import (
     Policy,
     Rule,
 )
-from nodestate.calls.options import ALL_NAMESPACES, Query, parse_boolean
+from nodestate.calls.options import ALL_NAMESPACES, Query
 from nodestate.errors import PermissionDeniedError
 from nodestate.model.job import DEFAULT_NAMESPACE
+from nodestate.model.text import parse_bool
 from nodestate.model.variable import VariableKey
 
 
@@ -223,7 +224,7 @@ JOB_DEREGISTER: Final = Need(
     lambda permissions, query: _is_allowed(
         permissions,
         query,
-        PURGE_JOB if parse_boolean(query.get("purge", "")) else DEREGISTER_JOB,
+        PURGE_JOB if parse_bool(query.get("purge", "")) else DEREGISTER_JOB,
     ),
 )
 DEPLOYMENT_CHANGE: Final = Need(

@@ -14,6 +14,7 @@ from typing import Final
 from nodestate.jobspec.constraints import Matcher, holds, is_interpolated
 from nodestate.model.job import Affinity, Constraint
 from nodestate.model.node import DeviceAttribute, DeviceResource
+from nodestate.model.text import parse_bool
 
 IDS: Final = "${device.ids}"
 
@@ -48,10 +49,6 @@ _QUANTITY: Final = re.compile(
     r"|(?P<real>[+-]?(?:[0-9]{1,64}(?:\.[0-9]{0,64})?|\.[0-9]{1,64})(?:[eE][+-]?[0-9]{1,2})?))"
     rf"(?:\s*(?P<unit>{'|'.join(UNITS)}))?"
 )
-_TRUTHS: Final = {
-    **dict.fromkeys(("t", "T", "true", "True", "TRUE"), True),
-    **dict.fromkeys(("f", "F", "false", "False", "FALSE"), False),
-}
 _UNEQUAL: Final = ("!=", "not")
 _COMPARISONS: Final[dict[str, Callable[[int, int], bool]]] = {
     **dict.fromkeys(("=", "==", "is"), operator.eq),
@@ -71,8 +68,8 @@ def parse_attribute(text: str) -> DeviceAttribute:
         if found["whole"]:
             return DeviceAttribute(int_=int(found["whole"]), unit=unit)
         return DeviceAttribute(float_=float(found["real"]), unit=unit)
-    if text in _TRUTHS:
-        return DeviceAttribute(bool_=_TRUTHS[text])
+    if (truth := parse_bool(text)) is not None:
+        return DeviceAttribute(bool_=truth)
     return DeviceAttribute(string=text)
 
 

@@ -55,6 +55,7 @@ from nodestate.model.node import (
     NodeKey,
     Port,
 )
+from nodestate.model.text import parse_bool
 from nodestate.planning.devices import DeviceNeeds, Offers
 from nodestate.planning.occupancy import Occupancy, Tally
 from nodestate.planning.ports import host_addresses
@@ -379,7 +380,6 @@ MISSING_NETWORK: Final = "missing network"
 UINT64_DIGITS: Final = 20
 PROPERTY_COUNT_DEFAULT: Final = 1
 
-_TRUE_TEXTS: Final = frozenset({"1", "t", "T", "TRUE", "true", "True"})
 _DISTINCT: Final = frozenset({DISTINCT_HOSTS, DISTINCT_PROPERTY})
 
 
@@ -481,7 +481,7 @@ def has_driver(node: Node, name: str) -> bool:
     driver = (node.drivers or {}).get(name)
     if driver is not None:
         return driver.detected and driver.healthy
-    return (node.attributes or {}).get(f"driver.{name}") in _TRUE_TEXTS
+    return bool(parse_bool((node.attributes or {}).get(f"driver.{name}", "")))
 
 
 def _volume_requirements(group: TaskGroup) -> Iterator[Requirement]:

@@ -25,7 +25,7 @@ from msgspec.structs import replace
 
 from nodestate.errors import RequestError
 from nodestate.model.node import Node
-from nodestate.model.text import SHOWN_MAX, Timestamp, format_rfc3339
+from nodestate.model.text import SHOWN_MAX, Timestamp, format_rfc3339, parse_bool
 from nodestate.query.tree import (
     AllOf,
     AnyOf,
@@ -226,8 +226,6 @@ FILTERS_KEPT_MAX: Final = 256
 VALUES_KEPT_MAX: Final = 256
 """Cached results per regular expression."""
 
-_TRUE: Final = frozenset({"1", "t", "T", "TRUE", "true", "True"})
-_FALSE: Final = frozenset({"0", "f", "F", "FALSE", "false", "False"})
 
 _COMPARED: Final = frozenset(
     {ValueKind.TEXT, ValueKind.BOOLEAN, ValueKind.WHOLE_NUMBER, ValueKind.NUMBER}
@@ -423,8 +421,8 @@ def _wanted(selector: Selector, text: str) -> object:
         case ValueKind.TEXT:
             return text
         case ValueKind.BOOLEAN:
-            if text in _TRUE or text in _FALSE:
-                return text in _TRUE
+            if (truth := parse_bool(text)) is not None:
+                return truth
         case ValueKind.WHOLE_NUMBER | ValueKind.NUMBER:
             try:
                 return (

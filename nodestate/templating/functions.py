@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any, Final
 
+from nodestate.model.text import parse_bool
 from nodestate.templating import patterns
 from nodestate.templating.calls import ANY, INT, STRING, Context, Function
 from nodestate.templating.json_text import from_json, to_json
@@ -45,9 +46,6 @@ _SPACES: Final = "\t\n\v\f\r \x85\xa0\u1680\u2028\u2029\u202f\u205f\u3000" + "".
     map(chr, range(0x2000, 0x200B))
 )
 _INSIDE_WORDS: Final = "'.:\xb7\u2018\u2019\u2024\u2027"
-_TRUTHS: Final = dict.fromkeys(b"1 t T TRUE true True".split(), True) | dict.fromkeys(
-    [b"", *b"0 f F FALSE false False".split()], False
-)
 _INTEGER: Final = re.compile(rb"([-+]?)(?=[0-9])0*+([0-9]{0,20})")
 _FLOAT: Final = re.compile(
     rb"[-+]?(?:(?:[0-9]++\.?[0-9]*+|\.[0-9]++)(?:e[-+]?[0-9]++)?|(inf|infinity))|(nan)",
@@ -246,9 +244,9 @@ def _from_base64(string: bytes, last_two: bytes) -> bytes:
 
 
 def _parse_bool(string: bytes) -> bool:
-    if string not in _TRUTHS:
+    if (truth := parse_bool(string.decode("latin-1") or "false")) is None:
         raise EvaluationError("the text is neither true nor false")
-    return _TRUTHS[string]
+    return truth
 
 
 def _parse_integer(string: bytes, *, is_signed: bool = True) -> int:

@@ -19,7 +19,6 @@ from nodestate.api.request import (
     parse_read_options,
     read_namespace,
 )
-from nodestate.calls.options import parse_boolean
 from nodestate.calls.problems import ProblemError
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import RequestError
@@ -37,7 +36,7 @@ from nodestate.model.node import (
     Record,
     ReservedResources,
 )
-from nodestate.model.text import NO_TIME, Timestamp, parse_duration_ns
+from nodestate.model.text import NO_TIME, Timestamp, parse_bool, parse_duration_ns
 from nodestate.wire.acl import PolicySent, RoleSent, TokenSent
 from nodestate.wire.nodes import DrainSent, EligibilitySent, HeartbeatSent, PoolSent
 from nodestate.wire.operator import AutopilotSent, SchedulerConfiguration
@@ -84,7 +83,7 @@ def test_no_query_is_too_odd(text):
     ],
 )
 def test_boolean_words(text, value):
-    assert parse_boolean(text) is value
+    assert parse_bool(text) is value
 
 
 @pytest.mark.parametrize(

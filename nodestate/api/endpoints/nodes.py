@@ -36,7 +36,7 @@ from nodestate.api.route import (
 )
 from nodestate.api.shapes import describe_update, encode, encode_node, encode_stub
 from nodestate.calls.agents import eligibility_of
-from nodestate.calls.options import ReadOptions, parse_boolean
+from nodestate.calls.options import ReadOptions
 from nodestate.calls.permissions import (
     NODE_READ,
     NODE_READ_OR_AGENT,
@@ -60,7 +60,7 @@ from nodestate.model.decoding import misfit_text
 from nodestate.model.node import ELIGIBLE, INELIGIBLE, DrainStrategy, Node, NodeKey
 from nodestate.model.node_id import node_key, node_key_prefix
 from nodestate.model.outcome import NODE_CHANGED, NODE_NOT_FOUND
-from nodestate.model.text import SHOWN_MAX, quoted
+from nodestate.model.text import SHOWN_MAX, parse_bool, quoted
 from nodestate.query.paging import parse_token
 from nodestate.watch import record_key
 from nodestate.wire.nodes import (
@@ -264,7 +264,7 @@ def _drain_by_parameter(text: str) -> DrainSent | None:
     """Return the drain that `?enable=` asks for in place of a body; `None` without it."""
     if not text:
         return None
-    is_enabled = parse_boolean(text)
+    is_enabled = parse_bool(text)
     if is_enabled is None:
         raise RequestError(INVALID_ENABLE)
     if is_enabled:

@@ -35,20 +35,17 @@ from nodestate.api.route import (
 )
 from nodestate.api.shapes import encode
 from nodestate.calls.caller import ask_leader
-from nodestate.calls.options import Query, parse_boolean
+from nodestate.calls.options import Query
 from nodestate.calls.permissions import AGENT_READ, AGENT_WRITE, NODE_READ, OPEN
 from nodestate.calls.problems import Problem, ProblemError, too_many
 from nodestate.calls.waiting import is_fresh
 from nodestate.config.settings import LOG_LEVELS, ServerConfig, split_address
-from nodestate.errors import (
-    PermissionDeniedError,
-    RequestError,
-)
+from nodestate.errors import PermissionDeniedError, RequestError
 from nodestate.fsm.state import ACL_TOKENS
 from nodestate.logs import LISTENERS_MAX, Listener
 from nodestate.model.node import Record
 from nodestate.model.outcome import ReadTroubles, Trouble, TroublesAnswer
-from nodestate.model.text import NANOSECONDS, format_duration
+from nodestate.model.text import NANOSECONDS, format_duration, parse_bool
 from nodestate.model.versions import LATEST_VERSION
 from nodestate.ports import (
     UNKNOWN_RELEASE,
@@ -512,7 +509,7 @@ async def stream_log(call: HttpCall) -> Reply:
 
 def _read_option(query: Query, name: str, title: str) -> bool:
     text = query.get(name, "")
-    value = parse_boolean(text) if text else False
+    value = parse_bool(text) if text else False
     if value is None:
         raise RequestError(f"Unknown option for {title}: {text[:MONITOR_NAME_MAX]}")
     return value
