@@ -12,6 +12,7 @@ from typing import Any, Final, NoReturn
 
 from typing_extensions import override
 
+from nodestate.cli.times import days_as_hours
 from nodestate.model.text import parse_bool
 
 _HELP: Final = frozenset({"h", "help"})
@@ -106,6 +107,23 @@ class Flags:
             default=default,
             help=text,
             dest=stored_as,
+        )
+
+    def duration(
+        self,
+        name: str,
+        text: str,
+        *,
+        default: Any = None,
+        kind: Callable[[str], Any] = str,
+    ) -> None:
+        """Declare a flag that takes one of Go's durations, or days; `kind` gets Go's form."""
+        self.value(
+            name,
+            "<duration>",
+            text,
+            default=default,
+            kind=lambda typed: kind(days_as_hours(typed)),
         )
 
     def choice(self, name: str, words: Sequence[str], text: str) -> None:

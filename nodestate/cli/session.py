@@ -20,7 +20,12 @@ from nodestate.client_tls import client_context
 from nodestate.clock import Clock, IdSource
 from nodestate.errors import NodestateError, OutcomeUnknownError
 from nodestate.model.encoding import encode_json
-from nodestate.model.text import NANOSECONDS, format_rfc3339, parse_bool
+from nodestate.model.text import (
+    NANOSECONDS,
+    format_rfc3339,
+    parse_bool,
+    parse_duration_ns,
+)
 from nodestate.texts import FILE_BYTES_MAX, read_text
 
 if TYPE_CHECKING:
@@ -189,6 +194,20 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
             or self.environment.get(f"NOMAD_{variable}")
             or default
         )
+
+
+def duration_flag(session: Session, flag: str) -> int:
+    """Return the nanoseconds of a flag that takes a positive duration; 0 if it is not given."""
+    text = getattr(session.args, flag.replace("-", "_"))
+    if text is None:
+        return 0
+    try:
+        value_ns = parse_duration_ns(text)
+    except ValueError as error:
+        raise session.refuse(f'Failed to parse -{flag} "{text}": {error}') from error
+    if value_ns <= 0:
+        raise session.refuse(f"-{flag} must be a positive duration")
+    return value_ns
 
 
 def time_flag(session: Session, flag: str, *, is_ahead: bool = False) -> int | None:

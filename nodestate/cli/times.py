@@ -1,4 +1,4 @@
-"""Points in time as people type them: `14:00`, `yesterday 14:00`, `2h ago`, RFC 3339.
+"""Times as people type them: `14:00`, `yesterday 14:00`, `2h ago`, RFC 3339; `2d` for 48h.
 
 The libraries for this guess at what they do not understand, and take longer to import than
 a command to run. Dates and times of day are left to `datetime`.
@@ -26,6 +26,15 @@ _DAY_AND_TIME: Final = re.compile(
     r" ?(z|utc|[-+]\d\d:\d\d)?",
     re.ASCII,
 )
+
+
+def days_as_hours(text: str) -> str:
+    """Return a duration as Go and the servers read it: `1d12h` becomes `24h12h`.
+
+    Any other text is returned as it is, so that an error quotes what was typed.
+    """
+    days = re.fullmatch(r"([0-9]{1,5})d((?:[0-9.]+(?:[nuµμm]?s|m|h))*)", text)
+    return f"{int(days[1]) * 24}h{days[2]}" if days else text
 
 
 def is_local(text: str) -> bool:

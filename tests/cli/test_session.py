@@ -112,7 +112,7 @@ def flags():
     made = Flags("node try", "Try flags.", "nodestate node try -m x")
     made.switch("enable", "turn it on")
     made.value("m", "<text>", "a message")
-    made.value("deadline", "<duration>", "how long")
+    made.duration("deadline", "how long")
     made.value("per-page", "<n>", "how many", default=0, kind=int)
     made.pairs("meta", "pairs")
     made.boolean("keep", "keep it, or not")
@@ -148,6 +148,13 @@ def test_one_dash_or_two_joined_or_apart_before_or_after(dashes, style, position
 )
 def test_a_switch_may_say_which_way(words, expected):
     assert flags().parse(words).enable is expected
+
+
+@pytest.mark.parametrize(
+    ("typed", "read"), [("2d", "48h"), ("1d30m", "24h30m"), ("1dx", "1dx")]
+)
+def test_a_duration_may_begin_with_days(typed, read):
+    assert flags().parse(["-deadline", typed]).deadline == read
 
 
 def test_a_switch_does_not_take_the_next_word():

@@ -156,7 +156,7 @@ async def _bootstrap(session: Session, client: Client, path: str | None = None) 
 def _declare_token_create(flags: Flags) -> None:
     _declare_token_fields(flags, default_type=CLIENT)
     flags.switch("global", "mark it as global")
-    flags.value("ttl", "<duration>", "its lifetime, such as 8h", default="")
+    flags.duration("ttl", "its lifetime, such as 8h", default="")
 
 
 @command(

@@ -36,11 +36,9 @@ _EXIT_SIGNALLED: Final = 128
 
 
 def _declare(flags: Flags) -> None:
-    flags.value("ttl", "<duration>", "how long a renewal lasts (default 15s)")
-    flags.value(
-        "delay",
-        "<duration>",
-        "how long a lost lock stays closed after that (default 15s)",
+    flags.duration("ttl", "how long a renewal lasts (default 15s)")
+    flags.duration(
+        "delay", "how long a lost lock stays closed after that (default 15s)"
     )
     flags.switch("early-return", "if another has the lock, run nothing and exit with 0")
     flags.value(
@@ -50,7 +48,7 @@ def _declare(flags: Flags) -> None:
         default=RETRIES_DEFAULT,
         kind=int,
     )
-    flags.value("backoff", "<duration>", "the pause between attempts (default 1s)")
+    flags.duration("backoff", "the pause between attempts (default 1s)")
     flags.boolean("shell", "run the words as one line of $SHELL; on unless =false")
     flags.switch("verbose", "say when the lock is acquired and released")
     flags.end_at_first_argument()

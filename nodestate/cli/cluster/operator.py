@@ -206,18 +206,15 @@ async def _get_autopilot(session: Session, client: Client) -> None:
 
 def _declare_autopilot_set(flags: Flags) -> None:
     flags.boolean("cleanup-dead-servers", "remove dead servers; =false to keep them")
-    flags.value(
-        "last-contact-threshold", "<duration>", "longest silence of a healthy server"
-    )
+    flags.duration("last-contact-threshold", "longest silence of a healthy server")
     flags.value(
         "max-trailing-logs",
         "<count>",
         "how many entries a healthy server may be behind",
         kind=int,
     )
-    flags.value(
+    flags.duration(
         "server-stabilization-time",
-        "<duration>",
         "how long a new server has to be healthy before it votes",
     )
 

@@ -28,6 +28,7 @@ from nodestate.cli.session import (
     failing,
 )
 from nodestate.cli.terminal import bar, counted, shell_quoted, short_id
+from nodestate.cli.times import days_as_hours
 from nodestate.client import Client, Query
 from nodestate.errors import (
     NodestateError,
@@ -59,9 +60,7 @@ def _declare(flags: Flags) -> None:
     flags.value(
         "batch-size", "<n>", "allocations at once, or a percentage of them", default="1"
     )
-    flags.value(
-        "batch-wait", "<duration>", "pause between batches, or 'ask'", default="0s"
-    )
+    flags.duration("batch-wait", "pause between batches, or 'ask'", default="0s")
     flags.texts("group", "only this group; may be given several times")
     flags.texts("task", "only this task; may be given several times")
     flags.switch("all-tasks", "also tasks that have ended, such as prestart tasks")
@@ -485,7 +484,7 @@ class _Restart:
             if answer is None:
                 return False
             if answer.lower() not in {"", "y", "yes"}:
-                self._pause_ns = _duration_ns(answer)
+                self._pause_ns = _duration_ns(days_as_hours(answer))
                 if self._pause_ns is None:
                     return False
         if self._pause_ns:

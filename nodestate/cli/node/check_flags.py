@@ -14,6 +14,7 @@ from nodestate.agents.host.node_checks import (
 )
 from nodestate.cli.flags import Flags
 from nodestate.cli.session import Session
+from nodestate.cli.times import days_as_hours
 from nodestate.model.conditions import NAME_RULE, is_condition_name
 from nodestate.model.text import NANOSECONDS, excerpt, parse_duration_ns
 
@@ -92,7 +93,7 @@ def _named(session: Session, checks: dict[str, NodeCheck], name: str) -> NodeChe
 
 def _seconds(session: Session, flag: str, text: str) -> float:
     try:
-        seconds = parse_duration_ns(text) / NANOSECONDS
+        seconds = parse_duration_ns(days_as_hours(text)) / NANOSECONDS
     except ValueError:
         seconds = 0
     if seconds < DURATION_S_MIN:

@@ -6,8 +6,7 @@ from typing import Final
 
 from nodestate.cli.flags import Flags
 from nodestate.cli.lookup import find_node
-from nodestate.cli.node.holds import duration_ns
-from nodestate.cli.session import CommandError, Session, command
+from nodestate.cli.session import CommandError, Session, command, duration_flag
 from nodestate.cli.terminal import columns, point_in_time, short_id
 from nodestate.client import Client
 from nodestate.errors import ResponseError
@@ -48,9 +47,7 @@ def _declare_set(flags: Flags) -> None:
     flags.switch("unhealthy", "it is not; a node rule may then close it")
     flags.value("m", "<text>", "what was found", default="")
     flags.value("source", "<name>", "who found it; else USER")
-    flags.value(
-        "ttl", "<duration>", "count it as unknown unless it is set again by then"
-    )
+    flags.duration("ttl", "count it as unknown unless it is set again by then")
 
 
 @command(
@@ -66,7 +63,7 @@ async def _set(session: Session, client: Client, node: str, condition: str) -> N
     args = session.args
     if args.healthy == args.unhealthy:
         raise session.refuse("Either -healthy or -unhealthy must be given")
-    ttl_ns = duration_ns(session, "ttl")
+    ttl_ns = duration_flag(session, "ttl")
     found = await _find(client, node)
     written = await client.nodes.set_condition(
         found.id,

@@ -348,9 +348,7 @@ def _declare(flags: Flags) -> None:
     flags.switch("lost", "with -plan: show what the loss of the nodes would do")
     flags.switch("exit-code", "with -plan: exit with 1 unless all work finds room")
     declare_choice(flags)
-    flags.value(
-        "deadline", "<duration>", "stop what is left after this long (default 1h)"
-    )
+    flags.duration("deadline", "stop what is left after this long (default 1h)")
     flags.switch("no-deadline", "wait for ever")
     flags.switch("force", "stop everything at once")
     flags.switch("ignore-system", "leave allocations of system jobs alone")

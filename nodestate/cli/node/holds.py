@@ -15,12 +15,19 @@ from nodestate.cli.node.node_choice import (
     declare_choice,
 )
 from nodestate.cli.node.previews import warn_of_room
-from nodestate.cli.session import CommandError, Session, command, failing, time_flag
+from nodestate.cli.session import (
+    CommandError,
+    Session,
+    command,
+    duration_flag,
+    failing,
+    time_flag,
+)
 from nodestate.cli.terminal import columns, point_in_time, short_id, yes_no
 from nodestate.client import Client
 from nodestate.model.holds import ELIGIBILITY, hold_of, hold_text
 from nodestate.model.node import ELIGIBLE, Hold, Node
-from nodestate.model.text import Timestamp, parse_duration_ns
+from nodestate.model.text import Timestamp
 from nodestate.wire.nodes import DrainSpec, NodeWritten
 
 _HEADER: Final = ("Owner", "Since", "Until", "Draining", "Token", "Reason")
@@ -50,20 +57,6 @@ def drain_of(hold: Hold) -> DrainSpec | None:
     )
 
 
-def duration_ns(session: Session, flag: str) -> int:
-    """Return the value of a flag that takes a positive duration, 0 if it is not given."""
-    text = getattr(session.args, flag.replace("-", "_"))
-    if text is None:
-        return 0
-    try:
-        value_ns = parse_duration_ns(text)
-    except ValueError as error:
-        raise session.refuse(f'Failed to parse -{flag} "{text}": {error}') from error
-    if value_ns <= 0:
-        raise session.refuse(f"-{flag} must be a positive duration")
-    return value_ns
-
-
 def _declare_owner(flags: Flags) -> None:
     flags.value("owner", "<name>", "whose hold it is; else USER")
     declare_choice(flags)
@@ -80,10 +73,10 @@ def _owner(session: Session) -> str:
 def _declare_add(flags: Flags) -> None:
     _declare_owner(flags)
     flags.value("m", "<text>", "why the node is held")
-    flags.value("for", "<duration>", "end the hold after this long")
+    flags.duration("for", "end the hold after this long")
     flags.value("until", "<time>", "end it then: 18:00, 'tomorrow 9:00', RFC 3339")
     flags.switch("drain", "also move the node's work away")
-    flags.value("deadline", "<duration>", "with -drain: stop what is left by then")
+    flags.duration("deadline", "with -drain: stop what is left by then")
     flags.switch("ignore-system", "with -drain: leave system jobs alone")
 
 
@@ -100,7 +93,7 @@ async def _add(session: Session, client: Client, *nodes: NodeName) -> None:
     check_choice(session, nodes, NODES_OR_FILTER)
     owner, until, drain = _owner(session), _until(session), None
     if args.drain:
-        deadline_ns = duration_ns(session, "deadline")
+        deadline_ns = duration_flag(session, "deadline")
         drain = DrainSpec(deadline=deadline_ns, ignore_system_jobs=args.ignore_system)
     elif args.deadline or args.ignore_system:
         raise session.refuse("-deadline and -ignore-system need -drain")
@@ -153,7 +146,7 @@ async def _write(
 def _until(session: Session) -> Timestamp:
     until_ns, for_ns = (
         time_flag(session, "until", is_ahead=True),
-        duration_ns(session, "for"),
+        duration_flag(session, "for"),
     )
     if until_ns and for_ns:
         raise session.refuse("-for and -until are mutually exclusive")

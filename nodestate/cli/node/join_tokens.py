@@ -18,7 +18,7 @@ NO_FINGERPRINT: Final = (
 
 
 def _declare_create(flags: Flags) -> None:
-    flags.value("ttl", "<duration>", "how long nodes can join with it", default="1h")
+    flags.duration("ttl", "how long nodes can join with it", default="1h")
     flags.value("uses", "<count>", "how many nodes can join", default=1, kind=int)
     flags.value("node-pool", "<name>", "the pool of its nodes; else any", default="")
     flags.switch("quiet", "print only the token")

@@ -8,6 +8,7 @@ import msgspec
 
 from nodestate.cli.session import STANDARD_INPUT, Session
 from nodestate.cli.specifications import read_specification, text_of
+from nodestate.cli.times import days_as_hours
 from nodestate.errors import RequestError
 from nodestate.hcl.tree import Body, Item, Other
 from nodestate.model.decoding import keys_of, value_at
@@ -87,11 +88,8 @@ def _block(block: Body, kind: type[msgspec.Struct]) -> Sent:
 
 def _duration_ns(item: Item) -> int:
     text = item.value if isinstance(item.value, str) else ""
-    days = re.fullmatch("([0-9]{1,4})d(.*)", text)
     try:
-        return parse_duration_ns(
-            f"{int(days[1]) * 24}h{days[2]}" if days else text or "?"
-        )
+        return parse_duration_ns(days_as_hours(text))
     except ValueError:
         raise RequestError(
             f'{item.key!r} at {item.place} is not a duration, such as "90s", "5m" or "2d"'

@@ -26,6 +26,7 @@ from nodestate.cli.session import (
     failing,
 )
 from nodestate.cli.terminal import shell_quoted
+from nodestate.cli.times import days_as_hours
 from nodestate.client import DEFAULT_ADDRESS, Client
 from nodestate.errors import NodestateError
 from nodestate.jobspec.agent_support import ADOPTED, is_simulated
@@ -78,9 +79,7 @@ def _declare_work(flags: Flags) -> None:
         flags.value(
             name, "<min..max>", f"{text} (default {times})", default=span, kind=_span
         )
-    flags.value(
-        "healthy-after", "<duration>", "overrides min_healthy_time", kind=_duration
-    )
+    flags.duration("healthy-after", "overrides min_healthy_time", kind=_duration)
     flags.value(
         "failure-rate",
         "<0..1>",
@@ -96,20 +95,13 @@ def _declare_work(flags: Flags) -> None:
 
 
 def _declare_scenario(flags: Flags) -> None:
-    flags.value(
-        "latency", "<duration>", "delay of each request", default=0, kind=_duration
-    )
+    flags.duration("latency", "delay of each request", default=0, kind=_duration)
     flags.value("lose", "<count>", "disconnect this many nodes", default=0, kind=int)
-    flags.value(
-        "lose-after", "<duration>", "when to disconnect them", default=0, kind=_duration
-    )
-    flags.value(
-        "lose-for", "<duration>", "bring them back after that long", kind=_duration
-    )
-    flags.value("for", "<duration>", "end after that long", kind=_duration)
-    flags.value(
+    flags.duration("lose-after", "when to disconnect them", default=0, kind=_duration)
+    flags.duration("lose-for", "bring them back after that long", kind=_duration)
+    flags.duration("for", "end after that long", kind=_duration)
+    flags.duration(
         "every",
-        "<duration>",
         "how often a line is written (default 1s on a terminal, 10s elsewhere)",
         kind=_duration,
     )
@@ -426,8 +418,8 @@ def _duration(text: str) -> int:
 def _span(text: str) -> Span:
     """Read `2s..5s`, or `2s` for exactly that."""
     least, dots, most = text.partition("..")
-    least_ns = _duration(least)
-    most_ns = _duration(most) if dots else least_ns
+    least_ns = _duration(days_as_hours(least))
+    most_ns = _duration(days_as_hours(most)) if dots else least_ns
     if most_ns < least_ns:
         raise argparse.ArgumentTypeError(
             f"{format_duration(most_ns)} is less than {format_duration(least_ns)}"

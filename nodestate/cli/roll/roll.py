@@ -19,7 +19,6 @@ from msgspec.structs import replace
 
 from nodestate.cli.flags import Flags
 from nodestate.cli.lookup import confirm, find_node
-from nodestate.cli.node.holds import duration_ns
 from nodestate.cli.node.node_choice import NODES_OR_FILTER, NodeName
 from nodestate.cli.node.previews import lacks
 from nodestate.cli.roll.roll_program import (
@@ -49,6 +48,7 @@ from nodestate.cli.session import (
     CommandError,
     Session,
     command,
+    duration_flag,
     failing,
 )
 from nodestate.cli.terminal import columns, counted, short_id
@@ -78,31 +78,26 @@ def _declare(flags: Flags) -> None:
     )
     flags.switch("take-over", "go on although another run may still be at work")
     with flags.group("the drain"):
-        flags.value("deadline", "<duration>", "stop the work that is left by then")
+        flags.duration("deadline", "stop the work that is left by then")
         flags.switch("ignore-system", "leave allocations of system jobs alone")
         flags.switch("ignore-room", "drain also if the work would find no room")
         flags.switch("ignore-health", "do not wait until the work is healthy elsewhere")
     with flags.group("when a node is back"):
         flags.switch("no-restart", "the command does not restart the node's agent")
         flags.switch("ignore-drivers", "the node need not have the drivers that it had")
-        flags.value("settle", "<duration>", "the node has to stay ready for this long")
+        flags.duration("settle", "the node has to stay ready for this long")
     with flags.group("when the roll stops"):
         flags.value(
             "max-down", "<n>", "more nodes are down (default 0)", default=0, kind=int
         )
-        flags.value("drain-timeout", "<duration>", "a drain takes longer", default="1h")
-        flags.value(
+        flags.duration("drain-timeout", "a drain takes longer", default="1h")
+        flags.duration(
             "health-timeout",
-            "<duration>",
             "the work that was moved is not healthy for longer",
             default="10m",
         )
-        flags.value(
-            "command-timeout", "<duration>", "the command takes longer", default="1h"
-        )
-        flags.value(
-            "ready-timeout", "<duration>", "a node is away for longer", default="10m"
-        )
+        flags.duration("command-timeout", "the command takes longer", default="1h")
+        flags.duration("ready-timeout", "a node is away for longer", default="10m")
 
 
 @command(
@@ -181,7 +176,7 @@ def _options(session: Session, nodes: Sequence[str]) -> Options:
         reason=args.m or f"node roll: {PurePath(args.program[0]).name}",
         parallel=args.parallel,
         drain=DrainSpec(
-            deadline=duration_ns(session, "deadline"),
+            deadline=duration_flag(session, "deadline"),
             ignore_system_jobs=args.ignore_system,
         ),
         down_max=args.max_down,
@@ -190,11 +185,11 @@ def _options(session: Session, nodes: Sequence[str]) -> Options:
         ignores_health=args.ignore_health,
         ignores_drivers=args.ignore_drivers,
         awaits_restart=not args.no_restart,
-        settle_s=duration_ns(session, "settle") / NANOSECONDS,
-        drain_s_max=duration_ns(session, "drain-timeout") / NANOSECONDS,
-        health_s_max=duration_ns(session, "health-timeout") / NANOSECONDS,
-        command_s_max=duration_ns(session, "command-timeout") / NANOSECONDS,
-        ready_s_max=duration_ns(session, "ready-timeout") / NANOSECONDS,
+        settle_s=duration_flag(session, "settle") / NANOSECONDS,
+        drain_s_max=duration_flag(session, "drain-timeout") / NANOSECONDS,
+        health_s_max=duration_flag(session, "health-timeout") / NANOSECONDS,
+        command_s_max=duration_flag(session, "command-timeout") / NANOSECONDS,
+        ready_s_max=duration_flag(session, "ready-timeout") / NANOSECONDS,
     )
 
 
