@@ -1,18 +1,31 @@
-"""What the files that describe a node pool or a namespace share: HCL, or the API's JSON."""
+"""Files that describe a record, such as a node pool or a node rule: HCL, or the API's JSON."""
 
+import re
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from nodestate.cli.session import CommandError, Session, failing
+from nodestate.cli.times import days_as_hours
 from nodestate.errors import RequestError, TextError
 from nodestate.hcl.parser import TEXT_BYTES_MAX, parse_rules_text
-from nodestate.hcl.tree import Body, Item
+from nodestate.hcl.tree import Array, Body, Item, Other
 from nodestate.model.decoding import Keys, keys_of, respelled
+from nodestate.model.fields import fields_of
+from nodestate.model.text import parse_duration_ns
 from nodestate.texts import decode_json
 
 T = TypeVar("T")
+Sent = dict[str, Any]
+
+_DURATIONS: Final = frozenset({"deadline", "for", "recover_after", "within"})
+_NOT_IN_FILES: Final = frozenset(
+    {"create_index", "modify_index", "hash", "standing", "standing_description"}
+    | {"node_pool_configuration", "quota"}
+)
+"""Fields that servers write, and those of Nomad Enterprise."""
 
 
 def read_specification(
@@ -45,7 +58,80 @@ def known_keys(
     return fields
 
 
-def text_of(item: Item) -> str:
+def labelled(body: Body, key: str, form: str) -> tuple[Body, Sent]:
+    """Return the only block of a file, `key "name" { … }`, and its name as a field."""
+    match body.items:
+        case (
+            Item(value=Body(items=(Item(key=name, value=Body() as block),))) as only,
+        ) if only.key == key:
+            return block, {"Name": name}
+        case _:
+            raise RequestError(form)
+
+
+def read_block(
+    block: Body, kind: type[msgspec.Struct], sent: Sent, form: str = ""
+) -> Sent:
+    """Add a block to the JSON of a record; its keys are the fields' names in Python.
+
+    `form` is for files that Nomad has too. It is quoted for an unknown key, and as in
+    Nomad a key may be repeated.
+    """
+    fields = {
+        one.name.removesuffix("_"): one
+        for one in fields_of(kind)
+        if one.name not in _NOT_IN_FILES and not (one.name == "name" and "Name" in sent)
+    }
+    for item in block.items:
+        where = f"{item.key!r} at {item.place}"
+        unsupported = form and f"{where} is not supported; {form}"
+        if (field := fields.get(item.key)) is None:
+            known = ", ".join(fields)
+            raise RequestError(
+                unsupported or f"{where} is unknown; the keys are {known}"
+            )
+        key, value = field.encode_name, item.value
+        if key in sent and not form:
+            raise RequestError(f"{where} is given twice")
+        record = keys_of(kind)[key.lower()].record
+        if not (record or item.key == "meta"):
+            sent[key] = _value(item, field.type, unsupported)
+        elif not isinstance(value, Body):
+            raise RequestError(unsupported or f"{where} is not a block")
+        elif record:
+            sent[key] = read_block(value, record, sent.get(key, {}), form)
+        else:
+            sent[key] = sent.get(key, {}) | {one.key: _text(one) for one in value.items}
+    return sent
+
+
+def _value(item: Item, kind: object, unsupported: str) -> object:
+    where = f"{item.key!r} at {item.place}"
+    word = item.value.text if isinstance(item.value, Other) else ""
+    if item.key in _DURATIONS:
+        text = item.value if isinstance(item.value, str) else ""
+        try:
+            return parse_duration_ns(days_as_hours(text))
+        except ValueError:
+            raise RequestError(
+                f'{where} is not a duration, such as "90s", "5m" or "2d"'
+            ) from None
+    if kind is bool:
+        if word not in {"true", "false"}:
+            raise RequestError(f"{where} is not true or false")
+        return word == "true"
+    if kind is int:
+        if not re.fullmatch("-?[0-9]{1,18}", word):
+            raise RequestError(f"{where} is not a whole number")
+        return int(word)
+    if kind == tuple[str, ...] | None:
+        if not isinstance(item.value, Array):
+            raise RequestError(unsupported or f"{where} is not a list")
+        return [_text(replace(item, value=one)) for one in item.value.values]
+    return _text(item)
+
+
+def _text(item: Item) -> str:
     if not isinstance(item.value, str):
         raise RequestError(f"{item.key!r} at {item.place} is not a text in quotes")
     return item.value

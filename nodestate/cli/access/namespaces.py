@@ -5,15 +5,14 @@ from pathlib import Path
 from typing import Any, Final
 
 import msgspec
-from msgspec.structs import replace
 
 from nodestate.cli.session import CommandError, Session, command, failing
-from nodestate.cli.specifications import known_keys, read_specification, text_of
+from nodestate.cli.specifications import known_keys, read_block, read_specification
 from nodestate.cli.terminal import columns, pairs
 from nodestate.client import Client
 from nodestate.errors import RequestError
-from nodestate.hcl.tree import Array, Body, Item
-from nodestate.model.namespace import NO_LIMITS, Namespace, NamespaceCapabilities
+from nodestate.hcl.tree import Body
+from nodestate.model.namespace import NO_LIMITS, Namespace
 
 _FORM: Final = (
     'expected: name = "…" description = "…" meta { key = "value" } '
@@ -32,34 +31,8 @@ def _from_json(session: Session, sent: dict[str, Any]) -> Namespace:
 
 
 def _from_hcl(body: Body) -> Namespace:
-    namespace = Namespace(name="")
-    for item in body.items:
-        match item:
-            case Item(key="name"):
-                namespace = replace(namespace, name=text_of(item))
-            case Item(key="description"):
-                namespace = replace(namespace, description=text_of(item))
-            case Item(key="meta", value=Body(items=items)):
-                meta = {one.key: text_of(one) for one in items}
-                namespace = replace(namespace, meta=(namespace.meta or {}) | meta)
-            case Item(key="capabilities", value=Body(items=items)):
-                drivers = {one.key: _drivers(one) for one in items}
-                limits = replace(namespace.capabilities or NO_LIMITS, **drivers)
-                namespace = replace(namespace, capabilities=limits)
-            case _:
-                raise _unsupported(item)
-    return namespace
-
-
-def _drivers(item: Item) -> tuple[str, ...]:
-    is_known = item.key in NamespaceCapabilities.__struct_fields__
-    if not is_known or not isinstance(item.value, Array):
-        raise _unsupported(item)
-    return tuple(text_of(replace(item, value=one)) for one in item.value.values)
-
-
-def _unsupported(item: Item) -> RequestError:
-    return RequestError(f"{item.key!r} at {item.place} is not supported; {_FORM}")
+    sent = read_block(body, Namespace, {}, _FORM)
+    return msgspec.convert({"Name": ""} | sent, Namespace)
 
 
 def _table(namespaces: list[Namespace]) -> str:

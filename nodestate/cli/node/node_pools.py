@@ -7,11 +7,16 @@ import msgspec
 
 from nodestate.cli.lookup import job_table, stub_table
 from nodestate.cli.session import Session, command
-from nodestate.cli.specifications import known_keys, read_specification, text_of
+from nodestate.cli.specifications import (
+    known_keys,
+    labelled,
+    read_block,
+    read_specification,
+)
 from nodestate.cli.terminal import columns, pairs
 from nodestate.client import Client
 from nodestate.errors import RequestError
-from nodestate.hcl.tree import Body, Item
+from nodestate.hcl.tree import Body
 from nodestate.model.decoding import value_at
 from nodestate.model.node import NodePool
 
@@ -31,27 +36,8 @@ def _pool_sent(session: Session, sent: dict[str, Any]) -> NodePool:
 
 
 def _pool(body: Body) -> NodePool:
-    match body.items:
-        case (
-            Item(
-                key="node_pool",
-                value=Body(items=(Item(key=name, value=Body() as block),)),
-            ),
-        ):
-            pass
-        case _:
-            raise RequestError(_FORM)
-    description, meta = "", dict[str, str]()
-    for item in block.items:
-        if item.key == "description" and isinstance(item.value, str):
-            description = item.value
-        elif item.key == "meta" and isinstance(item.value, Body):
-            meta |= {one.key: text_of(one) for one in item.value.items}
-        else:
-            raise RequestError(
-                f"{item.key!r} at {item.place} is not supported; {_FORM}"
-            )
-    return NodePool(name=name, description=description, meta=meta or None)
+    block, named = labelled(body, "node_pool", _FORM)
+    return msgspec.convert(read_block(block, NodePool, named, _FORM), NodePool)
 
 
 @command("node pool list", does="read", json=True, failing="Error querying node pools")
