@@ -10,7 +10,6 @@ from msgspec.structs import replace
 from nodestate.cli.session import CommandError, Session, failing
 from nodestate.cli.times import days_as_hours
 from nodestate.errors import RequestError, TextError
-from nodestate.hcl.parser import TEXT_BYTES_MAX, parse_rules_text
 from nodestate.hcl.tree import Array, Body, Item, Other
 from nodestate.model.decoding import Keys, keys_of, respelled
 from nodestate.model.fields import fields_of
@@ -35,6 +34,8 @@ def read_specification(
     from_hcl: Callable[[Body], T],
 ) -> T:
     """Read a file in either form; `-` is standard input."""
+    from nodestate.hcl.parser import TEXT_BYTES_MAX, parse_rules_text  # noqa: PLC0415  slow to import
+
     with failing("Failed to read file"):
         text = session.read_text(path, bytes_max=TEXT_BYTES_MAX)
     try:

@@ -148,6 +148,10 @@ class NodeScore(Record, frozen=True, kw_only=True):
     norm_score: float = 0.0
 
 
+MISSING_DRIVERS: Final = "missing drivers"
+"""A key of `AllocMetric.constraint_filtered`."""
+
+
 class AllocMetric(Record, frozen=True, kw_only=True):
     """Metrics of the search for a node; `allocation_time` is in ns."""
 

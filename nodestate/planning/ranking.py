@@ -33,6 +33,7 @@ from nodestate.jobspec.constraints import (
 from nodestate.jobspec.features import demands_of, features_of
 from nodestate.jobspec.placement_rules import implied_constraints
 from nodestate.model.allocation import (
+    MISSING_DRIVERS,
     AllocatedDevice,
     AllocatedPort,
     AllocatedResources,
@@ -373,7 +374,6 @@ _total_of: Final = attrgetter("total")
 # of a map loses which value belongs to which key, so different nodes may share a class (for
 # example `driver.docker` and `driver.exec` both on, or both off).
 
-MISSING_DRIVERS: Final = "missing drivers"
 MISSING_VOLUMES: Final = "missing compatible host volumes"
 MISSING_DEVICES: Final = "missing devices"
 MISSING_NETWORK: Final = "missing network"

@@ -374,16 +374,14 @@ def test_a_command_that_asks_nobody_loads_no_client():
 
 @pytest.mark.slow
 @pytest.mark.unforked
-def test_a_command_that_asks_a_server_loads_only_what_it_needs():
-    loaded = loaded_by(
-        "from nodestate.cli.main import main\n"
-        f"main(['node', 'status', '-address', '{NO_SERVER}'])"
-    )
+@pytest.mark.parametrize("words", ["node status", "job status", "var get a"])
+def test_a_command_that_asks_a_server_loads_only_what_it_needs(words):
+    arguments = [*words.split(), "-address", NO_SERVER]
+    loaded = loaded_by(f"from nodestate.cli.main import main\nmain({arguments})")
 
     assert "aiohttp" in loaded
-    assert loaded.isdisjoint(
-        {"lark", "nodestate.agents", "nodestate.server", "structlog", "uvloop"}
-    )
+    assert loaded.isdisjoint({"cryptography", "lark", "re2", "structlog", "uvloop"})
+    assert len([name for name in loaded if name.startswith("nodestate.")]) <= 105
 
 
 @pytest.mark.slow

@@ -298,7 +298,7 @@ def test_what_cannot_be_is_refused_before_anything_is_sent(words, text):
     session = parsed(*words)
 
     with pytest.raises(CommandError, match=text):
-        simulate_agents._simulate.run(session)
+        simulate_agents._simulate(session)
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,7 @@
 """`job`: dispatch, periodic force, allocs and inspect; what others show of a parent."""
 
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Annotated, Final
 
@@ -36,7 +37,6 @@ from nodestate.client import Client
 from nodestate.clock import in_slices
 from nodestate.cron import LOCAL
 from nodestate.errors import RequestError, ResponseError, UnreachableError
-from nodestate.jobspec.submission import read_submission
 from nodestate.model.allocation import FAILED, LOST
 from nodestate.model.batch import PAYLOAD_BYTES_MAX
 from nodestate.model.encoding import encode_json
@@ -183,13 +183,13 @@ async def _inspect(session: Session, client: Client, job: str) -> None:
 # Parents, in `job run`, `job plan` and `job status`
 
 
-def as_parent(sent: object) -> Job | None:
-    """Return the job of a file if it is periodic or parameterized."""
-    try:
-        job = read_submission(sent).job
-    except RequestError:  # a server of another release may have taken it
-        return None
-    return job if job.is_parent else None
+def as_stored(sent: object) -> Job | None:
+    """Return the job of a file with its defaults; `None` if only other releases take it."""
+    from nodestate.jobspec.submission import read_submission  # noqa: PLC0415  slow to import
+
+    with suppress(RequestError):
+        return read_submission(sent).job
+    return None
 
 
 async def next_run_text(session: Session, client: Client, parent: Job) -> str:

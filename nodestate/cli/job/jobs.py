@@ -4,7 +4,6 @@ import argparse
 import re
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from http import HTTPStatus
 from importlib.resources import files
@@ -15,7 +14,7 @@ import msgspec
 
 from nodestate.cli.flags import Flags
 from nodestate.cli.job.batch import (
-    as_parent,
+    as_stored,
     launch_text,
     next_launch_text,
     next_run_text,
@@ -59,9 +58,8 @@ from nodestate.cli.session import (
 from nodestate.cli.terminal import columns, pairs, point_in_time, short_id, yes_no
 from nodestate.cli.watching import next_index, watch
 from nodestate.client import Client, Read
-from nodestate.errors import NodestateError, RequestError, ResponseError
+from nodestate.errors import RequestError, ResponseError
 from nodestate.jobspec.keys import read_keys
-from nodestate.jobspec.submission import read_submission
 from nodestate.model.allocation import RUNNING
 from nodestate.model.deployment import GroupRollout
 from nodestate.model.encoding import encode_json
@@ -248,7 +246,7 @@ async def _run(session: Session, path: _JobFile) -> int:
             console.output("Job registration successful")
             if written.eval_id:
                 console.output(f"Evaluation ID: {written.eval_id}")
-            elif parent := as_parent(job):
+            elif (parent := as_stored(job)) and parent.is_parent:
                 console.output(await next_run_text(session, client, parent))
             return 0
         return await follow_change(session, client, written)
@@ -675,11 +673,12 @@ async def _plan(session: Session, *paths: _JobFile) -> int:
             raise session.refuse("This command takes one argument: <file>")
         (path,) = paths
         job, _ = read_job(session, path)
+        stored = as_stored(job)
         async with client_for(session, job) as client:
             with failing("Error during plan"):
                 plan = await client.jobs.plan(str(job["ID"]), job)
             failures = await failure_report(
-                client, plan.failed_tg_allocs, _as_stored(job), indent="  "
+                client, plan.failed_tg_allocs, stored, indent="  "
             )
     except CommandError as error:
         raise CommandError(str(error), EXIT_PLAN_FAILED) from error
@@ -687,7 +686,7 @@ async def _plan(session: Session, *paths: _JobFile) -> int:
         session.console.output(
             "\n".join(_plan_lines(session, job, plan, path, failures))
         )
-    if plan.diff is not None and as_parent(job):
+    if plan.diff is not None and stored and stored.is_parent:
         # Its dry run always places a child, also when nothing has changed.
         return EXIT_OK if plan.diff.type is DiffType.NONE else EXIT_CHANGES
     changes = any(
@@ -696,13 +695,6 @@ async def _plan(session: Session, *paths: _JobFile) -> int:
         for name in _CHANGING
     )
     return EXIT_CHANGES if changes else EXIT_OK
-
-
-def _as_stored(job: dict[str, Any]) -> Job | None:
-    """Return the job of a file with its defaults; newer servers may accept more than we do."""
-    with suppress(NodestateError):
-        return read_submission(job).job
-    return None
 
 
 def _plan_lines(
@@ -759,7 +751,8 @@ def _rollout_lines(name: str, rollout: GroupRollout) -> Iterator[str]:
 )
 def _validate(session: Session, path: _JobFile) -> int:
     """Check a job file, without any server."""
-    # Validate offline, with the same rules as this release's servers.
+    from nodestate.jobspec.submission import read_submission  # noqa: PLC0415  slow to import
+
     sent, _ = read_job(session, path)
     try:
         submission = read_submission(sent)

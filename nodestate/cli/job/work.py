@@ -35,6 +35,7 @@ from nodestate.client import Client, Query, Read
 from nodestate.errors import NodestateError
 from nodestate.model.allocation import (
     FAILED,
+    MISSING_DRIVERS,
     RUNNING,
     AllocatedResources,
     AllocMetric,
@@ -46,7 +47,6 @@ from nodestate.model.encoding import encode_json
 from nodestate.model.evaluation import EVAL_COMPLETE, EVAL_FAILED, Evaluation, Trigger
 from nodestate.model.job import Job
 from nodestate.model.text import format_duration, host_and_port
-from nodestate.planning.ranking import MISSING_DRIVERS
 from nodestate.wire.agent_proxy import CheckResult
 from nodestate.wire.work import Allocation, AllocationResources
 
