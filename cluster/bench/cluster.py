@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from pathlib import Path
-from typing import IO, Final
+from typing import IO, Any, Final
 
 import msgspec
 import psutil
@@ -181,13 +181,17 @@ Sides = Mapping[str, Callable[[], AbstractContextManager[BenchCluster]]]
 
 
 @contextmanager
-def running_python(*arguments: str) -> Iterator[tuple[int, IO[str]]]:
-    """Run Python while the block lasts; give its process id and its output."""
+def running_python(*arguments: str, **options: Any) -> Iterator[tuple[int, IO[str]]]:
+    """Run Python while the block lasts; give its process id and its output.
+
+    `options` go to `Popen`.
+    """
     with subprocess.Popen(
         [sys.executable, *arguments],
         stdout=subprocess.PIPE,
         text=True,
         process_group=tied_group(),
+        **options,
     ) as process:
         assert process.stdout is not None
         try:

@@ -39,7 +39,6 @@ from nodestate.portable import allow_open_files
 
 PARTS: Final = {
     "loads": requests.measure_loads,
-    "start": operations.measure_start,
     "rolling": operations.measure_rolling,
     "scale": operations.measure_scale,
     "work": work.measure_work,
@@ -51,6 +50,7 @@ PARTS: Final = {
     "import": importing.measure_import,
 }
 PARTS_IN_ROUNDS: Final[dict[str, Callable[[Report, Rounds], None]]] = {
+    "start": operations.measure_start,
     "queue": dispatches.measure_queue,
     "children": dispatches.measure_children,
     "metrics": dispatches.measure_metrics,

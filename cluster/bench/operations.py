@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from statistics import median
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import aiohttp
 
@@ -28,7 +28,9 @@ from cluster.bench.cluster import (
     running_python,
 )
 from cluster.bench.load import BUFFER_BYTES, Load, LoadPlan, Request
+from cluster.bench.nomad import NOMAD, NomadCluster
 from cluster.bench.report import Report
+from cluster.bench.rounds import Measured, Round, Rounds, measure_in_rounds
 from cluster.checkers.growth import disk_mib, memory_mib
 from nodestate.local.processes import ServerFiles, stop_all, take_free_ports
 
@@ -55,31 +57,46 @@ LOOP_LAG: Final = "nodestate_process_loop_lag_seconds"
 GC_PAUSE: Final = "nodestate_process_gc_pause_seconds"
 
 
-def measure_start(report: Report, *, is_quick: bool) -> None:
-    """Time a server alone, a test's server and a command: mostly Python's imports."""
-    servers, fixtures, commands = [], [], []
-    for _ in range(1 + (3 if is_quick else 9)):
+def measure_start(report: Report, rounds: Rounds) -> None:
+    """Time a command, a server alone and a test's server: mostly Python's imports."""
+    measure_in_rounds(report, rounds, partial(_play_start, 2 if rounds.is_quick else 5))
+
+
+def _play_start(count: int, cluster: BenchCluster) -> Round:
+    cluster.start()
+    # Python imports from its directory first, whatever checkout `PYTHONPATH` names.
+    options: dict[str, Any] = {"cwd": "/", "env": cluster.leader.environment}
+    is_nomad = isinstance(cluster, NomadCluster)
+    program = [str(NOMAD)] if is_nomad else [sys.executable, "-m", "nodestate"]
+    status = [*program, "node", "status", f"-address=http://{cluster.address()}"]
+    seconds: defaultdict[str, list[float]] = defaultdict(list)
+    for _ in range(1 + count):
+        began_s = time.monotonic()
+        subprocess.check_output(status, **options)
+        seconds["command"].append(time.monotonic() - began_s)
+        if is_nomad:
+            continue
         (port,) = take_free_ports(1)
         address, began_s = f"127.0.0.1:{port}", time.monotonic()
         agent = ("agent", "-dev", f"-port={port}", "-log-level=error")
-        with running_python("-m", "nodestate", *agent):
-            servers.append(_answered_at(address, "/v1/nodes", START_POLL_S) - began_s)
-            began_s = time.monotonic()
-            status = ("node", "status", f"-address=http://{address}")
-            subprocess.check_output([sys.executable, "-m", "nodestate", *status])
-            commands.append(time.monotonic() - began_s)
+        with running_python("-m", "nodestate", *agent, **options):
+            answered_s = _answered_at(address, "/v1/nodes", START_POLL_S)
+            seconds["start_dev"].append(answered_s - began_s)
         began_s = time.monotonic()
-        with running_python("-c", FOR_A_TEST) as (_, output):
+        with running_python("-c", FOR_A_TEST, **options) as (_, output):
             assert output.readline(), "the test's server did not start"
-            fixtures.append(time.monotonic() - began_s)
+            seconds["start_for_test"].append(time.monotonic() - began_s)
             output.read()  # until it has cleaned up
-    for name, title, seconds in (
-        ("start_dev", "agent -dev: start to first answer", servers),
-        ("start_for_test", "testing.running_cluster: start to ready", fixtures),
-        ("command", "node status: start to end", commands),
-    ):
-        # The first round compiles what is not compiled yet.
-        report.add(name, title, median(seconds[1:]) * 1e3, "ms", "alone")
+    titles = {
+        "command": "node status: start to end",
+        "start_dev": "agent -dev: start to first answer",
+        "start_for_test": "testing.running_cluster: start to ready",
+    }
+    # The first run compiles what is not compiled yet.
+    return {
+        name: Measured(titles[name], median(each[1:]) * 1e3, "ms")
+        for name, each in seconds.items()
+    }
 
 
 def _answered_at(address: str, path: str, poll_s: float) -> float:
