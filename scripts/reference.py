@@ -28,7 +28,7 @@ from nodestate.api.routes import ROUTES
 from nodestate.cli.catalog import all_commands
 from nodestate.cli.flags import Flags
 from nodestate.cli.nomad_commands import ABSENT, ALIASES
-from nodestate.cli.session import Command, declare_connection
+from nodestate.cli.session import Command, connection_flags
 from nodestate.client import Client
 from nodestate.config.settings import SETTINGS
 from nodestate.config.sources import dev_config
@@ -241,9 +241,8 @@ def _shapes(schemas: Mapping[str, Mapping[str, Any]]) -> str:
 
 def commands_page() -> str:
     """Return the page of the command line: what people wrote, and behind it each command."""
-    shared = Flags("", "", "")
-    declare_connection(shared)
-    common = {name for name, _, _ in shared.described()}
+    shared = Flags("", connection_flags())
+    common = set(shared.declared)
     by_noun: dict[str, list[str]] = {}
     for command in all_commands().values():
         noun = command.words.split()[0]
@@ -285,8 +284,8 @@ def _command(command: Command, common: set[str]) -> str:
 
 def _flag_table(flags: Flags, *, leave_out: set[str]) -> str:
     rows = [
-        _row(f"`{f'-{name} {metavar}'.rstrip()}`", text)
-        for name, metavar, text in flags.described()
+        _row(f"`{f'-{name} {flag.metavar}'.rstrip()}`", flag.help)
+        for name, flag in flags.declared.items()
         if name not in leave_out
     ]
     return "\n".join(["", _table("Flag", "What for"), *rows, ""]) if rows else ""

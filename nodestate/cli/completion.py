@@ -110,12 +110,11 @@ def within(command: Command, words: Sequence[str], session: Session) -> list[str
     """Complete a flag or argument; `words` are those after the command's name."""
     flags = command.parser()
     typed, current = words[:-1], words[-1]
-    wanted = flags.value_wanted(typed)
-    if wanted is not None:
+    if wanted := flags.value_wanted(typed):
         return _values(wanted)
     if current.startswith("-"):
         dashes = "--" if current.startswith("--") else "-"
-        named = ((f"{dashes}{name}", text) for name, _, text in flags.described())
+        named = ((f"{dashes}{one.name}", one.help) for one in flags.declared.values())
         return _lines(named, current)
     args = _parsed(flags, typed)
     places = _PLACE.findall(flags.places)

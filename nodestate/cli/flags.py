@@ -5,11 +5,11 @@ Arguments are normalised before argparse sees them, because it reads `-mesage=x`
 """
 
 import argparse
-import contextlib
 import difflib
-from collections.abc import Callable, Iterator, Sequence
-from typing import Any, Final, NoReturn
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Final, Literal, NoReturn
 
+import msgspec
 from typing_extensions import override
 
 from nodestate.cli.times import days_as_hours
@@ -34,179 +34,135 @@ class _Parser(argparse.ArgumentParser):
         raise UsageError(message)
 
 
-class Flags:
-    """The flags and arguments of one command."""
+class Flag(msgspec.Struct, frozen=True):
+    """A flag with a value; a metavar like `<a|b>` lists its completions.
 
-    def __init__(self, command: str, synopsis: str, example: str) -> None:
+    `kind` reads the value. The functions below make the other kinds of flags.
+    """
+
+    name: str
+    metavar: str
+    text: str
+    default: Any = None
+    kind: Callable[..., Any] = str
+    stored_as: str | None = None
+    heading: str = ""
+    expand: Callable[["Flags", str], list[str]] | None = None
+    """Turns the value into further flags, which come before the others."""
+
+    @property
+    def help(self) -> str:
+        is_shown = self.default and isinstance(self.default, str | int | float)
+        return f"{self.text} (default {self.default})" if is_shown else self.text
+
+
+def switch(name: str, text: str, *, stored_as: str | None = None) -> Flag:
+    """Return a flag that is on or off, and off unless given."""
+    return Flag(name, "", text, default=False, kind=bool, stored_as=stored_as)
+
+
+def boolean(name: str, text: str) -> Flag:
+    """Return a flag that is on, off with `=false`, and `None` unless given."""
+    return Flag(name, "", text, kind=bool)
+
+
+def duration(
+    name: str, text: str, default: Any = None, kind: Callable[[str], Any] = str
+) -> Flag:
+    """Return a flag that takes one of Go's durations, or days; `kind` gets Go's form."""
+    return Flag(
+        name, "<duration>", text, default, lambda typed: kind(days_as_hours(typed))
+    )
+
+
+def one_of(name: str, words: Sequence[str], text: str) -> Flag:
+    """Return a flag whose value is one of some words, and `None` unless given."""
+
+    def chosen(word: str) -> str:
+        if word not in words:
+            raise UsageError(f'-{name} is one of {", ".join(words)}, not "{word}"')
+        return word
+
+    return Flag(name, f"<{'|'.join(words)}>", text, kind=chosen)
+
+
+def repeated(name: str, text: str) -> Flag:
+    """Return a flag with a value that may be given many times."""
+    return Flag(name, "<value>", text, kind=list)
+
+
+def key_values(name: str, text: str) -> Flag:
+    """Return a flag with `key=value` that may be given many times."""
+    return Flag(name, "<key>=<value>", text, kind=dict)
+
+
+def under(heading: str, *flags: Flag) -> list[Flag]:
+    """List flags under a heading of their own."""
+    return [msgspec.structs.replace(one, heading=heading) for one in flags]
+
+
+Program = Literal["", "last", "behind --"]
+"""Where the words for another program stand: among the "last" arguments, so that flags end
+at the first argument, or "behind --" and apart from the arguments, in `args.program`."""
+
+
+class Flags:
+    """The parser and the help of one command; `places` shows its arguments."""
+
+    def __init__(
+        self,
+        command: str,
+        declared: Iterable[Flag],
+        places: str = "",
+        *,
+        synopsis: str = "",
+        example: str = "",
+        program: Program = "",
+    ) -> None:
+        self.declared = {one.name: one for one in declared}
+        self.places = places
+        self._program = program
+        usage = f"nodestate {command} [options] {places}".rstrip()
         self._parser = _Parser(
             prog=f"nodestate {command}",
-            usage=f"nodestate {command} [options]",
+            usage=usage + " -- <command>..." * (program == "behind --"),
             description=synopsis,
             epilog=f"example:\n  {example}",
             formatter_class=argparse.RawDescriptionHelpFormatter,
             add_help=False,
             allow_abbrev=False,
         )
-        self._group: argparse._ActionsContainer = self._parser
-        self._switches: set[str] = set()
-        self._booleans: set[str] = set()
-        self._valued: dict[str, str] = {}
-        self._texts: dict[str, str] = {}
-        self._takes_program = False
-        self._read_file: Callable[[str], list[str]] | None = None
-        self._ends_at_argument = False
-        self.places = ""
-        self.kinds: dict[str, Callable[..., Any]] = {}
-        """What each flag holds: `bool`, `dict` for pairs, `list` for texts, or its `kind`."""
-
-    @contextlib.contextmanager
-    def group(self, title: str) -> Iterator[None]:
-        """List the flags declared inside this context under their own heading."""
-        self._group = self._parser.add_argument_group(title)
-        yield
-        self._group = self._parser
-
-    def switch(self, name: str, text: str, *, stored_as: str | None = None) -> None:
-        """Declare a flag that is on or off, and off unless given."""
-        self._switches.add(name)
-        self.kinds[name] = bool
-        self._texts[name] = text
-        self._group.add_argument(
-            f"-{name}", action="store_true", help=text, dest=stored_as
-        )
-
-    def boolean(self, name: str, text: str) -> None:
-        """Declare a flag that is on, off with `=false`, and `None` unless given."""
-        self._booleans.add(name)
-        self.kinds[name] = bool
-        self._texts[name] = text
-        self._group.add_argument(
-            f"-{name}", metavar="<bool>", type=parse_bool, help=text
-        )
-
-    def value(
-        self,
-        name: str,
-        metavar: str,
-        text: str,
-        *,
-        default: Any = None,
-        kind: Callable[[str], Any] = str,
-        stored_as: str | None = None,
-    ) -> None:
-        """Declare a flag with a value; a metavar like `<a|b>` lists its completions."""
-        if default and isinstance(default, str | int | float):
-            text = f"{text} (default {default})"
-        self._valued[name] = metavar
-        self.kinds[name] = kind
-        self._texts[name] = text
-        self._group.add_argument(
-            f"-{name}",
-            metavar=metavar,
-            type=kind,
-            default=default,
-            help=text,
-            dest=stored_as,
-        )
-
-    def duration(
-        self,
-        name: str,
-        text: str,
-        *,
-        default: Any = None,
-        kind: Callable[[str], Any] = str,
-    ) -> None:
-        """Declare a flag that takes one of Go's durations, or days; `kind` gets Go's form."""
-        self.value(
-            name,
-            "<duration>",
-            text,
-            default=default,
-            kind=lambda typed: kind(days_as_hours(typed)),
-        )
-
-    def choice(self, name: str, words: Sequence[str], text: str) -> None:
-        """Declare a flag whose value is one of some words, and `None` unless given."""
-
-        def chosen(word: str) -> str:
-            if word not in words:
-                raise UsageError(f'-{name} is one of {", ".join(words)}, not "{word}"')
-            return word
-
-        self.value(name, f"<{'|'.join(words)}>", text, kind=chosen)
-
-    def pairs(self, name: str, text: str) -> None:
-        """Declare a flag with `key=value` that may be given many times."""
-        self._valued[name] = "<key>=<value>"
-        self.kinds[name] = dict
-        self._texts[name] = text
-        self._group.add_argument(
-            f"-{name}",
-            metavar="<key>=<value>",
-            type=_pair,
-            action="append",
-            default=[],
-            help=text,
-        )
-
-    def texts(self, name: str, text: str) -> None:
-        """Declare a flag with a value that may be given many times."""
-        self._valued[name] = "<value>"
-        self.kinds[name] = list
-        self._texts[name] = text
-        self._group.add_argument(
-            f"-{name}", metavar="<value>", action="append", default=[], help=text
-        )
-
-    def config(self, text: str, read: Callable[[str], list[str]]) -> None:
-        """Declare `-config`; `read` turns its file into flags, which come before the others."""
-        self.value("config", "<file>", text)
-        self._read_file = read
-
-    def program(self) -> None:
-        """Collect the words behind `--` in `args.program`, apart from the arguments."""
-        self._takes_program = True
-
-    def end_at_first_argument(self) -> None:
-        """Take no flags after the first argument: those belong to another program."""
-        self._ends_at_argument = True
-
-    def arguments(self, metavar: str) -> None:
-        """Collect positional arguments in `args.arguments`."""
-        self.places = metavar
-        self._parser.usage = f"{self._parser.usage} {metavar}".rstrip()
-        self._parser.usage += " -- <command>..." * self._takes_program
+        groups: dict[str, argparse._ActionsContainer] = {"": self._parser}
+        for flag in self.declared.values():
+            if flag.heading not in groups:
+                groups[flag.heading] = self._parser.add_argument_group(flag.heading)
+            groups[flag.heading].add_argument(
+                f"-{flag.name}", help=flag.help, dest=flag.stored_as, **_action(flag)
+            )
         self._parser.add_argument("arguments", nargs="*", help=argparse.SUPPRESS)
 
     def help(self) -> str:
         return self._parser.format_help().rstrip("\n")
 
-    def described(self) -> list[tuple[str, str, str]]:
-        """Return name, metavar and help text of each flag."""
-        return [
-            (name, self._valued.get(name, ""), text)
-            for name, text in self._texts.items()
-        ]
-
-    def value_wanted(self, arguments: Sequence[str]) -> str | None:
+    def value_wanted(self, arguments: Sequence[str]) -> str:
         """Return the last flag's metavar, if that flag still needs its value."""
-        wanted: str | None = None
+        wanted = ""
         for word in arguments:
             # A flag's value may itself start with a dash.
-            is_flag = wanted is None and word.startswith("-")
-            name = word.removeprefix("-").removeprefix("-")
-            wanted = self._valued.get(name) if is_flag else None
+            is_flag = not wanted and word.startswith("-")
+            flag = self.declared.get(word.removeprefix("-").removeprefix("-"))
+            wanted = flag.metavar if is_flag and flag else ""
         return wanted
 
     def parse(self, arguments: Sequence[str]) -> argparse.Namespace:
         """Return the values by name; raises `UsageError`, `HelpWantedError`."""
-        if not self._takes_program:
+        if self._program != "behind --":
             args = self._parser.parse_args(self._normalize(arguments))
-            if self._read_file is None or args.config is None:
-                return args
-            arguments = [*self._read_file(args.config), *arguments]
-            return self._parser.parse_args(self._normalize(arguments))
+            for flag in self.declared.values():
+                if flag.expand and (value := getattr(args, flag.name)) is not None:
+                    arguments = [*flag.expand(self, value), *arguments]
+                    args = self._parser.parse_args(self._normalize(arguments))
+            return args
         end = [*arguments, "--"].index("--")
         args = self._parser.parse_args(self._normalize(arguments[:end]))
         args.program = arguments[end + 1 :]
@@ -224,34 +180,28 @@ class Flags:
                 break
             if word == "-" or not word.startswith("-"):
                 rest.append(word)
-                if self._ends_at_argument:
+                if self._program == "last":
                     rest += remaining[remaining[:1] == ["--"] :]
                     break
                 continue
             name, has_value, value = (
                 word.removeprefix("-").removeprefix("-").partition("=")
             )
-            if name in self._switches:
-                is_on = self._is_on(name, value) if has_value else True
-                flags = [flag for flag in flags if flag != f"-{name}"]
-                flags += [f"-{name}"] if is_on else []
-            elif name in self._booleans:
-                said = value if has_value else self._take_boolean(remaining)
-                flags.append(
-                    f"-{name}={'true' if self._is_on(name, said) else 'false'}"
-                )
-            elif name in self._valued:
+            if (flag := self.declared.get(name)) is None:
+                raise HelpWantedError if name in _HELP else self._unknown(name)
+            if flag.metavar:
                 if not has_value:
                     value = remaining.pop(0) if remaining else "--"
                 if value == "--":  # argparse would lose it
                     raise UsageError(f"flag needs an argument: -{name}")
                 flags.append(f"-{name}={value}")
-            elif name in _HELP:
-                raise HelpWantedError
+            elif flag.default is None:
+                said = value if has_value else self._take_boolean(remaining)
+                flags.append(f"-{name}={self._is_on(name, said)}")
             else:
-                raise UsageError(
-                    f"flag provided but not defined: -{name}{self._similar(name)}"
-                )
+                is_on = self._is_on(name, value) if has_value else True
+                flags = [one for one in flags if one != f"-{name}"]
+                flags += [f"-{name}"] if is_on else []
         return [*flags, "--", *rest] if rest else flags
 
     def _take_boolean(self, remaining: list[str]) -> str:
@@ -260,14 +210,32 @@ class Flags:
             return remaining.pop(0)
         return "true"
 
-    def _similar(self, name: str) -> str:
-        similar = difflib.get_close_matches(name, self._texts, n=1)
-        return f"; did you mean -{similar[0]}?" if similar else ""
+    def _unknown(self, name: str) -> UsageError:
+        similar = difflib.get_close_matches(name, self.declared, n=1)
+        meant = f"; did you mean -{similar[0]}?" if similar else ""
+        return UsageError(f"flag provided but not defined: -{name}{meant}")
 
     def _is_on(self, name: str, value: str) -> bool:
         if (is_on := parse_bool(value)) is None:
             raise UsageError(f'invalid boolean value "{value}" for -{name}')
         return is_on
+
+
+def _action(flag: Flag) -> dict[str, Any]:
+    """Return what argparse is told of a flag's value."""
+    if flag.kind is bool and flag.default is False:
+        return {"action": "store_true"}
+    if flag.kind is bool:
+        return {"metavar": "<bool>", "type": parse_bool}
+    if flag.kind in {list, dict}:
+        read = str if flag.kind is list else _pair
+        return {
+            "metavar": flag.metavar,
+            "type": read,
+            "action": "append",
+            "default": [],
+        }
+    return {"metavar": flag.metavar, "type": flag.kind, "default": flag.default}
 
 
 def _pair(text: str) -> tuple[str, str]:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 
 import msgspec
 
-from nodestate.cli.flags import Flags
+from nodestate.cli.flags import Flag, Flags, Program, switch, under
 from nodestate.cli.terminal import Console, point_in_time
 from nodestate.cli.times import FORMS, FORMS_AHEAD, is_local, parse_time
 from nodestate.client_tls import client_context
@@ -260,6 +260,12 @@ _COUNTS: Final = {
     (2, 2): "two arguments:",
 }
 """Nomad's words for the fewest and the most arguments of a command."""
+_STALE: Final = switch("stale", "answer even without a leader", stored_as="reads_stale")
+_REASON: Final = Flag("m", "<text>", "why, for the history", stored_as="history_reason")
+_PAST: Final = (
+    Flag("at", "<time>", "as it was then: 2h, 14:00, 'yesterday 14:00'"),
+    Flag("at-index", "<index>", "as it was at this index", kind=int),
+)
 DECLARED: Final[dict[str, "Command"]] = {}
 """The commands of the modules that have been imported, by their words."""
 
@@ -290,7 +296,9 @@ class Command:
     """Takes `-json`, for `Session.wrote_json`."""
     past: bool = False
     """Takes `-at` and `-at-index`."""
-    flags: Callable[[Flags], None] | None = None
+    flags: Sequence[Flag] = ()
+    """Its own flags, whose values are in `Session.args`."""
+    program: Program = ""
     takes: str = ""
     """Replaces what follows "This command takes" for a wrong number of arguments."""
     lists: str = ""
@@ -304,6 +312,7 @@ class Command:
         self.synopsis = " ".join((function.__doc__ or "").split())
         _, *parameters = inspect.signature(function).parameters.values()
         self._arguments = [one for one in parameters if one.name != "client"]
+        self._places = " ".join(map(_place, self._arguments))
         self._wants_client = parameters != self._arguments
         DECLARED[self.words] = self
         return function
@@ -314,26 +323,24 @@ class Command:
 
     def parser(self) -> Flags:
         """Return all the command's flags: its own, and those that follow from its kind."""
-        flags = Flags(self.words, self.synopsis, self.whole_example)
-        if self.asks != "nobody":
-            declare_connection(flags)
+        flags = [] if self.asks == "nobody" else connection_flags()
         if self.json:
-            flags.switch("json", "write the server's answer")
-        if self.flags is not None:
-            self.flags(flags)
+            flags.append(switch("json", "write the server's answer"))
+        flags += self.flags
         if self.takes_stale:
-            flags.switch(
-                "stale", "answer even without a leader", stored_as="reads_stale"
-            )
-        elif self.asks == "state" and "m" not in flags.kinds:
-            flags.value(
-                "m", "<text>", "why, for the history", stored_as="history_reason"
-            )
+            flags.append(_STALE)
+        elif self.asks == "state" and all(one.name != "m" for one in flags):
+            flags.append(_REASON)
         if self.past:
-            flags.value("at", "<time>", "as it was then: 2h, 14:00, 'yesterday 14:00'")
-            flags.value("at-index", "<index>", "as it was at this index", kind=int)
-        flags.arguments(" ".join(map(_place, self._arguments)))
-        return flags
+            flags += _PAST
+        return Flags(
+            self.words,
+            flags,
+            self._places,
+            synopsis=self.synopsis,
+            example=self.whole_example,
+            program=self.program,
+        )
 
     def run(self, session: Session) -> Outcome:
         """Check the number of arguments, and call the function with them."""
@@ -361,7 +368,7 @@ class Command:
     def _takes(self) -> str:
         if self.takes:
             return self.takes
-        places = " ".join(map(_place, self._arguments))
+        places = self._places
         if len(self._arguments) == 1:  # the first of its forms, without brackets
             places = re.sub(r"[][]|\|[^>]*", "", places)
         fewest = sum(one.default is one.empty for one in self._arguments)
@@ -381,41 +388,35 @@ def _place(parameter: inspect.Parameter) -> str:
     return place if parameter.default is parameter.empty else f"[{place}]"
 
 
-def declare_connection(flags: Flags) -> None:
-    """Declare the flags of every command that talks to a server."""
+def connection_flags() -> list[Flag]:
+    """Return the flags of every command that talks to a server."""
     from nodestate.client import DEFAULT_ADDRESS  # noqa: PLC0415  as above
 
-    with flags.group("which server is asked, and how"):
-        flags.value(
+    return under(
+        "which server is asked, and how",
+        Flag(
             "address",
             "<url>",
             "server to ask, or several with commas between: the first that answers; "
             f"else NODESTATE_ADDR, NOMAD_ADDR, {DEFAULT_ADDRESS}",
-        )
-        flags.value("token", "<secret>", "token; else NODESTATE_TOKEN, NOMAD_TOKEN")
-        flags.value("region", "<name>", "region to ask for")
-        flags.value(
+        ),
+        Flag("token", "<secret>", "token; else NODESTATE_TOKEN, NOMAD_TOKEN"),
+        Flag("region", "<name>", "region to ask for"),
+        Flag(
             "namespace", "<name>", "namespace of jobs and their allocations; * for all"
-        )
-        flags.value(
-            "ca-cert", "<file>", "with https: CA of the server; else NOMAD_CACERT"
-        )
-        flags.value("ca-path", "<dir>", "directory with CAs; else NOMAD_CAPATH")
-        flags.value(
-            "client-cert", "<file>", "certificate to show; else NOMAD_CLIENT_CERT"
-        )
-        flags.value(
-            "client-key", "<file>", "key of that certificate; else NOMAD_CLIENT_KEY"
-        )
-        flags.value(
+        ),
+        Flag("ca-cert", "<file>", "with https: CA of the server; else NOMAD_CACERT"),
+        Flag("ca-path", "<dir>", "directory with CAs; else NOMAD_CAPATH"),
+        Flag("client-cert", "<file>", "certificate to show; else NOMAD_CLIENT_CERT"),
+        Flag("client-key", "<file>", "key of that certificate; else NOMAD_CLIENT_KEY"),
+        Flag(
             "tls-server-name",
             "<name>",
             "name in the server's certificate; else NOMAD_TLS_SERVER_NAME",
-        )
-        flags.switch(
-            "tls-skip-verify", "do not verify the server; else NOMAD_SKIP_VERIFY"
-        )
-        flags.switch("no-color", "write without colour; else NO_COLOR")
+        ),
+        switch("tls-skip-verify", "do not verify the server; else NOMAD_SKIP_VERIFY"),
+        switch("no-color", "write without colour; else NO_COLOR"),
+    )
 
 
 @contextlib.contextmanager

@@ -5,16 +5,13 @@ from types import SimpleNamespace
 import pytest
 
 from nodestate.cli.flags import Flags
-from nodestate.cli.node.check_flags import declare_checks, read_checks
-from nodestate.cli.node.flag_file import declare_flag_file
+from nodestate.cli.node.check_flags import CHECK_FLAGS, read_checks
+from nodestate.cli.node.flag_file import FLAG_FILE
 from tests.cli.test_joining import typed
 
 
 def checks_of(path, *words, **environment):
-    flags = Flags("node agent", "", "")
-    declare_flag_file(flags)
-    declare_checks(flags)
-    args = flags.parse(words)
+    args = Flags("node agent", [FLAG_FILE, *CHECK_FLAGS]).parse(words)
     args.data_dir = str(path)
     return read_checks(SimpleNamespace(args=args, environment=environment))
 

@@ -12,7 +12,7 @@ from nodestate.cli.main import find
 MANUAL = Path(__file__).parents[2] / "docs/reference/agents.md"
 
 
-def declared():
+def parser():
     command, _ = find(["node", "agent"])
     return command.parser()
 
@@ -21,13 +21,13 @@ def declared():
 def parse(tmp_path):
     def parsed(text, *words, flags=None):
         (tmp_path / "node.toml").write_bytes(text.encode())
-        return (flags or declared()).parse([*words, f"-config={tmp_path}/node.toml"])
+        return (flags or parser()).parse([*words, f"-config={tmp_path}/node.toml"])
 
     return parsed
 
 
 @pytest.mark.parametrize(
-    "flag", [name for name in declared().kinds if name != "config"]
+    "flag", [name for name in parser().declared if name != "config"]
 )
 def test_a_key_means_what_its_flag_means(parse, flag):
     value, text = {
@@ -36,7 +36,7 @@ def test_a_key_means_what_its_flag_means(parse, flag):
         float: ("7", "7"),
         list: ('["/a"]', "/a"),
         dict: ('{ a = "/b=c" }', "a=/b=c"),
-    }.get(declared().kinds[flag], (json.dumps("/a b"), "/a b"))
+    }.get(parser().declared[flag].kind, (json.dumps("/a b"), "/a b"))
 
     line = f"{flag.replace('-', '_')} = {value}"
     try:
@@ -67,7 +67,7 @@ def test_the_command_line_counts_last(parse):
 
 
 def test_a_flag_that_is_declared_later_needs_no_more_code(parse):
-    flags = declared()
+    flags = parser()
     flags.texts("tag", "")
     flags.choice("level", ["low"], "")
 
@@ -102,4 +102,4 @@ def test_a_fault_is_named_without_its_value(parse, text, reason):
 
 def test_a_missing_file_is_named(tmp_path):
     with pytest.raises(UsageError, match="none: cannot be read"):
-        declared().parse(["-config", str(tmp_path / "none")])
+        parser().parse(["-config", str(tmp_path / "none")])

@@ -6,7 +6,17 @@ import io
 import pytest
 
 from nodestate.cli import hints as texts
-from nodestate.cli.flags import Flags, HelpWantedError, UsageError
+from nodestate.cli.flags import (
+    Flag,
+    Flags,
+    HelpWantedError,
+    UsageError,
+    boolean,
+    duration,
+    key_values,
+    switch,
+    under,
+)
 from nodestate.cli.hints import advice
 from nodestate.cli.session import (
     EXIT_FAILED,
@@ -109,15 +119,16 @@ def test_a_question_that_nobody_answers_fails_and_names_the_flag():
 
 
 def flags():
-    made = Flags("node try", "Try flags.", "nodestate node try -m x")
-    made.switch("enable", "turn it on")
-    made.value("m", "<text>", "a message")
-    made.duration("deadline", "how long")
-    made.value("per-page", "<n>", "how many", default=0, kind=int)
-    made.pairs("meta", "pairs")
-    made.boolean("keep", "keep it, or not")
-    made.arguments("<node>")
-    return made
+    declared = [
+        switch("enable", "turn it on"),
+        Flag("m", "<text>", "a message"),
+        duration("deadline", "how long"),
+        Flag("per-page", "<n>", "how many", default=0, kind=int),
+        key_values("meta", "pairs"),
+        boolean("keep", "keep it, or not"),
+    ]
+    texts = {"synopsis": "Try flags.", "example": "nodestate node try -m x"}
+    return Flags("node try", declared, "<node>", **texts)
 
 
 @pytest.mark.parametrize("dashes", ["-", "--"])
@@ -173,10 +184,7 @@ def test_a_boolean_may_be_left_open(words, expected):
 
 
 def test_a_boolean_takes_the_next_word_where_that_can_be_nothing_else():
-    lone = Flags("agent", "Run.", "nodestate agent")
-    lone.boolean("keep", "keep it, or not")
-    lone.switch("enable", "enable")
-    lone.arguments("")
+    lone = Flags("agent", [boolean("keep", "keep it"), switch("enable", "enable")])
 
     assert lone.parse(["-keep", "false", "-enable"]).keep is False
     assert lone.parse(["-keep", "-enable"]).keep is True
@@ -250,10 +258,8 @@ def test_help_has_usage_flags_and_an_example():
 
 
 def test_help_has_defaults_and_shared_flags_below_a_commands_own():
-    declared = Flags("node try", "Try flags.", "nodestate node try")
-    with declared.group("shared"):
-        declared.value("address", "<url>", "whom to ask")
-    declared.value("count", "<n>", "how many", default=3, kind=int)
+    shared = under("shared", Flag("address", "<url>", "whom to ask"))
+    declared = Flags("try", [*shared, Flag("count", "<n>", "how many", 3, int)])
 
     assert (
         "options:\n  -count <n>      how many (default 3)\n\n"

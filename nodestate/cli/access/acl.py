@@ -6,7 +6,7 @@ from typing import Annotated, Final
 
 from msgspec.structs import astuple
 
-from nodestate.cli.flags import Flags
+from nodestate.cli.flags import Flag, duration, repeated, switch
 from nodestate.cli.session import Session, command, failing
 from nodestate.cli.terminal import NONE, Console, columns, go_time, pairs, yes_no
 from nodestate.client import Client
@@ -131,12 +131,14 @@ def _policies_of(role: ACLRole) -> str:
 _AccessorId = Annotated[str, "<accessor id>"]
 
 
-def _declare_token_fields(flags: Flags, *, default_type: str) -> None:
-    flags.value("name", "<name>", "a descriptive name", default="")
-    flags.value("type", "<client|management>", "the token's type", default=default_type)
-    flags.texts("policy", "name of a policy; may be given many times")
-    flags.texts("role-id", "id of a role; may be given many times")
-    flags.texts("role-name", "name of a role; may be given many times")
+def _token_flags(*, default_type: str) -> list[Flag]:
+    return [
+        Flag("name", "<name>", "a descriptive name", default=""),
+        Flag("type", "<client|management>", "the token's type", default=default_type),
+        repeated("policy", "name of a policy; may be given many times"),
+        repeated("role-id", "id of a role; may be given many times"),
+        repeated("role-name", "name of a role; may be given many times"),
+    ]
 
 
 @command(
@@ -153,18 +155,16 @@ async def _bootstrap(session: Session, client: Client, path: str | None = None) 
     show_token(session, await client.acl.bootstrap(secret))
 
 
-def _declare_token_create(flags: Flags) -> None:
-    _declare_token_fields(flags, default_type=CLIENT)
-    flags.switch("global", "mark it as global")
-    flags.duration("ttl", "its lifetime, such as 8h", default="")
-
-
 @command(
     "acl token create",
     "-name ops -policy node-admin -ttl 8h",
     does="write",
     json=True,
-    flags=_declare_token_create,
+    flags=[
+        *_token_flags(default_type=CLIENT),
+        switch("global", "mark it as global"),
+        duration("ttl", "its lifetime, such as 8h", default=""),
+    ],
     failing="Error creating token",
 )
 async def _create_token(session: Session, client: Client) -> None:
@@ -234,7 +234,7 @@ async def _list_tokens(session: Session, client: Client) -> None:
     "-policy reader 3f1c7a52-09be-4c61-a1d3-5b8e2f6d9c04",
     does="write",
     json=True,
-    flags=lambda flags: _declare_token_fields(flags, default_type=""),
+    flags=_token_flags(default_type=""),
     failing="Error updating token",
 )
 async def _update_token(
@@ -272,23 +272,21 @@ async def _delete_token(
 # `acl policy`: apply, list, info, delete.
 
 
-def _declare_policy_fields(flags: Flags) -> None:
-    flags.value("description", "<text>", "what the policy is for", default="")
-    flags.value(
-        "job",
-        "<id>",
-        "give the policy to this job's tasks; * for all of the namespace",
-        default="",
-    )
-    flags.value("group", "<name>", "only to this group of the job", default="")
-    flags.value("task", "<name>", "only to this task of the group", default="")
-
-
 @command(
     "acl policy apply",
     "-description 'May read nodes' reader reader.hcl",
     does="write",
-    flags=_declare_policy_fields,
+    flags=[
+        Flag("description", "<text>", "what the policy is for", default=""),
+        Flag(
+            "job",
+            "<id>",
+            "give the policy to this job's tasks; * for all of the namespace",
+            default="",
+        ),
+        Flag("group", "<name>", "only to this group of the job", default=""),
+        Flag("task", "<name>", "only to this task of the group", default=""),
+    ],
     failing="Error writing ACL policy",
     takes="two arguments: <name> and <path>",
 )
@@ -352,10 +350,11 @@ NO_POLICY: Final = "At least one policy name must be specified using the -policy
 NO_FLAG: Final = "Please provide at least one flag to update the ACL role"
 
 
-def _declare_role_fields(flags: Flags) -> None:
-    flags.value("name", "<name>", "the name that tokens link to", default="")
-    flags.value("description", "<text>", "what the role is for", default="")
-    flags.texts("policy", "name of a policy; may be given many times")
+_ROLE_FLAGS: Final = [
+    Flag("name", "<name>", "the name that tokens link to", default=""),
+    Flag("description", "<text>", "what the role is for", default=""),
+    repeated("policy", "name of a policy; may be given many times"),
+]
 
 
 @command(
@@ -363,7 +362,7 @@ def _declare_role_fields(flags: Flags) -> None:
     "-name ops -policy node-admin -policy reader",
     does="write",
     json=True,
-    flags=_declare_role_fields,
+    flags=_ROLE_FLAGS,
     failing="Error creating ACL role",
 )
 async def _create_role(session: Session, client: Client) -> None:
@@ -397,7 +396,7 @@ async def _list_roles(session: Session, client: Client) -> None:
     "-by-name ops",
     does="read",
     json=True,
-    flags=lambda flags: flags.switch("by-name", "look the role up by name"),
+    flags=[switch("by-name", "look the role up by name")],
     failing="Error reading ACL role",
 )
 async def _show_role(session: Session, client: Client, role_id: _RoleId) -> None:
@@ -409,17 +408,15 @@ async def _show_role(session: Session, client: Client, role_id: _RoleId) -> None
     show_role(session, role)
 
 
-def _declare_role_update(flags: Flags) -> None:
-    _declare_role_fields(flags)
-    flags.switch("no-merge", "replace the role instead of adding policies to it")
-
-
 @command(
     "acl role update",
     "-policy reader 3f1c7a52-09be-4c61-a1d3-5b8e2f6d9c04",
     does="write",
     json=True,
-    flags=_declare_role_update,
+    flags=[
+        *_ROLE_FLAGS,
+        switch("no-merge", "replace the role instead of adding policies to it"),
+    ],
     failing="Error updating ACL role",
 )
 async def _update_role(session: Session, client: Client, role_id: _RoleId) -> None:

@@ -12,7 +12,7 @@ from typing import Annotated, Final
 from nodestate.cli.access import lock_guard
 from nodestate.cli.access.variable_files import read_variable
 from nodestate.cli.access.variables import LOCK_ID
-from nodestate.cli.flags import Flags
+from nodestate.cli.flags import Flag, boolean, duration, switch
 from nodestate.cli.session import EXIT_OK, CommandError, Session, command
 from nodestate.client import Client
 from nodestate.client.locks import DEFAULT_S, POLL_S, Lock, LockBusyError
@@ -33,25 +33,6 @@ PASSED_ON: Final = (
     *(signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH),
 )
 _EXIT_SIGNALLED: Final = 128
-
-
-def _declare(flags: Flags) -> None:
-    flags.duration("ttl", "how long a renewal lasts (default 15s)")
-    flags.duration(
-        "delay", "how long a lost lock stays closed after that (default 15s)"
-    )
-    flags.switch("early-return", "if another has the lock, run nothing and exit with 0")
-    flags.value(
-        "max-retry",
-        "<count>",
-        "attempts to repeat while no server takes the request for the lock",
-        default=RETRIES_DEFAULT,
-        kind=int,
-    )
-    flags.duration("backoff", "the pause between attempts (default 1s)")
-    flags.boolean("shell", "run the words as one line of $SHELL; on unless =false")
-    flags.switch("verbose", "say when the lock is acquired and released")
-    flags.end_at_first_argument()
 
 
 def _seconds(session: Session, flag: str, in_file: str, default_s: float) -> float:
@@ -84,7 +65,22 @@ def _arguments(
     "var lock",
     "locks/report ./report.sh",
     does="write",
-    flags=_declare,
+    flags=[
+        duration("ttl", "how long a renewal lasts (default 15s)"),
+        duration("delay", "how long a lost lock stays closed after that (default 15s)"),
+        switch("early-return", "if another has the lock, run nothing and exit with 0"),
+        Flag(
+            "max-retry",
+            "<count>",
+            "attempts to repeat while no server takes the request for the lock",
+            default=RETRIES_DEFAULT,
+            kind=int,
+        ),
+        duration("backoff", "the pause between attempts (default 1s)"),
+        boolean("shell", "run the words as one line of $SHELL; on unless =false"),
+        switch("verbose", "say when the lock is acquired and released"),
+    ],
+    program="last",
     failing="Error acquiring the lock",
 )
 async def _lock(
@@ -205,18 +201,16 @@ def _noting_signals() -> Iterator[list[int]]:
             loop.remove_signal_handler(number)
 
 
-def _declare_unlock(flags: Flags) -> None:
-    flags.switch(
-        "force", "free the lock at once, though its holder may still be at work"
-    )
-    flags.value("index", "<index>", "only the lock with this fencing number", kind=int)
-
-
 @command(
     "var unlock",
     "locks/report",
     does="write",
-    flags=_declare_unlock,
+    flags=[
+        switch(
+            "force", "free the lock at once, though its holder may still be at work"
+        ),
+        Flag("index", "<index>", "only the lock with this fencing number", kind=int),
+    ],
     failing="Error revoking the lock",
 )
 async def _unlock(session: Session, client: Client, path: str) -> None:

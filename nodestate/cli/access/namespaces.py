@@ -6,6 +6,7 @@ from typing import Any, Final
 
 import msgspec
 
+from nodestate.cli.flags import Flag
 from nodestate.cli.session import CommandError, Session, command, failing
 from nodestate.cli.specifications import known_keys, read_block, read_specification
 from nodestate.cli.terminal import columns, pairs
@@ -77,9 +78,7 @@ async def _status(session: Session, client: Client, namespace: str) -> None:
     "namespace apply",
     '-description "For the night shift" ops',
     does="write",
-    flags=lambda flags: flags.value(
-        "description", "<text>", "what the namespace is for"
-    ),
+    flags=[Flag("description", "<text>", "what the namespace is for")],
     failing="Error applying namespace",
 )
 async def _apply(session: Session, client: Client, name_or_path: str) -> None:

@@ -11,7 +11,7 @@ from nodestate.cli.access.variable_files import (
     read_value,
     read_variable,
 )
-from nodestate.cli.flags import Flags
+from nodestate.cli.flags import Flag, one_of, switch
 from nodestate.cli.lookup import enter_variable_namespace
 from nodestate.cli.session import (
     STANDARD_INPUT,
@@ -37,11 +37,12 @@ _LOCKED_HINT: Final = (
 _OUTPUTS: Final = (*FORMATS, "table", "none")
 
 
-def _declare_conditions(flags: Flags) -> None:
-    flags.value(
+_CONDITION_FLAGS: Final = [
+    Flag(
         "check-index", "<index>", "only if the variable has this check index", kind=int
-    )
-    flags.switch("locked", f"as the holder of its lock, whose id is in {LOCK_ID}")
+    ),
+    switch("locked", f"as the holder of its lock, whose id is in {LOCK_ID}"),
+]
 
 
 def _lock_id(session: Session) -> str:
@@ -58,13 +59,6 @@ def _refusal(error: CommandError) -> str:
     if isinstance(cause, ResponseError) and cause.status == 409:
         return cause.text
     return ""
-
-
-def _declare_put(flags: Flags) -> None:
-    _declare_conditions(flags)
-    flags.switch("force", "replace the variable if it exists")
-    flags.choice("in", FORMATS, "the file's format; else its name or content tells")
-    flags.choice("out", _OUTPUTS, "write the stored variable, with its items")
 
 
 def _items(session: Session, words: list[str]) -> dict[str, str]:
@@ -145,7 +139,12 @@ def _write(session: Session, variable: VariableShown, form: str) -> None:
     "nomad/jobs/web user=admin password=@password.txt\n  nodestate var put app/new @old.nv.hcl",
     does="write",
     json=True,
-    flags=_declare_put,
+    flags=[
+        *_CONDITION_FLAGS,
+        switch("force", "replace the variable if it exists"),
+        one_of("in", FORMATS, "the file's format; else its name or content tells"),
+        one_of("out", _OUTPUTS, "write the stored variable, with its items"),
+    ],
 )
 async def _put(
     session: Session,
@@ -197,17 +196,15 @@ async def _put(
         _write(session, variable, args.out)
 
 
-def _declare_get(flags: Flags) -> None:
-    flags.value("item", "<key>", "write only this item's value")
-    flags.choice("out", _OUTPUTS, "a table by default; `var put` reads hcl and json")
-
-
 @command(
     "var get",
     "-item password nomad/jobs/web",
     does="read",
     json=True,
-    flags=_declare_get,
+    flags=[
+        Flag("item", "<key>", "write only this item's value"),
+        one_of("out", _OUTPUTS, "a table by default; `var put` reads hcl and json"),
+    ],
     failing="Error retrieving variable",
     lists="var",
 )
@@ -230,11 +227,13 @@ async def _get(session: Session, client: Client, path: str) -> None:
     "nomad/jobs/",
     does="read",
     json=True,
-    flags=lambda flags: flags.choice(
-        "out",
-        ("json", "table", "terse"),
-        "a table by default; terse is a path per line",
-    ),
+    flags=[
+        one_of(
+            "out",
+            ("json", "table", "terse"),
+            "a table by default; terse is a path per line",
+        )
+    ],
     failing="Error retrieving variables",
     takes="at most one argument: <prefix>",
 )
@@ -257,7 +256,7 @@ async def _list(session: Session, client: Client, prefix: str = "") -> None:
     )
 
 
-@command("var purge", "nomad/jobs/web", does="destroy", flags=_declare_conditions)
+@command("var purge", "nomad/jobs/web", does="destroy", flags=_CONDITION_FLAGS)
 async def _purge(session: Session, client: Client, path: str) -> None:
     """Delete a variable for good."""
     cas, lock_id = session.args.check_index, _lock_id(session)

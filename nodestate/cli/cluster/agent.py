@@ -3,7 +3,7 @@
 import os
 import sys
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Annotated
@@ -11,7 +11,7 @@ from typing import Annotated
 import msgspec
 
 from nodestate import __version__
-from nodestate.cli.flags import Flags
+from nodestate.cli.flags import Flag, boolean, switch, under
 from nodestate.cli.main import loading
 from nodestate.cli.session import EXIT_OK, CommandError, Session, command
 from nodestate.config.settings import (
@@ -50,39 +50,38 @@ GROUPS = {
 """Headings of the help, keyed by the first setting under each."""
 
 
-def _declare_setting(flags: Flags, setting: str) -> None:
-    name, text = setting.replace("_", "-"), description(setting)
-    if is_switch(setting):
-        flags.boolean(name, text)
-        return
-    default = SETTINGS[setting].default
-    if default and default is not msgspec.NODEFAULT:
-        text = f"{text} (default {default})"
-    flags.value(name, f"<{'|'.join(words_of(setting)) or 'value'}>", text)
+def _setting_flags() -> Iterator[Flag]:
+    heading = ""
+    for setting, field in SETTINGS.items():
+        heading = GROUPS.get(setting, heading)
+        name, text = setting.replace("_", "-"), description(setting)
+        if is_switch(setting):
+            yield from under(heading, boolean(name, text))
+        elif setting not in SECRET_SETTINGS:
+            if field.default and field.default is not msgspec.NODEFAULT:
+                text = f"{text} (default {field.default})"
+            metavar = f"<{'|'.join(words_of(setting)) or 'value'}>"
+            yield Flag(name, metavar, text, heading=heading)
 
 
-def _declare(flags: Flags) -> None:
-    flags.value("config", "<file>", "TOML file with the settings")
-    flags.switch("dev", "one server, alone, whose data is gone when it ends")
-    flags.value(
-        "port",
-        "<n>",
-        f"with -dev: HTTP port, 0 for a free one (default {DEV_PORT_DEFAULT})",
-        kind=int,
-    )
-    flags.switch("check", "validate the configuration and exit")
-    names = list(SETTINGS)
-    starts = [names.index(first) for first in GROUPS]
-    for title, start, end in zip(
-        GROUPS.values(), starts, [*starts[1:], len(names)], strict=True
-    ):
-        with flags.group(title):
-            for setting in names[start:end]:
-                if setting not in SECRET_SETTINGS:
-                    _declare_setting(flags, setting)
-
-
-@command("agent", "-dev -port 0", does="write", asks="nobody", flags=_declare)
+@command(
+    "agent",
+    "-dev -port 0",
+    does="write",
+    asks="nobody",
+    flags=[
+        Flag("config", "<file>", "TOML file with the settings"),
+        switch("dev", "one server, alone, whose data is gone when it ends"),
+        Flag(
+            "port",
+            "<n>",
+            f"with -dev: HTTP port, 0 for a free one (default {DEV_PORT_DEFAULT})",
+            kind=int,
+        ),
+        switch("check", "validate the configuration and exit"),
+        *_setting_flags(),
+    ],
+)
 def _agent(session: Session) -> int:
     """Run a server until it is interrupted."""
     args = session.args

@@ -6,6 +6,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from nodestate.cli.catalog import find
+from nodestate.cli.flags import switch
 from nodestate.cli.session import CommandError, Session, command
 from nodestate.client import Client
 
@@ -25,7 +26,7 @@ _NOUNS: Final = {
     "0af996ed",
     does="read",
     json=True,
-    flags=lambda flags: flags.switch("verbose", "full ids, and more detail"),
+    flags=[switch("verbose", "full ids, and more detail")],
     failing="Error querying search with id",
 )
 async def _status(

@@ -10,7 +10,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from nodestate.cli.flags import Flags
+from nodestate.cli.flags import repeated
 from nodestate.cli.hints import NO_SERVER, advice
 from nodestate.cli.session import Session, command
 from nodestate.errors import NodestateError, ResponseError, UnreachableError
@@ -35,17 +35,15 @@ INDENT: Final = "  "
 _OF_SYSTEMD: Final = ("systemctl", "journalctl")
 
 
-def _declare(flags: Flags) -> None:
-    flags.texts("ignore", "leave out the findings of this check; may be given again")
-
-
 @command(
     "doctor",
     "-ignore backups-off",
     does="read",
     asks="server",
     json=True,
-    flags=_declare,
+    flags=[
+        repeated("ignore", "leave out the findings of this check; may be given again")
+    ],
     error_code=EXIT_CODES[UNKNOWN],
 )
 async def _doctor(session: Session) -> int:

@@ -1,6 +1,6 @@
 """`server info` and `operator metrics`: the figures of the one server that is asked."""
 
-from nodestate.cli.flags import Flags
+from nodestate.cli.flags import one_of, switch
 from nodestate.cli.session import Session, as_json, command
 from nodestate.cli.terminal import pairs
 from nodestate.client import Client
@@ -20,18 +20,16 @@ async def _info(session: Session, client: Client) -> None:
             session.console.output(f"  {line}")
 
 
-def _declare_metrics(flags: Flags) -> None:
-    flags.choice("format", ("json", "prometheus"), "the form; by default JSON")
-    flags.switch("pretty", "indent the JSON")
-    flags.switch("json", "the same")
-
-
 @command(
     "operator metrics",
     "-format prometheus",
     does="read",
     asks="server",
-    flags=_declare_metrics,
+    flags=[
+        one_of("format", ("json", "prometheus"), "the form; by default JSON"),
+        switch("pretty", "indent the JSON"),
+        switch("json", "the same"),
+    ],
     failing="Error getting metrics",
 )
 async def _metrics(session: Session, client: Client) -> None:

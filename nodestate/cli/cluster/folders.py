@@ -30,7 +30,7 @@ from nodestate.cli.cluster.tls import (
     read_file,
     write_new,
 )
-from nodestate.cli.flags import Flags
+from nodestate.cli.flags import Flag, key_values, repeated, switch
 from nodestate.cli.session import CommandError, Session, command
 from nodestate.config.settings import (
     NAME_RULE,
@@ -135,34 +135,33 @@ class _Server(NamedTuple):
         return ServerEntry(name=self.name, http=http, peer=peer)
 
 
-def _declare_days(flags: Flags) -> None:
-    text = "days for which certificates are valid"
-    flags.value("days", "<n>", text, default=CERTIFICATE_DAYS, kind=int)
+_DAYS_FLAG: Final = Flag(
+    "days",
+    "<n>",
+    "days for which certificates are valid",
+    default=CERTIFICATE_DAYS,
+    kind=int,
+)
 
 
-def _declare_server(flags: Flags, text: str) -> None:
-    flags.pairs("server", f"NAME=HOST or NAME=HOST:PORT, with the HTTP port; {text}")
-    flags.value(
-        "data-dir", "<path>", "absolute path for a server's data; else in its folder"
-    )
-    flags.texts(
-        "additional-dnsname", "one more name that clients dial; may be given again"
-    )
-    _declare_days(flags)
+def _server_flags(text: str) -> list[Flag]:
+    return [
+        key_values(
+            "server", f"NAME=HOST or NAME=HOST:PORT, with the HTTP port; {text}"
+        ),
+        Flag(
+            "data-dir",
+            "<path>",
+            "absolute path for a server's data; else in its folder",
+        ),
+        repeated(
+            "additional-dnsname", "one more name that clients dial; may be given again"
+        ),
+        _DAYS_FLAG,
+    ]
 
 
-def _declare_folder(flags: Flags) -> None:
-    flags.value("dir", "<path>", "the folder that 'cluster init' wrote")
-
-
-def _declare_init(flags: Flags) -> None:
-    flags.value("out", "<path>", "the folder to write")
-    _declare_server(flags, "one, three or five times")
-    flags.value("region", "<name>", "the cluster's region", default="global")
-    flags.texts(
-        "backup-public-key",
-        "seal the keys of variables into backups for this age key; may be repeated",
-    )
+_FOLDER_FLAG: Final = Flag("dir", "<path>", "the folder that 'cluster init' wrote")
 
 
 @command(
@@ -170,7 +169,15 @@ def _declare_init(flags: Flags) -> None:
     "-out prod -server server1=10.0.0.1",
     does="write",
     asks="nobody",
-    flags=_declare_init,
+    flags=[
+        Flag("out", "<path>", "the folder to write"),
+        *_server_flags("one, three or five times"),
+        Flag("region", "<name>", "the cluster's region", default="global"),
+        repeated(
+            "backup-public-key",
+            "seal the keys of variables into backups for this age key; may be repeated",
+        ),
+    ],
 )
 def _init(session: Session) -> None:
     """Write a folder for each server of a new cluster, with TLS and ACLs."""
@@ -214,17 +221,12 @@ def _init(session: Session) -> None:
     )
 
 
-def _declare_add_server(flags: Flags) -> None:
-    _declare_folder(flags)
-    _declare_server(flags, "once")
-
-
 @command(
     "cluster add-server",
     "-dir prod -server server4=10.0.0.4",
     does="write",
     asks="nobody",
-    flags=_declare_add_server,
+    flags=[_FOLDER_FLAG, *_server_flags("once")],
 )
 def _add_server(session: Session) -> None:
     """Write the folder for one more server."""
@@ -250,19 +252,17 @@ def _add_server(session: Session) -> None:
     )
 
 
-def _declare_nomad_agent(flags: Flags) -> None:
-    _declare_folder(flags)
-    flags.value("name", "<name>", "the name of the node, and of its folder")
-    flags.switch("raw-exec", "let jobs run programs as root, without isolation")
-    _declare_days(flags)
-
-
 @command(
     "cluster nomad-agent",
     "-dir prod -name node1",
     does="write",
     asks="nobody",
-    flags=_declare_nomad_agent,
+    flags=[
+        _FOLDER_FLAG,
+        Flag("name", "<name>", "the name of the node, and of its folder"),
+        switch("raw-exec", "let jobs run programs as root, without isolation"),
+        _DAYS_FLAG,
+    ],
 )
 def _nomad_agent(session: Session) -> None:
     """Write the folder for one of Nomad's agents."""
@@ -315,13 +315,12 @@ acl {{ enabled = true }}
     )
 
 
-def _declare_renew(flags: Flags) -> None:
-    _declare_folder(flags)
-    _declare_days(flags)
-
-
 @command(
-    "cluster renew", "-dir prod", does="write", asks="nobody", flags=_declare_renew
+    "cluster renew",
+    "-dir prod",
+    does="write",
+    asks="nobody",
+    flags=[_FOLDER_FLAG, _DAYS_FLAG],
 )
 def _renew(session: Session) -> None:
     """Renew the certificates of all servers and agents in a cluster's folder."""

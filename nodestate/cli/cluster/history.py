@@ -12,7 +12,7 @@ from typing import Annotated, Any, Final
 
 from msgspec.structs import replace
 
-from nodestate.cli.flags import Flags
+from nodestate.cli.flags import Flag, switch
 from nodestate.cli.lookup import (
     enter_job_namespace,
     enter_variable_namespace,
@@ -117,26 +117,21 @@ Ask = Callable[..., Reading[HistoryPage]]
 _KindAndId = Annotated[str, "[<node|job|alloc|eval|deployment|var|namespace> <id>]"]
 
 
-def _declare_entries(flags: Flags) -> None:
-    flags.value("since", "<time>", "only from then on: 1h, 14:00, 'yesterday 14:00'")
-    flags.value("until", "<time>", "only up to then")
-    flags.value("by", "<name>", "only what tokens of this name, or this actor, did")
-    flags.value("text", "<text>", "only with this in reason, operation, name or id")
-    flags.value("value", "<text>", "only with this in a changed field; much slower")
-    flags.value(
-        "n", "<count>", "most entries; 0 is all", default=ENTRIES_DEFAULT, kind=int
-    )
-    flags.switch("follow", "oldest first, and go on with each new entry")
-    flags.switch("verbose", "full ids and values, routine changes, and evaluations")
+_ENTRY_FLAGS: Final = [
+    Flag("since", "<time>", "only from then on: 1h, 14:00, 'yesterday 14:00'"),
+    Flag("until", "<time>", "only up to then"),
+    Flag("by", "<name>", "only what tokens of this name, or this actor, did"),
+    Flag("text", "<text>", "only with this in reason, operation, name or id"),
+    Flag("value", "<text>", "only with this in a changed field; much slower"),
+    Flag("n", "<count>", "most entries; 0 is all", default=ENTRIES_DEFAULT, kind=int),
+    switch("follow", "oldest first, and go on with each new entry"),
+    switch("verbose", "full ids and values, routine changes, and evaluations"),
+]
 
 
-def _declare_kind(flags: Flags) -> None:
-    flags.value("kind", "<kinds>", "only these records, such as node,job,alloc,leader")
-
-
-def _declare_history(flags: Flags) -> None:
-    _declare_kind(flags)
-    _declare_entries(flags)
+_KIND_FLAG: Final = Flag(
+    "kind", "<kinds>", "only these records, such as node,job,alloc,leader"
+)
 
 
 @command(
@@ -144,7 +139,7 @@ def _declare_history(flags: Flags) -> None:
     "-since 1h -by ci\n  nodestate history job web",
     does="read",
     json=True,
-    flags=_declare_history,
+    flags=[_KIND_FLAG, *_ENTRY_FLAGS],
 )
 async def _history(session: Session, client: Client, *words: _KindAndId) -> None:
     """Show who changed what, when and why."""
@@ -158,13 +153,13 @@ async def _history(session: Session, client: Client, *words: _KindAndId) -> None
         await _show(session, partial(client.history.list, *_kinds(session)))
 
 
-@command("node history", "web1", does="read", json=True, flags=_declare_entries)
+@command("node history", "web1", does="read", json=True, flags=_ENTRY_FLAGS)
 async def _node_history(session: Session, client: Client, node: str) -> None:
     """Show who changed a node, when and why; it may have been purged."""
     await _show_record(session, client, "node", node)
 
 
-@command("alloc history", "0af996ed", does="read", json=True, flags=_declare_entries)
+@command("alloc history", "0af996ed", does="read", json=True, flags=_ENTRY_FLAGS)
 async def _allocation_history(
     session: Session, client: Client, allocation: str
 ) -> None:
@@ -172,21 +167,19 @@ async def _allocation_history(
     await _show_record(session, client, "allocation", allocation)
 
 
-def _declare_diff(flags: Flags) -> None:
-    flags.value("from", "<time>", "the earlier moment: 1h, 14:00, 'yesterday 14:00'")
-    flags.value("from-index", "<index>", "in place of -from", kind=int)
-    flags.value("to", "<time>", "the later moment; else now")
-    flags.value("to-index", "<index>", "in place of -to", kind=int)
-    _declare_kind(flags)
-    flags.switch("verbose", "full ids and values, routine changes, and evaluations")
-
-
 @command(
     "diff",
     "-from 'yesterday 14:00' -to 'yesterday 15:00'",
     does="read",
     json=True,
-    flags=_declare_diff,
+    flags=[
+        Flag("from", "<time>", "the earlier moment: 1h, 14:00, 'yesterday 14:00'"),
+        Flag("from-index", "<index>", "in place of -from", kind=int),
+        Flag("to", "<time>", "the later moment; else now"),
+        Flag("to-index", "<index>", "in place of -to", kind=int),
+        _KIND_FLAG,
+        switch("verbose", "full ids and values, routine changes, and evaluations"),
+    ],
     failing="Error comparing",
 )
 async def _diff(session: Session, client: Client) -> None:

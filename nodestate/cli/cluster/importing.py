@@ -5,8 +5,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from nodestate.cli.cluster.operator import declare_identity, identity_file
-from nodestate.cli.flags import Flags
+from nodestate.cli.cluster.operator import IDENTITY_FLAG, identity_file
+from nodestate.cli.flags import Flag, switch
 from nodestate.cli.session import CommandError, Session, as_json, command, failing
 from nodestate.cli.terminal import Console, bar, columns, counted, short_id
 from nodestate.config.settings import ServerConfig
@@ -22,25 +22,23 @@ NAMES_MAX: Final = 3
 """How many rows of a list, and names in a row, are shown without `-json`."""
 
 
-def _declare(flags: Flags) -> None:
-    flags.value("config", "<file>", "the settings of the server whose name sorts first")
-    flags.value(
-        "keystore",
-        "<path>",
-        "what opens the variables: Nomad's keystore, or nodestate's file 'keyring'",
-    )
-    declare_identity(flags)
-    flags.switch("check", "only say what would come along, and what would not")
-    flags.switch("force", "import although something is lost or at risk")
-    flags.switch("json", "write the whole report as JSON")
-
-
 @command(
     "operator import",
     "-config server1.toml -check backup.snap",
     does="write",
     asks="nobody",
-    flags=_declare,
+    flags=[
+        Flag("config", "<file>", "the settings of the server whose name sorts first"),
+        Flag(
+            "keystore",
+            "<path>",
+            "what opens the variables: Nomad's keystore, or nodestate's file 'keyring'",
+        ),
+        IDENTITY_FLAG,
+        switch("check", "only say what would come along, and what would not"),
+        switch("force", "import although something is lost or at risk"),
+        switch("json", "write the whole report as JSON"),
+    ],
 )
 def _import(session: Session, file: str) -> None:
     """Write a new cluster's data directory from a snapshot of Nomad or nodestate."""

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Final, TypeVar
 import msgspec
 from msgspec.structs import asdict, replace
 
-from nodestate.cli.flags import Flags
+from nodestate.cli.flags import Flag, boolean, duration, repeated, switch
 from nodestate.cli.session import (
     EXIT_FAILED,
     EXIT_OK,
@@ -33,18 +33,16 @@ from nodestate.wire.operator import Member
 _LEFT = "left"
 
 
-def _declare_members(flags: Flags) -> None:
-    flags.switch("verbose", "show protocol versions and all tags")
-    flags.switch("detailed", "an older name of -verbose")
-    flags.switch("json", "write the members as JSON")
-
-
 @command(
     "server members",
     "-address http://127.0.0.1:5646",
     does="read",
     asks="server",
-    flags=_declare_members,
+    flags=[
+        switch("verbose", "show protocol versions and all tags"),
+        switch("detailed", "an older name of -verbose"),
+        switch("json", "write the members as JSON"),
+    ],
     failing="Error querying servers",
 )
 async def _members(session: Session, client: Client) -> int:
@@ -118,24 +116,24 @@ def _rows(
 # `monitor`
 
 
-def _declare_monitor(flags: Flags) -> None:
-    flags.value(
-        "log-level",
-        "<debug|info|warn|error>",
-        "least important lines to show (default info)",
-    )
-    flags.value(
-        "server-id", "<name>", "fail unless the asked server has this name; or leader"
-    )
-    flags.switch("json", "show each line as JSON")
-
-
 @command(
     "monitor",
     "-log-level debug",
     does="read",
     asks="server",
-    flags=_declare_monitor,
+    flags=[
+        Flag(
+            "log-level",
+            "<debug|info|warn|error>",
+            "least important lines to show (default info)",
+        ),
+        Flag(
+            "server-id",
+            "<name>",
+            "fail unless the asked server has this name; or leader",
+        ),
+        switch("json", "show each line as JSON"),
+    ],
     failing="Error starting monitor",
 )
 async def _monitor(session: Session, client: Client) -> None:
@@ -204,26 +202,24 @@ async def _get_autopilot(session: Session, client: Client) -> None:
     )
 
 
-def _declare_autopilot_set(flags: Flags) -> None:
-    flags.boolean("cleanup-dead-servers", "remove dead servers; =false to keep them")
-    flags.duration("last-contact-threshold", "longest silence of a healthy server")
-    flags.value(
-        "max-trailing-logs",
-        "<count>",
-        "how many entries a healthy server may be behind",
-        kind=int,
-    )
-    flags.duration(
-        "server-stabilization-time",
-        "how long a new server has to be healthy before it votes",
-    )
-
-
 @command(
     "operator autopilot set-config",
     "-cleanup-dead-servers=true",
     does="write",
-    flags=_declare_autopilot_set,
+    flags=[
+        boolean("cleanup-dead-servers", "remove dead servers; =false to keep them"),
+        duration("last-contact-threshold", "longest silence of a healthy server"),
+        Flag(
+            "max-trailing-logs",
+            "<count>",
+            "how many entries a healthy server may be behind",
+            kind=int,
+        ),
+        duration(
+            "server-stabilization-time",
+            "how long a new server has to be healthy before it votes",
+        ),
+    ],
     failing="Error setting Autopilot configuration",
 )
 async def _set_autopilot(session: Session, client: Client) -> int:
@@ -331,9 +327,13 @@ def _journal(session: Session, directory: Annotated[str, "<data directory>"]) ->
     "-latest latest.snap backup.snap back.snap",
     does="write",
     asks="nobody",
-    flags=lambda flags: flags.value(
-        "latest", "<file>", "this cluster's last snapshot, which says what has ended"
-    ),
+    flags=[
+        Flag(
+            "latest",
+            "<file>",
+            "this cluster's last snapshot, which says what has ended",
+        )
+    ],
 )
 def _hand_back(session: Session, imported: str, copy: str) -> None:
     """Copy the snapshot of Nomad that was imported, so that Nomad can take over again."""
@@ -374,17 +374,15 @@ def _hand_back(session: Session, imported: str, copy: str) -> None:
 # `operator raft`: the members of the cluster, and which of them leads.
 
 
-def _declare_list(flags: Flags) -> None:
-    flags.switch("stale", "answer even without a leader")
-    flags.switch("json", "write the server's answer")
-
-
 @command(
     "operator raft list-peers",
     "-stale",
     does="read",
     asks="server",
-    flags=_declare_list,
+    flags=[
+        switch("stale", "answer even without a leader"),
+        switch("json", "write the server's answer"),
+    ],
     failing="Failed to retrieve raft configuration",
     lists="operator",
 )
@@ -402,17 +400,15 @@ async def _list_peers(session: Session, client: Client) -> None:
     console.output(columns(rows))
 
 
-def _declare_add(flags: Flags) -> None:
-    flags.value("peer-id", "<name>", "the name that the server has in its settings")
-    flags.value("peer-address", "<host:port>", "where the other servers reach it")
-    flags.value("peer-http", "<host:port>", "where clients reach it")
-
-
 @command(
     "operator raft add-peer",
     "-peer-id server4 -peer-address 10.0.0.4:4647 -peer-http 10.0.0.4:4646",
     does="write",
-    flags=_declare_add,
+    flags=[
+        Flag("peer-id", "<name>", "the name that the server has in its settings"),
+        Flag("peer-address", "<host:port>", "where the other servers reach it"),
+        Flag("peer-http", "<host:port>", "where clients reach it"),
+    ],
     failing="Error adding peer",
 )
 async def _add_peer(session: Session, client: Client) -> None:
@@ -428,16 +424,17 @@ async def _add_peer(session: Session, client: Client) -> None:
     )
 
 
-def _declare_peer(flags: Flags) -> None:
-    flags.value("peer-id", "<name>", "the server's id, as list-peers shows it")
-    flags.value("peer-address", "<host:port>", "or its address, as list-peers shows it")
+_PEER_FLAGS: Final = [
+    Flag("peer-id", "<name>", "the server's id, as list-peers shows it"),
+    Flag("peer-address", "<host:port>", "or its address, as list-peers shows it"),
+]
 
 
 @command(
     "operator raft remove-peer",
     "-peer-id server3",
     does="destroy",
-    flags=_declare_peer,
+    flags=_PEER_FLAGS,
     failing="Error removing peer",
 )
 async def _remove_peer(session: Session, client: Client) -> None:
@@ -455,14 +452,14 @@ async def _remove_peer(session: Session, client: Client) -> None:
     "operator raft transfer-leadership",
     "-peer-id server2",
     does="write",
-    flags=_declare_peer,
+    flags=_PEER_FLAGS,
     failing="Error transferring leadership",
 )
 @command(
     "operator raft transfer",
     "-peer-id server2",
     does="write",
-    flags=_declare_peer,
+    flags=_PEER_FLAGS,
     failing="Error transferring leadership",
 )
 async def _transfer(session: Session, client: Client) -> None:
@@ -491,7 +488,7 @@ def _named_peer(session: Session) -> tuple[str, str]:
 @command(
     "operator scheduler get-config",
     does="read",
-    flags=lambda flags: flags.switch("json", "write the settings as JSON"),
+    flags=[switch("json", "write the settings as JSON")],
     failing="Error querying scheduler configuration",
 )
 async def _get_scheduler(session: Session, client: Client) -> None:
@@ -515,25 +512,23 @@ async def _get_scheduler(session: Session, client: Client) -> None:
     )
 
 
-def _declare_scheduler_set(flags: Flags) -> None:
-    flags.value(
-        "scheduler-algorithm",
-        "<binpack|spread>",
-        "prefer the fullest node, or the emptiest",
-    )
-    flags.boolean("memory-oversubscription", "let new tasks use their memory_max")
-    flags.boolean("reject-job-registration", "accept jobs only from management tokens")
-    flags.boolean("pause-eval-broker", "place, move and replace nothing for now")
-    flags.value(
-        "check-index", "<index>", "only if the Modify Index is still this", kind=int
-    )
-
-
 @command(
     "operator scheduler set-config",
     "-scheduler-algorithm spread",
     does="write",
-    flags=_declare_scheduler_set,
+    flags=[
+        Flag(
+            "scheduler-algorithm",
+            "<binpack|spread>",
+            "prefer the fullest node, or the emptiest",
+        ),
+        boolean("memory-oversubscription", "let new tasks use their memory_max"),
+        boolean("reject-job-registration", "accept jobs only from management tokens"),
+        boolean("pause-eval-broker", "place, move and replace nothing for now"),
+        Flag(
+            "check-index", "<index>", "only if the Modify Index is still this", kind=int
+        ),
+    ],
     failing="Error setting scheduler configuration",
 )
 async def _set_scheduler(session: Session, client: Client) -> int:
@@ -559,24 +554,23 @@ NOT_UNSEALED: Final = "Error opening the sealed keys"
 NO_SNAPSHOT: Final = "does not begin as a snapshot does"
 
 
-def _declare_save(flags: Flags) -> None:
-    flags.switch("stale", "save the asked server's state, even without a leader")
-    flags.value(
-        "keyring",
-        "<file>",
-        "save the keys of variables there; takes a management token",
-    )
-    flags.texts(
-        "public-key", "seal those keys into the file for this age key; may be repeated"
-    )
-
-
 @command(
     "operator snapshot save",
     "-keyring backup.keyring backup.snap",
     does="read",
     asks="server",
-    flags=_declare_save,
+    flags=[
+        switch("stale", "save the asked server's state, even without a leader"),
+        Flag(
+            "keyring",
+            "<file>",
+            "save the keys of variables there; takes a management token",
+        ),
+        repeated(
+            "public-key",
+            "seal those keys into the file for this age key; may be repeated",
+        ),
+    ],
 )
 async def _save(session: Session, client: Client, file: str) -> None:
     """Save the cluster's state to a file, which alone cannot open its variables."""
@@ -654,10 +648,9 @@ def _counted(
     return count
 
 
-def declare_identity(flags: Flags) -> None:
-    flags.value(
-        "identity", "<file>", "the private age key that opens a backup's sealed keys"
-    )
+IDENTITY_FLAG: Final = Flag(
+    "identity", "<file>", "the private age key that opens a backup's sealed keys"
+)
 
 
 def identity_file(session: Session) -> Path | None:
@@ -675,22 +668,20 @@ def _unsealed(path: Path, identity: Path) -> bytes:
         return unseal(sealed, identity)
 
 
-def _declare_restore(flags: Flags) -> None:
-    declare_identity(flags)
-    flags.switch("force", "abandon another unfinished restore first")
-    flags.value(
-        "keyring",
-        "<file>",
-        "the keys from 'save -keyring'; without them a new cluster opens no variable",
-    )
-    flags.switch("yes", "do not ask before restoring another cluster's snapshot")
-
-
 @command(
     "operator snapshot restore",
     "-keyring backup.keyring backup.snap",
     does="destroy",
-    flags=_declare_restore,
+    flags=[
+        IDENTITY_FLAG,
+        switch("force", "abandon another unfinished restore first"),
+        Flag(
+            "keyring",
+            "<file>",
+            "the keys from 'save -keyring'; without them a new cluster opens no variable",
+        ),
+        switch("yes", "do not ask before restoring another cluster's snapshot"),
+    ],
     failing="Failed to restore snapshot",
 )
 async def _restore(session: Session, client: Client, file: str) -> None:
@@ -736,7 +727,7 @@ async def _restore(session: Session, client: Client, file: str) -> None:
     "backup.snap",
     does="read",
     asks="nobody",
-    flags=lambda flags: flags.switch("json", "write what is found as JSON"),
+    flags=[switch("json", "write what is found as JSON")],
 )
 def _inspect(session: Session, file: str) -> None:
     """Check a snapshot file, and show what is in it and whether it needs a keyring."""
@@ -794,20 +785,16 @@ def _description(found: "SnapshotFile") -> dict[str, object]:
     }
 
 
-def _declare_verify(flags: Flags) -> None:
-    declare_identity(flags)
-    flags.value(
-        "keyring", "<path>", "the keys from 'save -keyring', or a data directory"
-    )
-    flags.switch("json", "write what is found as JSON")
-
-
 @command(
     "operator snapshot verify",
     "-keyring backup.keyring backup.snap",
     does="read",
     asks="nobody",
-    flags=_declare_verify,
+    flags=[
+        IDENTITY_FLAG,
+        Flag("keyring", "<path>", "the keys from 'save -keyring', or a data directory"),
+        switch("json", "write what is found as JSON"),
+    ],
 )
 def _verify(session: Session, file: str) -> None:
     """Show what a snapshot would restore, and fail unless every variable opens."""

@@ -4,7 +4,7 @@ import webbrowser
 from typing import Final
 from urllib.parse import quote, urlencode
 
-from nodestate.cli.flags import Flags
+from nodestate.cli.flags import switch
 from nodestate.cli.lookup import enter_job_namespace
 from nodestate.cli.session import MORE_OF_ID, CommandError, Session, command, failing
 from nodestate.client import Client
@@ -13,17 +13,15 @@ _SECTIONS: Final = {"jobs": "jobs", "nodes": "clients", "allocs": "allocations"}
 """The contexts of a search, and their sections of the page."""
 
 
-def _declare(flags: Flags) -> None:
-    flags.switch("authenticate", "sign the browser in, with a one-time token")
-    flags.switch("show-url", "only print the address")
-
-
 @command(
     "ui",
     "-authenticate web",
     does="read",
     asks="server",
-    flags=_declare,
+    flags=[
+        switch("authenticate", "sign the browser in, with a one-time token"),
+        switch("show-url", "only print the address"),
+    ],
     takes="at most one argument: <identifier>",
 )
 async def _open_page(

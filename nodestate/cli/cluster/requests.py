@@ -5,7 +5,7 @@ from contextlib import aclosing
 from typing import Final
 from urllib.parse import parse_qs, quote
 
-from nodestate.cli.flags import Flags
+from nodestate.cli.flags import Flag, one_of, repeated
 from nodestate.cli.session import (
     STANDARD_INPUT,
     CommandError,
@@ -19,17 +19,20 @@ BODY_BYTES_MAX: Final = 64 << 20
 _HEADER: Final = re.compile(r"([\w-]+): *([ -~]*)", re.ASCII)
 
 
-def _declare(flags: Flags) -> None:
-    flags.choice(
-        "X",
-        ("GET", "PUT", "POST", "DELETE"),
-        "the method; by default GET, or POST if a body is piped in",
-    )
-    flags.texts("H", "a header, as 'Name: value'; may be given several times")
-    flags.value("filter", "<expression>", "only the records that match")
-
-
-@command("operator api", "'/v1/nodes?resources=true'", does="write", flags=_declare)
+@command(
+    "operator api",
+    "'/v1/nodes?resources=true'",
+    does="write",
+    flags=[
+        one_of(
+            "X",
+            ("GET", "PUT", "POST", "DELETE"),
+            "the method; by default GET, or POST if a body is piped in",
+        ),
+        repeated("H", "a header, as 'Name: value'; may be given several times"),
+        Flag("filter", "<expression>", "only the records that match"),
+    ],
+)
 async def _api(session: Session, client: Client, request: str) -> None:
     """Send a request to the HTTP API, and write the answer; standard input is the body."""
     args = session.args

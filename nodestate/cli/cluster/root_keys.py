@@ -1,24 +1,25 @@
 """`operator root keyring`: the keys that encrypt variables."""
 
 from collections.abc import Iterable
+from typing import Final
 
-from nodestate.cli.flags import Flags
+from nodestate.cli.flags import switch
 from nodestate.cli.session import CommandError, Session, command
 from nodestate.cli.terminal import columns, point_in_time, short_id
 from nodestate.client import Client
 from nodestate.client.transport import Query
 from nodestate.wire.variables import RootKeyShown
 
-
-def _declare_output(flags: Flags) -> None:
-    flags.switch("verbose", "show whole ids")
-    flags.switch("json", "write the answer as JSON")
+_OUTPUT_FLAGS: Final = [
+    switch("verbose", "show whole ids"),
+    switch("json", "write the answer as JSON"),
+]
 
 
 @command(
     "operator root keyring list",
     does="read",
-    flags=_declare_output,
+    flags=_OUTPUT_FLAGS,
     failing="Error listing root keys",
 )
 async def _list(session: Session, client: Client) -> None:
@@ -28,16 +29,14 @@ async def _list(session: Session, client: Client) -> None:
         session.console.output(_table(session, keys) if keys else "No root keys found")
 
 
-def _declare_rotate(flags: Flags) -> None:
-    flags.switch("full", "also encrypt the existing variables again, in the background")
-    _declare_output(flags)
-
-
 @command(
     "operator root keyring rotate",
     "-full",
     does="write",
-    flags=_declare_rotate,
+    flags=[
+        switch("full", "also encrypt the existing variables again, in the background"),
+        *_OUTPUT_FLAGS,
+    ],
     failing="Error rotating the root key",
 )
 async def _rotate(session: Session, client: Client) -> None:
@@ -55,7 +54,7 @@ async def _rotate(session: Session, client: Client) -> None:
     "operator root keyring remove",
     "8d87a371",
     does="destroy",
-    flags=_declare_output,
+    flags=_OUTPUT_FLAGS,
     failing="Error removing the root key",
 )
 async def _remove(session: Session, client: Client, key: str) -> None:

@@ -11,7 +11,7 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from nodestate.cli.flags import Flags
+from nodestate.cli.flags import Flag, repeated, switch
 from nodestate.cli.session import CommandError, Session, command
 from nodestate.config.settings import PEER_DOMAIN, is_name, peer_dns_name
 from nodestate.errors import ConfigError
@@ -29,14 +29,18 @@ PUBLIC_MODE: Final = 0o644
 SECRET_MODE: Final = 0o600
 
 
-def _declare_ca(flags: Flags) -> None:
-    flags.value("days", "<n>", "days of validity", default=CA_DAYS, kind=int)
-    flags.texts(
-        "domain", "restrict the CA to this domain and localhost; may be repeated"
-    )
-
-
-@command("tls ca create", "-days 1825", does="write", asks="nobody", flags=_declare_ca)
+@command(
+    "tls ca create",
+    "-days 1825",
+    does="write",
+    asks="nobody",
+    flags=[
+        Flag("days", "<n>", "days of validity", default=CA_DAYS, kind=int),
+        repeated(
+            "domain", "restrict the CA to this domain and localhost; may be repeated"
+        ),
+    ],
+)
 def _create_ca(session: Session) -> None:
     """Create a certificate authority."""
     from nodestate.tls import certificates  # noqa: PLC0415  only needed here, and large
@@ -49,24 +53,22 @@ def _create_ca(session: Session) -> None:
     _write_pair(session, authority.pair, CA_CERTIFICATE, CA_KEY)
 
 
-def _declare_certificate(flags: Flags) -> None:
-    flags.value("server", "<name>", "for the server of this name: peers and clients")
-    flags.switch("client", "for an agent: lets its machine join as a node")
-    flags.switch("cli", "for the command line and other programs")
-    flags.value("region", "<name>", "the servers' region", default="global")
-    flags.value("days", "<n>", "days of validity", default=CERTIFICATE_DAYS, kind=int)
-    flags.texts("additional-dnsname", "one more name; may be given again")
-    flags.texts("additional-ipaddress", "one more address; may be given again")
-    flags.value("ca", "<file>", "certificate of the authority", default=CA_CERTIFICATE)
-    flags.value("key", "<file>", "key of the authority", default=CA_KEY)
-
-
 @command(
     "tls cert create",
     "-server server1 -region global",
     does="write",
     asks="nobody",
-    flags=_declare_certificate,
+    flags=[
+        Flag("server", "<name>", "for the server of this name: peers and clients"),
+        switch("client", "for an agent: lets its machine join as a node"),
+        switch("cli", "for the command line and other programs"),
+        Flag("region", "<name>", "the servers' region", default="global"),
+        Flag("days", "<n>", "days of validity", default=CERTIFICATE_DAYS, kind=int),
+        repeated("additional-dnsname", "one more name; may be given again"),
+        repeated("additional-ipaddress", "one more address; may be given again"),
+        Flag("ca", "<file>", "certificate of the authority", default=CA_CERTIFICATE),
+        Flag("key", "<file>", "key of the authority", default=CA_KEY),
+    ],
 )
 def _create_certificate(session: Session) -> None:
     """Make a certificate for a server, an agent or the command line."""

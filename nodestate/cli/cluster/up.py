@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import psutil
 
-from nodestate.cli.flags import Flags
+from nodestate.cli.flags import Flag, switch
 from nodestate.cli.session import (
     EXIT_FAILED,
     EXIT_OK,
@@ -59,29 +59,36 @@ DEMO_HELP: Final = "add 300 simulated nodes with jobs, GPUs, drains and a dead r
 _CLEAR: Final = "\x1b[H\x1b[J"
 
 
-def _declare_up(flags: Flags) -> None:
-    flags.value(
-        "servers", "<1|3|5>", f"how many servers (default {SERVERS_DEFAULT})", kind=int
-    )
-    flags.switch("node", NODE_HELP)
-    flags.switch("docker", "with -node: also run docker tasks, at DOCKER_HOST")
-    flags.switch("demo", DEMO_HELP)
-    flags.value(
-        "from",
-        "<file>",
-        "rehearse on a snapshot of Nomad or nodestate: its nodes get simulated agents",
-    )
-    flags.value("data-dir", "<dir>", "keep the data there; else it is gone at the end")
-    flags.value(
-        "port",
-        "<n>",
-        f"HTTP port of the first server (default {PORT_DEFAULT}); each further server's "
-        f"is {PORT_STEP} higher; 0 for free ports",
-        kind=int,
-    )
-
-
-@command("up", "-node", does="write", asks="nobody", flags=_declare_up)
+@command(
+    "up",
+    "-node",
+    does="write",
+    asks="nobody",
+    flags=[
+        Flag(
+            "servers",
+            "<1|3|5>",
+            f"how many servers (default {SERVERS_DEFAULT})",
+            kind=int,
+        ),
+        switch("node", NODE_HELP),
+        switch("docker", "with -node: also run docker tasks, at DOCKER_HOST"),
+        switch("demo", DEMO_HELP),
+        Flag(
+            "from",
+            "<file>",
+            "rehearse on a snapshot of Nomad or nodestate: its nodes get simulated agents",
+        ),
+        Flag("data-dir", "<dir>", "keep the data there; else it is gone at the end"),
+        Flag(
+            "port",
+            "<n>",
+            f"HTTP port of the first server (default {PORT_DEFAULT}); each further server's "
+            f"is {PORT_STEP} higher; 0 for free ports",
+            kind=int,
+        ),
+    ],
+)
 def _up(session: Session) -> None:
     """Run a cluster on this machine until it is interrupted."""
     args = session.args
@@ -220,14 +227,17 @@ _Server = Annotated[str, f"<server|{LEADER}>"]
 _FILTER_EXAMPLE: Final = """-filter 'Datacenter == "dc2"'"""
 
 
-def _declare(flags: Flags) -> None:
-    text = f"a server of it; else NODESTATE_ADDR, NOMAD_ADDR, {DEFAULT_ADDRESS}"
-    flags.value("address", "<url>", text)
+_ADDRESS_FLAG: Final = Flag(
+    "address",
+    "<url>",
+    f"a server of it; else NODESTATE_ADDR, NOMAD_ADDR, {DEFAULT_ADDRESS}",
+)
 
 
-def _declare_filter(flags: Flags) -> None:
-    flags.value("filter", "<expression>", "which nodes, as for 'node status'")
-    _declare(flags)
+_FILTER_FLAGS: Final = [
+    Flag("filter", "<expression>", "which nodes, as for 'node status'"),
+    _ADDRESS_FLAG,
+]
 
 
 @contextmanager
@@ -278,42 +288,42 @@ def to_table(
     return columns(rows)
 
 
-@command("local status", does="read", asks="nobody", flags=_declare)
+@command("local status", does="read", asks="nobody", flags=[_ADDRESS_FLAG])
 def _status(session: Session) -> int:
     """Say which server of 'nodestate up' leads."""
     with _running(session) as cluster:
         return show_status(cluster)
 
 
-@command("local kill", LEADER, does="destroy", asks="nobody", flags=_declare)
+@command("local kill", LEADER, does="destroy", asks="nobody", flags=[_ADDRESS_FLAG])
 def _kill(session: Session, server: _Server) -> None:
     """End a server as a power cut would."""
     with _running(session) as cluster:
         cluster.send_signal(server, "kill")
 
 
-@command("local pause", LEADER, does="destroy", asks="nobody", flags=_declare)
+@command("local pause", LEADER, does="destroy", asks="nobody", flags=[_ADDRESS_FLAG])
 def _pause(session: Session, server: _Server) -> None:
     """Stop a server in its tracks."""
     with _running(session) as cluster:
         cluster.send_signal(server, "pause")
 
 
-@command("local resume", LEADER, does="write", asks="nobody", flags=_declare)
+@command("local resume", LEADER, does="write", asks="nobody", flags=[_ADDRESS_FLAG])
 def _resume(session: Session, server: _Server) -> None:
     """Let a paused server go on."""
     with _running(session) as cluster:
         cluster.send_signal(server, "resume")
 
 
-@command("local restart", LEADER, does="destroy", asks="nobody", flags=_declare)
+@command("local restart", LEADER, does="destroy", asks="nobody", flags=[_ADDRESS_FLAG])
 def _restart(session: Session, server: _Server) -> None:
     """Stop a server if it runs, and start it."""
     with _running(session) as cluster:
         cluster.restart(server)
 
 
-@command("local heal", does="write", asks="nobody", flags=_declare)
+@command("local heal", does="write", asks="nobody", flags=[_ADDRESS_FLAG])
 def _heal(session: Session) -> None:
     """Start killed servers, and resume paused ones."""
     with _running(session) as cluster:
@@ -321,11 +331,7 @@ def _heal(session: Session) -> None:
 
 
 @command(
-    "local silence",
-    _FILTER_EXAMPLE,
-    does="destroy",
-    asks="nobody",
-    flags=_declare_filter,
+    "local silence", _FILTER_EXAMPLE, does="destroy", asks="nobody", flags=_FILTER_FLAGS
 )
 def _silence(session: Session) -> None:
     """Cut off simulated agents of a rehearsal: their nodes go down."""
@@ -333,7 +339,7 @@ def _silence(session: Session) -> None:
 
 
 @command(
-    "local revive", _FILTER_EXAMPLE, does="write", asks="nobody", flags=_declare_filter
+    "local revive", _FILTER_EXAMPLE, does="write", asks="nobody", flags=_FILTER_FLAGS
 )
 def _revive(session: Session) -> None:
     """Bring silent agents of a rehearsal back."""
@@ -347,7 +353,7 @@ def _set_silence(session: Session, *, is_silencing: bool) -> None:
         set_silence(cluster, session.args.filter, is_silencing=is_silencing)
 
 
-@command("local down", does="destroy", asks="nobody", flags=_declare)
+@command("local down", does="destroy", asks="nobody", flags=[_ADDRESS_FLAG])
 def _down(session: Session) -> None:
     """Stop the cluster, as Ctrl-C does."""
     with _running(session) as cluster:

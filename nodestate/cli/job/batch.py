@@ -7,12 +7,12 @@ from typing import Annotated, Final
 
 from msgspec.structs import replace
 
-from nodestate.cli.flags import Flags
+from nodestate.cli.flags import Flag, key_values, switch
 from nodestate.cli.job.health import show_failures
 from nodestate.cli.job.work import (
+    MONITOR_FLAGS,
     allocation_table,
     cause_of,
-    declare_monitor,
     follow,
     newest_first,
 )
@@ -49,19 +49,17 @@ CHILDREN_READ_MAX: Final = 20
 """The newest children with failures, whose allocations `job status` reads for the cause."""
 
 
-def _declare_dispatch(flags: Flags) -> None:
-    declare_monitor(flags)
-    flags.pairs("meta", "metadata for the child; the job says which keys it takes")
-    flags.value("idempotency-token", "<text>", "make no second child with this token")
-    flags.value("id-prefix-template", "<text>", "put this into the child's id")
-
-
 @command(
     "job dispatch",
     "-meta page=7 print in.txt",
     does="write",
     json=True,
-    flags=_declare_dispatch,
+    flags=[
+        *MONITOR_FLAGS,
+        key_values("meta", "metadata for the child; the job says which keys it takes"),
+        Flag("idempotency-token", "<text>", "make no second child with this token"),
+        Flag("id-prefix-template", "<text>", "put this into the child's id"),
+    ],
     failing="Failed to dispatch job",
 )
 async def _dispatch(
@@ -105,7 +103,7 @@ def _read_payload(session: Session, path: str) -> bytes:
     "backup",
     does="write",
     json=True,
-    flags=declare_monitor,
+    flags=MONITOR_FLAGS,
     failing="Error forcing periodic job",
 )
 async def _force(session: Session, client: Client, job: str) -> int:
@@ -123,18 +121,16 @@ async def _force(session: Session, client: Client, job: str) -> int:
     return await follow(session, client, launched.eval_id)
 
 
-def _declare_allocs(flags: Flags) -> None:
-    flags.switch("all", "allocations of purged jobs of the same id as well")
-    flags.switch("verbose", "full ids")
-
-
 @command(
     "job allocs",
     "web",
     does="read",
     json=True,
     past=True,
-    flags=_declare_allocs,
+    flags=[
+        switch("all", "allocations of purged jobs of the same id as well"),
+        switch("verbose", "full ids"),
+    ],
     failing="Error querying job allocations",
 )
 async def _allocs(session: Session, client: Client, job: str) -> None:
@@ -147,17 +143,15 @@ async def _allocs(session: Session, client: Client, job: str) -> None:
         session.console.output(allocation_table(session, listed.value))
 
 
-def _declare_inspect(flags: Flags) -> None:
-    flags.value("version", "<n>", "this version, not the current one", kind=int)
-    flags.switch("hcl", "the file that the job was written as, if it was sent along")
-    flags.switch("json", "the job alone, without the key Job around it")
-
-
 @command(
     "job inspect",
     "web",
     does="read",
-    flags=_declare_inspect,
+    flags=[
+        Flag("version", "<n>", "this version, not the current one", kind=int),
+        switch("hcl", "the file that the job was written as, if it was sent along"),
+        switch("json", "the job alone, without the key Job around it"),
+    ],
     failing="Error inspecting job",
 )
 async def _inspect(session: Session, client: Client, job: str) -> None:

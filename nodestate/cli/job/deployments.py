@@ -5,9 +5,9 @@ from contextlib import contextmanager
 from http import HTTPStatus
 from typing import Final
 
-from nodestate.cli.flags import Flags
+from nodestate.cli.flags import Flag, boolean, repeated, switch
 from nodestate.cli.job.failures import TaskFailures
-from nodestate.cli.job.work import declare_monitor, follow_evaluations
+from nodestate.cli.job.work import MONITOR_FLAGS, follow_evaluations
 from nodestate.cli.lookup import find_by_id, find_job_id, with_namespaces
 from nodestate.cli.session import (
     EXIT_FAILED,
@@ -129,12 +129,13 @@ def _group_table(deployment: Deployment) -> str:
 # The monitor
 
 
-def declare_change(flags: Flags) -> None:
-    """Declare the flags of a command that changes a job; it calls `check_wait` first."""
-    declare_monitor(flags)
-    flags.boolean(
+CHANGE_FLAGS: Final = [
+    *MONITOR_FLAGS,
+    boolean(
         "wait", "follow the deployment also without an update block, as on a terminal"
-    )
+    ),
+]
+"""For a command that changes a job; it calls `check_wait` first."""
 
 
 def check_wait(session: Session) -> None:
@@ -287,17 +288,15 @@ def _group_lines(progress: DeploymentProgress) -> Iterator[str]:
 # Commands
 
 
-def _declare_list(flags: Flags) -> None:
-    flags.value("filter", "<expression>", "only those that match")
-    flags.switch("verbose", "full ids")
-
-
 @command(
     "deployment list",
     does="read",
     json=True,
     past=True,
-    flags=_declare_list,
+    flags=[
+        Flag("filter", "<expression>", "only those that match"),
+        switch("verbose", "full ids"),
+    ],
     failing="Error retrieving deployments",
     lists="deployment",
 )
@@ -310,18 +309,16 @@ async def _list(session: Session, client: Client) -> None:
         session.console.output(_table(session, found) if found else _NONE_FOUND)
 
 
-def _declare_of_job(flags: Flags) -> None:
-    flags.switch("latest", "show the latest one in full")
-    flags.switch("all", "as in Nomad; a purge removes deployments, so it adds none")
-    flags.switch("verbose", "full ids")
-
-
 @command(
     "job deployments",
     "-latest web",
     does="read",
     json=True,
-    flags=_declare_of_job,
+    flags=[
+        switch("latest", "show the latest one in full"),
+        switch("all", "as in Nomad; a purge removes deployments, so it adds none"),
+        switch("verbose", "full ids"),
+    ],
     failing="Error retrieving deployments",
 )
 async def _of_job(session: Session, client: Client, job: str) -> None:
@@ -370,17 +367,15 @@ async def _find(session: Session, client: Client, named: str) -> Deployment:
     )
 
 
-def _declare_status(flags: Flags) -> None:
-    flags.switch("monitor", "follow it to its end; exit code 1 unless it succeeds")
-    flags.switch("verbose", "full ids")
-
-
 @command(
     "deployment status",
     "-monitor 5b1c8e2a",
     does="read",
     json=True,
-    flags=_declare_status,
+    flags=[
+        switch("monitor", "follow it to its end; exit code 1 unless it succeeds"),
+        switch("verbose", "full ids"),
+    ],
     failing=_READING,
 )
 async def _status(session: Session, client: Client, deployment: str) -> int:
@@ -395,13 +390,14 @@ async def _status(session: Session, client: Client, deployment: str) -> int:
     return EXIT_OK
 
 
-def declare_promotion(flags: Flags) -> None:
-    declare_monitor(flags)
-    flags.texts("group", "promote only this group; may be given several times")
+PROMOTION_FLAGS: Final = [
+    *MONITOR_FLAGS,
+    repeated("group", "promote only this group; may be given several times"),
+]
 
 
 @command(
-    "deployment promote", "5b1c8e2a", does="write", json=True, flags=declare_promotion
+    "deployment promote", "5b1c8e2a", does="write", json=True, flags=PROMOTION_FLAGS
 )
 async def _promote(session: Session, client: Client, deployment: str) -> int:
     """Accept a deployment's canaries, and follow the rest of the update."""
@@ -437,9 +433,7 @@ def _report_and_detach(
     return bool(session.args.detach)
 
 
-@command(
-    "deployment fail", "5b1c8e2a", does="destroy", json=True, flags=declare_monitor
-)
+@command("deployment fail", "5b1c8e2a", does="destroy", json=True, flags=MONITOR_FLAGS)
 async def _fail(session: Session, client: Client, deployment: str) -> int:
     """Stop a deployment; with AutoRevert, follow the rollback."""
     found = await _find(session, client, deployment)
@@ -458,7 +452,7 @@ async def _fail(session: Session, client: Client, deployment: str) -> int:
     "5b1c8e2a",
     does="destroy",
     json=True,
-    flags=lambda flags: flags.switch("verbose", "full ids"),
+    flags=[switch("verbose", "full ids")],
 )
 async def _pause(session: Session, client: Client, deployment: str) -> None:
     """Replace no more allocations until the deployment is resumed."""
@@ -469,9 +463,7 @@ async def _pause(session: Session, client: Client, deployment: str) -> None:
         session.console.output(f'Deployment "{_id(session, found)}" paused')
 
 
-@command(
-    "deployment resume", "5b1c8e2a", does="write", json=True, flags=declare_monitor
-)
+@command("deployment resume", "5b1c8e2a", does="write", json=True, flags=MONITOR_FLAGS)
 async def _resume(session: Session, client: Client, deployment: str) -> int:
     """Let a paused deployment go on, and follow it."""
     found = await _find(session, client, deployment)

@@ -3,7 +3,7 @@
 import asyncio
 from typing import Annotated, Final
 
-from nodestate.cli.flags import Flags
+from nodestate.cli.flags import Flag, switch
 from nodestate.cli.lookup import confirm
 from nodestate.cli.session import CommandError, Session, command, failing
 from nodestate.client import Client
@@ -21,25 +21,23 @@ events file may hold the job until the server has written two more snapshots, an
 gone on by snapshot_tail_entries and one segment. Saved snapshots and backups hold it for good."""
 
 
-def _declare(flags: Flags) -> None:
-    flags.switch("yes", "do not ask")
-    flags.switch("force", "also if the asked server's history has nothing of the job")
-    flags.switch("status", "erase nothing: say which servers have not finished")
-    flags.value(
-        "timeout",
-        "<seconds>",
-        "how long to wait for all servers; then the exit code is 2",
-        default=WAIT_S_DEFAULT,
-        kind=int,
-    )
-
-
 @command(
     "job erase",
     "-m 'leaked a password' web",
     does="destroy",
     json=True,
-    flags=_declare,
+    flags=[
+        switch("yes", "do not ask"),
+        switch("force", "also if the asked server's history has nothing of the job"),
+        switch("status", "erase nothing: say which servers have not finished"),
+        Flag(
+            "timeout",
+            "<seconds>",
+            "how long to wait for all servers; then the exit code is 2",
+            default=WAIT_S_DEFAULT,
+            kind=int,
+        ),
+    ],
     failing="Error erasing job",
 )
 async def _erase(

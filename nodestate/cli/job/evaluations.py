@@ -2,25 +2,21 @@
 
 from typing import Annotated
 
-from nodestate.cli.flags import Flags
+from nodestate.cli.flags import Flag, switch
 from nodestate.cli.lookup import confirm
 from nodestate.cli.session import Session, command
 from nodestate.cli.terminal import counted
 from nodestate.client import Client
 
 
-def _declare(flags: Flags) -> None:
-    flags.value(
-        "filter", "<expression>", "all that match, in any namespace", default=""
-    )
-    flags.switch("yes", "do not ask for confirmation")
-
-
 @command(
     "eval delete",
     "-filter 'JobID == \"web\"'",
     does="destroy",
-    flags=_declare,
+    flags=[
+        Flag("filter", "<expression>", "all that match, in any namespace", default=""),
+        switch("yes", "do not ask for confirmation"),
+    ],
     failing="Error deleting evaluations",
 )
 async def _delete(

@@ -12,7 +12,7 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from nodestate.cli.flags import Flags
+from nodestate.cli.flags import Flag, boolean, key_values, repeated, switch
 from nodestate.cli.job.batch import (
     as_stored,
     launch_text,
@@ -21,9 +21,9 @@ from nodestate.cli.job.batch import (
     show_parent,
 )
 from nodestate.cli.job.deployments import (
+    CHANGE_FLAGS,
+    PROMOTION_FLAGS,
     check_wait,
-    declare_change,
-    declare_promotion,
     follow_change,
     progress_of,
     promote,
@@ -31,9 +31,9 @@ from nodestate.cli.job.deployments import (
 )
 from nodestate.cli.job.health import show_failures, show_services
 from nodestate.cli.job.work import (
+    MONITOR_FLAGS,
     addresses_of,
     allocation_table,
-    declare_monitor,
     failure_report,
     failures_text,
     follow,
@@ -89,20 +89,21 @@ _TYPES: Final = ", ".join(JobType)
 _JobFile = Annotated[str, "<file>|-"]
 
 
-def _declare_init(flags: Flags) -> None:
-    flags.switch("short", "only the required fields")
-    flags.switch("hcl", f"write HCL, by default to {DEFAULT_HCL_FILE}")
-    flags.value(
-        "type", f"<{'|'.join(JobType)}>", "the job's type", default=str(JobType.SERVICE)
-    )
-
-
 @command(
     "job init",
     "-type batch report.json",
     does="write",
     asks="nobody",
-    flags=_declare_init,
+    flags=[
+        switch("short", "only the required fields"),
+        switch("hcl", f"write HCL, by default to {DEFAULT_HCL_FILE}"),
+        Flag(
+            "type",
+            f"<{'|'.join(JobType)}>",
+            "the job's type",
+            default=str(JobType.SERVICE),
+        ),
+    ],
     takes="one argument at most: <file>",
 )
 def _init(session: Session, file: str | None = None) -> None:
@@ -144,10 +145,11 @@ _HCL: Final = re.compile(r"(?>\s|(?:#|//)[^\n]*|/\*.*?\*/)*+(\w+)", re.DOTALL)
 """Matches the first word of a file, after any comments. JSON starts with a brace."""
 
 
-def _declare_variables(flags: Flags) -> None:
-    flags.pairs("var", "set a variable of a job file in HCL")
-    flags.texts("var-file", "read variables from a file")
-    flags.boolean("hcl2-strict", "=false lets -var and -var-file set undeclared ones")
+_VARIABLE_FLAGS: Final = [
+    key_values("var", "set a variable of a job file in HCL"),
+    repeated("var-file", "read variables from a file"),
+    boolean("hcl2-strict", "=false lets -var and -var-file set undeclared ones"),
+]
 
 
 def read_job(
@@ -206,21 +208,24 @@ _SENT_BYTES_MAX: Final = FILE_BYTES_MAX - 1024
 """Of a job with its submission, so that the request is within a server's default limit."""
 
 
-def _declare_run(flags: Flags) -> None:
-    declare_change(flags)
-    _declare_variables(flags)
-    flags.value(
-        "check-index",
-        "<index>",
-        "only if the job's JobModifyIndex is still this; 0 for a job that is new",
-        kind=int,
-    )
-    flags.switch("preserve-counts", "keep the counts that the groups have now")
-    flags.switch("output", "write the request, and send nothing")
-    flags.switch("json", "write the server's answer, and do not wait")
-
-
-@command("job run", "web.json", does="write", flags=_declare_run)
+@command(
+    "job run",
+    "web.json",
+    does="write",
+    flags=[
+        *CHANGE_FLAGS,
+        *_VARIABLE_FLAGS,
+        Flag(
+            "check-index",
+            "<index>",
+            "only if the job's JobModifyIndex is still this; 0 for a job that is new",
+            kind=int,
+        ),
+        switch("preserve-counts", "keep the counts that the groups have now"),
+        switch("output", "write the request, and send nothing"),
+        switch("json", "write the server's answer, and do not wait"),
+    ],
+)
 async def _run(session: Session, path: _JobFile) -> int:
     """Register a job, or a new version of it, and follow its deployment."""
     check_wait(session)
@@ -275,14 +280,16 @@ async def _register(
         raise
 
 
-def _declare_eval(flags: Flags) -> None:
-    declare_monitor(flags)
-    flags.switch("force-reschedule", "replace failed allocations now, ignoring limits")
-    flags.switch("json", "write the server's answer, and do not wait")
-
-
 @command(
-    "job eval", "web", does="write", flags=_declare_eval, failing="Error evaluating job"
+    "job eval",
+    "web",
+    does="write",
+    flags=[
+        *MONITOR_FLAGS,
+        switch("force-reschedule", "replace failed allocations now, ignoring limits"),
+        switch("json", "write the server's answer, and do not wait"),
+    ],
+    failing="Error evaluating job",
 )
 async def _eval(session: Session, client: Client, job: str) -> int:
     """Create a new evaluation for a job."""
@@ -308,21 +315,19 @@ _JOBS: Final = "Error querying jobs"
 _JOB: Final = "Error querying job"
 
 
-def _declare_status(flags: Flags) -> None:
-    flags.switch("short", "only the basics of a single job")
-    flags.switch("evals", "show the evaluations of a single job")
-    flags.switch("all-allocs", "allocations of purged jobs of the same id as well")
-    flags.switch("verbose", "full ids, and the evaluations")
-    flags.switch("json", "write the server's answer")
-    flags.switch("watch", "update the output on every change")
-
-
 @command(
     "job status",
     "web",
     does="read",
     past=True,
-    flags=_declare_status,
+    flags=[
+        switch("short", "only the basics of a single job"),
+        switch("evals", "show the evaluations of a single job"),
+        switch("all-allocs", "allocations of purged jobs of the same id as well"),
+        switch("verbose", "full ids, and the evaluations"),
+        switch("json", "write the server's answer"),
+        switch("watch", "update the output on every change"),
+    ],
     failing=_JOB,
     lists="job",
 )
@@ -529,19 +534,17 @@ async def _show_failure(
 # `job stop`
 
 
-def _declare_stop(flags: Flags) -> None:
-    declare_monitor(flags)
-    flags.switch("purge", "also delete the job")
-    flags.switch("no-shutdown-delay", "skip the shutdown_delay of groups and tasks")
-    flags.switch("yes", "do not ask for confirmation")
-    flags.switch("json", "write the server's answer, and do not wait")
-
-
 @command(
     "job stop",
     "-purge web",
     does="destroy",
-    flags=_declare_stop,
+    flags=[
+        *MONITOR_FLAGS,
+        switch("purge", "also delete the job"),
+        switch("no-shutdown-delay", "skip the shutdown_delay of groups and tasks"),
+        switch("yes", "do not ask for confirmation"),
+        switch("json", "write the server's answer, and do not wait"),
+    ],
     failing="Error deregistering job",
 )
 async def _stop(session: Session, client: Client, job: str) -> int:
@@ -659,13 +662,17 @@ _KINDS: Final = (
 _CHANGING: Final = ("place", "stop", "migrate", "destructive_update", "canary")
 
 
-def _declare_plan(flags: Flags) -> None:
-    _declare_variables(flags)
-    flags.switch("verbose", "also show unchanged fields, and new blocks in full")
-    flags.switch("json", "write the server's answer")
-
-
-@command("job plan", "web.json", does="read", asks="server", flags=_declare_plan)
+@command(
+    "job plan",
+    "web.json",
+    does="read",
+    asks="server",
+    flags=[
+        *_VARIABLE_FLAGS,
+        switch("verbose", "also show unchanged fields, and new blocks in full"),
+        switch("json", "write the server's answer"),
+    ],
+)
 async def _plan(session: Session, *paths: _JobFile) -> int:
     """Preview a job file; exit code 1 if allocations change, 255 on errors."""
     try:
@@ -746,9 +753,7 @@ def _rollout_lines(name: str, rollout: GroupRollout) -> Iterator[str]:
     yield from (f"- WARNING: {text}" for text in rollout.risks)
 
 
-@command(
-    "job validate", "web.json", does="read", asks="nobody", flags=_declare_variables
-)
+@command("job validate", "web.json", does="read", asks="nobody", flags=_VARIABLE_FLAGS)
 def _validate(session: Session, path: _JobFile) -> int:
     """Check a job file, without any server."""
     from nodestate.jobspec.submission import read_submission  # noqa: PLC0415  slow to import
@@ -770,17 +775,15 @@ def _validate(session: Session, path: _JobFile) -> int:
 # `job history`, `job revert`, `job scale` and `job promote`
 
 
-def _declare_history(flags: Flags) -> None:
-    flags.switch("p", "show what each version changed")
-    flags.value("version", "<n>", "show only this version", kind=int)
-
-
 @command(
     "job history",
     "-p web",
     does="read",
     json=True,
-    flags=_declare_history,
+    flags=[
+        switch("p", "show what each version changed"),
+        Flag("version", "<n>", "show only this version", kind=int),
+    ],
     failing="Error retrieving job versions",
 )
 async def _history(session: Session, client: Client, job: str) -> None:
@@ -817,7 +820,7 @@ def _version_text(job: Job, diff: JobDiff | None) -> str:
     "web 3",
     does="destroy",
     json=True,
-    flags=declare_change,
+    flags=CHANGE_FLAGS,
     failing="Error reverting job",
 )
 async def _revert(session: Session, client: Client, job: str, version: str) -> int:
@@ -848,19 +851,20 @@ async def _follow_unless_detached(
     return await follow_change(session, client, written)
 
 
-def _declare_scale(flags: Flags) -> None:
-    declare_change(flags)
-    flags.value(
-        "message", "<text>", "for the scaling event", default="scaled by an operator"
-    )
-
-
 @command(
     "job scale",
     "web frontend 12",
     does="write",
     json=True,
-    flags=_declare_scale,
+    flags=[
+        *CHANGE_FLAGS,
+        Flag(
+            "message",
+            "<text>",
+            "for the scaling event",
+            default="scaled by an operator",
+        ),
+    ],
     failing="Error scaling job",
 )
 async def _scale(
@@ -890,7 +894,7 @@ async def _scale(
     "web",
     does="write",
     json=True,
-    flags=declare_promotion,
+    flags=PROMOTION_FLAGS,
     failing="Error promoting job",
 )
 async def _promote(session: Session, client: Client, job: str) -> int:

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, TypeVar
 
-from nodestate.cli.flags import Flags
+from nodestate.cli.flags import Flag, duration, one_of, repeated, switch
 from nodestate.cli.hints import advice
 from nodestate.cli.job.restart_health import (
     Starts,
@@ -56,33 +56,38 @@ _LATEST: Final = Query(consistent=True)
 _DOING: Final = "Error restarting job"
 
 
-def _declare(flags: Flags) -> None:
-    flags.value(
-        "batch-size", "<n>", "allocations at once, or a percentage of them", default="1"
-    )
-    flags.duration("batch-wait", "pause between batches, or 'ask'", default="0s")
-    flags.texts("group", "only this group; may be given several times")
-    flags.texts("task", "only this task; may be given several times")
-    flags.switch("all-tasks", "also tasks that have ended, such as prestart tasks")
-    flags.switch("reschedule", "replace the allocations instead, maybe on other nodes")
-    flags.switch("no-shutdown-delay", "with -reschedule: skip the shutdown_delay")
-    flags.choice(
-        "on-error",
-        (_ASK, "fail"),
-        "after a batch that is not healthy; by default ask on a terminal, else fail",
-    )
-    flags.switch("yes", "ask nothing; a batch that is not healthy ends the restart")
-    flags.switch("verbose", "full ids")
-    flags.value(
-        "m",
-        "<text>",
-        "with -reschedule: why, for the history",
-        stored_as="history_reason",
-    )
-
-
 @command(
-    "job restart", "-batch-size 2 web", does="destroy", flags=_declare, failing=_DOING
+    "job restart",
+    "-batch-size 2 web",
+    does="destroy",
+    flags=[
+        Flag(
+            "batch-size",
+            "<n>",
+            "allocations at once, or a percentage of them",
+            default="1",
+        ),
+        duration("batch-wait", "pause between batches, or 'ask'", default="0s"),
+        repeated("group", "only this group; may be given several times"),
+        repeated("task", "only this task; may be given several times"),
+        switch("all-tasks", "also tasks that have ended, such as prestart tasks"),
+        switch("reschedule", "replace the allocations instead, maybe on other nodes"),
+        switch("no-shutdown-delay", "with -reschedule: skip the shutdown_delay"),
+        one_of(
+            "on-error",
+            (_ASK, "fail"),
+            "after a batch that is not healthy; by default ask on a terminal, else fail",
+        ),
+        switch("yes", "ask nothing; a batch that is not healthy ends the restart"),
+        switch("verbose", "full ids"),
+        Flag(
+            "m",
+            "<text>",
+            "with -reschedule: why, for the history",
+            stored_as="history_reason",
+        ),
+    ],
+    failing=_DOING,
 )
 async def _restart(session: Session, client: Client, job: str) -> int:
     """Restart a job's allocations in batches, and wait until each batch is healthy."""

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from nodestate.cli.flags import Flags
+from nodestate.cli.flags import Flag, switch
 from nodestate.cli.lookup import find_job_id
 from nodestate.cli.session import MORE_OF_ID, CommandError, Session, command
 from nodestate.cli.terminal import columns, pairs, point_in_time, short_id, yes_no
@@ -16,7 +16,7 @@ from nodestate.wire.deployments import ScalingPolicyStub
     "-verbose web",
     does="read",
     json=True,
-    flags=lambda flags: flags.switch("verbose", "messages and evaluations too"),
+    flags=[switch("verbose", "messages and evaluations too")],
     failing="Error listing scaling events",
 )
 async def _events(session: Session, client: Client, job: str) -> None:
@@ -48,18 +48,16 @@ async def _events(session: Session, client: Client, job: str) -> None:
     session.console.output(columns(rows) if events else "No events found")
 
 
-def _declare_list(flags: Flags) -> None:
-    flags.value("job", "<id>", "only those of this job", default="")
-    flags.value("type", "<type>", "only those of this type", default="")
-    flags.switch("verbose", "full ids")
-
-
 @command(
     "scaling policy list",
     "-job web",
     does="read",
     json=True,
-    flags=_declare_list,
+    flags=[
+        Flag("job", "<id>", "only those of this job", default=""),
+        Flag("type", "<type>", "only those of this type", default=""),
+        switch("verbose", "full ids"),
+    ],
     failing="Error listing scaling policies",
 )
 async def _list(session: Session, client: Client) -> None:
@@ -76,7 +74,7 @@ async def _list(session: Session, client: Client) -> None:
     "7c1e40a2",
     does="read",
     json=True,
-    flags=lambda flags: flags.switch("verbose", "full ids"),
+    flags=[switch("verbose", "full ids")],
     failing="Error retrieving scaling policy",
 )
 async def _info(session: Session, client: Client, policy: str) -> None:

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from nodestate.cli.flags import Flags
+from nodestate.cli.flags import Flag, switch
 from nodestate.cli.lookup import enter_namespace
 from nodestate.cli.session import Session, command
 from nodestate.cli.terminal import columns, pairs, shell_quoted, short_id
@@ -48,19 +48,17 @@ async def _enter_namespace(client: Client, name: str) -> None:
         enter_namespace(client, having, f'Service "{name}"')
 
 
-def _declare_info(flags: Flags) -> None:
-    flags.switch("verbose", "show each instance in full, with its id")
-    flags.value("filter", "<expression>", "only instances that match")
-    flags.value("per-page", "<n>", "list at most so many instances", kind=int)
-    flags.value("page-token", "<token>", "continue after an earlier page")
-
-
 @command(
     "service info",
     "web",
     does="read",
     json=True,
-    flags=_declare_info,
+    flags=[
+        switch("verbose", "show each instance in full, with its id"),
+        Flag("filter", "<expression>", "only instances that match"),
+        Flag("per-page", "<n>", "list at most so many instances", kind=int),
+        Flag("page-token", "<token>", "continue after an earlier page"),
+    ],
     failing="Error listing service registrations",
 )
 async def _info(session: Session, client: Client, service: str) -> None:

@@ -9,8 +9,8 @@ from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import ExitStack, aclosing, contextmanager, suppress
 from typing import Annotated, Final
 
-from nodestate.cli.flags import Flags
-from nodestate.cli.job.tasks import declare_allocation, named_allocation, task_of
+from nodestate.cli.flags import Flag, boolean
+from nodestate.cli.job.tasks import ALLOCATION_FLAGS, named_allocation, task_of
 from nodestate.cli.session import CommandError, Session, command, failing
 from nodestate.client import Client
 from nodestate.wire.agent_proxy import ExecOutput, TerminalSize
@@ -42,18 +42,25 @@ class Escapes:
         return kept
 
 
-def _declare(flags: Flags) -> None:
-    declare_allocation(flags)
-    flags.value("task", "<name>", "the task; needed if there are several", default="")
-    flags.boolean("i", "pass standard input on, unless -i=false")
-    flags.boolean("t", "give the command a terminal; by default if this is one")
-    flags.value(
-        "e", "<key>", "on a new line, this key and a dot leave; or none", default="~"
-    )
-    flags.end_at_first_argument()
-
-
-@command("alloc exec", "-job web /bin/sh", does="write", asks="server", flags=_declare)
+@command(
+    "alloc exec",
+    "-job web /bin/sh",
+    does="write",
+    asks="server",
+    flags=[
+        *ALLOCATION_FLAGS,
+        Flag("task", "<name>", "the task; needed if there are several", default=""),
+        boolean("i", "pass standard input on, unless -i=false"),
+        boolean("t", "give the command a terminal; by default if this is one"),
+        Flag(
+            "e",
+            "<key>",
+            "on a new line, this key and a dot leave; or none",
+            default="~",
+        ),
+    ],
+    program="last",
+)
 async def _exec(
     session: Session,
     client: Client,

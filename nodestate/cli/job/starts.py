@@ -4,9 +4,9 @@ from http import HTTPStatus
 
 import msgspec
 
-from nodestate.cli.flags import Flags
+from nodestate.cli.flags import switch
 from nodestate.cli.job.batch import next_run_text
-from nodestate.cli.job.deployments import check_wait, declare_change, follow_change
+from nodestate.cli.job.deployments import CHANGE_FLAGS, check_wait, follow_change
 from nodestate.cli.lookup import confirm_job, find_job_id
 from nodestate.cli.session import EXIT_OK, CommandError, Session, command
 from nodestate.cli.terminal import shell_quoted
@@ -17,17 +17,12 @@ from nodestate.model.job_diff import DiffType
 from nodestate.wire.work import JobWritten, SubmissionSent
 
 
-def _declare(flags: Flags) -> None:
-    declare_change(flags)
-    flags.switch("yes", "do not ask for confirmation")
-
-
 @command(
     "job start",
     "web",
     does="write",
     json=True,
-    flags=_declare,
+    flags=[*CHANGE_FLAGS, switch("yes", "do not ask for confirmation")],
     failing="Error starting job",
 )
 async def _start(session: Session, client: Client, job: str) -> int:

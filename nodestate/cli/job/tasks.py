@@ -6,7 +6,7 @@ from contextlib import aclosing
 from functools import partial
 from typing import Annotated, Final
 
-from nodestate.cli.flags import Flags
+from nodestate.cli.flags import Flag, switch
 from nodestate.cli.job.work import find_allocation, newest_first
 from nodestate.cli.lookup import children_of, find_job_id
 from nodestate.cli.session import CommandError, Session, command, failing
@@ -44,20 +44,22 @@ async def last_lines(
 _AndTask = Annotated[str, "<allocation> [<task>]"]
 
 
-def declare_allocation(flags: Flags) -> None:
-    flags.switch(
+ALLOCATION_FLAGS: Final = [
+    switch(
         "job",
         "name a job instead: its (newest child's) newest allocation, a running one first",
-    )
-    flags.switch("verbose", "full ids")
+    ),
+    switch("verbose", "full ids"),
+]
 
 
-def _declare_reading(flags: Flags) -> None:
-    declare_allocation(flags)
-    flags.switch("f", "keep writing what is added")
-    flags.switch("tail", f"begin near the end: with the last {TAIL_LINES} lines")
-    flags.value("n", "<lines>", "begin with the last so many lines", kind=int)
-    flags.value("c", "<bytes>", "begin with the last so many bytes", kind=int)
+_READING_FLAGS: Final = [
+    *ALLOCATION_FLAGS,
+    switch("f", "keep writing what is added"),
+    switch("tail", f"begin near the end: with the last {TAIL_LINES} lines"),
+    Flag("n", "<lines>", "begin with the last so many lines", kind=int),
+    Flag("c", "<bytes>", "begin with the last so many bytes", kind=int),
+]
 
 
 def _arguments(
@@ -159,21 +161,17 @@ async def _copy(
                 write(piece)
 
 
-def _declare_logs(flags: Flags) -> None:
-    _declare_reading(flags)
-    flags.switch("stderr", "the task's standard error")
-    flags.switch(
-        "stdout", "its standard output: the default, but -f alone follows both"
-    )
-    flags.value("task", "<name>", "the task, if there are several", default="")
-
-
 @command(
     "alloc logs",
     "-stderr -tail -f -job web",
     does="read",
     asks="server",
-    flags=_declare_logs,
+    flags=[
+        *_READING_FLAGS,
+        switch("stderr", "the task's standard error"),
+        switch("stdout", "its standard output: the default, but -f alone follows both"),
+        Flag("task", "<name>", "the task, if there are several", default=""),
+    ],
     failing="Error reading logs",
 )
 async def _logs(session: Session, client: Client, *words: _AndTask) -> None:
@@ -203,18 +201,16 @@ async def _follow_both(session: Session, source: Source) -> None:
         raise failures.exceptions[0] from None
 
 
-def _declare_files(flags: Flags) -> None:
-    _declare_reading(flags)
-    flags.switch("stat", "describe the file or directory instead")
-    flags.switch("H", "sizes in bytes")
-
-
 @command(
     "alloc fs",
     "0af996ed alloc/logs",
     does="read",
     asks="server",
-    flags=_declare_files,
+    flags=[
+        *_READING_FLAGS,
+        switch("stat", "describe the file or directory instead"),
+        switch("H", "sizes in bytes"),
+    ],
     failing="Error reading files",
 )
 async def _files(
@@ -254,7 +250,7 @@ def _file_table(session: Session, files: Sequence[FileInfo]) -> str:
     does="read",
     asks="server",
     json=True,
-    flags=declare_allocation,
+    flags=ALLOCATION_FLAGS,
     failing="Error querying allocation checks",
 )
 async def _checks(session: Session, client: Client, allocation: str) -> None:
@@ -283,18 +279,16 @@ async def _checks(session: Session, client: Client, allocation: str) -> None:
         console.output(f"\n{pairs(rows)}")
 
 
-def _declare_restart(flags: Flags) -> None:
-    declare_allocation(flags)
-    flags.value("task", "<name>", "only this task; else all that run", default="")
-    flags.switch("all-tasks", "also tasks that have ended, such as prestart tasks")
-
-
 @command(
     "alloc restart",
     "0af996ed",
     does="destroy",
     asks="server",
-    flags=_declare_restart,
+    flags=[
+        *ALLOCATION_FLAGS,
+        Flag("task", "<name>", "only this task; else all that run", default=""),
+        switch("all-tasks", "also tasks that have ended, such as prestart tasks"),
+    ],
     failing="Error restarting allocation",
 )
 async def _restart(session: Session, client: Client, *words: _AndTask) -> None:
@@ -308,18 +302,16 @@ async def _restart(session: Session, client: Client, *words: _AndTask) -> None:
     await client.tasks.restart(allocation.id, task, all_tasks=args.all_tasks)
 
 
-def _declare_signal(flags: Flags) -> None:
-    declare_allocation(flags)
-    flags.value("s", "<signal>", "the signal's name", default="SIGKILL")
-    flags.value("task", "<name>", "only this task; else all that run", default="")
-
-
 @command(
     "alloc signal",
     "-s SIGHUP 0af996ed",
     does="destroy",
     asks="server",
-    flags=_declare_signal,
+    flags=[
+        *ALLOCATION_FLAGS,
+        Flag("s", "<signal>", "the signal's name", default="SIGKILL"),
+        Flag("task", "<name>", "only this task; else all that run", default=""),
+    ],
     failing="Error signalling allocation",
 )
 async def _signal(session: Session, client: Client, *words: _AndTask) -> None:

@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from nodestate.cli.flags import Flags
+from nodestate.cli.flags import Flag, switch
 from nodestate.cli.job.shortages import has_no_nodes, node_shortage
 from nodestate.cli.lookup import find_by_id, with_namespaces
 from nodestate.cli.session import (
@@ -199,10 +199,11 @@ class _Reported(msgspec.Struct, frozen=True):
     allocations: dict[str, Allocation] = msgspec.field(default_factory=dict)
 
 
-def declare_monitor(flags: Flags) -> None:
-    """Declare the flags of a command that makes an evaluation and follows it."""
-    flags.switch("detach", "do not wait: write the evaluation's id")
-    flags.switch("verbose", "full ids")
+MONITOR_FLAGS: Final = [
+    switch("detach", "do not wait: write the evaluation's id"),
+    switch("verbose", "full ids"),
+]
+"""For a command that makes an evaluation and follows it."""
 
 
 async def follow(session: Session, client: Client, evaluation_id: str) -> int:
@@ -353,18 +354,16 @@ CHECKS_S_MAX: Final = 2.0
 """How long the status waits for the agent's checks; the node may be what is broken."""
 
 
-def _declare_status(flags: Flags) -> None:
-    flags.switch("short", "only the last event of each task")
-    flags.switch("verbose", "full ids, and how the node was chosen")
-    flags.switch("json", "write the server's answer")
-
-
 @command(
     "alloc status",
     "0af996ed",
     does="read",
     past=True,
-    flags=_declare_status,
+    flags=[
+        switch("short", "only the last event of each task"),
+        switch("verbose", "full ids, and how the node was chosen"),
+        switch("json", "write the server's answer"),
+    ],
     failing=_LISTING,
     lists="alloc",
 )
@@ -601,17 +600,15 @@ def _resource_table(allocation: Allocation, needs: AllocationResources) -> str:
     return columns(rows, empty="")
 
 
-def _declare_stop(flags: Flags) -> None:
-    declare_monitor(flags)
-    flags.switch("no-shutdown-delay", "skip the shutdown_delay of groups and tasks")
-    flags.switch("json", "write the server's answer, and do not wait")
-
-
 @command(
     "alloc stop",
     "0af996ed",
     does="destroy",
-    flags=_declare_stop,
+    flags=[
+        *MONITOR_FLAGS,
+        switch("no-shutdown-delay", "skip the shutdown_delay of groups and tasks"),
+        switch("json", "write the server's answer, and do not wait"),
+    ],
     failing="Error stopping allocation",
 )
 async def _stop(session: Session, client: Client, allocation: str) -> int:
@@ -637,17 +634,15 @@ _LISTING_EVALUATIONS: Final = "Error querying evaluations"
 _IN_PROGRESS: Final = "N/A - In Progress"
 
 
-def _declare_eval_status(flags: Flags) -> None:
-    flags.switch("monitor", "follow it to its end")
-    flags.switch("verbose", "full ids, and the evaluations before and after")
-    flags.switch("json", "write the server's answer")
-
-
 @command(
     "eval status",
     "-monitor 2ae0e6a5",
     does="read",
-    flags=_declare_eval_status,
+    flags=[
+        switch("monitor", "follow it to its end"),
+        switch("verbose", "full ids, and the evaluations before and after"),
+        switch("json", "write the server's answer"),
+    ],
     failing="Error querying allocations",
 )
 async def _eval_status(session: Session, client: Client, evaluation: str) -> int:
@@ -726,21 +721,19 @@ def failures_text(evaluation: Evaluation) -> str:
     return yes_no(bool(evaluation.failed_tg_allocs))
 
 
-def _declare_list(flags: Flags) -> None:
-    flags.value("job", "<id>", "only those of this job")
-    flags.value("status", "<status>", "only those with this status")
-    flags.value("filter", "<expression>", "only those that match")
-    flags.value("per-page", "<n>", "list at most so many", kind=int)
-    flags.value("page-token", "<token>", "continue after an earlier page")
-    flags.switch("verbose", "full ids")
-    flags.switch("json", "write the server's answer")
-
-
 @command(
     "eval list",
     "-status blocked",
     does="read",
-    flags=_declare_list,
+    flags=[
+        Flag("job", "<id>", "only those of this job"),
+        Flag("status", "<status>", "only those with this status"),
+        Flag("filter", "<expression>", "only those that match"),
+        Flag("per-page", "<n>", "list at most so many", kind=int),
+        Flag("page-token", "<token>", "continue after an earlier page"),
+        switch("verbose", "full ids"),
+        switch("json", "write the server's answer"),
+    ],
     failing=_LISTING_EVALUATIONS,
     lists="eval",
 )

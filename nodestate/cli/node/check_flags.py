@@ -12,7 +12,7 @@ from nodestate.agents.host.node_checks import (
     built_in_checks,
     command_check,
 )
-from nodestate.cli.flags import Flags
+from nodestate.cli.flags import Flag, key_values
 from nodestate.cli.session import Session
 from nodestate.cli.times import days_as_hours
 from nodestate.model.conditions import NAME_RULE, is_condition_name
@@ -32,22 +32,27 @@ _RESERVES: Final = {
 }
 
 
-def declare_checks(flags: Flags) -> None:
-    flags.pairs("check", "a condition's check, as NAME=COMMAND, or NAME=off")
-    flags.pairs("check-interval", "the pause between a check's runs, as NAME=30s")
-    flags.pairs("check-timeout", "a check's time limit, as NAME=10s")
-    flags.pairs("check-count", "equal results that change a condition, as NAME=3")
-    for name, (unit, noun) in _RESERVES.items():
-        default = getattr(_DEFAULTS, name).amount
-        text = f"{noun} that must be free, or a percentage; else {default}"
-        flags.value(f"{name}-free-min", f"<{unit}>", text)
-    flags.value(
+CHECK_FLAGS: Final = [
+    key_values("check", "a condition's check, as NAME=COMMAND, or NAME=off"),
+    key_values("check-interval", "the pause between a check's runs, as NAME=30s"),
+    key_values("check-timeout", "a check's time limit, as NAME=10s"),
+    key_values("check-count", "equal results that change a condition, as NAME=3"),
+    *(
+        Flag(
+            f"{name}-free-min",
+            f"<{unit}>",
+            f"{noun} that must be free, or a percentage; else {getattr(_DEFAULTS, name).amount}",
+        )
+        for name, (unit, noun) in _RESERVES.items()
+    ),
+    Flag(
         "memory-pressure-max",
         "<percent>",
         "pressure up to which little free memory is no fault",
         default=_DEFAULTS.pressure_percent,
         kind=float,
-    )
+    ),
+]
 
 
 def read_checks(session: Session) -> dict[str, NodeCheck]:

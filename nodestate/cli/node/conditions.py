@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from http import HTTPStatus
 from typing import Final
 
-from nodestate.cli.flags import Flags
+from nodestate.cli.flags import Flag, duration, switch
 from nodestate.cli.lookup import find_node
 from nodestate.cli.session import CommandError, Session, command, duration_flag
 from nodestate.cli.terminal import columns, point_in_time, short_id
@@ -42,20 +42,18 @@ def troubles_of(stub: NodeStub) -> str:
     )
 
 
-def _declare_set(flags: Flags) -> None:
-    flags.switch("healthy", "the node is well in this respect")
-    flags.switch("unhealthy", "it is not; a node rule may then close it")
-    flags.value("m", "<text>", "what was found", default="")
-    flags.value("source", "<name>", "who found it; else USER")
-    flags.duration("ttl", "count it as unknown unless it is set again by then")
-
-
 @command(
     "node condition set",
     "-unhealthy -m 'fan 2 has stopped' web1 fan",
     does="write",
     json=True,
-    flags=_declare_set,
+    flags=[
+        switch("healthy", "the node is well in this respect"),
+        switch("unhealthy", "it is not; a node rule may then close it"),
+        Flag("m", "<text>", "what was found", default=""),
+        Flag("source", "<name>", "who found it; else USER"),
+        duration("ttl", "count it as unknown unless it is set again by then"),
+    ],
     failing="Error setting condition",
 )
 async def _set(session: Session, client: Client, node: str, condition: str) -> None:
@@ -111,19 +109,17 @@ async def _find(client: Client, named: str) -> Node:
     return (await find_node(client, named)).value
 
 
-def _declare_list(flags: Flags) -> None:
-    flags.value("name", "<condition>", "only conditions of this name")
-    flags.switch("unhealthy", "only those that are unhealthy or unknown")
-    flags.value("filter", "<expression>", "only of nodes that match", default="")
-
-
 @command(
     "node condition list",
     "-unhealthy",
     does="read",
     json=True,
     past=True,
-    flags=_declare_list,
+    flags=[
+        Flag("name", "<condition>", "only conditions of this name"),
+        switch("unhealthy", "only those that are unhealthy or unknown"),
+        Flag("filter", "<expression>", "only of nodes that match", default=""),
+    ],
     failing="Error listing conditions",
     takes="either one or no arguments",
 )

@@ -1,12 +1,14 @@
 """`-device`, of simulated nodes and of our agent."""
 
+from typing import Final
+
 from nodestate.agents.devices import DeviceSpec, parse_device, registered_devices
-from nodestate.cli.flags import Flags
+from nodestate.cli.flags import repeated
 from nodestate.cli.session import Session
 
-
-def declare_devices(flags: Flags) -> None:
-    flags.texts("device", "a device, such as nvidia/gpu/A100,count=4,memory=80GiB")
+DEVICE_FLAG: Final = repeated(
+    "device", "a device, such as nvidia/gpu/A100,count=4,memory=80GiB"
+)
 
 
 def read_devices(session: Session) -> tuple[DeviceSpec, ...]:

@@ -10,7 +10,7 @@ from nodestate.agents.host.docker_engine import host_of
 from nodestate.agents.host.docker_plan import split_image
 from nodestate.agents.host.facts import DockerSpec
 from nodestate.agents.host.launch import LaunchError
-from nodestate.cli.flags import Flags
+from nodestate.cli.flags import Flag, key_values, switch
 from nodestate.cli.session import Session
 from nodestate.errors import ConfigError
 from nodestate.jobspec.docker_config import (
@@ -40,33 +40,36 @@ _LISTS: Final = {
 """By the end of a flag's name: the beginning of its features, and what it lists."""
 
 
-def declare_docker(flags: Flags) -> None:
-    flags.switch("docker", "run docker tasks, with the daemon at DOCKER_HOST")
-    flags.value(
+DOCKER_FLAGS: Final = [
+    switch("docker", "run docker tasks, with the daemon at DOCKER_HOST"),
+    Flag(
         "docker-infra-image",
         "<image>",
         "image of the container that holds a bridge network",
         default=INFRA_IMAGE,
-    )
-    flags.switch(
+    ),
+    switch(
         "docker-allow-privileged",
         "let jobs run privileged containers, or share the node's namespaces",
-    )
-    flags.switch("docker-allow-volumes", "let jobs mount any path or Docker volume")
-    flags.value(
+    ),
+    switch("docker-allow-volumes", "let jobs mount any path or Docker volume"),
+    Flag(
         "docker-allow-caps",
         "<names>",
         "further capabilities that jobs may add, with commas, or all",
         default="",
-    )
-    for kind, (_, noun, _) in _LISTS.items():
-        flags.value(
+    ),
+    *(
+        Flag(
             f"docker-allow-{kind}",
             f"<{noun.split()[-1]}>",
             f"{kind.replace('-', ' ')} that jobs may use, with commas",
             default="",
         )
-    flags.pairs("host-volume", "a host volume, as NAME=PATH or NAME=PATH:ro")
+        for kind, (_, noun, _) in _LISTS.items()
+    ),
+    key_values("host-volume", "a host volume, as NAME=PATH or NAME=PATH:ro"),
+]
 
 
 def read_docker(session: Session) -> DockerSpec | None:

@@ -6,13 +6,13 @@ from typing import Final
 
 from msgspec import UNSET
 
-from nodestate.cli.flags import Flags
+from nodestate.cli.flags import Flag, duration, key_values, switch
 from nodestate.cli.node.node_choice import (
+    CHOICE_FLAGS,
     NodeChoice,
     NodeName,
     check_choice,
     choose_nodes,
-    declare_choice,
 )
 from nodestate.cli.node.previews import (
     HIDDEN_JOB,
@@ -340,32 +340,30 @@ FORCE_NS: Final = -1_000_000_000
 _TOGGLING: Final = "Error toggling drain mode"
 
 
-def _declare(flags: Flags) -> None:
-    flags.switch("enable", "start a drain, or change the one under way")
-    flags.switch("disable", "cancel the drain and make the node eligible")
-    flags.switch("monitor", "watch the drain under way, and change nothing")
-    flags.switch("plan", "show what a drain would do now, and change nothing")
-    flags.switch("lost", "with -plan: show what the loss of the nodes would do")
-    flags.switch("exit-code", "with -plan: exit with 1 unless all work finds room")
-    declare_choice(flags)
-    flags.duration("deadline", "stop what is left after this long (default 1h)")
-    flags.switch("no-deadline", "wait for ever")
-    flags.switch("force", "stop everything at once")
-    flags.switch("ignore-system", "leave allocations of system jobs alone")
-    flags.switch("keep-ineligible", "with -disable: leave the node ineligible")
-    flags.switch("detach", "do not wait for the end of the drain")
-    flags.switch("yes", "do not ask whether the right nodes were found")
-    flags.switch("self", "the node of the agent that is asked")
-    flags.value("m", "<text>", "why, kept with the drain")
-    flags.pairs("meta", "metadata, kept with the drain; may be repeated")
-    flags.switch("json", "write the server's answer, and do not wait")
-
-
 @command(
     "node drain",
     "-enable -deadline 30m -m 'new disks' f7476465",
     does="destroy",
-    flags=_declare,
+    flags=[
+        switch("enable", "start a drain, or change the one under way"),
+        switch("disable", "cancel the drain and make the node eligible"),
+        switch("monitor", "watch the drain under way, and change nothing"),
+        switch("plan", "show what a drain would do now, and change nothing"),
+        switch("lost", "with -plan: show what the loss of the nodes would do"),
+        switch("exit-code", "with -plan: exit with 1 unless all work finds room"),
+        *CHOICE_FLAGS,
+        duration("deadline", "stop what is left after this long (default 1h)"),
+        switch("no-deadline", "wait for ever"),
+        switch("force", "stop everything at once"),
+        switch("ignore-system", "leave allocations of system jobs alone"),
+        switch("keep-ineligible", "with -disable: leave the node ineligible"),
+        switch("detach", "do not wait for the end of the drain"),
+        switch("yes", "do not ask whether the right nodes were found"),
+        switch("self", "the node of the agent that is asked"),
+        Flag("m", "<text>", "why, kept with the drain"),
+        key_values("meta", "metadata, kept with the drain; may be repeated"),
+        switch("json", "write the server's answer, and do not wait"),
+    ],
 )
 async def _drain(session: Session, client: Client, *nodes: NodeName) -> int:
     """Move everything off nodes, or stop doing so."""

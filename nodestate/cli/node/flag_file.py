@@ -5,11 +5,10 @@ A value may be a token, so no error here quotes one.
 
 import difflib
 import tomllib
-from functools import partial
 from pathlib import Path
 from typing import Final
 
-from nodestate.cli.flags import Flags, UsageError
+from nodestate.cli.flags import Flag, Flags, UsageError
 from nodestate.errors import TextError
 from nodestate.texts import read_text
 
@@ -24,10 +23,6 @@ _EXPECTED: Final[dict[object, str]] = {
 }
 
 
-def declare_flag_file(flags: Flags) -> None:
-    flags.config("TOML file that holds any of these flags", partial(_read, flags))
-
-
 def _read(flags: Flags, name: str) -> list[str]:
     """Return the flags that a file stands for; raises `UsageError`."""
     path = Path(name)
@@ -37,7 +32,7 @@ def _read(flags: Flags, name: str) -> list[str]:
         raise UsageError(str(error)) from None
     except (ValueError, RecursionError) as error:
         raise UsageError(f"{path}: not valid TOML: {error}") from None
-    known = [flag for flag in flags.kinds if flag != "config"]
+    known = [flag for flag in flags.declared if flag != "config"]
     words: dict[str, list[str]] = {}
     for key, value in table.items():
         flag = key.replace("_", "-")
@@ -45,7 +40,7 @@ def _read(flags: Flags, name: str) -> list[str]:
             raise UsageError(f"{path}: {_unknown(key, known)}")
         if flag in words:
             raise UsageError(f"{path}: {key} is there twice, with _ and with -")
-        kind = flags.kinds[flag]
+        kind = flags.declared[flag].kind
         texts = _texts(value, kind)
         if texts is None or any("\0" in text for text in texts):
             hint = _misplaced(value, known)
@@ -57,6 +52,11 @@ def _read(flags: Flags, name: str) -> list[str]:
         except UsageError as error:
             raise UsageError(f"{path}: {error}") from None
     return [word for each in words.values() for word in each]
+
+
+FLAG_FILE: Final = Flag(
+    "config", "<file>", "TOML file that holds any of these flags", expand=_read
+)
 
 
 def _texts(value: object, kind: object) -> list[str] | None:

@@ -5,14 +5,14 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from nodestate.cli.flags import Flags
+from nodestate.cli.flags import Flag, duration, switch
 from nodestate.cli.node.node_choice import (
+    CHOICE_FLAGS,
     NODES_OR_FILTER,
     NodeChoice,
     NodeName,
     check_choice,
     choose_nodes,
-    declare_choice,
 )
 from nodestate.cli.node.previews import warn_of_room
 from nodestate.cli.session import (
@@ -57,10 +57,11 @@ def drain_of(hold: Hold) -> DrainSpec | None:
     )
 
 
-def _declare_owner(flags: Flags) -> None:
-    flags.value("owner", "<name>", "whose hold it is; else USER")
-    declare_choice(flags)
-    flags.switch("yes", "with -filter: do not ask whether the right nodes were found")
+_OWNER_FLAGS: Final = [
+    Flag("owner", "<name>", "whose hold it is; else USER"),
+    *CHOICE_FLAGS,
+    switch("yes", "with -filter: do not ask whether the right nodes were found"),
+]
 
 
 def _owner(session: Session) -> str:
@@ -70,22 +71,20 @@ def _owner(session: Session) -> str:
     return owner
 
 
-def _declare_add(flags: Flags) -> None:
-    _declare_owner(flags)
-    flags.value("m", "<text>", "why the node is held")
-    flags.duration("for", "end the hold after this long")
-    flags.value("until", "<time>", "end it then: 18:00, 'tomorrow 9:00', RFC 3339")
-    flags.switch("drain", "also move the node's work away")
-    flags.duration("deadline", "with -drain: stop what is left by then")
-    flags.switch("ignore-system", "with -drain: leave system jobs alone")
-
-
 @command(
     "node hold add",
     "-owner oncall -for 2h -m 'packet loss' web1",
     does="write",
     json=True,
-    flags=_declare_add,
+    flags=[
+        *_OWNER_FLAGS,
+        Flag("m", "<text>", "why the node is held"),
+        duration("for", "end the hold after this long"),
+        Flag("until", "<time>", "end it then: 18:00, 'tomorrow 9:00', RFC 3339"),
+        switch("drain", "also move the node's work away"),
+        duration("deadline", "with -drain: stop what is left by then"),
+        switch("ignore-system", "with -drain: leave system jobs alone"),
+    ],
 )
 async def _add(session: Session, client: Client, *nodes: NodeName) -> None:
     """Keep nodes closed, or change your hold on them."""
@@ -153,17 +152,12 @@ def _until(session: Session) -> Timestamp:
     return Timestamp(session.clock.now_ns() + for_ns if for_ns else until_ns or 0)
 
 
-def _declare_release(flags: Flags) -> None:
-    _declare_owner(flags)
-    flags.value("m", "<text>", "why, kept in the node's events")
-
-
 @command(
     "node hold release",
     "-owner oncall web1",
     does="write",
     json=True,
-    flags=_declare_release,
+    flags=[*_OWNER_FLAGS, Flag("m", "<text>", "why, kept in the node's events")],
 )
 async def _release(session: Session, client: Client, *nodes: NodeName) -> None:
     """Release a hold; a node opens when its last one goes."""
@@ -199,16 +193,12 @@ def _standing(node: Node) -> str:
     return f"Node \"{node.id}\" is closed without a hold: 'nodestate node {opens}' opens it"
 
 
-def _declare_list(flags: Flags) -> None:
-    flags.value("owner", "<name>", "only the holds of this owner")
-
-
 @command(
     "node hold list",
     does="read",
     json=True,
     past=True,
-    flags=_declare_list,
+    flags=[Flag("owner", "<name>", "only the holds of this owner")],
     failing="Error listing holds",
 )
 async def _list(session: Session, client: Client) -> None:

@@ -3,7 +3,7 @@
 import re
 from typing import Final
 
-from nodestate.cli.flags import Flags
+from nodestate.cli.flags import Flag, duration, switch
 from nodestate.cli.session import Session, command
 from nodestate.cli.terminal import columns, pairs, point_in_time
 from nodestate.client import Client
@@ -17,18 +17,16 @@ NO_FINGERPRINT: Final = (
 )
 
 
-def _declare_create(flags: Flags) -> None:
-    flags.duration("ttl", "how long nodes can join with it", default="1h")
-    flags.value("uses", "<count>", "how many nodes can join", default=1, kind=int)
-    flags.value("node-pool", "<name>", "the pool of its nodes; else any", default="")
-    flags.switch("quiet", "print only the token")
-
-
 @command(
     "node join-token create",
     "-ttl 2h -uses 10",
     does="write",
-    flags=_declare_create,
+    flags=[
+        duration("ttl", "how long nodes can join with it", default="1h"),
+        Flag("uses", "<count>", "how many nodes can join", default=1, kind=int),
+        Flag("node-pool", "<name>", "the pool of its nodes; else any", default=""),
+        switch("quiet", "print only the token"),
+    ],
     failing="Error creating join token",
 )
 async def _create(session: Session, client: Client) -> None:

@@ -1,22 +1,17 @@
 """`node meta`: read, apply."""
 
 from collections.abc import Mapping
-from typing import Annotated
+from typing import Annotated, Final
 
-from nodestate.cli.flags import Flags
+from nodestate.cli.flags import Flag, repeated
 from nodestate.cli.lookup import find_node
 from nodestate.cli.session import Session, command, failing
 from nodestate.cli.terminal import pairs
 from nodestate.client import Client
 
-
-def _declare_node(flags: Flags) -> None:
-    flags.value("node-id", "<node>", "the node's id, the start of it, or its name")
-
-
-def _declare_apply(flags: Flags) -> None:
-    _declare_node(flags)
-    flags.texts("unset", "keys to remove, with commas between")
+_NODE_FLAG: Final = Flag(
+    "node-id", "<node>", "the node's id, the start of it, or its name"
+)
 
 
 async def _node_id(session: Session, client: Client) -> str:
@@ -32,7 +27,7 @@ async def _node_id(session: Session, client: Client) -> str:
     does="read",
     asks="server",
     json=True,
-    flags=_declare_node,
+    flags=[_NODE_FLAG],
     failing="Error reading dynamic node metadata",
 )
 async def _read(session: Session, client: Client) -> None:
@@ -58,7 +53,7 @@ def _rows(meta: Mapping[str, str | None] | None) -> str:
     "-node-id web1 -unset spare rack=r2",
     does="write",
     asks="server",
-    flags=_declare_apply,
+    flags=[_NODE_FLAG, repeated("unset", "keys to remove, with commas between")],
     failing="Error applying dynamic node metadata",
 )
 async def _apply(

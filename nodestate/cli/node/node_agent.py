@@ -11,44 +11,15 @@ from nodestate.agents.host.facts import HostSpec
 from nodestate.agents.host.service import HostAgent
 from nodestate.agents.host.template_reads import AGENT_CONNECTIONS_MAX
 from nodestate.agents.links import HttpLink
-from nodestate.cli.flags import Flags
-from nodestate.cli.node.check_flags import declare_checks, read_checks
-from nodestate.cli.node.device_flags import declare_devices, read_devices
-from nodestate.cli.node.docker_flags import (
-    declare_docker,
-    read_docker,
-    read_host_volumes,
-)
-from nodestate.cli.node.flag_file import declare_flag_file
+from nodestate.cli.flags import Flag, key_values, switch
+from nodestate.cli.node.check_flags import CHECK_FLAGS, read_checks
+from nodestate.cli.node.device_flags import DEVICE_FLAG, read_devices
+from nodestate.cli.node.docker_flags import DOCKER_FLAGS, read_docker, read_host_volumes
+from nodestate.cli.node.flag_file import FLAG_FILE
 from nodestate.cli.node.joining import read_join_token, trusting
 from nodestate.cli.node.simulate_agents import client_for_each_server
 from nodestate.cli.session import Session, command, failing
 from nodestate.logs import configure_logging
-
-
-def _declare(flags: Flags) -> None:
-    declare_flag_file(flags)
-    flags.value("data-dir", "<dir>", "where its identity and its tasks' files are kept")
-    flags.switch("raw-exec", "run raw_exec tasks: jobs can then run any command here")
-    flags.switch("keep-tasks", "leave tasks running when it ends, for the next agent")
-    declare_docker(flags)
-    flags.value("join", "<token>", "join token; else NODESTATE_JOIN_TOKEN")
-    flags.value("join-file", "<file>", "file that holds the join token")
-    flags.value("name", "<name>", "the node's name; else the host name", default="")
-    flags.value("datacenter", "<name>", "its datacenter", default="dc1")
-    flags.value("class", "<name>", "its class", default="")
-    flags.value("node-pool", "<name>", "its pool", default="")
-    flags.pairs("meta", "its metadata")
-    flags.value(
-        "network-interface",
-        "<name>",
-        "interface for tasks' addresses; else that of the default route",
-        default="",
-    )
-    flags.value("cpu", "<MHz>", "CPU to offer; else all", default=0, kind=int)
-    flags.value("memory", "<MiB>", "memory to offer; else all", default=0, kind=int)
-    declare_checks(flags)
-    declare_devices(flags)
 
 
 @command(
@@ -56,7 +27,30 @@ def _declare(flags: Flags) -> None:
     "-data-dir /var/lib/nodestate-node -raw-exec",
     does="write",
     asks="server",
-    flags=_declare,
+    flags=[
+        FLAG_FILE,
+        Flag("data-dir", "<dir>", "where its identity and its tasks' files are kept"),
+        switch("raw-exec", "run raw_exec tasks: jobs can then run any command here"),
+        switch("keep-tasks", "leave tasks running when it ends, for the next agent"),
+        *DOCKER_FLAGS,
+        Flag("join", "<token>", "join token; else NODESTATE_JOIN_TOKEN"),
+        Flag("join-file", "<file>", "file that holds the join token"),
+        Flag("name", "<name>", "the node's name; else the host name", default=""),
+        Flag("datacenter", "<name>", "its datacenter", default="dc1"),
+        Flag("class", "<name>", "its class", default=""),
+        Flag("node-pool", "<name>", "its pool", default=""),
+        key_values("meta", "its metadata"),
+        Flag(
+            "network-interface",
+            "<name>",
+            "interface for tasks' addresses; else that of the default route",
+            default="",
+        ),
+        Flag("cpu", "<MHz>", "CPU to offer; else all", default=0, kind=int),
+        Flag("memory", "<MiB>", "memory to offer; else all", default=0, kind=int),
+        *CHECK_FLAGS,
+        DEVICE_FLAG,
+    ],
 )
 async def _node_agent(session: Session) -> None:
     """Make this machine a node, and run its tasks."""

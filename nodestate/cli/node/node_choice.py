@@ -5,7 +5,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from nodestate.cli.flags import Flags
+from nodestate.cli.flags import Flag
 from nodestate.cli.lookup import confirm, find_node, own_node_id, searchable
 from nodestate.cli.session import CommandError, Session, as_json, failing
 from nodestate.cli.terminal import columns, counted, short_id
@@ -18,9 +18,10 @@ NodeName = Annotated[str, "<node>..."]
 NODES_OR_FILTER: Final = "This command takes one or more nodes, or -filter"
 
 
-def declare_choice(flags: Flags) -> None:
-    flags.value("filter", "<expression>", "all nodes that match, in place of <node>")
-    flags.value("cas", "<index>", "only if the node has this ModifyIndex", kind=int)
+CHOICE_FLAGS: Final = [
+    Flag("filter", "<expression>", "all nodes that match, in place of <node>"),
+    Flag("cas", "<index>", "only if the node has this ModifyIndex", kind=int),
+]
 
 
 def check_choice(session: Session, names: Sequence[str], missing: str) -> None:

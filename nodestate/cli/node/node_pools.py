@@ -5,6 +5,7 @@ from typing import Any, Final
 
 import msgspec
 
+from nodestate.cli.flags import switch
 from nodestate.cli.lookup import job_table, stub_table
 from nodestate.cli.session import Session, command
 from nodestate.cli.specifications import (
@@ -87,7 +88,7 @@ async def _delete(session: Session, client: Client, node_pool: str) -> None:
     "gpu",
     does="read",
     json=True,
-    flags=lambda flags: flags.switch("verbose", "full ids"),
+    flags=[switch("verbose", "full ids")],
     failing="Error querying node pool nodes",
 )
 async def _nodes(session: Session, client: Client, node_pool: str) -> None:

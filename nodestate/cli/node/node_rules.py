@@ -1,8 +1,9 @@
 """`node rule`: apply, list, status, resume, delete, budget, test."""
 
 from collections.abc import Sequence
+from typing import Final
 
-from nodestate.cli.flags import Flags
+from nodestate.cli.flags import Flag, switch
 from nodestate.cli.node.rule_files import read_rule
 from nodestate.cli.session import Session, command, failing, rfc3339_flag
 from nodestate.cli.terminal import columns, counted, pairs, point_in_time, short_id
@@ -11,25 +12,24 @@ from nodestate.model.node_rule import Action, Budget, NodeRule, Standing
 from nodestate.model.text import NANOSECONDS, format_duration
 from nodestate.wire.node_rules import RuleTrial, TrialSpan
 
-
-def _declare_name(flags: Flags) -> None:
-    flags.value(
-        "name", "<name>", "the rule's name; else the one in the file, or the file's"
-    )
-
-
-def _declare_apply(flags: Flags) -> None:
-    _declare_name(flags)
-    flags.value(
-        "check-index", "<index>", "only if this is its index; 0 only creates", kind=int
-    )
+_NAME_FLAG: Final = Flag(
+    "name", "<name>", "the rule's name; else the one in the file, or the file's"
+)
 
 
 @command(
     "node rule apply",
     "disk.hcl",
     does="write",
-    flags=_declare_apply,
+    flags=[
+        _NAME_FLAG,
+        Flag(
+            "check-index",
+            "<index>",
+            "only if this is its index; 0 only creates",
+            kind=int,
+        ),
+    ],
     failing="Error applying node rule",
 )
 async def _apply(session: Session, client: Client, path: str) -> None:
@@ -102,7 +102,7 @@ def _described(rule: NodeRule) -> list[tuple[str, str]]:
     "disk",
     does="read",
     json=True,
-    flags=lambda flags: flags.switch("verbose", "full ids"),
+    flags=[switch("verbose", "full ids")],
     failing="Error querying node rule",
 )
 async def _status(session: Session, client: Client, name: str) -> None:
@@ -150,17 +150,15 @@ async def _delete(session: Session, client: Client, name: str) -> None:
     session.console.output(f'Deleted node rule "{name}"')
 
 
-def _declare_budget(flags: Flags) -> None:
-    flags.value("nodes", "<count>", "close at most so many; 0 for no limit", kind=int)
-    flags.value("percent", "<share>", "at most this share of all nodes", kind=int)
-
-
 @command(
     "node rule budget",
     "-nodes 20 -percent 5",
     does="write",
     json=True,
-    flags=_declare_budget,
+    flags=[
+        Flag("nodes", "<count>", "close at most so many; 0 for no limit", kind=int),
+        Flag("percent", "<share>", "at most this share of all nodes", kind=int),
+    ],
     failing="Error setting the budget",
 )
 async def _budget(session: Session, client: Client) -> None:
@@ -176,19 +174,17 @@ async def _budget(session: Session, client: Client) -> None:
         session.console.output(f"Budget over all rules: {_budget_text(budget)}")
 
 
-def _declare_test(flags: Flags) -> None:
-    _declare_name(flags)
-    flags.value("since", "<time>", "from then on: 7d, 14:00; else the whole history")
-    flags.switch("verbose", "full ids")
-
-
 @command(
     "node rule test",
     "-since 7d disk.hcl",
     does="read",
     asks="server",
     json=True,
-    flags=_declare_test,
+    flags=[
+        _NAME_FLAG,
+        Flag("since", "<time>", "from then on: 7d, 14:00; else the whole history"),
+        switch("verbose", "full ids"),
+    ],
     failing="Error testing node rule",
 )
 async def _test(session: Session, client: Client, path: str) -> None:

@@ -2,22 +2,22 @@
 
 import platform
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
-from nodestate.cli.flags import Flags
+from nodestate.cli.flags import Flag, key_values, switch
 from nodestate.cli.job.work import allocation_table
 from nodestate.cli.lookup import find_node, newest_first, own_node_id
 from nodestate.cli.node.conditions import condition_table, troubles_of
 from nodestate.cli.node.devices import show_devices
 from nodestate.cli.node.holds import hold_table
 from nodestate.cli.node.node_choice import (
+    CHOICE_FLAGS,
     NODES_OR_FILTER,
     NodeName,
     check_choice,
     choose_nodes,
-    declare_choice,
 )
 from nodestate.cli.session import CommandError, Session, as_json, command, failing
 from nodestate.cli.terminal import (
@@ -55,26 +55,24 @@ _ALLOCATIONS = "Error querying node allocations"
 _MIB = 1 << 20
 
 
-def _declare(flags: Flags) -> None:
-    flags.switch("self", "the node of the agent that is asked")
-    flags.switch("short", "leave out events and resources of a single node")
-    flags.switch("verbose", "full ids, and everything that is known")
-    flags.switch("json", "write the server's answer")
-    flags.switch("quiet", "list ids only")
-    flags.switch("allocs", "list the number of running allocations of each node")
-    flags.switch("os", "list the operating system of each node")
-    flags.value("filter", "<expression>", "list only nodes that match")
-    flags.value("per-page", "<n>", "list at most so many nodes", kind=int)
-    flags.value("page-token", "<token>", "continue after an earlier page")
-    flags.switch("watch", "update the output on every change")
-
-
 @command(
     "node status",
     "f7476465",
     does="read",
     past=True,
-    flags=_declare,
+    flags=[
+        switch("self", "the node of the agent that is asked"),
+        switch("short", "leave out events and resources of a single node"),
+        switch("verbose", "full ids, and everything that is known"),
+        switch("json", "write the server's answer"),
+        switch("quiet", "list ids only"),
+        switch("allocs", "list the number of running allocations of each node"),
+        switch("os", "list the operating system of each node"),
+        Flag("filter", "<expression>", "list only nodes that match"),
+        Flag("per-page", "<n>", "list at most so many nodes", kind=int),
+        Flag("page-token", "<token>", "continue after an earlier page"),
+        switch("watch", "update the output on every change"),
+    ],
     takes="either one or no arguments",
 )
 async def _status(session: Session, client: Client, node: str | None = None) -> int:
@@ -346,29 +344,39 @@ SECRET_ID_VARIABLE = "NODESTATE_SECRET_ID"  # noqa: S105  a name
 _REGISTERING = "Error registering node"
 
 
-def _declare_register(flags: Flags) -> None:
-    flags.value("file", "<path>", "JSON of a node, or of many; - reads standard input")
-    flags.value("id", "<uuid>", "the node's id; a new one if unset")
-    flags.value("name", "<name>", "its name; this machine's if unset")
-    flags.value("datacenter", "<name>", "its datacenter", default="dc1")
-    flags.value("class", "<name>", "its class", default="")
-    flags.value("node-pool", "<name>", "its pool", default="")
-    flags.value("status", "<initializing|ready|down>", "its status", default="ready")
-    flags.value("http-addr", "<host:port>", "where its agent is reached", default="")
-    flags.pairs("attribute", "its attributes; this machine's kernel and CPU if unset")
-    flags.pairs("meta", "its metadata")
-    flags.value("cpu", "<MHz>", "its CPU", default=0, kind=int)
-    flags.value("memory", "<MiB>", "its memory", default=0, kind=int)
-    flags.value("disk", "<MiB>", "its disk", default=0, kind=int)
-    _declare_secret_id(flags)
-    flags.switch("json", "write the server's answer, with ids and secrets")
+_SECRET_ID_FLAGS: Final = [
+    Flag(
+        "secret-id-file",
+        "<file>",
+        f"file with the node's secret; - reads standard input; else {SECRET_ID_VARIABLE}",
+    ),
+    Flag("secret-id", "<uuid>", "the secret itself; visible to others in 'ps'"),
+]
 
 
 @command(
     "node register",
     "-name web1 -class large -attribute kernel.name=linux",
     does="write",
-    flags=_declare_register,
+    flags=[
+        Flag("file", "<path>", "JSON of a node, or of many; - reads standard input"),
+        Flag("id", "<uuid>", "the node's id; a new one if unset"),
+        Flag("name", "<name>", "its name; this machine's if unset"),
+        Flag("datacenter", "<name>", "its datacenter", default="dc1"),
+        Flag("class", "<name>", "its class", default=""),
+        Flag("node-pool", "<name>", "its pool", default=""),
+        Flag("status", "<initializing|ready|down>", "its status", default="ready"),
+        Flag("http-addr", "<host:port>", "where its agent is reached", default=""),
+        key_values(
+            "attribute", "its attributes; this machine's kernel and CPU if unset"
+        ),
+        key_values("meta", "its metadata"),
+        Flag("cpu", "<MHz>", "its CPU", default=0, kind=int),
+        Flag("memory", "<MiB>", "its memory", default=0, kind=int),
+        Flag("disk", "<MiB>", "its disk", default=0, kind=int),
+        *_SECRET_ID_FLAGS,
+        switch("json", "write the server's answer, with ids and secrets"),
+    ],
     failing=_REGISTERING,
 )
 async def _register(session: Session, client: Client) -> int:
@@ -452,15 +460,6 @@ def _ensure_secret(session: Session, node: dict[str, Any], secret_id: str) -> st
     return ""
 
 
-def _declare_secret_id(flags: Flags) -> None:
-    flags.value(
-        "secret-id-file",
-        "<file>",
-        f"file with the node's secret; - reads standard input; else {SECRET_ID_VARIABLE}",
-    )
-    flags.value("secret-id", "<uuid>", "the secret itself; visible to others in 'ps'")
-
-
 def _given_secret_id(session: Session) -> str:
     args = session.args
     if args.secret_id and args.secret_id_file:
@@ -499,18 +498,16 @@ def _report_registration(
     session.console.output(f"Heartbeat TTL = {ttl}")
 
 
-def _declare_heartbeat(flags: Flags) -> None:
-    _declare_secret_id(flags)
-    flags.value("status", "<initializing|ready|down>", "its status", default="ready")
-    flags.switch("json", "write the server's answer")
-
-
 @command(
     "node heartbeat",
     "-secret-id-file /opt/nomad/data/client/secret-id f7476465-4d6e-c0de-26d0-e383c49be941",
     does="write",
     asks="server",
-    flags=_declare_heartbeat,
+    flags=[
+        *_SECRET_ID_FLAGS,
+        Flag("status", "<initializing|ready|down>", "its status", default="ready"),
+        switch("json", "write the server's answer"),
+    ],
     failing="Error sending heartbeat",
 )
 async def _heartbeat(session: Session, client: Client, node: str) -> None:
@@ -530,18 +527,19 @@ async def _heartbeat(session: Session, client: Client, node: str) -> None:
 # `node eligibility`, `node evaluate` and `node purge`: one write to each node.
 
 
-def _declare_eligibility(flags: Flags) -> None:
-    flags.switch("enable", "let new allocations be placed on the node")
-    flags.switch("disable", "let none be placed; those that run stay")
-    flags.value("m", "<text>", "why, kept in the node's events")
-    declare_choice(flags)
-    flags.switch("yes", "with -filter: do not ask whether the right nodes were found")
-    flags.switch("self", "the node of the agent that is asked")
-    flags.switch("json", "write the server's answer")
-
-
 @command(
-    "node eligibility", "-disable f7476465", does="write", flags=_declare_eligibility
+    "node eligibility",
+    "-disable f7476465",
+    does="write",
+    flags=[
+        switch("enable", "let new allocations be placed on the node"),
+        switch("disable", "let none be placed; those that run stay"),
+        Flag("m", "<text>", "why, kept in the node's events"),
+        *CHOICE_FLAGS,
+        switch("yes", "with -filter: do not ask whether the right nodes were found"),
+        switch("self", "the node of the agent that is asked"),
+        switch("json", "write the server's answer"),
+    ],
 )
 async def _set_eligibility(session: Session, client: Client, *nodes: NodeName) -> None:
     """Open nodes for new allocations, or close them."""
@@ -582,14 +580,17 @@ async def _evaluate(session: Session, client: Client, node: str) -> None:
     _report(session, written, "\n".join(lines))
 
 
-def _declare_purge(flags: Flags) -> None:
-    flags.value("m", "<text>", "why, shown in the event stream")
-    declare_choice(flags)
-    flags.switch("yes", "do not ask whether the right nodes were found")
-    flags.switch("json", "write the server's answer")
-
-
-@command("node purge", "-yes f7476465", does="destroy", flags=_declare_purge)
+@command(
+    "node purge",
+    "-yes f7476465",
+    does="destroy",
+    flags=[
+        Flag("m", "<text>", "why, shown in the event stream"),
+        *CHOICE_FLAGS,
+        switch("yes", "do not ask whether the right nodes were found"),
+        switch("json", "write the server's answer"),
+    ],
+)
 async def _purge(session: Session, client: Client, *nodes: NodeName) -> None:
     """Remove nodes; one whose agent still runs registers again."""
     doing = "Error purging node"

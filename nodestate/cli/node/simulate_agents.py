@@ -15,8 +15,8 @@ from nodestate.agents.fates import Behaviour, Span
 from nodestate.agents.fleet import AgentFleet, FleetCounts, connections_needed
 from nodestate.agents.identities import NODES_MAX, FleetSpec
 from nodestate.agents.rpc import RpcLink
-from nodestate.cli.flags import Flags
-from nodestate.cli.node.device_flags import declare_devices, read_devices
+from nodestate.cli.flags import Flag, duration, key_values, switch
+from nodestate.cli.node.device_flags import DEVICE_FLAG, read_devices
 from nodestate.cli.session import (
     EXIT_FAILED,
     EXIT_OK,
@@ -51,75 +51,32 @@ _TELLING_FIELDS: Final = (
 """What tells a real node in the simulator's pool."""
 
 
-def _declare_nodes(flags: Flags) -> None:
-    flags.value("name-prefix", "<text>", "prefix of their names", default="simulated")
-    flags.value("datacenter", "<names>", "datacenters, in turn: dc1,dc2", default="dc1")
-    flags.value("class", "<names>", "classes, in turn", default="")
-    flags.value("node-pool", "<name>", "their pool", default="")
-    flags.value("cpu", "<MHz>", "their CPU", default=4000, kind=int)
-    flags.value("memory", "<MiB>", "their memory", default=8192, kind=int)
-    flags.value("disk", "<MiB>", "their disk", default=102_400, kind=int)
-    flags.value(
-        "driver", "<names>", "drivers", default="docker,exec,raw_exec,mock_driver"
-    )
-    flags.pairs("attribute", "additional attributes")
-    flags.pairs("meta", "their metadata")
-    declare_devices(flags)
+def _duration(text: str) -> int:
+    """Return nanoseconds, 0 or more."""
+    try:
+        duration_ns = parse_duration_ns(text)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from error
+    if duration_ns < 0:
+        raise argparse.ArgumentTypeError(f'negative duration "{text}"')
+    return duration_ns
 
 
-def _declare_work(flags: Flags) -> None:
-    spans = (
-        ("start-time", _DEFAULT.start, "how long tasks take to start"),
-        ("run-time", _DEFAULT.run, "how long tasks of a batch job run"),
-        ("life-time", _DEFAULT.life, "how long tasks run that will fail"),
-        ("kill-time", _DEFAULT.kill, "how long tasks take to stop"),
-    )
-    for name, span, text in spans:
-        times = "..".join(map(format_duration, (span.least_ns, span.most_ns)))
-        flags.value(
-            name, "<min..max>", f"{text} (default {times})", default=span, kind=_span
+def _span(text: str) -> Span:
+    """Read `2s..5s`, or `2s` for exactly that."""
+    least, dots, most = text.partition("..")
+    least_ns = _duration(days_as_hours(least))
+    most_ns = _duration(days_as_hours(most)) if dots else least_ns
+    if most_ns < least_ns:
+        raise argparse.ArgumentTypeError(
+            f"{format_duration(most_ns)} is less than {format_duration(least_ns)}"
         )
-    flags.duration("healthy-after", "overrides min_healthy_time", kind=_duration)
-    flags.value(
-        "failure-rate",
-        "<0..1>",
-        "share of allocations that always fail",
-        default=0.0,
-        kind=float,
-    )
-    flags.value("crash-rate", "<0..1>", "share that fail once", default=0.0, kind=float)
-    flags.value("exit-code", "<codes>", "exit codes of failures", default="1")
-    flags.value(
-        "speed", "<factor>", "how much faster work goes", default=1.0, kind=float
-    )
+    return Span(least_ns, most_ns)
 
 
-def _declare_scenario(flags: Flags) -> None:
-    flags.duration("latency", "delay of each request", default=0, kind=_duration)
-    flags.value("lose", "<count>", "disconnect this many nodes", default=0, kind=int)
-    flags.duration("lose-after", "when to disconnect them", default=0, kind=_duration)
-    flags.duration("lose-for", "bring them back after that long", kind=_duration)
-    flags.duration("for", "end after that long", kind=_duration)
-    flags.duration(
-        "every",
-        "how often a line is written (default 1s on a terminal, 10s elsewhere)",
-        kind=_duration,
-    )
-    flags.switch("leave", "mark the nodes down at the end")
-    flags.switch("purge", "remove the nodes at the end")
-    flags.switch("json", "write a summary as JSON, and the lines to standard error")
-
-
-def _declare(flags: Flags) -> None:
-    flags.value("nodes", "<count>", "how many nodes", default=10, kind=int)
-    flags.value("seed", "<text>", "seed of ids and random choices", default="0")
-    flags.value(
-        "rpc", "<addresses>", "speak Nomad's RPC to these ports: host:port,host:port"
-    )
-    flags.switch("rpc-tls", "use TLS, with -ca-cert, -client-cert and -client-key")
-    _declare_nodes(flags)
-    _declare_work(flags)
-    _declare_scenario(flags)
+def _span_flag(name: str, span: Span, text: str) -> Flag:
+    times = "..".join(map(format_duration, (span.least_ns, span.most_ns)))
+    return Flag(name, "<min..max>", f"{text} (default {times})", span, _span)
 
 
 @command(
@@ -127,7 +84,57 @@ def _declare(flags: Flags) -> None:
     "-nodes 500 -seed 7 -lose 20 -lose-after 1m",
     does="write",
     asks="server",
-    flags=_declare,
+    flags=[
+        Flag("nodes", "<count>", "how many nodes", default=10, kind=int),
+        Flag("seed", "<text>", "seed of ids and random choices", default="0"),
+        Flag(
+            "rpc",
+            "<addresses>",
+            "speak Nomad's RPC to these ports: host:port,host:port",
+        ),
+        switch("rpc-tls", "use TLS, with -ca-cert, -client-cert and -client-key"),
+        Flag("name-prefix", "<text>", "prefix of their names", default="simulated"),
+        Flag("datacenter", "<names>", "datacenters, in turn: dc1,dc2", default="dc1"),
+        Flag("class", "<names>", "classes, in turn", default=""),
+        Flag("node-pool", "<name>", "their pool", default=""),
+        Flag("cpu", "<MHz>", "their CPU", default=4000, kind=int),
+        Flag("memory", "<MiB>", "their memory", default=8192, kind=int),
+        Flag("disk", "<MiB>", "their disk", default=102_400, kind=int),
+        Flag(
+            "driver", "<names>", "drivers", default="docker,exec,raw_exec,mock_driver"
+        ),
+        key_values("attribute", "additional attributes"),
+        key_values("meta", "their metadata"),
+        DEVICE_FLAG,
+        _span_flag("start-time", _DEFAULT.start, "how long tasks take to start"),
+        _span_flag("run-time", _DEFAULT.run, "how long tasks of a batch job run"),
+        _span_flag("life-time", _DEFAULT.life, "how long tasks run that will fail"),
+        _span_flag("kill-time", _DEFAULT.kill, "how long tasks take to stop"),
+        duration("healthy-after", "overrides min_healthy_time", kind=_duration),
+        Flag(
+            "failure-rate",
+            "<0..1>",
+            "share of allocations that always fail",
+            default=0.0,
+            kind=float,
+        ),
+        Flag("crash-rate", "<0..1>", "share that fail once", default=0.0, kind=float),
+        Flag("exit-code", "<codes>", "exit codes of failures", default="1"),
+        Flag("speed", "<factor>", "how much faster work goes", default=1.0, kind=float),
+        duration("latency", "delay of each request", default=0, kind=_duration),
+        Flag("lose", "<count>", "disconnect this many nodes", default=0, kind=int),
+        duration("lose-after", "when to disconnect them", default=0, kind=_duration),
+        duration("lose-for", "bring them back after that long", kind=_duration),
+        duration("for", "end after that long", kind=_duration),
+        duration(
+            "every",
+            "how often a line is written (default 1s on a terminal, 10s elsewhere)",
+            kind=_duration,
+        ),
+        switch("leave", "mark the nodes down at the end"),
+        switch("purge", "remove the nodes at the end"),
+        switch("json", "write a summary as JSON, and the lines to standard error"),
+    ],
 )
 def _simulate(session: Session) -> int:
     """Simulate many nodes and their tasks in one process."""
@@ -402,26 +409,3 @@ def _exit_codes(session: Session) -> tuple[int, ...]:
 
 def _names(text: str) -> tuple[str, ...]:
     return tuple(name.strip() for name in text.split(",") if name.strip())
-
-
-def _duration(text: str) -> int:
-    """Return nanoseconds, 0 or more."""
-    try:
-        duration_ns = parse_duration_ns(text)
-    except ValueError as error:
-        raise argparse.ArgumentTypeError(str(error)) from error
-    if duration_ns < 0:
-        raise argparse.ArgumentTypeError(f'negative duration "{text}"')
-    return duration_ns
-
-
-def _span(text: str) -> Span:
-    """Read `2s..5s`, or `2s` for exactly that."""
-    least, dots, most = text.partition("..")
-    least_ns = _duration(days_as_hours(least))
-    most_ns = _duration(days_as_hours(most)) if dots else least_ns
-    if most_ns < least_ns:
-        raise argparse.ArgumentTypeError(
-            f"{format_duration(most_ns)} is less than {format_duration(least_ns)}"
-        )
-    return Span(least_ns, most_ns)

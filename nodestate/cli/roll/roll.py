@@ -17,7 +17,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from nodestate.cli.flags import Flags
+from nodestate.cli.flags import Flag, duration, repeated, switch, under
 from nodestate.cli.lookup import confirm, find_node
 from nodestate.cli.node.node_choice import NODES_OR_FILTER, NodeName
 from nodestate.cli.node.previews import lacks
@@ -65,46 +65,52 @@ PLAN_NODES_MAX: Final = 200
 _DOING: Final = "Error preparing the roll"
 
 
-def _declare(flags: Flags) -> None:
-    flags.program()
-    flags.value("filter", "<expression>", "all nodes that match, in place of <node>")
-    flags.texts("skip", "leave out this node; may be repeated")
-    flags.value("parallel", "<n>", "so many nodes at a time", default=1, kind=int)
-    flags.switch("plan", "show how the roll would go, and change nothing")
-    flags.switch("yes", "do not ask whether the right nodes were found")
-    flags.value("m", "<text>", "why, kept with the holds")
-    flags.value(
-        "owner", "<name>", "whose holds; else made of the nodes and the command"
-    )
-    flags.switch("take-over", "go on although another run may still be at work")
-    with flags.group("the drain"):
-        flags.duration("deadline", "stop the work that is left by then")
-        flags.switch("ignore-system", "leave allocations of system jobs alone")
-        flags.switch("ignore-room", "drain also if the work would find no room")
-        flags.switch("ignore-health", "do not wait until the work is healthy elsewhere")
-    with flags.group("when a node is back"):
-        flags.switch("no-restart", "the command does not restart the node's agent")
-        flags.switch("ignore-drivers", "the node need not have the drivers that it had")
-        flags.duration("settle", "the node has to stay ready for this long")
-    with flags.group("when the roll stops"):
-        flags.value(
-            "max-down", "<n>", "more nodes are down (default 0)", default=0, kind=int
-        )
-        flags.duration("drain-timeout", "a drain takes longer", default="1h")
-        flags.duration(
-            "health-timeout",
-            "the work that was moved is not healthy for longer",
-            default="10m",
-        )
-        flags.duration("command-timeout", "the command takes longer", default="1h")
-        flags.duration("ready-timeout", "a node is away for longer", default="10m")
-
-
 @command(
     "node roll",
     "-filter 'Meta.rack == \"r1\"' -parallel 2 -- ./reboot {}",
     does="destroy",
-    flags=_declare,
+    flags=[
+        Flag("filter", "<expression>", "all nodes that match, in place of <node>"),
+        repeated("skip", "leave out this node; may be repeated"),
+        Flag("parallel", "<n>", "so many nodes at a time", default=1, kind=int),
+        switch("plan", "show how the roll would go, and change nothing"),
+        switch("yes", "do not ask whether the right nodes were found"),
+        Flag("m", "<text>", "why, kept with the holds"),
+        Flag("owner", "<name>", "whose holds; else made of the nodes and the command"),
+        switch("take-over", "go on although another run may still be at work"),
+        *under(
+            "the drain",
+            duration("deadline", "stop the work that is left by then"),
+            switch("ignore-system", "leave allocations of system jobs alone"),
+            switch("ignore-room", "drain also if the work would find no room"),
+            switch("ignore-health", "do not wait until the work is healthy elsewhere"),
+        ),
+        *under(
+            "when a node is back",
+            switch("no-restart", "the command does not restart the node's agent"),
+            switch("ignore-drivers", "the node need not have the drivers that it had"),
+            duration("settle", "the node has to stay ready for this long"),
+        ),
+        *under(
+            "when the roll stops",
+            Flag(
+                "max-down",
+                "<n>",
+                "more nodes are down (default 0)",
+                default=0,
+                kind=int,
+            ),
+            duration("drain-timeout", "a drain takes longer", default="1h"),
+            duration(
+                "health-timeout",
+                "the work that was moved is not healthy for longer",
+                default="10m",
+            ),
+            duration("command-timeout", "the command takes longer", default="1h"),
+            duration("ready-timeout", "a node is away for longer", default="10m"),
+        ),
+    ],
+    program="behind --",
     failing=_DOING,
 )
 async def _roll(session: Session, client: Client, *nodes: NodeName) -> int:
