@@ -59,9 +59,8 @@ def _files() -> Mapping[str, str]:
     }
     files: dict[str, str] = {}
     for file in dict.fromkeys([*_LISTED_FIRST, *paths]):
-        for found in _DECLARATION.findall(
-            paths[file].read_bytes() if file in paths else b""
-        ):
+        source = paths[file].read_bytes() if file in paths else b""
+        for found in _DECLARATION.findall(source):
             words = found.decode()
             assert words, f"{file}: @command must begin with a text in double quotes"
             assert words not in files, f"{file}: '{words}' is declared twice"

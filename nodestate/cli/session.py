@@ -286,7 +286,8 @@ class Command:
     """What follows the words in the help's example."""
     _: KW_ONLY
     does: Literal["read", "write", "destroy"]
-    """After a slip, a write is offered only for its noun, and "destroy" only for its verb."""
+    """For an unknown command, any read may be suggested, a write only if its noun was typed,
+    and a command that destroys only if its verb was typed too."""
     asks: Literal["state", "server", "nobody"] = "state"
     """A read of the replicated "state" takes `-stale`, and a write to it takes `-m`. Neither
     applies to what a "server" answers by itself, or passes on to an agent."""
@@ -299,10 +300,11 @@ class Command:
     flags: Sequence[Flag] = ()
     """Its own flags, whose values are in `Session.args`."""
     program: Program = ""
+    """Where the words of another program stand, if the command runs one."""
     takes: str = ""
     """Replaces what follows "This command takes" for a wrong number of arguments."""
     lists: str = ""
-    """The hints of commands that begin with these words name this one, to look things up."""
+    """First words of other commands, whose hints send the user here for ids and outcomes."""
     error_code: int | None = None
     """Replaces the exit code of every error, also of a wrong flag."""
 
@@ -382,6 +384,8 @@ def _place(parameter: inspect.Parameter) -> str:
     """Return an argument as the help shows it."""
     if shown := getattr(parameter.annotation, "__metadata__", None):
         return str(shown[0])
+    is_text = parameter.annotation in {str, str | None, parameter.empty}
+    assert is_text, f"the argument {parameter.name} arrives as a text"
     place = f"<{parameter.name.rstrip('_').replace('_', '-')}>"
     if parameter.kind is parameter.VAR_POSITIONAL:
         return f"{place}..."
