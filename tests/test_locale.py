@@ -9,8 +9,7 @@ import pytest
 
 from cluster.scenario import Scenario, encode_scenario
 from nodestate.client import Client
-from tests.agents.hosts import script
-from tests.agents.test_node_agent import agent
+from tests.agents.hosts import agent, script
 from tests.real_server import RealServer
 from tests.waiting import soon
 

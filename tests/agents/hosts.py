@@ -1,13 +1,18 @@
 """Tasks that are shell scripts, and waiting for what real processes do."""
 
+import os
 import signal
+import subprocess
+import sys
 import time
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import psutil
 
+from nodestate.local.processes import tied_group
 from tests.agents.assigned import NODE_ID
+from tests.local.running import is_alive
 from tests.waiting import soon
 
 NODE = {
@@ -40,13 +45,6 @@ async def take_pids(path):
     return await soon(take)
 
 
-def is_alive(process):
-    try:
-        return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
-    except psutil.NoSuchProcess:
-        return False
-
-
 def processes_in(path):
     """Return the tasks and kept supervisors that work in a test's own directory."""
     return [
@@ -65,3 +63,17 @@ def kill_all_in(path):
                 process.send_signal(number)
     while any(map(is_alive, found)):
         time.sleep(0.01)
+
+
+@contextmanager
+def agent(directory, *flags, inside=(), **environment):
+    command = [*inside, sys.executable, "-m", "nodestate", "node", "agent", "-raw-exec"]
+    command += ["-data-dir", directory, "-network-interface", "lo", *flags]
+    environment["PATH"] = os.environ["PATH"]
+    with subprocess.Popen(
+        command, env=environment, process_group=tied_group()
+    ) as process:
+        try:
+            yield process
+        finally:
+            process.kill()

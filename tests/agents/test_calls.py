@@ -24,7 +24,8 @@ from nodestate.client import ONCE, Client
 from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.errors import ResponseError, RpcError
 from nodestate.testing import running_cluster
-from tests.agents.hosts import is_alive, script, take_pids
+from tests.agents.hosts import script, take_pids
+from tests.local.running import is_alive
 from tests.real_server import HttpClient
 from tests.waiting import read_soon, soon
 

@@ -24,7 +24,7 @@ from nodestate.wire.nodes import NodeWritten
 from tests.agents.assigned import SECOND, assigned
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, running_api
 from tests.api.guarding import NODE_WRITER, guard
-from tests.api.test_restores import restore, snapshot_of
+from tests.api.restoring import restore, snapshot_of
 from tests.api.working import add_node, report, schedule, submit
 from tests.build import group_body
 from tests.fakes import FakeClock, SequentialIds

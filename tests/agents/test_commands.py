@@ -11,7 +11,8 @@ import pytest
 
 from nodestate.agents.host.commands import run_command
 from nodestate.errors import RpcError
-from tests.agents.hosts import is_alive, take_pids
+from tests.agents.hosts import take_pids
+from tests.local.running import is_alive
 from tests.waiting import soon
 
 pytestmark = pytest.mark.slow

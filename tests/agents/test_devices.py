@@ -7,8 +7,7 @@ from nodestate.agents.fleet import AgentFleet
 from nodestate.agents.identities import FleetSpec
 from nodestate.testing import running_cluster
 from tests.agents.cluster import FakeClient, FakeCluster
-from tests.agents.hosts import script
-from tests.agents.test_node_agent import agent
+from tests.agents.hosts import agent, script
 from tests.fakes import FakeClock, SequentialIds
 from tests.planning.test_devices import ask
 from tests.waiting import until

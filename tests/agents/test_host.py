@@ -26,7 +26,8 @@ from nodestate.wire.nodes import NodeWritten
 from tests.agents import cluster
 from tests.agents.assigned import ALLOCATION_ID, SECOND, given_devices
 from tests.agents.cluster import FakeClient, FakeCluster, unreachable
-from tests.agents.hosts import WITH_A_CHILD, is_alive, script, take_pids
+from tests.agents.hosts import WITH_A_CHILD, script, take_pids
+from tests.local.running import is_alive
 from tests.waiting import soon
 
 pytestmark = pytest.mark.slow

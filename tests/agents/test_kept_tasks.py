@@ -21,8 +21,9 @@ from nodestate.errors import RpcError
 from tests.agents import test_host
 from tests.agents.assigned import ALLOCATION_ID, SECOND, assigned
 from tests.agents.cluster import unreachable
-from tests.agents.hosts import WITH_A_CHILD, is_alive, kill_all_in, script
+from tests.agents.hosts import WITH_A_CHILD, kill_all_in, script
 from tests.agents.test_host import ONE_RESTART, Host
+from tests.local.running import is_alive
 from tests.waiting import soon
 
 pytestmark = pytest.mark.slow

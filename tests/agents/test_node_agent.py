@@ -4,19 +4,18 @@ import asyncio
 import os
 import socket
 import ssl
-import subprocess
 import sys
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager
 
 import pytest
 from aiohttp import web
 
 from nodestate.client import Client, SyncClient
 from nodestate.client_tls import client_context
-from nodestate.local.processes import tied_group
-from tests.agents.hosts import WITH_A_CHILD, is_alive, script, take_pids
+from tests.agents.hosts import WITH_A_CHILD, agent, script, take_pids
 from tests.authorities import make_authority, server_pair, write_authority, write_pair
 from tests.cli.test_joining import OTHER, OURS, SECRET, TOKEN, pem_of
+from tests.local.running import is_alive
 from tests.real_server import RealServer
 from tests.rpc import box
 from tests.waiting import soon, until
@@ -28,20 +27,6 @@ GROUP = {
     "Tasks": [script(f"echo ${{NOMAD_ADDR_http}} >address; {WITH_A_CHILD}")],
 }
 JOB = {"ID": "web", "Datacenters": ["dc1"], "TaskGroups": [GROUP]}
-
-
-@contextmanager
-def agent(directory, *flags, inside=(), **environment):
-    command = [*inside, sys.executable, "-m", "nodestate", "node", "agent", "-raw-exec"]
-    command += ["-data-dir", directory, "-network-interface", "lo", *flags]
-    environment["PATH"] = os.environ["PATH"]
-    with subprocess.Popen(
-        command, env=environment, process_group=tied_group()
-    ) as process:
-        try:
-            yield process
-        finally:
-            process.kill()
 
 
 @pytest.mark.slow

@@ -17,8 +17,9 @@ from nodestate.agents.host.node_checks import (
     built_in_checks,
     command_check,
 )
-from tests.agents.hosts import WITH_A_CHILD, is_alive, take_pids
+from tests.agents.hosts import WITH_A_CHILD, take_pids
 from tests.fakes import settle
+from tests.local.running import is_alive
 
 PATH = {"PATH": os.environ["PATH"]}
 

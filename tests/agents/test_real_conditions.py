@@ -12,9 +12,9 @@ import pytest
 
 from nodestate.client import Client
 from tests.agents.assigned import SECOND
-from tests.agents.hosts import WITH_A_CHILD, is_alive, script, take_pids
-from tests.agents.test_node_agent import agent
+from tests.agents.hosts import WITH_A_CHILD, agent, script, take_pids
 from tests.history.test_short_disk import OWN_MOUNTS
+from tests.local.running import is_alive
 from tests.real_server import running_server
 from tests.waiting import read_soon, soon
 

@@ -9,8 +9,8 @@ import pytest
 
 from nodestate import __version__
 from nodestate.client import Client
-from tests.agents.hosts import is_alive, kill_all_in, script, take_pids
-from tests.agents.test_node_agent import agent
+from tests.agents.hosts import agent, kill_all_in, script, take_pids
+from tests.local.running import is_alive
 from tests.real_server import RealServer
 from tests.test_upgrade import unpack_release
 from tests.waiting import soon

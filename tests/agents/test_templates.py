@@ -21,8 +21,9 @@ from nodestate.errors import ResponseError
 from nodestate.wire.nodes import TaskTokens
 from tests.agents.assigned import SECOND
 from tests.agents.cluster import FakeClient, unreachable
-from tests.agents.hosts import is_alive, kill_all_in, script, take_pids
+from tests.agents.hosts import kill_all_in, script, take_pids
 from tests.agents.test_host import idle  # noqa: F401  a fixture
+from tests.local.running import is_alive
 from tests.waiting import soon
 
 pytestmark = pytest.mark.slow

@@ -10,7 +10,7 @@ from nodestate.api.routes import ROUTES
 from nodestate.errors import NoPathError
 from tests.api.conftest import NODE_ID, OTHER_ID, SECRET, Answer
 from tests.api.leading import service
-from tests.api.test_restores import snapshot_of
+from tests.api.restoring import snapshot_of
 from tests.api.working import add_node, report, schedule, submit
 from tests.build import instance_body, job_body, node_body
 

@@ -27,6 +27,7 @@ from tests.api.working import (
     ROOM,
     add_node,
     evaluations,
+    placed,
     run_job,
     schedule,
     submit,
@@ -508,10 +509,6 @@ async def working(api):
     """A node that runs two allocations of `web`, as far as the servers know."""
     await run_job(api, TaskGroups=[group_body(Count=2)])
     return api
-
-
-def placed(api):
-    return sorted(api.replica.state().allocations)
 
 
 def said(id_, status="running", **fields):

@@ -17,6 +17,7 @@ from tests.api.working import (
     ROOM,
     add_node,
     evaluations,
+    placed,
     report,
     run_job,
     schedule,
@@ -34,10 +35,6 @@ async def working(api):
     """A node that runs two allocations of `web`, as far as the servers know."""
     await run_job(api, TaskGroups=[group_body(Count=2)])
     return api
-
-
-def placed(api):
-    return sorted(api.replica.state().allocations)
 
 
 async def test_a_long_list_of_a_node_is_encoded_while_it_is_sent(working, monkeypatch):

@@ -50,8 +50,8 @@ from tests.api.guarding import (
     registration,
     told,
 )
+from tests.api.restoring import snapshot_of
 from tests.api.test_listener import config, trusting
-from tests.api.test_restores import snapshot_of
 from tests.api.working import schedule
 from tests.authorities import make_authority, server_pair, write_authority, write_pair
 from tests.build import job_body

@@ -16,9 +16,9 @@ from nodestate.model.command import ConditionReport, SetConditions
 from nodestate.model.node import CONDITIONS_MAX
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
 from tests.api.guarding import KEY, OTHER_SECRET, READER, WRITER, put_while
+from tests.api.restoring import restore, snapshot_of
 from tests.api.streaming import streaming
 from tests.api.test_authorization import lagging
-from tests.api.test_restores import restore, snapshot_of
 from tests.fsm.acls import delete_tokens, uuid
 
 DISK = f"{NODE_PATH}/condition/disk"

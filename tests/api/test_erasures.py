@@ -8,8 +8,8 @@ import pytest
 from nodestate.history.kinds import KINDS
 from nodestate.model.command import CollectGarbage
 from tests.api.conftest import NODE_PATH
+from tests.api.histories import entries, write_down
 from tests.api.streaming import streaming
-from tests.api.test_history import entries, write_down
 from tests.api.test_past import Witness
 from tests.api.working import add_node, report, schedule, submit
 from tests.history.test_erasing import PASSWORD, has_password

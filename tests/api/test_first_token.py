@@ -11,7 +11,7 @@ from nodestate.model.command import BootstrapByDigest
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.settings import StateVersion
 from tests.api.aclworld import UNKNOWN_SECRET, Acls, as_who
-from tests.api.test_restores import SNAPSHOT, snapshot_of
+from tests.api.restoring import SNAPSHOT, snapshot_of
 from tests.fsm.acls import bootstrap, new_token, put_tokens, secret_of, uuid
 
 SECRET = secret_of(7)

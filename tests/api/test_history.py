@@ -12,38 +12,17 @@ from nodestate.wire.nodes import REASON_CHARACTERS_MAX
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID
 from tests.api.everything import ROUTE, fill, requests
 from tests.api.guarding import IN_TEAM, KINDS
+from tests.api.histories import CLOSE, OPEN, entries, set_node, write_down
 from tests.api.working import add_node, report, run_job, still_waits, submit
 from tests.build import node_body
 from tests.fsm.acls import delete_policies, delete_tokens, put_policies, uuid
 
-CLOSE = {"Eligibility": "ineligible"}
-OPEN = {"Eligibility": "eligible"}
 MANAGER = KINDS["management"]
 
 
 @pytest.fixture(autouse=True)
 def small_chunks(monkeypatch):
     monkeypatch.setattr(recorder, "CHUNK_CHANGES", 4)
-
-
-async def write_down(api):
-    """Have all history in the file, and none in memory."""
-    history = api.replica.history
-    writing = asyncio.create_task(history.write_behind())
-    await history.save(api.replica.applied_index())
-    writing.cancel()
-    assert history.spans
-
-
-async def entries(api, query="", path="/v1/history", secret=None):
-    answer = await api.get(f"{path}?{query}", secret and {"X-Nomad-Token": secret})
-    assert answer.status == 200, answer.text
-    return answer.json["Entries"]
-
-
-async def set_node(api, body, reason="", **headers):
-    headers = {"X-Nodestate-Reason": reason, **headers}
-    return await api.ask("PUT", f"{NODE_PATH}/eligibility", body, headers)
 
 
 def each(found, key):

@@ -26,7 +26,7 @@ from tests.api.everything import (
     fill,
     requests,
 )
-from tests.api.test_restores import snapshot_of
+from tests.api.restoring import snapshot_of
 from tests.api.working import add_node, submit
 from tests.build import job_body
 from tests.fakes import settle

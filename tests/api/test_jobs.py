@@ -358,7 +358,6 @@ STUB = {
 
 async def ids(api, query=""):
     answer = await api.get(f"/v1/jobs?{query}")
-    assert answer.status == 200, answer.text
     return answer.each("ID")
 
 

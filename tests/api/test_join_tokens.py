@@ -15,8 +15,8 @@ from nodestate.model.secrets import redacted
 from nodestate.model.text import NANOSECONDS
 from tests.api.conftest import NODE_ID, SECRET
 from tests.api.guarding import DENIED, KINDS, NEW_NODE, OTHER_SECRET, WRITER, told
-from tests.api.test_history import entries
-from tests.api.test_restores import SNAPSHOT, snapshot_of
+from tests.api.histories import entries
+from tests.api.restoring import SNAPSHOT, snapshot_of
 from tests.build import node_body
 from tests.fsm.acls import uuid
 from tests.fsm.saving import load, pieces_of

@@ -11,9 +11,9 @@ from nodestate.model.namespace import Namespace
 from nodestate.model.settings import VERSION, StateVersion
 from tests.api.conftest import NODE_ID, OTHER_ID
 from tests.api.guarding import IN_TEAM, KINDS, NEW_NODE
+from tests.api.histories import write_down
+from tests.api.restoring import snapshot_of
 from tests.api.streaming import streaming
-from tests.api.test_history import write_down
-from tests.api.test_restores import snapshot_of
 from tests.api.working import schedule
 from tests.build import job as built_job, job_body, node_body
 from tests.fsm.entries import Log

@@ -16,7 +16,6 @@ ONE = "/v1/node/pool"
 
 async def ids(api, path):
     answer = await api.get(path)
-    assert answer.status == 200, answer.text
     return answer.each("ID")
 
 

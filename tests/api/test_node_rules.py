@@ -11,7 +11,7 @@ from nodestate.planning.node_rules import standing_command, step_command
 from nodestate.query.filters import compile_filter
 from tests.api.conftest import NODE_ID
 from tests.api.guarding import DENIED, KINDS, NODE_WRITER, told
-from tests.api.test_history import entries
+from tests.api.histories import entries
 from tests.build import SECOND_NS, job_body
 from tests.fsm import ruling
 from tests.fsm.ruling import plan_rule

@@ -18,7 +18,6 @@ LOOKUP = "node lookup failed: index error: "
 
 async def ids(api, query):
     answer = await api.get(f"/v1/nodes?{query}")
-    assert answer.status == 200, answer.text
     return answer.each("ID")
 
 

@@ -11,7 +11,7 @@ from nodestate.model.secrets import redacted
 from nodestate.model.text import NANOSECONDS, Timestamp
 from nodestate.takeover.reading import read_snapshot
 from tests.api.guarding import DENIED, KINDS, READER, WRITER, put_while, told
-from tests.api.test_restores import SNAPSHOT, snapshot_of
+from tests.api.restoring import SNAPSHOT, snapshot_of
 from tests.fsm.acls import delete_tokens, new_token, put_tokens, secret_of, uuid
 from tests.fsm.saving import load, pieces_of
 

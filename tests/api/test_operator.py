@@ -1,9 +1,7 @@
 """`/v1/operator` and `/v1/system`: members, snapshots, settings, garbage collection."""
 
 import asyncio
-import base64
 import contextlib
-import hashlib
 import json
 
 import pytest
@@ -24,6 +22,7 @@ from nodestate.model.outcome import CollectNow, NotAnswered
 from nodestate.model.settings import VERSION, StateVersion
 from tests.api.conftest import request_bytes
 from tests.api.guarding import told
+from tests.api.restoring import digest_of
 from tests.api.working import submit
 
 CONFIGURATION = "/v1/operator/raft/configuration"
@@ -252,10 +251,6 @@ async def test_leadership_goes_to_one_voter_only(three, query, status):
 # Snapshots
 
 SLICE = replies.WRITE_SLICE_BYTES
-
-
-def digest_of(content):
-    return f"sha-256={base64.b64encode(hashlib.sha256(content).digest()).decode()}"
 
 
 @pytest.mark.parametrize("length", [0, 1, SLICE - 1, SLICE, SLICE + 1, 3 * SLICE + 7])

@@ -13,8 +13,8 @@ from nodestate.model.text import NANOSECONDS, format_rfc3339
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID
 from tests.api.everything import ROUTE, fill, requests
 from tests.api.guarding import IN_TEAM, KINDS
-from tests.api.test_history import CLOSE, OPEN, entries, set_node, write_down
-from tests.api.test_restores import snapshot_of
+from tests.api.histories import CLOSE, OPEN, entries, set_node, write_down
+from tests.api.restoring import snapshot_of
 from tests.api.working import add_node, report, run_job, schedule, submit
 from tests.fsm.acls import change_token, put_policies
 

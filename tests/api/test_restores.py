@@ -1,9 +1,7 @@
 """Restoring a snapshot: all of it, or nothing."""
 
 import asyncio
-import base64
 import errno
-import hashlib
 
 import pytest
 from msgspec.structs import replace
@@ -19,28 +17,11 @@ from nodestate.model.command import (
     FinishRestore,
     Restoring,
 )
-from nodestate.storage.snapshot_format import SnapshotEncoder, SnapshotMeta
 from tests.api.conftest import NODE_PATH, OTHER_ID, read_answer, request_bytes
 from tests.api.guarding import told
+from tests.api.restoring import SNAPSHOT, digest_of, file_of, restore, snapshot_of
 from tests.fsm.pooling import dispatch
 from tests.fsm.test_children import PRINT, Family
-
-SNAPSHOT = "/v1/operator/snapshot"
-
-
-def file_of(pieces):
-    encoder = SnapshotEncoder()
-    opening = encoder.opening(SnapshotMeta(index=70, term=3))
-    frames = [encoder.frame([piece]) for piece in pieces]
-    return b"".join([opening, *frames, encoder.footer()])
-
-
-def snapshot_of(state):
-    return file_of([piece for piece in encode_pieces(state.shallow_copy()) if piece])
-
-
-def digest_of(content):
-    return f"sha-256={base64.b64encode(hashlib.sha256(content).digest()).decode()}"
 
 
 @pytest.fixture
@@ -55,11 +36,6 @@ async def saved(api):
 def steps(api):
     """Return the entries of restores."""
     return [one for one in api.proposer.commands if isinstance(one, Restoring)]
-
-
-async def restore(api, content, query="", **headers):
-    named = {name.replace("_", "-"): text for name, text in headers.items()}
-    return await api.ask("PUT", SNAPSHOT + query, content, named)
 
 
 async def node_count(api):

@@ -17,8 +17,8 @@ from nodestate.model.command import (
 )
 from nodestate.model.settings import VERSION, StateVersion
 from tests.api.leading import leading_api
+from tests.api.restoring import restore, snapshot_of
 from tests.api.streaming import streaming
-from tests.api.test_restores import restore, snapshot_of
 from tests.fakes import settle
 from tests.fsm.pooling import put_variable
 

@@ -10,7 +10,7 @@ from nodestate.fsm.state import State
 from nodestate.model.settings import VERSION, StateVersion
 from tests.api.conftest import NODE_ID, OTHER_ID, SECRET
 from tests.api.guarding import IN_TEAM, OTHER_SECRET
-from tests.api.test_restores import restore, snapshot_of
+from tests.api.restoring import restore, snapshot_of
 from tests.api.working import register_services, run_job
 from tests.build import instance_body
 from tests.fakes import settle

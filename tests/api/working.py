@@ -114,3 +114,7 @@ async def run_job(api, id_="web", **fields):
     await add_node(api)
     await submit(api, id_, **fields)
     schedule(api)
+
+
+def placed(api):
+    return sorted(api.replica.state().allocations)

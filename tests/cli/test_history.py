@@ -8,7 +8,7 @@ import pytest
 from nodestate.cli.cluster import history
 from nodestate.history import reading
 from tests.api.conftest import NODE_PATH, OTHER_ID, running_api
-from tests.api.test_history import CLOSE, OPEN, set_node
+from tests.api.histories import CLOSE, OPEN, set_node
 from tests.api.working import add_node, report, run_job, submit
 from tests.build import node_body
 from tests.cli.conftest import cells, run_command

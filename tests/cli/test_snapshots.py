@@ -2,7 +2,6 @@
 
 import base64
 import errno
-import hashlib
 import json
 import os
 from unittest.mock import ANY
@@ -23,6 +22,7 @@ from nodestate.raft.members import (
 )
 from nodestate.raft.messages import Formation
 from nodestate.storage.snapshot_format import SnapshotEncoder, SnapshotMeta
+from tests.api.restoring import digest_of
 from tests.cli.conftest import run_command
 from tests.fsm.images import encode_state
 from tests.fsm.states import full_state
@@ -117,10 +117,6 @@ def test_records_that_no_server_would_take_are_refused(tmp_path):
 
 SNAPSHOT = "/v1/operator/snapshot"
 CONTENT = bytes(range(256)) * 3000
-
-
-def digest_of(content):
-    return f"sha-256={base64.b64encode(hashlib.sha256(content).digest()).decode()}"
 
 
 def answer(content=CONTENT, digest=None):

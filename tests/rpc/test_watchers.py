@@ -15,7 +15,7 @@ from nodestate.model.acl import secret_digest
 from nodestate.model.node_id import node_key
 from nodestate.watch import Waiter
 from tests.api.guarding import KINDS, guard
-from tests.api.test_restores import restore, snapshot_of
+from tests.api.restoring import restore, snapshot_of
 from tests.fsm.work import instance, update_services
 from tests.rpc.test_task_tokens import grant, token_of
 

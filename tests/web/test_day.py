@@ -9,7 +9,7 @@ from playwright.sync_api import expect
 
 from nodestate.client import SyncClient
 from nodestate.testing import running_cluster
-from tests.agents.test_node_agent import agent
+from tests.agents.hosts import agent
 from tests.local.running import running_up
 from tests.waiting import until
 from tests.web.conftest import DESKTOP

@@ -12,8 +12,7 @@ from playwright.sync_api import expect
 
 from nodestate.client import SyncClient
 from nodestate.testing import running_cluster
-from tests.agents.hosts import script
-from tests.agents.test_node_agent import agent
+from tests.agents.hosts import agent, script
 from tests.waiting import until
 from tests.web.driving import (
     MARKUP,
