@@ -288,6 +288,9 @@ async def test_a_heartbeat_that_changes_nothing_is_at_index_0(api):
     [
         case("N16", {"Status": "bogus", "SecretID": SECRET}, 400, "invalid status for node"),
         case("V31", {}, 400, "missing node secret ID for client status update"),
+        case("N15", {"SecretID": ""}, 400, "missing node secret ID for client status update"),
+        case("N15", {"SecretID": None}, 400, "missing node secret ID for client status update"),
+        case("N16", {"Status": 1, "SecretID": SECRET}, 400, "request body at Status: found a whole number, expected a text"),
         case("V31", {"SecretID": "no uuid"}, 400, "SecretID must be a UUID"),
         case("V31", {"SecretID": OTHER_SECRET}, 403, "node secret ID does not match"),
     ],

@@ -98,7 +98,13 @@ async def test_a_stub_shows_version_drain_and_drivers(api):
     assert stub["LastDrain"]["AccessorID"] == "token:acls-disabled"
     assert stub["LastDrain"]["Meta"] == {"a": "b"}
     assert stub["NodePool"] == "default"
-    assert stub["Drivers"]["docker"]["UpdateTime"] is None
+    assert stub["Drivers"]["docker"] == {
+        "Attributes": None,
+        "Detected": True,
+        "HealthDescription": "",
+        "Healthy": False,
+        "UpdateTime": None,
+    }
     assert [*stub] == sorted(stub)
 
 
@@ -198,6 +204,7 @@ async def test_stubs_are_short_otherwise(api, word):
     (stub,) = (await api.get(f"/v1/nodes?os={word}&resources={word}")).json
 
     assert not {"Attributes", "NodeResources", "ReservedResources"} & stub.keys()
+    assert (await api.get("/v1/nodes?os=1")).each("Attributes") == [{"os.name": ""}]
 
 
 async def test_unknown_parameters_change_nothing(api, six):

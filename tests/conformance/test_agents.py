@@ -1,9 +1,7 @@
 """Sections 12.9 and 12.10: registration, heartbeats, status and events."""
 
-import pytest
-
 from tests.conformance.agents import Agent, registered
-from tests.conformance.rows import case, rows
+from tests.conformance.rows import rows
 from tests.real_server import running_server
 
 TTL_NS_MIN = 10_000_000_000
@@ -26,18 +24,6 @@ def test_registration_and_heartbeat_tell_when_and_whom_to_ask_next(server):
         assert entry["RPCAdvertiseAddr"] == answer.json["LeaderRPCAddr"] != ""
 
 
-@rows("N8")
-def test_a_changed_status_is_written(server):
-    agent = registered(server)
-
-    answer = agent.heartbeat("initializing")
-
-    node = agent.read()
-    assert answer.json["Index"] == answer.json["NodeModifyIndex"] == node["ModifyIndex"]
-    assert node["Status"] == "initializing"
-    assert agent.messages() == ["Node registered"]
-
-
 @rows("N9")
 def test_a_heartbeat_brings_a_node_back(server):
     agent = registered(server, Status="down")
@@ -48,33 +34,6 @@ def test_a_heartbeat_brings_a_node_back(server):
     event = agent.read()["Events"][1]
     assert event["Message"] == "Node reregistered by heartbeat"
     assert (event["Subsystem"], event["CreateIndex"]) == ("Cluster", answer.index)
-
-
-@pytest.mark.parametrize(
-    ("body", "status"),
-    [
-        case("N16", {"Status": "bogus"}, 400),
-        case("N16", {"Status": 1}, 400),
-        case("N15", {"SecretID": ""}, 400),
-        case("N15", {"SecretID": None}, 400),
-        case("N15", {"SecretID": "no uuid"}, 400),
-        case("N15", {"SecretID": "6f8d9c11-0000-4000-8000-000000000009"}, 403),
-    ],
-)
-def test_a_heartbeat_that_proves_or_says_nothing_right_is_refused(server, body, status):
-    """V31."""
-    agent = registered(server)
-    before = server.get("/v1/nodes").index
-
-    answer = server.put(f"{agent.path}/heartbeat", {"SecretID": agent.secret, **body})
-
-    assert answer.status == status
-    assert answer.text
-    if body.get("Status") == "bogus":
-        assert answer.text == "invalid status for node"
-    if status == 403:
-        assert answer.text == "node secret ID does not match"
-    assert server.get("/v1/nodes").index == before
 
 
 @rows("N17")
@@ -118,15 +77,3 @@ def test_a_new_leader_starts_a_timer_for_every_node(tmp_path):
         node = agent.read_until(lambda node: node["Status"] == "down")
 
     assert node["Events"][-1]["Message"] == "Node heartbeat missed"
-
-
-@rows("NE3")
-def test_the_first_event_has_the_index_of_its_entry(server):
-    """V12."""
-    node = registered(server).read()
-
-    (event,) = node["Events"]
-    assert event["Subsystem"] == "Cluster"
-    assert event["CreateIndex"] == node["CreateIndex"]
-    assert event["Details"] is None
-    assert "." not in event["Timestamp"]

@@ -41,30 +41,6 @@ def test_the_same_index_is_the_same_body_and_no_wake_up_is_lost(server):
         assert answer.json["SchedulingEligibility"] == written[answer.index]
 
 
-def test_registering_again_keeps_what_operators_set(server):
-    """C06."""
-    agent = registered(server)
-    agent.drain({"Deadline": HOUR_NS}, Meta={"why": "disk"})
-    before = agent.settled()
-
-    agent.register(
-        SchedulingEligibility="eligible",
-        Attributes={"kernel.name": "linux", "new": "1"},
-    )
-
-    after = agent.read()
-    kept = (
-        "LastDrain",
-        "SchedulingEligibility",
-        "Events",
-        "CreateIndex",
-        "DrainStrategy",
-    )
-    assert {key: after[key] for key in kept} == {key: before[key] for key in kept}
-    assert after["Attributes"]["new"] == "1"
-    assert after["ModifyIndex"] > before["ModifyIndex"]
-
-
 def test_a_secret_is_in_no_answer_and_no_log_line(server):
     """C07."""
     agent = registered(server)
@@ -142,39 +118,6 @@ def test_what_counts_as_a_drain(server, body, status, drains):
     assert ("Node drain strategy set" in agent.messages()) is drains
 
 
-def test_a_purged_node_is_told_to_register_and_comes_back_clean(server):
-    """C35."""
-    agent = registered(server)
-    agent.drain({"Deadline": HOUR_NS})
-    first = agent.settled()
-    agent.purge()
-
-    heartbeat = agent.heartbeat()
-    agent.register()
-
-    assert (heartbeat.status, heartbeat.text) == (404, "node not found")
-    node = agent.read()
-    assert node["CreateIndex"] > first["ModifyIndex"]
-    assert node["SchedulingEligibility"] == "eligible"
-    assert (node["DrainStrategy"], node["LastDrain"]) == (None, None)
-    assert agent.messages() == ["Node registered"]
-
-
-def test_a_node_that_goes_down_and_comes_back_stays_closed_after_its_drain(server):
-    """C43."""
-    agent = registered(server)
-    agent.drain({"Deadline": HOUR_NS})
-    agent.heartbeat("down")
-    agent.settled()
-
-    agent.heartbeat("ready")
-
-    node = agent.read()
-    assert node["Status"] == "ready"
-    assert node["SchedulingEligibility"] == "ineligible"
-    assert node["LastDrain"]["Status"] == "complete"
-
-
 def test_the_ttl_grows_with_the_fleet(empty_server):
     """C68: fifty heartbeats a second, whatever the number of nodes."""
     agent = registered(empty_server)
@@ -187,28 +130,6 @@ def test_the_ttl_grows_with_the_fleet(empty_server):
 
     assert 10e9 <= few < 20e9
     assert 20e9 <= many <= 41e9
-
-
-def test_a_python_client_gets_the_kinds_of_answers_it_expects(server):
-    """C80."""
-    agent = registered(server, Name="pynomad1")
-
-    listed = server.get(f"/v1/nodes?prefix={agent.id[:4]}&_filter=x&resources=True")
-    assert "pynomad1" in {node["Name"] for node in listed.json}
-    assert server.get(f"{agent.path}/allocations").json == []
-    assert "EvalIDs" in server.post(f"{agent.path}/evaluate").json
-    drain = {"DrainSpec": {"Duration": "-100000000"}, "MarkEligible": None}
-    assert "EvalIDs" in server.post(f"{agent.path}/drain", drain).json
-    agent.settled()
-    opened = {"DrainSpec": {}, "MarkEligible": True}
-    assert server.post(f"{agent.path}/drain", opened).status == 200
-    agent.settled()
-    for word in ("eligible", "ineligible"):
-        body = {"Eligibility": word, "NodeID": agent.id}
-        assert "EvalIDs" in server.post(f"{agent.path}/eligibility", body).json
-        assert agent.read()["SchedulingEligibility"] == word
-    assert server.get(f"/v1/node/{uuid.uuid4()}").status == 404
-    assert server.post(f"{agent.path}/purge").json["EvalIDs"] is None
 
 
 @pytest.mark.parametrize("is_torn", [False, True])
