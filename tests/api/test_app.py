@@ -8,6 +8,7 @@ from hypothesis import HealthCheck, given, settings, strategies as st
 
 from nodestate.api.routes import ROUTES
 from nodestate.fsm.state import NODES
+from tests.api.bad_bodies import junk, spoilt
 from tests.api.conftest import NODE_ID, SECRET, request_bytes, running_api
 from tests.build import node_body
 
@@ -25,50 +26,18 @@ BODIES = (
     {"DrainSpec": {"Deadline": 1}, "Meta": {"a": "b"}},
     {"Eligibility": "eligible"},
 )
-KEYS = sorted({key for body in BODIES for key in body} | {*node_body()})
 
 paths = st.sampled_from(
     [route.path.replace(":id", NODE_ID) for route in ROUTES] + ["/", "/v1/node//drain"]
 )
 texts = st.text(max_size=12) | st.sampled_from(["", "1", "1ms", "true", "f7", "a == b"])
-values = st.recursive(
-    st.none()
-    | st.booleans()
-    | st.integers(-(2**70), 2**70)
-    | st.floats()
-    | st.text(max_size=20),
-    lambda inner: (
-        st.lists(inner, max_size=3)
-        | st.dictionaries(
-            st.sampled_from(KEYS) | st.text(max_size=6), inner, max_size=4
-        )
-    ),
-    max_leaves=8,
-)
-
-
-@st.composite
-def spoilt(draw):
-    """Draw a valid body of which one part was replaced."""
-    body = json.loads(json.dumps(draw(st.sampled_from(BODIES))))
-    holder = body
-    while True:
-        key = draw(st.sampled_from(sorted(holder) if isinstance(holder, dict) else [0]))
-        inner = holder[key]
-        if not isinstance(inner, dict | list) or not inner or draw(st.booleans()):
-            break
-        holder = inner
-    holder[key] = draw(values)
-    return json.dumps(body).encode("utf-8", "surrogatepass")
 
 
 bodies = (
     st.none()
     | st.sampled_from(BODIES).map(lambda body: json.dumps(body).encode())
-    | spoilt()
-    | values.map(lambda value: json.dumps(value).encode("utf-8", "surrogatepass"))
-    | st.binary(max_size=60)
-    | st.integers(1, 3000).map(lambda depth: b'{"Node":' * depth)
+    | st.sampled_from(BODIES).flatmap(spoilt)
+    | junk
 )
 
 

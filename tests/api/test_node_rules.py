@@ -14,6 +14,7 @@ from tests.api.guarding import DENIED, KINDS, NODE_WRITER, told
 from tests.api.histories import entries
 from tests.build import SECOND_NS, job_body
 from tests.fsm import ruling
+from tests.fsm.acls import uuid
 from tests.fsm.ruling import plan_rule
 
 PATH = "/v1/node-rule/disk"
@@ -30,14 +31,10 @@ REPAIRING = {"Condition": "disk", "Dispatch": {"JobID": "mend", "Namespace": "te
 NODE_READER = 'node { policy = "read" }'
 
 
-def id_of(number):
-    return f"{number:08x}-0000-4000-8000-000000000000"
-
-
 async def add_nodes(api, count, first=1, **fields):
     for number in range(first, first + count):
         meta = {"rack": f"r{number % 2}"}
-        await api.register(id_of(number), Name=f"n{number}", Meta=meta, **fields)
+        await api.register(uuid(number), Name=f"n{number}", Meta=meta, **fields)
 
 
 async def put_rule(api, name="disk", **fields):
@@ -49,7 +46,7 @@ async def put_rule(api, name="disk", **fields):
 def tell(api, *numbers, healthy=False, name="disk", message="full"):
     """Report a condition of nodes, given by number or id."""
     for one in numbers:
-        key = node_key(one if isinstance(one, str) else id_of(one))
+        key = node_key(one if isinstance(one, str) else uuid(one))
         reports = (ConditionReport(name, healthy, message),)
         command = SetConditions(at_ns=api.clock.now_ns(), key=key, reports=reports)
         assert isinstance(api.replica.apply(command), Accepted)
@@ -321,7 +318,7 @@ async def test_nobody_places_a_hold_in_the_name_of_a_rule(api):
     """With an end, it would count as a relapse, and dispatch the rule's job again."""
     await add_nodes(api, 1)
     await put_rule(api)
-    path = f"/v1/node/{id_of(1)}/hold"
+    path = f"/v1/node/{uuid(1)}/hold"
 
     assert (await api.put(f"{path}/rule:disk")).status == 409
     for owner in "disk", "rule:other":

@@ -13,8 +13,9 @@ from nodestate.model.node_id import node_key
 from nodestate.model.text import format_rfc3339, parse_rfc3339
 from tests.api.histories import write_down
 from tests.api.leading import leading_api
-from tests.api.test_node_rules import PATH, add_nodes, id_of, put_rule, tell
+from tests.api.test_node_rules import PATH, add_nodes, put_rule, tell
 from tests.build import SECOND_NS, node_body
+from tests.fsm.acls import uuid
 from tests.fsm.entries import SEED
 
 MINUTE_NS = 60 * SECOND_NS
@@ -154,7 +155,7 @@ async def test_a_check_that_failed_on_most_nodes_suspends_the_rule_for_good(api)
 
 async def test_nodes_that_were_down_do_not_hide_a_check_that_failed_on_the_others(api):
     await add_nodes(api, 5)
-    keys = tuple(node_key(id_of(number)) for number in (3, 4, 5))
+    keys = tuple(node_key(uuid(number)) for number in (3, 4, 5))
     api.replica.apply(MissHeartbeats(at_ns=api.clock.now_ns(), keys=keys, seed=SEED))
     await live_through(api, (1, False), (2, False))
 
@@ -176,7 +177,7 @@ async def test_a_node_that_keeps_relapsing_stays_closed(api):
 async def test_a_purged_node_gives_its_budget_back(api):
     await add_nodes(api, 5)
     start_ns = await live_through(api, (1, False), (2, False), None)
-    await api.put(f"/v1/node/{id_of(1)}/purge")
+    await api.put(f"/v1/node/{uuid(1)}/purge")
 
     trial = await stored_trial_of(api)
 
@@ -187,7 +188,7 @@ async def test_a_purged_node_gives_its_budget_back(api):
 async def test_a_filter_reads_the_node_as_it_was(api):
     """A change of eligibility is stored as a patch, without the node."""
     await add_nodes(api, 3)
-    path, start_ns = f"/v1/node/{id_of(1)}/eligibility", api.clock.now_ns()
+    path, start_ns = f"/v1/node/{uuid(1)}/eligibility", api.clock.now_ns()
     await api.put(path, {"Eligibility": "ineligible"})
     await live_through(api, (1, False), None)
     await api.put(path, {"Eligibility": "eligible"})
@@ -202,7 +203,7 @@ async def test_a_filter_reads_the_node_as_it_was(api):
 async def test_a_node_that_matched_only_while_held_is_not_closed_again(api):
     await add_nodes(api, 4)
     start_ns = await live_through(api, (1, False))
-    await api.put(f"/v1/node/{id_of(1)}/eligibility", {"Eligibility": "ineligible"})
+    await api.put(f"/v1/node/{uuid(1)}/eligibility", {"Eligibility": "ineligible"})
     await live_through(api, (1, True))
 
     trial = await trial_of(api, Filter='SchedulingEligibility == "eligible"')
@@ -226,7 +227,7 @@ async def test_the_limit_of_changes_cuts_no_entry_in_two(api, monkeypatch):
     start_ns = api.clock.now_ns()
     await add_nodes(api, 1)
     api.clock.pause(60)
-    await api.put("/v1/nodes", {"Nodes": [node_body(id_of(2)), node_body(id_of(3))]})
+    await api.put("/v1/nodes", {"Nodes": [node_body(uuid(2)), node_body(uuid(3))]})
 
     assert parse_rfc3339((await trial_of(api))["Since"]) == start_ns
 

@@ -3,6 +3,7 @@
 import asyncio
 import io
 import re
+from functools import partial
 
 import msgspec
 import pytest
@@ -11,6 +12,7 @@ from nodestate.cli.main import execute
 from nodestate.cli.session import Session
 from nodestate.cli.terminal import Console
 from nodestate.local.processes import take_free_ports
+from tests.api.conftest import running_api
 from tests.scripted_server import scripted_server
 
 NOW_NS = 1_700_000_000_000_000_000  # 2023-11-14T22:13:20Z
@@ -78,6 +80,12 @@ def run_command(words, *, typed="", has_colour=False, environment=None, **ports)
     return Ran(code, out.getvalue(), complaint, hint.rstrip("\n"))
 
 
+async def run_at(address, line, *words, environment=None, **options):
+    """Run a command against a server: `line` is split at spaces, `words` not."""
+    options["environment"] = {"NODESTATE_ADDR": address, **(environment or {})}
+    return await asyncio.to_thread(run_command, [*line.split(), *words], **options)
+
+
 @pytest.fixture
 async def scripted():
     """Serve a script on a free port."""
@@ -87,16 +95,8 @@ async def scripted():
 
 @pytest.fixture
 def run(scripted):
-    """Run a command against the scripted server: `line` is split at spaces, `words` not."""
-
-    async def run_it(line, *words, environment=None, **options):
-        options["environment"] = {
-            "NODESTATE_ADDR": scripted.address,
-            **(environment or {}),
-        }
-        return await asyncio.to_thread(run_command, [*line.split(), *words], **options)
-
-    return run_it
+    """Run a command against the scripted server."""
+    return partial(run_at, scripted.address)
 
 
 def cells(text):
@@ -105,3 +105,9 @@ def cells(text):
         re.sub(" +=", " =", line) if " = " in line else re.sub("  +", "|", line)
         for line in text.splitlines()
     ]
+
+
+@pytest.fixture
+async def api():
+    async with running_api() as running:
+        yield running

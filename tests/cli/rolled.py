@@ -26,6 +26,7 @@ from nodestate.model.node import NodeStatus
 from tests.api.working import DRIVERS, ROOM, submit
 from tests.build import group_body
 from tests.cli.conftest import Ran, typed_in
+from tests.fsm.acls import uuid
 
 ROUND_S = 1.0
 POLL_S = 0.002
@@ -38,10 +39,6 @@ NO_PROGRAM = TaskState(
     failed=True,
     events=(TaskEvent(type="Driver Failure", display_message="no /bin/shop"),),
 )
-
-
-def id_of(number):
-    return f"{number:08x}-0000-4000-8000-000000000000"
 
 
 class Fleet:
@@ -108,7 +105,7 @@ class Fleet:
         }
         for name in names:
             await self.api.register(
-                id_of(len(self.state.nodes) + 1), Name=name, **fields
+                uuid(len(self.state.nodes) + 1), Name=name, **fields
             )
 
     async def run_job(self, id_, count, cpu=100, **fields):

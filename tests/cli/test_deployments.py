@@ -7,7 +7,7 @@ import pytest
 
 from nodestate.cli.job.deployments import RETRIES_MAX
 from tests.api.leading import BROKEN, running_site, service
-from tests.cli.conftest import StoppedClock, run_command
+from tests.cli.conftest import StoppedClock, run_at
 from tests.scripted_server import Answer
 
 SUCCESS = "successful: Deployment completed successfully\n"
@@ -22,14 +22,7 @@ async def site():
 
 
 async def typing(site, line, job=None):
-    return await site.serving(
-        asyncio.to_thread(
-            run_command,
-            line.split(),
-            environment={"NODESTATE_ADDR": site.url},
-            typed=json.dumps(job),
-        )
-    )
+    return await site.serving(run_at(site.url, line, typed=json.dumps(job)))
 
 
 def words(ran):

@@ -6,7 +6,7 @@ from nodestate.cli.job import erasures
 from nodestate.ports import ServerAddress
 from tests.api.test_erasures import purge_all, writing_behind
 from tests.api.working import submit
-from tests.cli.test_history import api, typed  # noqa: F401  fixtures
+from tests.cli.test_history import typed  # noqa: F401  a fixture
 
 # ruff: noqa: F811  fixtures
 

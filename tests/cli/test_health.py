@@ -4,6 +4,7 @@ import pytest
 
 from nodestate.cli.job.health import CHECKED_MAX
 from tests.cli.conftest import cells
+from tests.fsm.acls import uuid
 from tests.scripted_server import Answer
 from tests.scripted_work import allocation, evaluation, job, job_stub
 
@@ -13,14 +14,10 @@ HEAD = "ID|Task Group|Cause"
 LONG_LINE = "no database at " + "x" * 400
 
 
-def id_of(number):
-    return f"{number:08x}-0000-4000-8000-000000000000"
-
-
 def placed(number, status, *events, slot=0, state="dead", **fields):
     task = {"State": state, "Failed": status == "failed", "Events": events}
     return allocation(
-        ID=id_of(number),
+        ID=uuid(number),
         Name=f"web.cache[{slot}]",
         CreateIndex=number,
         ClientStatus=status,
@@ -30,7 +27,7 @@ def placed(number, status, *events, slot=0, state="dead", **fields):
 
 
 def logs_of(number):
-    return f"/v1/client/fs/logs/{id_of(number)}"
+    return f"/v1/client/fs/logs/{uuid(number)}"
 
 
 @pytest.fixture
@@ -97,7 +94,7 @@ async def test_another_slot_or_node_is_no_replacement(status):
 
     in_other_slot = await status(failed, placed(2, "running", slot=1))
     on_other_node = await status(
-        failed, placed(2, "running", NodeID=id_of(9)), Type="system"
+        failed, placed(2, "running", NodeID=uuid(9)), Type="system"
     )
 
     current = ["Failures", HEAD, '00000001|cache|task "app": no file']
@@ -124,14 +121,14 @@ def served(checks):
 
 def serve(scripted, count):
     numbers = range(1, count + 1)
-    instances = [{"AllocID": id_of(n), "ServiceName": "shop"} for n in numbers]
+    instances = [{"AllocID": uuid(n), "ServiceName": "shop"} for n in numbers]
     scripted.on("/v1/job/web/services", Answer(instances))
     return [placed(n, "running", slot=n, JobVersion=0) for n in numbers]
 
 
 def answer_check(scripted, number, status, service="shop", **more):
     result = {"Check": "alive", "Service": service, "Status": status, **more}
-    scripted.on(f"/v1/client/allocation/{id_of(number)}/checks", Answer({"1": result}))
+    scripted.on(f"/v1/client/allocation/{uuid(number)}/checks", Answer({"1": result}))
 
 
 async def test_services_count_their_healthy_instances_by_their_checks(scripted, status):
@@ -176,7 +173,7 @@ async def test_an_instance_is_healthy_only_once_all_checks_pass(scripted, status
     results = {
         one: {"Service": "shop", "Status": one} for one in ("success", "pending")
     }
-    scripted.on(f"/v1/client/allocation/{id_of(1)}/checks", Answer(results))
+    scripted.on(f"/v1/client/allocation/{uuid(1)}/checks", Answer(results))
 
     shown = await status(*serve(scripted, 1), **served([{}]))
 

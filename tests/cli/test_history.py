@@ -1,41 +1,25 @@
 """`history`, `diff`, `-at` and `-m`, against the API over the fakes."""
 
-import asyncio
 import json
+from functools import partial
 
 import pytest
 
 from nodestate.cli.cluster import history
 from nodestate.history import reading
-from tests.api.conftest import NODE_PATH, OTHER_ID, running_api
+from tests.api.conftest import NODE_PATH, OTHER_ID
 from tests.api.histories import CLOSE, OPEN, set_node
 from tests.api.working import add_node, report, run_job, submit
 from tests.build import node_body
-from tests.cli.conftest import cells, run_command
+from tests.cli.conftest import cells, run_at, run_command
 from tests.fsm.acls import uuid
 from tests.scripted_server import Answer
 
 
 @pytest.fixture
-async def api():
-    async with running_api() as running:
-        yield running
-
-
-@pytest.fixture
 def typed(api):
     """Run a command at the API's time: `line` is split at spaces, `words` not."""
-
-    async def run_it(line, *words):
-        environment = {"NODESTATE_ADDR": f"http://127.0.0.1:{api.port}"}
-        return await asyncio.to_thread(
-            run_command,
-            [*line.split(), *words],
-            environment=environment,
-            clock=api.clock,
-        )
-
-    return run_it
+    return partial(run_at, f"http://127.0.0.1:{api.port}", clock=api.clock)
 
 
 def heads(ran):

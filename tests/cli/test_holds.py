@@ -1,11 +1,11 @@
 """`node hold`, and `-cas` on the writes of a node, against the real API."""
 
-import asyncio
+from functools import partial
 
 import pytest
 
 from tests.api.conftest import NODE_ID, OTHER_ID, running_api
-from tests.cli.conftest import cells, run_command
+from tests.cli.conftest import cells, run_at
 
 
 @pytest.fixture
@@ -18,13 +18,7 @@ async def api():
 
 @pytest.fixture
 def run(api):
-    async def run_it(line, *words, **options):
-        environment = {"NODESTATE_ADDR": f"127.0.0.1:{api.port}", "USER": "ann"}
-        return await asyncio.to_thread(
-            run_command, [*line.split(), *words], environment=environment, **options
-        )
-
-    return run_it
+    return partial(run_at, f"127.0.0.1:{api.port}", environment={"USER": "ann"})
 
 
 async def owners(api):

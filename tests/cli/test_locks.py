@@ -13,19 +13,12 @@ from nodestate.cli.access import lock_guard, locks
 from nodestate.cli.session import CommandError
 from nodestate.client import LockLostError
 from nodestate.clock import SystemClock
-from tests.api.conftest import running_api
 from tests.scripted_server import Answer
 from tests.waiting import soon
 
 LONG = "-ttl 1h"
 STUBBORN = 'trap "" TERM; sleep 600 & trap "echo term" TERM; echo ready; wait; wait'
 """Its output ends only when its child has ended too."""
-
-
-@pytest.fixture
-async def api():
-    async with running_api() as api:
-        yield api
 
 
 @pytest.fixture

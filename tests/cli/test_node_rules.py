@@ -43,12 +43,6 @@ node_rule "disk" {
 """
 
 
-@pytest.fixture
-async def api():
-    async with running_api() as running:
-        yield running
-
-
 async def run(api, line, **more):
     words = [*line.removeprefix("nodestate ").split()]
     more["environment"] = {"NODESTATE_ADDR": f"http://127.0.0.1:{api.port}"}

@@ -17,7 +17,14 @@ from nodestate.cli.session import Session
 from nodestate.cli.terminal import Console
 from tests.api.conftest import NODE_ID
 from tests.api.leading import running_site, service
-from tests.cli.conftest import CountingIds, StoppedClock, cells, run_command, typed_in
+from tests.cli.conftest import (
+    CountingIds,
+    StoppedClock,
+    cells,
+    run_at,
+    run_command,
+    typed_in,
+)
 from tests.rpc.box import play_in_box
 from tests.scripted_server import Answer, scripted_server
 
@@ -104,12 +111,7 @@ async def site():
 
 
 async def typing(site, line, *words, typed=""):
-    return await asyncio.to_thread(
-        run_command,
-        [*line.split(), *words],
-        environment={"NODESTATE_ADDR": site.url},
-        typed=typed,
-    )
+    return await run_at(site.url, line, *words, typed=typed)
 
 
 async def test_status_shows_what_the_nouns_own_command_shows(site):

@@ -9,6 +9,7 @@ from nodestate.cli.terminal import Console
 from nodestate.model.text import format_rfc3339
 from tests.api.leading import running_site, service
 from tests.cli.conftest import StoppedClock, run_command
+from tests.fsm.acls import uuid
 from tests.scripted_server import Answer
 from tests.scripted_work import allocation, job, job_stub
 
@@ -20,10 +21,6 @@ CONTACT = {"Index": 1, "KnownLeader": True, "LastContact": 0}
 CHECKED = [{"Name": "web", "Provider": "nomad", "Checks": [{"Type": "tcp"}]}]
 NO_PATH = Answer("No path to node", 404)
 """What servers say until an agent whose server has died is connected to another."""
-
-
-def id_of(number):
-    return f"{number:08x}-0000-4000-8000-000000000000"
 
 
 def task(state="running", started_s=-100, **fields):
@@ -96,12 +93,12 @@ class Agents(StoppedClock):
         self._answer()
 
     def bodies(self, number):
-        return self.scripted.bodies(f"/v1/client/allocation/{id_of(number)}/restart")
+        return self.scripted.bodies(f"/v1/client/allocation/{uuid(number)}/restart")
 
     def _answer(self):
         on, listed = self.scripted.on, []
         for number in range(self.count):
-            id_, changed = id_of(number), self.untouched(number)
+            id_, changed = uuid(number), self.untouched(number)
             if self.bodies(number):
                 at_s = self.restarted_s.setdefault(number, self.now_s)
                 changed = self.fates.get(number, recovers)(self.now_s - at_s, at_s)
@@ -413,7 +410,7 @@ async def test_a_restart_is_sent_again_only_if_it_reached_no_agent(
 
 
 async def test_a_stop_with_an_unknown_outcome_is_not_sent_again(agents, scripted):
-    path = f"/v1/allocation/{id_of(0)}/stop"
+    path = f"/v1/allocation/{uuid(0)}/stop"
     scripted.on(path, Answer("", 504, headers={"X-Nodestate-Outcome": "unknown"}))
 
     ran = await agents.restart("-reschedule")
@@ -424,7 +421,7 @@ async def test_a_stop_with_an_unknown_outcome_is_not_sent_again(agents, scripted
 async def test_health_is_never_judged_by_a_server_that_lags(agents, scripted):
     await agents.restart()
 
-    queries = scripted.queries(f"/v1/allocation/{id_of(0)}")
+    queries = scripted.queries(f"/v1/allocation/{uuid(0)}")
     assert {one.get("consistent") for one in queries} == {"true"}
 
 
@@ -456,7 +453,7 @@ async def test_a_sysbatch_job_is_not_stopped_for_replacements_that_never_come(ag
 async def test_no_batch_begins_once_a_colleague_changes_the_job(agents, said):
     def fate(*at):
         if said == "Deployment":
-            agents.deployment = {"ID": id_of(9), "Status": "running"}
+            agents.deployment = {"ID": uuid(9), "Status": "running"}
         else:
             agents.job["Stop"] = True
         return recovers(*at)

@@ -19,7 +19,8 @@ from tests.api.leading import leading_api
 from tests.api.working import DRIVERS, ROOM, submit
 from tests.build import group_body
 from tests.cli.conftest import cells
-from tests.cli.rolled import ALL, NO_PROGRAM, Fleet, id_of
+from tests.cli.rolled import ALL, NO_PROGRAM, Fleet
+from tests.fsm.acls import uuid
 
 THREE = ["web1", "web2", "web3"]
 
@@ -397,7 +398,7 @@ async def test_a_system_job_that_the_command_broke_stops_the_roll(empty, end):
 
 
 async def missing(fleet):
-    found = await fleet.api.get(f"/v1/node/{id_of(1)}/drain?missing=true")
+    found = await fleet.api.get(f"/v1/node/{uuid(1)}/drain?missing=true")
     return [one["Name"] for one in found.json["Missing"]]
 
 
@@ -446,7 +447,7 @@ CANARY = DeploymentStatus(healthy=True, canary=True)
 )
 async def test_a_canary_or_a_service_that_ended_is_no_replacement(moved, fields):
     await moved.pause_scheduler(True)
-    for one in moved.state.allocations_on(id_of(2).replace("-", "")):
+    for one in moved.state.allocations_on(uuid(2).replace("-", "")):
         moved.state.put(State.allocations, replace(one, **fields))
 
     assert len(await missing(moved)) == 2
@@ -483,7 +484,7 @@ async def test_a_node_is_back_only_with_the_drivers_that_it_had(fleet):
     await interrupted(fleet, "web1", "return")
     broken = {name: {"Detected": True} for name in DRIVERS}
     await fleet.api.register(
-        id_of(1), Name="web1", NodeResources=ROOM, Drivers=broken, Status="initializing"
+        uuid(1), Name="web1", NodeResources=ROOM, Drivers=broken, Status="initializing"
     )
     fleet.set_status("web1", "ready")
 
@@ -737,7 +738,7 @@ async def test_a_node_under_way_may_get_another_name_and_leave_the_filter(fleet,
     task.cancel()
     await fleet.play(task)
     await fleet.api.register(
-        id_of(1), Name="zzz", NodeResources=ROOM, Drivers=DRIVERS, Status="ready"
+        uuid(1), Name="zzz", NodeResources=ROOM, Drivers=DRIVERS, Status="ready"
     )
     task = fleet.start(*old, program=[str(fleet.script), "{id}"])
     await fleet.until(lambda: fleet.steps() == {"web2": "drain"})
@@ -746,7 +747,7 @@ async def test_a_node_under_way_may_get_another_name_and_leave_the_filter(fleet,
 
     ran = await fleet.roll(*old, program=[str(fleet.script), "{id}"])
 
-    assert (ran.code, fleet.rebooted) == (0, [id_of(1), id_of(2), id_of(3)])
+    assert (ran.code, fleet.rebooted) == (0, [uuid(1), uuid(2), uuid(3)])
 
 
 @pytest.mark.parametrize("is_applied", [True, False])

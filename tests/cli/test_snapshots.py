@@ -286,22 +286,15 @@ async def test_what_is_not_restored_says_why(scripted, run, tmp_path):
 # Files without a server
 
 
-@pytest.fixture
-def backup(tmp_path):
-    path = tmp_path / "backup.snap"
-    path.write_bytes(snapshot_bytes(full_state()))
-    return path
-
-
-def test_a_file_is_inspected(backup):
-    ran = run_command(["operator", "snapshot", "inspect", str(backup)])
+def test_a_file_is_inspected(path):
+    ran = run_command(["operator", "snapshot", "inspect", str(path)])
 
     assert (ran.code, ran.err) == (0, "")
     above, below = ran.out.split("\n\n")
     lines = [line.split(" = ") for line in above.splitlines()]
     assert {name.strip(): text for name, text in lines} == {
         "ID": "snapshot-00000000000000000070-3.snap",
-        "Size": size(backup.stat().st_size),
+        "Size": size(path.stat().st_size),
         "Index": "70",
         "Term": "3",
         "Cluster": "cluster",
@@ -317,8 +310,8 @@ def test_a_file_is_inspected(backup):
     assert total == sum(counts.values())
 
 
-def test_what_is_found_can_be_had_as_json(backup):
-    ran = run_command(["operator", "snapshot", "inspect", "-json", str(backup)])
+def test_what_is_found_can_be_had_as_json(path):
+    ran = run_command(["operator", "snapshot", "inspect", "-json", str(path)])
 
     found = json.loads(ran.out)
     assert (found["Index"], found["Term"]) == (70, 3)
@@ -332,8 +325,8 @@ def test_what_is_found_can_be_had_as_json(backup):
     assert nodes["Bytes"] > 0
 
 
-def test_the_records_are_lines_of_json(backup):
-    ran = run_command(["operator", "snapshot", "state", str(backup)])
+def test_the_records_are_lines_of_json(path):
+    ran = run_command(["operator", "snapshot", "state", str(path)])
 
     lines = [json.loads(line) for line in ran.out.splitlines()]
     nodes = [line for line in lines if line["Table"] == "nodes"]
@@ -342,11 +335,11 @@ def test_the_records_are_lines_of_json(backup):
     assert {line["Table"] for line in lines} > {"nodes", "jobs", "evaluations"}
 
 
-def test_the_records_show_no_digest_of_a_secret(backup):
+def test_the_records_show_no_digest_of_a_secret(path):
     """A node's digest is the key with which its tasks' tokens are signed."""
     state = full_state()
 
-    ran = run_command(["operator", "snapshot", "state", str(backup)])
+    ran = run_command(["operator", "snapshot", "state", str(path)])
 
     hidden = [
         *state.node_secrets.values(),

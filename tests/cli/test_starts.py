@@ -1,13 +1,11 @@
 """`job start`, against a real leader."""
 
-import asyncio
-
 import pytest
 
 from nodestate.cli.job import starts
 from nodestate.fsm import jobs
 from tests.api.leading import running_site, service
-from tests.cli.conftest import run_command
+from tests.cli.conftest import run_at
 
 FILE = """
 variable "word" {}
@@ -34,12 +32,7 @@ job "web" {
 
 
 async def typing(site, line, typed=""):
-    environment = {"NODESTATE_ADDR": site.url}
-    return await site.serving(
-        asyncio.to_thread(
-            run_command, line.split(), environment=environment, typed=typed
-        )
-    )
+    return await site.serving(run_at(site.url, line, typed=typed))
 
 
 @pytest.fixture

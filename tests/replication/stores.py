@@ -35,8 +35,23 @@ def content(index, byte_count):
     return body + hashlib.sha256(body).digest()
 
 
-class FakeStore:
-    """Keeps files in memory; `before` holds up a step of a test's choice, or fails it."""
+class Interruptible:
+    """`before` holds up a step of a test's choice, or fails it."""
+
+    def fail(self, step, error):
+        async def raise_it():
+            raise error
+
+        self.before[step] = raise_it
+
+    def hold(self, step):
+        event = asyncio.Event()
+        self.before[step] = event.wait
+        return event
+
+
+class FakeStore(Interruptible):
+    """Keeps files in memory."""
 
     def __init__(self):
         self.files = {}
@@ -51,21 +66,6 @@ class FakeStore:
 
     def remove(self, info):
         del self.files[info]
-
-    def fail(self, step, error):
-        async def raise_it():
-            raise error
-
-        self.before[step] = raise_it
-
-    def hold(self, step):
-        event = asyncio.Event()
-
-        async def wait():
-            await event.wait()
-
-        self.before[step] = wait
-        return event
 
     async def reach(self, step):
         self.steps.append(step)

@@ -19,12 +19,12 @@ from nodestate.replication.snapshotting import (
 )
 from tests.fakes import FakeClock, FakeMetrics, settle
 from tests.replication.fakes import RecordingLogger
-from tests.replication.stores import meta, snapshot
+from tests.replication.stores import Interruptible, meta, snapshot
 
 LIMITS = Limits(entries_max=10, bytes_max=1000, tail_entries=4)
 
 
-class Server:
+class Server(Interruptible):
     """A compactor, and everything that it asks or tells, written down in order."""
 
     def __init__(self):
@@ -102,22 +102,6 @@ class Server:
 
     def entries_since(self):
         return self.metrics.gauges["nodestate_replication_snapshot_entries_since"]()
-
-    def fail(self, action, error):
-        async def raise_it():
-            raise error
-
-        self.before[action] = raise_it
-
-    def hold(self, action):
-        """Hold that step up until the event is set."""
-        event = asyncio.Event()
-
-        async def wait():
-            await event.wait()
-
-        self.before[action] = wait
-        return event
 
 
 @pytest.fixture
