@@ -282,6 +282,15 @@ async def test_a_check_that_has_not_run_yet_restarts_nothing(site):
     assert not site.events("Restart Signaled")
 
 
+@pytest.mark.parametrize("restart", [{"Limit": 0}, {"Grace": 1}])
+async def test_a_check_restart_without_a_limit_restarts_nothing(site, restart):
+    site.start(allocation(service(CheckRestart=restart)))
+
+    await site.until(6, "failure")
+
+    assert not site.events("Restart Signaled")
+
+
 async def test_results_that_stay_the_same_do_not_wake_the_agent(site):
     site.start(allocation(service()))
     await site.until(2, "success")

@@ -47,7 +47,7 @@ class Host:
     async def running(self, join_secret="", *, keeps_tasks=False):
         with open_directory(self.path, IDS, keeps_tasks=keeps_tasks) as directory:
             self.node_id = directory.node_id
-            host = service.HostAgent(
+            self.agent = host = service.HostAgent(
                 [HttpLink(self.client, join_secret)],
                 HostSpec(has_raw_exec=True),
                 directory,
@@ -380,6 +380,25 @@ async def test_thousands_of_finished_allocations_keep_no_new_one_waiting(idle):
         await idle.becomes("complete")
 
     assert {one.id for call in idle.cluster.reports for one in call} == {ALLOCATION_ID}
+
+
+async def test_the_directories_of_the_latest_finished_allocations_stay(
+    idle, monkeypatch
+):
+    monkeypatch.setattr(service, "FINISHED_KEPT_MAX", 2)
+    ids = [ALLOCATION_ID.replace("1", digit) for digit in "6789"]
+    with open_directory(idle.path, IDS) as directory:
+        for id_, time in zip(ids, (3, 1, 4, 2), strict=True):
+            (directory.allocations / id_).mkdir()
+            idle.cluster.add(
+                directory.node_id, id_, ClientStatus="complete", ModifyTime=time
+            )
+
+    async with idle.running():
+        await soon(lambda: idle.agent._agent.has_read)
+        await idle.agent._remove_old_directories()
+
+    assert {path.name for path in directory.allocations.iterdir()} == {ids[0], ids[2]}
 
 
 async def test_a_group_may_ask_to_be_stopped_when_the_node_is_cut_off(

@@ -1,5 +1,6 @@
 from nodestate.agents import tasks
 from nodestate.model.allocation import TASK_EVENTS_MAX
+from nodestate.model.job import RestartPolicy
 from nodestate.model.text import Timestamp
 
 
@@ -61,3 +62,12 @@ def test_the_newest_lines_are_kept():
 
     assert len(task.events) == TASK_EVENTS_MAX
     assert task.events[-1].time == 29
+
+
+def test_each_interval_of_a_restart_policy_has_all_its_attempts():
+    policy = RestartPolicy(attempts=2, interval=100, delay=1, mode="delay")
+    restarts = tasks.Restarts()
+
+    starts = [restarts.next_ns(policy, at) for at in (10, 20, 30, 110, 120, 130)]
+
+    assert starts == [11, 21, 110, 111, 121, 210]

@@ -131,10 +131,12 @@ def test_lines_are_kept_up_to_a_limit(monkeypatch, limit):
     lines = EventLines()
     first = lines.line(ENTRY, NODES, None)
 
-    for index in (8, 9):
-        lines.line(Recorded(index, ENTRY.events), NODES, None)
+    later = [Recorded(index, ENTRY.events) for index in (8, 9)]
+    kept = [lines.line(entry, NODES, None) for entry in later]
 
     assert len(lines) == 2
+    for entry, line in zip(later, kept, strict=True):
+        assert lines.line(entry, NODES, None) is line
     again = lines.line(ENTRY, NODES, None)
     assert again == first
     assert again is not first

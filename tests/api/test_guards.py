@@ -360,6 +360,7 @@ def test_clients_that_are_remembered_have_a_limit(monkeypatch):
     for number in range(100):
         assert accepted(limit, str(number))
         assert len(limit._next_s) <= 10
+    assert list(limit._next_s) == [str(number) for number in range(90, 100)]
     clock.pause(10 * BURST_S)
     assert accepted(limit, "new")
 

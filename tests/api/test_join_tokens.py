@@ -198,6 +198,14 @@ async def test_a_token_s_pool_binds_its_node_also_after_it_has_joined(guarded):
         assert told(await join(guarded, secret=secret, NodePool="prod")) == other
 
 
+async def test_a_token_without_a_pool_lets_its_node_change_pools(guarded):
+    await create(guarded)
+
+    for secret, pool in ((JOIN, "gpu"), ("", "prod"), (JOIN, "gpu")):
+        assert (await join(guarded, secret=secret, NodePool=pool)).status == 200
+        assert guarded.api.replica.state().nodes[node_key(NEW_NODE)].node_pool == pool
+
+
 @pytest.mark.parametrize("shown", [JOIN, f"nsjoin1.none.{JOIN}"])
 async def test_a_join_token_is_no_acl_token(guarded, shown):
     await create(guarded)
@@ -285,6 +293,19 @@ async def test_ended_tokens_make_room_and_valid_ones_are_limited(guarded, monkey
 
     assert (await create(guarded, "third")).status == 200
     assert await used(guarded) == [0, 0]
+
+
+async def test_only_a_full_table_drops_tokens_and_only_spent_ones(guarded, monkeypatch):
+    monkeypatch.setattr(join_tokens, "JOIN_TOKENS_MAX", 3)
+    await create(guarded, Uses=3)
+    await create(guarded, "spent")
+    for number, secret in enumerate((JOIN, JOIN, "spent")):
+        await join(guarded, uuid(100 + number), secret)
+
+    await create(guarded, "third")
+    assert sorted(await used(guarded)) == [0, 1, 2]
+    await create(guarded, "fourth")
+    assert sorted(await used(guarded)) == [0, 0, 2]
 
 
 async def test_without_acls_nobody_makes_a_token(api):

@@ -124,8 +124,8 @@ def test_what_many_are_sent_counts_once():
 
 def test_over_the_limit_they_go_whose_answer_nobody_has_asked_for_longest():
     unsent, readers = Unsent(100), [Reader() for _ in range(4)]
-    unsent.add("old", 60, readers[0])
     unsent.add("asked again", 40, readers[1])
+    unsent.add("old", 60, readers[0])
     unsent.add("asked again", 40, readers[2])
 
     unsent.add("new", 50, readers[3])

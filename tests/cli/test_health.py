@@ -64,6 +64,14 @@ async def test_a_failure_is_shown_with_the_end_of_its_stderr_whole(scripted, sta
     ]
 
 
+async def test_of_a_long_stderr_the_last_lines_are_shown(scripted, status):
+    scripted.on(logs_of(1), Answer("".join(f"{number}\n" for number in range(100))))
+
+    shown = await status(placed(1, "failed", EXITED))
+
+    assert (shown[-2], "| 0" in shown) == ("| 99", False)
+
+
 @pytest.mark.parametrize("code", [403, 404])
 async def test_a_log_that_cannot_be_read_fails_nothing(scripted, status, code):
     scripted.on(logs_of(1), Answer("refused", code))
@@ -99,6 +107,18 @@ async def test_another_slot_or_node_is_no_replacement(status):
 
     current = ["Failures", HEAD, '00000001|cache|task "app": no file']
     assert in_other_slot == on_other_node == current
+
+
+@pytest.mark.parametrize("is_stopped", [False, True])
+async def test_the_five_newest_causes_are_shown(status, is_stopped):
+    failed = [
+        placed(n, "failed", {"Type": "Driver Failure", "Message": f"no {n}"}, slot=n)
+        for n in range(1, 8)
+    ]
+
+    shown = await status(*failed, Stop=is_stopped)
+
+    assert [line[:8] for line in shown[2:]] == [f"{n:08}" for n in (7, 6, 5, 4, 3)]
 
 
 async def test_a_task_that_runs_again_has_no_failure(status):
@@ -153,10 +173,14 @@ async def test_services_count_their_healthy_instances_by_their_checks(scripted, 
     [([{}], CHECKED_MAX, "30 unknown"), (None, 0, "30 without checks")],
 )
 async def test_few_agents_are_asked_for_checks(scripted, status, checks, asked, said):
-    shown = await status(*serve(scripted, 30), **served(checks))
+    allocations = serve(scripted, 30)
+
+    shown = await status(*allocations, **served(checks))
 
     assert shown[2] == f"shop|30|{said}"
-    assert sum(one.path.endswith("/checks") for one in scripted.asked) == asked
+    paths = {one.path for one in scripted.asked if one.path.endswith("/checks")}
+    newest = sorted(one["ID"] for one in allocations)[::-1][:asked]
+    assert paths == {f"/v1/client/allocation/{id_}/checks" for id_ in newest}
 
 
 async def test_an_unhealthy_allocation_is_among_those_that_are_asked(scripted, status):

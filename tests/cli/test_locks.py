@@ -13,6 +13,8 @@ from nodestate.cli.access import lock_guard, locks
 from nodestate.cli.session import CommandError
 from nodestate.client import LockLostError
 from nodestate.clock import SystemClock
+from nodestate.errors import ResponseError
+from tests.fakes import FakeClock
 from tests.scripted_server import Answer
 from tests.waiting import soon
 
@@ -89,6 +91,20 @@ async def test_only_what_may_pass_is_tried_again(run, scripted, status, count):
     ran = await run("var lock -max-retry 2 -backoff 0 a true", clock=SystemClock())
 
     assert (ran.code, len(scripted.asked)) == (1, count)
+
+
+async def test_only_failures_in_a_row_use_up_the_retries():
+    clock, waits_s = FakeClock(), [0, 0, locks.CALM_S + 1, 0, 0, 0]
+    session = SimpleNamespace(clock=clock, args=SimpleNamespace(max_retry=2))
+
+    async def acquire():
+        clock.pause(waits_s.pop(0))
+        raise ResponseError(503, "no leader")
+
+    with pytest.raises(ResponseError):
+        await locks._acquire(session, SimpleNamespace(acquire=acquire), 0)
+
+    assert len(waits_s) == 1
 
 
 @pytest.mark.parametrize("line", ["lock -max-retry 0 a true", "unlock a", "put a k=v"])

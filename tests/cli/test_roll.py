@@ -9,12 +9,14 @@ import sys
 import pytest
 from msgspec.structs import replace
 
+from nodestate.cli.node.previews import missing_text
 from nodestate.cli.roll.roll_program import process_mark
 from nodestate.cli.roll.rolling import TELL_S
 from nodestate.errors import OutcomeUnknownError, ResponseError
 from nodestate.fsm.state import State
 from nodestate.model.allocation import DeploymentStatus
 from nodestate.model.command import ReleaseHold, SetHold
+from nodestate.wire.nodes import MissingShown
 from tests.api.leading import leading_api
 from tests.api.working import DRIVERS, ROOM, submit
 from tests.build import group_body
@@ -950,3 +952,12 @@ async def test_wrong_words_are_refused_before_a_server_is_asked(
     ran = await run(f"node roll {line}")
 
     assert (ran.code, said in ran.err, scripted.asked) == (1, True, [])
+
+
+def test_of_much_missing_work_the_failures_are_named_first():
+    missing = [MissingShown(name=name, lacks="start") for name in "abcd"]
+    missing.append(MissingShown(name="e", lacks="failed", cause="no file"))
+
+    parts = missing_text(missing).split("; ")
+
+    assert [part.split()[0] for part in parts] == ["e", "a", "b", "and"]

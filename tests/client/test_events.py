@@ -127,6 +127,16 @@ async def test_what_one_server_lacks_another_may_have():
     assert not any(happened.gap for happened in found)
 
 
+async def test_each_gap_is_looked_for_on_the_other_server():
+    one = Server([gap(5, 20)], [line(6, "n1")])
+    other = Server([line(5, "n1"), gap(6, 20)])
+
+    async with serving(one, other) as client:
+        found = await take(client.events.stream(index=5), 2)
+
+    assert [happened.index for happened in found] == [5, 6]
+
+
 async def test_what_nobody_has_is_told():
     one, other = Server([gap(5, 20)]), Server([gap(5, 12), line(13, "n1")])
     async with serving(one, other) as client:

@@ -608,11 +608,11 @@ async def test_an_index_of_nothing_is_waited_past():
 
 
 async def test_a_server_that_is_behind_is_no_news_if_there_are_others():
-    server = Server(read(9), read(7), read(10))
+    server = Server(read(9), read(7), read(10), read(8), read(11))
 
-    assert await take(Watch(server.ask, servers=3), 2) == ["at 9", "at 10"]
+    assert await take(Watch(server.ask, servers=2), 3) == ["at 9", "at 10", "at 11"]
 
-    assert server.waited_for == [0, 9, 9]
+    assert server.waited_for == [0, 9, 9, 10, 10]
 
 
 async def test_once_all_servers_are_behind_it_begins_again():

@@ -91,6 +91,15 @@ def test_after_a_reconnect_one_stays_and_nothing_waits(wanted, status, expected)
     assert cluster.evaluations("pending") == []
 
 
+def test_an_allocation_keeps_its_newest_states(monkeypatch):
+    monkeypatch.setattr("nodestate.fsm.disconnects.ALLOC_STATES_MAX", 1)
+    cluster = disconnected(job())
+
+    cluster.back(1, "running").rest()
+
+    assert [one.value for one in cluster.original.alloc_states] == ["running"]
+
+
 @pytest.mark.parametrize(
     ("strategy", "node"), [("keep_original", 1), ("keep_replacement", 2)]
 )

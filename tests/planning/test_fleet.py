@@ -196,3 +196,20 @@ def test_evaluations_at_different_indexes_may_take_turns(writes, rng):
 
     for result in results:
         assert_is_true_of(*result)
+
+
+@pytest.mark.parametrize("limit", ["SURVEYS_KEPT_MAX", "CHECKS_KEPT_MAX"])
+def test_the_least_recently_used_survey_goes_first(monkeypatch, limit):
+    monkeypatch.setattr(module, limit, 2)
+    fleet = Fleet()
+
+    def survey(datacenter):
+        of = replace(job(), datacenters=(datacenter,))
+        found = fleet.survey(of, Conditions(of, of.task_groups[0]))
+        found.checks[key(1)] = None
+        return found
+
+    first, second, _, third = map(survey, "abac")
+
+    assert (survey("a"), survey("c")) == (first, third)
+    assert survey("b") is not second

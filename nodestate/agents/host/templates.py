@@ -123,6 +123,10 @@ class _File:
             self.latest_s = now_s + (wait.max or wait.min * WAIT_FACTOR) / 1e9
         self.due_s = min(now_s + wait.min / 1e9, self.latest_s)
 
+    def end_wait(self) -> None:
+        """Let the next change begin a new wait, with its own `wait.max`."""
+        self.due_s = self.latest_s = None
+
 
 def needs_rendering(task: Task) -> bool:
     identity = task.identity or IdentityBlock()
@@ -333,7 +337,7 @@ class TaskTemplates:
         # One round, so that a variable in two files restarts the task once.
         async with self._round:
             for file in due:
-                file.due_s = file.latest_s = None
+                file.end_wait()
                 await self._render(file)
         is_whole = self._is_whole()
         if before != [one.digest for one in due] or is_whole > self.is_ready:

@@ -1,0 +1,93 @@
+"""The agent's back-offs and waits through two cycles each, in virtual time."""
+
+import asyncio
+from contextlib import asynccontextmanager
+from itertools import pairwise
+from types import SimpleNamespace
+
+import pytest
+
+from nodestate.agents.host import calls, template_reads
+from nodestate.agents.host.templates import _File
+from nodestate.agents.servers import Servers
+from nodestate.errors import ResponseError
+from nodestate.jobspec.blocks import Template, TemplateWait
+from nodestate.templating import Dependency
+from tests.agents.assigned import SECOND
+from tests.agents.cluster import unreachable
+from tests.fakes import FakeClock, SequentialIds
+
+NODE = SimpleNamespace(number=0)
+
+
+class Flaky:
+    """A server whose fourth answer is its only good one."""
+
+    def __init__(self, error):
+        self.clock, self._error, self._asked_s = FakeClock(), error, []
+
+    async def answer(self, *_):
+        self._asked_s.append(self.clock.monotonic_s())
+        if len(self._asked_s) != 4:
+            raise self._error
+        return SimpleNamespace(index=lambda: 1, status=404)
+
+    @asynccontextmanager
+    async def connect(self, _):
+        yield await self.answer()
+
+    async def pauses_of(self, work):
+        """Return the seconds between the first seven requests."""
+        task = asyncio.create_task(work)
+        await self.clock.step(20)
+        task.cancel()
+        await asyncio.wait([task])
+        return [round(b - a, 2) for a, b in pairwise(self._asked_s[:7])]
+
+
+async def test_an_answer_resets_the_back_off_from_a_server():
+    server = Flaky(unreachable())
+    servers = Servers([server], clock=server.clock, ids=SequentialIds(0))
+
+    async def ask_twice():
+        for _ in range(2):
+            await servers.ask(0, Flaky.answer)
+
+    assert await server.pauses_of(ask_twice()) == [0.5, 1, 2, 0, 0.5, 1]
+
+
+async def test_a_read_resets_the_back_off_of_a_refused_template():
+    server = Flaky(ResponseError(403, "Permission denied"))
+    link = SimpleNamespace(read_as_task=server.answer)
+    reads = template_reads.TemplateReads(
+        [link], NODE, clock=server.clock, ids=SequentialIds()
+    )
+
+    async def watch():
+        async for _ in reads.watch("token", "default", Dependency("variable", "a")):
+            pass
+
+    assert await server.pauses_of(watch()) == [0.4, 0.8, 1.6, 0.2, 0.4, 0.8]
+
+
+async def test_a_connection_resets_the_back_off_of_calls(monkeypatch):
+    monkeypatch.setattr(calls, "carry", lambda *_: asyncio.sleep(0))
+    server, agent = Flaky(unreachable()), SimpleNamespace(identity=NODE)
+    answering = calls.Calls(agent, None, None, clock=server.clock, ids=SequentialIds())
+
+    assert await server.pauses_of(answering.run([server])) == [0.5, 1, 2, 0.25, 0.5, 1]
+
+
+@pytest.mark.parametrize(("wait_max", "latest_s"), [(25 * SECOND, 25), (None, 40)])
+def test_each_change_of_a_template_waits_anew_up_to_the_maximum(wait_max, latest_s):
+    block = Template(wait=TemplateWait(min=10 * SECOND, max=wait_max))
+    file = _File(block, None, None, None, digest="written")
+
+    for began_s in (0, 100):
+        dues_s = []
+        for offset_s in (0, 9, 35):
+            file.note_change(began_s + offset_s)
+            dues_s.append(file.due_s - began_s)
+        file.end_wait()
+
+        assert (dues_s, file.due_s) == ([10, 19, latest_s], None)
