@@ -34,6 +34,7 @@ from nodestate.local.processes import (
     STOP_S,
     ServerFiles,
     Setting,
+    StartDeadline,
     is_port_free,
     lay_out,
     read_server_files,
@@ -228,12 +229,12 @@ class LocalCluster:
                 answer = await ask_server(session, files)
             return not answer.problem.startswith(NO_ANSWER)
 
-        def is_done() -> bool:
+        deadline = StartDeadline(SERVING_S, lambda: self.pids().values())
+        while not asyncio.run(is_answering()):
             self._expect_running([files])
-            return asyncio.run(is_answering())
-
-        if not wait_until(is_done, SERVING_S):
-            raise ClusterError(f"{files.name} {NO_ANSWER} within {SERVING_S:g} s")
+            if deadline.is_over():
+                raise ClusterError(f"{files.name} {NO_ANSWER} within {SERVING_S:g} s")
+            time.sleep(POLL_S)
 
     def _start(self, server: str) -> ServerFiles:
         """Have the keeper start a server, so that it is stopped with the others."""
@@ -286,6 +287,7 @@ class LocalCluster:
                 self.servers,
                 within_s=SERVING_S,
                 check=lambda: self._expect_running(self.servers),
+                pids=lambda: self.pids().values(),
             )
 
     def read_cuts(self) -> list[tuple[str, str]]:

@@ -83,7 +83,11 @@ class Keeper:
                 self.start(process)
             try:
                 leader = await wait_for_leader(
-                    session, servers, within_s=SERVING_S, check=self._check_alive
+                    session,
+                    servers,
+                    within_s=SERVING_S,
+                    check=self._check_alive,
+                    pids=lambda: [one.pid for one in self._processes],
                 )
             except TimeoutError as error:
                 raise ClusterError(str(error)) from error

@@ -16,7 +16,7 @@ from nodestate.local.cluster import NODE_STOP_S, SERVING_S, LocalCluster
 from nodestate.local.ending import ClusterError
 from nodestate.local.keeper import WATCH_S, Welcome, describe_exit, shown
 from nodestate.local.probe import POLL_S
-from nodestate.local.processes import ServerProcess
+from nodestate.local.processes import ServerProcess, StartDeadline
 from nodestate.model.node import NodeStatus
 
 NAME: Final = "local"
@@ -67,15 +67,16 @@ async def local_node(
 
 
 async def _until_ready(cluster: LocalCluster, agent: ServerProcess) -> None:
-    with suppress(TimeoutError):
-        async with asyncio.timeout(SERVING_S), Client(cluster.addresses) as client:
-            while agent.is_running:
-                with suppress(NodestateError):
-                    for node in await client.nodes.list(filter=f'Name == "{NAME}"'):
-                        if node.status == NodeStatus.READY:
-                            return
-                await asyncio.sleep(POLL_S)
-            raise ClusterError(describe_exit(agent))
+    deadline = StartDeadline(SERVING_S, lambda: [agent.pid])
+    async with Client(cluster.addresses) as client:
+        while not deadline.is_over():
+            if not agent.is_running:
+                raise ClusterError(describe_exit(agent))
+            with suppress(NodestateError):
+                for node in await client.nodes.list(filter=f'Name == "{NAME}"'):
+                    if node.status == NodeStatus.READY:
+                        return
+            await asyncio.sleep(POLL_S)
     raise ClusterError(f"node {NAME} is not ready; its log ends:\n{agent.log_tail()}")
 
 

@@ -1,7 +1,7 @@
 """Probes servers over HTTP, and waits until a cluster serves."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, Final
 
@@ -10,7 +10,7 @@ import msgspec
 
 from nodestate.client import Client
 from nodestate.errors import system_reason
-from nodestate.local.processes import ServerFiles
+from nodestate.local.processes import ServerFiles, StartDeadline
 
 ASK_S: Final = 2.0
 STANDING_S: Final = 1.0
@@ -81,21 +81,21 @@ async def wait_for_leader(
     *,
     within_s: float,
     check: Callable[[], None] = lambda: None,
+    pids: Callable[[], Iterable[int]] = tuple,
 ) -> ServerFiles:
     """Return the leader once every server serves and all agree on it.
 
-    `check` is called before each round and may raise. Raises `TimeoutError` with what
-    each server said last.
+    `check` is called before each round and may raise. Time in which one of `pids` is at work
+    does not count for `within_s`. Raises `TimeoutError` with what each server said last.
     """
-    loop = asyncio.get_running_loop()
-    end = loop.time() + within_s
+    deadline = StartDeadline(within_s, pids)
     while True:
         check()
         answers = await asyncio.gather(*(ask_server(session, one) for one in servers))
         for files in servers:
             if set(answers) == {ServerAnswer(files.peer)}:
                 return files
-        if loop.time() > end:
+        if deadline.is_over():
             said = "; ".join(
                 f"{files.name}: {answer.problem or f'follows {answer.leader}'}"
                 for files, answer in zip(servers, answers, strict=True)

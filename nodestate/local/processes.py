@@ -15,17 +15,21 @@ import subprocess
 import sys
 import tempfile
 import tomllib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 import msgspec
+import psutil
 
-from nodestate.clock import SystemClock
+from nodestate.clock import Clock, SystemClock
 from nodestate.config.settings import split_address
 from nodestate.texts import read_text
 
 STOP_S: Final = 10.0
+START_S_MAX: Final = 600.0
+"""The end of a wait for a start, even if the processes are still at work."""
 LOG_TAIL_LINES: Final = 12
 LOG_TAIL_BYTES: Final = 32 << 10
 # Below the ephemeral range, so that no outgoing connection takes the port of a server
@@ -287,6 +291,41 @@ class ServerProcess:
         except FileNotFoundError:
             return "(there is no log)"
         return "\n".join(text.splitlines()[-LOG_TAIL_LINES:])
+
+
+class StartDeadline:
+    """A limit on a start that counts only the time in which no process is at work.
+
+    On a busy machine, or with a long log to replay, a healthy start takes any time. A process
+    that sleeps waits for something else, such as a peer that never comes.
+    """
+
+    def __init__(
+        self,
+        idle_s_max: float,
+        pids: Callable[[], Iterable[int]],
+        clock: Clock | None = None,
+    ) -> None:
+        self._idle_s_left = idle_s_max
+        self._pids = pids
+        self._clock = clock or SystemClock()
+        self._began_s = self._looked_s = self._clock.monotonic_s()
+
+    def is_over(self) -> bool:
+        """Say whether to give up. Call often: each call judges the time since the last."""
+        now_s = self._clock.monotonic_s()
+        if not any(map(_is_at_work, self._pids())):
+            self._idle_s_left -= now_s - self._looked_s
+        self._looked_s = now_s
+        return self._idle_s_left < 0 or now_s - self._began_s > START_S_MAX
+
+
+def _is_at_work(pid: int) -> bool:
+    """Say whether a process runs, or waits for a processor or for its disk."""
+    with suppress(psutil.Error):
+        status = psutil.Process(pid).status()
+        return status in {psutil.STATUS_RUNNING, psutil.STATUS_DISK_SLEEP}
+    return False
 
 
 @functools.cache

@@ -12,7 +12,7 @@ from typing import Final
 
 from nodestate.client import ONCE, Client, SyncClient
 from nodestate.errors import NodestateError
-from nodestate.local.processes import ServerProcess
+from nodestate.local.processes import ServerProcess, StartDeadline
 from nodestate.testing.proxy import ChooseFault, Proxy
 from nodestate.testing.states import CONSISTENT
 from nodestate.testing.switches import SwitchedProcess
@@ -185,8 +185,9 @@ class Servers:
 
         Raises `RuntimeError` if one of the `expected` servers exits by itself.
         """
-        loop = asyncio.get_running_loop()
-        end_s = loop.time() + READY_S_MAX
+        deadline = StartDeadline(
+            READY_S_MAX, lambda: [one.pid for one in self._processes if one.is_running]
+        )
         async with AsyncExitStack() as opened:
             clients = {
                 process: await opened.enter_async_context(Client(url, retries=ONCE))
@@ -206,7 +207,7 @@ class Servers:
                 )
                 if leader in healthy:
                     break
-                if loop.time() > end_s:
+                if deadline.is_over():
                     raise TimeoutError(
                         f"the servers have no leader after {READY_S_MAX:g} s"
                     )

@@ -13,13 +13,16 @@ import pytest
 from nodestate.config.sources import load_config
 from nodestate.local.processes import (
     FREE_PORTS,
+    START_S_MAX,
     ServerProcess,
+    StartDeadline,
     is_port_free,
     lay_out,
     read_server_files,
     take_free_ports,
 )
 from nodestate.planning.ports import DYNAMIC_PORT_MIN
+from tests.fakes import FakeClock
 
 ROOT = Path(__file__).parents[2]
 
@@ -168,3 +171,19 @@ def test_free_ports_are_free_different_and_none_of_the_clients():
     assert len(set(ports)) == 6
     assert all(port in FREE_PORTS for port in ports)
     assert all(is_port_free(f"127.0.0.1:{port}") for port in ports)
+
+
+def test_a_start_runs_out_only_while_no_process_is_at_work():
+    clock = FakeClock()
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as idle:
+        idle.send_signal(signal.SIGSTOP)
+        os.waitpid(idle.pid, os.WUNTRACED)
+        busy = StartDeadline(30, lambda: [idle.pid, os.getpid()], clock)
+        stuck = StartDeadline(30, lambda: [idle.pid], clock)
+        seen = []
+        for seconds in (20, 20, START_S_MAX):
+            clock.pause(seconds)
+            seen.append((busy.is_over(), stuck.is_over()))
+        idle.kill()
+
+    assert seen == [(False, False), (False, True), (True, True)]
