@@ -1,10 +1,13 @@
 """A real HTTP server with scripted answers, in the shape that Nomad gives them."""
 
+import asyncio
 import contextlib
 from typing import Any
 
 import msgspec
 from aiohttp import web
+
+from nodestate.testing.proxy import close_listener
 
 NODE_ID = "f7476465-4d6e-c0de-26d0-e383c49be941"
 OTHER_ID = "f7476465-0000-c0de-26d0-e383c49be942"
@@ -179,3 +182,27 @@ def node(**fields):
         "ModifyIndex": 9,
         **fields,
     }
+
+
+@contextlib.asynccontextmanager
+async def raw_server(serve, port=0, **options):
+    """Give the `host:port` at which `serve(reader, writer)` answers, and then hangs up.
+
+    asyncio's own server leaves its connections open when it closes.
+    """
+    tasks = {}
+
+    def accept(reader, writer):
+        tasks[writer] = asyncio.create_task(serve(reader, writer))
+        tasks[writer].add_done_callback(lambda _: writer.close())
+
+    server = await asyncio.start_server(accept, "127.0.0.1", port, **options)
+    try:
+        yield f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+    finally:
+        await close_listener(server)
+        for writer, task in tasks.items():
+            task.cancel()
+            writer.transport.abort()
+        await asyncio.gather(*tasks.values(), return_exceptions=True)
+        await asyncio.sleep(0)

@@ -15,8 +15,9 @@ from nodestate.agents.host.probes import (
     Probe,
     run_probe,
 )
-from nodestate.testing.proxy import close_listener
+from nodestate.config.settings import split_address
 from tests.authorities import make_authority, server_pair, write_pair
+from tests.scripted_server import raw_server
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"
 
@@ -24,10 +25,9 @@ OK = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"
 @asynccontextmanager
 async def serving(answer, *, then=b"", tls=None):
     """Yield a probe and the requests; `then` follows each answer for as long as it is read."""
-    requests, writers = [], []
+    requests = []
 
     async def serve(reader, writer):
-        writers.append(writer)
         with suppress(OSError, asyncio.IncompleteReadError):
             requests.append((await reader.readuntil(b"\r\n\r\n")).decode())
             if "Content-Length: 4" in requests[-1]:
@@ -37,18 +37,10 @@ async def serving(answer, *, then=b"", tls=None):
                 writer.write(then * 1000)
                 await writer.drain()
                 await asyncio.sleep(0)
+            await reader.read()
 
-    async with await asyncio.start_server(serve, "127.0.0.1", 0, ssl=tls) as server:
-        try:
-            yield (
-                Probe("127.0.0.1", server.sockets[0].getsockname()[1], 30, "http"),
-                requests,
-            )
-        finally:
-            await close_listener(server)
-            for writer in writers:
-                writer.transport.abort()
-            await asyncio.sleep(0)
+    async with raw_server(serve, ssl=tls) as address:
+        yield Probe(*split_address(address), 30, "http"), requests
 
 
 @pytest.mark.parametrize(

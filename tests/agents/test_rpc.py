@@ -1,7 +1,5 @@
 """Simulated nodes at a real server's port for agents."""
 
-import asyncio
-
 import pytest
 
 from nodestate.agents.fleet import AgentFleet
@@ -17,6 +15,7 @@ from nodestate.errors import (
 )
 from nodestate.local.processes import take_free_ports
 from tests.real_server import running_server
+from tests.scripted_server import raw_server
 
 (NODE,) = identities(FleetSpec(node_count=1))
 
@@ -29,12 +28,9 @@ def test_an_address_is_host_and_port():
 async def test_a_cut_call_has_an_unknown_outcome_and_the_next_one_dials_again():
     async def hang_up(reader, writer):
         await reader.readuntil(b"Node.UpdateStatus")
-        writer.close()
 
-    async with await asyncio.start_server(
-        hang_up, "127.0.0.1", *take_free_ports(1)
-    ) as server:
-        link = RpcLink(f"127.0.0.1:{server.sockets[0].getsockname()[1]}")
+    async with raw_server(hang_up, *take_free_ports(1)) as address:
+        link = RpcLink(address)
         with pytest.raises(OutcomeUnknownError):
             await link.heartbeat(NODE, "")
 

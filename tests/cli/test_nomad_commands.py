@@ -26,7 +26,7 @@ from tests.cli.conftest import (
     typed_in,
 )
 from tests.rpc.box import play_in_box
-from tests.scripted_server import Answer, scripted_server
+from tests.scripted_server import Answer, raw_server, scripted_server
 
 LISTED = Path(__file__).with_name("nomad_commands.txt").read_text().splitlines()
 """The commands that Nomad's help lists; `story` checks them against the binary."""
@@ -292,11 +292,9 @@ async def test_operator_api_sends_a_write_once_if_the_connection_breaks(run, met
 
     async def hang_up(reader, writer):
         heads.append(await reader.readuntil(b"\r\n\r\n"))
-        writer.close()
 
-    async with await asyncio.start_server(hang_up, "127.0.0.1", 0) as server:
-        port = server.sockets[0].getsockname()[1]
-        ran = await run(f"operator api -address 127.0.0.1:{port} -X {method} /v1/x")
+    async with raw_server(hang_up) as address:
+        ran = await run(f"operator api -address {address} -X {method} /v1/x")
 
     assert (ran.code, len(heads)) == (3, 1)
 

@@ -1,12 +1,10 @@
 """A scripted server, and a client that asks it once."""
 
-import asyncio
-
 import pytest
 
 from nodestate.client import ONCE, Client
 from tests.api.conftest import skip  # noqa: F401  a fixture
-from tests.scripted_server import scripted_server
+from tests.scripted_server import raw_server, scripted_server
 
 
 @pytest.fixture
@@ -28,9 +26,6 @@ async def hanging_up():
 
     async def hang_up(reader, writer):
         asked.append((await reader.readline()).split()[0])
-        writer.close()
 
-    server = await asyncio.start_server(hang_up, "127.0.0.1", 0)
-    yield f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}", asked
-    server.close()
-    await server.wait_closed()
+    async with raw_server(hang_up) as address:
+        yield f"http://{address}", asked

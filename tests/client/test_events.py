@@ -3,7 +3,7 @@
 import asyncio
 import gc
 import json
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from urllib.parse import parse_qs, urlsplit
 
 import pytest
@@ -12,6 +12,7 @@ from nodestate.client import Client, Retries
 from nodestate.errors import ResponseError, UnreachableError
 from nodestate.model.node import Node
 from nodestate.wire.events import GapShown
+from tests.scripted_server import raw_server
 
 AT_ONCE = Retries(rounds=2, deadline_s=5)
 
@@ -58,7 +59,6 @@ class Server:
         else:
             body = b"".join(json.dumps(one).encode() + b"\n" for one in stream)
             writer.write(b"HTTP/1.1 200 OK\r\n\r\n" + body)
-        writer.close()
 
     def indexes(self):
         return [int(query["index"][0]) for query in self.queries]
@@ -66,17 +66,12 @@ class Server:
 
 @asynccontextmanager
 async def serving(*servers):
-    listeners = []
-    for server in servers:
-        listener = await asyncio.start_server(server.answer, "127.0.0.1", 0)
-        port = listener.sockets[0].getsockname()[1]
-        server.address = f"http://127.0.0.1:{port}"
-        listeners.append(listener)
-    addresses = [server.address for server in servers]
-    async with Client(addresses, retries=AT_ONCE) as client:
-        yield client
-    for listener in listeners:
-        listener.close()
+    async with AsyncExitStack() as stack:
+        for server in servers:
+            address = await stack.enter_async_context(raw_server(server.answer))
+            server.address = f"http://{address}"
+        async with Client([one.address for one in servers], retries=AT_ONCE) as client:
+            yield client
 
 
 async def take(stream, count):
@@ -196,20 +191,16 @@ async def test_who_breaks_off_a_loop_lets_go_of_its_connection():
         told = json.dumps(line(7, "n1")).encode()
         writer.write(b"HTTP/1.1 200 OK\r\n\r\n" + told + b"\n")
         await reader.read()
-        writer.close()
         hung_up.set()
 
-    server = await asyncio.start_server(tell_one, "127.0.0.1", 0)
-    address = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
     gc.disable()
     try:
-        async with Client(address) as client, asyncio.timeout(10):
+        async with raw_server(tell_one) as address, Client(address) as client:
             async for _ in client.events.stream():
                 break
-            await hung_up.wait()
+            await asyncio.wait_for(hung_up.wait(), 10)
     finally:
         gc.enable()
-        server.close()
 
 
 @pytest.mark.parametrize("is_kept", [True, False])

@@ -38,7 +38,7 @@ from nodestate.tls.contexts import http_context
 from tests.api.conftest import running_api
 from tests.authorities import make_authority, server_pair, write_authority, write_pair
 from tests.fakes import FakeClock, SequentialIds
-from tests.scripted_server import NODE_ID, Answer, scripted_server
+from tests.scripted_server import NODE_ID, Answer, raw_server, scripted_server
 
 # Addresses, paths and answers, without a socket.
 
@@ -212,14 +212,11 @@ async def test_a_read_without_an_answer_is_unreachable(hanging_up):
 async def test_a_command_without_an_answer_is_not_sent_again():
     async def hang_up(reader, writer):
         requests.append(await reader.readuntil(b"\r\n\r\n"))
-        writer.close()
 
     requests = []
-    async with await asyncio.start_server(hang_up, "127.0.0.1", 0) as server:
-        address = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
-        async with Client(address) as client:
-            with pytest.raises(OutcomeUnknownError):
-                await anext(client.tasks.execute("id", "web", ["true"]))
+    async with raw_server(hang_up) as address, Client(address) as client:
+        with pytest.raises(OutcomeUnknownError):
+            await anext(client.tasks.execute("id", "web", ["true"]))
 
     assert len(requests) == 1
 
@@ -230,7 +227,6 @@ async def test_a_bad_chunk_ends_an_answer(monkeypatch):
         writer.write(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n")
         await is_reading.wait()
         writer.write(b"no size\r\n")
-        writer.close()
 
     async def read(response):
         is_reading.set()
@@ -238,11 +234,9 @@ async def test_a_bad_chunk_ends_an_answer(monkeypatch):
 
     is_reading = asyncio.Event()
     monkeypatch.setattr(aiohttp.ClientResponse, "read", read)
-    async with await asyncio.start_server(send, "127.0.0.1", 0) as server:
-        address = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
-        async with Client(address, retries=ONCE) as client, asyncio.timeout(30):
-            with pytest.raises(UnreachableError, match="GET http://127"):
-                await client.status.peers()
+    async with raw_server(send) as address, Client(address, retries=ONCE) as client:
+        with pytest.raises(UnreachableError, match="GET http://127"):
+            await asyncio.wait_for(client.status.peers(), 30)
 
 
 @pytest.fixture
@@ -255,12 +249,9 @@ async def slow(skip):
         for digit in b'"01234567"':
             await skip(8)
             writer.write(bytes([digit]))
-        writer.close()
 
-    server = await asyncio.start_server(send, "127.0.0.1", 0)
-    yield f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
-    server.close()
-    await server.wait_closed()
+    async with raw_server(send) as address:
+        yield address
 
 
 async def test_an_answer_may_take_its_time_to_arrive(slow):
@@ -274,11 +265,11 @@ async def test_what_gets_no_connection_was_not_sent(skip):
     async def hang(reader, writer):
         has_come.set()
         await reader.read()
-        writer.close()
 
-    server = await asyncio.start_server(hang, "127.0.0.1", 0)
-    address = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
-    async with Client(address, retries=ONCE, connections_max=1) as client:
+    async with (
+        raw_server(hang) as address,
+        Client(address, retries=ONCE, connections_max=1) as client,
+    ):
         watching = asyncio.create_task(client.nodes.list(Query(index=1)))
         await has_come.wait()
         writing = asyncio.create_task(client.nodes.purge(NODE_ID))
@@ -288,8 +279,6 @@ async def test_what_gets_no_connection_was_not_sent(skip):
 
         with pytest.raises(UnreachableError, match="client may have are in use"):
             await writing
-    server.close()
-    await server.wait_closed()
 
 
 async def test_a_server_is_asked_over_tls_and_must_be_who_it_should(tmp_path):

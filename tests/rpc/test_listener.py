@@ -19,6 +19,7 @@ from nodestate.rpc.endpoints import ENDPOINTS
 from tests.api.conftest import NODE_ID, OTHER_ID, SECRET, node_body
 from tests.authorities import make_authority
 from tests.rpc.conftest import start_serving
+from tests.scripted_server import raw_server
 
 
 async def until_closed(reader):
@@ -97,10 +98,8 @@ async def test_a_connect_can_be_cancelled_in_its_tls_handshake():
         await reader.readexactly(2)  # the byte for TLS, and the first of the handshake
         connecting.cancel()
         await until_closed(reader)
-        writer.close()
 
-    async with await asyncio.start_server(cancel, "127.0.0.1", 0) as server:
-        address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+    async with raw_server(cancel) as address:
         connecting = asyncio.create_task(
             RpcClient.connect(address, tls=ssl.create_default_context())
         )
