@@ -3,8 +3,10 @@
 import gc
 import os
 import sys
+from collections import Counter
 
 import pytest
+from _pytest.unraisableexception import collect_unraisable
 from hypothesis import HealthCheck, settings
 
 from nodestate.cli.main import loading
@@ -14,6 +16,11 @@ with loading():
     import structlog
 
 from tests import fork_server
+
+pytest_plugins = ["tests.costs", "tests.workers"]
+
+SWEEP_STEP = 10
+"""Without `--all`, a sweep runs its first case and then every tenth."""
 
 # How fast a machine is, and what else it does, says nothing about the code. Every
 # run draws the same examples.
@@ -35,11 +42,31 @@ sys.dont_write_bytecode = False
 gc.set_threshold(50_000, 20, 50)
 
 
+def pytest_addoption(parser):
+    parser.addoption("--all", action="store_true", help="with stories and whole sweeps")
+
+
+def pytest_configure(config):
+    if not config.option.all and not config.option.markexpr:
+        config.option.markexpr = "not story"
+
+
 @pytest.hookimpl(trylast=True)
-def pytest_collection_modifyitems(items):
-    """Begin with the files that may take long, so that no worker ends long after the others."""
-    slow = {item.path for item in items if item.get_closest_marker("slow")}
-    items.sort(key=lambda item: item.path not in slow)
+def pytest_collection_modifyitems(config, items):
+    """Cut the sweeps, after `-k`: a case that is asked for by name runs."""
+    counts, kept, left_out = Counter(), [], []
+    for item in items:
+        function = item.nodeid.partition("[")[0]
+        is_cut = item.get_closest_marker("sweep") and not config.option.all
+        (left_out if is_cut and counts[function] % SWEEP_STEP else kept).append(item)
+        counts[function] += 1
+    config.hook.pytest_deselected(items=left_out)
+    # The files that may take long come first, so that no worker ends long after the others.
+    stories = {item.path for item in kept if item.get_closest_marker("story")}
+    slow = {item.path for item in kept if item.get_closest_marker("slow")}
+    items[:] = sorted(
+        kept, key=lambda item: (item.path not in stories, item.path not in slow)
+    )
 
 
 def pytest_collection_finish() -> None:
@@ -63,3 +90,21 @@ def pytest_runtest_protocol(item):
         return (yield)
     with fork_server.forking():
         return (yield)
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_teardown(item, nextitem):
+    """Collect a test's garbage now, so that an unclosed socket fails the test that left it.
+
+    Only the young generations, which cost next to nothing. What a file's fixtures left is
+    older, and fails the file's last test.
+    """
+    yield
+    item.funcargs.clear()
+    item._request = False
+    # A logged exception keeps all its frames alive.
+    logs = item.config.pluginmanager.get_plugin("logging-plugin")
+    logs.caplog_handler.reset()
+    logs.report_handler.reset()
+    gc.collect(1 if nextitem and nextitem.path == item.path else 2)
+    collect_unraisable(item.config)

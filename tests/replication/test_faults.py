@@ -36,7 +36,6 @@ OPTIONS = [
     *("-p", "no:faulthandler"),
     *("-p", "no:unraisableexception"),
     *("-p", "no:warnings"),
-    *("-p", "no:xdist"),
 ]
 
 AUDITED_VERSION = "0.3.17"
