@@ -3,7 +3,6 @@
 import gc
 import os
 import sys
-from collections import Counter
 
 import pytest
 from _pytest.unraisableexception import collect_unraisable
@@ -17,10 +16,7 @@ with loading():
 
 from tests import fork_server
 
-pytest_plugins = ["tests.costs", "tests.workers"]
-
-SWEEP_STEP = 10
-"""Without `--all`, a sweep runs its first case and then every tenth."""
+pytest_plugins = ["tests.costs", "tests.sweeps", "tests.workers"]
 
 # How fast a machine is, and what else it does, says nothing about the code. Every
 # run draws the same examples.
@@ -42,31 +38,12 @@ sys.dont_write_bytecode = False
 gc.set_threshold(50_000, 20, 50)
 
 
-def pytest_addoption(parser):
-    parser.addoption("--all", action="store_true", help="with stories and whole sweeps")
-
-
-def pytest_configure(config):
-    if not config.option.all and not config.option.markexpr:
-        config.option.markexpr = "not story"
-
-
 @pytest.hookimpl(trylast=True)
-def pytest_collection_modifyitems(config, items):
-    """Cut the sweeps, after `-k`: a case that is asked for by name runs."""
-    counts, kept, left_out = Counter(), [], []
-    for item in items:
-        function = item.nodeid.partition("[")[0]
-        is_cut = item.get_closest_marker("sweep") and not config.option.all
-        (left_out if is_cut and counts[function] % SWEEP_STEP else kept).append(item)
-        counts[function] += 1
-    config.hook.pytest_deselected(items=left_out)
-    # The files that may take long come first, so that no worker ends long after the others.
-    stories = {item.path for item in kept if item.get_closest_marker("story")}
-    slow = {item.path for item in kept if item.get_closest_marker("slow")}
-    items[:] = sorted(
-        kept, key=lambda item: (item.path not in stories, item.path not in slow)
-    )
+def pytest_collection_modifyitems(items):
+    """Begin with the files that may take long, so that no worker ends long after the others."""
+    for mark in ("slow", "sweep", "story"):
+        paths = {item.path for item in items if item.get_closest_marker(mark)}
+        items.sort(key=lambda item, paths=paths: item.path not in paths)
 
 
 def pytest_collection_finish() -> None:
@@ -84,9 +61,9 @@ def default_logging():
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item):
-    """Stories, and tests of the start itself, start their processes as users do."""
+    """Tests of the start itself start their processes as users do."""
     marks = {mark.name for mark in item.iter_markers()}
-    if "slow" not in marks or marks & {"story", "unforked"}:
+    if "unforked" in marks or not marks & {"slow", "story", "sweep"}:
         return (yield)
     with fork_server.forking():
         return (yield)
@@ -106,5 +83,8 @@ def pytest_runtest_teardown(item, nextitem):
     logs = item.config.pluginmanager.get_plugin("logging-plugin")
     logs.caplog_handler.reset()
     logs.report_handler.reset()
-    gc.collect(1 if nextitem and nextitem.path == item.path else 2)
+    if nextitem and nextitem.path == item.path:
+        gc.collect(1)
+    else:
+        pytest_collection_finish()
     collect_unraisable(item.config)

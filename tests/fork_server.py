@@ -12,9 +12,9 @@ import contextlib
 import ctypes
 import functools
 import inspect
-import itertools
 import json
 import os
+import re
 import runpy
 import socket
 import subprocess
@@ -26,7 +26,8 @@ from pathlib import Path
 ROOT = Path(__file__).parents[1]
 MODULES = ("nodestate", "nodestate.testing.switched_server")
 FORK_SERVERS = 3
-"""They take turns, so that the servers of a cluster have different seeds for `hash`."""
+SERVER_NUMBER = re.compile(r"server([2-9])\.toml")
+"""It chooses the fork server, so that the servers of a cluster differ in their `hash`."""
 READ_AT_START = ("PYTHON", "LANG", "LC_", "LD_", "TZ", "TMPDIR", "SSL_", "COVERAGE_")
 """Beginnings of the variables that come too late for a fork."""
 REQUEST_BYTES_MAX = 1 << 17
@@ -37,7 +38,6 @@ _PR_SET_CHILD_SUBREAPER = 36
 _ENVIRONMENT = {k: v for k, v in os.environ.items() if k != "PYTHONDONTWRITEBYTECODE"}
 _execute_child = subprocess.Popen._execute_child
 _one_by_one = threading.Lock()
-_turns = itertools.cycle(range(FORK_SERVERS))
 
 
 @contextlib.contextmanager
@@ -71,8 +71,10 @@ def _execute_or_fork(popen, *arguments):
     }
     streams = enumerate((given["p2cread"], given["c2pwrite"], given["errwrite"]))
     files = [own if file == -1 else file for own, file in streams]
+    named = SERVER_NUMBER.search(" ".join(request["words"]))
+    number = int(named[1]) if named else 1
     with _one_by_one:
-        popen.pid = _fork(_fork_server(next(_turns)), request, files)
+        popen.pid = _fork(_fork_server(number % FORK_SERVERS), request, files)
     popen._child_created = True
     pipes = ("p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite")
     popen._close_pipe_fds(*(given[name] for name in pipes))

@@ -31,6 +31,7 @@ def run(*words, environment=ASCII):
     return done.stdout
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("environment", "shown"),
     [(ASCII, "Zoë"), ({"PYTHONIOENCODING": "ascii"}, "Zo\\u00eb")],

@@ -13,12 +13,18 @@ pytestmark = pytest.mark.slow
 
 PLUGIN = "nodestate.pytest_plugin"
 ROOT = Path(__file__).parent.parent
+FORKING = f"""
+import runpy
+forking = runpy.run_path({str(ROOT / "tests/fork_server.py")!r})["forking"]()
+forking.__enter__()
+"""
 
 
 def run(pytester, tests):
     """Run tests, one module or several by name, in a project without settings."""
     files = tests if isinstance(tests, dict) else {"test_it": tests}
     pytester.makepyfile(**files)
+    pytester.makeconftest(FORKING)
     installed = {point.value for point in entry_points(group="pytest11")}
     loading = () if PLUGIN in installed else ("-p", PLUGIN)
     only = ("-p", "no:schemathesis", "-p", "no:asyncio", "-W", "error")

@@ -59,7 +59,7 @@ def quoted(text):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.sweep
 @settings(
     max_examples=400,
     deadline=None,

@@ -58,7 +58,7 @@ async def interrupted(fleet, name, step, *flags):
     return await fleet.play(task)
 
 
-@pytest.mark.slow
+@pytest.mark.story
 async def test_fifty_nodes_with_a_kill_half_way_leave_no_job_below_its_limit(empty):
     fleet, names = empty, [f"web{number:02d}" for number in range(50)]
     await fleet.add(*names)

@@ -182,7 +182,7 @@ def test_a_rehearsal_on_a_port_in_use_does_not_bind_the_directory(tmp_path):
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.slow
+@pytest.mark.story
 @pytest.mark.unforked
 def test_a_rehearsal_loses_a_datacenter_is_kept_and_has_no_secret(tmp_path):
     kept, dc1 = tmp_path / "kept", '-filter=Datacenter == "dc1"'

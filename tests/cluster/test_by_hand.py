@@ -74,7 +74,7 @@ def terminal(request, tmp_path, monkeypatch, capsys):
         yield made
 
 
-@pytest.mark.slow
+@pytest.mark.story
 @pytest.mark.unforked
 @pytest.mark.parametrize("terminal", [3], indirect=True)
 def test_a_cluster_is_cut_killed_and_healed_and_ctrl_c_stops_all(terminal):
@@ -112,7 +112,7 @@ def test_a_cluster_is_cut_killed_and_healed_and_ctrl_c_stops_all(terminal):
         assert "server stopped" in files.log_path.read_text().splitlines()[-1]
 
 
-@pytest.mark.slow
+@pytest.mark.story
 @pytest.mark.unforked
 def test_data_outlives_a_killed_keeper_unless_it_is_to_be_fresh(terminal):
     with SyncClient(terminal.servers[0].url) as client:

@@ -24,7 +24,7 @@ def test_a_seed_always_draws_the_same(seed, scenario):
     assert draw_scenario(seed, 3, scenario) == draw_scenario(seed, 3, scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.sweep
 @given(SEEDS, st.sampled_from([None, 1, 3, 5]))
 def test_a_drawn_scenario_survives_its_file(seed, server_count):
     scenario = draw_scenario(seed, server_count)

@@ -21,7 +21,7 @@ def _quiet_only_here():
     structlog.reset_defaults()
 
 
-@pytest.mark.slow
+@pytest.mark.sweep
 @pytest.mark.parametrize("piece", PIECES, ids=lambda piece: piece.exhibit.flaw)
 def test_a_piece_is_red_with_its_flaw_and_green_without(piece):
     showing = show(piece)

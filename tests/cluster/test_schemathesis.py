@@ -294,6 +294,7 @@ def check_no_defect(case, response):
         assert case.path == HEALTH, response.text
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("operation", operations())
 def test_every_request_is_answered_as_the_document_says(world, operation):
     if operation.method.upper() not in {"GET", "HEAD"}:

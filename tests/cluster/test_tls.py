@@ -77,6 +77,7 @@ def stranger(key):
     return context
 
 
+@pytest.mark.story
 async def test_keys_are_exchanged_while_writes_go_on(make_cluster, tmp_path):
     old, new = new_cluster_key(), new_cluster_key()
     path = tmp_path / "cluster-key"

@@ -163,6 +163,7 @@ QUICK = settings(
 )
 
 
+@pytest.mark.sweep
 @QUICK
 @given(sent=requests())
 def test_no_request_is_the_servers_fault_or_changes_what_it_was_not_allowed_to(
@@ -177,6 +178,7 @@ def test_bytes_that_are_no_request_change_nothing(server, sent):
     judge(server, sent, NEVER_ANSWERED_S)
 
 
+@pytest.mark.sweep
 @settings(QUICK, max_examples=100)
 @given(valid=requests(), place=st.integers(0, 400), piece=st.binary(max_size=8))
 def test_a_request_with_a_piece_replaced_changes_nothing_without_a_200(

@@ -96,7 +96,7 @@ def test_the_way_to_a_state_does_not_show():
     assert digest_of_all(table_digests(restored)) == digest_of_all(table_digests(full_state()))  # fmt: skip
 
 
-@pytest.mark.slow
+@pytest.mark.sweep
 @given(sequences(), st.sets(st.integers(0, 25)))
 def test_what_is_remembered_never_shows(applying, digested_at):
     """Digested now and then while entries come, as by a server that has just started."""

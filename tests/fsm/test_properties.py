@@ -50,6 +50,7 @@ def planned_drains(state):
     return tuple(drain_commands(plan, NOW_NS, lambda: bytes(16)))
 
 
+@pytest.mark.sweep
 @given(sequences(), st.booleans())
 def test_every_entry_keeps_the_invariants_on_every_replica(
     applying, is_drainer_running
@@ -96,6 +97,7 @@ def changed_keys(before, after):
     }
 
 
+@pytest.mark.sweep
 @given(sequences(), sequences())
 def test_a_saved_state_goes_on_as_it_would_have(applying, following):
     """Whether it is decoded whole, loaded from pieces, or restored by entries."""
@@ -115,6 +117,7 @@ def test_a_saved_state_goes_on_as_it_would_have(applying, following):
         assert len({encode_state(one) for one in states}) == 1
 
 
+@pytest.mark.sweep
 @given(sequences(min_size=0, max_size=5), st.lists(registrations(), max_size=5))
 def test_a_batch_does_what_its_registrations_do_one_by_one(applying, batch):
     state = apply_all(worked_state(), applying)

@@ -450,7 +450,7 @@ def apply_all(state, log, first_index=FIRST_INDEX):
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.sweep
 @given(entry_lists(), st.lists(st.tuples(st.integers(0, 40), st.integers(0, 40))))
 def test_repeats_anywhere_leave_the_state_as_it_is_without_them(log, repeats):
     with_repeats = [(entry, False) for entry in log]
@@ -474,7 +474,7 @@ def test_repeats_anywhere_leave_the_state_as_it_is_without_them(log, repeats):
     assert encode_state(state) == encode_state(other)
 
 
-@pytest.mark.slow
+@pytest.mark.sweep
 @given(entry_lists())
 def test_two_replicas_remember_the_same(log):
     one, other = worked_state(), worked_state()
@@ -489,7 +489,7 @@ def test_two_replicas_remember_the_same(log):
     assert encode_state(one) == encode_state(other)
 
 
-@pytest.mark.slow
+@pytest.mark.sweep
 @given(entry_lists(), st.integers(0, 20))
 def test_a_restored_state_remembers_what_was_answered(log, cut):
     state = worked_state()
@@ -505,7 +505,7 @@ def test_a_restored_state_remembers_what_was_answered(log, cut):
     assert encode_state(restored) == encode_state(state)
 
 
-@pytest.mark.slow
+@pytest.mark.sweep
 @given(entry_lists())
 def test_a_key_is_applied_once_for_each_caller(log):
     state = worked_state()

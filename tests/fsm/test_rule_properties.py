@@ -243,6 +243,7 @@ def test_rules_keep_their_promises_on_every_replica():
         assert counts[what] > 0, what
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("changed", "promise"),
     [

@@ -23,6 +23,7 @@ from nodestate.model.evaluation import Evaluation
 from nodestate.model.node import NodePool, NodeStatus
 from nodestate.model.settings import StateVersion
 from nodestate.model.versions import LATEST_VERSION
+from tests import sweeps
 from tests.build import key, node
 from tests.conformance.rows import rows
 from tests.fsm.entries import (
@@ -363,7 +364,7 @@ def test_an_outcome_without_its_session_is_refused():
         load(pieces)
 
 
-@pytest.mark.slow
+@pytest.mark.sweep
 def test_a_cut_piece_is_refused_and_a_flipped_byte_refused_or_read():
     """No other error comes out; that what is read is right is for the file's checksum."""
     pieces = pieces_of(full_state())
@@ -372,6 +373,7 @@ def test_a_cut_piece_is_refused_and_a_flipped_byte_refused_or_read():
         before, after = pieces[:place], pieces[place + 1 :]
         # Densely through the first records; the later ones have the same fields.
         positions = [at for at in range(0, len(piece), 3) if at < 1500 or at % 13 == 0]
+        positions = sweeps.sliced(positions)
         for at in positions[::5]:
             with pytest.raises(SnapshotError):
                 load([*before, piece[:at], *after])

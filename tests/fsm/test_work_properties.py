@@ -38,8 +38,6 @@ from tests.fsm.images import decode_state, encode_state
 from tests.fsm.invariants import as_stored
 from tests.fsm.work import ROOM, resources
 
-pytestmark = pytest.mark.slow
-
 FIRST_INDEX = 10
 NODES = (key(1), key(2))
 JOBS = (("web", JobType.SERVICE), ("sum", JobType.BATCH), ("log", JobType.SYSTEM))
@@ -406,6 +404,7 @@ STEPS = (
 )  # fmt: skip
 
 
+@pytest.mark.sweep
 @given(st.data())
 def test_every_entry_keeps_what_must_hold(data):
     player = Player()

@@ -240,6 +240,7 @@ def is_read(text):
     return True
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(4))
 def test_generated_expressions_give_a_value_or_an_error(seed):
     chance = random.Random(seed)

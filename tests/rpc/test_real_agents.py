@@ -373,12 +373,12 @@ def an_agent_with_tls_and_acls_works_and_drains_itself(directory):
             assert "could not check node status" not in agent.log.read_text()
 
 
-@pytest.mark.slow
+@pytest.mark.story
 @pytest.mark.parametrize(
     "story",
     [
         a_fleet_outlives_its_servers,
-        pytest.param(a_service_is_changed_without_an_outage, marks=pytest.mark.story),
+        a_service_is_changed_without_an_outage,
         an_agent_with_tls_and_acls_works_and_drains_itself,
     ],
 )

@@ -373,24 +373,20 @@ def an_agent_of_another_cluster_is_held_off_and_keeps_its_tasks(directory):
         site.run("new", 1002)
 
 
-def long(story):
-    return pytest.param(story, marks=pytest.mark.story)
-
-
-@pytest.mark.slow
+@pytest.mark.story
 @pytest.mark.parametrize(
     "story",
     [
         an_agent_that_is_killed_after_a_reconnect_starts_again,
-        long(an_agent_with_1500_finished_allocations_reports),
-        long(an_agent_with_600_allocations_of_a_large_job_gets_work),
+        an_agent_with_1500_finished_allocations_reports,
+        an_agent_with_600_allocations_of_a_large_job_gets_work,
         a_group_of_257_tasks_silences_nothing,
-        long(much_metadata_and_many_files_are_no_harm),
+        much_metadata_and_many_files_are_no_harm,
         a_build_without_a_revision_is_known_and_not_crashed,
         two_agents_with_one_secret_both_run_work,
         an_agents_own_port_follows_tokens_roles_and_policies,
         a_restore_starts_what_has_ended_and_leaves_the_rest_alone,
-        long(an_agent_of_another_cluster_is_held_off_and_keeps_its_tasks),
+        an_agent_of_another_cluster_is_held_off_and_keeps_its_tasks,
     ],
 )
 def test_with_real_agents(story, tmp_path_factory):

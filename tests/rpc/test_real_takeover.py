@@ -389,13 +389,13 @@ def a_cluster_goes_back(directory):
     until(lambda: not tasks_of("system"))
 
 
-@pytest.mark.slow
+@pytest.mark.story
 @pytest.mark.parametrize(
     "story",
     [
         a_cluster_is_taken_over,
-        pytest.param(a_busy_cluster_is_taken_over, marks=pytest.mark.story),
-        pytest.param(a_cluster_goes_back, marks=pytest.mark.story),
+        a_busy_cluster_is_taken_over,
+        a_cluster_goes_back,
     ],
 )
 def test_with_real_servers(story, tmp_path_factory):

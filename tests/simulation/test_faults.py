@@ -64,7 +64,7 @@ def scenario_with(name: str, *, for_ms: int = 0, until: str = "") -> Scenario:
     )
 
 
-@pytest.mark.slow
+@pytest.mark.sweep
 @pytest.mark.parametrize("name", SIMULATED)
 def test_a_fault_is_noticed_and_harms_nothing(name):
     verdict = play_one(scenario_with(name))

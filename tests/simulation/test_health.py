@@ -6,14 +6,17 @@ import pytest
 
 from cluster.commands.run import play_seeds
 from cluster.scenarios.generator import HEALTH
+from tests import sweeps
 
 
-@pytest.mark.slow
+@pytest.mark.sweep
 def test_rules_keep_their_budgets_and_devices_are_given_once():
     """Each failure names its seed; `scripts/lab run` finds its shortest form."""
-    verdicts = play_seeds(range(1, 7), 3, kinds=HEALTH)
+    verdicts = play_seeds(sweeps.sliced(range(1, 7)), 3, kinds=HEALTH)
 
     assert [verdict for verdict in verdicts if verdict.violations] == []
+    if not sweeps.is_whole:
+        return
     counts = sum((Counter(verdict.counts) for verdict in verdicts), Counter())
     assert counts["elections"] > len(verdicts)
     for what in (

@@ -25,19 +25,24 @@ from cluster.workload.operations import (
     SaveState,
     StopJob,
 )
+from tests import sweeps
 
-GROUPS = [(1, 3, 8), pytest.param(105, 5, 4, marks=pytest.mark.story), (201, 1, 6)]
+GROUPS = [(1, 3, 8), (105, 5, 4), (201, 1, 6)]
 
 
-@pytest.mark.slow
+@pytest.mark.sweep
 @pytest.mark.parametrize(("first", "server_count", "count"), GROUPS)
 def test_work_is_done_and_drains_end_whatever_happens_to_leaders(
     first, server_count, count
 ):
     """Each failure names its seed; `scripts/lab run` finds its shortest form."""
-    verdicts = play_seeds(range(first, first + count), server_count, kinds=WORK)
+    seeds = sweeps.sliced(range(first, first + count))
+
+    verdicts = play_seeds(seeds, server_count, kinds=WORK)
 
     assert [verdict for verdict in verdicts if verdict.violations] == []
+    if not sweeps.is_whole:
+        return
     counts = sum((Counter(verdict.counts) for verdict in verdicts), Counter())
     assert counts["drains completed"] > count
     assert counts["elections"] > count

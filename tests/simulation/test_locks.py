@@ -14,14 +14,17 @@ from cluster.checkers.locks import (
 )
 from cluster.commands.run import play_seeds
 from cluster.scenarios.generator import LOCKS
+from tests import sweeps
 
 
-@pytest.mark.slow
+@pytest.mark.sweep
 def test_a_lock_has_one_holder_at_a_time():
     """Each failure names its seed; `scripts/lab run` finds its shortest form."""
-    verdicts = play_seeds(range(1, 7), 3, kinds=LOCKS)
+    verdicts = play_seeds(sweeps.sliced(range(1, 7)), 3, kinds=LOCKS)
 
     assert [verdict for verdict in verdicts if verdict.violations] == []
+    if not sweeps.is_whole:
+        return
     counts = sum((Counter(verdict.counts) for verdict in verdicts), Counter())
     assert counts["elections"] > len(verdicts)
     for verb in ("acquire", "renew", "write"):

@@ -114,7 +114,7 @@ class Movers(Operators):
         await self.cluster.start(name)
 
 
-@pytest.mark.slow
+@pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(12))
 def test_operators_find_one_cluster_after_each_step(seed):
     async def main():

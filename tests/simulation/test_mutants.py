@@ -114,7 +114,7 @@ BY_HAND = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.sweep
 @pytest.mark.parametrize("name", sorted(BY_CHANCE - set(DIRECTED)))
 def test_chance_finds_it(name):
     assert find(name, FIRST_SEEDS.get(name, 1)) is not None, (
@@ -122,7 +122,7 @@ def test_chance_finds_it(name):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.sweep
 @pytest.mark.parametrize("name", sorted(DIRECTED))
 def test_a_directed_scenario_finds_it(name):
     assert play_one(DIRECTED[name]).violations == ()

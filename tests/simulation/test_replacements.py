@@ -87,7 +87,7 @@ class Replacers(Operators):
         await asyncio.sleep(self.rng.choice(PAUSES_S))
 
 
-@pytest.mark.slow
+@pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(12))
 def test_who_was_replaced_disturbs_nobody(seed):
     async def main():

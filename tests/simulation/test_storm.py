@@ -35,6 +35,7 @@ from cluster.simulation.stage import SimulatedStage
 from cluster.simulation.storm import play
 from cluster.workload.operations import Workload
 from nodestate.model.versions import LATEST_VERSION
+from tests import sweeps
 
 SCENARIO_FILES = Path(__file__).parent / "scenarios"
 PRINT_TRACE = """
@@ -51,7 +52,7 @@ for seed in range(20, 26):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.sweep
 @pytest.mark.parametrize("kinds", sorted(set(SCENARIOS) - {"all", WORK, HEALTH, LOCKS}))
 def test_each_kind_of_fault_alone(kinds):
     verdicts = play_seeds(range(500, 505), 3, kinds=kinds)
@@ -59,15 +60,15 @@ def test_each_kind_of_fault_alone(kinds):
     assert [verdict for verdict in verdicts if verdict.violations] == []
 
 
-@pytest.mark.slow
+@pytest.mark.sweep
 def test_promises_are_kept_whatever_happens():
     """A sample: `scripts/lab run` plays thousands, and shortens one that fails."""
-    verdicts = play_seeds(range(1, 101), 0, kinds="all")
+    verdicts = play_seeds(sweeps.sliced(range(1, 101)), 0, kinds="all")
     counts = sum((Counter(verdict.counts) for verdict in verdicts), Counter())
 
     assert [verdict for verdict in verdicts if verdict.violations] == []
     assert counts["writes done"] > 10 * len(verdicts)
-    assert counts["reads of the past compared"] > 1000
+    assert counts["reads of the past compared"] > 10 * len(verdicts)
     for what in ("elections", "consistent reads done", "watchers answered"):
         assert counts[what] > len(verdicts), what
     for what in (
@@ -83,10 +84,10 @@ def test_promises_are_kept_whatever_happens():
         "save_snapshot done",
         "variables put done",
     ):
-        assert counts[what] > 0, what
+        assert counts[what] > 0 or not sweeps.is_whole, what
 
 
-@pytest.mark.slow
+@pytest.mark.sweep
 @pytest.mark.parametrize(("seed", "kinds"), [(5, "all"), (3, WORK), (3, VARIABLES)])
 def test_a_scenario_always_tells_the_same_story(seed, kinds):
     scenario = draw_scenario(seed, 3, kinds)

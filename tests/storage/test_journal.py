@@ -17,6 +17,7 @@ from nodestate.storage.records import (
     LogBase,
 )
 from nodestate.testing.simulated.disk import MemoryDisk
+from tests import sweeps
 from tests.fakes import FakeClock, FakeMetrics
 from tests.replication.journals import (
     SEGMENT_BYTES,
@@ -416,7 +417,7 @@ async def live(journal, story):
 async def test_power_loss_never_takes_what_was_durable(page_bytes):
     """Any page subset may survive; every change told durable does, and in order."""
     lost_count = 0
-    for seed in range(CRASH_SEEDS):
+    for seed in sweeps.sliced(range(CRASH_SEEDS)):
         rng = random.Random(seed)
         disk = MemoryDisk(page_bytes=page_bytes)
         story = Story(rng)
@@ -439,7 +440,9 @@ async def test_power_loss_never_takes_what_was_durable(page_bytes):
                 assert contents(open_journal(disk)) == story.states[found], seed
             disk.kill()
             story.forget_after(found)
-    assert lost_count > 100, "the crashes did not tear anything"
+    assert lost_count > (100 if sweeps.is_whole else 0), (
+        "the crashes did not tear anything"
+    )
 
 
 # The journal lets go of what a snapshot covers, and of what one replaces

@@ -185,7 +185,7 @@ LIVES = st.lists(
 )
 
 
-@pytest.mark.slow
+@pytest.mark.sweep
 @given(lives=LIVES)
 @settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 def test_nothing_above_the_snapshot_is_ever_lost(lives):

@@ -13,6 +13,7 @@ from base64 import b64encode
 from collections.abc import AsyncIterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from functools import cache
 from pathlib import Path
 from string import punctuation
 from tempfile import TemporaryFile
@@ -178,6 +179,12 @@ class Artifacts:
         raise ArtifactError("artifact destination path escapes alloc directory")
 
 
+@cache
+def _tls_context() -> ssl.SSLContext:
+    """Load the machine's CAs once, as Nomad's agent does: that takes a tenth of a second."""
+    return ssl.create_default_context()
+
+
 async def _download(source: Source, given: Mapping[str, str], file: IO[bytes]) -> None:
     checksum = _read_checksum(source.checksum)
     summed = checksum and hashlib.new(checksum.kind, usedforsecurity=False)
@@ -201,7 +208,7 @@ async def _download(source: Source, given: Mapping[str, str], file: IO[bytes]) -
         if summed:
             summed.update(piece)
 
-    context = await asyncio.to_thread(ssl.create_default_context)
+    context = await asyncio.to_thread(_tls_context)
     async with (
         aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(ssl=context),
