@@ -7,7 +7,9 @@ from typing import Final
 
 from playwright.sync_api import Browser, sync_playwright
 
-CHROMIUM: Final = shutil.which("chromium") or shutil.which("chromium-browser")
+PROGRAMS: Final = ("chromium-headless-shell", "chromium", "chromium-browser")
+"""The first draws the same pages without a window around them, for less processor time."""
+CHROMIUM: Final = next(filter(None, map(shutil.which, PROGRAMS)), None)
 NO_CHROMIUM: Final = "needs chromium on PATH"
 FLAGS: Final = (
     "--disable-background-networking",
