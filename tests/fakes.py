@@ -7,6 +7,7 @@ time. `FakeReplica` holds a state and applies through the real state machine;
 
 import asyncio
 import heapq
+import io
 
 from nodestate import __version__
 from nodestate.errors import NoLeaderError, RequestError
@@ -510,3 +511,8 @@ class FakeMetrics:
     def count(self, name, label=""):
         """Return a counter's value."""
         return self.counters[name].counts.get(label, 0.0)
+
+
+class Terminal(io.StringIO):
+    def isatty(self):
+        return True

@@ -10,6 +10,7 @@ import pytest
 from nodestate.clock import (
     SLICE_S_MAX,
     SLICE_STEPS_MAX,
+    Backoff,
     SystemClock,
     SystemIdSource,
     in_slices,
@@ -140,3 +141,12 @@ async def test_who_is_cancelled_while_it_waits_holds_up_nobody():
     first.cancel()
 
     assert await second == "done"
+
+
+def test_a_backoff_doubles_up_to_its_limit_and_starts_anew_after_a_reset():
+    backoff = Backoff(1, 5)
+    for _ in range(2):
+        assert backoff.due_s < 0
+        assert [backoff.next_pause_s(100) for _ in range(5)] == [1, 2, 4, 5, 5]
+        assert backoff.due_s == 105
+        backoff.reset()

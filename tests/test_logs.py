@@ -10,11 +10,7 @@ import pytest
 import structlog
 
 from nodestate.logs import WAITING_BYTES_MAX, Listener, LogFeed, configure_logging
-
-
-class Terminal(io.StringIO):
-    def isatty(self):
-        return True
+from tests.fakes import Terminal
 
 
 class Disk(io.StringIO):

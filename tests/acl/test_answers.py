@@ -1,7 +1,6 @@
 """What is sent of policies and tokens."""
 
 import json
-from pathlib import Path
 
 import pytest
 
@@ -29,10 +28,7 @@ from tests.fsm.acls import (
     secret_of,
 )
 from tests.fsm.entries import START_NS, Log
-
-RECORDED = json.loads(
-    (Path(__file__).parents[1] / "model" / "recorded_acl.json").read_text()
-)
+from tests.model.recorded import RECORDED
 
 
 def shown(answer):

@@ -1,8 +1,6 @@
 """What can be written as a policy, a token or a role, and Nomad's texts for the rest."""
 
-import json
 import re
-from pathlib import Path
 
 import pytest
 
@@ -15,10 +13,7 @@ from nodestate.acl.rules import (
 )
 from nodestate.errors import RequestError
 from nodestate.model.acl import ACLPolicy, ACLRole, ACLToken, PolicyLink, RoleLink
-
-RECORDED = json.loads(
-    (Path(__file__).parents[1] / "model" / "recorded_acl.json").read_text()
-)
+from tests.model.recorded import RECORDED
 
 
 @pytest.mark.parametrize("told", RECORDED["policies"], ids=lambda told: told["Name"])

@@ -1,8 +1,5 @@
 """Rules to what they grant: every block, every shorthand, every refusal."""
 
-import json
-from pathlib import Path
-
 import pytest
 from hypothesis import given, strategies as st
 
@@ -10,10 +7,8 @@ from nodestate.acl import policies
 from nodestate.acl.policies import BLOCKS_MAX, NO_RULES, Policy, Rule, parse_policy
 from nodestate.errors import RequestError
 from tests.conformance.rows import rows
+from tests.model.recorded import RECORDED
 
-RECORDED = json.loads(
-    (Path(__file__).parents[1] / "model" / "recorded_acl.json").read_text()
-)
 READ = (
     "list-jobs", "parse-job", "read-job", "csi-list-volume", "csi-read-volume",
     "read-job-scaling", "list-scaling-policies", "read-scaling-policy",

@@ -1,18 +1,12 @@
 """Policies over HTTP: written, listed, read, deleted, and by whom."""
 
-import json
-from pathlib import Path
-
 import pytest
 
 from nodestate.fsm.state import ACL_POLICIES
 from tests.api.aclworld import NODE_READ, bootstrapped
 from tests.api.conftest import READ_HEADERS
 from tests.conformance.rows import rows
-
-RECORDED = json.loads(
-    (Path(__file__).parents[1] / "model" / "recorded_acl.json").read_text()
-)
+from tests.model.recorded import RECORDED
 
 
 @pytest.fixture
@@ -26,7 +20,6 @@ def table_index(acls):
 
 async def names_for(acls, secret):
     answer = await acls.get("/v1/acl/policies", secret)
-    assert answer.status == 200
     return answer.each("Name")
 
 

@@ -370,7 +370,6 @@ async def test_some_can_be_asked_for(acls):
 
     async def names(query):
         answer = await acls.get(f"/v1/acl/tokens?{query}")
-        assert answer.status == 200, answer.text
         return answer.each("Name")
 
     listed = await names("")

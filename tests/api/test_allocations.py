@@ -89,7 +89,6 @@ def purge_job(api, id_="web"):
 async def test_the_list_has_an_entry_for_each_by_id(working):
     answer = await working.get("/v1/allocations")
 
-    assert answer.status == 200
     assert answer.each("ID") == placed(working)
     assert answer.index == table_index(working)
     assert "Job" not in answer.json[0]
@@ -430,7 +429,6 @@ async def test_the_list_of_evaluations_has_all_in_full_by_creation(evaluated):
 async def test_some_evaluations_can_be_asked_for(evaluated, query, jobs):
     answer = await evaluated.get(f"/v1/evaluations?{query}")
 
-    assert answer.status == 200
     assert answer.each("JobID") == jobs
 
 

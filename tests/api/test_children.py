@@ -100,15 +100,6 @@ async def test_an_unchanged_parent_is_answered_with_the_index_that_it_has(api):
     assert (again.json, again.index) == (first.json, first.index)
 
 
-@pytest.mark.parametrize("id_", ["web/dispatch", "web/periodic/force"])
-async def test_a_job_that_is_called_like_an_action_is_read_and_stopped(api, id_):
-    await submit(api, id_)
-
-    await api.ask("DELETE", f"/v1/job/{id_}")
-
-    assert (await api.get(f"/v1/job/{id_}")).json["Stop"] is True
-
-
 async def test_only_a_periodic_job_that_runs_has_a_next_launch(api):
     async def next_launch(id_):
         return (await api.get(f"/v1/launch/{id_}")).json["NextLaunch"]

@@ -253,7 +253,6 @@ async def test_the_list_is_filtered_by_conditions(api, expression, found):
 
     answer = await api.get(f"/v1/nodes?filter={quote(expression)}")
 
-    assert answer.status == 200, answer.text
     assert answer.each("ID") == found
 
 

@@ -110,7 +110,10 @@ async def test_a_write_without_an_action_is_told_which_there_are(api):
     assert "promote/" in answer.text
 
 
-@pytest.mark.parametrize("id_", ["web/scale", "web/revert", "web/stable"])
+@pytest.mark.parametrize(
+    "id_",
+    ["web/scale", "web/revert", "web/stable", "web/dispatch", "web/periodic/force"],
+)
 async def test_a_job_whose_id_ends_like_an_action_is_read_and_stopped(api, id_):
     await submit(api)
     await submit(api, id_)

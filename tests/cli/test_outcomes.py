@@ -20,15 +20,11 @@ from tests.api.leading import BROKEN, running_site, service
 from tests.api.working import DRIVERS, ROOM, submit
 from tests.build import job_body
 from tests.cli.conftest import CountingIds, Ran, StoppedClock, cells, typed_in
+from tests.fakes import Terminal
 
 RESUME = "nodestate operator scheduler set-config -pause-eval-broker=false"
 NO_PROGRAM = {"Type": "Driver Failure", "DisplayMessage": "no /bin/nosuch"}
 PRINT = job_body("print", Type="batch", ParameterizedJob={})
-
-
-class Terminal(io.StringIO):
-    def isatty(self):
-        return True
 
 
 @pytest.fixture

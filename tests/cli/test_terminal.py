@@ -8,15 +8,9 @@ import pytest
 
 from nodestate.cli import terminal, terminal as console_module
 from nodestate.cli.terminal import Console, bar, cut, wants_colour
+from tests.fakes import Terminal
 
 # The console: colour, progress and a live screen for terminals, plain lines for files.
-
-
-class Terminal(io.StringIO):
-    """Text that goes to a terminal."""
-
-    def isatty(self):
-        return True
 
 
 @pytest.fixture

@@ -12,7 +12,6 @@ import re
 from collections import defaultdict
 from contextlib import AsyncExitStack
 from dataclasses import replace
-from typing import Any
 
 import msgspec
 
@@ -26,8 +25,6 @@ from tests.compat.normal import TIMES, differences
 from tests.compat.player import agent_request, read_steps, recorded_answer, wait_s
 from tests.compat.work import ALPHA, BETA, REGISTERED
 from tests.real_server import Answer
-
-Step = dict[str, Any]
 
 DEADLINE_SLACK_NS = 1_000_000_000
 """How far a progress deadline may be from the recorded one."""

@@ -8,14 +8,9 @@ from urllib.request import urlopen
 import pytest
 
 from nodestate.testing import running_cluster
-from tests.conformance.agents import Agent, registered
+from tests.conformance.agents import Agent
 from tests.conformance.rows import rows
 from tests.waiting import until
-
-
-@pytest.fixture(scope="module")
-def agent(server):
-    return registered(server)
 
 
 @pytest.mark.slow

@@ -109,7 +109,6 @@ class Log:
     def __init__(self, *commands, state=None):
         self.state = state or State()
         self.index = FIRST_INDEX - 1
-        self.last_command = None
         for command in commands:
             assert isinstance(self.apply(command).outcome, Accepted)
 
@@ -118,7 +117,6 @@ class Log:
         self.index += 1
         if "seed" in command.__struct_fields__:
             command = replace(command, seed=self.index.to_bytes(16, "big"))
-        self.last_command = command
         return machine.apply(self.state, self.index, command)
 
     def accept(self, command):

@@ -44,7 +44,7 @@ KEPT = {
 }
 
 
-class Replica:
+class Replica(Log):
     """A state with two nodes, and the index of its last entry."""
 
     def __init__(self, state=None, index=0):
@@ -65,15 +65,6 @@ class Replica:
         outcome = self.apply(*commands).outcome
         assert isinstance(outcome, Accepted)
         return outcome
-
-    def refuse(self, command):
-        """Apply what must change no table."""
-        before = encode_state(self.state)
-        applied = self.apply(command)
-        assert isinstance(applied.outcome, Refused)
-        assert (applied.events, applied.keys) == ((), ())
-        assert encode_state(self.state) == before
-        return applied.outcome
 
 
 @pytest.fixture

@@ -1,7 +1,6 @@
 """The records of ACLs: Nomad's JSON, its hashes, and what a UUID is."""
 
 import json
-from pathlib import Path
 
 import msgspec
 import pytest
@@ -21,8 +20,8 @@ from nodestate.model.acl import (
 )
 from nodestate.model.encoding import encode_json
 from nodestate.model.text import Timestamp
+from tests.model.recorded import RECORDED
 
-RECORDED = json.loads(Path(__file__).with_name("recorded_acl.json").read_text())
 SECRET = "b7e6d2a1-4c3f-4a58-9e07-62d1f0c8a935"
 
 

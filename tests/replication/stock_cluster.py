@@ -16,8 +16,6 @@ import pysyncobj.syncobj
 import pysyncobj.transport
 from typing_extensions import override
 
-Facts = dict[str, Any]
-
 NEVER_S = 1e9
 LEADER = 2
 _OUTCOMES = {
