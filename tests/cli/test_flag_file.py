@@ -6,8 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from nodestate.cli.flags import UsageError
+from nodestate.cli.flags import Flags, UsageError, one_of, repeated
 from nodestate.cli.main import find
+from nodestate.cli.node.flag_file import FLAG_FILE
 
 MANUAL = Path(__file__).parents[2] / "docs/reference/agents.md"
 
@@ -67,9 +68,7 @@ def test_the_command_line_counts_last(parse):
 
 
 def test_a_flag_that_is_declared_later_needs_no_more_code(parse):
-    flags = parser()
-    flags.texts("tag", "")
-    flags.choice("level", ["low"], "")
+    flags = Flags("try", [FLAG_FILE, repeated("tag", ""), one_of("level", ["low"], "")])
 
     assert parse('tag = ["a", "-b"]', flags=flags).tag == ["a", "-b"]
     with pytest.raises(UsageError, match=r"node\.toml: -level is one of low"):
