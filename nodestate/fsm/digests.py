@@ -93,10 +93,6 @@ def table_digests(state: State) -> Digests:
             return digests
 
 
-def digest_of_all(digests: Digests) -> bytes:
-    return sha256(MSGPACK.encode(digests)).digest()
-
-
 def _span(
     before: list[Any], keys: list[Any], position: int, *, is_sorted: bool
 ) -> range:

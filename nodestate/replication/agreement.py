@@ -110,10 +110,6 @@ class Agreement:
         """Say whether, at the last index that was judged, no majority had one state."""
         return self._dispute_index > self._majority_index
 
-    def agreed_index(self) -> int:
-        """Return the last index at which this server's state was a majority's, or 0."""
-        return self._agreed_index
-
     def latest(self) -> tuple[int, str]:
         """Return the last hashed index and a combined digest of all tables."""
         if not self._own:

@@ -129,7 +129,7 @@ def gauges_of(state):
 def test_both_forms_have_every_series_of_many_jobs():
     tables = finish(gauges_of(many_jobs()))
 
-    text = b"".join(finish(gauges.prometheus_parts(tables, str))).decode()
+    text = b"".join(finish(gauges.prometheus_parts(tables))).decode()
     listed = json.loads(encode(finish(gauges.json_parts(tables))))
 
     name, numbers = "nomad.nomad.job_summary.complete", range(MANY)
@@ -148,7 +148,7 @@ def test_both_forms_have_every_series_of_many_jobs():
 @pytest.mark.parametrize(
     ("encoder", "parts_of"),
     [
-        ("prometheus_labels", lambda tables: gauges.prometheus_parts(tables, str)),
+        ("prometheus_labels", gauges.prometheus_parts),
         ("encode", gauges.json_parts),
     ],
 )

@@ -10,7 +10,6 @@ from nodestate.fsm import machine
 from nodestate.fsm.digests import (
     RECORDS_PER_STEP,
     Digester,
-    digest_of_all,
     table_digests,
 )
 from nodestate.fsm.state import State
@@ -77,7 +76,6 @@ def test_a_change_shows_in_its_table_alone(name):
     after, _ = digest_with(digester, state)
     assert differing(before, after) == [name]
     assert after == table_digests(state)
-    assert digest_of_all(before) != digest_of_all(after)
 
 
 def test_the_index_of_a_table_shows():
@@ -93,7 +91,6 @@ def test_the_way_to_a_state_does_not_show():
     restored = decode_state(encode_state(full_state()))
 
     assert table_digests(restored) == table_digests(full_state())
-    assert digest_of_all(table_digests(restored)) == digest_of_all(table_digests(full_state()))  # fmt: skip
 
 
 @pytest.mark.sweep

@@ -19,6 +19,7 @@ from tests.replication.fakes import RecordingLogger
 from tests.replication.tasks import Tasks
 
 NAMES = ("A", "B", "C")
+AGREED = "nodestate_replication_agreed_index"
 
 
 def digests(nodes="n", jobs="j"):
@@ -128,8 +129,7 @@ async def test_who_agrees_goes_on(cluster):
     cluster.deliver()
 
     assert cluster.stopped() == cluster.in_dispute() == []
-    assert [s.agreement.agreed_index() for s in cluster.servers.values()] == [100] * 3
-    assert cluster["B"].metrics.gauges["nodestate_replication_agreed_index"]() == 100
+    assert [s.metrics.gauges[AGREED]() for s in cluster.servers.values()] == [100] * 3
 
 
 @pytest.mark.parametrize("different", NAMES)
@@ -368,7 +368,7 @@ async def test_a_leader_alone_agrees_with_itself():
 
     await cluster.apply(100, A=digests())
 
-    assert cluster["A"].agreement.agreed_index() == 100
+    assert cluster["A"].metrics.gauges[AGREED]() == 100
     assert cluster["A"].sent == []
 
 

@@ -6,7 +6,7 @@ are encoded once for all its gauges, and in steps.
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import cache
 from itertools import product
@@ -48,16 +48,14 @@ def gauge_table(*names: str) -> GaugeTable:
     return GaugeTable(names, [], [])
 
 
-def prometheus_parts(
-    tables: Sequence[GaugeTable], describe: Callable[[str], str]
-) -> Steps[list[bytes]]:
+def prometheus_parts(tables: Sequence[GaugeTable]) -> Steps[list[bytes]]:
     """Return the pieces of Prometheus' text format; a gauge without series is left out."""
     parts = []
     for table in (one for one in tables if one.labels):
         texts = yield from mapped(prometheus_labels, table.labels)
         for column, dotted in enumerate(table.names):
             name = dotted.replace(".", "_")
-            heading = f"# HELP {name} {describe(dotted)}\n# TYPE {name} gauge\n"
+            heading = f"# HELP {name} {describe_gauge(dotted)}\n# TYPE {name} gauge\n"
             parts.append(heading.encode())
             for start in range(0, len(texts), STEP_RECORDS):
                 yield
@@ -101,6 +99,8 @@ _DESCRIPTIONS: Final = {
 
 def describe_gauge(name: str) -> str:
     """Return the text of a gauge's `HELP` line."""
+    if not name.startswith(PREFIX):
+        return {CONDITIONS_GAUGE: CONDITIONS_DESCRIPTION, **RULE_GAUGES}[name]
     name = name.removeprefix(PREFIX)
     family, _, member = name.rpartition(".")
     return _DESCRIPTIONS.get(name) or _DESCRIPTIONS[family].format(member)

@@ -13,12 +13,8 @@ from nodestate.acl.permissions import (
 from nodestate.api.call import HttpCall, Services, no_effect
 from nodestate.api.endpoints.metrics.gauges import (
     AUTOPILOT_HEALTHY,
-    CONDITIONS_DESCRIPTION,
-    CONDITIONS_GAUGE,
-    RULE_GAUGES,
     GaugeTable,
     condition_gauges,
-    describe_gauge,
     job_gauges,
     json_parts,
     prometheus_parts,
@@ -57,7 +53,7 @@ async def read_metrics(call: HttpCall) -> Reply:
     if call.query.get("format", "") == "prometheus":
         header = f"Content-Type: {PROMETHEUS_CONTENT_TYPE}\r\n".encode("ascii")
         declared = services.metrics.to_prometheus().encode()
-        text = await in_slices(prometheus_parts(of_leader, _describe), services.clock)
+        text = await in_slices(prometheus_parts(of_leader), services.clock)
         return Reply(200, header, Body(b"".join([declared, *text])))
     if call.query.get("format", "") not in {"", "json"}:
         call.warn(f"{no_effect('parameter', 'format')} unless it is prometheus")
@@ -85,11 +81,6 @@ async def _state_gauges(call: HttpCall) -> list[GaugeTable]:
         work = rule_gauges(services.view.state(), services.clock.now_ns())
         gauges.append(await in_slices(work, services.clock))
     return gauges
-
-
-def _describe(name: str) -> str:
-    ours = {CONDITIONS_GAUGE: CONDITIONS_DESCRIPTION, **RULE_GAUGES}
-    return ours.get(name) or describe_gauge(name)
 
 
 async def _health_gauges(call: HttpCall) -> list[GaugeTable]:
