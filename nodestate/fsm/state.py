@@ -574,7 +574,6 @@ EVALUATIONS: Final = State.evaluations.name
 ACL_POLICIES: Final = State.acl_policies.name
 ACL_TOKENS: Final = State.acl_tokens.name
 ACL_ROLES: Final = State.acl_roles.name
-ACL_BOOTSTRAP: Final = State.acl_bootstrap.name
 NODE_POOLS: Final = State.node_pools.name
 SETTINGS: Final = State.settings.name
 DEPLOYMENTS: Final = State.deployments.name
@@ -582,7 +581,6 @@ SCALING_POLICIES: Final = State.scaling_policies.name
 SERVICES: Final = State.services.name
 VARIABLES: Final = State.variables.name
 LEASES: Final = State.leases.name
-SCALING_EVENTS: Final = State.scaling_events.name
 LAUNCH_CURSORS: Final = State.launch_cursors.name
 
 _first_indexes: Final = itemgetter(

@@ -10,7 +10,6 @@ from nodestate.fsm import acl, machine
 from nodestate.fsm.acl import written_ids
 from nodestate.fsm.snapshot import encode_pieces
 from nodestate.fsm.state import (
-    ACL_BOOTSTRAP,
     ACL_POLICIES,
     ACL_ROLES,
     ACL_TOKENS,
@@ -347,7 +346,7 @@ def test_the_first_token_may_do_everything():
     }
     assert applied.outcome == Accepted(index=log.index, written_ids=(uuid(100),))
     assert isinstance(applied.events[1], ACLBootstrapped)
-    assert log.state.table_index(ACL_BOOTSTRAP) == log.index
+    assert log.state.table_index("acl_bootstrap") == log.index
 
 
 @rows("ACL-9.1")
