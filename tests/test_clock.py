@@ -11,6 +11,7 @@ from nodestate.clock import (
     SLICE_S_MAX,
     SLICE_STEPS_MAX,
     Backoff,
+    Pace,
     SystemClock,
     SystemIdSource,
     in_slices,
@@ -150,3 +151,18 @@ def test_a_backoff_doubles_up_to_its_limit_and_starts_anew_after_a_reset():
         assert [backoff.next_pause_s(100) for _ in range(5)] == [1, 2, 4, 5, 5]
         assert backoff.due_s == 105
         backoff.reset()
+
+
+@pytest.mark.parametrize(("step_s", "steps_max"), [(0, 2), (0.6 * SLICE_S_MAX, 64)])
+async def test_each_slice_is_as_long_as_the_first(step_s, steps_max):
+    clock, have_yielded = FakeClock(), []
+    pace = Pace(clock, steps_max=steps_max)
+
+    for _ in range(4):
+        turn = asyncio.Event()
+        asyncio.get_running_loop().call_soon(turn.set)
+        clock.pause(step_s)
+        await pace.pause_if_due()
+        have_yielded.append(turn.is_set())
+
+    assert have_yielded == [False, True, False, True]

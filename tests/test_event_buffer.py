@@ -83,6 +83,17 @@ def test_it_is_bounded_in_bytes_too():
     assert len(history) == 5
 
 
+def test_after_a_skip_the_buffer_has_room_for_all_its_events():
+    history = EventBuffer(2, bytes_max=1 << 20)
+
+    for first in (10, 20):
+        history.skip_to(first - 1)
+        for index in range(first, first + 3):
+            history.add(index, (PURGED,), 100)
+
+        assert indexes_from(history, 0) == [first + 1, first + 2]
+
+
 def test_what_was_on_disk_counts_as_it_was_there():
     stored = [decode_entry(encode_entry(one)) for one in history_of(1, 2, 3).up_to(3)]
     byte_count = stored[0].byte_count

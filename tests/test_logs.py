@@ -253,6 +253,8 @@ def test_a_slow_listener_is_cut_off_and_costs_nothing_more():
     log = structlog.get_logger()
     half = "x" * (WAITING_BYTES_MAX // 2 - 200)
     log.info(half)
+    assert listener.take()  # what was taken counts no more
+    log.info(half)
     log.info(half)
     assert not listener.is_cut_off
 

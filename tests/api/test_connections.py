@@ -434,6 +434,18 @@ async def test_time_for_headers_is_not_time_between_requests(make_api, skip):
         assert (await read_answer(reader)).status == 200
 
 
+async def test_the_limit_of_a_head_counts_anew_for_each_request(make_api):
+    api = await make_api(head_bytes_max=4096)
+    request = request_bytes("GET", "/v1/nodes?prefix=&x=" + "x" * 1500)
+
+    async with api.connected() as (reader, writer):
+        for _ in range(4):
+            writer.write(request[:-2])
+            await api.until(lambda: timers_of(api) == 1)
+            writer.write(request[-2:])
+            assert (await read_answer(reader)).status != 431
+
+
 def timers_of(api):
     """Return how many connections wait for the rest of headers."""
     return sum(

@@ -361,10 +361,11 @@ def test_clients_that_are_remembered_have_a_limit(monkeypatch):
         assert accepted(limit, str(number))
         assert len(limit._next_s) <= 10
     assert list(limit._next_s) == [str(number) for number in range(90, 100)]
-    clock.pause(10 * BURST_S)
-    assert accepted(limit, "new")
-
-    assert list(limit._next_s) == ["new"]
+    for _ in range(2):
+        clock.pause(10 * BURST_S)
+        assert accepted(limit, "new")
+        assert list(limit._next_s) == ["new"]
+        assert all(accepted(limit, str(number)) for number in range(10))
 
 
 def test_blocking_queries_are_counted_in_and_out():

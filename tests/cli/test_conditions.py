@@ -25,6 +25,7 @@ async def test_status_shows_conditions_only_where_there_are_any(run):
     assert ran.out == f'Condition fan of node "{NODE_ID}" is unhealthy\n'
     shown = cells((await run("node status web1")).out)
     assert f"fan|unhealthy|{SINCE}|5m0s|ann|fan 2" in shown
+    assert any(row.startswith(f"disk|healthy|{SINCE}|<none>|") for row in shown)
     assert f"{SINCE}|Condition|Condition fan is unhealthy: fan 2" in shown
     listed = cells((await run("node status")).out)
     assert [row.rpartition("|")[2] for row in listed] == ["Unhealthy", "<none>", "fan"]

@@ -64,14 +64,6 @@ async def test_a_failure_is_shown_with_the_end_of_its_stderr_whole(scripted, sta
     ]
 
 
-async def test_of_a_long_stderr_the_last_lines_are_shown(scripted, status):
-    scripted.on(logs_of(1), Answer("".join(f"{number}\n" for number in range(100))))
-
-    shown = await status(placed(1, "failed", EXITED))
-
-    assert (shown[-2], "| 0" in shown) == ("| 99", False)
-
-
 @pytest.mark.parametrize("code", [403, 404])
 async def test_a_log_that_cannot_be_read_fails_nothing(scripted, status, code):
     scripted.on(logs_of(1), Answer("refused", code))

@@ -55,7 +55,9 @@ async def test_entries_are_picked_and_counted(api, typed, monkeypatch):
 
     assert await reasons("-since 150m -until 30m") == ['"again"', '"mended"']
     assert await reasons("-text FAN -by anonymous") == ['"fan"']
+    assert await reasons("-since 90m -kind node") == ['"again"']
     assert len(await reasons("-n 0")) == 5
+    assert "older entries" not in (await typed("history -n 0")).err
     assert await reasons("-kind job,alloc") == ["by anonymous"]
     assert (await typed("history -by ci")).out == "No changes found\n"
     three = await typed("history -n 3")

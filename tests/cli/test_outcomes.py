@@ -250,6 +250,21 @@ async def test_status_shows_how_each_child_has_ended(site):
     ]
 
 
+async def test_of_many_failed_children_the_newest_show_their_cause(site, monkeypatch):
+    monkeypatch.setattr("nodestate.cli.job.batch.CHILDREN_READ_MAX", 1)
+    group = PRINT["TaskGroups"][0] | {"ReschedulePolicy": {"Attempts": 0}}
+    await site.api.put("/v1/jobs", {"Job": PRINT | {"TaskGroups": [group]}})
+    children = []
+    for _ in range(2):
+        children.append(await child(site))
+        await end(site, children[-1], "failed", {"Type": "Terminated", "ExitCode": 3})
+
+    shown = cells((await typing(site, "job status print")).out)
+
+    assert f"{children[0]}|dead|failed" in shown
+    assert f'{children[1]}|dead|failed: task "app": exited with code 3' in shown
+
+
 async def test_status_of_a_parent_ends_with_why_its_latest_child_fails(site):
     await site.api.put("/v1/jobs", {"Job": PRINT})
     id_ = await end(site, await child(site), "failed", NO_PROGRAM)

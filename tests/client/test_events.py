@@ -155,6 +155,12 @@ async def test_a_refusal_ends_it_and_it_can_be_gone_on_with():
     assert server.indexes() == [0, 8, 8]
 
 
+async def test_an_empty_stream_is_an_error_also_after_one_that_had_lines():
+    async with serving(Server([line(7, "n1")], [], [line(8, "n1")])) as client:
+        with pytest.raises(UnreachableError, match="before it began"):
+            await take(client.events.stream(), 2)
+
+
 async def test_a_cancelled_wait_loses_nothing():
     server = Server()
     async with serving(server) as client:

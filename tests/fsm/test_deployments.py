@@ -221,6 +221,17 @@ def test_the_only_stable_version_is_kept():
     assert [one.version for one in cluster.state.versions_of(JOB)] == [7, 6, 5, 4, 3, 0]
 
 
+def test_of_two_old_stable_versions_the_newer_is_kept():
+    cluster = running(service(count=0))
+
+    for number in range(8):
+        if number < 2:
+            cluster.ask(SetJobStability, version=number, is_stable=True)
+        cluster.register(service(f"try {number}", 0))
+
+    assert [one.version for one in cluster.state.versions_of(JOB)] == [8, 7, 6, 5, 4, 1]
+
+
 # Scaling
 
 

@@ -100,3 +100,12 @@ def test_a_revert_is_held_to_the_drivers_that_are_allowed_now():
     refused = cluster.apply(RevertJob(at_ns=START_NS, key=web.key, seed=b"", version=0))
 
     assert 'is not allowed in namespace "ops"' in refused.reason
+
+
+@pytest.mark.parametrize("enabled", [None, ()])
+def test_a_namespace_that_enables_no_driver_allows_all_but_the_disabled(enabled):
+    limits = NamespaceCapabilities(
+        enabled_task_drivers=enabled, disabled_task_drivers=("java",)
+    )
+
+    assert (limits.allows("exec"), limits.allows("java")) == (True, False)

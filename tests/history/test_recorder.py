@@ -350,14 +350,16 @@ async def test_packing_a_large_entry_gives_way_to_other_tasks(kept):
 
 
 async def test_a_quiet_server_writes_within_the_hour(kept):
-    kept.change(1)
-    await kept.rest()
-    assert kept.history.spans == []
+    for count in (0, 1):
+        kept.change(1)
+        kept.clock.pause(recorder.OPEN_S_MAX * 0.9)
+        await kept.rest()
+        assert len(kept.history.spans) == count
 
-    kept.clock.pause(recorder.OPEN_S_MAX)
-    await kept.rest()
+        kept.clock.pause(recorder.OPEN_S_MAX)
+        await kept.rest()
 
-    assert len(kept.history.spans) == 1
+        assert len(kept.history.spans) == count + 1
 
 
 async def test_a_snapshot_does_not_wait_for_a_disk_that_hangs(kept):

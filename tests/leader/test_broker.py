@@ -220,6 +220,17 @@ def test_the_last_delivery_may_do(desk):
     assert len(desk.broker) == 0
 
 
+def test_an_evaluation_that_comes_again_has_all_its_deliveries(desk):
+    for _ in range(2):
+        desk.put("e")
+        for _ in range(DELIVERIES_MAX - 1):
+            desk.nack(desk.take())
+            desk.clock.pause(3 * LATER_DELAY_S)
+        desk.ack(desk.take())
+
+    assert len(desk.broker) == 0
+
+
 @pytest.mark.row("BR17")
 def test_what_is_to_wait_waits(desk):
     """BR17; and its job does not wait for it."""

@@ -35,6 +35,16 @@ async def test_a_hold_ends_on_time(world, services):
     assert len(world.proposed(EndHolds)) == 1
 
 
+async def test_a_hold_without_an_end_outlasts_one_that_ends(world, services):
+    hold_for(world, 5)
+    Clients(world).do(SetHold, key=key_of(1), owner="lasting")
+
+    await world.clock.step(5 + IDLE_S_MAX)
+
+    assert [one.owner for one in world.node(1).holds] == ["lasting"]
+    assert len(world.proposed(EndHolds)) == 1
+
+
 async def test_the_next_leader_ends_what_came_due_without_one(world, services):
     hold_for(world, 5)
     await world.clock.step(1)

@@ -1,6 +1,7 @@
 """The services run while this server leads, and not a moment longer."""
 
 import asyncio
+from itertools import pairwise
 
 import pytest
 import structlog
@@ -14,7 +15,7 @@ from nodestate.leader.housekeeping import (
     parse_reset_index,
 )
 from nodestate.leader.services import NOT_LEADER
-from nodestate.leader.term import PAUSE_S_MAX, PAUSE_S_MIN
+from nodestate.leader.term import PAUSE_S_MAX, PAUSE_S_MIN, LeaderService
 from nodestate.model.command import MissHeartbeats, RegisterJob
 from nodestate.model.node import NodeStatus
 from nodestate.model.outcome import (
@@ -270,6 +271,24 @@ async def test_a_pause_is_never_shorter_than_half(world):
     assert not task.done()
     await world.clock.step(PAUSE_S_MIN)
     assert task.done()
+
+
+async def test_a_pass_that_succeeds_resets_the_back_off(world):
+    rests_s, looked_s = [None, None, 0, None, 99], []
+
+    class Stalling(LeaderService):
+        name = "stalling"
+
+        async def look(self):
+            looked_s.append(world.clock.monotonic_s())
+            return rests_s.pop(0)
+
+    task = asyncio.create_task(Stalling(world.term()).run())
+    await world.clock.step(PAUSE_S_MAX)
+    task.cancel()
+
+    first, second, _, after_success = (b - a for a, b in pairwise(looked_s))
+    assert [second, after_success] == pytest.approx([2 * first, first])
 
 
 # The reset file

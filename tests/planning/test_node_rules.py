@@ -190,6 +190,31 @@ def test_a_node_that_keeps_relapsing_stays_held(pause_s, closed):
     assert log.closed() == closed
 
 
+def test_a_rule_without_a_relapse_count_releases_its_node_each_time():
+    log = ruled(relapses=Relapses(count=0, within=MINUTE))
+
+    for _ in range(3):
+        log.tell(1)
+        assert log.act() == [1]
+        log.tell(1, healthy=True)
+        log.act(1)
+        assert log.closed() == []
+
+
+def test_relapses_count_for_as_long_as_the_latest_closing_does():
+    log = ruled(relapses=Relapses(count=3, within=MINUTE))
+
+    # The first closing ages out while the second still counts.
+    for pause_s in (50, 20, 1, 1):
+        log.tell(1)
+        assert log.act() == [1]
+        log.tell(1, healthy=True)
+        log.act(pause_s)
+        log.act()
+
+    assert log.closed() == [1]
+
+
 def test_a_release_by_hand_forgets_the_relapses():
     log = ruled(relapses=Relapses(count=2))
     log.tell(1)

@@ -198,6 +198,23 @@ async def test_dialling_backs_off_to_a_limit(lone, network):
     assert 20 <= dials() - before <= 40
 
 
+async def test_a_connection_resets_the_back_off(lone, network):
+    port, peer = PORTS["server2"], Stranger()
+    await lone.clock.step(10 * BACKOFF_S_MAX)
+    network.accepts[port] = lambda: peer
+    while not peer.received:
+        await lone.clock.step(BACKOFF_S_MAX / 4)
+    peer.say(encode_frame(Welcome("server2", "x", None)))
+    await settle()
+    dials = network.dials[port]
+
+    for link in list(network.connections):
+        link.abort()
+    await lone.clock.step(BACKOFF_S_MIN)
+
+    assert network.dials[port] == dials + 1
+
+
 async def test_a_lost_connection_is_told_and_dialled_again(pair, network):
     one, two = pair
 
@@ -241,6 +258,8 @@ async def test_dropping_cuts_a_back_off_short(lone, network):
 
     for port in (PORTS["server2"], PORTS["server3"]):
         assert network.dials[port] == before[port] + 1
+    await lone.clock.step(BACKOFF_S_MIN)
+    assert network.dials[port] == before[port] + 2
 
 
 async def test_a_peer_that_dials_cuts_the_back_off_to_it_short(lone, network):

@@ -652,6 +652,28 @@ def test_purged_nodes_and_jobs_leave_nothing_behind(server, page):
     assert left == [0, 0]
 
 
+def test_the_page_forgets_the_oldest_ended_allocations_and_turns(server, page):
+    page.goto(server.url)
+
+    kept = page.evaluate("""async () => {
+      const store = await import("/ui/assets/live/fleet.js");
+      const { past, noteTurns, clearPast } = await import("/ui/assets/live/past.js");
+      clearPast();
+      for (let n = 0; n < 5002; n++) {
+        store.keepAllocation({ id: `${n}`, nodeId: "n", status: n ? "lost" : "running" });
+        const Events = [{ Topic: "Node", Type: "NodeDeregistration", Payload: { Node: { ID: n } } }];
+        noteTurns({ Index: n, Details: { Time: new Date(1e6 + n * 1000).toISOString() }, Events });
+      }
+      const has = ["0", "1", "2", "5001"].map((id) => store.fleet.allocations.has(id));
+      const kept = [has, past.turns[0].index, past.recent.at(-2).id];
+      store.clearFleet();
+      clearPast();
+      return kept;
+    }""")
+
+    assert kept == [[True, False, True, True], 2, 5000]
+
+
 # Jobs
 
 
