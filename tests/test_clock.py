@@ -155,7 +155,7 @@ def test_a_backoff_doubles_up_to_its_limit_and_starts_anew_after_a_reset():
 
 @pytest.mark.parametrize(("step_s", "steps_max"), [(0, 2), (0.6 * SLICE_S_MAX, 64)])
 async def test_each_slice_is_as_long_as_the_first(step_s, steps_max):
-    clock, have_yielded = FakeClock(), []
+    clock, have_yielded = FakeClock(began_s=1), []
     pace = Pace(clock, steps_max=steps_max)
 
     for _ in range(4):

@@ -424,9 +424,9 @@ async def test_who_lost_to_others_is_tried_every_minute(office):
     await office.run(1)
     looked = office.metrics.evaluations.counts["blocked"]
 
-    await office.run(UNBLOCK_FAILED_S)
-
-    assert office.metrics.evaluations.counts["blocked"] == looked + 1
+    for count in (1, 2):
+        await office.run(UNBLOCK_FAILED_S)
+        assert office.metrics.evaluations.counts["blocked"] == looked + count
 
 
 async def test_conflicts_are_counted(office, monkeypatch):

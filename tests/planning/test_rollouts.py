@@ -441,3 +441,13 @@ def test_a_system_job_is_replaced_in_steps_that_other_evaluations_do_not_hasten(
         assert sum(cluster.versions()) == new_count
     assert not cluster.pending()
     assert not cluster.state.deployments
+
+
+@pytest.mark.parametrize("left_out", ["max_parallel", "stagger"])
+def test_a_system_job_without_a_pace_is_replaced_at_once(left_out):
+    cluster, new = running(system("old"), node_count=5), system("new")
+    new = replace(new, update=replace(new.update, **{left_out: 0}))
+
+    cluster.evaluate(*cluster.register(new).pending())
+
+    assert (sum(cluster.versions()), cluster.pending()) == (5, [])

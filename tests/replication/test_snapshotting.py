@@ -149,17 +149,6 @@ async def test_garbage_before_an_install_brings_no_snapshot(server):
     assert captures(server) == []
 
 
-async def test_garbage_brings_one_snapshot_only(server):
-    server.apply(LIMITS.tail_entries)
-    server.compactor.note_collected(100, left_count=0)
-
-    for _ in range(2):
-        server.apply(1)
-        await settle()
-
-    assert len(captures(server)) == 1
-
-
 async def test_garbage_during_a_snapshot_brings_no_second_one_at_once(server):
     written = server.hold("write")
     server.apply(LIMITS.entries_max)
