@@ -7,6 +7,7 @@ import pytest
 
 from nodestate.history.kinds import KINDS
 from nodestate.model.command import CollectGarbage
+from tests import sweeps
 from tests.api.conftest import NODE_PATH
 from tests.api.histories import entries, write_down
 from tests.api.streaming import streaming
@@ -65,7 +66,7 @@ async def check_gone(api, first, child, allocation_ids):
     paths = ["jobs", "allocations", "evaluations", "deployments", "job/web"]
     paths += ["job/web/versions", f"job/{child}", f"{NODE_PATH[4:]}/allocations"]
     paths += [f"allocation/{one}" for one in allocation_ids]
-    for index in range(first, api.replica.applied_index() + 1):
+    for index in sweeps.sliced(range(api.replica.applied_index(), first - 1, -1)):
         asked = (
             *(f"/v1/{one}?at_index={index}" for one in paths),
             f"/v1/history/diff?from_index={index}&kind=-erasure",

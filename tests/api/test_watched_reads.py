@@ -298,7 +298,7 @@ async def begin(make_api, kind, seed):
 
 
 @pytest.mark.parametrize("seed", range(3))
-@pytest.mark.slow
+@pytest.mark.sweep
 async def test_no_index_goes_back_and_every_change_ends_a_wait(make_api, seed):
     world = await begin(make_api, World, seed)
     api, random = world.api, world.random
@@ -383,7 +383,7 @@ class DeployingWorld(World):
 
 
 @pytest.mark.parametrize("seed", range(2))
-@pytest.mark.slow
+@pytest.mark.sweep
 async def test_the_same_holds_for_deployments_and_scaling(make_api, seed):
     world = await begin(make_api, DeployingWorld, seed)
     clients = {}

@@ -292,7 +292,7 @@ def test_acls_are_measured(measure):
     }
 
 
-@pytest.mark.slow
+@pytest.mark.story
 def test_events_are_measured(measure):
     found = measure("events", requests, EVENT_NODES=8, EVENT_CLIENTS=3, SETTLE_S=0)
 
@@ -362,7 +362,7 @@ def test_rules_are_measured(measure):
     assert found.keys() >= {f"rules_rest_{n}" for n in ("with", "without", "entries")}
 
 
-@pytest.mark.slow
+@pytest.mark.story
 def test_work_is_measured(measure):
     tiny = work.WorkSizes(nodes=10, jobs=2, per_job=10, small_jobs=4, rounds=1)
 

@@ -95,7 +95,7 @@ def test_a_flaw_that_is_missed_is_said_to_be(capsys, monkeypatch):
     assert "0 of 1 flaws are caught (0%): none" in capsys.readouterr().out
 
 
-@pytest.mark.slow
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("name", "way"),
     [

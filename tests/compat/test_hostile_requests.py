@@ -189,6 +189,7 @@ def test_a_request_with_a_piece_replaced_changes_nothing_without_a_200(
     )
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("length", [1, 2, 3, 5, 8, 13, 21, 34, 55, 89, 131])
 def test_a_request_cut_off_anywhere_changes_nothing(server, length):
     body = json.dumps({"Eligibility": "ineligible"}).encode()

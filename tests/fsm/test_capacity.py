@@ -207,6 +207,7 @@ claims = st.builds(
 )
 
 
+@pytest.mark.sweep
 @given(st.lists(claims, max_size=5), st.lists(claims, max_size=5))
 def test_what_is_given_back_was_never_there(kept, given_back):
     """Those that came and went leave no trace, in whatever order they went."""
@@ -227,6 +228,7 @@ def test_what_is_given_back_was_never_there(kept, given_back):
     assert used == [expected.is_port_used(ADDRESS, port) for port in range(20, 26)]
 
 
+@pytest.mark.sweep
 @given(st.lists(claims, max_size=6), st.randoms(use_true_random=False))
 def test_a_usage_does_not_depend_on_its_history(taken, rng):
     """Servers that have loaded a snapshot have added up in another order."""

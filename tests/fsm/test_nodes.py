@@ -858,7 +858,7 @@ def test_what_nodes_have_in_common_is_kept_once():
     assert health[0] is health[1]
 
 
-@pytest.mark.slow
+@pytest.mark.sweep
 @given(nodes())
 def test_twice_is_as_once_and_in_any_order(sent):
     stored = canonical(sent)

@@ -19,6 +19,7 @@ from nodestate.model.command import RegisterNodes
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.outcome import Accepted
 from nodestate.planning.drains import drain_commands, plan_drains
+from tests import sweeps
 from tests.fsm.images import decode_state, encode_state
 from tests.fsm.invariants import FIRST_INDEX, Before, as_stored, check, worked_state
 from tests.fsm.replay import digests
@@ -145,7 +146,7 @@ def drawn_logs():
     logs = []
 
     @settings(
-        max_examples=LOG_COUNT,
+        max_examples=len(sweeps.sliced(range(LOG_COUNT))),
         derandomize=True,
         database=None,
         suppress_health_check=[HealthCheck.too_slow],
@@ -172,7 +173,7 @@ def replayed(path, *, hash_seed):
 
 
 @pytest.mark.row("M8")
-@pytest.mark.slow
+@pytest.mark.sweep
 def test_every_process_makes_the_same_bytes(tmp_path):
     logs = drawn_logs()
     path = tmp_path / "logs"
@@ -180,7 +181,7 @@ def test_every_process_makes_the_same_bytes(tmp_path):
 
     here = digests(logs)
 
-    assert len(here) >= LOG_COUNT
-    assert len(set(here)) > LOG_COUNT / 4
+    assert len(here) >= len(sweeps.sliced(range(LOG_COUNT)))
+    assert len(set(here)) > len(here) / 4
     assert replayed(path, hash_seed=1) == here
     assert replayed(path, hash_seed=2) == here

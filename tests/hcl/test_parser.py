@@ -240,7 +240,7 @@ def from_json(value):
     return value if isinstance(value, str) else Other(json.dumps(value))
 
 
-@pytest.mark.slow
+@pytest.mark.sweep
 @given(st.dictionaries(st.text(max_size=3), json_values, max_size=3), st.booleans())
 def test_json_is_read_as_json(value, is_ascii):
     text = json.dumps(value, ensure_ascii=is_ascii)

@@ -13,6 +13,7 @@ from nodestate.history.chunks import Packed, key_hashes
 from nodestate.history.file import PAGE_BYTES
 from nodestate.history.reading import Wanted, When, reading
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
+from tests import sweeps
 from tests.build import key
 from tests.fsm.entries import purge, register, registration
 from tests.history.keeping import SHOWN_TABLES
@@ -122,7 +123,7 @@ async def test_flipped_bits_give_the_truth_or_an_error_and_a_new_copy(
 ):
     truth = {}
     crashed, stopped = await files_of(sound, truth)
-    for seed in range(ROUNDS // (1 if place == "stopped" else 4)):
+    for seed in sweeps.sliced(range(ROUNDS // (1 if place == "stopped" else 4))):
         path = copy_to(tmp_path / str(seed), crashed if place == "-wal" else stopped)
         kept = start(str(seed), snapshot=sound.commands)
         if place == "running":
@@ -155,6 +156,7 @@ HARMS = [
 ]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("statement", HARMS)
 async def test_a_changed_or_lost_row_gives_the_truth_or_an_error_and_a_new_copy(
     start, sound, tmp_path, statement

@@ -194,6 +194,7 @@ async def test_a_restored_timetable_replaces_the_one_before(world, clocked):
 EVERY_S = 20
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(2))
 def test_each_launch_has_one_child_whenever_its_leader_fails(seed):
     periodic = {"Specs": [f"*/{EVERY_S} * * * * * *"]}

@@ -256,6 +256,7 @@ def check_drains(realm):
         assert len(realm.live(service.key)) == service.task_groups[0].count, "9"
 
 
+@pytest.mark.sweep
 @settings(max_examples=40, deadline=None)
 @given(st.lists(events, min_size=10, max_size=30))
 def test_whoever_leads_the_work_is_done_once(history):

@@ -264,6 +264,7 @@ def random_job(rng, name):
     return batch(name, *groups, kind=kind, priority=rng.choice((50, 60)))
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(6))
 async def test_at_rest_nothing_waits_that_would_fit(office, seed):
     rng = random.Random(seed)

@@ -45,6 +45,7 @@ def check(state):
     }
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(10))
 def test_buckets_are_what_a_look_at_each_allocation_gives(seed):
     story = Story(seed)

@@ -190,6 +190,7 @@ def test_one_that_is_not_wanted_there_any_more_is_lost_and_nothing_waits(act):
     assert cluster.evaluations("pending") == []
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(20))
 def test_whatever_happens_each_instance_runs_once_in_the_end(seed):
     rng = random.Random(seed)

@@ -167,6 +167,7 @@ def assert_is_true_of(state, of, ready, findings):
     assert repr((ready, findings)) == repr(anew)
 
 
+@pytest.mark.sweep
 @settings(max_examples=25)
 @given(
     st.lists(st.tuples(st.integers(1, 5), st.none() | nodes), min_size=4, max_size=10),

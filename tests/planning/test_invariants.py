@@ -167,6 +167,7 @@ def fresh():
     return cluster
 
 
+@pytest.mark.sweep
 @settings(max_examples=400, deadline=None)
 @example([settling, failing(0), settling, failing(0)], 1)
 @given(st.lists(steps, max_size=25), st.sampled_from([1, 256]))
@@ -183,6 +184,7 @@ def test_whatever_happens(history, placements_max):
     check_rest(cluster.state)
 
 
+@pytest.mark.sweep
 @pytest.mark.row("M18")
 @settings(max_examples=100, deadline=None)
 @given(st.lists(steps, max_size=20))
@@ -209,6 +211,7 @@ def look_at_what_waits(cluster):
     cluster.rest()
 
 
+@pytest.mark.sweep
 @settings(max_examples=200, deadline=None)
 @given(
     history=st.lists(steps, max_size=15),

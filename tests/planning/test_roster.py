@@ -10,6 +10,7 @@ from nodestate.model.command import EvaluateJob, MarkAllocations, RaiseVersion
 from nodestate.model.job import JobKey, JobType
 from nodestate.model.versions import LATEST_VERSION, PERMITS_VERSION
 from nodestate.planning.views import JobViews
+from tests import sweeps
 from tests.fsm.saving import restoring
 from tests.planning.clusters import JOB, roomy
 from tests.planning.rolling import Rolling, running, service, with_group
@@ -103,14 +104,15 @@ class Compared(Story):
 )
 def test_plans_are_those_from_scratch(kind, seed_count):
     steady_count = 0
-    for seed in range(seed_count):
+    seeds = sweeps.sliced(range(seed_count))
+    for seed in seeds:
         story = Compared(seed, kind)
         for _ in range(40):
             story.happen()
             if story.rng.random() < 0.6:
                 story.lead()
         steady_count += story.steady_count
-    assert steady_count > 10 * seed_count
+    assert steady_count > 10 * seed_count or not sweeps.is_whole
 
 
 def test_the_least_recently_used_roster_goes_first(monkeypatch):

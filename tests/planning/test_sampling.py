@@ -320,6 +320,7 @@ def test_jobs_of_one_size_search_a_full_fleet_once(work, size):
     assert work["visit"] == size
 
 
+@pytest.mark.sweep
 @settings(max_examples=20)
 @given(st.randoms(use_true_random=True))
 def test_what_a_fleet_remembers_changes_no_choice(rng):

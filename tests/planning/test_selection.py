@@ -437,6 +437,7 @@ def fleets(draw):
     return state_of(nodes, allocations)
 
 
+@pytest.mark.sweep
 @settings(max_examples=150)
 @given(
     fleets(),

@@ -26,6 +26,7 @@ def read(state):
     )
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(10))
 def test_a_view_stays_as_a_copy_would(seed):
     story, views = Story(seed), JobViews()

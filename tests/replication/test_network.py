@@ -247,6 +247,7 @@ def test_nothing_of_it_can_be_read_on_the_way():
     assert b"secret" not in dialled.seal(b"secret" * 100)
 
 
+@pytest.mark.sweep
 @settings(max_examples=60, deadline=None)
 @given(data=st.data())
 def test_a_changed_byte_ends_it_and_nothing_after_is_delivered(data):

@@ -303,6 +303,7 @@ async def play(seed):
         await process.die()
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_a_follower_gets_there_whatever_happens(seed, monkeypatch):
     monkeypatch.setattr(snapshot_transfer, "CHUNK_BYTES_MAX", CHUNK_BYTES)

@@ -39,12 +39,13 @@ from tests import sweeps
 
 SCENARIO_FILES = Path(__file__).parent / "scenarios"
 PRINT_TRACE = """
+import sys
 from hashlib import sha256
-from cluster.run import be_quiet
+from cluster.commands.run import be_quiet
 from cluster.simulation import storm
-from cluster.generator import draw_scenario
+from cluster.scenarios.generator import draw_scenario
 be_quiet()
-for seed in range(20, 26):
+for seed in map(int, sys.argv[1:]):
     trace = []
     scenario = "work" if seed == 20 else "all"
     storm.play(draw_scenario(seed, 3, scenario), trace)
@@ -101,15 +102,15 @@ def test_a_scenario_always_tells_the_same_story(seed, kinds):
     assert one == other
 
 
-@pytest.mark.slow
+@pytest.mark.sweep
 def test_nothing_hangs_on_the_order_of_hashes():
     """The same seeds in processes that hash differently: every message is the same."""
-    prints = []
+    prints, seeds = [], sweeps.sliced(range(25, 19, -1))
     for hash_seed in ("1", "2"):
         environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
         prints.append(
             subprocess.run(
-                [sys.executable, "-c", PRINT_TRACE],
+                [sys.executable, "-c", PRINT_TRACE, *map(str, seeds)],
                 env=environment,
                 capture_output=True,
                 check=True,
@@ -118,7 +119,7 @@ def test_nothing_hangs_on_the_order_of_hashes():
         )
 
     assert len(set(prints)) == 1
-    assert prints[0].count(b"\n") == 6
+    assert prints[0].count(b"\n") == len(seeds)
 
 
 def test_a_scenario_without_faults_is_kept_too():

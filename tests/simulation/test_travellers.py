@@ -7,12 +7,15 @@ from msgspec.structs import replace
 
 from cluster.commands.run import play_one
 from cluster.flaws.museum import read_directed
+from tests import sweeps
 
 
-@pytest.mark.slow
+@pytest.mark.sweep
 def test_the_past_stays_the_same_through_snapshot_installs_and_power_losses():
     scenario = read_directed()["hides_the_gap_of_an_installed_snapshot"]
-    plays = [play_one(replace(scenario, seed=seed)) for seed in range(2, 5)]
+    plays = [
+        play_one(replace(scenario, seed=seed)) for seed in sweeps.sliced(range(2, 5))
+    ]
 
     assert [one for one in plays if one.violations] == []
     counts = sum((Counter(one.counts) for one in plays), Counter())

@@ -4,6 +4,7 @@ import json
 from contextlib import suppress
 from datetime import UTC, datetime
 
+import pytest
 from hypothesis import given, settings, strategies as st
 
 from nodestate.templating import (
@@ -54,6 +55,7 @@ def text_of(text, **environment):
     return render(parse(text), environment=environment, known=KNOWN).text
 
 
+@pytest.mark.sweep
 @settings(max_examples=300)
 @given(st.lists(st.sampled_from(WORDS), max_size=12).map("".join))
 def test_any_text_renders_or_fails_at_one_of_its_lines(words):
@@ -66,6 +68,7 @@ def test_any_text_renders_or_fails_at_one_of_its_lines(words):
         assert 1 <= line <= 1 + text.count("\n")
 
 
+@pytest.mark.sweep
 @settings(max_examples=10)
 @given(st.lists(st.sampled_from(OPERANDS), min_size=4, max_size=4))
 def test_any_call_renders_or_fails_without_showing_a_value(operands):
