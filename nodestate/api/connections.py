@@ -172,6 +172,7 @@ class Connection(RequestHandler):
 
     __slots__ = (
         "_head_byte_count",
+        "_head_tail",
         "_head_timer",
         "_server",
         "_write_timer",
@@ -187,6 +188,7 @@ class Connection(RequestHandler):
         super().__init__(server, **settings)
         self._server = server
         self._head_byte_count = 0
+        self._head_tail = b""
         self._head_timer: asyncio.TimerHandle | None = None
         self._write_timer: asyncio.TimerHandle | None = None
         self.address = ""
@@ -244,9 +246,10 @@ class Connection(RequestHandler):
         was_in_body = not is_idle and self._is_in_body()
         RequestHandler.data_received(self, data)
         # The common case: the data ends with the empty line of a complete request head.
-        is_whole = self._messages and data.endswith(_EMPTY_LINE)
+        # That line may have begun in the piece before.
+        is_whole = self._messages and (self._head_tail + data).endswith(_EMPTY_LINE)
         if not (is_whole or was_in_body) and self._has_half_a_head():
-            self._count_head(len(data))
+            self._count_head(data)
         elif self._head_timer is not None:
             self._end_head()
 
@@ -271,9 +274,10 @@ class Connection(RequestHandler):
         # On a new connection, data can arrive before aiohttp has set `_waiter`.
         return self._request_count == 0 if request is None else request.content.is_eof()
 
-    def _count_head(self, byte_count: int) -> None:
+    def _count_head(self, data: bytes) -> None:
         config = self._server.config
-        self._head_byte_count += byte_count
+        self._head_byte_count += len(data)
+        self._head_tail = (self._head_tail + data)[-len(_EMPTY_LINE) :]
         if self._head_byte_count > config.head_bytes_max:
             self._refuse(self._server.refusals.large_head)
         elif self._head_timer is None:
@@ -293,6 +297,7 @@ class Connection(RequestHandler):
 
     def _end_head(self) -> None:
         self._head_byte_count = 0
+        self._head_tail = b""
         if self._head_timer is not None:
             self._head_timer.cancel()
             self._head_timer = None

@@ -434,16 +434,18 @@ async def test_time_for_headers_is_not_time_between_requests(make_api, skip):
         assert (await read_answer(reader)).status == 200
 
 
-async def test_the_limit_of_a_head_counts_anew_for_each_request(make_api):
+@pytest.mark.parametrize("cut", [-1, -2, -4])
+async def test_the_limits_of_a_head_count_anew_for_each_request(make_api, cut):
     api = await make_api(head_bytes_max=4096)
-    request = request_bytes("GET", "/v1/nodes?prefix=&x=" + "x" * 1500)
+    request = request_bytes("GET", "/v1/jobs?prefix=" + "x" * 1500)
 
     async with api.connected() as (reader, writer):
         for _ in range(4):
-            writer.write(request[:-2])
+            writer.write(request[:cut])
             await api.until(lambda: timers_of(api) == 1)
-            writer.write(request[-2:])
-            assert (await read_answer(reader)).status != 431
+            writer.write(request[cut:])
+            assert (await read_answer(reader)).status == 200
+            assert timers_of(api) == 0
 
 
 def timers_of(api):
