@@ -37,6 +37,7 @@ async def test_evaluations_are_counted_as_they_would_be_listed(api):
     assert await count(api, f"filter={quote(PENDING)}") == 1
     assert await count(api, f"prefix={evaluations(api)[0].id}") == 1
     assert await count(api, "job=db&namespace=*") == 2
+    assert await count(api, "status=pending&namespace=*") == 2
 
 
 async def test_a_count_waits_for_a_change(api):

@@ -375,6 +375,10 @@ def test_blocking_queries_are_counted_in_and_out():
         counts.begin("a")
         with pytest.raises(ProblemError, match="watchers_per_client_max"):
             counts.begin("a")
+        counts.end("a")  # frees one place, not both
+        counts.begin("a")
+        with pytest.raises(ProblemError, match="watchers_per_client_max"):
+            counts.begin("a")
         counts.begin("b")
         for client in ("a", "a", "b"):
             counts.end(client)

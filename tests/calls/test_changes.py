@@ -6,6 +6,7 @@ import pytest
 
 from nodestate.calls import changes, services
 from nodestate.calls.changes import Interest, RecentChanges
+from nodestate.calls.feeds import Feed
 from nodestate.fsm.keys import service_names_key
 from nodestate.fsm.state import SERVICES, State
 from nodestate.watch import Watch
@@ -57,3 +58,14 @@ def test_an_answer_that_has_changed_has_news(seed, changes_max, monkeypatch):
     kept = recent._tables[SERVICES].by_key.values()
     assert all(kept)
     assert sum(map(len, kept)) <= changes_max
+
+
+def test_each_cursor_of_a_feed_gives_only_the_writes_after_it():
+    feed = Feed("feed", 1, 0)
+
+    for id_ in "abcd":
+        cursor = feed.cursor
+        feed.ids.append(id_)
+
+        assert feed.take_since(cursor) == feed.take_since(cursor) == {id_}
+    assert feed.cursor == "feed.4"
