@@ -213,6 +213,11 @@ class ServerProcess:
         return self._process.pid
 
     @property
+    def has_pid(self) -> bool:
+        """Say whether a process of the machine was started; a simulated server has none."""
+        return self._process is not None
+
+    @property
     def is_running(self) -> bool:
         """Say whether the process exists, frozen or not."""
         return self._process is not None and self._process.poll() is None

@@ -186,7 +186,7 @@ class Servers:
         Raises `RuntimeError` if one of the `expected` servers exits by itself.
         """
         deadline = StartDeadline(
-            READY_S_MAX, lambda: [one.pid for one in self._processes if one.is_running]
+            READY_S_MAX, lambda: [one.pid for one in self._processes if one.has_pid]
         )
         async with AsyncExitStack() as opened:
             clients = {

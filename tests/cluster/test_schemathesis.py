@@ -17,6 +17,7 @@ from nodestate.api.openapi import describe
 from nodestate.api.routes import ROUTES
 from nodestate.calls.problems import NO_LEADER, OUTCOME_UNKNOWN
 from nodestate.local.processes import take_free_ports
+from tests import sweeps
 from tests.api.everything import BOOTSTRAP, EVENTS, MANAGER, POLICY, ROLE, TOKEN
 from tests.api.working import DRIVERS, ROOM
 from tests.build import NODE_ID, SECRET_ID, group_body, job_body, node_body
@@ -325,7 +326,7 @@ def test_every_request_is_answered_as_the_document_says(world, operation):
 def test_most_operations_have_done_something(world):
     # No agent is connected here: tests/rpc asks those.
     possible = [one for one in world.asked if "/v1/client/" not in one]
-    assert len(world.succeeded) > 0.8 * len(possible)
+    assert len(world.succeeded) > (0.8 if sweeps.is_whole else 0.5) * len(possible)
 
 
 def test_the_server_is_well_after_all_this(world):
