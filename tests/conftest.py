@@ -87,4 +87,5 @@ def pytest_runtest_teardown(item, nextitem):
         gc.collect(1)
     else:
         pytest_collection_finish()
-    collect_unraisable(item.config)
+    if item.config.pluginmanager.has_plugin("unraisableexception"):
+        collect_unraisable(item.config)

@@ -34,6 +34,7 @@ OPTIONS = [
     "-q",
     *("-p", "no:cacheprovider"),
     *("-p", "no:faulthandler"),
+    *("-p", "no:tests.sweeps"),
     *("-p", "no:unraisableexception"),
     *("-p", "no:warnings"),
 ]
