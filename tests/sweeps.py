@@ -25,14 +25,16 @@ def pytest_addoption(parser):
 
 def pytest_configure(config):
     global is_whole  # noqa: PLW0603  test files read it while they are imported
-    is_whole = config.option.all
+    # A failure under `--all` is run again by its name or with `--lf`, and must fail again.
+    is_rerun = config.getoption("lf", False) or any("::" in one for one in config.args)
+    is_whole = config.option.all or is_rerun
     if not is_whole and not config.option.markexpr:
         config.option.markexpr = "not story"
 
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config, items):
-    """Cut after `-k` has chosen, and keep the first case: one that is named always runs."""
+    """Cut after `-k` has chosen, and keep the first case: a choice is never empty."""
     counts, left_out = Counter(), set()
     for item in items:
         if is_whole or not item.get_closest_marker("sweep"):
