@@ -274,11 +274,11 @@ DECLARED: Final[dict[str, "Command"]] = {}
 class Command:
     """Declares a command, as the decorator of its function.
 
-    The function's docstring is the synopsis. Its first parameter is the `Session`, and a
-    second one named `client` gets an open client. The others are the arguments:
-    `node_pool: str` is `<node-pool>`, a default makes it optional, `*node` takes any number,
-    and `Annotated[str, "<file>|-"]` says how the help shows it. The function may be
-    asynchronous, and returns an exit code, or `None` for `EXIT_OK`.
+    The function's docstring is the synopsis. Its first parameter is the `Session`; in an
+    `async` function, a second one named `client` gets an open client. The others are the
+    arguments: `node_pool: str` is `<node-pool>`, a default makes it optional, `*node` takes
+    any number, and `Annotated[str, "<file>|-"]` says how the help shows it. The function
+    returns an exit code, or `None` for `EXIT_OK`.
     """
 
     words: str
