@@ -4,9 +4,8 @@ import asyncio
 
 import pytest
 
-from tests.fakes import settle
 from tests.leader.offices import Office
-from tests.leader.worlds import World
+from tests.leader.worlds import World, started
 
 
 @pytest.fixture
@@ -17,9 +16,7 @@ def world():
 @pytest.fixture
 async def services(world):
     """The services as of a server that leads and is ready to; ended with the test."""
-    services = world.services()
-    task = asyncio.create_task(services.run())
-    await settle()
+    services, task = await started(world)
     yield services
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)

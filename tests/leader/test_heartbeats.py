@@ -26,7 +26,7 @@ from nodestate.model.outcome import (
     Refused,
 )
 from tests.fakes import settle
-from tests.leader.worlds import World, ask, beat, heartbeat_of, start_timers
+from tests.leader.worlds import World, ask, beat, heartbeat_of, start_timers, started
 
 FAILOVER_S = 310.0  # of ServerConfig: TTL 300, grace 10
 OWN_S = 25.0  # TTL 10, half as much again by jitter, grace 10
@@ -87,9 +87,7 @@ async def test_a_renewed_timer_counts_from_its_renewal(world, services, timer):
 async def test_the_ttl_grows_with_the_fleet(world, count, low_s, high_s, jitter):
     world.register(*range(1, count + 1))
     world.ids.jitter_value = jitter
-    services = world.services()
-    task = asyncio.create_task(services.run())
-    await settle()
+    services, task = await started(world)
 
     ttl_s = (await beat(services, 1)).ttl_ns / 1e9
     task.cancel()
@@ -102,9 +100,7 @@ async def test_the_ttl_grows_with_the_fleet(world, count, low_s, high_s, jitter)
 async def test_a_new_leader_gives_every_node_a_full_period(world):
     world.register(1, 2)
     world.register(3, status=NodeStatus.DOWN)
-    services = world.services()
-    task = asyncio.create_task(services.run())
-    await settle()
+    services, task = await started(world)
     assert world.metrics.gauges[EXPECTED]() == 2
 
     for _ in range(40):
@@ -424,9 +420,7 @@ async def test_settings_are_used():
     )
     world = World(config=config)
     world.register(1, 2)
-    services = world.services()
-    task = asyncio.create_task(services.run())
-    await settle()
+    services, task = await started(world)
 
     assert (await beat(services, 1)).ttl_ns == 3_000_000_000
     await world.clock.step(4.25)

@@ -26,7 +26,7 @@ from nodestate.model.outcome import (
     StartTimers,
 )
 from tests.fakes import FakeLeadership, settle
-from tests.leader.worlds import World, ask, beat, heartbeat_of, key_of
+from tests.leader.worlds import World, ask, beat, heartbeat_of, key_of, started
 from tests.planning.works import job
 
 EXPECTED = "nodestate_leader_heartbeats_expected"
@@ -59,13 +59,6 @@ def service_tasks():
 @pytest.fixture
 def follower():
     return World(leadership=FakeLeadership(is_leader=False))
-
-
-async def started(world):
-    services = world.services()
-    task = asyncio.create_task(services.run())
-    await settle()
-    return services, task
 
 
 @pytest.mark.row("HB4")

@@ -1,5 +1,6 @@
 """A leader's surroundings, with time that tests move."""
 
+import asyncio
 import hashlib
 from dataclasses import dataclass, field
 
@@ -35,6 +36,7 @@ from tests.fakes import (
     FakeProposer,
     FakeReplica,
     SequentialIds,
+    settle,
 )
 from tests.planning.rolling import Rolling
 
@@ -191,3 +193,11 @@ async def start_timers(services, *numbers):
     answer = await ask(services, question)
     assert isinstance(answer, TimersAnswer)
     return answer
+
+
+async def started(world):
+    """Run the services of `world`; return them and their task."""
+    services = world.services()
+    task = asyncio.create_task(services.run())
+    await settle()
+    return services, task

@@ -100,6 +100,10 @@ class Server(Interruptible):
             self.compactor.note_applied(1, entry_bytes)
             self.compactor.start_if_due()
 
+    async def apply_and_settle(self, count, entry_bytes=1):
+        self.apply(count, entry_bytes)
+        await settle()
+
     def entries_since(self):
         return self.metrics.gauges["nodestate_replication_snapshot_entries_since"]()
 
@@ -118,8 +122,7 @@ async def test_a_snapshot_is_due_once_more_was_collected_than_is_left(server):
         server.apply(2)
         assert captures(server) == []
         server.compactor.note_collected(count, left_count=5)
-    server.apply(1)
-    await settle()
+    await server.apply_and_settle(1)
 
     server.apply(LIMITS.tail_entries)
     server.compactor.note_collected(5, left_count=5)
@@ -162,35 +165,29 @@ async def test_garbage_during_a_snapshot_brings_no_second_one_at_once(server):
 
 
 async def test_a_snapshot_is_due_after_so_many_entries(server):
-    server.apply(9)
-    await settle()
+    await server.apply_and_settle(9)
     assert server.steps == []
 
-    server.apply(1)
-    await settle()
+    await server.apply_and_settle(1)
 
     assert server.steps == ["capture 10", "write 10", "compact 7", "prune"]
 
 
 async def test_or_after_so_many_bytes(server):
-    server.apply(2, entry_bytes=400)
-    await settle()
+    await server.apply_and_settle(2, entry_bytes=400)
     assert server.steps == []
 
-    server.apply(1, entry_bytes=400)
-    await settle()
+    await server.apply_and_settle(1, entry_bytes=400)
 
     assert "write 3" in server.steps
 
 
 async def test_a_large_state_waits_until_the_log_has_half_its_size(server):
     server.state_bytes = 6000
-    server.apply(7, entry_bytes=400)
-    await settle()
+    await server.apply_and_settle(7, entry_bytes=400)
     assert server.steps == []
 
-    server.apply(1, entry_bytes=400)
-    await settle()
+    await server.apply_and_settle(1, entry_bytes=400)
 
     assert "write 8" in server.steps
 
@@ -226,16 +223,14 @@ async def test_new_allocations_do_not_raise_the_limit_on_entries(server):
 
 async def test_of_large_entries_fewer_are_kept(server):
     server.index = 9
-    server.apply(1, entry_bytes=8 << 20)
-    await settle()
+    await server.apply_and_settle(1, entry_bytes=8 << 20)
 
     assert "compact 9" in server.steps
 
 
 async def test_the_log_lets_go_only_once_the_snapshot_is_durable(server):
     durable = server.hold("write")
-    server.apply(10)
-    await settle()
+    await server.apply_and_settle(10)
     assert server.steps == ["capture 10", "write 10"]
 
     durable.set()
@@ -246,8 +241,7 @@ async def test_the_log_lets_go_only_once_the_snapshot_is_durable(server):
 
 async def test_no_snapshot_counts_before_the_events_up_to_it_are_durable(server):
     server.events_are_durable.clear()
-    server.apply(10)
-    await settle()
+    await server.apply_and_settle(10)
     assert server.events_saved == [10]
     assert server.steps == ["capture 10"]
 
@@ -260,10 +254,8 @@ async def test_no_snapshot_counts_before_the_events_up_to_it_are_durable(server)
 async def test_one_snapshot_at_a_time_and_none_while_the_log_lets_go(server):
     for action in ("write", "compact", "prune"):
         released = server.hold(action)
-        server.apply(25)
-        await settle()
-        server.apply(25)
-        await settle()
+        await server.apply_and_settle(25)
+        await server.apply_and_settle(25)
 
         held = [step for step in server.steps if step.startswith("capture")]
         assert len(held) == 1
@@ -278,17 +270,14 @@ async def test_one_snapshot_at_a_time_and_none_while_the_log_lets_go(server):
 async def test_what_was_applied_meanwhile_counts_for_the_next_one(server):
     durable = server.hold("write")
     server.apply(10, entry_bytes=10)
-    server.apply(7, entry_bytes=10)
-    await settle()
+    await server.apply_and_settle(7, entry_bytes=10)
     durable.set()
     await settle()
 
     assert server.entries_since() == 7
-    server.apply(2)
-    await settle()
+    await server.apply_and_settle(2)
     assert "write 19" not in server.steps
-    server.apply(1)
-    await settle()
+    await server.apply_and_settle(1)
     assert "write 20" in server.steps
 
 
@@ -296,37 +285,31 @@ async def test_what_cannot_be_captured_now_is_captured_later(server):
     server.is_ready = False
     server.apply(12)
     server.is_ready = True
-    server.apply(1)
-    await settle()
+    await server.apply_and_settle(1)
 
     assert server.steps[0] == "capture 13"
 
 
 async def test_entries_that_a_follower_will_ask_for_are_kept(server):
     server.oldest_in_use = 3
-    server.apply(10)
-    await settle()
+    await server.apply_and_settle(10)
     assert "compact 4" in server.steps
 
     server.oldest_in_use = 10
-    server.apply(10)
-    await settle()
+    await server.apply_and_settle(10)
     assert "compact 11" in server.steps
 
     server.oldest_in_use = 29
-    server.apply(10)
-    await settle()
+    await server.apply_and_settle(10)
     assert "compact 27" in server.steps
 
 
 async def test_snapshots_that_are_on_their_way_are_kept_longer(server):
-    server.apply(10)
-    await settle()
+    await server.apply_and_settle(10)
     assert server.keep == KEPT
 
     server.oldest_in_use = 10
-    server.apply(10)
-    await settle()
+    await server.apply_and_settle(10)
 
     assert server.keep == KEPT_IN_USE
 
@@ -334,8 +317,7 @@ async def test_snapshots_that_are_on_their_way_are_kept_longer(server):
 @pytest.mark.parametrize("error", [JournalError("disk full"), SnapshotError("rotten")])
 async def test_a_failed_snapshot_leaves_the_log_alone(server, error):
     server.fail("write", error)
-    server.apply(10)
-    await settle()
+    await server.apply_and_settle(10)
 
     assert server.steps == ["capture 10", "write 10"]
     assert server.entries_since() == 10
@@ -345,8 +327,7 @@ async def test_a_failed_snapshot_leaves_the_log_alone(server, error):
 
 async def test_it_is_tried_again_ever_more_seldom_and_logged_once(server):
     server.fail("write", JournalError("disk full"))
-    server.apply(10)
-    await settle()
+    await server.apply_and_settle(10)
     tried_at_s, began_s = [], server.clock.monotonic_s()
     count = server.steps.count("write 10")
     for _ in range(400):
@@ -372,8 +353,7 @@ async def test_it_is_tried_again_ever_more_seldom_and_logged_once(server):
     assert server.steps[-3:] == ["write 10", "compact 7", "prune"]
 
     server.fail("write", JournalError("disk full again"))
-    server.apply(10)
-    await settle()
+    await server.apply_and_settle(10)
     await server.clock.step(BACKOFF_S_MIN)
     server.compactor.start_if_due()
     await settle()
@@ -383,8 +363,7 @@ async def test_it_is_tried_again_ever_more_seldom_and_logged_once(server):
 
 async def test_a_log_that_cannot_let_go_stops_the_server(server):
     server.fail("compact", JournalError("cannot remove"))
-    server.apply(10)
-    await settle()
+    await server.apply_and_settle(10)
 
     (task,) = server.tasks
     assert isinstance(task.exception(), JournalError)
@@ -392,10 +371,8 @@ async def test_a_log_that_cannot_let_go_stops_the_server(server):
 
 async def test_an_old_snapshot_that_cannot_be_removed_does_not(server):
     server.fail("prune", JournalError("cannot remove"))
-    server.apply(20)
-    await settle()
-    server.apply(10)
-    await settle()
+    await server.apply_and_settle(20)
+    await server.apply_and_settle(10)
 
     assert server.steps.count("prune") == 2
     assert server.logger.lines.count("old snapshots cannot be removed") == 2
@@ -451,8 +428,7 @@ async def test_an_operator_is_told_why_not(server):
 
 async def test_an_operator_need_not_wait_for_the_back_off(server):
     server.fail("write", JournalError("disk full"))
-    server.apply(10)
-    await settle()
+    await server.apply_and_settle(10)
     server.before.clear()
 
     assert await server.compactor.write_now() == snapshot(10)
@@ -472,8 +448,7 @@ async def test_an_operator_is_told_that_the_server_stops(server):
 async def test_after_a_snapshot_from_elsewhere_counting_begins_anew(server):
     server.apply(9)
     server.compactor.note_installed()
-    server.apply(9)
-    await settle()
+    await server.apply_and_settle(9)
 
     assert server.steps == []
     assert server.entries_since() == 9
@@ -482,8 +457,7 @@ async def test_after_a_snapshot_from_elsewhere_counting_begins_anew(server):
 async def test_a_snapshot_that_an_installed_one_overtook_counts_for_nothing(server):
     durable = server.hold("write")
     server.apply(10)
-    server.apply(3)
-    await settle()
+    await server.apply_and_settle(3)
     server.compactor.note_installed()
     server.apply(2)
     durable.set()
