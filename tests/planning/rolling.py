@@ -1,8 +1,10 @@
 """A cluster with a deployment watcher, and jobs that have an update block."""
 
+from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from nodestate.fsm.availability import health_of, is_available, is_canary
+from nodestate.fsm.capacity import claim_of, takes_room
 from nodestate.model.allocation import DeploymentStatus
 from nodestate.model.command import AdvanceDeployments, RaiseVersion
 from nodestate.model.job import DEFAULT_UPDATE
@@ -10,6 +12,7 @@ from nodestate.model.node import NodeStatus
 from nodestate.model.versions import LATEST_VERSION
 from nodestate.planning.deployments import plan_deployments, view_deployment
 from nodestate.planning.garbage import ANY_AGE, plan_garbage
+from nodestate.planning.scheduling import Scheduling
 from tests.planning.clusters import JOB, Cluster, roomy
 from tests.planning.works import SECOND_NS, group, job, with_command
 from tests.steps import finish
@@ -126,3 +129,32 @@ def updating(count=4, **update):
     cluster = running(service("old", count, **update))
     cluster.register(service("new", count, **update)).lead()
     return cluster
+
+
+# A job's name, how much it asks for, its count, and whether the agents obey.
+STALE_STEPS = st.lists(
+    st.tuples(
+        st.sampled_from("abc"), st.integers(1, 2), st.integers(0, 2), st.booleans()
+    ),
+    max_size=6,
+)
+
+
+def plan_then_apply(cluster, stale):
+    """Return plans for what is pending, made before the `stale` plans are applied."""
+    plans = [cluster.plan(Scheduling(one), one) for one in cluster.pending()]
+    for command in filter(None, stale):
+        cluster.apply(command)
+    return plans
+
+
+def check_holders(cluster, units_of):
+    """Check that only a successor shares a core or device; return all that are held."""
+    holders = {}
+    for one in filter(takes_room, cluster.state.allocations.values()):
+        for unit in units_of(claim_of(one.allocated_resources)):
+            if unit in holders:
+                assert holders[unit].is_server_terminal
+                assert one.previous_allocation == holders[unit].id
+            holders[unit] = one
+    return set(holders)

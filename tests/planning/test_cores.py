@@ -1,17 +1,16 @@
 """Whole cores, and memory beyond what is reserved."""
 
 import pytest
-from hypothesis import given, settings, strategies as st
+from hypothesis import given, settings
 from msgspec.structs import replace
 
-from nodestate.fsm.capacity import claim_of, takes_room
 from nodestate.jobspec.defaults import complete_job
 from nodestate.model.job import JobKey
 from nodestate.model.node import REVISION, CpuResources, ReservedResources
 from nodestate.model.settings import SchedulerSettings
 from nodestate.planning.scheduling import Scheduling
 from tests.planning.clusters import roomy
-from tests.planning.rolling import Rolling
+from tests.planning.rolling import STALE_STEPS, Rolling, check_holders, plan_then_apply
 
 OTHER = JobKey(("default", "other"))
 
@@ -142,33 +141,16 @@ def test_a_stale_plan_is_refused_a_core_that_was_taken_since():
 
 
 @settings(max_examples=30)
-@given(
-    st.lists(
-        st.tuples(
-            st.sampled_from("abc"), st.integers(1, 2), st.integers(0, 2), st.booleans()
-        ),
-        max_size=6,
-    )
-)
+@given(STALE_STEPS)
 def test_only_a_successor_shares_a_core_under_stale_plans(steps):
     cluster, stale = running(node=machine(kept=[3])), []
     for name, cores, count, is_obeyed in steps:
         cluster.register(job(name, cores=(cores,), count=count))
-        late = stale
-        stale = [cluster.plan(Scheduling(one), one) for one in cluster.pending()]
-        for command in filter(None, late):
-            cluster.apply(command)
+        stale = plan_then_apply(cluster, stale)
         if is_obeyed:
             cluster.obey()
 
-        holders = {}
-        for one in filter(takes_room, cluster.state.allocations.values()):
-            for core in claim_of(one.allocated_resources).cores:
-                assert core != 3
-                if core in holders:
-                    assert holders[core].is_server_terminal
-                    assert one.previous_allocation == holders[core].id
-                holders[core] = one
+        assert 3 not in check_holders(cluster, lambda claim: claim.cores)
 
 
 @pytest.mark.parametrize(("is_on", "memory_max_mb"), [(True, 99_999), (False, 0)])

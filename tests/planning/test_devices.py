@@ -4,11 +4,11 @@ import math
 
 import msgspec
 import pytest
-from hypothesis import given, settings, strategies as st
+from hypothesis import given, settings
 from msgspec.structs import replace
 
 from nodestate.agents.devices import parse_device, registered_devices
-from nodestate.fsm.capacity import claim_of, takes_room
+from nodestate.fsm.capacity import claim_of
 from nodestate.jobspec.defaults import complete_job
 from nodestate.model.allocation import devices_of
 from nodestate.model.command import RaiseVersion
@@ -22,7 +22,7 @@ from nodestate.planning.scheduling import Scheduling
 from tests.build import allocated
 from tests.planning.clusters import roomy
 from tests.planning.fleets import selection_of
-from tests.planning.rolling import Rolling
+from tests.planning.rolling import STALE_STEPS, Rolling, check_holders, plan_then_apply
 from tests.planning.test_preview import HOUR, fates
 from tests.steps import finish
 
@@ -376,31 +376,15 @@ def test_missing_devices_are_told_before_a_missing_feature():
 
 
 @settings(max_examples=30)
-@given(
-    st.lists(
-        st.tuples(
-            st.sampled_from("abc"), st.integers(1, 2), st.integers(0, 2), st.booleans()
-        ),
-        max_size=6,
-    )
-)
+@given(STALE_STEPS)
 def test_only_a_successor_shares_an_instance_under_stale_plans(steps):
     cluster = running(nodes=[machine("nvidia/gpu/T4,count=4", sick=["1"])])
     stale = []
     for name, asked, count, is_obeyed in steps:
         cluster.register(job(ask(count=asked), id_=name, count=count))
-        late = stale
-        stale = [cluster.plan(Scheduling(one), one) for one in cluster.pending()]
-        for command in filter(None, late):
-            cluster.apply(command)
+        stale = plan_then_apply(cluster, stale)
         if is_obeyed:
             cluster.obey()
 
-        holders = {}
-        for one in filter(takes_room, cluster.state.allocations.values()):
-            for *_, id_ in claim_of(one.allocated_resources).devices:
-                assert id_ != "1"
-                if id_ in holders:
-                    assert holders[id_].is_server_terminal
-                    assert one.previous_allocation == holders[id_].id
-                holders[id_] = one
+        held = check_holders(cluster, lambda claim: [one[-1] for one in claim.devices])
+        assert "1" not in held
