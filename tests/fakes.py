@@ -516,3 +516,10 @@ class FakeMetrics:
 class Terminal(io.StringIO):
     def isatty(self):
         return True
+
+
+class Uncopied(dict):
+    """A table that fails the test if it is copied as a whole."""
+
+    def copy(self):
+        raise AssertionError("the whole table is copied")

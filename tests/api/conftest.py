@@ -46,7 +46,7 @@ from nodestate.model.versions import LATEST_VERSION
 from nodestate.ports import ServerAddress
 from nodestate.storage.snapshots import DiskUpload
 from nodestate.testing.simulated.disk import MemoryDisk
-from tests.build import NODE_ID, SECRET_ID, node_body
+from tests.build import NODE_ID, SECRET_ID, group_body, node_body
 from tests.fakes import (
     FakeAdmin,
     FakeClock,
@@ -441,3 +441,12 @@ def heartbeat_answer(api, asked):
     is_alive = command.status is not NodeStatus.DOWN
     is_accepted = isinstance(outcome, Accepted)
     return HeartbeatAnswer(outcome, TTL_NS if is_accepted and is_alive else 0)
+
+
+@pytest.fixture
+async def working(api):
+    """A node that runs two allocations of `web`, as far as the servers know."""
+    from tests.api.working import run_job  # noqa: PLC0415  as above
+
+    await run_job(api, TaskGroups=[group_body(Count=2)])
+    return api

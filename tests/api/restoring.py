@@ -9,9 +9,9 @@ from nodestate.storage.snapshot_format import SnapshotEncoder, SnapshotMeta
 SNAPSHOT = "/v1/operator/snapshot"
 
 
-def file_of(pieces):
+def file_of(pieces, meta=None):
     encoder = SnapshotEncoder()
-    opening = encoder.opening(SnapshotMeta(index=70, term=3))
+    opening = encoder.opening(meta or SnapshotMeta(index=70, term=3))
     frames = [encoder.frame([piece]) for piece in pieces]
     return b"".join([opening, *frames, encoder.footer()])
 

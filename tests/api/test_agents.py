@@ -28,11 +28,10 @@ from tests.api.working import (
     add_node,
     evaluations,
     placed,
-    run_job,
     schedule,
     submit,
 )
-from tests.build import group_body, node_body
+from tests.build import node_body
 from tests.conformance.rows import case, rows
 
 # What agents send: the rows N and NE, as changed on purpose.
@@ -505,13 +504,6 @@ async def test_events_without_proof_are_refused(api, node_id, secret, status):
 # What agents report of their allocations: the rules of who may say what.
 
 PATH = f"{NODE_PATH}/allocations"
-
-
-@pytest.fixture
-async def working(api):
-    """A node that runs two allocations of `web`, as far as the servers know."""
-    await run_job(api, TaskGroups=[group_body(Count=2)])
-    return api
 
 
 def said(id_, status="running", **fields):

@@ -30,13 +30,6 @@ from tests.conformance.rows import case, rows
 NODE_LIST = f"{NODE_PATH}/allocations"
 
 
-@pytest.fixture
-async def working(api):
-    """A node that runs two allocations of `web`, as far as the servers know."""
-    await run_job(api, TaskGroups=[group_body(Count=2)])
-    return api
-
-
 async def test_a_long_list_of_a_node_is_encoded_while_it_is_sent(working, monkeypatch):
     whole = await working.get(NODE_LIST)
     monkeypatch.setattr(routes, "WHOLE_LIST_BYTES_MAX", 1)

@@ -9,11 +9,12 @@ from nodestate.api.endpoints.jobs import parse_token
 from nodestate.api.lists import Lists, Selection
 from nodestate.api.views import JOBS, JobRow
 from nodestate.fsm.state import State
-from nodestate.model.job import Job, JobKey
+from nodestate.model.job import Job
 from tests.api.conftest import NODE_ID
 from tests.api.guarding import KINDS, told
 from tests.api.working import add_node, evaluations, report, run_job, schedule, submit
 from tests.build import group_body, job_body
+from tests.fakes import Uncopied
 
 READS = ("", "/allocations", "/evaluations", "/summary", "/versions")
 
@@ -510,10 +511,6 @@ async def test_pages_lead_back_from_the_last_to_the_first(api):
 
 
 async def test_a_short_page_copies_no_more_than_it_has(api):
-    class Uncopied(dict[JobKey, Job]):
-        def copy(self):
-            raise AssertionError("all jobs are copied")
-
     state = api.replica.state()
     for number in range(300):
         state.put(State.jobs, Job(id=f"{number:03}", name="web"))

@@ -36,7 +36,7 @@ from tests.api.guarding import IN_TEAM, KINDS, guard, told
 from tests.api.working import run_job, schedule, submit
 from tests.build import node_body
 from tests.conformance.rows import rows
-from tests.fakes import FakeClock
+from tests.fakes import FakeClock, Uncopied
 from tests.fsm.acls import (
     new_token,
     put_policies,
@@ -353,10 +353,6 @@ async def test_a_list_is_of_one_moment_though_others_have_their_turn():
 
 
 async def test_a_short_page_copies_no_more_than_it_has():
-    class Uncopied(dict[str, Evaluation]):
-        def copy(self):
-            raise AssertionError("all are copied")
-
     state = state_of(*range(1000))
     state.evaluations = Uncopied(state.evaluations)
 

@@ -11,6 +11,7 @@ from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
 from tests.api.guarding import told
 from tests.build import node_body
 from tests.conformance.rows import case, rows
+from tests.fakes import Uncopied
 
 ZEROS = {"EvalCreateIndex": 0, "EvalIDs": None, "Index": 0, "NodeModifyIndex": 0}
 LOOKUP = "node lookup failed: index error: "
@@ -593,10 +594,6 @@ async def test_a_node_event_in_the_body_is_refused(api):
 
 
 async def test_a_short_page_copies_no_more_than_it_has(api):
-    class Uncopied(dict[NodeKey, Node]):
-        def copy(self):
-            raise AssertionError("all nodes are copied")
-
     state = api.replica.state()
     for number in range(300):
         key = NodeKey(f"{number:032x}")

@@ -12,7 +12,10 @@ from nodestate.cli.main import execute
 from nodestate.cli.session import Session
 from nodestate.cli.terminal import Console
 from nodestate.local.processes import take_free_ports
-from tests.api.conftest import running_api
+from tests.api.conftest import (
+    running_api,
+    site,  # noqa: F401  a fixture
+)
 from tests.scripted_server import scripted_server
 
 NOW_NS = 1_700_000_000_000_000_000  # 2023-11-14T22:13:20Z

@@ -16,7 +16,7 @@ from nodestate.cli.terminal import Console
 from nodestate.fsm.state import State
 from nodestate.wire.work import Allocation, JobStub
 from tests.api.conftest import NODE_ID, OTHER_ID
-from tests.api.leading import BROKEN, running_site, service
+from tests.api.leading import BROKEN, service
 from tests.api.working import DRIVERS, ROOM, submit
 from tests.build import job_body
 from tests.cli.conftest import CountingIds, Ran, StoppedClock, cells, typed_in
@@ -25,12 +25,6 @@ from tests.fakes import Terminal
 RESUME = "nodestate operator scheduler set-config -pause-eval-broker=false"
 NO_PROGRAM = {"Type": "Driver Failure", "DisplayMessage": "no /bin/nosuch"}
 PRINT = job_body("print", Type="batch", ParameterizedJob={})
-
-
-@pytest.fixture
-async def site():
-    async with running_site() as running:
-        yield running
 
 
 def start(site, line, job=None, *, out=None, err=None):

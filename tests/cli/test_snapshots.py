@@ -21,10 +21,11 @@ from nodestate.raft.members import (
     encode_image,
 )
 from nodestate.raft.messages import Formation
-from nodestate.storage.snapshot_format import SnapshotEncoder, SnapshotMeta
-from tests.api.restoring import digest_of
+from nodestate.storage.snapshot_format import SnapshotMeta
+from tests.api.restoring import digest_of, file_of
 from tests.cli.conftest import run_command
 from tests.fsm.images import encode_state
+from tests.fsm.saving import pieces_of
 from tests.fsm.states import full_state
 from tests.scripted_server import Answer
 
@@ -45,14 +46,7 @@ META = SnapshotMeta(
 
 
 def snapshot_bytes(state, meta=META):
-    return file_bytes([piece for piece in encode_pieces(state) if piece], meta)
-
-
-def file_bytes(pieces, meta=META):
-    encoder = SnapshotEncoder()
-    opening = encoder.opening(meta)
-    frames = [encoder.frame([piece]) for piece in pieces]
-    return b"".join([opening, *frames, encoder.footer()])
+    return file_of(pieces_of(state), meta)
 
 
 @pytest.fixture
@@ -107,7 +101,7 @@ def test_a_file_that_lacks_its_end_is_refused(path):
 def test_records_that_no_server_would_take_are_refused(tmp_path):
     """Right checksums are not enough: what is in it has to be a state."""
     path = tmp_path / "part.snap"
-    path.write_bytes(file_bytes(list(encode_pieces(full_state()))[:3]))
+    path.write_bytes(file_of(list(encode_pieces(full_state()))[:3], META))
 
     with pytest.raises(SnapshotError, match="records"):
         read_snapshot_file(path)

@@ -3,7 +3,10 @@
 import pytest
 
 from nodestate.client import ONCE, Client
-from tests.api.conftest import skip  # noqa: F401  a fixture
+from tests.api.conftest import (
+    site,  # noqa: F401  a fixture
+    skip,  # noqa: F401  a fixture
+)
 from tests.scripted_server import raw_server, scripted_server
 
 

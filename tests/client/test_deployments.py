@@ -6,15 +6,9 @@ import pytest
 
 from nodestate.client import Client, SyncClient
 from nodestate.errors import ResponseError
-from tests.api.leading import BROKEN, running_site, service
+from tests.api.leading import BROKEN, service
 
 BOUNDS = {"Min": 1, "Max": 6, "Policy": {"cooldown": "1m"}}
-
-
-@pytest.fixture
-async def site():
-    async with running_site() as running:
-        yield running
 
 
 @pytest.fixture

@@ -32,8 +32,9 @@ from nodestate.replication import backups as schedule
 from nodestate.replication.backups import RETRY_S, Backups
 from nodestate.sealing import unseal
 from nodestate.storage import backups as directory
+from tests.api.restoring import file_of
 from tests.cli.conftest import run_command
-from tests.cli.test_snapshots import META, file_bytes
+from tests.cli.test_snapshots import META
 from tests.cluster.running import STEADY
 from tests.test_server import QUICK, STARTED_S_MAX, RunningServer, quick_config
 from tests.waiting import soon
@@ -142,7 +143,7 @@ async def test_no_file_of_an_operator_another_server_or_cluster_is_removed(rig):
     text.write_text("no snapshot")
     link.symlink_to(f"{first}.keep")
     meta = replace(META, index=read_snapshot_file(first).meta.index)
-    foreign.write_bytes(file_bytes([], meta))
+    foreign.write_bytes(file_of([], meta))
     os.mkfifo(pipe)
     others = set(rig.files()) - {first}
 
