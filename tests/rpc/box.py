@@ -1,8 +1,10 @@
 """Real agents of Nomad 1.6.3, in a box: only loopback, no cgroups, and no process survives it."""
 
 import json
+import os
 import subprocess
 import sys
+from contextlib import suppress
 
 import pytest
 
@@ -150,3 +152,16 @@ def with_tls(directory):
       key_file = "{client[1]}"
     }}"""
     return settings, block
+
+
+def watch_terminal(own):
+    """Return a function that says whether a terminal has shown a text by now."""
+    shown = bytearray()
+    os.set_blocking(own, False)
+
+    def shows(text):
+        with suppress(BlockingIOError):
+            shown.extend(os.read(own, 4096))
+        return text in shown
+
+    return shows

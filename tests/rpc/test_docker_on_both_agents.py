@@ -7,13 +7,12 @@ import subprocess
 import sys
 import termios
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from itertools import product
 
 import pytest
 
 from cluster.bench.nomad import ENVIRONMENT, NOMAD
-from tests.rpc.box import WAIT_S_MAX, nomad
+from tests.rpc.box import WAIT_S_MAX, nomad, watch_terminal
 from tests.rpc.docker import IMAGE, INFRA_IMAGE, Docker, busybox_archive
 from tests.rpc.registry import PASSWORD, USER, serve_image
 from tests.rpc.test_real_stories import ask, job, running_site
@@ -190,13 +189,7 @@ def use_pipes_and_a_terminal(site, program, web):
     shell = start_exec(
         site, program, web, "sh", "-c", text, stdin=terminal, stdout=terminal
     )
-    shown = bytearray()
-    os.set_blocking(own, False)
-
-    def shows(text):
-        with suppress(BlockingIOError):
-            shown.extend(os.read(own, 4096))
-        return text in shown
+    shows = watch_terminal(own)
 
     until(lambda: shows(b"is 40 100"))
     termios.tcsetwinsize(terminal, (50, 120))

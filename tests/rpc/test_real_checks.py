@@ -8,7 +8,6 @@ import os
 import subprocess
 import sys
 import termios
-from contextlib import suppress
 
 import pytest
 
@@ -16,7 +15,7 @@ from cluster.bench.nomad import ENVIRONMENT, NOMAD
 from nodestate.agents.host.checks import check_id
 from nodestate.jobspec.blocks import ServiceCheck
 from nodestate.testing import running_cluster
-from tests.rpc.box import Agent, nomad, open_agents_ports, play_in_box
+from tests.rpc.box import Agent, nomad, open_agents_ports, play_in_box, watch_terminal
 from tests.rpc.test_real_stories import ask
 from tests.waiting import until
 
@@ -82,13 +81,7 @@ def use_a_shell(url, program, job_id):
         stdin=terminal,
         stdout=terminal,
     )
-    shown = bytearray()
-    os.set_blocking(own, False)
-
-    def shows(text):
-        with suppress(BlockingIOError):
-            shown.extend(os.read(own, 4096))
-        return text in shown
+    shows = watch_terminal(own)
 
     until(lambda: shows(b"# "))
     os.write(own, b"echo $NOMAD_TASK_NAME $(stty size); exit 7\r")
