@@ -200,7 +200,7 @@ def surroundings_of(page, directory):
         }
 
 
-@pytest.mark.slow
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "page",
     [

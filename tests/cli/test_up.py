@@ -112,7 +112,7 @@ def test_without_a_cluster_nothing_is_killed():
     assert f"No cluster of 'nodestate up' runs at 127.0.0.1:{port}" in ran.err
 
 
-@pytest.mark.slow
+@pytest.mark.story
 @pytest.mark.unforked
 def test_a_lone_server_is_healed_and_no_process_outlives_a_killed_up(tmp_path):
     with running_up(tmp_path, "-servers=1", "-node", "-data-dir=kept") as up:

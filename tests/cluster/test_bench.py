@@ -278,7 +278,6 @@ def measure(monkeypatch, tmp_path):
     return run
 
 
-@pytest.mark.slow
 @pytest.mark.story
 def test_acls_are_measured(measure):
     once = {"ACL_STARTS_QUICK": 1, "ACL_ROUNDS": 1, "ROLES": ["follower"]}
@@ -300,7 +299,6 @@ def test_events_are_measured(measure):
     assert found["event_watchers_last"] > 0
 
 
-@pytest.mark.slow
 @pytest.mark.story
 def test_a_rolling_restart_is_measured(measure):
     found = measure("rolling", operations, ROLLING_NODES=2, WRITERS=1, CALM_S=0)
@@ -310,7 +308,6 @@ def test_a_rolling_restart_is_measured(measure):
     )
 
 
-@pytest.mark.slow
 @pytest.mark.story
 def test_scale_is_measured(measure):
     found = measure("scale", operations, SCALE_NODES=100, REST_S=0, WATCHED_S=0.1)
@@ -372,7 +369,6 @@ def test_work_is_measured(measure):
     assert found["work_memory_after"] > 10
 
 
-@pytest.mark.slow
 @pytest.mark.story
 def test_every_step_of_scheduling_is_measured(measure):
     flags = ("--scale=0.01", "--limit=60", "--slices")

@@ -163,7 +163,6 @@ def test_both_systems_get_their_default_ttls(monkeypatch):
     ]
 
 
-@pytest.mark.slow
 @pytest.mark.story
 def test_a_fleet_is_measured(measure, monkeypatch):  # noqa: F811  the fixture
     quick = {"heartbeat_ttl_s_min": 0.2, "heartbeat_grace_s": 600.0}

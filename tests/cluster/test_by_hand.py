@@ -144,7 +144,7 @@ def test_a_server_that_does_not_start_is_reported_with_its_log(terminal):
     assert "propose_timeout_s" in terminal.output()
 
 
-@pytest.mark.slow
+@pytest.mark.story
 @pytest.mark.unforked
 def test_down_also_stops_a_server_that_was_started_by_hand(terminal):
     server = ServerProcess(terminal.servers[0])

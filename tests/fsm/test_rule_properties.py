@@ -28,7 +28,7 @@ from nodestate.model.node import compute_class
 from nodestate.model.node_rule import Action, Budget, Relapses, Repair, Standing
 from nodestate.model.versions import LATEST_VERSION
 from nodestate.planning.node_rules import standing_command, step_command
-from tests import build
+from tests import build, sweeps
 from tests.build import SECOND_NS, key
 from tests.fsm import entries, invariants, work
 from tests.fsm.entries import SEED, START_NS
@@ -228,10 +228,11 @@ def play(seed):
     return player.counts
 
 
+@pytest.mark.sweep
 def test_rules_keep_their_promises_on_every_replica():
-    counts = sum(map(play, range(30)), Counter())
+    counts = sum(map(play, sweeps.sliced(range(30))), Counter())
 
-    assert counts["nodes closed by rules"] > 100
+    assert counts["nodes closed by rules"] > (100 if sweeps.is_whole else 0)
     for what in (
         "nodes opened by rules",
         "nodes opened by hand",
@@ -240,7 +241,7 @@ def test_rules_keep_their_promises_on_every_replica():
         "repairs dispatched",
         "relapses",
     ):
-        assert counts[what] > 0, what
+        assert counts[what] > 0 or not sweeps.is_whole, what
 
 
 @pytest.mark.sweep

@@ -12,6 +12,7 @@ import pytest
 
 from nodestate.hcl.functions import FUNCTIONS
 from nodestate.hcl.syntax import HclError
+from tests import sweeps
 from tests.jobspec.reading import FILES, evaluated, read, task_with
 
 
@@ -145,16 +146,18 @@ for name, text in json.load(sys.stdin).items():
 """
 
 
-@pytest.mark.slow
+@pytest.mark.sweep
 def test_too_much_ends_at_a_limit_within_caps_on_memory_and_time():
+    tried = dict(sweeps.sliced(list(TOO_MUCH.items())))
+
     said = subprocess.check_output(
         [sys.executable, "-c", CAPPED],
-        input=json.dumps(TOO_MUCH),
+        input=json.dumps(tried),
         text=True,
         cwd=FILES.parents[2],
     )
 
-    assert said.splitlines() == [f"{name}: LimitError" for name in TOO_MUCH]
+    assert said.splitlines() == [f"{name}: LimitError" for name in tried]
 
 
 def test_a_job_of_hundreds_of_groups_is_within_the_limits():

@@ -243,7 +243,6 @@ def no_task_restarts(directory):
     assert "Traceback" not in machine.log.read_text()
 
 
-@pytest.mark.slow
 @pytest.mark.story
 def test_no_task_restarts_in_an_upgrade_and_a_storm_of_kills(play_with_docker):
     play_with_docker(no_task_restarts, wait_s_max=600 + 10 * KILLS)

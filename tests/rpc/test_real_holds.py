@@ -77,7 +77,6 @@ def a_roll_restarts_each_agent_once_its_work_has_left(directory):
         until(lambda: len(sleeping(1000)) == 2)
 
 
-@pytest.mark.slow
 @pytest.mark.story
 @pytest.mark.parametrize(
     "story",

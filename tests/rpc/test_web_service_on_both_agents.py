@@ -210,7 +210,6 @@ def the_life_of_a_web_service(directory):
     assert "Traceback" not in (directory / "ours.log").read_text()
 
 
-@pytest.mark.slow
 @pytest.mark.story
 def test_a_web_service_is_restarted_reverted_and_drained(play_with_docker):
     if not TRAEFIK.exists():

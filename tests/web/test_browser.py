@@ -477,6 +477,7 @@ def test_nodes_are_read_from_a_server_that_knows_no_conditions(server, page):
 # Failing servers
 
 
+@pytest.mark.story
 def test_a_drain_is_previewed_and_followed_while_the_leader_dies(page):
     with running_cluster(3) as cluster:
         (drained,) = cluster.run_agents(1, speed=100).node_ids
@@ -1095,6 +1096,7 @@ def test_a_token_is_asked_for_and_offered_only_what_it_may_do(page):
 # Looks
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("viewport", "scheme", "others"), [(DESKTOP, "light", 0), (PHONE, "dark", 20)]
 )
