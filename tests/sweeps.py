@@ -1,4 +1,4 @@
-"""Sweeps try one rule on many inputs. Without `--all`, a fixed tenth of the inputs is tried.
+"""Sweeps try one rule on many inputs. Without `--all`, every eleventh input is tried.
 
 The mark `sweep` cuts a test's parameters, or else the examples that hypothesis draws. A test
 that loops over its inputs itself passes them through `sliced`.
@@ -10,7 +10,8 @@ from collections import Counter
 import pytest
 from hypothesis import settings
 
-STEP = 10
+STEP = 11
+"""A prime: a step of ten would meet only even seeds, or one value of a parameter."""
 is_whole = False
 """Only a whole sweep has to come across every rare event."""
 
