@@ -56,13 +56,6 @@ class Agent:
         """Return the node as soon as it is as asked for."""
         return read_until(self.read, condition)
 
-    def stub(self, parameters=""):
-        """Return the node as the list shows it."""
-        path = f"/v1/nodes?prefix={self.id}{parameters}"
-        (stub,) = self.server.get(path).json
-        assert stub["ID"] == self.id
-        return dict(stub)
-
     def messages(self):
         """Return the texts of its events, oldest first."""
         return [event["Message"] for event in self.read()["Events"]]

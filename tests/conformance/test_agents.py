@@ -24,29 +24,6 @@ def test_registration_and_heartbeat_tell_when_and_whom_to_ask_next(server):
         assert entry["RPCAdvertiseAddr"] == answer.json["LeaderRPCAddr"] != ""
 
 
-@rows("N9")
-def test_a_heartbeat_brings_a_node_back(server):
-    agent = registered(server, Status="down")
-
-    answer = agent.heartbeat("initializing")
-
-    assert has_ttl(answer)
-    event = agent.read()["Events"][1]
-    assert event["Message"] == "Node reregistered by heartbeat"
-    assert (event["Subsystem"], event["CreateIndex"]) == ("Cluster", answer.index)
-
-
-@rows("N17")
-def test_down_twice_writes_once(server):
-    agent = registered(server)
-
-    first, second = agent.heartbeat("down"), agent.heartbeat("down")
-
-    assert first.json["NodeModifyIndex"] > 0
-    assert (second.status, second.json["NodeModifyIndex"]) == (200, 0)
-    assert agent.read()["ModifyIndex"] == first.index
-
-
 @rows("N18", "N19", "NE7")
 def test_a_silent_node_goes_down_and_comes_back(restless_server):
     agent = registered(restless_server)

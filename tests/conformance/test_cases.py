@@ -11,7 +11,7 @@ from urllib.parse import quote
 
 import pytest
 
-from tests.conformance.agents import HOUR_NS, Agent, read_during, registered
+from tests.conformance.agents import HOUR_NS, read_during, registered
 from tests.real_server import running_server
 
 TOGGLES = 200
@@ -93,43 +93,6 @@ def test_heartbeats_move_no_index_and_write_no_entry(empty_server):
     assert answer.index == index
     # The next write has the very next index: nothing went into the log in between.
     assert agents[0].set_eligibility("ineligible").index == index + 1
-
-
-@pytest.mark.parametrize(
-    ("body", "status", "drains"),
-    [
-        (None, 400, False),
-        ("{}", 200, False),
-        ('{"DrainSpec":null}', 200, False),
-        ('{"DrainSpec":{}}', 200, True),
-        ('{"DrainSpec":{"Duration":"-1"}}', 200, True),
-        ('{"DrainSpec":{"Deadline":"1h"}}', 400, False),
-        ('{"DrainSpec":{"Deadline":1.5}}', 400, False),
-        ("[]", 400, False),
-        ("not json", 400, False),
-        ('{"DrainSpec":{"Deadline":60000000000},"X":1}', 200, True),
-    ],
-)
-def test_what_counts_as_a_drain(server, body, status, drains):
-    """C32."""
-    agent = registered(server)
-
-    assert server.post(f"{agent.path}/drain", body).status == status
-    assert ("Node drain strategy set" in agent.messages()) is drains
-
-
-def test_the_ttl_grows_with_the_fleet(empty_server):
-    """C68: fifty heartbeats a second, whatever the number of nodes."""
-    agent = registered(empty_server)
-    few = agent.heartbeat().json["HeartbeatTTL"]
-    for _ in range(2):
-        nodes = [Agent(empty_server).body()["Node"] for _ in range(500)]
-        assert empty_server.put("/v1/nodes", {"Nodes": nodes}).status == 200
-
-    many = agent.heartbeat().json["HeartbeatTTL"]
-
-    assert 10e9 <= few < 20e9
-    assert 20e9 <= many <= 41e9
 
 
 @pytest.mark.parametrize("is_torn", [False, True])

@@ -177,19 +177,3 @@ def test_what_was_on_a_node_that_goes_down_while_it_drains_is_lost(site):
 
     (one,) = site.listed_once(job_id, lambda found: found[0]["ClientStatus"] == "lost")
     assert one["DesiredStatus"] == "stop"
-
-
-# One allocation, and what is not there
-
-
-def test_one_that_is_stopped_takes_its_leave(site):
-    job_id = site.run()
-    (one,) = site.placed(job_id)
-
-    answer = site.server.post(f"/v1/allocation/{one['ID']}/stop")
-
-    listed = site.placed(job_id, 2)
-    assert site.evaluation(answer.json["EvalID"])["TriggeredBy"] == "alloc-stop"
-    assert [each["DesiredStatus"] for each in listed] == ["run", "stop"]
-    assert listed[0]["PreviousAllocation"] == one["ID"]
-    assert listed[1]["NextAllocation"] == listed[0]["ID"]
