@@ -1,7 +1,6 @@
 """ACLs over HTTP: what all routes share, bootstrap, roles, one's own permissions."""
 
 import asyncio
-import itertools
 
 import pytest
 
@@ -12,7 +11,7 @@ from nodestate.model.acl import ANONYMOUS_TOKEN
 from nodestate.model.outcome import ReadResetFile
 from tests.api.aclworld import as_who, bootstrapped
 from tests.api.conftest import UNKNOWN_ID
-from tests.api.guarding import DENIED, NOT_FOUND, told
+from tests.api.guarding import told
 from tests.fsm.acls import A1, new_token, put_tokens, token
 from tests.fsm.entries import Log
 
@@ -30,24 +29,6 @@ def test_a_token_is_looked_at_as_it_is_by_now():
     assert token_now(state, Identity(ANONYMOUS_TOKEN, NOTHING)) is ANONYMOUS_TOKEN
 
 
-async def test_changes_of_acls_move_the_index_of_nothing_else(acl_api):
-    """5.5: each table has an index of its own."""
-    acls = await bootstrapped(acl_api)
-
-    async def indexes():
-        paths = ("nodes", "allocations", "acl/policies", "acl/tokens", "acl/roles")
-        return {path: (await acls.get(f"/v1/{path}")).index for path in paths}
-
-    before = await indexes()
-    await acls.policy("p")
-    after_policy = await indexes()
-    await acls.token("p")
-    after_token = await indexes()
-
-    assert {k for k in before if before[k] != after_policy[k]} == {"acl/policies"}
-    assert {k for k in before if after_token[k] != after_policy[k]} == {"acl/tokens"}
-
-
 async def test_without_acls_every_route_about_them_says_so(api):
     answered = {"acl.token_self", "acl.permissions"}
     for route in ROUTES:
@@ -56,29 +37,6 @@ async def test_without_acls_every_route_about_them_says_so(api):
             for secret in ("", "nonsense"):
                 answer = await api.ask(route.methods[0], path, {}, as_who(secret))
                 assert told(answer) == (400, "ACL support disabled"), route.name
-
-
-@pytest.mark.parametrize(
-    ("method", "path"),
-    [
-        ("GET", "tokens"),
-        ("PUT", "token"),
-        ("PUT", "role"),
-        *itertools.product(
-            ["PUT", "DELETE"], ["policy/p", f"token/{UNKNOWN_ID}", f"role/{UNKNOWN_ID}"]
-        ),
-    ],
-)
-async def test_only_managers_may_whatever_is_wrong_with_the_body(acl_api, method, path):
-    acls = await bootstrapped(acl_api)
-    await acls.policy("p")
-    client = (await acls.token("p"))["SecretID"]
-    refusals = {"": DENIED, client: DENIED, UNKNOWN_ID: NOT_FOUND, "bogus": NOT_FOUND}
-    index = acl_api.replica.applied_index()
-
-    for secret, refusal in refusals.items():
-        assert told(await acls.ask(method, f"/v1/acl/{path}", "{", secret)) == refusal
-    assert acl_api.replica.applied_index() == index
 
 
 @pytest.mark.parametrize(

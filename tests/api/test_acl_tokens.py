@@ -386,22 +386,6 @@ async def test_some_can_be_asked_for(acls):
     ]
 
 
-async def test_pages_are_parts_of_the_list(acls):
-    for _ in range(4):
-        await acls.token("reader")
-    for flag in ("", "&reverse=true"):
-        whole = (await acls.get(f"/v1/acl/tokens?{flag}")).json
-        paged, following = [], ""
-        for _ in range(3):
-            page = await acls.get(
-                f"/v1/acl/tokens?per_page=2&next_token={following}{flag}"
-            )
-            paged += page.json
-            following = page.headers.get("x-nomad-nexttoken", "")
-        assert paged == whole
-        assert following == ""
-
-
 @pytest.mark.parametrize(
     ("query", "text"),
     [

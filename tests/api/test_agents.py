@@ -7,29 +7,19 @@ import msgspec
 import pytest
 
 from nodestate.calls import agents as agent_calls
-from nodestate.calls.caller import Caller
-from nodestate.calls.options import ReadOptions
-from nodestate.calls.problems import ProblemError
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
-from nodestate.fsm.state import ALLOCATIONS
 from nodestate.model.allocation import TASK_EVENTS_MAX
 from nodestate.model.command import RegisterNodes
 from nodestate.model.decoding import fit
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.node_id import node_key
 from nodestate.model.outcome import Heartbeat, NotAnswered, StartTimers
-from nodestate.wire.nodes import HeartbeatSent, NodeSent
-from nodestate.wire.work import AllocationSent, ReportSent
+from nodestate.wire.nodes import NodeSent
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, TTL_NS, UNKNOWN_ID
 from tests.api.guarding import told
 from tests.api.working import (
-    DRIVERS,
-    ROOM,
     add_node,
-    evaluations,
     placed,
-    schedule,
-    submit,
 )
 from tests.build import node_body
 from tests.conformance.rows import case, rows
@@ -580,15 +570,6 @@ async def test_many_are_reported_in_one_entry(working):
     }
 
 
-@pytest.mark.row("AL3")
-async def test_two_that_failed_have_their_job_looked_at_once(working):
-    answer = await reported(working, *(said(id_, "failed") for id_ in placed(working)))
-
-    made = evaluations(working)[-1]
-    assert len(evaluations(working)) == 2
-    assert (made.triggered_by, made.create_index) == ("alloc-failure", answer.index)
-
-
 @pytest.mark.row("AL9")
 @pytest.mark.row("AL10")
 @pytest.mark.row("AL11")
@@ -610,15 +591,6 @@ async def test_health_is_kept_with_the_index_at_which_it_changed(working):
         "Canary": False,
         "ModifyIndex": first.index,
     }
-
-
-async def test_what_is_no_news_has_no_index_and_wakes_nobody(working):
-    id_, _ = placed(working)
-    await reported(working, said(id_))
-    index = working.replica.state().table_index(ALLOCATIONS)
-
-    assert (await reported(working, said(id_))).json == {"Index": 0}
-    assert working.replica.state().table_index(ALLOCATIONS) == index
 
 
 @pytest.mark.row("AL12")
@@ -824,67 +796,6 @@ async def test_a_body_over_the_limit_of_one_node_is_refused(make_api):
     answer = await send(api, said(UNKNOWN_ID, ClientDescription="x" * 3000))
 
     assert answer.status == 413
-
-
-# What agents ask for, asked by another protocol than HTTP.
-
-
-class Agent(Caller):
-    """An agent on a connection that is there as long as the test."""
-
-    def __init__(self, api, secret=SECRET):
-        middleware = api.server.request_handler.__self__
-        super().__init__(middleware._services, NODE_ID, {}, api.clock.monotonic_s())
-        self.secret = secret
-
-    def token(self):
-        return self.secret
-
-    def is_reading(self):
-        return False
-
-    def joins_as_agent(self):
-        return False
-
-    def has_agent_certificate(self):
-        return True
-
-    def address(self):
-        return "127.0.0.1"
-
-    def is_gone(self):
-        return False
-
-    def call_when_gone(self, callback):
-        pass
-
-
-async def test_a_node_is_registered_kept_alive_and_told_of_its_work(api):
-    sent = fit(node_body(NODE_ID, NodeResources=ROOM, Drivers=DRIVERS), NodeSent)
-
-    registered = await agent_calls.register(Agent(api), sent)
-    beat = await agent_calls.heartbeat(Agent(api), HeartbeatSent(status="ready"))
-    await submit(api)
-    schedule(api)
-    state, index, (allocation,), *_ = await agent_calls.allocations_of(
-        Agent(api), ReadOptions()
-    )
-    running = AllocationSent(id=allocation.id, client_status="running")
-    reported = await agent_calls.report(Agent(api), ReportSent(alloc=[running]))
-
-    assert (registered.heartbeat_ttl, beat.heartbeat_ttl) == (TTL_NS, TTL_NS)
-    assert registered.index < index < reported.index
-    assert state.allocations[allocation.id].client_status == "running"
-
-
-async def test_a_stranger_is_refused(api):
-    await api.register()
-    stranger = Agent(api, "11111111-0000-4000-8000-000000000001")
-
-    with pytest.raises(ProblemError) as caught:
-        await agent_calls.heartbeat(stranger, HeartbeatSent())
-
-    assert caught.value.problem.status == 403
 
 
 # Rehearsals

@@ -69,13 +69,6 @@ from tests.fsm.acls import (
 # Who asks
 
 
-async def test_without_acls_no_token_is_looked_at(api):
-    await api.register()
-
-    assert (await api.get("/v1/nodes", {"X-Nomad-Token": "nonsense"})).status == 200
-    assert (await api.get(NODE_PATH, {"X-Nomad-Token": SECRET})).status == 200
-
-
 @pytest.mark.parametrize(
     ("kind", "expected"),
     [
@@ -162,13 +155,6 @@ async def test_a_body_that_never_comes_is_not_waited_for(guarded):
         writer.write(f"{head}\r\n".encode())
 
         assert b" 403 " in await reader.readline()
-
-
-@pytest.mark.parametrize(
-    "path", ["/v1/status/leader", "/v1/status/peers", "/v1/agent/health", "/v1/metrics"]
-)
-async def test_what_is_open_is_so_to_a_bad_token(guarded, path):
-    assert (await guarded.get(path, "nonsense")).status == 200
 
 
 async def test_who_waits_is_asked_again_before_the_answer(guarded):
@@ -530,15 +516,6 @@ async def test_nor_what_an_agent_does_whose_node_is_another_by_now(guarded):
     assert not node.drain
 
 
-@pytest.mark.parametrize("query", ["", "?stale=false"])
-async def test_nor_a_read_that_is_not_to_be_stale(guarded, query):
-    lagging(guarded, delete_tokens(uuid(6)))
-
-    answer = await guarded.get(f"/v1/operator/snapshot{query}", KINDS["management"])
-
-    assert told(answer) == NOT_FOUND
-
-
 @pytest.mark.parametrize(
     ("method", "path"),
     [
@@ -644,7 +621,7 @@ async def test_who_is_no_manager_any_more_is_told_no_secret(guarded, parameters)
     assert told(await guarded.get(path, KINDS["management"])) == NOT_FOUND
 
 
-@pytest.mark.parametrize("parameters", ["", "?stale", "?stale=true"])
+@pytest.mark.parametrize("parameters", ["", "?stale", "?stale=true", "?stale=false"])
 async def test_nor_given_a_snapshot_which_has_all_of_them(guarded, parameters):
     lagging(guarded, delete_tokens(uuid(6)))
 

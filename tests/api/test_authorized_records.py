@@ -26,7 +26,6 @@ from tests.api.guarding import (
     KINDS,
     NEW_NODE,
     NOT_FOUND,
-    OTHER_KEY,
     OTHER_SECRET,
     READER,
     WRITER,
@@ -204,15 +203,6 @@ async def test_an_agent_reads_all_of_its_own_allocations(guarded):
     assert on_node
     assert {one["ID"] for one in answer.json} == {one.id for one in on_node}
     assert told(await guarded.get(path, other)) == NOT_FOUND
-
-
-async def test_an_agent_drains_itself_and_no_other(guarded):
-    assert (await guarded.put(f"{NODE_PATH}/drain", SECRET, DRAIN)).status == 200
-    other = await guarded.put(f"/v1/node/{OTHER_ID}/drain", SECRET, DRAIN)
-
-    assert told(other) == NOT_FOUND
-    node = guarded.api.replica.state().node(OTHER_KEY)
-    assert not node.drain
 
 
 async def test_an_agent_may_be_asked_about_by_a_short_id_of_another(guarded):

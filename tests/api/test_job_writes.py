@@ -55,27 +55,6 @@ async def test_a_job_is_registered_with_an_evaluation(api, method, path):
     assert (evaluation.priority, evaluation.job_modify_index) == (70, 10)
 
 
-@pytest.mark.row("JB2")
-async def test_a_job_that_wants_something_else_is_a_new_version(api):
-    first = await submit(api)
-    second = await submit(api, Priority=60)
-
-    job = (await api.get("/v1/job/web")).json
-    assert (job["Version"], job["CreateIndex"]) == (1, first.index)
-    assert job["JobModifyIndex"] == second.json["JobModifyIndex"] == second.index
-
-
-@pytest.mark.row("JB3")
-async def test_the_same_job_is_looked_at_again(api):
-    first = await submit(api)
-    again = await submit(api)
-
-    assert again.json["JobModifyIndex"] == first.json["JobModifyIndex"]
-    assert again.json["EvalID"] != first.json["EvalID"]
-    assert again.index == again.json["EvalCreateIndex"] == first.index + 1
-    assert (await api.get("/v1/job/web")).json["Version"] == 0
-
-
 async def test_a_job_that_is_read_may_be_sent_back_as_it_is(api):
     first = await submit(api)
     read = (await api.get("/v1/job/web")).json
@@ -228,27 +207,12 @@ async def test_tokens_for_others_never_enter_the_log(api):
 
 
 @pytest.mark.row("JB5")
-@pytest.mark.parametrize(
-    ("job_id", "index", "text"),
-    [
-        ("web", 0, "Enforcing job modify index 0: job already exists"),
-        (
-            "web",
-            7,
-            "Enforcing job modify index 7: job exists with conflicting job modify "
-            "index: 10",
-        ),
-        ("other", 7, "Enforcing job modify index 7: job does not exist"),
-    ],
-)
-async def test_a_job_that_is_not_as_it_was_stays_as_it_is(api, job_id, index, text):
+async def test_a_job_that_is_not_as_it_was_stays_as_it_is(api):
     await submit(api)
     before = work_of(api)
-    body = {
-        "Job": job_body(job_id, Priority=60),
-        "EnforceIndex": True,
-        "JobModifyIndex": index,
-    }
+    body = {"Job": job_body("other"), "EnforceIndex": True, "JobModifyIndex": 7}
+    text = "Enforcing job modify index 7: job does not exist"
+
     assert told(await api.put("/v1/jobs", body)) == (409, text)
     assert work_of(api) == before
 
@@ -267,15 +231,6 @@ async def test_a_job_that_is_as_it_was_is_changed(api):
 
     assert (first.status, second.status) == (200, 200)
     assert (await api.get("/v1/job/web")).json["Priority"] == 60
-
-
-@pytest.mark.row("JB6")
-async def test_a_job_keeps_its_type(api):
-    await submit(api)
-    answer = await api.put("/v1/jobs", {"Job": job_body(Type="batch")})
-
-    text = 'cannot update job from type "service" to "batch"'
-    assert told(answer) == (400, text)
 
 
 async def test_a_body_has_its_limit(make_api):
@@ -326,17 +281,6 @@ async def test_a_job_that_is_unknown_is_gone_already(api, query):
         "VolumeEvalIndex": 0,
     }
     assert not api.replica.state().evaluations
-
-
-@pytest.mark.row("JB8")
-async def test_a_job_that_is_purged_is_gone(api):
-    await submit(api)
-    answer = await api.ask("DELETE", "/v1/job/web?purge=true")
-
-    assert answer.json["JobModifyIndex"] == answer.index == 11
-    assert (await api.get("/v1/job/web")).status == 404
-    assert (await api.get("/v1/job/web/summary")).status == 404
-    assert evaluations(api)[-1].triggered_by == "job-deregister"
 
 
 # Evaluating

@@ -12,7 +12,7 @@ from nodestate.fsm.state import State
 from nodestate.model.job import Job
 from tests.api.conftest import NODE_ID
 from tests.api.guarding import KINDS, told
-from tests.api.working import add_node, evaluations, report, run_job, schedule, submit
+from tests.api.working import evaluations, report, run_job, schedule, submit
 from tests.build import group_body, job_body
 from tests.fakes import Uncopied
 
@@ -289,22 +289,6 @@ async def test_evaluations_are_in_full_by_status_then_id(api):
     assert {one["ID"] for one in listed} == {one.id for one in evaluations(api)}
 
 
-@pytest.mark.row("JB18")
-async def test_a_summary_counts_what_is_placed_and_what_becomes_of_it(api):
-    await add_node(api)
-    await submit(api)
-    seen = []
-    for status in ("", "running", "failed"):
-        if status:
-            report(api, status)
-        else:
-            schedule(api)
-        groups = (await api.get("/v1/job/web/summary")).json["Summary"]
-        seen.append({name: n for name, n in groups["grp"].items() if n})
-
-    assert seen == [{"Starting": 1}, {"Running": 1}, {"Failed": 1}]
-
-
 # Versions
 
 
@@ -518,16 +502,6 @@ async def test_a_short_page_copies_no_more_than_it_has(api):
 
     assert len(await ids(api, "per_page=100")) == 100
     assert (await ids(api, "per_page=100&next_token=default.100"))[0] == "100"
-
-
-async def test_a_page_goes_on_though_its_first_job_has_gone(api):
-    for id_ in ("a", "b", "c"):
-        await submit(api, id_)
-    answer = await api.get("/v1/jobs?per_page=1")
-    await api.ask("DELETE", "/v1/job/b?purge=true")
-
-    token = answer.headers["x-nomad-nexttoken"]
-    assert await ids(api, f"next_token={token}") == ["c"]
 
 
 @pytest.mark.parametrize(

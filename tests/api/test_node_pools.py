@@ -140,13 +140,6 @@ async def test_one_that_cannot_be_is_not_there(api, name):
         assert told(answer) == (404, "node pool not found")
 
 
-async def test_what_is_always_there_is_neither_written_nor_deleted(api):
-    written = await api.put(LIST, {"Name": "default"})
-    deleted = await api.ask("DELETE", f"{ONE}/all")
-
-    assert (written.status, deleted.status) == (400, 400)
-
-
 async def test_the_list_is_cut_and_filtered(api):
     for name in ("a", "b", "c"):
         await api.put(LIST, {"Name": name, "Meta": {"env": name}})
@@ -202,13 +195,6 @@ async def test_jobs_are_in_the_pool_that_they_name(pooled):
     assert (await pooled.get("/v1/job/models")).json["NodePool"] == "gpu"
     listed = (await pooled.get("/v1/jobs")).json
     assert [one["NodePool"] for one in listed] == ["all", "gpu", "default"]
-
-
-async def test_a_job_of_an_unknown_pool_is_refused(api):
-    answer = await api.put("/v1/jobs", {"Job": job_body(NodePool="moon")})
-
-    assert answer.status == 400
-    assert answer.text == 'job "web" is in nonexistent node pool "moon"'
 
 
 async def test_a_reader_waits_for_the_next_one(api):

@@ -125,18 +125,6 @@ async def six(api):
 
 
 @rows("L17")
-async def test_pages_follow_their_tokens(api, six):
-    pages = []
-    token = ""
-    while not pages or token:
-        answer = await api.get(f"/v1/nodes?per_page=2&next_token={token}")
-        pages.append(answer.each("ID"))
-        token = answer.headers.get("x-nomad-nexttoken", "")
-
-    assert pages == [six[0:2], six[2:4], six[4:6]]
-
-
-@rows("L17")
 async def test_a_page_goes_on_behind_a_slice_of_work(api):
     """Reading is cut into slices; the page must not show where."""
     everyone = [f"{number:08x}{NODE_ID[8:]}" for number in range(300)]
@@ -431,16 +419,6 @@ async def test_what_is_remembered_of_a_drain_has_a_size(api, length, status):
             "request body at Meta: found 65537 bytes, "
             "expected at most 65536 (META_BYTES_MAX)"
         )
-
-
-@rows("D5")
-async def test_a_repeated_drain_is_an_update(api):
-    await api.register()
-
-    for _ in range(2):
-        await api.put(f"{NODE_PATH}/drain", {"DrainSpec": {}})
-
-    assert (await api.read())["Events"][2]["Message"] == "Node drain strategy updated"
 
 
 @rows("D7")

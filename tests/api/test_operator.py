@@ -646,14 +646,10 @@ async def test_a_write_may_hold_only_for_what_was_read(api):
     assert read["SchedulerConfig"]["SchedulerAlgorithm"] == "spread"
 
 
-@pytest.mark.parametrize(
-    ("sent", "status", "text"),
-    [
-        ({"SchedulerAlgorithm": "luck"}, 400, 'invalid scheduler algorithm: "luck"'),
-    ],
-)
-async def test_what_cannot_be_set_is_refused_by_name(api, sent, status, text):
-    assert told(await api.put(SCHEDULER, sent)) == (status, text)
+async def test_what_cannot_be_set_is_refused_by_name(api):
+    answer = await api.put(SCHEDULER, {"SchedulerAlgorithm": "luck"})
+
+    assert told(answer) == (400, 'invalid scheduler algorithm: "luck"')
     assert (await api.get(SCHEDULER)).json["Index"] == 1
 
 

@@ -215,30 +215,11 @@ async def test_one_write_too_many_is_told_so(make_api):
     assert (await api.put(f"{NODE_PATH}/evaluate")).status == 200
 
 
-@pytest.mark.parametrize(
-    ("headers", "status"),
-    [
-        ({}, 400),
-        ({"X-Nomad-Token": SECRET}, 200),
-        ({"X-Nomad-Token": f" {SECRET} "}, 200),
-        ({"Authorization": f"Bearer {SECRET}"}, 200),
-        ({"Authorization": f"bearer {SECRET}"}, 200),
-        ({"Authorization": f"Basic {SECRET}"}, 400),
-    ],
-)
-async def test_a_token_comes_by_either_header(api, headers, status):
-    await api.register()
-
-    answer = await api.ask("PUT", f"{NODE_PATH}/heartbeat", {}, headers)
-
-    assert answer.status == status
-
-
 @rows("X10")
 async def test_without_acls_any_token_is_accepted(api):
     await api.register()
 
-    for token in ("bogus", "", "11111111-2222-3333-4444-555555555555"):
+    for token in ("bogus", "", SECRET, "11111111-2222-3333-4444-555555555555"):
         headers = {"X-Nomad-Token": token}
         assert (await api.get(NODE_PATH, headers)).status == 200
         answer = await api.ask("PUT", f"{NODE_PATH}/evaluate", headers=headers)

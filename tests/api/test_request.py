@@ -1,7 +1,6 @@
 """Parsing query parameters and bodies."""
 
 import json
-from contextlib import suppress
 from types import UnionType
 from typing import Annotated, Any, get_args, get_origin
 
@@ -36,16 +35,15 @@ from nodestate.model.node import (
     Record,
     ReservedResources,
 )
-from nodestate.model.text import NO_TIME, Timestamp, parse_bool, parse_duration_ns
+from nodestate.model.text import NO_TIME, Timestamp, parse_bool
 from nodestate.wire.acl import PolicySent, RoleSent, TokenSent
 from nodestate.wire.nodes import DrainSent, EligibilitySent, HeartbeatSent, PoolSent
 from nodestate.wire.operator import AutopilotSent, SchedulerConfiguration
 from nodestate.wire.work import JobSent, PlanSent
 
-# Query parameters, and durations as Go writes them.
+# Query parameters.
 
 CONFIG = ServerConfig()
-SECOND = 1_000_000_000
 
 
 @pytest.mark.parametrize(
@@ -84,48 +82,6 @@ def test_no_query_is_too_odd(text):
 )
 def test_boolean_words(text, value):
     assert parse_bool(text) is value
-
-
-@pytest.mark.parametrize(
-    ("text", "expected"),
-    [
-        ("0", 0),
-        ("-0", 0),
-        ("1s", SECOND),
-        ("+1s", SECOND),
-        ("-1.5s", -3 * SECOND // 2),
-        ("1m30s", 90 * SECOND),
-        ("1.5h", 5400 * SECOND),
-        ("100ms", SECOND // 10),
-        ("7us", 7000),
-        ("7\u00b5s", 7000),
-        ("7\u03bcs", 7000),
-        ("9ns", 9),
-        (".5s", SECOND // 2),
-        ("1.s", SECOND),
-        ("2562047h", 2562047 * 3600 * SECOND),
-    ],
-)
-def test_durations(text, expected):
-    assert parse_duration_ns(text) == expected
-
-
-@pytest.mark.parametrize(
-    "text",
-    [
-        *("", "1", "10", "1d", "s", ".s", "1 s", "1S", "abc", "--1s", "1e3s"),
-        *("2562048h", "\u0661s", "1" * 65 + "s", "0x1s", "1s1"),
-    ],
-)
-def test_what_is_no_duration(text):
-    with pytest.raises(ValueError, match="duration"):
-        parse_duration_ns(text)
-
-
-@given(st.text(alphabet="0123456789.hmsnu+-", max_size=70))
-def test_a_duration_is_a_number_or_an_error(text):
-    with suppress(ValueError):
-        assert isinstance(parse_duration_ns(text), int)
 
 
 @pytest.mark.parametrize(

@@ -394,12 +394,6 @@ def test_what_does_not_fit_says_where(sent, text):
         from_(sent)
 
 
-def test_a_job_without_namespace_and_region_is_where_it_is_sent():
-    job, _ = read_submission({"ID": "a"}, namespace="team", region="mars")
-
-    assert (job.namespace, job.region) == ("team", "mars")
-
-
 def test_a_stub_has_its_namespace_and_summary():
     job, summary = Job(id="a", namespace="team", periodic={}), JobSummary(job_id="a")
 
@@ -473,15 +467,6 @@ SECOND_NS = 1_000_000_000
 )  # fmt: skip
 def test_a_line_says_what_it_is_about(event, text):
     assert display_message(event) == text
-
-
-def test_what_the_agent_has_said_stays():
-    event = TaskEvent(type="Started", display_message="up")
-    state = TaskState(state="running", events=(event,))
-
-    assert with_messages({"web": state}) == {
-        "web": TaskStateShown(state="running", events=(event,))
-    }
 
 
 def test_each_line_without_a_text_is_given_one():

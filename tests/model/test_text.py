@@ -1,5 +1,6 @@
 """Times, durations, patterns and field names as text."""
 
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -109,15 +110,18 @@ S = 1_000_000_000
     ("text", "ns"),
     [
         ("0", 0),
+        ("-0", 0),
         ("1ns", 1),
         ("5us", 5_000),
         ("5µs", 5_000),
+        ("5\u03bcs", 5_000),
         ("250ms", 250_000_000),
         ("1.5s", 1_500_000_000),
         (".5s", 500_000_000),
         ("5.s", 5 * S),
         ("1h30m", 5_400 * S),
-        ("-10s", -10 * S),
+        ("1.5h", 5_400 * S),
+        ("-1.5s", -3 * S // 2),
         ("+10s", 10 * S),
         ("2562047h47m16.854775807s", (1 << 63) - 1),
     ],
@@ -145,6 +149,20 @@ def test_what_is_no_duration_is_named_in_gos_words(text, complaint):
         parse_duration_ns(text)
 
     assert str(caught.value) == complaint
+
+
+@pytest.mark.parametrize(
+    "text", ["s", "1S", "--1s", "1e3s", "2562048h", "1" * 65 + "s", "0x1s", "1s1"]
+)
+def test_what_is_no_duration_is_refused(text):
+    with pytest.raises(ValueError, match="duration"):
+        parse_duration_ns(text)
+
+
+@given(st.text(alphabet="0123456789.hmsnu+-", max_size=70))
+def test_a_duration_is_a_number_or_an_error(text):
+    with suppress(ValueError):
+        assert isinstance(parse_duration_ns(text), int)
 
 
 @pytest.mark.parametrize(
