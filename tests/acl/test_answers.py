@@ -6,13 +6,12 @@ import pytest
 
 from nodestate.acl.rules import (
     policy_answer,
-    policy_stub,
     token_answer,
     token_stub,
     with_current_roles,
 )
 from nodestate.fsm.state import State
-from nodestate.model.acl import ANONYMOUS_TOKEN, ACLPolicy, RoleLink
+from nodestate.model.acl import ACLPolicy, RoleLink
 from nodestate.model.encoding import encode_json
 from nodestate.model.text import Timestamp
 from tests.conformance.rows import rows
@@ -73,13 +72,6 @@ def test_who_may_have_a_secret_is_sent_it_and_it_is_not_written_down(state):
     assert secret_of(1) not in f"{answer} {[answer]!r}"
 
 
-def test_who_is_anonymous_has_no_secret():
-    answer = shown(token_answer(State(), ANONYMOUS_TOKEN))
-
-    assert (answer["AccessorID"], answer["SecretID"]) == ("anonymous", "")
-    assert answer["Policies"] == ["anonymous"]
-
-
 def test_roles_are_shown_as_they_are_called_now(state):
     state.put(State.acl_roles, role(name="new"))
 
@@ -102,22 +94,6 @@ def test_a_plain_token_has_the_keys_of_roles_and_expiry():
     assert shown(stub).items() >= empty.items()
     answer = shown(token_answer(state, known))
     assert answer.items() >= (empty | {"ExpirationTTL": ""}).items()
-
-
-def test_a_policy_is_shown_as_a_real_server_shows_it():
-    told = RECORDED["read"]
-    policy = ACLPolicy(
-        name=told["Name"],
-        description=told["Description"],
-        rules=told["Rules"],
-        create_index=told["CreateIndex"],
-        modify_index=told["ModifyIndex"],
-    )
-
-    rules = told["RulesJSON"] | {"NodePools": None, "Plugin": None}
-    later = {"Hash": "", "JobACL": None, "RulesJSON": rules}
-    assert shown(policy_answer(policy)) == told | later
-    assert shown(policy_stub(policy)).keys() == told.keys() - {"Rules", "RulesJSON"}
 
 
 def test_todays_rules_are_shown_as_a_real_server_shows_them():

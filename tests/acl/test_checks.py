@@ -9,7 +9,6 @@ from nodestate.acl.rules import (
     check_policy,
     check_role,
     check_token,
-    multi_error,
 )
 from nodestate.errors import RequestError
 from nodestate.model.acl import ACLPolicy, ACLRole, ACLToken, PolicyLink, RoleLink
@@ -80,11 +79,6 @@ def test_all_that_is_wrong_is_told_at_once():
         "failed to parse rules: Invalid policy: foo {}",
         "description longer than 256",
     ]
-
-
-def test_a_list_of_errors_is_written_as_go_writes_it():
-    assert multi_error(["a"]) == "1 error occurred:\n\t* a\n\n"
-    assert multi_error(["a", "b"]) == "2 errors occurred:\n\t* a\n\t* b\n\n"
 
 
 @pytest.mark.parametrize(

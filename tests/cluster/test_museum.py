@@ -1,24 +1,15 @@
 """The museum: each piece breaks its promise with its flaw, and none without it."""
 
 import pytest
-import structlog
 
 from cluster.__main__ import main
 from cluster.checkers.raft import DURABLE
-from cluster.commands.run import be_quiet
 from cluster.flaws import FLAWS, museum
 from cluster.flaws.museum import Piece, look_for, read_pieces, show
 from cluster.scenario import Exhibit, Scenario
+from tests.simulation.conftest import quiet_logs  # noqa: F401  a fixture
 
 PIECES = list(read_pieces())
-
-
-@pytest.fixture(autouse=True)
-def _quiet_only_here():
-    """Log nothing, and put the logs back afterwards."""
-    be_quiet()
-    yield
-    structlog.reset_defaults()
 
 
 @pytest.mark.sweep

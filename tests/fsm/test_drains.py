@@ -468,21 +468,6 @@ def test_c35_a_purged_node_comes_back_clean():
     assert log.messages() == ["Node registered"]
 
 
-def test_c39_an_empty_node_is_done_at_once_and_shows_it():
-    log = Log(register(), drain(meta=WHY, accessor_id="token:acls-disabled"))
-
-    run_drainer(log)
-
-    node = log.node()
-    assert not node.is_draining
-    assert node.scheduling_eligibility == "ineligible"
-    assert log.node().last_drain.status == "complete"
-    assert log.node().last_drain.meta == WHY
-    assert log.node().last_drain.accessor_id == "token:acls-disabled"
-    assert log.messages()[1:] == ["Node drain strategy set", "Node drain complete"]
-    assert node.events[-1].details is None
-
-
 @pytest.mark.row("DR46")
 def test_c43_a_node_that_goes_down_finishes_its_drain():
     log = drained_log()

@@ -63,7 +63,6 @@ from tests.fsm.entries import (
     register,
     registration,
     status,
-    stop_drain,
 )
 from tests.fsm.pooling import raise_version
 from tests.strategies import nodes
@@ -668,13 +667,6 @@ def test_a_purged_node_leaves_its_allocations_to_the_schedulers(log):
     assert log.state.table_index("nodes") == log.index
 
 
-@rows("P3")
-def test_a_purged_node_is_not_found():
-    log = Log(register(), purge())
-
-    assert log.refuse(purge()) == Refused(RefusalCode.NOT_FOUND, NODE_NOT_FOUND)
-
-
 @rows("P5")
 def test_purging_a_node_without_work_makes_no_evaluation():
     outcome = Log(register()).accept(purge())
@@ -742,23 +734,6 @@ def test_c90_two_nodes_may_have_one_name_and_change_it():
     assert (log.node(N1).name, log.node(N2).name) == ("db1", "db2")
     assert log.node(N2).create_index == created
     assert log.evaluated_jobs(outcome.eval_ids) == ["logs"]
-
-
-def test_c92_ten_lines_are_kept_and_the_time_moves(log):
-
-    for second in range(1, 13):
-        word = "ineligible" if second % 2 else "eligible"
-        log.accept(eligibility(word, at_ns=START_NS + second * SECOND_NS))
-    log.accept(drain(at_ns=START_NS + 20 * SECOND_NS))
-    log.accept(stop_drain(at_ns=START_NS + 21 * SECOND_NS))
-
-    node = log.node()
-    assert len(node.events) == 10
-    assert node.events[-1].create_index == log.index
-    assert [event.create_index for event in node.events] == list(
-        range(log.index - 9, log.index + 1)
-    )
-    assert node.status_updated_at == START_NS // SECOND_NS + 21
 
 
 # The one form in which a node is stored

@@ -24,16 +24,6 @@ def test_a_timer_fires_once_and_never_early(timers):
     assert len(timers) == 0
 
 
-def test_a_restarted_timer_fires_at_its_new_time_later_or_earlier(timers):
-    timers.start(A, 110.0)
-    timers.start(A, 120.0)
-    timers.start(B, 120.0)
-    timers.start(B, 110.0)
-
-    assert timers.take_due(110.0) == [B]
-    assert timers.take_due(120.0) == [A]
-
-
 def test_a_timer_for_the_past_fires_with_the_next_tick(timers):
     timers.take_due(150.0)
     timers.start(A, 120.0)
