@@ -21,6 +21,9 @@ class Disk(io.StringIO):
             raise OSError(errno.ENOSPC, "no space left")
         return super().write(text)
 
+    def flush(self):
+        self.write("")
+
 
 @pytest.fixture(autouse=True)
 def _as_it_was():

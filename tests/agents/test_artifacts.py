@@ -140,10 +140,10 @@ async def test_one_file_is_not_taken_from_several(alloc):
 
 
 async def test_modes_and_times_are_kept_but_for_setuid(alloc):
-    await alloc.fetch("f.tar", tar_of(("run", b"x", {"mode": 0o6750})))
+    await alloc.fetch("f.tar", tar_of(("run", b"x", {"mode": 0o6772})))
 
     status = (alloc.path / "web/local/run").stat()
-    assert (stat.S_IMODE(status.st_mode), status.st_mtime) == (0o750, MODIFIED_S)
+    assert (stat.S_IMODE(status.st_mode), status.st_mtime) == (0o772, MODIFIED_S)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root gives files away")

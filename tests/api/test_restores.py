@@ -22,6 +22,7 @@ from tests.api.guarding import told
 from tests.api.restoring import SNAPSHOT, digest_of, file_of, restore, snapshot_of
 from tests.fsm.pooling import dispatch
 from tests.fsm.test_children import PRINT, Family
+from tests.waiting import soon
 
 
 @pytest.fixture
@@ -269,7 +270,9 @@ async def test_a_body_that_does_not_say_how_long_it_is_has_its_limit(
     monkeypatch.setattr(snapshots, "UPLOAD_BYTES_MAX", len(saved) - 1)
     async with api.connected() as (reader, writer):
         writer.write(HEAD)
-        await send_chunk(writer, saved)
+        await send_chunk(writer, saved[:100])
+        await soon(lambda: api.disk.staged_bytes)
+        await send_chunk(writer, saved[100:])
 
         assert (await read_answer(reader)).status == 413
     assert api.disk.staged_bytes == 0

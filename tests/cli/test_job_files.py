@@ -46,6 +46,7 @@ async def test_the_source_is_sent_with_the_variables_that_it_declares(
     (tmp_path / "web.nomad").write_text(WEB)
     (tmp_path / "vars").write_text("n = 2")
     environment = {"NOMAD_VAR_s": "mine", "NOMAD_VAR_other": "of another job"}
+    environment["NOMAD_VAR_n"] = "1"
 
     line = "job run -detach -var n=3 -var-file vars web.nomad"
     assert (await run(line, environment=environment)).code == 0

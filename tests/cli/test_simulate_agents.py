@@ -6,6 +6,7 @@ import re
 import shlex
 import signal
 import sys
+from unittest import mock
 
 import msgspec
 import pytest
@@ -102,6 +103,15 @@ async def test_nodes_are_registered_and_their_number_shown(cluster):
     assert ran.code == 0
     assert "nodes 3 up, allocations 0 pending, 0 running" in ran.out
     assert ran.err.startswith("The nodes stay registered.")
+
+
+async def test_a_latency_may_be_a_part_of_a_second(cluster, monkeypatch):
+    fleet = mock.Mock(wraps=simulate_agents.AgentFleet)
+    monkeypatch.setattr(simulate_agents, "AgentFleet", fleet)
+
+    await run(cluster, "-nodes=1", "-latency=5ms", "-for=0s")
+
+    assert fleet.call_args.kwargs["latency_s"] == 0.005
 
 
 async def test_the_command_that_is_printed_at_the_end_purges_the_nodes(cluster):

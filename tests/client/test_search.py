@@ -65,6 +65,7 @@ async def test_settings_are_read_and_written(client):
     for write, read in setters:
         assert await write(read, cas=read.modify_index)
         assert not await write(read, cas=read.modify_index)
+        assert not await write(read, cas=0)
         assert await write(read)
 
 

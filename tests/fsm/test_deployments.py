@@ -163,6 +163,22 @@ def test_a_rollback_that_fails_is_not_rolled_back():
     )
 
 
+def test_an_unhealthy_allocation_reverts_only_by_its_own_group():
+    def with_two_groups(command):
+        web = service(command)
+        (other,) = service(command, auto_revert=True).task_groups
+        return replace(web, task_groups=(*web.task_groups, replace(other, name="db")))
+
+    cluster = running(with_two_groups("old"))
+    cluster.register(with_two_groups("new")).lead()
+    new = [one for one in cluster.live() if one.job_version == 1]
+    (id_,) = [one.id for one in new if one.task_group != "db"]
+
+    cluster.ask(SetAllocationHealth, unhealthy_ids=(id_,))
+
+    assert (cluster.job.version, cluster.deployment.status) == (1, "failed")
+
+
 def test_a_late_deadline_does_not_revert_a_newer_version():
     cluster = updating(auto_revert=True)
     cluster.now_ns += DEADLINE_S * SECOND_NS

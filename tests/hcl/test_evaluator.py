@@ -52,6 +52,10 @@ def test_a_faulty_expression_is_explained(expression, said):
     assert said in str(raised.value)
 
 
+def test_numbers_are_read_in_the_lowest_and_the_highest_base():
+    assert evaluated('[parseint("11", 2), parseint("z", 36)]') == [3, 35]
+
+
 def test_yaml_tags_make_no_objects():
     assert evaluated('yamldecode("!!python/object/apply:builtins.len [[1]]")') == [[1]]
 

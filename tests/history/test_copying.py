@@ -66,10 +66,16 @@ async def test_a_new_server_gets_what_a_peer_has_also_in_memory(start):
     assert kept.events() == ["history begins anew", "history copied"]
 
 
-async def chunks_given(peer):
-    request = MSGPACK.encode((1, peer.index))
+async def chunks_given(peer, first=1):
+    request = MSGPACK.encode((first, peer.index))
     given = await copying.answer(peer.history, peer.replica.applied_index, request)
     return [span[0] for span, *_ in msgspec.msgpack.decode(given)]
+
+
+async def test_a_chunk_that_ends_where_the_gap_begins_is_given(kept):
+    await kept.write(2)
+
+    assert await chunks_given(kept, kept.index) == [kept.history.spans[-1].first]
 
 
 async def test_an_answer_has_the_newest_chunks_within_its_limits(kept, monkeypatch):

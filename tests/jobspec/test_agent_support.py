@@ -88,6 +88,13 @@ def test_unchecked_blocks_of_an_unsupported_group_are_not_sent():
     assert task["Services"][0]["Connect"] is None
 
 
+def test_an_agent_gets_the_limits_of_a_tasks_logs():
+    (group,) = groups_sent(job_with(LogConfig={"MaxFiles": 2, "MaxFileSizeMB": 7}))
+
+    logs = group["Tasks"][0]["LogConfig"]
+    assert (logs["MaxFiles"], logs["MaxFileSizeMB"]) == (2, 7)
+
+
 def test_times_are_left_to_the_codec():
     states = {"t": TaskState(started_at=Timestamp(5))}
 

@@ -69,6 +69,13 @@ def test_what_was_on_a_node_that_is_gone_can_be_stopped():
     assert occupancy.count_on(key(9)) == 0
 
 
+def test_a_tally_adds_up_nodes_that_have_different_counts():
+    nodes = [node(number, meta={"rack": "a"}) for number in (1, 2)]
+    state = state_of(nodes, [ONE, allocation("a2", 2), allocation("a3", 2)])
+
+    assert occupancy_with(state, (RACK, None)).tally(RACK, None) == {"a": 3}
+
+
 def test_a_tally_follows_the_plan():
     two = allocation("a2", 2, task_group="other")
     occupancy = occupancy_of(ONE, two, allocation("a3", 3), allocation("a4", 9))

@@ -412,6 +412,19 @@ async def test_how_long_a_member_may_be_silent_is_set_for_all(cluster, follower)
     assert all(one.is_healthy for one in members)
 
 
+@with_cluster()
+async def test_how_far_a_member_may_lag_is_set_for_all(cluster, follower):
+    silence_ns = 60 * NANOSECONDS
+    await set_autopilot(cluster, last_contact_threshold=silence_ns, max_trailing_logs=1)
+    await asyncio.sleep(1.0)
+    cluster.kill(follower.server_id, has_power_loss=False)
+
+    for is_within in (True, False):
+        await register(cluster.leader())
+        members = await on_leader(cluster).health(deadline_s=3.0)
+        assert all(one.is_healthy for one in members) is is_within
+
+
 # How the leader judges the members, and since when
 
 

@@ -160,6 +160,7 @@ async def test_a_foreign_agent_is_held_off_until_it_is_restarted(served):
     schedule(api)
     placed = {one.node_id: one for one in api.replica.state().allocations.values()}
     assert (placed[NODE_ID].id, placed[NODE_ID].client_status) == (id_, "lost")
+    assert placed[NODE_ID].alloc_modify_index > placed[NODE_ID].create_index
     assert placed[OTHER_ID].client_status == "pending"
     # Also when our log has passed its index, and it has registered again.
     while api.replica.applied_index() <= FOREIGN:

@@ -336,6 +336,10 @@ async def test_a_file_under_the_name_of_another_is_refused():
 
     with pytest.raises(SnapshotError, match="it is the one of entry 10, term 2"):
         store_on(disk).newest()
+    other = await store.write(meta(12), State())
+    disk.put_file(other.name, disk.read_file(snapshot_name(11, 2)))
+    with pytest.raises(SnapshotError, match="it is the one of entry 10, term 2"):
+        store.load_now(other)
 
 
 @pytest.mark.parametrize("load", LOADS, ids=["sliced", "at once"])

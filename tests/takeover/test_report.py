@@ -205,6 +205,13 @@ def test_timetable_that_may_launch_at_other_times_is_named(edited, periodic, not
     assert not imported.report.losses
 
 
+def test_timetable_of_a_stopped_job_is_not_named(edited):
+    for job in edited.copies_of("cron"):
+        job["Periodic"]["TimeZone"], job["Stop"] = "Local", True
+
+    assert "periodic jobs" not in [one.what for one in edited.imported().report.notes]
+
+
 def test_allocation_without_its_job_is_left_out_and_at_risk(edited):
     edited.first(ALLOCATION, JobID="sys")["Job"] = None
 

@@ -373,6 +373,18 @@ def test_a_node_is_held_by_two_and_opens_when_both_release_it(server, page):
     )
 
 
+def test_a_hold_drains_only_if_that_is_asked_for(server, page):
+    node = server.add_node(Name="web1")
+    page.goto(f"{server.url}/ui/clients/{node.id}")
+    click(page, "button", "Hold…")
+    page.keyboard.insert_text("disks")
+    page.get_by_label("Reason").fill("nvme1")
+    page.keyboard.press("Enter")
+
+    expect(condition(page)).to_contain_text("Closed by disks")
+    assert server.client.nodes.read(node.id).last_drain is None
+
+
 # Conditions and rules
 
 
@@ -685,6 +697,9 @@ def test_a_job_says_why_it_waits_and_its_canary_is_promoted(server, page):
     page.goto(f"{server.url}/ui/jobs/web?namespace=default")
     expect(main(page)).to_contain_text("1 allocation has no place")
     expect(main(page)).to_contain_text("not enough cpu on 1 node")
+    reasons = page.evaluate("""async () => (await import("/ui/assets/live/fleet.js"))
+      .whyUnplaced({ DimensionExhausted: { cpu: 1, disk: 2 } })""")
+    assert reasons == ["not enough disk on 2 nodes", "not enough cpu on 1 node"]
     server.run_agents(1, speed=100)
     expect(details(page)).to_contain_text("successful, of version 0")
 

@@ -213,6 +213,12 @@ def test_a_jobs_logs_are_followed_searched_and_downloaded(site, page):
     page.emulate_media(color_scheme="dark")
     assert_accessible(page)
 
+    say(1, b"no end")
+    find.fill("no end")
+    expect(output(page)).to_have_text([f"{labels[1]}no end"])
+    find.press("Enter")
+    expect(main(page)).to_contain_text("1 line found")
+
     find.fill("first of")
     click(page, "button", "stdout")
     click(page, "button", "Search further back")
