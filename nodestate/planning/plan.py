@@ -35,7 +35,7 @@ from nodestate.model.text import Timestamp
 from nodestate.planning.fleet import Fleet
 from nodestate.planning.placement import Choice, NodeSelector, Selected
 from nodestate.planning.randomness import SeededRandom
-from nodestate.planning.ranking import spares_running
+from nodestate.planning.ranking import SearchRecord, spares_running
 from nodestate.planning.reconcile import (
     Changes,
     InPlace,
@@ -226,6 +226,7 @@ class _PlanBuilder:
         self._follow_ups: list[Evaluation] = []
         self._failed: dict[str, AllocMetric] = {}
         self._full_keys: dict[NodeKey, None] = {}
+        self._refusals: dict[str, dict[NodeKey, str]] = defaultdict(dict)
         self._queued: dict[str, int] = {}
         self._changes: dict[str, Changes] = {}
         self._backlog: Backlog | None = None
@@ -319,7 +320,22 @@ class _PlanBuilder:
         if not self._is_cut:
             yield from self._place_all(selector, found.replacements + found.placements)
         yield from self._shorten_stops(selector)
+        yield from self._fail_groups_without_nodes(selector)
         return found
+
+    def _fail_groups_without_nodes(self, selector: NodeSelector) -> Steps[None]:
+        """Report each group of a system job for which every ready node was filtered."""
+        nodes = self._attempt.state.nodes
+        for name, refusals in self._refusals.items():
+            if len(refusals) < len(selector.ready_keys):
+                continue
+            record = SearchRecord()
+            for key, reason in refusals.items():
+                record.evaluated_count += 1
+                record.filter(nodes[key], reason)
+                if record.evaluated_count % STEP_RECORDS == 0:
+                    yield
+            self._failed.setdefault(name, record.metric(selector.nodes_available, ()))
 
     def resume(self, backlog: Backlog) -> Steps[None]:
         """Add the next parts of the backlog, without those that may be stale."""
@@ -516,6 +532,7 @@ class _PlanBuilder:
         reasons = choice.metrics.constraint_filtered or ()
         is_spared = request.is_update and any(map(spares_running, reasons))
         if request.node_key is not None and choice.is_filtered and not is_spared:
+            self._refusals[request.group.name][request.node_key] = min(reasons)
             self._filter(request)
             return
         if request.is_update and previous is not None:

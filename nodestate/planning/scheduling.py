@@ -278,8 +278,8 @@ class _EvaluationWriter:
             if one.is_blocked and one.id != self.stored.id
         ]
 
-    def without_nodes(self) -> list[EvaluationChange]:
-        """Cancel a system job's blocked evaluations whose node is gone.
+    def without_nodes(self, *, is_any_full: bool) -> list[EvaluationChange]:
+        """Cancel a system job's blocked evaluations whose node is gone; all if none is full.
 
         One without a node is left over from a purged job of another type, and is cancelled
         too.
@@ -287,7 +287,8 @@ class _EvaluationWriter:
         gone = [
             one
             for one in self.waiting()
-            if not one.node_id or self._state.node(key_of_id(one.node_id)) is None
+            if not (is_any_full and one.node_id)
+            or self._state.node(key_of_id(one.node_id)) is None
         ]
         return [
             EvaluationChange(
@@ -382,7 +383,7 @@ def _end_system(
         for node_id in full_ids
         if node_id and node_id not in known
     ]
-    others += writer.without_nodes()
+    others += writer.without_nodes(is_any_full=bool(full_ids))
     if is_waiting_on:
         again = _block_again(ended, writer)
         return EvaluationResult((*again.changes, *others), blocked=again.blocked)

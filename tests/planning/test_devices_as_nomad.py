@@ -2,8 +2,7 @@
 
 An id is `*` where Nomad takes any. A case with `ours` differs on purpose: Nomad gives a task
 too few instances, or none, if `${device.ids}` rules some out, and takes the id `1` or the
-pattern `1080` for a number, which matches no text. And here a system job that no node suits
-reports no failure, whatever the nodes lack.
+pattern `1080` for a number, which matches no text.
 """
 
 import json
