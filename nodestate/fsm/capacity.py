@@ -4,6 +4,7 @@ The scheduler chooses nodes by it, and the state machine checks plans by it. Amo
 integers, so that all servers agree. Reserved resources count as taken.
 """
 
+import re
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterable, Sequence
@@ -17,12 +18,15 @@ from nodestate.model.allocation import (
     AllocatedResources,
     Allocation,
     InstanceKey,
+    held_instances,
+    instance_id,
     instances_of,
     total_cpu,
     total_memory_mb,
 )
 from nodestate.model.node import (
     PORT_MAX,
+    CpuResources,
     DeviceResource,
     LegacyResources,
     NetworkResource,
@@ -258,12 +262,18 @@ def reservable_cores(node: Node) -> set[int]:
     return cores.difference(kept.cpu.reserved_cpu_cores or ()) if kept else cores
 
 
-def shares_per_core(node: Node) -> int:
-    """Return the MHz that a reserved core counts for; the node has reservable cores."""
-    assert node.node_resources is not None
-    cpu = node.node_resources.cpu
+def core_count(node: Node) -> int:
+    """Return how many cores the node has, 0 if it does not say."""
+    cpu = node.node_resources.cpu if node.node_resources else CpuResources()
     count = max(cpu.total_cpu_cores, len(cpu.reservable_cpu_cores or ()))
-    return cpu.cpu_shares // count
+    text = (node.attributes or {}).get("cpu.numcores", "")
+    return count or (int(text) if re.fullmatch("[0-9]{1,6}", text) else 0)
+
+
+def shares_per_core(node: Node) -> int:
+    """Return the MHz that a core counts for; the node has a `core_count`."""
+    cpu, *_ = _all_of(node)
+    return cpu // core_count(node)
 
 
 def devices_on(node: Node) -> Sequence[DeviceResource]:
@@ -385,6 +395,11 @@ class Room:
                 return BANDWIDTH_EXCEEDED
         return None
 
+    def is_any_instance_held(self, devices: Sequence[InstanceKey]) -> bool:
+        """Say whether one of the instances is taken, under whatever vendor and model."""
+        held = held_instances(self.node, self._usage.devices)
+        return not held.isdisjoint(map(instance_id, devices))
+
     def shortfall(self, *, counts_held: bool = True) -> str | None:
         """Return the resource that is overcommitted, `None` if everything fits.
 
@@ -434,13 +449,13 @@ def fits_once_stopped(node: Node, allocations: Iterable[Allocation]) -> bool:
 
 
 def shortfall_of_changes(
-    room: Room, freed: Iterable[Allocation], taken: Sequence[tuple[Claim, str]]
+    room: Room, freed: Iterable[Allocation], taken: Sequence[tuple[Claim, str, bool]]
 ) -> str | None:
     """Return what a plan's share of a node lacks, `None` if it fits; `room` is used up.
 
     `taken` has each new claim with the id of its predecessor. It may have the ports, cores
     and devices of that allocation, if freed, and of no other: an agent waits only for the
-    predecessor to end.
+    predecessor to end. The flag says that the claim's devices are compared by id too.
     """
     held: dict[str, Claim] = {}
     for allocation in filter(takes_room, freed):
@@ -449,10 +464,12 @@ def shortfall_of_changes(
         if (kept := held_part(claim)) is not None:
             held[allocation.id] = kept
             room.add(kept)
-    for number, (claim, previous_id) in enumerate(taken, 1):
+    for number, (claim, previous_id, is_by_id) in enumerate(taken, 1):
         inherited = held.get(previous_id)
         if inherited is not None:
             room.remove(inherited)
+        if is_by_id and claim.devices and room.is_any_instance_held(claim.devices):
+            return DEVICE_COLLISION
         short = room.shortfall_for(claim)
         if short is not None or number == len(taken):
             return short

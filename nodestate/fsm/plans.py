@@ -57,7 +57,11 @@ from nodestate.model.event import (
 from nodestate.model.job import Job
 from nodestate.model.node import ELIGIBLE, Node, NodeKey, NodeStatus
 from nodestate.model.outcome import PLAN_IS_OLD, RefusalCode, Refused
-from nodestate.model.versions import DEVICES_VERSION, HELD_PORTS_VERSION
+from nodestate.model.versions import (
+    DEVICE_IDS_VERSION,
+    DEVICES_VERSION,
+    HELD_PORTS_VERSION,
+)
 
 NO_NODE: Final = "node does not exist"
 NOT_READY: Final = "node is not ready for placements"
@@ -255,17 +259,19 @@ class _Check:
         if not self._holds_ports:
             return self._shortfall_of_old_version(node, key, parts)
         freed: list[Allocation] = []
-        taken: list[tuple[Claim, str]] = []
+        taken: list[tuple[Claim, str, bool]] = []
+        is_by_id = self._state.version >= DEVICE_IDS_VERSION
         for part in parts:
             if isinstance(part, Placement):
                 claim = self._claim_of(part.resources)
                 if claim.devices and not healthy_instances(node) >= set(claim.devices):
                     return DEVICE_UNHEALTHY
-                taken.append((claim, part.previous_allocation))
+                taken.append((claim, part.previous_allocation, is_by_id))
             elif not isinstance(part, Annotation):
                 freed.append(self._state.allocations[part.id])
                 if isinstance(part, InPlaceUpdate):
-                    taken.append((self._claim_of(part.resources), part.id))
+                    # Two allocations that share a renamed instance already both stay.
+                    taken.append((self._claim_of(part.resources), part.id, False))
         room = Room(node, self._state.usage_of(key))
         return shortfall_of_changes(room, freed, taken) or ""
 

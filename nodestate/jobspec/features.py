@@ -12,6 +12,7 @@ templates too: the first agent that lists features has today's, and no others.
 
 from collections.abc import Callable, Iterator, Mapping
 from functools import lru_cache
+from itertools import chain
 from typing import Final, NamedTuple
 
 from typing_extensions import override
@@ -20,6 +21,7 @@ from nodestate.jobspec.blocks import BLOCKS_MAX, NOMAD, blocks_of
 from nodestate.jobspec.docker_config import DOCKER, needs_of
 from nodestate.jobspec.sources import SourceError, UnsupportedSourceError, read_source
 from nodestate.jobspec.template_functions import functions_called
+from nodestate.model.decoding import dicts_in, value_at
 from nodestate.model.job import Job, Task, TaskGroup
 from nodestate.templating import FUNCTIONS
 
@@ -73,6 +75,12 @@ def demands_of(job: Job, group: TaskGroup) -> Mapping[Demand, str]:
     return _demands_of(_GroupKey(job, group))
 
 
+def features_needed(job: Job, group_name: str) -> set[str]:
+    """Return the features that a group needs; none if the job has no such group."""
+    group = job.group(group_name)
+    return {one.feature for one in demands_of(job, group)} if group else set()
+
+
 def why_task_lacks(
     job: Job, group: TaskGroup, task: Task, features: frozenset[str]
 ) -> str:
@@ -101,12 +109,34 @@ class _GroupKey(NamedTuple):
 @lru_cache(maxsize=GROUPS_KEPT_MAX)
 def _demands_of(key: _GroupKey) -> Mapping[Demand, str]:
     found: dict[str, tuple[Demand, str]] = {}
-    for task in key.group.tasks:
-        for demand in _task_demands(key.job, key.group, task):
-            found.setdefault(demand.feature, (demand, task.name))
-            if len(found) > FEATURES_MAX:
-                return dict(found.values())
+    of_tasks = (
+        (demand, task.name)
+        for task in key.group.tasks
+        for demand in _task_demands(key.job, key.group, task)
+    )
+    for demand, name in chain(_placement_demands(key.group), of_tasks):
+        found.setdefault(demand.feature, (demand, name))
+        if len(found) > FEATURES_MAX:
+            break
     return dict(found.values())
+
+
+def _placement_demands(group: TaskGroup) -> Iterator[tuple[Demand, str]]:
+    """Yield the demands that the scheduler checks, but not the agent.
+
+    Earlier releases placed such tasks, and an upgraded agent must still restart them.
+    """
+    is_connected = _has_connect(group)
+    for task in group.tasks:
+        if is_connected or _has_connect(task):
+            yield Demand("connect", "a service that uses Consul Connect"), task.name
+        if task.csi_plugin_config:
+            yield Demand("csi_plugin", "a csi_plugin block"), task.name
+
+
+def _has_connect(owner: TaskGroup | Task) -> bool:
+    # Read as sent: `blocks_of` has no services at all if one of them is malformed.
+    return any(value_at(one, "Connect") is not None for one in dicts_in(owner.services))
 
 
 def _task_demands(job: Job, group: TaskGroup, task: Task) -> Iterator[Demand]:

@@ -340,7 +340,7 @@ def _lacks_of_own_agent(job: Job) -> list[_Lack]:
             wants_token = task.identity and (task.identity.env or task.identity.file)
             asked += [
                 ("gives no task a token", IDENTITY, wants_token),
-                ("reserves no cores", "", task.resources.cores),
+                ("reserves no cores, only their MHz", "", task.resources.cores),
                 (
                     "enforces no memory_max",
                     "",

@@ -4,7 +4,7 @@ The record does not contain the job. `version_key` names the job version that it
 the state keeps that version as long as the allocation exists (`State.job_of`).
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Annotated, Final
 
 import msgspec
@@ -25,6 +25,7 @@ from nodestate.model.node import (
     LegacyResources,
     MemoryResources,
     NetworkResource,
+    Node,
     NodeKey,
     Record,
 )
@@ -70,6 +71,8 @@ _NOT_STARTED: Final = frozenset(
 
 InstanceKey = tuple[str, str, str, str]
 """An instance of a device on its node: vendor, type, model and id."""
+InstanceId = tuple[str, str]
+"""The type and id of an instance, which stay when its vendor or model is renamed."""
 
 
 class AllocatedDevice(Record, frozen=True, kw_only=True):
@@ -105,6 +108,25 @@ def instances_of(task: AllocatedTask) -> tuple[InstanceKey, ...]:
         for one in devices_of(task)
         for id_ in one.device_ids or ()
     )
+
+
+def instance_id(key: InstanceKey) -> InstanceId:
+    _, type_, _, id_ = key
+    return type_, id_
+
+
+def held_instances(node: Node, keys: Iterable[InstanceKey]) -> set[InstanceId]:
+    """Return which instances of a node the allocations with these keys hold.
+
+    A type that the node no longer has may have been renamed to any of its types.
+    """
+    devices = node.node_resources.devices if node.node_resources else None
+    types = {device.type for device in devices or ()}
+    return {
+        (held_type, id_)
+        for type_, id_ in map(instance_id, keys)
+        for held_type in ((type_,) if type_ in types else types)
+    }
 
 
 def stored_devices(devices: list[AllocatedDevice] | None) -> Opaque:

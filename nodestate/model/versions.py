@@ -91,6 +91,8 @@ DEVICES_VERSION: Final = 6
 """A task that asks for devices gets healthy instances, and has them to itself."""
 LOCKS_VERSION: Final = 6
 """Adds locks on variables."""
+DEVICE_IDS_VERSION: Final = 7
+"""A placement is refused an instance that is taken under another vendor or model."""
 LATEST_VERSION: Final = 7
 """The newest version of the state that this code knows."""
 

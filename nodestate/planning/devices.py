@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from nodestate.fsm.capacity import devices_on
 from nodestate.jobspec.constraints import WEIGHT_PER_STEP
 from nodestate.jobspec.devices import DeviceMatcher, has_name
-from nodestate.model.allocation import AllocatedDevice, InstanceKey
+from nodestate.model.allocation import AllocatedDevice, InstanceId
 from nodestate.model.job import DeviceRequest, TaskGroup
 from nodestate.model.node import DeviceResource, Node
 
@@ -112,7 +112,7 @@ class DeviceNeeds:
             self._spent = weight
             yield
 
-    def grant(self, offers: Offers, used: Iterable[InstanceKey]) -> Grant | str:
+    def grant(self, offers: Offers, used: Iterable[InstanceId]) -> Grant | str:
         """Give each request free instances of one device, or say why that fails.
 
         The request with the least choice goes first, so that one for any GPU does not take
@@ -127,17 +127,17 @@ class DeviceNeeds:
             if count < 1:
                 return NONE_ASKED
             for offer in offers[number]:
-                free = (id_ for id_ in offer.ids if (*offer.kind, id_) not in taken)
+                vendor, type_, name = offer.kind
+                free = (id_ for id_ in offer.ids if (type_, id_) not in taken)
                 ids = tuple(islice(free, count))
                 if len(ids) == count:
                     break
             else:
                 return NONE_FREE
-            vendor, type_, name = offer.kind
             given[number] = AllocatedDevice(
                 vendor=vendor, type=type_, name=name, device_ids=ids
             )
-            taken.update((*offer.kind, id_) for id_ in ids)
+            taken.update((type_, id_) for id_ in ids)
             liked += offer.liked
         score = liked / self._weight_sum if self._weight_sum else None
         return Grant([device for _, device in sorted(given.items())], score)

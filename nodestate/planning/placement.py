@@ -19,19 +19,21 @@ from nodestate.fsm.capacity import (
     Room,
     by_address,
     claim_of,
+    core_count,
     fits_once_stopped,
-    reservable_cores,
     shares_per_core,
 )
 from nodestate.fsm.state import State
-from nodestate.jobspec.agent_support import is_nomad_agent, needs_consul
+from nodestate.jobspec.agent_support import is_nomad_agent, is_own_agent, needs_consul
 from nodestate.jobspec.constraints import WEIGHT_PER_STEP
+from nodestate.jobspec.features import features_needed, features_of
 from nodestate.model.allocation import (
     AllocatedResources,
     Allocation,
     AllocMetric,
     NodeScore,
     devices_of,
+    held_instances,
     total_cpu,
 )
 from nodestate.model.job import Job, JobType, TaskGroup
@@ -131,16 +133,22 @@ def assign_networks(room: Room, needs: Needs, rng: SeededRandom) -> Networks | s
 def assign_cores(room: Room, needs: Needs) -> Cores | None:
     """Give each task that asks for cores the lowest free ones; `None` if there are too few.
 
-    Only Nomad's agents pin tasks to cores. On another node that offers no cores, a task takes
-    its MHz instead: released versions placed it so.
+    Only Nomad's agents pin tasks to cores. On another node that offers no cores, a task gets
+    just their MHz, or its `cpu` if the node does not say how many cores it has.
     """
-    free = sorted(room.free_cores())
-    if len(free) < sum(needs.cores.values()):
-        return None if is_nomad_agent(room.node) or reservable_cores(room.node) else {}
-    unused, shares = iter(free), shares_per_core(room.node)
+    node, free = room.node, sorted(room.free_cores())
+    offered = node.node_resources and node.node_resources.cpu.reservable_cpu_cores
+    if offered or is_nomad_agent(node):
+        count_max = len(free)
+    elif not (count_max := core_count(node)):
+        return {}
+    if sum(needs.cores.values()) > count_max:
+        return None
+    unused, shares = iter(free), shares_per_core(node)
     return {
         name: CpuResources(
-            cpu_shares=count * shares, reserved_cores=tuple(islice(unused, count))
+            cpu_shares=count * shares,
+            reserved_cores=tuple(islice(unused, count)) or None,
         )
         for name, count in needs.cores.items()
     }
@@ -196,7 +204,7 @@ class NodeSearch:
             return
         if check.offers:
             self.weight += ROOM_WEIGHT * len(check.offers)
-            used = occupancy.usage(key).devices
+            used = held_instances(check.node, occupancy.usage(key).devices)
             grant = needs.conditions.devices.grant(check.offers, used)
             if isinstance(grant, str):
                 self.record.exhaust(check.node, grant)
@@ -594,7 +602,9 @@ class NodeSelector:
         check = yield from needs.conditions.check(node, needs_offers=False)
         self.stop(allocation)
         refusal = check.refusal
-        if refusal is None or spares_running(refusal):
+        if refusal is None or (
+            spares_running(refusal) and not self._lacks_new_feature(node, allocation)
+        ):
             refusal = needs.distinct.refusal(occupancy, key, node)
         known = allocation.allocated_resources
         cores = {
@@ -611,6 +621,14 @@ class NodeSelector:
             return None
         occupancy.place(key, group.name, resources)
         return resources
+
+    def _lacks_new_feature(self, node: Node, updated: Allocation) -> bool:
+        """Say whether our agent lacks a feature that only the job's new version needs."""
+        old, name = self._context.state.job_of(updated), updated.task_group
+        if old is None or not is_own_agent(node):
+            return False
+        added = features_needed(self._job, name) - features_needed(old, name)
+        return not added <= features_of(node.attributes)
 
     def _has_room_for(self, updated: Allocation, claim: Claim) -> bool:
         """Say whether an in-place update fits, as `fsm.plans` would; `stop` it first."""

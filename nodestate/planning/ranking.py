@@ -752,7 +752,7 @@ def _count_max(text: str) -> int:
 Networks = dict[str | None, list[NetworkResource] | None]
 """Networks by task; those that the tasks share are under `None`."""
 Cores = dict[str, CpuResources]
-"""Reserved cores and their MHz, by task."""
+"""By task, the MHz of its cores, and which cores those are if the node pins tasks."""
 Devices = dict[str, list[AllocatedDevice]]
 """Instances of devices, by task."""
 
@@ -760,7 +760,7 @@ Devices = dict[str, list[AllocatedDevice]]
 class Needs:
     """A group's conditions and resources, under the state's settings.
 
-    `cores` has the number of whole cores by task. `cpu` holds where none are reserved.
+    `cores` has the number of whole cores by task. `cpu` holds where cores are not counted.
     """
 
     __slots__ = (

@@ -2,6 +2,8 @@
 
 import pytest
 
+from nodestate.jobspec.blocks import BLOCKS_MAX
+from nodestate.jobspec.features import why_task_lacks
 from nodestate.model.node import DrainStrategy
 from nodestate.planning.fleet import Fleet
 from nodestate.planning.preview import Fate
@@ -18,6 +20,8 @@ CONSUL = NOMAD | {"consul.version": "1.16.0", "os.signals": "SIGINT,SIGIOT"}
 OWN = {"nomad.version": "1.6.3+nodestate", **SIGNALS}
 TEMPLATE = {"Templates": [{"EmbeddedTmpl": "x", "DestPath": "local/x"}]}
 SERVICE = {"Services": [{"Name": "web"}]}
+CONNECT = {"Services": [{"Name": "web", "Connect": {"SidecarService": {}}}]}
+CSI_PLUGIN = {"CSIPluginConfig": {"ID": "nfs", "Type": "node"}}
 
 
 def nodes(*attributes):
@@ -231,3 +235,47 @@ def test_our_agent_gets_no_payload_that_it_would_not_write(file, count):
 
     assert len(cluster.settle().state.allocations) == count
     assert homes(run(job(of_task=task), *nodes(OWN)))  # not dispatched: no payload
+
+
+@pytest.mark.parametrize("driver", ["raw_exec", "docker"])
+@pytest.mark.parametrize(
+    ("task", "group", "feature"),
+    [
+        ({}, CONNECT, "connect"),
+        (CONNECT, {}, "connect"),
+        ({}, {"Services": [{}, {"connect": {"Native": True}}]}, "connect"),
+        ({}, {"Services": [{"Tags": 1, "Connect": {}}]}, "connect"),
+        ({}, {"Services": [{}] * BLOCKS_MAX + CONNECT["Services"]}, "connect"),
+        (CSI_PLUGIN, {}, "csi_plugin"),
+    ],
+)
+def test_our_agent_gets_no_connect_and_no_csi_plugin(driver, task, group, feature):
+    wanted = job(of_task=task | {"Driver": driver, "Config": {"image": "i"}}, **group)
+
+    cluster = run(wanted, *nodes(OWN | {f"driver.{driver}": "1"}))
+
+    [blocked] = cluster.state.blocked_evaluations()
+    [reason] = blocked.failed_tg_allocs["g"].constraint_filtered
+    assert reason.endswith(f'(feature "{feature}")')
+
+
+def test_a_connect_block_that_is_null_needs_no_feature():
+    assert homes(run(job(Services=[{"Name": "web", "Connect": None}]), *nodes(OWN)))
+
+
+def test_our_agent_restarts_a_task_with_connect_or_a_csi_plugin_that_it_was_given():
+    wanted = job(of_task=CSI_PLUGIN, **CONNECT)
+    [group] = wanted.task_groups
+
+    assert not why_task_lacks(wanted, group, group.tasks[0], frozenset())
+
+
+@pytest.mark.parametrize("kind", ["service", "system"])
+@pytest.mark.parametrize(("task", "group"), [({}, CONNECT), (CSI_PLUGIN, SERVICE)])
+def test_connect_or_a_csi_plugin_is_not_added_in_place(kind, task, group):
+    cluster = run(job({"Type": kind}, **SERVICE), *nodes(OWN))
+
+    cluster.register(job({"Type": kind}, task, **group)).rest()
+
+    assert [one.job_version for one in cluster.live()] == [0]
+    assert cluster.evaluations("blocked")

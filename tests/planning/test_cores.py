@@ -15,10 +15,10 @@ from tests.planning.rolling import STALE_STEPS, Rolling, check_holders, plan_the
 OTHER = JobKey(("default", "other"))
 
 
-def machine(cores=(0, 1, 2, 3), kept=None, **fields):
+def machine(cores=(0, 1, 2, 3), kept=None, total=4, **fields):
     made = roomy(1, **fields)
     cpu = CpuResources(
-        cpu_shares=8000, total_cpu_cores=4, reservable_cpu_cores=list(cores) or None
+        cpu_shares=8000, total_cpu_cores=total, reservable_cpu_cores=list(cores) or None
     )
     return replace(
         made,
@@ -91,11 +91,43 @@ def test_a_nomad_agent_without_reservable_cores_gets_no_such_task():
     assert exhausted(cluster) == {"cores": 1}
 
 
-@pytest.mark.parametrize(("cores", "is_upgraded"), [((), True), ((0, 1), False)])
-def test_where_cores_cannot_be_reserved_a_task_takes_the_default_cpu(
-    cores, is_upgraded
-):
-    cluster = running(job(), node=machine(cores), is_upgraded=is_upgraded)
+def with_numcores(text):
+    return machine((), total=0, attributes={"cpu.numcores": text})
+
+
+@pytest.mark.parametrize("node", [machine(()), with_numcores("4")])
+def test_a_node_that_pins_no_cores_books_its_mhz_for_each(node):
+    cluster = running(job(cores=(2, 0, 1), count=2), node=node)
+
+    assert [cpus_of(one) for one in cluster.live()] == [
+        [(None, 4000), (None, 100), (None, 2000)]
+    ]
+    assert exhausted(cluster) == {"cpu": 1}
+
+
+@pytest.mark.parametrize("cores", [(5,), (3, 2), (1 << 62,)])
+def test_a_node_that_pins_no_cores_gives_all_that_it_has_and_no_more(cores):
+    cluster = running(job(cores=cores), job("other", cores=(4,)), node=machine(()))
+
+    assert exhausted(cluster) == {"cores": 1}
+    assert [cpus_of(one) for one in cluster.live(OTHER)] == [[(None, 8000)]]
+
+
+def test_a_node_that_keeps_all_its_cores_gives_none():
+    assert exhausted(running(job(), node=machine(kept=[0, 1, 2, 3]))) == {"cores": 1}
+
+
+@pytest.mark.parametrize(
+    ("node", "is_upgraded"),
+    [
+        (machine(), False),
+        (machine((), total=0), True),
+        (machine((), total=-1), True),
+        *((with_numcores(text), True) for text in ("0", "-4", "many", "9" * 5000)),
+    ],
+)
+def test_where_cores_cannot_be_counted_a_task_takes_the_default_cpu(node, is_upgraded):
+    cluster = running(job(), node=node, is_upgraded=is_upgraded)
 
     assert [cpus_of(one) for one in cluster.live()] == [[(None, 100)]]
 

@@ -14,7 +14,7 @@ from nodestate.model.allocation import devices_of
 from nodestate.model.command import RaiseVersion
 from nodestate.model.job import JobKey
 from nodestate.model.node import DeviceAttribute, DeviceInstance, DeviceResource
-from nodestate.model.versions import DEVICES_VERSION
+from nodestate.model.versions import DEVICES_VERSION, LATEST_VERSION
 from nodestate.planning.devices import DeviceNeeds
 from nodestate.planning.fleet import Fleet
 from nodestate.planning.preview import Fate
@@ -388,3 +388,56 @@ def test_only_a_successor_shares_an_instance_under_stale_plans(steps):
 
         held = check_holders(cluster, lambda claim: [one[-1] for one in claim.devices])
         assert "1" not in held
+
+
+@pytest.mark.parametrize("version", [DEVICES_VERSION, LATEST_VERSION])
+@pytest.mark.parametrize(
+    "name", ["nvidia/gpu/T4-16", "NVIDIA/gpu/T4", "nvidia/card/T4"]
+)
+def test_an_instance_stays_taken_when_its_device_is_renamed(name, version):
+    cluster = running(job(), version=version).add(machine(f"{name},count=2"))
+
+    cluster.register(job(ask(name), id_="other", count=2)).rest()
+    assert given_ids(cluster, OTHER) == [[["1"]]]
+    assert failure(cluster).dimension_exhausted == NONE_FREE
+
+    assert given_ids(cluster.deregister().rest(), OTHER) == [[["0"]], [["1"]]]
+
+
+def test_a_successor_may_have_a_renamed_instance_at_once():
+    cluster = running(job(), version=LATEST_VERSION).add(machine(A100))
+
+    [new] = cluster.register(job(command="new")).lead().live()
+
+    assert (new.job_version, ids_of(new)) == (1, [["0"]])
+
+
+def test_devices_of_two_types_may_have_the_same_id():
+    jobs, node = (job(), job(ask("fpga"), id_="other")), machine(A100, "x/fpga/U250")
+
+    cluster = running(*jobs, nodes=[node], version=LATEST_VERSION)
+
+    assert given_ids(cluster) == given_ids(cluster, OTHER) == [[["0"]]]
+
+
+def test_an_id_under_two_models_is_one_instance():
+    node = machine(A100)
+    node.node_resources.devices.extend(machine("nvidia/gpu/T4").node_resources.devices)
+
+    assert not running(job(ask(), ask()), nodes=[node]).live()
+
+
+@pytest.mark.parametrize(
+    ("version", "reasons"), [(DEVICES_VERSION, []), (7, ["device oversubscribed"])]
+)
+def test_a_stale_plan_is_refused_an_instance_taken_under_another_model(
+    version, reasons
+):
+    cluster = running(version=version).register(job()).register(job(id_="other"))
+    first, second = cluster.pending()
+    stale = cluster.plan(Scheduling(second), second)
+    cluster.add(machine(A100)).evaluate(first)
+
+    result = cluster.add(machine()).accept(stale).plan
+
+    assert [one.reason for one in result.rejected] == reasons
