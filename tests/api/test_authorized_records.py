@@ -492,6 +492,35 @@ async def test_a_job_mounts_what_its_author_may(guarded, rule, is_read_only, sta
     assert (await guarded.put("/v1/jobs", secret, body)).status == status
 
 
+@pytest.mark.parametrize(
+    ("policy", "mount", "status"),
+    [
+        ("read", {"PropagationMode": "bidirectional"}, 403),
+        ("read", {"propagationmode": "bidirectional", "ReadOnly": True}, 403),
+        ("read", {"PropagationMode": "host-to-task"}, 200),
+        ("read", {"PropagationMode": "bidirectional", "Volume": "own"}, 200),
+        ("read", {}, 200),
+        ("write", {"PropagationMode": "bidirectional"}, 200),
+    ],
+)
+async def test_a_bidirectional_mount_needs_readwrite(guarded, policy, mount, status):
+    secret = guarded.may(
+        submit='namespace "default" { policy = "write" }',
+        certs=f'host_volume "certs" {{ policy = "{policy}" }}',
+        own='host_volume "own" { policy = "write" }',
+    )
+    volumes = {
+        name: {"Type": "host", "Source": source, "ReadOnly": True}
+        for name, source in (("v", "certs"), ("own", "own"))
+    }
+    group = group_body(Volumes=volumes)
+    mounts = [{"Volume": "v", "Destination": "/v"} | mount]
+    group["Tasks"] += [group["Tasks"][0] | {"Name": "second", "VolumeMounts": mounts}]
+    body = {"Job": job_body("mounting", TaskGroups=[group])}
+
+    assert (await guarded.put("/v1/jobs", secret, body)).status == status
+
+
 async def test_a_volume_that_is_taken_away_meanwhile_is_not_mounted(guarded):
     submit = 'namespace "default" { policy = "write" }'
     volume_rule = 'host_volume "certs" { policy = "write" }'

@@ -100,6 +100,7 @@ from nodestate.fsm.nodes import place_in_pool
 from nodestate.fsm.state import ALLOCATIONS, DEPLOYMENTS, EVALUATIONS, JOBS, State
 from nodestate.fsm.tables import Table
 from nodestate.jobspec.batch import has_newer_timetable
+from nodestate.jobspec.blocks import blocks_of
 from nodestate.jobspec.shown import shown_job
 from nodestate.jobspec.submission import Submission, read_submission, warnings_text
 from nodestate.model.allocation import Allocation
@@ -599,10 +600,20 @@ def _check_volumes(call: HttpCall, job: Job) -> None:
     """Refuse a job that mounts a host volume without permission."""
     permissions = call.identity().permissions
     for group in job.task_groups or ():
-        for volume in (group.volumes or {}).values():
-            wanted = MOUNT_READONLY if volume.read_only else MOUNT_READWRITE
+        if not group.volumes:
+            continue
+        # What a task mounts inside such a volume appears on the node, read-only or not.
+        bidirectional = {
+            mount.volume
+            for task in group.tasks
+            for mount in blocks_of(job).of(group, task).volume_mounts
+            if mount.propagation_mode == "bidirectional"
+        }
+        for name, volume in group.volumes.items():
+            only_reads = volume.read_only and name not in bidirectional
+            wanted = MOUNT_READONLY if only_reads else MOUNT_READWRITE
             may_mount = permissions.allows_host_volume(volume.source, wanted)
-            if not may_mount and volume.read_only:
+            if not may_mount and only_reads:
                 # Read-write permission includes read-only mounts.
                 may_mount = permissions.allows_host_volume(
                     volume.source, MOUNT_READWRITE
