@@ -136,6 +136,10 @@ def _read_own(
     disown_leases(state, index)
     void_one_time_tokens(state)  # they may have been used since
     review = Review()
+    for id_ in sorted(state.join_tokens):
+        state.remove(State.join_tokens, id_)
+        why = "they may have been used or deleted since, so they are void: create new ones"
+        review.notes.add("join tokens", why, id_)
     for variable in state.variables.values():
         if opens_variables and variable.key_id not in keys:
             review.losses.add(

@@ -13,6 +13,7 @@ from nodestate.model.node import compute_class
 from nodestate.model.node_id import node_key
 from nodestate.model.secrets import redacted
 from nodestate.model.text import NANOSECONDS
+from nodestate.takeover.reading import read_snapshot
 from tests.api.conftest import NODE_ID, SECRET
 from tests.api.guarding import DENIED, KINDS, NEW_NODE, OTHER_SECRET, WRITER, told
 from tests.api.histories import entries
@@ -243,6 +244,19 @@ async def test_a_restore_brings_back_neither_a_token_nor_a_use(guarded):
     assert (await guarded.put(SNAPSHOT, ADMIN, before)).status == 200
 
     assert await used(guarded) == [1]
+
+
+async def test_an_import_brings_no_token_back_and_says_so(guarded, tmp_path):
+    await create(guarded, Uses=5, NodePool="default")
+    await join(guarded)
+    state, saved = guarded.api.replica.state(), tmp_path / "backup.snap"
+    saved.write_bytes(snapshot_of(state))
+
+    imported = read_snapshot(saved)
+
+    assert not imported.state.join_tokens
+    assert imported.state.admissions == state.admissions
+    assert ("join tokens", (ID,)) in [(o.what, o.names) for o in imported.report.notes]
 
 
 async def test_a_batch_takes_no_join_token(guarded):
