@@ -1,4 +1,4 @@
-"""Which nodes get the tokens of their tasks, and those tokens for nodestate's own agent."""
+"""Which nodes get the tokens of tasks and of callers, and tasks' tokens for our own agent."""
 
 from http import HTTPStatus
 from typing import Final
@@ -9,14 +9,15 @@ from nodestate.acl.tasks import signer_of
 from nodestate.calls.authorization import make_fresh
 from nodestate.calls.caller import Backend, Caller
 from nodestate.calls.problems import Problem, ProblemError, refused
-from nodestate.fsm.admissions import TASK_KEY, is_trusted
+from nodestate.fsm.admissions import TASK_KEY, admission_of, is_trusted
 from nodestate.fsm.nodes import refuse_agent
 from nodestate.fsm.state import State
+from nodestate.jobspec.agent_support import is_own_agent
 from nodestate.jobspec.features import FEATURES, IDENTITY, features_of
 from nodestate.model.command import SERVER, AdmitAgents, Registration
 from nodestate.model.node import NodeKey, compute_class
 from nodestate.model.outcome import Refused
-from nodestate.model.versions import ADMISSIONS_VERSION
+from nodestate.model.versions import ADMISSIONS_VERSION, HTTP_ADMISSIONS_VERSION
 
 NOT_AN_AGENT: Final = Problem(
     HTTPStatus.FORBIDDEN,
@@ -25,11 +26,17 @@ NOT_AN_AGENT: Final = Problem(
 NOT_ON_NODE: Final = Problem(HTTPStatus.NOT_FOUND, "the node has no such allocation")
 
 
-async def admit(backend: Backend, secrets_sha256: dict[NodeKey, bytes]) -> None:
+async def admit(
+    backend: Backend,
+    secrets_sha256: dict[NodeKey, bytes],
+    *,
+    is_over_http: bool = False,
+) -> None:
     """Record that these nodes are agents', and see that there is a key to sign tokens."""
     command = AdmitAgents(
         secrets_sha256=secrets_sha256,
         task_key=backend.ids.new_seed() + backend.ids.new_seed(),
+        is_over_http=is_over_http,
         at_ns=backend.clock.now_ns(),
         asked_by=SERVER,
     )
@@ -50,7 +57,7 @@ async def with_true_identity(caller: Caller, sent: Registration) -> Registration
     if IDENTITY not in features or sent.is_agent:
         return sent
     if caller.identity().permissions.is_management:
-        return replace(sent, is_agent=True)
+        return replace(sent, is_agent=True, is_over_http=caller.is_over_http)
     if not is_trusted(view.state(), sent.key):
         await make_fresh(caller)  # it may have joined at another server a moment ago
     is_joining = sent.join_sha256 and view.state().node(sent.key) is None
@@ -66,6 +73,19 @@ def has_false_identity(state: State, key: NodeKey) -> bool:
     if is_trusted(state, key) or (node := state.nodes.get(key)) is None:
         return False
     return IDENTITY in features_of(node.attributes)
+
+
+def takes_callers_tokens(state: State, key: NodeKey) -> bool:
+    """Say whether a node joined as Nomad's agent does, which checks a caller's token itself.
+
+    The router also judges the connection, since others may have the node's secret.
+    """
+    node = state.node(key)
+    if node is None or not is_trusted(state, key):
+        return False
+    if state.version < HTTP_ADMISSIONS_VERSION:
+        return not is_own_agent(node)  # an older peer judges no connection
+    return not admission_of(state, key).is_over_http
 
 
 async def task_tokens(
@@ -84,7 +104,7 @@ async def task_tokens(
     else:  # it may have registered before the state knew admissions
         is_due = caller.joins_as_agent() or not services.config.acl_enabled
     if is_due:
-        await admit(services, {key: secret_sha256})
+        await admit(services, {key: secret_sha256}, is_over_http=True)
         # Meanwhile the node may have been purged, and its id taken by another.
         state = services.view.state()
         if refusal := refuse_agent(state, key, secret_sha256):

@@ -233,7 +233,10 @@ async def _propose_registrations(
     if not await may_add_nodes(caller, (one.key for one in registrations)):
         registrations = tuple(replace(one, is_known=True) for one in registrations)
     if caller.joins_as_agent():
-        registrations = tuple(replace(one, is_agent=True) for one in registrations)
+        registrations = tuple(
+            replace(one, is_agent=True, is_over_http=caller.is_over_http)
+            for one in registrations
+        )
     registrations = tuple(
         [await with_true_identity(caller, one) for one in registrations]
     )

@@ -5,7 +5,7 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 import msgspec
 from structlog.typing import FilteringBoundLogger
@@ -220,6 +220,8 @@ class Caller(ABC):
     request names, as written, `query` its parameters; `is_replayed` is set when the outcome
     is that of an earlier request with its key.
     """
+
+    is_over_http: ClassVar[bool] = True
 
     __slots__ = (
         "_checks",

@@ -11,7 +11,7 @@ from nodestate.model.admission import Admission
 from nodestate.model.command import AdmitAgents
 from nodestate.model.event import AdmissionUpdated, Event, TaskKeyAdded
 from nodestate.model.node import REVISION, NodeKey
-from nodestate.model.versions import ADMISSIONS_VERSION
+from nodestate.model.versions import ADMISSIONS_VERSION, HTTP_ADMISSIONS_VERSION
 
 TASK_KEY: Final = "task2"
 """The key of the only record in its table: the form of the tokens that it signs."""
@@ -28,11 +28,16 @@ def is_trusted(state: State, key: NodeKey) -> bool:
     return state.version < ADMISSIONS_VERSION or admission_of(state, key).is_agent
 
 
-def decide_admit(state: State, key: NodeKey) -> list[Event]:
+def decide_admit(state: State, key: NodeKey, *, is_over_http: bool) -> list[Event]:
     """Record that a node is an agent's; that lasts until the node is purged."""
     if is_trusted(state, key):
         return []
-    return [AdmissionUpdated(key, replace(admission_of(state, key), is_agent=True))]
+    admission = replace(
+        admission_of(state, key),
+        is_agent=True,
+        is_over_http=is_over_http and state.version >= HTTP_ADMISSIONS_VERSION,
+    )
+    return [AdmissionUpdated(key, admission)]
 
 
 @decides(AdmitAgents)
@@ -45,7 +50,7 @@ def decide_admit_agents(state: State, command: AdmitAgents, _: int) -> list[Even
         events.append(TaskKeyAdded(command.task_key))
     for key, shown in sorted(command.secrets_sha256.items()):
         if key in state.node_secrets and compare_digest(state.node_secrets[key], shown):
-            events += decide_admit(state, key)
+            events += decide_admit(state, key, is_over_http=command.is_over_http)
     return events
 
 
@@ -63,6 +68,21 @@ def decide_first_admissions(state: State) -> list[Event]:
         if admission != _NONE:
             events.append(AdmissionUpdated(key, admission))
     return events
+
+
+def decide_http_admissions(state: State) -> list[Event]:
+    """Note which agents joined over HTTP, when the state comes to record that.
+
+    Only a join token binds a pool. The attribute is read this once, and only takes trust away.
+    """
+    return [
+        AdmissionUpdated(key, replace(one, is_over_http=True))
+        for key in state.node_keys
+        if (one := admission_of(state, key)).is_agent
+        and (
+            one.node_pool or "nodestate.version" in (state.nodes[key].attributes or ())
+        )
+    ]
 
 
 @evolves(AdmissionUpdated)

@@ -18,6 +18,7 @@ from nodestate.model.event import (
 )
 from nodestate.model.join_token import JOIN_TOKENS_MAX, JoinToken, join_token_id
 from nodestate.model.outcome import RefusalCode, Refused
+from nodestate.model.versions import HTTP_ADMISSIONS_VERSION
 
 NOT_FOUND: Final = Refused(RefusalCode.NOT_FOUND, "join token not found")
 DUPLICATE: Final = Refused(RefusalCode.CONFLICT, "a join token with this secret exists")
@@ -100,7 +101,11 @@ def refuse_other_pool(state: State, registration: Registration) -> Refused | Non
 def decide_join(state: State, registration: Registration, index: int) -> list[Event]:
     """Count the use of a token that `refuse_join` has passed, and admit the new node."""
     token = state.join_tokens[join_token_id(registration.join_sha256)]
-    admission = Admission(is_agent=True, node_pool=token.node_pool)
+    admission = Admission(
+        is_agent=True,
+        node_pool=token.node_pool,
+        is_over_http=state.version >= HTTP_ADMISSIONS_VERSION,
+    )
     return [
         AdmissionUpdated(registration.key, admission),
         JoinTokenUpserted(replace(token, used=token.used + 1, modify_index=index)),

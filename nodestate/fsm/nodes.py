@@ -373,7 +373,7 @@ def decide_register(
     if known is None and registration.join_sha256:
         events += decide_join(state, registration, cause.entry_index)
     elif registration.is_agent:
-        events += decide_admit(state, key)
+        events += decide_admit(state, key, is_over_http=registration.is_over_http)
     if is_of_interest:
         events += decide_node_evaluations(
             state, key, node, cause, node_modify_index=cause.entry_index

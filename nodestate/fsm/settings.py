@@ -8,7 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from nodestate.fsm.admissions import decide_first_admissions
+from nodestate.fsm.admissions import decide_first_admissions, decide_http_admissions
 from nodestate.fsm.disconnects import decide_register_again, restore_index
 from nodestate.fsm.namespaces import all_namespaces
 from nodestate.fsm.rules import decides, evolves
@@ -27,6 +27,7 @@ from nodestate.model.outcome import NOT_YET, RefusalCode, Refused
 from nodestate.model.settings import StateVersion
 from nodestate.model.versions import (
     ADMISSIONS_VERSION,
+    HTTP_ADMISSIONS_VERSION,
     LATEST_VERSION,
     NAMESPACES_VERSION,
     NODE_POOLS_VERSION,
@@ -76,6 +77,8 @@ def decide_raise_version(
         events += decide_register_again(state, allocations, index)
     if before < ADMISSIONS_VERSION <= command.version:
         events += decide_first_admissions(state)
+    if before < HTTP_ADMISSIONS_VERSION <= command.version:
+        events += decide_http_admissions(state)
     return events
 
 

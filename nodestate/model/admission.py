@@ -21,6 +21,8 @@ class Admission(Record, frozen=True, kw_only=True):
     """The allocations whose tasks have tokens of the old form, sorted."""
     node_pool: Annotated[str, Since(6)] = ""
     """The only pool that its join token allows it."""
+    is_over_http: Annotated[bool, Since(7)] = False
+    """The agent joined over HTTP, so it is not Nomad's, and needs no caller's token."""
 
     def has_old_tokens(self, allocation_id: str) -> bool:
         position = bisect_left(self.old_token_ids, allocation_id)

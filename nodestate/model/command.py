@@ -119,6 +119,8 @@ class Registration(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """The caller has shown that it is an agent: see `Caller.joins_as_agent`."""
     join_sha256: Annotated[SecretBytes, Since(6, is_optional=True)] = b""
     """The digest of a join token's secret, with which a node may be new in spite of `is_known`."""
+    is_over_http: Annotated[bool, Since(7, is_optional=True)] = False
+    """With `is_agent`: the caller came to the HTTP port."""
 
 
 class RegisterNodes(_Command, frozen=True, kw_only=True, tag="node.register"):
@@ -143,6 +145,7 @@ class AdmitAgents(_Command, frozen=True, kw_only=True, tag="node.admit"):
 
     secrets_sha256: dict[NodeKey, SecretBytes]
     task_key: SecretBytes
+    is_over_http: Annotated[bool, Since(7, is_optional=True)] = False
 
 
 class CreateJoinToken(_Command, frozen=True, kw_only=True, tag="join_token.create"):
@@ -300,6 +303,10 @@ class ConditionReport(msgspec.Struct, frozen=True, gc=False, omit_defaults=True)
     source: str = ""
     ttl: int = 0
     alerts: dict[str, str | None] | None = None
+    alert_group: Annotated[str, Since(7, is_optional=True)] = ""
+    """A hash of the group in which Alertmanager sent `alerts`."""
+    is_by_token: Annotated[bool, Since(7, is_optional=True)] = False
+    """ACLs are on, and the caller is not the node itself."""
 
 
 class SetConditions(_Command, frozen=True, kw_only=True, tag="node.conditions"):

@@ -93,6 +93,12 @@ LOCKS_VERSION: Final = 6
 """Adds locks on variables."""
 DEVICE_IDS_VERSION: Final = 7
 """A placement is refused an instance that is taken under another vendor or model."""
+HTTP_ADMISSIONS_VERSION: Final = 7
+"""Records which agents joined over HTTP: they are sent no caller's token."""
+PROTECTED_CONDITIONS_VERSION: Final = 7
+"""A node's secret changes no condition that a token, an alert or the servers wrote."""
+ALERT_GROUPS_VERSION: Final = 7
+"""A condition keeps the Alertmanager group of each of its alerts."""
 LATEST_VERSION: Final = 7
 """The newest version of the state that this code knows."""
 

@@ -25,6 +25,8 @@ from nodestate.tls.contexts import Holder, holder_of
 class RpcCall(Caller):
     """One call; `is_proven` is set once its secret has matched a node's."""
 
+    is_over_http = False
+
     __slots__ = (
         "_is_write",
         "_stream",
@@ -124,6 +126,12 @@ class RpcCall(Caller):
     def note_proven(self, secret: str) -> None:
         """Register this connection as the route for calls to the node's agent."""
         self.is_proven = True
+        if not self.connection.proven_secret:
+            # A person's certificate with a node's secret must not collect callers' tokens.
+            self.connection.takes_tokens = (
+                not self.services.config.rpc_tls_cert
+                or self._holder() is not Holder.OTHER
+            )
         self.router.remember(self.connection, self.node_key(), secret)
 
     @override
@@ -136,8 +144,11 @@ class RpcCall(Caller):
 
     @override
     def has_agent_certificate(self) -> bool:
+        return self._holder() is Holder.AGENT
+
+    def _holder(self) -> Holder:
         certificate = self.connection.transport.get_extra_info("peercert")
-        return holder_of(certificate, self.services.config.region) is Holder.AGENT
+        return holder_of(certificate, self.services.config.region)
 
     @override
     def joins_as_agent(self) -> bool:

@@ -68,6 +68,8 @@ class Connection(asyncio.Protocol):
         self.is_paused = False
         self.proven_secret = ""
         """The node secret that was last accepted on this connection."""
+        self.takes_tokens = False
+        """Whether callers' tokens may be sent: only on the `rpc` port, never on a WebSocket."""
         self._on_stream = on_stream
         self._budget = budget
         self._is_client = is_client
@@ -185,6 +187,7 @@ class Stream:
 
     def __init__(self, connection: Connection, state: yamux.Stream) -> None:
         self.connection = connection
+        self.takes_tokens = connection.takes_tokens
         self.on_end: Callable[[], None] | None = None
         self._state = state
         self._changed = asyncio.Event()

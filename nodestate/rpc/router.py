@@ -93,7 +93,7 @@ class Router:
             connection.abort()
 
     async def call(self, key: NodeKey, method: str, body: Message) -> Message:
-        stream = await self._open(key)
+        stream, body = await self._open(key, body)
         try:
             await stream.write(CALLS)
             return await MessageStream(stream).call(method, body)
@@ -103,7 +103,7 @@ class Router:
     async def call_for_list(
         self, key: NodeKey, method: str, body: Message, list_key: str
     ) -> AsyncGenerator[list[Any], None]:
-        stream = await self._open(key)
+        stream, body = await self._open(key, body)
         try:
             await stream.write(CALLS)
             async for part in MessageStream(stream).call_in_parts(
@@ -115,7 +115,7 @@ class Router:
             stream.close()
 
     async def open(self, key: NodeKey, method: str, body: Message) -> MessageStream:
-        stream = await self._open(key)
+        stream, body = await self._open(key, body)
         with ExitStack() as undoing:
             undoing.callback(stream.close)
             messages = MessageStream(stream)
@@ -126,7 +126,8 @@ class Router:
             undoing.pop_all()
         return messages
 
-    async def _open(self, key: NodeKey) -> ByteStream:
+    async def _open(self, key: NodeKey, body: Message) -> tuple[ByteStream, Message]:
+        """Return a stream to the agent, and what of the body may be sent on that stream."""
         own_id = self._leadership.status().server_id
         peer_ids = [
             one.server_id
@@ -136,7 +137,9 @@ class Router:
         stream = await self._open_here(key) or await self._tunnels.open(key, peer_ids)
         if stream is None:
             raise NoPathError("No path to node")
-        return stream
+        if not stream.takes_tokens:
+            body = {name: one for name, one in body.items() if name != "AuthToken"}
+        return stream, body
 
     def rpc_connections(
         self, keys: Iterable[NodeKey]

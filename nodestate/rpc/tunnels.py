@@ -17,7 +17,8 @@ from nodestate.clock import Clock, IdSource, Timer
 from nodestate.errors import NodestateError, TooBusyError
 from nodestate.model.node import NodeKey
 from nodestate.ports import Spawner
-from nodestate.rpc.values import READ_BYTES_MAX, ByteStream
+from nodestate.rpc.connection import Stream
+from nodestate.rpc.values import READ_BYTES_MAX
 
 TUNNELS_MAX: Final = 256
 """Tunnels that one server keeps open for its peers."""
@@ -26,6 +27,8 @@ POLL_S: Final = 20.0
 """How long a read waits for bytes, and a write for room."""
 UNUSED_S_MAX: Final = 3 * POLL_S
 """A tunnel without a request for this long is closed: its peer is presumed gone."""
+NO_TOKENS: Final = b"no tokens"
+"""The data of the answer to `open`, if the agent's connection must get no caller's token."""
 
 
 class Request(msgspec.Struct, frozen=True, array_like=True):
@@ -59,11 +62,9 @@ class Tunnels:
         self._ask = ask
         self._clock = clock
         self._ids = ids
-        self._streams: dict[str, tuple[ByteStream, Timer]] = {}
+        self._streams: dict[str, tuple[Stream, Timer]] = {}
 
-    def serve(
-        self, open_here: Callable[[NodeKey], Awaitable[ByteStream | None]]
-    ) -> None:
+    def serve(self, open_here: Callable[[NodeKey], Awaitable[Stream | None]]) -> None:
         self._open_here = open_here
 
     # The asking server
@@ -81,11 +82,12 @@ class Tunnels:
 
         async def try_one(tunnel: Tunnel) -> None:
             request = Request("open", tunnel.id, key.encode())
-            result = (await self.ask(tunnel.peer_id, request, OPEN_S_MAX)).result
-            results.append(result)
+            response = await self.ask(tunnel.peer_id, request, OPEN_S_MAX)
+            tunnel.takes_tokens = response.data != NO_TOKENS
+            results.append(response.result)
             if first.done():
                 tunnel.close()
-            elif result == "done":
+            elif response.result == "done":
                 first.set_result(tunnel)
             elif len(results) == len(tunnels):
                 first.set_result(None)
@@ -141,6 +143,8 @@ class Tunnels:
             return Response("broken")
         timer = self._clock.call_later(UNUSED_S_MAX, lambda: self._close(tunnel_id))
         self._streams[tunnel_id] = stream, timer
+        if request.action == "open" and not stream.takes_tokens:
+            return Response("done", NO_TOKENS)
         if request.action == "read":
             return Response("done", await stream.read(READ_BYTES_MAX))
         if request.action == "write":
@@ -161,6 +165,7 @@ class Tunnel:
     def __init__(self, tunnels: Tunnels, peer_id: str, tunnel_id: str) -> None:
         self.peer_id = peer_id
         self.id = tunnel_id
+        self.takes_tokens = False
         self._tunnels = tunnels
 
     async def _ask(self, request: Request) -> Response:

@@ -51,6 +51,7 @@ from nodestate.api.route import (
     flag,
     integer,
 )
+from nodestate.calls.admissions import takes_callers_tokens
 from nodestate.calls.audit import Audit
 from nodestate.calls.authorization import authorize, authorize_if, make_current
 from nodestate.calls.permissions import (
@@ -71,8 +72,7 @@ from nodestate.errors import (
     RequestError,
     RpcError,
 )
-from nodestate.fsm.admissions import is_trusted
-from nodestate.jobspec.agent_support import is_own_agent, is_simulated
+from nodestate.jobspec.agent_support import is_simulated
 from nodestate.model.allocation import Allocation
 from nodestate.model.node import Node, NodeKey, NodeStatus
 from nodestate.model.node_id import KEY_LENGTH, hyphenated, typed_digits
@@ -141,11 +141,7 @@ async def _arguments(
         # This call bypasses the log, so nothing else would catch a revoked token that
         # this server has not seen yet.
         await make_current(call)
-        state = call.services.view.state()
-        node = state.node(target)
-        # Our own agent checks no token, and so is shown none. A node that `node:write` has
-        # added must not collect the tokens of those who look at it.
-        if node is not None and not is_own_agent(node) and is_trusted(state, target):
+        if takes_callers_tokens(call.services.view.state(), target):
             fields["AuthToken"] = call.token()
     return target, {**fields, "NodeID": hyphenated(target)}
 
