@@ -1,6 +1,6 @@
 """Policies, tokens and roles: validation, expiry, and their shapes in answers."""
 
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from heapq import nsmallest
 from typing import Any, Final, NamedTuple
 
@@ -22,6 +22,7 @@ from nodestate.model.acl import (
     JobACL,
     RoleLink,
 )
+from nodestate.model.decoding import list_at
 from nodestate.model.node import Record
 from nodestate.model.text import NO_TIME, Timestamp, excerpt, format_duration
 from nodestate.secret import Secret
@@ -49,11 +50,8 @@ ONE_JOB: Final = (
 LEADING_SLASH: Final = "variable path {} begins with '/', so it matches no variable"
 
 
-def check_policy(policy: ACLPolicy, tolerated: Container[str] = ()) -> list[str]:
-    """Raise `RequestError` if the policy is invalid; else return the doubts about it.
-
-    A doubt makes it invalid unless it is `tolerated`.
-    """
+def check_policy(policy: ACLPolicy, *, may_lack_job: bool = False) -> list[str]:
+    """Raise `RequestError` if the policy is invalid; else return the doubts about it."""
     problems: list[str] = []
     parsed = Policy()
     if not is_key(policy.name):
@@ -68,10 +66,10 @@ def check_policy(policy: ACLPolicy, tolerated: Container[str] = ()) -> list[str]
     problems += _description_problems(policy.description)
     if policy.job_acl is not None:
         problems += _scope_problems(policy.job_acl)
-    doubts = doubts_about(policy, parsed)
-    problems += [one for one in doubts if one not in tolerated][:DOUBTS_SHOWN_MAX]
+    if policy.lacks_job and not may_lack_job:
+        problems.append(NO_JOB)
     _raise("policy", problems)
-    return doubts
+    return doubts_about(policy, parsed)
 
 
 def doubts_about(policy: ACLPolicy, parsed: Policy) -> list[str]:
@@ -135,6 +133,13 @@ def check_role(role: ACLRole) -> None:
         problems.append("at least one policy should be specified")
     problems += _link_problems("policies", [link.name for link in role.policies])
     _raise("role", problems)
+
+
+def check_link_count(noun: str, key: str, body: object) -> None:
+    """Raise `RequestError` if the JSON of a token or role has too many links under `key`."""
+    links = list_at(body, key)
+    if len(links) > LINKS_MAX:
+        _raise(noun, _link_problems(key, links))
 
 
 def is_key(name: str) -> bool:

@@ -156,6 +156,10 @@ class Services(Backend):
         self.lists.note_removal(table, key)
 
 
+CountCheck = Callable[[dict[str, Any]], None]
+"""Refuses a body's JSON if a list is over its limit, before the items are converted."""
+
+
 class HttpCall(Caller):
     """One HTTP request."""
 
@@ -232,17 +236,19 @@ class HttpCall(Caller):
         """Use this in place of the body for the idempotency fingerprint."""
         self.content = digest
 
-    async def decoded(self, kind: type[T]) -> T:
+    async def decoded(self, kind: type[T], check: CountCheck | None = None) -> T:
         """Return the body, decoded into a struct."""
         limit = self.services.config.body_bytes_max
         self.content = await api_request.read_body(
             self.request, setting="body_bytes_max", limit=limit
         )
-        return self.parsed(self.content, kind)
+        return self.parsed(self.content, kind, check)
 
-    def parsed(self, body: bytes, kind: type[T]) -> T:
+    def parsed(self, body: bytes, kind: type[T], check: CountCheck | None = None) -> T:
         """Decode a body that was read already, and warn of keys that the struct lacks."""
         value = api_request.parse_body(body)
+        if check is not None and isinstance(value, dict):
+            check(value)
         sent = fit(value, kind)
         for path in unused_keys(value, kind):
             self.warn(no_effect("field", path))

@@ -12,7 +12,7 @@ import difflib
 import json
 import math
 import re
-from collections.abc import Callable, Hashable, Mapping
+from collections.abc import Callable, Hashable, Iterable, Mapping
 from functools import cache, partial
 from types import NoneType
 from typing import Any, ClassVar, Final, NamedTuple, TypeVar, get_origin
@@ -213,6 +213,8 @@ def _fit_anything(value: Any, depth: int = 0) -> Any:
                 key: within(key, _fit_anything, part, depth + 1)
                 for key, part in value.items()
             }
+        case list() if depth < NESTING_MAX and _are_texts(value):
+            return value
         case list():
             return [
                 within(position, _fit_anything, part, depth + 1)
@@ -315,7 +317,7 @@ def _plan_map(info: inspect.DictType) -> _Fit:
     def fit_map(value: Any) -> Any:
         if not isinstance(value, dict):
             raise _unfit(value, "an object")
-        if plan is _fit_text and _ONLY_TEXTS.issuperset(map(type, value.values())):
+        if plan is _fit_text and _are_texts(value.values()):
             return value
         return {
             key: zero() if part is None else within(key, plan, part)
@@ -325,7 +327,9 @@ def _plan_map(info: inspect.DictType) -> _Fit:
     return fit_map
 
 
-_ONLY_TEXTS: Final = frozenset({str})
+def _are_texts(values: Iterable[Any]) -> bool:
+    """Check all values without a step of Python for each: they are not counted yet."""
+    return {str}.issuperset(map(type, values))
 
 
 def _plan_list(info: inspect.ListType | inspect.VarTupleType) -> _Fit:
@@ -335,6 +339,8 @@ def _plan_list(info: inspect.ListType | inspect.VarTupleType) -> _Fit:
     def fit_list(value: Any) -> Any:
         if not isinstance(value, list):
             raise _unfit(value, "a list")
+        if plan is _fit_text and _are_texts(value):
+            return value if is_list else tuple(value)
         parts = [
             zero() if part is None else within(position, plan, part)
             for position, part in enumerate(value)
@@ -510,6 +516,12 @@ def value_at(block: Mapping[str, Any], name: str) -> Any:
     """Return the value of one key of a block that is stored as sent, as `respelled` would."""
     found = [block[key] for key in block if key.lower() == name.lower()]
     return next((one for one in reversed(found) if one is not None), None)
+
+
+def list_at(block: Any, name: str) -> list[Any]:
+    """Return the list under a key of JSON that is not converted yet; `[]` for a wrong type."""
+    found = value_at(block, name) if isinstance(block, dict) else None
+    return found if isinstance(found, list) else []
 
 
 def dicts_in(value: Any) -> list[dict[str, Any]]:

@@ -152,24 +152,28 @@ def store(guarded, rules=READS_NODES, **fields):
     guarded.apply(UpsertPolicies(at_ns=1, policies=(policy,)))
 
 
-@pytest.mark.parametrize(
-    ("rules", "scope", "said"),
-    [
-        (READS_NODES, {"Namespace": "default"}, '"*"'),
-        (WITH_SLASH, None, "begins with '/'"),
-    ],
-)
-async def test_a_misleading_policy_is_refused_unless_it_is_stored(
-    task, rules, scope, said
-):
+async def test_a_path_with_a_leading_slash_is_accepted_with_a_warning(task):
+    guarded, _, _ = task
+    path, body = "/v1/acl/policy/tasks", {"Name": "tasks", "Rules": WITH_SLASH}
+
+    for answer in (
+        await guarded.put(path, MANAGER, body),
+        await guarded.get(path, MANAGER),
+    ):
+        assert answer.status == 200
+        assert "begins with '/'" in answer.headers["x-nodestate-warning"]
+
+
+async def test_a_job_acl_without_a_job_is_refused_unless_it_is_stored(task):
     guarded, _, token = task
+    rules, scope = READS_NODES, {"Namespace": "default"}
     path, body = "/v1/acl/policy/tasks", {"Name": "tasks", "Rules": rules}
 
     refused = await guarded.put(path, MANAGER, body | {"JobACL": scope})
-    assert (refused.status, said in refused.text) == (400, True)
+    assert (refused.status, '"*"' in refused.text) == (400, True)
     assert (await guarded.get(path, MANAGER)).status == 404
 
-    store(guarded, rules, job_acl=scope and JobACL(namespace="default"))
+    store(guarded, rules, job_acl=JobACL(namespace="default"))
     for answer in (
         await guarded.put(path, MANAGER, body | {"JobACL": scope, "Description": "d"}),
         await guarded.get(path, MANAGER),
@@ -177,7 +181,7 @@ async def test_a_misleading_policy_is_refused_unless_it_is_stored(
     ):
         assert answer.status == 200
         assert 'policy "tasks"' in answer.headers["x-nodestate-warning"]
-    assert (await guarded.get("/v1/nodes", token)).status == (200 if scope else 403)
+    assert (await guarded.get("/v1/nodes", token)).status == 200
     widened = await guarded.put(path, MANAGER, body | {"JobACL": {"Namespace": "team"}})
     assert widened.status == 400
 

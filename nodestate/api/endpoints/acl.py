@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -300,7 +301,9 @@ def _canonical(text: str) -> str:
 async def create_token(call: HttpCall) -> Reply:
     """Answer `PUT /v1/acl/token`; an existing accessor makes it an update."""
     check_enabled(call)
-    sent = await call.decoded(TokenSent)
+    sent = await call.decoded(
+        TokenSent, partial(rules.check_link_count, "token", "roles")
+    )
     await call.prepare_write()
     return await _write_token(call, sent)
 
@@ -308,7 +311,9 @@ async def create_token(call: HttpCall) -> Reply:
 async def update_token(call: HttpCall) -> Reply:
     """Answer `PUT /v1/acl/token/:accessor`."""
     check_enabled(call)
-    sent = await call.decoded(TokenSent)
+    sent = await call.decoded(
+        TokenSent, partial(rules.check_link_count, "token", "roles")
+    )
     await call.prepare_write()
     if _canonical(sent.accessor_id) != _canonical(call.id_text):
         raise RequestError(OTHER_TOKEN)
@@ -622,10 +627,8 @@ async def write_policy(call: HttpCall) -> Reply:
         policy = msgspec.structs.replace(policy, is_for_all_jobs=True)
     # What an earlier release has accepted may be written again, for the same tasks.
     known = state.acl_policies.get(policy.name)
-    tolerated = {rules.ONE_JOB, *(_doubts(call, known) if known else ())}
-    if known and known.job_acl != policy.job_acl:
-        tolerated.discard(rules.NO_JOB)
-    _warn_of(call, policy, rules.check_policy(policy, tolerated))
+    has_same_tasks = known is not None and known.job_acl == policy.job_acl
+    _warn_of(call, policy, rules.check_policy(policy, may_lack_job=has_same_tasks))
     command = UpsertPolicies(
         at_ns=call.services.clock.now_ns(),
         policies=(policy,),
@@ -717,7 +720,9 @@ def _is_visible(state: State, identity: Identity, id_: str) -> bool:
 async def create_role(call: HttpCall) -> Reply:
     """Answer `PUT /v1/acl/role`; an existing id makes it an update."""
     check_enabled(call)
-    sent = await call.decoded(RoleSent)
+    sent = await call.decoded(
+        RoleSent, partial(rules.check_link_count, "role", "policies")
+    )
     await call.prepare_write()
     return await _write_role(call, sent)
 
@@ -725,7 +730,9 @@ async def create_role(call: HttpCall) -> Reply:
 async def update_role(call: HttpCall) -> Reply:
     """Answer `PUT /v1/acl/role/:id`."""
     check_enabled(call)
-    sent = await call.decoded(RoleSent)
+    sent = await call.decoded(
+        RoleSent, partial(rules.check_link_count, "role", "policies")
+    )
     await call.prepare_write()
     if sent.id.lower() != call.id_text.lower():
         raise RequestError(OTHER_ROLE)
