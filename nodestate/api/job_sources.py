@@ -9,6 +9,7 @@ from nodestate.api.shapes import encode
 from nodestate.calls.problems import too_large
 from nodestate.errors import RequestError
 from nodestate.fsm.state import State
+from nodestate.jobspec.rules import check_counts
 from nodestate.model.job import JobKey, JobSource, version_key
 from nodestate.model.versions import NAMESPACES_VERSION
 from nodestate.secret import Secret
@@ -24,7 +25,7 @@ async def read_registration(call: HttpCall) -> JobSent:
     """Return the body of a registration; its submission may take it past `body_bytes_max`."""
     config = call.services.config
     body = await call.body_within("batch_body_bytes_max", config.batch_body_bytes_max)
-    sent = call.parsed(body, JobSent)
+    sent = call.parsed(body, JobSent, check_counts)
     if len(body) > config.body_bytes_max and (
         sent.submission is None or len(encode(sent.job)) > config.body_bytes_max
     ):

@@ -112,7 +112,6 @@ FORCED_DEADLINE_NS: Final = -1_000_000_000
 """The deadline of an old agent's drain flag without a strategy: forced at once."""
 TIMERS_S_MAX: Final = 1.0
 """How long a committed registration waits for the leader to give its TTL."""
-EVENTS_PER_CALL_MAX: Final = 1000
 NAMES: Final = ("name", "datacenter", "node_class", "http_addr")
 """Fields that lists, allocations and evaluations repeat, and so have the shorter limit."""
 NO_ALLOCATIONS: Final = "must update at least one allocation"
@@ -504,10 +503,6 @@ def _events(caller: Caller, sent: Sequence[NodeEvent] | None) -> tuple[NodeEvent
         raise RequestError(NO_EVENTS)
     if not sent:
         raise RequestError(f'{NO_EVENTS} for node "{caller.id_text}"')
-    if len(sent) > EVENTS_PER_CALL_MAX:
-        raise too_large(
-            "the number of NodeEvents", "events per call", EVENTS_PER_CALL_MAX
-        )
     for number, event in enumerate(sent):
         check_sizes(event, f"NodeEvents[{number}]")
     return tuple(replace(event, create_index=0) for event in sent)
@@ -583,6 +578,14 @@ async def report(caller: Caller, sent: ReportSent) -> AllocationsReported:
     return AllocationsReported(index=accepted.index)
 
 
+def check_report_count(allocations: Sequence[object]) -> None:
+    """Refuse a report of too many allocations."""
+    if len(allocations) > ALLOCATIONS_PER_REPORT_MAX:
+        raise too_large(
+            "the number of Alloc", "allocations per report", ALLOCATIONS_PER_REPORT_MAX
+        )
+
+
 def report_of(caller: Caller, sent: ReportSent) -> tuple[AgentReport, dict[str, str]]:
     """Return the report as a command carries it, or raise `RequestError`.
 
@@ -593,10 +596,7 @@ def report_of(caller: Caller, sent: ReportSent) -> tuple[AgentReport, dict[str, 
         raise RequestError(EVALUATIONS_SET)
     if not sent.alloc:
         raise RequestError(NO_ALLOCATIONS)
-    if len(sent.alloc) > ALLOCATIONS_PER_REPORT_MAX:
-        raise too_large(
-            "the number of Alloc", "allocations per report", ALLOCATIONS_PER_REPORT_MAX
-        )
+    check_report_count(sent.alloc)
     allocations, cut = [], {}
     for given in sent.alloc:
         one = _reported_allocation(given)

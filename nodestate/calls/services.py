@@ -18,7 +18,7 @@ from nodestate.calls.authorization import make_fresh
 from nodestate.calls.caller import Caller
 from nodestate.calls.changes import Concern, Interest
 from nodestate.calls.options import ALL_NAMESPACES
-from nodestate.calls.problems import ProblemError, too_large
+from nodestate.calls.problems import ProblemError
 from nodestate.calls.sizes import TEXT_CHARACTERS_MAX, check_sizes
 from nodestate.errors import RequestError
 from nodestate.fsm.keys import service_key
@@ -155,10 +155,6 @@ async def update(
     While the state has no registry nothing is written, and that is no error: the agent
     would fail the allocation. It registers again once the version has been raised.
     """
-    if len(instances) + len(removed_ids) + len(replaced_ids) > INSTANCES_PER_CALL_MAX:
-        raise too_large(
-            "the number of instances", "instances per call", INSTANCES_PER_CALL_MAX
-        )
     backend = caller.services
     command = UpdateServices(
         key=caller.node_key(),

@@ -1,11 +1,12 @@
 """Validating a job, with all faults at once in Nomad's words."""
 
 from collections.abc import Iterable, Iterator
-from itertools import chain
-from typing import Final
+from itertools import chain, islice
+from typing import Any, Final
 
+from nodestate.errors import RequestError
 from nodestate.jobspec.batch import validate_parent
-from nodestate.model.decoding import dicts_in, value_at
+from nodestate.model.decoding import dicts_in, list_at, value_at
 from nodestate.model.encoding import encode_json
 from nodestate.model.job import (
     BEST_SCORE,
@@ -51,6 +52,8 @@ CONDITIONS_MAX: Final = 250
 """Constraints, affinities and spreads per job: each is checked against every node."""
 CONDITION_CHARACTERS_MAX: Final = 65_536
 """Their total length."""
+FAULTS_MAX: Final = 100
+"""Faults that are listed for one group or task; validation stops there."""
 CPU_MIN: Final = 1
 MEMORY_MIN_MB: Final = 10
 DISK_MIN_MB: Final = 10
@@ -61,7 +64,9 @@ RESCHEDULE_DELAY_MIN_NS: Final = 5_000_000_000
 
 PAYLOAD: Final = "job can't be submitted with a payload, only dispatched"
 CORE: Final = "job type cannot be core"
+MORE_FAULTS: Final = "There are more errors"
 
+_IN_ALL: Final = "of the job, its groups and its tasks"
 _HEALTH_CHECKS: Final = ("checks", "task_states")
 _RECONCILE: Final = ("", BEST_SCORE, LONGEST_RUNNING, KEEP_ORIGINAL, KEEP_REPLACEMENT)
 _UINT64_MAX: Final = 2**64 - 1
@@ -91,9 +96,73 @@ def faults_of(job: Job) -> list[str]:
 
 def _nested(head: str, faults: Iterable[str]) -> Iterator[str]:
     """Yield one fault made of a list of them, if there are any."""
-    found = list(faults)
+    found = list(islice(faults, FAULTS_MAX + 1))
+    if len(found) > FAULTS_MAX:
+        found[-1] = MORE_FAULTS
     if found:
         yield f"{head} validation failed: {listed(found)}"
+
+
+# Counts, of a job as it was sent
+
+
+class OversizedJobError(RequestError):
+    """A job is over a limit, and was read no further."""
+
+    def __init__(self, fault: str) -> None:
+        super().__init__(listed([fault]))
+        self.fault = fault
+
+
+def check_counts(body: dict[str, Any]) -> None:
+    """Raise `OversizedJobError` if the `Job` of a request's JSON is over a limit.
+
+    Filling in and validating a job far over its limits would stop the server for seconds.
+    Whatever is refused here is also a fault for `faults_of`.
+    """
+    if fault := next(_validate_counts(value_at(body, "Job")), ""):
+        raise OversizedJobError(fault)
+
+
+def _validate_counts(job: object) -> Iterator[str]:
+    """Count each list before going through it; the caller stops at the first fault."""
+    datacenters, groups = list_at(job, "Datacenters"), list_at(job, "TaskGroups")
+    yield from _validate_number("datacenters", len(datacenters), DATACENTERS_MAX)
+    yield from _validate_number("task groups", len(groups), GROUPS_MAX)
+    tasks = _items_at(groups, "Tasks")
+    yield from _validate_number("tasks", len(tasks), TASKS_MAX)
+    yield from _validate_sent_names("job task group", groups)
+    for group in dicts_in(groups):
+        head = f"Task group {value_at(group, 'Name') or ''}"
+        yield from _nested(head, islice(_validate_group_counts(group), 1))
+    conditions = _items_at([job, *groups, *tasks], "Constraints", "Affinities")
+    conditions += _items_at([job, *groups], "Spreads")
+    yield from _validate_condition_count(len(conditions))
+
+
+def _validate_group_counts(group: object) -> Iterator[str]:
+    tasks = list_at(group, "Tasks")
+    yield from _validate_sent_names("task", tasks)
+    resources = (value_at(task, "Resources") for task in dicts_in(tasks))
+    networks = _items_at([group, *resources], "Networks")
+    # So many networks are over `REPEATED_BYTES_MAX`, even without a port.
+    yield from _validate_number("networks", len(networks), PORTS_MAX, "Task group")
+    ports = _items_at(networks, "ReservedPorts", "DynamicPorts")
+    faults = _validate_number("ports", len(ports), PORTS_MAX, "Task group")
+    yield from _nested("Task group network", faults)
+
+
+def _validate_sent_names(what: str, blocks: list[Any]) -> Iterator[str]:
+    """Check names early, since warnings and faults repeat them for each task or port."""
+    for number, block in enumerate(dicts_in(blocks), 1):
+        if isinstance(name := value_at(block, "Name"), str):
+            yield from _validate_length(f"Name of {what} {number}", name)
+
+
+def _items_at(blocks: list[Any], *keys: str) -> list[Any]:
+    return list(
+        chain.from_iterable(list_at(one, key) for one in blocks for key in keys)
+    )
 
 
 # Job
@@ -153,17 +222,20 @@ def _validate_allocation_sizes(job: Job) -> Iterator[str]:
         )
 
 
-def _validate_conditions(job: Job) -> Iterator[str]:
-    lengths = list(_condition_lengths(job))
-    whose = "of the job, its groups and its tasks"
-    if len(lengths) > CONDITIONS_MAX:
+def _validate_condition_count(count: int) -> Iterator[str]:
+    if count > CONDITIONS_MAX:
         yield (
-            f"There are {len(lengths)} constraints, affinities and spreads {whose}, "
+            f"There are {count} constraints, affinities and spreads {_IN_ALL}, "
             f"at most {CONDITIONS_MAX} are allowed"
         )
+
+
+def _validate_conditions(job: Job) -> Iterator[str]:
+    lengths = list(_condition_lengths(job))
+    yield from _validate_condition_count(len(lengths))
     if sum(lengths) > CONDITION_CHARACTERS_MAX:
         yield (
-            f"Constraints, affinities and spreads {whose} have {sum(lengths)} characters, "
+            f"Constraints, affinities and spreads {_IN_ALL} have {sum(lengths)} characters, "
             f"at most {CONDITION_CHARACTERS_MAX} are allowed"
         )
 
@@ -198,9 +270,11 @@ def _validate_length(what: str, name: str) -> Iterator[str]:
         yield f"{what} has {len(name)} characters, at most {NAME_LENGTH_MAX} are allowed"
 
 
-def _validate_number(what: str, number: int, number_max: int) -> Iterator[str]:
+def _validate_number(
+    what: str, number: int, number_max: int, owner: str = "Job"
+) -> Iterator[str]:
     if number > number_max:
-        yield f"Job has {number} {what}, at most {number_max} are allowed"
+        yield f"{owner} has {number} {what}, at most {number_max} are allowed"
 
 
 def _validate_type(job: Job) -> Iterator[str]:
@@ -504,9 +578,7 @@ def _validate_ports(group: TaskGroup) -> Iterator[str]:
             if place in values:
                 yield f"Static port {port.value} already reserved by {values[place]}"
             values.setdefault(place, f"{who}:{port.label}")
-    count = len(labels)
-    if count > PORTS_MAX:
-        yield f"Task group has {count} ports, at most {PORTS_MAX} are allowed"
+    yield from _validate_number("ports", len(labels), PORTS_MAX, "Task group")
 
 
 def _networks(group: TaskGroup) -> Iterator[tuple[str, NetworkResource]]:

@@ -28,6 +28,7 @@ from nodestate.calls.problems import ProblemError, refused, too_large
 from nodestate.calls.waiting import is_fresh
 from nodestate.errors import RequestError
 from nodestate.fsm.nodes import refuse_agent
+from nodestate.model.decoding import list_at
 from nodestate.tls.contexts import Holder
 from nodestate.wire.agent_proxy import SOCKET_MESSAGE_BYTES_MAX
 from nodestate.wire.nodes import (
@@ -44,13 +45,21 @@ from nodestate.wire.work import AllocationsReported, ReportSent
 
 FRESHNESS_INTERVAL_S: Final = 5.0
 CLOSE_S_MAX: Final = 0.5
+EVENTS_PER_CALL_MAX: Final = 1000
 
 
 async def register_nodes(call: HttpCall) -> Reply:
     """Answer `PUT /v1/nodes`: one node, or many of which each is judged on its own."""
     config = call.services.config
     body = await call.body_within("batch_body_bytes_max", config.batch_body_bytes_max)
-    sent = call.parsed(body, RegistrationSent)
+
+    def check_count(value: object) -> None:
+        if len(list_at(value, "Nodes")) > config.batch_nodes_max:
+            raise too_large(
+                "the number of Nodes", "batch_nodes_max", config.batch_nodes_max
+            )
+
+    sent = call.parsed(body, RegistrationSent, check_count)
     if sent.nodes is None and len(body) > config.body_bytes_max:
         raise too_large(
             "the length of the body in bytes", "body_bytes_max", config.body_bytes_max
@@ -71,10 +80,6 @@ async def register_nodes(call: HttpCall) -> Reply:
         raise RequestError("the body has both Node and Nodes")
     if sent.join_secret:
         raise RequestError("JoinSecret is for one Node, not for Nodes")
-    if len(sent.nodes) > config.batch_nodes_max:
-        raise too_large(
-            "the number of Nodes", "batch_nodes_max", config.batch_nodes_max
-        )
     answer = await agent_calls.register_many(call, sent.nodes)
     return call.json(answer, headers=index_line(answer.index))
 
@@ -89,15 +94,24 @@ async def heartbeat_node(call: HttpCall) -> Reply:
 
 async def emit_events(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node/:id/events`."""
-    sent = await call.decoded(EventsSent)
+    sent = await call.decoded(EventsSent, _check_event_count)
     await call.prepare_write()
     answer = await agent_calls.emit_events(call, sent)
     return call.json(answer, headers=index_line(answer.index))
 
 
+def _check_event_count(body: object) -> None:
+    if len(list_at(body, "NodeEvents")) > EVENTS_PER_CALL_MAX:
+        raise too_large(
+            "the number of NodeEvents", "events per call", EVENTS_PER_CALL_MAX
+        )
+
+
 async def report_allocations(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node/:id/allocations`."""
-    sent = await call.decoded(ReportSent)
+    sent = await call.decoded(
+        ReportSent, lambda body: agent_calls.check_report_count(list_at(body, "Alloc"))
+    )
     await call.prepare_write()
     answer = await agent_calls.report(call, sent)
     return call.json(answer, headers=index_line(answer.index))

@@ -101,6 +101,7 @@ from nodestate.fsm.state import ALLOCATIONS, DEPLOYMENTS, EVALUATIONS, JOBS, Sta
 from nodestate.fsm.tables import Table
 from nodestate.jobspec.batch import has_newer_timetable
 from nodestate.jobspec.blocks import blocks_of
+from nodestate.jobspec.rules import OversizedJobError, check_counts
 from nodestate.jobspec.shown import shown_job
 from nodestate.jobspec.submission import Submission, read_submission, warnings_text
 from nodestate.model.allocation import Allocation
@@ -624,7 +625,13 @@ def _check_volumes(call: HttpCall, job: Job) -> None:
 
 async def validate_job(call: HttpCall) -> Reply:
     """Answer `PUT /v1/validate/job`; an invalid job still gets a 200."""
-    sent = await call.decoded(ValidationSent)
+    try:
+        sent = await call.decoded(ValidationSent, check_counts)
+    except OversizedJobError as error:
+        faults = (error.fault,)
+        return call.json(
+            JobValidated(error=str(error), validation_errors=faults, warnings="")
+        )
     request.check_region(call.query, call.services.config)
     submission = await _job_in_namespace(call, sent.job, READ_JOB, needs_id=False)
     state = call.services.view.state()
@@ -765,7 +772,7 @@ DRY_RUNS_MAX: Final = 8
 
 async def plan_job(call: HttpCall) -> Reply:
     """Answer `PUT /v1/job/:id/plan`; nothing is changed."""
-    sent = await call.decoded(PlanSent)
+    sent = await call.decoded(PlanSent, check_counts)
     options = call.read_options()
     call.take_namespace(sent.namespace)
     submission = await submitted_job(call, sent.job, PLAN_JOB, OTHER_ID_IN_BODY)

@@ -54,7 +54,7 @@ from nodestate.calls.permissions import (
     SERVICE_DELETE,
     SERVICE_READ,
 )
-from nodestate.calls.problems import ProblemError
+from nodestate.calls.problems import ProblemError, too_large
 from nodestate.calls.waiting import wait_for_news
 from nodestate.clock import Pace
 from nodestate.errors import RequestError
@@ -65,6 +65,7 @@ from nodestate.fsm.keys import (
 )
 from nodestate.fsm.state import SERVICES, State
 from nodestate.model.command import DeleteService
+from nodestate.model.decoding import list_at
 from nodestate.model.job import JobKey
 from nodestate.model.service import ServiceInstance
 from nodestate.model.versions import SERVICES_VERSION
@@ -197,9 +198,16 @@ async def delete_service(call: HttpCall) -> Reply:
     return written((await call.propose(command)).index)
 
 
+def _check_instance_count(body: object) -> None:
+    lists = (list_at(body, key) for key in ("Services", "Deregister", "Replace"))
+    limit = registry.INSTANCES_PER_CALL_MAX
+    if sum(map(len, lists)) > limit:
+        raise too_large("the number of instances", "instances per call", limit)
+
+
 async def update_node_services(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node/:id/services`."""
-    sent = await call.decoded(ServicesSent)
+    sent = await call.decoded(ServicesSent, _check_instance_count)
     await call.prepare_write()
     instances = sent.services or ()
     for instance in instances:

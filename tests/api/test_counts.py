@@ -1,0 +1,155 @@
+"""A list over its limit is refused before any work is done on its items."""
+
+import json
+import sys
+
+import pytest
+
+from nodestate.jobspec import rules
+from tests.api.aclworld import bootstrapped
+from tests.api.conftest import NODE_PATH, SECRET
+from tests.build import job_body
+
+MANY = 12_000
+BLOCKS, TEXTS = [{"Name": "a"}] * MANY, ["a"] * MANY
+
+
+async def asked_with_steps(api, method, path, body):
+    """Return the answer, and how many lines of Python ran for it."""
+    text, steps = json.dumps(body), 0
+
+    def count(*_):
+        nonlocal steps
+        steps += 1
+        return count
+
+    await api.ask(method, path, "{}")  # builds the converters
+    before = sys.gettrace()
+    sys.settrace(count)
+    try:
+        return await api.ask(method, path, text), steps
+    finally:
+        sys.settrace(before)
+
+
+def in_group(**fields):
+    return {"TaskGroups": [{"Name": "g", **fields}]}
+
+
+def in_task(**fields):
+    return in_group(Tasks=[{"Name": "t", "Driver": "exec", **fields}])
+
+
+@pytest.mark.parametrize(
+    ("path", "status"),
+    [("jobs", 400), ("job/web", 400), ("job/web/plan", 400), ("validate/job", 200)],
+)
+async def test_each_route_that_reads_a_job_counts_first(api, path, status):
+    body = {"job": job_body(**in_group(Tasks=BLOCKS))}
+
+    answer, steps = await asked_with_steps(api, "PUT", f"/v1/{path}", body)
+
+    fault = f"Job has {MANY} tasks, at most 1000 are allowed"
+    assert (answer.status, fault in answer.text) == (status, True)
+    assert status == 400 or answer.json["ValidationErrors"] == [fault]
+    assert steps < MANY
+
+
+@pytest.mark.parametrize(
+    ("fields", "what"),
+    [
+        ({"TaskGroups": BLOCKS}, "task groups"),
+        ({"Datacenters": TEXTS}, "datacenters"),
+        ({"Constraints": BLOCKS}, "constraints"),
+        (in_group(tasks=BLOCKS), "tasks"),
+        ({"TaskGroups": [{"Tasks": BLOCKS[:1000]}] * 12}, "tasks"),
+        (in_group(Spreads=BLOCKS), "constraints"),
+        (in_task(Affinities=BLOCKS), "constraints"),
+        (in_group(Networks=BLOCKS), "networks"),
+        (in_group(Networks=[{"DynamicPorts": BLOCKS}]), "ports"),
+        (in_task(Resources={"Networks": BLOCKS}), "networks"),
+        (in_task(Resources={"Networks": [{"ReservedPorts": BLOCKS}]}), "ports"),
+        (in_group(Name="g" * MANY, Tasks=BLOCKS[:100]), "characters"),
+        (in_group(Tasks=[{"Name": "t" * MANY}, *BLOCKS[:50]]), "characters"),
+        (
+            {"Type": "batch", "Periodic": {"Enabled": True, "Specs": TEXTS}},
+            "cron specs",
+        ),
+    ],
+)
+async def test_each_list_of_a_job_is_counted_first(api, fields, what):
+    body = {"Job": job_body(**fields)}
+    await api.put("/v1/validate/job", {"Job": job_body(Periodic={"Spec": "@daily"})})
+
+    answer, steps = await asked_with_steps(api, "PUT", "/v1/jobs", body)
+
+    assert (answer.status, f"{MANY} {what}" in answer.text) == (400, True)
+    assert steps < MANY
+
+
+async def test_a_job_at_every_limit_is_valid(api, monkeypatch):
+    for name in ("GROUPS", "TASKS", "DATACENTERS", "CONDITIONS", "PORTS"):
+        monkeypatch.setattr(rules, f"{name}_MAX", 2)
+    group = {
+        "Tasks": [{"Name": "t" * 1024, "Driver": "exec", "Spreads": [{}]}],
+        "Constraints": [{"Operand": "distinct_hosts"}],
+        "Networks": [{"DynamicPorts": [{"Label": label}]} for label in "ab"],
+    }
+    groups = [{"Name": name * 1024, **group} for name in "ab"]
+    job = job_body(TaskGroups=groups, Datacenters=["a", "b"])
+
+    assert (await api.put("/v1/validate/job", {"Job": job})).json["Error"] == ""
+
+
+@pytest.mark.parametrize("extra", [0, 1, 500])
+async def test_an_error_lists_only_the_first_faults_of_a_group(api, extra):
+    job = job_body()
+    names = map(str, range(rules.FAULTS_MAX + extra))
+    job["TaskGroups"][0]["Volumes"] = {name: {"Type": "host"} for name in names}
+
+    answer = await api.put("/v1/jobs", {"Job": job})
+
+    assert answer.text.count("has an empty source") == rules.FAULTS_MAX
+    assert (rules.MORE_FAULTS in answer.text) is bool(extra)
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "fields", "status"),
+    [
+        ("PUT", "/v1/nodes", {"Nodes": BLOCKS}, 413),
+        ("PUT", "/v1/nodes/preview", {"NodeIDs": TEXTS}, 413),
+        ("PUT", f"{NODE_PATH}/events", {"nodeevents": BLOCKS}, 413),
+        ("PUT", f"{NODE_PATH}/allocations", {"Alloc": BLOCKS}, 413),
+        ("PUT", f"{NODE_PATH}/services", {"Services": BLOCKS}, 413),
+        ("PUT", f"{NODE_PATH}/services", {"Deregister": TEXTS}, 413),
+        ("PUT", f"{NODE_PATH}/services", {"Replace": TEXTS}, 413),
+        ("DELETE", "/v1/evaluations", {"EvalIDs": TEXTS}, 400),
+    ],
+)
+async def test_other_lists_are_counted_first(api, method, path, fields, status):
+    await api.register()
+    body = fields | ({"SecretID": SECRET} if NODE_PATH in path else {})
+
+    answer, steps = await asked_with_steps(api, method, path, body)
+
+    assert answer.status == status
+    assert steps < MANY
+
+
+@pytest.mark.parametrize(
+    ("path", "key", "links"),
+    [
+        ("token", "Policies", TEXTS),
+        ("token", "Roles", BLOCKS),
+        ("token/a", "Roles", BLOCKS),
+        ("role", "Policies", BLOCKS),
+        ("role/a", "Policies", BLOCKS),
+    ],
+)
+async def test_links_of_tokens_and_roles_are_counted_first(acl_api, path, key, links):
+    acls = await bootstrapped(acl_api)
+
+    answer, steps = await asked_with_steps(acls, "PUT", f"/v1/acl/{path}", {key: links})
+
+    assert f"{MANY} {key.lower()}, at most 256 are allowed" in answer.text
+    assert steps < MANY
