@@ -10,9 +10,10 @@ from nodestate.model.allocation import (
     AllocatedPort,
     AllocatedResources,
     AllocatedTask,
-    InstanceKey,
+    InstanceId,
     all_networks,
     devices_of,
+    instance_id,
     instances_of,
 )
 from nodestate.model.job import Task
@@ -133,12 +134,16 @@ def ports_of(assignment: Assignment, task: Task | None) -> list[AllocatedPort]:
     return [*shared, *_ports(None if own is None else own.networks)]
 
 
-def exclusive_parts(assignment: Assignment) -> set[int | InstanceKey]:
+def exclusive_parts(assignment: Assignment) -> set[int | InstanceId]:
     """Return the ports and the instances of devices that an allocation has."""
     resources = assignment.allocated_resources or AllocatedResources()
     return {
         *(port.value for port in _ports(list(all_networks(resources)))),
-        *(key for task in resources.tasks.values() for key in instances_of(task)),
+        *(
+            instance_id(key)
+            for task in resources.tasks.values()
+            for key in instances_of(task)
+        ),
     }
 
 

@@ -125,7 +125,7 @@ async def test_a_job_waits_for_a_healthy_device_and_its_agent_learns_the_id(
             await asyncio.to_thread(server.put, "/v1/jobs", {"Job": job})
             await soon(lambda: len(agent.machines) == 1)
             (first,) = agent.machines.values()
-            assert exclusive_parts(first.assignment) == {("nvidia", "gpu", "T4", "1")}
+            assert exclusive_parts(first.assignment) == {("gpu", "1")}
 
             await fleet.set_device_health(agent.node_id, "0", healthy=True)
 

@@ -237,7 +237,8 @@ async def test_the_device_of_a_lost_allocation_is_used_only_after_its_end(host):
         host.node_id, ALLOCATION_ID, desired_status="stop", client_status="lost"
     )
     check = {"Tasks": [script(f"! kill -0 {processes[0].pid}")], "RestartPolicy": None}
-    host.cluster.add(host.node_id, OTHER_ID, "batch", group=check, **gpu)
+    renamed = {"AllocatedResources": given_devices("0", kind="nvidia/gpu/T4-16GB")}
+    host.cluster.add(host.node_id, OTHER_ID, "batch", group=check, **renamed)
 
     await host.becomes("complete", OTHER_ID)
 

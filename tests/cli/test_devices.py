@@ -46,3 +46,13 @@ async def test_a_task_shows_its_instances(scripted, run):
         "Device|IDs",
         "nvidia/gpu/T4|0,2",
     ]
+
+
+async def test_a_renamed_instance_shows_its_holder(scripted, run):
+    devices = registered_devices([parse_device("nvidia/gpu/T4-16GB")])
+    scripted.add_nodes(node(NodeResources={"Devices": devices}))
+    scripted.on(f"/v1/node/{NODE_ID}/allocations", Answer([holder("0")]))
+
+    lines = cells((await run(f"node status -verbose {NODE_ID}")).out)
+
+    assert f"nvidia/gpu/T4-16GB|0|true|{ALLOC_ID}|<none>" in lines

@@ -7,7 +7,8 @@ from nodestate.cli.terminal import columns, pairs, short_id, yes_no
 from nodestate.model.allocation import (
     CLIENT_TERMINAL,
     AllocatedResources,
-    InstanceKey,
+    InstanceId,
+    held_instances,
     instances_of,
 )
 from nodestate.model.node import DeviceAttribute, Node
@@ -22,13 +23,13 @@ def show_devices(
     if not devices:
         return
     console, verbose = session.console, session.args.verbose
-    holders: dict[InstanceKey, list[str]] = {}
+    holders: dict[InstanceId, list[str]] = {}
     for one in allocations:
         if one.client_status not in CLIENT_TERMINAL:
             for task in (
                 one.allocated_resources or AllocatedResources()
             ).tasks.values():
-                for key in instances_of(task):
+                for key in held_instances(node, instances_of(task)):
                     holders.setdefault(key, []).append(
                         short_id(one.id, verbose=verbose)
                     )
@@ -41,7 +42,7 @@ def show_devices(
                 "/".join(kind),
                 one.id,
                 yes_no(one.healthy),
-                ",".join(holders.get((*kind, one.id), ())),
+                ",".join(holders.get((device.type, one.id), ())),
                 one.health_description,
             ]
             for one in device.instances or ()
