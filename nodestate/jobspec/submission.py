@@ -175,7 +175,7 @@ def _feature_warnings(job: Job, *, oversubscribes: bool) -> Iterator[str]:
         for task in group.tasks:
             name = f'Task "{group.name}.{task.name}"'
             if task.csi_plugin_config:
-                yield f"{name}: CSI is not supported, so it runs but provides no volumes"
+                yield f"{name}: CSI is not supported, so it provides no volumes"
             if task.kind:
                 yield f"{name}: Kind is for Consul Connect, which is not supported"
             if task.dispatch_payload and job.parameterized_job is None:

@@ -197,6 +197,11 @@ class AllocMetric(Record, frozen=True, kw_only=True):
     ] = msgspec.UNSET
     """By task, the CPU and memory that a group's failed placements lacked in all."""
 
+    @property
+    def is_ruled_out(self) -> bool:
+        """Say whether a failed search filtered all its nodes, so that room would not help."""
+        return self.nodes_filtered > 0 and not self.nodes_exhausted
+
 
 # Reported by its agent
 

@@ -130,7 +130,8 @@ def forecast(
         risks = [*rollout.risks]
         if failed := last.failed.get(group.name) or first.failed.get(group.name):
             lacking = _allocations(failed.coalesced_failures + 1)
-            risks.append(f"There is no room for {lacking} of the new version.")
+            start = "No node fits" if failed.is_ruled_out else "There is no room for"
+            risks.append(f"{start} {lacking} of the new version.")
         if update is not None and group.name in draining:
             risks.append(
                 "A drain is moving this group too: the update may wait for it."

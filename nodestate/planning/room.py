@@ -41,9 +41,11 @@ def find_room(
     prospects, is_complete = yield from rehearsal.preview(strategy, WORK_MAX, [key])
     if not is_complete:
         return Room(GIVEN_UP)
-    homeless = [one.allocation for one in prospects if one.fate is Fate.NO_ROOM]
-    if count := sum(one.node_key == key for one in homeless):
-        return Room(f"no room for {count} of its allocations")
+    homeless = [one for one in prospects if one.fate is Fate.NO_ROOM]
+    if failures := [one.failure for one in homeless if one.allocation.node_key == key]:
+        is_ruled_out = any(one and one.is_ruled_out for one in failures)
+        start = "no node fits" if is_ruled_out else "no room for"
+        return Room(f"{start} {len(failures)} of its allocations")
     if homeless:
         rehearsal = Rehearsal(copy, index, now_ns)
         yield from rehearsal.ask_about(others)

@@ -330,7 +330,8 @@ class ProspectShown(Record, frozen=True, kw_only=True):
 
     `fate` is `moves` (to `to_node_id`), `no_room` (for `reason`), `stops`, `stays`, or
     `unknown` in a preview that is not complete. `leaves` is `soon`, `deadline` or `never`.
-    A caller who may not read the job gets only the nodes, `fate` and `leaves`.
+    With `ruled_out` more room would not help: no open node meets the group's requirements.
+    A caller who may not read the job gets only the nodes, `fate`, `ruled_out` and `leaves`.
     """
 
     id: str = ""
@@ -345,6 +346,7 @@ class ProspectShown(Record, frozen=True, kw_only=True):
     to_node_id: str = ""
     to_node_name: str = ""
     reason: str = ""
+    ruled_out: bool = False
 
 
 class PreviewShown(Record, frozen=True, kw_only=True):

@@ -10,6 +10,7 @@ import pytest
 
 from nodestate.api.endpoints.agent_proxy.handlers import ISOLATING_DRIVERS
 from nodestate.api.web import DIRECTORY, EXAMPLES
+from nodestate.jobspec.agent_support import DRIVER_FLAGS
 from nodestate.ports import ServerAddress
 from tests.api.conftest import NODE_PATH
 
@@ -86,6 +87,12 @@ def test_the_page_knows_the_same_isolating_drivers_as_the_servers():
     listed = json.loads(re.search(r"ISOLATING_DRIVERS = (.*);", button)[1])
 
     assert set(listed) == ISOLATING_DRIVERS
+
+
+def test_the_page_knows_the_flag_of_each_driver():
+    flags = ", ".join(f'{name}: "{flag}"' for name, flag in DRIVER_FLAGS.items())
+
+    assert f"DRIVER_FLAGS = {{ {flags} }}" in (DIRECTORY / "live/fleet.js").read_text()
 
 
 async def test_the_page_cannot_be_written(api):

@@ -18,7 +18,7 @@ from nodestate.wire.work import Allocation, JobStub
 from tests.api.conftest import NODE_ID, OTHER_ID
 from tests.api.leading import BROKEN, service
 from tests.api.working import DRIVERS, ROOM, submit
-from tests.build import job_body
+from tests.build import group_body, job_body
 from tests.cli.conftest import CountingIds, Ran, StoppedClock, cells, typed_in
 from tests.fakes import Terminal
 
@@ -346,6 +346,63 @@ async def test_a_system_job_without_a_node_is_warned_of(site):
     ran = await typing(site, "job run -", job_body(Type="system", Datacenters=["fra"]))
 
     assert (ran.code, 'no nodes in datacenter "fra"' in ran.err) == (0, True)
+
+
+async def test_the_plan_of_a_system_job_without_a_node_says_so(site):
+    ran = await typing(site, "job plan -", job_body(Type="system", Datacenters=["fra"]))
+
+    assert 'would run nowhere. Pool "default" has no nodes in datacenter' in ran.out
+    assert "successfully" not in ran.out
+
+
+def with_driver(driver, **fields):
+    task = {"Name": "app", "Driver": driver, "Config": {"image": "i"}}
+    return job_body(TaskGroups=[group_body(Tasks=[task])], **fields)
+
+
+@pytest.mark.parametrize("kind", ["service", "system", "sysbatch"])
+@pytest.mark.parametrize(
+    ("driver", "advice"), [("docker", "docker only with -docker"), ("exec", "no exec")]
+)
+async def test_a_missing_driver_is_named_with_its_flag(site, kind, driver, advice):
+    for line in ("job plan -", "job run -", "job status web"):
+        ran = await typing(site, line, with_driver(driver, Type=kind))
+
+        assert f"(the group needs {driver})" in ran.out
+        assert f"nodestate's agent has {advice}" in ran.out
+        assert "room" not in ran.out
+        assert (ran.code == 2) == (line == "job run -")
+
+
+@pytest.mark.parametrize("line", ["job run -", "job stop web"])
+async def test_a_system_job_that_is_placed_or_stopped_shows_no_failure(site, line):
+    await typing(site, "job run -", with_driver("exec", Type="system"))
+
+    await typing(site, line, job_body(Type="system"))
+
+    assert "Placement Failure" not in (await typing(site, "job status web")).out
+
+
+async def test_an_old_evaluation_does_not_name_the_driver_of_a_later_version(site):
+    await typing(site, "job run -", with_driver("exec", Type="system"))
+    [old_id] = site.api.replica.state().evaluations
+    await site.api.clock.step(1)
+    await typing(site, "job run -", job_body(Type="system"))
+
+    ran = await typing(site, f"eval status {old_id}")
+
+    assert ("missing drivers" in ran.out, "raw_exec" in ran.out) == (True, False)
+
+
+async def test_a_drain_that_lacks_a_driver_elsewhere_does_not_speak_of_room(site):
+    await site.deploy(plain())
+    await site.api.register(OTHER_ID, NodeResources=ROOM, Status="ready")
+
+    ran = await typing(site, f"node drain -plan {NODE_ID}")
+
+    assert 'No node fits 1 allocation of job "web"' in ran.out
+    assert "raw_exec only with -raw-exec" in ran.out
+    assert "room" not in ran.out
 
 
 async def test_a_system_job_with_one_open_node_is_not_warned_of(site):

@@ -289,7 +289,7 @@ async def test_a_roll_stops_when_the_room_is_gone_by_the_time_of_the_move(shop):
 
     ran = await shop.play(task)
 
-    assert (ran.code, shop.rebooted, "finds no room" in ran.err) == (1, [], True)
+    assert (ran.code, shop.rebooted, "finds no node" in ran.err) == (1, [], True)
 
 
 async def test_a_resumed_roll_knows_what_it_moved_after_garbage_collection(shop):

@@ -8,6 +8,7 @@ from nodestate.model.node import DrainStrategy
 from nodestate.planning.fleet import Fleet
 from nodestate.planning.preview import Fate
 from nodestate.planning.ranking import REASON_LENGTH_MAX, Conditions
+from nodestate.planning.room import find_room
 from tests.fsm.pooling import dispatch
 from tests.planning.clusters import JOB, roomy
 from tests.planning.test_placement_rules import homes, job, run
@@ -279,3 +280,15 @@ def test_connect_or_a_csi_plugin_is_not_added_in_place(kind, task, group):
 
     assert [one.job_version for one in cluster.live()] == [0]
     assert cluster.evaluations("blocked")
+
+
+@pytest.mark.parametrize(
+    ("others", "lack"), [([], "no node fits 1"), ([roomy(3, cpu=1)], "no room for 1")]
+)
+def test_a_rule_speaks_of_room_only_if_a_node_lacks_room(others, lack):
+    cluster = run(job(of_task=TEMPLATE), *nodes(NOMAD, OWN), *others)
+    state, key = cluster.state, cluster.key(1)
+
+    room = finish(find_room(state, cluster.index, cluster.now_ns, key, DrainStrategy()))
+
+    assert room.lack.startswith(lack)

@@ -502,7 +502,7 @@ def test_a_drain_is_previewed_and_followed_while_the_leader_dies(page):
         expect(details(page)).to_contain_text("3 allocations would find no room")
         assert not cluster.client.nodes.read(drained).drain
         enter(page, "new kernel")
-        expect(details(page)).to_contain_text("no room elsewhere")
+        expect(details(page)).to_contain_text("no other node fits")
 
         killed = next(one for one in cluster.processes if one.files.url == leader)
         killed.kill()
@@ -688,6 +688,34 @@ def test_the_page_forgets_the_oldest_ended_allocations_and_turns(server, page):
 
 
 # Jobs
+
+
+@pytest.mark.parametrize("kind", ["service", "system"])
+def test_a_missing_driver_is_named_with_its_flag_until_a_node_has_it(
+    server, page, kind
+):
+    advice = "the group needs docker; nodestate's agent has docker only with -docker"
+    wanted = job() | {"Type": kind}
+    wanted["TaskGroups"][0]["Tasks"][0]["Driver"] = "docker"
+    [node] = make_fleet([0])
+    server.client.agents.register_batch([node | {"Drivers": {"docker": {}}}])
+    page.goto(f"{server.url}/ui/jobs")
+    expect(headline(page)).to_be_visible()
+
+    server.client.jobs.register(wanted)
+    expect(page.locator(".notes")).to_contain_text(advice)
+    expect(page.get_by_role("link", name="web: 1 without")).to_contain_text(advice)
+    page.goto(f"{server.url}/ui/jobs/run?edit=web")
+    page.get_by_role("button", name="Plan", exact=True).click()
+    expect(main(page)).to_contain_text(advice)
+    for path in ("web/evaluations", "web"):
+        page.goto(f"{server.url}/ui/jobs/{path}")
+        expect(main(page)).to_contain_text(advice)
+
+    server.run_agents(1, speed=100)
+    expect(main(page)).to_contain_text("1 allocation runs.")
+    page.reload()
+    expect(main(page)).to_contain_text("1 allocation runs.")
 
 
 def test_a_job_says_why_it_waits_and_its_canary_is_promoted(server, page):

@@ -38,8 +38,14 @@ from nodestate.fsm.keys import (
     node_allocations_key,
 )
 from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS, NODES, State
-from nodestate.model.allocation import Allocation, AllocMetric, failure_text
-from nodestate.model.job import JobKey
+from nodestate.jobspec.agent_support import driver_advice
+from nodestate.model.allocation import (
+    MISSING_DRIVERS,
+    Allocation,
+    AllocMetric,
+    failure_text,
+)
+from nodestate.model.job import JobKey, TaskGroup
 from nodestate.model.node import DrainStrategy, Node, NodeKey
 from nodestate.model.node_id import node_key
 from nodestate.model.outcome import NODE_NOT_FOUND
@@ -361,12 +367,14 @@ def _rehearsed(
         fits=is_complete and not no_room_count,
         complete=is_complete,
         no_room=no_room_count,
-        allocations=tuple((yield from mapped(partial(_prospect, call), prospects))),
+        allocations=tuple(
+            (yield from mapped(partial(_prospect, call, copy), prospects))
+        ),
         index=index,
     )
 
 
-def _prospect(call: HttpCall, prospect: Prospect) -> ProspectShown:
+def _prospect(call: HttpCall, state: State, prospect: Prospect) -> ProspectShown:
     one, fate, leaves, successor, failure = prospect
     shown = ProspectShown(
         node_id=one.node_id,
@@ -374,9 +382,12 @@ def _prospect(call: HttpCall, prospect: Prospect) -> ProspectShown:
         leaves=leaves,
         to_node_id="" if successor is None else successor.node_id,
         to_node_name="" if successor is None else successor.node_name,
+        ruled_out=failure is not None and failure.is_ruled_out,
     )
     if not call.may(READ_JOB, one.namespace):
         return shown
+    job = state.job(one.job_key)
+    group = job.group(one.task_group) if job else None
     return replace(
         shown,
         id=one.id,
@@ -385,7 +396,7 @@ def _prospect(call: HttpCall, prospect: Prospect) -> ProspectShown:
         job_id=one.job_id,
         job_type=one.job_type,
         task_group=one.task_group,
-        reason="" if failure is None else _reason(failure),
+        reason="" if failure is None else _reason(failure, group),
     )
 
 
@@ -393,7 +404,7 @@ REASONS_MAX: Final = 3
 """Of exhausted resources, and of unmet constraints: those that hit the most nodes."""
 
 
-def _reason(failure: AllocMetric) -> str:
+def _reason(failure: AllocMetric, group: TaskGroup | None) -> str:
     """Say in one line why no node takes an allocation."""
     parts = [
         text.format(name, "1 node" if count == 1 else f"{count} nodes")
@@ -403,6 +414,8 @@ def _reason(failure: AllocMetric) -> str:
         )
         for name, count in Counter(counts).most_common(REASONS_MAX)
     ]
+    if group and MISSING_DRIVERS in (failure.constraint_filtered or ()):
+        parts += driver_advice(group)
     return "; ".join(parts) or "no other node is open in its datacenters and pool"
 
 

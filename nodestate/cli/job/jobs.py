@@ -30,6 +30,7 @@ from nodestate.cli.job.deployments import (
     show_deployment,
 )
 from nodestate.cli.job.health import show_failures, show_services
+from nodestate.cli.job.shortages import node_shortage
 from nodestate.cli.job.work import (
     MONITOR_FLAGS,
     addresses_of,
@@ -63,7 +64,7 @@ from nodestate.jobspec.keys import read_keys
 from nodestate.model.allocation import RUNNING
 from nodestate.model.deployment import GroupRollout
 from nodestate.model.encoding import encode_json
-from nodestate.model.evaluation import EVAL_CANCELED, Evaluation
+from nodestate.model.evaluation import EVAL_CANCELED, EVAL_COMPLETE, Evaluation
 from nodestate.model.job import Job, JobSummary, JobType
 from nodestate.model.job_diff import (
     DiffType,
@@ -508,11 +509,14 @@ def _newest_first(evaluations: Sequence[Evaluation]) -> list[Evaluation]:
 async def _show_failure(
     session: Session, client: Client, evaluations: Sequence[Evaluation], job: Job
 ) -> None:
-    """Print the latest placement failures, if an evaluation is still blocked."""
-    if not any(each.is_blocked for each in evaluations):
-        return
+    """Print the latest placement failures, if they still hold."""
     # A blocked evaluation is written again when it has placed a part of its work.
     by_change = sorted(_newest_first(evaluations), key=lambda each: -each.modify_index)
+    if not any(each.is_blocked for each in evaluations):
+        if job.stop or not job.type.runs_on_every_node:
+            return
+        # A system job that fits no node has no blocked evaluation.
+        by_change = [each for each in by_change if each.status == EVAL_COMPLETE][:1]
     failed = [
         each
         for each in by_change
@@ -687,6 +691,8 @@ async def _plan(session: Session, *paths: _JobFile) -> int:
             failures = await failure_report(
                 client, plan.failed_tg_allocs, stored, indent="  "
             )
+            if not failures and stored and stored.type.runs_on_every_node:
+                failures = await node_shortage(client, stored)
     except CommandError as error:
         raise CommandError(str(error), EXIT_PLAN_FAILED) from error
     if not session.wrote_json(plan):
@@ -718,6 +724,8 @@ def _plan_lines(
     if plan.failed_tg_allocs:
         yield "- WARNING: Failed to place all allocations."
         yield failures
+    elif failures:
+        yield f"- WARNING: New allocations would run nowhere. {failures}"
     else:
         yield "- All tasks successfully allocated."
     if plan.next_periodic_launch.ns:

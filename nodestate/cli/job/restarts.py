@@ -462,9 +462,10 @@ class _Restart:
             evaluation = await self._client.evaluations.read(eval_id, _LATEST)
             name, failed = stopped.task_group, evaluation.failed_tg_allocs or {}
             if name in failed:
-                _, *reasons = failure_lines({name: failed[name]})
+                _, *reasons = failure_lines({name: failed[name]}, self._job)
                 why = "; ".join(one.removeprefix("  * ") for one in reasons)
-                return f"room for a replacement ({why})"
+                lack = "a node" if failed[name].is_ruled_out else "room"
+                return f"{lack} for a replacement ({why})"
         return "a replacement"
 
     async def _goes_on(self, batch: Sequence[_Watched]) -> bool:

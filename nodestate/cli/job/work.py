@@ -33,6 +33,7 @@ from nodestate.cli.terminal import (
 )
 from nodestate.client import Client, Query, Read
 from nodestate.errors import NodestateError
+from nodestate.jobspec.agent_support import driver_advice
 from nodestate.model.allocation import (
     FAILED,
     MISSING_DRIVERS,
@@ -45,7 +46,7 @@ from nodestate.model.allocation import (
 )
 from nodestate.model.encoding import encode_json
 from nodestate.model.evaluation import EVAL_COMPLETE, EVAL_FAILED, Evaluation, Trigger
-from nodestate.model.job import Job
+from nodestate.model.job import Job, TaskGroup
 from nodestate.model.text import format_duration, host_and_port
 from nodestate.wire.agent_proxy import CheckResult
 from nodestate.wire.work import Allocation, AllocationResources
@@ -103,8 +104,7 @@ def failure_lines(
         count = counted(metric.coalesced_failures + 1, "allocation")
         yield f'Task Group "{name}" (failed to place {count}):'
         group = job.group(name) if job else None
-        drivers = sorted({task.driver for task in group.tasks}) if group else []
-        yield from (f"  * {one}" for one in _reasons(metric, drivers, shortage))
+        yield from (f"  * {one}" for one in _reasons(metric, group, shortage))
 
 
 async def failure_report(
@@ -132,13 +132,15 @@ async def _report_failures(
 
 
 async def _job_of(client: Client, evaluation: Evaluation) -> Job | None:
+    """Return the evaluation's job, `None` if it cannot be read or has changed since."""
     with suppress(NodestateError):
-        return await client.jobs.read(evaluation.job_id)
+        job = await client.jobs.read(evaluation.job_id)
+        return job if job.submit_time <= evaluation.modify_time else None
     return None
 
 
 def _reasons(
-    metric: AllocMetric, drivers: Sequence[str], shortage: str
+    metric: AllocMetric, group: TaskGroup | None, shortage: str
 ) -> Iterator[str]:
     """Yield the lines in Nomad's words, even "1 nodes": people search for them."""
     if metric.nodes_evaluated == 0:
@@ -152,8 +154,12 @@ def _reasons(
         yield f'Class "{name}": {count} nodes excluded by filter'
     for name, count in sorted((metric.constraint_filtered or {}).items()):
         line = f'Constraint "{name}": {count} nodes excluded by filter'
-        is_explained = name == MISSING_DRIVERS and drivers
-        yield f"{line} (the group needs {', '.join(drivers)})" if is_explained else line
+        if name == MISSING_DRIVERS and group is not None:
+            need, advice = driver_advice(group)
+            yield f"{line} ({need})"
+            yield advice
+        else:
+            yield line
     if metric.nodes_exhausted:
         yield f"Resources exhausted on {metric.nodes_exhausted} nodes"
     for name, count in sorted((metric.class_exhausted or {}).items()):

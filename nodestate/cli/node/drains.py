@@ -138,7 +138,7 @@ def reason(group: GroupShown) -> str:
         "max_parallel": f"the others: at most {at_once} at once (migrate.max_parallel)",
         "health": "the health of replacements: "
         f"{group.settled} of {group.wanted} have been judged",
-        "room": "room on other nodes for those that were told to move",
+        "room": "nodes that fit those that were told to move",
         "finish": "the work's own end: batch jobs are let finish",
         "last": "all other jobs: system jobs are stopped last",
         "deadline": "the deadline: the group lets none move before",

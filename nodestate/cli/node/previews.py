@@ -48,9 +48,10 @@ def _qualified(name: str, one: ProspectShown | MissingShown) -> str:
 def _fate_text(one: ProspectShown) -> str:
     when = " at the deadline" if one.leaves == "deadline" else ""
     stop = "stay" if one.leaves == "never" else f"stop{when}"
+    lack = "no other node that fits" if one.ruled_out else "no room elsewhere"
     texts = {
         "moves": f"move to {one.to_node_name or one.to_node_id}{when}",
-        _NO_ROOM: f"{stop}, with no room elsewhere",
+        _NO_ROOM: f"{stop}, with {lack}",
         "stops": stop,
         "stays": stop,
     }
@@ -60,13 +61,14 @@ def _fate_text(one: ProspectShown) -> str:
 def lacks(preview: PreviewShown) -> Iterator[str]:
     """Yield a line for each group that would find no room, and one if the rest is unknown."""
     counts = Counter(
-        (_qualified(one.job_id, one), one.task_group, one.reason)
+        (_qualified(one.job_id, one), one.task_group, one.reason, one.ruled_out)
         for one in preview.allocations
         if one.fate == _NO_ROOM
     )
-    for (job, group, reason), count in counts.items():
+    for (job, group, reason, is_ruled_out), count in counts.items():
         whose = f'job "{job}", group "{group}": {reason}' if job else HIDDEN_JOB
-        yield f"No room for {counted(count, 'allocation')} of {whose}"
+        start = "No node fits" if is_ruled_out else "No room for"
+        yield f"{start} {counted(count, 'allocation')} of {whose}"
     if not preview.complete:
         unknown = sum(one.fate == "unknown" for one in preview.allocations)
         yield (
@@ -78,7 +80,7 @@ def lacks(preview: PreviewShown) -> Iterator[str]:
 MISSING_SHOWN_MAX: Final = 3
 _LACKS: Final = {
     "scheduler": "waits for the scheduler",
-    "room": "finds no room",
+    "room": "finds no node that fits",
     "start": "has not started",
     "health": "is not healthy yet",
     "unhealthy": "is unhealthy",

@@ -310,14 +310,36 @@ export function keepEvaluation(raw) {
   job.evaluatedIndex = raw.ModifyIndex;
   if (!raw.QueuedAllocations || ["pending", "canceled"].includes(raw.Status)) return;
   const count = sum(Object.values(raw.QueuedAllocations), Number);
-  fleet.unplaced.set(job.key, { count, failures: raw.FailedTGAllocs });
+  const unfit = unfitCount(job, raw);
+  fleet.unplaced.set(job.key, { count, unfit, failures: raw.FailedTGAllocs });
   fleet.workVersion++;
 }
 
+/** Take the failures from a listed evaluation, which a later one may have mended. */
+export function keepFailures(raw) {
+  const unplaced = fleet.unplaced.get(jobKey(raw));
+  if (!unplaced) return;
+  unplaced.failures = raw.FailedTGAllocs;
+  unplaced.unfit = unfitCount(fleet.jobs.get(jobKey(raw)), raw);
+}
+
+export const isOfCurrentVersion = (job, evaluation) =>
+  evaluation.ModifyTime / 1e6 >= job.submittedAt;
+
+/** How many groups of a system job have failed and run nowhere: those queue nothing. */
+function unfitCount(job, raw) {
+  if (!job.type.startsWith("sys") || !isOfCurrentVersion(job, raw)) return 0;
+  return Object.keys(raw.FailedTGAllocs ?? {}).filter(
+    (group) => !allocationsOf(job.key).some((one) => one.group === group && one.isWanted),
+  ).length;
+}
+
 /** How many allocations of a job and its children found no node. */
-export const unplacedCount = (job) =>
-  (job.isStopped ? 0 : (fleet.unplaced.get(job.key)?.count ?? 0)) +
-  (job.spawns ? sum(childrenOf(job), unplacedCount) : 0);
+export function unplacedCount(job) {
+  const { count, unfit } = fleet.unplaced.get(job.key) ?? {};
+  const own = job.isStopped ? 0 : count || unfit || 0;
+  return own + (job.spawns ? sum(childrenOf(job), unplacedCount) : 0);
+}
 
 /** The scheduler's metrics by group: of a job, or of its first child that waits. */
 export function failuresOf(job) {
@@ -325,13 +347,24 @@ export function failuresOf(job) {
   return child ? failuresOf(child) : (fleet.unplaced.get(job.key)?.failures ?? {});
 }
 
-export function unplacedReason(job) {
-  const [metrics] = Object.values(failuresOf(job));
-  return metrics ? whyUnplaced(metrics)[0] : "waiting for the scheduler";
+export const MISSING_DRIVERS = "missing drivers";
+const DRIVER_FLAGS = { docker: "-docker", raw_exec: "-raw-exec" };
+
+/** `driver_advice` in jobspec/agent_support.py does the same for the commands. */
+function driverAdvice(record, name) {
+  const tasks = record?.TaskGroups?.find((group) => group.Name === name)?.Tasks;
+  if (!tasks) return "";
+  const drivers = [...new Set(tasks.map((task) => task.Driver))].sort();
+  const offers = drivers.map((one) =>
+    Object.hasOwn(DRIVER_FLAGS, one)
+      ? `${one} only with ${DRIVER_FLAGS[one]}`
+      : `no ${one} driver`,
+  );
+  return ` (the group needs ${drivers.join(", ")}; nodestate's agent has ${offers.join(", and ")})`;
 }
 
-/** Why the nodes did not take a group, the most telling reason first. */
-export function whyUnplaced(metrics) {
+/** Why the nodes did not take a group of the job `record`, the most telling reason first. */
+export function whyUnplaced(metrics, record, group) {
   const commonestFirst = (counts) =>
     Object.entries(counts ?? {}).sort((a, b) => b[1] - a[1]);
   const reasons = [
@@ -339,7 +372,9 @@ export function whyUnplaced(metrics) {
       ([resource, count]) => `not enough ${resource} on ${plural(count, "node")}`,
     ),
     ...commonestFirst(metrics.ConstraintFiltered).map(
-      ([constraint, count]) => `${plural(count, "node")} ruled out: ${constraint}`,
+      ([constraint, count]) =>
+        `${plural(count, "node")} ruled out: ${constraint}` +
+        (constraint === MISSING_DRIVERS ? driverAdvice(record, group) : ""),
     ),
   ];
   return reasons.length ? reasons : [NO_NODE + whereNodesAreReady()];

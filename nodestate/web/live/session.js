@@ -218,10 +218,7 @@ async function load(signal) {
   allocations.sort((a, b) => a.index - b.index).forEach(store.keepAllocation);
   jobs.forEach(store.keepJob);
   deployments.forEach(store.keepDeployment);
-  for (const evaluation of failures) {
-    const unplaced = fleet.unplaced.get(store.jobKey(evaluation));
-    if (unplaced) unplaced.failures = evaluation.FailedTGAllocs;
-  }
+  failures.sort((a, b) => a.ModifyIndex - b.ModifyIndex).forEach(store.keepFailures);
   index = Number(head.headers.get("X-Nomad-Index"));
   session.phase = "live";
   redrawSoon();

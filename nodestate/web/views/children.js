@@ -2,17 +2,11 @@
 import { bytes, plural, when } from "../format.js";
 import { html, useState } from "../html.js";
 import { write } from "../live/api.js";
-import {
-  childrenOf,
-  newestFirst,
-  unplacedCount,
-  unplacedReason,
-  workOf,
-} from "../live/fleet.js";
+import { childrenOf, newestFirst, unplacedCount, workOf } from "../live/fleet.js";
 import { jobLink } from "../route.js";
 import { ActionForm } from "./actions.js";
 import { useDetails } from "./asking.js";
-import { Filter, filterText } from "./parts.js";
+import { Filter, filterText, UnplacedReason } from "./parts.js";
 import { nameColumn, Table } from "./table.js";
 import { causeOf, NextLaunch } from "./why.js";
 
@@ -33,7 +27,7 @@ function Outcome({ child }) {
   const [troubled] = workOf(child).troubled;
   useDetails([troubled]);
   const cause = unplacedCount(child)
-    ? unplacedReason(child)
+    ? html`<${UnplacedReason} job=${child} />`
     : troubled && causeOf(troubled);
   const isBad = troubled || unplacedCount(child);
   return html`

@@ -15,7 +15,7 @@ const DEADLINES_NS = {
 
 /** For each `WaitsFor` of the API, the kind of square and the words; in this order. */
 const WAITS = {
-  room: ["stuck", () => "no room elsewhere"],
+  room: ["stuck", () => "no other node fits"],
   deadline: ["stuck", () => "at the deadline"],
   max_parallel: ["queued", (group) => `${group.MaxParallel} at a time`],
   health: ["queued", () => "once others are healthy"],
@@ -49,10 +49,11 @@ export function Room({ preview }) {
   const reasons = preview.Allocations.filter((one) => one.Reason).map(
     (one) => `${one.JobID}: ${one.Reason}`,
   );
+  const lack = preview.Allocations.some((one) => one.RuledOut) ? "node that fits" : "room";
   const row = (reason) => html`<p class="dim">${reason}</p>`;
   return html`
     <div>
-      <p class="is-down">${plural(preview.NoRoom, "allocation")} would find no room.</p>
+      <p class="is-down">${plural(preview.NoRoom, "allocation")} would find no ${lack}.</p>
       ${[...new Set(reasons)].slice(0, REASONS_MAX).map(row)}
     </div>
   `;

@@ -9,6 +9,7 @@ import {
   failuresOf,
   fleet,
   isLive,
+  isOfCurrentVersion,
   typeOf,
   unplacedCount,
   whyUnplaced,
@@ -169,19 +170,19 @@ function Summary({ job, record }) {
     (deployment?.Status === "failed" && deployment.JobVersion === record.Version);
   return html`
     <${Failures} job=${job} />
-    ${unplacedCount(job) > 0 && html`<${Unplaced} job=${job} />`}
+    ${unplacedCount(job) > 0 && html`<${Unplaced} job=${job} record=${record} />`}
     ${isShown && html`<${Deployment} key=${deployment.ID} deployment=${deployment} />`}
     <${JobChecks} job=${job} record=${record} />
     <${job.spawns ? Children : Allocations} job=${job} record=${record} />
   `;
 }
 
-function Unplaced({ job }) {
+function Unplaced({ job, record }) {
   const failures = Object.entries(failuresOf(job));
   const count = plural(unplacedCount(job), "allocation has", "allocations have");
   const reasons = ([group, metrics]) => [
     group,
-    whyUnplaced(metrics).map((reason) => html`<p>${reason}</p>`),
+    whyUnplaced(metrics, record, group).map((reason) => html`<p>${reason}</p>`),
   ];
   return html`
     <section class="box">
@@ -195,7 +196,7 @@ function Unplaced({ job }) {
   `;
 }
 
-function Evaluations({ job }) {
+function Evaluations({ job, record: current }) {
   const query = {
     namespace: job.namespace,
     job: job.name,
@@ -204,10 +205,11 @@ function Evaluations({ job }) {
   };
   const { record, error } = useRecord("/v1/evaluations", query, job.evaluatedIndex);
   if (!record) return html`<${Unread} what="its evaluations" error=${error} />`;
+  const jobOf = (one) => (isOfCurrentVersion(job, one) ? current : null);
   const outcome = (one) =>
     Object.entries(one.FailedTGAllocs ?? {}).map(
       ([group, metrics]) =>
-        html`<p class="is-down">${group}: ${whyUnplaced(metrics)[0]}</p>`,
+        html`<p class="is-down">${group}: ${whyUnplaced(metrics, jobOf(one), group)[0]}</p>`,
     );
   const columns = [
     { title: "Time", cell: (one) => html`<time>${when(one.CreateTime / 1e6)}</time>` },

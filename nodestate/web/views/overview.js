@@ -8,7 +8,6 @@ import {
   listedJobs,
   liveCountOn,
   unplacedCount,
-  unplacedReason,
   workOf,
 } from "../live/fleet.js";
 import { timeParameter } from "../live/past.js";
@@ -21,7 +20,7 @@ import { awaitsPromotion } from "./deployment.js";
 import { ruleLink, Rules } from "./health.js";
 import { lineLink, LineText, NoLines, TOLD_KINDS, useHistory } from "./history.js";
 import { HoldSummary } from "./holds.js";
-import { Paged, Sign } from "./parts.js";
+import { Paged, Sign, UnplacedReason } from "./parts.js";
 import { signOf } from "./servers.js";
 
 const FEED_LINES = 25;
@@ -137,7 +136,8 @@ function jobConcern(job) {
   if (job.aside) return concern("down", job.aside);
   const unplaced = unplacedCount(job);
   if (unplaced) {
-    return concern("down", `${number(unplaced)} without a place`, unplacedReason(job));
+    const reason = html`<${UnplacedReason} job=${job} />`;
+    return concern("down", `${number(unplaced)} without a place`, reason);
   }
   const { failed, troubled } = workOf(job);
   const cause = troubled[0]?.failure?.text;

@@ -2,7 +2,13 @@
 import { number, when } from "../format.js";
 import { html, useEffect, useLayoutEffect, useRef, useState } from "../html.js";
 import { readUntil, sleep } from "../live/api.js";
-import { hasFailed, isLive } from "../live/fleet.js";
+import {
+  failuresOf,
+  hasFailed,
+  isLive,
+  MISSING_DRIVERS,
+  whyUnplaced,
+} from "../live/fleet.js";
 import { SIGNS } from "../map/paint.js";
 import { allocationLink, route, setParams } from "../route.js";
 
@@ -50,6 +56,15 @@ export function useRecord(path, query, version, options = {}) {
     return () => unmounted.abort();
   }, [path, JSON.stringify([query, options])]);
   return result.path === path ? result : {};
+}
+
+/** The first reason why a job has no place. The job is read only to name its drivers. */
+export function UnplacedReason({ job }) {
+  const [group, metrics] = Object.entries(failuresOf(job))[0] ?? [];
+  const lacksDrivers = metrics?.ConstraintFiltered?.[MISSING_DRIVERS];
+  const path = lacksDrivers && `/v1/job/${encodeURIComponent(job.name)}`;
+  const { record } = useRecord(path, { namespace: job.namespace }, job.index);
+  return metrics ? whyUnplaced(metrics, record, group)[0] : "waiting for the scheduler";
 }
 
 /** A version for `useRecord` that changes every `ms`: for what no event tells of. */

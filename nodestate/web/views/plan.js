@@ -99,7 +99,7 @@ export function Plan({ plan, base, isBusy, onKeep, onRun, onClose }) {
       ${answer.Diff.Type === "Edited" && changes}
       ${answer.Diff.Type === "Added" && html`<details><summary>All its fields</summary>${changes}</details>`}
     </section>
-    <${Placements} answer=${answer} isParent=${Boolean(plan.job.Periodic || plan.job.ParameterizedJob)} />
+    <${Placements} answer=${answer} job=${plan.job} />
     <${Warnings} answer=${answer} />
     ${
       !isBusy &&
@@ -112,7 +112,8 @@ export function Plan({ plan, base, isBusy, onKeep, onRun, onClose }) {
   `;
 }
 
-function Placements({ answer, isParent }) {
+function Placements({ answer, job }) {
+  const isParent = job.Periodic || job.ParameterizedJob;
   const failures = answer.FailedTGAllocs ?? {};
   const updates = answer.Annotations.DesiredTGUpdates;
   function group(name) {
@@ -129,7 +130,7 @@ function Placements({ answer, isParent }) {
         <p class="is-down">
           ${plural(metrics.CoalescedFailures + 1, "allocation")} would have no place:
         </p>
-        ${whyUnplaced(metrics).map((reason) => html`<p class="is-down">${reason}</p>`)}
+        ${whyUnplaced(metrics, job, name).map((reason) => html`<p class="is-down">${reason}</p>`)}
       `;
     const after = join(
       [

@@ -2,10 +2,11 @@
 import { join, moment, number, plural, span, when } from "../format.js";
 import { html } from "../html.js";
 import { useStyle } from "../lazy.js";
-import { unplacedCount, unplacedReason, workOf } from "../live/fleet.js";
+import { unplacedCount, workOf } from "../live/fleet.js";
 import { may } from "../live/session.js";
 import { address, allocationLink, splitKey } from "../route.js";
 import { askAgent, askServers, useDetails, useInSight, usePolled } from "./asking.js";
+import { UnplacedReason } from "./parts.js";
 
 useStyle("why");
 
@@ -135,7 +136,7 @@ export function RowNotes({ job }) {
   const isLaunching = job.spawns === "periodic" && !job.isStopped;
   return html`
     <div class="notes" ref=${element}>
-      ${unplacedCount(job) > 0 && html`<p>No place: ${unplacedReason(job)}</p>`}
+      ${unplacedCount(job) > 0 && html`<p>No place: <${UnplacedReason} job=${job} /></p>`}
       ${first && html`<${RowFailure} key=${keyOf(first)} allocation=${first} isInSight=${isInSight} />`}
       ${isLaunching && html`<p class="dim"><${NextLaunch} job=${job} isWanted=${isInSight} /></p>`}
     </div>

@@ -99,9 +99,9 @@ def _of_rule(state: State, plan: RulePlan) -> Iterator[Finding]:
         yield Finding(
             check="rule-room",
             severity=WARNING,
-            title=f"The node rule {name} finds no room to drain {_nodes(state, keys)}",
-            advice="The work stays on the unhealthy node until it has room. Add nodes, or"
-            " stop other work. To see what finds no place:",
+            title=f"The node rule {name} finds no place for the work of {_nodes(state, keys)}",
+            advice="The work stays on the unhealthy node until another node fits. Add nodes,"
+            " or stop other work. To see what finds no place:",
             command=f"nodestate node drain -plan {state.nodes[keys[0]].id}",
         )
     if keys := in_phase(Phase.NEEDS_PERSON):
