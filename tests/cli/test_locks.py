@@ -2,10 +2,13 @@
 
 import asyncio
 import os
+import shutil
 import signal
 import sys
+from contextlib import nullcontext, suppress
 from types import SimpleNamespace
 
+import psutil
 import pytest
 
 from nodestate.api.locks import digest_of
@@ -135,6 +138,190 @@ async def test_a_lease_that_runs_out_brings_sigterm_and_then_sigkill(tmp_path):
 
     with pytest.raises(CommandError, match="The command was stopped"):
         await asyncio.wait_for(running, 30)
+
+
+WORKER = """
+import os, signal, sys
+if sys.argv[1]:
+    getattr(os, sys.argv[1])()
+signal.alarm(60)
+numbers = {signal.SIGHUP, signal.SIGINT, signal.SIGTERM, signal.SIGUSR1}
+signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
+print(os.getpid(), os.getppid(), "ready", flush=True)
+while True:
+    print(signal.sigwait(numbers).name, flush=True)
+"""
+PLACES = ["", "setpgrp", "setsid"]
+"""How a worker leaves its shell's process group: GNU `timeout` calls `setpgrp`."""
+
+
+def has_ended(process):
+    with suppress(psutil.NoSuchProcess):
+        return process.status() == psutil.STATUS_ZOMBIE
+    return True
+
+
+class Script:
+    """A shell that dies of a signal at once, and its worker, which only notes signals."""
+
+    def __init__(self, out):
+        self.out, self.signals, self.errors = out, [], []
+        self.worker = self.shell = None
+        self.clock = FakeClock()
+        self.lock = SimpleNamespace(index=1, id="i", lease_s=100, remaining_s=100)
+        self.lock.ends_at_s, self.lock.lost_error = 1e12, LockLostError
+
+    def words(self, place):
+        line = f'"$@" > {self.out} & wait'
+        return ["sh", "-c", line, "sh", sys.executable, "-ISc", WORKER, place]
+
+    async def start(self, place=""):
+        console = SimpleNamespace(error=self.errors.append)
+        session = SimpleNamespace(
+            environment=os.environ, console=console, clock=self.clock
+        )
+        self.run = asyncio.create_task(
+            locks._run(session, self.lock, self.words(place))
+        )
+        await self.until_ready()
+
+    async def until_ready(self):
+        await appears(self.out, "ready")
+        pids = map(int, self.out.read_text().split()[:2])
+        self.worker, self.shell = map(psutil.Process, pids)
+
+    async def expect_worker_to_outlast_shell(self):
+        await soon(lambda: not self.shell.is_running())
+        for _ in range(2):  # each takes a turn of the loop that passes signals on
+            self.signals.append(signal.SIGWINCH)
+            await soon(lambda: self.run.done() or not self.signals)
+        assert (self.run.done(), has_ended(self.worker)) == (False, False)
+
+
+@pytest.fixture
+def script(tmp_path, monkeypatch):
+    script = Script(tmp_path / "out")
+    monkeypatch.setattr(locks, "_noting_signals", lambda: nullcontext(script.signals))
+    # The tests may run with these ignored, as under nohup; a shell would inherit that.
+    numbers = (signal.SIGHUP, signal.SIGINT)
+    before = {one: signal.signal(one, signal.default_int_handler) for one in numbers}
+    yield script
+    for number, handler in before.items():
+        signal.signal(number, handler)
+    if script.worker and not has_ended(script.worker):
+        script.worker.kill()
+
+
+@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize("has_proc", [True, False])
+async def test_a_lost_lock_kills_workers_in_any_group(
+    script, place, has_proc, monkeypatch
+):
+    if not (has_proc or shutil.which("ps")):
+        pytest.skip("needs ps")
+    if not has_proc:
+        monkeypatch.setattr(lock_guard, "HAS_PROC", False)
+    await script.start(place)
+
+    script.lock.remaining_s = 0
+
+    with pytest.raises(CommandError, match="The command was stopped"):
+        await script.run
+    assert (has_ended(script.worker), script.errors) == (True, [])
+
+
+@pytest.mark.parametrize(
+    ("place", "name"),
+    [*((one, "SIGTERM") for one in PLACES), ("setpgrp", "SIGHUP"), ("", "SIGUSR1")],
+)
+async def test_a_worker_ends_in_order_after_a_signal(script, place, name):
+    await script.start(place)
+
+    script.signals.append(signal.Signals[name])
+
+    await script.expect_worker_to_outlast_shell()
+    await appears(script.out, name)
+    script.worker.kill()
+    assert await script.run == 128 + signal.Signals[name]
+
+
+async def test_without_a_list_of_processes_the_first_group_is_killed(
+    script, monkeypatch
+):
+    await script.start()
+    monkeypatch.setattr(lock_guard, "_living", (script.out / "no folder").iterdir)
+
+    script.lock.remaining_s = 0
+
+    with pytest.raises(CommandError, match="The command was stopped"):
+        await script.run
+    await soon(lambda: has_ended(script.worker))
+    assert "could not be killed" in script.errors[0]
+
+
+async def test_a_worker_has_the_rest_of_the_lease_to_end_in_order(script):
+    await script.start("setpgrp")
+
+    script.lock.remaining_s = 19
+    await script.expect_worker_to_outlast_shell()
+    script.lock.remaining_s = 4
+
+    with pytest.raises(CommandError, match="The command was stopped"):
+        await script.run
+    assert has_ended(script.worker)
+
+
+@pytest.mark.parametrize("by", ["limit", "second Ctrl-C"])
+async def test_the_wait_for_a_worker_ends(script, by):
+    await script.start()
+    script.signals.append(signal.SIGINT)
+    await script.expect_worker_to_outlast_shell()
+
+    await soon(lambda: script.errors)
+    if by == "limit":
+        script.clock.pause(locks.ORDERLY_END_S_MAX - 1)
+        await script.expect_worker_to_outlast_shell()
+        script.clock.pause(2)
+    else:
+        script.signals.append(signal.SIGINT)
+
+    assert await asyncio.wait_for(script.run, 30) == 130
+    assert (has_ended(script.worker), len(script.errors)) == (True, 1)
+
+
+@pytest.mark.parametrize(("place", "is_killed"), [("setpgrp", True), ("setsid", False)])
+async def test_only_a_daemon_outlasts_a_command_that_ends(script, place, is_killed):
+    await script.start(place)
+
+    script.shell.kill()
+
+    await asyncio.wait_for(script.run, 30)
+    assert has_ended(script.worker) is is_killed
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("place", PLACES[1:])
+async def test_the_guard_kills_a_worker_whose_shell_has_ended(api, script, place):
+    process = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-m", "nodestate", "var", "lock", *LONG.split()),
+        *(
+            "-address",
+            f"127.0.0.1:{api.port}",
+            "-shell=false",
+            "a",
+            *script.words(place),
+        ),
+    )
+    await script.until_ready()
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        process.send_signal(number)
+        await appears(script.out, number.name)
+    assert api.replica.state().leases
+
+    process.kill()
+
+    await process.wait()
+    await soon(lambda: has_ended(script.worker))
 
 
 @pytest.mark.slow

@@ -7,7 +7,7 @@ import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import Annotated, Final
+from typing import Annotated, BinaryIO, Final
 
 from nodestate.cli.access import lock_guard
 from nodestate.cli.access.variable_files import read_variable
@@ -28,10 +28,11 @@ KILL_PART: Final = 0.05
 """The parts of the lease that are left when the command gets SIGTERM, and SIGKILL."""
 LOOK_S: Final = 0.05
 """How often the lease is looked at while the command runs."""
-PASSED_ON: Final = (
-    *(signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM),
-    *(signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH),
-)
+ORDERLY_END_S_MAX: Final = 300.0
+"""After a signal: how long the command's other processes may outlast its first."""
+ENDING: Final = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM)
+"""These go to all of the command's process groups, and other signals to the first."""
+PASSED_ON: Final = (*ENDING, signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH)
 _EXIT_SIGNALLED: Final = 128
 
 
@@ -67,7 +68,9 @@ def _arguments(
     does="write",
     flags=[
         duration("ttl", "how long a renewal lasts (default 15s)"),
-        duration("delay", "how long a lost lock stays closed after that (default 15s)"),
+        duration(
+            "delay", "how long a lost lock stays closed after two TTLs (default 15s)"
+        ),
         switch("early-return", "if another has the lock, run nothing and exit with 0"),
         Flag(
             "max-retry",
@@ -137,52 +140,110 @@ async def _acquire(session: Session, lock: Lock, pause_s: float) -> None:
 
 
 async def _run(session: Session, lock: Lock, words: list[str]) -> int:
-    """Return the command's exit code; nothing of its process group is left by then."""
+    """Return the command's exit code; none of its processes is left by then."""
     environment = {
         **session.environment,
         "NODESTATE_LOCK_INDEX": str(lock.index),
         LOCK_ID: lock.id,
     }
-    told_s, margin_s, is_stopped = lock.ends_at_s, lock.lease_s * KILL_PART, False
+    margin_s = lock.lease_s * KILL_PART
+    deadline_s = lock.ends_at_s - margin_s
     from_here, to_guard = os.pipe()
     os.set_blocking(to_guard, False)
     with (
         os.fdopen(from_here, "rb") as guards_end,
-        os.fdopen(to_guard, "wb", buffering=0) as deadlines,
+        os.fdopen(to_guard, "wb", buffering=0) as pipe,
         _noting_signals() as signals,
     ):
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-I", "-S", lock_guard.__file__),
-            *(str(from_here), str(told_s - margin_s), *words),
+            *(str(from_here), str(deadline_s), *words),
             env=environment,
             pass_fds=[from_here],
             start_new_session=True,
         )
         guards_end.close()
-        ending = asyncio.create_task(process.wait())
+        running, is_stopped = _GuardedCommand(session, process, pipe, deadline_s), False
         try:
-            while not ending.done() and lock.remaining_s > margin_s:
+            while lock.remaining_s > margin_s and await running.is_at_work():
                 if not is_stopped and lock.remaining_s < lock.lease_s * TERM_PART:
                     is_stopped = True
                     signals.append(signal.SIGTERM)
-                if not is_stopped and lock.ends_at_s > told_s:
-                    told_s = lock.ends_at_s
-                    with suppress(OSError):  # the guard has ended the command
-                        deadlines.write(b"%f\n" % (told_s - margin_s))
+                if not is_stopped and lock.ends_at_s - margin_s > running.deadline_s:
+                    running.tell_guard(lock.ends_at_s - margin_s)
                 while signals:
-                    _signal_group(process.pid, signals.pop(0))
-                await asyncio.wait([ending], timeout=LOOK_S)
+                    await running.send(signals.pop(0))
+                await asyncio.sleep(LOOK_S)
         finally:
-            _signal_group(process.pid, signal.SIGKILL)
-            code = await ending
+            code = await running.kill()
     if is_stopped or lock.remaining_s <= margin_s:
         raise CommandError(f"The command was stopped, since {lock.lost_error()}")
     return code if code >= 0 else _EXIT_SIGNALLED - code
 
 
-def _signal_group(group: int, number: int) -> None:
-    with suppress(OSError):  # it has ended
-        os.killpg(group, number)
+class _GuardedCommand:
+    """The running command. Its processes are listed on a thread, so that renewals go on."""
+
+    def __init__(
+        self,
+        session: Session,
+        first: asyncio.subprocess.Process,
+        pipe: BinaryIO,
+        deadline_s: float,
+    ) -> None:
+        self.deadline_s = deadline_s
+        self._session = session
+        self._first = first
+        self._pipe = pipe
+        self._processes = lock_guard.CommandProcesses(first.pid)
+        self._sent: set[int] = set()
+        self._first_ended_s: float | None = None
+
+    def tell_guard(self, deadline_s: float) -> None:
+        self.deadline_s = deadline_s
+        line = " ".join(map(str, (deadline_s, *self._processes.session_ids)))
+        with suppress(OSError):  # the guard has ended the command
+            self._pipe.write(f"{line}\n".encode())
+
+    async def _groups(self) -> set[int]:
+        known = self._processes.session_ids
+        groups = await asyncio.to_thread(self._processes.find_groups)
+        if self._processes.session_ids != known:
+            self.tell_guard(self.deadline_s)
+        return groups
+
+    async def send(self, number: int) -> None:
+        groups = await self._groups() if number in ENDING else {self._first.pid}
+        if number == signal.SIGINT and self._first_ended_s is not None:
+            number = signal.SIGKILL  # a shell's background jobs ignore SIGINT
+        self._sent.add(number)
+        lock_guard.signal_groups(groups, number)
+
+    async def is_at_work(self) -> bool:
+        """Say whether to wait: a shell dies of a signal before its worker has ended."""
+        code = self._first.returncode
+        if code is None:
+            return True
+        is_signalled = -code in self._sent or not self._sent.isdisjoint(ENDING)
+        if not (is_signalled and await self._groups()):
+            return False
+        now_s = self._session.clock.monotonic_s()
+        if self._first_ended_s is None:
+            self._first_ended_s = now_s
+            if signal.SIGINT in self._sent:
+                self._session.console.error(
+                    "Waiting for the command's other processes; Ctrl-C again kills them"
+                )
+        return now_s - self._first_ended_s < ORDERLY_END_S_MAX
+
+    async def kill(self) -> int:
+        """Kill what is left, and return the first process's exit code."""
+        if not await asyncio.to_thread(self._processes.kill):
+            self._session.console.error(
+                "Warning: some of the command's processes could not be killed"
+            )
+        self.tell_guard(self.deadline_s)
+        return await self._first.wait()
 
 
 @contextmanager
@@ -216,7 +277,7 @@ def _noting_signals() -> Iterator[list[int]]:
 async def _unlock(session: Session, client: Client, path: str) -> None:
     """Take a variable's lock from its holder, which can then neither renew it nor write.
 
-    The lock is free once its TTL and delay are over. Needs a management token.
+    The lock is free once twice its TTL and its delay are over. Needs a management token.
     """
     args = session.args
     variable = await client.variables.revoke_lock(
@@ -229,7 +290,7 @@ async def _unlock(session: Session, client: Client, path: str) -> None:
         )
     elif lock := variable.lock:
         text += (
-            f" It is free {lock.ttl} and a delay of {lock.lock_delay} after its last"
+            f" It is free twice {lock.ttl} and a delay of {lock.lock_delay} after its last"
             " renewal; if its holder is dead, -force frees it at once."
         )
     session.console.output(text)
