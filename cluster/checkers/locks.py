@@ -1,8 +1,8 @@
 """Checks locks on variables, from what their contenders were told and when.
 
 All times are the simulation's true time. A lease begins when the lock is granted. It ends
-one TTL after the last acknowledged acquisition or renewal was sent, or when the release is
-sent.
+two TTLs after the last acknowledged acquisition or renewal was sent, or when the release is
+sent: a holder that uses Nomad's Go package works on far into the second TTL.
 """
 
 from collections import defaultdict
@@ -44,11 +44,11 @@ class Tenure:
     """For each acknowledged write: when it was first sent, and its index."""
 
     def end_ns(self) -> int:
-        return min(self.renewed_ns + self.ttl_ns, self.released_ns)
+        return min(self.renewed_ns + 2 * self.ttl_ns, self.released_ns)
 
     def free_ns(self) -> int:
         """Return the earliest time at which another contender may be granted the lock."""
-        return min(self.renewed_ns + self.ttl_ns + self.delay_ns, self.released_ns)
+        return min(self.renewed_ns + 2 * self.ttl_ns + self.delay_ns, self.released_ns)
 
 
 def check_locks(tenures: Iterable[Tenure]) -> Iterator[Violation]:
@@ -64,7 +64,7 @@ def check_locks(tenures: Iterable[Tenure]) -> Iterator[Violation]:
 def _check_alone(one: Tenure) -> Iterator[Violation]:
     who = f"{one.holder} of {one.path}"
     if one.lost_ns < one.end_ns():
-        early_ms = (one.renewed_ns + one.ttl_ns - one.lost_ns) // 10**6
+        early_ms = (one.end_ns() - one.lost_ns) // 10**6
         yield Violation(
             LOCK_KEPT, f"{who} was refused with {early_ms} ms of its lease left"
         )

@@ -11,6 +11,7 @@ from nodestate.api.call import HttpCall
 from nodestate.api.endpoints import variables as endpoints
 from nodestate.fsm import restores, rules, variables
 from nodestate.fsm.state import State
+from nodestate.leader import locks
 from nodestate.leader.locks import LockExpiry
 from nodestate.model.command import AcquireLock, ExpireLocks
 from nodestate.model.outcome import Refused
@@ -38,7 +39,7 @@ def counts_from_the_last_write_after_an_election(
     state, clock = term.view.state(), term.clock
     for key, lease in state.leases.items():
         if known := state.variables.get(key):
-            end_ns = known.modify_time + lease.lock.ttl_ns + lease.lock.delay_ns
+            end_ns = known.modify_time + 2 * lease.lock.ttl_ns + lease.lock.delay_ns
             left_s = (end_ns - clock.now_ns()) / 1e9
             self._ends_s[key, lease.renew_index] = clock.monotonic_s() + left_s
 
@@ -84,12 +85,18 @@ async def replays_the_answer_to_an_acquisition(
 @flaw(ONE_HOLDER, LOCKS, 20)
 @instead_of(LockExpiry, "look")
 async def forgets_the_lock_delay(real: Any, self: LockExpiry) -> Any:
-    """A lock comes free as soon as its TTL is over."""
+    """A lock comes free as soon as two TTLs are over."""
     now_s = self._term.clock.monotonic_s()
     for key, lease in self._term.view.state().leases.items():
-        end_s = now_s + lease.lock.ttl_ns / 1e9
+        end_s = now_s + 2 * lease.lock.ttl_ns / 1e9
         self._ends_s.setdefault((key, lease.renew_index), end_s)
     return await real(self)
+
+
+@flaw(ONE_HOLDER, LOCKS, 20)
+def frees_a_lock_after_one_ttl(patch: Patches) -> None:
+    """A lock comes free while Nomad's Go package still retries its renewal."""
+    patch.put(locks, "TTLS_KEPT", 1)
 
 
 @flaw(ONE_HOLDER, LOCKS, 0)

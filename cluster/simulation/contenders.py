@@ -25,7 +25,7 @@ PATIENCE_S: Final = 0.6
 ATTEMPTS_MAX: Final = 6
 AGAIN_S: Final = 0.15
 FREE_SLACK_S: Final = 2.0
-"""What a lock may take to come free beyond its TTL and delay, under one leader."""
+"""What a lock may take to come free beyond two TTLs and its delay, under one leader."""
 TERMS_MAX: Final = 5
 """How many leaders in turn get the time to free a lock after the faults."""
 _REFUSALS: Final = frozenset({LOCKED, LOCK_NOT_HELD})
@@ -72,7 +72,7 @@ class Contenders:
 
     async def _demand_lock(self, path: str) -> None:
         steps = [one for one in self._steps if one.path == path]
-        wait_ms = max(one.ttl_ms + one.delay_ms for one in steps)
+        wait_ms = max(2 * one.ttl_ms + one.delay_ms for one in steps)
         wait_ms += int(FREE_SLACK_S * 1000)
         judge = self._stage.cluster.judge
         for number in range(1, TERMS_MAX + 1):

@@ -1,4 +1,4 @@
-"""Frees the locks whose holders have not renewed them for their TTL and their delay."""
+"""Frees the locks whose holders have not renewed them for two TTLs and their delay."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -13,6 +13,8 @@ from nodestate.model.text import NANOSECONDS
 from nodestate.model.variable import VariableKey
 from nodestate.watch import WatchKey, table_key
 
+TTLS_KEPT: Final = 2
+"""Nomad's Go package renews after 0.7 of a TTL, and works on while it retries for another."""
 LOCKS_PER_COMMAND_MAX: Final = 256
 REST_S: Final = 0.25
 """The pause between passes while any lock is held: a renewal wakes nobody."""
@@ -45,8 +47,8 @@ class LockExpiry(LeaderService):
         known, self._ends_s = self._ends_s, {}
         for key, lease in leases.items():
             renewal = key, lease.renew_index
-            lasts_s = (lease.lock.ttl_ns + lease.lock.delay_ns) / NANOSECONDS
-            self._ends_s[renewal] = known.get(renewal, now_s + lasts_s)
+            lasts_ns = TTLS_KEPT * lease.lock.ttl_ns + lease.lock.delay_ns
+            self._ends_s[renewal] = known.get(renewal, now_s + lasts_ns / NANOSECONDS)
         if not leases:
             return IDLE_S_MAX
         due = [

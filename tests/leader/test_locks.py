@@ -1,4 +1,4 @@
-"""The leader frees a lock after its TTL and its delay, by its own count and no wall clock."""
+"""The leader frees a lock after two TTLs and its delay, by its own count and no wall clock."""
 
 import pytest
 
@@ -24,12 +24,12 @@ async def expect_end_after(world, seconds):
     assert KEY not in world.replica.state().leases
 
 
-async def test_a_lock_ends_after_its_ttl_and_its_delay(world, services):
+async def test_a_lock_ends_after_twice_its_ttl_and_its_delay(world, services):
     await world.clock.step(1)
     world.replica.apply(acquire(ttl_s=10, delay_s=5))
     world.replica.apply(acquire(path="other", ttl_s=100))
 
-    await expect_end_after(world, 15)
+    await expect_end_after(world, 25)
 
     assert (len(world.proposed(ExpireLocks)), len(world.replica.state().leases)) == (
         1,
@@ -37,24 +37,33 @@ async def test_a_lock_ends_after_its_ttl_and_its_delay(world, services):
     )
 
 
+@pytest.mark.parametrize(("ttl_s", "delay_s", "free_s"), [(30, 15, 75), (1, 0, 2)])
+async def test_a_lock_outlasts_the_retries_of_nomads_go_package(
+    world, services, ttl_s, delay_s, free_s
+):
+    world.replica.apply(acquire(ttl_s=ttl_s, delay_s=delay_s))
+
+    await expect_end_after(world, free_s)
+
+
 async def test_a_renewal_starts_the_count_anew(world, services):
     world.replica.apply(acquire())
-    await world.clock.step(14)
+    await world.clock.step(24)
 
     world.replica.apply(renew())
 
-    await expect_end_after(world, 15)
+    await expect_end_after(world, 25)
 
 
 async def test_a_new_term_starts_the_count_anew(world, services):
     world.replica.apply(acquire())
-    await world.clock.step(14)
+    await world.clock.step(24)
     world.leadership.lose(None)
     await world.clock.step(5)
 
     world.leadership.gain()
 
-    await expect_end_after(world, 15)
+    await expect_end_after(world, 25)
 
 
 async def test_a_wall_clock_that_jumps_ends_no_lock(world, services):
@@ -63,12 +72,12 @@ async def test_a_wall_clock_that_jumps_ends_no_lock(world, services):
 
     world.clock.suspend(7200)
 
-    await expect_end_after(world, 14)
+    await expect_end_after(world, 24)
 
 
 async def test_an_expiry_that_was_lost_is_proposed_again(world, services):
     world.replica.apply(acquire())
-    await world.clock.step(14.9)
+    await world.clock.step(24.9)
     world.proposer.errors.append(OutcomeUnknownError("lost"))
 
     await world.clock.step(2)

@@ -42,7 +42,7 @@ def test_a_lock_has_one_holder_at_a_time():
 
 
 def tenure(number, sent_ns, **fields):
-    """Return a lock with a TTL of 10 and a delay of 5, granted 1 after it was asked for."""
+    """Return a lock with a TTL of 5 and a delay of 5, granted 1 after it was asked for."""
     usual = {
         "path": "p",
         "fence": number,
@@ -50,7 +50,7 @@ def tenure(number, sent_ns, **fields):
         "renewed_ns": sent_ns,
         "granted_ns": sent_ns + 1,
     }
-    return Tenure(f"c{number}", ttl_ns=10, delay_ns=5, **usual | fields)
+    return Tenure(f"c{number}", ttl_ns=5, delay_ns=5, **usual | fields)
 
 
 @pytest.mark.parametrize(

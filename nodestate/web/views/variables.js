@@ -182,7 +182,7 @@ function Variable({ path, namespace }) {
         html`
           <p>
             <strong>Locked</strong> with the fencing number ${lock.Index}: only its holder can
-            change it. The lock ends when it is released, or ${lock.TTL} and a delay of${" "}
+            change it. The lock ends when it is released, or twice ${lock.TTL} and a delay of${" "}
             ${lock.LockDelay} after its last renewal. An operator can take it from its holder
             with <code>nodestate var unlock</code>.
           </p>
