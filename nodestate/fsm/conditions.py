@@ -14,7 +14,7 @@ from nodestate.fsm.nodes import (
 from nodestate.fsm.rules import decides
 from nodestate.fsm.state import State
 from nodestate.model.command import ConditionReport, ExpireConditions, SetConditions
-from nodestate.model.conditions import ALERTS_MAX, SUBSYSTEM, TTL_NS_MAX
+from nodestate.model.conditions import ALERTS_MAX, SERVERS_SOURCE, SUBSYSTEM, TTL_NS_MAX
 from nodestate.model.event import Event, NodeConditionsUpdated
 from nodestate.model.node import (
     CONDITIONS_MAX,
@@ -26,9 +26,14 @@ from nodestate.model.node import (
 )
 from nodestate.model.outcome import RefusalCode, Refused
 from nodestate.model.text import Timestamp
+from nodestate.model.versions import PROTECTED_CONDITIONS_VERSION, without_newer_fields
 
 TOO_MANY: Final = Refused(
     RefusalCode.CONFLICT, f"node has {CONDITIONS_MAX} conditions (CONDITIONS_MAX)"
+)
+PROTECTED: Final = Refused(
+    RefusalCode.FORBIDDEN,
+    "the node did not write this condition: changing or clearing it needs node:write",
 )
 BAD_TTL: Final = Refused(RefusalCode.INVALID, "a TTL is out of range (TTL_NS_MAX)")
 
@@ -47,8 +52,14 @@ def decide_set_conditions(
     if not all(0 <= report.ttl <= TTL_NS_MAX for report in command.reports):
         return BAD_TTL  # its end might fit in no snapshot
     conditions = dict(node.conditions or {})
-    for report in command.reports:
+    spares_protected = (
+        secret is not None and state.version >= PROTECTED_CONDITIONS_VERSION
+    )
+    # Routes ask here whether a report needs an entry, before the log drops newer fields.
+    for report in without_newer_fields(command, state.version).reports:
         known = conditions.pop(report.name, None)
+        if known and spares_protected and _is_protected(known):
+            return PROTECTED
         if known and command.spares_other_sources and known.source != report.source:
             conditions[report.name] = known
         elif report.alerts is not None:
@@ -59,10 +70,17 @@ def decide_set_conditions(
     while len(conditions) > CONDITIONS_MAX:
         # Nobody clears what alerts leave behind, and it must not keep a new trouble out.
         resolved = [(c.since.ns, c.name) for c in conditions.values() if c.alerts == {}]
-        if not resolved:
+        if spares_protected or not resolved:
             return TOO_MANY
         del conditions[min(resolved)[1]]
     return _decide_written(command.key, node, conditions, command.at_ns, index)
+
+
+def _is_protected(one: Condition) -> bool:
+    """Say whether an ACL token, Alertmanager or the servers made the last report."""
+    return (
+        one.protected is True or one.alerts is not UNSET or one.source == SERVERS_SOURCE
+    )
 
 
 def _reported(
@@ -83,6 +101,7 @@ def _reported(
         since=known.since if known and known.status is status else Timestamp(at_ns),
         ttl=report.ttl,
         until=Timestamp(at_ns + report.ttl * 3 // 2 if report.ttl else 0),
+        protected=report.is_by_token or UNSET,
     )
     if known is None or known != replace(condition, until=known.until):
         return condition
@@ -103,13 +122,18 @@ def _alerted(
     merged = before | dict(sorted((report.alerts or {}).items()))
     firing = [(key, text) for key, text in merged.items() if text is not None]
     alerts = dict(sorted(firing[:ALERTS_MAX]))
+    groups = (known.alert_groups if known else None) or {}
+    groups = groups | dict.fromkeys(report.alerts or (), report.alert_group)
+    alert_groups = {key: groups[key] for key in alerts if groups.get(key)} or UNSET
     if alerts == before:
-        return known
+        return known and replace(known, alert_groups=alert_groups)
     message = min(alerts.values(), default="")
     if len(alerts) > 1:
         message += f" (and {len(alerts) - 1} more)"
     whole = replace(report, healthy=not alerts, message=message)
-    return replace(_reported(known, whole, at_ns), alerts=alerts)
+    return replace(
+        _reported(known, whole, at_ns), alerts=alerts, alert_groups=alert_groups
+    )
 
 
 @decides(ExpireConditions)

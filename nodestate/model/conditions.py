@@ -7,6 +7,7 @@ from nodestate.model.text import NANOSECONDS
 
 SUBSYSTEM: Final = "Condition"
 """That of the node events about conditions."""
+SERVERS_SOURCE: Final = "nodestate-servers"
 NAME_CHARACTERS_MAX: Final = 64
 NAME_RULE: Final = (
     f"1 to {NAME_CHARACTERS_MAX} letters, digits, '-', '_', '.' and ':', not only dots"

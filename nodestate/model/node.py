@@ -347,6 +347,12 @@ class Condition(Record, frozen=True, kw_only=True):
     until: Timestamp = NO_TIME
     alerts: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
     """Only if Alertmanager reports it: the message of each firing alert, by a hash."""
+    alert_groups: Annotated[dict[str, str] | msgspec.UnsetType, Since(7)] = (
+        msgspec.UNSET
+    )
+    """For each of `alerts`, a hash of the group that sent it last."""
+    protected: Annotated[bool | msgspec.UnsetType, Since(7)] = msgspec.UNSET
+    """Only if an ACL token made the last report: the node's secret cannot change it."""
 
 
 class Node(Record, frozen=True, kw_only=True):

@@ -15,6 +15,7 @@ from nodestate.fsm.tables import Change
 from nodestate.model.allocation import COMPLETE, FAILED, RUNNING, Allocation
 from nodestate.model.batch import DISPATCH_INFIX, PERIODIC_INFIX
 from nodestate.model.command import ConditionReport
+from nodestate.model.conditions import SERVERS_SOURCE
 from nodestate.model.job import JobVersionKey
 from nodestate.model.node import CONDITIONS_MAX, ConditionStatus, Node, NodeKey
 from nodestate.model.text import NANOSECONDS, NO_TIME
@@ -22,7 +23,6 @@ from nodestate.planning.guard import UNGUARDED, Guard, of_node
 from nodestate.planning.observers import StateObserver
 from nodestate.planning.steps import STEP_RECORDS, Steps
 
-SOURCE: Final = "nodestate-servers"
 FLAPPING: Final = "flapping"
 DRIVER: Final = "driver"
 DEVICE: Final = "device"
@@ -288,7 +288,7 @@ def _listed(faults: Iterable[tuple[str, str]]) -> str:
 def _marked_ns(node: Node, name: str) -> int | None:
     """Return since when the servers call the condition unhealthy, `None` if they do not."""
     known = node.condition(name)
-    if known is None or known.source != SOURCE:
+    if known is None or known.source != SERVERS_SOURCE:
         return None
     return known.since.ns if known.status is ConditionStatus.UNHEALTHY else None
 
@@ -303,6 +303,6 @@ def _reports(node: Node, faults: dict[str, str]) -> Iterator[ConditionReport]:
             room -= is_due
         else:
             is_same = (known.healthy, known.message) == (not fault, fault)
-            is_due = known.source == SOURCE and not is_same
+            is_due = known.source == SERVERS_SOURCE and not is_same
         if is_due:
-            yield ConditionReport(name, not fault, fault, SOURCE)
+            yield ConditionReport(name, not fault, fault, SERVERS_SOURCE)

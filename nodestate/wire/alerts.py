@@ -14,7 +14,7 @@ class AlertSent(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class AlertsSent(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
-    """The body of Alertmanager's webhook in version 4; the keys after `alerts` are not used."""
+    """The body of Alertmanager's webhook in version 4; `status` and the shared labels are not used."""
 
     version: str = ""
     truncated_alerts: int = 0

@@ -128,6 +128,13 @@ async def test_a_fault_from_another_source_stays(site, healthy, verdict, writes)
         assert await site.sees(verdict) == writes
 
 
+async def test_a_protected_condition_is_not_cleared_whatever_its_source(site):
+    site.stored["old"] = Condition(name="old", source=SOURCE, protected=True)
+
+    async with site.running():
+        assert list(site.stored) == ["old"]
+
+
 async def test_a_fault_takes_the_place_of_one_that_has_become_unknown(site):
     site.store(message="theirs", source="operator")
     site.stored["disk"] = replace(site.stored["disk"], status=ConditionStatus.UNKNOWN)

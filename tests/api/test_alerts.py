@@ -15,6 +15,7 @@ from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
 from tests.api.guarding import KEY, READER, WRITER
 from tests.api.test_authorization import lagging
 from tests.fsm.acls import delete_tokens, uuid
+from tests.fsm.saving import load, pieces_of
 
 PATH = "/v1/nodes/alertmanager"
 
@@ -345,3 +346,83 @@ async def test_each_part_of_a_large_notification_has_the_whole_deadline(api):
     await asking
 
     assert deadlines_s == [deadlines_s[0]] * (WRITES_AT_ONCE_MAX + 1)
+
+
+# Groups
+
+FULL, ENDED = {"DiskFull": ("unhealthy", "full")}, {"DiskFull": ("healthy", "")}
+
+
+async def notify_group(api, *alerts, **fields):
+    body = notification(*alerts) | {"groupKey": "{}:{a}"} | fields
+    answer = await api.ask("POST", PATH, body)
+    assert answer.status == 200, answer.text
+    return answer.json
+
+
+@pytest.mark.parametrize("later", [firing, resolved])
+async def test_an_alert_ends_when_a_whole_notification_lacks_it(api, later):
+    for _ in range(2):
+        await notify_group(api, firing())
+        await notify_group(api, firing(instance="web2"), truncatedAlerts=1)
+        assert await told(api) == FULL
+        assert load(pieces_of(api.replica.state())).nodes == api.replica.state().nodes
+
+        await notify_group(api, later(instance="web2"))
+
+        assert await told(api) == ENDED
+        assert "AlertGroups" not in (await conditions(api))["DiskFull"]
+        assert (await notify_group(api, later(instance="web2")))["Index"] == 0
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"groupKey": "{}:{b}"},
+        {"groupKey": ""},
+        {"receiver": "other"},
+        {"externalURL": "http://other-site.example"},
+        {"alerts": None},
+    ],
+)
+async def test_another_group_ends_no_alert(api, fields):
+    await notify_group(api, firing())
+
+    await notify_group(api, firing(instance="web2"), **fields)
+
+    assert await told(api) == FULL
+
+
+async def test_an_alert_belongs_to_the_group_that_sent_it_last(api):
+    await notify_group(api, firing(), firing("a", disk="a"), truncatedAlerts=1)
+    await notify_group(api, firing(), groupKey="new")
+
+    await notify_group(api, firing(instance="web2"))
+    assert await told(api) == FULL
+    await notify_group(api, firing(instance="web2"), groupKey="new")
+    assert await told(api) == ENDED
+
+
+async def test_an_alert_of_a_renamed_node_lasts_until_it_is_resolved(api):
+    await notify_group(api, firing())
+    await api.register(Name="renamed")
+
+    await notify_group(api, firing())
+    assert await told(api) == FULL
+    await notify_group(api, resolved())
+    assert await told(api) == ENDED
+
+
+async def test_an_alert_from_before_the_upgrade_gets_its_group_at_a_repeat(api):
+    api.replica.state().settings[VERSION] = StateVersion(number=6)
+    await notify_group(api, firing())
+    count = len(api.proposer.commands)
+    await notify_group(api, firing())
+    assert len(api.proposer.commands) == count
+    assert "AlertGroups" not in (await conditions(api))["DiskFull"]
+    api.replica.state().settings[VERSION] = StateVersion(number=7)
+
+    await notify_group(api, firing())
+    await notify_group(api, firing(instance="web2"))
+
+    assert await told(api) == ENDED

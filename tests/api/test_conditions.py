@@ -14,6 +14,7 @@ from nodestate.client import Client
 from nodestate.errors import NoLeaderError
 from nodestate.model.command import ConditionReport, SetConditions
 from nodestate.model.node import CONDITIONS_MAX
+from nodestate.model.settings import VERSION, StateVersion
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
 from tests.api.guarding import KEY, OTHER_SECRET, READER, WRITER, put_while
 from tests.api.restoring import restore, snapshot_of
@@ -189,6 +190,72 @@ async def test_an_agent_reports_only_about_its_own_node(guarded):
     assert (kept.healthy, kept.ttl) == (False, 3600 * SECOND)
     assert not guarded.api.replica.state().nodes[KEY].conditions
     assert guarded.api.proposer.keys[-2:] == [None, None]
+
+
+async def changes_by_secret(guarded, source="df"):
+    """Return the statuses of each way in which the node could change `disk`."""
+    bodies = ({"Healthy": True}, {"Healthy": False, "TTL": SECOND})
+    answers = [await guarded.put(DISK, SECRET, b | {"Source": source}) for b in bodies]
+    return {one.status for one in (*answers, await guarded.ask("DELETE", DISK, SECRET))}
+
+
+@pytest.mark.parametrize("source", ["df", "nodestate-agent"])
+@pytest.mark.parametrize("healthy", [False, True])
+async def test_a_nodes_secret_changes_no_condition_of_a_token(guarded, healthy, source):
+    body = {"Healthy": healthy, "Source": source}
+    await guarded.put(DISK, SECRET, body)
+    await guarded.put(DISK, WRITER, body)  # the same report, by another writer
+
+    assert await changes_by_secret(guarded, source) == {403}
+
+    assert (await guarded.ask("DELETE", DISK, WRITER)).status == 200
+    assert await changes_by_secret(guarded, source) == {200}
+
+
+@pytest.mark.parametrize(("version", "status"), [(6, 200), (7, 403)])
+@pytest.mark.parametrize(
+    "report",
+    [
+        ConditionReport("disk", alerts={"a": "full"}),
+        ConditionReport("disk", healthy=False, source="nodestate-servers"),
+    ],
+)
+async def test_a_nodes_secret_undoes_no_alert_and_no_report_of_the_servers(
+    guarded, report, version, status
+):
+    settings = guarded.api.replica.state().settings
+    settings[VERSION] = StateVersion(number=6)
+    guarded.apply(SetConditions(key=KEY, reports=(report,), at_ns=1))
+    settings[VERSION] = StateVersion(number=version)
+
+    assert await changes_by_secret(guarded) == {status}
+
+
+async def test_a_nodes_secret_pushes_no_resolved_alert_out(guarded):
+    reports = [ConditionReport(f"c{n}", healthy=True) for n in range(1, CONDITIONS_MAX)]
+    reports += [ConditionReport("alert", alerts={"a": text}) for text in ("full", None)]
+    guarded.apply(SetConditions(key=KEY, reports=tuple(reports), at_ns=1))
+
+    assert (await guarded.put(DISK, SECRET, FULL)).status == 409
+    assert (await guarded.put(DISK, WRITER, FULL)).status == 200
+
+
+async def test_no_condition_is_protected_before_the_upgrade(guarded):
+    guarded.api.replica.state().settings[VERSION] = StateVersion(number=6)
+    assert (await guarded.put(DISK, WRITER, FULL)).status == 200
+    count = len(guarded.api.proposer.commands)
+
+    await guarded.put(DISK, WRITER, FULL)
+
+    assert len(guarded.api.proposer.commands) == count
+    assert "Protected" not in (await guarded.get(NODE_PATH, READER)).text
+
+
+async def test_no_condition_is_protected_without_acls(api):
+    """Else an agent could not end its own faults once ACLs are turned on."""
+    await api.put(DISK, FULL)
+
+    assert "Protected" not in (await conditions(api))["disk"]
 
 
 async def test_an_agent_does_not_compare_with_a_server_that_lags(guarded):

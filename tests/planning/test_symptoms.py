@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from nodestate.fsm.state import State
 from nodestate.model.allocation import TaskState
 from nodestate.model.command import MissHeartbeats, SetConditions
+from nodestate.model.conditions import SERVERS_SOURCE
 from nodestate.model.node import (
     CONDITIONS_MAX,
     DeviceInstance,
@@ -15,7 +16,7 @@ from nodestate.model.node import (
     NodeStatus,
 )
 from nodestate.model.text import Timestamp
-from nodestate.planning.symptoms import MINUTE_NS, SOURCE, diagnose
+from nodestate.planning.symptoms import MINUTE_NS, diagnose
 from tests.build import allocation, key
 from tests.fsm.entries import SEED
 from tests.fsm.ruling import Ruled
@@ -36,7 +37,7 @@ class Fleet(Ruled):
             (int(key_, 16), one.name)
             for key_, node in self.state.nodes.items()
             for one in (node.conditions or {}).values()
-            if not one.healthy and one.source == SOURCE
+            if not one.healthy and one.source == SERVERS_SOURCE
         }
 
     def found(self):

@@ -133,7 +133,8 @@ class Conditions:
         """Write each difference; the refusal of one is raised after the others are written."""
         known, refusal = await link.conditions(self._node), None
         for name, condition in known.items():
-            if condition.source == SOURCE and name not in self._checks:
+            is_own = condition.source == SOURCE and not condition.protected
+            if is_own and name not in self._checks:
                 await link.clear_condition(self._node, name)
         for name in self._checks:
             verdict = self._verdicts.get(name, UNDECIDED)

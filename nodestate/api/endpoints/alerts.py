@@ -82,10 +82,14 @@ class _Nodes:
 class _Notification:
     """One request's alerts, by node and condition, and those that are skipped."""
 
-    def __init__(self, call: HttpCall, alerts: Iterable[AlertSent]) -> None:
+    def __init__(self, call: HttpCall, sent: AlertsSent) -> None:
         self._call = call
+        # Alertmanagers of two sites have the same keys for groups with different alerts.
+        group = sent.external_url, sent.receiver, sent.group_key
+        self._group = _hash(group) if sent.group_key else ""
+        self._unresolved: set[str] = set()
         self._label = call.services.config.alertmanager_node_label
-        texts = {(one.labels or {}).get(self._label, "") for one in alerts}
+        texts = {(one.labels or {}).get(self._label, "") for one in sent.alerts or ()}
         self._nodes = _Nodes(call.services.view.state(), texts)
         self.alerts: dict[tuple[NodeKey, str], Alerts] = defaultdict(dict)
         self.skipped: list[AlertSkipped] = []
@@ -93,6 +97,9 @@ class _Notification:
 
     def add(self, alert: AlertSent) -> None:
         labels = alert.labels or {}
+        alert_key = _hash(sorted(labels.items()))
+        if alert.status != RESOLVED:
+            self._unresolved.add(alert_key)
         name = labels.get(CONDITION_LABEL) or labels.get("alertname", "")
         name, node = as_condition_name(name), labels.get(self._label, "")
         keys = self._nodes.named(node)
@@ -110,11 +117,21 @@ class _Notification:
             self._skip(name, node, f"{len(keys)} nodes have this name")
         else:
             # A namesake may have come since it fired: it ends on the node that has it.
-            alert_key = sha256(encode(sorted(labels.items()))).hexdigest()[:16]
             message = _message(alert) if alert.status == FIRING else None
             for key in keys:
                 self.alerts[key, name][alert_key] = message
                 self._named_as[key] = node
+
+    def end_missing(self, key: NodeKey) -> None:
+        """Resolve a node's alerts of this group that a whole notification no longer has."""
+        node = self._call.services.view.state().node(key)
+        if node is None:
+            return
+        for name, condition in (node.conditions or {}).items():
+            for alert_key, group in (condition.alert_groups or {}).items():
+                if group == self._group and alert_key not in self._unresolved:
+                    self.alerts[key, name][alert_key] = None
+                    self._named_as.setdefault(key, node.name)
 
     def _skip(self, name: str, node: str, reason: str) -> None:
         one = AlertSkipped(condition=name, node=node[:SHOWN_MAX], reason=reason)
@@ -127,9 +144,12 @@ class _Notification:
         node = state.node(key)
         known = node and node.condition(name)
         alerts = _bounded(self.alerts[key, name], (known and known.alerts) or ())
+        report = ConditionReport(
+            name, source=SOURCE, alerts=alerts, alert_group=self._group
+        )
         command = SetConditions(
             key=key,
-            reports=(ConditionReport(name, source=SOURCE, alerts=alerts),),
+            reports=(report,),
             at_ns=services.clock.now_ns(),
         )
         decided = decide_set_conditions(state, command, 0)
@@ -144,6 +164,10 @@ class _Notification:
             reason = decided.reason
         self._skip(name, self._named_as[key], reason)
         return 0
+
+
+def _hash(value: object) -> str:
+    return sha256(encode(value)).hexdigest()[:16]
 
 
 def _message(alert: AlertSent) -> str:
@@ -174,10 +198,15 @@ async def take_alerts(call: HttpCall) -> Reply:
     await make_fresh(call)
     call.permit_again()
     await call.require_version(SetConditions.since)
-    notification, pace = _Notification(call, sent.alerts or ()), Pace(services.clock)
+    notification, pace = _Notification(call, sent), Pace(services.clock)
     for alert in sent.alerts or ():
         notification.add(alert)
         await pace.pause_if_due()
+    if sent.alerts and sent.group_key and not sent.truncated_alerts:
+        # The end of an alert that `max_alerts` cut off, or that is silenced, is never sent.
+        for key in sorted(services.view.state().unhealthy_keys):
+            notification.end_missing(key)
+            await pace.pause_if_due()
     indexes = await _write_all(call, notification)
     skipped = notification.skipped
     if skipped or sent.truncated_alerts > 0:

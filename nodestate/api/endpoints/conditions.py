@@ -2,6 +2,8 @@
 
 from typing import Final
 
+from msgspec.structs import replace
+
 from nodestate.api.call import HttpCall, begin_read, index_line, read, text_reply
 from nodestate.api.endpoints.nodes import last_segment, load_node
 from nodestate.api.replies import Reply
@@ -90,6 +92,8 @@ def _check(sent: ConditionSent) -> None:
 async def _write(call: HttpCall, report: ConditionReport) -> Reply:
     await call.prepare_write()
     services = call.services
+    if services.config.acl_enabled and not call.is_agents_change():
+        report = replace(report, is_by_token=True)
     command = SetConditions(
         key=call.node_key(),
         reports=(report,),
