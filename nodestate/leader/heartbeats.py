@@ -207,7 +207,7 @@ class Heartbeats(LeaderService):
         # yet. An overdue node that has a timer again is not proposed.
         self._overdue: dict[NodeKey, None] = {}
         self._proposed: dict[NodeKey, None] = {}
-        # By node, the index of a registration that a follower has applied before this server.
+        # By node, the index of the last registration that a follower has applied first.
         self._announced: dict[NodeKey, int] = {}
         self._followed_index = -1
         self._followed_s = self._seen_s - FOLLOW_S
@@ -223,6 +223,9 @@ class Heartbeats(LeaderService):
             await self._term.clock.sleep(TICK_S)
             self._detect_pause()
             self._sync_timers()
+            self._announced = {
+                key: index for key, index in self._announced.items() if self._lags(key)
+            }
             for key in self._timers.take_due(self._seen_s):
                 self._overdue[key] = None
             if self._overdue:
@@ -264,7 +267,7 @@ class Heartbeats(LeaderService):
         if question.key in self._proposed:
             # It may yet be marked down, and must be written ready after that.
             return None
-        if question.key in self._announced:
+        if self._lags(question.key):
             return None
         self._detect_pause()
         self._metrics.received.add()
@@ -274,7 +277,7 @@ class Heartbeats(LeaderService):
     async def heartbeat(self, question: Heartbeat) -> HeartbeatAnswer | NotAnswered:
         """Restart a node's timer; write only what changes its status."""
         is_known = _has_secret(self._term.view.state(), question)
-        is_in_doubt = not is_known or question.key in self._announced
+        is_in_doubt = not is_known or self._lags(question.key)
         if is_known and is_in_doubt:
             self._restart_all([question.key])  # it was heard, however long it waits
         if is_in_doubt and (behind := await self._term.catch_up()):
@@ -306,16 +309,18 @@ class Heartbeats(LeaderService):
         """Wait until the registration is applied here, and start the timers."""
         keys, index = question.keys, question.index
         self._restart_all(keys)  # a known node's old timer must not fire meanwhile
-        self._announced.update(dict.fromkeys(keys, index))
-        try:
-            await self._term.view.wait_until_applied(
-                index, deadline_s=self._term.config.propose_timeout_s
-            )
-        finally:
-            for key in keys:
-                if self._announced.get(key) == index:
-                    del self._announced[key]
+        for key in keys:
+            # Two followers may announce their registrations out of order.
+            self._announced[key] = max(index, self._announced.get(key, 0))
+        await self._term.view.wait_until_applied(
+            index, deadline_s=self._term.config.propose_timeout_s
+        )
         return self._restart_all(keys)
+
+    def _lags(self, key: NodeKey) -> bool:
+        """Say whether an announced registration of a node is yet to be applied here."""
+        index = self._announced.get(key)
+        return index is not None and index > self._term.view.applied_index()
 
     def _restart_all(self, keys: Iterable[NodeKey]) -> TimersAnswer:
         self._detect_pause()

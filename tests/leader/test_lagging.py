@@ -78,6 +78,33 @@ async def test_a_restarted_agent_that_says_ready_is_ready(world, services, lag):
     assert len(world.replica.linearizable_deadlines_s) == read_count
 
 
+@pytest.mark.parametrize("aheads", [(2, 1), (1, 2)], ids=["out of order", "in order"])
+async def test_a_heartbeat_waits_for_the_later_of_two_registrations(
+    world, services, monkeypatch, aheads
+):
+    async def give_up(index, *, deadline_s):
+        return False
+
+    world.register(1)
+    monkeypatch.setattr(world.replica, "wait_until_applied", give_up)
+    world.replica.read_gate.clear()
+    index = world.replica.applied_index()
+    for ahead in aheads:
+        await ask(services, StartTimers((key(1),), index=index + ahead))
+    world.register(1)
+    await world.clock.step(0.5)
+    assert world.replica.applied_index() == index + 1
+
+    beating = await begin(services, heartbeat_of(1))
+    world.register(1, status=NodeStatus.INITIALIZING)
+    world.replica.read_gate.set()
+    await beating
+
+    assert world.node(1).status is NodeStatus.READY
+    await world.clock.step(0.5)
+    assert not services._heartbeats._announced
+
+
 async def test_the_old_timer_of_a_restarted_agent_does_not_fire(world, services, lag):
     world.register(1)
     await ask(services, heartbeat_of(1))
