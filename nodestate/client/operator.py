@@ -223,8 +223,8 @@ class Operator(Part):
         """Download a snapshot, passing each chunk to `write`.
 
         With `keyring`, the keys of its variables are added to that file, or passed to that
-        function, which takes a management token. Raises `ResponseError` on a digest mismatch.
-        After any error, discard what was written.
+        function, which takes a management token. Raises `ResponseError` if the snapshot is
+        damaged or does not match its digest. After any error, discard what was written.
         """
         staleness = Query(stale=stale).parameters()
         request = Request(
@@ -237,18 +237,20 @@ class Operator(Part):
         for_keys = msgspec.structs.replace(request, path=_KEYRING, parameters=staleness)
         # Before and after the snapshot, since a key may be removed or made meanwhile.
         keys = b"" if keyring is None else (await self._calls.send(for_keys)).body
-        sha256, byte_count = hashlib.sha256(), 0
+        download = _Download()
         async with await self._calls.stream(request) as response:
             async for piece in response.content.iter_any():
                 write(piece)
-                sha256.update(piece)
-                byte_count += len(piece)
+                download.add(piece)
         said = response.headers.get("Digest", "")
-        if said != _digest_header(sha256.digest()):
+        if said != _digest_header(download.sha256()):
             raise ResponseError(
                 response.status,
                 f"the snapshot is not what the server says it is: {said or 'no digest'}",
             )
+        # A server of an earlier release makes its digest from a file that it has not checked.
+        if download.is_damaged():
+            raise ResponseError(response.status, _DAMAGED)
         if keyring is not None:
             keys += (await self._calls.send(for_keys)).body
             if callable(keyring):
@@ -257,8 +259,8 @@ class Operator(Part):
                 files.add_to_keyring(keyring, keys)
         return SnapshotSent(
             index=int(response.headers.get("X-Nomad-Index", "0")),
-            byte_count=byte_count,
-            sha256=sha256.hexdigest(),
+            byte_count=download.byte_count,
+            sha256=download.sha256().hex(),
         )
 
     async def restore_snapshot(
@@ -298,6 +300,37 @@ class Operator(Part):
             timeout_s=RESTORE_S_MAX,
         )
         return (await self._calls.send(request)).index()
+
+
+_GZIP: Final = b"\x1f\x8b"
+_DAMAGED: Final = (
+    "the server's snapshot is damaged: ask another server, or try again after any write"
+)
+
+
+class _Download:
+    """The checksums of a snapshot file, which ends with the SHA-256 of all bytes before."""
+
+    def __init__(self) -> None:
+        self.byte_count = 0
+        self._start = self._end = b""
+        self._before_end = hashlib.sha256()
+
+    def add(self, piece: bytes) -> None:
+        self.byte_count += len(piece)
+        self._start += piece[: len(_GZIP) - len(self._start)]
+        unhashed, end_bytes = self._end + piece, self._before_end.digest_size
+        self._before_end.update(unhashed[:-end_bytes])
+        self._end = unhashed[-end_bytes:]
+
+    def sha256(self) -> bytes:
+        whole = self._before_end.copy()
+        whole.update(self._end)
+        return whole.digest()
+
+    def is_damaged(self) -> bool:
+        """Nomad's snapshot is a gzip archive, and is not judged."""
+        return self._start != _GZIP and self._end != self._before_end.digest()
 
 
 def _digest_header(sha256: bytes) -> str:

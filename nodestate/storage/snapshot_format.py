@@ -6,6 +6,7 @@
     zero instead of a length, number of frames, length of the file, SHA-256 of all before
 
 The header can be read alone. The rest counts only once the footer has been checked.
+Clients check the last SHA-256 without knowing the format, so every format must end with it.
 """
 
 import hashlib

@@ -4,6 +4,7 @@ import base64
 import errno
 import json
 import os
+import random
 from unittest.mock import ANY
 
 import pytest
@@ -110,12 +111,23 @@ def test_records_that_no_server_would_take_are_refused(tmp_path):
 # `operator snapshot`.
 
 SNAPSHOT = "/v1/operator/snapshot"
-CONTENT = bytes(range(256)) * 3000
+CONTENT = file_of([random.Random(1).randbytes(768_000)])
 
 
 def answer(content=CONTENT, digest=None):
     headers = {"Digest": digest_of(content) if digest is None else digest}
     return Answer(content, headers=headers)
+
+
+async def test_a_damaged_snapshot_replaces_no_file(scripted, run, path):
+    sound = path.read_bytes()
+    scripted.on(SNAPSHOT, answer(sound[:400] + b"rot" + sound[403:]))
+
+    ran = await run("operator snapshot save", str(path))
+
+    assert (ran.code, ran.out) == (1, "")
+    assert "snapshot is damaged" in ran.err
+    assert (list(path.parent.iterdir()), path.read_bytes()) == ([path], sound)
 
 
 async def test_a_snapshot_is_saved(scripted, run, tmp_path):
@@ -176,7 +188,7 @@ async def test_a_link_that_leads_nowhere_stays(scripted, run, tmp_path):
 
 
 async def test_a_pipe_is_written_to_and_stays(scripted, run, tmp_path):
-    scripted.on(SNAPSHOT, answer(b"state"))
+    scripted.on(SNAPSHOT, answer(file_of([b"state"])))
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
     reading = os.open(pipe, os.O_RDONLY | os.O_NONBLOCK)
@@ -184,7 +196,7 @@ async def test_a_pipe_is_written_to_and_stays(scripted, run, tmp_path):
     ran = await run("operator snapshot save", str(pipe))
 
     assert (ran.code, ran.out, ran.err) == (0, "", "")
-    assert os.read(reading, 100) == b"state"
+    assert os.read(reading, 1000) == file_of([b"state"])
     assert pipe.is_fifo()
     os.close(reading)
 

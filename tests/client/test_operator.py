@@ -1,13 +1,16 @@
 """Members, snapshots and health."""
 
 import base64
+import gzip
 import hashlib
+import random
 
 import pytest
 
 from nodestate.client import ONCE, Client
 from nodestate.errors import OutcomeUnknownError, ResponseError, UnreachableError
 from nodestate.wire.operator import PartHealth
+from tests.api.restoring import digest_of, file_of
 from tests.scripted_server import Answer
 
 SNAPSHOT = "/v1/operator/snapshot"
@@ -30,7 +33,7 @@ async def test_a_snapshot_that_breaks_off_is_none(hanging_up):
 
 
 async def test_a_snapshot_arrives_in_pieces_and_is_checked(scripted, client):
-    content = bytes(1_000_000)
+    content = file_of([random.Random(1).randbytes(1_000_000)])
     digest = base64.b64encode(hashlib.sha256(content).digest()).decode()
     wrong, right = {"Digest": digest}, {"Digest": f"sha-256={digest}"}
     scripted.on(SNAPSHOT, Answer(content, headers=wrong))
@@ -48,6 +51,28 @@ async def test_a_snapshot_arrives_in_pieces_and_is_checked(scripted, client):
     assert (sent.index, sent.byte_count) == (7, len(content))
     assert sent.sha256 == hashlib.sha256(content).hexdigest()
     assert scripted.queries(SNAPSHOT) == [{}, {"stale": "true"}]
+
+
+async def test_a_damaged_snapshot_is_refused_despite_its_digest(scripted, client):
+    sound = file_of([b"state"])
+    flipped = [
+        sound[:at] + bytes([sound[at] ^ 1 << at % 8]) + sound[at + 1 :]
+        for at in range(0, len(sound), 7)
+    ]
+    for content in (*flipped, b"", sound[:-1], sound + b"\0", bytes(len(sound))):
+        scripted.on(SNAPSHOT, Answer(content, headers={"Digest": digest_of(content)}))
+
+        with pytest.raises(ResponseError, match="snapshot is damaged"):
+            await client.operator.save_snapshot(lambda piece: None)
+
+
+async def test_an_archive_of_nomad_is_saved(scripted, client):
+    content, saved = gzip.compress(b"state"), bytearray()
+    scripted.on(SNAPSHOT, Answer(content, headers={"Digest": digest_of(content)}))
+
+    await client.operator.save_snapshot(saved.extend)
+
+    assert saved == content
 
 
 async def test_a_snapshot_is_sent_with_its_digest(scripted, client, tmp_path):
