@@ -25,6 +25,8 @@ from nodestate.storage.writer import WriterThread
 
 START_POLL_S: Final = 0.1
 RETRY_S: Final = 60.0
+SCAN_S: Final = 60.0
+"""How often the directory is looked at: backups may be deleted or damaged."""
 CATCH_UP_S_MAX: Final = 10.0
 STEP_S_MAX: Final = 600.0
 """How long the snapshot, or one piece of work in the directory, may take."""
@@ -56,12 +58,13 @@ class Backups:
         # end of the process.
         self._thread = WriterThread("backup-writer") if config.backup_dir else None
         self._work: asyncio.Future[None] | None = None
-        self._error = ""
+        self._error = self._scan_error = ""
+        self._scan_due_s = self._started_s
         self._declare(metrics)
 
     def error(self) -> str:
         """Return why the last attempt failed, "" if it did not."""
-        return self._error
+        return self._scan_error or self._error
 
     async def run(self) -> None:
         """Save backups until cancelled; return at once without `backup_dir`."""
@@ -78,24 +81,25 @@ class Backups:
     async def save_if_due(self) -> float:
         """Return the seconds until the next call."""
         try:
-            return await self._save_if_due()
+            return min(await self._save_if_due(), SCAN_S)
         except (NodestateError, OSError) as error:
-            self._fail(str(error))
+            self._error = self._note_failure(str(error))
         except Exception as error:  # noqa: BLE001  a backup is not worth the server
-            self._fail(repr(error))
+            self._error = self._note_failure(repr(error))
         return min(RETRY_S, self._config.backup_interval_s)
 
     async def _save_if_due(self) -> float:
         replica, interval_s = self._replica, self._config.backup_interval_s
         if not replica.cluster_id:
             return START_POLL_S
-        is_first = self._directory is None
         if self._directory is None:
             self._directory = BackupDirectory(self._config, replica.cluster_id)
         directory = self._directory
         # The age of the last backup matters most while the cluster is down.
-        if is_first or replica.is_caught_up():
-            await self._on_thread(directory.scan)
+        if replica.is_caught_up() or self._clock.monotonic_s() >= self._scan_due_s:
+            await self._scan(directory)
+            if self._scan_error:
+                return min(RETRY_S, interval_s)
         if not replica.is_caught_up():
             return START_POLL_S
         age_s = self._newest_age_s()
@@ -103,6 +107,19 @@ class Backups:
             return interval_s - age_s
         await self._save(directory)
         return interval_s
+
+    async def _scan(self, directory: BackupDirectory) -> None:
+        """Look at the directory; a failure counts only until the next look succeeds."""
+        self._scan_due_s = self._clock.monotonic_s() + SCAN_S
+        known = directory.damaged
+        try:
+            await self._on_thread(directory.scan)
+        except (SnapshotError, OSError) as error:
+            self._scan_error = self._note_failure(str(error))
+            return
+        self._scan_error = ""
+        for path in sorted(directory.damaged - known):
+            self._logger.warning("backup is damaged", file=str(path))
 
     async def _save(self, directory: BackupDirectory) -> None:
         replica = self._replica
@@ -126,7 +143,7 @@ class Backups:
         self._logger.info("backup written", file=str(directory.files[-1].path))
         if lacking := sorted((missing | later_missing) - ciphers.keys()):
             # An older backup may be the last place that has them.
-            self._fail(KEYS_MISSING.format(", ".join(lacking)))
+            self._error = self._note_failure(KEYS_MISSING.format(", ".join(lacking)))
             return
         await self._on_thread(directory.prune)
         self._error = ""
@@ -151,10 +168,12 @@ class Backups:
             raise SnapshotError(NO_ANSWER)
         self._work.result()
 
-    def _fail(self, error: str) -> None:
+    def _note_failure(self, error: str) -> str:
+        """Count and log a failure; return its text, which is never empty."""
+        error = error or "unknown"
         self._failures.add()
-        self._error = error or "unknown"
-        self._logger.error("backup failed", error=self._error)
+        self._logger.error("backup failed", error=error)
+        return error
 
     def _files(self) -> list[BackupFile]:
         return [] if self._directory is None else self._directory.files
@@ -182,7 +201,7 @@ class Backups:
         metrics.gauge(
             "nodestate_backup_failing",
             "1 from a failed attempt until the next backup succeeds.",
-            lambda: float(bool(self._error)),
+            lambda: float(bool(self.error())),
         )
         metrics.gauge(
             "nodestate_backup_age_seconds",

@@ -89,12 +89,13 @@ class SnapshotSender:
     After a failure it waits before it accepts another `offer`, longer each time.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913  every one is a thing of its own
         self,
         store: SnapshotStore,
         *,
         send: Send,
         on_installed: Callable[[str, int], None],
+        on_failed: Callable[[], None],
         bytes_per_s_max: int,
         clock: Clock,
         spawner: Spawner,
@@ -103,12 +104,14 @@ class SnapshotSender:
     ) -> None:
         """`on_installed` is called with a peer and the entry that its snapshot ends with.
 
+        `on_failed` is called when a transfer has failed, perhaps because the file is damaged.
         `bytes_per_s_max` bounds what goes to one peer.
         """
         assert bytes_per_s_max > 0
         self._store = store
         self._send = send
         self._on_installed = on_installed
+        self._on_failed = on_failed
         self._bytes_per_s_max = bytes_per_s_max
         self._clock = clock
         self._spawner = spawner
@@ -174,6 +177,7 @@ class SnapshotSender:
         except (_NotTakenError, JournalError, SnapshotError) as error:
             if not sending.is_over:
                 self._put_off(sending.peer_id, error)
+                self._on_failed()
         finally:
             if self._sendings.get(sending.peer_id) is sending:
                 del self._sendings[sending.peer_id]

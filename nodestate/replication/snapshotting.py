@@ -4,6 +4,9 @@ A snapshot is due after so many entries or bytes since the last one; a large sta
 more bytes. It is written by a task, from a copy of the state, while the server goes on. Only
 when it is durable and verified does the journal drop what it covers, all but a tail: a follower
 that is a little behind can then be sent entries instead of a snapshot.
+
+The newest snapshot is checked before it is saved, after a transfer has failed, and at
+intervals. If it is damaged, a new one is written from memory, at the same index if need be.
 """
 
 import asyncio
@@ -29,6 +32,9 @@ from nodestate.storage.snapshots import SnapshotInfo, SnapshotStore
 
 BACKOFF_S_MIN: Final = 1.0
 BACKOFF_S_MAX: Final = 60.0
+CHECK_S_MIN: Final = 60.0
+CHECK_BYTES_PER_S_MAX: Final = 256 << 10
+"""A large snapshot is checked less often, so that checks read no more than this on average."""
 KEPT: Final = 2
 KEPT_IN_USE: Final = 6
 """How many snapshots are kept while one is sent, so that it is not removed meanwhile."""
@@ -145,8 +151,11 @@ class Compactor:
 
         The state has `added_count` allocations more than the newest snapshot.
         """
-        if not self._is_due(added_count):
-            return
+        if self._is_due(added_count):
+            self.start_if_possible()
+
+    def start_if_possible(self) -> None:
+        """Begin to write a snapshot, unless one is under way or has just failed."""
         if self._under_way is not None:
             return
         if self._clock.monotonic_s() < self._backoff.due_s:
@@ -333,10 +342,18 @@ class Snapshotting:
         self._store = store
         self._journal = journal
         self._spawner = spawner
+        self._clock = clock
+        self._logger = logger
+        self._check_due = asyncio.Event()
+        self._damages = metrics.counter(
+            "nodestate_replication_snapshot_damages_total",
+            "Times that this server found its newest snapshot damaged or unreadable.",
+        )
         self._sender = SnapshotSender(
             store,
             send=send,
             on_installed=self._on_peer_installed,
+            on_failed=self._check_due.set,
             bytes_per_s_max=config.snapshot_bytes_per_second_max,
             clock=clock,
             spawner=spawner,
@@ -375,6 +392,30 @@ class Snapshotting:
         self._owner = owner
         # The server may have ended between an install and the removal that follows it.
         self._spawner.spawn(self._compactor.drop_superseded(), name="compaction")
+        self._spawner.spawn(self._check_and_mend(), name="snapshot check")
+
+    async def _check_and_mend(self) -> None:
+        """Replace a damaged snapshot while the state is in memory: a restart needs the file."""
+        while True:
+            newest = self._store.newest()
+            byte_count = 0 if newest is None else newest.byte_count
+            wait_s = max(CHECK_S_MIN, byte_count / CHECK_BYTES_PER_S_MAX)
+            timer = self._clock.call_later(wait_s, self._check_due.set)
+            try:
+                await self._check_due.wait()
+            finally:
+                timer.cancel()
+            self._check_due.clear()
+            await self._check()
+            while self._store.is_newest_damaged():
+                self._compactor.start_if_possible()
+                await self._clock.sleep(BACKOFF_S_MIN)
+
+    async def _check(self) -> None:
+        if damage := await self._store.find_damage():
+            self._damages.add()
+            self._logger.error("snapshot is damaged, and is replaced", error=damage)
+            self._check_due.set()  # a save may fail to write the new one
 
     # Called by the replica
 
@@ -405,23 +446,30 @@ class Snapshotting:
     # For operators
 
     async def save(self, *, deadline_s: float) -> SavedSnapshot:
-        """Return a snapshot of the present state, written now unless there is one.
+        """Return a verified snapshot of the present state, written now unless there is one.
 
         Raises `SnapshotError` if it cannot be written in time.
         """
         wanted_index = self._owner.engine.applied_index()
         try:
             async with asyncio.timeout(deadline_s):
+                if self._covering(wanted_index) is not None:
+                    await self._check()
                 # One that began before this call may lack acknowledged writes.
                 await self._compactor.wait_for_current()
-                info = self._store.newest()
-                if info is None or info.index < wanted_index:
-                    info = await self._compactor.write_now()
+                info = self._covering(wanted_index) or await self._compactor.write_now()
         except TimeoutError as error:
             raise SnapshotError(NOT_IN_TIME) from error
         return SavedSnapshot(
             index=info.index, term=info.term, name=info.name, byte_count=info.byte_count
         )
+
+    def _covering(self, index: int) -> SnapshotInfo | None:
+        """Return the newest snapshot, unless it lacks this entry or is known to be damaged."""
+        newest = self._store.newest()
+        if newest is None or newest.index < index or self._store.is_newest_damaged():
+            return None
+        return newest
 
     async def read(self, snapshot: SavedSnapshot, offset: int, length: int) -> bytes:
         """Return a piece; `SnapshotError` if a newer one has taken its place."""
@@ -449,7 +497,8 @@ class Snapshotting:
 
     def need_snapshot(self, peer_id: str) -> None:
         """Send a snapshot to a follower whose next entry is no longer in the log."""
-        self._sender.offer(peer_id, self._owner.engine.term())
+        if not self._store.is_newest_damaged():
+            self._sender.offer(peer_id, self._owner.engine.term())
 
     def on_chunk(self, leader_id: str, chunk: SnapshotChunk) -> None:
         self._receiver.on_chunk(leader_id, chunk)
@@ -475,7 +524,7 @@ class Snapshotting:
         """Return the present state and its index, `None` if there is nothing to write."""
         engine, state = self._owner.engine, self._owner.state()
         index, newest = engine.applied_index(), self._store.newest()
-        if newest is not None and index <= newest.index:
+        if self._covering(index) or (newest is not None and index < newest.index):
             return None
         if state.is_restoring:
             # A snapshot could not say how far the restore has come: only the log can.

@@ -5,5 +5,6 @@
 format; `snapshots` is the store of snapshot files, `snapshot_format` their format, and
 `snapshot_events` keeps the newest events beside them; `applied` marks how far the server got
 before a restart. Everything has a checksum: damage to the journal or a snapshot is found when
-the file is read, and stops the server instead of being skipped.
+the file is read, and is never skipped: a server does not start on such a file, and a running
+server writes a damaged snapshot again from memory.
 """

@@ -45,6 +45,7 @@ class BackupFile(NamedTuple):
     at_s: int
     byte_count: int
     path: Path
+    modified_ns: int = 0
 
 
 class BackupDirectory:
@@ -59,10 +60,28 @@ class BackupDirectory:
         self._name = re.compile(name)
         self._unfinished = re.compile(rf"\.{name}{re.escape(UNFINISHED_SUFFIX)}")
         self.files: list[BackupFile] = []
-        """Our backups as last seen, the oldest first; replaced, never changed."""
+        """Our sound backups as last seen, the oldest first; replaced, never changed."""
+        self.damaged: set[Path] = set()
+        """Our other backups. They stay for the operator, and displace no sound one."""
+        self._is_sound: dict[BackupFile, bool] = {}
 
     def scan(self) -> None:
-        """Find our backups, and remove what an interrupted one has left."""
+        """Find our backups, and check every byte of those that are new or have changed."""
+        try:
+            found = self._list()
+        except OSError:
+            self.files = []
+            raise
+        known, self._is_sound = self._is_sound, {}
+        for file in found:
+            # A file that cannot be read now is tried again by the next scan.
+            with suppress(OSError):
+                self._is_sound[file] = known[file] if file in known else _verifies(file)
+        self.files = sorted(one for one in found if self._is_sound.get(one))
+        self.damaged = {one.path for one in found if not self._is_sound.get(one)}
+
+    def _list(self) -> list[BackupFile]:
+        """Return our backups, and remove what an interrupted one has left."""
         # Not the parents: they may be missing because a volume is not mounted.
         with suppress(FileExistsError):
             self._path.mkdir(DIRECTORY_MODE)
@@ -73,7 +92,7 @@ class BackupDirectory:
                 path.unlink()
             elif file := self._ours(path):
                 found.append(file)
-        self.files = sorted(found)
+        return found
 
     def check_room(self) -> None:
         """Raise unless the snapshot fits beside the journal, and its copy here."""
@@ -142,12 +161,20 @@ class BackupDirectory:
             at = datetime.strptime(match[1], _TIME).replace(tzinfo=UTC)
             with path.open("rb") as file:
                 meta = decode_opening(file.read(OPENING_BYTES_MAX))
-                byte_count = os.fstat(file.fileno()).st_size
+                status = os.fstat(file.fileno())
         except (ValueError, SnapshotError, OSError):
             return None
         if (meta.cluster_id, meta.index) != (self._cluster_id, int(match[2])):
             return None
-        return BackupFile(meta.index, int(at.timestamp()), byte_count, path)
+        at_s = int(at.timestamp())
+        return BackupFile(meta.index, at_s, status.st_size, path, status.st_mtime_ns)
+
+
+def _verifies(backup: BackupFile) -> bool:
+    with suppress(SnapshotError), backup.path.open("rb") as file:
+        _read_back(file)
+        return True
+    return False
 
 
 def _slices(file: BinaryIO) -> Iterator[bytes]:

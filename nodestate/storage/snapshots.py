@@ -65,6 +65,7 @@ class SnapshotStore:
         self._clock = clock
         self._names = sorted(filter(parse_name, disk.names()), key=_order)
         self._infos: dict[str, SnapshotInfo] = {}
+        self._damaged: set[str] = set()
         self.state_bytes = 0
         """The uncompressed size of the state that was last written or loaded."""
         self.allocation_count = 0
@@ -78,10 +79,28 @@ class SnapshotStore:
         """
         return self._info_of(self._names[-1]) if self._names else None
 
+    def is_newest_damaged(self) -> bool:
+        """Say whether `find_damage` has found the newest snapshot damaged."""
+        return bool(self._names) and self._names[-1] in self._damaged
+
+    async def find_damage(self) -> str:
+        """Check every byte of the newest snapshot; describe new damage, or return ""."""
+        info = self.newest()
+        if info is None:
+            return ""
+        try:
+            await self._scan(partial(self.read_piece, info), info)
+        except SnapshotError as error:
+            # The file may have been pruned or written again meanwhile.
+            if self._infos.get(info.name) is info and info.name not in self._damaged:
+                self._damaged.add(info.name)
+                return f"{info.name}: {error}"
+        return ""
+
     async def write(self, meta: SnapshotMeta, state: State) -> SnapshotInfo:
         """Return once it is durable and verified; `state` must not change meanwhile."""
         name = snapshot_name(meta.index, meta.term)
-        if name in self._names:
+        if name in self._names and name not in self._damaged:
             # It has the same content, and may be being sent to a peer.
             return self._info_of(name)
         staged = self._disk.stage_file(name)
@@ -152,9 +171,11 @@ class SnapshotStore:
             raise SnapshotError(str(error)) from error
 
     async def prune(self, keep: int = KEPT) -> None:
-        """Remove all but the newest `keep`, at least one."""
-        for name in self._names[: -max(keep, 1)]:
+        """Remove all but the newest `keep`, not counting damaged ones; the newest stays."""
+        kept = [one for one in self._names if one not in self._damaged][-max(keep, 1) :]
+        for name in [one for one in self._names[:-1] if one not in kept]:
             await self._disk.discard_file(name)
+            self._damaged.discard(name)
             self._infos.pop(name, None)
             if name in self._names:
                 self._names.remove(name)
@@ -202,6 +223,7 @@ class SnapshotStore:
             self._names.append(info.name)
             self._names.sort(key=_order)
         self._infos[info.name] = info
+        self._damaged.discard(info.name)
         return info
 
     async def _scan_and_load(

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import errno
 import os
+import random
 import shutil
 import stat
 import subprocess
@@ -92,10 +93,11 @@ async def rig(tmp_path):
 
 
 async def test_backups_come_at_the_interval_and_the_newest_stay(rig):
-    assert await rig.after(0) == HOUR_S
+    assert await rig.after(0) == 60
     (first,) = rig.files()
-    assert (await rig.after(600), rig.gauge("age_seconds")) == (3000, 600)
-    await rig.after(3000)
+    assert (await rig.after(600), rig.gauge("age_seconds")) == (60, 600)
+    assert (await rig.after(2999), rig.files()) == (1, [first])
+    await rig.after(1)
     await rig.client.variables.put("app/new", ITEMS)
     await rig.after(HOUR_S)
 
@@ -115,7 +117,7 @@ async def test_a_restart_keeps_the_schedule_and_removes_an_unfinished_file(rig):
     first.with_name(f".{first.name}.tmp").write_bytes(b"half")
     rig.restart()
 
-    assert (await rig.after(600), rig.gauge("age_seconds")) == (3000, 600)
+    assert (await rig.after(600), rig.gauge("age_seconds")) == (60, 600)
     assert rig.files() == [first]
 
 
@@ -152,6 +154,87 @@ async def test_no_file_of_an_operator_another_server_or_cluster_is_removed(rig):
 
     assert others < set(rig.files())
     assert (len(rig.files()), rig.gauge("failing")) == (len(others) + 2, 0)
+
+
+def flip(path, seed):
+    content, rng = bytearray(path.read_bytes()), random.Random(seed)
+    content[rng.randrange(len(content))] ^= 1 << rng.randrange(8)
+    path.write_bytes(content)
+    os.utime(path, (seed, seed))  # the file system's clock may not have moved
+
+
+async def test_a_deleted_backup_is_replaced_within_a_minute(rig):
+    wait_s = await rig.after(0)
+    shutil.rmtree(rig.path)
+
+    await rig.after(wait_s)
+
+    assert (wait_s, len(rig.files()), rig.gauge("files")) == (60, 1, 1)
+
+
+async def test_a_deleted_backup_does_not_count_without_a_leader(rig, monkeypatch):
+    await rig.after(0)
+    monkeypatch.setattr(rig.replica, "is_caught_up", lambda: False)
+    rig.files()[0].unlink()
+
+    for seconds, count in ((59, 1), (1, 0)):
+        await rig.after(seconds)
+        assert rig.gauge("files") == count
+
+
+async def test_backups_do_not_count_while_their_volume_is_away(rig, tmp_path):
+    rig.path.mkdir()
+    rig.restart(backup_dir=str(rig.path / "on a volume"))
+    await rig.after(0)
+
+    away = rig.path.rename(tmp_path / "away")
+    await rig.after(60)
+    assert (rig.gauge("files"), rig.gauge("failing")) == (0, 1)
+
+    away.rename(rig.path)
+    await rig.after(60)
+    assert (rig.gauge("files"), rig.gauge("failing")) == (1, 0)
+
+
+async def test_a_damaged_backup_is_replaced_and_displaces_no_sound_one(rig):
+    await rig.after(0)
+    (sound,) = rig.files()
+    await rig.after(HOUR_S)
+    for seed in range(8):
+        await rig.after(60)
+        flip(rig.files()[-1], seed)
+
+        await rig.after(60)
+
+        assert read_snapshot_file(rig.files()[-1]).state.variables
+        assert (rig.gauge("files"), sound.exists()) == (2, True)
+    told = [one.kwargs["file"] for one in rig.log.calls if one.method_name == "warning"]
+    assert len(told) == len(set(told)) > 0
+
+
+async def test_an_unchanged_backup_is_not_read_at_every_scan(rig, monkeypatch):
+    await rig.after(0)
+    await rig.after(60)
+    monkeypatch.setattr(directory, "_read_back", raising(KeyError()))
+
+    await rig.after(60)
+
+    assert (rig.gauge("files"), rig.gauge("failing")) == (1, 0)
+
+
+async def test_a_damaged_snapshot_fails_no_backup_and_no_download(rig):
+    saved = await rig.replica.snapshots.save(deadline_s=STARTED_S_MAX)
+    path, sent = Path(rig.config.data_dir, saved.name), bytearray()
+
+    flip(path, 1)
+    await rig.after(0)
+    assert (rig.gauge("files"), rig.gauge("failing")) == (1, 0)
+
+    flip(path, 2)
+    await rig.client.operator.save_snapshot(sent.extend)
+    assert read_snapshot_file(path).byte_count == len(sent)
+    text = await rig.client.status.metrics_text()
+    assert "nodestate_replication_snapshot_damages_total 2" in text
 
 
 def raising(error):
@@ -466,7 +549,8 @@ async def test_a_backup_that_lacks_a_key_fails_and_replaces_none(
 ):
     monkeypatch.setattr(rig.replica.keyring, "missing_key_ids", lambda: ["lost"])
 
-    assert await rig.after(HOUR_S) == HOUR_S
+    await rig.after(HOUR_S)
+    await rig.after(RETRY_S)
 
     assert (len(rig.files()), sealed.exists(), rig.gauge("failing")) == (2, True, 1)
 

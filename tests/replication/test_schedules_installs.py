@@ -92,6 +92,7 @@ class Leader:
             self.store,
             send=lambda _, chunk: world.send_chunk(self, chunk),
             on_installed=lambda _, index: world.on_installed(index),
+            on_failed=lambda: None,
             bytes_per_s_max=1 << 20,
             clock=self.process,
             spawner=self.process,

@@ -44,6 +44,7 @@ class Leader:
             self.store,
             send=self._send,
             on_installed=lambda peer, index: self.installed.append((peer, index)),
+            on_failed=lambda: None,
             bytes_per_s_max=bytes_per_s_max,
             clock=self.clock,
             spawner=self.tasks,
