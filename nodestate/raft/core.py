@@ -216,6 +216,8 @@ class Engine(SyncObjBase):
         # The state here is as new as the leader's was at this time.
         self._current_at_s = -math.inf
         self._awaited: _Awaited | None = None
+        # What this server has committed as leader and not applied; at most one for an entry.
+        self._own_commits: deque[_Awaited] = deque()
 
         super().__init__(
             self._server_id,
@@ -253,6 +255,9 @@ class Engine(SyncObjBase):
             self._count_votes()
             self._stand_if_due()
         self._apply_committed()
+        commits = self._own_commits
+        while commits and commits[0].commit_index <= self._applied_index:
+            commits.popleft()
 
     def deliver(self, peer_id: str, message: EngineMessage) -> None:
         """Keep a peer's message for the next tick."""
@@ -513,7 +518,8 @@ class Engine(SyncObjBase):
         there_at_s = self._majority_there_at_s(self._clock.monotonic_s())
         self._contact.at_s = max(self._contact.at_s, there_at_s)
         if self._applied_index >= self._noop_index:
-            self._current_at_s = max(self._current_at_s, there_at_s)
+            current_at_s = min(there_at_s, self._lagging_since_s())
+            self._current_at_s = max(self._current_at_s, current_at_s)
         self._followers.clear()
         self._end_streak()
         self._transfer = None
@@ -625,6 +631,9 @@ class Engine(SyncObjBase):
         )
         if self._commit_index == before:
             return
+        self._own_commits.append(
+            _Awaited(self._commit_index, self._clock.monotonic_s())
+        )
         if self._commit_index - before > STREAK_ENTRIES_MAX:
             self._end_streak()
         elif self._streak_timer is None and (len(durable) > 1 or self._streak_count):
@@ -1074,14 +1083,21 @@ class Engine(SyncObjBase):
     def state_age_s(self) -> float | None:
         """Return how old the state here may be, `None` if that is not known.
 
-        The state has every entry that was committed that long ago. If the server hears its
-        leader but lags in applying, the age is that of the first entry that it lacks.
+        The state has every entry that was committed that long ago. If the server leads, or
+        hears its leader, but lags in applying, the age is that of the first entry that it lacks.
         """
         if self.is_ready_to_lead():
-            return self.last_contact_s()
+            lag_s = self._clock.monotonic_s() - self._lagging_since_s()
+            # A leader's answers say 0, as Nomad's do, unless the lag is unusual.
+            is_usual = lag_s <= 2 * self._timeouts.heartbeat_s
+            return max(self.last_contact_s() or 0.0, 0.0 if is_usual else lag_s)
         if self._current_at_s == -math.inf:
             return None
         return self._clock.monotonic_s() - self._current_at_s
+
+    def _lagging_since_s(self) -> float:
+        """Return when this leader committed its first unapplied entry; else infinity."""
+        return self._own_commits[0].at_s if self._own_commits else math.inf
 
     def follower(self, peer_id: str) -> tuple[int, float] | None:
         """Return what a follower has durably and how long ago it answered, on the leader."""
