@@ -198,11 +198,19 @@ class Stage(ABC):
     def paused(self, name: str) -> AbstractContextManager[Count]: ...
 
     @abstractmethod
+    def applying_late(self, name: str, by_ms: int) -> AbstractContextManager[Count]:
+        """Delay the applying of committed entries, whenever a server leads."""
+
+    @abstractmethod
     def move_clock(self, name: str, by_ms: int) -> Count: ...
 
     @abstractmethod
     async def administer(self, name: str, errand: Errand, member: str = "") -> bool:
         """Send a server an operator's request, and return whether it succeeded."""
+
+    @abstractmethod
+    async def download_snapshot(self, name: str) -> bytes | None:
+        """Return the snapshot that a server hands to an operator, `None` after an error."""
 
     # Links
 
@@ -248,6 +256,10 @@ class Stage(ABC):
     @abstractmethod
     def put_keyring(self, name: str, content: bytes | None) -> None:
         """Replace that file, or remove it, whether the server runs or not."""
+
+    @abstractmethod
+    def flip_in_snapshot(self, name: str, bit: int) -> bool:
+        """Flip a bit of a running server's newest snapshot; say whether there is one."""
 
     @abstractmethod
     async def damage(self, name: str, harm: Harm) -> str:

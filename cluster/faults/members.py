@@ -2,8 +2,10 @@
 
 import asyncio
 from collections.abc import AsyncIterator
-from typing import Final
+from hashlib import sha256
+from typing import Final, Literal
 
+from cluster.checkers.servers import PROGRESS
 from cluster.faults.catalogue import Act, fault
 from cluster.faults.disks import slow_syncs
 from cluster.faults.links import isolated, reset
@@ -11,6 +13,8 @@ from cluster.history import ALL_NODES, Answer, Verb
 from cluster.stage import Engine
 from cluster.workload.clients import Request
 
+SOUND: Final = "no server hands out a damaged snapshot"
+SHA256_BYTES: Final = 32
 STARVED_S: Final = 2.0
 SNAPSHOTS_MAX: Final = 15
 """How often a real leader is asked for a snapshot, to make it compact its log sooner."""
@@ -66,6 +70,34 @@ async def cut_snapshot(act: Act, *, pieces: int = 1) -> AsyncIterator[None]:
     ]
     yield
     await stage.allow(lambda: any(count() for count in cuts), SENT_S)
+
+
+@fault(30, is_lonely=True, servers_min=2)
+async def damage_snapshot(
+    act: Act, *, reader: Literal["operator", "peer"] = "operator", place: int = 0
+) -> AsyncIterator[None]:
+    """Flip one bit of a running server's snapshot, which an operator or a peer then needs.
+
+    For a peer, the target is made leader, and another server is starved first.
+    """
+    stage, name = act.stage, act.target
+    starved = Act(stage, act.name, [_another(act)])
+    if reader == "peer" and stage.leader() != name:
+        await stage.administer(name, "transfer", name)
+    with isolated(act, starved.targets if reader == "peer" else [], what=""):
+        yield
+        await stage.administer(name, "save_snapshot")
+        if reader == "peer":
+            await _is_left_behind(starved)
+        act.see(f"{name}'s snapshot was damaged", stage.flip_in_snapshot(name, place))
+    if reader == "peer":
+        if stage.engine is Engine.SIM:
+            return  # a save would mend the file; the peer has to catch up after healing
+        if not await stage.allow(stage.is_whole):
+            stage.remark(PROGRESS, f"{starved.target} does not catch up with {name}")
+    file = await stage.download_snapshot(name)
+    if file and sha256(file[:-SHA256_BYTES]).digest() != file[-SHA256_BYTES:]:
+        stage.remark(SOUND, f"{name} has saved a file whose SHA-256 is wrong")
 
 
 def _another(act: Act) -> str:

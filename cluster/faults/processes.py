@@ -132,6 +132,14 @@ async def slow_process(act: Act, *, percent: int = 20) -> AsyncIterator[None]:
     yield
 
 
+@fault(5, servers_min=2)
+async def slow_apply(act: Act, *, by_ms: int = 300) -> AsyncIterator[None]:
+    """Delay only the leader's applying, so that its followers acknowledge writes first."""
+    for name in act.targets:
+        act.keep(act.stage.applying_late(name, by_ms), f"{name} applied late")
+    yield
+
+
 @fault(9)
 async def jump_clock(act: Act, *, by_ms: int = 100) -> AsyncIterator[None]:
     """Move a server's wall clock, and back if the step has an end."""

@@ -11,6 +11,8 @@ from cluster.checkers.raft import (
     NO_WAY_BACK,
     STATE_MACHINE_SAFETY,
 )
+from cluster.checkers.servers import PROGRESS
+from cluster.faults.members import SOUND
 from cluster.flaws.catalogue import Patches, flaw, instead_of
 from nodestate.errors import JournalError, SnapshotError
 from nodestate.fsm.snapshot import StateLoader
@@ -19,7 +21,7 @@ from nodestate.ports import Recovery
 from nodestate.raft.core import Engine
 from nodestate.replication.recovery import RecoveryTracker
 from nodestate.replication.replica import Replica
-from nodestate.replication.snapshot_transfer import SnapshotReceiver
+from nodestate.replication.snapshot_transfer import SnapshotReceiver, SnapshotSender
 from nodestate.replication.snapshotting import Compactor, Snapshotting
 from nodestate.storage import journal, records
 from nodestate.storage.applied import AppliedFile
@@ -208,3 +210,17 @@ def installs_snapshots_that_come_late(patch: Patches) -> None:
 
     patch.put(Snapshotting, "_is_needed", lambda *_: True)
     patch.put(Engine, "adopt_snapshot", mutant)
+
+
+@flaw(SOUND, seeds=0)
+@instead_of(SnapshotStore, "find_damage")
+async def trusts_its_stored_snapshot(*_: Any) -> str:
+    """A snapshot that was verified when it was written is handed out unchecked."""
+    return ""
+
+
+@flaw(PROGRESS, seeds=0)
+@instead_of(SnapshotSender, "__init__")
+def offers_a_refused_snapshot_again(real: Any, *arguments: Any, **more: Any) -> None:
+    """A peer's refusal of a snapshot does not make the leader check the file."""
+    real(*arguments, **{**more, "on_failed": lambda: None})

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from cluster.checkers.clocks import TIMELY
 from cluster.checkers.jobs import DRAINS, ONCE, PACING, PLACEMENT, REST
+from cluster.checkers.leaders import CAUGHT_UP
 from cluster.checkers.linearizability import SOME_ORDER
 from cluster.checkers.raft import STATE_MACHINE_SAFETY
 from cluster.checkers.replacements import REPLACED
@@ -32,6 +33,7 @@ from nodestate.leader.blocked import BlockedEvaluations
 from nodestate.leader.broker import EvaluationBroker
 from nodestate.leader.drainer import Drainer
 from nodestate.leader.heartbeats import Heartbeats
+from nodestate.leader.term import LeaderTerm
 from nodestate.model import deployment as deployment_records
 from nodestate.model.command import MissHeartbeats, SetDrain, SetEligibility
 from nodestate.model.node import ELIGIBLE, INELIGIBLE
@@ -228,6 +230,25 @@ def misses_heartbeats_by_the_wall_clock(
     every node gets a grace period.
     """
     real(self, dataclasses.replace(term, clock=WallClock(term.clock)), metrics)
+
+
+@flaw(CAUGHT_UP, WORK, 0)
+@instead_of(LeaderTerm, "catch_up")
+async def refuses_heartbeats_while_it_lags(*_: Any) -> None:
+    """A leader refuses the heartbeat of a node that only its followers know yet."""
+
+
+@flaw(CAUGHT_UP, WORK, 0)
+@instead_of(LeaderTerm, "catch_up")
+async def collects_garbage_while_it_lags(*_: Any) -> None:
+    """A forced collection overlooks the writes that only followers have applied."""
+
+
+@flaw(CAUGHT_UP, WORK, 0)
+@instead_of(Heartbeats, "start_timers")
+def starts_timers_while_it_lags(real: Any, self: Any, question: Any) -> Any:
+    """A leader looks for a new node before it has applied the node's registration."""
+    return real(self, replace(question, index=0))
 
 
 @flaw(QUIET, WORK, 20)

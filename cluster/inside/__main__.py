@@ -6,11 +6,13 @@ from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from unittest.mock import patch
 
-from cluster.inside.orders import FLAW_VARIABLE, ORDERS_VARIABLE, OrderFile
+from cluster.inside.applying import ApplyDelay
+from cluster.inside.orders import APPLY_ORDER, FLAW_VARIABLE, ORDERS_VARIABLE, OrderFile
 from cluster.inside.ports import LabCalls, LabClock, LabNetwork, LabPath
 from cluster.inside.power_loss import Shadow
 from nodestate import portable, server
 from nodestate.cli.main import main
+from nodestate.raft.core import Engine
 from nodestate.storage import disk
 
 
@@ -19,7 +21,13 @@ def run() -> int:
     path = Path(os.environ[ORDERS_VARIABLE])
     orders = OrderFile(path)
     LabPath.calls = calls = LabCalls(orders, Shadow(path.with_suffix(".shadow")))
+    delay = ApplyDelay(
+        Engine._apply_committed,  # noqa: SLF001  the lab is inside
+        lambda: orders.read().apply_delay_ms,
+        lambda: orders.note_effect(APPLY_ORDER),
+    )
     with (
+        patch.object(Engine, "_apply_committed", lambda engine: delay.apply(engine)),  # noqa: PLW0108  only a function gets `self`
         _broken_on_purpose(os.environ.get(FLAW_VARIABLE, "")),
         patch.object(server, "SystemClock", lambda: LabClock(orders)),
         patch.object(server, "Path", LabPath),

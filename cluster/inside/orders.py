@@ -15,6 +15,7 @@ ORDERS_VARIABLE: Final = "LAB_ORDERS"
 LISTEN_VARIABLE: Final = "LAB_PEER_LISTEN"
 """The environment variable with the `host:port` to listen on, behind the relay."""
 CLOCK_ORDER: Final = "clock"
+APPLY_ORDER: Final = "apply"
 JOURNAL: Final = "journal-"
 SNAPSHOT: Final = "snapshot-"
 """The name prefixes of journal and snapshot files."""
@@ -62,6 +63,7 @@ class Orders(msgspec.Struct, frozen=True, kw_only=True):
     """The faults that are in force for one server."""
 
     clock_offset_ms: int = 0
+    apply_delay_ms: int = 0
     disk: tuple[DiskOrder, ...] = ()
 
 

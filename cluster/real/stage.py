@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from typing_extensions import override
 
 from cluster.history import LAB_WORKS, AnyRecord, ServerState
-from cluster.inside.orders import CLOCK_ORDER, DiskOrder, Orders
+from cluster.inside.orders import APPLY_ORDER, CLOCK_ORDER, SNAPSHOT, DiskOrder, Orders
 from cluster.inside.power_loss import lose_power
 from cluster.real.doctor import BOOT_CLOCK
 from cluster.real.packets import Loss, Packets
@@ -327,6 +327,17 @@ class RealStage(Stage):
                 member.process.thaw()
 
     @override
+    @contextmanager
+    def applying_late(self, name: str, by_ms: int) -> Iterator[Count]:
+        member = self.members[name]
+        before = member.effect_count(APPLY_ORDER)
+        member.order(replace(member.orders, apply_delay_ms=by_ms))
+        try:
+            yield lambda: member.effect_count(APPLY_ORDER) - before
+        finally:
+            member.order(replace(member.orders, apply_delay_ms=0))
+
+    @override
     def move_clock(self, name: str, by_ms: int) -> Count:
         member = self.members[name]
         before = member.effect_count(CLOCK_ORDER)
@@ -352,6 +363,11 @@ class RealStage(Stage):
                 await self._look_at_all()
                 return True
         return False
+
+    @override
+    async def download_snapshot(self, name: str) -> bytes | None:
+        path = "/v1/operator/snapshot?stale"
+        return await self.request(name, "GET", path, within_s=WHOLE_S)
 
     # Links
 
@@ -491,6 +507,17 @@ class RealStage(Stage):
             staged = self.directory / KEYRING_FILE
             staged.write_bytes(content)
             staged.replace(path)
+
+    @override
+    def flip_in_snapshot(self, name: str, bit: int) -> bool:
+        paths = list(self.members[name].files.data_dir.glob(f"{SNAPSHOT}*.snap"))
+        if not paths or not self.is_running(name):
+            return False
+        with max(paths).open("r+b") as file:
+            content = file.read()
+            at = file.seek(bit // 8 % len(content))
+            file.write(bytes([content[at] ^ 1 << bit % 8]))
+        return True
 
     @override
     async def damage(self, name: str, harm: Harm) -> str:

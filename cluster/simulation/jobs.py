@@ -29,6 +29,7 @@ from nodestate.agents.identities import Identity
 from nodestate.agents.links import WATCH_S, HttpLink, Link
 from nodestate.api.endpoints import conditions
 from nodestate.calls import agents, services
+from nodestate.calls.caller import ask_leader
 from nodestate.calls.keyring import Cipher
 from nodestate.calls.options import ReadOptions
 from nodestate.calls.problems import ProblemError
@@ -60,7 +61,7 @@ from nodestate.model.node_rule import (
     Repair,
     Standing,
 )
-from nodestate.model.outcome import IdempotencyKey, Refused
+from nodestate.model.outcome import CollectNow, IdempotencyKey, Refused
 from nodestate.model.service import ServiceInstance
 from nodestate.testing.simulated.ports import SimulatedClock
 from nodestate.wire.nodes import HeartbeatSent, NodeSent, NodeWritten
@@ -140,6 +141,9 @@ class SimulatedJobs(Jobs):
             )
         elif isinstance(step, ops.RestoreState):
             await self._restore(asked, op)
+        elif isinstance(step, ops.ForceCollection):
+            asking = ask_leader(asked.services, CollectNow(op), deadline_s=DEADLINE_S)
+            await self._sender.ask_once(op, asked, asking)
         elif isinstance(step, ops.RotateKey):
             await self._sender.rotate_key(asked, is_full=step.is_full)
         elif isinstance(step, ops.RemoveKeys):
@@ -417,7 +421,7 @@ def _reach(cluster: SimulatedCluster, name: str) -> SimulatedServer:
 
 def _command_of(step: ops.OrderStep, at_ns: int) -> Command:
     """Return a step's command; the same step and time give the same bytes."""
-    assert not isinstance(step, ops.ReportCondition)
+    assert not isinstance(step, ops.ReportCondition | ops.ForceCollection)
     assert not isinstance(
         step, ops.SaveState | ops.RestoreState | ops.RotateKey | ops.RemoveKeys
     )

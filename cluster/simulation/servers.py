@@ -3,16 +3,20 @@
 import asyncio
 import math
 import random
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextvars import copy_context
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final
 
 from typing_extensions import override
 
 from cluster.checkers.clocks import WRONG_NS_MIN
 from cluster.checkers.keys import KeyJudge
+from cluster.checkers.leaders import AnswerJudge
 from cluster.checkers.raft import STATE_MACHINE_SAFETY, Judge, Seen
+from cluster.inside.applying import ApplyDelay
 from cluster.stage import names_of
 from nodestate.api.call import Services
 from nodestate.config.settings import ServerConfig, ServerEntry
@@ -34,6 +38,7 @@ from nodestate.replication.proposer import LogProposer
 from nodestate.replication.replica import TICKS_PER_HEARTBEAT, Replica
 from nodestate.storage.journal import Journal
 from nodestate.storage.records import Entry
+from nodestate.storage.snapshot_format import parse_name, snapshot_name
 from nodestate.storage.snapshots import DiskUpload, SnapshotInfo, SnapshotStore
 from nodestate.testing.simulated.disk import MemoryDisk
 from nodestate.testing.simulated.loop import Process, VirtualTimeLoop
@@ -75,6 +80,7 @@ class WatchedReplica(Replica):
     keys: KeyJudge
     seen: Seen
     next_index: int
+    apply_delay: ApplyDelay
 
     def watch_with(
         self, judge: Judge, keys: KeyJudge, on_adopted: Callable[[State], None]
@@ -123,6 +129,8 @@ class WatchedReplica(Replica):
         assert self.engine is not None
         self.judge.watch_commits(self._server_id, self.engine, journal)
         self._watch_members(self.engine)
+        engine: Any = self.engine
+        engine._apply_committed = partial(self.apply_delay.apply, engine)  # noqa: SLF001  the lab is inside
 
     def _watch_members(self, engine: Engine) -> None:
         propose = engine.propose_members
@@ -238,6 +246,11 @@ class SimulatedServer:
             history=history,
         )
         self.replica.watch_with(cluster.judge, cluster.keys, self._on_adopted)
+        self.replica.apply_delay = ApplyDelay(
+            Engine._apply_committed,  # noqa: SLF001  the lab is inside
+            lambda: cluster.apply_delays_ms[name],
+            lambda: cluster.apply_delay_counts.update([name]),
+        )
         self.replica.on_applied(self._on_applied)
         self.parked: list[Parked] = []
         self.timekeeper = Timekeeper(
@@ -292,7 +305,12 @@ class SimulatedServer:
                 keyring=self.replica.keyring,
                 known_version=self.replica.peers.known_version,
             )
-            services = self.leader_services
+            services = AnswerJudge(
+                cluster.judge,
+                self.leader_services,
+                self.replica,
+                config.propose_timeout_s,
+            )
             self.replica.peer_requests.answer_with(
                 services.answer, at_once=services.answer_at_once
             )
@@ -390,6 +408,10 @@ class SimulatedCluster:
         self.judge.has_snapshot = self._has_snapshot
         self.servers: dict[str, SimulatedServer] = {}
         self.clock_offsets_ns = dict.fromkeys(names, 0)
+        self.apply_delays_ms = dict.fromkeys(names, 0)
+        self.apply_delay_counts: Counter[str] = Counter()
+        self.flipped: list[tuple[str, str]] = []
+        """The server and the file of each snapshot that was damaged under a running server."""
         self.wrong_clocks: set[str] = set()
         self.boot_offsets_s = dict.fromkeys(names, 0.0)
         self.on_failure: Callable[[SimulatedServer, BaseException], None] = lambda *_: (
@@ -461,6 +483,9 @@ class SimulatedCluster:
     def _has_snapshot(self, name: str, index: int) -> bool:
         """Say whether a disk has a durable, loadable snapshot that covers `index`."""
         disk = self.disks[name]
+        newest = max(filter(parse_name, disk.names()), default="")
+        if (name, newest) in self.flipped:
+            return newest >= snapshot_name(index, 0)  # it was durable before the damage
         store = SnapshotStore(disk, SimulatedClock())
         try:
             info = store.newest()

@@ -266,6 +266,15 @@ class SimulatedStage(Stage):
             process.resume()
 
     @override
+    @contextmanager
+    def applying_late(self, name: str, by_ms: int) -> Iterator[Count]:
+        cluster = self.cluster
+        before = cluster.apply_delay_counts[name]
+        cluster.apply_delays_ms[name] += by_ms
+        yield lambda: cluster.apply_delay_counts[name] - before
+        cluster.apply_delays_ms[name] -= by_ms
+
+    @override
     def move_clock(self, name: str, by_ms: int) -> Count:
         self.cluster.move_clock(name, by_ms * 1_000_000)
         return lambda: 1
@@ -294,6 +303,24 @@ class SimulatedStage(Stage):
             return False
         self._judge.count(f"{errand} done")
         return True
+
+    @override
+    async def download_snapshot(self, name: str) -> bytes | None:
+        server = self.cluster.running(name)
+        if server is None:
+            return None
+        flip_count = len(self.cluster.flipped)
+
+        async def save() -> bytes | None:
+            saved = await server.administration.save_snapshot(deadline_s=DEADLINE_S)
+            # Damage after the server's check is for the client to find.
+            is_judged = len(self.cluster.flipped) == flip_count
+            return self.cluster.disks[name].read_file(saved.name) if is_judged else None
+
+        try:
+            return await self.sender.ask_once("download", server, save())
+        except NodestateError:
+            return None
 
     # Links
 
@@ -419,6 +446,17 @@ class SimulatedStage(Stage):
             self.cluster.disks[name].remove_file(KEYRING_FILE)
         else:
             self.cluster.disks[name].put_file(KEYRING_FILE, content)
+
+    @override
+    def flip_in_snapshot(self, name: str, bit: int) -> bool:
+        disk = self.cluster.disks[name]
+        files = [one for one in disk.durable_names() if one.startswith(SNAPSHOT)]
+        if not (files and self.is_running(name) and self._is_dispensable(name)):
+            return False
+        disk.flip_bit(files[-1], bit % (8 * disk.used_bytes(files[-1])))
+        self.cluster.flipped.append((name, files[-1]))
+        self._damaged.add(name)  # it may be killed before it has mended the file
+        return True
 
     @override
     async def damage(self, name: str, harm: Harm) -> str:

@@ -243,6 +243,10 @@ class RestoreState(_Request, frozen=True, kw_only=True, tag="restore_state"):
     """Restore the snapshot that was saved last, if there is one."""
 
 
+class ForceCollection(_Request, frozen=True, kw_only=True, tag="force_collection"):
+    """Collect all garbage, as `system gc` does."""
+
+
 class RotateKey(_Request, frozen=True, kw_only=True, tag="rotate_key"):
     """Rotate the root key of variables."""
 
@@ -321,6 +325,7 @@ OrderStep = (
     | PurgeNode
     | SaveState
     | RestoreState
+    | ForceCollection
     | RotateKey
     | RemoveKeys
     | ReportCondition

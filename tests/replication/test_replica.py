@@ -586,3 +586,24 @@ async def test_a_wait_for_change_is_over_in_time():
     await clock.step(0.2)
 
     assert task.done()
+
+
+@with_cluster()
+async def test_a_leader_that_lags_in_applying_says_how_old_its_state_is(
+    cluster, leader, follower
+):
+    engine = leader.replica.engine
+    cluster.apply_delays_ms[leader.server_id] = 2000
+    await register(follower, "n1")
+    assert engine.state_age_s() == 0
+    await asyncio.sleep(1)
+    await register(follower, "n2")
+    assert 1 < engine.state_age_s() < 1.5
+    await asyncio.sleep(1)
+    assert engine.state_age_s() == 0
+
+    await register(follower, "n3")
+    await asyncio.sleep(1)
+    engine._follow(engine.term(), None)
+
+    assert 1 < engine.state_age_s() < 1.5
