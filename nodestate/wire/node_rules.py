@@ -22,13 +22,17 @@ class RuleNode(Record, frozen=True, kw_only=True):
 
 
 class RuleStatus(Record, frozen=True, kw_only=True):
-    """A rule, with how many nodes pass its filter, are unhealthy, and are held by it."""
+    """A rule, with how many nodes pass its filter, are unhealthy, and are held by it.
+
+    `IsUnreported` says that none of the nodes that pass the filter has the rule's condition.
+    """
 
     rule: NodeRule
     matching_count: int = 0
     unhealthy_count: int = 0
     closed_count: int = 0
     nodes: tuple[RuleNode, ...] = ()
+    is_unreported: bool = False
 
 
 class TrialSpan(Record, frozen=True, kw_only=True):

@@ -236,3 +236,31 @@ async def test_doctor_names_nodes_only_to_who_may_read_them():
         await api.ask("PUT", "/v1/node-rule/fan", {"Condition": "fan"}, nodes)
 
         assert [*await findings(api, agent)] == ["token"]
+
+
+@pytest.mark.parametrize(
+    ("name", "is_warned", "is_reported"),
+    [("riad", True, False), ("raid", False, True), ("inodes", False, False)],
+)
+async def test_a_rule_for_a_condition_that_no_node_reports_says_so(
+    api, name, is_warned, is_reported
+):
+    await add_nodes(api, 2)
+    tell(api, 1, name="raid", healthy=True)
+    typed = f'node_rule "r" {{ condition = "{name}" }}'
+
+    applied = await run(api, "node rule apply -", typed=typed)
+    status = await run(api, "node rule status r")
+
+    text = f'node reports the condition "{name}"'
+    assert (applied.code, text in applied.err) == (0, is_warned)
+    assert ('did you mean "raid"' in applied.err) == is_warned
+    assert (text not in status.out) == is_reported
+
+
+async def test_a_report_outside_the_filter_does_not_count_for_the_status(api):
+    await add_nodes(api, 2)
+    tell(api, 1)
+    await put_rule(api, Filter='Name != "n1"')
+
+    assert (await api.get("/v1/node-rule/disk/status")).json["IsUnreported"]

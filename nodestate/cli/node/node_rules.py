@@ -130,6 +130,11 @@ async def _status(session: Session, client: Client, name: str) -> None:
     if rows:
         head = ["ID", "Name", "Phase", "Condition Since", "Message", "Description"]
         console.output("\n" + columns([head, *rows]))
+    if status.is_unreported:
+        console.output(
+            f'\nNo matching node reports the condition "{status.rule.condition}".'
+            " An agent reports a check only once it has failed."
+        )
     if status.rule.standing is Standing.SUSPENDED:
         console.output(
             f"\nThe rule closes no node until: nodestate node rule resume {name}"

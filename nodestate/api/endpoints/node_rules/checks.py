@@ -3,6 +3,7 @@
 import difflib
 import re
 from collections.abc import Iterator
+from heapq import nsmallest
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -23,6 +24,7 @@ from nodestate.model.decoding import (
 from nodestate.model.job import DEFAULT_NAMESPACE, JobKey
 from nodestate.model.node_rule import Budget, NodeRule, Repair, is_budget_key
 from nodestate.model.text import IN_NANOSECONDS, NANOSECONDS, excerpt
+from nodestate.planning.symptoms import DEVICE, DRIVER, FAILING_STARTS, FLAPPING
 from nodestate.query.filters import compile_filter
 
 NAME_RULE: Final = (
@@ -33,6 +35,12 @@ DURATION_DAYS_MAX: Final = 365
 BUDGET_NODES_MAX: Final = 1_000_000
 RELAPSES_MAX: Final = 100
 """A case keeps the time of as many closings."""
+BUILT_IN_CONDITIONS: Final = frozenset(
+    {"disk", "inodes", "memory", "read-only"}
+    | {DEVICE, DRIVER, FAILING_STARTS, FLAPPING}
+)
+"""The agent's and the servers' conditions, which no node has until its first fault."""
+SUGGESTED_NAMES_MAX: Final = 256
 
 _NAME: Final = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,58}")
 """With `rule:` before it, a name is the owner of a hold, which has at most 64 characters."""
@@ -174,6 +182,17 @@ def _checked_dispatch(dispatch: Repair) -> Repair:
     namespace = dispatch.namespace or DEFAULT_NAMESPACE
     check_namespace(namespace)
     return replace(dispatch, namespace=namespace)
+
+
+def condition_warning(state: State, name: str) -> str:
+    """Return a warning if a condition is neither reported nor built in, else `""`."""
+    reported = (one.conditions for one in state.nodes.values() if one.conditions)
+    names = BUILT_IN_CONDITIONS.union(*reported)
+    if name in names:
+        return ""
+    text = f'no node reports the condition "{name}" so far'
+    near = difflib.get_close_matches(name, nsmallest(SUGGESTED_NAMES_MAX, names), 1)
+    return f'{text}; did you mean "{near[0]}"?' if near else text
 
 
 def dispatch_warnings(state: State, dispatch: Repair) -> Iterator[str]:

@@ -12,6 +12,7 @@ from nodestate.acl.policies import DISPATCH_JOB, READ_JOB
 from nodestate.api.call import HttpCall, begin_read, read, text_reply, written
 from nodestate.api.endpoints.jobs import check_open
 from nodestate.api.endpoints.node_rules.checks import (
+    condition_warning,
     dispatch_warnings,
     is_rule_name,
     parse_overall_budget,
@@ -39,7 +40,7 @@ from nodestate.calls.audit import Audit
 from nodestate.calls.authorization import authorize_if, make_fresh
 from nodestate.calls.permissions import NODE_READ, NODE_WRITE, need_name
 from nodestate.calls.problems import refused
-from nodestate.calls.rule_filters import current_plan
+from nodestate.calls.rule_filters import matching_keys
 from nodestate.clock import in_slices
 from nodestate.errors import PermissionDeniedError
 from nodestate.fsm.cases import cases_of, is_held
@@ -61,7 +62,7 @@ from nodestate.model.node_rule import (
     Standing,
     case_key,
 )
-from nodestate.planning.node_rules import CANNOT_DISPATCH, Finding, pinned
+from nodestate.planning.node_rules import CANNOT_DISPATCH, Finding, judge_rule, pinned
 from nodestate.planning.steps import mapped
 from nodestate.watch import record_key, table_key
 from nodestate.wire.node_rules import RuleNode, RuleStatus, RuleTrial
@@ -110,7 +111,9 @@ async def read_status(call: HttpCall) -> Reply:
     if rule is None:
         return text_reply(404, NOT_FOUND.reason, headers)
     state, clock = pinned(state), call.services.clock
-    plan = await in_slices(current_plan(state, rule, clock.now_ns()), clock)
+    matching = await in_slices(matching_keys(state, rule), clock)
+    plan = await in_slices(judge_rule(state, rule, matching, clock.now_ns()), clock)
+    conditions = (state.nodes[key].condition(rule.condition) for key in matching)
     call.permit_again()
     shown = partial(_node_shown, state, rule, may_see_job=_may_see_job(call, rule))
     findings = [one for one in plan.findings if one.phase]
@@ -121,6 +124,7 @@ async def read_status(call: HttpCall) -> Reply:
         unhealthy_count=plan.unhealthy_count,
         closed_count=sum(is_held(state, one) for one in cases_of(state, rule.name)),
         nodes=tuple(sorted(nodes, key=lambda one: (one.name, one.id))),
+        is_unreported=not any(conditions),
     )
     return call.json(status, headers=headers)
 
@@ -201,6 +205,8 @@ async def write_rule(call: HttpCall) -> Reply:
     if rule.dispatch is not None:
         for text in dispatch_warnings(call.services.view.state(), rule.dispatch):
             call.warn(text)
+    if text := condition_warning(call.services.view.state(), rule.condition):
+        call.warn(text)
     return written(accepted.index)
 
 
