@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from cluster.checkers.clocks import WRONG_NS_MIN
 from nodestate.fsm.state import State
-from nodestate.model.command import Command, ReleaseHold, TakeRuleStep
+from nodestate.model.command import Command, PurgeNodes, ReleaseHold, TakeRuleStep
 from nodestate.model.event import (
     Event,
     JobRegistered,
@@ -23,13 +23,16 @@ from nodestate.model.event import (
 from nodestate.model.job import JobKey
 from nodestate.model.node import Node, NodeKey
 from nodestate.model.node_rule import Budget, NodeRule
+from nodestate.model.text import NANOSECONDS
 
 BUDGET: Final = "never more nodes closed by rules than the budget"
 CAUSE: Final = "no hold of a rule outlives its cause"
 DUE: Final = "a rule acts when that is due, and not before"
 REPAIRED_ONCE: Final = "a closing dispatches at most one job"
+REPAIRED_HELD: Final = "no repair begins without its hold"
 REPORTS_KEPT: Final = "no acknowledged report is lost"
 PER_RACK: Final = "Meta.rack"
+_DAY_S: Final = 24 * 3600
 _OWNER: Final = "rule:"
 _FILTER: Final = re.compile(r'NodeClass == "(\w+)"')
 
@@ -54,6 +57,8 @@ class _Closing:
     condition: str
     may_stay: bool
     must_stay: bool
+    rack: str | None
+    """The rack whose budget the closing used, if the budget was for each rack."""
     child: JobKey | None = None
 
 
@@ -75,6 +80,7 @@ class RuleJudge:
         self._closings: dict[_Held, _Closing] = {}
         self._all_ns: defaultdict[tuple[str, NodeKey], list[int]] = defaultdict(list)
         self._remembered_ns: dict[tuple[str, NodeKey], list[int]] = {}
+        self._repairs: dict[JobKey, _Held] = {}
         self._excused: set[tuple[str, NodeKey, int]] = set()
         self._statuses: dict[int, Mapping[tuple[NodeKey, str], str]] = {0: {}}
 
@@ -96,6 +102,10 @@ class RuleJudge:
         for one in held:
             if one.rule not in after.node_rules:
                 yield CAUSE, f"{_text(after, one)}, and there is no such rule"
+        for child, one in self._repairs.items():
+            # An agent may start or restart the tasks of any allocation that is wanted.
+            if one not in held and after.work_of(child).live_allocations:
+                yield REPAIRED_HELD, f"{child[1]} is to run, and its hold has ended"
         if any(isinstance(one, StateRestored) for one in events):
             self._restore(after)
             return
@@ -125,7 +135,7 @@ class RuleJudge:
     def _closed(self, held: _Held, at_ns: int, before: State, after: State) -> Findings:
         self._counts["nodes closed by rules"] += 1
         rule, node = after.node_rules[held.rule], before.nodes[held.key]
-        if excess := _over_budget(before, rule, held.key):
+        if excess := _over_budget(before, rule, held.key, self._closings):
             yield BUDGET, f"{_text(after, held)}: {excess}"
         since_ns = _since_ns(node, rule.condition, "unhealthy")
         if since_ns is None or not _matches(rule, node):
@@ -145,7 +155,8 @@ class RuleJudge:
         must_stay = is_relapse(remembered_ns)
         may_stay = is_relapse(self._all_ns[held[:2]])
         self._counts["relapses"] += must_stay
-        self._closings[held] = _Closing(rule.condition, may_stay, must_stay)
+        rack = _rack_of(rule, node) if rule.budget.per else None
+        self._closings[held] = _Closing(rule.condition, may_stay, must_stay, rack)
 
     def _opened(self, held: _Held, command: Command, before: State) -> Findings:
         rule, node = before.node_rules[held.rule], before.nodes[held.key]
@@ -156,7 +167,11 @@ class RuleJudge:
             if since_ns := _since_ns(node, closing.condition, "unhealthy"):
                 self._excused.add((*held[:2], since_ns))
             return
+        if isinstance(command, PurgeNodes) and node.status == "down":
+            return
         self._counts["nodes opened by rules"] += 1
+        if closing.child and before.work_of(closing.child).live_allocations:
+            yield DUE, f"{_text(before, held)}, and opens it during its repair"
         if closing.condition != rule.condition or not _matches(rule, node):
             return
         since_ns = _since_ns(node, rule.condition, "healthy")
@@ -164,7 +179,9 @@ class RuleJudge:
             since_ns is not None
             and not _is_early(command.at_ns, since_ns, rule.recover_after)
         )
-        if not has_recovered or rule.release_by_hand or closing.must_stay:
+        down_s = command.at_ns // NANOSECONDS - node.status_updated_at
+        is_gone = node.status == "down" and down_s >= _DAY_S
+        if not (has_recovered or is_gone) or rule.release_by_hand or closing.must_stay:
             yield DUE, f"{_text(before, held)}, and opens it too early"
 
     def _dispatched(self, child: JobKey, step: TakeRuleStep, before: State) -> Findings:
@@ -178,7 +195,7 @@ class RuleJudge:
         closing, rule = self._closings[held], before.node_rules[held.rule]
         if closing.child is not None:
             yield REPAIRED_ONCE, f"{child[1]} follows {closing.child[1]}"
-        closing.child = child
+        closing.child, self._repairs[child] = child, held
         if rule.action == "drain" and before.nodes[held.key].drain_strategy is not None:
             yield DUE, f"{child[1]} is dispatched before the drain is over"
 
@@ -204,9 +221,13 @@ class RuleJudge:
                     continue
                 if (name, key) in closed or (name, key, since_ns) in self._excused:
                     continue
-                if rule.standing == "suspended":
+                if node.status == "down" and (
+                    rule.dispatch is None or (name, key) in self._all_ns
+                ):
+                    self._counts["dead nodes left open"] += 1
+                elif rule.standing == "suspended":
                     self._counts["nodes left to a suspended rule"] += 1
-                elif _over_budget(state, rule, key):
+                elif _over_budget(state, rule, key, self._closings):
                     self._counts["nodes left waiting for a budget"] += 1
                 else:
                     yield DUE, f"{name} leaves {node.name} open"
@@ -260,25 +281,35 @@ def _matches(rule: NodeRule, node: Node) -> bool:
     return node.node_class == wanted[1]
 
 
-def _over_budget(state: State, rule: NodeRule, key: NodeKey) -> str:
+def _rack_of(rule: NodeRule, node: Node) -> str:
+    return (node.meta or {}).get("rack", "") if rule.budget.per else ""
+
+
+def _over_budget(
+    state: State, rule: NodeRule, key: NodeKey, closings: Mapping[_Held, _Closing]
+) -> str:
     """Return the budget that one more hold would exceed, "" if there is none.
 
     A budget that shrinks opens no node, so only a closing can break the promise.
     """
     assert rule.budget.per in ("", PER_RACK), "the lab has no other key"
-
-    def rack_of(node: Node) -> str:
-        return (node.meta or {}).get("rack", "") if rule.budget.per else ""
-
-    held, rack = _holds_in(state), rack_of(state.nodes[key])
-    near = {other for other, node in state.nodes.items() if rack_of(node) == rack}
-    own = {one.key for one in held if one.rule == rule.name} & near
-    matching_count = sum(_matches(rule, state.nodes[other]) for other in near)
+    nodes, held = state.nodes, _holds_in(state)
+    rack = _rack_of(rule, nodes[key])
+    alive = {one for one in nodes if nodes[one].status not in ("down", "disconnected")}
+    near = {one for one in nodes if _rack_of(rule, nodes[one]) == rack}
+    own = {
+        one.key
+        for one in held
+        if one.rule == rule.name and (one.key in near or closings[one].rack == rack)
+    }
+    matching_count = sum(
+        _matches(rule, nodes[one]) if one in alive else one in own for one in near
+    )
     if _is_beyond(rule.budget, len(own | {key}), matching_count):
         return f"{len(own)} of {matching_count} were closed already, by {rule.budget}"
     closed = {one.key for one in held}
     for overall in state.rule_budgets.values() if key not in closed else ():
-        if _is_beyond(overall.budget, len(closed) + 1, len(state.nodes)):
+        if _is_beyond(overall.budget, len(closed) + 1, len(alive | closed)):
             return f"{len(closed)} were closed by all rules, by {overall.budget}"
     return ""
 

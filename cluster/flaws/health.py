@@ -7,11 +7,18 @@ from msgspec.structs import replace
 from typing_extensions import override
 
 from cluster.checkers.devices import DEVICES_ASKED, DEVICES_ONCE
-from cluster.checkers.node_rules import BUDGET, CAUSE, DUE, REPAIRED_ONCE, REPORTS_KEPT
+from cluster.checkers.node_rules import (
+    BUDGET,
+    CAUSE,
+    DUE,
+    REPAIRED_HELD,
+    REPAIRED_ONCE,
+    REPORTS_KEPT,
+)
 from cluster.flaws.catalogue import Patches, flaw, instead_of
 from cluster.scenarios.generator import HEALTH
 from nodestate.api.endpoints import conditions
-from nodestate.fsm import capacity, cases, node_rules, plans, rules
+from nodestate.fsm import capacity, cases, holds, node_rules, plans, rules
 from nodestate.fsm.state import State
 from nodestate.leader import node_rules as keeper
 from nodestate.model.command import DeleteNodeRule
@@ -75,6 +82,12 @@ def repairs_again_after_a_restore(real: Any, self: State, restored: State) -> No
     for case in list(restored.rule_cases.values()):
         restored.put(State.rule_cases, replace(case, dispatched_job_id=""))
     real(self, restored)
+
+
+@flaw(REPAIRED_HELD, HEALTH, 0)
+def leaves_a_repair_waiting_after_its_hold(patch: Patches) -> None:
+    """The end of a hold does not stop its repair, which then finds room on the opened node."""
+    patch.put(holds, "decide_stop_repair", lambda *_: [])
 
 
 @flaw(REPORTS_KEPT, HEALTH, 0)

@@ -9,7 +9,7 @@ from nodestate.fsm.state import State
 from nodestate.model.command import Census
 from nodestate.model.event import Event, RuleCaseUpserted
 from nodestate.model.holds import hold_of
-from nodestate.model.node import Condition, ConditionStatus, Node, NodeKey
+from nodestate.model.node import Condition, ConditionStatus, Node, NodeKey, NodeStatus
 from nodestate.model.node_rule import (
     OVERALL,
     OWNER_PREFIX,
@@ -18,6 +18,7 @@ from nodestate.model.node_rule import (
     case_key,
 )
 from nodestate.model.text import NO_TIME
+from nodestate.model.versions import LIVE_BUDGETS_VERSION
 
 
 def cases_of(state: State, rule: str) -> list[RuleCase]:
@@ -31,6 +32,14 @@ def is_held(state: State, case: RuleCase | None) -> bool:
         return False
     node = state.node(case.node_key)
     return node is not None and hold_of(node, OWNER_PREFIX + case.rule) is not None
+
+
+def case_of_hold(state: State, key: NodeKey, owner: str) -> RuleCase | None:
+    """Return the case of a node's hold, `None` unless a rule has placed the hold."""
+    if not owner.startswith(OWNER_PREFIX):
+        return None
+    case = state.rule_cases.get(case_key(owner.removeprefix(OWNER_PREFIX), key))
+    return case if case is not None and case.is_closed else None
 
 
 def cause_of(rule: NodeRule, node: Node) -> tuple[ConditionStatus, int] | None:
@@ -49,13 +58,36 @@ def ailment_of(rule: NodeRule, node: Node, case: RuleCase | None) -> Condition |
     return condition
 
 
+def is_left_for_dead(rule: NodeRule, node: Node, case: RuleCase | None) -> bool:
+    """Say whether the node is down, and a hold would only use up the budget.
+
+    A repair may revive the node, so a rule with a job closes it once for each fault.
+    """
+    condition = node.condition(rule.condition)
+    if node.status is not NodeStatus.DOWN or condition is None:
+        return False
+    closings = case.closed_at if case else ()
+    return rule.dispatch is None or any(
+        one.ns >= condition.since.ns for one in closings
+    )
+
+
+def fleet_size(state: State) -> int:
+    """Return how many nodes a share of all nodes is of, without those that are only held."""
+    if state.version < LIVE_BUDGETS_VERSION:
+        return len(state.nodes)
+    return len(state.budget_counts.alive)
+
+
 def needs_census(rule: NodeRule) -> bool:
     """Say whether the budget is a share of nodes that only the leader can count."""
     return bool(rule.budget.percent and (rule.filter or rule.budget.per))
 
 
 def census_of(state: State, create_index_max: int | None = None) -> Census:
-    """Return what changes when a node is purged or gets other labels, and at no other write."""
+    """Return what changes when a node is purged, relabelled, falls silent or returns."""
+    if state.version >= LIVE_BUDGETS_VERSION:
+        return state.budget_counts.census(create_index_max)
     nodes = state.nodes.values()
     if create_index_max is None:
         create_index_max = max((one.create_index for one in nodes), default=0)
@@ -70,29 +102,33 @@ class Spending:
     """What one rule may still close, by its own budget and the one over all rules."""
 
     def __init__(self, state: State, rule: NodeRule) -> None:
-        overall, cases = state.rule_budgets.get(OVERALL), state.rule_cases
-        counted = cases if overall else state.cases_by_rule.group(rule.name)
-        held = [cases[key] for key in counted if is_held(state, cases[key])]
-        own = (state.nodes[one.node_key] for one in held if one.rule == rule.name)
-        self._budget = rule.budget
-        self._by_group = Counter(map(rule.budget.group_of, own))
-        self._closed_keys = {one.node_key for one in held}
-        self._overall_max = overall and overall.budget.allowed(len(state.nodes))
+        self._rule, self._counts = rule, state.budget_counts
+        self._counts_silent = state.version >= LIVE_BUDGETS_VERSION
+        self._spent = Counter[str]()
+        self._closed_count = len(self._counts.held_keys)
+        overall, node_count = state.rule_budgets.get(OVERALL), fleet_size(state)
+        if self._counts_silent:
+            node_count += len(self._counts.held_silent_keys)
+        self._overall_max = overall and overall.budget.allowed(node_count)
 
     def spend(self, key: NodeKey, node: Node, matching_count: int) -> str:
         """Count one more closed node, or return which budget forbids that.
 
-        `matching_count` is the number of the rule's nodes in this node's group.
+        `matching_count` is the number of the rule's nodes in this node's group that are alive.
         """
-        group, budget = self._budget.group_of(node), self._budget
-        if self._by_group[group] >= (allowed := budget.allowed(matching_count)):
+        name, budget, counts = self._rule.name, self._rule.budget, self._counts
+        group = budget.group_of(node)
+        if self._counts_silent:
+            matching_count += counts.held_silent[name, group]
+        allowed = budget.allowed(matching_count)
+        if counts.held[name, group] + self._spent[group] >= allowed:
             where = f' for {budget.per} "{group}"' if budget.per else ""
             return f"the rule's budget of {allowed}{where} is used up"
-        is_new = key not in self._closed_keys
-        if is_new and self._overall_max and len(self._closed_keys) >= self._overall_max:
+        is_new = key not in counts.held_keys
+        if is_new and self._overall_max and self._closed_count >= self._overall_max:
             return f"the budget of {self._overall_max} over all rules is used up"
-        self._by_group[group] += 1
-        self._closed_keys.add(key)
+        self._spent[group] += 1
+        self._closed_count += is_new
         return ""
 
 
@@ -103,10 +139,7 @@ def decide_released_by_hand(
 
     A person has looked at the node, so its relapses are forgotten too.
     """
-    if not owner.startswith(OWNER_PREFIX):
-        return []
-    case = state.rule_cases.get(case_key(owner.removeprefix(OWNER_PREFIX), key))
-    if case is None or not case.is_closed:
+    if (case := case_of_hold(state, key, owner)) is None:
         return []
     condition = state.nodes[key].condition(case.condition)
     since = NO_TIME if condition is None else condition.since

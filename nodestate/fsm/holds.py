@@ -1,4 +1,7 @@
-"""Holds on nodes: place, change, release and end them. `model/holds.py` has the rules."""
+"""Holds on nodes, and each way in which one ends: a release, its time, or the node's purge.
+
+`model/holds.py` has the rules.
+"""
 
 from collections.abc import Sequence
 from typing import Final
@@ -6,7 +9,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from nodestate.fsm import drains
-from nodestate.fsm.cases import decide_released_by_hand
+from nodestate.fsm.cases import case_of_hold, decide_released_by_hand
 from nodestate.fsm.evaluations import Cause, decide_node_evaluations
 from nodestate.fsm.foreign_agents import HELD_OFF
 from nodestate.fsm.nodes import (
@@ -19,17 +22,24 @@ from nodestate.fsm.nodes import (
     new_hold,
     refuse_changed,
 )
+from nodestate.fsm.repairs import decide_stop_repair
 from nodestate.fsm.rules import decides
 from nodestate.fsm.settings import refuse_unknown
 from nodestate.fsm.state import State
 from nodestate.model.command import (
     ANONYMOUS,
     EndHolds,
+    PurgeNodes,
     ReleaseHold,
     SetDrain,
     SetHold,
 )
-from nodestate.model.event import Event, NodeDrainUpdated, NodeEligibilityUpdated
+from nodestate.model.event import (
+    Event,
+    NodeDrainUpdated,
+    NodeEligibilityUpdated,
+    NodePurged,
+)
 from nodestate.model.holds import (
     BUILT_IN_OWNERS,
     ELIGIBILITY,
@@ -37,6 +47,7 @@ from nodestate.model.holds import (
     hold_of,
     joint_drain,
     placed_holds,
+    refuse_held,
     with_hold,
     with_holds,
 )
@@ -48,9 +59,11 @@ from nodestate.model.node import (
     Node,
     NodeEvent,
     NodeKey,
+    NodeStatus,
 )
 from nodestate.model.outcome import RefusalCode, Refused
 from nodestate.model.text import NANOSECONDS, Timestamp, format_rfc3339
+from nodestate.model.versions import LIVE_BUDGETS_VERSION
 
 PLACED: Final = "Node hold placed"
 CHANGED: Final = "Node hold updated"
@@ -170,13 +183,17 @@ def decide_without_hold(state: State, command: ReleaseHold, index: int) -> list[
     event = cluster_event(RELEASED, command.at_ns, index, details)
     others = [one for one in node.holds or () if one is not hold]
     decided = _decide_holds(command, command.key, node, others, [event])
-    return _with_evaluations(state, decided, Cause(index, command.at_ns, command.seed))
+    cause = Cause(index, command.at_ns, command.seed)
+    stops = _stop_repairs(state, command.key, [hold], cause)
+    return _with_evaluations(state, decided, cause) + stops
 
 
 @decides(EndHolds)
 def decide_end_holds(state: State, command: EndHolds, index: int) -> list[Event]:
     """Remove the holds whose end has come; one that was renewed meanwhile stays."""
+    cause = Cause(index, command.at_ns, command.seed)
     decided: list[Event] = []
+    stops: list[Event] = []
     for key in dict.fromkeys(command.keys):
         node = state.node(key)
         if node is None or not node.holds:
@@ -191,7 +208,45 @@ def decide_end_holds(state: State, command: EndHolds, index: int) -> list[Event]
         if ended:
             kept = [one for one in node.holds if one not in ended]
             decided += _decide_holds(command, key, node, kept, events)
-    return _with_evaluations(state, decided, Cause(index, command.at_ns, command.seed))
+            stops += _stop_repairs(state, key, ended, cause)
+    return _with_evaluations(state, decided, cause) + stops
+
+
+@decides(PurgeNodes)
+def decide_purge(
+    state: State, command: PurgeNodes, index: int
+) -> list[Event] | Refused:
+    """Remove all of the nodes or none; their allocations stay, and are looked at."""
+    cause = Cause(index, command.at_ns, command.seed)
+    decided: list[Event] = []
+    for key in dict.fromkeys(command.keys):
+        node = state.node(key)
+        if node is None:
+            return UNKNOWN_NODE
+        if (refused := refuse_changed(node, command.cas_index)) is not None:
+            return refused
+        holds = placed_holds(node.holds or ())
+        do_holds_yield = (
+            state.version >= LIVE_BUDGETS_VERSION
+            and node.status is NodeStatus.DOWN
+            and all(case_of_hold(state, key, one.owner) for one in holds)
+        )
+        if node.holds and not do_holds_yield:
+            # Its agent would register it again, open and without its holds.
+            return refuse_held(node)
+        decided.append(NodePurged(key, node))
+        decided += decide_node_evaluations(
+            state, key, node, cause, node_modify_index=index
+        )
+        decided += _stop_repairs(state, key, holds, cause)
+    return decided
+
+
+def _stop_repairs(
+    state: State, key: NodeKey, ended: Sequence[Hold], cause: Cause
+) -> list[Event]:
+    cases = (case_of_hold(state, key, one.owner) for one in ended)
+    return [event for one in cases for event in decide_stop_repair(state, one, cause)]
 
 
 def _decide_holds(

@@ -15,11 +15,14 @@ from nodestate.fsm.cases import (
     cases_of,
     cause_of,
     census_of,
+    fleet_size,
     is_held,
+    is_left_for_dead,
     needs_census,
 )
 from nodestate.fsm.children import decide_dispatch_job
 from nodestate.fsm.holds import decide_set_hold, decide_without_hold
+from nodestate.fsm.repairs import is_repair_placed
 from nodestate.fsm.rules import decides, evolves
 from nodestate.fsm.state import State
 from nodestate.model.batch import DISPATCH_INFIX
@@ -44,7 +47,7 @@ from nodestate.model.event import (
 )
 from nodestate.model.holds import hold_of
 from nodestate.model.job import JobKey
-from nodestate.model.node import DrainStrategy, Node
+from nodestate.model.node import DrainStrategy, Node, NodeStatus
 from nodestate.model.node_rule import (
     NODE_RULES_MAX,
     OVERALL,
@@ -58,7 +61,10 @@ from nodestate.model.node_rule import (
 )
 from nodestate.model.outcome import RefusalCode, Refused
 from nodestate.model.text import NANOSECONDS, Timestamp
+from nodestate.model.versions import LIVE_BUDGETS_VERSION, REPAIRS_VERSION
 
+GONE: Final = "down for a day"
+"""The reason of the release of a node that is not expected back."""
 NOT_FOUND: Final = Refused(RefusalCode.NOT_FOUND, "node rule not found")
 CHANGED: Final = Refused(RefusalCode.CONFLICT, "the node rule has changed")
 OUTDATED: Final = Refused(RefusalCode.CONFLICT, "the step is no longer due")
@@ -173,7 +179,21 @@ def decide_take_rule_step(
         return _drain(state, command, rule, node, case, index)
     if command.step is Step.DISPATCH:
         return _dispatch(state, command, rule, node, case, index)
+    return _open(state, command, rule, node, case, index)
+
+
+def _open(
+    state: State,
+    command: TakeRuleStep,
+    rule: NodeRule,
+    node: Node,
+    case: RuleCase,
+    index: int,
+) -> list[Event] | Refused:
     if command.case_index != case.modify_index:
+        return OUTDATED
+    is_back = command.reason == GONE and node.status is not NodeStatus.DOWN
+    if state.version >= REPAIRS_VERSION and (is_back or is_repair_placed(state, case)):
         return OUTDATED
     release = _release(command, rule, case, command.reason)
     opened = replace(case, is_closed=False, modify_index=index)
@@ -191,7 +211,9 @@ def _close(
     condition = ailment_of(rule, node, known)
     if condition is None or command.group != rule.budget.group_of(node):
         return OUTDATED
-    matching_count = len(state.nodes)
+    if state.version >= LIVE_BUDGETS_VERSION and is_left_for_dead(rule, node, known):
+        return OUTDATED
+    matching_count = fleet_size(state)
     if needs_census(rule):
         # Nodes may have left the filter or the group since the leader counted. Then the
         # share is one node, until the leader has counted again.
@@ -212,6 +234,8 @@ def _close(
         has_relapsed=len(closed_at) == relapses.count,
         modify_index=index,
     )
+    if state.version >= LIVE_BUDGETS_VERSION:
+        case = replace(case, per=rule.budget.per, group=command.group)
     reason = condition.message or f"{condition.name} is unhealthy"
     return _with(case, decide_set_hold(state, _hold(command, rule, reason), index))
 

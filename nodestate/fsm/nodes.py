@@ -22,7 +22,6 @@ from nodestate.model.command import (
     EmitNodeEvents,
     EvaluateNode,
     MissHeartbeats,
-    PurgeNodes,
     Registration,
     SetDrain,
     SetEligibility,
@@ -651,29 +650,6 @@ def decide_evaluate(
         Cause(index, command.at_ns, command.seed),
         node_modify_index=node.modify_index,
     )
-
-
-@decides(PurgeNodes)
-def decide_purge(
-    state: State, command: PurgeNodes, index: int
-) -> list[Event] | Refused:
-    """Remove all of the nodes or none; their allocations stay, and are looked at."""
-    cause = Cause(index, command.at_ns, command.seed)
-    decided: list[Event] = []
-    for key in dict.fromkeys(command.keys):
-        node = state.node(key)
-        if node is None:
-            return UNKNOWN_NODE
-        if (refused := refuse_changed(node, command.cas_index)) is not None:
-            return refused
-        if node.holds:
-            # Its agent would register it again, open and without its holds.
-            return refuse_held(node)
-        decided.append(NodePurged(key, node))
-        decided += decide_node_evaluations(
-            state, key, node, cause, node_modify_index=index
-        )
-    return decided
 
 
 @evolves(

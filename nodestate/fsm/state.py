@@ -6,6 +6,7 @@ from typing import Final, NamedTuple, Protocol
 
 from nodestate.errors import SnapshotError
 from nodestate.fsm.buckets import Bucket, Headcount, InBuckets
+from nodestate.fsm.budgets import ForBudgets
 from nodestate.fsm.capacity import NO_USAGE, Usage
 from nodestate.fsm.counters import (
     OpenByJob,
@@ -313,6 +314,7 @@ class State(Tables):
 
     rule_cases = Table[str, RuleCase](lambda one: one.key, since=6, check=_check_case)
     cases_by_rule = Grouped(rule_cases, lambda one: one.rule)
+    budget_counts = ForBudgets(nodes, node_rules, rule_cases)
 
     rule_budgets = Table[str, OverallBudget](lambda _: OVERALL, since=6)
 

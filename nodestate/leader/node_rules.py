@@ -34,7 +34,12 @@ from nodestate.watch import WatchKey, table_key
 
 RULES: Final = State.node_rules.name
 STEPS_AT_ONCE_MAX: Final = 16
-"""Of one rule in one pass; the next pass follows at once."""
+"""Proposals in flight."""
+PASSES_PER_PLAN: Final = 3
+"""A pass takes the steps of this part of a rule's nodes, and then other rules have their
+turn. With a fixed number of steps, judging the nodes again and again would be quadratic."""
+BUSY_REST_SHARE: Final = 5
+"""The pause after a pass that wrote, as a multiple of the time that it took to judge."""
 REST_S_MIN: Final = 0.05
 REST_S_MAX: Final = 0.25
 REST_SHARE: Final = 20
@@ -137,6 +142,7 @@ class _Pass:
     written: list[bool] = field(default_factory=list)
     """For each proposal, whether it had an effect."""
     is_closing: bool = False
+    judging_s: float = 0.0
 
 
 class RuleKeeper(LeaderService):
@@ -185,7 +191,7 @@ class RuleKeeper(LeaderService):
         if done.written:
             if not any(done.written):
                 return None
-            await clock.sleep(0)
+            await clock.sleep(min(BUSY_REST_SHARE * done.judging_s, REST_S_MAX))
             return 0.0
         # Batch the changes that arrive meanwhile into the next pass.
         rest_s = max(REST_S_MIN, REST_SHARE * (clock.monotonic_s() - began_s))
@@ -201,6 +207,7 @@ class RuleKeeper(LeaderService):
         rule = state.node_rules.get(name)
         if rule is None or not has_work(state, rule):
             return
+        began_s = term.clock.monotonic_s()
         view, now_ns = pinned(state), self.trusted_now_ns()
         matching = await in_slices(memory.matching(view, rule), term.clock)
         work = judge_rule(view, rule, matching, now_ns, memory.since_ns, self._guard)
@@ -210,12 +217,19 @@ class RuleKeeper(LeaderService):
             done.written.append(await self._set_standing(command))
             return
         steps: list[TakeRuleStep] = []
+        steps_max = max(STEPS_AT_ONCE_MAX, len(plan.findings) // PASSES_PER_PLAN + 1)
         for one in plan.findings:
             if one.step is Step.DRAIN:
                 done.drains.append(step_command(view, rule, one, now_ns, b""))
-            elif one.step and len(steps) < STEPS_AT_ONCE_MAX:
+            elif one.step and len(steps) < steps_max:
                 steps.append(step_command(view, rule, one, now_ns, term.ids.new_seed()))
-        await asyncio.gather(*(self._take(rule, one, done) for one in steps))
+        if steps:
+            done.judging_s += term.clock.monotonic_s() - began_s
+        for start in range(0, len(steps), STEPS_AT_ONCE_MAX):
+            batch = steps[start : start + STEPS_AT_ONCE_MAX]
+            await asyncio.gather(*(self._take(rule, one, done) for one in batch))
+            if not any(done.written[-len(batch) :]):
+                break  # the plan is out of date
 
     async def _set_standing(self, command: SetRuleStanding) -> bool:
         outcome = await self.try_to_propose(command, "node rule not changed")

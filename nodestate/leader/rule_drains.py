@@ -51,6 +51,7 @@ class RuleDrains(LeaderService):
     def __init__(self, term: LeaderTerm) -> None:
         super().__init__(term)
         self._wanted: dict[str, _Wanted] = {}
+        self._preview_s = 0.0
 
     def want(self, commands: Iterable[TakeRuleStep]) -> None:
         """Replace the drains that are due; one that was due before keeps its back-off."""
@@ -81,17 +82,21 @@ class RuleDrains(LeaderService):
             return IDLE_S_MAX
         # The longest due is first, so a drain whose outcome is unknown is settled before
         # the next preview.
-        (due_s, key), began_s = min(candidates), clock.monotonic_s()
-        if due_s > began_s:
+        candidates.sort()
+        began_s = clock.monotonic_s()
+        if (due_s := candidates[0][0]) > began_s:
             with self._term.watch.waiter() as self._waiter:  # no write ends a back-off
                 await self.rest(due_s - began_s)
             return 0.0
-        subject = State.rule_cases.name, key
-        with self._guard.around(subject):
-            if not await self._try(key, self._wanted[key]):
-                return None
-            self._guard.release(subject)
-        await clock.sleep(REST_SHARE * (clock.monotonic_s() - began_s))
+        for due_s, key in candidates:
+            if due_s > began_s or key not in self._wanted:
+                continue
+            subject, self._preview_s = (State.rule_cases.name, key), 0.0
+            with self._guard.around(subject):
+                if not await self._try(key, self._wanted[key]):
+                    return None
+                self._guard.release(subject)
+            await clock.sleep(REST_SHARE * self._preview_s)
         return 0.0
 
     async def _try(self, key: str, wanted: _Wanted) -> bool:
@@ -105,7 +110,9 @@ class RuleDrains(LeaderService):
         # By the wall clock, since the drainer compares the drain's deadline with that.
         room_index, now_ns = _room_index(state), term.clock.now_ns()
         work = find_room(state, index, now_ns, command.key, strategy_of(rule))
+        began_s = term.clock.monotonic_s()
         room = await in_slices(work, term.clock)
+        self._preview_s = term.clock.monotonic_s() - began_s
         targets = map(term.view.state().node, room.targets)
         is_stale = not all(one is not None and is_ready(one) for one in targets)
         if not is_stale and (not room.lack or room.lack != case.postponed):

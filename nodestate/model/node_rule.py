@@ -5,10 +5,11 @@ of the node, also after the hold, is the node's case. Durations are nanoseconds.
 """
 
 from enum import StrEnum
-from typing import Final
+from typing import Annotated, Final
 
 from nodestate.model.node import Node, NodeKey, Record
 from nodestate.model.text import NANOSECONDS, NO_TIME, Timestamp
+from nodestate.model.versions import LIVE_BUDGETS_VERSION, Since
 
 NODE_RULES_MAX: Final = 256
 OWNER_PREFIX: Final = "rule:"
@@ -52,7 +53,7 @@ def is_budget_key(text: str) -> bool:
 
 
 class OverallBudget(Record, frozen=True, kw_only=True):
-    """The budget of all rules together; its share is of all nodes, and it has no `per`."""
+    """The budget of all rules together; it has no `per`."""
 
     budget: Budget
     modify_index: int = 0
@@ -151,6 +152,10 @@ class RuleCase(Record, frozen=True, kw_only=True):
     excused_since: Timestamp = NO_TIME
     """The `since` of the condition with which a person opened the node."""
     modify_index: int = 0
+    per: Annotated[str, Since(LIVE_BUDGETS_VERSION)] = ""
+    group: Annotated[str, Since(LIVE_BUDGETS_VERSION)] = ""
+    """The node's value of the budget's `per` at the closing. The hold goes on using that
+    budget: a node that is reinstalled may register without its rack for a while."""
 
     @property
     def key(self) -> str:

@@ -99,6 +99,11 @@ PROTECTED_CONDITIONS_VERSION: Final = 7
 """A node's secret changes no condition that a token, an alert or the servers wrote."""
 ALERT_GROUPS_VERSION: Final = 7
 """A condition keeps the Alertmanager group of each of its alerts."""
+REPAIRS_VERSION: Final = 7
+"""The job that a node rule has dispatched ends no later than the rule's hold."""
+LIVE_BUDGETS_VERSION: Final = 7
+"""A rule's share is of the nodes that are alive or held, and a held node keeps its group. A
+node that is down is closed only for a repair, and can be purged under a rule's hold."""
 LATEST_VERSION: Final = 7
 """The newest version of the state that this code knows."""
 

@@ -14,13 +14,16 @@ from nodestate.fsm.cases import (
     cause_of,
     census_of,
     is_held,
+    is_left_for_dead,
     needs_census,
 )
 from nodestate.fsm.children import decide_dispatch_job
-from nodestate.fsm.node_rules import dispatch_for
+from nodestate.fsm.node_rules import GONE, dispatch_for
+from nodestate.fsm.repairs import is_repair_placed, repair_jobs
 from nodestate.fsm.state import State
 from nodestate.model.command import SERVER, Census, SetRuleStanding, TakeRuleStep
 from nodestate.model.holds import HOLDS_MAX, hold_of, placed_holds
+from nodestate.model.job import JobKey, JobStatus
 from nodestate.model.node import Condition, ConditionStatus, Node, NodeKey, NodeStatus
 from nodestate.model.node_rule import (
     Action,
@@ -32,12 +35,20 @@ from nodestate.model.node_rule import (
 )
 from nodestate.model.outcome import Refused
 from nodestate.model.text import NANOSECONDS
+from nodestate.model.versions import REPAIRS_VERSION
 from nodestate.planning.guard import UNGUARDED, Guard, Subject
 from nodestate.planning.steps import Steps, filtered, mapped, ordered
 
 LOOKING_FOR_ROOM: Final = "looking for room for its work"
 DOWN_S_MAX: Final = 3600
 """How long a held node may be down, as for a repair, before a person is asked."""
+GONE_S: Final = 24 * 3600
+"""How long a held node is down until the rule releases it. Not sooner, since the budget is
+all that stops a repair which kills each node."""
+REPAIR_LOOK_NS: Final = NANOSECONDS
+"""How often a release that waits for a repair is judged; allocations wake no rule."""
+REPAIR_WAIT_NS_MAX: Final = 3600 * NANOSECONDS
+"""How long after its dispatch a repair may put a release off before a person is asked."""
 
 SinceOf = Callable[[NodeKey, Condition], int]
 """Returns from when `For` and `RecoverAfter` count for a node's condition."""
@@ -50,7 +61,7 @@ class Phase(StrEnum):
     """Where a node stands with a rule."""
 
     PENDING = "pending"
-    """Unhealthy, but not yet for long enough."""
+    """Unhealthy, but not yet for long enough, or down."""
     WAITING = "waiting"
     """To be closed, but a budget is used up or the rule is suspended."""
     EXCUSED = "excused"
@@ -118,6 +129,7 @@ def pinned(state: State) -> State:
     view = copy(state)
     view.nodes = state.nodes.copy()
     view.unhealthy_keys = state.unhealthy_keys.copy()
+    view.budget_counts = state.budget_counts.copy()
     view.rule_cases = state.rule_cases.copy()
     view.cases_by_rule = State.cases_by_rule.copy(state.cases_by_rule)
     return view
@@ -133,14 +145,15 @@ def judge_rule(
 ) -> Steps[RulePlan]:
     """Judge a rule's nodes in a `pinned` state; `matching` are those that pass its filter.
 
-    The node that has been unhealthy for longest is closed first.
+    Nodes that are alive are closed first, and of those the one that has waited longest.
     """
     nodes = state.nodes
     unhealthy = yield from filtered(
         lambda key: key in matching and _is_unhealthy(rule, nodes[key]),
         list(state.unhealthy_keys),
     )
-    suspicion, standing = _suspicion(state, rule, unhealthy, matching), rule.standing
+    suspicion = _suspicion(state, rule, unhealthy, matching, now_ns)
+    standing = rule.standing
     if standing is Standing.ACTIVE and suspicion:
         standing = Standing.SUSPENDED
     elif standing is Standing.RESUMED and not suspicion:
@@ -167,12 +180,14 @@ def judge_rule(
         known = state.rule_cases.get(case_key(rule.name, key))
         if (condition := ailment_of(rule, nodes[key], known)) is None:
             findings.append(Finding(key, Phase.EXCUSED, "opened by hand"))
+        elif is_left_for_dead(rule, nodes[key], known):
+            findings.append(Finding(key, Phase.PENDING, "the node is down"))
         elif (due_ns := since_of(key, condition) + rule.for_) > now_ns:
             findings.append(Finding(key, Phase.PENDING, due_ns=due_ns))
         else:
-            due.append((due_ns, key))
+            due.append((nodes[key].is_silent, due_ns, key))
     if due:
-        keys = [key for _, key in (yield from ordered(due, tuple))]
+        keys = [key for *_, key in (yield from ordered(due, tuple))]
         findings += yield from _closings(state, rule, keys, matching)
     if standing is not rule.standing:
         findings = yield from mapped(lambda one: one._replace(step=None), findings)
@@ -189,22 +204,41 @@ def _suspicion(
     rule: NodeRule,
     unhealthy: Collection[NodeKey],
     matching: Collection[NodeKey],
+    now_ns: int,
 ) -> str:
     """Suspect the check if it fails on most nodes, and on more than the budget allows.
 
-    Nodes that are down do not count: where machines come and go, they outnumber the others
-    until garbage collection. A budget for each rack counts only once: all racks together
-    may allow every node.
+    Nodes that are down count only if they are held: where machines come and go, they outnumber
+    the others until garbage collection. A budget for each rack counts only once: all racks
+    together may allow every node.
     """
+    nodes, suspects = state.nodes, set(unhealthy)
+    rebooting: set[NodeKey] = set()
+    if rule.standing is Standing.RESUMED:
+        # A reboot is no recovery: the rule would become active, and then be suspended again.
+        rebooting = {
+            key for key in unhealthy if _down_s(nodes[key], now_ns) < DOWN_S_MAX
+        }
+        for case in cases_of(state, rule.name):
+            if is_held(state, case) and case.node_key in matching:
+                condition = nodes[case.node_key].condition(rule.condition)
+                if condition and condition.status is ConditionStatus.UNKNOWN:
+                    suspects.add(case.node_key)
 
-    def is_up(key: NodeKey) -> bool:
-        node = state.nodes.get(key)
-        return node is not None and node.status is not NodeStatus.DOWN
+    def counts(key: NodeKey) -> bool:
+        if key in rebooting or (key in nodes and not nodes[key].is_silent):
+            return True
+        return is_held(state, state.rule_cases.get(case_key(rule.name, key)))
 
-    count = sum(map(is_up, unhealthy))
-    total = len([*islice(filter(is_up, matching), 2 * count)])  # more would not matter
+    count = sum(map(counts, suspects))
+    total = len([*islice(filter(counts, matching), 2 * count)])  # more would not matter
     is_suspect = 2 * count > total and count > rule.budget.allowed(total)
     return f"{count} of {total} nodes were unhealthy" if is_suspect else ""
+
+
+def _down_s(node: Node, now_ns: int) -> int:
+    is_down = node.status is NodeStatus.DOWN
+    return now_ns // NANOSECONDS - node.status_updated_at if is_down else 0
 
 
 def _closings(
@@ -215,10 +249,11 @@ def _closings(
         text = "the rule is suspended"
         return (yield from mapped(lambda key: Finding(key, Phase.WAITING, text), keys))
     nodes, group_of = state.nodes, rule.budget.group_of
-    sizes = Counter({"": len(matching)})
-    if rule.budget.per:
-        present = list(filter(nodes.__contains__, matching))
-        sizes = Counter((yield from mapped(lambda key: group_of(nodes[key]), present)))
+    sizes = Counter({"": len(state.budget_counts.alive)})
+    if rule.budget.percent and (rule.budget.per or len(matching) != len(nodes)):
+        present = list(filter(None, map(nodes.get, matching)))
+        alive = yield from filtered(lambda node: not node.is_silent, present)
+        sizes = Counter((yield from mapped(group_of, alive)))
     spending = Spending(state, rule)
     census = census_of(state) if needs_census(rule) else None
 
@@ -246,7 +281,8 @@ def _held(
 ) -> Finding:
     key, node = case.node_key, state.nodes[case.node_key]
     if not is_matching or case.condition != rule.condition:
-        return Finding(key, Phase.HELD, "the rule no longer applies", Step.RELEASE)
+        release = Finding(key, Phase.HELD, "the rule no longer applies", Step.RELEASE)
+        return _after_repair(state, case, release, now_ns)
     dispatch = _dispatching(state, rule, case, now_ns)
     if dispatch is not None and dispatch.step:
         return dispatch  # before a release: the drain itself may have cured the node
@@ -257,24 +293,66 @@ def _held(
         if case.has_relapsed:
             text = f"closed {len(case.closed_at)} times; release it by hand"
             return Finding(key, Phase.NEEDS_PERSON, text)
-        if condition is None:
-            text = "the condition was cleared"
-            return Finding(key, Phase.RECOVERING, text, Step.RELEASE)
-        if (due_ns := since_of(key, condition) + rule.recover_after) > now_ns:
+        if (
+            condition
+            and (due_ns := since_of(key, condition) + rule.recover_after) > now_ns
+        ):
             return Finding(key, Phase.RECOVERING, due_ns=due_ns)
-        return Finding(key, Phase.RECOVERING, "recovered", Step.RELEASE)
-    if condition.status is ConditionStatus.UNKNOWN:
+        text = "recovered" if condition else "the condition was cleared"
+        release = Finding(key, Phase.RECOVERING, text, Step.RELEASE)
+        return _after_repair(state, case, release, now_ns)
+    down_s = _down_s(node, now_ns)
+    if down_s >= GONE_S and not (rule.release_by_hand or case.has_relapsed):
+        release = Finding(key, Phase.HELD, GONE, Step.RELEASE)
+        return _after_repair(state, case, release, now_ns)
+    finding = _unrecovered(rule, case, node, dispatch)
+    if node.status is NodeStatus.DOWN and down_s < GONE_S:
+        finding = finding._replace(
+            due_ns=(node.status_updated_at + GONE_S) * NANOSECONDS
+        )
+    if down_s >= DOWN_S_MAX:
+        text = "down for over an hour; purge it if it is gone for good"
+        return finding._replace(phase=Phase.NEEDS_PERSON, description=text)
+    return finding
+
+
+def _unrecovered(
+    rule: NodeRule, case: RuleCase, node: Node, dispatch: Finding | None
+) -> Finding:
+    key = case.node_key
+    if not _is_unhealthy(rule, node):
         return Finding(key, Phase.NEEDS_PERSON, "the condition is unknown")
     if rule.action is Action.DRAIN and not case.is_drained:
         if rule.standing is Standing.SUSPENDED:
             return Finding(key, Phase.HELD, "the rule is suspended")
         phase = Phase.NEEDS_ROOM if case.postponed else Phase.HELD
         return Finding(key, phase, case.postponed or LOOKING_FOR_ROOM, Step.DRAIN)
-    silent_s = now_ns // NANOSECONDS - node.status_updated_at
-    if node.status is NodeStatus.DOWN and silent_s >= DOWN_S_MAX:
-        text = "down for over an hour; release it if it is gone for good"
-        return Finding(key, Phase.NEEDS_PERSON, text)
     return dispatch or Finding(key, Phase.DRAINING if node.is_draining else Phase.HELD)
+
+
+def _after_repair(
+    state: State, case: RuleCase, release: Finding, now_ns: int
+) -> Finding:
+    """Put a release off while the repair runs: half a power cycle is worse than none.
+
+    A repair that waits for room, or to be rescheduled, is stopped by the release. In an older
+    state a release stops nothing, so it waits for that repair too.
+    """
+    jobs = repair_jobs(state, case)
+    if state.version < REPAIRS_VERSION:
+        is_coming = any(one.status is not JobStatus.DEAD for one in jobs)
+    else:
+        opened = (one for job in jobs for one in state.open_evaluations_of(job.key))
+        is_coming = any(not (one.is_blocked or one.wait_until.ns) for one in opened)
+    if not (is_coming or is_repair_placed(state, case)):
+        return release
+    phase, text = release.phase, "waiting for the end of its repair"
+    if now_ns - jobs[0].submit_time >= REPAIR_WAIT_NS_MAX:
+        phase, text = (
+            Phase.NEEDS_PERSON,
+            "its repair has not ended in an hour; a release stops it",
+        )
+    return Finding(release.key, phase, text, due_ns=now_ns + REPAIR_LOOK_NS)
 
 
 def _dispatching(
@@ -285,6 +363,10 @@ def _dispatching(
     is_suspended = rule.standing is Standing.SUSPENDED
     if rule.dispatch is None or case.dispatched_job_id or is_suspended:
         return None
+    job = state.job(JobKey((rule.dispatch.namespace, rule.dispatch.job_id)))
+    changed_index = max(rule.modify_index, job.job_modify_index if job else 0)
+    if changed_index >= case.modify_index and not _is_unhealthy(rule, node):
+        return None  # the repair may have been added long after the recovery
     if rule.action is Action.DRAIN:
         if not case.is_drained or node.is_draining:
             return None

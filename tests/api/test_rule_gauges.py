@@ -2,6 +2,7 @@
 
 from msgspec.structs import replace
 
+from nodestate.model.command import MissHeartbeats
 from nodestate.model.node_rule import Step
 from nodestate.planning.node_rules import step_command
 from tests.api.guarding import guard
@@ -51,3 +52,14 @@ async def test_names_of_rules_are_shown_only_to_tokens_that_may_read_them(make_a
 
     assert of_rules(await guarded.get(PATH, guarded.may(rules=NODE_READER)))
     assert of_rules(await guarded.get(PATH, "")) == []
+
+
+async def test_a_node_that_has_died_unhealthy_is_not_waiting(api):
+    await add_nodes(api, 3)
+    await put_rule(api)
+    tell(api, 1)
+    keys = tuple(api.replica.state().unhealthy_keys)
+
+    api.replica.apply(MissHeartbeats(at_ns=1, keys=keys, seed=bytes(16)))
+
+    assert 'nodes_waiting{rule="disk"} 0' in of_rules(await api.get(PATH))

@@ -17,6 +17,7 @@ from nodestate.model.batch import Parameterized
 from nodestate.model.command import (
     CompletedDrain,
     DeleteNodeRule,
+    DeregisterJob,
     ExpireConditions,
     RaiseVersion,
     ReleaseHold,
@@ -180,6 +181,11 @@ class Player:
         drains = (CompletedDrain(one, node.modify_index) for one, node in nodes)
         self.apply(entries.complete(*drains))
 
+    def end_repairs(self):
+        """Purge the dispatched jobs, for which a release would wait."""
+        for job in [one for one in self.state.jobs.values() if one.dispatched]:
+            self.apply(DeregisterJob(at_ns=0, key=job.key, is_purge=True, seed=SEED))
+
     def save_or_restore(self):
         for command in self.saved:
             self.apply(command)
@@ -189,7 +195,9 @@ class Player:
         """Go on with a state that was loaded, whose indexes are built anew."""
         content = encode_state(self.state)
         assert encode_state(decode_state(content)) == content
+        counts = self.state.budget_counts
         self.state = load(pieces_of(self.state))
+        assert self.state.budget_counts == counts
         assert encode_state(self.state) == content
 
 
@@ -204,6 +212,7 @@ WEIGHTS = {
     Player.put_rule: 1,
     Player.purge: 1,
     Player.end_drains: 2,
+    Player.end_repairs: 1,
     Player.save_or_restore: 0.5,
     Player.restart: 0.5,
 }
@@ -216,6 +225,7 @@ def play(seed):
     player.now_ns += 60 * SECOND_NS
     player.deliver()
     for _ in range(10):
+        player.end_repairs()
         for command in player.due():
             player.apply(command, is_stamped=True)
     assert player.due() == []

@@ -207,10 +207,26 @@ async def test_a_failover_at_any_step_dispatches_the_job_once(
     fleet.tell(1)
     await fleet.work(8)
     fleet.tell(1, healthy=True)
+    assert await fleet.closed_after(1) == [1]
+    fleet.report(*fleet.live(fleet.repairs()[0].key), client_status="complete")
 
     assert await fleet.closed_after(3) == []
     world.replica.apply(lost[0])
     assert (len(fleet.repairs()), fleet.drained()) == (1, [1])
+
+
+async def test_a_node_is_opened_once_its_stopped_repair_has_ended(fleet):
+    fleet.start(dispatch=Repair(job_id="repair"))
+    fleet.put_repair_job()
+    fleet.tell(1)
+    await fleet.work(2)
+    fleet.rule(condition="memory")
+    fleet.deregister(fleet.repairs()[0].key)
+    assert await fleet.closed_after(2) == [1]
+
+    fleet.obey()
+
+    assert await fleet.closed_after(1.5) == []
 
 
 async def test_a_larger_overall_budget_is_used_at_once(fleet):

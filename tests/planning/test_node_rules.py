@@ -3,9 +3,17 @@
 import pytest
 from msgspec.structs import replace
 
+from nodestate.fsm.state import State
 from nodestate.model.batch import Parameterized
-from nodestate.model.command import ExpireConditions, MissHeartbeats, SetRuleStanding
+from nodestate.model.command import (
+    ExpireConditions,
+    MissHeartbeats,
+    SetHold,
+    SetOverallBudget,
+    SetRuleStanding,
+)
 from nodestate.model.job import JobType
+from nodestate.model.node import NodeStatus
 from nodestate.model.node_rule import (
     Action,
     Budget,
@@ -17,12 +25,13 @@ from nodestate.model.node_rule import (
 )
 from nodestate.planning.node_rules import has_work, judge_rule, pinned
 from tests.build import SECOND_NS, job, key
-from tests.fsm.entries import N1, SEED, purge, stop_drain
+from tests.fsm.entries import N1, SEED, purge, register, registration, stop_drain
 from tests.fsm.ruling import Ruled, put_rule
 from tests.fsm.work import register_job
 from tests.steps import finish
 
 MINUTE = 60 * SECOND_NS
+DAY_S = 24 * 3600
 REPAIRING = {"action": Action.DRAIN, "dispatch": Repair(job_id="repair")}
 
 
@@ -91,7 +100,7 @@ def test_the_job_is_dispatched_once_after_the_drain_even_if_that_cured_the_node(
     log.end_drain()
     log.tell(1, healthy=True)
 
-    assert log.act() == log.act(60) == []
+    assert log.act() == log.act(60) == [1]
     node = log.node()
     assert children(log) == [
         {"message": "full", "node_id": node.id, "node_name": node.name}
@@ -346,7 +355,7 @@ def test_nodes_that_went_down_unhealthy_do_not_suspend_a_rule():
     log.tell(1, 2, 3)
     lose(log, 1, 2, 3)
 
-    assert (log.act(), log.plan().standing) == ([1], "active")
+    assert (log.act(), log.plan().standing) == ([], "active")
 
 
 def test_the_only_node_of_a_rule_is_closed():
@@ -354,3 +363,211 @@ def test_the_only_node_of_a_rule_is_closed():
     log.tell(1)
 
     assert log.act() == [1]
+
+
+# Nodes that are down
+
+
+def revive(log, *numbers, **fields):
+    log.accept(register(*(registration(key(one), **fields) for one in numbers)))
+
+
+@pytest.mark.parametrize(
+    ("rule", "overall"),
+    [
+        ({"budget": Budget(percent=20)}, Budget()),
+        ({"budget": Budget(percent=20), "filter": 'Name != ""'}, Budget()),
+        ({"budget": Budget(percent=40, per="Meta.rack")}, Budget()),
+        ({"budget": Budget(nodes=9)}, Budget(percent=20)),
+    ],
+)
+class TestShares:
+    @pytest.fixture
+    def log(self, rule, overall):
+        """Ten nodes are alive, and allow two closings of the odd ones."""
+        log = ruled(50, **rule)
+        log.accept(SetOverallBudget(at_ns=1, budget=overall))
+        lose(log, *range(11, 51))
+        return log
+
+    def test_nodes_that_are_down_do_not_count(self, log):
+        log.tell(1, 3, 5, 7)
+
+        assert log.act() == [1, 3]
+
+    def test_a_held_node_counts_while_it_is_down(self, log):
+        log.tell(1)
+        log.act()
+        lose(log, 1)
+        log.tell(3, 5)
+
+        assert log.act() == [1, 3]
+
+    def test_a_node_that_goes_down_before_the_step_does_not_count(self, log):
+        log.tell(1, 3)
+        first, second = log.due()
+
+        lose(log, 9)
+
+        log.accept(first)
+        log.refuse(second)
+
+    def test_a_disconnected_node_does_not_count(self, log):
+        away = replace(log.node(key(9)), status=NodeStatus.DISCONNECTED)
+        log.state.put_at(State.nodes, key(9), away)
+        log.tell(1, 3)
+
+        assert log.act() == [1]
+
+
+@pytest.mark.parametrize(
+    ("numbers", "ttl"), [((1, 2), 0), ((1, 2), SECOND_NS), ((5, 6), 0)]
+)
+def test_a_reboot_does_not_suspend_a_resumed_rule_again(numbers, ttl):
+    log = ruled(budget=Budget(nodes=2))
+    log.tell(*range(1, 7), ttl=ttl)
+    log.act()
+    log.accept(SetRuleStanding(at_ns=1, name="disk", standing=Standing.RESUMED))
+    log.act(60)
+
+    lose(log, *numbers)
+    log.accept(ExpireConditions(at_ns=log.now_ns, keys=tuple(map(key, numbers))))
+
+    assert (log.act(3599), log.plan().standing) == ([1, 2], "resumed")
+    log.act(1)
+    assert log.plan().standing == ("resumed" if 1 in numbers else "active")
+
+
+@pytest.mark.parametrize("standing", [Standing.ACTIVE, Standing.SUSPENDED])
+def test_a_node_that_stays_down_before_its_drain_needs_a_person(standing):
+    log = ruled(action=Action.DRAIN)
+    log.tell(1)
+    log.accept(*log.due())
+    log.accept(SetRuleStanding(at_ns=1, name="disk", standing=standing))
+    lose(log, 1)
+
+    log.now_ns += 60 * MINUTE
+
+    assert log.phases() == ["needs_person"]
+
+
+def test_a_node_that_dies_unhealthy_is_closed_only_when_it_returns():
+    log = ruled()
+    log.tell(1)
+    (late,) = log.due()
+    lose(log, 1)
+
+    log.refuse(late)
+    assert (log.act(), log.phases()) == ([], ["pending"])
+    revive(log, 1)
+    assert log.act() == [1]
+
+
+def test_a_rule_with_a_repair_closes_a_dead_node_after_the_living():
+    log = ruled(dispatch=Repair(job_id="repair"))
+    log.tell(1, 2)
+    lose(log, 1)
+
+    assert log.act() == [2]
+    log.tell(2, healthy=True)
+    assert log.act() == [1]
+
+
+@pytest.mark.parametrize("dispatch", [None, Repair(job_id="repair")])
+def test_a_held_node_that_is_down_for_a_day_is_released_until_it_returns(dispatch):
+    log = ruled(dispatch=dispatch)
+    log.tell(1, 2)
+    log.act()
+    lose(log, 1)
+
+    assert (log.act(DAY_S - 1), log.act(1)) == ([1], [2])
+    log.tell(2, healthy=True)
+    assert log.act() == log.act(2 * DAY_S) == []
+    revive(log, 1)
+    assert log.act() == [1]
+
+
+def test_a_node_that_returns_before_its_release_stays_held():
+    log = ruled()
+    log.tell(1)
+    log.act()
+    lose(log, 1)
+    log.now_ns += DAY_S * SECOND_NS
+    (release,) = log.due()
+
+    revive(log, 1)
+
+    log.refuse(release)
+
+
+@pytest.mark.parametrize(
+    "rule", [{"release_by_hand": True}, {"relapses": Relapses(count=2)}]
+)
+def test_a_dead_node_that_only_a_person_may_open_stays_held(rule):
+    log = ruled(**rule)
+    for healthy in False, True, False:
+        log.tell(1, healthy=healthy)
+        log.act(1)
+    lose(log, 1)
+
+    assert log.act(2 * DAY_S) == [1]
+
+
+def test_a_node_can_be_purged_if_it_is_down_and_only_rules_hold_it():
+    log = ruled()
+    log.tell(1, 2)
+    log.act()
+    log.refuse(purge())
+    lose(log, 1)
+    log.accept(SetHold(at_ns=1, key=N1, owner="rule:none", seed=SEED))
+    log.refuse(purge())
+    log.release(name="none")
+
+    log.accept(purge())
+
+    assert (log.act(), len(log.state.rule_cases)) == ([2], 1)
+
+
+# Changes under a hold
+
+
+@pytest.mark.parametrize(("meta", "closed"), [(None, [1, 2]), ({"rack": "r0"}, [1])])
+def test_a_held_node_that_leaves_its_rack_uses_both_budgets(meta, closed):
+    log = ruled(budget=Budget(nodes=1, per="Meta.rack"))
+    log.tell(1)
+    log.act()
+
+    revive(log, 1, meta=meta)
+    log.tell(2, 3)
+
+    assert log.act() == closed
+    log.release()
+    assert log.act() == [2, 3]
+
+
+def test_held_nodes_count_by_the_new_key_of_a_changed_budget():
+    log = ruled(budget=Budget(nodes=1))
+    log.tell(1, 2, 3)
+    log.act()
+
+    log.accept(put_rule(budget=Budget(nodes=1, per="Meta.rack")))
+    assert log.act() == [1, 2]
+    log.accept(put_rule(budget=Budget(nodes=2)))
+    assert log.act() == [1, 2]
+
+
+@pytest.mark.parametrize("is_job_late", [False, True])
+@pytest.mark.parametrize("healthy", [True, None])
+def test_a_repair_that_comes_late_is_only_for_unhealthy_nodes(is_job_late, healthy):
+    rule = {"release_by_hand": True, "budget": Budget(nodes=2)}
+    repairing = put_rule(dispatch=Repair(job_id="repair"), **rule)
+    log = ruled(**rule)
+    log.accept(repairing) if is_job_late else put_repair_job(log)
+    log.tell(1, 2)
+    log.act()
+    log.tell(1, healthy=healthy)
+
+    put_repair_job(log) if is_job_late else log.accept(repairing)
+    log.act()
+
+    assert [one["node_id"] for one in children(log)] == [log.node(key(2)).id]

@@ -20,7 +20,7 @@ from nodestate.acl.policies import LIST_JOBS
 from nodestate.api.shapes import encode
 from nodestate.calls.rule_filters import RuleFilter
 from nodestate.errors import RequestError
-from nodestate.fsm.cases import ailment_of, cases_of, is_held
+from nodestate.fsm.cases import ailment_of, cases_of, is_held, is_left_for_dead
 from nodestate.fsm.state import State
 from nodestate.metrics import prometheus_labels
 from nodestate.model.allocation import AllocMetric
@@ -262,6 +262,7 @@ def _waiting(state: State, rule: NodeRule, now_ns: int) -> Steps[list[NodeKey]]:
         condition = ailment_of(rule, node, case)
         if condition is None or condition.since.ns + rule.for_ > now_ns:
             return False
-        return not is_held(state, case) and wanted.matches(node)
+        is_settled = is_held(state, case) or is_left_for_dead(rule, node, case)
+        return not is_settled and wanted.matches(node)
 
     return filtered(is_waiting, list(state.unhealthy_keys))

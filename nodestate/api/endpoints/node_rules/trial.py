@@ -41,6 +41,7 @@ from nodestate.model.outcome import Refused
 from nodestate.model.text import NO_TIME, Timestamp
 from nodestate.model.versions import LATEST_VERSION
 from nodestate.planning.node_rules import (
+    CANNOT_DISPATCH,
     Phase,
     RulePlan,
     judge_rule,
@@ -117,7 +118,7 @@ def _seen(rule: NodeRule, wanted: RuleFilter, node: Node | None) -> _Seen | None
         datacenter=node.datacenter,
         node_class=node.node_class,
         node_pool=node.node_pool,
-        status=NodeStatus.DOWN if is_down else NodeStatus.READY,
+        status=node.status if node.is_silent else NodeStatus.READY,
         status_updated_at=node.status_updated_at if is_down else 0,
         meta=group,
         attributes=group,
@@ -211,7 +212,8 @@ class _Trial:
         self._most_count = 0
         self._suspended_at = NO_TIME
         self._has_condition = False
-        holding = replace(rule, action=Action.HOLD, dispatch=None)
+        # `dispatch` decides whether a dead node is closed. This state has no job to run.
+        holding = replace(rule, action=Action.HOLD)
         self._apply(RaiseVersion(at_ns=now_ns, version=LATEST_VERSION))
         self._apply(SetOverallBudget(at_ns=now_ns, budget=overall))
         self._apply(UpsertNodeRule(at_ns=now_ns, rule=holding))
@@ -298,7 +300,8 @@ class _Trial:
                     yield
                 ended.pop(one.key, None)
             elif one.key in self._closings.open:
-                self._closings.describe(one.key, one.description)
+                is_of_job = one.description.startswith(CANNOT_DISPATCH)
+                self._closings.describe(one.key, "" if is_of_job else one.description)
         for key in ended:
             self._waits.end(key, self._now_ns)
 

@@ -1,0 +1,138 @@
+"""The index that counts nodes for the budgets of rules, so that no step reads all nodes."""
+
+from bisect import bisect_left, insort
+from collections import Counter
+from copy import copy
+from dataclasses import dataclass, field
+from typing import Any
+from zlib import crc32
+
+from typing_extensions import override
+
+from nodestate.fsm.tables import Index, Table
+from nodestate.model.command import Census
+from nodestate.model.node import Node, NodeKey
+from nodestate.model.node_rule import OWNER_PREFIX, Budget, NodeRule, RuleCase
+
+
+def _row_of(node: Node) -> tuple[int, int]:
+    return node.create_index, crc32(f"{node.computed_class}/{node.name}".encode()) + 1
+
+
+@dataclass
+class BudgetCounts:
+    """The nodes that are alive, and the nodes that rules hold. No count is 0."""
+
+    alive: list[tuple[int, int]] = field(default_factory=list)
+    """Each node's `create_index` and its part of `checksum`, in ascending order."""
+    checksum: int = 0
+    held: Counter[tuple[str, str]] = field(default_factory=Counter)
+    """By the rule's name and the group of its budget."""
+    held_silent: Counter[tuple[str, str]] = field(default_factory=Counter)
+    held_keys: Counter[NodeKey] = field(default_factory=Counter)
+    """How many rules hold each node."""
+    held_silent_keys: Counter[NodeKey] = field(default_factory=Counter)
+    # An index sees one record at a time, so it keeps what it needs of the three tables.
+    _nodes: dict[NodeKey, Node] = field(default_factory=dict)
+    _cases: dict[tuple[str, NodeKey], RuleCase] = field(default_factory=dict)
+    _budgets: dict[str, Budget] = field(default_factory=dict)
+
+    def copy(self) -> "BudgetCounts":
+        return BudgetCounts(*map(copy, vars(self).values()))
+
+    def census(self, create_index_max: int | None) -> Census:
+        """Return the census of the nodes that are alive; by default, of all of them."""
+        if create_index_max is None:
+            create_index_max = self.alive[-1][0] if self.alive else 0
+        newer = self.alive[bisect_left(self.alive, (create_index_max + 1, 0)) :]
+        return Census(create_index_max, self.checksum - sum(part for _, part in newer))
+
+    def put_node(self, key: NodeKey, before: Node | None, after: Node | None) -> None:
+        if (
+            before is None
+            or after is None
+            or before.status is not after.status
+            or before.computed_class != after.computed_class
+            or before.name != after.name
+            or before.create_index != after.create_index
+        ):
+            if before is not None and not before.is_silent:
+                _, part = self.alive.pop(bisect_left(self.alive, _row_of(before)))
+                self.checksum -= part
+            if after is not None and not after.is_silent:
+                insort(self.alive, row := _row_of(after))
+                self.checksum += row[1]
+        if key in self._nodes:
+            self._count(key, -1)
+            del self._nodes[key]
+        if after is not None and after.holds:
+            self._nodes[key] = after
+            self._count(key, 1)
+
+    def put_case(self, rule: str, key: NodeKey, case: RuleCase | None) -> None:
+        self._count(key, -1)
+        self._cases.pop((OWNER_PREFIX + rule, key), None)
+        if case is not None and case.is_closed:
+            self._cases[OWNER_PREFIX + rule, key] = case
+        self._count(key, 1)
+
+    def put_rule(self, name: str, rule: NodeRule | None) -> None:
+        keys = [one.node_key for one in self._cases.values() if one.rule == name]
+        for key in keys:
+            self._count(key, -1)
+        self._budgets.pop(name, None)
+        if rule is not None:
+            self._budgets[name] = rule.budget
+        for key in keys:
+            self._count(key, 1)
+
+    def _count(self, key: NodeKey, sign: int) -> None:
+        if (node := self._nodes.get(key)) is None:
+            return
+        for hold in node.holds or ():
+            case = self._cases.get((hold.owner, key))
+            if case is None or case.rule not in self._budgets:
+                continue
+            budget = self._budgets[case.rule]
+            group = budget.group_of(node)
+            _add(self.held, (case.rule, group), sign)
+            if case.per == budget.per and case.group != group:
+                _add(self.held, (case.rule, case.group), sign)
+            _add(self.held_keys, key, sign)
+            if node.is_silent:
+                _add(self.held_silent, (case.rule, group), sign)
+                _add(self.held_silent_keys, key, sign)
+
+
+def _add(counts: Counter[Any], key: object, sign: int) -> None:
+    counts[key] += sign
+    if not counts[key]:
+        del counts[key]
+
+
+class ForBudgets(Index[BudgetCounts]):
+    """One index of three tables."""
+
+    def __init__(
+        self,
+        nodes: Table[NodeKey, Node],
+        rules: Table[str, NodeRule],
+        cases: Table[str, RuleCase],
+    ) -> None:
+        super().__init__(nodes)
+        rules.indexes.append(self)
+        cases.indexes.append(self)
+
+    @override
+    def empty(self) -> BudgetCounts:
+        return BudgetCounts()
+
+    @override
+    def update(self, value: BudgetCounts, key: Any, before: Any, after: Any) -> None:
+        record = before if after is None else after
+        if type(record) is RuleCase:
+            value.put_case(record.rule, record.node_key, after)
+        elif type(record) is NodeRule:
+            value.put_rule(key, after)
+        else:
+            value.put_node(key, before, after)

@@ -1,0 +1,68 @@
+"""The job that a rule has dispatched for a held node: it ends no later than the hold."""
+
+from msgspec.structs import replace
+
+from nodestate.fsm.allocations import is_off_its_node
+from nodestate.fsm.evaluations import Cause
+from nodestate.fsm.jobs import decide_deregister_job
+from nodestate.fsm.state import State
+from nodestate.model.allocation import STOP, Allocation
+from nodestate.model.command import DeregisterJob
+from nodestate.model.event import AllocationUpdated, Event
+from nodestate.model.job import Job, JobKey, JobStatus
+from nodestate.model.node_rule import RuleCase
+from nodestate.model.versions import REPAIRS_VERSION
+
+
+def repair_jobs(state: State, case: RuleCase) -> list[Job]:
+    """Return the dispatched job, with its live launches if it is periodic."""
+    # The rule may name another namespace by now. The id has a random part.
+    for namespace in state.namespace_names if case.dispatched_job_id else ():
+        job = state.job(JobKey((namespace, case.dispatched_job_id)))
+        if job is not None and job.dispatched:
+            launches = sorted(state.live_children.group(job.key))
+            return [job, *(state.jobs[key] for key in launches)]
+    return []
+
+
+def is_repair_placed(state: State, case: RuleCase) -> bool:
+    """Say whether an agent runs the repair, or may start it at any moment."""
+    return not all(
+        is_off_its_node(state, one)
+        for job in repair_jobs(state, case)
+        for one in state.allocations_of(job.key)
+    )
+
+
+def decide_stop_repair(
+    state: State, case: RuleCase | None, cause: Cause
+) -> list[Event]:
+    """Stop the repair of a hold that ends; a job that is dead keeps its outcome.
+
+    The allocations are stopped here too: while a busy or paused scheduler got to them, their
+    tasks could start or restart.
+    """
+    if case is None or state.version < REPAIRS_VERSION:
+        return []
+    events: list[Event] = []
+    for job in repair_jobs(state, case):
+        if job.status is not JobStatus.DEAD:
+            stop = DeregisterJob(at_ns=cause.at_ns, key=job.key, seed=cause.seed)
+            events += decide_deregister_job(state, stop, cause.entry_index)
+            live = (one for one in state.allocations_of(job.key) if not one.is_terminal)
+            events += (AllocationUpdated(_stopped(one, cause)) for one in live)
+    return events
+
+
+def _stopped(allocation: Allocation, cause: Cause) -> Allocation:
+    return replace(
+        allocation,
+        desired_status=STOP,
+        desired_description="alloc not needed as the hold of its node rule has ended",
+        desired_transition=replace(
+            allocation.desired_transition, no_shutdown_delay=True
+        ),
+        modify_index=cause.entry_index,
+        alloc_modify_index=cause.entry_index,
+        modify_time=cause.at_ns,
+    )

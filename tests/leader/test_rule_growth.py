@@ -1,0 +1,49 @@
+"""The work of a rule grows with its nodes: calls are counted, in the leader and the replica."""
+
+import cProfile
+
+import pytest
+
+from nodestate.config.settings import ServerConfig
+from nodestate.model.command import SetOverallBudget
+from nodestate.model.node_rule import Action, Budget
+from tests.leader.test_node_rules import DAY_S, Fleet
+from tests.leader.worlds import World, started
+
+GROWTH_MAX = 13
+RULES = {
+    "hold": {"budget": Budget(percent=45)},
+    "filter": {"budget": Budget(percent=45, per="Datacenter"), "filter": 'Name != ""'},
+    "drain": {"budget": Budget(percent=45), "action": Action.DRAIN},
+}
+
+pytestmark = pytest.mark.slow
+
+
+async def call_counts(count, rule):
+    """Return the calls that close `count` nodes, and the calls that release them."""
+    world = World(config=ServerConfig(heartbeat_grace_s=DAY_S))
+    _, task = await started(world)
+    fleet, counts = Fleet(world), []
+    fleet.start(count * 5 // 2, **rule)
+    fleet.accept(SetOverallBudget(at_ns=1, budget=Budget(percent=45)))
+    await fleet.step(1)
+    for healthy in False, True:
+        fleet.tell(*range(count), healthy=healthy)
+        with cProfile.Profile() as profile:
+            await fleet.step(3)
+        counts.append(sum(one.callcount for one in profile.getstats()))
+        assert len(fleet.numbers(lambda node: node.holds)) == (0 if healthy else count)
+    assert len(fleet.drained()) == (count if "action" in rule else 0)
+    task.cancel()
+    await fleet.step(1)
+    return counts
+
+
+@pytest.mark.parametrize("name", RULES)
+async def test_ten_times_the_nodes_take_about_ten_times_the_work(name):
+    await call_counts(2, RULES[name])  # the first filter builds the parser
+    few, many = [await call_counts(count, RULES[name]) for count in (50, 500)]
+
+    growths = [after / before for before, after in zip(few, many, strict=True)]
+    assert max(growths) < GROWTH_MAX
