@@ -31,6 +31,7 @@ WORK: Final = "work"
 VARIABLES: Final = "variables"
 HEALTH: Final = "health"
 LOCKS: Final = "locks"
+HEALTH_LOCKS: Final = "health-locks"
 VERBS: Final = (
     "register",
     "down",
@@ -188,6 +189,7 @@ SCENARIOS: Final = {
     " drift_clock cut_clients|lose_answers",
 }
 """The kinds of fault in each family of scenarios; kinds joined by `|` are drawn as one."""
+SCENARIOS[HEALTH_LOCKS] = SCENARIOS[HEALTH]
 _CLOCK_FAULTS: Final = ("jump_clock", "drift_clock")
 _TRAPS: Final = ("kill_when", "tear_write", "fail_disk", "read_only", "fill_disk")
 """Faults that wait for a trigger: they get no end, and a `start` step follows them."""
@@ -351,7 +353,7 @@ def draw_scenario(
     rng = random.Random(f"schedule {seed}")  # noqa: S311  it has to be repeatable
     drawn_count = rng.choice(SERVER_COUNTS)
     count = server_count or drawn_count
-    has_jobs = kinds in {WORK, VARIABLES, HEALTH, LOCKS}
+    has_jobs = kinds in {WORK, VARIABLES, HEALTH, LOCKS, HEALTH_LOCKS}
     duration_ms = WORK_DURATION_MS if has_jobs else duration_ms
     names = names_of(count)
     lengths = 1 if has_jobs else max(duration_ms // DURATION_MS, 1)
@@ -362,10 +364,13 @@ def draw_scenario(
         steps += _draw_losses(rng, names)
         operations = _draw_secrets_and_restores(rng, names)
         operations += _draw_rotations(seed, names)
-    elif kinds == HEALTH:
+    elif kinds in {HEALTH, HEALTH_LOCKS}:
         has_work = seed % ALL_CLOCKS_EVERY != 0
         steps += _draw_wrong_clock(seed, names) if has_work else _draw_wrong_time(rng)
         operations = list(_draw_health(rng, names, has_work=has_work))
+        if kinds == HEALTH_LOCKS:
+            drawn = _draw_contenders(rng, names)
+            operations += (one for one in drawn if isinstance(one, ops.Contend))
     elif kinds == LOCKS:
         operations = [*_draw_contenders(rng, names), *_draw_rotations(seed, names)]
     elif kinds == WORK:

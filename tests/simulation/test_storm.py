@@ -24,6 +24,7 @@ from cluster.scenario import (
 )
 from cluster.scenarios.generator import (
     HEALTH,
+    HEALTH_LOCKS,
     LOCKS,
     SCENARIOS,
     VARIABLES,
@@ -54,7 +55,9 @@ for seed in map(int, sys.argv[1:]):
 
 
 @pytest.mark.sweep
-@pytest.mark.parametrize("kinds", sorted(set(SCENARIOS) - {"all", WORK, HEALTH, LOCKS}))
+@pytest.mark.parametrize(
+    "kinds", sorted(set(SCENARIOS) - {"all", WORK, HEALTH, LOCKS, HEALTH_LOCKS})
+)
 def test_each_kind_of_fault_alone(kinds):
     verdicts = play_seeds(range(500, 505), 3, kinds=kinds)
 
