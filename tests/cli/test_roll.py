@@ -643,7 +643,7 @@ async def test_a_cluster_too_large_for_a_preview_needs_the_flag(fleet, monkeypat
 async def test_the_roll_stops_before_a_node_whose_work_finds_no_room(fleet):
     only = [{"LTarget": "${node.unique.name}", "Operand": "=", "RTarget": "web2"}]
     await fleet.run_job("db", 1, Constraints=only)
-    lack = 'No room for 1 allocation of job "db"'
+    lack = 'No node fits 1 allocation of job "db"'
 
     plan = await fleet.roll(*ALL, "-plan")
     assert (plan.code, f"The roll would stop:\nweb2: {lack}" in plan.out) == (1, True)
