@@ -265,16 +265,16 @@ ALL_CLOCKS_EVERY: Final = 3
 """In one seed of this many of the scenario `health`, all clocks jump, and no job runs."""
 
 CONTENDER_FIELDS: Final[Mapping[str, Sequence[Any]]] = {
-    "ttl_ms": (1000, 1000, 2000, 4000),
+    "ttl_ms": (1000, 1000, 1000, 2000),
     "delay_ms": (0, 0, 300, 1000),
     "wait_ms": (0, 2000, 6000),
     "hold_ms": (0, 500, 1500, 4000),
-    "renew_ms": (100, 300, 900, 1000),
-    "pause_ms": (0, 0, 0, 1000, 1300, 2500),
+    "renew_ms": (100, 300, 1900, 2000),
+    "pause_ms": (0, 0, 0, 2000, 2300, 3500),
     "dies": (False, False, True),
     "has_keys": _EITHER,
 }
-"""A renewal or a pause of about one TTL races with the lock's expiry."""
+"""A renewal or a pause of about two TTLs races with the lock's expiry."""
 
 
 def _draw_step(
