@@ -35,9 +35,6 @@ REASON_LENGTH_MAX: Final = 256
 """Reasons quote the job, and are stored in evaluations."""
 CHECK_TIME_MIN_NS: Final = NANOSECONDS
 
-DRIVER_FLAGS: Final = {"docker": "-docker", "raw_exec": "-raw-exec"}
-"""The drivers of our own agent, each with the flag that turns it on."""
-
 TASK_FOLDERS: Final = ("local", "secrets", "tmp")
 
 CONSUL_VERSION: Final = "${attr.consul.version}"
@@ -102,21 +99,6 @@ def unsupported_groups(job: Job) -> list[str]:
 def why_unsupported(job: Job, group: TaskGroup) -> str:
     """Return the first reason why Nomad agents cannot run a group, `""` if they can."""
     return _TOO_MANY if blocks_of(job).are_too_many else _first_reason(job, group)
-
-
-def driver_advice(group: TaskGroup) -> tuple[str, str]:
-    """Return two texts for "missing drivers": what the group needs, and how to get it."""
-    drivers = sorted({task.driver for task in group.tasks})
-    offers = ", and ".join(
-        f"{one} only with {DRIVER_FLAGS[one]}"
-        if one in DRIVER_FLAGS
-        else f"no {one} driver"
-        for one in drivers
-    )
-    return (
-        f"the group needs {', '.join(drivers)}"[:REASON_LENGTH_MAX],
-        f"nodestate's agent has {offers}"[:REASON_LENGTH_MAX],
-    )
 
 
 def why_own_agent_fails(task: Task) -> str:

@@ -10,7 +10,7 @@ import pytest
 
 from nodestate.api.endpoints.agent_proxy.handlers import ISOLATING_DRIVERS
 from nodestate.api.web import DIRECTORY, EXAMPLES
-from nodestate.jobspec.agent_support import DRIVER_FLAGS
+from nodestate.jobspec.drivers import DRIVER_FLAGS
 from nodestate.ports import ServerAddress
 from tests.api.conftest import NODE_PATH
 

@@ -38,7 +38,7 @@ from nodestate.fsm.keys import (
     node_allocations_key,
 )
 from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS, NODES, State
-from nodestate.jobspec.agent_support import driver_advice
+from nodestate.jobspec.drivers import driver_advice
 from nodestate.model.allocation import (
     MISSING_DRIVERS,
     Allocation,

@@ -33,7 +33,7 @@ from nodestate.cli.terminal import (
 )
 from nodestate.client import Client, Query, Read
 from nodestate.errors import NodestateError
-from nodestate.jobspec.agent_support import driver_advice
+from nodestate.jobspec.drivers import driver_advice
 from nodestate.model.allocation import (
     FAILED,
     MISSING_DRIVERS,

@@ -350,7 +350,7 @@ export function failuresOf(job) {
 export const MISSING_DRIVERS = "missing drivers";
 const DRIVER_FLAGS = { docker: "-docker", raw_exec: "-raw-exec" };
 
-/** `driver_advice` in jobspec/agent_support.py does the same for the commands. */
+/** `driver_advice` in jobspec/drivers.py does the same for the commands. */
 function driverAdvice(record, name) {
   const tasks = record?.TaskGroups?.find((group) => group.Name === name)?.Tasks;
   if (!tasks) return "";
