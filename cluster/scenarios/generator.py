@@ -88,6 +88,7 @@ CHOICES: Final[Mapping[str, Choices]] = {
         "has_power_loss": (False, True, True),
     },
     "slow_process": {"target": _SOME, "percent": (5, 20, 50)},
+    "slow_apply": {"target": ("all",), "by_ms": (20, 300, 900, 2500)},
     "jump_clock": {
         "target": _SOME,
         "by_ms": (-24 * HOUR_MS, -HOUR_MS, -500, 500, HOUR_MS, 24 * HOUR_MS),
@@ -122,6 +123,7 @@ CHOICES: Final[Mapping[str, Choices]] = {
     "lose_keyring": {"target": (*_ONE, "all", "all"), "is_emptied": _EITHER},
     "starve": {"target": (FOLLOWER,), "for_ms": (2500,)},
     "cut_snapshot": {"target": (FOLLOWER,), "pieces": (1, 1, 2, 4), "for_ms": (1500,)},
+    "damage_snapshot": {"reader": ("operator", "peer", "peer"), **_ANYWHERE},
     "flood": {"count": (10, 60)},
     "lose_answers": {"target": _SOME},
     "park_watchers": {"count": (30,)},
@@ -190,6 +192,12 @@ SCENARIOS: Final = {
 }
 """The kinds of fault in each family of scenarios; kinds joined by `|` are drawn as one."""
 SCENARIOS[HEALTH_LOCKS] = SCENARIOS[HEALTH]
+ADDED: Final = {
+    "damage_snapshot": ("all", "disks", "members"),
+    "slow_apply": ("all", "hangs", WORK, HEALTH, VARIABLES, LOCKS),
+}
+"""Kinds that are added to a share of the seeds of these families, whatever else was drawn."""
+ADDED_SHARE: Final = 0.25
 _CLOCK_FAULTS: Final = ("jump_clock", "drift_clock")
 _TRAPS: Final = ("kill_when", "tear_write", "fail_disk", "read_only", "fill_disk")
 """Faults that wait for a trigger: they get no end, and a `start` step follows them."""
@@ -357,7 +365,9 @@ def draw_scenario(
     duration_ms = WORK_DURATION_MS if has_jobs else duration_ms
     names = names_of(count)
     lengths = 1 if has_jobs else max(duration_ms // DURATION_MS, 1)
-    steps = list(_draw_faults(rng, names, kinds, duration_ms, lengths))
+    fragile = rng.sample(names, (count - 1) // 2)
+    steps = list(_draw_faults(rng, names, kinds, duration_ms, lengths, fragile=fragile))
+    steps += _draw_added(seed, fragile, kinds, duration_ms)
     if kinds == WORK:
         steps += _draw_wrong_clock(seed, names)
     if kinds == VARIABLES:
@@ -459,10 +469,32 @@ def _draw_wrong_time(rng: random.Random) -> Iterator[Step]:
         yield _draw_step(rng, "jump_clock", at_ms, WRONG_CLOCK_LASTS_MS, more)
 
 
-def _draw_faults(
-    rng: random.Random, names: Sequence[str], kinds: str, duration_ms: int, lengths: int
+def _draw_added(
+    seed: int, fragile: Sequence[str], kinds: str, duration_ms: int
 ) -> Iterator[Step]:
-    fragile = rng.sample(names, (len(names) - 1) // 2)
+    """Draw the faults of `ADDED`, and leave the seed's other draws alone."""
+    more: Mapping[str, Choices] = {
+        # A server that is killed before it has mended its snapshot does not start again.
+        "damage_snapshot": {"target": fragile},
+        "slow_apply": {"for_ms": (900, duration_ms // 2, 0)},
+    }
+    for name, families in ADDED.items():
+        rng = random.Random(f"{name} {seed}")  # noqa: S311  it has to be repeatable
+        if fragile and kinds in families and rng.random() < ADDED_SHARE:
+            for _ in range(rng.choice((1, 2))):
+                at_ms = rng.randrange(duration_ms * 3 // 4 + 1)
+                yield _draw_step(rng, name, at_ms, LASTS_MS, more[name])
+
+
+def _draw_faults(
+    rng: random.Random,
+    names: Sequence[str],
+    kinds: str,
+    duration_ms: int,
+    lengths: int,
+    *,
+    fragile: Sequence[str],
+) -> Iterator[Step]:
     lasting = (*_DAMAGE.split("|"), "wipe", "remove")
 
     def is_possible(name: str) -> bool:
