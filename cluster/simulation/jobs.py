@@ -142,7 +142,8 @@ class SimulatedJobs(Jobs):
         elif isinstance(step, ops.RestoreState):
             await self._restore(asked, op)
         elif isinstance(step, ops.ForceCollection):
-            asking = ask_leader(asked.services, CollectNow(op), deadline_s=DEADLINE_S)
+            question = CollectNow("operator")  # not `op`: it may take several entries
+            asking = ask_leader(asked.services, question, deadline_s=DEADLINE_S)
             await self._sender.ask_once(op, asked, asking)
         elif isinstance(step, ops.RotateKey):
             await self._sender.rotate_key(asked, is_full=step.is_full)
