@@ -39,7 +39,8 @@ PASSES_PER_PLAN: Final = 3
 """A pass takes the steps of this part of a rule's nodes, and then other rules have their
 turn. With a fixed number of steps, judging the nodes again and again would be quadratic."""
 BUSY_REST_SHARE: Final = 5
-"""The pause after a pass that wrote, as a multiple of the time that it took to judge."""
+"""The pause after steps of a rule with many nodes, as a multiple of the time to judge them.
+Reports that arrive one by one gather meanwhile."""
 REST_S_MIN: Final = 0.05
 REST_S_MAX: Final = 0.25
 REST_SHARE: Final = 20
@@ -223,7 +224,7 @@ class RuleKeeper(LeaderService):
                 done.drains.append(step_command(view, rule, one, now_ns, b""))
             elif one.step and len(steps) < steps_max:
                 steps.append(step_command(view, rule, one, now_ns, term.ids.new_seed()))
-        if steps:
+        if steps and len(plan.findings) > STEPS_AT_ONCE_MAX:
             done.judging_s += term.clock.monotonic_s() - began_s
         for start in range(0, len(steps), STEPS_AT_ONCE_MAX):
             batch = steps[start : start + STEPS_AT_ONCE_MAX]
