@@ -1,7 +1,6 @@
-"""Part `rules`: what node rules cost servers at rest, and how soon they close a node."""
+"""Part `rules`: what closing many nodes costs, what rules cost at rest, and how soon they act."""
 
 import json
-import re
 import time
 from statistics import median
 from typing import Final
@@ -31,9 +30,66 @@ SETTLE_S: Final = 10.0
 REST_S: Final = 120.0
 QUICK_REST_S: Final = 10.0
 FILTER: Final = 'Meta.owner == "platform" and Name matches "^worker-"'
+CLOSED_COUNTS: Final = (100, 1000)
+QUICK_CLOSED_COUNTS: Final = (20, 200)
+CLOSINGS: Final = {
+    "hold": {},
+    "filter": {"Filter": FILTER},
+    "drain": {"Action": "drain"},
+}
+"""What each measured rule has beside its condition and its budget."""
+CLOSING_S_MAX: Final = 150.0
+LOOK_S: Final = 0.2
 
 
 def measure_rules(report: Report, *, is_quick: bool) -> None:
+    counts = QUICK_CLOSED_COUNTS if is_quick else CLOSED_COUNTS
+    few, many = map(_closing_costs_s, counts)
+    for name in few:
+        for count, cpu_s in zip(counts, (few[name], many[name]), strict=True):
+            text = f"{name}, {count:,} nodes: processor time"
+            report.add(f"rules_{name}_{count}", text, cpu_s, "s")
+        if few[name]:
+            growth = many[name] / few[name]
+            report.add(f"rules_{name}_growth", f"{name}: growth", growth, "")
+    _measure_rest(report, is_quick=is_quick)
+
+
+def _closing_costs_s(count: int) -> dict[str, float]:
+    """Return the servers' processor time for closing two in five nodes, and for the release."""
+    path, costs_s = "/v1/node-rule/many", {}
+    rule = {"Budget": {"Percent": 45}, "Relapses": {"Count": 100}}
+    with laid_out_cluster(SERVERS) as cluster:
+        cluster.start()
+        joining = LoadPlan(registrations(range(count * 5 // 2), BATCH_NODES))
+        assert not cluster.load(joining).failed, "a registration failed"
+        ill = [
+            put(f"{node_path(n)}/condition/disk", Healthy=False) for n in range(count)
+        ]
+        assert not cluster.load(LoadPlan(ill, CLIENTS)).failed, "a report failed"
+        for name, fields in CLOSINGS.items():
+            closing = put(path, Condition="disk", **rule, **fields)
+            step_count = 2 * count if "Action" in fields else count
+            costs_s[name] = _cost_s(cluster, closing, step_count)
+            opening = put(path, Condition="memory", **rule)
+            costs_s.setdefault("release", _cost_s(cluster, opening, count))
+    return costs_s
+
+
+def _cost_s(cluster: BenchCluster, request: Request, step_count: int) -> float:
+    """Return the processor time until a request's steps are written, and the log stands still."""
+    index, before_s = _applied_index(cluster), cluster.cpu_s()
+    end_index, end_s = index + step_count, time.monotonic() + CLOSING_S_MAX
+    cluster.send(request)
+    while time.monotonic() < end_s:
+        spent_s, known = cluster.cpu_s() - before_s, index
+        time.sleep(LOOK_S)
+        if (index := _applied_index(cluster)) == known > end_index:
+            return spent_s
+    raise TimeoutError(f"the rule has not taken {step_count} steps")
+
+
+def _measure_rest(report: Report, *, is_quick: bool) -> None:
     """Let two clusters with the same conditions rest side by side; one has the rules."""
     node_count, rest_s = (QUICK_NODES, QUICK_REST_S) if is_quick else (NODES, REST_S)
     title = f"{node_count:,} nodes, {RULES} rules"
@@ -96,8 +152,5 @@ def _seconds_to_hold(cluster: BenchCluster, number: int) -> float:
 
 
 def _applied_index(cluster: BenchCluster) -> int:
-    text = cluster.get("/v1/metrics?format=prometheus").decode()
-    (index,) = re.findall(
-        r"^nodestate_replication_applied_index (\d+)$", text, re.MULTILINE
-    )
+    index = json.loads(cluster.get("/v1/agent/self"))["stats"]["raft"]["applied_index"]
     return int(index)

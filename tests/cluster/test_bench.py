@@ -352,9 +352,11 @@ def test_the_history_is_measured(measure):
 @pytest.mark.slow
 def test_rules_are_measured(measure):
     tiny = {"QUICK_NODES": 10, "RULES": 2, "HOLDS_PER_RULE": 1, "FOR_S": 0.01}
+    tiny |= {"QUICK_CLOSED_COUNTS": (2, 4), "LOOK_S": 0.02}
 
     found = measure("rules", rules, SERVERS=1, SETTLE_S=0, QUICK_REST_S=0.05, **tiny)
 
+    assert found.keys() >= {f"rules_{n}_4" for n in (*rules.CLOSINGS, "release")}
     assert found["rules_hold_longest"] >= found["rules_hold_median"]
     assert found.keys() >= {f"rules_rest_{n}" for n in ("with", "without", "entries")}
 
