@@ -142,7 +142,7 @@ class SimulatedJobs(Jobs):
         elif isinstance(step, ops.RestoreState):
             await self._restore(asked, op)
         elif isinstance(step, ops.ForceCollection):
-            question = CollectNow("operator")  # not `op`: it may take several entries
+            question = CollectNow("admin")  # not `op`: it may take several entries
             asking = ask_leader(asked.services, question, deadline_s=DEADLINE_S)
             await self._sender.ask_once(op, asked, asking)
         elif isinstance(step, ops.RotateKey):
