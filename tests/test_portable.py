@@ -15,6 +15,7 @@ import pytest
 from nodestate import portable
 from nodestate.portable import started_pool
 from tests.real_server import running_server
+from tests.waiting import WORK_DEADLINE_S
 
 LINUX_ONLY = {
     "errno": "EBADFD ECOMM EREMOTEIO ENONET ERESTART",
@@ -182,4 +183,4 @@ sys.exit(server.run(sources.dev_config(0, sys.argv[1])))
 def test_a_server_starts_no_thread_to_stop(tmp_path):
     command = [sys.executable, "-c", WITHOUT_NEW_THREADS, tmp_path]
 
-    subprocess.run(command, check=True, timeout=60)
+    subprocess.run(command, check=True, timeout=WORK_DEADLINE_S)

@@ -16,6 +16,7 @@ from nodestate.api.routes import ROUTES
 from nodestate.secret import new_cluster_key
 from tests.build import node_body
 from tests.real_server import Answer, RealServer
+from tests.waiting import WORK_DEADLINE_S
 
 pytestmark = pytest.mark.slow
 
@@ -314,7 +315,7 @@ def command(*words):
         capture_output=True,
         text=True,
         check=False,
-        timeout=60,
+        timeout=WORK_DEADLINE_S,
     )
     assert ran.returncode == 0, ran.stderr
     return ran.stdout + ran.stderr

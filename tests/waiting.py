@@ -7,6 +7,8 @@ import time
 from nodestate.errors import NodestateError
 
 DEADLINE_S = 120
+WORK_DEADLINE_S = 900
+"""For a process that computes for seconds: a busy machine makes minutes of those."""
 PAUSE_S = 0.02
 
 

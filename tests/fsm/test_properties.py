@@ -26,6 +26,7 @@ from tests.fsm.replay import digests
 from tests.fsm.saving import load, pieces_of, restoring, set_offset
 from tests.steps import finish
 from tests.strategies import NOW_NS, registrations, sequences
+from tests.waiting import WORK_DEADLINE_S
 
 pytestmark = pytest.mark.slow
 
@@ -166,7 +167,7 @@ def replayed(path, *, hash_seed):
         env={**os.environ, "PYTHONHASHSEED": str(hash_seed)},
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=WORK_DEADLINE_S,
         check=True,
     )
     return result.stdout.split("\n")

@@ -16,6 +16,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests.replication.faults import FAULTS, SCHEDULES, STOCK
+from tests.waiting import WORK_DEADLINE_S
 
 ROOT = Path(__file__).parents[2]
 FOLDER = Path(__file__).parent
@@ -156,7 +157,7 @@ def stock_facts():
         cwd=ROOT,
         capture_output=True,
         check=True,
-        timeout=60,
+        timeout=WORK_DEADLINE_S,
     )
     return json.loads(played.stdout)
 

@@ -37,6 +37,7 @@ from cluster.simulation.storm import play
 from cluster.workload.operations import Workload
 from nodestate.model.versions import LATEST_VERSION
 from tests import sweeps
+from tests.waiting import WORK_DEADLINE_S
 
 SCENARIO_FILES = Path(__file__).parent / "scenarios"
 PRINT_TRACE = """
@@ -117,7 +118,7 @@ def test_nothing_hangs_on_the_order_of_hashes():
                 env=environment,
                 capture_output=True,
                 check=True,
-                timeout=60,
+                timeout=WORK_DEADLINE_S,
             ).stdout
         )
 
