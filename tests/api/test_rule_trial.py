@@ -296,3 +296,15 @@ async def test_without_a_history_there_is_no_trial(make_api):
     api = await make_api(history_enabled=False)
 
     assert (await api.put(f"{PATH}/test", {"Condition": "disk"})).status == 501
+
+
+async def test_a_dead_node_would_have_been_closed_only_for_a_repair(api):
+    await add_nodes(api, 3)
+    keys = (node_key(uuid(1)),)
+    api.replica.apply(MissHeartbeats(at_ns=api.clock.now_ns(), keys=keys, seed=SEED))
+    await live_through(api, (1, False), None)
+
+    repairing = await trial_of(api, Dispatch={"JobID": "repair"})
+
+    assert [one["Description"] for one in repairing["Closings"]] == [""]
+    assert (await trial_of(api))["ClosingCount"] == 0

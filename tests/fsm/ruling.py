@@ -33,12 +33,12 @@ def put_rule(name="disk", **fields):
 class Ruled(Log):
     """Nodes 1 to `count`, in the racks `r0` and `r1` by turns."""
 
-    def __init__(self, count=10):
+    def __init__(self, count=10, version=LATEST_VERSION):
         nodes = (
             registration(key(number), meta={"rack": f"r{number % 2}"})
             for number in range(1, count + 1)
         )
-        raised = RaiseVersion(at_ns=START_NS, version=LATEST_VERSION)
+        raised = RaiseVersion(at_ns=START_NS, version=version)
         super().__init__(raised, register(*nodes))
         self.now_ns = START_NS
         self.left_out = set()

@@ -11,8 +11,9 @@ from nodestate.model.command import (
 )
 from nodestate.model.node import compute_class
 from nodestate.model.node_rule import Budget, Standing, Step
+from nodestate.model.versions import CONDITIONS_VERSION
 from tests.build import key
-from tests.fsm.entries import SEED, START_NS, purge, register, registration
+from tests.fsm.entries import SEED, START_NS, miss, purge, register, registration
 from tests.fsm.ruling import Ruled, put_rule
 
 
@@ -182,3 +183,19 @@ def test_the_same_rule_again_changes_nothing_and_resumes_nothing():
     log.refuse(replace(put_rule(for_=1), cas_index=0))
     log.accept(put_rule(for_=1))
     assert log.state.node_rules["disk"].standing == "suspended"
+
+
+@pytest.mark.parametrize(
+    "budget", [Budget(percent=20), Budget(percent=40, per="Meta.rack")]
+)
+def test_an_older_state_counts_and_closes_nodes_that_are_down(budget):
+    log = Ruled(version=CONDITIONS_VERSION)
+    log.accept(put_rule(budget=budget))
+    commands = closings(log, 1, 3, 5)
+    log.accept(miss(*map(key, (1, 7, 9))))
+
+    for command in commands:
+        log.apply(command)
+
+    assert log.closed() == [1, 3]
+    assert {(one.per, one.group) for one in log.state.rule_cases.values()} == {("", "")}
