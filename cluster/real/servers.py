@@ -47,9 +47,8 @@ class Member:
         """How many active faults allow the server to be down."""
         self.excused_until_s = 0.0
         self.shadow = directory / f"{files.name}.shadow"
-        self._directory = (
-            directory.absolute()
-        )  # the server has another working directory
+        # The server has another working directory.
+        self._directory = directory.absolute()
         self._order_file = OrderFile(directory / f"{files.name}.orders")
         self.orders = Orders()
         self.life = 1

@@ -194,7 +194,7 @@ SCENARIOS: Final = {
 SCENARIOS[HEALTH_LOCKS] = SCENARIOS[HEALTH]
 ADDED: Final = {
     "damage_snapshot": ("all", "disks", "members"),
-    "slow_apply": ("all", "hangs", WORK, HEALTH, VARIABLES, LOCKS),
+    "slow_apply": ("all", "hangs", WORK, HEALTH, VARIABLES, LOCKS, HEALTH_LOCKS),
 }
 """Kinds that are added to a share of the seeds of these families, whatever else was drawn."""
 ADDED_SHARE: Final = 0.25
