@@ -1,16 +1,19 @@
-"""Begins the drains of node rules, one at a time, each once a preview has found room.
+"""Begins the drains of node rules, each once a preview has found room.
 
 It is a service of its own, so that a slow preview delays no hold.
 """
 
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass
+from itertools import groupby
 from typing import Final
 
 from msgspec.structs import replace
 from typing_extensions import override
 
 from nodestate.clock import Backoff, in_slices
+from nodestate.fsm.cases import is_held
 from nodestate.fsm.node_rules import strategy_of
 from nodestate.fsm.state import ALLOCATIONS, JOBS, NODES, SETTINGS, State
 from nodestate.leader.term import LeaderService, LeaderTerm
@@ -19,7 +22,7 @@ from nodestate.model.node_id import hyphenated
 from nodestate.model.node_rule import Step, case_key
 from nodestate.model.outcome import Accepted
 from nodestate.planning.fleet import is_ready
-from nodestate.planning.room import find_room
+from nodestate.planning.room import Room, find_room
 from nodestate.watch import WatchKey, table_key
 
 RETRY_S_MIN: Final = 1.0
@@ -51,7 +54,6 @@ class RuleDrains(LeaderService):
     def __init__(self, term: LeaderTerm) -> None:
         super().__init__(term)
         self._wanted: dict[str, _Wanted] = {}
-        self._preview_s = 0.0
 
     def want(self, commands: Iterable[TakeRuleStep]) -> None:
         """Replace the drains that are due; one that was due before keeps its back-off."""
@@ -88,34 +90,77 @@ class RuleDrains(LeaderService):
             with self._term.watch.waiter() as self._waiter:  # no write ends a back-off
                 await self.rest(due_s - began_s)
             return 0.0
-        for due_s, key in candidates:
-            if due_s > began_s or key not in self._wanted:
-                continue
-            subject, self._preview_s = (State.rule_cases.name, key), 0.0
-            with self._guard.around(subject):
-                if not await self._try(key, self._wanted[key]):
-                    return None
-                self._guard.release(subject)
-            await clock.sleep(REST_SHARE * self._preview_s)
+        due = self._still_due(key for due_s, key in candidates if due_s <= began_s)
+        cases = self._term.view.state().rule_cases
+        # A node that had no room last time would only spoil the preview of others.
+        batches = groupby(
+            due, lambda key: key if cases[key].postponed else cases[key].rule
+        )
+        for keys in [list(keys) for _, keys in batches]:
+            if not await self._try(keys):
+                return None
         return 0.0
 
-    async def _try(self, key: str, wanted: _Wanted) -> bool:
-        """Drain, or write down why not; say whether the outcome is known."""
-        term, command = self._term, wanted.command
-        state, index = term.view.state(), term.view.applied_index()
-        rule, case = state.node_rules.get(command.rule), state.rule_cases.get(key)
-        if rule is None or case is None or case.is_drained or not case.is_closed:
-            del self._wanted[key]
+    def _still_due(self, keys: Iterable[str]) -> dict[str, _Wanted]:
+        """Return the drains among these that have not begun, and forget the others."""
+        state, due = self._term.view.state(), {}
+        for key in keys:
+            case = state.rule_cases.get(key)
+            if case is None or case.is_drained or not is_held(state, case):
+                self._wanted.pop(key, None)
+            elif key in self._wanted:
+                due[key] = self._wanted[key]
+        return due
+
+    async def _try(self, keys: list[str]) -> bool:
+        """Drain nodes of one rule, or write down why not; say whether all outcomes are known.
+
+        One preview serves all of the nodes if their work fits. Otherwise each half is tried:
+        a preview for each node would be quadratic, since it plays all drains under way.
+        """
+        if not (due := self._still_due(keys)):
             return True
+        keys, clock, room = list(due), self._term.clock, None
+        began_s, room_index = clock.monotonic_s(), _room_index(self._term.view.state())
+        # The halves of a batch that raises lead to the case that is to blame.
+        alone = self._guard.around((State.rule_cases.name, keys[0]))
+        with alone if len(keys) == 1 else suppress(Exception):
+            room = await self._preview([one.command for one in due.values()])
+        rest_s = REST_SHARE * (clock.monotonic_s() - began_s)
+        if len(keys) > 1 and (room is None or room.lack):
+            await clock.sleep(rest_s)
+            half = len(keys) // 2
+            return await self._try(keys[:half]) and await self._try(keys[half:])
+        if room is None:
+            return True
+        for key, wanted in due.items():
+            subject = State.rule_cases.name, key
+            with self._guard.around(subject):
+                if not await self._take_step(key, wanted.command, room):
+                    return False
+                wanted.tried_index = room_index
+                wanted.backoff.next_pause_s(clock.monotonic_s())
+                self._guard.release(subject)
+        await clock.sleep(rest_s)
+        return True
+
+    async def _preview(self, commands: list[TakeRuleStep]) -> Room:
+        view, clock = self._term.view, self._term.clock
+        strategy = strategy_of(view.state().node_rules[commands[0].rule])
+        keys = [one.key for one in commands]
         # By the wall clock, since the drainer compares the drain's deadline with that.
-        room_index, now_ns = _room_index(state), term.clock.now_ns()
-        work = find_room(state, index, now_ns, command.key, strategy_of(rule))
-        began_s = term.clock.monotonic_s()
-        room = await in_slices(work, term.clock)
-        self._preview_s = term.clock.monotonic_s() - began_s
+        work = find_room(
+            view.state(), view.applied_index(), clock.now_ns(), keys, strategy
+        )
+        return await in_slices(work, clock)
+
+    async def _take_step(self, key: str, command: TakeRuleStep, room: Room) -> bool:
+        """Propose what the preview has found; say whether the outcome is known."""
+        term = self._term
+        case = term.view.state().rule_cases.get(key)
         targets = map(term.view.state().node, room.targets)
         is_stale = not all(one is not None and is_ready(one) for one in targets)
-        if not is_stale and (not room.lack or room.lack != case.postponed):
+        if case and not is_stale and (not room.lack or room.lack != case.postponed):
             command = replace(
                 command,
                 at_ns=term.clock.now_ns(),
@@ -129,12 +174,10 @@ class RuleDrains(LeaderService):
             if isinstance(outcome, Accepted):
                 self._logger.info(
                     "step of node rule taken",
-                    rule=rule.name,
+                    rule=command.rule,
                     step=command.step.value,
                     node_id=hyphenated(command.key),
                 )
-        wanted.tried_index = room_index
-        wanted.backoff.next_pause_s(term.clock.monotonic_s())
         return True
 
 

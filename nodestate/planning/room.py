@@ -1,5 +1,6 @@
-"""Whether a node can be drained now, without leaving any work with no place to run."""
+"""Whether nodes can be drained now, without leaving any work with no place to run."""
 
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from nodestate.fsm.state import State
@@ -21,28 +22,34 @@ class Room(NamedTuple):
 
 
 def find_room(
-    state: State, index: int, now_ns: int, key: NodeKey, strategy: DrainStrategy
+    state: State,
+    index: int,
+    now_ns: int,
+    keys: Sequence[NodeKey],
+    strategy: DrainStrategy,
 ) -> Steps[Room]:
-    """Rehearse a drain beside those under way; the state may change after the first step.
+    """Rehearse drains beside those under way; the state may change after the first step.
 
-    The new drain may be quicker than an earlier one, and take the room that was found for
+    A new drain may be quicker than an earlier one, and take the room that was found for
     that. So the earlier drains must fare no worse than they would alone.
     """
     if all(
         one.is_terminal or one.job_type.runs_on_every_node
+        for key in keys
         for one in state.allocations_on(key)
     ):
         return Room()
-    copy = private_copy(state)
-    others = sorted(one for one in copy.draining_keys if one != key)
+    copy, asked = private_copy(state), set(keys)
+    others = sorted(one for one in copy.draining_keys if one not in asked)
     yield
     rehearsal = Rehearsal(private_copy(copy) if others else copy, index, now_ns)
-    yield from rehearsal.ask_about([*others, key])
-    prospects, is_complete = yield from rehearsal.preview(strategy, WORK_MAX, [key])
+    yield from rehearsal.ask_about([*others, *keys])
+    prospects, is_complete = yield from rehearsal.preview(strategy, WORK_MAX, keys)
     if not is_complete:
         return Room(GIVEN_UP)
     homeless = [one for one in prospects if one.fate is Fate.NO_ROOM]
-    if failures := [one.failure for one in homeless if one.allocation.node_key == key]:
+    failures = [one.failure for one in homeless if one.allocation.node_key in asked]
+    if failures:
         is_ruled_out = any(one and one.is_ruled_out for one in failures)
         start = "no node fits" if is_ruled_out else "no room for"
         return Room(f"{start} {len(failures)} of its allocations")

@@ -546,6 +546,38 @@ async def test_two_nodes_do_not_count_on_the_same_room(fleet, name):
     assert (len(fleet.drained()), fleet.state.blocked_evaluations()) == (1, [])
 
 
+@pytest.mark.parametrize("free_count", [0, 1, 3, 5])
+async def test_as_many_nodes_are_drained_at_once_as_have_room(
+    fleet, previews, free_count
+):
+    fleet.start(5 + free_count, **DRAINING)
+    await fleet.run_on(range(5), service("web", 5))
+
+    fleet.tell(*range(5))
+    await fleet.work(12)
+
+    assert (len(fleet.drained()), fleet.state.blocked_evaluations()) == (free_count, [])
+    assert [phase for phase, _ in fleet.findings()].count(
+        "needs_room"
+    ) == 5 - free_count
+    assert (len(previews) == 1) is (free_count == 5)
+    assert sum(len(keys) > 1 for keys in previews) <= 4
+
+
+async def test_a_node_whose_preview_raises_bars_no_other(fleet, monkeypatch):
+    def find_room(*args, real=rule_drains.find_room):
+        assert fleet.key(1) not in args[3]
+        return real(*args)
+
+    monkeypatch.setattr(rule_drains, "find_room", find_room)
+    fleet.start(**DRAINING)
+
+    fleet.tell(0, 1, 2, 3)
+    await fleet.step(1)
+
+    assert fleet.drained() == [0, 2, 3]
+
+
 async def test_a_slow_drain_keeps_the_room_that_it_needs_later(fleet):
     fleet.start(3, **DRAINING)
     await fleet.run_on([0], service("slow", 3, cpu=300))

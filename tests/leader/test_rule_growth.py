@@ -7,7 +7,7 @@ import pytest
 from nodestate.config.settings import ServerConfig
 from nodestate.model.command import SetOverallBudget
 from nodestate.model.node_rule import Action, Budget
-from tests.leader.test_node_rules import DAY_S, Fleet
+from tests.leader.test_node_rules import DAY_S, Fleet, service
 from tests.leader.worlds import World, started
 
 GROWTH_MAX = 13
@@ -38,6 +38,28 @@ async def call_counts(count, rule):
     task.cancel()
     await fleet.step(1)
     return counts
+
+
+async def calls_to_drain_work(count):
+    world = World(config=ServerConfig(heartbeat_grace_s=DAY_S))
+    _, task = await started(world)
+    fleet = Fleet(world)
+    fleet.start(count * 5 // 2, **RULES["drain"])
+    for first in range(0, count, 2):
+        await fleet.run_on([first, first + 1], service(f"web-{first}", 2))
+    fleet.tell(*range(count))
+    with cProfile.Profile() as profile:
+        await fleet.step(3)
+    assert len(fleet.drained()) == count
+    task.cancel()
+    await fleet.step(1)
+    return sum(one.callcount for one in profile.getstats())
+
+
+async def test_drains_of_nodes_with_work_grow_with_that_work():
+    _, few, many = [await calls_to_drain_work(count) for count in (2, 6, 60)]
+
+    assert many / few < 15
 
 
 @pytest.mark.parametrize("name", RULES)

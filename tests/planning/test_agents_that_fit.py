@@ -289,6 +289,8 @@ def test_a_rule_speaks_of_room_only_if_a_node_lacks_room(others, lack):
     cluster = run(job(of_task=TEMPLATE), *nodes(NOMAD, OWN), *others)
     state, key = cluster.state, cluster.key(1)
 
-    room = finish(find_room(state, cluster.index, cluster.now_ns, key, DrainStrategy()))
+    room = finish(
+        find_room(state, cluster.index, cluster.now_ns, [key], DrainStrategy())
+    )
 
     assert room.lack.startswith(lack)
