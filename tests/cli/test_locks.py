@@ -144,7 +144,7 @@ WORKER = """
 import os, signal, sys
 if sys.argv[1]:
     getattr(os, sys.argv[1])()
-signal.alarm(60)
+signal.alarm(600)  # later than any wait, or a worker that nobody kills would pass
 numbers = {signal.SIGHUP, signal.SIGINT, signal.SIGTERM, signal.SIGUSR1}
 signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
 print(os.getpid(), os.getppid(), "ready", flush=True)
