@@ -153,3 +153,23 @@ async def test_links_of_tokens_and_roles_are_counted_first(acl_api, path, key, l
 
     assert f"{MANY} {key.lower()}, at most 256 are allowed" in answer.text
     assert steps < MANY
+
+
+@pytest.mark.parametrize(("count", "status"), [(256, 200), (257, 400)])
+async def test_a_role_may_have_as_many_links_as_the_limit(acl_api, count, status):
+    acls = await bootstrapped(acl_api)
+    policy = {"Name": "a", "Rules": 'node { policy = "read" }'}
+    await acls.ask("PUT", "/v1/acl/policy/a", policy)
+
+    role = {"Name": "r", "Policies": BLOCKS[:count]}
+
+    assert (await acls.ask("PUT", "/v1/acl/role", role)).status == status
+
+
+@pytest.mark.parametrize(("depth", "status"), [(63, 200), (64, 400)])
+async def test_a_list_of_texts_counts_as_a_level_of_nesting(api, depth, status):
+    nested = json.loads("[" * depth + '"a"' + "]" * depth)
+
+    answer = await api.put("/v1/validate/job", {"Job": job_body(Unknown=nested)})
+
+    assert answer.status == status

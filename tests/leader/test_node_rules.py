@@ -564,6 +564,29 @@ async def test_as_many_nodes_are_drained_at_once_as_have_room(
     assert sum(len(keys) > 1 for keys in previews) <= 4
 
 
+@pytest.mark.parametrize("busy", [0, 1])
+async def test_an_empty_node_in_a_shared_preview_hides_no_lack_of_room(fleet, busy):
+    fleet.start(2, **DRAINING)
+    await fleet.run_on([busy], service("web"))
+
+    fleet.tell(0, 1)
+    await fleet.work(3)
+
+    assert fleet.drained() == [1 - busy]
+
+
+async def test_two_rules_share_no_preview(fleet, previews):
+    """Each rule has its own deadline for drains."""
+    fleet.start(**DRAINING)
+    fleet.rule("memory", condition="memory", **DRAINING)
+
+    fleet.tell(0, 1)
+    fleet.tell(2, name="memory")
+    await fleet.step(1)
+
+    assert (fleet.drained(), sorted(map(len, previews))) == ([0, 1, 2], [1, 2])
+
+
 async def test_a_node_whose_preview_raises_bars_no_other(fleet, monkeypatch):
     def find_room(*args, real=rule_drains.find_room):
         assert fleet.key(1) not in args[3]

@@ -13,7 +13,7 @@ from cluster.checkers.locks import (
     check_locks,
 )
 from cluster.commands.run import play_seeds
-from cluster.scenarios.generator import LOCKS
+from cluster.scenarios.generator import HEALTH_LOCKS, LOCKS
 from tests import sweeps
 
 
@@ -39,6 +39,13 @@ def test_a_lock_has_one_holder_at_a_time():
         "fault jump_clock",
     ):
         assert counts[what] > 0, what
+
+
+@pytest.mark.sweep
+def test_locks_and_node_rules_keep_their_promises_together():
+    (verdict,) = play_seeds([1], 3, kinds=HEALTH_LOCKS)
+
+    assert not verdict.violations
 
 
 def tenure(number, sent_ns, **fields):
