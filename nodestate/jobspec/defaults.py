@@ -309,7 +309,7 @@ def _fill_task(task: Sent, group_restart: Any) -> None:
     if isinstance(task.get("Lifecycle"), dict) and not task["Lifecycle"].get("Hook"):
         del task["Lifecycle"]
     if isinstance(task.get("Resources"), dict) and task["Resources"].get("Cores"):
-        # Cores are not reserved: on a simulated node the task takes the default CPU.
+        # On a node whose cores cannot be counted, the task takes the default CPU.
         task["Resources"]["CPU"] = task["Resources"].get("CPU") or RESOURCES.cpu
     task["Resources"] = _filled(task.get("Resources"), RESOURCES)
     task["LogConfig"] = _filled(task.get("LogConfig"), LOG_CONFIG)

@@ -162,7 +162,12 @@ async def _delete(session: Session, client: Client, name: str) -> None:
     json=True,
     flags=[
         Flag("nodes", "<count>", "close at most so many; 0 for no limit", kind=int),
-        Flag("percent", "<share>", "at most this share of all nodes", kind=int),
+        Flag(
+            "percent",
+            "<share>",
+            "at most this share of the nodes that are alive or held",
+            kind=int,
+        ),
     ],
     failing="Error setting the budget",
 )
