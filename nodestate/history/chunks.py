@@ -152,12 +152,14 @@ def key_hashes(keys: Sequence[Any]) -> Iterator[int]:
 class Part(NamedTuple):
     """The changes of one table, in order.
 
-    `before` gives the record before a change; for a node in the file, a `Patch`.
+    `before` gives the record before a change; for a node in the file, a `Patch`. Nodes in
+    memory have `afters`, so that they are told as their patches will be, also before a restore.
     """
 
     keys: Sequence[Any]
     columns: Callable[[], Columns]
     before: Callable[[int], Any]
+    afters: Sequence[Any] = ()
 
 
 class Batch:
@@ -276,7 +278,10 @@ def _part(
     images = without_secrets(befores) if kind.has_secrets else befores
     if kind.table is None:
         images = [*zip(befores, afters, strict=True)]
-    return _Held(Part(keys, lambda: columns, images.__getitem__), images, afters)
+    part = Part(
+        keys, lambda: columns, images.__getitem__, afters if kind.is_patched else ()
+    )
+    return _Held(part, images, afters)
 
 
 def _decompress(compressed: bytes) -> bytes:

@@ -629,10 +629,13 @@ class Timeline:
 
     async def _is_renewal(self, entry: Entry, found: _Found) -> bool:
         """Say whether a change only prolongs life times; pages would show little else."""
-        before = found.chunk.part(found.subject.table).before(found.first)
+        part = found.chunk.part(found.subject.table)
+        before = part.before(found.first)
         if type(before) is Patch:
             return before.untils is not None
-        after = await self._after(found.subject, entry.index)  # still in memory
+        if part.afters:
+            return renewed_untils(before, part.afters[found.last]) is not None
+        after = await self._after(found.subject, entry.index)
         return after is not _LOST and renewed_untils(before, after) is not None
 
     def _is_too_old(self, subject: Subject, index: int) -> bool:
@@ -669,6 +672,8 @@ class Timeline:
             before, after = compared(
                 [part.before(at) for at in own if part.keys[at] == subject.key]
             )
+        elif part.afters and before is not None:
+            after = part.afters[found.last]
         else:
             after = await self._after(subject, entry.index)
             if self.is_hidden(subject.table, before, entry.index):

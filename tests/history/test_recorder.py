@@ -21,7 +21,7 @@ from nodestate.model.command import Rekeyed, RekeyVariables, RotateRootKey
 from nodestate.model.secrets import holds_secrets
 from tests.build import key
 from tests.fakes import FakeClock, settle
-from tests.fsm.entries import START_NS, eligibility, register, registration
+from tests.fsm.entries import START_NS, drain, eligibility, register, registration
 from tests.fsm.pooling import put_variable, raise_version
 from tests.fsm.saving import restoring
 from tests.fsm.states import full_state
@@ -90,6 +90,15 @@ async def test_the_entry_that_formed_the_cluster_is_no_beginning(start, covered)
     page = await kept.page()
     assert (page.gaps, page.begins.index) == ((), covered)
     await kept.check_from(covered + 1)
+
+
+async def test_a_nodes_change_before_a_restore_is_told_from_memory_as_from_disk(kept):
+    kept.apply(register(), drain(), *restoring(State()))
+
+    in_memory = (await kept.page()).entries
+    await kept.history.save(kept.index)
+
+    assert in_memory == (await kept.page()).entries
 
 
 async def test_a_restore_is_told_and_ends_time_travel(kept):
