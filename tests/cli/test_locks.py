@@ -313,9 +313,9 @@ async def test_the_guard_kills_a_worker_whose_shell_has_ended(api, script, place
         ),
     )
     await script.until_ready()
-    for number in (signal.SIGTERM, signal.SIGHUP):
-        process.send_signal(number)
-        await appears(script.out, number.name)
+    for count in (1, 2):  # no SIGHUP: under nohup it stays ignored
+        process.terminate()
+        await appears(script.out, "SIGTERM\n" * count)
     assert api.replica.state().leases
 
     process.kill()

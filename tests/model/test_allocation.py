@@ -7,6 +7,7 @@ from nodestate.model.allocation import (
     AllocatedShared,
     AllocatedTask,
     Allocation,
+    AllocMetric,
     RescheduleEvent,
     RescheduleTracker,
     all_networks,
@@ -130,3 +131,9 @@ def after(*times):
 )
 def test_attempts_count_within_the_interval(policy, allocation, expected):
     assert has_attempts_left(policy, allocation, NOW_NS) is expected
+
+
+def test_room_would_help_unless_every_node_was_filtered():
+    assert AllocMetric(nodes_filtered=1).is_ruled_out
+    assert not AllocMetric(nodes_filtered=1, nodes_exhausted=1).is_ruled_out
+    assert not AllocMetric().is_ruled_out
