@@ -4,7 +4,6 @@ It is a service of its own, so that a slow preview delays no hold.
 """
 
 from collections.abc import Iterable
-from contextlib import suppress
 from dataclasses import dataclass
 from itertools import groupby
 from typing import Final
@@ -122,10 +121,11 @@ class RuleDrains(LeaderService):
             return True
         keys, clock, room = list(due), self._term.clock, None
         began_s, room_index = clock.monotonic_s(), _room_index(self._term.view.state())
-        # The halves of a batch that raises lead to the case that is to blame.
-        alone = self._guard.around((State.rule_cases.name, keys[0]))
-        with alone if len(keys) == 1 else suppress(Exception):
+        try:
             room = await self._preview([one.command for one in due.values()])
+        except Exception as error:  # noqa: BLE001  the halves lead to the case to blame
+            if len(keys) == 1:
+                self._guard.blame((State.rule_cases.name, keys[0]), error)
         rest_s = REST_SHARE * (clock.monotonic_s() - began_s)
         if len(keys) > 1 and (room is None or room.lack):
             await clock.sleep(rest_s)
