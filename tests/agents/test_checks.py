@@ -6,12 +6,12 @@ from contextlib import asynccontextmanager, nullcontext
 import pytest
 from msgspec.structs import replace
 
-from nodestate.agents.host import checks
 from nodestate.agents.host.allocation import HostAllocation
-from nodestate.agents.host.checks import CHECKS_MAX, checks_of
 from nodestate.agents.host.directory import open_directory
-from nodestate.agents.host.drivers import Exit
-from nodestate.agents.host.probes import Finding, Probe
+from nodestate.agents.host.drivers.interface import Exit
+from nodestate.agents.host.health import checks
+from nodestate.agents.host.health.checks import CHECKS_MAX, checks_of
+from nodestate.agents.host.health.probes import Finding, Probe
 from nodestate.clock import SystemIdSource
 from nodestate.model.allocation import failure_text
 from tests.agents.assigned import SECOND, assigned

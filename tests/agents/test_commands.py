@@ -9,7 +9,7 @@ from base64 import b64decode
 import psutil
 import pytest
 
-from nodestate.agents.host.commands import run_command
+from nodestate.agents.host.drivers.commands import run_command
 from nodestate.errors import RpcError
 from tests.agents.hosts import take_pids
 from tests.local.running import is_alive

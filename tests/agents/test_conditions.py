@@ -8,9 +8,14 @@ import pytest
 from msgspec.structs import replace
 from structlog.testing import capture_logs
 
-from nodestate.agents.host import conditions
-from nodestate.agents.host.conditions import COMPARE_EVERY_S, SOURCE, Conditions
-from nodestate.agents.host.node_checks import HEALTHY, UNDECIDED, NodeCheck, Verdict
+from nodestate.agents.host.health import conditions
+from nodestate.agents.host.health.conditions import COMPARE_EVERY_S, SOURCE, Conditions
+from nodestate.agents.host.health.node_checks import (
+    HEALTHY,
+    UNDECIDED,
+    NodeCheck,
+    Verdict,
+)
 from nodestate.errors import ResponseError
 from nodestate.model.node import Condition, ConditionStatus
 from tests.fakes import FakeClock, SequentialIds

@@ -11,11 +11,15 @@ import pytest
 from structlog.testing import capture_logs
 
 from nodestate.agents import agent
-from nodestate.agents.host import docker, docker_run, ledger, service
+from nodestate.agents.host import ledger, service
 from nodestate.agents.host.directory import open_directory
-from nodestate.agents.host.docker_engine import host_of
-from nodestate.agents.host.docker_logs import ContainerLog
-from nodestate.agents.host.docker_plan import split_image
+from nodestate.agents.host.drivers.docker import (
+    container as docker_run,
+    driver as docker,
+)
+from nodestate.agents.host.drivers.docker.engine import host_of
+from nodestate.agents.host.drivers.docker.logs import ContainerLog
+from nodestate.agents.host.drivers.docker.plan import split_image
 from nodestate.agents.host.facts import DockerSpec, HostSpec
 from nodestate.agents.links import HttpLink
 from nodestate.clock import SystemClock

@@ -13,8 +13,9 @@ from itertools import count
 import pytest
 
 from nodestate.agents import agent
-from nodestate.agents.host import allocation, kept_process, ledger, service
+from nodestate.agents.host import allocation, ledger, service
 from nodestate.agents.host.directory import open_directory
+from nodestate.agents.host.drivers import kept_process
 from nodestate.agents.host.facts import HostSpec
 from nodestate.clock import SystemClock
 from nodestate.errors import RpcError

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from nodestate.agents.host import node_checks
-from nodestate.agents.host.node_checks import (
+from nodestate.agents.host.health import node_checks
+from nodestate.agents.host.health.node_checks import (
     HEALTHY,
     MIB,
     Reserve,

@@ -7,8 +7,8 @@ from contextlib import asynccontextmanager, suppress
 
 import pytest
 
-from nodestate.agents.host import probes
-from nodestate.agents.host.probes import (
+from nodestate.agents.host.health import probes
+from nodestate.agents.host.health.probes import (
     ANSWER_BYTES_MAX,
     OUTPUT_BYTES_MAX,
     REDIRECTS_MAX,

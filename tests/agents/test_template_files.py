@@ -7,9 +7,9 @@ import pytest
 from hypothesis import given, strategies as st
 
 from nodestate.agents.environment import escaped, interpolate
-from nodestate.agents.host import template_files
-from nodestate.agents.host.env_files import EnvFileError, parse_env_file
-from nodestate.agents.host.template_files import Access, TaskFile, TemplateFileError
+from nodestate.agents.host.templates import files as template_files
+from nodestate.agents.host.templates.env_files import EnvFileError, parse_env_file
+from nodestate.agents.host.templates.files import Access, TaskFile, TemplateFileError
 
 PLAIN = Access(0o644)
 

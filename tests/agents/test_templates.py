@@ -14,7 +14,11 @@ from structlog.testing import capture_logs
 
 from nodestate import templating
 from nodestate.agents import servers
-from nodestate.agents.host import template_files, template_reads, templates
+from nodestate.agents.host.templates import (
+    files as template_files,
+    reads as template_reads,
+    rendering as templates,
+)
 from nodestate.calls.keyring import DAMAGED, KEY_MISSING
 from nodestate.client.transport import Reply
 from nodestate.errors import ResponseError
@@ -256,7 +260,7 @@ async def test_a_script_ends_with_an_agent_that_is_killed(tmp_path):
     launch |= {"environment": {"PATH": os.environ["PATH"]}, "directory": str(tmp_path)}
     words = ["/bin/sh", "-c", "sleep 300 & echo $$ $! >pids; wait"]
     program = (
-        "import asyncio; from nodestate.agents.host.commands import run_script;"
+        "import asyncio; from nodestate.agents.host.drivers.commands import run_script;"
         f"asyncio.run(run_script({words}, {launch}))"
     )
     agent = await asyncio.create_subprocess_exec(sys.executable, "-c", program)

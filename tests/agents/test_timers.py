@@ -7,8 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from nodestate.agents.host import calls, template_reads
-from nodestate.agents.host.templates import _File
+from nodestate.agents.host import calls
+from nodestate.agents.host.templates import reads as template_reads
+from nodestate.agents.host.templates.rendering import _File
 from nodestate.agents.servers import Servers
 from nodestate.errors import ResponseError
 from nodestate.jobspec.blocks import Template, TemplateWait

@@ -12,7 +12,7 @@ import termios
 import pytest
 
 from cluster.bench.nomad import ENVIRONMENT, NOMAD
-from nodestate.agents.host.checks import check_id
+from nodestate.agents.host.health.checks import check_id
 from nodestate.jobspec.blocks import ServiceCheck
 from nodestate.testing import running_cluster
 from tests.rpc.box import Agent, nomad, open_agents_ports, play_in_box, watch_terminal

@@ -15,17 +15,17 @@ from typing_extensions import override
 from nodestate.agents import tasks
 from nodestate.agents.assignments import Assignment
 from nodestate.agents.environment import exclusive_parts
-from nodestate.agents.host.checks import Checks
 from nodestate.agents.host.directory import DataDirectory, make_passable, replace_file
-from nodestate.agents.host.docker_run import Container
-from nodestate.agents.host.drivers import Driver
+from nodestate.agents.host.drivers.docker.container import Container
+from nodestate.agents.host.drivers.interface import Driver
+from nodestate.agents.host.drivers.kept_process import clear
 from nodestate.agents.host.facts import RAW_EXEC
-from nodestate.agents.host.kept_process import clear
+from nodestate.agents.host.health.checks import Checks
 from nodestate.agents.host.launch import LaunchError
 from nodestate.agents.host.ledger import Ledger
 from nodestate.agents.host.supervisor import Launch
 from nodestate.agents.host.task_runner import TaskRunner
-from nodestate.agents.host.templates import Renderer
+from nodestate.agents.host.templates.rendering import Renderer
 from nodestate.agents.tasks import DEAD
 from nodestate.agents.work import Work
 from nodestate.clock import Clock

@@ -16,10 +16,10 @@ import structlog
 
 from nodestate.agents.agent import NodeAgent
 from nodestate.agents.host.allocation import HostAllocation
-from nodestate.agents.host.commands import run_command
 from nodestate.agents.host.directory import DataDirectory
-from nodestate.agents.host.docker_exec import relay_command
-from nodestate.agents.host.docker_run import Container
+from nodestate.agents.host.drivers.commands import run_command
+from nodestate.agents.host.drivers.docker.commands import relay_command
+from nodestate.agents.host.drivers.docker.container import Container
 from nodestate.agents.host.files import LOGS, AllocationFiles, MissingFileError
 from nodestate.agents.host.metadata import Metadata
 from nodestate.agents.host.usage import measure_host

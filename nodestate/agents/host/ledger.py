@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from nodestate.agents.assignments import Assignment
 from nodestate.agents.host.directory import DataDirectory, boot_id, replace_file
-from nodestate.agents.host.drivers import Exit
+from nodestate.agents.host.drivers.interface import Exit
 from nodestate.agents.tasks import Restarts
 from nodestate.model.allocation import PENDING, STOP
 from nodestate.model.encoding import encode_json, from_json_value

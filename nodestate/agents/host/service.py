@@ -11,17 +11,17 @@ from nodestate.agents.agent import NodeAgent, Tally
 from nodestate.agents.assignments import Assignment
 from nodestate.agents.host.allocation import HostAllocation
 from nodestate.agents.host.calls import Calls
-from nodestate.agents.host.conditions import Conditions
 from nodestate.agents.host.directory import DataDirectory, remove_tree
-from nodestate.agents.host.docker import Docker
-from nodestate.agents.host.drivers import Driver
+from nodestate.agents.host.drivers.docker.driver import Docker
+from nodestate.agents.host.drivers.interface import Driver
+from nodestate.agents.host.drivers.kept_process import KeptProcesses, clear
+from nodestate.agents.host.drivers.process import kill_leftovers
 from nodestate.agents.host.facts import RAW_EXEC, Facts, HostSpec
-from nodestate.agents.host.kept_process import KeptProcesses, clear
+from nodestate.agents.host.health.conditions import Conditions
+from nodestate.agents.host.health.node_checks import NodeCheck
 from nodestate.agents.host.ledger import kept_assignments
 from nodestate.agents.host.metadata import Metadata
-from nodestate.agents.host.node_checks import NodeCheck
-from nodestate.agents.host.process import kill_leftovers
-from nodestate.agents.host.templates import Renderer
+from nodestate.agents.host.templates.rendering import Renderer
 from nodestate.agents.identities import Identity
 from nodestate.agents.links import HttpLink, Link
 from nodestate.agents.servers import Servers

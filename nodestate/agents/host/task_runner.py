@@ -11,7 +11,13 @@ from msgspec.structs import replace
 from nodestate.agents import tasks
 from nodestate.agents.assignments import Assignment
 from nodestate.agents.host.artifacts import Artifacts
-from nodestate.agents.host.drivers import Driver, Exit, Run, Start, TemporaryLaunchError
+from nodestate.agents.host.drivers.interface import (
+    Driver,
+    Exit,
+    Run,
+    Start,
+    TemporaryLaunchError,
+)
 from nodestate.agents.host.launch import (
     LaunchError,
     make_directories,
@@ -20,9 +26,13 @@ from nodestate.agents.host.launch import (
 )
 from nodestate.agents.host.ledger import Ledger
 from nodestate.agents.host.supervisor import Launch
-from nodestate.agents.host.template_changes import TaskControl
-from nodestate.agents.host.template_files import with_own_command
-from nodestate.agents.host.templates import Renderer, TaskTemplates, needs_rendering
+from nodestate.agents.host.templates.changes import TaskControl
+from nodestate.agents.host.templates.files import with_own_command
+from nodestate.agents.host.templates.rendering import (
+    Renderer,
+    TaskTemplates,
+    needs_rendering,
+)
 from nodestate.agents.host.unpacking import ArtifactError
 from nodestate.clock import Clock
 from nodestate.model.allocation import RUNNING, TaskState

@@ -4,14 +4,14 @@ import re
 from pathlib import Path
 from typing import Final
 
-from nodestate.agents.host.launch import INHERITED
-from nodestate.agents.host.node_checks import (
+from nodestate.agents.host.health.node_checks import (
     NodeCheck,
     Reserve,
     Thresholds,
     built_in_checks,
     command_check,
 )
+from nodestate.agents.host.launch import INHERITED
 from nodestate.cli.flags import Flag, key_values
 from nodestate.cli.session import Session
 from nodestate.cli.times import days_as_hours

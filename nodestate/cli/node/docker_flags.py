@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from nodestate.agents.host.docker_engine import host_of
-from nodestate.agents.host.docker_plan import split_image
+from nodestate.agents.host.drivers.docker.engine import host_of
+from nodestate.agents.host.drivers.docker.plan import split_image
 from nodestate.agents.host.facts import DockerSpec
 from nodestate.agents.host.launch import LaunchError
 from nodestate.cli.flags import Flag, key_values, switch

@@ -9,7 +9,7 @@ from pathlib import Path
 from nodestate.agents.host.directory import open_directory
 from nodestate.agents.host.facts import HostSpec
 from nodestate.agents.host.service import HostAgent
-from nodestate.agents.host.template_reads import AGENT_CONNECTIONS_MAX
+from nodestate.agents.host.templates.reads import AGENT_CONNECTIONS_MAX
 from nodestate.agents.links import HttpLink
 from nodestate.cli.flags import Flag, key_values, switch
 from nodestate.cli.node.check_flags import CHECK_FLAGS, read_checks

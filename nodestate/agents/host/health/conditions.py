@@ -9,7 +9,7 @@ from typing import Final
 
 import structlog
 
-from nodestate.agents.host.node_checks import UNDECIDED, NodeCheck, Verdict
+from nodestate.agents.host.health.node_checks import UNDECIDED, NodeCheck, Verdict
 from nodestate.agents.identities import Identity
 from nodestate.agents.links import HttpLink
 from nodestate.agents.servers import Servers

@@ -6,10 +6,10 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from typing import Any, Final
 
-from nodestate.agents.host.docker_engine import Engine, EngineError
-from nodestate.agents.host.docker_exec import ContainerCommand, executing
-from nodestate.agents.host.docker_logs import ContainerLog
-from nodestate.agents.host.drivers import Exit, Start
+from nodestate.agents.host.drivers.docker.commands import ContainerCommand, executing
+from nodestate.agents.host.drivers.docker.engine import Engine, EngineError
+from nodestate.agents.host.drivers.docker.logs import ContainerLog
+from nodestate.agents.host.drivers.interface import Exit, Start
 from nodestate.clock import Clock
 from nodestate.model.text import parse_rfc3339
 from nodestate.wire.agent_proxy import CpuStats, MemoryStats, ResourceUsage

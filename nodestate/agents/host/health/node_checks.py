@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 import psutil
 
-from nodestate.agents.host.commands import run_for_output
+from nodestate.agents.host.drivers.commands import run_for_output
 from nodestate.errors import RpcError, system_reason
 
 DISK: Final = "disk"

@@ -30,18 +30,18 @@ from nodestate.agents.environment import (
     node_variables,
 )
 from nodestate.agents.host.directory import replace_file
-from nodestate.agents.host.env_files import EnvFileError, parse_env_file
 from nodestate.agents.host.facts import RAW_EXEC
 from nodestate.agents.host.launch import SECRETS, SHARED
-from nodestate.agents.host.template_changes import TaskControl, tell_task
-from nodestate.agents.host.template_files import (
+from nodestate.agents.host.templates.changes import TaskControl, tell_task
+from nodestate.agents.host.templates.env_files import EnvFileError, parse_env_file
+from nodestate.agents.host.templates.files import (
     Access,
     TaskFile,
     TemplateFileError,
     command_files,
     executable,
 )
-from nodestate.agents.host.template_reads import (
+from nodestate.agents.host.templates.reads import (
     REFUSED_S_MAX,
     TemplateReads,
     UnreadableError,

@@ -17,8 +17,8 @@ from typing import Any, Final
 
 import msgspec
 
-from nodestate.agents.host.commands import CTRL_D
-from nodestate.agents.host.docker_engine import Attachment, Engine, EngineError
+from nodestate.agents.host.drivers.commands import CTRL_D
+from nodestate.agents.host.drivers.docker.engine import Attachment, Engine, EngineError
 from nodestate.errors import RpcError
 from nodestate.rpc.codec import MessageStream
 from nodestate.wire.agent_proxy import ExecData, ExecOutput, ExecResult

@@ -24,14 +24,14 @@ from typing_extensions import override
 
 from nodestate.agents.host import supervisor
 from nodestate.agents.host.directory import DataDirectory, boot_id, remove_tree
-from nodestate.agents.host.drivers import Exit, Run, Start
-from nodestate.agents.host.launch import LaunchError
-from nodestate.agents.host.process import (
+from nodestate.agents.host.drivers.interface import Exit, Run, Start
+from nodestate.agents.host.drivers.process import (
     KEPT_SESSION,
     SUPERVISOR,
     Processes,
     kill_session,
 )
+from nodestate.agents.host.launch import LaunchError
 from nodestate.agents.host.usage import measure_task
 from nodestate.clock import Clock
 from nodestate.wire.agent_proxy import ResourceUsage

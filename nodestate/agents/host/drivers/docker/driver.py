@@ -20,9 +20,14 @@ from zlib import crc32
 import structlog
 
 from nodestate.agents.host.directory import DataDirectory, boot_id
-from nodestate.agents.host.docker_engine import Engine, EngineError
-from nodestate.agents.host.docker_logs import opened_directory
-from nodestate.agents.host.docker_plan import (
+from nodestate.agents.host.drivers.docker.container import (
+    DAEMON_LABEL,
+    Container,
+    first_of,
+)
+from nodestate.agents.host.drivers.docker.engine import Engine, EngineError
+from nodestate.agents.host.drivers.docker.logs import opened_directory
+from nodestate.agents.host.drivers.docker.plan import (
     ALLOCATION_LABEL,
     Body,
     bound_paths,
@@ -32,8 +37,7 @@ from nodestate.agents.host.docker_plan import (
     shared_network,
     split_image,
 )
-from nodestate.agents.host.docker_run import DAEMON_LABEL, Container, first_of
-from nodestate.agents.host.drivers import Run, Start, TemporaryLaunchError
+from nodestate.agents.host.drivers.interface import Run, Start, TemporaryLaunchError
 from nodestate.agents.host.facts import DockerSpec
 from nodestate.agents.host.launch import IN_A_CONTAINER, SECRETS, SHARED, LaunchError
 from nodestate.clock import Clock

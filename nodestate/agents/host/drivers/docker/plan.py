@@ -19,7 +19,7 @@ from nodestate.agents.environment import (
     nvidia_gpus,
     ports_of,
 )
-from nodestate.agents.host.drivers import Start
+from nodestate.agents.host.drivers.interface import Start
 from nodestate.agents.host.launch import SECRETS, SHARED, LaunchError
 from nodestate.jobspec.blocks import JobBlocks
 from nodestate.jobspec.docker_config import (

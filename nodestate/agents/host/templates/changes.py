@@ -5,10 +5,10 @@ from collections.abc import Awaitable, Callable, Sequence
 from signal import Signals
 from typing import Final, NamedTuple
 
-from nodestate.agents.host.commands import run_script
-from nodestate.agents.host.docker_engine import EngineError
-from nodestate.agents.host.docker_run import Container
-from nodestate.agents.host.drivers import Run
+from nodestate.agents.host.drivers.commands import run_script
+from nodestate.agents.host.drivers.docker.container import Container
+from nodestate.agents.host.drivers.docker.engine import EngineError
+from nodestate.agents.host.drivers.interface import Run
 from nodestate.agents.host.supervisor import Launch
 from nodestate.errors import RpcError
 from nodestate.jobspec.blocks import ChangeScript, Template

@@ -21,7 +21,13 @@ from nodestate.agents.environment import (
     node_variables,
     ports_of,
 )
-from nodestate.agents.host.probes import FAILURE, SUCCESS, Finding, Probe, run_probe
+from nodestate.agents.host.health.probes import (
+    FAILURE,
+    SUCCESS,
+    Finding,
+    Probe,
+    run_probe,
+)
 from nodestate.clock import Clock
 from nodestate.jobspec.agent_support import CHECK_TIME_MIN_NS, own_agent_runs_check
 from nodestate.jobspec.blocks import CheckRestart, JobBlocks, JobService, ServiceCheck

@@ -19,7 +19,7 @@ import psutil
 
 from nodestate.agents.host import supervisor
 from nodestate.agents.host.directory import DataDirectory
-from nodestate.agents.host.drivers import Exit, Run, Start
+from nodestate.agents.host.drivers.interface import Exit, Run, Start
 from nodestate.agents.host.launch import LaunchError
 from nodestate.agents.host.usage import measure_task
 from nodestate.clock import Clock

@@ -1,0 +1,7 @@
+"""Drivers start tasks, and find them again. Nothing outside this package names a driver.
+
+- `interface`: what the agent asks of every driver;
+- `process`, `kept_process`: `raw_exec`, with a supervisor that ends with the agent or outlives it;
+- `commands`: `alloc exec` and scripts;
+- `docker`: tasks as containers.
+"""
