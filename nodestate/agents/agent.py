@@ -16,7 +16,6 @@ from nodestate.agents.assignments import Assignment, Listing
 from nodestate.agents.identities import Identity
 from nodestate.agents.links import Link
 from nodestate.agents.servers import Servers
-from nodestate.agents.services import offered_by
 from nodestate.agents.work import StartWork, Work
 from nodestate.clock import Clock, IdSource
 from nodestate.errors import NodestateError, ResponseError, is_temporary
@@ -345,10 +344,11 @@ class NodeAgent:
             self.machines[id_] = self._unsettled[id_] = machine
         for id_ in gone:
             self._unsettled.pop(id_, None)
-            machine = self.machines.pop(id_, None)
-            if machine is not None and not (machine.is_over or machine.is_stopping):
+            if (machine := self.machines.pop(id_, None)) is None:
+                continue
+            if not (machine.is_over or machine.is_stopping):
                 self.dropped.append(machine.assignment)
-                machine.stop(now_ns)
+            machine.drop(now_ns)
         self._work_changed.set()
 
     async def _report(self) -> None:
@@ -376,9 +376,7 @@ class NodeAgent:
 
     async def _send_services(self, machine: Work) -> None:
         serving, node = machine.serving(), self.identity
-        instances, faults = offered_by(
-            machine.assignment, serving.running_tasks, node.node
-        )
+        instances, faults = machine.offered(serving, node.node)
         wanted = {one.id for one in instances}
         # The report of its end removes all that is left of an allocation.
         ended = [] if machine.is_over else sorted(machine.instance_ids - wanted)

@@ -1,10 +1,11 @@
 """What simulated and real work share: task states, health, services, what is unreported."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
-from typing import Final, NamedTuple
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final, NamedTuple
 
 from nodestate.agents.assignments import Assignment, Report
+from nodestate.agents.services import Offered, offered_by
 from nodestate.agents.tasks import (
     DEAD,
     noted,
@@ -66,6 +67,10 @@ class Work(ABC):
     def stop(self, now_ns: int) -> None:
         """Begin to stop the tasks; harmless if they are stopping or over."""
 
+    def drop(self, now_ns: int) -> None:
+        """Stop it, because the servers have forgotten the allocation or its node."""
+        self.stop(now_ns)
+
     @property
     @abstractmethod
     def is_stopping(self) -> bool:
@@ -117,6 +122,9 @@ class Work(ABC):
             return _NOT_SERVING
         running = (name for name, task in self._tasks.items() if task.state == RUNNING)
         return Serving(self.assignment.alloc_modify_index, tuple(running))
+
+    def offered(self, serving: Serving, node: Mapping[str, Any]) -> Offered:
+        return offered_by(self.assignment, serving.running_tasks, node)
 
     def confirm_services(
         self, serving: Serving, faults: Sequence[str], now_ns: int

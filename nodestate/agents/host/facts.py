@@ -67,6 +67,8 @@ class HostSpec(msgspec.Struct, frozen=True, kw_only=True):
     docker: DockerSpec | None = None
     host_volumes: tuple[HostVolume, ...] = ()
     devices: tuple[DeviceSpec, ...] = ()
+    kill_timeout_s_max: float = 30.0
+    """Nomad's `max_kill_timeout`; it bounds how long the agent takes to shut down."""
 
 
 class _Interface(NamedTuple):

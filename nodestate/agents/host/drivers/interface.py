@@ -1,6 +1,6 @@
-"""What an allocation asks of a driver: to start a run of a task, or take one up."""
+"""What the agent asks of every driver. `jobspec.drivers` has what servers know of each."""
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Any, NamedTuple, Protocol
 
@@ -39,33 +39,97 @@ class Exit(NamedTuple):
     """When it ended; 0 for just now."""
 
 
+class Fingerprint(NamedTuple):
+    """What a driver adds to its node's record."""
+
+    fault: str = ""
+    """Why the driver is unhealthy; empty if it is healthy."""
+    attributes: Mapping[str, str] = {}
+    features: frozenset[str] = frozenset()
+    network_modes: tuple[str, ...] = ()
+
+
+class Command(Protocol):
+    """A command that runs in a task. Every failure is an `RpcError`."""
+
+    async def write(self, data: bytes, /) -> None: ...
+
+    def close_input(self) -> None: ...
+
+    async def resize(self, height: int, width: int) -> None: ...
+
+    def output(self) -> AsyncIterator[tuple[int, bytes]]:
+        """Yield each piece with its stream, 1 or 2, until the command has ended."""
+
+    def end(self) -> None:
+        """Kill the command, so that `output` ends."""
+
+    async def exit_code(self) -> int:
+        """Return the code as a shell gives it; call when the output has ended."""
+
+
 class Run(Protocol):
     """A task that has been started."""
 
     @property
+    def id(self) -> str:
+        """Return a word that tells the run from the task's others, under every agent."""
+
+    @property
+    def has_ended(self) -> bool:
+        """Say whether a run that was taken up had ended by then."""
+
+    @property
     def is_stopping(self) -> bool: ...
+
+    def stop(self) -> None: ...
 
     def send_signal(self, number: int) -> None: ...
 
-    def stop(self) -> None:
-        """Have it sent its kill signal, and SIGKILL after its kill timeout."""
+    def ask_to_stop(self, number: int | None) -> None:
+        """Send the task's kill signal, or for `None` the driver's default; never kill."""
+
+    def kill(self) -> None:
+        """End the run at once, so that `wait` returns."""
 
     async def wait(self) -> Exit: ...
 
     async def measure(self, core_mhz: int, clock: Clock) -> ResourceUsage: ...
 
+    def executing(
+        self, words: Sequence[str], launch: Launch, /, *, has_tty: bool
+    ) -> AbstractAsyncContextManager[Command]:
+        """Start a command in the task; nothing of the command outlives the context."""
+
 
 class Driver(Protocol):
-    """Runs tasks of one kind. Nothing of a run is left once it has ended in its context.
+    """Runs tasks of one kind.
 
-    If the data directory `keeps_tasks`, a run goes on when its context is cancelled.
+    A run that has ended keeps its exit code for the next agent until its context is left
+    without an error; then nothing of the run is left. If tasks are kept, a run goes on
+    when its context is cancelled.
     """
+
+    async def open(self) -> None:
+        """Take a first look at the machine; nothing else is called before this returns."""
+
+    def fingerprint(self) -> Fingerprint | None:
+        """Return `None` if the driver is not enabled, and only clears away old runs."""
+
+    async def watch(self) -> None:
+        """Do the driver's upkeep until cancelled; a driver that has none returns."""
 
     def running(self, start: Start) -> AbstractAsyncContextManager[Run]:
         """Start a run; raises `LaunchError`, `TemporaryLaunchError` or `OSError`."""
 
     def taken_up(self, start: Start, /) -> AbstractAsyncContextManager[Run | None]:
-        """Take up the run that an earlier agent has left, ended or not; `None` if none."""
+        """Take up the run that an earlier agent has left, ended or not.
+
+        After `None`, no process of the task is on the machine, whatever files were lost.
+        """
+
+    async def allocation_ids(self) -> set[str] | None:
+        """Ask the machine which allocations have a run or its remains; `None` if unknown."""
 
     async def release(self, allocation_id: str, /) -> None:
-        """Remove what is left of an allocation whose runs have all ended."""
+        """Stop what still runs of an allocation, and remove all that is left."""
