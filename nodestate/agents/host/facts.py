@@ -4,6 +4,7 @@ import ipaddress
 import platform
 import signal
 import socket
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -13,7 +14,8 @@ import psutil
 
 from nodestate import __version__
 from nodestate.agents.devices import DeviceSpec, registered_devices
-from nodestate.agents.identities import NOMAD_VERSION, healthy_driver
+from nodestate.agents.host.drivers.interface import Fingerprint
+from nodestate.agents.identities import NOMAD_VERSION
 from nodestate.errors import ConfigError
 from nodestate.jobspec.agent_support import OWN_BUILD
 from nodestate.jobspec.docker_config import DOCKER, HOST_BINDS, PRIVILEGED
@@ -36,6 +38,8 @@ ASSUMED_MBITS: Final = 1000
 CORE_MHZ_MIN: Final = 100
 """A lower speed counts as unknown: psutil gives 4 MHz for an Apple M4."""
 
+_FEATURES: Final = frozenset({ARTIFACTS, CHECKS, DEVICES, IDENTITY, TEMPLATES})
+"""What the agent does with any driver. Servers drop `identity` if they send no tokens."""
 _GO_ARCHITECTURES: Final = {
     "x86_64": "amd64",
     "aarch64": "arm64",
@@ -94,9 +98,14 @@ class Facts:
         disk = psutil.disk_usage(str(data_dir))
         self._disk_used_bytes = disk.total - disk.free
 
-    def read(self, docker_version: str = "") -> dict[str, Any]:
+    def read(
+        self, fingerprints: Mapping[str, Fingerprint] | str = ""
+    ) -> dict[str, Any]:
         """Return the node as it is registered, without id, secret and status."""
         spec = self._spec
+        if isinstance(fingerprints, str):
+            fingerprints = _fingerprints(spec, fingerprints)
+        features = _FEATURES.union(*(one.features for one in fingerprints.values()))
         interface = _interface(spec.interface)
         ip = str(interface.address)
         core_count = psutil.cpu_count() or 1
@@ -106,7 +115,6 @@ class Facts:
         disk_bytes = psutil.disk_usage(str(self._data_dir)).total
         free_bytes = max(disk_bytes - self._disk_used_bytes, 0)
         free_bytes = free_bytes >> 30 << 30 or free_bytes
-        drivers = (RAW_EXEC,) if spec.has_raw_exec else ()
         device = {"Mode": "host", "Device": interface.name}
         family = f"ipv{interface.address.version}"
         cidr = f"{ip}/{interface.address.max_prefixlen}"
@@ -118,20 +126,19 @@ class Facts:
             # Lists show the host of this. The agent listens on no port.
             "HTTPAddr": host_and_port(ip, 0),
             "Meta": spec.meta,
-            "Drivers": {name: healthy_driver(name) for name in drivers},
+            "Drivers": {},
             "HostVolumes": {
                 one.name: msgspec.to_builtins(one) for one in spec.host_volumes
             },
             "Attributes": {
                 **_system(),
-                FEATURES: ",".join(sorted(_features(spec))),
+                FEATURES: ",".join(sorted(features)),
                 "cpu.numcores": str(core_count),
                 "cpu.frequency": str(self._core_mhz),
                 "cpu.totalcompute": str(cpu_mhz),
                 "memory.totalbytes": str(memory_bytes),
                 "unique.network.ip-address": ip,
                 "unique.storage.bytesfree": str(free_bytes),
-                **{f"driver.{name}": "1" for name in drivers},
             },
             "NodeResources": {
                 "Cpu": {"CpuShares": cpu_mhz, "TotalCpuCores": core_count},
@@ -153,37 +160,38 @@ class Facts:
         }
         if spec.devices:
             node["NodeResources"]["Devices"] = registered_devices(spec.devices)
-        if spec.docker is not None:
-            _add_docker(node, docker_version, spec.docker.consents)
+        for name, fingerprint in fingerprints.items():
+            _add_driver(node, name, fingerprint)
         return node
 
 
-def _add_docker(node: dict[str, Any], version: str, consents: frozenset[str]) -> None:
-    """Add the driver, unhealthy without the daemon's version, and its networks."""
-    attributes = {"driver.docker": "true"}
-    if version:
-        attributes["driver.docker.version"] = version
-        for feature in sorted(consents & {PRIVILEGED, HOST_BINDS}):
-            attributes[f"driver.{feature}.enabled"] = "true"  # Nomad's, for constraints
-        node["Attributes"] |= attributes | {"driver.docker": "1"}
-    node["Drivers"][DOCKER] = {
-        "Attributes": attributes,
+def _add_driver(node: dict[str, Any], name: str, fingerprint: Fingerprint) -> None:
+    attributes = {} if fingerprint.fault else fingerprint.attributes
+    node["Drivers"][name] = {
+        "Attributes": {f"driver.{name}": "true", **attributes},
         "Detected": True,
-        "Healthy": bool(version),
-        "HealthDescription": "Healthy" if version else "Docker does not answer",
+        "Healthy": not fingerprint.fault,
+        "HealthDescription": fingerprint.fault or "Healthy",
     }
-    node["NodeResources"]["NodeNetworks"].append({"Mode": "bridge"})
+    if not fingerprint.fault:
+        node["Attributes"] |= {**attributes, f"driver.{name}": "1"}
+    modes = [{"Mode": mode} for mode in fingerprint.network_modes]
+    node["NodeResources"]["NodeNetworks"] += modes
 
 
-def _features(spec: HostSpec) -> set[str]:
-    """Return what this agent can do; `jobspec.features` says which task needs what."""
-    features: set[str] = set()
-    features |= {ARTIFACTS, DEVICES}
-    features |= {TEMPLATES, IDENTITY}  # servers drop `identity` if they send no tokens
-    features.add(CHECKS)
+def _fingerprints(spec: HostSpec, docker_version: str) -> dict[str, Fingerprint]:
+    """Stand in for the drivers, for a caller that only knows Docker's version."""
+    fingerprints = {RAW_EXEC: Fingerprint()} if spec.has_raw_exec else {}
     if spec.docker is not None:
-        features |= {VOLUMES, *spec.docker.consents}
-    return features
+        shown = sorted(spec.docker.consents & {PRIVILEGED, HOST_BINDS})
+        fingerprints[DOCKER] = Fingerprint(
+            "" if docker_version else "Docker does not answer",
+            {"driver.docker.version": docker_version}
+            | {f"driver.{feature}.enabled": "true" for feature in shown},
+            spec.docker.consents | {VOLUMES},
+            ("bridge",),
+        )
+    return fingerprints
 
 
 def _system() -> dict[str, str]:
