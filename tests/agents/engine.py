@@ -15,7 +15,7 @@ class FakeContainer:
     def __init__(self, id_, name, body):
         self.id, self.name, self.body = id_, name, body
         self.state, self.code, self.is_oom_killed = "created", 0, False
-        self.frames = []
+        self.frames, self.signals = [], []
         self.ended = asyncio.Event()
 
     def say(self, text, stream=1):
@@ -26,6 +26,15 @@ class FakeContainer:
         if self.state != "exited":
             self.state, self.code, self.is_oom_killed = "exited", code, is_oom_killed
             self.ended.set()
+
+    def take(self, signal):
+        self.signals.append(signal)
+        if self.state == "paused":  # as Docker does, whatever the signal
+            self.state = "running"
+        if signal == "9":
+            self.end(137)
+        elif signal != "1":
+            self.end(143)
 
     def listed(self):
         host = self.body.get("HostConfig", {})
@@ -187,8 +196,8 @@ class FakeEngine:
                 one.state = "running"
             case "pause":
                 one.state = "paused"
-            case "kill" if one.state == "paused":  # as Docker does, whatever the signal
-                one.state = "running"
+            case "kill":
+                one.take(query.get("signal", "9"))
             case "stop":
                 one.end(143)
             case "":

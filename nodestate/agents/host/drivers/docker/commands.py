@@ -6,11 +6,12 @@ runs until it ends or the container does.
 
 import asyncio
 import signal
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import (
     AbstractAsyncContextManager,
     asynccontextmanager,
     closing,
+    contextmanager,
     suppress,
 )
 from typing import Any, Final
@@ -32,12 +33,26 @@ _STDERR: Final = 2
 
 
 class ContainerCommand:
-    """A command that Docker has started. Every failure is an `EngineError`."""
+    """A command that Docker has started. Every failure is an `RpcError`."""
 
     def __init__(self, engine: Engine, path: str, streams: Attachment) -> None:
         self.streams = streams
         self._engine = engine
         self._path = path
+
+    async def write(self, data: bytes, /) -> None:
+        await self.streams.write(data)
+
+    def close_input(self) -> None:
+        self.streams.close_input()
+
+    async def output(self) -> AsyncIterator[tuple[int, bytes]]:
+        with _as_rpc_error():
+            async for piece in self.streams.output():
+                yield piece
+
+    def end(self) -> None:
+        self.streams.end()
 
     async def resize(self, height: int, width: int) -> None:
         with suppress(EngineError):  # it may have ended
@@ -48,8 +63,8 @@ class ContainerCommand:
         await self._state_when(lambda one: one["Pid"] or one["ExitCode"] is not None)
 
     async def exit_code(self) -> int:
-        """Call it when the output has ended."""
-        state = await self._state_when(lambda one: one["ExitCode"] is not None)
+        with _as_rpc_error():
+            state = await self._state_when(lambda one: one["ExitCode"] is not None)
         return int(state["ExitCode"])
 
     async def _state_when(self, is_so: Callable[[Any], object]) -> Any:
@@ -79,7 +94,7 @@ async def executing(
 ) -> AsyncIterator[ContainerCommand]:
     """Start a command under `starting`: Docker starts none in a paused container."""
     body = dict.fromkeys(("AttachStdin", "AttachStdout", "AttachStderr"), True)
-    with closing(Attachment(has_tty=has_tty)) as streams:
+    with _as_rpc_error(), closing(Attachment(has_tty=has_tty)) as streams:
         async with starting:
             created = await engine.call(
                 "POST",
@@ -91,6 +106,14 @@ async def executing(
             command = ContainerCommand(engine, path, streams)
             await command.until_started()
         yield command
+
+
+@contextmanager
+def _as_rpc_error() -> Iterator[None]:
+    try:
+        yield
+    except EngineError as error:
+        raise RpcError(f"exec in the container failed: {error}") from None
 
 
 async def relay_command(

@@ -4,12 +4,14 @@ import asyncio
 import signal
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
+from functools import partial
 from typing import Any, Final
 
 from nodestate.agents.host.drivers.docker.commands import ContainerCommand, executing
 from nodestate.agents.host.drivers.docker.engine import Engine, EngineError
 from nodestate.agents.host.drivers.docker.logs import ContainerLog
 from nodestate.agents.host.drivers.interface import Exit, Start
+from nodestate.agents.host.supervisor import Launch
 from nodestate.clock import Clock
 from nodestate.model.text import parse_rfc3339
 from nodestate.wire.agent_proxy import CpuStats, MemoryStats, ResourceUsage
@@ -42,6 +44,7 @@ class Container:
         clock: Clock,
     ) -> None:
         self.id = id_
+        self.has_ended = False
         self.is_stopping = False
         self._engine = engine
         self._path = f"/containers/{id_}"
@@ -57,7 +60,15 @@ class Container:
     def stop(self) -> None:
         if not self.is_stopping:
             self.is_stopping = True
-            self._spawn(self._stop())
+            self.ask_to_stop(None)
+
+    def ask_to_stop(self, number: int | None) -> None:
+        self._spawn(self._insist(partial(self._send, number)))
+
+    def kill(self) -> None:
+        # Not under `starting`: a killed container makes no link.
+        call = partial(self._engine.call, "POST", f"{self._path}/kill")
+        self._spawn(self._insist(call))
 
     async def wait(self) -> Exit:
         exiting = self._spawn(self._exit())
@@ -79,7 +90,7 @@ class Container:
         return _usage(stats or {}, core_mhz)
 
     def executing(
-        self, words: Sequence[str], *, has_tty: bool = False
+        self, words: Sequence[str], _: Launch, /, *, has_tty: bool
     ) -> AbstractAsyncContextManager[ContainerCommand]:
         """Start a command inside, as its user and in its directory and environment."""
         return executing(self._engine, self.id, self._starting, words, has_tty=has_tty)
@@ -98,19 +109,24 @@ class Container:
 
     async def _signal(self, number: int) -> None:
         try:
-            async with self._starting:
-                path = f"{self._path}/kill"
-                await self._engine.call("POST", path, signal=f"{number:d}")
+            await self._send(number)
         except EngineError as error:
             self._start.note(f"The signal was not sent: {error}")
 
-    async def _stop(self) -> None:
-        """Have Docker stop it, by the signal and the timeout that it was created with."""
+    async def _send(self, number: int | None) -> None:
+        if number is None:
+            shown = await self._engine.call("GET", f"{self._path}/json")
+            name = shown["Config"].get("StopSignal") or "SIGTERM"
+        else:
+            name = f"{number:d}"
+        async with self._starting:
+            await self._engine.call("POST", f"{self._path}/kill", signal=name)
+
+    async def _insist(self, call: Callable[[], Awaitable[object]]) -> None:
+        """Repeat a call until Docker has taken it, or the run is closed."""
         while True:
-            async with self._starting:
-                pass  # not held: siblings would wait for each other's kill timeouts
             with suppress(EngineError):
-                await self._engine.call("POST", f"{self._path}/stop")
+                await call()
                 return
             await self._clock.sleep(RETRY_S)
 

@@ -9,7 +9,7 @@ import json
 import os
 import re
 import stat
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from http import HTTPStatus
 from pathlib import Path
@@ -37,11 +37,17 @@ from nodestate.agents.host.drivers.docker.plan import (
     shared_network,
     split_image,
 )
-from nodestate.agents.host.drivers.interface import Run, Start, TemporaryLaunchError
+from nodestate.agents.host.drivers.interface import (
+    Fingerprint,
+    Run,
+    Start,
+    TemporaryLaunchError,
+)
 from nodestate.agents.host.facts import DockerSpec
 from nodestate.agents.host.launch import IN_A_CONTAINER, SECRETS, SHARED, LaunchError
 from nodestate.clock import Clock
-from nodestate.jobspec.docker_config import DockerConfig
+from nodestate.jobspec.docker_config import HOST_BINDS, PRIVILEGED, DockerConfig
+from nodestate.jobspec.features import VOLUMES
 from nodestate.model.text import parse_duration_ns
 
 CHECK_EVERY_S: Final = 5.0
@@ -61,63 +67,74 @@ class Docker:
     """The containers of one node."""
 
     def __init__(
-        self,
-        spec: DockerSpec,
-        directory: DataDirectory,
-        may_run: Callable[[str], bool],
-        clock: Clock,
+        self, spec: DockerSpec, directory: DataDirectory, clock: Clock
     ) -> None:
-        self.version = ""
+        self._version = ""
         """That of the daemon; empty while it does not answer."""
         self._spec = spec
         self._directory = directory
-        self._may_run = may_run
         self._clock = clock
         self._engine = Engine(spec.host)
         self._away_since_s: float | None = None
         self._lost = asyncio.Event()
-        self._may_have_strays = True
         self._unwanted: set[str] = set()
+        """Containers that could not be removed."""
+        self._unreleased: set[str] = set()
+        """Allocations whose containers could not even be listed."""
         self._locks = WeakValueDictionary[str, asyncio.Lock]()
 
     # The daemon
 
-    async def watch(self) -> None:
-        """Check now and then, until cancelled."""
-        while True:
-            await self._clock.sleep(CHECK_EVERY_S)
-            await self.check()
+    async def open(self) -> None:
+        await self._check()
 
-    async def check(self) -> None:
-        """Ask for the daemon's health, and remove containers that no task has any more."""
+    def fingerprint(self) -> Fingerprint:
+        attributes, consents = {}, self._spec.consents
+        if self._version:
+            attributes["driver.docker.version"] = self._version
+            for feature in sorted(consents & {PRIVILEGED, HOST_BINDS}):
+                attributes[f"driver.{feature}.enabled"] = "true"  # Nomad's names
+        fault = "" if self._version else "Docker does not answer"
+        return Fingerprint(fault, attributes, consents | {VOLUMES}, ("bridge",))
+
+    async def watch(self) -> None:
+        async def repeat(step: Callable[[], Awaitable[None]]) -> None:
+            while True:
+                await self._clock.sleep(CHECK_EVERY_S)
+                await step()
+
+        async with asyncio.TaskGroup() as group:  # a removal may take a kill timeout
+            for step in (self._check, self._remove_leftovers):
+                group.create_task(repeat(step))
+
+    async def _check(self) -> None:
         try:
             version = await self._engine.version(CHECK_S_MAX)
         except EngineError as error:
-            self.version, now_s = "", self._clock.monotonic_s()
+            self._version, now_s = "", self._clock.monotonic_s()
             if self._away_since_s is None:
                 self._away_since_s = now_s
                 log.warning("driver docker is unhealthy", error=str(error))
             if now_s - self._away_since_s >= AWAY_S_MAX:
                 self._lost.set()
             return
-        if not self.version:
+        if not self._version:
             log.info("driver docker is healthy", version=version)
-        self.version, self._away_since_s = version, None
+        self._version, self._away_since_s = version, None
         self._lost.clear()
-        if self._may_have_strays:
-            with suppress(EngineError):
-                self._unwanted |= {
-                    one["Id"]
-                    for one in await self._own()
-                    if not self._may_run(one["Labels"].get(ALLOCATION_LABEL, ""))
-                }
-                self._may_have_strays = False
-        await asyncio.gather(*map(self._try_to_remove, self._unwanted))
+
+    async def _remove_leftovers(self) -> None:
+        if self._version:
+            await asyncio.gather(
+                *map(self._try_to_remove, self._unwanted),
+                *map(self.release, self._unreleased),
+            )
 
     # Runs
 
     @asynccontextmanager
     async def running(self, start: Start) -> AsyncIterator[Run]:
+        self._unreleased.discard(start.assignment.id)
         config = config_of(start)
         network = shared_network(start)
         holder = "" if network is None else f"nomad_init_{start.assignment.id}"
@@ -137,6 +154,7 @@ class Docker:
     @asynccontextmanager
     async def taken_up(self, start: Start, /) -> AsyncIterator[Run | None]:
         """Wait for a daemon that is away, as a run does: the container may live on."""
+        self._unreleased.discard(start.assignment.id)
         found = None
         while not self._lost.is_set():
             with suppress(EngineError):
@@ -157,18 +175,27 @@ class Docker:
             yield None
             return
         async with self._following(found["Id"], start) as run:
+            run.has_ended = found["State"] not in ("running", "paused")
             yield run
 
-    async def release(self, allocation_id: str) -> None:
+    async def allocation_ids(self) -> set[str] | None:
+        try:
+            found = await self._own()
+        except EngineError:
+            return None
+        return {one["Labels"][ALLOCATION_LABEL] for one in found}
+
+    async def release(self, allocation_id: str, /) -> None:
         try:
             found = await self._own(allocation_id)
         except EngineError:
-            self._may_have_strays = True
+            self._unreleased.add(allocation_id)
             return
+        self._unreleased.discard(allocation_id)
         await asyncio.gather(*(self._try_to_remove(one["Id"]) for one in found))
 
     @asynccontextmanager
-    async def _following(self, id_: str, start: Start) -> AsyncIterator[Run]:
+    async def _following(self, id_: str, start: Start) -> AsyncIterator[Container]:
         run = Container(
             self._engine, id_, start, self._lost.wait, self._lock(start), self._clock
         )
