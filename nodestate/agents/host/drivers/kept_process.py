@@ -24,17 +24,14 @@ from typing_extensions import override
 
 from nodestate.agents.host import supervisor
 from nodestate.agents.host.directory import DataDirectory, boot_id, remove_tree
-from nodestate.agents.host.drivers.interface import Exit, Run, Start
-from nodestate.agents.host.drivers.process import (
+from nodestate.agents.host.drivers.interface import Driver, Exit, Run
+from nodestate.agents.host.drivers.sessions import (
     KEPT_SESSION,
     SUPERVISOR,
-    Processes,
+    Supervised,
     kill_session,
 )
 from nodestate.agents.host.launch import LaunchError
-from nodestate.agents.host.usage import measure_task
-from nodestate.clock import Clock
-from nodestate.wire.agent_proxy import ResourceUsage
 
 RECORD_BYTES: Final = 2048
 """Written before the start, so that the exit code finds room on a full disk."""
@@ -45,38 +42,28 @@ LOOK_AT_THE_END_S: Final = 0.02
 log = structlog.get_logger()
 
 
-class KeptProcesses(Processes):
-    """The driver `raw_exec`. It takes up kept runs even if it starts no new ones."""
+def KeptProcesses(directory: DataDirectory) -> Driver:  # noqa: N802  stands for a class
+    from nodestate.agents.host.drivers.process import Processes  # noqa: PLC0415  a circle
 
-    @override
-    @asynccontextmanager
-    async def running(self, start: Start) -> AsyncIterator[Run]:
-        if not self._directory.keeps_tasks:
-            async with super().running(start) as tied:
-                yield tied
-            return
-        folder = self._folder(start)
-        folder.parent.mkdir(0o700, exist_ok=True)
-        folder.mkdir(0o700)  # refuses a second run beside one that was not taken up
-        try:
-            _make_files(folder)
-            process = KeptProcess(folder, self._directory)
-        except OSError:
-            remove_tree(folder)
-            raise
-        async with process.attached():
-            await process.start(start.launch)
-            yield process
+    return Processes(directory, is_enabled=True)
 
-    @override
-    @asynccontextmanager
-    async def taken_up(self, start: Start, /) -> AsyncIterator[Run | None]:
-        async with _found(self._folder(start), self._directory) as process:
-            is_run = process is not None and await process.can_be_taken_up()
-            yield process if is_run else None
 
-    def _folder(self, start: Start) -> Path:
-        return self._directory.kept / start.assignment.id / start.task.name
+@asynccontextmanager
+async def running(
+    folder: Path, launch: supervisor.Launch, directory: DataDirectory
+) -> AsyncIterator[Run]:
+    folder.parent.mkdir(0o700, exist_ok=True)
+    # This refuses a second run beside one that was not taken up.
+    folder.mkdir(0o700)  # noqa: ASYNC240  quick
+    try:
+        _make_files(folder)
+        process = KeptProcess(folder, directory)
+    except OSError:
+        remove_tree(folder)
+        raise
+    async with process.attached():
+        await process.start(launch)
+        yield process
 
 
 async def clear(directory: DataDirectory, allocation_id: str) -> None:
@@ -86,7 +73,7 @@ async def clear(directory: DataDirectory, allocation_id: str) -> None:
         return
     try:
         for folder in [one for one in path.iterdir() if one.is_dir()]:
-            async with _found(folder, directory) as process:
+            async with found(folder, directory) as process:
                 if process is not None:
                     process.stop()
                     await process.wait()
@@ -95,7 +82,7 @@ async def clear(directory: DataDirectory, allocation_id: str) -> None:
         log.warning("directory not removed", path=str(path), error=str(error))
 
 
-class KeptProcess:
+class KeptProcess(Supervised):
     """The agent's end of a run's files."""
 
     def __init__(self, folder: Path, directory: DataDirectory) -> None:
@@ -124,7 +111,8 @@ class KeptProcess:
                     self._child.returncode = 0  # or `Popen` warns that it still runs
                 raise
             except (LaunchError, OSError):
-                await self._remove_if_ended()
+                if "started" not in self._lines:
+                    await self._remove_if_ended()
                 raise
             await self._remove_if_ended()
 
@@ -159,6 +147,15 @@ class KeptProcess:
         is_shut_down = "terminated" in self._lines and not self._is_of_this_boot()
         return self._is_alive or ("exited" in self._lines and not is_shut_down)
 
+    @property
+    def id(self) -> str:
+        return self._lines.get("started", "").partition(" ")[0]
+
+    @property
+    def has_ended(self) -> bool:
+        return not self._is_alive or "exited" in self._lines
+
+    @override
     def send_signal(self, number: int) -> None:
         with suppress(BlockingIOError):  # the supervisor has thousands of unread orders
             os.write(self._orders, bytes([number]))
@@ -174,9 +171,6 @@ class KeptProcess:
         except (KeyError, ValueError):
             return Exit(-signal.SIGKILL)
         return Exit(code, at_ns=at_ns)
-
-    async def measure(self, core_mhz: int, clock: Clock) -> ResourceUsage:
-        return await measure_task(self._session(), core_mhz, clock)
 
     def _send_launch(
         self, child: subprocess.Popen[bytes], launch: supervisor.Launch
@@ -197,6 +191,8 @@ class KeptProcess:
         text = os.pread(self._record, RECORD_BYTES, 0).decode(errors="replace")
         lines = (line.partition(" ") for line in text.split("\n")[:-1])
         self._lines = {kind: rest for kind, _, rest in lines}
+        session = self._lines.get("session", "").partition(" ")[0]
+        self.session = int(session) if session.isdecimal() else 0
 
     async def _until(self, is_so: Callable[[], bool]) -> None:
         """Wait for that, or for the end of the supervisor."""
@@ -223,14 +219,14 @@ class KeptProcess:
         await self._kill_leftovers()
         with suppress(OSError):
             if self._child is not None or self._was_seen_alive:
-                pid = self._child.pid if self._child else self._session()
+                pid = self._child.pid if self._child else self.session
                 (self._directory.sessions / str(pid)).unlink()
         with suppress(FileNotFoundError):
             remove_tree(self._folder)
 
     async def _kill_leftovers(self) -> None:
         """Kill the processes of a task whose supervisor was killed."""
-        session = self._session()
+        session = self.session
         if not session or self._lines.keys() & {"exited", "failed"}:
             return
         if self._was_seen_alive:
@@ -240,16 +236,12 @@ class KeptProcess:
             own = self._directory.allocations / self._folder.parent.name
             await asyncio.to_thread(kill_session, session, own)
 
-    def _session(self) -> int:
-        text = self._lines.get("session", "").partition(" ")[0]
-        return int(text) if text.isdecimal() else 0
-
     def _is_of_this_boot(self) -> bool:
         return self._lines.get("boot") == boot_id()
 
 
 @asynccontextmanager
-async def _found(
+async def found(
     folder: Path, directory: DataDirectory
 ) -> AsyncIterator[KeptProcess | None]:
     try:

@@ -1,56 +1,91 @@
-"""One run of a task as the agent sees it: a supervisor at the end of two pipes."""
+"""The driver `raw_exec`, and its runs that end with the agent."""
 
 import asyncio
 import json
-import os
 import signal
-import sys
 from collections.abc import AsyncIterator
 from contextlib import (
     AbstractAsyncContextManager,
     asynccontextmanager,
-    nullcontext,
     suppress,
 )
 from pathlib import Path
+from secrets import token_hex
 from typing import Final
 
 import psutil
+import structlog
+from typing_extensions import override
 
 from nodestate.agents.host import supervisor
 from nodestate.agents.host.directory import DataDirectory
-from nodestate.agents.host.drivers.interface import Exit, Run, Start
+from nodestate.agents.host.drivers import kept_process
+from nodestate.agents.host.drivers.interface import Exit, Fingerprint, Run, Start
+from nodestate.agents.host.drivers.sessions import (
+    KEPT_SESSION,
+    SUPERVISOR,
+    Supervised,
+    kill_session,
+)
 from nodestate.agents.host.launch import LaunchError
-from nodestate.agents.host.usage import measure_task
-from nodestate.clock import Clock
-from nodestate.wire.agent_proxy import ResourceUsage
+from nodestate.agents.host.templates.files import with_own_command
 
-SUPERVISOR: Final = (sys.executable, "-P", "-S", supervisor.__file__)
-KEPT_SESSION: Final = b"kept"
-"""Marks a kept supervisor in `sessions`. Releases that keep no tasks kill it all the same,
-and so start no double of its task."""
-KILL_ROUNDS_MAX: Final = 100
-KILL_ROUND_S: Final = 0.05
+LOCK_POLL_S: Final = 0.1
+
+log = structlog.get_logger()
 
 
 class Processes:
-    """The driver `raw_exec`."""
+    """The driver `raw_exec`. It takes up kept runs even if it starts no new ones."""
 
-    def __init__(self, directory: DataDirectory) -> None:
+    def __init__(self, directory: DataDirectory, *, is_enabled: bool) -> None:
         self._directory = directory
+        self._is_enabled = is_enabled
+
+    async def open(self) -> None:
+        if not self._directory.lock_tasks():
+            log.info("waiting for the tasks of an earlier agent to stop")
+            while not self._directory.lock_tasks():  # noqa: ASYNC110  a lock wakes no loop
+                await asyncio.sleep(LOCK_POLL_S)
+        await asyncio.to_thread(kill_leftovers, self._directory)
+
+    def fingerprint(self) -> Fingerprint | None:
+        return Fingerprint() if self._is_enabled else None
+
+    async def watch(self) -> None:
+        pass
 
     def running(self, start: Start) -> AbstractAsyncContextManager[Run]:
-        return running(start.launch, self._directory)
+        launch = with_own_command(start.launch)
+        if self._directory.keeps_tasks:
+            return kept_process.running(self._folder(start), launch, self._directory)
+        return _running_tied(launch, self._directory)
 
-    def taken_up(self, _: Start, /) -> AbstractAsyncContextManager[Run | None]:
-        return nullcontext()  # a supervisor stops its task when the agent ends
+    @asynccontextmanager
+    async def taken_up(self, start: Start, /) -> AsyncIterator[Run | None]:
+        async with kept_process.found(self._folder(start), self._directory) as process:
+            if process is not None and await process.can_be_taken_up():
+                yield process
+                return
+        yield None
 
-    async def release(self, _: str, /) -> None:
-        pass  # processes share nothing but their directory
+    async def allocation_ids(self) -> set[str] | None:
+        try:
+            return set(self._directory.kept_ids())
+        except OSError:
+            return None
+
+    async def release(self, allocation_id: str, /) -> None:
+        await kept_process.clear(self._directory, allocation_id)
+
+    def _folder(self, start: Start) -> Path:
+        return self._directory.kept / start.assignment.id / start.task.name
 
 
-class TaskProcess:
-    """A task that has been started."""
+class TiedProcess(Supervised):
+    """A run whose supervisor is at the end of two pipes."""
+
+    has_ended = False
 
     def __init__(
         self,
@@ -58,7 +93,8 @@ class TaskProcess:
         orders: asyncio.StreamWriter,
         answers: asyncio.StreamReader,
     ) -> None:
-        self.supervisor_pid = supervisor_pid
+        self.id = token_hex(8)
+        self.session = supervisor_pid
         self._orders = orders
         self._answers = answers
 
@@ -66,6 +102,7 @@ class TaskProcess:
     def is_stopping(self) -> bool:
         return self._orders.is_closing()
 
+    @override
     def send_signal(self, number: int) -> None:
         self._orders.write(bytes([number]))
 
@@ -76,14 +113,11 @@ class TaskProcess:
     async def wait(self) -> Exit:
         return Exit(int(await self._answers.readline() or -signal.SIGKILL))
 
-    async def measure(self, core_mhz: int, clock: Clock) -> ResourceUsage:
-        return await measure_task(self.supervisor_pid, core_mhz, clock)
-
 
 @asynccontextmanager
-async def running(
+async def _running_tied(
     launch: supervisor.Launch, directory: DataDirectory
-) -> AsyncIterator[TaskProcess]:
+) -> AsyncIterator[TiedProcess]:
     """Start a task; no process of it is left after the context.
 
     Raises `LaunchError` or `OSError` if it cannot be started.
@@ -104,7 +138,7 @@ async def running(
         answer = await process.stdout.readline()
         if answer != b"\n":
             raise LaunchError(answer.decode().strip() or "the task's supervisor ended")
-        yield TaskProcess(process.pid, process.stdin, process.stdout)
+        yield TiedProcess(process.pid, process.stdin, process.stdout)
     finally:
         process.stdin.close()
         if await process.wait() != 0:
@@ -124,25 +158,3 @@ def kill_leftovers(directory: DataDirectory) -> None:
             session.unlink()
         elif not psutil.pid_exists(int(session.name)):
             session.unlink()
-
-
-def kill_session(session_id: int, working_in: Path) -> None:
-    """Kill repeatedly until none is left, since a process may fork meanwhile."""
-
-    def members() -> list[psutil.Process]:
-        found = []
-        for pid in psutil.pids():
-            with suppress(OSError, psutil.Error):
-                if os.getsid(pid) == session_id:
-                    process = psutil.Process(pid)
-                    if Path(process.cwd()).is_relative_to(working_in):
-                        found.append(process)
-        return found
-
-    for _ in range(KILL_ROUNDS_MAX):
-        if not (found := members()):
-            return
-        for process in found:
-            with suppress(psutil.Error):
-                process.kill()
-        psutil.wait_procs(found, timeout=KILL_ROUND_S)
