@@ -194,6 +194,17 @@ class VirtualTimeLoop(asyncio.AbstractEventLoop):
             self._tasks_max = max(256, 2 * len(self._tasks))
         return task
 
+    @override
+    def run_in_executor(  # type: ignore[override]  # any arguments
+        self, executor: object, func: Callable[..., Any], *args: Any
+    ) -> asyncio.Future[Any]:
+        """Run `func` on the loop: a thread would finish at a different time each run."""
+
+        async def call() -> Any:
+            return func(*args)
+
+        return self.create_task(call())
+
     get_debug: Any = bool  # always false, without a Python call: every future asks
 
     @override

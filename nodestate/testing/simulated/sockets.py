@@ -71,17 +71,6 @@ class SocketLoop(VirtualTimeLoop):
             socket.EAI_NONAME, "there are no host names in virtual time"
         )
 
-    @override
-    def run_in_executor(  # type: ignore[override]  # any arguments
-        self, executor: object, func: Callable[..., Any], *args: Any
-    ) -> asyncio.Future[Any]:
-        """Run `func` on the loop: a thread would finish at a different time each run."""
-
-        async def call() -> Any:
-            return func(*args)
-
-        return self.create_task(call())
-
     async def _dial(self, host: str, port: int) -> "_Transport":
         if host != HOST:
             raise OSError(errno.ENETUNREACH, f"there is no {host} in virtual time")

@@ -1,0 +1,578 @@
+"""A machine in memory that outlives its agents: files, directories, processes and a clock.
+
+    machine = SimulatedMachine()
+    agent = HostAgent(links, machine.for_agent(), clock=machine.clock, ids=ids)
+    machine.process.spawn(agent.run(told_to_stop))
+
+`Behaviour` says how a task's `args` decide what its processes do.
+"""
+
+import asyncio
+import errno
+import math
+import os
+import random
+import signal
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager
+from contextvars import Context
+from pathlib import Path
+from typing import Any, Final, Literal, NamedTuple, Self
+
+from nodestate.agents.host.drivers.interface import (
+    Command,
+    Exit,
+    Fingerprint,
+    Run,
+    Start,
+    TemporaryLaunchError,
+)
+from nodestate.agents.host.facts import HostSpec
+from nodestate.agents.host.launch import LaunchError, Payload
+from nodestate.agents.host.machine import Machine
+from nodestate.agents.host.supervisor import Launch
+from nodestate.agents.identities import NOMAD_VERSION, FleetSpec, identities
+from nodestate.clock import Clock
+from nodestate.jobspec import features
+from nodestate.jobspec.agent_support import OWN_BUILD
+from nodestate.testing.simulated.loop import Process, VirtualTimeLoop
+from nodestate.testing.simulated.ports import SimulatedClock
+from nodestate.wire.agent_proxy import ResourceUsage
+
+WRITE_BACK_S: Final = 30.0
+"""After this long a change is on the disk without a sync, as on Linux."""
+MISSING: Final = "missing"
+"""The command that cannot be started."""
+_FEATURES: Final = (
+    features.ARTIFACTS,
+    features.CHECKS,
+    features.IDENTITY,
+    features.TEMPLATES,
+)
+
+Cause = Literal["task", "agent", "release", "supervisor", "machine"]
+"""Who acts: `release` is the driver on a stray, `supervisor` acts for a dead agent."""
+
+
+class Behaviour(NamedTuple):
+    """What a process does, from words such as `run_s=5` and `code=1,1,0`.
+
+    A list has one value for each attempt to start the task; the last value stays.
+    """
+
+    run_s: float = math.inf
+    code: float = 0
+    stop_s: float = 0.0
+    """From the kill signal to the end; `inf` ignores the signal."""
+    stop_code: float | None = None
+    """The exit code after the kill signal; without one the signal ends the process."""
+    start_s: float = 0.0
+    """How long the driver takes before the process exists."""
+    busy: float = 0
+    """1 fails the start with a `TemporaryLaunchError`."""
+
+    @classmethod
+    def of(cls, words: Sequence[str], attempt: int = 0) -> Self:
+        pairs = (word.partition("=") for word in words)
+        return cls(
+            **{
+                name: float(values.split(",")[: attempt + 1][-1])
+                for name, _, values in pairs
+                if name in cls._fields
+            }
+        )
+
+
+class Happening(NamedTuple):
+    """A line of the trace. `stop` is the kill signal, `signal` any other but `kill`."""
+
+    at_s: float
+    kind: Literal["start", "stop", "signal", "kill", "command", "end"]
+    run: "SimulatedRun"
+    detail: Any
+    """The signal's number, the command's words, or the exit code."""
+    cause: Cause
+
+
+class SimulatedMachine:
+    """`trace` has all that happened to `runs`; `struck` counts the faults that took effect.
+
+    `process` belongs to the latest agent. A reboot replaces `clock`.
+    """
+
+    def __init__(
+        self,
+        name: str = "machine",
+        *,
+        seed: float = 0,
+        spec: HostSpec | None = None,
+        root: Path = Path("/nonexistent/allocations"),
+    ) -> None:
+        loop = asyncio.get_running_loop()
+        assert isinstance(loop, VirtualTimeLoop)
+        self.loop = loop
+        self.name = name
+        self.rng = random.Random(f"{name} {seed}")  # noqa: S311  it has to be repeatable
+        self.spec = spec or HostSpec(name=name, has_raw_exec=True)
+        (self._identity,) = identities(FleetSpec(node_count=1, seed=name, drivers=()))
+        self.node_id, self.secret_id = self._identity.node_id, self._identity.secret_id
+        self.clock = SimulatedClock()
+        self.boot_count = 0
+        self.process = Process(loop, name)
+        self.store = MemoryStore(self)
+        self.folders = MemoryFolders(self, root)
+        self.driver = MemoryDriver(self)
+        self.runs: list[SimulatedRun] = []
+        self.trace: list[Happening] = []
+        self.on_happening: Callable[[Happening], None] = lambda _: None
+        self.struck: Counter[str] = Counter()
+        self._trap: tuple[int, Callable[[], None]] | None = None
+
+    def for_agent(self, *, keeps_tasks: bool = False) -> Machine:
+        """Return the machine for a new agent, which must be spawned in `process`."""
+        self.kill_agent()
+        self.process = Process(self.loop, self.name)
+        self.driver.keeps_tasks = keeps_tasks
+        return Machine(
+            spec=self.spec,
+            node_id=self.node_id,
+            secret_id=self.secret_id,
+            boot_id=f"boot-{self.boot_count}",
+            keeps_tasks=keeps_tasks,
+            store=self.store,
+            folders=self.folders,
+            drivers={"raw_exec": self.driver},
+            read_facts=self._read_facts,
+        )
+
+    def alive(self, task: str = "") -> list["SimulatedRun"]:
+        """Return the processes that run, of all tasks or of those with one name."""
+        return [one for one in self.runs if one.exit is None and task in ("", one.task)]
+
+    def kill_agent(self) -> None:
+        """Kill the agent as SIGKILL does; the supervisors of tied runs stop their tasks."""
+        self.process.kill()
+        for run in self.alive():
+            if not run.is_kept:
+                run.wind_down("supervisor")
+
+    def reboot(self, *, has_power_loss: bool = False) -> None:
+        """End the agent and all tasks; a power loss may undo what was not synced."""
+        self.process.kill()
+        for run in self.alive():
+            run.end(-signal.SIGKILL, "machine")
+        self.store.settle(has_power_loss=has_power_loss)
+        self.driver.settle(has_power_loss=has_power_loss)
+        self.boot_count += 1
+        self.clock = SimulatedClock(
+            offset_ns=self.clock.offset_ns,
+            boot_s=self.rng.uniform(5, 50) - self.loop.time(),
+        )
+
+    def step_clock(self, by_s: float) -> None:
+        self.clock.offset_ns += round(by_s * 1e9)
+
+    def crash_at(
+        self, point: int | None, crash: Callable[[], None] | None = None
+    ) -> None:
+        """Kill the agent, or call `crash`, at a crash point; 0 is the next, `None` is none.
+
+        There are points before, in and after each write, and around each start.
+        """
+        self._trap = None if point is None else (point, crash or self.kill_agent)
+
+    async def crash_point(self, tear: Callable[[], None] = lambda: None) -> None:
+        if self._trap is None:
+            return
+        point, crash = self._trap
+        self._trap = (point - 1, crash) if point else None
+        if point == 0:
+            self.struck["crashes at a write"] += 1
+            tear()
+            crash()
+            await self.loop.create_future()
+
+    def later(self, seconds: float, callback: Callable[..., None], *args: Any) -> None:
+        """Set a timer that outlives the agent."""
+        if seconds < math.inf:
+            self.loop.call_later(seconds, callback, *args, context=Context())
+
+    def loses_change(self, at_s: float) -> bool:
+        """Draw whether a power loss undoes an unsynced change of that time."""
+        return self.loop.time() - at_s < WRITE_BACK_S and self.rng.random() < 0.7
+
+    def _read_facts(self, drivers: Mapping[str, Fingerprint]) -> dict[str, Any]:
+        node = {key: one for key, one in self._identity.node.items() if key != "ID"}
+        return node | {
+            "Name": self.spec.name or self.name,
+            "Datacenter": self.spec.datacenter,
+            "NodeClass": self.spec.node_class,
+            "NodePool": self.spec.node_pool,
+            "Meta": self.spec.meta,
+            "Drivers": {
+                name: {"Detected": True, "Healthy": not one.fault}
+                for name, one in drivers.items()
+            },
+            "Attributes": {
+                **node["Attributes"],
+                "nomad.version": NOMAD_VERSION + OWN_BUILD,
+                features.FEATURES: ",".join(sorted(_FEATURES)),
+                **{f"driver.{name}": "1" for name in drivers},
+            },
+        }
+
+
+def _os_error(number: int) -> OSError:
+    return OSError(number, os.strerror(number))
+
+
+class MemoryStore:
+    """The agent's files. A full disk refuses new files; a failing disk refuses all changes.
+
+    `on_synced` gets the name of each file whose write has succeeded.
+    """
+
+    def __init__(self, machine: SimulatedMachine) -> None:
+        self.files: dict[str, bytes] = {}
+        self.delay_s_max = 0.0
+        self.is_full = False
+        self.is_failing = False
+        self.on_synced: Callable[[str], None] = lambda _: None
+        self._machine = machine
+        self._removed: dict[str, tuple[float, bytes]] = {}
+
+    def names(self, folder: str) -> list[str]:
+        start = f"{folder}/" if folder else ""
+        inside = (one[len(start) :] for one in self.files if one.startswith(start))
+        return sorted({one.partition("/")[0] for one in inside})
+
+    def read(self, name: str) -> bytes | None:
+        return self.files.get(name)
+
+    async def replace(self, name: str, content: bytes) -> None:
+        await self.wait()
+        self.check(needs_room=True)
+        self.files[name] = content
+        self._removed.pop(name, None)
+        self.on_synced(name)
+        await self.wait()
+
+    async def overwrite(self, name: str, offset: int, content: bytes) -> None:
+        def put(part: bytes) -> None:
+            old = self.files[name].ljust(offset, b"\0")
+            self.files[name] = old[:offset] + part + old[offset + len(part) :]
+
+        def tear() -> None:
+            self._machine.struck["torn writes"] += 1
+            put(content[: self._machine.rng.randint(0, len(content.rstrip(b"\0 ")))])
+
+        await self.wait()
+        if name not in self.files:
+            raise _os_error(errno.ENOENT)
+        self.check(needs_room=offset + len(content) > len(self.files[name]))
+        await self._machine.crash_point(tear)
+        put(content)
+        self.on_synced(name)
+        await self.wait()
+
+    def remove(self, name: str) -> None:
+        if name in self.files:
+            self.check(needs_room=False)
+            self._removed[name] = self._machine.loop.time(), self.files.pop(name)
+
+    def damage(
+        self, name: str, how: Literal["flip", "cut", "empty", "noise", "remove"]
+    ) -> None:
+        content, rng = bytearray(self.files.pop(name)), self._machine.rng
+        used = [at for at, byte in enumerate(content) if byte not in b"\0 "]
+        if how == "flip" and used:
+            content[rng.choice(used)] ^= 1 << rng.randrange(8)
+        elif how == "cut" and used:
+            del content[rng.choice(used) :]
+        elif how == "noise":
+            content[:] = rng.randbytes(len(content))
+        else:
+            content.clear()
+        if how != "remove":
+            self.files[name] = bytes(content)
+
+    def settle(self, *, has_power_loss: bool) -> None:
+        for name, (at_s, content) in self._removed.items():
+            if has_power_loss and self._machine.loses_change(at_s):
+                self._machine.struck["removed files brought back"] += 1
+                self.files[name] = content
+        self._removed.clear()
+
+    async def wait(self) -> None:
+        """Take the time of a write, and pass a crash point."""
+        await asyncio.sleep(self._machine.rng.random() * self.delay_s_max)
+        await self._machine.crash_point()
+
+    def check(self, *, needs_room: bool) -> None:
+        if self.is_failing:
+            self._machine.struck["failed writes"] += 1
+            raise _os_error(errno.EIO)
+        if self.is_full and needs_room:
+            self._machine.struck["writes without room"] += 1
+            raise _os_error(errno.ENOSPC)
+
+
+class MemoryFolders:
+    """`made` has each allocation's tasks with their payloads; `room` counts directories."""
+
+    def __init__(self, machine: SimulatedMachine, root: Path) -> None:
+        self.root = root
+        self.room: float = math.inf
+        self.made: dict[str, dict[str, Payload | None]] = {}
+        self.inherited: dict[str, str] = {}
+        self.closed: set[str] = set()
+        self._store = machine.store
+
+    def ids(self) -> list[str]:
+        return sorted(self.made)
+
+    def is_short_of_room(self) -> bool:
+        return self._store.is_full or len(self.made) > self.room
+
+    async def make(self, launch: Launch, payload: Payload | None) -> None:
+        *_, id_, task = launch["directory"].split("/")
+        await self._store.wait()
+        if task not in self.made.get(id_, ()):
+            self._store.check(needs_room=True)
+            self.made.setdefault(id_, {})[task] = payload
+        self.closed.discard(id_)
+
+    async def inherit(self, id_: str, previous_id: str, tasks: Sequence[str]) -> None:
+        del tasks
+        await self._store.wait()
+        if previous_id in self.made and id_ not in self.made:
+            self._store.check(needs_room=True)
+            self.made[id_] = {}
+            self.inherited[id_] = previous_id
+
+    async def close(self, id_: str) -> None:
+        await self._store.wait()
+        self.closed.add(id_)
+
+    async def remove(self, id_: str) -> None:
+        await self._store.wait()
+        if id_ in self.made:
+            self._store.check(needs_room=False)
+            del self.made[id_]
+
+
+class SimulatedRun:
+    """One process of a task. `cause` says who ended it, or first told it to stop."""
+
+    def __init__(
+        self, machine: SimulatedMachine, start: Start, behaviour: Behaviour
+    ) -> None:
+        self.id = f"run-{len(machine.runs)}"
+        self.assignment, self.launch = start.assignment, start.launch
+        self.allocation_id, self.task = start.assignment.id, start.task.name
+        self.key = (self.allocation_id, self.task)
+        self.is_kept = machine.driver.keeps_tasks
+        self.is_stopping = self.has_ended = False
+        self.exit: Exit | None = None
+        self.cause: Cause | None = None
+        self.started_s, self.ended_s = machine.loop.time(), math.inf
+        self._machine = machine
+        self._behaviour = behaviour
+        self._ended = asyncio.Event()
+        machine.runs.append(self)
+        self._note("start", None, "agent")
+        machine.later(behaviour.run_s, self.end, int(behaviour.code))
+
+    def end(self, code: int = 0, cause: Cause = "task") -> None:
+        if self.exit is None:
+            self.exit = Exit(code, at_ns=self._machine.clock.now_ns())
+            self.cause = cause if cause == "machine" else self.cause or cause
+            self.ended_s = self._machine.loop.time()
+            self._note("end", code, self.cause)
+            self._ended.set()
+
+    def wind_down(self, cause: Cause) -> None:
+        """Stop as a supervisor does by itself, with the launch's signal and timeout."""
+        if not self.is_stopping:
+            self.is_stopping = True
+            self.ask_to_stop(self.launch["kill_signal"], cause)
+            self._machine.later(self.launch["kill_timeout_s"], self.kill, cause)
+
+    def stop(self) -> None:
+        self.wind_down("agent")
+
+    def send_signal(self, number: int) -> None:
+        if number == signal.SIGKILL:
+            self.kill()
+        elif self.exit is None:
+            self._note("signal", number, "agent")
+
+    def ask_to_stop(self, number: int | None, cause: Cause = "agent") -> None:
+        if self.exit is None:
+            number = number or signal.SIGINT
+            self._note("stop", number, cause)
+            self.cause = self.cause or cause
+            code = self._behaviour.stop_code
+            code = -number if code is None else int(code)
+            self._machine.later(self._behaviour.stop_s, self.end, code)
+
+    def kill(self, cause: Cause = "agent") -> None:
+        if self.exit is None:
+            self._note("kill", signal.SIGKILL, cause)
+            self.end(-signal.SIGKILL, cause)
+
+    async def wait(self) -> Exit:
+        await self._ended.wait()
+        assert self.exit is not None
+        return self.exit
+
+    async def measure(self, core_mhz: int, clock: Clock) -> ResourceUsage:
+        del core_mhz, clock
+        return ResourceUsage()
+
+    @asynccontextmanager
+    async def executing(
+        self, words: Sequence[str], _: Launch, /, *, has_tty: bool
+    ) -> AsyncIterator[Command]:
+        del has_tty
+        self._note("command", tuple(words), "agent")
+        yield _SilentCommand(self._machine, Behaviour.of(["run_s=0", *words]))
+
+    def _note(self, kind: Any, detail: object, cause: Cause) -> None:
+        happening = Happening(self._machine.loop.time(), kind, self, detail, cause)
+        self._machine.trace.append(happening)
+        self._machine.on_happening(happening)
+
+
+class _SilentCommand:
+    """A command that reads and writes nothing."""
+
+    def __init__(self, machine: SimulatedMachine, behaviour: Behaviour) -> None:
+        self._code = int(behaviour.code)
+        self._ended = asyncio.Event()
+        machine.later(behaviour.run_s, self._ended.set)
+
+    async def write(self, data: bytes, /) -> None:
+        pass
+
+    def close_input(self) -> None:
+        pass
+
+    async def resize(self, height: int, width: int) -> None:
+        pass
+
+    async def output(self) -> AsyncIterator[tuple[int, bytes]]:
+        await self._ended.wait()
+        yield 1, b""
+
+    def end(self) -> None:
+        if not self._ended.is_set():
+            self._code = 128 + signal.SIGKILL
+            self._ended.set()
+
+    async def exit_code(self) -> int:
+        return self._code
+
+
+class MemoryDriver:
+    """The driver `raw_exec`. It starts whatever it is told to, also a task's double.
+
+    `kept` stands for the files of kept runs, by allocation and task.
+    """
+
+    def __init__(self, machine: SimulatedMachine) -> None:
+        self.keeps_tasks = False
+        self.fault = ""
+        self.kept: dict[tuple[str, str], SimulatedRun] = {}
+        self._machine = machine
+        self._attempts: Counter[tuple[str, str]] = Counter()
+        self._removed: list[tuple[float, SimulatedRun]] = []
+        self._synced_s = -math.inf
+
+    async def open(self) -> None:
+        for run in self._machine.alive():
+            if not run.is_kept:
+                await run.wait()
+
+    def fingerprint(self) -> Fingerprint | None:
+        return Fingerprint(self.fault)
+
+    async def watch(self) -> None:
+        pass
+
+    @asynccontextmanager
+    async def running(self, start: Start) -> AsyncIterator[Run]:
+        machine, key = self._machine, (start.assignment.id, start.task.name)
+        words = start.launch["command"]
+        behaviour = Behaviour.of(words, self._attempts[key])
+        self._attempts[key] += 1
+        await asyncio.sleep(behaviour.start_s)
+        await machine.crash_point()
+        if words[0] == MISSING:
+            raise LaunchError(f'"{MISSING}" was not found')
+        if behaviour.busy:
+            raise TemporaryLaunchError("the driver is busy")
+        machine.store.check(needs_room=self.keeps_tasks)
+        run = SimulatedRun(machine, start, behaviour)
+        if run.is_kept:
+            self.kept[key] = run
+        try:
+            await machine.store.wait()
+            yield run
+        finally:
+            if not run.is_kept:
+                run.wind_down("agent")
+                await run.wait()
+        await self._remove_if_ended(run)
+
+    @asynccontextmanager
+    async def taken_up(self, start: Start, /) -> AsyncIterator[Run | None]:
+        key = (start.assignment.id, start.task.name)
+        await self._machine.store.wait()
+        run = self.kept.get(key)
+        if run is None or run.cause == "machine":
+            await self._clear(lambda one: one.key == key)
+            yield None
+        else:
+            run.has_ended = run.exit is not None
+            self._machine.struck["runs taken up"] += 1
+            yield run
+            await self._remove_if_ended(run)
+
+    async def allocation_ids(self) -> set[str] | None:
+        await asyncio.sleep(0)
+        runs = (*self.kept.values(), *self._machine.alive())
+        return {one.allocation_id for one in runs}
+
+    async def release(self, allocation_id: str, /) -> None:
+        await self._clear(lambda one: one.allocation_id == allocation_id)
+
+    def settle(self, *, has_power_loss: bool) -> None:
+        machine = self._machine
+        if has_power_loss:
+            for at_s, run in reversed(self._removed):
+                if machine.loses_change(at_s):
+                    machine.struck["removed runs brought back"] += 1
+                    self.kept[run.key] = run
+            for run in list(self.kept.values()):
+                is_unsynced = run.cause != "machine" and run.ended_s > self._synced_s
+                if is_unsynced and machine.loses_change(run.ended_s):
+                    machine.struck["exit codes lost"] += 1
+                    del self.kept[run.key]
+        self._removed.clear()
+        self._synced_s = machine.loop.time()
+
+    async def _clear(self, is_meant: Callable[[SimulatedRun], bool]) -> None:
+        runs = list(filter(is_meant, self._machine.runs))
+        for run in runs:
+            if run.exit is None:
+                run.wind_down("release")
+        for run in runs:
+            await run.wait()
+            await self._remove_if_ended(run)
+
+    async def _remove_if_ended(self, run: SimulatedRun) -> None:
+        if run.exit is not None and self.kept.get(run.key) is run:
+            self._removed.append((self._machine.loop.time(), self.kept.pop(run.key)))
+            await self._machine.store.wait()

@@ -1,0 +1,79 @@
+"""The machine in memory keeps the contracts of the real store and driver."""
+
+import asyncio
+import signal
+from types import SimpleNamespace
+
+import pytest
+
+from cluster.simulation.machine import SimulatedMachine
+from nodestate.agents.host.drivers.interface import Start
+from nodestate.testing.simulated.loop import run
+
+
+def start_of(*words):
+    launch = {"command": ["x", *words], "kill_signal": 2, "kill_timeout_s": 5}
+    named = SimpleNamespace(id="a", name="web")
+    return Start(named, named, {}, launch, None, None)
+
+
+async def orphaned(start, *, keeps_tasks):
+    """Return a machine whose agent was killed one second after it started a task."""
+    machine = SimulatedMachine()
+    machine.for_agent(keeps_tasks=keeps_tasks).read_facts({})
+
+    async def agent():
+        async with machine.driver.running(start) as process:
+            await process.wait()
+
+    machine.process.spawn(agent())
+    await asyncio.sleep(1)
+    machine.kill_agent()
+    return machine
+
+
+def test_a_tied_run_is_stopped_before_the_next_agent_begins():
+    async def story():
+        machine = await orphaned(start_of("stop_s=inf"), keeps_tasks=False)
+        await machine.driver.open()
+        return [(one.at_s, one.kind, one.detail) for one in machine.trace[1:]]
+
+    assert run(story()) == [(1, "stop", signal.SIGINT), (6, "kill", 9), (6, "end", -9)]
+
+
+def test_a_kept_run_keeps_its_exit_code_until_its_context_is_left():
+    async def story():
+        start = start_of("run_s=3", "code=7,0")
+        driver = (await orphaned(start, keeps_tasks=True)).driver
+        await asyncio.sleep(5)
+        async with driver.taken_up(start) as found:
+            assert found.has_ended
+            assert (await found.wait()).code == 7
+            assert await driver.allocation_ids() == {"a"}
+        assert await driver.allocation_ids() == set()
+
+    run(story())
+
+
+def test_no_run_is_taken_up_after_a_reboot():
+    async def story():
+        machine = await orphaned(start_of(), keeps_tasks=True)
+        machine.reboot()
+        async with machine.driver.taken_up(start_of()) as found:
+            assert (found, machine.alive()) == (None, [])
+
+    run(story())
+
+
+@pytest.mark.parametrize(("point", "left"), [(0, b"o"), (1, b"no"), (2, b"n")])
+def test_a_crash_comes_before_in_or_after_an_overwrite(point, left):
+    async def story():
+        machine = SimulatedMachine()
+        await machine.store.replace("file", b"o" * 999)
+        machine.store.is_full = True
+        machine.crash_at(point)
+        machine.process.spawn(machine.store.overwrite("file", 0, b"n" * 999))
+        await machine.process.gone
+        return machine.store.read("file")
+
+    assert set(run(story())) == set(left)
