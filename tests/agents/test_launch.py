@@ -119,6 +119,30 @@ def test_logs_are_rotated_and_continued_after_a_restart(tmp_path):
     assert files == {"t.stdout.2": "cccc", "t.stdout.3": "d"}
 
 
+@pytest.mark.parametrize("line_bytes", [110, 32_000])
+@pytest.mark.parametrize("piece_bytes", [4096, 3 << 20])
+def test_rotation_cuts_no_line_however_the_output_arrives(
+    tmp_path, line_bytes, piece_bytes
+):
+    content = b"\n".rjust(line_bytes) * (2_500_000 // line_bytes)
+    log = RotatedLog(tmp_path / "t.stdout", 9, 1 << 20)
+
+    for start in range(0, len(content), piece_bytes):
+        log.write(content[start : start + piece_bytes])
+
+    files = [path.read_bytes() for path in sorted(tmp_path.iterdir())]
+    assert [one[-1:] for one in files] == [b"\n"] * 3
+    assert max(map(len, files)) <= 1 << 20
+    assert b"".join(files) == content
+
+
+def test_the_next_run_begins_no_line_in_a_log_that_is_nearly_full(tmp_path):
+    for line in (b"\n".rjust(3190), b"\n".rjust(20)):
+        RotatedLog(tmp_path / "t.stdout", 9, 3200).write(line)
+
+    assert [one.stat().st_size for one in sorted(tmp_path.iterdir())] == [3190, 20]
+
+
 def dispatched(file):
     """Return an allocation of a dispatched job, and its task."""
     sent = allocation_json(
