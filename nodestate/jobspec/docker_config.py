@@ -18,6 +18,7 @@ DEVICE: Final = "docker.device."
 LOG_DRIVER: Final = "docker.log_driver."
 RUNTIME: Final = "docker.runtime."
 """These three are followed by a name that the node's operator has listed."""
+OPTION: Final = "docker.option."
 JSON_FILE: Final = "json-file"
 DEPTH_MAX: Final = 8
 
@@ -153,6 +154,16 @@ class DockerConfig(_Block, frozen=True):
 
 
 OPTIONS: Final = frozenset(DockerConfig.__struct_fields__)
+FIRST_OPTIONS: Final = frozenset({
+    "args", "auth", "auth_soft_fail", "cap_add", "cap_drop", "command",
+    "cpu_hard_limit", "devices", "dns_options", "dns_search_domains", "dns_servers",
+    "entrypoint", "extra_hosts", "force_pull", "group_add", "hostname", "image",
+    "image_pull_timeout", "init", "interactive", "ipc_mode", "labels", "logging",
+    "mount", "mounts", "network_mode", "pid_mode", "pids_limit", "port_map", "ports",
+    "privileged", "readonly_rootfs", "runtime", "security_opt", "shm_size", "sysctl",
+    "ulimit", "userns_mode", "uts_mode", "volumes", "work_dir",
+})  # fmt: skip
+"""Every release of the agent has these. Never add one: any other option is a feature."""
 
 
 def read_config(config: object, fill: Callable[[str], str] = str) -> DockerConfig:
@@ -194,8 +205,8 @@ def needs_of(config: Any, task_name: str) -> Iterator[tuple[str, str]]:
     """
     if not isinstance(config, dict):
         return
-    for key in sorted(config.keys() - OPTIONS):
-        yield f"docker.option.{key}", f'the Docker option "{key}"'
+    for key in sorted(config.keys() - FIRST_OPTIONS):
+        yield OPTION + key, f'the Docker option "{key}"'
     try:
         known = read_config({key: config[key] for key in config.keys() & OPTIONS})
     except msgspec.ValidationError:

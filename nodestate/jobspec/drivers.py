@@ -1,21 +1,52 @@
-"""How a node gets a missing driver. Commands load this module, so it imports little."""
+"""What servers and agents know of each driver. Commands load this, so it imports little."""
 
-from typing import Final
+from typing import Final, Literal, NamedTuple
 
 from nodestate.model.job import TaskGroup
 
 ADVICE_LENGTH_MAX: Final = 256
 """The advice quotes the job, and a drain's preview repeats it for each allocation."""
-DRIVER_FLAGS: Final = {"docker": "-docker", "raw_exec": "-raw-exec"}
-"""The drivers of our own agent, each with the flag that turns it on."""
+RAW_EXEC: Final = "raw_exec"
+
+
+class Traits(NamedTuple):
+    """What sets a driver apart. The defaults are those of an unknown driver."""
+
+    flag: str = ""
+    """Turns the driver on in our own agent; empty if only Nomad's agent has it."""
+    isolates: bool = False
+    """Commands in the task cannot see the node's files."""
+    has_own_paths: bool = False
+    """The task sees `/alloc`, `/local` and `/secrets`."""
+    has_image: bool = False
+    """Command, users and first environment are an image's, and left to the driver."""
+    can: frozenset[Literal["bridge", "dns", "memory_max", "volumes"]] = frozenset()
+
+
+TRAITS: Final = {
+    "docker": Traits(
+        "-docker",
+        isolates=True,
+        has_own_paths=True,
+        has_image=True,
+        can=frozenset({"bridge", "dns", "memory_max", "volumes"}),
+    ),
+    "exec": Traits(isolates=True),
+    "podman": Traits(isolates=True),
+    RAW_EXEC: Traits("-raw-exec"),
+}
+
+
+def traits_of(driver: str) -> Traits:
+    return TRAITS.get(driver, Traits())
 
 
 def driver_advice(group: TaskGroup) -> tuple[str, str]:
     """Return two texts for "missing drivers": what the group needs, and how to get it."""
     drivers = sorted({task.driver for task in group.tasks})
     offers = ", and ".join(
-        f"{one} only with {DRIVER_FLAGS[one]}"
-        if one in DRIVER_FLAGS
+        f"{one} only with {flag}"
+        if (flag := traits_of(one).flag)
         else f"no {one} driver"
         for one in drivers
     )

@@ -6,8 +6,8 @@ feature too, such as `artifacts.git`: a later agent that lists it gets such work
 servers.
 
 To add a feature, yield a `Demand` for it from one of `_FINDERS`, and add its name to the
-agent's list in `agents/host/facts.py`. That holds for each further option of Docker and function of
-templates too: the first agent that lists features has today's, and no others.
+agent's list in `agents/host/facts.py`. A new option of Docker or function of templates needs
+neither step: see `later_features`.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -18,9 +18,16 @@ from typing import Final, NamedTuple
 from typing_extensions import override
 
 from nodestate.jobspec.blocks import BLOCKS_MAX, NOMAD, blocks_of
-from nodestate.jobspec.docker_config import DOCKER, needs_of
+from nodestate.jobspec.docker_config import (
+    DOCKER,
+    FIRST_OPTIONS,
+    OPTION,
+    OPTIONS,
+    needs_of,
+)
+from nodestate.jobspec.drivers import traits_of
 from nodestate.jobspec.sources import SourceError, UnsupportedSourceError, read_source
-from nodestate.jobspec.template_functions import functions_called
+from nodestate.jobspec.template_functions import FIRST_FUNCTIONS, functions_called
 from nodestate.model.decoding import dicts_in, value_at
 from nodestate.model.job import Job, Task, TaskGroup
 from nodestate.templating import FUNCTIONS
@@ -68,6 +75,12 @@ def features_of(attributes: Mapping[str, str] | None) -> frozenset[str]:
 @lru_cache(maxsize=LISTS_KEPT_MAX)
 def _names_in(text: str) -> frozenset[str]:
     return frozenset(text.split(",")) - {""}
+
+
+def later_features() -> set[str]:
+    """Return a feature for each option and function that the first agents did not have."""
+    options = {OPTION + name for name in OPTIONS - FIRST_OPTIONS}
+    return options | {f"{TEMPLATES}.{name}" for name in FUNCTIONS - FIRST_FUNCTIONS}
 
 
 def demands_of(job: Job, group: TaskGroup) -> Mapping[Demand, str]:
@@ -150,12 +163,15 @@ def _task_demands(job: Job, group: TaskGroup, task: Task) -> Iterator[Demand]:
     yield from used.values()
     if task.resources.devices:
         yield Demand(DEVICES, "a device")
-    if task.driver == "raw_exec":
-        if task.volume_mounts:
-            yield Demand("raw_exec.volumes", "a volume_mount, but no container")
-        if group.networks and group.networks[0].mode == "bridge":
-            yield Demand("raw_exec.bridge", "a bridge network, but no container")
-    if not used and task.driver == "raw_exec":
+    driver, traits = task.driver, traits_of(task.driver)
+    if traits.flag:
+        is_bridged = group.networks and group.networks[0].mode == "bridge"
+        if task.volume_mounts and "volumes" not in traits.can:
+            yield Demand(f"{driver}.volumes", "a volume_mount, but no container")
+        if is_bridged and "bridge" not in traits.can:
+            yield Demand(f"{driver}.bridge", "a bridge network, but no container")
+    of_driver = _DRIVERS_FINDERS.get(driver, ())
+    if not (used or of_driver):
         return  # every release of the agent runs such a task
     view = blocks_of(job)
     if view.are_too_many:
@@ -165,7 +181,7 @@ def _task_demands(job: Job, group: TaskGroup, task: Task) -> Iterator[Demand]:
         # Such a list is read as empty: the task would start without its files.
         if name in view.of(group, task).faults:
             yield Demand("blocks.malformed", f"{name} that cannot be read")
-    for find in _FINDERS:
+    for find in (*_FINDERS, *of_driver):
         yield from find(job, group, task)
 
 
@@ -187,7 +203,7 @@ def _template_demands(job: Job, group: TaskGroup, task: Task) -> Iterator[Demand
     view = blocks_of(job)
     for block in view.of(group, task).templates:
         names = functions_called(view, block)
-        for name in sorted(names - FUNCTIONS):
+        for name in sorted(names - FIRST_FUNCTIONS):
             yield Demand(f"{TEMPLATES}.{name}", f"a template that calls {name}")
         if any(name.startswith("nomad") for name in names):
             cause = (
@@ -197,8 +213,6 @@ def _template_demands(job: Job, group: TaskGroup, task: Task) -> Iterator[Demand
 
 
 def _docker_demands(job: Job, group: TaskGroup, task: Task) -> Iterator[Demand]:
-    if task.driver != DOCKER:
-        return
     yield from (Demand(*one) for one in needs_of(task.config, task.name))
     view = blocks_of(job)
     for service in (*view.of(group).services, *view.of(group, task).services):
@@ -213,6 +227,7 @@ def _docker_demands(job: Job, group: TaskGroup, task: Task) -> Iterator[Demand]:
 _FINDERS: Final[tuple[Callable[[Job, TaskGroup, Task], Iterator[Demand]], ...]] = (
     _artifact_demands,
     _template_demands,
-    _docker_demands,
 )
-"""Each yields what one kind of block, or one driver, needs beyond its plain feature."""
+"""Each yields what one kind of block needs beyond its plain feature."""
+_DRIVERS_FINDERS: Final = {DOCKER: (_docker_demands,)}
+"""For the drivers whose `config` can need features."""

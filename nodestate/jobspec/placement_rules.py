@@ -27,7 +27,7 @@ from nodestate.jobspec.constraints import (
     is_unknown,
 )
 from nodestate.jobspec.devices import is_device_target
-from nodestate.jobspec.docker_config import DOCKER
+from nodestate.jobspec.drivers import RAW_EXEC, traits_of
 from nodestate.jobspec.features import CHECKS, IDENTITY, demands_of, features_of
 from nodestate.jobspec.rules import CONDITIONS_MAX, DATACENTERS_MAX
 from nodestate.model.job import (
@@ -284,7 +284,7 @@ def agent_warnings(job: Job, nodes: Iterable[Node], *, has_acls: bool) -> Iterat
     if migrates and any(map(is_nomad_agent, agents)):
         yield NO_DISK_MIGRATION
     kinds = {
-        (features_of(node.attributes), frozenset({"raw_exec", *(node.drivers or ())}))
+        (features_of(node.attributes), frozenset({RAW_EXEC, *(node.drivers or ())}))
         for node in agents
         if is_own_agent(node)
     }
@@ -327,10 +327,10 @@ def _lacks_of_own_agent(job: Job) -> list[_Lack]:
     for group in job.task_groups:
         disk, networks = group.ephemeral_disk, group.networks or ()
         has_names = any(one.dns or one.hostname for one in networks)
-        has_process = any(task.driver != DOCKER for task in group.tasks)
+        lacks_dns = any("dns" not in traits_of(task.driver).can for task in group.tasks)
         asked: list[tuple[str, str, object]] = [
             ("carries no ephemeral disk over", "", disk.sticky or disk.migrate),
-            ("ignores dns and hostname", "", has_names and has_process),
+            ("ignores dns and hostname", "", has_names and lacks_dns),
         ]
         asked += (
             (f"gets no task with {demand.text}", demand.feature, True)
@@ -344,7 +344,8 @@ def _lacks_of_own_agent(job: Job) -> list[_Lack]:
                 (
                     "enforces no memory_max",
                     "",
-                    task.driver != DOCKER and task.resources.memory_max_mb,
+                    "memory_max" not in traits_of(task.driver).can
+                    and task.resources.memory_max_mb,
                 ),
             ]
         drivers = frozenset(task.driver for task in group.tasks)

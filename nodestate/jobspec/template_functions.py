@@ -13,6 +13,27 @@ from nodestate.templating import TemplateError, parse
 PARSED_CHARACTERS_MAX: Final = 64 << 10
 """Of all templates of one job: parsing holds up the event loop."""
 JOBS_KEPT_MAX: Final = 64
+FIRST_FUNCTIONS: Final = frozenset({
+    "add", "and", "base64Decode", "base64Encode", "base64URLDecode", "base64URLEncode",
+    "byTag", "contains", "containsAll", "containsAny", "containsNone", "containsNotAll",
+    "divide", "env", "envOrDefault", "eq", "executeTemplate", "explodeMap", "ge", "gt",
+    "html", "in", "indent", "index", "join", "js", "le", "len", "loop", "lt", "maximum",
+    "md5sum", "minimum", "modulo", "multiply", "mustEnv", "ne", "nomadService",
+    "nomadServices", "nomadVar", "nomadVarExists", "nomadVarList", "nomadVarListSafe",
+    "not", "or", "parseBool", "parseFloat", "parseInt", "parseJSON", "parseUint",
+    "print", "printf", "println", "regexMatch", "regexReplaceAll", "replaceAll",
+    "scratch", "sha256Hex", "slice", "split", "splitToMap", "sprig_add", "sprig_b64enc",
+    "sprig_coalesce", "sprig_contains", "sprig_default", "sprig_empty",
+    "sprig_hasPrefix", "sprig_hasSuffix", "sprig_indent", "sprig_int", "sprig_join",
+    "sprig_list", "sprig_lower", "sprig_mul", "sprig_nindent", "sprig_quote",
+    "sprig_repeat", "sprig_replace", "sprig_sha256sum", "sprig_squote", "sprig_sub",
+    "sprig_ternary", "sprig_toJson", "sprig_toPrettyJson", "sprig_toString",
+    "sprig_trim", "sprig_trimPrefix", "sprig_trimSuffix", "sprig_upper", "subtract",
+    "toJSON", "toJSONPretty", "toLower", "toTitle", "toUnescapedJSON",
+    "toUnescapedJSONPretty", "toUpper", "trim", "trimPrefix", "trimSpace", "trimSuffix",
+    "urlquery",
+})  # fmt: skip
+"""Every release of the agent has these. Never add one: any other function is a feature."""
 
 _READS: Final = ("nomadVar", "nomadService")
 _Text = tuple[str, str, str]

@@ -8,9 +8,8 @@ from posixpath import dirname, join, normpath
 
 import pytest
 
-from nodestate.api.endpoints.agent_proxy.handlers import ISOLATING_DRIVERS
 from nodestate.api.web import DIRECTORY, EXAMPLES
-from nodestate.jobspec.drivers import DRIVER_FLAGS
+from nodestate.jobspec.drivers import TRAITS
 from nodestate.ports import ServerAddress
 from tests.api.conftest import NODE_PATH
 
@@ -86,11 +85,13 @@ def test_the_page_knows_the_same_isolating_drivers_as_the_servers():
     button = (DIRECTORY / "views/shell-button.js").read_text("utf-8")
     listed = json.loads(re.search(r"ISOLATING_DRIVERS = (.*);", button)[1])
 
-    assert set(listed) == ISOLATING_DRIVERS
+    assert set(listed) == {name for name, one in TRAITS.items() if one.isolates}
 
 
 def test_the_page_knows_the_flag_of_each_driver():
-    flags = ", ".join(f'{name}: "{flag}"' for name, flag in DRIVER_FLAGS.items())
+    flags = ", ".join(
+        f'{name}: "{one.flag}"' for name, one in TRAITS.items() if one.flag
+    )
 
     assert f"DRIVER_FLAGS = {{ {flags} }}" in (DIRECTORY / "live/fleet.js").read_text()
 

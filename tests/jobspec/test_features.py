@@ -3,12 +3,13 @@
 import pytest
 from msgspec.structs import replace
 
+from nodestate.jobspec import docker_config, features
 from nodestate.jobspec.blocks import BLOCKS_MAX
-from nodestate.jobspec.docker_config import OPTIONS
+from nodestate.jobspec.docker_config import FIRST_OPTIONS, OPTIONS
 from nodestate.jobspec.features import demands_of
 from nodestate.jobspec.sources import shown_source
 from nodestate.jobspec.submission import read_submission
-from nodestate.jobspec.template_functions import PARSED_CHARACTERS_MAX
+from nodestate.jobspec.template_functions import FIRST_FUNCTIONS, PARSED_CHARACTERS_MAX
 from nodestate.templating import FUNCTIONS
 
 TEMPLATE = {"EmbeddedTmpl": "x", "DestPath": "local/x"}
@@ -167,7 +168,19 @@ def test_a_container_needs_consent_and_known_options(config, feature):
 
 def test_no_option_or_function_is_added_without_a_feature_of_its_own():
     """Servers take each of these for granted, also of an agent of an earlier release."""
-    assert (len(OPTIONS), len(FUNCTIONS)) == (41, 103)
+    assert len(FIRST_OPTIONS) == len(FIRST_OPTIONS & OPTIONS) == 41
+    assert len(FIRST_FUNCTIONS) == len(FIRST_FUNCTIONS & FUNCTIONS) == 103
+
+
+def test_a_later_option_or_function_is_demanded_and_listed_by_itself(monkeypatch):
+    for module in (docker_config, features):
+        monkeypatch.setattr(module, "OPTIONS", OPTIONS | {"later"})
+    monkeypatch.setattr(features, "FUNCTIONS", FUNCTIONS | {"later"})
+    templates = {"Templates": [TEMPLATE | {"EmbeddedTmpl": "{{ later }}"}]}
+    later = {"docker.option.later", "templates.later"}
+
+    assert later <= dict(needed(container(later=1) | templates)).keys()
+    assert later <= features.later_features()
 
 
 def test_a_service_at_the_containers_own_address_is_a_feature():

@@ -29,7 +29,7 @@ from yarl import URL
 
 from nodestate.agents.assignments import Assignment
 from nodestate.agents.environment import environment_of, interpolate, node_variables
-from nodestate.agents.host.launch import SECRETS, SHARED
+from nodestate.agents.host.launch import SHARED, folder_variables
 from nodestate.agents.host.supervisor import Launch
 from nodestate.agents.host.unpacking import (
     PIECE_BYTES,
@@ -83,13 +83,7 @@ class Artifacts:
         self._folder = Folder(
             own.parent, -1 if user is None else user, -1 if group is None else group
         )
-        # The machine's paths, even if the task sees others.
-        paths = {
-            "NOMAD_ALLOC_DIR": str(own.parent / SHARED),
-            "NOMAD_TASK_DIR": str(own / "local"),
-            "NOMAD_SECRETS_DIR": str(own / SECRETS),
-        }
-        self._variables = environment_of(assignment, task, node, paths)
+        self._variables = environment_of(assignment, task, node, folder_variables(own))
         self._variables |= node_variables(assignment, node)
         asked = blocks_of(assignment.as_job()).of(assignment.group, task).artifacts
         self.missing = [one for one in asked if not self._mark_of(one).exists()]

@@ -27,6 +27,7 @@ from nodestate.jobspec.features import (
     IDENTITY,
     TEMPLATES,
     VOLUMES,
+    later_features,
 )
 from nodestate.model.node import HostVolume
 from nodestate.model.text import host_and_port
@@ -38,7 +39,9 @@ ASSUMED_MBITS: Final = 1000
 CORE_MHZ_MIN: Final = 100
 """A lower speed counts as unknown: psutil gives 4 MHz for an Apple M4."""
 
-_FEATURES: Final = frozenset({ARTIFACTS, CHECKS, DEVICES, IDENTITY, TEMPLATES})
+_FEATURES: Final = frozenset(
+    {ARTIFACTS, CHECKS, DEVICES, IDENTITY, TEMPLATES, *later_features()}
+)
 """What the agent does with any driver. Servers drop `identity` if they send no tokens."""
 _GO_ARCHITECTURES: Final = {
     "x86_64": "amd64",

@@ -27,7 +27,7 @@ from nodestate.jobspec.agent_support import (
     why_own_agent_refuses_payload,
 )
 from nodestate.jobspec.batch import payload_file
-from nodestate.jobspec.docker_config import DOCKER
+from nodestate.jobspec.drivers import traits_of
 from nodestate.jobspec.features import features_of, why_task_lacks
 from nodestate.model.job import Task
 from nodestate.portable import sync_all
@@ -64,23 +64,20 @@ def plan_launch(
     For a container the command and the user are left to its driver.
     """
     _check(assignment, task, node)
-    is_container = task.driver == DOCKER
+    traits = traits_of(task.driver)
+    is_container = traits.has_image
     words = () if is_container else _command(task)
     kill_signal = signal.Signals.__members__.get(task.kill_signal.upper() or "SIGINT")
     if kill_signal is None:
         raise LaunchError(f'kill_signal "{task.kill_signal}" is unknown here')
     user = None if is_container else _other_user(task.user)
 
-    environment = {name: os.environ[name] for name in INHERITED if name in os.environ}
+    inherited = () if is_container else INHERITED
+    environment = {name: os.environ[name] for name in inherited if name in os.environ}
     if user is not None:
         environment |= {"HOME": user.pw_dir, "USER": user.pw_name}
-    environment |= {
-        "NOMAD_ALLOC_DIR": str(directory / SHARED),
-        "NOMAD_TASK_DIR": str(directory / task.name / "local"),
-        "NOMAD_SECRETS_DIR": str(directory / task.name / SECRETS),
-    }
-    if is_container:
-        environment = dict(IN_A_CONTAINER)
+    own = directory / task.name
+    environment |= IN_A_CONTAINER if traits.has_own_paths else folder_variables(own)
     environment = environment_of(assignment, task, node, environment)
     known = environment | node_variables(assignment, node)
     logs = task.log_config
@@ -90,7 +87,7 @@ def plan_launch(
             _variable_name(name, is_container=is_container): text
             for name, text in environment.items()
         },
-        directory=str(directory / task.name),
+        directory=str(own),
         user=user.pw_uid if user else None,
         group=user.pw_gid if user else None,
         groups=os.getgrouplist(user.pw_name, user.pw_gid) if user else None,
@@ -102,6 +99,15 @@ def plan_launch(
             task.kill_timeout / 1e9 or KILL_TIMEOUT_S, KILL_TIMEOUT_S_MAX
         ),
     )
+
+
+def folder_variables(own: Path) -> dict[str, str]:
+    """Return the machine's paths for a task's directory, even if the task sees others."""
+    return {
+        "NOMAD_ALLOC_DIR": str(own.parent / SHARED),
+        "NOMAD_TASK_DIR": str(own / "local"),
+        "NOMAD_SECRETS_DIR": str(own / SECRETS),
+    }
 
 
 def _variable_name(name: str, *, is_container: bool) -> str:

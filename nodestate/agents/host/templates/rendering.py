@@ -30,8 +30,7 @@ from nodestate.agents.environment import (
     node_variables,
 )
 from nodestate.agents.host.directory import replace_file
-from nodestate.agents.host.facts import RAW_EXEC
-from nodestate.agents.host.launch import SECRETS, SHARED
+from nodestate.agents.host.launch import SECRETS, folder_variables
 from nodestate.agents.host.templates.changes import TaskControl, tell_task
 from nodestate.agents.host.templates.env_files import EnvFileError, parse_env_file
 from nodestate.agents.host.templates.files import (
@@ -51,6 +50,7 @@ from nodestate.agents.links import HttpLink
 from nodestate.clock import Clock, IdSource
 from nodestate.errors import NodestateError, ResponseError, is_temporary
 from nodestate.jobspec.blocks import Template, templates_of
+from nodestate.jobspec.drivers import traits_of
 from nodestate.model.job import Identity as IdentityBlock, Task
 from nodestate.templating import Dependency, Rendering, TemplateError
 from nodestate.templating.limits import TEMPLATE_BYTES_MAX
@@ -278,7 +278,7 @@ class TaskTemplates:
         if self._identity.file:
             user = self._control.plan(self._task)["user"]
             # The agent does not know as whom a container runs; Nomad's has the same mode.
-            mode = 0o600 if self._task.driver == RAW_EXEC else 0o644
+            mode = 0o644 if traits_of(self._task.driver).has_image else 0o600
             file = TaskFile(self._directory, f"{SECRETS}/nomad_token", "destination")
             access = Access(mode, -1 if user is None else user)
             await self._in_thread(file.write, token.encode(), access)
@@ -293,12 +293,7 @@ class TaskTemplates:
         self._variables = launch["environment"] | of_node
         # A change may be written just before a start, after the command was made executable.
         commands = {one.name for one in command_files(launch).values()}
-        # In a container the task's own variables name other paths.
-        folders = {
-            "NOMAD_ALLOC_DIR": str(own.parent / SHARED),
-            "NOMAD_TASK_DIR": str(own / "local"),
-            "NOMAD_SECRETS_DIR": str(own / SECRETS),
-        }
+        folders = folder_variables(own)
         for_paths = (
             environment_of(assignment, self._task, self._node, folders) | of_node
         )

@@ -73,6 +73,7 @@ from nodestate.errors import (
     RpcError,
 )
 from nodestate.jobspec.agent_support import is_simulated
+from nodestate.jobspec.drivers import traits_of
 from nodestate.model.allocation import Allocation
 from nodestate.model.node import Node, NodeKey, NodeStatus
 from nodestate.model.node_id import KEY_LENGTH, hyphenated, typed_digits
@@ -93,8 +94,6 @@ READ_FS: Final = Capability("read-fs")
 READ_LOGS: Final = Capability("read-logs")
 ALLOC_EXEC: Final = Capability("alloc-exec")
 GC_ALLOCATION: Final = Capability("gc-allocation")
-ISOLATING_DRIVERS: Final = frozenset({"docker", "exec", "podman"})
-"""A command in a task of any other driver may see the node's own files."""
 
 _BYTE_COUNT: Final = re.compile("-1|[0-9]{1,18}")
 
@@ -408,7 +407,7 @@ async def _execute(
     drivers = {task.name: task.driver for task in group.tasks} if group else {}
     if name not in drivers:
         raise RequestError(f'unknown task name "{name[:SHOWN_MAX]}"')
-    if drivers[name] not in ISOLATING_DRIVERS:
+    if not traits_of(drivers[name]).isolates:
         await _allocation(call, call.id_text, ALLOC_NODE_EXEC)
     _check_as_write(call)
     has_tty = read_word_flag(call.query, "tty")
