@@ -17,6 +17,7 @@ class FakeContainer:
         self.state, self.code, self.is_oom_killed = "created", 0, False
         self.frames, self.signals = [], []
         self.ended = asyncio.Event()
+        self.image_id, self.start_count, self.network = None, 0, ""
 
     def say(self, text, stream=1):
         line = f"2020-01-01T00:00:00.{len(self.frames) // 2:09d}Z {text}".encode()
@@ -47,6 +48,7 @@ class FakeContainer:
         ]
         return {
             "Id": self.id,
+            "ImageID": self.image_id,
             "Names": [f"/{self.name}"],
             "Labels": self.body["Labels"],
             "State": self.state,
@@ -82,12 +84,15 @@ class FakeCommand:
 class FakeEngine:
     def __init__(self, path):
         self.path, self.host = path, f"unix://{path}"
-        self.images = {"box:1", "pause:1"}
+        self.images = {"box": {"box:1"}, "pause": {"pause:1"}}
+        """The tags of each image, by its id."""
+        self.registry = {}
+        """The id that a pull of a tag brings, if that is not the tag's own."""
         self.containers = {}
         self.calls = []
         """(verb, container name) of each call that changes a container."""
         self.pulls = []
-        self.pull_error = ""
+        self.pull_error = {}
         self.may_pull = asyncio.Event()
         self.may_pull.set()
         self.commands = []
@@ -114,7 +119,15 @@ class FakeEngine:
     def add(self, name, body):
         id_ = f"id{next(self._ids)}"
         self.containers[id_] = FakeContainer(id_, name, body)
+        self.containers[id_].image_id = self.image_id(body.get("Image"))
+        for one in self.containers.values():
+            if body.get("HostConfig", {}).get("NetworkMode") == f"container:{one.name}":
+                self.containers[id_].network = f"container:{one.id}"
         return self.containers[id_]
+
+    def image_id(self, name):
+        found = (id_ for id_, tags in self.images.items() if name in {id_, *tags})
+        return next(found, None)
 
     def running(self, start="web"):
         """Return the running container whose name begins so."""
@@ -132,22 +145,16 @@ class FakeEngine:
                 return web.json_response({"LiveRestoreEnabled": self.has_live_restore})
             case ["networks", "bridge"]:
                 return web.json_response({"Id": f"bridge{self.start_count}"})
-            case ["images", "create"]:
-                login = urlsafe_b64decode(
-                    request.headers.get("X-Registry-Auth", "e30=")
-                )
-                self.pulls.append((query["fromImage"], query["tag"], json.loads(login)))
-                await self.may_pull.wait()
-                return web.json_response({"error": self.pull_error})
-            case ["images", *name, "json"] if "/".join(name) in self.images:
-                return web.json_response({})
+            case ["images", *_]:
+                return await self._about_images(request)
             case ["containers", "json"]:
-                wanted = set(json.loads(query["filters"])["label"])
+                wanted = set(json.loads(query.get("filters", "{}")).get("label", ()))
                 return web.json_response(
                     [
                         one.listed()
                         for one in self.containers.values()
-                        if wanted <= {f"{k}={v}" for k, v in one.body["Labels"].items()}
+                        if wanted - one.body["Labels"].keys()
+                        <= {f"{k}={v}" for k, v in one.body["Labels"].items()}
                     ]
                 )
             case ["containers", "create"]:
@@ -160,6 +167,37 @@ class FakeEngine:
             case ["containers", id_, *verb] if id_ in self.containers:
                 return await self._about(self.containers[id_], "".join(verb), query)
         return web.json_response({"message": "no such thing"}, status=404)
+
+    async def _about_images(self, request):
+        def shown(id_):
+            return {"Id": id_, "RepoTags": sorted(self.images[id_]) or None}
+
+        name = request.path.removeprefix("/images/").removesuffix("/json")
+        if name == "json":
+            return web.json_response(list(map(shown, self.images)))
+        if name == "create":
+            return await self._pull(request)
+        if (id_ := self.image_id(name)) is None:
+            return web.json_response({"message": "no such image"}, status=404)
+        if request.method == "GET":
+            return web.json_response(shown(id_))
+        self.images[id_].discard(name)
+        if name == id_ or not self.images[id_]:
+            del self.images[id_]
+        return web.json_response([])
+
+    async def _pull(self, request):
+        parts = request.query["fromImage"], request.query["tag"]
+        login = urlsafe_b64decode(request.headers.get("X-Registry-Auth", "e30="))
+        self.pulls.append((*parts, json.loads(login)))
+        await self.may_pull.wait()
+        if not self.pull_error:
+            tag = ":".join(parts)
+            id_ = self.registry.get(tag) or self.image_id(tag) or "".join(parts)
+            for tags in self.images.values():
+                tags.discard(tag)
+            self.images.setdefault(id_, set()).add(tag)
+        return web.json_response(self.pull_error)
 
     async def _about_commands(self, request):
         match request.path.split("/")[1:]:
@@ -189,7 +227,11 @@ class FakeEngine:
                 state = {"ExitCode": one.code, "OOMKilled": one.is_oom_killed}
                 state["FinishedAt"] = "2020-01-01T00:00:01.5Z"
                 state["Running"] = one.state in ("running", "paused")
-                return web.json_response({"State": state, "Config": one.body})
+                state["StartedAt"] = str(one.start_count)
+                shown = {"State": state, "Config": one.body}
+                return web.json_response(
+                    shown | {"HostConfig": {"NetworkMode": one.network}}
+                )
             case "pause" | "unpause" if one.state == "exited":
                 return web.json_response({"message": "is not running"}, status=409)
             case "start" | "unpause":

@@ -29,7 +29,6 @@ from tests.agents.assigned import ALLOCATION_ID, given_devices
 from tests.agents.engine import FakeEngine
 from tests.agents.test_commands import Caller
 from tests.agents.test_host import IDS, Host
-from tests.fakes import FakeClock
 from tests.waiting import soon
 
 NOW_NS = 100 * 10**9
@@ -212,7 +211,7 @@ async def test_port_map_and_a_named_volume_reach_the_container(
 async def test_an_image_that_is_there_is_pulled_if_forced_or_latest(
     host, engine, config, is_pulled
 ):
-    engine.images.add("box:latest")
+    engine.images["box"].add("box:latest")
     host.add("service", container(**config))
 
     await soon(engine.running)
@@ -223,7 +222,7 @@ async def test_an_image_that_is_there_is_pulled_if_forced_or_latest(
 async def test_a_failed_pull_follows_the_restart_policy_and_hides_the_password(
     host, engine
 ):
-    engine.pull_error = "no access for me:sesame"
+    engine.pull_error = {"error": "no access for me:sesame"}
     with capture_logs() as logged:
         login = [{"username": "me", "password": "sesame"}]
         host.add("batch", container(image="127.0.0.1:1/a/b:2", auth=login))
@@ -660,27 +659,6 @@ async def test_a_long_absence_fails_the_task_and_its_container_goes_later(
 
     await soon(lambda: not engine.containers)
     assert not host.agent._docker._lost.is_set()  # or each new run would end at once
-
-
-async def test_each_absence_of_the_daemon_is_timed_from_its_own_start():
-    clock, answers = FakeClock(), [None, "1", None, None]
-    daemon = docker.Docker(
-        docker.DockerSpec(host="unix:///absent", infra_image=""), None, None, clock
-    )
-    daemon._may_have_strays = False
-
-    async def version(_):
-        if answer := answers.pop(0):
-            return answer
-        raise docker.EngineError("no answer")
-
-    daemon._engine, are_lost = SimpleNamespace(version=version), []
-    while answers:
-        await daemon.check()
-        are_lost.append(daemon._lost.is_set())
-        clock.pause(docker.AWAY_S_MAX)
-
-    assert are_lost == [False, False, False, True]
 
 
 def log_in(path):

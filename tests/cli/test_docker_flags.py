@@ -18,6 +18,8 @@ from tests.cli.test_joining import typed
         ("-docker -docker-allow-devices all", 'absolute paths, and "all" is none'),
         ("-docker -docker-allow-log-drivers a,b,c,d,e,f,g,h,i", "more than 8 names"),
         ("-docker -docker-infra-image=", "-docker-infra-image"),
+        ("-docker -docker-image-delay=-1m", 'or never, and not "-1m"'),
+        ("-docker -docker-image-delay=off", 'or never, and not "off"'),
         ("-host-volume a=relative", "not an absolute path that exists"),
         ("-host-volume a=/no/such:ro", "not an absolute path that exists"),
         ("-host-volume a=/ -host-volume a=/", "given twice"),
@@ -35,6 +37,7 @@ async def test_a_bad_flag_is_refused_and_leaves_no_directory(tmp_path, flags, sa
 def test_flags_become_consents_and_volumes(tmp_path):
     flags = SimpleNamespace(
         docker=True,
+        docker_image_delay="3m",
         docker_infra_image="pause:1",
         docker_allow_caps="CAP_NET_ADMIN,chown",
         docker_allow_privileged=False,
@@ -62,6 +65,8 @@ def test_flags_become_consents_and_volumes(tmp_path):
     )
     flags.docker_allow_caps = "all"
     assert {"docker.cap.all", "docker.cap.sys_time"} < read_docker(session).consents
+    flags.docker_image_delay = "never"
+    assert (spec.image_delay_s, read_docker(session).image_delay_s) == (180, None)
 
 
 async def test_up_takes_docker_only_with_a_node(tmp_path):

@@ -57,6 +57,8 @@ class DockerSpec(msgspec.Struct, frozen=True, kw_only=True):
     host: str
     infra_image: str
     consents: frozenset[str] = frozenset()
+    image_delay_s: float | None = None
+    """How long a pulled image stays after its last use; `None` for ever."""
 
 
 class HostSpec(msgspec.Struct, frozen=True, kw_only=True):

@@ -3,6 +3,7 @@
 import os
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -10,7 +11,7 @@ from nodestate.agents.host.drivers.docker.engine import host_of
 from nodestate.agents.host.drivers.docker.plan import split_image
 from nodestate.agents.host.facts import DockerSpec
 from nodestate.agents.host.launch import LaunchError
-from nodestate.cli.flags import Flag, key_values, switch
+from nodestate.cli.flags import Flag, duration, key_values, switch
 from nodestate.cli.session import Session
 from nodestate.errors import ConfigError
 from nodestate.jobspec.docker_config import (
@@ -26,6 +27,7 @@ from nodestate.jobspec.docker_config import (
     capability_feature,
 )
 from nodestate.model.node import HostVolume
+from nodestate.model.text import parse_duration_ns
 
 INFRA_IMAGE: Final = "registry.k8s.io/pause:3.10"
 LISTED_MAX: Final = 8
@@ -47,6 +49,11 @@ DOCKER_FLAGS: Final = [
         "<image>",
         "image of the container that holds a bridge network",
         default=INFRA_IMAGE,
+    ),
+    duration(
+        "docker-image-delay",
+        "remove an image that the agent has pulled this long after its last use, or never",
+        default="3m",
     ),
     switch(
         "docker-allow-privileged",
@@ -97,8 +104,21 @@ def read_docker(session: Session) -> DockerSpec | None:
     except ConfigError as error:
         raise session.refuse(str(error)) from None
     return DockerSpec(
-        host=host, infra_image=args.docker_infra_image, consents=frozenset(consents)
+        host=host,
+        infra_image=args.docker_infra_image,
+        consents=frozenset(consents),
+        image_delay_s=_image_delay_s(session),
     )
+
+
+def _image_delay_s(session: Session) -> float | None:
+    text = session.args.docker_image_delay
+    if text == "never":
+        return None
+    with suppress(ValueError):
+        if (delay_ns := parse_duration_ns(text)) >= 0:
+            return delay_ns / 1e9
+    raise session.refuse(f'-docker-image-delay is like 3m, or never, and not "{text}"')
 
 
 def _listed_consents(session: Session) -> Iterator[str]:

@@ -10,6 +10,7 @@ from typing import Any, Final
 from nodestate.agents.host.drivers.docker.commands import ContainerCommand, executing
 from nodestate.agents.host.drivers.docker.engine import Engine, EngineError
 from nodestate.agents.host.drivers.docker.logs import ContainerLog
+from nodestate.agents.host.drivers.docker.plan import shared_network
 from nodestate.agents.host.drivers.interface import Exit, Start
 from nodestate.agents.host.supervisor import Launch
 from nodestate.clock import Clock
@@ -46,6 +47,7 @@ class Container:
         self.id = id_
         self.has_ended = False
         self.is_stopping = False
+        self._has_lost_bridge = False
         self._engine = engine
         self._path = f"/containers/{id_}"
         self._start = start
@@ -73,9 +75,12 @@ class Container:
     async def wait(self) -> Exit:
         exiting = self._spawn(self._exit())
         copying = self._spawn(self._copy_output(exiting))
+        self._spawn(self._end_with_bridge())
         if await first_of(exiting, self._until_lost()):
             await asyncio.wait([copying], timeout=LOG_END_S_MAX)
             ended: Exit = exiting.result()
+            if self._has_lost_bridge and ended.code == 0:
+                return ended._replace(code=-signal.SIGKILL)
             return ended
         self._start.note("Docker is away; the container is removed when it is back")
         return Exit(-signal.SIGKILL)
@@ -129,6 +134,30 @@ class Container:
                 await call()
                 return
             await self._clock.sleep(RETRY_S)
+
+    async def _end_with_bridge(self) -> None:
+        """Stop the container when its bridge ends: only a new container can join another."""
+        network, config = shared_network(self._start), self._start.task.config or {}
+        if not network or network.mode != "bridge" or config.get("network_mode"):
+            return
+        await self._insist(self._until_bridge_ends)
+        if self._has_lost_bridge:
+            self._start.note("The container that holds the group's network has ended")
+            self.ask_to_stop(None)
+            await self._clock.sleep(self._start.launch["kill_timeout_s"])
+            self.kill()
+
+    async def _until_bridge_ends(self) -> None:
+        own = await self._engine.call("GET", f"{self._path}/json")
+        path = f"/containers/{own['HostConfig']['NetworkMode'].partition(':')[2]}"
+        starts = set()
+        while holder := await self._engine.call_if_there("GET", f"{path}/json"):
+            starts.add(holder["State"]["StartedAt"])
+            if not holder["State"]["Running"] or len(starts) > 1:
+                break
+            await self._engine.call("POST", f"{path}/wait", wait_s_max=None)
+        own = await self._engine.call("GET", f"{self._path}/json")
+        self._has_lost_bridge = own["State"]["Running"]
 
     async def _exit(self) -> Exit:
         while True:

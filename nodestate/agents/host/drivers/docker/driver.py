@@ -1,7 +1,7 @@
 """The driver `docker`: starts containers, watches the daemon, and removes what is left.
 
-A container is this agent's only if its labels have the node's id and the container's own
-name: labels alone are inherited by an image that somebody commits from a container.
+A container is this agent's only if it is of the node or of its data directory, and a label
+has the container's own name: an image that somebody commits inherits the labels.
 """
 
 import asyncio
@@ -25,7 +25,8 @@ from nodestate.agents.host.drivers.docker.container import (
     Container,
     first_of,
 )
-from nodestate.agents.host.drivers.docker.engine import Engine, EngineError
+from nodestate.agents.host.drivers.docker.engine import CALL_S_MAX, Engine, EngineError
+from nodestate.agents.host.drivers.docker.images import Images
 from nodestate.agents.host.drivers.docker.logs import opened_directory
 from nodestate.agents.host.drivers.docker.plan import (
     ALLOCATION_LABEL,
@@ -35,7 +36,6 @@ from nodestate.agents.host.drivers.docker.plan import (
     plan_container,
     plan_network,
     shared_network,
-    split_image,
 )
 from nodestate.agents.host.drivers.interface import (
     Fingerprint,
@@ -48,7 +48,6 @@ from nodestate.agents.host.launch import IN_A_CONTAINER, SECRETS, SHARED, Launch
 from nodestate.clock import Clock
 from nodestate.jobspec.docker_config import HOST_BINDS, PRIVILEGED, DockerConfig
 from nodestate.jobspec.features import VOLUMES
-from nodestate.model.text import parse_duration_ns
 
 CHECK_EVERY_S: Final = 5.0
 CHECK_S_MAX: Final = 10.0
@@ -56,8 +55,10 @@ AWAY_S_MAX: Final = 60.0
 """How long the daemon may be away before its containers count as killed."""
 NODE_LABEL: Final = "nodestate.node_id"
 NAME_LABEL: Final = "nodestate.container"
+DIRECTORY_LABEL: Final = "nodestate.data_dir"
 BOOT_LABEL: Final = "nodestate.boot_id"
 
+_ALIVE: Final = ("running", "paused")
 _PLAIN_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]*")
 
 log = structlog.get_logger()
@@ -75,6 +76,7 @@ class Docker:
         self._directory = directory
         self._clock = clock
         self._engine = Engine(spec.host)
+        self._images = Images(self._engine, directory.path / "images.json", clock)
         self._away_since_s: float | None = None
         self._lost = asyncio.Event()
         self._unwanted: set[str] = set()
@@ -129,6 +131,8 @@ class Docker:
                 *map(self._try_to_remove, self._unwanted),
                 *map(self.release, self._unreleased),
             )
+            if self._spec.image_delay_s is not None:
+                await self._images.collect(self._spec.image_delay_s)
 
     # Runs
 
@@ -175,7 +179,7 @@ class Docker:
             yield None
             return
         async with self._following(found["Id"], start) as run:
-            run.has_ended = found["State"] not in ("running", "paused")
+            run.has_ended = found["State"] not in _ALIVE
             yield run
 
     async def allocation_ids(self) -> set[str] | None:
@@ -183,9 +187,10 @@ class Docker:
             found = await self._own()
         except EngineError:
             return None
-        return {one["Labels"][ALLOCATION_LABEL] for one in found}
+        return {*map(_allocation_of, found), *self._images.allocation_ids()}
 
     async def release(self, allocation_id: str, /) -> None:
+        self._images.release(allocation_id)
         try:
             found = await self._own(allocation_id)
         except EngineError:
@@ -213,51 +218,30 @@ class Docker:
     # Steps of a start
 
     async def _image(self, start: Start, config: DockerConfig) -> str:
-        """Return the reference of an image that Docker has. As in Nomad, `latest` is pulled."""
-        name, tag = split_image(config.image)
-        reference = f"{name}{'@' if ':' in tag else ':'}{tag}"
+        getting = asyncio.create_task(self._images.get(start, config))
         try:
-            wait_s_max = parse_duration_ns(config.image_pull_timeout) / 1e9
-        except ValueError as error:
-            raise LaunchError(f"image_pull_timeout: {error}") from None
-        if not config.force_pull and tag != "latest":
-            try:
-                await self._engine.call("GET", f"/images/{reference}/json")
-            except EngineError as error:
-                if not error.is_missing:
-                    raise
-            else:
-                return reference
-        start.note("Downloading image")
-        auth = config.auth
-        pulling = asyncio.create_task(self._engine.pull(name, tag, auth, wait_s_max))
-        try:
-            if not await first_of(pulling, start.until_stopped()):
+            if not await first_of(getting, start.until_stopped()):
                 raise TemporaryLaunchError("the task was stopped during the download")
-            pulling.result()
-        except EngineError as error:
-            text = str(error)
-            if auth is not None and auth.password:  # a registry may quote it
-                text = text.replace(auth.password, "<redacted>")
-            raise TemporaryLaunchError(
-                f"Failed to pull `{reference}`: {text}"
-            ) from None
+            return getting.result()
         finally:
-            pulling.cancel()
-        return reference
+            getting.cancel()
 
     async def _hold_network(self, start: Start, name: str, body: Body) -> None:
         async with self._lock(start):
             found = await self._find(start, name)
-            id_ = found["Id"] if found else await self._create(start, name, body)
+            if found and found["State"] in _ALIVE:
+                return
+            if found:  # under a new id, so that no sibling takes it for its own bridge
+                await self._remove(found["Id"])
+            id_ = await self._create(start, name, body)
             await self._engine.call("POST", f"/containers/{id_}/start")
 
     async def _start(self, start: Start, body: Body) -> str:
         name, allocation = _name_of(start), Path(start.launch["directory"]).parent
         inside = [one for one in bound_paths(body) if one.is_relative_to(allocation)]
+        if earlier := await self._find(start, name):
+            await self._remove(earlier["Id"])
         async with self._lock(start):
-            if earlier := await self._find(start, name):
-                await self._remove(earlier["Id"])
             _open_to_all_users(Path(start.launch["directory"]))
             id_ = await self._create(start, name, body)
             try:
@@ -314,6 +298,7 @@ class Docker:
         labels = body.get("Labels", {}) | {
             ALLOCATION_LABEL: start.assignment.id,
             NODE_LABEL: self._directory.node_id,
+            DIRECTORY_LABEL: str(self._directory.path),
             NAME_LABEL: name,
             BOOT_LABEL: boot_id(),
             DAEMON_LABEL: await self._engine.start_id(),
@@ -324,7 +309,7 @@ class Docker:
         return str(created["Id"])
 
     async def _own(self, allocation_id: str = "") -> list[dict[str, Any]]:
-        labels = [f"{NODE_LABEL}={self._directory.node_id}"]
+        labels = [NODE_LABEL, ALLOCATION_LABEL]
         if allocation_id:
             labels.append(f"{ALLOCATION_LABEL}={allocation_id}")
         listed = await self._engine.call(
@@ -334,11 +319,24 @@ class Docker:
             all="1",
             filters=json.dumps({"label": labels}),
         )
-        return [
+        of_agents = [
             one
             for one in listed
             if f"/{one['Labels'].get(NAME_LABEL)}" in (one["Names"] or ())
         ]
+        own = {_allocation_of(one) for one in of_agents if self._is_from_here(one)}
+        return [one for one in of_agents if _allocation_of(one) in own]
+
+    def _is_from_here(self, container: dict[str, Any]) -> bool:
+        labels = container["Labels"]
+        if labels[NODE_LABEL] == self._directory.node_id:
+            return True
+        if DIRECTORY_LABEL in labels:
+            return bool(labels[DIRECTORY_LABEL] == str(self._directory.path))
+        # Made by 0.3.0. A bridge's holder has no binds, and is known by its siblings.
+        shared = self._directory.allocations / _allocation_of(container) / SHARED
+        sources = {one.get("Source") for one in container["Mounts"] or ()}
+        return str(shared) in sources or os.access(shared.parent, os.F_OK)
 
     async def _find(self, start: Start, name: str) -> dict[str, Any] | None:
         found = await self._own(start.assignment.id)
@@ -348,7 +346,10 @@ class Docker:
         """Stop a container in its own way, and remove it with its anonymous volumes."""
         path = f"/containers/{id_}"
         try:
-            await self._engine.call("POST", f"{path}/stop")
+            shown = await self._engine.call("GET", f"{path}/json")
+            if shown["State"]["Running"]:
+                wait_s_max = CALL_S_MAX + (shown["Config"].get("StopTimeout") or 0)
+                await self._engine.call("POST", f"{path}/stop", wait_s_max=wait_s_max)
             try:
                 await self._engine.call("DELETE", path, force="1", v="1")
             except EngineError as error:
@@ -368,6 +369,10 @@ class Docker:
             self._unwanted.add(id_)
         else:
             self._unwanted.discard(id_)
+
+
+def _allocation_of(container: dict[str, Any]) -> str:
+    return str(container["Labels"][ALLOCATION_LABEL])
 
 
 def _name_of(start: Start) -> str:

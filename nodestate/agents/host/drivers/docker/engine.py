@@ -150,6 +150,15 @@ class Engine:
         ) as answer:
             return json.loads(await _whole(answer) or b"null")
 
+    async def call_if_there(self, method: str, path: str) -> Any:
+        """Return `None` if Docker does not have what the path names."""
+        try:
+            return await self.call(method, path)
+        except EngineError as error:
+            if error.is_missing:
+                return None
+            raise
+
     async def version(self, wait_s_max: float) -> str:
         match await self.call("GET", "/version", wait_s_max=wait_s_max):
             case {"Version": str(version)} if version:
@@ -161,12 +170,8 @@ class Engine:
 
         The API has no such field, but each start makes the default bridge network anew.
         """
-        try:
-            return str((await self.call("GET", "/networks/bridge"))["Id"])
-        except EngineError as error:
-            if error.is_missing:
-                return ""
-            raise
+        bridge = await self.call_if_there("GET", "/networks/bridge")
+        return str(bridge["Id"]) if bridge else ""
 
     async def pull(
         self, name: str, tag: str, auth: Auth | None, wait_s_max: float
@@ -186,8 +191,10 @@ class Engine:
         ) as answer:
             # The status is sent before the download, which may still fail.
             async for line in answer.content:
-                if line.strip() and (text := json.loads(line).get("error")):
-                    raise EngineError(text, HTTPStatus.INTERNAL_SERVER_ERROR)
+                said = json.loads(line.strip() or b"{}")
+                detail = said.get("errorDetail") or {}
+                if text := detail.get("message") or said.get("error") or detail:
+                    raise EngineError(str(text), HTTPStatus.INTERNAL_SERVER_ERROR)
 
     async def output(
         self, container: str, since_s: int, *, follow: bool

@@ -29,6 +29,7 @@ from nodestate.jobspec.docker_config import (
     DockerConfig,
     Mount,
     capability,
+    capability_feature,
     consents_for,
     read_config,
 )
@@ -53,6 +54,7 @@ _IMAGE: Final = re.compile(
     re.ASCII,
 )
 _ULIMIT: Final = re.compile(r"(-?\d{1,19})(?::(-?\d{1,19}))?", re.ASCII)
+_WITHOUT_OWN_PORTS: Final = ("", "none", "container")
 _PROPAGATIONS: Final = {"host-to-task": "rslave", "bidirectional": "rshared"}
 
 Body = dict[str, Any]
@@ -88,11 +90,15 @@ def shared_network(start: Start) -> NetworkResource | None:
 def plan_network(start: Start, network: NetworkResource) -> Body:
     """Return the container that holds a group's network. Its tasks get its `/etc/hosts`."""
     fill, hosts = _filler(start), list[str]()
+    ports = ports_of(start.assignment, None) if network.mode == "bridge" else []
     for task in start.assignment.group.tasks if start.assignment.group else ():
         if task.driver == DOCKER:
             with suppress(msgspec.ValidationError):  # that task's own start says so
-                hosts += read_config(task.config, fill).extra_hosts
-    ports = ports_of(start.assignment, None) if network.mode == "bridge" else []
+                config = read_config(task.config, fill)
+                hosts += config.extra_hosts
+                # A task on a network of its own needs its ports for itself.
+                if config.network_mode.partition(":")[0] not in _WITHOUT_OWN_PORTS:
+                    ports = [one for one in ports if one.label not in config.ports]
     exposed, bindings = _published(ports)
     return {
         "Hostname": fill(network.hostname),
@@ -115,7 +121,8 @@ def plan_container(start: Start, config: DockerConfig, holder: str) -> Body:
     }
     added = sorted(set(map(capability, config.cap_add)))
     dropped = set(map(capability, config.cap_drop))
-    if not {"net_raw", ALL} & {*added} and ALL not in dropped:
+    is_allowed = capability_feature("net_raw") in features_of(start.node["Attributes"])
+    if not is_allowed and ALL not in dropped:
         dropped.add("net_raw")
     logging = config.logging
     kept = KEPT_OUTPUT if logging.name == JSON_FILE else {}
