@@ -21,7 +21,7 @@ import pytest
 import zstandard
 from aiohttp.http_exceptions import TransferEncodingError
 
-from nodestate.agents.host import artifacts, unpacking
+from nodestate.agents.host import artifacts, tree, unpacking
 from nodestate.agents.host.artifacts import Artifacts
 from nodestate.agents.host.launch import make_directories, plan_launch
 from nodestate.agents.host.unpacking import ArtifactError
@@ -378,6 +378,7 @@ async def test_an_artifact_is_on_disk_before_it_counts_as_fetched(
 
     synced = set()
     monkeypatch.setattr(unpacking, "sync_all", sync)
+    monkeypatch.setattr(tree, "sync_all", sync)
 
     await alloc.fetch(name, TAR, RelativeDest="local/new")
 

@@ -7,9 +7,10 @@ import pytest
 from hypothesis import given, strategies as st
 
 from nodestate.agents.environment import escaped, interpolate
-from nodestate.agents.host.templates import files as template_files
+from nodestate.agents.host import tree
 from nodestate.agents.host.templates.env_files import EnvFileError, parse_env_file
-from nodestate.agents.host.templates.files import Access, TaskFile, TemplateFileError
+from nodestate.agents.host.templates.files import TaskFile, TemplateFileError
+from nodestate.agents.host.tree import Access
 
 PLAIN = Access(0o644)
 
@@ -86,19 +87,15 @@ def test_a_folder_that_is_swapped_for_a_link_leads_nowhere(own, monkeypatch, aft
 
     def swap_after(name, *arguments, **more):
         descriptor = real(name, *arguments, **more)
-        if name == after:
+        if name == after and not (own / "moved").exists():
             (own / "local").rename(own / "moved")
             (own / "local").symlink_to(own.parent.parent / "outside")
         return descriptor
 
     monkeypatch.setattr(os, "open", swap_after)
     file = TaskFile(own, "local/file", "destination")
-    if after == "web":
-        with pytest.raises(TemplateFileError, match="cannot write"):
-            file.write(b"ours", PLAIN)
-    else:
+    with pytest.raises(TemplateFileError, match="cannot write"):
         file.write(b"ours", PLAIN)
-        assert (own / "moved/file").read_text() == "ours"
 
 
 def test_a_write_that_fails_leaves_the_old_file_and_no_other(own, monkeypatch):
@@ -107,7 +104,7 @@ def test_a_write_that_fails_leaves_the_old_file_and_no_other(own, monkeypatch):
 
     file = TaskFile(own, "local/a", "destination")
     file.write(b"old", PLAIN)
-    monkeypatch.setattr(template_files, "sync_all", full)
+    monkeypatch.setattr(tree, "sync_all", full)
 
     with pytest.raises(TemplateFileError, match=r"(?i)web/local/a: no space left"):
         file.write(b"new", PLAIN)

@@ -14,8 +14,8 @@ from structlog.testing import capture_logs
 
 from nodestate import templating
 from nodestate.agents import servers
+from nodestate.agents.host import tree
 from nodestate.agents.host.templates import (
-    files as template_files,
     reads as template_reads,
     rendering as templates,
 )
@@ -336,7 +336,7 @@ async def test_a_running_task_outlasts_a_bad_value_a_refusal_and_a_full_disk(
             await host.client.after_reads(3)
             await tells(host, "Cannot read nomad.var.block(a@default.")
             with monkeypatch.context() as disk:
-                disk.setattr(template_files, "sync_all", full)
+                disk.setattr(tree, "sync_all", full)
                 host.client.read_error = None
                 host.client.put(a="hunter3")
                 await tells(host, "cannot write web/local/env")

@@ -1,9 +1,7 @@
 """Reads an allocation's directory for callers on other machines. Every function blocks.
 
-Tasks own these files, and may change them between any two system calls; the agent may be
-root. So a path is opened one name at a time, relative to the directory before it, and no
-link is ever followed. Nothing stays open between calls: a stalled reader holds no descriptor,
-and keeps no deleted log on the disk.
+Nothing stays open between calls: a stalled reader holds no descriptor, and keeps no deleted
+log on the disk.
 """
 
 import os
@@ -14,7 +12,7 @@ from itertools import islice
 from pathlib import Path, PurePosixPath
 from typing import Final
 
-from nodestate.agents.host.launch import SECRETS, SHARED
+from nodestate.agents.host.tree import SECRETS, SHARED, Tree
 from nodestate.errors import RpcError, system_reason
 from nodestate.model.text import Timestamp
 from nodestate.wire.agent_proxy import FileInfo
@@ -25,7 +23,6 @@ SNIFFED_BYTES: Final = 512
 SHOWN_MAX: Final = 256
 LOGS: Final = f"{SHARED}/logs"
 
-_FLAGS: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY
 _GO_KINDS: Final = {"l": "L", "s": "S", "b": "D", "c": "Dc"}
 
 
@@ -83,19 +80,8 @@ class AllocationFiles:
     def _opened(self, path: str) -> Iterator[int]:
         parts, shown = _parts(path), path[:SHOWN_MAX]
         try:
-            descriptor = os.open(self._root, _FLAGS)
-            try:
-                for name in parts:
-                    # Checked first, since opening a FIFO or a device has effects; and again
-                    # afterwards, since the task may have swapped the name meanwhile.
-                    _check_kind(os.lstat(name, dir_fd=descriptor), shown)
-                    outer = descriptor
-                    descriptor = os.open(name, _FLAGS, dir_fd=outer)
-                    os.close(outer)
-                    _check_kind(os.fstat(descriptor), shown)
+            with Tree(self._root).opened(parts) as descriptor:
                 yield descriptor
-            finally:
-                os.close(descriptor)
         except FileNotFoundError:
             raise MissingFileError(f"{shown}: no such file or directory") from None
         except OSError as error:
@@ -116,17 +102,6 @@ def _parts(path: str) -> tuple[str, ...]:
             raise RpcError(f"Reading secret file prohibited: {path[:SHOWN_MAX]}", 400)
         case _:
             return parts
-
-
-def _check_kind(status: os.stat_result, shown: str) -> None:
-    if stat.S_ISDIR(status.st_mode):
-        return
-    if stat.S_ISLNK(status.st_mode):
-        raise RpcError(f"{shown}: symbolic links are not followed", 400)
-    if not stat.S_ISREG(status.st_mode):
-        raise RpcError(f"{shown}: neither a regular file nor a directory", 400)
-    if status.st_nlink > 1:  # its other name may be anywhere on the file system
-        raise RpcError(f"{shown}: files with hard links are not read", 400)
 
 
 def _names_in(directory: int) -> list[str]:

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from nodestate.agents.host.directory import remove_tree
 from nodestate.agents.host.launch import Payload, make_directories
 from nodestate.agents.host.supervisor import Launch
+from nodestate.agents.host.tree import remove_tree
 
 SPACE_USED_MAX: Final = 0.8
 INODES_USED_MAX: Final = 0.7

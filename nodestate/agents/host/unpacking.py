@@ -1,9 +1,6 @@
 """Write an artifact's files into an allocation's directory. Every function blocks.
 
-Tasks own these directories, and may change them between any two system calls; the agent
-may be root. So a path is opened one name at a time, no link is followed, and a file is
-written under a new name and then renamed. As in Nomad, no link or device is ever made: such
-an entry of an archive becomes a plain file.
+As in Nomad, no link or device is ever made: such an entry of an archive becomes a plain file.
 """
 
 import bz2
@@ -11,8 +8,6 @@ import gzip
 import io
 import lzma
 import os
-import secrets
-import stat
 import tarfile
 import zipfile
 import zlib
@@ -25,7 +20,7 @@ from typing import IO, Any, Final, NamedTuple, Self
 import zstandard
 from typing_extensions import override
 
-from nodestate.agents.host.launch import SHARED
+from nodestate.agents.host.tree import Access, Tree, UnsafeEntryError, is_among_logs
 from nodestate.errors import NodestateError
 from nodestate.portable import sync_all
 
@@ -35,7 +30,7 @@ FILES_MAX: Final = 4096
 HEADER_BYTES_MAX: Final = 16 << 20
 """All that an archive says about its files: Python reads it into memory."""
 DEPTH_MAX: Final = 64
-"""Names in a path. A much deeper tree could not be removed again."""
+"""Names in a path. Each directory on the way is opened and synced."""
 WINDOW_BYTES_MAX: Final = 128 << 20
 """The memory that an xz or zstd stream may ask for: twice that of `xz -9`."""
 XZ_STATE_BYTES: Final = 1 << 20
@@ -47,8 +42,6 @@ SHOWN_MAX: Final = 128
 FILE_MODE: Final = 0o644
 DIRECTORY_MODE: Final = 0o755
 
-_DIRECTORY: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
-_NEW_FILE: Final = os.O_WRONLY | os.O_CREAT | os.O_EXCL
 _ZIP_UNIX: Final = 3
 _ZIP_ENCRYPTED: Final = 0x1
 _ZIP_UTF8: Final = 0x800
@@ -86,44 +79,29 @@ class Folder(NamedTuple):
         """Open a directory, and make it if need be; one that is there keeps its mode."""
         if len(parts) > DEPTH_MAX:
             raise ArtifactError(f"a path has over {DEPTH_MAX} names (DEPTH_MAX)")
-        if [one.casefold() for one in parts[:2]] == [SHARED, "logs"]:
+        if is_among_logs(parts):
             raise ArtifactError("the directory of the logs takes no artifact")
-        descriptor = os.open(self.root, _DIRECTORY)
+        tree = Tree(self.root)
         try:
-            for count, name in enumerate(parts, 1):
-                outer, is_new = descriptor, False
-                with suppress(FileExistsError):
-                    os.mkdir(name, 0o700, dir_fd=outer)
-                    is_new = True
-                if stat.S_ISLNK(os.lstat(name, dir_fd=outer).st_mode):
-                    raise ArtifactError(f"{_shown(name)} is a symbolic link")
-                descriptor = os.open(name, _DIRECTORY, dir_fd=outer)
-                os.close(outer)
-                if is_new:
-                    own = mode if count == len(parts) else DIRECTORY_MODE
-                    self._hand_over(descriptor, own | 0o700)
-            yield descriptor
-        finally:
-            os.close(descriptor)
+            with (
+                tree.directory(parts[:-1], self._access(DIRECTORY_MODE)),
+                tree.directory(parts, self._access(mode | 0o700)) as descriptor,
+            ):
+                yield descriptor
+        except UnsafeEntryError as error:
+            reason = " is a symbolic link" if error.is_symlink else f": {error}"
+            raise ArtifactError(f"{_shown(error.name)}{reason}") from None
 
     @contextmanager
     def file(self, parts: Parts, mode: int = FILE_MODE) -> Iterator[IO[bytes]]:
         """Write a file whole or not at all. Its name is durable only after `sync`."""
         if len(parts) < 2:  # the task's directory, or the shared one
             raise ArtifactError("the destination of a file is a directory")
-        with self.directory(parts[:-1]) as directory:
-            new = f".artifact-{secrets.token_hex(8)}"
-            descriptor = os.open(new, _NEW_FILE, 0o600, dir_fd=directory)
-            try:
-                with os.fdopen(descriptor, "wb") as file:
-                    yield file
-                    file.flush()
-                    self._hand_over(descriptor, mode)
-                    sync_all(descriptor)
-                os.rename(new, parts[-1], src_dir_fd=directory, dst_dir_fd=directory)
-            finally:
-                with suppress(FileNotFoundError):
-                    os.unlink(new, dir_fd=directory)
+        with (
+            self.directory(parts[:-1]),
+            Tree(self.root).replacing(parts, self._access(mode)) as file,
+        ):
+            yield file
 
     def sync(self, directories: Iterable[Parts], stop: Event) -> None:
         """Make the names in these directories, and in all above them, durable."""
@@ -132,9 +110,8 @@ class Folder(NamedTuple):
             with self.directory(parts) as descriptor:
                 sync_all(descriptor)
 
-    def _hand_over(self, descriptor: int, mode: int) -> None:
-        os.fchown(descriptor, self.user, self.group)
-        os.fchmod(descriptor, mode & 0o777)
+    def _access(self, mode: int) -> Access:
+        return Access(mode & 0o777, self.user, self.group)
 
 
 def parts_of(name: str) -> Parts:

@@ -34,7 +34,6 @@ from nodestate.agents.host.launch import SECRETS, folder_variables
 from nodestate.agents.host.templates.changes import TaskControl, tell_task
 from nodestate.agents.host.templates.env_files import EnvFileError, parse_env_file
 from nodestate.agents.host.templates.files import (
-    Access,
     TaskFile,
     TemplateFileError,
     command_files,
@@ -45,6 +44,7 @@ from nodestate.agents.host.templates.reads import (
     TemplateReads,
     UnreadableError,
 )
+from nodestate.agents.host.tree import Access
 from nodestate.agents.identities import Identity
 from nodestate.agents.links import HttpLink
 from nodestate.clock import Clock, IdSource

@@ -1,0 +1,79 @@
+"""Tells mounts apart, and makes the file systems in memory that hold secrets."""
+
+import ctypes
+import os
+import re
+import sys
+from pathlib import Path
+from typing import Final, NamedTuple
+
+SOURCE: Final = "nodestate-secrets"
+"""What the mount table calls the agent's own mounts."""
+SECRETS_BYTES_MAX: Final = 512 << 20
+SECRETS_FILES_MAX: Final = 65_536
+
+_NOSUID_NODEV: Final = 0x2 | 0x4
+_DETACH_NOFOLLOW: Final = 0x2 | 0x8
+_HAS_TABLE: Final = sys.platform == "linux" and Path("/proc/self/mountinfo").exists()
+
+_libc: Final = ctypes.CDLL(None, use_errno=True)
+
+
+class MountPoint(NamedTuple):
+    """A line of the mount table."""
+
+    parent: int
+    escaped_path: bytes
+    is_own: bool
+    is_confined: bool
+    """It looks like a sandbox's view: Docker and the next agent would miss mounts in it."""
+
+    @property
+    def path(self) -> Path:
+        text = self.escaped_path.decode("unicode_escape")
+        return Path(os.fsdecode(text.encode("latin-1")))
+
+
+def mount_id(descriptor: int) -> int:
+    """Return the mount of an open file. The device would not tell a bind from its disk."""
+    if _HAS_TABLE:
+        with open(f"/proc/self/fdinfo/{descriptor}", "rb", 0) as file:  # noqa: PTH123  thrice as fast
+            if found := re.search(rb"mnt_id:\s*(\d+)", file.read()):
+                return int(found[1])
+    return os.fstat(descriptor).st_dev
+
+
+def mount_table() -> dict[int, MountPoint]:
+    """Return the mounts by id; none but on Linux."""
+    table = {}
+    text = Path("/proc/self/mountinfo").read_bytes() if _HAS_TABLE else b""
+    for line in text.split(b"\n")[:-1]:
+        id_, parent, _, part, path, rest = line.split(b" ", 5)
+        tags, _, kind = rest.partition(b" - ")
+        table[int(id_)] = MountPoint(
+            int(parent),
+            path,
+            is_own=kind.startswith(f"tmpfs {SOURCE} ".encode()),
+            is_confined=b"master:" in tags or (part != b"/" and b"shared:" not in tags),
+        )
+    return table
+
+
+def mount_memory(directory: int) -> None:
+    """Cover a directory with a tmpfs of the same owners. Jobs run scripts there: no `noexec`."""
+    status = os.fstat(directory)
+    options = f"size={SECRETS_BYTES_MAX},nr_inodes={SECRETS_FILES_MAX},mode=700"
+    options += f",uid={status.st_uid},gid={status.st_gid}"
+    target, flags = b"/proc/self/fd/%d" % directory, ctypes.c_ulong(_NOSUID_NODEV)
+    _check(_libc.mount(SOURCE.encode(), target, b"tmpfs", flags, options.encode()))
+
+
+def unmount(directory: int, name: str) -> None:
+    """Detach a mount, even one that a stray process still uses."""
+    target = os.fsencode(f"/proc/self/fd/{directory}/{name}")
+    _check(_libc.umount2(target, _DETACH_NOFOLLOW))
+
+
+def _check(result: int) -> None:
+    if result:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))

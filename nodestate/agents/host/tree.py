@@ -1,0 +1,247 @@
+"""The one way into a directory that tasks can change. Every function blocks.
+
+A task may swap any name between two system calls, and the agent may be root. So a path is
+opened one name at a time, relative to the directory before it. No link is followed, and no
+mount is entered but the agent's own for secrets. Nothing recurses, and a walk of any depth
+holds three descriptors. Failures are `OSError`, or `ValueError` for an impossible name.
+"""
+
+import errno
+import os
+import stat
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from secrets import token_hex
+from typing import IO, Final, NamedTuple
+
+from nodestate.agents.host.mounts import mount_id, mount_table
+from nodestate.errors import system_reason
+from nodestate.portable import sync_all
+
+SHARED: Final = "alloc"
+SECRETS: Final = "secrets"
+LOGS: Final = (SHARED, "logs")
+IN_MEMORY: Final = ".memory"
+"""Beside the tasks' directories: the agent's own files that come and go with the secrets."""
+MADE_DEPTH_MAX: Final = 2048
+"""Names in a path that the agent creates; no system call would take a longer path."""
+SHOWN_MAX: Final = 512
+
+_CAREFULLY: Final = os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY
+_DIRECTORY: Final = os.O_RDONLY | os.O_DIRECTORY
+_NEW_FILE: Final = os.O_WRONLY | os.O_CREAT | os.O_EXCL
+_MOUNT_POINT: Final = "mount points are not crossed"
+
+
+class UnsafeEntryError(OSError):
+    """A name stands for a link, a special file or a mount point."""
+
+    def __init__(self, name: str, reason: str, *, is_symlink: bool = False) -> None:
+        super().__init__(reason)
+        self.name, self.is_symlink = name, is_symlink
+
+
+class Access(NamedTuple):
+    """A file's permissions and owners; -1 stands for the agent's own."""
+
+    mode: int
+    user: int = -1
+    group: int = -1
+
+    def give(self, descriptor: int) -> None:
+        os.fchown(descriptor, self.user, self.group)
+        os.fchmod(descriptor, self.mode)
+
+
+class Tree(NamedTuple):
+    """An allocation's directory; `parts` are the names on the way from there."""
+
+    root: Path
+
+    @contextmanager
+    def directory(
+        self, parts: Sequence[str], make: Access | None = None
+    ) -> Iterator[int]:
+        """Open a directory. With `make`, create those that are missing, and change no other."""
+        if make and len(parts) > MADE_DEPTH_MAX:
+            raise OSError(f"a path has over {MADE_DEPTH_MAX} names (MADE_DEPTH_MAX)")
+        descriptor = os.open(self.root, _DIRECTORY | _CAREFULLY)
+        try:
+            for depth, name in enumerate(parts):
+                outer, access = descriptor, None
+                if make:
+                    with suppress(FileExistsError):
+                        os.mkdir(name, 0o700, dir_fd=outer)
+                        access = make
+                may_be_own = (depth, name) in ((0, IN_MEMORY), (1, SECRETS))
+                descriptor = _open(outer, name, _DIRECTORY, may_be_own=may_be_own)
+                os.close(outer)
+                if access:
+                    access.give(descriptor)
+            yield descriptor
+        finally:
+            os.close(descriptor)
+
+    @contextmanager
+    def opened(self, parts: Sequence[str], flags: int = os.O_RDONLY) -> Iterator[int]:
+        """Open a directory, or a regular file that has no other name."""
+        with self.directory(parts[:-1]) as outer:
+            descriptor = _open(outer, parts[-1] if parts else ".", flags)
+        try:
+            yield descriptor
+        finally:
+            os.close(descriptor)
+
+    @contextmanager
+    def replacing(
+        self, parts: Sequence[str], access: Access, make: Access | None = None
+    ) -> Iterator[IO[bytes]]:
+        """Write and sync a file, whole or not at all. Its directory is not synced."""
+        with self.directory(parts[:-1], make) as outer:
+            new = f".{token_hex(8)}.new"
+            descriptor = os.open(new, _NEW_FILE, 0o600, dir_fd=outer)
+            try:
+                with os.fdopen(descriptor, "wb") as file:
+                    yield file
+                    file.flush()
+                    access.give(descriptor)
+                    sync_all(descriptor)
+                os.rename(new, parts[-1], src_dir_fd=outer, dst_dir_fd=outer)
+            finally:
+                with suppress(OSError):
+                    os.unlink(new, dir_fd=outer)
+
+    def beside_secrets(self, *parts: str) -> tuple[str, ...]:
+        """Return the place for a file of the agent that must go when the secrets go."""
+        return (IN_MEMORY, *parts) if (self.root / IN_MEMORY).is_mount() else parts
+
+
+def is_among_logs(parts: Sequence[str]) -> bool:
+    return tuple(one.casefold() for one in parts[:2]) == LOGS  # as some disks compare
+
+
+def _open(outer: int, name: str, flags: int, *, may_be_own: bool = False) -> int:
+    if name == ".." or "/" in name:
+        raise ValueError("not a name in a directory")
+    # Checked first, since opening a FIFO or a device has effects; and again afterwards,
+    # since the task may have swapped the name meanwhile.
+    with suppress(FileNotFoundError):
+        _check_kind(name, os.lstat(name, dir_fd=outer))
+    descriptor = os.open(name, flags | _CAREFULLY, 0o600, dir_fd=outer)
+    try:
+        _check_kind(name, os.fstat(descriptor))
+        if (id_ := mount_id(descriptor)) != mount_id(outer):
+            mount = mount_table().get(id_) if may_be_own else None
+            if not (mount and mount.is_own):
+                raise UnsafeEntryError(name, _MOUNT_POINT)  # noqa: TRY301  closed below
+    except BaseException:
+        os.close(descriptor)
+        raise
+    return descriptor
+
+
+def _check_kind(name: str, status: os.stat_result) -> None:
+    if stat.S_ISDIR(status.st_mode):
+        return
+    if stat.S_ISLNK(status.st_mode):
+        raise UnsafeEntryError(name, "symbolic links are not followed", is_symlink=True)
+    if not stat.S_ISREG(status.st_mode):
+        raise UnsafeEntryError(name, "neither a regular file nor a directory")
+    if status.st_nlink > 1:  # its other name may be anywhere on the file system
+        raise UnsafeEntryError(name, "files with hard links are not read")
+
+
+def remove_tree(path: Path) -> None:
+    """Remove all that can be removed, also if read-only; the error names the first rest."""
+    _walk(path, _remove_entry, lambda outer, name: os.rmdir(name, dir_fd=outer))
+
+
+def bytes_below(path: Path) -> int:
+    """Return the room that a tree takes on its own mount, as far as it can be read."""
+
+    def count(outer: int, name: str) -> bool:
+        nonlocal total
+        status = os.lstat(name, dir_fd=outer)
+        is_directory = stat.S_ISDIR(status.st_mode)
+        total += status.st_blocks * 512 // (1 if is_directory else status.st_nlink or 1)
+        return is_directory
+
+    total = 0
+    with suppress(OSError):
+        _walk(path, count, lambda *_: None)
+    return total
+
+
+class _Level(NamedTuple):
+    """A directory of a walk, and the names in it that are still to be visited."""
+
+    name: str
+    status: os.stat_result
+    names: list[str]
+
+
+def _walk(
+    path: Path, visit: Callable[[int, str], bool], leave: Callable[[int, str], None]
+) -> None:
+    """Enter each entry for which `visit` is true. The first failure is raised at the end."""
+    try:
+        here = os.open(path.parent, _DIRECTORY)
+    except FileNotFoundError:
+        return
+    levels, fault = [_Level(str(path.parent), os.fstat(here), [path.name])], ""
+    try:
+        while levels[-1].names or len(levels) > 1:
+            is_done = not levels[-1].names
+            name = levels.pop().name if is_done else levels[-1].names.pop()
+            if is_done:
+                here, inner = os.open("..", _DIRECTORY, dir_fd=here), here
+                os.close(inner)
+                if not os.path.samestat(os.fstat(here), levels[-1].status):
+                    raise OSError(f"{path} was changed during the walk")
+            try:
+                if is_done:
+                    leave(here, name)
+                elif visit(here, name):
+                    here, outer = _open(here, name, _DIRECTORY), here
+                    os.close(outer)
+                    levels.append(_Level(name, os.fstat(here), []))
+                    levels[-1].names.extend(os.listdir(here))  # noqa: PTH208  a descriptor
+            except OSError as error:
+                if not fault and error.errno != errno.ENOENT:
+                    rest = "/".join([*(one.name for one in levels), name])
+                    is_mount = error.errno == errno.EBUSY
+                    reason = _MOUNT_POINT if is_mount else system_reason(error)
+                    fault = f"{rest[:SHOWN_MAX]!a} is left: {reason}"
+    finally:
+        os.close(here)
+    if fault:
+        raise OSError(fault)
+
+
+def _remove_entry(outer: int, name: str) -> bool:
+    """Return true for a directory that has to be emptied first.
+
+    A mount point is refused without a look at it, which would hang on a dead share.
+    """
+    try:
+        os.rmdir(name, dir_fd=outer)
+    except NotADirectoryError:
+        os.unlink(name, dir_fd=outer)
+    except OSError as error:
+        if error.errno not in (errno.ENOTEMPTY, errno.EEXIST):
+            raise
+        if os.geteuid() != 0 and os.lstat(name, dir_fd=outer).st_mode & 0o700 != 0o700:
+            _make_writable(outer, name)
+        return True
+    return False
+
+
+def _make_writable(outer: int, name: str) -> None:
+    try:
+        os.chmod(name, 0o700, dir_fd=outer, follow_symlinks=False)
+    except (ValueError, NotImplementedError):  # glibc before 2.32 cannot
+        descriptor = _open(outer, name, _DIRECTORY)
+        with suppress(OSError):
+            os.fchmod(descriptor, 0o700)
+        os.close(descriptor)
