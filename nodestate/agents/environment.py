@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from nodestate.agents.assignments import Assignment
+from nodestate.jobspec.interpolation import VARIABLE, Filler
 from nodestate.model.allocation import (
     AllocatedDevice,
     AllocatedPort,
@@ -23,8 +24,6 @@ from nodestate.model.text import host_and_port
 NOT_IN_A_NAME: Final = re.compile(r"[^A-Za-z0-9_.]")
 CUDA_DEVICES: Final = "CUDA_VISIBLE_DEVICES"
 
-_VARIABLE: Final = re.compile(r"(\$?)\$\{([\w.-]+)\}")
-
 
 def environment_of(
     assignment: Assignment,
@@ -33,27 +32,39 @@ def environment_of(
     inherited: Mapping[str, str],
 ) -> dict[str, str]:
     """Return the environment of a task, or without one that of the group."""
-    environment = {**inherited, **_nomad_variables(assignment, task, node)}
-    if task is not None:
-        environment |= _device_variables(assignment, task)
+    own = _with_cleaned_names(_nomad_variables(assignment, task, node))
+    devices = _device_variables(assignment, task) if task else {}
+    environment = {**inherited, **own, **devices}
     of_node = node_variables(assignment, node)
-    for given in (_meta(assignment, task), (task.env if task else None) or {}):
-        known = environment | of_node
-        environment |= {name: interpolate(text, known) for name, text in given.items()}
-    return environment
+    fill = Filler(environment | of_node).text
+    meta = {fill(name): fill(text) for name, text in _meta(assignment, task).items()}
+    environment |= _with_cleaned_names(meta)
+    fill = Filler(environment | of_node).text
+    given = (task.env if task else None) or {}
+    # Devices come last: with the job's own `CUDA_VISIBLE_DEVICES` all tasks share one GPU.
+    return environment | {name: fill(text) for name, text in given.items()} | devices
 
 
 def interpolate(text: str, variables: Mapping[str, str]) -> str:
-    """Replace each `${name}` that is known; `$${name}` stands for `${name}` itself."""
-    return _VARIABLE.sub(
-        lambda found: found[0][1:] if found[1] else variables.get(found[2], found[0]),
-        text,
-    )
+    return Filler(variables).text(text)
 
 
 def escaped(text: str) -> str:
     """Return what `interpolate` turns into the text."""
-    return _VARIABLE.sub(lambda found: f"${found[0]}", text)
+    return VARIABLE.sub(lambda found: f"${found[0]}", text)
+
+
+def _with_cleaned_names(variables: Mapping[str, str]) -> dict[str, str]:
+    """Add each name with `_` for each odd character, and as in Nomad for each odd byte."""
+    return {
+        spelling: text
+        for name, text in variables.items()
+        for spelling in (
+            name,
+            NOT_IN_A_NAME.sub("_", name),
+            NOT_IN_A_NAME.sub(lambda found: "_" * len(found[0].encode()), name),
+        )
+    }
 
 
 def _nomad_variables(
@@ -82,6 +93,15 @@ def _nomad_variables(
             "CPU_LIMIT": own.cpu.cpu_shares,
             "MEMORY_LIMIT": own.memory.memory_mb,
         }
+        if own.memory.memory_max_mb:
+            variables["MEMORY_MAX_LIMIT"] = own.memory.memory_max_mb
+    for name, other in resources.tasks.items():
+        for port in () if task and task.name == name else _ports(other.networks):
+            variables |= {
+                f"ADDR_{name}_{port.label}": host_and_port(port.host_ip, port.value),
+                f"IP_{name}_{port.label}": port.host_ip,
+                f"PORT_{name}_{port.label}": port.value,
+            }
     for port in ports_of(assignment, task):
         address = host_and_port(port.host_ip, port.value)
         inner = port.to if port.to > 0 else port.value
@@ -94,8 +114,7 @@ def _nomad_variables(
             ("ADDR", address),
             ("HOST_ADDR", address),
         ):
-            for label in (port.label, NOT_IN_A_NAME.sub("_", port.label)):
-                variables[f"{name}_{label}"] = value
+            variables[f"{name}_{port.label}"] = value
     return {f"NOMAD_{name}": str(value) for name, value in variables.items()}
 
 

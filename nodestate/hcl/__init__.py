@@ -7,6 +7,7 @@ HCL 2 is what job files are written in. `scanner` and `grammar` make the tree of
 `evaluator` turns its expressions into `values`, with `functions` and their `encodings`;
 `variables` reads the declarations. Every fault is an `HclError` with a place. The size and
 nesting of a text are bounded by the scanner, and all work after it by one `values.Budget`.
+`task_config` evaluates the templates of a task's `config` on its node.
 
-`parser` and `grammar` load a grammar, so import them where they are first needed.
+`parser`, `grammar` and `task_config` load a grammar, so import them where they are first needed.
 """

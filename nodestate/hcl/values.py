@@ -59,13 +59,15 @@ class Budget:
     that a newly counted cost takes nothing from a file that fitted `STEPS_MAX`.
     """
 
-    def __init__(self, span: Span, outer: "Budget | None" = None) -> None:
+    def __init__(
+        self, span: Span, outer: "Budget | None" = None, steps_max: int = 0
+    ) -> None:
         self.span = span
         self._outer = outer or self
-        self._left = self._steps_max = STEPS_MAX * (
+        self._left = self._steps_max = (steps_max or STEPS_MAX) * (
             HIDDEN_STEPS_PER_STEP if outer else 1
         )
-        self.hidden: Budget = self if outer else Budget(span, self)
+        self.hidden: Budget = self if outer else Budget(span, self, steps_max)
 
     def spend(self, steps: int) -> None:
         self._left -= steps

@@ -6,7 +6,7 @@ in, and that reading decides what the container gets.
 
 import posixpath
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
@@ -166,22 +166,20 @@ FIRST_OPTIONS: Final = frozenset({
 """Every release of the agent has these. Never add one: any other option is a feature."""
 
 
-def read_config(config: object, fill: Callable[[str], str] = str) -> DockerConfig:
-    """Read a config, keys too through `fill`; raises `msgspec.ValidationError`."""
-    return msgspec.convert(_as_texts(config or {}, fill, 0), DockerConfig, strict=False)
+def read_config(config: object) -> DockerConfig:
+    """Read a config; raises `msgspec.ValidationError`."""
+    return msgspec.convert(_as_texts(config or {}, 0), DockerConfig, strict=False)
 
 
-def _as_texts(value: object, fill: Callable[[str], str], depth: int) -> object:
+def _as_texts(value: object, depth: int) -> object:
     """Make every plain value a text: Nomad takes `8080` and `"8080"` for each other."""
     if depth > DEPTH_MAX:
         raise msgspec.ValidationError(f"nested deeper than {DEPTH_MAX} levels")
     if isinstance(value, list):
-        return [_as_texts(one, fill, depth + 1) for one in value]
+        return [_as_texts(one, depth + 1) for one in value]
     if isinstance(value, dict):
         return {
-            fill(key): _as_texts(
-                _merged(one) if key in _SINGLE_BLOCKS else one, fill, depth + 1
-            )
+            key: _as_texts(_merged(one) if key in _SINGLE_BLOCKS else one, depth + 1)
             for key, one in value.items()
             if one is not None
         }
@@ -189,7 +187,7 @@ def _as_texts(value: object, fill: Callable[[str], str], depth: int) -> object:
         return str(value).lower()
     if isinstance(value, float) and value.is_integer():
         return str(int(value))
-    return fill(str(value))
+    return str(value)
 
 
 def _merged(blocks: object) -> object:

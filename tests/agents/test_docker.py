@@ -136,7 +136,7 @@ async def test_a_container_completes_with_each_line_once_and_is_removed(host, en
     [
         (container(), "0,1"),
         (container(privileged=True), "1,3"),
-        (container(fields={"Env": {"CUDA_VISIBLE_DEVICES": "1"}}), "1"),
+        (container(fields={"Env": {"CUDA_VISIBLE_DEVICES": "1"}}), "0,1"),
     ],
 )
 async def test_a_container_asks_docker_for_its_gpus(idle, engine, task, visible):
@@ -159,7 +159,12 @@ async def test_a_container_asks_docker_for_its_gpus(idle, engine, task, visible)
 
 async def test_names_of_labels_are_filled_in_and_those_of_variables_stay(host, engine):
     named = {"Env": {"log4j-level": "1", "a=b": "2", "NOMAD_META_a-b": "3"}}
-    host.add("service", container(fields=named, labels=[{"r.${NOMAD_TASK_NAME}": 1}]))
+    host.add(
+        "service",
+        container(
+            fields=named, labels=[{"r.${NOMAD_TASK_NAME}": '${env["log4j-level"]}'}]
+        ),
+    )
 
     body = (await soon(engine.running)).body
 

@@ -2,9 +2,11 @@
 
 import os
 import pwd
+import re
 import signal
+import sys
 from base64 import b64decode
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from tempfile import mkdtemp
 from typing import Any, Final, NamedTuple
@@ -15,7 +17,6 @@ from nodestate.agents.assignments import Assignment
 from nodestate.agents.environment import (
     NOT_IN_A_NAME,
     environment_of,
-    interpolate,
     node_variables,
 )
 from nodestate.agents.host.directory import make_passable
@@ -29,6 +30,7 @@ from nodestate.jobspec.agent_support import (
 from nodestate.jobspec.batch import payload_file
 from nodestate.jobspec.drivers import traits_of
 from nodestate.jobspec.features import features_of, why_task_lacks
+from nodestate.jobspec.interpolation import filled_config
 from nodestate.model.job import Task
 from nodestate.portable import sync_all
 
@@ -45,6 +47,7 @@ IN_A_CONTAINER: Final = {
     "NOMAD_TASK_DIR": "/local",
     "NOMAD_SECRETS_DIR": "/secrets",
 }
+_ONLY_CLEANED: Final = re.compile(r"\ANOMAD_(ADDR|IP|PORT|HOST_PORT|META)_|[=\0]")
 
 
 class LaunchError(NodestateError):
@@ -66,7 +69,6 @@ def plan_launch(
     _check(assignment, task, node)
     traits = traits_of(task.driver)
     is_container = traits.has_image
-    words = () if is_container else _command(task)
     kill_signal = signal.Signals.__members__.get(task.kill_signal.upper() or "SIGINT")
     if kill_signal is None:
         raise LaunchError(f'kill_signal "{task.kill_signal}" is unknown here')
@@ -79,13 +81,14 @@ def plan_launch(
     own = directory / task.name
     environment |= IN_A_CONTAINER if traits.has_own_paths else folder_variables(own)
     environment = environment_of(assignment, task, node, environment)
-    known = environment | node_variables(assignment, node)
+    of_node = node_variables(assignment, node)
     logs = task.log_config
     return Launch(
-        command=[interpolate(str(word), known) for word in words],
+        command=[] if is_container else _command(task, environment, of_node),
         environment={
-            _variable_name(name, is_container=is_container): text
+            spelling: text
             for name, text in environment.items()
+            for spelling in _spellings(name, is_container=is_container)
         },
         directory=str(own),
         user=user.pw_uid if user else None,
@@ -110,18 +113,25 @@ def folder_variables(own: Path) -> dict[str, str]:
     }
 
 
-def _variable_name(name: str, *, is_container: bool) -> str:
-    """Leave a container the job's own names, as Nomad does: images read such as `a-b`."""
-    is_kept = is_container and not (name.startswith("NOMAD_") or {"=", "\0"} & {*name})
-    return name if is_kept else NOT_IN_A_NAME.sub("_", name)
+def _spellings(name: str, *, is_container: bool) -> Iterator[str]:
+    """Yield a name such as `a-b` where Nomad keeps it, and `a_b`, which a shell can read."""
+    can_encode = name.isascii() or sys.getfilesystemencoding() == "utf-8"
+    is_kept = (is_container or can_encode) and not _ONLY_CLEANED.search(name)
+    if is_kept:
+        yield name
+    if not (is_kept and is_container) or name.startswith("NOMAD_"):
+        yield NOT_IN_A_NAME.sub("_", name)
 
 
-def _command(task: Task) -> tuple[str | int | float, ...]:
+def _command(
+    task: Task, environment: Mapping[str, str], of_node: Mapping[str, str]
+) -> list[str]:
+    filled = filled_config(task.config or {}, environment, of_node)
     try:
-        config = msgspec.convert(task.config or {}, _Config)
+        config = msgspec.convert(filled, _Config)
     except msgspec.ValidationError as error:
         raise LaunchError(f"config takes command and args: {error}") from None
-    return config.command, *(config.args or ())
+    return [config.command, *map(str, config.args or ())]
 
 
 class Payload(NamedTuple):

@@ -34,6 +34,7 @@ from nodestate.jobspec.docker_config import (
     read_config,
 )
 from nodestate.jobspec.features import features_of
+from nodestate.jobspec.interpolation import filled_config
 from nodestate.model.allocation import AllocatedPort, AllocatedResources, AllocatedTask
 from nodestate.model.job import Job
 from nodestate.model.node import DNSConfig, NetworkResource
@@ -63,7 +64,7 @@ Body = dict[str, Any]
 def config_of(start: Start) -> DockerConfig:
     """Return a task's config with its variables filled in, if the node consents to it."""
     try:
-        config = read_config(start.task.config, _filler(start))
+        config = _read(start.task.config, start)
     except msgspec.ValidationError as error:
         raise LaunchError(f"config: {error}") from None
     features = features_of(start.node["Attributes"])
@@ -94,7 +95,7 @@ def plan_network(start: Start, network: NetworkResource) -> Body:
     for task in start.assignment.group.tasks if start.assignment.group else ():
         if task.driver == DOCKER:
             with suppress(msgspec.ValidationError):  # that task's own start says so
-                config = read_config(task.config, fill)
+                config = _read(task.config, start)
                 hosts += config.extra_hosts
                 # A task on a network of its own needs its ports for itself.
                 if config.network_mode.partition(":")[0] not in _WITHOUT_OWN_PORTS:
@@ -162,7 +163,7 @@ def plan_container(start: Start, config: DockerConfig, holder: str) -> Body:
         ]
         # The container has only these GPUs, numbered from 0: the node's numbers would
         # hide them. A privileged one has all of the node's.
-        if not config.privileged and CUDA_DEVICES not in (start.task.env or ()):
+        if not config.privileged:
             environment[CUDA_DEVICES] = ",".join(map(str, range(len(gpus))))
     exposed: Body = {}
     if holder and not config.network_mode:
@@ -194,6 +195,11 @@ def bound_paths(body: Body) -> list[Path]:
         *(Path(one.partition(":")[0]) for one in host["Binds"]),
         *(Path(one["Source"]) for one in host["Mounts"] if one["Type"] == "bind"),
     ]
+
+
+def _read(config: object, start: Start) -> DockerConfig:
+    of_node = node_variables(start.assignment, start.node)
+    return read_config(filled_config(config, start.launch["environment"], of_node))
 
 
 def _filler(start: Start) -> Callable[[str], str]:

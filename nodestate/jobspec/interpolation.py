@@ -1,0 +1,116 @@
+"""What `${…}` in a job means once its task has a node.
+
+Most fields take only names. Each text of a task's `config` is a template of HCL 2, as in
+Nomad. But what cannot be evaluated stays as it is, so a shell gets its `${X:-d}`.
+A value that was filled in is never read again.
+"""
+
+import re
+from collections.abc import Mapping
+from functools import cached_property
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from nodestate.hcl.task_config import ConfigEvaluator
+
+FILLED_CHARACTERS_MAX: Final = 8 << 20
+"""More than a process can be started with. Names that refer to names multiply."""
+DEPTH_MAX: Final = 16
+"""Of lists and blocks in a config; no driver reads one that is so deep."""
+BRACES_MAX: Final = 6
+"""Most braces inside each other in one `${…}`."""
+
+
+def _between_braces(depth: int) -> str:
+    inner = rf"|\{{{_between_braces(depth - 1)}\}}" if depth else ""
+    return rf'(?:[^{{}}"\\]++|"(?:[^"\\]++|\\.)*+"{inner})*+'
+
+
+VARIABLE: Final = re.compile(r"(\$?)\$\{([\w.-]+)\}")
+_START: Final = re.compile(r"(?P<escape>\$\$\{|%%\{)|\$\{(?:(?P<name>[\w.-]++)\})?")
+_EXPRESSION: Final = re.compile(
+    rf"\$\{{(?![\w.-]*+(?:[:#@}}]|//))({_between_braces(BRACES_MAX)})\}}"
+)
+"""Matches no plain name, nor a shell's `${X#a}` or `${X//a/b}`: HCL reads those as comments."""
+_DIRECTIVE: Final = re.compile(r"%\{\s*+(?:if|for)\b|[$%]\{~|~\}")
+
+
+class Filler:
+    """Fills in names, up to `FILLED_CHARACTERS_MAX` in all its texts."""
+
+    def __init__(self, variables: Mapping[str, str]) -> None:
+        self._variables = variables
+        self._room = FILLED_CHARACTERS_MAX
+
+    def text(self, text: str) -> str:
+        """Replace each `${name}` that is known; `$${name}` stands for `${name}` itself."""
+        return VARIABLE.sub(
+            lambda found: found[0][1:] if found[1] else self.value(found[2]), text
+        )
+
+    def value(self, name: str) -> str:
+        if name not in self._variables or self._room < 0:
+            return f"${{{name}}}"
+        self._room -= len(self._variables[name])
+        return self._variables[name]
+
+
+def filled_config(
+    config: object, environment: Mapping[str, str], of_node: Mapping[str, str]
+) -> object:
+    """Return a task's config with its texts evaluated, keys too."""
+    return _Config(environment, of_node).filled(config, 0)
+
+
+class _Config:
+    def __init__(
+        self, environment: Mapping[str, str], of_node: Mapping[str, str]
+    ) -> None:
+        self._environment = environment
+        self._variables = {
+            **{f"env.{name}": text for name, text in environment.items()},
+            **{f"node.{name}": text for name, text in of_node.items()},
+            **environment,
+            **of_node,
+        }
+        self._names = Filler(self._variables)
+
+    @cached_property
+    def _evaluator(self) -> "ConfigEvaluator":
+        # The grammar takes 0.2 s to load, and most configs have only names.
+        from nodestate.hcl.task_config import ConfigEvaluator  # noqa: PLC0415
+
+        return ConfigEvaluator(self._variables, self._environment)
+
+    def filled(self, value: object, depth: int) -> object:
+        if isinstance(value, str):
+            whole = _EXPRESSION.fullmatch(value) if depth == 1 else None
+            texts = self._evaluator.texts(whole[1]) if whole else None
+            return self._text(value) if texts is None else texts
+        if isinstance(value, list) and depth < DEPTH_MAX:
+            return [self.filled(one, depth + 1) for one in value]
+        if isinstance(value, dict) and depth < DEPTH_MAX:
+            return {
+                self._text(key): self.filled(one, depth + 1)
+                for key, one in value.items()
+            }
+        return value
+
+    def _text(self, text: str) -> str:
+        whole = self._evaluator.template(text) if _DIRECTIVE.search(text) else None
+        if whole is not None:
+            return whole
+        parts, at = list[str](), 0
+        while found := _START.search(text, at):
+            value, end = found[0], found.end()
+            if found["escape"]:
+                value = value[1:]
+            elif found["name"]:
+                value = self._names.value(found["name"])
+            elif expression := _EXPRESSION.match(text, found.start()):
+                result = self._evaluator.text(expression[1])
+                if result is not None:
+                    value, end = result, expression.end()
+            parts += text[at : found.start()], value
+            at = end
+        return "".join(parts) + text[at:]
