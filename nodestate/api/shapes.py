@@ -128,7 +128,8 @@ def encode_node(node: Node) -> bytes:
     owned = _shown_resources(node)
     reserved = _shown_reserved(node)
     filled: dict[str, Any] = {
-        "resources": node.resources or _in_old_form(owned),
+        "resources": node.resources
+        or replace(_in_old_form(owned), networks=owned.networks),
         "reserved": node.reserved or _in_old_form(reserved),
         "node_resources": owned,
         "reserved_resources": reserved,
@@ -240,7 +241,7 @@ _WITHIN_POLICY: Final = "Restart within policy"
 def with_messages(
     states: Mapping[str, TaskState] | None,
 ) -> dict[str, TaskStateShown] | None:
-    """Return task states with a `DisplayMessage` in each task event."""
+    """Return task states with a `DisplayMessage` and `Details` in each task event."""
     if not states:
         return None
     return {
@@ -250,18 +251,17 @@ def with_messages(
 
 
 def _with_messages(state: TaskState) -> TaskState:
-    events = state.events
-    if not events or all(event.display_message for event in events):
+    if not state.events:
         return state
-    return replace(
-        state,
-        events=tuple(
-            event
-            if event.display_message
-            else replace(event, display_message=display_message(event))
-            for event in events
-        ),
-    )
+    events = [
+        replace(
+            event,
+            display_message=event.display_message or display_message(event),
+            details=event.details or {},
+        )
+        for event in state.events
+    ]
+    return replace(state, events=tuple(events))
 
 
 def display_message(event: TaskEvent) -> str:

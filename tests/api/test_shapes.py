@@ -486,3 +486,17 @@ def test_each_line_without_a_text_is_given_one():
 @pytest.mark.parametrize("states", [None, {}])
 def test_no_tasks_are_none(states):
     assert with_messages(states) is None
+
+
+def test_a_task_event_without_details_has_an_empty_object():
+    state = TaskState(events=(TaskEvent(type="Received", display_message="got it"),))
+
+    assert with_messages({"web": state})["web"].events[0].details == {}
+
+
+def test_a_nodes_networks_are_there_in_the_old_form_too():
+    owned = NodeResources(networks=[NetworkResource(device="eth0")])
+
+    shown = json.loads(encode_node(Node(node_resources=owned)))
+
+    assert shown["Resources"]["Networks"] == shown["NodeResources"]["Networks"]
