@@ -8,7 +8,7 @@ off our own agent what that would fail, and Consul services off Nomad agents wit
 
 import posixpath
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
 from nodestate.jobspec.batch import payload_file
@@ -23,14 +23,20 @@ from nodestate.jobspec.blocks import (
     blocks_of,
 )
 from nodestate.jobspec.constraints import Matcher
+from nodestate.jobspec.drivers import traits_of
 from nodestate.model.job import Job, Task, TaskGroup
 from nodestate.model.node import REVISION, Node
-from nodestate.model.text import NANOSECONDS, format_duration
+from nodestate.model.text import NANOSECONDS, format_duration, parse_duration_ns
 
 OWN_BUILD: Final = "+nodestate"
 """How the `nomad.version` of our own agent ends."""
 ADOPTED: Final = "unique.nodestate.adopted"
 """The attribute of a snapshot's node that a simulated agent runs; it changes no class."""
+AGENT_USER: Final = "nodestate.user"
+MAX_KILL_TIMEOUT: Final = "nodestate.max_kill_timeout"
+"""Both are attributes of our own agent's node, which 0.3.0 and older lack."""
+ROOT: Final = "root"
+DEFAULT_KILL_TIMEOUT_S_MAX: Final = 30
 REASON_LENGTH_MAX: Final = 256
 """Reasons quote the job, and are stored in evaluations."""
 CHECK_TIME_MIN_NS: Final = NANOSECONDS
@@ -115,6 +121,25 @@ def why_own_agent_refuses_payload(task: Task) -> str:
     if name and (path.partition("/")[0] == ".." or path in (".", *TASK_FOLDERS)):
         return f'dispatch_payload: "{name}" is not a file in the task\'s directory'
     return ""
+
+
+def users_of(group: TaskGroup) -> list[str]:
+    """Return the users of the node that a group's tasks are to run as."""
+    asking = (one for one in group.tasks if one.user)
+    return sorted({one.user for one in asking if not traits_of(one.driver).has_image})
+
+
+def agent_user(node: Node) -> str:
+    """Return the user of a node's agent; an agent that does not say may be root."""
+    return (node.attributes or {}).get(AGENT_USER, ROOT)
+
+
+def kill_timeout_ns_max(attributes: Mapping[str, str] | None) -> int:
+    """Return the longest `kill_timeout` that our own agent follows."""
+    try:
+        return parse_duration_ns((attributes or {})[MAX_KILL_TIMEOUT])
+    except (KeyError, ValueError):
+        return DEFAULT_KILL_TIMEOUT_S_MAX * NANOSECONDS
 
 
 def own_agent_runs_check(service: JobService, check: ServiceCheck) -> bool:

@@ -1,7 +1,7 @@
 """Warnings of what is valid, but fails on the node or does not do what it seems to.
 
-These are port labels that no network has, keys of a driver's config, and durations without a
-unit. None of them may be false, so whatever could be right gets no warning.
+These are port labels that no network has, keys of a driver's config, durations without a unit,
+and the syntax of templates. None may be false, so whatever could be right gets no warning.
 """
 
 import difflib
@@ -17,6 +17,7 @@ from nodestate.jobspec.blocks import (
     Template,
     blocks_of,
 )
+from nodestate.jobspec.template_functions import syntax_fault
 from nodestate.model.decoding import dicts_in
 from nodestate.model.encoding import encode_json
 from nodestate.model.job import Job, Task, TaskGroup
@@ -99,6 +100,12 @@ def mistake_warnings(job: Job) -> Iterator[str]:
             for fault in _faults(group, task, view.of(group, task), ports):
                 if not (fault.startswith("restart.") and fault in inherited):
                     yield f'Task "{group.name}.{task.name}": {fault}'
+            for block in view.of(group, task).templates:
+                if fault := syntax_fault(view, block):
+                    yield (
+                        f'Task "{group.name}.{task.name}": nodestate cannot parse the '
+                        f'template for "{block.dest_path}": {fault}'
+                    )
 
 
 class _Ports:

@@ -9,11 +9,15 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from nodestate.jobspec.agent_support import (
+    ROOT,
+    agent_user,
     has_consul,
     is_nomad_agent,
     is_own_agent,
+    kill_timeout_ns_max,
     needs_consul,
     own_agent_runs_check,
+    users_of,
 )
 from nodestate.jobspec.blocks import NOMAD, blocks_of
 from nodestate.jobspec.constraints import (
@@ -40,6 +44,7 @@ from nodestate.model.job import (
     TaskGroup,
 )
 from nodestate.model.node import DEFAULT_NETWORK, Node
+from nodestate.model.text import NANOSECONDS, format_duration
 
 WEIGHT_MAX: Final = 100
 TEXT_SHOWN_MAX: Final = 64
@@ -49,6 +54,8 @@ NODES_CHECKED_MAX: Final = 1_000
 """Nodes that are looked at for a warning, so that registering does not grow with the fleet."""
 LACKS_MAX: Final = 128
 """What our own agent may lack for a job: each is checked against each kind of node."""
+USUAL_KILL_TIMEOUT_NS: Final = 5 * NANOSECONDS
+"""The default, for which no node is looked at."""
 
 NO_DISTINCT_HOSTS: Final = "distinct_hosts has no effect in a system job"
 NO_CONSUL: Final = (
@@ -266,9 +273,14 @@ def agent_warnings(job: Job, nodes: Iterable[Node], *, has_acls: bool) -> Iterat
         one.checks for group in job.task_groups for one in view.services_in(group)
     )
     lacks = _lacks_of_own_agent(job)
+    asks_more = any(
+        task.user or task.kill_timeout > USUAL_KILL_TIMEOUT_NS
+        for group in job.task_groups
+        for task in group.tasks
+    )
     # The job is not validated yet, and each node is matched against all its datacenters.
     if (
-        not (uses_consul or migrates or has_checks or lacks)
+        not (uses_consul or migrates or has_checks or lacks or asks_more)
         or len(job.datacenters) > DATACENTERS_MAX
     ):
         return
@@ -300,8 +312,23 @@ def agent_warnings(job: Job, nodes: Iterable[Node], *, has_acls: bool) -> Iterat
             for features, drivers in kinds
         )
     )
+    if asks_more and kinds:
+        texts |= dict.fromkeys(_limits_passed(job, list(filter(is_own_agent, agents))))
     if texts:
         yield NOT_ON_OWN_AGENT.format("; ".join(texts))
+
+
+def _limits_passed(job: Job, agents: list[Node]) -> Iterator[str]:
+    """Yield what the settings of some of our own agents deny the job."""
+    groups = job.task_groups
+    limit_ns = min(kill_timeout_ns_max(node.attributes) for node in agents)
+    if any(task.kill_timeout > limit_ns for group in groups for task in group.tasks):
+        yield f"cuts kill_timeout to {format_duration(limit_ns)} (its -max-kill-timeout)"
+    users = set(map(agent_user, agents)) - {ROOT}
+    for name in (name for group in groups for name in users_of(group)):
+        if users - {name}:
+            yield f"is not root, and gets no task of the user {_quoted(name)}"
+            return
 
 
 def _has_skipped_checks(job: Job) -> bool:

@@ -3,7 +3,6 @@
 A template from a `source` file, or one that cannot be parsed, is judged on the node.
 """
 
-from contextlib import suppress
 from functools import lru_cache
 from typing import Final
 
@@ -40,7 +39,14 @@ _Text = tuple[str, str, str]
 
 
 def functions_called(view: JobBlocks, block: Template) -> frozenset[str]:
-    return _functions_in(view).get(_text_of(block), frozenset())
+    found = _functions_in(view).get(_text_of(block))
+    return found if isinstance(found, frozenset) else frozenset()
+
+
+def syntax_fault(view: JobBlocks, block: Template) -> str:
+    """Return why a template cannot be parsed; `""` if it can, or was not looked at."""
+    found = _functions_in(view).get(_text_of(block))
+    return found if isinstance(found, str) else ""
 
 
 def _text_of(block: Template) -> _Text:
@@ -48,15 +54,19 @@ def _text_of(block: Template) -> _Text:
 
 
 @lru_cache(maxsize=JOBS_KEPT_MAX)
-def _functions_in(view: JobBlocks) -> dict[_Text, frozenset[str]]:
-    """Parse the shortest texts first; in those beyond the limit, only look for reads."""
+def _functions_in(view: JobBlocks) -> dict[_Text, frozenset[str] | str]:
+    """Return the functions of each text, or its fault.
+
+    Parse the shortest texts first; in those beyond the limit, only look for reads.
+    """
     texts = {
         _text_of(block)
         for group in view.job.task_groups
         for task in group.tasks
         for block in view.of(group, task).templates
     }
-    found, room = {}, PARSED_CHARACTERS_MAX
+    found: dict[_Text, frozenset[str] | str] = {}
+    room = PARSED_CHARACTERS_MAX
     for key in sorted(texts, key=lambda one: (len(one[0]), one)):
         text, left, right = key
         if left not in text:
@@ -65,6 +75,8 @@ def _functions_in(view: JobBlocks) -> dict[_Text, frozenset[str]]:
         if room < 0:
             found[key] = frozenset(name for name in _READS if name in text)
         else:
-            with suppress(TemplateError):
+            try:
                 found[key] = parse(text, left=left, right=right).functions
+            except TemplateError as error:
+                found[key] = str(error)
     return found

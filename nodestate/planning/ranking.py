@@ -14,9 +14,12 @@ from msgspec.structs import replace
 
 from nodestate.fsm.capacity import devices_on, totals_of
 from nodestate.jobspec.agent_support import (
+    ROOT,
+    agent_user,
     has_consul,
     is_nomad_agent,
     is_own_agent,
+    users_of,
     why_own_agent_fails,
     why_own_agent_refuses_payload,
     why_unsupported,
@@ -581,6 +584,13 @@ def _own_agent_requirements(job: Job, group: TaskGroup) -> Iterator[Requirement]
     for name in sorted({task.kill_signal.upper() for task in group.tasks} - {""}):
         text = f'{NOT_ON_OWN_AGENT}its system has no signal "{name}"'
         yield Requirement(text[:REASON_LENGTH_MAX], partial(_knows_signal, name), name)
+    for name in users_of(group):
+        text = f'{NOT_ON_OWN_AGENT}the user "{name}" needs an agent that runs as root'
+        yield Requirement(text[:REASON_LENGTH_MAX], partial(_can_be_user, name), name)
+
+
+def _can_be_user(name: str, node: Node) -> bool:
+    return agent_user(node) in (ROOT, name)
 
 
 def _has_feature(name: str, node: Node) -> bool:

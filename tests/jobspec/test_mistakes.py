@@ -172,3 +172,10 @@ def test_the_recorded_job_files_get_only_true_warnings():
     assert (
         found == {5, 18, 19, 20, 21, 22} | without_command | without_port | without_unit
     )
+
+
+def test_a_template_that_does_not_parse_is_named_with_its_line():
+    (found,) = mistakes(template("a\n{{ if }}"))
+
+    assert found.startswith('Task "g.t": ')
+    assert 'cannot parse the template for "a": line 2' in found

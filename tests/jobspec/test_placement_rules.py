@@ -241,6 +241,28 @@ def test_what_our_own_agent_does_not_do_for_a_task_is_warned_of(task, feature, l
     assert not warnings(None, own, Tasks=[{"Driver": "podman", **task}])
 
 
+@pytest.mark.parametrize(
+    ("task", "attributes", "lack"),
+    [
+        ({"KillTimeout": 120 * 10**9}, {}, "kill_timeout to 30s"),
+        ({"KillTimeout": 120 * 10**9}, {"nodestate.max_kill_timeout": "1m"}, "to 1m0s"),
+        ({"KillTimeout": 120 * 10**9}, {"nodestate.max_kill_timeout": "?"}, "to 30s"),
+        ({"KillTimeout": 120 * 10**9}, {"nodestate.max_kill_timeout": "2m"}, None),
+        ({"User": "www"}, {"nodestate.user": "me"}, 'the user "www"'),
+        ({"User": "www"}, {"nodestate.user": "root"}, None),
+        ({"User": "www"}, {}, None),
+    ],
+)
+def test_the_limits_of_our_own_agent_are_warned_of(task, attributes, lack):
+    own = {"nomad.version": "1.6.3+nodestate", **attributes}
+    tasks = [{"Driver": "raw_exec", "Config": {"command": "x"}, **task}]
+
+    found = warnings(None, own, Tasks=tasks)
+
+    assert [lack in one for one in found] == ([True] if lack else [])
+    assert not warnings(None, AGENT, Tasks=tasks)
+
+
 def test_a_disk_does_not_migrate_between_agents_with_acls():
     disk = {"Migrate": True}
 

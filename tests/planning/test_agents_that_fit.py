@@ -294,3 +294,11 @@ def test_a_rule_speaks_of_room_only_if_a_node_lacks_room(others, lack):
     )
 
     assert room.lack.startswith(lack)
+
+
+def test_a_process_with_a_user_goes_to_the_agents_that_can_be_that_user():
+    agents = [OWN | {"nodestate.user": name} for name in ("other", "root", "www")]
+
+    cluster = run(job({"Type": "system"}, {"User": "www"}), *nodes(*agents, OWN))
+
+    assert homes(cluster) == ["node-2", "node-3", "node-4"]
