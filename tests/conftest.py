@@ -14,6 +14,7 @@ from nodestate.cli.main import loading
 with loading():
     import structlog
 
+from nodestate.agents.host.folders import unmount_secrets
 from tests import fork_server
 
 pytest_plugins = ["tests.costs", "tests.sweeps", "tests.workers"]
@@ -57,6 +58,19 @@ def default_logging():
     """The lab and commands configure logging for the whole process."""
     yield
     structlog.reset_defaults()
+
+
+@pytest.fixture
+def tmp_path(tmp_path):
+    """An agent that is root and is killed leaves its tasks' secrets mounted."""
+    yield tmp_path
+    unmount_secrets(tmp_path)
+
+
+@pytest.fixture(autouse=True, scope="session")
+def no_secrets_left(tmp_path_factory):
+    yield
+    unmount_secrets(tmp_path_factory.getbasetemp())
 
 
 @pytest.hookimpl(wrapper=True)

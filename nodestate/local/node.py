@@ -10,6 +10,7 @@ from typing import Final
 import msgspec
 import psutil
 
+from nodestate.agents.host.folders import unmount_secrets
 from nodestate.client import Client
 from nodestate.errors import NodestateError
 from nodestate.local.cluster import NODE_STOP_S, SERVING_S, LocalCluster
@@ -64,6 +65,7 @@ async def local_node(
             reporting.cancel()
     finally:
         await asyncio.to_thread(agent.stop, within_s=NODE_STOP_S)
+        unmount_secrets(files.data_dir)  # the agent may have been killed
 
 
 async def _until_ready(cluster: LocalCluster, agent: ServerProcess) -> None:

@@ -16,6 +16,7 @@ import zipfile
 import zlib
 from base64 import b64encode
 from contextlib import suppress
+from functools import partial
 
 import pytest
 import zstandard
@@ -23,11 +24,13 @@ from aiohttp.http_exceptions import TransferEncodingError
 
 from nodestate.agents.host import artifacts, tree, unpacking
 from nodestate.agents.host.artifacts import Artifacts
-from nodestate.agents.host.launch import make_directories, plan_launch
+from nodestate.agents.host.folders import LocalFolders
+from nodestate.agents.host.launch import plan_launch
 from nodestate.agents.host.unpacking import ArtifactError
 from tests.agents.assigned import assigned
 from tests.agents.downloads import MODIFIED_S, serving, tar_of, zip_of
 from tests.agents.hosts import NODE, script
+from tests.agents.mounting import need_memory
 from tests.agents.test_host import host, idle
 from tests.authorities import make_authority, server_pair, write_authority, write_pair
 from tests.waiting import soon
@@ -51,19 +54,19 @@ class Allocation:
     def __init__(self, path, web):
         self.path, self.web, self.user = path, web, ""
 
-    def artifacts(self, *blocks):
+    async def fetch_all(self, *blocks):
         task = script("", Artifacts=blocks, Env={"WORD": "hush"}, User=self.user)
         task["Services"] = [{"Name": "web", "Provider": "nomad"}]
         assignment = assigned(group={"Tasks": [task]})
         (task,) = assignment.group.tasks
         launch = plan_launch(assignment, task, ABLE, self.path)
-        make_directories(launch)
-        return Artifacts(assignment, task, ABLE, launch)
+        await LocalFolders(self.path.parent).make(launch, None)
+        await Artifacts(assignment, task, ABLE, launch).fetch()
 
     async def fetch(self, name, page, **fields):
         self.web.pages[f"/{name.partition('?')[0]}"] = page
         block = {"GetterSource": f"{self.web.url}/{name}", **fields}
-        await self.artifacts(block).fetch()
+        await self.fetch_all(block)
         return self.files()
 
     async def refusal(self, name, page, **fields):
@@ -164,25 +167,48 @@ async def test_options_headers_and_credentials_reach_the_server(alloc, web):
         "GetterHeaders": {"X-Key": "${WORD}"},
     }
 
-    await alloc.artifacts(block).fetch()
+    await alloc.fetch_all(block)
 
     ((path, headers),) = web.requests
     assert (path, headers["X-Key"]) == ("/r1/f?k=hush+%26&z=1", "hush")
     assert headers["Authorization"] == f"Basic {b64encode(b'me:a@hush').decode()}"
 
 
-async def test_a_redirect_to_another_server_gets_no_authorization(alloc):
+@pytest.mark.parametrize(("name", "login"), [("127.0.0.1", "s"), ("localhost", None)])
+async def test_a_redirect_keeps_the_login_only_on_the_same_host(alloc, name, login):
     with serving() as other:
         other.pages["/g"] = b"hi"
+        url = f"http://{name}:{other.server_port}/g?s=a%2Fb"
         files = await alloc.fetch(
             "f",
-            lambda asked: asked.answer(302, Location=f"{other.url}/g?s=a%2Fb"),
-            GetterHeaders={"Authorization": "Bearer hush"},
+            lambda asked: asked.answer(302, Location=url),
+            GetterHeaders={"authorization": "s", "Cookie": "s"},
         )
 
     ((path, headers),) = other.requests
     assert (files, path) == ({"local/f": b"hi"}, "/g?s=a%2Fb")
-    assert "Authorization" not in headers
+    assert (headers["Authorization"], headers["Cookie"]) == (login, login)
+
+
+@pytest.mark.parametrize(
+    ("name", "destination", "entry", "downloads"),
+    [
+        ("f", "secrets", "a", 2),
+        ("f.tar", "secrets/d", "a", 2),
+        ("f.tar", ".", "secrets/a", 2),
+        ("f.tar", ".", "a", 1),
+    ],
+)
+async def test_a_reboot_fetches_again_only_what_was_in_memory(
+    alloc, name, destination, entry, downloads
+):
+    fetch = partial(alloc.fetch, name, tar_of((entry, b"1")), RelativeDest=destination)
+    before = await fetch()
+    need_memory(alloc.path / "web/secrets")
+    await LocalFolders(alloc.path.parent).close(alloc.path.name)
+
+    assert await fetch() == await fetch() == before
+    assert len(alloc.web.requests) == downloads
 
 
 async def test_a_redirect_may_name_a_path_without_quoting_it(alloc, web):
@@ -278,7 +304,7 @@ async def test_a_failure_is_told_without_credentials_and_leaves_no_file(alloc, r
 @pytest.mark.parametrize("source", ["http://me:hu/sh@", "http://[hush@", "${WORD}@"])
 async def test_a_source_that_is_no_url_is_not_quoted(alloc, web, source):
     with pytest.raises(ArtifactError) as raised:
-        await alloc.artifacts({"GetterSource": f"{source}{web.host}/f"}).fetch()
+        await alloc.fetch_all({"GetterSource": f"{source}{web.host}/f"})
 
     assert "hu" not in str(raised.value)
 
@@ -448,7 +474,7 @@ async def test_a_full_disk_is_told(alloc, monkeypatch, name):
     def fill(*_, **__):
         raise OSError(errno.ENOSPC, "full")
 
-    alloc.artifacts()
+    await alloc.fetch_all()
     monkeypatch.setattr(os, "rename", fill)
 
     assert "No space left on device" in await alloc.refusal(name, TAR)
@@ -495,7 +521,7 @@ async def test_the_links_of_an_archive_become_plain_files(alloc, tmp_path):
 
 
 async def test_no_link_of_a_task_leads_an_artifact_out(alloc, tmp_path):
-    alloc.artifacts()
+    await alloc.fetch_all()
     (tmp_path / "out").write_bytes(b"mine")
     local = alloc.path / "web/local"
     (local / "d").symlink_to(tmp_path)

@@ -29,8 +29,9 @@ from yarl import URL
 
 from nodestate.agents.assignments import Assignment
 from nodestate.agents.environment import environment_of, interpolate, node_variables
-from nodestate.agents.host.launch import SHARED, folder_variables
+from nodestate.agents.host.launch import folder_variables
 from nodestate.agents.host.supervisor import Launch
+from nodestate.agents.host.tree import IN_MEMORY, SECRETS, SHARED, Access, Tree
 from nodestate.agents.host.unpacking import (
     PIECE_BYTES,
     ArtifactError,
@@ -86,7 +87,7 @@ class Artifacts:
         self._variables = environment_of(assignment, task, node, folder_variables(own))
         self._variables |= node_variables(assignment, node)
         asked = blocks_of(assignment.as_job()).of(assignment.group, task).artifacts
-        self.missing = [one for one in asked if not self._mark_of(one).exists()]
+        self.missing = [one for one in asked if not self._is_marked(one)]
 
     async def fetch(self) -> None:
         """Fetch the missing ones in order; `ArtifactError` says which failed, and why.
@@ -97,9 +98,7 @@ class Artifacts:
             limit = asyncio.timeout(ARTIFACT_S_MAX)
             try:
                 async with limit:
-                    await self._fetch(artifact)
-                self._mark_of(artifact).parent.mkdir(0o700, exist_ok=True)
-                self._mark_of(artifact).touch()
+                    self._mark(artifact, await self._fetch(artifact))
             except Exception as error:  # noqa: BLE001  another machine's bytes must not end the agent
                 reason = _reason_of(error)
                 if limit.expired():
@@ -109,11 +108,22 @@ class Artifacts:
                     f'failed to download artifact "{shown}": {reason}'
                 ) from None
 
-    def _mark_of(self, artifact: Artifact) -> Path:
+    def _mark_of(self, artifact: Artifact) -> Parts:
         named = msgspec.json.encode([self._own.name, artifact], order="sorted")
-        return self._folder.root / _DONE / hashlib.sha256(named).hexdigest()
+        return _DONE, hashlib.sha256(named).hexdigest()
 
-    async def _fetch(self, artifact: Artifact) -> None:
+    def _is_marked(self, artifact: Artifact) -> bool:
+        root, mark = self._folder.root, self._mark_of(artifact)
+        return any(one.joinpath(*mark).exists() for one in (root, root / IN_MEMORY))
+
+    def _mark(self, artifact: Artifact, written: set[Parts]) -> None:
+        tree, mark = Tree(self._folder.root), self._mark_of(artifact)
+        if any(one[:2] == (self._own.name, SECRETS) for one in written):
+            mark = tree.beside_secrets(*mark)
+        with tree.directory(mark[:-1], Access(0o700)), tree.opened(mark, os.O_CREAT):
+            pass
+
+    async def _fetch(self, artifact: Artifact) -> set[Parts]:
         options, headers = (
             {key: interpolate(text, self._variables) for key, text in given.items()}
             for given in (artifact.getter_options or {}, artifact.getter_headers or {})
@@ -122,10 +132,9 @@ class Artifacts:
         source = read_source(text, options, artifact.getter_mode)
         destination = self._destination(artifact.relative_dest or "")
         if not source.archive:
-            await self._fetch_file(
-                source, headers, destination + parts_of(source.filename)
-            )
-            return
+            parts = destination + parts_of(source.filename)
+            await self._fetch_file(source, headers, parts)
+            return {parts[:-1]}
         with TemporaryFile(dir=self._folder.root, prefix=".") as packed:
             await _download(source, headers, packed)
             packed.seek(0)
@@ -141,7 +150,7 @@ class Artifacts:
             )
             ended = asyncio.wrap_future(unpacking)
             try:
-                await asyncio.shield(ended)
+                return await asyncio.shield(ended)
             finally:
                 stop.set()
                 unpacking.cancel()  # if it still waits for a thread
@@ -202,6 +211,16 @@ async def _download(source: Source, given: Mapping[str, str], file: IO[bytes]) -
         if summed:
             summed.update(piece)
 
+    async def with_login(
+        request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType
+    ) -> aiohttp.ClientResponse:
+        """Keep the login on the same host, but not out of TLS; aiohttp goes by the origin."""
+        if request.url.host == url.host and request.url.scheme in (url.scheme, "https"):
+            for name in ("Authorization", "Cookie"):
+                if name in headers:
+                    request.headers.setdefault(name, headers[name])
+        return await send(request)
+
     context = await asyncio.to_thread(_tls_context)
     async with (
         aiohttp.ClientSession(
@@ -209,7 +228,7 @@ async def _download(source: Source, given: Mapping[str, str], file: IO[bytes]) -
             timeout=aiohttp.ClientTimeout(connect=CONNECT_S_MAX),
             cookie_jar=aiohttp.DummyCookieJar(),
             auto_decompress=False,
-            middlewares=[_with_quoted_url],
+            middlewares=[_with_quoted_url, with_login],
             requote_redirect_url=False,
         ) as session,
         session.get(url, headers=headers, max_redirects=REDIRECTS_MAX) as answer,

@@ -1,21 +1,44 @@
-"""The directories of allocations on this machine."""
+"""The directories of allocations on this machine.
+
+Every step may be repeated, so the next agent finishes what a crash has cut short. A task's
+`secrets/` is made last, and so says that the task's directory is complete. An allocation
+has its secrets in memory if it got the directory `IN_MEMORY` before its first task.
+"""
 
 import asyncio
 import os
 import re
 from collections.abc import Sequence
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final
 
-from nodestate.agents.host.launch import Payload, make_directories
+import structlog
+
+from nodestate.agents.host.directory import make_passable
+from nodestate.agents.host.launch import Payload
+from nodestate.agents.host.mounts import mount_memory, mount_table, unmount
 from nodestate.agents.host.supervisor import Launch
-from nodestate.agents.host.tree import remove_tree
+from nodestate.agents.host.tree import (
+    IN_MEMORY,
+    LOGS,
+    SECRETS,
+    SHARED,
+    Access,
+    Tree,
+    remove_tree,
+)
+from nodestate.errors import system_reason
+from nodestate.portable import sync_all
 
 SPACE_USED_MAX: Final = 0.8
 INODES_USED_MAX: Final = 0.7
 """Both are the defaults of Nomad's garbage collection."""
 
 _ALLOCATION_ID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+_PRIVATE: Final = Access(0o700)
+
+log = structlog.get_logger()
 
 
 class LocalFolders:
@@ -23,6 +46,7 @@ class LocalFolders:
 
     def __init__(self, root: Path) -> None:
         self.root = root
+        self._has_told_of_disk = False
 
     def ids(self) -> list[str]:
         names = (one.name for one in self.root.iterdir())
@@ -37,14 +61,115 @@ class LocalFolders:
         )
 
     async def make(self, launch: Launch, payload: Payload | None) -> None:
-        make_directories(launch, payload)
+        # Without an await: neither a sibling nor a removal sees half of the work.
+        self._make(launch, payload)
+
+    def _make(self, launch: Launch, payload: Payload | None) -> None:
+        own = Path(launch["directory"])
+        tree, is_new = Tree(own.parent), not os.path.lexists(own / SECRETS)
+        is_first = is_new and not any(tree.root.glob(f"*/{SECRETS}"))
+        if is_first or not os.path.lexists(tree.root / SHARED):
+            _make_shared(tree)
+        user, group = (
+            -1 if x is None else x for x in (launch["user"], launch["group"])
+        )
+        owner = Access(0o700, user, group)
+        for parts in ((own.name,), (own.name, "local"), (own.name, "tmp")):
+            if is_new or not os.path.lexists(tree.root.joinpath(*parts)):
+                with tree.directory(parts, owner) as directory:
+                    os.fchown(directory, user, group)  # it may be inherited
+        is_secret = payload is not None and payload.path.parts[0] == SECRETS
+        if payload and is_new and not is_secret:
+            _write_payload(own, payload, owner)
+        if is_first or (tree.root / IN_MEMORY).exists():
+            self._put_in_memory(tree, [IN_MEMORY], _PRIVATE)
+        if (tree.root / IN_MEMORY).is_mount():
+            self._put_in_memory(tree, [own.name, SECRETS], owner)
+        else:
+            with suppress(OSError):  # or a later agent would mount under running tasks
+                (tree.root / IN_MEMORY).rmdir()
+        if not os.path.lexists(own / SECRETS):
+            _make_directory(tree, [own.name, SECRETS], owner)
+        if payload and is_secret and not os.path.lexists(own / payload.path):
+            _write_payload(own, payload, owner)
+
+    def _put_in_memory(self, tree: Tree, parts: Sequence[str], owner: Access) -> None:
+        if tree.root.joinpath(*parts).is_mount():
+            return
+        try:
+            with tree.directory(parts, owner) as directory:
+                mount_memory(directory)
+        except OSError as error:
+            if not self._has_told_of_disk:
+                log.warning("secrets are kept on the disk", reason=system_reason(error))
+            self._has_told_of_disk = True
 
     async def inherit(self, id_: str, previous_id: str, tasks: Sequence[str]) -> None:
-        pass
+        old, new = Tree(self.root / previous_id), Tree(self.root / id_)
+        make_passable(new.root)
+        for folder, name in ((SHARED, "data"), *((one, "local") for one in tasks)):
+            await asyncio.to_thread(_move, old, new, folder, name)
 
     async def close(self, id_: str) -> None:
-        pass
+        await asyncio.to_thread(unmount_secrets, self.root / id_)
 
     async def remove(self, id_: str) -> None:
-        if (self.root / id_).exists():
-            await asyncio.to_thread(remove_tree, self.root / id_)
+        await self.close(id_)
+        await asyncio.to_thread(remove_tree, self.root / id_)
+
+
+def unmount_secrets(below: Path) -> None:
+    """Undo the agent's own mounts, but for those that would take a task's mount along."""
+    tree, table = Tree(Path(os.path.realpath(below))), mount_table()
+    parents = {one.parent for one in table.values()}
+    paths = (x.path for id_, x in table.items() if x.is_own and id_ not in parents)
+    # `IN_MEMORY` goes first: its files say that the secrets are in place.
+    for path in sorted(paths, key=lambda one: not one.endswith(IN_MEMORY)):
+        if path.startswith(f"{tree.root}/"):
+            *parts, name = Path(path).relative_to(tree.root).parts
+            # The removal of the allocation names what is left.
+            with suppress(OSError), tree.directory(parts) as outer:
+                unmount(outer, name)
+
+
+def _make_shared(tree: Tree) -> None:
+    make_passable(tree.root)
+    # Sticky bits, so that no other user's task replaces `logs` or the agent's files in it.
+    for parts, mode in (
+        ((SHARED,), 0o1777 if os.geteuid() == 0 else 0o700),
+        ((SHARED, "data"), 0o777),
+        ((SHARED, "tmp"), 0o777),
+        (LOGS, 0o1777),
+    ):
+        _make_directory(tree, parts, Access(mode))
+
+
+def _make_directory(tree: Tree, parts: Sequence[str], access: Access) -> None:
+    with tree.directory(parts, access) as directory:
+        if os.fstat(directory).st_uid == os.geteuid():  # else a task has taken it over
+            access.give(directory)
+
+
+def _write_payload(own: Path, payload: Payload, owner: Access) -> None:
+    parts = (own.name, *payload.path.parts)
+    file_access, folder_access = (owner._replace(mode=x) for x in (0o644, 0o755))
+    with Tree(own.parent).replacing(parts, file_access, folder_access) as file:
+        file.write(payload.content)
+
+
+def _move(old: Tree, new: Tree, folder: str, name: str) -> None:
+    if os.path.lexists(new.root / folder / name):
+        return
+    with ExitStack() as opened:
+        try:
+            opened.enter_context(old.directory([folder, name]))
+        except FileNotFoundError:
+            return
+        except (OSError, ValueError) as error:
+            path = ascii(str(old.root / folder / name))
+            log.warning("sticky disk not moved", path=path, error=str(error))
+            return
+        source = opened.enter_context(old.directory([folder]))
+        target = opened.enter_context(new.directory([folder], _PRIVATE))
+        os.rename(name, name, src_dir_fd=source, dst_dir_fd=target)
+        sync_all(target)

@@ -29,9 +29,9 @@ class MountPoint(NamedTuple):
     """It looks like a sandbox's view: Docker and the next agent would miss mounts in it."""
 
     @property
-    def path(self) -> Path:
+    def path(self) -> str:
         text = self.escaped_path.decode("unicode_escape")
-        return Path(os.fsdecode(text.encode("latin-1")))
+        return os.fsdecode(text.encode("latin-1"))
 
 
 def mount_id(descriptor: int) -> int:
@@ -61,6 +61,13 @@ def mount_table() -> dict[int, MountPoint]:
 
 def mount_memory(directory: int) -> None:
     """Cover a directory with a tmpfs of the same owners. Jobs run scripts there: no `noexec`."""
+    if not _HAS_TABLE or os.geteuid() != 0:
+        raise OSError("the agent is not root on Linux")
+    outer = mount_table().get(mount_id(directory))
+    if outer is None or outer.is_confined:
+        raise OSError("mounts in the data directory would not reach other programs")
+    if os.listdir(directory):
+        raise OSError("a directory for secrets has files already")
     status = os.fstat(directory)
     options = f"size={SECRETS_BYTES_MAX},nr_inodes={SECRETS_FILES_MAX},mode=700"
     options += f",uid={status.st_uid},gid={status.st_gid}"

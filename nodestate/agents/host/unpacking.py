@@ -141,10 +141,10 @@ def unpack(
     *,
     is_one_file: bool,
     stop: Event,
-) -> None:
-    """Unpack into a directory, or to one file. Raises `ArtifactError` or `OSError`.
+) -> set[Parts]:
+    """Unpack into a directory, or to one file; return the directories that were written.
 
-    It ends soon after `stop` is set, and what is unpacked by then stays.
+    Raises `ArtifactError` or `OSError`, also soon after `stop` is set; what is unpacked stays.
     """
     if not (is_one_file or archive.startswith(("tar", "zip"))):
         raise ArtifactError(f'a .{archive} file needs mode = "file"')
@@ -181,6 +181,7 @@ def unpack(
     if not count:
         raise ArtifactError("empty archive")
     folder.sync(directories, stop)
+    return directories
 
 
 def _copy(content: IO[bytes], file: IO[bytes], size: int, stop: Event) -> int:
