@@ -176,7 +176,7 @@ def stopped_at_end(processes: Sequence[ServerProcess]) -> Iterator[None]:
         stop_all(processes, within_s=0)
 
 
-Sides = Mapping[str, Callable[[], AbstractContextManager[BenchCluster]]]
+Sides = Mapping[str, Callable[..., AbstractContextManager[BenchCluster]]]
 """What is compared, by name: each lays out a cluster."""
 
 

@@ -109,8 +109,10 @@ def run_bench(options: argparse.Namespace) -> int:
     parts = dict.fromkeys(options.only or (["loads"] if is_comparison else ALL_PARTS))
     if is_comparison and not parts.keys() <= set(COMPARABLE):
         raise ClusterError(f"only these parts can be compared: {', '.join(COMPARABLE)}")
-    if "agent" in parts and sides.keys() - {THIS, comparisons.NOMAD}:
-        raise ClusterError("the part agent can be compared only with Nomad")
+    if "agent" in parts and options.versus == NO_HISTORY:
+        raise ClusterError(
+            "the part agent can be compared only with Nomad or a checkout"
+        )
     if "history" in parts and options.versus:
         raise ClusterError("the part history can be compared only with a checkout")
     report = Report()
@@ -158,7 +160,7 @@ def _measure(
     elif part == "agent":
         starts = options.starts or (1 if options.quick else ROUNDS)
         sizes = idle_tasks.QUICK if options.quick else idle_tasks.FULL
-        idle_tasks.measure_agent(report, list(sides), sizes, starts=starts)
+        idle_tasks.measure_agent(report, sides, sizes, starts=starts)
     elif len(sides) > 1:
         starts = options.starts or (1 if options.quick else STARTS)
         comparisons.compare_loads(report, sides, starts=starts)

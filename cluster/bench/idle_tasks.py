@@ -1,6 +1,7 @@
 """The part `agent`: what a real agent costs with idle tasks, ours and Nomad's.
 
-Each agent runs alone, joined to a new server of this checkout, and gets the same job.
+Each agent runs alone and gets the same job. It joins a new server of its own checkout;
+Nomad's agent joins one of this checkout.
 An agent is counted with all its descendants, except the tasks.
 """
 
@@ -19,7 +20,7 @@ from typing import Any, Final, NamedTuple
 import psutil
 
 from cluster.bench import nomad
-from cluster.bench.cluster import THIS, BenchCluster, laid_out_cluster, put
+from cluster.bench.cluster import THIS, BenchCluster, Sides, put
 from cluster.bench.comparisons import NOMAD
 from cluster.bench.report import Report
 from cluster.checkers.growth import memory_mib
@@ -72,14 +73,14 @@ while True:
 TEMPLATE: Final = 'STATUS={{ with nomadVar "nomad/jobs/idle" }}{{ .status }}{{ end }}'
 
 
-def measure_agent(
-    report: Report, sides: Sequence[str], sizes: Sizes, *, starts: int
-) -> None:
+def measure_agent(report: Report, sides: Sides, sizes: Sizes, *, starts: int) -> None:
     rounds = defaultdict(list)
     for start in range(starts):
-        for side in reversed(sides) if start % 2 else sides:
+        for side in reversed(list(sides)) if start % 2 else sides:
             print(f"  start {start + 1} of {starts}: {side}", flush=True)
-            with laid_out_cluster(1, **SERVER_SETTINGS) as cluster:
+            with sides[THIS if side == NOMAD else side](
+                1, **SERVER_SETTINGS
+            ) as cluster:
                 cluster.open_rpc()
                 cluster.start()
                 with running_agent(
@@ -91,9 +92,11 @@ def measure_agent(
         for side in sides:
             medians[side] = median(one[name] for one in rounds[side])
             report.add(f"agent_{name}_{side}", title, medians[side], unit, side)
-        if medians.get(NOMAD):
-            ratio = medians[THIS] / medians[NOMAD]
-            report.add(f"agent_{name}_ratio", title, ratio, "x", f"{THIS} / {NOMAD}")
+        for side in sides:
+            if side != THIS and medians[side]:
+                key = f"agent_{name}_ratio" + ("" if side == NOMAD else f"_{side}")
+                ratio = medians[THIS] / medians[side]
+                report.add(key, title, ratio, "x", f"{THIS} / {side}")
 
 
 def _costs(

@@ -256,7 +256,7 @@ def test_the_history_is_compared_only_with_a_checkout(capsys):
     assert "only with a checkout" in capsys.readouterr().err
 
 
-def test_the_agent_is_compared_only_with_nomad(capsys):
+def test_the_agent_is_compared_only_with_nomad_or_a_checkout(capsys):
     assert main(["bench", "--only", "agent", "--versus", "no-history"]) == 1
     assert "only with Nomad" in capsys.readouterr().err
 
