@@ -5,9 +5,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from signal import Signals
 from typing import Final, NamedTuple
 
-from nodestate.agents.host.drivers.commands import run_script
-from nodestate.agents.host.drivers.docker.container import Container
-from nodestate.agents.host.drivers.docker.engine import EngineError
+from nodestate.agents.environment import interpolate
+from nodestate.agents.host.drivers.commands import run_to_end
 from nodestate.agents.host.drivers.interface import Run
 from nodestate.agents.host.supervisor import Launch
 from nodestate.errors import RpcError
@@ -55,17 +54,27 @@ async def _run_script(
 ) -> None:
     command, args = script.command, f"[{' '.join(script.args or ())}]"
     named = f"script {command} with arguments {args} on change"
-    words = [command, *(script.args or ())]
+    environment = launch["environment"]
+    # An argument may be the text of `sh -c`, where a rendered value would become code.
+    of_agent = {
+        name: text
+        for name, text in environment.items()
+        if name.startswith("NOMAD_")
+        and not name.startswith(("NOMAD_META_", "NOMAD_TOKEN"))
+    }
+    program = interpolate(command, environment) or command
+    words = [program, *(interpolate(one, of_agent) for one in script.args or ())]
     try:
         async with asyncio.timeout(min(script.timeout / 1e9, SCRIPT_S_MAX)):
-            if isinstance(run, Container):
-                code = await _run_inside(run, words)
-            else:
-                code = await run_script(words, launch)
+            async with run.executing(words, launch, has_tty=False) as started:
+                await run_to_end(started)
+                code = await started.exit_code()
     except TimeoutError:
         text = f"Template failed to run {named}: it ran over its timeout"
-    except (RpcError, EngineError) as error:
-        text = f"Template failed to run {named}: {error}"
+    except RpcError as error:
+        # The error quotes the program, whose variables may hold a secret.
+        reason = error if program == command else "it cannot be started"
+        text = f"Template failed to run {named}: {reason}"
     else:
         if code == 0:
             text = f"Template successfully ran script {command} with arguments: {args}."
@@ -74,13 +83,5 @@ async def _run_script(
         text = f"Template ran {named} but it exited with code: {code}"
     control.note("Task hook failed", text)
     # A container that is told to stop takes its script with it.
-    if script.fail_on_error and not run.is_stopping:
+    if script.fail_on_error and control.run() is run:
         control.fail("Template script failed, task is being killed")
-
-
-async def _run_inside(container: Container, words: Sequence[str]) -> int:
-    async with container.executing(words) as command:
-        command.streams.close_input()
-        async for _ in command.streams.output():
-            pass
-        return await command.exit_code()

@@ -1,0 +1,40 @@
+"""A driver without an agent: its data directory, a start, and a run that is left behind."""
+
+import asyncio
+from contextlib import asynccontextmanager, suppress
+
+from nodestate.agents.host.directory import open_directory
+from nodestate.agents.host.drivers.interface import Start
+from nodestate.agents.host.drivers.process import Processes
+from nodestate.agents.host.launch import make_directories, plan_launch
+from nodestate.clock import SystemIdSource
+from tests.agents.assigned import assigned
+from tests.agents.hosts import NODE
+
+
+def processes(directory):
+    return Processes(directory, is_enabled=True)
+
+
+@asynccontextmanager
+async def opened(path, make=processes, *, keeps_tasks=True):
+    with open_directory(path, SystemIdSource(), keeps_tasks=keeps_tasks) as directory:
+        driver = make(directory)
+        await driver.open()
+        yield driver
+
+
+def start_of(path, task):
+    one = assigned(group={"Tasks": [task]})
+    (spec,), node = one.group.tasks, NODE | {"Drivers": {task["Driver"]: {}}}
+    launch = plan_launch(one, spec, node, path / "alloc" / one.id)
+    make_directories(launch)
+    return Start(one, spec, node, launch, lambda _: None, asyncio.Event().wait)
+
+
+async def leave(context):
+    """Enter a run's context, and leave as an agent does that ends; return the run's id."""
+    with suppress(asyncio.CancelledError):
+        async with context as run:
+            raise asyncio.CancelledError
+    return run.id
