@@ -26,7 +26,7 @@ from nodestate.errors import NodestateError, ResponseError
 from nodestate.model.deployment import Deployment
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import DEFAULT_NAMESPACE
-from nodestate.model.node import Node
+from nodestate.model.node import Node, NodeStatus
 from nodestate.model.node_id import typed_digits
 from nodestate.wire.nodes import NodeStub
 from nodestate.wire.work import Allocation, JobStub
@@ -94,8 +94,12 @@ async def find_node(
     *,
     verbose: bool = True,
     described_as: str = "prefix or id",
+    prefers_living: bool = True,
 ) -> Read[Node]:
-    """Find one node by id prefix or, failing that, by name."""
+    """Find one node by id prefix or, failing that, by name.
+
+    A reinstalled machine leaves a node of its name that is down; `prefers_living` skips that.
+    """
     if len(text) == 1:
         raise CommandError("Identifier must contain at least two characters.")
     matched, stubs = "Prefix", list[NodeStub]()
@@ -105,6 +109,9 @@ async def find_node(
         matched = "Name"
         quoted = msgspec.json.encode(text).decode()
         stubs = await client.nodes.list(filter=f"Name == {quoted}")
+        living = [one for one in stubs if one.status != NodeStatus.DOWN]
+        if prefers_living and len(living) == 1:
+            stubs = living
     if not stubs:
         raise CommandError(
             f'No node(s) with {described_as} "{text}" found',

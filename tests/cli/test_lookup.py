@@ -91,3 +91,11 @@ async def test_an_id_may_have_slashes(served, run):
     ran = await run("job status -short", "a/b c")
 
     assert ran.out.startswith("ID            = a/b c\n")
+
+
+async def test_a_name_means_the_node_that_is_not_down_except_in_a_purge(scripted, run):
+    scripted.add_nodes(node(ID=OTHER_ID, Status="down"), node())
+    scripted.on(f"/v1/node/{NODE_ID}/drain", Answer({"Index": 50}))
+
+    assert NODE_ID in (await run("node drain -enable -detach -yes web1")).out
+    assert "matched multiple nodes" in (await run("node purge -yes web1")).err

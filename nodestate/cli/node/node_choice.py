@@ -96,7 +96,12 @@ class NodeChoice(msgspec.Struct, frozen=True):
 
 
 async def choose_nodes(
-    session: Session, client: Client, names: Sequence[str], doing: str
+    session: Session,
+    client: Client,
+    names: Sequence[str],
+    doing: str,
+    *,
+    prefers_living: bool = True,
 ) -> NodeChoice:
     """Find all the nodes before any is changed, so that a wrong name changes nothing."""
     args = session.args
@@ -107,7 +112,10 @@ async def choose_nodes(
             reads = [await client.nodes.read(stub.id).answer() for stub in stubs]
         else:
             names = names or [await own_node_id(client)]
-            reads = [await find_node(client, name) for name in names]
+            reads = [
+                await find_node(client, name, prefers_living=prefers_living)
+                for name in names
+            ]
     if not reads:
         raise CommandError("No nodes match the filter")
     return NodeChoice(

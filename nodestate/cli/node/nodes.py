@@ -592,11 +592,12 @@ async def _evaluate(session: Session, client: Client, node: str) -> None:
     ],
 )
 async def _purge(session: Session, client: Client, *nodes: NodeName) -> None:
-    """Remove nodes; one whose agent still runs registers again."""
+    """Remove nodes; a running agent stops its tasks, and joins again if it may."""
     doing = "Error purging node"
     check_choice(session, nodes, NODES_OR_FILTER)
     reason = session.args.m or ""
-    choice = await choose_nodes(session, client, nodes, doing)
+    # Of two nodes with one name, a purge is hardly meant for the living node.
+    choice = await choose_nodes(session, client, nodes, doing, prefers_living=False)
     choice.confirm("purge", "Canceling purge")
     await choice.write(
         doing,
