@@ -15,6 +15,9 @@ def system_reason(error: OSError) -> str:
 class NodestateError(Exception):
     """Any failure that nodestate itself reports."""
 
+    address = ""
+    """The server at which a client's request has failed, if known."""
+
 
 class RequestError(NodestateError):
     """What the caller sent cannot be used; the text names what was wrong."""

@@ -1,6 +1,7 @@
 """The agent of one node, real or simulated: heartbeats, assignments, work, reports.
 
-Tasks keep running while the node is silent, as they do during a partition.
+Tasks keep running while the node is silent, as they do during a partition. They stop when
+the leader says that the node is gone, and the node may not join again.
 """
 
 import asyncio
@@ -10,17 +11,23 @@ from functools import partial
 from http import HTTPStatus
 from typing import Final, TypeVar
 
+from msgspec.structs import replace
 from typing_extensions import override
 
 from nodestate.agents.assignments import Assignment, Listing
 from nodestate.agents.identities import Identity
-from nodestate.agents.links import Link
+from nodestate.agents.links import BAD_BODY, Link
 from nodestate.agents.servers import Servers
 from nodestate.agents.work import StartWork, Work
 from nodestate.clock import Clock, IdSource
 from nodestate.errors import NodestateError, ResponseError, is_temporary
 from nodestate.model.allocation import LOST
 from nodestate.model.node import NodeStatus
+from nodestate.model.outcome import (
+    NODE_NOT_FOUND,
+    NODE_SECRET_MISMATCH,
+    REGISTER_SECRET_MISMATCH,
+)
 from nodestate.wire.nodes import NodeWritten
 
 WATCH_PAUSE_S: Final = 0.2
@@ -38,6 +45,10 @@ ADOPTED_TTL_S: Final = 10.0
 """Assumed until an adopted node's first heartbeat; the leader allows it far longer."""
 SLEEP_S_MAX: Final = 60.0
 """Longest sleep, in case the wall clock was changed."""
+TWIN_HEARTBEATS: Final = 10
+"""A second agent counts as gone after so many heartbeats without a sign of that agent."""
+_GONE: Final = {403: NODE_SECRET_MISMATCH, 404: NODE_NOT_FOUND}
+"""Only the leader answers a heartbeat so; with 403 if the caller may not read nodes."""
 
 T = TypeVar("T")
 
@@ -92,6 +103,18 @@ class NodeAgent:
         self.is_silent = False
         self.bound_pool = ""
         """The pool that the node's join token has put it into, if any."""
+        self.on_answer: Callable[[NodeWritten], None] = lambda _: None
+        self.on_removed: Callable[[ResponseError], None] = servers.note
+        """Is told each new reason for which the removed node may not join again."""
+        self.before_work: Callable[[], Awaitable[None]] | None = None
+        """A node without work becomes ready only after this."""
+        self._is_removed = False
+        self._refusal = ""
+        self._receipt = ""
+        self._twin_countdown = 0
+        self._beating = asyncio.Lock()
+        self._listing_services = asyncio.Lock()
+        self._has_service_news = asyncio.Event()
         self._servers = servers
         self._start_work = start_work
         self._is_ready = True
@@ -120,6 +143,20 @@ class NodeAgent:
         return self._index > 0
 
     @property
+    def is_ready(self) -> bool:
+        return self._is_ready
+
+    @property
+    def is_removed(self) -> bool:
+        """Say whether the leader has said that the node is gone, and it may not join again."""
+        return self._is_removed
+
+    @property
+    def is_suspected_twin(self) -> bool:
+        """Say whether the leader has lately heard a second agent of the node."""
+        return self._twin_countdown > 0
+
+    @property
     def overdue_s(self) -> float:
         """Return the seconds since the TTL ran out; negative before that."""
         return self._clock.monotonic_s() - self._heard_s - self._ttl_s
@@ -133,6 +170,26 @@ class NodeAgent:
         self.registered(written)
         self.bound_pool = written.node_pool or ""
         self._is_ready = status is NodeStatus.READY
+
+    async def join(self, *, has_joined_before: bool) -> None:
+        """Register once a server answers. Raise a refusal, unless the node `is_removed`."""
+        while True:
+            try:
+                await self.register(NodeStatus.INITIALIZING)
+            except NodestateError as error:
+                if is_temporary(error):
+                    continue
+                if not (has_joined_before and _status_of(error) == 403):
+                    raise
+                try:
+                    await self._beat(NodeStatus.INITIALIZING)
+                except NodestateError as answer:
+                    if is_temporary(answer):
+                        continue
+                    if _says_gone(answer) and await self._join_again(answer):
+                        return
+                raise
+            return
 
     def adopt(self, status: NodeStatus) -> None:
         """Take over a registered node without a write; one that is down stays silent."""
@@ -170,6 +227,8 @@ class NodeAgent:
         """Record the TTL from a registration or heartbeat."""
         self._ttl_s = max(written.heartbeat_ttl / 1e9, TTL_S_MIN)
         self._heard_s = self._clock.monotonic_s()
+        self._is_removed, self._refusal = False, ""
+        self.on_answer(written)
 
     async def run(self) -> None:
         """Run until cancelled."""
@@ -178,7 +237,7 @@ class NodeAgent:
             while True:
                 await self._connected.wait()
                 self._communicating = group.create_task(self._communicate())
-                # Returns when `fall_silent` cancels it; an error ends the task group.
+                # Returns when it is cancelled; an error ends the task group.
                 await asyncio.wait([self._communicating])
 
     def fall_silent(self) -> None:
@@ -208,11 +267,10 @@ class NodeAgent:
                 next_ns = machine.due_at_ns
                 if next_ns is not None and (due_ns is None or next_ns < due_ns):
                     due_ns = next_ns
-            if any(
-                one.is_unreported or one.has_service_news
-                for one in self._unsettled.values()
-            ):
+            if any(one.is_unreported for one in self._unsettled.values()):
                 self._has_reports.set()
+            if any(one.has_service_news for one in self._unsettled.values()):
+                self._has_service_news.set()
             await self._until_changed(due_ns)
 
     async def _until_changed(self, due_ns: int | None) -> None:
@@ -233,9 +291,13 @@ class NodeAgent:
             await self._rejoin()
         self._work_changed.set()  # what nobody was told meanwhile is told now
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._send_heartbeats())
+            group.create_task(self._send_heartbeats(NodeStatus.READY))
             group.create_task(self._watch())
-            group.create_task(self._report())
+            group.create_task(self._report(self._has_reports, self._send_unreported))
+            # Apart from reports, which may be stuck: a task's stop waits for the registry.
+            group.create_task(
+                self._report(self._has_service_news, self._send_service_news)
+            )
 
     async def _rejoin(self) -> None:
         """Rejoin after the servers may have marked the node down.
@@ -243,16 +305,25 @@ class NodeAgent:
         Lost allocations must stop before new ones start. So the node becomes ready only
         after reading its assignments and reporting on its `unknown` allocations.
         """
+        self._is_ready = False
         while not await self._heartbeat(NodeStatus.INITIALIZING):
             await self._servers.pause(RETRY_S)
-        while not await self._succeeds(self._pull(0)):
+        while not await self._pulls(0):
             await self._servers.pause(RETRY_S)
         await self._succeeds(self._send_unreported())
+        has_work = any(one.assignment.is_wanted for one in self.machines.values())
+        if self.before_work is not None and not has_work:
+            async with asyncio.TaskGroup() as group:
+                beating = group.create_task(
+                    self._send_heartbeats(NodeStatus.INITIALIZING)
+                )
+                await self.before_work()
+                beating.cancel()
         while not await self._heartbeat(NodeStatus.READY):
             await self._servers.pause(RETRY_S)
         self._is_ready = True
 
-    async def _send_heartbeats(self) -> None:
+    async def _send_heartbeats(self, status: NodeStatus) -> None:
         """Send heartbeats; the first is jittered to spread out a fleet."""
         due_s = (
             self._clock.monotonic_s()
@@ -261,7 +332,7 @@ class NodeAgent:
         while True:
             await self._clock.sleep(due_s - self._clock.monotonic_s())
             # Said every time: an `initializing` that timed out may still have been applied.
-            if not await self._heartbeat(NodeStatus.READY):
+            if not await self._heartbeat(status):
                 await self._servers.pause(min(RETRY_S, self._ttl_s / 2))
                 continue
             now_s = self._clock.monotonic_s()
@@ -272,25 +343,54 @@ class NodeAgent:
         return self._ttl_s * BEAT_PART
 
     async def _heartbeat(self, status: NodeStatus) -> bool:
-        """Send a heartbeat and return whether it succeeded.
-
-        A node that was purged registers again.
-        """
-        try:
-            written = await self._ask(
-                lambda link: link.heartbeat(self.identity, status)
-            )
-        except ResponseError as error:
-            if error.status == 404:
-                return await self._succeeds(self.register(NodeStatus.READY))
-            self._servers.note(error)
-            return False
-        except NodestateError:
-            return False  # counted by whoever asked
+        """Send a heartbeat and return whether it succeeded; a node that is gone joins again."""
+        async with self._beating:  # each shows the receipt for the heartbeat before
+            try:
+                written = await self._beat(status)
+            except ResponseError as error:
+                was_removed = self._is_removed
+                if not (_says_gone(error) and await self._join_again(error)):
+                    self._servers.note(error)
+                elif self._communicating and not (was_removed and self._is_removed):
+                    self._communicating.cancel()  # `run` begins anew, with `_rejoin`
+                return False
+            except NodestateError:
+                return False  # counted by whoever asked
         self._tally.heartbeat_count += 1
+        self._receipt = written.receipt or self._receipt
+        self._twin_countdown = (
+            TWIN_HEARTBEATS if written.has_twin else self._twin_countdown - 1
+        )
         self.registered(written)
         if written.register_again and status is NodeStatus.READY:
             await self._succeeds(self.register(status))
+        return True
+
+    def _beat(self, status: NodeStatus) -> Awaitable[NodeWritten]:
+        node = replace(self.identity, receipt=self._receipt)
+        return self._ask(lambda link: link.heartbeat(node, status))
+
+    async def _join_again(self, gone: NodestateError) -> bool:
+        """Register a node that is gone, or else drop its work; return whether either was done."""
+        is_certain = _status_of(gone) == 404
+        if self._refusal == REGISTER_SECRET_MISMATCH and not is_certain:
+            return False  # each attempt would be an entry of the log
+        try:
+            await self.register(NodeStatus.INITIALIZING)
+        except ResponseError as error:
+            if is_temporary(error):
+                return False
+            known, self._refusal = self._refusal, error.text
+            # The node may exist with another secret, as in a rehearsal.
+            may_exist = error.status != 403 or error.text == REGISTER_SECRET_MISMATCH
+            if may_exist and not is_certain:
+                return False
+            if not (self._is_removed and known == error.text):
+                self.on_removed(error)
+            self._is_removed, self._is_ready = True, False
+            self._reconcile(Listing(0, []))
+        except NodestateError:
+            return False
         return True
 
     async def _watch(self) -> None:
@@ -300,10 +400,23 @@ class NodeAgent:
                 while not await self._succeeds(self._pull(0)):
                     await self._servers.pause(RETRY_S)
         while True:
-            if await self._succeeds(self._pull(self._index)):
+            if await self._pulls(self._index):
                 await self._clock.sleep(WATCH_PAUSE_S)
             else:
                 await self._servers.pause(RETRY_S)
+
+    async def _pulls(self, index: int) -> bool:
+        """Pull, and return whether that succeeded. After a 403, ask whether the node is gone."""
+        try:
+            await self._pull(index)
+        except ResponseError as error:
+            status = NodeStatus.READY if self._is_ready else NodeStatus.INITIALIZING
+            if error.status != 403 or await self._heartbeat(status):
+                self._servers.note(error)
+            return False
+        except NodestateError:
+            return False  # counted by whoever asked
+        return True
 
     async def _pull(self, index: int) -> None:
         known = _Assignments(self.machines)
@@ -314,6 +427,13 @@ class NodeAgent:
         )
         self._index, self._cursor = listing.modify_index, listing.cursor
         self._tally.read_count += 1
+        for number, one in enumerate(listing.assignments):
+            if one.fault and one.id in known:  # runs on as it was, and can be stopped
+                listing.assignments[number] = replace(
+                    known[one.id],
+                    desired_status=one.desired_status,
+                    client_status=one.client_status,
+                )
         self._reconcile(listing)
         if is_start:
             for machine in self.machines.values():
@@ -351,28 +471,61 @@ class NodeAgent:
             machine.drop(now_ns)
         self._work_changed.set()
 
-    async def _report(self) -> None:
-        """Report changes in batches."""
+    async def _report(
+        self, has_news: asyncio.Event, send: Callable[[], Awaitable[None]]
+    ) -> None:
+        """Send changes in batches. A failure is tried again later, or with the next change."""
         while True:
-            await self._has_reports.wait()
+            await has_news.wait()
             await self._clock.sleep(REPORT_EVERY_S)
-            self._has_reports.clear()
-            if not await self._succeeds(self._send_unreported()):
-                self._has_reports.set()
-                await self._servers.pause(RETRY_S)
+            has_news.clear()
+            if not await self._succeeds(send()):
+                pause_s = RETRY_S * (0.5 + self._ids.jitter())
+                retry = self._clock.call_later(pause_s, has_news.set)
+                await has_news.wait()
+                retry.cancel()
 
     async def _send_unreported(self) -> None:
         if not self.has_read:
             return  # resumed work may have the health and tags of an earlier deployment
         # Services first: a deployment goes on as soon as an allocation is reported healthy.
-        news = [one for one in self._unsettled.values() if one.has_service_news]
-        for machine in news:
-            await self._send_services(machine)
+        await self._send_service_news()
         unreported = [one for one in self._unsettled.values() if one.is_unreported]
-        for first in range(0, len(unreported), REPORTS_PER_CALL_MAX):
-            batch = unreported[first : first + REPORTS_PER_CALL_MAX]
-            async with self._servers.reporting:
-                await self._ask(partial(self._send, batch))
+        refusal = None
+        batches = deque(
+            unreported[first : first + REPORTS_PER_CALL_MAX]
+            for first in range(0, len(unreported), REPORTS_PER_CALL_MAX)
+        )
+        while batches:
+            batch = batches.popleft()
+            try:
+                async with self._servers.reporting:
+                    await self._ask(partial(self._send, batch))
+            except ResponseError as error:
+                if error.status not in BAD_BODY:
+                    raise
+                if len(batch) > 1:  # one allocation's report holds up no other
+                    batches.extend([one] for one in batch)
+                else:
+                    refusal = error
+        if refusal is not None:
+            raise refusal
+
+    async def _send_service_news(self) -> None:
+        async with self._listing_services:
+            news = [one for one in self._unsettled.values() if one.has_service_news]
+            for machine in news if self.has_read else ():
+                try:
+                    await self._send_services(machine)
+                except NodestateError:
+                    raise
+                except Exception as error:  # noqa: BLE001  one allocation harms no other
+                    faults = [f"Services are not registered: {type(error).__name__}"]
+                    machine.confirm_services(
+                        machine.serving(), faults, self._clock.now_ns()
+                    )
+                if machine.is_unreported:
+                    self._has_reports.set()
 
     async def _send_services(self, machine: Work) -> None:
         serving, node = machine.serving(), self.identity
@@ -387,10 +540,12 @@ class NodeAgent:
         try:
             if instances or ended or replaced:
                 async with self._servers.reporting:
-                    await self._ask(
+                    await self._servers.ask(
+                        node.number,
                         lambda link: link.update_services(
                             node, instances, ended, replaced
-                        )
+                        ),
+                        is_urgent=True,
                     )
             machine.instance_ids = wanted
         except ResponseError as error:
@@ -423,3 +578,14 @@ class NodeAgent:
         except NodestateError:
             return False  # counted by whoever asked
         return True
+
+
+def _status_of(error: NodestateError) -> int:
+    return error.status if isinstance(error, ResponseError) else 0
+
+
+def _says_gone(error: NodestateError) -> bool:
+    """Tell the leader's refusal of a heartbeat from a proxy's, by the text."""
+    if not isinstance(error, ResponseError) or error.status not in _GONE:
+        return False
+    return error.text.endswith(_GONE[error.status])

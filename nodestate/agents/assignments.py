@@ -60,6 +60,8 @@ class Assignment(Record, frozen=True, kw_only=True):
     modify_time: int = 0
     removed: bool = False
     """Only in a partial listing, and with nothing else but the id."""
+    fault: str = ""
+    """Why nothing but the id and the statuses could be decoded."""
 
     @property
     def is_wanted(self) -> bool:

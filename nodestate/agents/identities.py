@@ -60,6 +60,8 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     node: dict[str, Any]
     adoption: Adoption | None = None
     """Set for a node that is registered already, and whose record is to stay as it is."""
+    receipt: str = ""
+    """Only in a heartbeat: the leader's receipt for the heartbeat before."""
 
     def registration(self, status: str, now_ns: int = 0) -> dict[str, Any]:
         """Return the registration body, with `now_ns` as the drivers' update time."""

@@ -1,13 +1,16 @@
 """An agent's calls to one server, and their HTTP implementation."""
 
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from http import HTTPStatus
 from typing import Final, Protocol
 
+import msgspec
+
 from nodestate.agents.assignments import Assignment, Listing, Report
 from nodestate.agents.identities import Identity
 from nodestate.client import Client, Query
+from nodestate.client.decoding import decode_answer
 from nodestate.client.transport import Reply
 from nodestate.errors import ResponseError
 from nodestate.model.node import Condition
@@ -17,10 +20,13 @@ from nodestate.wire.nodes import NodeWritten
 
 WATCH_S: Final = 60.0
 """Duration of a blocking query, and so the time it takes to notice a hung server."""
+BAD_BODY: Final = (HTTPStatus.BAD_REQUEST, HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
 
 _CONSISTENT: Final = Query(consistent=True)
 _NO_CURSOR: Final = "0"
 """Asks for all allocations, and a cursor. Servers of earlier releases ignore `since`."""
+_UNDECODABLE: Final = (msgspec.DecodeError, ValueError, RecursionError)
+_PLAIN_KEYS: Final = ("ID", "NodeID", "DesiredStatus", "ClientStatus")
 
 
 class Link(Protocol):
@@ -57,24 +63,28 @@ class Link(Protocol):
 class HttpLink:
     """A `Link` over the HTTP API."""
 
-    def __init__(self, client: Client, join_secret: str = "") -> None:
+    address = ""
+
+    def __init__(
+        self, client: Client, join_secret: str | Callable[[], str] = ""
+    ) -> None:
+        """Take the join secret, or a function that is asked at each registration."""
+        self.address = client.addresses[0]
         self._agents = client.agents
         self._nodes = client.nodes
         self._join_secret = join_secret
 
     async def register(self, node: Identity, status: str, now_ns: int) -> NodeWritten:
+        secret = self._join_secret
         return await self._agents.register(
-            node.registration(status, now_ns), join_secret=self._join_secret
+            node.registration(status, now_ns),
+            join_secret=secret() if callable(secret) else secret,
         )
 
     async def heartbeat(self, node: Identity, status: str) -> NodeWritten:
-        try:
-            return await self._agents.heartbeat(node.node_id, node.secret_id, status)
-        except ResponseError as error:
-            # Servers say that a node is gone only to a caller who may read nodes.
-            if self._join_secret and error.status == HTTPStatus.FORBIDDEN:
-                raise ResponseError(HTTPStatus.NOT_FOUND, error.text) from error
-            raise
+        return await self._agents.heartbeat(
+            node.node_id, node.secret_id, status, node.receipt
+        )
 
     async def pull(
         self, node: Identity, index: int, cursor: str, known: Mapping[str, Assignment]
@@ -96,11 +106,11 @@ class HttpLink:
         return listing
 
     async def report(self, node: Identity, reports: Sequence[Report]) -> None:
-        """Report; if that is over a server's limit, in halves, and at last in short."""
+        """Report; if the body is refused, in halves, and at last in short."""
         try:
             await self._send(node, reports)
         except ResponseError as error:
-            if error.status != HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
+            if error.status not in BAD_BODY:
                 raise
             if half := len(reports) // 2:
                 await self.report(node, reports[:half])
@@ -161,15 +171,34 @@ class HttpLink:
             yield socket
 
     async def _send(self, node: Identity, reports: Sequence[Report]) -> None:
-        await self._agents.report(node.node_id, node.secret_id, reports)
+        try:
+            await self._agents.report(node.node_id, node.secret_id, reports)
+        except (ValueError, OverflowError) as error:
+            text = f"a report cannot be encoded: {type(error).__name__}"
+            raise ResponseError(HTTPStatus.BAD_REQUEST, text) from error
 
     async def _read(self, node: Identity, query: Query, since: str) -> Listing:
         read = await self._agents.allocations(
             node.node_id,
             node.secret_id,
-            Assignment,
+            msgspec.Raw,
             query,
             omit_finished_jobs=True,
             since=since,
         ).answer()
-        return Listing(read.index, read.value, read.cursor, read.is_partial)
+        try:
+            assignments = [_decoded(bytes(one)) for one in read.value]
+        except _UNDECODABLE as error:
+            raise ResponseError(HTTPStatus.OK, f"unexpected body: {error}") from error
+        return Listing(read.index, assignments, read.cursor, read.is_partial)
+
+
+def _decoded(entry: bytes) -> Assignment:
+    """Return an allocation, or else its id and statuses with a `fault`."""
+    try:
+        return decode_answer(entry, Assignment)
+    except _UNDECODABLE as error:
+        fields = decode_answer(entry, dict[str, msgspec.Raw])
+        plain = {key: fields[key] for key in _PLAIN_KEYS if key in fields}
+        fault = f"The agent cannot read the allocation: {error}"
+        return decode_answer(msgspec.json.encode({**plain, "Fault": fault}), Assignment)

@@ -19,6 +19,8 @@ from nodestate.errors import (
 
 BACKOFF_S_MIN: Final = 0.5
 BACKOFF_S_MAX: Final = 10.0
+URGENT_WAIT_S_MAX: Final = 1.5
+"""How much of a back-off an urgent call waits for."""
 REPORTS_AT_ONCE_MAX: Final = 48
 """Concurrent reports per process; more would only open more connections."""
 ADOPTIONS_AT_ONCE_MAX: Final = 4
@@ -37,6 +39,7 @@ class _Server(Generic[C]):
     def __init__(self, client: C) -> None:
         self.client = client
         self.backoff = Backoff(BACKOFF_S_MIN, BACKOFF_S_MAX)
+        self.has_answered = False
 
 
 class Servers(Generic[C]):
@@ -44,6 +47,8 @@ class Servers(Generic[C]):
 
     `error_count` and `last_error` record failed calls. `latency_s` simulates a slow
     network. The `reporting` semaphore limits reports only, never heartbeats.
+
+    What the owner of `clients` appends later is a learnt server, which may be removed again.
     """
 
     def __init__(
@@ -57,6 +62,8 @@ class Servers(Generic[C]):
     ) -> None:
         assert clients, "a fleet needs a server to talk to"
         self._servers = [_Server(client) for client in clients]
+        self._clients = clients
+        self._learnt: list[_Server[C]] = []
         self._clock = clock
         self._ids = ids
         self._on_error = on_error
@@ -66,18 +73,27 @@ class Servers(Generic[C]):
         self.error_count = 0
         self.last_error = ""
 
-    async def ask(self, number: int, question: Callable[[C], Awaitable[T]]) -> T:
+    async def ask(
+        self,
+        number: int,
+        question: Callable[[C], Awaitable[T]],
+        *,
+        is_urgent: bool = False,
+    ) -> T:
         """Make a call for node `number`, failing over until a server answers.
 
         The call must be idempotent: an unanswered one may have been applied. Raises a
         permanent `ResponseError` at once, and the last failure after `ATTEMPTS_S_MAX`.
         """
         deadline_s = self._clock.monotonic_s() + ATTEMPTS_S_MAX
+        server = None
         while True:
             if self.latency_s > 0:
                 await self.pause(self.latency_s)
-            server = self._server_for(number)
+            server = self._next_server(number, server, is_urgent=is_urgent)
             remaining_s = server.backoff.due_s - self._clock.monotonic_s()
+            if is_urgent:
+                remaining_s = min(remaining_s, URGENT_WAIT_S_MAX)
             if remaining_s > 0:
                 await self._clock.sleep(
                     remaining_s + BACKOFF_S_MIN * self._ids.jitter()
@@ -92,6 +108,7 @@ class Servers(Generic[C]):
                     raise
             else:
                 server.backoff.pause_s = 0.0  # a pause that others began goes on
+                server.has_answered = True
                 return answer
 
     def note(self, error: NodestateError) -> None:
@@ -104,6 +121,28 @@ class Servers(Generic[C]):
     async def pause(self, seconds: float) -> None:
         """Sleep with jitter, so that nodes do not retry in step."""
         await self._clock.sleep(seconds * (0.5 + self._ids.jitter()))
+
+    def _next_server(
+        self, number: int, failed: _Server[C] | None, *, is_urgent: bool
+    ) -> _Server[C]:
+        """Return a given server, or a learnt server once each given one has failed."""
+        known = {one.client: one for one in self._learnt}
+        self._learnt = [
+            known.get(one) or _Server(one)
+            for one in self._clients[len(self._servers) :]
+        ]
+        given = self._server_for(number)
+        if not (given.backoff.pause_s and (self._learnt or is_urgent)):
+            return given
+        if failed in self._learnt and not failed.has_answered:
+            return given  # behind NAT, each learnt address would cost a timeout
+        is_any_sound = not all(one.backoff.pause_s for one in self._servers)
+        if is_any_sound and not (failed or is_urgent):
+            return given  # it may be back, and nodes are to spread again
+        first = number % max(len(self._learnt), 1)
+        turns = [*self._servers, *self._learnt[first:], *self._learnt[:first]]
+        sound = (one for one in turns if not one.backoff.pause_s)
+        return next(sound, min(turns, key=lambda one: one.backoff.due_s))
 
     def _server_for(self, number: int) -> _Server[C]:
         """Return the node's preferred server, or another during its back-off.

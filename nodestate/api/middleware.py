@@ -40,6 +40,7 @@ from nodestate.config.settings import ServerConfig, is_loopback, split_address
 from nodestate.errors import NodestateError
 from nodestate.model.command import AGENT_PREFIX, ANONYMOUS
 from nodestate.model.text import SHOWN_MAX
+from nodestate.wire.nodes import CLUSTER_HEADER
 
 # Protection against foreign web pages in a browser that can reach this server.
 #
@@ -297,6 +298,10 @@ NANOSECONDS: Final = 1_000_000_000
 WAITING: Final = ".waiting"
 KEPT_TARGETS_MAX: Final = 20_000
 KEPT_TARGET_LENGTH_MAX: Final = 80
+X_CLUSTER: Final = istr(CLUSTER_HEADER)
+OTHER_CLUSTER: Final = Problem(
+    421, f"this server is not of the cluster that {CLUSTER_HEADER} names"
+)
 
 _ENDLESS: Final = (EndlessReply, UpgradeReply)
 _METHOD_AND_PATH: Final = re.compile(r"b'[A-Za-z]+ (/[^ ?']*)(?:\?[^ ']*)? HTTP/1")
@@ -356,10 +361,8 @@ class Middleware:
         resource = target.place.resource
         route = None if resource is None else resource.by_method.get(request.method)
         query = target.query
-        if query is None:
-            problem: Problem | None = TOO_MANY_PARAMETERS
-        else:
-            problem = self._origins.problem_with(request)
+        cluster_id = request.headers.get(X_CLUSTER)
+        problem = self._problem_with(request, query, cluster_id)
         call: HttpCall | None = None
         if problem is not None:
             is_write = route is not None and route.is_write
@@ -383,6 +386,8 @@ class Middleware:
             reply = await self._answer(call, route)
             if call.is_replayed:
                 reply.headers += REPLAYED
+            if cluster_id:
+                reply.headers += f"{CLUSTER_HEADER}: {cluster_id}\r\n".encode()
         if ORIGIN in request.headers:
             self._page.share(request, reply)
         if services.is_stopping:
@@ -407,6 +412,15 @@ class Middleware:
     async def close(self) -> None:
         """Close the audit log, after the last connection has ended."""
         await self._guards.close()
+
+    def _problem_with(
+        self, request: web.BaseRequest, query: Query | None, cluster_id: str | None
+    ) -> Problem | None:
+        if query is None:
+            return TOO_MANY_PARAMETERS
+        if cluster_id and cluster_id != self._services.admin.membership().cluster_id:
+            return OTHER_CLUSTER
+        return self._origins.problem_with(request)
 
     def _resolve(self, request: web.BaseRequest) -> Target:
         """Route a request target and parse its query; short ones that recur are cached."""

@@ -34,6 +34,7 @@ from nodestate.calls.problems import (
 )
 from nodestate.calls.sizes import OversizeError, check_sizes
 from nodestate.calls.waiting import wait_until_past
+from nodestate.config.settings import EVERYWHERE
 from nodestate.errors import NoLeaderError, OutcomeUnknownError, RequestError
 from nodestate.fsm.disconnects import restore_index
 from nodestate.fsm.join_tokens import bound_pool
@@ -90,6 +91,7 @@ from nodestate.model.outcome import (
 )
 from nodestate.model.text import NANOSECONDS, SHOWN_MAX, quoted
 from nodestate.wire.nodes import (
+    ClusterListed,
     EventsEmitted,
     EventsSent,
     HeartbeatSent,
@@ -117,6 +119,7 @@ NAMES: Final = ("name", "datacenter", "node_class", "http_addr")
 NO_ALLOCATIONS: Final = "must update at least one allocation"
 EVALUATIONS_SET: Final = "evals field must not be set"
 ALLOCATIONS_PER_REPORT_MAX: Final = 1000
+RECEIPT_CHARACTERS_MAX: Final = 64
 
 REPORTABLE: Final = tuple(status for status in CLIENT_STATUSES if status != LOST)
 
@@ -163,7 +166,21 @@ async def register(
         scheduling_eligibility=eligibility_of(state, registration.key),
         servers=caller.services.servers_listed(),
         node_pool=bound_pool(state, registration) or UNSET,
+        cluster=_cluster(caller.services) if is_own_agent(registration.node) else UNSET,
     )
+
+
+def _cluster(services: Backend) -> ClusterListed:
+    """List the servers; one that listens on all interfaces has the host of its peer address."""
+    scheme = "https" if services.config.has_http_tls else "http"
+    membership, addresses = services.admin.membership(), []
+    for member in membership.members:
+        host, _, port = member.http_address.rpartition(":")
+        if host.strip("[]") in EVERYWHERE:
+            host = member.peer_address.rpartition(":")[0]
+        if host and host.strip("[]") not in EVERYWHERE and port != "0":
+            addresses.append(f"{scheme}://{host}:{port}")
+    return ClusterListed(id=membership.cluster_id, addresses=tuple(addresses))
 
 
 async def register_many(caller: Caller, sent: Sequence[NodeSent]) -> NodesRegistered:
@@ -420,6 +437,8 @@ async def heartbeat(caller: Caller, sent: HeartbeatSent) -> NodeWritten:
         status: NodeStatus | None = NodeStatus.DISCONNECTED  # its TTL ends now
     else:
         status = _status(sent.status) if sent.status else None
+    node = services.view.state().node(caller.node_key())
+    is_own = node is not None and is_own_agent(node)
     question = Heartbeat(
         key=caller.node_key(),
         status=status,
@@ -427,6 +446,7 @@ async def heartbeat(caller: Caller, sent: HeartbeatSent) -> NodeWritten:
         at_ns=services.clock.now_ns(),
         asked_by=ANONYMOUS,
         seed=services.ids.new_seed(),
+        receipt=sent.receipt[:RECEIPT_CHARACTERS_MAX] if is_own else None,
     )
     answer = await _ask_until_answered(caller, question)
     if isinstance(answer.outcome, Refused):
@@ -449,6 +469,9 @@ async def heartbeat(caller: Caller, sent: HeartbeatSent) -> NodeWritten:
         scheduling_eligibility=eligibility_of(state, question.key),
         servers=services.servers_listed(),
         register_again=has_false_identity(state, question.key) or UNSET,
+        cluster=_cluster(services) if is_own else UNSET,
+        receipt=answer.receipt or UNSET,
+        has_twin=answer.has_twin or UNSET,
     )
 
 

@@ -121,7 +121,7 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
         except OSError as error:
             raise CommandError(f"{path}: cannot be read: {error.strerror}") from error
 
-    def client(self) -> "Client":
+    def client(self, cluster_id: str = "") -> "Client":
         """Return a client for the servers that flags or environment name.
 
         Each server is tried once, so that an interactive user sees errors quickly.
@@ -144,6 +144,7 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
                 stale=getattr(self.args, "reads_stale", False),
                 reason=getattr(self.args, "history_reason", None) or "",
                 past=self._past(),
+                cluster_id=cluster_id,
             )
 
     def _past(self) -> "Query":

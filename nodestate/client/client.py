@@ -42,6 +42,7 @@ from nodestate.client.work import (
 )
 from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.errors import ConfigError, NodestateError
+from nodestate.wire.nodes import CLUSTER_HEADER
 
 
 class _ToldConnections(Connections):
@@ -81,6 +82,7 @@ class Client:
         on_attempt: Callable[[str, NodestateError | None], None] | None = None,
         stale: bool = False,
         past: Query = NOW,
+        cluster_id: str = "",
     ) -> None:
         """Take `http://host:port` addresses, as a sequence or comma-separated.
 
@@ -89,7 +91,8 @@ class Client:
         `tls_server_name` overrides the expected host name. `on_warning` is told, once each,
         of the parts of requests that had no effect, and `on_attempt` of each attempt's
         address and error. With `stale`, every read is answered even without a leader;
-        with `past`, as at that query's moment. `reason` goes with every write.
+        with `past`, as at that query's moment. `reason` goes with every write. With
+        `cluster_id`, whatever is not a server of that cluster counts as unreachable.
         """
         headers = {"Accept-Encoding": "gzip" if accept_gzip else "identity"}
         if not token.isprintable():
@@ -97,6 +100,8 @@ class Client:
             raise ConfigError("token: has a line end or another control character")
         if token:
             headers["X-Nomad-Token"] = token
+        if cluster_id:
+            headers[CLUSTER_HEADER] = cluster_id
         if reason:
             headers[REASON_HEADER] = quote(reason, errors="replace")
         self._connections = (_ToldConnections if on_attempt else Connections)(

@@ -404,10 +404,10 @@ class Agents(Part):
         )
 
     async def heartbeat(
-        self, node_id: str, secret_id: str, status: str = ""
+        self, node_id: str, secret_id: str, status: str = "", receipt: str = ""
     ) -> NodeWritten:
-        """Send a heartbeat, optionally with a new status."""
-        body = written_out(SecretID=secret_id, Status=status)
+        """Send a heartbeat, optionally with a new status and the last answer's receipt."""
+        body = written_out(SecretID=secret_id, Status=status, Receipt=receipt)
         path = path_of("node", node_id, "heartbeat")
         return await self._calls.question(path, body, NodeWritten)
 

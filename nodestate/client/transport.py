@@ -47,6 +47,7 @@ from nodestate.errors import (
 from nodestate.model.encoding import encode_json
 from nodestate.portable import end_when_silent
 from nodestate.wire.history import AT_INDEX_HEADER
+from nodestate.wire.nodes import CLUSTER_HEADER
 from nodestate.wire.work import CURSOR_HEADER, PARTIAL_HEADER
 
 # Requests and replies
@@ -460,6 +461,12 @@ class Connections:
                 # arrived.
                 raise aiohttp.ServerDisconnectedError from error
             raise
+        cluster_id = self._headers.get(CLUSTER_HEADER)
+        if cluster_id and response.headers.get(CLUSTER_HEADER) != cluster_id:
+            response.close()
+            raise UnreachableError(
+                f"{url.origin()} does not answer as a server of cluster {cluster_id}"
+            )
         for warning in response.headers.getall(WARNING_HEADER, ()):
             self.warn_once(warning)
         fail_at_bad_chunk(response)
@@ -853,6 +860,7 @@ class Transport:
                 if fate is Fate.ANSWERED and result.status in request.answers:
                     return result
                 result = result.error()
+            result.address = address
             if fate is Fate.ANSWERED:
                 raise result
             last = result

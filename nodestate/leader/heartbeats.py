@@ -15,6 +15,7 @@ from typing_extensions import override
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.fsm.state import NODES, State
 from nodestate.leader.term import LeaderService, LeaderTerm
+from nodestate.leader.twins import Receipts
 from nodestate.model.command import (
     SERVER,
     MissHeartbeats,
@@ -209,6 +210,7 @@ class Heartbeats(LeaderService):
         self._proposed: dict[NodeKey, None] = {}
         # By node, the index of the last registration that a follower has applied first.
         self._announced: dict[NodeKey, int] = {}
+        self._receipts = Receipts(str(self._seen_at_ns))
         self._followed_index = -1
         self._followed_s = self._seen_s - FOLLOW_S
         self._sync_timers()
@@ -272,7 +274,11 @@ class Heartbeats(LeaderService):
         self._detect_pause()
         self._metrics.received.add()
         accepted = Accepted(node_count=len(state.nodes))
-        return HeartbeatAnswer(accepted, self._restart(question.key))
+        ttl_ns = self._restart(question.key)
+        if question.receipt is None:
+            return HeartbeatAnswer(accepted, ttl_ns)
+        receipt, has_twin = self._receipts.renew(question.key, question.receipt)
+        return HeartbeatAnswer(accepted, ttl_ns, receipt, has_twin)
 
     async def heartbeat(self, question: Heartbeat) -> HeartbeatAnswer | NotAnswered:
         """Restart a node's timer; write only what changes its status."""
@@ -467,6 +473,7 @@ class Heartbeats(LeaderService):
         nodes, timed = state.nodes, self._timers.keys()
         for key in [key for key in timed if key not in nodes]:
             self._timers.stop(key)
+        self._receipts.keep_only(nodes)
         untimed = [key for key in nodes if key not in timed]
         fresh = [
             key

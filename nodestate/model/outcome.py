@@ -225,6 +225,8 @@ class Heartbeat(msgspec.Struct, frozen=True, gc=False, kw_only=True, tag="heartb
     """Only leaders of earlier releases read it: a starting server's time may be wrong."""
     asked_by: str
     seed: bytes
+    receipt: str | None = None
+    """As in `leader.twins`; `None` for an agent that keeps no receipts."""
 
 
 class StartTimers(msgspec.Struct, frozen=True, gc=False, tag="start_timers"):
@@ -258,6 +260,8 @@ class HeartbeatAnswer(msgspec.Struct, frozen=True, gc=False, tag="heartbeat"):
 
     outcome: Outcome
     ttl_ns: int
+    receipt: str = ""
+    has_twin: bool = False
 
 
 class TimersAnswer(msgspec.Struct, frozen=True, gc=False, tag="timers"):

@@ -26,6 +26,8 @@ from nodestate.wire import MAY_BE_ABSENT
 
 RPC_VERSION: Final = 1  # what servers of Nomad 0.10.9 say
 REASON_CHARACTERS_MAX: Final = 512
+CLUSTER_HEADER: Final = "X-Nodestate-Cluster"
+"""Names the only cluster that may answer a request; its servers repeat it in the answer."""
 
 
 class Amounts(Record, frozen=True, kw_only=True):
@@ -93,11 +95,20 @@ class ServerListed(Record, frozen=True, kw_only=True):
     rpc_minor_version: int = RPC_VERSION
 
 
+class ClusterListed(Record, frozen=True, kw_only=True):
+    """A cluster's id, and the URL of each of its servers."""
+
+    id: str = ""
+    addresses: tuple[str, ...] = ()
+
+
 class NodeWritten(Record, frozen=True, kw_only=True):
     """The result of registering, evaluating or purging a node, or of a heartbeat.
 
     A registration's has `NodePool` if a join token binds the node to a pool. A heartbeat's
     has `RegisterAgain` if the node lists the feature `identity`, but would get no tokens.
+    nodestate's own agent also gets `Cluster`, a `Receipt` to send with its next heartbeat,
+    and `HasTwin` if the receipts prove that the node has a second agent.
     """
 
     eval_create_index: int = 0
@@ -115,6 +126,9 @@ class NodeWritten(Record, frozen=True, kw_only=True):
     next_token: str = ""
     node_pool: str | msgspec.UnsetType = msgspec.UNSET
     register_again: bool | msgspec.UnsetType = msgspec.UNSET
+    cluster: ClusterListed | msgspec.UnsetType = msgspec.UNSET
+    receipt: str | msgspec.UnsetType = msgspec.UNSET
+    has_twin: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class NodeRegistered(NodeWritten, frozen=True, kw_only=True):
@@ -222,6 +236,7 @@ class HeartbeatSent(Handwritten, frozen=True, kw_only=True):
     node_id: str = ""
     secret_id: str = ""
     status: str = ""
+    receipt: str = ""
 
 
 class TaskTokensAsked(Record, frozen=True, kw_only=True):

@@ -6,6 +6,8 @@ import msgspec
 
 from nodestate.client import NOW, Read, Reading
 from nodestate.errors import ResponseError, UnreachableError
+from nodestate.model.encoding import encode_json
+from nodestate.model.outcome import REGISTER_SECRET_MISMATCH
 from nodestate.wire.nodes import NodeRegistered, NodesRegistered, NodeWritten
 from nodestate.wire.work import AllocationsReported
 from tests.agents.assigned import assigned
@@ -30,6 +32,8 @@ class FakeCluster:
         self.service_call_count = 0
         self.service_error = None
         self.conditions = {}
+        self.join_secret = None
+        self.heartbeat_fields = {}
         self._changed = asyncio.Event()
 
     def add(self, node_id, name="a", kind="batch", **fields):
@@ -70,7 +74,8 @@ class FakeCluster:
 class FakeClient:
     """One server of the cluster. `error` is what it raises instead of an answer."""
 
-    def __init__(self, cluster):
+    def __init__(self, cluster, address="http://server1:4646"):
+        self.addresses = (address,)
         self.cluster = cluster
         self.error = None
         self.asked_count = 0
@@ -101,15 +106,24 @@ class FakeClient:
 
     async def register(self, node, join_secret=""):
         self._ask()
-        return self._registered(node)
+        if (
+            self.cluster.join_secret not in (None, join_secret)
+            and node["ID"] not in self.cluster.secrets
+        ):
+            raise ResponseError(403, "Permission denied")
+        if (written := self._registered(node)).error:
+            raise ResponseError(403, REGISTER_SECRET_MISMATCH)
+        return written
 
-    async def heartbeat(self, node_id, secret_id, status=""):
+    async def heartbeat(self, node_id, secret_id, status="", receipt=""):
         self._ask()
         self._check(node_id, secret_id)
         now_s = self.cluster.clock.monotonic_s()
         self.cluster.heartbeats.append((now_s, node_id, status))
         self.cluster.statuses[node_id] = status or "ready"
-        return NodeWritten(heartbeat_ttl=TTL_S * 1_000_000_000)
+        return NodeWritten(
+            heartbeat_ttl=TTL_S * 1_000_000_000, **self.cluster.heartbeat_fields
+        )
 
     def allocations(self, node_id, secret_id, kind, query=NOW, **_):
         async def ask(query):
@@ -117,7 +131,11 @@ class FakeClient:
             if query.index:
                 await self.cluster.wait_past(query.index, query.wait_s)
             return Read(
-                value=list(self.cluster.allocations.get(node_id, {}).values()),
+                value=[
+                    *map(
+                        encode_json, self.cluster.allocations.get(node_id, {}).values()
+                    )
+                ],
                 body=b"",
                 index=self.cluster.index,
                 known_leader=True,

@@ -9,6 +9,9 @@ from nodestate.agents.fates import Behaviour, Span
 from nodestate.agents.fleet import AgentFleet
 from nodestate.agents.identities import FleetSpec
 from nodestate.errors import ResponseError
+from nodestate.model.encoding import encode_json
+from nodestate.model.outcome import NODE_SECRET_MISMATCH
+from tests.agents import cluster
 from tests.agents.cluster import TTL_S, FakeClient, FakeCluster, unreachable
 from tests.fakes import FakeClock, SequentialIds, settle
 
@@ -369,3 +372,103 @@ async def test_an_end_that_a_restore_forgot_is_reported_again(world):
 
     assert (saved.client_status, world.status()) == ("running", "complete")
     assert world.cluster.last_report("a").task_states == ended.task_states
+
+
+async def running_service(world, name="a"):
+    world.cluster.add(world.node_id, name, "service")
+    await world.clock.step(5)
+    return world.agent.machines[name]
+
+
+@pytest.mark.parametrize("gone", [None, ResponseError(403, NODE_SECRET_MISMATCH)])
+@pytest.mark.parametrize("is_restored", [False, True])
+async def test_a_removed_node_stops_its_work_and_comes_back_when_it_may(
+    world, gone, is_restored
+):
+    said: list[ResponseError] = []
+    world.agent.on_removed = said.append
+    for count, name in enumerate("ab", 1):
+        work = await running_service(world, name)
+        secret = world.cluster.secrets.pop(world.node_id)
+        world.cluster.join_secret, world.client.error = "new", gone
+        await world.clock.step(60)
+
+        assert work.is_stopping
+        assert world.agent.is_removed
+        assert (len(said), world.fleet.counts().errors) == (count, 0)
+
+        world.client.error = None
+        if is_restored:
+            world.cluster.secrets[world.node_id] = secret
+        else:
+            world.cluster.join_secret = None
+        await world.clock.step(10)
+        assert not world.agent.is_removed
+        assert world.agent.is_ready
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        unreachable(),
+        ResponseError(503, "No cluster leader"),
+        ResponseError(403, "Forbidden"),
+        ResponseError(404, "404 page not found"),
+        ResponseError(403, "ACL token expired"),
+        ResponseError(403, "Permission denied"),
+    ],
+)
+async def test_no_failure_but_the_leaders_refusal_stops_work(world, error):
+    work = await running_service(world)
+    world.client.error = error
+    await world.clock.step(100)
+
+    assert not work.is_stopping
+
+
+async def test_a_purged_node_reads_what_it_has_lost_before_it_is_ready(world):
+    work = await running_service(world)
+    world.cluster.secrets.clear()
+    world.cluster.allocations.clear()
+    await world.clock.step(TTL_S)
+
+    assert world.cluster.statuses[world.node_id] == "ready"
+    assert work.is_stopping
+
+
+async def test_a_refused_report_holds_up_no_other_and_is_not_given_up(world):
+    report = world.client.report
+
+    async def refuse(node_id, secret_id, reports):
+        if any(one.id == "a" for one in reports):
+            raise ResponseError(400, "bad")
+        await report(node_id, secret_id, reports)
+
+    world.client.report = refuse
+    for name in "ab":
+        world.cluster.add(world.node_id, name)
+    await world.clock.step(2)
+    assert (world.status("a"), world.status("b")) == ("pending", "running")
+
+    world.client.report = report
+    await world.clock.step(8)
+    assert world.status("a") == "running"
+
+
+@pytest.mark.parametrize("bad", [b"7", b'"\xff"'])
+async def test_an_undecodable_allocation_runs_on_and_holds_up_no_other(
+    world, monkeypatch, bad
+):
+    work = await running_service(world)
+    monkeypatch.setattr(
+        cluster, "encode_json", lambda one: encode_json(one).replace(b'"service"', bad)
+    )
+    world.cluster.add(world.node_id, "b")
+    await world.clock.step(2)
+    assert world.status("b") == "running"
+    assert work.assignment.group
+    assert not work.is_stopping
+
+    world.cluster.update(world.node_id, desired_status="stop")
+    await world.clock.step(1)
+    assert work.is_stopping

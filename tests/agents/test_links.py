@@ -1,15 +1,22 @@
-"""Our own agent's reports get through, whatever the server's limit on a body."""
+"""Our own agent's calls to a server over HTTP."""
 
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+from msgspec.structs import replace
 
 from nodestate.agents.assignments import Report
 from nodestate.agents.identities import Identity
 from nodestate.agents.links import HttpLink
 from nodestate.client import ONCE, Client
+from nodestate.errors import UnreachableError
+from nodestate.jobspec.agent_support import OWN_BUILD
 from nodestate.model.allocation import TaskEvent, TaskState
+from nodestate.ports import ServerAddress
 from tests.api.conftest import NODE_ID, SECRET, running_api
+from tests.api.leading import leading_api
 from tests.api.working import run_job
-from tests.build import group_body
+from tests.build import group_body, node_body
 
 NODE = Identity(number=0, node_id=NODE_ID, secret_id=SECRET, name="alpha", node={})
 EVENTS = tuple(TaskEvent(time=number) for number in range(10))
@@ -47,3 +54,86 @@ async def test_a_report_that_is_too_large_is_split_or_shortened(
 
         assert [one.client_status for one in stored.values()] == ["failed"] * 3
         assert all(one.task_states["last"].failed for one in stored.values())
+
+
+async def test_a_report_arrives_without_the_events_that_cannot_be_encoded():
+    state = TaskState(state="dead", events=(TaskEvent(type="\udcff"), *EVENTS))
+    async with running_api() as api, Client(f"127.0.0.1:{api.port}") as client:
+        await run_job(api, TaskGroups=[group_body(Count=1)])
+        (id_,) = stored = api.replica.state().allocations
+        report = Report(
+            id=id_,
+            node_id=NODE_ID,
+            client_status="failed",
+            client_description="",
+            task_states={"t": state},
+        )
+
+        await HttpLink(client).report(NODE, [report])
+
+        assert stored[id_].task_states["t"].events[-1] == EVENTS[-1]
+
+
+@pytest.mark.parametrize("step_ns", [-(10**15), 10**15])
+async def test_a_report_is_taken_after_a_step_of_the_agents_clock(step_ns):
+    async with running_api() as api, Client(f"127.0.0.1:{api.port}") as client:
+        await run_job(api, TaskGroups=[group_body(Count=1)])
+        (id_,) = stored = api.replica.state().allocations
+        events = tuple(TaskEvent(time=api.clock.now_ns() + ns) for ns in (0, step_ns))
+        for count, status in ((1, "pending"), (2, "running"), (1, "pending")):
+            states = {"t": TaskState(state=status, events=events[:count])}
+            report = Report(
+                id=id_,
+                node_id=NODE_ID,
+                client_status=status,
+                client_description="",
+                task_states=states,
+            )
+            await HttpLink(client).report(NODE, [report])
+
+        assert stored[id_].client_status == "running"
+
+
+async def test_heartbeats_tell_our_agent_of_the_servers_and_of_a_twin():
+    async with leading_api() as api, Client(f"127.0.0.1:{api.port}") as client:
+        await api.register(Attributes={"nomad.version": OWN_BUILD})
+        api.leadership.addresses = (
+            ServerAddress("server1", "a:1", "b:2"),
+            ServerAddress("server2", "[fd00::1]:1", "[::]:3"),
+            ServerAddress("server3", "c:1", ""),
+        )
+        twins = [NODE, NODE]
+        for number in (0, 1) * 4:
+            written = await HttpLink(client).heartbeat(twins[number], "ready")
+            twins[number] = replace(NODE, receipt=written.receipt or "")
+
+    assert written.has_twin
+    assert written.cluster
+    assert written.cluster.addresses == ("http://b:2", "http://[fd00::1]:3")
+
+
+async def test_for_a_learnt_link_another_cluster_is_unreachable():
+    async with (
+        running_api() as api,
+        Client(f"127.0.0.1:{api.port}", retries=ONCE, cluster_id="ours") as client,
+    ):
+        api.admin.cluster_id = "other"
+        with pytest.raises(UnreachableError, match=str(api.port)):
+            await client.agents.register(node_body())
+        assert not api.replica.state().nodes
+
+        api.admin.cluster_id = "ours"
+        await client.agents.register(node_body())
+        assert (await HttpLink(client).pull(NODE, 0, "", {})).cursor
+
+
+async def test_a_learnt_link_believes_no_server_that_ignores_the_clusters_id():
+    async def list_nothing(_):
+        return web.json_response([])
+
+    async with (
+        RawTestServer(list_nothing) as old,
+        Client(f"127.0.0.1:{old.port}", retries=ONCE, cluster_id="ours") as client,
+    ):
+        with pytest.raises(UnreachableError):
+            await HttpLink(client).pull(NODE, 0, "", {})

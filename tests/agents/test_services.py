@@ -1,5 +1,7 @@
 """The service instances that our agents, real and simulated, register."""
 
+import asyncio
+
 import pytest
 from msgspec.structs import replace
 
@@ -9,6 +11,7 @@ from nodestate.agents.services import offered_by
 from nodestate.errors import ResponseError
 from nodestate.model.node import NodeStatus
 from tests.agents.assigned import ALLOCATION_ID, assigned
+from tests.agents.cluster import unreachable
 from tests.agents.test_agent import World
 from tests.fakes import SequentialIds
 
@@ -190,3 +193,33 @@ async def test_an_adopted_node_makes_no_call_for_work_without_services():
         await world.clock.step(60)
 
     assert world.cluster.service_call_count == 0
+
+
+@pytest.mark.parametrize("hindrance", ["hung report", "back-off"])
+async def test_a_withdrawal_is_sent_promptly(hindrance):
+    world = World()
+    async with world.running():
+        world.cluster.put(world.node_id, offering(service(), ID="a"))
+        await world.clock.step(5)
+        assert world.cluster.instances
+        if hindrance == "hung report":
+            vars(world.client)["report"] = lambda *_: asyncio.Event().wait()
+        else:
+            world.client.error = unreachable()
+        await world.clock.step(25)
+        world.client.error = None
+        world.cluster.update(world.node_id, desired_status="stop")
+        await world.clock.step(2.5)
+
+        assert not world.cluster.instances
+
+
+async def test_services_that_cannot_be_encoded_hold_up_no_report():
+    world = World()
+    world.cluster.service_error = OverflowError()
+    async with world.running():
+        world.cluster.put(world.node_id, offering(service(), ID="a"))
+        await world.clock.step(5)
+
+        assert world.status() == "running"
+        assert "not registered" in str(world.cluster.last_report("a"))

@@ -477,3 +477,36 @@ async def test_a_status_is_stamped_by_the_leader(world, services, timer):
 
     assert world.node(1).status is NodeStatus.DOWN
     assert world.node(1).status_updated_at == world.clock.now_ns() // 10**9
+
+
+async def twins_among(services, turns, receipts):
+    """Return the agents that are told of a twin; a capital's answer does not arrive."""
+    told = set()
+    for turn in turns:
+        receipt = receipts.get(turn.lower(), "")
+        answer = await ask(services, replace(heartbeat_of(1), receipt=receipt))
+        receipts[turn] = answer.receipt
+        told |= {turn} if answer.has_twin else set()
+    return "".join(sorted(told))
+
+
+@pytest.mark.parametrize(
+    ("turns", "told"),
+    [
+        ("aaababab", "ab"),
+        ("abcabcabc", "abc"),
+        ("aaabbbccc", ""),
+        ("aaabAbAbAbAb", ""),
+        ("bAbAbAb", ""),
+        ("AaAaAAa", ""),
+    ],
+)
+async def test_two_live_agents_are_told_from_restarts_and_late_heartbeats(
+    services, timer, turns, told
+):
+    assert await twins_among(services, turns, {}) == told
+
+
+@pytest.mark.parametrize("receipt", ["7:1:999", "x", ":" * 9])
+async def test_a_receipt_of_another_leader_proves_nothing(services, timer, receipt):
+    assert not await twins_among(services, "AbbAbAb", {"a": receipt})

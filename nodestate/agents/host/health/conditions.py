@@ -5,6 +5,7 @@ Nothing is kept on disk, which may be what is broken: the servers say what they 
 
 import asyncio
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Final
 
 import structlog
@@ -22,6 +23,10 @@ COMPARE_EVERY_S: Final = 60.0
 """How soon a report is sent again that the servers have refused, or lost in a restore."""
 END_S_MAX: Final = 5.0
 """How long the agent's end waits for a check that hangs in the kernel."""
+FIRST_RESULTS_S_MAX: Final = 60.0
+RULES_S: Final = 2.0
+"""Time for the leader's rules to hold a node, once its fault is reported."""
+POLL_S: Final = 0.1
 
 log = structlog.get_logger()
 
@@ -44,6 +49,7 @@ class Conditions:
         # Its own back-off: a refused report is no reason to avoid a server for heartbeats.
         self._servers = Servers(links, clock=clock, ids=ids)
         self._verdicts: dict[str, Verdict] = {}
+        self._latest: dict[str, Verdict] = {}
         self._changed = asyncio.Event()
 
     async def run(self) -> None:
@@ -52,6 +58,21 @@ class Conditions:
             for name, check in self._checks.items():
                 group.create_task(self._follow(name, check))
             group.create_task(self._report())
+
+    async def before_work(self) -> None:
+        """Wait for a result of each check that precedes work, and report the failures."""
+        names = [name for name, check in self._checks.items() if check.precedes_work]
+        until_s = self._clock.monotonic_s() + FIRST_RESULTS_S_MAX
+        while names - self._latest.keys() and self._clock.monotonic_s() < until_s:
+            await self._clock.sleep(POLL_S)
+        for name in names:
+            verdict = self._latest.get(name, UNDECIDED)
+            if verdict.healthy is False and name not in self._verdicts:
+                self._decide(name, verdict)
+        if not all(one.healthy for one in self._verdicts.values()):
+            with suppress(NodestateError):  # `_report` logs the failure
+                await self._servers.ask(self._node.number, self._bring_up_to_date)
+                await self._clock.sleep(RULES_S)
 
     # Checking
 
@@ -62,7 +83,7 @@ class Conditions:
             while True:
                 if running is None or running.done():
                     running = asyncio.create_task(_attempt(name, check))
-                verdict = await self._in_time(running, check)
+                verdict = self._latest[name] = await self._in_time(running, check)
                 is_repeat = count > 0 and verdict.healthy is last.healthy
                 last, count = verdict, count + 1 if is_repeat else 1
                 if verdict.healthy is not None:

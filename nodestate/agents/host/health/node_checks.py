@@ -20,6 +20,7 @@ DISK: Final = "disk"
 INODES: Final = "inodes"
 READ_ONLY: Final = "read-only"
 MEMORY: Final = "memory"
+DUPLICATE_AGENT: Final = "duplicate-agent"
 
 MIB: Final = 1 << 20
 PRESSURE_FILE: Final = Path("/proc/pressure/memory")
@@ -49,6 +50,8 @@ class NodeCheck(NamedTuple):
     timeout_s: float = 10.0
     flip_count: int = 3
     fails_when_late: bool = True
+    precedes_work: bool = False
+    """Whether a node without work waits for a result, and then counts a single failure."""
 
 
 class Reserve(NamedTuple):
@@ -168,8 +171,16 @@ async def _on_own_thread(look: Callable[[], Verdict]) -> Verdict:
     return verdict
 
 
+def twin_check(has_twin: Callable[[], bool]) -> NodeCheck:
+    async def run() -> Verdict:
+        message = "two agents run as this node: its data directory was copied"
+        return Verdict(False, message) if has_twin() else HEALTHY
+
+    return NodeCheck(run, interval_s=5.0, flip_count=1)
+
+
 def command_check(command: str, environment: Mapping[str, str]) -> NodeCheck:
-    return NodeCheck(partial(_run_command, command, environment))
+    return NodeCheck(partial(_run_command, command, environment), precedes_work=True)
 
 
 async def _run_command(command: str, environment: Mapping[str, str]) -> Verdict:
