@@ -493,10 +493,44 @@ async def test_a_task_that_reads_too_many_values_is_told_the_limit(host, monkeyp
     await tells(host, "(WATCHES_MAX)")
 
 
-async def test_two_spellings_of_one_destination_fail_the_task(host):
+async def test_of_two_templates_for_one_destination_the_last_counts(host):
+    last = block("WORD=last", DestPath="${NOMAD_TASK_DIR}/env", Envvars=False)
     async with host.running():
-        run(host, block(), block(DestPath="${NOMAD_TASK_DIR}/env"))
-        await tells(host, "two templates write web/local/env")
+        run(host, block(), last)
+        await says(host, "last")
+
+
+@pytest.mark.parametrize("fault", ["value", "variable", "source", "folder", "token"])
+async def test_a_broken_template_holds_up_no_other(host, fault, monkeypatch):
+    monkeypatch.setattr(templates, "FRESH_S_MAX", 0.01)
+    source = host.files / "source/text"
+    source.parent.mkdir(parents=True)
+    source.write_text(f"OTHER={OTHER}")
+    other = block("", SourcePath="../source/text", DestPath="local/other")
+    host.client.put(b="one")
+    try:
+        async with host.running(keeps_tasks=True):
+            run(
+                host,
+                other,
+                block(),
+                text=SAYS.replace("$WORD", "$WORD $OTHER"),
+                Identity={"File": True},
+            )
+            await says(host, "first one")
+        host.client.put(a="second", b={"value": '"', "variable": ""}.get(fault, "one"))
+        if name := {
+            "source": "source/text",
+            "folder": "web/local/other",
+            "token": "web/secrets/nomad_token",
+        }.get(fault):
+            (host.files / name).unlink()
+            (host.files / name).mkdir()
+
+        async with host.running(keeps_tasks=True):
+            await says(host, "first one", "second one")
+    finally:
+        kill_all_in(host.path)
 
 
 async def test_a_token_for_a_file_is_not_in_the_environment(host):

@@ -95,9 +95,14 @@ class Tree(NamedTuple):
 
     @contextmanager
     def replacing(
-        self, parts: Sequence[str], access: Access, make: Access | None = None
+        self,
+        parts: Sequence[str],
+        access: Access,
+        make: Access | None = None,
+        *,
+        is_synced: bool = True,
     ) -> Iterator[IO[bytes]]:
-        """Write and sync a file, whole or not at all. Its directory is not synced."""
+        """Write a file whole or not at all. Its directory is never synced."""
         with self.directory(parts[:-1], make) as outer:
             new = f".{token_hex(8)}.new"
             descriptor = os.open(new, _NEW_FILE, 0o600, dir_fd=outer)
@@ -106,7 +111,8 @@ class Tree(NamedTuple):
                     yield file
                     file.flush()
                     access.give(descriptor)
-                    sync_all(descriptor)
+                    if is_synced:
+                        sync_all(descriptor)
                 os.rename(new, parts[-1], src_dir_fd=outer, dst_dir_fd=outer)
             finally:
                 with suppress(OSError):

@@ -2,15 +2,17 @@
 
 A fault before the first start fails the task. Later faults are told in events, and the task
 keeps its last rendering: one bad variable must not stop every instance of a job at once.
-A record beside the task's directory says what the task has been told, so that the next agent
-neither repeats a restart nor misses one, and can start the task while no server answers.
+A record says what the task has been told, so that the next agent neither repeats a restart
+nor misses one, and can start the task while no server answers. The record is in memory if the
+task's secrets are, so a task that has lost those waits for a new rendering.
 """
 
 import asyncio
+import os
 import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
@@ -29,8 +31,7 @@ from nodestate.agents.environment import (
     interpolate,
     node_variables,
 )
-from nodestate.agents.host.directory import replace_file
-from nodestate.agents.host.launch import SECRETS, folder_variables
+from nodestate.agents.host.launch import folder_variables
 from nodestate.agents.host.templates.changes import TaskControl, tell_task
 from nodestate.agents.host.templates.env_files import EnvFileError, parse_env_file
 from nodestate.agents.host.templates.files import (
@@ -44,7 +45,7 @@ from nodestate.agents.host.templates.reads import (
     TemplateReads,
     UnreadableError,
 )
-from nodestate.agents.host.tree import Access
+from nodestate.agents.host.tree import SECRETS, Access, Tree
 from nodestate.agents.identities import Identity
 from nodestate.agents.links import HttpLink
 from nodestate.clock import Clock, IdSource
@@ -91,9 +92,16 @@ class Renderer:
 class _Record(msgspec.Struct, kw_only=True):
     """`told` has, by destination, the digest of the rendering that the task knows of."""
 
-    told: dict[str, str] = {}
-    environment: dict[str, str] = {}
-    token: str = ""
+    told: dict[str, str]
+    environment: dict[str, str]
+    token: str
+    environments: dict[str, dict[str, str]] = {}
+    """By destination. Release 0.3.0 wrote neither these nor a checksum."""
+    checksum: str = ""
+
+    def summed(self) -> "_Record":
+        content = msgspec.json.encode(replace(self, checksum=""))
+        return replace(self, checksum=sha256(content).hexdigest())
 
 
 @dataclass(eq=False, slots=True, repr=False)
@@ -101,17 +109,24 @@ class _File:
     """A template and its latest rendering; `digest` is empty until one is written."""
 
     block: Template
-    parsed: templating.Template
+    source: TaskFile | None
     destination: TaskFile
     access: Access
+    parsed: templating.Template | None = None
     used: frozenset[Dependency] = frozenset()
     missing: frozenset[Dependency] = frozenset()
     content: bytes = b""
     digest: str = ""
-    environment: dict[str, str] = field(default_factory=dict)
     fault: str = ""
     due_s: float | None = 0.0
     latest_s: float | None = None
+
+    def parse(self) -> templating.Template:
+        block, text = self.block, self.block.embedded_tmpl
+        if self.source is not None:
+            text = self.source.read(TEMPLATE_BYTES_MAX).decode(errors="surrogateescape")
+        left, right = block.left_delim or "{{", block.right_delim or "}}"
+        return templating.parse(text, left=left, right=right)
 
     def note_change(self, now_s: float) -> None:
         """Make it due once its inputs have rested for `wait.min`, or after `wait.max`."""
@@ -155,12 +170,11 @@ class TaskTemplates:
         self._clock = renderer.clock
         self._directory = Path(control.plan(task)["directory"])
         name = sha256(task.name.encode()).hexdigest()[:16]  # its own may be too long
-        self._record_path = self._directory.parent / f".templates-{name}.json"
-        self._record, self._has_run = _Record(), False
-        with suppress(OSError, msgspec.DecodeError, UnicodeError):
-            content = self._record_path.read_bytes()
-            self._record = msgspec.json.decode(content, type=_Record)
-            self._has_run = True
+        self._tree = Tree(self._directory.parent)
+        self._record_path = self._tree.beside_secrets(f".templates-{name}.json")
+        found = self._read_record()
+        self._record = found or _Record(told={}, environment={}, token="")
+        self._has_run = found is not None
         self._files: list[_File] = []
         self._variables: dict[str, str] = {}
         self._known: dict[Dependency, object] = {}
@@ -180,8 +194,8 @@ class TaskTemplates:
     def applied_to(self, task: Task) -> Task:
         """Return the task with the environment that it starts with; it knows all by then."""
         self._has_run = True
-        if self._is_whole():
-            self._record.told |= {x.destination.name: x.digest for x in self._files}
+        written = (one for one in self._files if one.digest)
+        self._record.told |= {one.destination.name: one.digest for one in written}
         self._save()
         return self.with_latest(task)
 
@@ -249,9 +263,22 @@ class TaskTemplates:
         else:
             self._control.fail(text)
 
+    def _read_record(self) -> _Record | None:
+        with (
+            suppress(OSError, msgspec.DecodeError, UnicodeError),
+            self._tree.opened(self._record_path) as descriptor,
+            os.fdopen(descriptor, "rb", closefd=False) as file,
+        ):
+            record = msgspec.json.decode(file.read(), type=_Record)
+            if not record.checksum or record == record.summed():
+                return record
+        return None
+
     def _save(self) -> None:
+        path, access = self._record_path, Access(0o600)
         try:
-            replace_file(self._record_path, msgspec.json.encode(self._record))
+            with self._tree.replacing(path, access, is_synced=False) as file:
+                file.write(msgspec.json.encode(self._record.summed()))
         except OSError as error:
             log.warning("state of templates not saved", error=str(error))
 
@@ -281,7 +308,12 @@ class TaskTemplates:
             mode = 0o644 if traits_of(self._task.driver).has_image else 0o600
             file = TaskFile(self._directory, f"{SECRETS}/nomad_token", "destination")
             access = Access(mode, -1 if user is None else user)
-            await self._in_thread(file.write, token.encode(), access)
+            try:
+                await self._in_thread(file.write, token.encode(), access)
+            except TemplateFileError as error:
+                if not self._has_run:
+                    raise
+                self._tell_fault(str(error))
 
     # Rendering
 
@@ -304,25 +336,19 @@ class TaskTemplates:
         files: dict[str, _File] = {}
         for block in templates_of(task):
             destination = file_at(block.dest_path, "destination")
-            if destination.name in files:
-                raise TemplateFileError(f"two templates write {destination.name}")
-            text = block.embedded_tmpl
-            if block.source_path and text:
+            if block.source_path and block.embedded_tmpl:
                 raise TemplateFileError(f"{destination.name} has both source and data")
-            if block.source_path:
-                content = file_at(block.source_path, "source").read(TEMPLATE_BYTES_MAX)
-                text = content.decode(errors="surrogateescape")
-            left, right = block.left_delim or "{{", block.right_delim or "}}"
-            try:
-                parsed = templating.parse(text, left=left, right=right)
-            except TemplateError as error:
-                raise TemplateFileError(f"{destination.name}: {error}") from None
+            source = file_at(block.source_path, "source") if block.source_path else None
             if block.change_mode == "signal" and (
                 block.change_signal not in Signals.__members__
             ):
                 raise TemplateFileError(f'unknown signal "{block.change_signal}"')
             access = _access(block, is_command=destination.name in commands)
-            files[destination.name] = _File(block, parsed, destination, access)
+            file = _File(block, source, destination, access)
+            # Of two for one destination the last counts; `env` of either reads that file.
+            if (earlier := files.pop(destination.name, None)) and earlier.block.envvars:
+                file.block = replace(block, envvars=True)
+            files[destination.name] = file
         return list(files.values())
 
     async def _render_what_is_due(self) -> None:
@@ -334,28 +360,25 @@ class TaskTemplates:
             for file in due:
                 file.end_wait()
                 await self._render(file)
-        is_whole = self._is_whole()
+        is_whole = all(one.digest for one in self._files)
         if before != [one.digest for one in due] or is_whole > self.is_ready:
             self.is_ready |= is_whole
             if self._has_run:
                 self._save()
             self._control.wake()
 
-    def _is_whole(self) -> bool:
-        """Say whether this agent has rendered all; until then the record's environment holds."""
-        return all(one.digest for one in self._files)
-
     async def _render(self, file: _File) -> None:
         known = dict(self._known)
         render = partial(
             templating.render,
-            file.parsed,
             environment=self._variables,
             known=known,
             is_missing_key_an_error=file.block.err_missing_key,
         )
         try:
-            rendering: Rendering = await self._in_thread(render)
+            if file.parsed is None:
+                file.parsed = await self._in_thread(file.parse)
+            rendering: Rendering = await self._in_thread(render, file.parsed)
             self._note_used(file, rendering)
             if any(known.get(x) is not self._known.get(x) for x in file.used) or any(
                 one in self._known and one not in known for one in file.used
@@ -372,14 +395,15 @@ class TaskTemplates:
             return
         if file.digest and content == file.content:
             file.fault = ""
-        elif await self._write(file, content):
-            file.environment = environment
-            if self._is_whole():
-                self._record.environment = {
-                    name: text
-                    for one in self._files
-                    for name, text in one.environment.items()
-                }
+        elif await self._write(file, content) and file.block.envvars:
+            record = self._record
+            record.environments[file.destination.name] = environment
+            names = [one.destination.name for one in self._files if one.block.envvars]
+            # Otherwise only the old sum has the variables of a template that is broken.
+            if record.environments.keys() >= set(names):
+                record.environment = {}
+            for name in names:
+                record.environment |= record.environments.get(name, {})
 
     def _note_used(self, file: _File, rendering: Rendering) -> None:
         used = rendering.used | rendering.missing
@@ -512,7 +536,7 @@ class TaskTemplates:
 
         def is_due() -> bool:
             is_running = control.run() is not None
-            return is_running and self._is_whole() and bool(self._changed())
+            return is_running and self.is_ready and bool(self._changed())
 
         while True:
             await control.until(is_due)
