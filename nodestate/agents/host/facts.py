@@ -1,7 +1,10 @@
 """Fingerprint this machine as a node record, from local sources only."""
 
 import ipaddress
+import os
 import platform
+import pwd
+import re
 import signal
 import socket
 from collections.abc import Mapping
@@ -11,13 +14,20 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 import psutil
+import structlog
 
 from nodestate import __version__
 from nodestate.agents.devices import DeviceSpec, registered_devices
+from nodestate.agents.host.disk_offer import DiskOffer
 from nodestate.agents.host.drivers.interface import Fingerprint
 from nodestate.agents.identities import NOMAD_VERSION
 from nodestate.errors import ConfigError
-from nodestate.jobspec.agent_support import OWN_BUILD
+from nodestate.jobspec.agent_support import (
+    AGENT_USER,
+    MAX_KILL_TIMEOUT,
+    OWN_BUILD,
+    ROOT,
+)
 from nodestate.jobspec.docker_config import DOCKER, HOST_BINDS, PRIVILEGED
 from nodestate.jobspec.features import (
     ARTIFACTS,
@@ -29,8 +39,10 @@ from nodestate.jobspec.features import (
     VOLUMES,
     later_features,
 )
-from nodestate.model.node import HostVolume
-from nodestate.model.text import host_and_port
+from nodestate.model.node import DEFAULT_NETWORK, HostNetwork, HostVolume
+from nodestate.model.text import format_duration, host_and_port
+
+log = structlog.get_logger()
 
 RAW_EXEC: Final = "raw_exec"
 ASSUMED_MHZ: Final = 1000
@@ -70,6 +82,10 @@ class HostSpec(msgspec.Struct, frozen=True, kw_only=True):
     node_pool: str = ""
     meta: dict[str, str] = msgspec.field(default_factory=dict)
     interface: str = ""
+    host_networks: tuple[HostNetwork, ...] = ()
+    reserved_ports: str = ""
+    dynamic_port_min: int = 0
+    dynamic_port_max: int = 0
     cpu_mhz: int = 0
     memory_mb: int = 0
     has_raw_exec: bool = False
@@ -89,7 +105,7 @@ class _Interface(NamedTuple):
 class Facts:
     """Reads the machine. Two readings are equal unless the machine has changed.
 
-    So clock speed and used disk space, which move all the time, are read only once.
+    So the clock speed, which moves all the time, is read only once.
     """
 
     def __init__(self, spec: HostSpec, data_dir: Path) -> None:
@@ -98,30 +114,34 @@ class Facts:
         except UnicodeEncodeError as error:
             raise ConfigError(f"{error.object!a} is not UTF-8") from None
         self._spec = spec
-        self._data_dir = data_dir
         self._core_mhz = _core_mhz()
-        disk = psutil.disk_usage(str(data_dir))
-        self._disk_used_bytes = disk.total - disk.free
+        self._disk = DiskOffer(data_dir)
+        self._interfaces: dict[str, _Interface] = {}
+        self._constants = {
+            "cpu.modelname": _cpu_model(),
+            "unique.storage.volume": _volume(data_dir),
+            AGENT_USER: _user(),
+            MAX_KILL_TIMEOUT: format_duration(round(spec.kill_timeout_s_max * 1e9)),
+        }
 
     def read(
-        self, fingerprints: Mapping[str, Fingerprint] | str = ""
+        self,
+        fingerprints: Mapping[str, Fingerprint] | str = "",
+        booked_mb: Mapping[str, int] = {},
     ) -> dict[str, Any]:
         """Return the node as it is registered, without id, secret and status."""
         spec = self._spec
         if isinstance(fingerprints, str):
             fingerprints = _fingerprints(spec, fingerprints)
         features = _FEATURES.union(*(one.features for one in fingerprints.values()))
-        interface = _interface(spec.interface)
+        self._interfaces = _interfaces(spec, self._interfaces)
+        interface = self._interfaces[DEFAULT_NETWORK]
         ip = str(interface.address)
         core_count = psutil.cpu_count() or 1
         cpu_mhz = spec.cpu_mhz or core_count * self._core_mhz
         memory_bytes = spec.memory_mb << 20 or psutil.virtual_memory().total
-        # In whole GiB: on ZFS and APFS the size moves with what other volumes use.
-        disk_bytes = psutil.disk_usage(str(self._data_dir)).total
-        free_bytes = max(disk_bytes - self._disk_used_bytes, 0)
-        free_bytes = free_bytes >> 30 << 30 or free_bytes
+        free_bytes = self._disk.read(booked_mb)
         device = {"Mode": "host", "Device": interface.name}
-        family = f"ipv{interface.address.version}"
         cidr = f"{ip}/{interface.address.max_prefixlen}"
         node: dict[str, Any] = {
             "Name": spec.name or socket.gethostname(),
@@ -137,6 +157,7 @@ class Facts:
             },
             "Attributes": {
                 **_system(),
+                **self._constants,
                 FEATURES: ",".join(sorted(features)),
                 "cpu.numcores": str(core_count),
                 "cpu.frequency": str(self._core_mhz),
@@ -144,6 +165,7 @@ class Facts:
                 "memory.totalbytes": str(memory_bytes),
                 "unique.network.ip-address": ip,
                 "unique.storage.bytesfree": str(free_bytes),
+                "unique.storage.bytestotal": str(self._disk.total_bytes),
             },
             "NodeResources": {
                 "Cpu": {"CpuShares": cpu_mhz, "TotalCpuCores": core_count},
@@ -152,17 +174,17 @@ class Facts:
                 "Networks": [
                     {**device, "IP": ip, "CIDR": cidr, "MBits": interface.mbits}
                 ],
-                "NodeNetworks": [
-                    {
-                        **device,
-                        "Speed": interface.mbits,
-                        "Addresses": [
-                            {"Family": family, "Alias": "default", "Address": ip}
-                        ],
-                    }
-                ],
+                "NodeNetworks": _node_networks(self._interfaces),
+                "MinDynamicPort": spec.dynamic_port_min,
+                "MaxDynamicPort": spec.dynamic_port_max,
             },
         }
+        if spec.host_networks:
+            named = {one.name: one for one in spec.host_networks}
+            node["HostNetworks"] = msgspec.to_builtins(named)
+        if spec.reserved_ports:
+            reserved = {"ReservedHostPorts": spec.reserved_ports}
+            node["ReservedResources"] = {"Networks": reserved}
         if spec.devices:
             node["NodeResources"]["Devices"] = registered_devices(spec.devices)
         for name, fingerprint in fingerprints.items():
@@ -231,8 +253,44 @@ def _core_mhz() -> int:
     return ASSUMED_MHZ
 
 
-def _interface(wanted: str) -> _Interface:
-    """Return the one that is named, or else that of the default route; loopback last."""
+def _cpu_model() -> str:
+    with suppress(OSError):
+        text = Path("/proc/cpuinfo").read_text("utf-8", "replace")
+        if found := re.search(r"model name\s*: (.+)", text):
+            return found[1]
+    return platform.machine()
+
+
+def _volume(path: Path) -> str:
+    """Return the device that holds a path, as `df` names it."""
+    with suppress(OSError):
+        mounts = {one.mountpoint: one for one in psutil.disk_partitions(all=True)}
+        for above in (path.resolve(), *path.resolve().parents):
+            if mount := mounts.get(str(above)):
+                return (mount.device or mount.fstype).encode(errors="replace").decode()
+    return ""
+
+
+def _user() -> str:
+    with suppress(KeyError):
+        return pwd.getpwuid(os.geteuid()).pw_name if os.geteuid() else ROOT
+    return str(os.geteuid())
+
+
+def _node_networks(interfaces: Mapping[str, _Interface]) -> list[dict[str, Any]]:
+    networks: dict[str, dict[str, Any]] = {}
+    for alias, (name, address, mbits) in interfaces.items():
+        new = {"Mode": "host", "Device": name, "Speed": mbits, "Addresses": []}
+        networks.setdefault(name, new)["Addresses"].append(
+            {"Family": f"ipv{address.version}", "Alias": alias, "Address": str(address)}
+        )
+    return list(networks.values())
+
+
+def _interfaces(
+    spec: HostSpec, last: Mapping[str, _Interface]
+) -> dict[str, _Interface]:
+    """Return the interface of each host network that has an address."""
     links = psutil.net_if_stats()
     usable = [
         _Interface(name, address, links[name].speed or ASSUMED_MBITS)
@@ -242,13 +300,39 @@ def _interface(wanted: str) -> _Interface:
         if one.family in (socket.AF_INET, socket.AF_INET6)
         and not (address := ipaddress.ip_address(one.address)).is_link_local
     ]
+    default = _default_interface(spec.interface, usable, last.get(DEFAULT_NETWORK))
+    found = {DEFAULT_NETWORK: default}
+    for network in spec.host_networks:
+        block = ipaddress.ip_network(network.cidr) if network.cidr else ()
+        fitting = [
+            one
+            for one in usable
+            if one.name == network.interface or one.address in block
+        ]
+        if fitting:
+            found[network.name] = min(fitting, key=lambda one: one.address.version)
+        elif not last or network.name in last:
+            log.warning("host network has no address", name=network.name)
+    return found
+
+
+def _default_interface(
+    wanted: str, usable: list[_Interface], last: _Interface | None
+) -> _Interface:
+    """Return the one that is named, or else that of the default route; loopback last."""
+    routed = _default_route()
+    # While a link is down, the node must not move to loopback or to Docker's bridge.
+    has_route = any(one.name == routed for one in usable)
+    if last and not (has_route or last.address.is_loopback):
+        wanted = last.name
     fitting = [one for one in usable if wanted in ("", one.name)]
+    if last and not fitting:
+        return last
     if not fitting:
         names = ", ".join(sorted({one.name for one in usable})) or "none"
         raise ConfigError(
             f'network interface "{wanted}" is not up with an address; these are: {names}'
         )
-    routed = _default_route()
     return min(
         fitting,
         key=lambda one: (

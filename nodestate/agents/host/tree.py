@@ -163,11 +163,13 @@ def remove_tree(path: Path) -> None:
     _walk(path, _remove_entry, lambda outer, name: os.rmdir(name, dir_fd=outer))
 
 
-def bytes_below(path: Path) -> int:
-    """Return the room that a tree takes on its own mount, as far as it can be read."""
+def bytes_below(path: Path, is_late: Callable[[], bool] = bool) -> int:
+    """Return the room that a tree takes on its own mount, as far as it can be read in time."""
 
     def count(outer: int, name: str) -> bool:
         nonlocal total
+        if is_late():
+            return False
         status = os.lstat(name, dir_fd=outer)
         is_directory = stat.S_ISDIR(status.st_mode)
         total += status.st_blocks * 512 // (1 if is_directory else status.st_nlink or 1)

@@ -3,7 +3,7 @@
 import asyncio
 import signal
 import sys
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 
 from nodestate.agents.host.directory import open_directory
@@ -11,15 +11,22 @@ from nodestate.agents.host.facts import HostSpec
 from nodestate.agents.host.service import HostAgent
 from nodestate.agents.host.templates.reads import AGENT_CONNECTIONS_MAX
 from nodestate.agents.links import HttpLink
-from nodestate.cli.flags import Flag, key_values, switch
+from nodestate.cli.flags import Flag, duration, key_values, switch
 from nodestate.cli.node.check_flags import CHECK_FLAGS, read_checks
 from nodestate.cli.node.device_flags import DEVICE_FLAG, read_devices
 from nodestate.cli.node.docker_flags import DOCKER_FLAGS, read_docker, read_host_volumes
 from nodestate.cli.node.flag_file import FLAG_FILE
 from nodestate.cli.node.joining import read_join_token, trusting
+from nodestate.cli.node.network_flags import (
+    NETWORK_FLAGS,
+    check_ports,
+    read_host_networks,
+)
 from nodestate.cli.node.simulate_agents import client_for_each_server
 from nodestate.cli.session import Session, command, failing
+from nodestate.jobspec.agent_support import DEFAULT_KILL_TIMEOUT_S_MAX
 from nodestate.logs import configure_logging
+from nodestate.model.text import parse_duration_ns
 
 
 @command(
@@ -46,6 +53,12 @@ from nodestate.logs import configure_logging
             "interface for tasks' addresses; else that of the default route",
             default="",
         ),
+        *NETWORK_FLAGS,
+        duration(
+            "max-kill-timeout",
+            "the longest kill_timeout that a task gets",
+            default=f"{DEFAULT_KILL_TIMEOUT_S_MAX}s",
+        ),
         Flag("cpu", "<MHz>", "CPU to offer; else all", default=0, kind=int),
         Flag("memory", "<MiB>", "memory to offer; else all", default=0, kind=int),
         *CHECK_FLAGS,
@@ -59,6 +72,7 @@ async def _node_agent(session: Session) -> None:
         raise session.refuse("-data-dir is required: it keeps the node's identity")
     if min(args.cpu, args.memory) < 0:
         raise session.refuse("-cpu and -memory must not be negative")
+    check_ports(session)
     spec = HostSpec(
         name=args.name,
         datacenter=args.datacenter,
@@ -66,6 +80,11 @@ async def _node_agent(session: Session) -> None:
         node_pool=args.node_pool,
         meta=dict(args.meta),
         interface=args.network_interface,
+        host_networks=read_host_networks(session),
+        reserved_ports=args.reserved_ports,
+        dynamic_port_min=args.min_dynamic_port,
+        dynamic_port_max=args.max_dynamic_port,
+        kill_timeout_s_max=_kill_timeout_s_max(session),
         cpu_mhz=args.cpu,
         memory_mb=args.memory,
         has_raw_exec=args.raw_exec,
@@ -111,3 +130,13 @@ async def _node_agent(session: Session) -> None:
                 checks=checks,
             )
             await agent.run(told_to_stop)
+
+
+def _kill_timeout_s_max(session: Session) -> float:
+    text = session.args.max_kill_timeout
+    with suppress(ValueError):
+        if (ns := parse_duration_ns(text)) > 0:
+            return ns / 1e9
+    raise session.refuse(
+        f'-max-kill-timeout is a duration above 0, such as 2m, not "{text}"'
+    )

@@ -1,0 +1,63 @@
+"""The flags of `node agent` for its host networks and ports."""
+
+import re
+from contextlib import suppress
+from ipaddress import ip_network
+from typing import Final
+
+from nodestate.cli.flags import Flag, key_values
+from nodestate.cli.session import Session
+from nodestate.fsm.capacity import parse_ports
+from nodestate.model.node import DEFAULT_NETWORK, PORT_MAX, HostNetwork
+from nodestate.planning.ports import DYNAMIC_PORT_MAX, DYNAMIC_PORT_MIN
+
+NETWORK_FLAGS: Final = (
+    key_values("host-network", "a network that ports may name: NAME=INTERFACE|CIDR"),
+    Flag("reserved-ports", "<ports>", "ports that no task gets, as 22,8000-8100", ""),
+    Flag("min-dynamic-port", "<port>", "the first dynamic port", DYNAMIC_PORT_MIN, int),
+    Flag("max-dynamic-port", "<port>", "the last dynamic port", DYNAMIC_PORT_MAX, int),
+)
+
+_INTERFACE: Final = re.compile(r"(?![0-9.]+\Z)[^\s/:,]+(:\w+)?")
+"""Matches no address, which would pass for an interface that is not up yet."""
+
+
+def read_host_networks(session: Session) -> tuple[HostNetwork, ...]:
+    given = dict(session.args.host_network)
+    if "" in given:
+        raise session.refuse("-host-network needs a name, as in vpn=wg0")
+    if DEFAULT_NETWORK in given:
+        raise session.refuse('-host-network: for "default", use -network-interface')
+    return tuple(_host_network(session, *one) for one in sorted(given.items()))
+
+
+def _host_network(session: Session, name: str, place: str) -> HostNetwork:
+    if _INTERFACE.fullmatch(place):
+        return HostNetwork(name=name, interface=place)
+    if "/" in place:
+        with suppress(ValueError):
+            return HostNetwork(name=name, cidr=str(ip_network(place, strict=False)))
+    raise session.refuse(
+        f'-host-network {name}: "{place}" is neither an interface nor a CIDR, '
+        "such as wg0 or 10.8.0.0/24"
+    )
+
+
+def check_ports(session: Session) -> None:
+    args = session.args
+    # Servers would reserve nothing at all for a text with one bad part.
+    for part in args.reserved_ports.split(",") if args.reserved_ports else ():
+        if not parse_ports(part):
+            raise session.refuse(
+                f'-reserved-ports: "{part}" is neither a port nor a range, such as 80-90'
+            )
+    first, last = args.min_dynamic_port, args.max_dynamic_port
+    if not 1 <= first <= last <= PORT_MAX:
+        raise session.refuse(
+            f"-min-dynamic-port and -max-dynamic-port must be from 1 to {PORT_MAX} "
+            f"and in that order, not {first} and {last}"
+        )
+    if parse_ports(args.reserved_ports).issuperset(range(first, last + 1)):
+        raise session.refuse(
+            f"-reserved-ports leaves no dynamic port in {first}-{last}"
+        )

@@ -1,0 +1,145 @@
+"""The networks and the disk that a node offers, as its machine changes."""
+
+import os
+import shutil
+import socket
+from types import SimpleNamespace
+
+import psutil
+import pytest
+
+from nodestate.agents.host.facts import Facts, HostSpec
+from nodestate.model.node import HostNetwork
+
+MIB = 1 << 20
+
+
+@pytest.fixture
+def links(monkeypatch):
+    """The addresses of each interface; the default route is on `eth0`, if that exists."""
+
+    def addresses():
+        return {
+            name: [SimpleNamespace(family=socket.AF_INET, address=one) for one in each]
+            for name, each in found.items()
+        }
+
+    found = {"lo": ["127.0.0.1"], "eth0": ["10.0.0.5", "10.1.0.5"]}
+    up = SimpleNamespace(isup=True, speed=0)
+    monkeypatch.setattr(psutil, "net_if_addrs", addresses)
+    monkeypatch.setattr(psutil, "net_if_stats", lambda: dict.fromkeys(found, up))
+    monkeypatch.setattr(
+        "nodestate.agents.host.facts._default_route", lambda: "eth0" * ("eth0" in found)
+    )
+    return found
+
+
+def aliases(facts):
+    networks = facts.read({})["NodeResources"]["NodeNetworks"]
+    return {
+        one["Alias"]: one["Address"] for net in networks for one in net["Addresses"]
+    }
+
+
+def test_a_host_network_is_offered_while_it_has_an_address(links, tmp_path):
+    named = (
+        HostNetwork(name="lan", cidr="10.1.0.0/16"),
+        HostNetwork(name="vpn", interface="wg0"),
+    )
+    facts = Facts(HostSpec(host_networks=named), tmp_path)
+    without = {"default": "10.0.0.5", "lan": "10.1.0.5"}
+
+    assert aliases(facts) == without
+    links["wg0"] = ["fd00::1", "10.9.0.1"]
+    assert aliases(facts) == without | {"vpn": "10.9.0.1"}
+    del links["wg0"]
+    assert aliases(facts) == without
+
+
+@pytest.mark.parametrize("interface", ["", "eth0"])
+def test_a_node_keeps_its_address_until_it_has_another(links, tmp_path, interface):
+    facts = Facts(HostSpec(interface=interface), tmp_path)
+    before = aliases(facts)
+
+    del links["eth0"]
+    assert aliases(facts) == before
+    links["eth0"] = ["10.0.0.9"]
+    assert aliases(facts) == {"default": "10.0.0.9"}
+
+
+class Disk:
+    """Has 100 MiB. Only the allocations' files are real."""
+
+    def __init__(self, path):
+        self.path, self.others_mb = path, 90
+
+    def usage(self, _):
+        own = sum(one.stat().st_size for one in self.path.rglob("file"))
+        return SimpleNamespace(total=100 * MIB, free=(100 - self.others_mb) * MIB - own)
+
+    def write(self, id_, size_mb):
+        (self.path / "alloc" / id_).mkdir(parents=True)
+        (self.path / "alloc" / id_ / "file").write_bytes(os.urandom(size_mb * MIB))
+
+    def offer(self, **booked_mb):
+        node = self.facts.read({}, booked_mb)
+        return node["NodeResources"]["Disk"]["DiskMB"]
+
+
+@pytest.fixture
+def disk(tmp_path, monkeypatch):
+    disk = Disk(tmp_path)
+    monkeypatch.setattr(psutil, "disk_usage", disk.usage)
+    disk.facts = Facts(HostSpec(), tmp_path)
+    assert disk.offer() == 10
+    return disk
+
+
+def test_the_offer_follows_the_disk_both_ways_but_not_in_small_steps(disk):
+    offers = []
+    for disk.others_mb in (0, 4, 8, 12, 11, 100, 50):
+        offers.append(disk.offer())
+
+    assert offers == [100, 100, 92, 92, 92, 0, 50]
+
+
+@pytest.mark.parametrize(
+    ("booked_mb", "offer"), [({}, 10), ({"a": 7}, 10), ({"a": 1}, 5)]
+)
+def test_only_what_an_allocation_uses_beyond_its_booking_lowers_the_offer(
+    disk, booked_mb, offer
+):
+    disk.write("a", 6)
+    assert disk.offer(**booked_mb) == offer
+
+    disk.facts = Facts(HostSpec(), disk.path)
+    assert disk.offer(**booked_mb) == offer
+    assert disk.offer() == 10
+
+
+def test_room_that_others_take_from_finished_allocations_is_not_offered(disk):
+    disk.write("a", 6)
+    disk.offer()
+
+    shutil.rmtree(disk.path / "alloc/a")
+    disk.others_mb += 6
+
+    assert disk.offer() == 4
+
+
+def test_running_allocations_fit_their_node_even_on_a_full_disk(disk):
+    disk.others_mb = 100
+
+    assert disk.offer(a=3, b=4) == 7
+
+
+def test_the_node_names_its_volume_and_its_limits(disk):
+    facts = Facts(HostSpec(kill_timeout_s_max=120), disk.path)
+
+    found = facts.read({})["Attributes"]
+
+    assert found["unique.storage.bytestotal"] == str(100 * MIB)
+    assert found["nodestate.max_kill_timeout"] == "2m0s"
+    assert (found["nodestate.user"] == "root") == (os.geteuid() == 0)
+    assert found["unique.storage.volume"]
+    assert found["cpu.modelname"]
