@@ -32,7 +32,13 @@ from nodestate.jobspec.constraints import (
 )
 from nodestate.jobspec.devices import is_device_target
 from nodestate.jobspec.drivers import RAW_EXEC, traits_of
-from nodestate.jobspec.features import CHECKS, IDENTITY, demands_of, features_of
+from nodestate.jobspec.features import (
+    CHECKS,
+    IDENTITY,
+    STICKY_DISK,
+    demands_of,
+    features_of,
+)
 from nodestate.jobspec.rules import CONDITIONS_MAX, DATACENTERS_MAX
 from nodestate.model.job import (
     Affinity,
@@ -356,7 +362,12 @@ def _lacks_of_own_agent(job: Job) -> list[_Lack]:
         has_names = any(one.dns or one.hostname for one in networks)
         lacks_dns = any("dns" not in traits_of(task.driver).can for task in group.tasks)
         asked: list[tuple[str, str, object]] = [
-            ("carries no ephemeral disk over", "", disk.sticky or disk.migrate),
+            (
+                "carries no ephemeral disk over",
+                STICKY_DISK,
+                disk.sticky or disk.migrate,
+            ),
+            ("moves no ephemeral disk to another node", "", disk.migrate),
             ("ignores dns and hostname", "", has_names and lacks_dns),
         ]
         asked += (

@@ -263,6 +263,23 @@ def test_the_limits_of_our_own_agent_are_warned_of(task, attributes, lack):
     assert not warnings(None, AGENT, Tasks=tasks)
 
 
+@pytest.mark.parametrize(
+    ("features", "disk", "lacks"),
+    [
+        ("", "Sticky", ["carries no ephemeral disk over"]),
+        ("sticky_disk", "Sticky", []),
+        ("sticky_disk", "Migrate", ["moves no ephemeral disk to another node"]),
+    ],
+)
+def test_our_own_agent_keeps_a_disk_only_on_its_node(features, disk, lacks):
+    own = {"nomad.version": "1.6.3+nodestate", "nodestate.features": features}
+    tasks = [{"Driver": "raw_exec", "Config": {"command": "x"}}]
+
+    found = warnings(None, own, Tasks=tasks, EphemeralDisk={disk: True})
+
+    assert found == [NOT_ON_OWN_AGENT.format(one) for one in lacks]
+
+
 def test_a_disk_does_not_migrate_between_agents_with_acls():
     disk = {"Migrate": True}
 
