@@ -38,6 +38,8 @@ REPORTS_PER_CALL_MAX: Final = 64
 BEAT_PART: Final = 0.75
 """Heartbeat after this share of the TTL, which leaves time to try a second server."""
 DROPPED_KEPT_MAX: Final = 64
+END_WAIT_S_MAX: Final = 5.0
+"""Longest wait for the end of lost work, which a node that is ready would be sent again."""
 LATE_S: Final = 2.0
 RETRY_S: Final = 5.0
 TTL_S_MIN: Final = 0.1
@@ -103,6 +105,8 @@ class NodeAgent:
         self.is_silent = False
         self.bound_pool = ""
         """The pool that the node's join token has put it into, if any."""
+        self.has_answer = asyncio.Event()
+        """Set once the servers have listed the node's work, or have removed the node."""
         self.on_answer: Callable[[NodeWritten], None] = lambda _: None
         self.on_removed: Callable[[ResponseError], None] = servers.note
         """Is told each new reason for which the removed node may not join again."""
@@ -310,6 +314,12 @@ class NodeAgent:
             await self._servers.pause(RETRY_S)
         while not await self._pulls(0):
             await self._servers.pause(RETRY_S)
+        until_s = self._clock.monotonic_s() + END_WAIT_S_MAX
+        while self._clock.monotonic_s() < until_s and any(
+            one.assignment.client_status == LOST and one.may_have_ended
+            for one in self._unsettled.values()
+        ):
+            await self._clock.sleep(REPORT_EVERY_S)
         await self._succeeds(self._send_unreported())
         has_work = any(one.assignment.is_wanted for one in self.machines.values())
         if self.before_work is not None and not has_work:
@@ -389,6 +399,7 @@ class NodeAgent:
                 self.on_removed(error)
             self._is_removed, self._is_ready = True, False
             self._reconcile(Listing(0, []))
+            self.has_answer.set()
         except NodestateError:
             return False
         return True
@@ -435,6 +446,7 @@ class NodeAgent:
                     client_status=one.client_status,
                 )
         self._reconcile(listing)
+        self.has_answer.set()
         if is_start:
             for machine in self.machines.values():
                 machine.is_inherited = not machine.is_over

@@ -1,11 +1,7 @@
-"""The service instances of an allocation, which its agent keeps in the registry.
-
-A group's services are listed while any of its tasks runs, a task's while that task does,
-and none from the moment the allocation begins to stop. Checks make no difference to that.
-"""
+"""The service instances of an allocation, which its agent keeps in the registry."""
 
 from collections.abc import Collection, Mapping
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from nodestate.agents.assignments import Assignment
 from nodestate.agents.environment import (
@@ -18,6 +14,9 @@ from nodestate.jobspec.blocks import NOMAD, JobBlocks, JobService
 from nodestate.model.job import Job, Task
 from nodestate.model.service import ServiceInstance, id_prefix, instance_fault
 
+GROUP: Final = ""
+"""Stands for the group among the names of tasks."""
+
 
 class Offered(NamedTuple):
     """The instances to register, and a sentence for each service that cannot be."""
@@ -27,7 +26,10 @@ class Offered(NamedTuple):
 
 
 def offered_by(
-    assignment: Assignment, running: Collection[str], node: Mapping[str, Any]
+    assignment: Assignment,
+    running: Collection[str],
+    node: Mapping[str, Any],
+    variables: Mapping[str, Mapping[str, str]],
 ) -> Offered:
     """Return what an allocation offers while these of its tasks run."""
     offered, group = Offered([], []), assignment.group
@@ -41,7 +43,7 @@ def offered_by(
         for service in blocks.services:
             if service.provider != NOMAD:
                 continue
-            instance = _instance(assignment, task, service, node)
+            instance = _instance(assignment, task, service, node, variables)
             if isinstance(instance, str):
                 fault = f'Service "{service.name}" is not registered: {instance}'
                 offered.faults.append(fault)
@@ -50,18 +52,32 @@ def offered_by(
     return offered
 
 
+def known_to(
+    assignment: Assignment,
+    task: Task | None,
+    node: Mapping[str, Any],
+    variables: Mapping[str, Mapping[str, str]],
+) -> dict[str, str]:
+    """Return what `${…}` may name in a service and its checks."""
+    return {
+        **environment_of(assignment, task, node, {}),
+        **variables.get(task.name if task else GROUP, {}),
+        **node_variables(assignment, node),
+    }
+
+
 def _instance(
     assignment: Assignment,
     task: Task | None,
     service: JobService,
     node: Mapping[str, Any],
+    variables: Mapping[str, Mapping[str, str]],
 ) -> ServiceInstance | str:
     """Return the instance as Nomad's agent makes it, or why there is none.
 
     Tasks share the node's network, so `address_mode` makes no difference.
     """
-    known = environment_of(assignment, task, node, {})
-    known |= node_variables(assignment, node)
+    known = known_to(assignment, task, node, variables)
     name, label, address = (
         interpolate(text, known)
         for text in (service.name, service.port_label, service.address)

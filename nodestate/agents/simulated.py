@@ -24,7 +24,7 @@ from nodestate.agents.tasks import (
     started,
     terminated,
 )
-from nodestate.agents.work import Work
+from nodestate.agents.work import NOT_SERVING, Serving, Work, is_judged
 from nodestate.model.allocation import (
     COMPLETE,
     FAILED,
@@ -32,8 +32,10 @@ from nodestate.model.allocation import (
     PENDING,
     RUNNING,
     UNKNOWN,
+    DeploymentStatus,
 )
 from nodestate.model.job import POSTSTOP, SIMULATED_FAILURE
+from nodestate.model.text import Timestamp
 
 
 class Phase(StrEnum):
@@ -55,7 +57,10 @@ class TaskMachine(Work):
     def __init__(
         self, assignment: Assignment, behaviour: Behaviour, seed: str, now_ns: int
     ) -> None:
-        super().__init__(assignment, now_ns)
+        super().__init__(assignment)
+        self._health_ns: tuple[int, int] | None = None
+        self._judged_from_ns = now_ns
+        self._updated_ns = 0
         self._behaviour = behaviour
         self._origin = Origin(seed, assignment.node_id, assignment.id)
         self._phase_due_ns: int | None = None
@@ -95,7 +100,27 @@ class TaskMachine(Work):
             if due_ns == self._phase_due_ns:
                 self._step(due_ns)
             else:
-                super().advance(due_ns)
+                assert self._health_ns is not None
+                is_in_time = due_ns < self._judged_from_ns + self._health_ns[1]
+                self._judge(due_ns, is_healthy=is_in_time)
+
+    @override
+    def see(self, assignment: Assignment, now_ns: int) -> None:
+        if assignment.deployment_id != self.assignment.deployment_id:
+            self._judged_from_ns = self._updated_ns = now_ns
+        super().see(assignment, now_ns)
+        self._health_ns = self._health_limits_ns()
+
+    @override
+    def serving(self) -> Serving:
+        group = self.assignment.group
+        if self.client_status != RUNNING or self.is_stopping or group is None:
+            return NOT_SERVING
+        has_services = group.services or any(task.services for task in group.tasks)
+        if not (has_services or self.has_served):
+            return NOT_SERVING
+        running = (name for name, task in self._tasks.items() if task.state == RUNNING)
+        return Serving(self.assignment.alloc_modify_index, tuple(running))
 
     # Initial state
 
@@ -175,7 +200,7 @@ class TaskMachine(Work):
         self._tasks = {
             other: given_up(task, at_ns, attempts)
             if other == name
-            else sibling_failed(task, at_ns, name)
+            else killed(sibling_failed(task, at_ns, name), at_ns)
             for other, task in self._tasks.items()
         }
         self._judge(at_ns, is_healthy=False)
@@ -183,11 +208,30 @@ class TaskMachine(Work):
 
     # Health
 
-    @override
-    def _up_since_ns(self) -> int | None:
-        return self._running_since_ns if self.phase is Phase.RUNNING else None
+    def _is_health_open(self) -> bool:
+        return not is_judged(self._health) and self._health_ns is not None
 
-    @override
+    def _health_due_ns(self) -> int | None:
+        """Return when health is decided: at the minimum healthy time or the deadline."""
+        if not self._is_health_open() or self.is_stopping or self.is_over:
+            return None
+        assert self._health_ns is not None
+        healthy_ns, deadline_ns = self._health_ns
+        latest_ns = self._judged_from_ns + deadline_ns
+        if self.phase is not Phase.RUNNING:
+            return latest_ns
+        return min(
+            max(self._running_since_ns, self._updated_ns) + healthy_ns, latest_ns
+        )
+
+    def _judge(self, at_ns: int, *, is_healthy: bool) -> None:
+        """Set its health; the first verdict of a deployment stays."""
+        if self._is_health_open():
+            self._health = DeploymentStatus(
+                healthy=is_healthy, timestamp=Timestamp(at_ns)
+            )
+            self._revision += 1
+
     def _health_limits_ns(self) -> tuple[int, int] | None:
         limits_ns, behaviour = self.assignment.health_ns, self._behaviour
         if limits_ns is None:

@@ -42,6 +42,15 @@ def received(at_ns: int) -> TaskState:
     return TaskState(state=PENDING, events=(line,))
 
 
+def set_up(task: TaskState, at_ns: int) -> TaskState:
+    """Note the first preparation of a task."""
+    if task.restarts or {"Task Setup", STARTED} & {
+        one.type for one in task.events or ()
+    }:
+        return task
+    return noted(task, at_ns, "Task Setup", "Building Task Directory")
+
+
 def downloading(task: TaskState, at_ns: int) -> TaskState:
     line = TaskEvent(
         type="Downloading Artifacts",
@@ -52,7 +61,7 @@ def downloading(task: TaskState, at_ns: int) -> TaskState:
 
 
 def download_failed(task: TaskState, at_ns: int, reason: str) -> TaskState:
-    reason = reason[:MESSAGE_CHARACTERS_MAX]
+    reason = _fitted(reason)
     line = TaskEvent(
         type="Failed Artifact Download",
         time=at_ns,
@@ -129,7 +138,7 @@ def restarting(
 
 
 def restart_signaled(task: TaskState, at_ns: int, reason: str) -> TaskState:
-    reason = reason[:MESSAGE_CHARACTERS_MAX]
+    reason = _fitted(reason)
     line = TaskEvent(
         type=RESTART_SIGNALED,
         time=at_ns,
@@ -177,18 +186,22 @@ def given_up(task: TaskState, at_ns: int, attempts: int) -> TaskState:
 
 
 def sibling_failed(task: TaskState, at_ns: int, sibling: str) -> TaskState:
-    """Kill a task because another in its group failed."""
     line = TaskEvent(
         type=SIBLING_FAILED,
         time=at_ns,
         failed_sibling=sibling,
         display_message=f'Task\'s sibling "{sibling}" failed',
     )
-    return killed(replace(task, events=_with(task, line)), at_ns)
+    return replace(task, events=_with(task, line))
 
 
-def killing(task: TaskState, at_ns: int) -> TaskState:
-    line = TaskEvent(type=KILLING, time=at_ns, display_message="Sent interrupt")
+def killing(task: TaskState, at_ns: int, timeout_ns: int = 0) -> TaskState:
+    text = "Sent interrupt"
+    if timeout_ns:
+        text += f". Waiting {format_duration(timeout_ns)} before force killing"
+    line = TaskEvent(
+        type=KILLING, time=at_ns, kill_timeout=timeout_ns, display_message=text
+    )
     return replace(task, events=_with(task, line))
 
 
@@ -204,11 +217,16 @@ def killed(task: TaskState, at_ns: int) -> TaskState:
 def noted(
     task: TaskState, at_ns: int, kind: str, text: str, *, fails: bool = False
 ) -> TaskState:
-    text = text[:MESSAGE_CHARACTERS_MAX]
+    text = _fitted(text)
     line = TaskEvent(
         type=kind, time=at_ns, message=text, display_message=text, fails_task=fails
     )
     return replace(task, failed=task.failed or fails, events=_with(task, line))
+
+
+def _fitted(text: str) -> str:
+    """Cut a text, and replace what JSON cannot hold, such as a file name's raw bytes."""
+    return text[:MESSAGE_CHARACTERS_MAX].encode(errors="replace").decode()
 
 
 def _with(task: TaskState, line: TaskEvent) -> tuple[TaskEvent, ...]:

@@ -20,7 +20,6 @@ from nodestate.model.allocation import (
     DeploymentStatus,
     TaskState,
 )
-from nodestate.model.text import Timestamp
 
 DESCRIPTIONS: Final = {
     PENDING: "No tasks have started",
@@ -34,27 +33,27 @@ class Serving(NamedTuple):
     """All that an allocation's service instances depend on."""
 
     alloc_modify_index: int
-    running_tasks: tuple[str, ...]
+    owners: tuple[str, ...]
+    """The tasks whose services are listed; if there is any name, so are the group's."""
+    variables: Mapping[str, Mapping[str, str]] = {}
+    """By task, its environment with what templates have rendered."""
 
 
-_NOT_SERVING: Final = Serving(0, ())
+NOT_SERVING: Final = Serving(0, ())
 
 
 class Work(ABC):
     """An allocation on its node. All times are Unix nanoseconds."""
 
-    def __init__(self, assignment: Assignment, now_ns: int) -> None:
+    def __init__(self, assignment: Assignment) -> None:
         self.assignment = assignment
         self.client_status = assignment.client_status
         self._tasks: dict[str, TaskState] = dict(assignment.task_states or {})
         self._health = assignment.deployment_status
-        self._health_ns: tuple[int, int] | None = None
-        self._judged_from_ns = now_ns
-        self._updated_ns = 0
         self._reconnected_index = -1
         self._revision = 0
         self._reported_revision = 0
-        self._registered = _NOT_SERVING
+        self._registered = NOT_SERVING
         self._service_faults = ""
         self.instance_ids: set[str] = set()
         """The service instances that the registry may have."""
@@ -76,19 +75,20 @@ class Work(ABC):
     def is_stopping(self) -> bool:
         """Say whether its tasks have been told to stop."""
 
-    @abstractmethod
-    def _up_since_ns(self) -> int | None:
-        """Return since when all required tasks have run and checks have passed, or `None`."""
-
     @property
     def due_at_ns(self) -> int | None:
         """Return when `advance` has something to do next, `None` if never."""
-        return self._health_due_ns()
+        return None
 
     @property
     def is_over(self) -> bool:
         """Say whether nothing of it is left on the node."""
         return self.client_status in CLIENT_TERMINAL
+
+    @property
+    def may_have_ended(self) -> bool:
+        """Say whether a report of its end may be only moments away."""
+        return False
 
     @property
     def is_unreported(self) -> bool:
@@ -109,22 +109,15 @@ class Work(ABC):
             and not self._is_misjudged_by(self.assignment)
         )
 
+    @abstractmethod
     def serving(self) -> Serving:
         """Return what to register for, and then to pass to `confirm_services`.
 
         It has the index, which servers raise when the registry may lack the instances.
         """
-        group = self.assignment.group
-        if self.client_status != RUNNING or self.is_stopping or group is None:
-            return _NOT_SERVING
-        has_services = group.services or any(task.services for task in group.tasks)
-        if not (has_services or self.has_served):
-            return _NOT_SERVING
-        running = (name for name, task in self._tasks.items() if task.state == RUNNING)
-        return Serving(self.assignment.alloc_modify_index, tuple(running))
 
     def offered(self, serving: Serving, node: Mapping[str, Any]) -> Offered:
-        return offered_by(self.assignment, serving.running_tasks, node)
+        return offered_by(self.assignment, serving.owners, node, serving.variables)
 
     def confirm_services(
         self, serving: Serving, faults: Sequence[str], now_ns: int
@@ -142,9 +135,7 @@ class Work(ABC):
         if assignment.deployment_id != self.assignment.deployment_id:
             # An in-place update: the tasks run on, and are judged anew from now.
             self._health = None
-            self._judged_from_ns = self._updated_ns = now_ns
         self.assignment = assignment
-        self._health_ns = self._health_limits_ns()
         index = assignment.alloc_modify_index
         if assignment.client_status == UNKNOWN and index != self._reconnected_index:
             self._reconnected_index = index
@@ -163,17 +154,11 @@ class Work(ABC):
         They marked it lost while the node was away, or restored a snapshot.
         """
         return assignment.client_status != self.client_status or (
-            _is_judged(self._health) and not _is_judged(assignment.deployment_status)
+            is_judged(self._health) and not is_judged(assignment.deployment_status)
         )
 
-    def advance(self, now_ns: int) -> None:
-        """Judge its health, if that is due by now."""
-        due_ns = self._health_due_ns()
-        if due_ns is None or due_ns > now_ns:
-            return
-        assert self._health_ns is not None
-        is_in_time = due_ns < self._judged_from_ns + self._health_ns[1]
-        self._judge(due_ns, is_healthy=is_in_time)
+    def advance(self, now_ns: int) -> None:  # noqa: B027  real work has its own timers
+        """Take the steps that are due by now."""
 
     def report(self) -> tuple[Report, int]:
         """Return a report, and its revision to pass to `confirm`."""
@@ -198,34 +183,8 @@ class Work(ABC):
             for name, task in self._tasks.items()
         }
 
-    def _health_limits_ns(self) -> tuple[int, int] | None:
-        return self.assignment.health_ns
 
-    def _is_health_open(self) -> bool:
-        return not _is_judged(self._health) and self._health_ns is not None
-
-    def _health_due_ns(self) -> int | None:
-        """Return when health is decided: at the minimum healthy time or the deadline."""
-        if not self._is_health_open() or self.is_stopping or self.is_over:
-            return None
-        assert self._health_ns is not None
-        healthy_ns, deadline_ns = self._health_ns
-        latest_ns = self._judged_from_ns + deadline_ns
-        since_ns = self._up_since_ns()
-        if since_ns is None:
-            return latest_ns
-        return min(max(since_ns, self._updated_ns) + healthy_ns, latest_ns)
-
-    def _judge(self, at_ns: int, *, is_healthy: bool) -> None:
-        """Set its health; the first verdict of a deployment stays."""
-        if self._is_health_open():
-            self._health = DeploymentStatus(
-                healthy=is_healthy, timestamp=Timestamp(at_ns)
-            )
-            self._revision += 1
-
-
-def _is_judged(status: DeploymentStatus | None) -> bool:
+def is_judged(status: DeploymentStatus | None) -> bool:
     return status is not None and status.healthy is not None
 
 

@@ -15,6 +15,7 @@ from nodestate.agents.host import calls, files
 from nodestate.agents.host.directory import open_directory
 from nodestate.agents.host.facts import HostSpec
 from nodestate.agents.host.files import AllocationFiles
+from nodestate.agents.host.local import local_machine
 from nodestate.agents.host.service import HostAgent
 from nodestate.agents.links import HttpLink
 from nodestate.cli.main import execute
@@ -142,8 +143,11 @@ async def site(cluster, tmp_path):
         ):
             agent = HostAgent(
                 [HttpLink(own)],
-                HostSpec(has_raw_exec=True, cpu_mhz=9000, interface=LOOPBACK),
-                directory,
+                local_machine(
+                    HostSpec(has_raw_exec=True, cpu_mhz=9000, interface=LOOPBACK),
+                    directory,
+                    SystemClock(),
+                ),
                 clock=SystemClock(),
                 ids=SystemIdSource(),
             )
@@ -156,7 +160,7 @@ async def site(cluster, tmp_path):
                 await soon(lambda: log.exists() and log.read_text())
                 # A task can write before the agent has heard of its start.
                 work = agent._calls._agent.machines[task.parent.name]
-                await soon(lambda: work.state_of("web").state == "running")
+                await soon(lambda: work.record.tasks["web"].state.state == "running")
                 yield SimpleNamespace(
                     client=client,
                     tasks=client.tasks,

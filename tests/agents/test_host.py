@@ -18,14 +18,13 @@ from nodestate.agents import agent
 from nodestate.agents.host import service
 from nodestate.agents.host.directory import open_directory
 from nodestate.agents.host.facts import ASSUMED_MHZ, Facts, HostSpec
+from nodestate.agents.host.local import OPEN_FILES, local_machine
 from nodestate.agents.links import HttpLink
 from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.errors import ConfigError, ResponseError
-from nodestate.model.allocation import DesiredTransition
 from nodestate.wire.nodes import NodeWritten
-from tests.agents import cluster
-from tests.agents.assigned import ALLOCATION_ID, SECOND, given_devices
-from tests.agents.cluster import FakeClient, FakeCluster, unreachable
+from tests.agents.assigned import ALLOCATION_ID, SECOND
+from tests.agents.cluster import FakeClient, FakeCluster
 from tests.agents.hosts import WITH_A_CHILD, script, take_pids
 from tests.local.running import is_alive
 from tests.waiting import soon
@@ -49,8 +48,7 @@ class Host:
             self.node_id = directory.node_id
             self.agent = host = service.HostAgent(
                 [HttpLink(self.client, join_secret)],
-                HostSpec(has_raw_exec=True),
-                directory,
+                local_machine(HostSpec(has_raw_exec=True), directory, SystemClock()),
                 clock=SystemClock(),
                 ids=IDS,
             )
@@ -90,7 +88,7 @@ class Host:
 def idle(tmp_path, monkeypatch):
     for name in ("WATCH_PAUSE_S", "REPORT_EVERY_S"):
         monkeypatch.setattr(agent, name, 0.001)
-    for name in ("UPKEEP_EVERY_S", "SILENCE_CHECK_EVERY_S", "LEAVE_S_MAX"):
+    for name in ("UPKEEP_EVERY_S", "CLEAN_EVERY_S", "LEAVE_S_MAX"):
         monkeypatch.setattr(service, name, 0.05)
     return Host(tmp_path)
 
@@ -107,20 +105,9 @@ async def test_a_batch_task_completes_with_its_output_in_files(host, kind):
 
     await host.becomes("complete")
 
-    assert host.events() == ["Received", "Started", "Terminated"]
+    assert host.events() == ["Received", "Task Setup", "Started", "Terminated"]
     assert host.text("alloc/logs/web.stdout.0") == "web\n"
     assert host.text("alloc/logs/web.stderr.0") == "oh\n"
-
-
-async def test_a_service_that_keeps_ending_fails_with_its_siblings(host):
-    host.add("service", script("echo run"), script("exec sleep 300", "other"))
-
-    await host.becomes("failed")
-
-    assert host.text("alloc/logs/web.stdout.0") == "run\nrun\n"
-    assert host.events()[-1] == "Not Restarting"
-    assert "Sibling Task Failed" in host.events("other")
-    assert host.stored.deployment_status.healthy is False
 
 
 async def test_a_prestart_task_that_cannot_start_keeps_the_main_task_from_starting(
@@ -135,78 +122,6 @@ async def test_a_prestart_task_that_cannot_start_keeps_the_main_task_from_starti
 
     assert "/no/such" in host.stored.task_states["first"].events[-1].display_message
     assert "Started" not in host.events()
-
-
-async def test_tasks_start_and_stop_in_the_order_of_their_lifecycle(host):
-    host.add(
-        "service",
-        script("", "last", Lifecycle={"Hook": "poststop"}),
-        script("", "after", Lifecycle={"Hook": "poststart"}),
-        script("exec sleep 300"),
-        script(
-            "exec sleep 300", "side", Lifecycle={"Hook": "prestart", "Sidecar": True}
-        ),
-        script("", "first", Lifecycle={"Hook": "prestart"}),
-        Migrate={"MinHealthyTime": 1000, "HealthyDeadline": 60 * SECOND},
-    )
-    await soon(
-        lambda: host.stored.deployment_status and "Terminated" in host.events("after")
-    )
-    host.stop()
-    await host.becomes("complete")
-
-    start = {name: one.started_at.ns for name, one in host.stored.task_states.items()}
-    end = {name: one.finished_at.ns for name, one in host.stored.task_states.items()}
-    assert max(end["first"], start["side"]) < start["web"] < start["after"]
-    assert end["web"] < end["side"] < start["last"]
-    assert host.stored.deployment_status.healthy is True
-
-
-async def test_the_end_of_the_leader_ends_the_others(host):
-    host.add("batch", script("", Leader=True), script("exec sleep 300", "other"))
-
-    await host.becomes("complete")
-
-    assert host.events("other")[-1] == "Killed"
-
-
-@pytest.mark.parametrize("has_begun", [False, True])
-async def test_the_servers_can_ask_to_skip_the_shutdown_delay(host, has_begun):
-    hour = {"ShutdownDelay": 3600 * SECOND}
-    host.add("service", script(WITH_A_CHILD, **hour), **hour)
-    processes = await host.pids()
-    await host.becomes("running")  # a task that is still being started has no delay
-    if has_begun:
-        host.stop()
-        host.cluster.add(host.node_id, OTHER_ID, group={"Tasks": [script("true")]})
-        await host.becomes("complete", OTHER_ID)
-        assert all(map(is_alive, processes))
-
-    host.cluster.update(
-        host.node_id,
-        ALLOCATION_ID,
-        desired_status="stop",
-        desired_transition=DesiredTransition(no_shutdown_delay=True),
-    )
-
-    await host.becomes("complete")
-
-
-async def test_the_healthy_deadline_of_a_replacement_counts_from_its_turn(host):
-    host.add("service", script(WITH_A_CHILD), ShutdownDelay=SECOND // 4)
-    await host.becomes("running")
-    migrate = {"MinHealthyTime": 600 * SECOND, "HealthyDeadline": 1000}
-    group = {"Tasks": [script(WITH_A_CHILD)], "Migrate": migrate}
-
-    host.stop()
-    host.cluster.add(
-        host.node_id, OTHER_ID, "service", group=group, PreviousAllocation=ALLOCATION_ID
-    )
-
-    await host.becomes("complete")
-    stored = host.cluster.allocations[host.node_id]
-    verdict = await soon(lambda: stored[OTHER_ID].deployment_status)
-    assert verdict.timestamp.ns >= host.stored.task_states["web"].finished_at.ns
 
 
 async def test_a_stubborn_task_is_killed_before_its_replacement_starts(host):
@@ -224,23 +139,6 @@ async def test_a_stubborn_task_is_killed_before_its_replacement_starts(host):
     assert host.text("alloc/logs/web.stdout.0") == "asked\n"
     assert host.stored.task_states["web"].events[-2].signal == 9
     assert not any(map(is_alive, processes))
-
-
-async def test_the_device_of_a_lost_allocation_is_used_only_after_its_end(host):
-    stubborn = "trap '' USR1; sleep 300 & echo $$ $! >pids; wait"
-    task = script(stubborn, KillSignal="SIGUSR1", KillTimeout=SECOND // 2)
-    gpu = {"AllocatedResources": given_devices("0")}
-    host.cluster.add(host.node_id, ALLOCATION_ID, group={"Tasks": [task]}, **gpu)
-    processes = await host.pids()
-
-    host.cluster.update(
-        host.node_id, ALLOCATION_ID, desired_status="stop", client_status="lost"
-    )
-    check = {"Tasks": [script(f"! kill -0 {processes[0].pid}")], "RestartPolicy": None}
-    renamed = {"AllocatedResources": given_devices("0", kind="nvidia/gpu/T4-16GB")}
-    host.cluster.add(host.node_id, OTHER_ID, "batch", group=check, **renamed)
-
-    await host.becomes("complete", OTHER_ID)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs a subreaper")
@@ -295,7 +193,9 @@ async def test_a_task_of_another_user_reads_the_logs_and_cannot_change_them(
 ):
     idle.path /= "node"
     idle.files = idle.path / "alloc" / ALLOCATION_ID
-    ship = "cat ../alloc/logs/first.stdout.*; touch ../alloc/logs/own || umask"
+    ship = (
+        "cat ../alloc/logs/first.stdout.*; touch ../alloc/logs/first.stdout.0 || umask"
+    )
     before = os.umask(umask)
     try:
         async with idle.running():
@@ -320,7 +220,7 @@ async def test_tasks_may_open_more_files_than_the_agent_was_started_with(idle):
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
-    assert 512 < int(idle.text("alloc/logs/web.stdout.0")) <= service.OPEN_FILES
+    assert 512 < int(idle.text("alloc/logs/web.stdout.0")) <= OPEN_FILES
 
 
 async def test_the_next_agent_runs_only_what_was_unfinished_though_no_server_knows(
@@ -348,29 +248,6 @@ async def test_the_next_agent_runs_only_what_was_unfinished_though_no_server_kno
     assert idle.cluster.statuses == {idle.node_id: "down"}
 
 
-async def test_a_lost_allocation_that_a_restore_brings_back_is_run(host):
-    group = {"Tasks": [script(WITH_A_CHILD)]}
-    host.cluster.add(host.node_id, ALLOCATION_ID, group=group, ClientStatus="lost")
-    host.cluster.add(host.node_id, OTHER_ID, group={"Tasks": [script("true")]})
-    await host.becomes("complete", OTHER_ID)
-
-    host.cluster.update(host.node_id, ALLOCATION_ID, client_status="running")
-
-    assert all(map(is_alive, await host.pids()))
-
-
-async def test_a_task_that_ended_after_a_snapshot_is_reported_after_its_restore(host):
-    host.add("service", script(WITH_A_CHILD))
-    await host.becomes("running")
-    saved = host.stored
-    host.stop()
-    await host.becomes("complete")
-
-    host.cluster.put(host.node_id, saved)
-
-    await host.becomes("complete")
-
-
 async def test_thousands_of_finished_allocations_keep_no_new_one_waiting(idle):
     with open_directory(idle.path, IDS) as directory:
         for number in range(3000):
@@ -383,40 +260,6 @@ async def test_thousands_of_finished_allocations_keep_no_new_one_waiting(idle):
     assert {one.id for call in idle.cluster.reports for one in call} == {ALLOCATION_ID}
 
 
-async def test_the_directories_of_the_latest_finished_allocations_stay(
-    idle, monkeypatch
-):
-    monkeypatch.setattr(service, "FINISHED_KEPT_MAX", 2)
-    ids = [ALLOCATION_ID.replace("1", digit) for digit in "6789"]
-    with open_directory(idle.path, IDS) as directory:
-        for id_, time in zip(ids, (3, 1, 4, 2), strict=True):
-            (directory.allocations / id_).mkdir()
-            idle.cluster.add(
-                directory.node_id, id_, ClientStatus="complete", ModifyTime=time
-            )
-
-    async with idle.running():
-        await soon(lambda: idle.agent._agent.has_read)
-        await idle.agent._remove_old_directories()
-
-    assert {path.name for path in directory.allocations.iterdir()} == {ids[0], ids[2]}
-
-
-async def test_a_group_may_ask_to_be_stopped_when_the_node_is_cut_off(
-    idle, monkeypatch
-):
-    async with idle.running():
-        idle.add("service", script(WITH_A_CHILD), StopAfterClientDisconnect=SECOND)
-        processes = await idle.pids()
-        later_s = SystemClock.monotonic_s() + cluster.TTL_S + 2
-        idle.client.error = unreachable()
-        monkeypatch.setattr(SystemClock, "monotonic_s", lambda _: later_s)
-
-        await soon(lambda: not any(map(is_alive, processes)))
-
-    assert "stop_after_client_disconnect" in idle.text(".tasks.json")
-
-
 async def test_a_machine_that_changes_registers_again(host, monkeypatch):
     await soon(lambda: host.cluster.statuses.get(host.node_id) == "ready")
     register, names = host.client.register, []
@@ -427,21 +270,6 @@ async def test_a_machine_that_changes_registers_again(host, monkeypatch):
     monkeypatch.setattr(socket, "gethostname", lambda: "renamed")
 
     assert await soon(lambda: names) == ["renamed"]
-
-
-async def test_a_purged_node_joins_again_by_its_token(idle):
-    register, shown = idle.client.register, []
-
-    async def refuse(*_):
-        raise ResponseError(403, "Permission denied")  # no 404, with ACLs
-
-    idle.client.heartbeat = refuse
-    idle.client.register = lambda node, join_secret: (
-        shown.append(join_secret) or register(node)
-    )
-
-    async with idle.running("secret"):
-        await soon(lambda: shown[:2] == ["secret"] * 2)
 
 
 async def test_tasks_are_told_the_pool_that_the_join_token_gave(idle):
@@ -549,5 +377,5 @@ def test_the_systemd_unit_lets_tasks_stop_in_order_and_gives_them_room():
 
     # In any other mode systemd signals the tasks itself once the agent has ended.
     assert unit["Service"]["KillMode"] == "process"
-    assert int(unit["Service"]["LimitNOFILE"]) == service.OPEN_FILES
+    assert int(unit["Service"]["LimitNOFILE"]) == OPEN_FILES
     assert unit["Service"]["TasksMax"] == "infinity"

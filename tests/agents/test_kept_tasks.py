@@ -4,26 +4,20 @@ An agent that is told to stop is cancelled wherever it is, so it leaves what a c
 """
 
 import asyncio
-import errno
-import json
-import os
 import subprocess
-from itertools import count
 
 import pytest
 
 from nodestate.agents import agent
-from nodestate.agents.host import allocation, ledger, service
-from nodestate.agents.host.directory import open_directory
+from nodestate.agents.host import local, service
 from nodestate.agents.host.drivers import kept_process
 from nodestate.agents.host.facts import HostSpec
-from nodestate.clock import SystemClock
 from nodestate.errors import RpcError
 from tests.agents import test_host
-from tests.agents.assigned import ALLOCATION_ID, SECOND, assigned
+from tests.agents.assigned import ALLOCATION_ID
 from tests.agents.cluster import unreachable
 from tests.agents.hosts import WITH_A_CHILD, kill_all_in, script
-from tests.agents.test_host import ONE_RESTART, Host
+from tests.agents.test_host import Host
 from tests.local.running import is_alive
 from tests.waiting import soon
 
@@ -38,6 +32,10 @@ class KeepingHost(Host):
     @property
     def kept(self):
         return self.path / "kept" / ALLOCATION_ID
+
+    @property
+    def record(self):
+        return self.path / "records" / ALLOCATION_ID
 
     @property
     def output(self):
@@ -63,7 +61,7 @@ class KeepingHost(Host):
 def host(tmp_path, monkeypatch):
     for name in ("WATCH_PAUSE_S", "REPORT_EVERY_S"):
         monkeypatch.setattr(agent, name, 0.001)
-    for name in ("SILENCE_CHECK_EVERY_S", "LEAVE_S_MAX", "LOCK_POLL_S"):
+    for name in ("CLEAN_EVERY_S", "LEAVE_S_MAX"):
         monkeypatch.setattr(service, name, 0.01)
     monkeypatch.setattr(service, "HEAD_START_S", 0)
     yield KeepingHost(tmp_path / ("longer-than-the-path-of-a-socket-" * 4))
@@ -71,14 +69,14 @@ def host(tmp_path, monkeypatch):
 
 
 def reboot(monkeypatch):
-    for module in (kept_process, ledger):
+    for module in (kept_process, local):
         monkeypatch.setattr(module, "boot_id", lambda: "another")
 
 
 async def test_the_next_agent_takes_up_a_task_and_can_stop_it(host):
     processes = await host.leave_running("service", script(WITH_A_CHILD))
     assert host.cluster.statuses[host.node_id] != "down"
-    assert (host.kept / ".assignment.json").stat().st_mode & 0o077 == 0
+    assert host.record.stat().st_mode & 0o077 == 0
     assert host.kept.parent.stat().st_mode & 0o077 == 0
 
     async with host.keeping():
@@ -89,7 +87,7 @@ async def test_the_next_agent_takes_up_a_task_and_can_stop_it(host):
         host.stop()
         await host.becomes("complete")
 
-    assert host.events() == ["Received", "Started", "Killing", "Terminated", "Killed"]
+    assert host.events()[2:] == ["Started", "Killing", "Terminated", "Killed"]
     assert not any(map(is_alive, processes[1:]))
     assert not host.kept.exists()
     assert not list((host.path / "sessions").iterdir())
@@ -109,171 +107,18 @@ async def test_output_and_exit_code_that_came_meanwhile_are_there(
     async with host.keeping():
         await host.becomes(status)
 
-    terminated = host.stored.task_states["web"].events[2]
+    terminated = host.stored.task_states["web"].events[3]
     assert (terminated.type, terminated.exit_code) == ("Terminated", code)
     assert terminated.time < ended_ns
     assert host.output == ["run", "end"]
 
 
-async def test_the_restart_policy_counts_across_agents_that_reach_no_server(host):
-    processes = await host.leave_running("service", script(ON_CUE))
-    host.client.error = unreachable()
-    await host.end_with(1, processes)
-    async with host.keeping():
-        processes = await host.pids()
-    await host.end_with(1, processes)
-
-    async with host.keeping():
-        await soon(lambda: not host.kept.exists())
-    host.client.error = None
-    async with host.keeping():
-        await host.becomes("failed")
-
-    assert host.stored.task_states["web"].restarts == 1
-    assert host.output == ["run", "end"] * 2
-
-
-async def test_the_delay_of_a_restart_is_not_cut_short(host):
-    policy = {**ONE_RESTART, "Delay": SECOND // 2}
-    async with host.keeping():
-        host.add("batch", script("test -e once || ! : >once"), RestartPolicy=policy)
-        await soon(lambda: host.has_event("Restarting"))
-
-    async with host.keeping():
-        await host.becomes("complete")
-
-    state = host.stored.task_states["web"]
-    assert state.started_at.ns - state.last_restart.ns > 0.45 * SECOND
-
-
-async def test_a_stop_goes_on_without_a_server_and_the_poststop_task_runs(host):
-    stubborn = script(f"trap '' INT; {ON_CUE}", KillTimeout=30 * SECOND)
-    last = script("echo last", "last", Lifecycle={"Hook": "poststop"})
-    async with host.keeping():
-        host.add("service", stubborn, last)
-        processes = await host.pids()
-        await soon(lambda: host.has_event("Started"))
-        host.stop()
-        await soon(lambda: host.has_event("Killing"))
-    host.client.error = unreachable()
-    await host.end_with(1, processes)
-
-    async with host.keeping():
-        await soon(lambda: not host.kept.exists())
-
-    assert host.output == ["run", "end"]
-    assert host.text("alloc/logs/last.stdout.0") == "last\n"
-
-
-def started_works(monkeypatch):
-    works, run = [], allocation.HostAllocation.run
-    monkeypatch.setattr(
-        allocation.HostAllocation, "run", lambda w: works.append(w) or run(w)
-    )
-    return works
-
-
-async def test_a_run_that_the_agent_has_let_go_takes_no_signal(host, monkeypatch):
+async def test_a_run_that_the_agent_has_let_go_takes_no_signal(host):
     """Its descriptors are closed, and their numbers may be those of other files."""
-    works = started_works(monkeypatch)
     await host.leave_running("service", script(WITH_A_CHILD))
 
     with pytest.raises(RpcError, match="not running"):
-        works[0].signal("web", "SIGHUP")
-
-
-async def leave_restarting(host, monkeypatch):
-    """Have an agent end while a task that it is to restart has not stopped yet."""
-    works = started_works(monkeypatch)
-    async with host.keeping():
-        task = script(f"trap '' INT; {ON_CUE}", KillTimeout=30 * SECOND)
-        host.add("batch", task, RestartPolicy=None)
-        processes = await host.pids()
-        await host.becomes("running")
-        await soon(lambda: host.output)
-        restart = asyncio.create_task(works[0].restart("web"))
-        await soon(lambda: host.has_event("Restart Signaled"))
-        restart.cancel()
-    return processes
-
-
-async def test_a_restart_on_request_is_neither_a_failure_nor_completion(
-    host, monkeypatch
-):
-    await host.end_with(0, await leave_restarting(host, monkeypatch))
-
-    async with host.keeping():
-        await host.pids()
-
-    await soon(lambda: host.output == ["run", "end", "run"])
-
-
-async def test_a_restart_that_a_power_cut_ended_does_not_stop_the_next_run(
-    host, monkeypatch
-):
-    await leave_restarting(host, monkeypatch)
-    kill_all_in(host.path)
-    (host.files / "web/cue").unlink()
-    async with host.keeping():
-        processes = await host.pids()
-    await host.end_with(0, processes)
-
-    async with host.keeping():
-        await soon(lambda: not host.kept.exists() or host.output.count("run") > 2)
-
-    assert host.output == ["run", "run", "end"]
-
-
-async def test_a_stop_that_was_noted_but_not_sent_is_sent(host):
-    processes = await host.leave_running("service", script(WITH_A_CHILD))
-    (host.kept / ".runs.json").write_text('{"web": {"StoppedRun": 0}}')
-
-    async with host.keeping():
-        await host.pids()
-
-    assert not any(map(is_alive, processes[1:]))
-
-
-async def test_a_start_that_was_not_noted_is_reported(host):
-    processes = await host.leave_running("service", script(WITH_A_CHILD))
-    (host.files / ".tasks.json").write_text(
-        '{"web": {"State": "pending", "Events": []}}'
-    )
-
-    async with host.keeping():
-        await soon(lambda: host.events() == ["Started"])
-
-    assert host.stored.client_status == "running"
-    assert all(map(is_alive, processes))
-
-
-async def test_a_poststop_task_that_ended_meanwhile_completes_the_allocation(host):
-    last = script(ON_CUE, Lifecycle={"Hook": "poststop"})
-    async with host.keeping():
-        host.add("service", script("exec sleep 300", "main"), last)
-        await host.becomes("running")
-        host.stop()
-        processes = await host.pids()
-    await host.end_with(0, processes)
-
-    async with host.keeping():
-        await host.becomes("complete")
-
-    assert host.output == ["run", "end"]
-
-
-async def test_a_task_knows_the_pool_of_the_join_token_without_a_server(host):
-    task = script(f"echo $POOL; {ON_CUE}", Env={"POOL": "${node.pool}"})
-    processes = await host.leave_running("service", task)
-    path = host.kept / ".assignment.json"
-    path.write_text(json.dumps(json.loads(path.read_text()) | {"NodePool": "gpu"}))
-    host.client.error = unreachable()
-    await host.end_with(1, processes)
-
-    async with host.keeping():
-        await host.pids()
-
-    await soon(lambda: "gpu" in host.output)
+        host.agent.allocations[ALLOCATION_ID].signal("web", "SIGHUP")
 
 
 async def test_an_agent_that_ends_leaves_the_next_a_whole_ttl(host, monkeypatch):
@@ -310,7 +155,7 @@ async def test_what_the_servers_no_longer_want_is_stopped(host, fate, is_damaged
     if fate == "forgotten":
         host.cluster.allocations.clear()
     if is_damaged:
-        (host.kept / ".assignment.json").write_text("{")
+        host.record.write_text("{")
 
     async with host.keeping():
         await soon(lambda: not host.kept.exists())
@@ -318,12 +163,12 @@ async def test_what_the_servers_no_longer_want_is_stopped(host, fate, is_damaged
     assert not any(map(is_alive, processes[1:]))
 
 
-async def test_a_damaged_assignment_costs_no_restart(host):
+async def test_a_damaged_record_costs_no_restart(host):
     processes = await host.leave_running("batch", script(ON_CUE))
-    (host.kept / ".assignment.json").write_text("{")
+    host.record.write_text("{")
 
     async with host.keeping():
-        await soon(lambda: (host.kept / ".assignment.json").read_text() != "{")
+        await soon(lambda: host.record.read_text() != "{")
         await host.end_with(0, processes)
         await host.becomes("complete")
 
@@ -383,33 +228,12 @@ async def test_a_task_that_a_shutdown_ended_runs_again_if_the_servers_want_it(
     async with host.keeping():
         await soon(lambda: host.client.asked_count)
         await asyncio.sleep(0)
-    assert "exited 0" in (host.kept / "web/record").read_text()
+    assert not (host.files / "web/pids").exists()
     host.client.error = None
 
     async with host.keeping():
         await host.pids()
         await soon(lambda: host.events()[-2:] == ["Interrupted", "Started"])
-
-
-async def test_a_task_that_was_replaced_meanwhile_is_not_started_again(
-    host, monkeypatch
-):
-    monkeypatch.setattr(service, "HEAD_START_S", 30)
-    await host.leave_running("batch", script(ON_CUE))
-    await soon(lambda: host.output)
-    kill_all_in(host.path)
-    host.cluster.update(host.node_id, ALLOCATION_ID, client_status="lost")
-    register = host.client.register
-
-    async def slowly(node, **_):
-        await asyncio.sleep(0.2)
-        return await register(node)
-
-    host.client.register = slowly
-    async with host.keeping():
-        await soon(lambda: not host.kept.exists())
-
-    assert host.output == ["run"]
 
 
 async def test_an_agent_without_the_flag_takes_tasks_up_and_stops_them_at_its_end(
@@ -438,93 +262,16 @@ async def test_a_task_whose_driver_is_no_longer_enabled_is_stopped(host, monkeyp
     assert not any(map(is_alive, processes[1:]))
 
 
-async def test_a_verdict_on_health_stays_though_the_agent_never_read_it_back(
-    host, monkeypatch
-):
-    monkeypatch.setattr(agent, "WATCH_PAUSE_S", 3600)
-    with open_directory(host.path, test_host.IDS) as directory:
-        host.node_id = directory.node_id
-    migrate = {"MinHealthyTime": SECOND // 2, "HealthyDeadline": 60 * SECOND}
-    host.add("service", script(ON_CUE), Migrate=migrate, RestartPolicy=None)
-    async with host.keeping():
-        processes = await host.pids()
-        verdict = await soon(lambda: host.stored.deployment_status)
-    await host.end_with(1, processes)
-
-    async with host.keeping():
-        await host.becomes("failed")
-
-    assert host.stored.deployment_status == verdict
-
-
-async def test_a_task_that_failed_meanwhile_is_not_judged_healthy(host, monkeypatch):
-    monkeypatch.setattr(service, "HEAD_START_S", 30)
-    migrate = {"MinHealthyTime": 600 * SECOND, "HealthyDeadline": 6000 * SECOND}
-    processes = await host.leave_running(
-        "service", script(ON_CUE), Migrate=migrate, RestartPolicy=None
-    )
-    await host.end_with(1, processes)
-    later_ns = SystemClock.now_ns() + 1200 * SECOND
-    monkeypatch.setattr(SystemClock, "now_ns", lambda _: later_ns)
-
-    async with host.keeping():
-        await host.becomes("failed")
-
-    assert host.stored.deployment_status.healthy is False
-
-
-def fill_the_disk(monkeypatch):
-    def refuse(*_):
-        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-
-    for module in (ledger, allocation):
-        monkeypatch.setattr(module, "replace_file", refuse)
-    monkeypatch.setattr(kept_process, "_make_files", refuse)
-
-
-async def test_on_a_full_disk_a_task_runs_on_and_its_record_needs_no_room(
-    host, monkeypatch
-):
+async def test_an_exit_code_needs_no_room_on_the_disk(host):
     processes = await host.leave_running("batch", script(ON_CUE))
     size = (host.kept / "web/record").stat().st_size
     await host.end_with(0, processes)
     assert (host.kept / "web/record").stat().st_size == size
-    fill_the_disk(monkeypatch)
 
     async with host.keeping():
         await host.becomes("complete")
 
     assert host.output == ["run", "end"]
-
-
-async def test_what_a_full_disk_refused_is_saved_once_there_is_room(host, monkeypatch):
-    async with host.keeping():
-        host.add("batch", script(ON_CUE), RestartPolicy=ONE_RESTART)
-        first = await host.pids()
-        await host.becomes("running")
-        make_files = kept_process._make_files
-        with monkeypatch.context() as disk:
-            fill_the_disk(disk)
-            disk.setattr(kept_process, "_make_files", make_files)
-            await host.end_with(1, first)
-            second = await host.pids()
-            await soon(lambda: host.events().count("Started") == 2)
-        await soon(lambda: "Restarting" in host.text(".tasks.json"))
-    await host.end_with(1, second)
-
-    async with host.keeping():
-        await host.becomes("failed")
-
-    assert host.output.count("run") == host.events().count("Started") == 2
-
-
-async def test_a_task_that_cannot_be_recorded_is_not_started(host, monkeypatch):
-    fill_the_disk(monkeypatch)
-    async with host.keeping():
-        host.add("batch", script("true"))
-        await host.becomes("failed")
-
-    assert host.events() == ["Received", "Driver Failure"]
 
 
 async def test_a_command_that_cannot_start_fails_with_the_reason(host):
@@ -533,57 +280,6 @@ async def test_a_command_that_cannot_start_fails_with_the_reason(host):
         await host.becomes("failed")
 
     assert "/no/such" in host.stored.task_states["web"].events[-1].display_message
-
-
-async def test_no_step_is_missed_or_taken_twice_wherever_the_agent_is_killed(
-    host, monkeypatch
-):
-    """The task fails once, which is all that its policy allows, and then completes."""
-    steps_left = 0
-
-    def counted(function):
-        def step(*arguments):
-            nonlocal steps_left
-            steps_left -= 1
-            if steps_left >= 0:
-                return function(*arguments)
-            for one in arguments:
-                if isinstance(one, subprocess.Popen):
-                    one.stdin.close()  # as the kernel does
-            raise asyncio.CancelledError
-
-        return step
-
-    for owner, name in (
-        (ledger, "replace_file"),
-        (allocation, "replace_file"),
-        (kept_process, "remove_tree"),
-        (kept_process, "_make_files"),
-        (kept_process.KeptProcess, "_send_launch"),
-    ):
-        monkeypatch.setattr(owner, name, counted(getattr(owner, name)))
-
-    for steps in count():
-        one, steps_left = KeepingHost(host.path / str(steps)), steps
-        one.client.report = lambda *_: asyncio.sleep(0)
-        async with one.keeping():
-            one.add("batch", script("echo run; test -e once || ! : >once"))
-            await soon(lambda: steps_left < 0 or has_ended(one))  # noqa: B023  called at once
-        was_killed, steps_left = steps_left < 0, 1000
-        del one.client.report
-        async with one.keeping():
-            await soon(lambda: one.stored.client_status in ("complete", "failed"))  # noqa: B023  awaited in this round
-
-        state = one.stored.task_states["web"]
-        assert (one.output, state.restarts, state.failed) == (["run"] * 2, 1, False)
-        assert one.events().count("Terminated") == 2, steps
-        if not was_killed:
-            break
-    assert steps > 12
-
-
-def has_ended(host):
-    return host.files.exists() and not host.kept.exists()
 
 
 async def test_the_files_of_the_first_release_with_kept_tasks_are_read(host):
@@ -596,7 +292,7 @@ async def test_the_files_of_the_first_release_with_kept_tasks_are_read(host):
     async with host.keeping():
         await host.becomes("failed")
 
-    event = host.stored.task_states["web"].events[2]
+    event = host.stored.task_states["web"].failure
     assert (event.exit_code, event.time) == (3, 9)
 
 
@@ -611,25 +307,3 @@ async def test_a_kept_supervisor_takes_the_orders_of_the_first_release(host):
     await soon(lambda: not any(map(is_alive, processes)))
 
     assert "\nexited -9 " in (host.kept / "web/record").read_text()
-
-
-def test_a_saved_assignment_is_read_back_whole(tmp_path):
-    check = {"Name": "up", "Type": "http", "Path": "/", "Interval": SECOND}
-    task = script(
-        "",
-        Templates=[{"EmbeddedTmpl": "é {{ 1 }}", "DestPath": "local/a", "Splay": 5}],
-        Artifacts=[{"GetterSource": "https://example.com/a", "RelativeDest": "local/"}],
-        Services=[{"Name": "web", "Provider": "nomad", "Checks": [check]}],
-    )
-    group = {"Tasks": [task], "StopAfterClientDisconnect": SECOND, "ShutdownDelay": 0}
-    ports = {"Shared": {"Ports": [{"Label": "http", "Value": 2000, "HostIP": "::1"}]}}
-    one = assigned(group=group, AllocatedResources=ports, ClientStatus="pending")
-    with open_directory(tmp_path, test_host.IDS, keeps_tasks=True) as directory:
-        (directory.allocations / one.id).mkdir()
-        entries = ledger.Ledger(directory, one.id, "gpu")
-        entries.open()
-
-        entries.save(one, is_wanted=True)
-
-        (kept,) = ledger.kept_assignments(directory)
-    assert (kept.assignment, kept.node_pool) == (one, "gpu")

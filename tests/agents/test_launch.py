@@ -10,7 +10,7 @@ from nodestate.agents.host.launch import (
     plan_payload,
 )
 from nodestate.agents.host.supervisor import RotatedLog
-from tests.agents.assigned import SECOND, allocation_json, assigned, given_devices
+from tests.agents.assigned import allocation_json, assigned, given_devices
 from tests.agents.hosts import NODE, script
 
 PORTS = {"Shared": {"Ports": [{"Label": "my-http", "Value": 2000, "HostIP": "::1"}]}}
@@ -76,10 +76,6 @@ def test_the_agents_token_is_not_passed_on(monkeypatch):
     monkeypatch.setenv("NOMAD_TOKEN", "hidden")
 
     assert "hidden" not in str(launch(script("${NOMAD_TOKEN}")))
-
-
-def test_the_kill_timeout_has_a_limit():
-    assert launch(script("", KillTimeout=600 * SECOND))["kill_timeout_s"] == 30
 
 
 @pytest.mark.parametrize(

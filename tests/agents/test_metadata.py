@@ -2,6 +2,7 @@
 
 import pytest
 
+from nodestate.agents.host.local import LocalStore
 from nodestate.agents.host.metadata import METADATA_BYTES_MAX, Metadata
 from nodestate.calls.sizes import ENTRIES_MAX
 from nodestate.errors import ConfigError, RpcError
@@ -10,12 +11,12 @@ STATIC = {"rack": "r1", "spare": "yes"}
 
 
 async def test_changes_count_before_the_flags_and_outlast_the_agent(tmp_path):
-    first = Metadata(STATIC, tmp_path)
+    first = Metadata(STATIC, LocalStore(tmp_path))
     await first.apply({"rack": "r2", "new": "", "gone": "x"})
 
     applied = await first.apply({"spare": None, "gone": None})
 
-    assert applied == Metadata(STATIC, tmp_path).current
+    assert applied == Metadata(STATIC, LocalStore(tmp_path)).current
     assert applied.meta == {"rack": "r2", "new": ""}
     assert applied.dynamic == {"rack": "r2", "new": "", "spare": None}
     assert applied.static == STATIC
@@ -30,16 +31,20 @@ async def test_changes_count_before_the_flags_and_outlast_the_agent(tmp_path):
     ],
 )
 async def test_a_refusal_changes_nothing(tmp_path, changes, reason):
-    metadata = Metadata(STATIC, tmp_path)
+    metadata = Metadata(STATIC, LocalStore(tmp_path))
 
     with pytest.raises(RpcError, match=reason):
         await metadata.apply({"rack": "r2", **changes})
 
-    assert metadata.current.meta == Metadata(STATIC, tmp_path).current.meta == STATIC
+    assert (
+        metadata.current.meta
+        == Metadata(STATIC, LocalStore(tmp_path)).current.meta
+        == STATIC
+    )
 
 
 async def test_what_cannot_be_saved_is_not_applied(tmp_path):
-    metadata = Metadata(STATIC, tmp_path / "none")
+    metadata = Metadata(STATIC, LocalStore(tmp_path / "none/none"))
 
     with pytest.raises(RpcError, match="not saved"):
         await metadata.apply({"rack": "r2"})
@@ -51,4 +56,4 @@ def test_a_damaged_file_is_named(tmp_path):
     (tmp_path / "meta.json").write_text("[]")
 
     with pytest.raises(ConfigError, match=r"meta\.json is damaged"):
-        Metadata(STATIC, tmp_path)
+        Metadata(STATIC, LocalStore(tmp_path))

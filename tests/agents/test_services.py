@@ -37,7 +37,7 @@ def offering(*services, **fields):
     ],
 )
 def test_an_instance_has_the_address_of_its_port_or_its_own(fields, place):
-    (one,), _ = offered_by(offering(service(**fields)), ["web"], NODE.node)
+    (one,), _ = offered_by(offering(service(**fields)), ["web"], NODE.node, {})
 
     assert (one.address, one.port) == place
 
@@ -64,7 +64,7 @@ def test_a_canary_has_its_own_tags(is_canary, tag):
     tagged = service(Tags=["on-${NOMAD_PORT_http}"], CanaryTags=["canary"])
     assignment = offering(tagged, DeploymentStatus={"Canary": is_canary})
 
-    (one,), _ = offered_by(assignment, ["web"], NODE.node)
+    (one,), _ = offered_by(assignment, ["web"], NODE.node, {})
 
     assert one.tags == (tag,)
 

@@ -39,15 +39,6 @@ def test_what_fails_for_good_says_how_often_it_was_tried():
     assert untried.events[-1].restart_reason == "Policy allows no restarts"
 
 
-def test_a_sibling_is_stopped_and_has_not_failed():
-    task = tasks.sibling_failed(tasks.started(tasks.received(1), 2), 3, "db")
-
-    assert types(task)[-2:] == ["Sibling Task Failed", "Killed"]
-    assert task.state == "dead"
-    assert not task.failed
-    assert task.events[-2].failed_sibling == "db"
-
-
 def test_a_stop_is_announced_and_then_done():
     task = tasks.killed(tasks.killing(tasks.received(1), 2), 3)
 

@@ -74,7 +74,9 @@ async def test_a_read_resets_the_back_off_of_a_refused_template():
 async def test_a_connection_resets_the_back_off_of_calls(monkeypatch):
     monkeypatch.setattr(calls, "carry", lambda *_: asyncio.sleep(0))
     server, agent = Flaky(unreachable()), SimpleNamespace(identity=NODE)
-    answering = calls.Calls(agent, None, None, clock=server.clock, ids=SequentialIds())
+    answering = calls.Calls(
+        agent, None, None, None, clock=server.clock, ids=SequentialIds()
+    )
 
     assert await server.pauses_of(answering.run([server])) == [0.5, 1, 2, 0.25, 0.5, 1]
 

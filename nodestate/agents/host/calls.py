@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing, closing, suppress
 from itertools import cycle, islice
+from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -16,10 +17,8 @@ import structlog
 
 from nodestate.agents.agent import NodeAgent
 from nodestate.agents.host.allocation import HostAllocation
-from nodestate.agents.host.directory import DataDirectory
-from nodestate.agents.host.drivers.commands import run_command
-from nodestate.agents.host.drivers.docker.commands import relay_command
-from nodestate.agents.host.drivers.docker.container import Container
+from nodestate.agents.host.cleaning import Collector
+from nodestate.agents.host.drivers.commands import relay_command
 from nodestate.agents.host.files import LOGS, AllocationFiles, MissingFileError
 from nodestate.agents.host.metadata import Metadata
 from nodestate.agents.host.usage import measure_host
@@ -80,14 +79,16 @@ class Calls:
     def __init__(
         self,
         agent: NodeAgent,
-        directory: DataDirectory,
+        root: Path,
         metadata: Metadata,
+        collector: Collector,
         *,
         clock: Clock,
         ids: IdSource,
     ) -> None:
         self._agent = agent
-        self._directory = directory
+        self._root = root
+        self._collector = collector
         self._metadata = metadata
         self._clock = clock
         self._ids = ids
@@ -157,7 +158,7 @@ class Calls:
 
     def _files(self, asked: _Asked) -> AllocationFiles:
         id_ = self._work(asked).assignment.id
-        return AllocationFiles(self._directory.allocations / id_)
+        return AllocationFiles(self._root / id_)
 
     async def _read(self, function: Callable[..., T], *arguments: object) -> T:
         async with self._reading:
@@ -180,7 +181,7 @@ class Calls:
         core_mhz = int(self._agent.identity.node["Attributes"]["cpu.frequency"])
         match method:
             case "ClientStats.Stats":
-                path = self._directory.path
+                path = self._root.parent
                 return {"HostStats": await measure_host(path, core_mhz, clock)}
             case "Allocations.Stats":
                 tasks = await self._work(asked).measure(core_mhz)
@@ -198,6 +199,10 @@ class Calls:
                 await self._work(asked).restart(asked.task_name)
             case "Allocations.Signal":
                 self._work(asked).signal(asked.task, asked.signal or "SIGKILL")
+            case "Allocations.GarbageCollectAll":
+                await self._collector.make_room(is_forced=True)
+            case "Allocations.GarbageCollect":
+                await self._collector.remove(self._work(asked).assignment.id)
             case "NodeMeta.Read":
                 return dict(msgspec.to_builtins(self._metadata.current))
             case "NodeMeta.Apply":
@@ -241,18 +246,13 @@ class Calls:
             self._stream_count -= 1
 
     async def _execute(self, messages: MessageStream, asked: _Asked) -> None:
-        place, until_ended = self._work(asked).place_of(asked.task)
+        work = self._work(asked)
+        command, until_ended = work.executing(asked.task, asked.cmd, has_tty=asked.tty)
         if not asked.cmd:
             raise RpcError("command is not present", 400)
         # Not the command's words: they may hold a secret.
         log.info("exec started", allocation=asked.alloc_id, task=asked.task)
-        if isinstance(place, Container):
-            started = place.executing(asked.cmd, has_tty=asked.tty)
-            await relay_command(messages, started, until_ended)
-        else:
-            await run_command(
-                messages, asked.cmd, place, until_ended, has_tty=asked.tty
-            )
+        await relay_command(messages, command, until_ended, has_tty=asked.tty)
 
     async def _send_frames(
         self, messages: MessageStream, frames: _Frames, *, is_plain: bool

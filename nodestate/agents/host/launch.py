@@ -1,5 +1,6 @@
 """From a task of a job to a command: its checks, environment, user and directories."""
 
+import math
 import os
 import pwd
 import re
@@ -20,6 +21,7 @@ from nodestate.agents.environment import (
     node_variables,
 )
 from nodestate.agents.host.directory import make_passable
+from nodestate.agents.host.lifecycle.steps import kill_timeout_s
 from nodestate.agents.host.supervisor import Launch
 from nodestate.errors import NodestateError
 from nodestate.jobspec.agent_support import (
@@ -34,9 +36,6 @@ from nodestate.jobspec.interpolation import filled_config
 from nodestate.model.job import Task
 from nodestate.portable import sync_all
 
-KILL_TIMEOUT_S: Final = 5.0
-KILL_TIMEOUT_S_MAX: Final = 30.0
-"""Nomad's `max_kill_timeout`; it bounds how long the agent takes to shut down."""
 INHERITED: Final = ("PATH", "HOME", "USER", "LANG", "LC_ALL", "TZ")
 """All that tasks get of the agent's environment, which may hold its token."""
 
@@ -60,7 +59,11 @@ class _Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def plan_launch(
-    assignment: Assignment, task: Task, node: Mapping[str, Any], directory: Path
+    assignment: Assignment,
+    task: Task,
+    node: Mapping[str, Any],
+    directory: Path,
+    kill_timeout_s_max: float = math.inf,
 ) -> Launch:
     """Return how to run a task in its allocation's `directory`, or raise `LaunchError`.
 
@@ -98,9 +101,7 @@ def plan_launch(
         log_files_max=max(logs.max_files, 1),
         log_bytes_max=max(logs.max_file_size_mb, 1) << 20,
         kill_signal=kill_signal,
-        kill_timeout_s=min(
-            task.kill_timeout / 1e9 or KILL_TIMEOUT_S, KILL_TIMEOUT_S_MAX
-        ),
+        kill_timeout_s=kill_timeout_s(task, kill_timeout_s_max),
     )
 
 

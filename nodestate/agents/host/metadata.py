@@ -3,12 +3,11 @@
 import asyncio
 from collections.abc import Mapping
 from contextlib import suppress
-from pathlib import Path
 from typing import Final
 
 import msgspec
 
-from nodestate.agents.host.directory import replace_file
+from nodestate.agents.host.machine import Store
 from nodestate.calls.sizes import ENTRIES_MAX, RECORD_BYTES_MAX
 from nodestate.errors import BAD_META_KEY, ConfigError, RpcError, system_reason
 from nodestate.wire.agent_proxy import NodeMetadata
@@ -24,19 +23,23 @@ _Changes = dict[str, str | None]
 class Metadata:
     """`current` is what the node registers with. Changes outlast the agent."""
 
-    def __init__(self, static: dict[str, str], data_dir: Path) -> None:
-        self._path = data_dir / FILE
+    def __init__(self, static: dict[str, str], store: Store) -> None:
+        self._store = store
         self._static = static
         self._writing = asyncio.Lock()
         self._changed = asyncio.Event()
         try:
-            kept = self._path.read_bytes() if self._path.exists() else b"{}"
-            self.current = self._merged(msgspec.json.decode(kept, type=_Changes))
+            kept = store.read(FILE)
+            self.current = self._merged(
+                {} if kept is None else msgspec.json.decode(kept, type=_Changes)
+            )
         except OSError as error:
-            raise ConfigError(f"{self._path}: {system_reason(error)}") from error
+            raise ConfigError(
+                f"the data directory's {FILE}: {system_reason(error)}"
+            ) from error
         except (msgspec.DecodeError, UnicodeError):
             raise ConfigError(
-                f"{self._path} is damaged: restore it, or remove it to go by -meta alone"
+                f"the data directory's {FILE} is damaged: restore it, or remove it to go by -meta alone"
             ) from None
 
     async def apply(self, changes: Mapping[str, str | None]) -> NodeMetadata:
@@ -65,7 +68,7 @@ class Metadata:
                 )
             kept = msgspec.json.encode(new.dynamic)
             try:
-                await asyncio.to_thread(replace_file, self._path, kept, is_synced=True)
+                await self._store.replace(FILE, kept)
             except OSError as error:
                 raise RpcError(f"metadata not saved: {system_reason(error)}") from None
             self.current = new

@@ -1,48 +1,42 @@
 """The agent of this machine: its start, its periodic upkeep and its shutdown."""
 
 import asyncio
-import re
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Final
 
 import structlog
+from msgspec.structs import replace
 
 from nodestate.agents.agent import NodeAgent, Tally
 from nodestate.agents.assignments import Assignment
+from nodestate.agents.environment import exclusive_parts
 from nodestate.agents.host.allocation import HostAllocation
 from nodestate.agents.host.calls import Calls
-from nodestate.agents.host.directory import DataDirectory, remove_tree
-from nodestate.agents.host.drivers.docker.driver import Docker
-from nodestate.agents.host.drivers.interface import Driver
-from nodestate.agents.host.drivers.kept_process import KeptProcesses, clear
-from nodestate.agents.host.drivers.process import kill_leftovers
-from nodestate.agents.host.facts import RAW_EXEC, Facts, HostSpec
+from nodestate.agents.host.cleaning import Collector, Strays
 from nodestate.agents.host.health.conditions import Conditions
 from nodestate.agents.host.health.node_checks import NodeCheck
-from nodestate.agents.host.ledger import kept_assignments
+from nodestate.agents.host.lifecycle import inputs
+from nodestate.agents.host.machine import Machine
 from nodestate.agents.host.metadata import Metadata
+from nodestate.agents.host.record_file import RecordFile, recorded_ids
+from nodestate.agents.host.recorder import Recorder, now_on
+from nodestate.agents.host.task_runner import Site
 from nodestate.agents.host.templates.rendering import Renderer
 from nodestate.agents.identities import Identity
 from nodestate.agents.links import HttpLink, Link
 from nodestate.agents.servers import Servers
 from nodestate.clock import Clock, IdSource
 from nodestate.errors import NodestateError, is_temporary
-from nodestate.jobspec.docker_config import DOCKER
+from nodestate.model.allocation import CLIENT_TERMINAL
 from nodestate.model.node import NodeStatus
-from nodestate.portable import allow_open_files
 
 UPKEEP_EVERY_S: Final = 15.0
-SILENCE_CHECK_EVERY_S: Final = 1.0
-LOCK_POLL_S: Final = 0.1
+CLEAN_EVERY_S: Final = 5.0
+STRAYS_EVERY_S: Final = 300.0
 LEAVE_S_MAX: Final = 5.0
 HEAD_START_S: Final = 2.0
 """Longest wait for the servers before kept work goes on: it may have been replaced."""
-FINISHED_KEPT_MAX: Final = 50
-"""Finished allocations whose directories, and so their logs, are kept."""
-OPEN_FILES: Final = 65_536
-"""The limit that tasks inherit, if the hard limit allows it; as in Nomad's systemd unit."""
-
-_ALLOCATION_ID: Final = re.compile(r"[0-9a-f-]{36}")
 
 log = structlog.get_logger()
 
@@ -53,29 +47,24 @@ class HostAgent:
     def __init__(
         self,
         links: Sequence[HttpLink],
-        spec: HostSpec,
-        directory: DataDirectory,
+        machine: Machine,
         *,
         clock: Clock,
         ids: IdSource,
         checks: Mapping[str, NodeCheck] | None = None,
     ) -> None:
-        self._directory = directory
+        self.allocations: dict[str, HostAllocation] = {}
+        """Those that have a record, also if the servers have forgotten them."""
+        self._machine = machine
         self._clock = clock
-        self._facts = Facts(spec, directory.path)
-        self._drivers: dict[str, Driver] = {RAW_EXEC: KeptProcesses(directory)}
-        self._docker = spec.docker and Docker(
-            spec.docker, directory, self._may_run, clock
-        )
-        if self._docker:
-            self._drivers[DOCKER] = self._docker
         self._registered: Identity | None = None
         self._group = asyncio.TaskGroup()
-        self._running: dict[HostAllocation, asyncio.Task[None]] = {}
+        self._running: dict[str, asyncio.Task[None]] = {}
+        self._left: dict[str, Recorder] = {}
         self._is_ending = False
         self._may_work = asyncio.Event()
         self._links = links
-        self._metadata = Metadata(spec.meta, directory.path)
+        self._metadata = Metadata(machine.spec.meta, machine.store)
         servers = Servers[Link](
             links,
             clock=clock,
@@ -85,8 +74,17 @@ class HostAgent:
         self._agent = NodeAgent(
             self._identity(), servers, self._start_work, Tally(), clock=clock, ids=ids
         )
+        self._strays = Strays(machine, self._running.__contains__)
+        self._collector = Collector(
+            machine, self._agent, self.allocations, self._running
+        )
         self._calls = Calls(
-            self._agent, directory, self._metadata, clock=clock, ids=ids
+            self._agent,
+            machine.folders.root,
+            self._metadata,
+            self._collector,
+            clock=clock,
+            ids=ids,
         )
         self._renderer = Renderer(links, self._agent.identity, clock=clock, ids=ids)
         self._conditions = Conditions(
@@ -99,19 +97,18 @@ class HostAgent:
         If tasks are kept, they run on instead, and the node stays as it is.
         Servers are waited for. If they refuse the node, that is raised.
         """
-        allow_open_files(OPEN_FILES)
-        keeps_tasks = self._directory.keeps_tasks
+        keeps_tasks = self._machine.keeps_tasks
         try:
             async with self._group:
                 serving = self._group.create_task(self._serve())
                 await told_to_stop.wait()
                 log.info("agent stopping", allocations=len(self._running))
                 self._is_ending = True
-                for work, task in self._running.items():
+                for id_, task in self._running.items():
                     if keeps_tasks:
                         task.cancel()
                     else:
-                        work.interrupt()
+                        self.allocations[id_].interrupt()
                 # Heartbeats go on meanwhile, so that nothing is replaced while it runs.
                 await asyncio.gather(*self._running.values(), return_exceptions=True)
                 serving.cancel()
@@ -129,23 +126,16 @@ class HostAgent:
             log.warning("no server was told; the node is down when its TTL is over")
 
     async def _serve(self) -> None:
-        if not self._directory.lock_tasks():
-            log.info("waiting for the tasks of an earlier agent to stop")
-            while not self._directory.lock_tasks():
-                await self._clock.sleep(LOCK_POLL_S)
-        await asyncio.to_thread(kill_leftovers, self._directory)
-        if self._docker:
-            await self._docker.check()
-            self._agent.identity = self._identity()
-        kept = kept_assignments(self._directory)
-        self._agent.bound_pool = kept[0].node_pool if kept else ""
-        self._agent.resume([one.assignment for one in kept])
+        for driver in self._machine.drivers.values():
+            await driver.open()
+        self._agent.identity = self._identity()
+        await self._strays.look()
+        self._resume()
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._look_after_work())
-            group.create_task(self._clear_unclaimed())
-            if self._docker:
-                group.create_task(self._docker.watch())
-            group.create_task(self._let_work_begin(HEAD_START_S if kept else 0))
+            for driver in self._machine.drivers.values():
+                group.create_task(driver.watch())
+            group.create_task(self._stop_strays(group))
+            group.create_task(self._clean())
             while self._registered is None:
                 try:
                     await self._register(NodeStatus.INITIALIZING)
@@ -157,43 +147,20 @@ class HostAgent:
             group.create_task(self._keep_up())
             group.create_task(self._conditions.run())
 
-    async def _let_work_begin(self, wait_s: float) -> None:
-        until_s = self._clock.monotonic_s() + wait_s
-        while not self._agent.has_read and self._clock.monotonic_s() < until_s:
-            await self._clock.sleep(LOCK_POLL_S)
-        self._may_work.set()
-
-    async def _clear_unclaimed(self) -> None:
-        """Stop what was kept without a usable assignment, unless the servers want it."""
-
-        def is_claimed(id_: str) -> bool:
-            return any(one.assignment.id == id_ for one in self._running)
-
-        for id_ in self._directory.kept_ids():
-            while not (is_claimed(id_) or self._agent.has_read):
-                await self._clock.sleep(LOCK_POLL_S)
-            if not (is_claimed(id_) or self._is_ending):
-                if self._docker:
-                    await self._docker.release(id_)
-                await clear(self._directory, id_)
-
-    def _may_run(self, allocation_id: str) -> bool:
-        """Say whether an allocation runs, or was kept and may yet be taken up."""
-        return allocation_id in self._directory.kept_ids() or any(
-            one.assignment.id == allocation_id for one in self._running
-        )
-
     def _identity(self) -> Identity:
-        node_id = self._directory.node_id
+        node_id, drivers = self._machine.node_id, self._machine.drivers
+        enabled = {
+            name: found for name, one in drivers.items() if (found := one.fingerprint())
+        }
         node = {
             "ID": node_id,
-            **self._facts.read(self._docker.version if self._docker else ""),
+            **self._machine.read_facts(enabled),
             "Meta": self._metadata.current.meta,
         }
         return Identity(
             number=int(node_id[:8], 16),  # spreads machines over the servers
             node_id=node_id,
-            secret_id=self._directory.secret_id,
+            secret_id=self._machine.secret_id,
             name=node["Name"],
             node=node,
         )
@@ -203,37 +170,113 @@ class HostAgent:
         self._registered = node = self._agent.identity
         log.info("node registered", node_id=node.node_id, name=node.name)
 
+    # Allocations
+
+    def _resume(self) -> None:
+        """Go on with the records of earlier agents, whether a server answers or not."""
+        for id_ in recorded_ids(self._machine):
+            file = RecordFile(self._machine, id_)
+            if record := file.load(now_on(self._clock)):
+                self._agent.bound_pool = record.node_pool
+                record = record if record.is_over else inputs.resumed(record)
+                self._left[id_] = Recorder(record, file, self._clock)
+        self._agent.resume([one.record.assignment for one in self._left.values()])
+
     def _start_work(
         self, assignment: Assignment, on_change: Callable[[], None]
     ) -> HostAllocation:
-        node = self._agent.identity.node
-        if self._agent.bound_pool:
-            node = {**node, "NodePool": self._agent.bound_pool}
-        work = HostAllocation(
-            assignment,
-            on_change,
-            node,
-            self._directory,
-            self._clock,
-            self._drivers,
-            self._renderer,
-        )
-        if not (work.is_over or self._is_ending):
-            self._running[work] = self._group.create_task(
-                self._run_work(work, dict(self._running))
+        id_, agent, clock = assignment.id, self._agent, self._clock
+        left = self._left.pop(id_, None)
+        if (
+            work := self.allocations.get(id_)
+        ) is None:  # else a restore brought it back
+            node = agent.identity.node
+            site = Site(
+                self._machine,
+                {**node, "NodePool": agent.bound_pool or node["NodePool"]},
+                clock,
+                self._renderer,
+                lambda: clock.monotonic_s() - agent.overdue_s,
             )
+            recorder = left or self._new_recorder(assignment, site.node["NodePool"])
+            work = HostAllocation(assignment, recorder, site, on_change)
+            if left or not work.is_over:
+                self.allocations[id_] = work
+            if not (work.is_over or self._is_ending):
+                self._running[id_] = self._group.create_task(self._run_work(work))
+        if left is None:
+            work.see(assignment, clock.now_ns())
         return work
 
-    async def _run_work(
-        self, work: HostAllocation, earlier: dict[HostAllocation, asyncio.Task[None]]
-    ) -> None:
-        await asyncio.gather(
-            *(task for one, task in earlier.items() if work.comes_after(one))
-        )
-        earlier.clear()
+    def _new_recorder(self, assignment: Assignment, node_pool: str) -> Recorder:
+        file, now = RecordFile(self._machine, assignment.id), now_on(self._clock)
+        record = inputs.received(assignment, node_pool, now)
+        if assignment.client_status in CLIENT_TERMINAL or assignment.fault:
+            record = replace(record, is_over=True)
+        elif old := file.load(now, assignment):
+            record = inputs.resumed(replace(old, node_pool=node_pool))
+        elif assignment.task_states or self._strays.may_include(assignment.id):
+            record = inputs.resumed(record)
+        return Recorder(record, file, self._clock)
+
+    async def _run_work(self, work: HostAllocation) -> None:
+        id_ = work.assignment.id
+        await self._strays.until_stopped(id_)
+        await work.run(partial(self._until_its_turn, work))
+        self._strays.forget(id_)
+        del self._running[id_]
+
+    async def _until_its_turn(self, work: HostAllocation) -> None:
+        """Wait for what stops and has the allocation's place, port or device; make room."""
         await self._may_work.wait()
-        await work.run()
-        del self._running[work]
+        if work.record.has_begun:
+            return
+        own, replaced = (
+            work.record.assignment,
+            self._collector.predecessors(work.record),
+        )
+        if earlier := [
+            task
+            for id_, task in self._running.items()
+            if (other := self.allocations[id_]).is_stopping
+            and (
+                id_ in replaced
+                or exclusive_parts(other.record.assignment) & exclusive_parts(own)
+            )
+        ]:
+            await asyncio.wait(earlier)
+        await self._strays.until_stopped()
+        await self._collector.make_room()
+        await self._collector.until_removed(own.id, *replaced)
+        for id_ in replaced if work.record.is_sticky else ():
+            if id_ not in self._running or self.allocations[id_].is_over:
+                await self._machine.folders.inherit(own.id, id_, own.task_names)
+
+    # Upkeep
+
+    async def _stop_strays(self, group: asyncio.TaskGroup) -> None:
+        """Silence stops nothing: the servers may want a task whose record is lost."""
+        head_start = self._clock.call_later(HEAD_START_S, self._may_work.set)
+        try:
+            await self._agent.has_answer.wait()
+        finally:
+            head_start.cancel()
+        self._may_work.set()
+        while not self._is_ending:
+            self._strays.stop(group)
+            await self._clock.sleep(
+                STRAYS_EVERY_S if self._strays.are_known else CLEAN_EVERY_S
+            )
+            await self._strays.look()
+
+    async def _clean(self) -> None:
+        while True:
+            try:
+                await self._collector.make_room()
+                await self._collector.collect()
+            except OSError as error:
+                log.warning("data directory not read", error=str(error))
+            await self._clock.sleep(CLEAN_EVERY_S)
 
     async def _keep_up(self) -> None:
         while True:
@@ -241,43 +284,8 @@ class HostAgent:
             if not self._agent.has_read:
                 continue
             try:
-                await self._remove_old_directories()
                 self._agent.identity = await asyncio.to_thread(self._identity)
                 if self._agent.identity != self._registered:
                     await self._register(NodeStatus.READY)
             except (NodestateError, OSError) as error:
                 log.warning("node not updated", error=str(error))
-
-    async def _remove_old_directories(self) -> None:
-        # Listed before the first await: what is started meanwhile is not in `kept`.
-        paths = list(self._directory.allocations.iterdir())
-        known = {
-            path.name: one
-            for path in paths
-            if (one := self._agent.machines.get(path.name))
-        }
-        finished = [
-            id_ for id_, one in known.items() if one.is_over and not one.is_unreported
-        ]
-        finished.sort(key=lambda id_: known[id_].assignment.modify_time)
-        kept = known.keys() - set(finished[:-FINISHED_KEPT_MAX])
-        kept |= {one.assignment.id for one in self._running}
-        for path in paths:
-            if path.name not in kept and _ALLOCATION_ID.fullmatch(path.name):
-                try:
-                    await asyncio.to_thread(remove_tree, path)
-                except OSError as error:
-                    log.warning(
-                        "directory not removed", path=str(path), error=str(error)
-                    )
-
-    async def _look_after_work(self) -> None:
-        """Follow `stop_after_client_disconnect`, and try refused writes again."""
-        while True:
-            await self._clock.sleep(SILENCE_CHECK_EVERY_S)
-            for work in self._running:
-                work.save_again()
-                group = work.assignment.group
-                after_ns = group.on_disconnect.stop_on_client_after if group else None
-                if after_ns and self._agent.overdue_s > after_ns / 1e9:
-                    work.fail("No server was reached for stop_after_client_disconnect")

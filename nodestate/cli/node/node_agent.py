@@ -8,6 +8,7 @@ from pathlib import Path
 
 from nodestate.agents.host.directory import open_directory
 from nodestate.agents.host.facts import HostSpec
+from nodestate.agents.host.local import local_machine
 from nodestate.agents.host.service import HostAgent
 from nodestate.agents.host.templates.reads import AGENT_CONNECTIONS_MAX
 from nodestate.agents.links import HttpLink
@@ -123,8 +124,7 @@ async def _node_agent(session: Session) -> None:
             ]
             agent = HostAgent(
                 links,
-                spec,
-                directory,
+                local_machine(spec, directory, session.clock),
                 clock=session.clock,
                 ids=session.ids,
                 checks=checks,

@@ -16,9 +16,7 @@ from msgspec.structs import replace
 
 from nodestate.agents.assignments import Assignment
 from nodestate.agents.environment import (
-    environment_of,
     interpolate,
-    node_variables,
     ports_of,
 )
 from nodestate.agents.host.health.probes import (
@@ -28,6 +26,8 @@ from nodestate.agents.host.health.probes import (
     Probe,
     run_probe,
 )
+from nodestate.agents.host.lifecycle.health import CheckSummary
+from nodestate.agents.services import known_to
 from nodestate.clock import Clock
 from nodestate.jobspec.agent_support import CHECK_TIME_MIN_NS, own_agent_runs_check
 from nodestate.jobspec.blocks import CheckRestart, JobBlocks, JobService, ServiceCheck
@@ -42,6 +42,8 @@ PORT_MAX: Final = 65_535
 
 _WAITING: Final = Finding("pending", "nomad: waiting to run")
 _TOO_MANY: Final = f"too many checks: at most {CHECKS_MAX} are run (CHECKS_MAX)"
+
+_Variables = Mapping[str, Mapping[str, str]]
 
 log = structlog.get_logger()
 
@@ -62,14 +64,14 @@ class _Watched:
     check: Check
     found_ns: int
     finding: Finding = _WAITING
-    passing_since_ns: int | None = None
+    passing_since_s: float | None = None
     runner: asyncio.Task[None] | None = None
 
 
 class Checks:
     """The checks of one allocation.
 
-    `started_ns` says when a task, or for `""` the last task of the group, was started, or
+    `started_s` says when a task, or for `""` the last task of the group, was started, or
     `None` while it does not run. `restart` takes the same name, and a reason.
     """
 
@@ -79,28 +81,25 @@ class Checks:
         clock: Clock,
         *,
         on_change: Callable[[], None],
-        started_ns: Callable[[str], int | None],
+        started_s: Callable[[str], float | None],
         restart: Callable[[str, str], None],
     ) -> None:
         self._node = node
         self._clock = clock
         self._on_change = on_change
-        self._started_ns = started_ns
+        self._started_s = started_s
         self._restart = restart
         self._watched: dict[str, _Watched] = {}
         self._group: asyncio.TaskGroup | None = None
         self._is_stopped = False
+        self._followed: tuple[Assignment, _Variables] | None = None
 
-    @property
-    def passing_since_ns(self) -> int | None:
-        """Return since when all checks pass: 0 if there are none, `None` if one does not."""
-        times = [one.passing_since_ns for one in self._watched.values()]
-        return None if None in times else max(filter(None, times), default=0)
-
-    def not_passing(self) -> list[str]:
-        """Return the names of the checks that keep the allocation from being healthy."""
+    def summary(self) -> CheckSummary:
         watched = self._watched.values()
-        return [one.check.names.check for one in watched if not one.passing_since_ns]
+        return CheckSummary(
+            [one.check.names.check for one in watched if one.passing_since_s is None],
+            max((one.passing_since_s or 0.0 for one in watched), default=0.0),
+        )
 
     def results(self) -> dict[str, CheckResult]:
         """Return the latest results by id."""
@@ -113,10 +112,11 @@ class Checks:
             for id_, one in self._watched.items()
         }
 
-    def follow(self, assignment: Assignment) -> None:
+    def follow(self, assignment: Assignment, variables: _Variables) -> None:
         """Take the checks of the allocation's latest version; unchanged ones go on."""
-        if not self._is_stopped:
-            self._watch(checks_of(assignment, self._node))
+        if not self._is_stopped and (assignment, variables) != self._followed:
+            self._followed = assignment, variables
+            self._watch(checks_of(assignment, self._node, variables))
 
     def stop(self) -> None:
         """End the checks for good, and forget their results."""
@@ -126,7 +126,6 @@ class Checks:
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         async with asyncio.TaskGroup() as self._group:
-            self._watch({id_: one.check for id_, one in self._watched.items()})
             try:
                 yield
             finally:
@@ -150,22 +149,22 @@ class Checks:
             watched.check.probe,
             watched.check.restart,
         )
-        failure_count, counted_start_ns = 0, None
+        failure_count, counted_start_s = 0, None
         await self._clock.sleep(check.interval_s / 2)
         while True:
-            began_ns = self._clock.now_ns()
+            began_ns, began_s = self._clock.now_ns(), self._clock.monotonic_s()
             if isinstance(probe, str):
                 self._record(watched, Finding(FAILURE, probe), began_ns)
                 return  # restarting a task would not help
             self._record(watched, await run_probe(probe), began_ns)
             if restart is not None:
-                start_ns = self._started_ns(check.owner)
-                if start_ns != counted_start_ns:
-                    failure_count, counted_start_ns = 0, start_ns
+                start_s = self._started_s(check.owner)
+                if start_s != counted_start_s:
+                    failure_count, counted_start_s = 0, start_s
                 is_counted = (
                     watched.finding.status == FAILURE
-                    and start_ns is not None
-                    and began_ns >= start_ns + (restart.grace or 0)
+                    and start_s is not None
+                    and began_s >= start_s + (restart.grace or 0) / 1e9
                 )
                 failure_count = failure_count + 1 if is_counted else 0
                 if failure_count >= restart.limit:
@@ -176,7 +175,6 @@ class Checks:
     def _record(self, watched: _Watched, finding: Finding, began_ns: int) -> None:
         names, before = watched.check.names, watched.finding
         watched.finding, watched.found_ns = finding, began_ns
-        # Only a change wakes the agent, which then looks at all its allocations.
         if finding.status == before.status:
             return
         log.info(
@@ -186,16 +184,18 @@ class Checks:
             status=finding.status,
         )
         if finding.status != SUCCESS and names.mode != "readiness":
-            watched.passing_since_ns = None
-        elif watched.passing_since_ns is None:
-            watched.passing_since_ns = self._clock.now_ns()
+            watched.passing_since_s = None
+        elif watched.passing_since_s is None:
+            watched.passing_since_s = self._clock.monotonic_s()
         self._on_change()
 
 
-def checks_of(assignment: Assignment, node: Mapping[str, Any]) -> dict[str, Check]:
+def checks_of(
+    assignment: Assignment, node: Mapping[str, Any], variables: _Variables
+) -> dict[str, Check]:
     """Return the checks of an allocation that this agent runs, by id."""
     checks: dict[str, Check] = {}
-    for check in _checks(assignment, node):
+    for check in _checks(assignment, node, variables):
         id_ = check.names.id
         if id_ in checks:
             # The id leaves out the service and its port. Nomad runs only the first of such
@@ -208,7 +208,9 @@ def checks_of(assignment: Assignment, node: Mapping[str, Any]) -> dict[str, Chec
     return checks
 
 
-def _checks(assignment: Assignment, node: Mapping[str, Any]) -> Iterator[Check]:
+def _checks(
+    assignment: Assignment, node: Mapping[str, Any], variables: _Variables
+) -> Iterator[Check]:
     group = assignment.group
     if group is None or assignment.job is None:
         return
@@ -221,8 +223,7 @@ def _checks(assignment: Assignment, node: Mapping[str, Any]) -> Iterator[Check]:
             if own_agent_runs_check(service, check)
         ]
         if pairs:
-            known = environment_of(assignment, task, node, {})
-            known |= node_variables(assignment, node)
+            known = known_to(assignment, task, node, variables)
             yield from (_check(assignment, task, *pair, known) for pair in pairs)
 
 

@@ -1,0 +1,10 @@
+"""What an allocation does next, as pure functions of its record and the time.
+
+- `record`: all that the agent knows of an allocation;
+- `inputs`: how the record changes when the servers, a user or a driver say something;
+- `steps`: what follows from the record: starts, the one sequence of a stop, and the end;
+- `health`: the verdict for deployments and drains.
+
+Nothing here reads a clock, a file or a socket. Spans are measured on the monotonic clock;
+wall time only stamps events.
+"""

@@ -1,0 +1,71 @@
+"""The verdict on an allocation's health. The first verdict of a deployment stays."""
+
+import math
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from nodestate.agents import tasks
+from nodestate.agents.host.lifecycle.record import (
+    AllocationRecord,
+    Now,
+    hook_of,
+    runs_once,
+)
+from nodestate.agents.work import is_judged
+from nodestate.model.allocation import DeploymentStatus
+from nodestate.model.job import POSTSTOP
+from nodestate.model.text import Timestamp
+
+
+class CheckSummary(NamedTuple):
+    """The names of the checks that do not pass, and since when all the others do."""
+
+    not_passing: Sequence[str] = ()
+    passing_since_s: float = 0.0
+
+
+def judged(
+    record: AllocationRecord, checks: CheckSummary, now: Now
+) -> tuple[AllocationRecord, float]:
+    """Return the record with its verdict if that is due, and when to look again."""
+    limits_ns = record.assignment.health_ns
+    is_stopped = record.is_unwanted or record.is_interrupted
+    # The wait for the allocation that it replaces does not count towards the deadline.
+    has_begun = record.has_begun or record.failed_name
+    if limits_ns is None or is_judged(record.health) or is_stopped or not has_begun:
+        return record, math.inf
+    if (from_s := record.judged_from_s) is None:
+        record = replace(record, judged_from_s=(from_s := now.monotonic_s))
+    if not record.assignment.heeds_checks:
+        checks = CheckSummary()
+    healthy_s = max(_up_since_s(record, checks), from_s) + limits_ns[0] / 1e9
+    deadline_s = from_s if record.failed_name else from_s + limits_ns[1] / 1e9
+    if now.monotonic_s < min(healthy_s, deadline_s):
+        return record, min(healthy_s, deadline_s)
+    is_healthy = healthy_s < deadline_s
+    if not is_healthy and record.assignment.deployment_id:
+        for spec in record.specs:
+            state = record.tasks[spec.name].state
+            if not (runs_once(spec) and state.is_successful):
+                state = tasks.unhealthy(
+                    state, now.wall_ns, limits_ns, checks.not_passing
+                )
+                record = record.with_task(spec.name, state=state)
+    verdict = DeploymentStatus(healthy=is_healthy, timestamp=Timestamp(now.wall_ns))
+    return replace(record, health=verdict), math.inf
+
+
+def _up_since_s(record: AllocationRecord, checks: CheckSummary) -> float:
+    """Return since when all checks pass, and each task runs or has done its one run."""
+    if checks.not_passing or record.stop is not None:
+        return math.inf
+    since_s = checks.passing_since_s
+    for spec in record.specs:
+        task = record.tasks[spec.name]
+        if task.is_up or (runs_once(spec) and task.state.is_successful):
+            since_s = max(since_s, task.started_s)
+        elif hook_of(spec) != POSTSTOP:
+            return math.inf
+    return since_s

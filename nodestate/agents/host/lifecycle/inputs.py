@@ -1,0 +1,265 @@
+"""How a record changes when the servers, a user or a driver say something."""
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Final
+
+from msgspec.structs import replace
+
+from nodestate.agents import tasks
+from nodestate.agents.assignments import Assignment
+from nodestate.agents.host.drivers.interface import Exit
+from nodestate.agents.host.lifecycle.record import (
+    AllocationRecord,
+    Now,
+    RunPhase,
+    Stop,
+    StopCause,
+    StopStage,
+    TaskRecord,
+    is_sidecar,
+    runs_once,
+)
+from nodestate.agents.tasks import DEAD, Restarts
+from nodestate.model.allocation import COMPLETE, FAILED, PENDING, RUNNING, TaskState
+from nodestate.model.text import NO_TIME
+
+ENDED_RUNS_MAX: Final = 16
+BY_USER: Final = "User requested task to restart"
+
+# The servers, and earlier agents
+
+
+def received(assignment: Assignment, node_pool: str, now: Now) -> AllocationRecord:
+    """Return the first record, with what the servers know of the tasks."""
+    known, group = assignment.task_states or {}, assignment.group
+    if assignment.fault:
+        state = tasks.not_started(
+            tasks.received(now.wall_ns), now.wall_ns, assignment.fault
+        )
+        known = dict.fromkeys(assignment.task_names, state)
+    names = (
+        [one.name for one in group.tasks]
+        if group
+        else [*known]
+        if assignment.fault
+        else []
+    )
+    return AllocationRecord(
+        assignment=_own_part(assignment),
+        node_pool=node_pool,
+        tasks={
+            name: TaskRecord(state=known.get(name) or tasks.received(now.wall_ns))
+            for name in names
+        },
+        has_begun=any(one.started_at != NO_TIME for one in known.values()),
+        is_unwanted=not assignment.is_wanted,
+        health=assignment.deployment_status,
+    )
+
+
+def assigned(
+    record: AllocationRecord, assignment: Assignment, now: Now
+) -> AllocationRecord:
+    """Take the servers' latest version. What they know to be over is over."""
+    if assignment.deployment_id != record.assignment.deployment_id:
+        # An update in place: the tasks run on, and are judged anew.
+        record = replace(record, health=None, judged_from_s=None)
+    own = _own_part(assignment)
+    if own.group is None or set(own.task_names) != record.tasks.keys():
+        own = replace(
+            own, job=record.assignment.job
+        )  # a lost one comes without its job
+    record = merged(replace(record, assignment=own), assignment.task_states or {})
+    if assignment.client_status in (COMPLETE, FAILED):
+        record = changed(record, partial(tasks.killed, at_ns=now.wall_ns))
+    return replace(record, is_unwanted=record.is_unwanted or not assignment.is_wanted)
+
+
+def merged(
+    record: AllocationRecord, known: Mapping[str, TaskState]
+) -> AllocationRecord:
+    """Take the states that are further on: a record may have lost its latest changes."""
+    for name, task in record.tasks.items():
+        if (state := known.get(name)) is None:
+            continue
+        if (state.restarts, state.state == DEAD) > (task.state.restarts, task.is_dead):
+            if state.state != DEAD and task.phase is RunPhase.RUNNING:
+                state = replace(state, state=RUNNING)
+            record = replace(record.with_task(name, state=state), has_begun=True)
+    return record
+
+
+def _own_part(assignment: Assignment) -> Assignment:
+    """Leave out other groups, and what the agent itself reports, whose echo is no news."""
+    job, group = assignment.job, assignment.group
+    return replace(
+        assignment,
+        job=job and replace(job, task_groups=(group,) if group else ()),
+        client_status=PENDING,
+        task_states=None,
+        deployment_status=None,
+        modify_time=0,
+    )
+
+
+def resumed(record: AllocationRecord) -> AllocationRecord:
+    """Have the machine asked for each task: a record does not know what runs now."""
+    sought = {}
+    for name, task in record.tasks.items():
+        stop = task.stop
+        if stop is not None and stop.stage is StopStage.KILLED:
+            stop = replace(stop, stage=StopStage.SIGNALLED)  # SIGKILL may not have left
+        sought[name] = replace(task, phase=RunPhase.SOUGHT, stop=stop)
+    return replace(record, tasks=sought, is_interrupted=False, judged_from_s=None)
+
+
+def rebooted(record: AllocationRecord, now: Now) -> AllocationRecord:
+    """Forget the times of another boot. By now the work may well run elsewhere."""
+    now_s = now.monotonic_s
+    return replace(
+        record,
+        tasks={
+            name: replace(
+                task,
+                started_s=now_s,
+                stop=task.stop and replace(task.stop, since_s=now_s),
+                not_before_s=now_s,
+                interval_began_s=now_s,
+            )
+            for name, task in record.tasks.items()
+        },
+        is_trusted=False,
+        dropped_s=None if record.dropped_s is None else now_s,
+        stop=None,
+    )
+
+
+# Users, checks and templates
+
+
+def changed(
+    record: AllocationRecord, change: Callable[[TaskState], TaskState]
+) -> AllocationRecord:
+    """Change the state of each task that is not dead."""
+    return replace(
+        record,
+        tasks={
+            name: task if task.is_dead else replace(task, state=change(task.state))
+            for name, task in record.tasks.items()
+        },
+    )
+
+
+def restart_asked(
+    record: AllocationRecord, name: str, cause: StopCause, reason: str, now: Now
+) -> AllocationRecord:
+    task = record.tasks[name]
+    if not task.is_up or record.stop is not None:
+        return record
+    state = tasks.restart_signaled(task.state, now.wall_ns, reason)
+    stop = Stop(cause=cause, since_s=now.monotonic_s)
+    return record.with_task(name, state=state, stop=stop)
+
+
+# Drivers
+
+
+def started(
+    record: AllocationRecord, name: str, run_id: str, now: Now
+) -> AllocationRecord:
+    """Record a run that was started, or taken up."""
+    task = record.tasks[name]
+    if not task.is_dead and (
+        task.state.state != RUNNING or task.run_id not in ("", run_id)
+    ):
+        state = tasks.started(task.state, now.wall_ns)
+        record = record.with_task(
+            name, state=state, started_s=now.monotonic_s, stop=None
+        )
+    record = record.with_task(name, phase=RunPhase.RUNNING, run_id=run_id)
+    return replace(record, has_begun=True)
+
+
+def without_run(record: AllocationRecord, name: str) -> AllocationRecord:
+    """Record that no run was found, or that a start was called off."""
+    if record.tasks[name].state.state == RUNNING:
+        # Only the servers may know how the run has ended. Sidecars start first again.
+        record = replace(record, is_trusted=False, hook_count=1)
+    return record.with_task(name, phase=RunPhase.IDLE, run_id="")
+
+
+def signalled(record: AllocationRecord, name: str, now: Now) -> AllocationRecord:
+    if (stop := record.tasks[name].stop) is None:
+        return record
+    stop = replace(stop, stage=StopStage.SIGNALLED, since_s=now.monotonic_s)
+    return record.with_task(name, stop=stop)
+
+
+def exited(
+    record: AllocationRecord, name: str, end: Exit, now: Now
+) -> AllocationRecord:
+    """Record how a run has ended, and what its cause or the restart policy makes of that."""
+    task, spec, signal = record.tasks[name], record.spec(name), max(-end.code, 0)
+    ended = (*task.ended_run_ids, task.run_id)[-ENDED_RUNS_MAX:]
+    record = record.with_task(
+        name, phase=RunPhase.IDLE, run_id="", ended_run_ids=ended, stop=None
+    )
+    if task.is_dead:
+        return record
+    state = tasks.terminated(
+        task.state,
+        end.at_ns or now.wall_ns,
+        128 + signal if signal else end.code,
+        signal,
+        is_oom_killed=end.is_oom_killed,
+    )
+    may_end = runs_once(spec) or (record.assignment.is_batch and not is_sidecar(spec))
+    is_own_end = task.stop is None or task.stop.is_waiting
+    if is_own_end and may_end and end.code == 0 and not end.is_oom_killed:
+        return record.with_task(name, state=state)
+    if (
+        task.stop is None
+        or task.stop.cause is StopCause.CHECK
+        or (is_own_end and may_end)
+    ):
+        return failed_once(record, name, state, now)
+    if task.stop.cause is StopCause.RESTART and record.stop is None:
+        return record.with_task(name, state=tasks.restarting(state, now.wall_ns, 0, ""))
+    # Not dead yet: `steps` says whether it is killed, interrupted or restarted.
+    return record.with_task(name, state=replace(state, state=RUNNING), stop=task.stop)
+
+
+def failed_once(
+    record: AllocationRecord, name: str, state: TaskState, now: Now
+) -> AllocationRecord:
+    """Count a failed run or start, which `state` tells of, by the restart policy."""
+    task, now_ns = record.tasks[name], round(now.monotonic_s * 1e9)
+    policy = record.spec(name).restart_policy or record.assignment.restart_policy
+    restarts = Restarts(round(task.interval_began_s * 1e9), task.failure_count)
+    again_ns = restarts.next_ns(policy, now_ns)
+    if again_ns is None:
+        state = tasks.given_up(state, now.wall_ns, policy.attempts)
+    else:
+        state = tasks.restarting(state, now.wall_ns, again_ns - now_ns)
+    return record.with_task(
+        name,
+        state=state,
+        phase=RunPhase.IDLE,
+        not_before_s=(again_ns or 0) / 1e9,
+        interval_began_s=restarts.began_ns / 1e9,
+        failure_count=restarts.count,
+    )
+
+
+def failed(
+    record: AllocationRecord, name: str, reason: str, now: Now
+) -> AllocationRecord:
+    """Fail a task that no restart could help. The allocation's end clears its run away."""
+    task = record.tasks[name]
+    state = (
+        task.state
+        if task.is_dead
+        else tasks.not_started(task.state, now.wall_ns, reason)
+    )
+    return record.with_task(name, state=state, phase=RunPhase.IDLE, stop=None)

@@ -1,0 +1,174 @@
+"""The record of an allocation on its node. Agents of later releases read it: only add.
+
+Times in seconds are those of the monotonic clock, and hold only within one boot.
+"""
+
+from collections.abc import Mapping
+from enum import StrEnum
+from typing import Any, Final, NamedTuple
+
+from msgspec.structs import replace
+
+from nodestate.agents.assignments import Assignment
+from nodestate.agents.tasks import DEAD
+from nodestate.model.allocation import (
+    COMPLETE,
+    FAILED,
+    PENDING,
+    RUNNING,
+    DeploymentStatus,
+    TaskState,
+)
+from nodestate.model.job import POSTSTART, POSTSTOP, PRESTART, Task
+from nodestate.model.node import Record
+
+START_ORDER: Final = (PRESTART, "", POSTSTART)
+"""The hooks of tasks; a main task has none."""
+
+
+class Now(NamedTuple):
+    """One moment, on both clocks."""
+
+    monotonic_s: float
+    wall_ns: int
+
+
+class RunPhase(StrEnum):
+    """What a task has on the machine."""
+
+    IDLE = "idle"
+    SOUGHT = "sought"
+    """The driver is being asked for a run that an earlier agent may have left."""
+    STARTING = "starting"
+    RUNNING = "running"
+
+
+class StopCause(StrEnum):
+    """What becomes of a task whose run was told to end."""
+
+    ALLOCATION = "allocation"
+    RESTART = "restart"
+    """The task starts again at once, and the restart policy does not count that."""
+    CHECK = "check"
+    """The run has failed, whatever its exit code."""
+
+
+class StopStage(StrEnum):
+    """The stages of every stop, in order."""
+
+    UNLISTING = "unlisting"
+    DELAYING = "delaying"
+    SIGNALLING = "signalling"
+    SIGNALLED = "signalled"
+    KILLED = "killed"
+
+
+class Stop(Record, frozen=True, kw_only=True):
+    """A stop under way. That of a whole group ends at `SIGNALLING`: its tasks' stops follow."""
+
+    cause: StopCause = StopCause.ALLOCATION
+    stage: StopStage = StopStage.UNLISTING
+    since_s: float
+
+    @property
+    def is_waiting(self) -> bool:
+        """Say whether no signal can have been sent yet."""
+        return self.stage in (StopStage.UNLISTING, StopStage.DELAYING)
+
+
+class TaskRecord(Record, frozen=True, kw_only=True):
+    """A task: what the servers are told of it, its run, and its count of failures."""
+
+    state: TaskState
+    phase: RunPhase = RunPhase.IDLE
+    run_id: str = ""
+    ended_run_ids: tuple[str, ...] = ()
+    """The latest runs whose exits are counted; a power cut may bring their remains back."""
+    started_s: float = 0.0
+    stop: Stop | None = None
+    not_before_s: float = 0.0
+    interval_began_s: float = 0.0
+    failure_count: int = 0
+
+    @property
+    def is_dead(self) -> bool:
+        return self.state.state == DEAD
+
+    @property
+    def is_up(self) -> bool:
+        """Say whether the task runs, and has not been told to stop."""
+        return self.phase is RunPhase.RUNNING and self.stop is None and not self.is_dead
+
+
+class AllocationRecord(Record, frozen=True, kw_only=True):
+    """An allocation, with enough to go on while no server answers."""
+
+    assignment: Assignment
+    node_pool: str = ""
+    tasks: Mapping[str, TaskRecord]
+    is_trusted: bool = False
+    """Whether the next agent may start tasks before a server has answered."""
+    has_begun: bool = False
+    """Whether its turn has come, so that its poststop tasks are due at its end."""
+    hook_count: int = 1
+    """How many hooks of `START_ORDER` may start."""
+    is_unwanted: bool = False
+    dropped_s: float | None = None
+    """When the servers were found to have forgotten the allocation."""
+    is_interrupted: bool = False
+    """The agent is ending without keeping its tasks, which stay `pending`."""
+    is_restarting: bool = False
+    stop: Stop | None = None
+    health: DeploymentStatus | None = None
+    judged_from_s: float | None = None
+    is_over: bool = False
+    """Whether nothing of it is left: the servers then give its ports to others at once."""
+
+    @property
+    def specs(self) -> tuple[Task, ...]:
+        """Return the newest version of each task."""
+        group = self.assignment.group
+        return group.tasks if group else ()
+
+    @property
+    def is_sticky(self) -> bool:
+        """Say whether its disk goes to the allocation that replaces it on this node."""
+        group = self.assignment.group
+        disk = group.ephemeral_disk if group else None
+        return disk is not None and (disk.sticky or disk.migrate)
+
+    @property
+    def failed_name(self) -> str:
+        return next((name for name, one in self.tasks.items() if one.state.failed), "")
+
+    @property
+    def is_sought(self) -> bool:
+        return any(one.phase is RunPhase.SOUGHT for one in self.tasks.values())
+
+    @property
+    def client_status(self) -> str:
+        if self.is_over:
+            is_failed = self.failed_name or not (self.tasks or self.is_unwanted)
+            return FAILED if is_failed else COMPLETE
+        states = {one.state.state for one in self.tasks.values()}
+        is_running = RUNNING in states or (states == {DEAD} and self.has_begun)
+        return RUNNING if is_running else PENDING
+
+    def spec(self, name: str) -> Task:
+        return next(one for one in self.specs if one.name == name)
+
+    def with_task(self, name: str, **changes: Any) -> "AllocationRecord":
+        task = replace(self.tasks[name], **changes)
+        return replace(self, tasks={**self.tasks, name: task})
+
+
+def hook_of(spec: Task) -> str:
+    return spec.lifecycle.hook if spec.lifecycle else ""
+
+
+def is_sidecar(spec: Task) -> bool:
+    return bool(spec.lifecycle and spec.lifecycle.sidecar) and hook_of(spec) != POSTSTOP
+
+
+def runs_once(spec: Task) -> bool:
+    return bool(hook_of(spec)) and not is_sidecar(spec)

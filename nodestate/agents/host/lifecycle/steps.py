@@ -1,0 +1,331 @@
+"""What follows from an allocation's record: starts, stops, and its end.
+
+Every run ends by one sequence, whoever has asked: leave the registry, wait for
+`shutdown_delay`, signal, wait for `kill_timeout`, kill. A record has the time at which a
+stage began and no deadline, so an update in place counts even for a stop under way.
+"""
+
+import math
+from collections.abc import Collection, Sequence
+from enum import Enum
+from functools import partial
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from nodestate.agents import tasks
+from nodestate.agents.host.lifecycle import inputs
+from nodestate.agents.host.lifecycle.health import CheckSummary, judged
+from nodestate.agents.host.lifecycle.record import (
+    START_ORDER,
+    AllocationRecord,
+    Now,
+    RunPhase,
+    Stop,
+    StopStage,
+    hook_of,
+    is_sidecar,
+    runs_once,
+)
+from nodestate.agents.services import GROUP
+from nodestate.model.allocation import PENDING, RUNNING, TaskState
+from nodestate.model.job import POSTSTOP, Task
+
+KILL_TIMEOUT_S: Final = 5.0
+REGISTRY_S_MAX: Final = 5.0
+"""Longest wait for a server to change the registry: a stop must work without servers."""
+DROPPED_S_MAX: Final = 60.0
+"""How long poststop tasks may run once the servers have forgotten their allocation."""
+
+_CUT_OFF: Final = "No server was reached for stop_after_client_disconnect"
+
+
+class Surroundings(NamedTuple):
+    """What the next steps depend on beside the record and the time."""
+
+    may_start: bool
+    """The record can be believed, and nothing is in the allocation's way."""
+    listed: Collection[str]
+    """The tasks, and `GROUP`, whose instances the registry may have."""
+    checks: CheckSummary
+    ttl_end_s: float
+    kill_timeout_s_max: float
+
+
+class Act(Enum):
+    """What the runner does to a task, once the record is saved."""
+
+    START = "start"
+    SIGNAL = "signal"
+    KILL = "kill"
+
+
+class NextSteps(NamedTuple):
+    """A new record, the acts that it tells of, and when to look again without news."""
+
+    record: AllocationRecord
+    acts: list[tuple[Act, str]]
+    due_s: float
+    is_finished: bool
+    """No task has a run, and this agent will start none."""
+
+
+def next_steps(record: AllocationRecord, around: Surroundings, now: Now) -> NextSteps:
+    if record.is_sought:
+        return NextSteps(record, [], math.inf, is_finished=False)
+    turn = _Turn(record, around, now)
+    turn.follow_disconnect()
+    # Before the stop, whose events would bury the verdict's.
+    turn.record, judge_s = judged(turn.record, around.checks, now)
+    turn.stop_group()
+    for spec in record.specs:
+        turn.stop_run(spec)
+    turn.start_tasks()
+    is_finished = all(
+        one.phase is RunPhase.IDLE and (one.is_dead or record.is_interrupted)
+        for one in turn.record.tasks.values()
+    )
+    return NextSteps(turn.record, turn.acts, min(turn.due_s, judge_s), is_finished)
+
+
+def to_list(record: AllocationRecord) -> tuple[str, ...]:
+    """Return whose services belong into the registry.
+
+    A group's are listed before its tasks start and over their restarts: instances that
+    read each other from the registry would otherwise restart each other without end.
+    """
+    if record.stop is not None or record.is_over or not record.has_begun:
+        return ()
+    up = (one for one in record.specs if one.services and record.tasks[one.name].is_up)
+    group = record.assignment.group
+    return (*([GROUP] if group and group.services else []), *(one.name for one in up))
+
+
+def is_ending(record: AllocationRecord) -> bool:
+    """Say whether the allocation ends for good."""
+    if record.is_unwanted or record.failed_name:
+        return True
+    living = [one for one in record.specs if not record.tasks[one.name].is_dead]
+    return (
+        record.has_begun
+        and not record.is_restarting
+        and (
+            any(one.leader and record.tasks[one.name].is_dead for one in record.specs)
+            or all(is_sidecar(one) or hook_of(one) == POSTSTOP for one in living)
+        )
+    )
+
+
+def kill_timeout_s(spec: Task, timeout_s_max: float) -> float:
+    return min(spec.kill_timeout / 1e9 or KILL_TIMEOUT_S, timeout_s_max)
+
+
+class _Turn:
+    """One call of `next_steps`."""
+
+    def __init__(
+        self, record: AllocationRecord, around: Surroundings, now: Now
+    ) -> None:
+        self.record = record
+        self.acts: list[tuple[Act, str]] = []
+        self.due_s = math.inf
+        self._around = around
+        self._now = now
+
+    def follow_disconnect(self) -> None:
+        """Fail the tasks: the servers would not replace an allocation that is `complete`."""
+        group = self.record.assignment.group
+        after_ns = group.on_disconnect.stop_on_client_after if group else None
+        if not after_ns or is_ending(self.record):
+            return
+        if self._has_come(self._around.ttl_end_s + after_ns / 1e9):
+            fail = partial(
+                tasks.noted,
+                at_ns=self._now.wall_ns,
+                kind=tasks.KILLING,
+                text=_CUT_OFF,
+                fails=True,
+            )
+            self.record = inputs.changed(self.record, fail)
+
+    # Stops
+
+    def stop_group(self) -> None:
+        """Stop the leader, then the other tasks, then the sidecars that serve them."""
+        record, group = self.record, self.record.assignment.group
+        if not (is_ending(record) or record.is_interrupted or record.is_restarting):
+            self.record = replace(record, stop=None)
+            return
+        specs = [one for one in record.specs if hook_of(one) != POSTSTOP]
+        stop = record.stop or Stop(since_s=self._now.monotonic_s)
+        if self._in_phase(specs, RunPhase.RUNNING):
+            delay_ns = (group.shutdown_delay if group else 0) or 0
+            stop = self._waited(stop, delay_ns, is_listed=bool(self._around.listed))
+        self.record = replace(record, stop=stop)
+        self._stop_tasks(
+            [x for x in specs if record.tasks[x.name].phase is not RunPhase.RUNNING]
+        )
+        if running := self._in_phase(specs, RunPhase.RUNNING):
+            if not stop.is_waiting:
+                leaders = [one for one in running if one.leader]
+                served = [one for one in running if not is_sidecar(one)]
+                self._stop_tasks(leaders or served or running)
+        elif not self._in_phase(specs, RunPhase.STARTING):
+            self._after_the_stop()
+
+    def _after_the_stop(self) -> None:
+        record = self.record
+        last = [one for one in record.specs if hook_of(one) == POSTSTOP]
+        if not is_ending(record):
+            if record.is_restarting:
+                self._rewind()
+        elif record.is_interrupted or self._skips_poststop():
+            self._stop_tasks(last)
+        else:
+            self._stop_tasks([x for x in last if record.tasks[x.name].state.failed])
+            self._start([x for x in last if not record.tasks[x.name].state.failed])
+
+    def _skips_poststop(self) -> bool:
+        dropped_s = self.record.dropped_s
+        return not self.record.has_begun or (
+            dropped_s is not None and self._has_come(dropped_s + DROPPED_S_MAX)
+        )
+
+    def _stop_tasks(self, specs: Sequence[Task]) -> None:
+        """Begin to stop tasks, whose instances have left the registry with the group's."""
+        record, at_ns = self.record, self._now.wall_ns
+        is_for_good, sibling = is_ending(record), record.failed_name
+        for spec in specs:
+            task = record.tasks[spec.name]
+            state, is_idle = task.state, task.phase is RunPhase.IDLE
+            # The next agent runs the poststop tasks of an allocation that was interrupted.
+            is_last = is_for_good and (
+                hook_of(spec) != POSTSTOP or state.failed or self._skips_poststop()
+            )
+            if is_idle and (task.is_dead or not is_last):
+                continue
+            if task.stop is None and not (task.is_dead or state.failed):
+                if sibling and is_last:
+                    state = tasks.sibling_failed(state, at_ns, sibling)
+                elif record.is_restarting and not is_for_good:
+                    state = tasks.restart_signaled(state, at_ns, inputs.BY_USER)
+            if is_idle:
+                self._set(spec, tasks.killed(state, at_ns), None)
+            elif task.stop is None:
+                self._set(
+                    spec,
+                    state,
+                    Stop(stage=StopStage.DELAYING, since_s=self._now.monotonic_s),
+                )
+
+    def stop_run(self, spec: Task) -> None:
+        """Take a task through the stages of its stop."""
+        task, now = self.record.tasks[spec.name], self._now
+        state, stop = task.state, task.stop
+        if task.phase is RunPhase.IDLE:
+            if state.state == RUNNING and not self.record.is_restarting:
+                self._set(spec, tasks.interrupted(state, now.wall_ns), None)
+            return
+        if stop is None and task.is_dead:  # the servers know more than the record did
+            stop = Stop(since_s=now.monotonic_s)
+        if stop is None:
+            return
+        if task.phase is RunPhase.RUNNING:
+            timeout_s = kill_timeout_s(spec, self._around.kill_timeout_s_max)
+            if stop.is_waiting:
+                is_listed = spec.name in self._around.listed
+                stop = self._waited(stop, spec.shutdown_delay, is_listed=is_listed)
+                is_restart = self.record.stop is None or self.record.is_restarting
+                if not (stop.is_waiting or is_restart or task.is_dead):
+                    state = tasks.killing(state, now.wall_ns, round(timeout_s * 1e9))
+            if stop.stage is StopStage.SIGNALLING:
+                self.acts.append((Act.SIGNAL, spec.name))
+            elif stop.stage is StopStage.SIGNALLED and self._has_come(
+                stop.since_s + timeout_s
+            ):
+                stop = replace(stop, stage=StopStage.KILLED)
+                self.acts.append((Act.KILL, spec.name))
+        self._set(spec, state, stop)
+
+    def _waited(self, stop: Stop, delay_ns: int, *, is_listed: bool) -> Stop:
+        """Return a stop after those of the waits before its signal that are over."""
+        now_s, transition = (
+            self._now.monotonic_s,
+            self.record.assignment.desired_transition,
+        )
+        if stop.stage is StopStage.UNLISTING and (
+            not is_listed or self._has_come(stop.since_s + REGISTRY_S_MAX)
+        ):
+            stop = replace(stop, stage=StopStage.DELAYING, since_s=now_s)
+        delay_s = 0.0 if transition and transition.no_shutdown_delay else delay_ns / 1e9
+        if self.record.is_interrupted:  # no job holds up the agent's end for long
+            delay_s = min(delay_s, self._around.kill_timeout_s_max)
+        if stop.stage is StopStage.DELAYING and self._has_come(stop.since_s + delay_s):
+            stop = replace(stop, stage=StopStage.SIGNALLING, since_s=now_s)
+        return stop
+
+    # Starts
+
+    def _rewind(self) -> None:
+        """Go through the lifecycle again, with a new count of failures."""
+        for name, task in self.record.tasks.items():
+            state = task.state
+            if state.state != PENDING:
+                state = tasks.restarting(state, self._now.wall_ns, 0, "")
+            self.record = self.record.with_task(
+                name, state=state, stop=None, failure_count=0, not_before_s=0.0
+            )
+        self.record = replace(self.record, is_restarting=False, hook_count=1)
+        if not self.record.is_interrupted:
+            self.record = replace(self.record, stop=None)
+
+    def start_tasks(self) -> None:
+        record = self.record
+        if record.stop is not None or not self._around.may_start:
+            return
+
+        def lets_others_start(spec: Task) -> bool:
+            task = record.tasks[spec.name]
+            return task.is_dead if runs_once(spec) else task.state.state != PENDING
+
+        count = record.hook_count
+        while count < len(START_ORDER) and all(
+            lets_others_start(one)
+            for one in record.specs
+            if hook_of(one) == START_ORDER[count - 1]
+        ):
+            count += 1
+        if (
+            not record.has_begun
+        ):  # its deadline begins, and it may have no task to start
+            self.due_s = self._now.monotonic_s
+        self.record = replace(record, has_begun=True, hook_count=count)
+        self._start([x for x in record.specs if hook_of(x) in START_ORDER[:count]])
+
+    def _start(self, specs: Sequence[Task]) -> None:
+        for spec in self._in_phase(
+            specs if self._around.may_start else (), RunPhase.IDLE
+        ):
+            task = self.record.tasks[spec.name]
+            if task.state.state == PENDING and self._has_come(task.not_before_s):
+                self.record = self.record.with_task(
+                    spec.name,
+                    state=tasks.set_up(task.state, self._now.wall_ns),
+                    phase=RunPhase.STARTING,
+                    stop=None,
+                )
+                self.acts.append((Act.START, spec.name))
+
+    def _in_phase(self, specs: Sequence[Task], phase: RunPhase) -> list[Task]:
+        return [one for one in specs if self.record.tasks[one.name].phase is phase]
+
+    def _set(self, spec: Task, state: TaskState, stop: Stop | None) -> None:
+        task = self.record.tasks[spec.name]
+        if state is not task.state or stop is not task.stop:
+            self.record = self.record.with_task(spec.name, state=state, stop=stop)
+
+    def _has_come(self, at_s: float) -> bool:
+        """Say whether that time has come; if not, the next turn is due by then."""
+        if at_s > self._now.monotonic_s:
+            self.due_s = min(self.due_s, at_s)
+        return at_s <= self._now.monotonic_s

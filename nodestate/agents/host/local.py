@@ -1,0 +1,94 @@
+"""The real computer as a `Machine`: the one place that puts the real drivers and disk together."""
+
+import asyncio
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Final
+
+from nodestate.agents.host.directory import DataDirectory, boot_id, replace_file
+from nodestate.agents.host.drivers.docker.driver import Docker
+from nodestate.agents.host.drivers.interface import Driver
+from nodestate.agents.host.drivers.process import Processes
+from nodestate.agents.host.facts import Facts, HostSpec
+from nodestate.agents.host.folders import LocalFolders
+from nodestate.agents.host.machine import Machine
+from nodestate.clock import Clock
+from nodestate.portable import allow_open_files, sync_data
+from nodestate.storage.disk import sync_directory
+
+OPEN_FILES: Final = 65_536
+"""The limit that tasks inherit, if the hard limit allows it; as in Nomad's systemd unit."""
+WRITES_AT_ONCE_MAX: Final = 4
+
+# A slow disk must not take the threads on which heartbeats resolve names.
+_writers: Final = ThreadPoolExecutor(WRITES_AT_ONCE_MAX, "store")
+
+
+def local_machine(spec: HostSpec, directory: DataDirectory, clock: Clock) -> Machine:
+    allow_open_files(OPEN_FILES)
+    drivers: dict[str, Driver] = {
+        "raw_exec": Processes(directory, is_enabled=spec.has_raw_exec)
+    }
+    if spec.docker is not None:
+        drivers["docker"] = Docker(spec.docker, directory, clock)
+    return Machine(
+        spec=spec,
+        node_id=directory.node_id,
+        secret_id=directory.secret_id,
+        boot_id=boot_id(),
+        keeps_tasks=directory.keeps_tasks,
+        store=LocalStore(directory.path),
+        folders=LocalFolders(directory.allocations),
+        drivers=drivers,
+        read_facts=Facts(spec, directory.path).read,
+    )
+
+
+class LocalStore:
+    """The `Store` in a data directory."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+
+    def names(self, folder: str) -> list[str]:
+        path = self._path / folder
+        return sorted(one.name for one in path.iterdir()) if path.is_dir() else []
+
+    def read(self, name: str) -> bytes | None:
+        path = self._path / name
+        return path.read_bytes() if path.is_file() else None
+
+    async def replace(self, name: str, content: bytes) -> None:
+        path = self._path / name
+
+        def write() -> None:
+            if not path.parent.is_dir():
+                path.parent.mkdir(0o700, exist_ok=True)
+                sync_directory(self._path)
+            replace_file(path, content, is_synced=True)
+
+        await _to_the_end(write)
+
+    async def overwrite(self, name: str, offset: int, content: bytes) -> None:
+        def write() -> None:
+            with (self._path / name).open("r+b") as file:
+                file.seek(offset)
+                file.write(content)
+                file.flush()
+                sync_data(file.fileno())
+
+        await _to_the_end(write)
+
+    def remove(self, name: str) -> None:
+        (self._path / name).unlink(missing_ok=True)
+
+
+async def _to_the_end(write: Callable[[], None]) -> None:
+    """Finish a write even if cancelled: the next agent may be about to read the file."""
+    writing = asyncio.wrap_future(_writers.submit(write))
+    try:
+        await asyncio.shield(writing)
+    except asyncio.CancelledError:
+        await asyncio.gather(writing, return_exceptions=True)
+        raise

@@ -1,0 +1,105 @@
+"""Which directories and records of finished allocations go, and which stay."""
+
+import pytest
+
+from nodestate.agents.host import cleaning
+from tests.agents.assigned import ALLOCATION_ID
+from tests.agents.virtual import OTHER_ID, task, virtual
+
+IDS = [ALLOCATION_ID.replace("1", digit) for digit in "5678"]
+STICKY = {"EphemeralDisk": {"Sticky": True}}
+
+
+def add_finishing(node):
+    for id_, time in zip(IDS, (3, 1, 4, 2), strict=True):
+        node.add("batch", task("run_s=1"), id_=id_, fields={"ModifyTime": time})
+
+
+@virtual
+async def test_the_latest_finished_allocations_stay(node, monkeypatch):
+    monkeypatch.setattr(cleaning, "FINISHED_KEPT_MAX", 2)
+    add_finishing(node)
+    await node.at(10)
+
+    machine = node.machine
+    assert machine.folders.ids() == machine.store.names("records") == [IDS[0], IDS[2]]
+    assert len(node.agent.allocations) == 2
+
+
+@virtual
+async def test_the_oldest_make_room_before_new_work_starts(node):
+    add_finishing(node)
+    await node.at(6)
+    node.machine.folders.room = 2
+    node.add("service", task())
+    await node.at(7)
+
+    assert node.machine.folders.ids() == [ALLOCATION_ID, IDS[0], IDS[2]]
+
+
+@virtual
+async def test_a_record_outlives_its_directory_until_a_server_has_the_end(
+    node, monkeypatch
+):
+    monkeypatch.setattr(cleaning, "FINISHED_KEPT_MAX", 1)
+    add_finishing(node)
+    node.add("service", task())
+    await node.at(0.5)
+    node.cut_off()
+    node.machine.folders.room = 0
+    await node.at(20)
+
+    assert node.machine.folders.ids() == [ALLOCATION_ID]
+    assert node.machine.store.names("records") == [ALLOCATION_ID, *IDS]
+
+
+@virtual
+async def test_a_directory_without_a_record_stays_while_no_server_answers(node):
+    node.add("service", task())
+    await node.at(2)
+    node.machine.store.files.clear()
+    node.machine.folders.room = 0
+    node.cut_off()
+    node.start()
+    await node.at(60)
+
+    assert node.machine.folders.ids() == [ALLOCATION_ID]
+
+
+@virtual
+async def test_a_directory_that_cannot_be_removed_holds_up_no_other(node):
+    remove = node.machine.folders.remove
+
+    async def remove_others(id_):
+        if id_ == IDS[0]:
+            raise RecursionError
+        await remove(id_)
+
+    node.machine.folders.remove = remove_others
+    add_finishing(node)
+    await node.at(3)
+    node.forget()
+    await node.at(10)
+
+    assert node.machine.folders.ids() == [IDS[0]]
+
+
+@pytest.mark.parametrize("disk", [{}, STICKY])
+@pytest.mark.parametrize("successors", [[OTHER_ID], [IDS[0], OTHER_ID]])
+@virtual
+async def test_a_sticky_disk_reaches_the_next_that_runs_though_room_is_short(
+    node, disk, successors
+):
+    node.add("service", task("stop_s=4"), **disk)
+    node.machine.folders.room, previous = 0, ALLOCATION_ID
+    for second, id_ in enumerate(successors, 2):
+        await node.at(second)
+        node.update(previous, desired_status="stop")
+        node.add(
+            "service", task(), id_=id_, fields={"PreviousAllocation": previous}, **disk
+        )
+        previous = id_
+    await node.at(20)
+
+    assert node.machine.folders.inherited == ({OTHER_ID: ALLOCATION_ID} if disk else {})
+    assert (node.machine.folders.ids(), node.times("start")) == ([OTHER_ID], [0, 6])

@@ -1,0 +1,366 @@
+"""What the next agent makes of records, runs and the servers' list, in virtual time."""
+
+import asyncio
+import json
+from itertools import count
+
+import pytest
+
+from nodestate.model.encoding import encode_json
+from tests.agents.assigned import ALLOCATION_ID, SECOND
+from tests.agents.virtual import ONE_RESTART, OTHER_ID, Node, task, virtual
+from tests.waiting import soon
+
+RECORD = f"records/{ALLOCATION_ID}"
+DAMAGES = ["flip", "cut", "empty", "noise", "remove"]
+SLOW_RESTART = ONE_RESTART | {"Delay": 30 * SECOND}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_cut_off", [False, True])
+@virtual
+async def test_no_step_is_missed_or_taken_twice_wherever_the_agent_is_killed(
+    node, is_cut_off
+):
+    for point in count():
+        node.add("batch", task("run_s=1 code=1"), task("run_s=1", "last", "poststop"))
+        node.machine.crash_at(point)
+        await asyncio.sleep(5)
+        if not node.machine.process.is_dead:
+            break
+        if is_cut_off:
+            node.cut_off()
+        node.start()
+        await asyncio.sleep(10)
+        node.reconnect()
+        await asyncio.sleep(20)
+        node.machine.kill_agent()
+
+        assert [one.task for one in node.machine.runs] == ["web", "web", "last"], point
+        assert (node.status(), node.events().count("Terminated")) == ("failed", 2), (
+            point
+        )
+        node = Node()
+        node.start()
+    assert point > 20
+
+
+@pytest.mark.parametrize(("keeps_tasks", "end_s"), [(False, 10), (True, 10), (True, 3)])
+@virtual
+async def test_a_task_that_ended_in_a_partition_is_complete_though_it_was_lost(
+    node, keeps_tasks, end_s
+):
+    node.start(keeps_tasks=keeps_tasks)
+    node.add("batch", task("run_s=5"))
+    await node.at(2)
+    node.cut_off()
+    await node.at(end_s)
+    node.machine.kill_agent()
+    await node.at(20)
+    node.update(client_status="lost", desired_status="stop", job=None)
+    node.reconnect()
+    node.machine.store.delay_s_max = 0.2
+    node.cluster.statuses.clear()
+    node.start(keeps_tasks=keeps_tasks)
+
+    # A node that is ready gets the replacement of what is still lost.
+    await soon(lambda: node.cluster.statuses.get(node.id) == "ready")
+    assert (node.status(), node.events()) == ("complete", ["Started", "Terminated"])
+
+
+@pytest.mark.parametrize("is_rebooted", [False, True])
+@virtual
+async def test_a_task_whose_end_the_servers_know_is_over_whatever_the_record_says(
+    node, is_rebooted
+):
+    node.add("batch", task("run_s=5"), task("", "other"))
+    await node.at(2)
+    earlier = dict(node.machine.store.files)
+    await node.at(10)
+    node.machine.store.files = earlier
+    if is_rebooted:
+        node.machine.reboot()
+    node.cut_off()
+    node.start()
+    await node.at(30)
+    node.reconnect()
+    await node.at(60)
+
+    assert (node.times("start"), node.events()) == ([0], ["Started", "Terminated"])
+    assert [one.task for one in node.machine.alive()] == ["other"]
+
+
+@virtual
+async def test_an_end_is_recorded_on_a_full_disk(node):
+    node.start(keeps_tasks=False)
+    node.add("batch", task("run_s=5"), *(task("", f"other{n}") for n in range(9)))
+    await node.at(2)
+    node.cut_off()
+    node.machine.store.is_full = True
+    await node.at(10)
+    node.machine.reboot(has_power_loss=True)
+    node.machine.store.is_full = False
+    node.reconnect()
+    node.start()
+    await node.at(30)
+
+    assert (node.times("start"), node.times("start", "other0")) == ([0], [0, 10])
+
+
+@virtual
+async def test_a_run_keeps_its_exit_code_while_neither_disk_nor_servers_take_it(node):
+    node.add("batch", task("run_s=5 code=7"), RestartPolicy=None)
+    await node.at(2)
+    node.cut_off()
+    node.machine.store.is_failing = True
+    await node.at(10)
+    node.reconnect()
+    node.start()
+    await node.at(20)
+
+    assert (node.status(), node.stored.task_states["web"].failure.exit_code) == (
+        "failed",
+        7,
+    )
+
+
+@virtual
+async def test_a_task_that_cannot_be_recorded_is_not_started(node):
+    async def refuse(*_):
+        raise OSError(28, "No space left on device")
+
+    node.machine.store.replace = refuse
+    node.add("batch", task())
+    await node.at(5)
+
+    assert (node.status(), node.machine.runs) == ("failed", [])
+
+
+@virtual
+async def test_a_disk_that_hangs_holds_up_no_stop_for_long(node):
+    node.add("service", task())
+    await node.at(2)
+    node.machine.store.overwrite = lambda *_: asyncio.Event().wait()
+    node.stop()
+    await node.at(60)
+
+    assert (node.times("stop"), node.status()) == ([7], "complete")
+
+
+@pytest.mark.parametrize("how", DAMAGES)
+@pytest.mark.parametrize("fate", ["wanted", "lost", "forgotten"])
+@virtual
+async def test_with_a_damaged_record_a_task_runs_until_the_servers_say_otherwise(
+    node, how, fate
+):
+    node.add("service", task())
+    await node.at(5)
+    node.machine.store.damage(RECORD, how)
+    node.cut_off()
+    node.start()
+    await node.at(30)
+    assert node.machine.alive()
+
+    if fate != "wanted":
+        node.update(client_status="lost") if fate == "lost" else node.forget()
+    node.reconnect()
+    await node.at(60)
+
+    assert (node.times("start"), len(node.machine.alive())) == ([0], fate == "wanted")
+
+
+@virtual
+async def test_a_record_with_a_wrong_checksum_is_not_believed(node):
+    node.add("service", task())
+    await node.at(5)
+    files = node.machine.store.files
+    assert b'"IsUnwanted":false' in files[RECORD]
+    files[RECORD] = files[RECORD].replace(b'"IsUnwanted":false', b'"IsUnwanted": true')
+    node.start()
+    await node.at(20)
+
+    assert node.times("end") == []
+
+
+@virtual
+async def test_new_work_waits_until_what_no_record_claims_has_stopped(node):
+    node.add("service", task("stop_s=3"))
+    await node.at(5)
+    node.machine.store.files.clear()
+    node.start()
+    node.forget()
+    node.add("service", task(), id_=OTHER_ID)
+    await node.at(20)
+
+    assert node.times("start") == [0, 8]
+
+
+@virtual
+async def test_delay_and_count_of_restarts_hold_across_agents_without_servers(node):
+    node.add("service", task("run_s=5"), RestartPolicy=SLOW_RESTART)
+    await node.at(10)
+    node.cut_off()
+    node.machine.step_clock(3600)
+    node.start()
+    await node.at(100)
+    node.reconnect()
+    node.start()
+    await node.at(105)
+
+    assert (node.times("start"), node.status()) == ([0, 35], "failed")
+
+
+@virtual
+async def test_after_a_reboot_a_task_waits_for_the_servers_and_for_no_clock(node):
+    await node.at(200)
+    node.add("service", task("run_s=5,inf"), RestartPolicy=SLOW_RESTART)
+    await node.at(210)
+    node.machine.step_clock(-3600)
+    node.machine.reboot()
+    node.cut_off()
+    node.start()
+    await node.at(220)
+    node.reconnect()
+    node.start()
+    await node.at(225)
+
+    assert node.times("start") == [200, 220]
+
+
+@virtual
+async def test_a_stop_goes_on_without_a_server_and_sends_no_second_signal(node):
+    node.add(
+        "service",
+        task("stop_s=inf", KillTimeout=20 * SECOND),
+        task("", "last", "poststop"),
+    )
+    await node.at(5)
+    node.stop()
+    await node.at(10)
+    node.cut_off()
+    node.start()
+    await node.at(30)
+
+    assert (node.times("stop"), node.times("kill"), node.times("start", "last")) == (
+        [5],
+        [25],
+        [25],
+    )
+
+
+@pytest.mark.parametrize("end", ["kill_agent", "reboot"])
+@virtual
+async def test_a_restart_under_way_is_neither_a_failure_nor_completion(node, end):
+    node.add("batch", task("stop_s=3 stop_code=0"), RestartPolicy=None)
+    await node.at(5)
+    node.machine.process.spawn(node.work.restart("web"))
+    await node.at(6)
+    getattr(node.machine, end)()
+    await node.at(10)
+    node.start()
+    await node.at(30)
+
+    assert (node.times("start"), len(node.machine.alive())) == ([0, 10], 1)
+
+
+@virtual
+async def test_a_task_that_was_replaced_meanwhile_is_not_started_again(node):
+    node.add("service", task("run_s=5"))
+    await node.at(2)
+    node.machine.kill_agent()
+    await node.at(10)
+    node.update(client_status="lost")
+    node.cut_off()
+    node.machine.later(0.5, node.reconnect)
+    node.start()
+    await node.at(20)
+
+    assert node.times("start") == [0]
+
+
+@pytest.mark.parametrize(("end_s", "is_healthy"), [(5, False), (15, True)])
+@virtual
+async def test_a_failure_between_agents_counts_for_health_unless_it_is_judged(
+    node, end_s, is_healthy
+):
+    node.add("service", task("run_s=20"), RestartPolicy=None)
+    await node.at(2)
+    node.cut_off()
+    await node.at(end_s)
+    node.machine.kill_agent()
+    await node.at(30)
+    node.reconnect()
+    node.start()
+    await node.at(35)
+
+    assert (node.status(), node.stored.deployment_status.healthy) == (
+        "failed",
+        is_healthy,
+    )
+
+
+@virtual
+async def test_an_instance_stays_listed_while_the_next_agent_takes_its_task_up(node):
+    node.add("service", task(Services=[{"Name": "web", "Provider": "nomad"}]))
+    await node.at(5)
+    node.machine.store.delay_s_max = 3
+    node.start()
+
+    for tenth in range(50, 150):
+        await node.at(tenth / 10)
+        assert node.listed() == ["web"]
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+@virtual
+async def test_a_task_that_ended_after_a_snapshot_is_reported_after_its_restore(
+    node, is_restarted
+):
+    node.add("batch", task("run_s=5"))
+    await node.at(2)
+    saved = node.stored
+    await node.at(20)
+    if is_restarted:
+        node.start()
+    node.cluster.put(node.id, saved)
+    await node.at(22)
+
+    assert (node.status(), node.times("start")) == ("complete", [0])
+
+
+@virtual
+async def test_a_lost_allocation_that_a_restore_brings_back_is_run(node):
+    node.add("service", task(), fields={"ClientStatus": "lost"})
+    await node.at(5)
+    node.update(client_status="running")
+    await node.at(10)
+
+    assert node.times("start") == [5]
+
+
+@pytest.mark.parametrize(
+    ("runs", "starts"),
+    [
+        ({}, [0, 10]),
+        ({"StoppedRun": 0}, [0, 7]),
+        ({"FailureCount": 1, "IntervalBeganNs": 2**62}, [0]),
+    ],
+)
+@virtual
+async def test_the_files_of_0_3_0_are_taken_over_without_a_server(node, runs, starts):
+    node.add("service", task("run_s=10,inf", Env={"POOL": "${node.pool}"}))
+    await node.at(5)
+    kept = {"BootID": "boot-0", "NodePool": "gpu", "Assignment": node.stored}
+    node.machine.store.files = {
+        f"kept/{ALLOCATION_ID}/.assignment.json": encode_json(kept),
+        f"kept/{ALLOCATION_ID}/.runs.json": json.dumps({"web": runs}).encode(),
+        f"alloc/{ALLOCATION_ID}/.tasks.json": encode_json(node.stored.task_states),
+    }
+    node.cut_off()
+    node.start()
+    await node.at(20)
+
+    assert (node.times("start"), list(node.machine.store.files)) == (starts, [RECORD])
+    assert all(
+        one.launch["environment"]["POOL"] == "gpu" for one in node.machine.alive()
+    )
