@@ -9,7 +9,7 @@ from base64 import b64decode
 import psutil
 import pytest
 
-from nodestate.agents.host.drivers.commands import run_command
+from nodestate.agents.host.drivers.commands import executing, relay_command
 from nodestate.errors import RpcError
 from tests.agents.hosts import take_pids
 from tests.local.running import is_alive
@@ -40,9 +40,9 @@ class Caller:
     def start(self, text, *inputs, has_tty=False, program="sh"):
         for one in inputs:
             self.inputs.put_nowait(one)
-        words = [program, "-c", text]
+        started = executing([program, "-c", text], self.launch, has_tty=has_tty)
         return asyncio.create_task(
-            run_command(self, words, self.launch, self.task_ended.wait, has_tty=has_tty)
+            relay_command(self, started, self.task_ended.wait, has_tty=has_tty)
         )
 
     def text(self, name="stdout"):

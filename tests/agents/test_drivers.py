@@ -13,12 +13,14 @@ from nodestate.agents.host.facts import DockerSpec
 from nodestate.agents.host.templates.changes import tell_task
 from nodestate.clock import SystemClock
 from nodestate.jobspec.blocks import ChangeScript, Template
-from nodestate.jobspec.drivers import TRAITS
-from tests.agents.assigned import ALLOCATION_ID, SECOND
+from nodestate.jobspec.drivers import TRAITS, Traits
+from nodestate.jobspec.features import features_needed
+from tests.agents.assigned import ALLOCATION_ID, SECOND, assigned
 from tests.agents.engine import FakeEngine
 from tests.agents.hosts import kill_all_in, processes_in, script
 from tests.agents.runs import leave, opened, processes, start_of
 from tests.agents.test_commands import Caller
+from tests.agents.virtual import task, virtual
 from tests.waiting import soon
 
 pytestmark = pytest.mark.slow
@@ -194,3 +196,30 @@ async def test_a_stray_is_listed_until_it_is_released(kind):
         assert await driver.allocation_ids() == set()
 
     await soon(lambda: not kind.remains())
+
+
+@virtual
+async def test_a_trial_driver_needs_only_its_class_and_a_row_of_traits(
+    node, monkeypatch
+):
+    traits = Traits("-trial", isolates=True, has_own_paths=True)
+    monkeypatch.setitem(TRAITS, "trial", traits)
+    node.start(drivers={"trial": node.machine.driver})
+    node.add("service", task(Driver="trial"))
+    await node.at(5)
+
+    started, _ = node.work.executing("web", ["ls"], has_tty=False)
+    async with started:
+        node.stop()
+    await node.at(10)
+
+    assert [one.kind for one in node.machine.trace] == [
+        "start",
+        "command",
+        "stop",
+        "end",
+    ]
+    assert node.machine.runs[0].launch["environment"]["NOMAD_TASK_DIR"] == "/local"
+    assert node.status() == "complete"
+    bridged = {"Tasks": [task(Driver="trial")], "Networks": [{"Mode": "bridge"}]}
+    assert features_needed(assigned(group=bridged).as_job(), "grp") == {"trial.bridge"}

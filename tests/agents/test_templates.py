@@ -256,12 +256,10 @@ async def test_a_script_leaves_no_process_behind(host):
 
 
 async def test_a_script_ends_with_an_agent_that_is_killed(tmp_path):
-    launch = dict.fromkeys(["user", "group", "groups"])
-    launch |= {"environment": {"PATH": os.environ["PATH"]}, "directory": str(tmp_path)}
-    words = ["/bin/sh", "-c", "sleep 300 & echo $$ $! >pids; wait"]
+    words = ["/bin/sh", "-c", f"sleep 300 & echo $$ $! >{tmp_path}/pids; wait"]
     program = (
-        "import asyncio; from nodestate.agents.host.drivers.commands import run_script;"
-        f"asyncio.run(run_script({words}, {launch}))"
+        "import asyncio; from nodestate.agents.host.drivers.commands import run_for_output;"
+        f"asyncio.run(run_for_output({words}, {{}}, 0))"
     )
     agent = await asyncio.create_subprocess_exec(sys.executable, "-c", program)
     try:

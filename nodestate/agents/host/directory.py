@@ -2,9 +2,8 @@
 
 import fcntl
 import os
-import shutil
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from functools import cache
 from pathlib import Path
 from uuid import UUID
@@ -75,9 +74,6 @@ def open_directory(
                 keeps_tasks=keeps_tasks,
             )
             make_passable(directory.allocations)
-            directory.sessions.mkdir(0o700, exist_ok=True)
-            if keeps_tasks:
-                directory.kept.mkdir(0o700, exist_ok=True)
         except OSError as error:
             raise ConfigError(
                 f"data directory {path}: {system_reason(error)}"
@@ -116,14 +112,6 @@ def replace_file(path: Path, content: bytes, *, is_synced: bool = False) -> None
             sync_all(parent)
         finally:
             os.close(parent)
-
-
-def remove_tree(path: Path) -> None:
-    """Remove an allocation's directory, with what its tasks have made read-only."""
-    for _, _, _, descriptor in os.fwalk(path):
-        with suppress(OSError):
-            os.fchmod(descriptor, 0o700)
-    shutil.rmtree(path)
 
 
 def _identity(path: Path, ids: IdSource) -> _Stored:

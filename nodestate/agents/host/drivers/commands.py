@@ -24,7 +24,6 @@ import msgspec
 
 from nodestate.agents.host import command_guard
 from nodestate.agents.host.drivers.interface import Command
-from nodestate.agents.host.supervisor import Launch
 from nodestate.errors import RpcError
 from nodestate.rpc.codec import MessageStream
 from nodestate.wire.agent_proxy import ExecData, ExecOutput, ExecResult
@@ -106,24 +105,6 @@ async def run_to_end(command: Command, bytes_max: int = 0) -> bytes:
     async for stream, data in command.output():
         kept[stream] += data[: bytes_max - len(kept[stream])]
     return kept[STDOUT].strip() or kept[STDERR]
-
-
-async def run_command(
-    messages: MessageStream,
-    words: Sequence[str],
-    launch: Launch,
-    until_task_ends: Callable[[], Awaitable[None]],
-    *,
-    has_tty: bool,
-) -> None:
-    started = executing(words, launch, has_tty=has_tty)
-    await relay_command(messages, started, until_task_ends, has_tty=has_tty)
-
-
-async def run_script(words: Sequence[str], launch: Launch) -> int:
-    async with executing(words, launch, has_tty=False) as command:
-        await run_to_end(command)
-        return command.return_code()
 
 
 async def run_for_output(

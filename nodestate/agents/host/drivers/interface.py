@@ -79,11 +79,6 @@ class Run(Protocol):
     def has_ended(self) -> bool:
         """Say whether a run that was taken up had ended by then."""
 
-    @property
-    def is_stopping(self) -> bool: ...
-
-    def stop(self) -> None: ...
-
     def send_signal(self, number: int) -> None: ...
 
     def ask_to_stop(self, number: int | None) -> None:

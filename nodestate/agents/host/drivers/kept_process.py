@@ -3,7 +3,8 @@
 A run is a folder with the three files that `supervisor` describes. They are opened before the
 supervisor is forked, so from its first instant it is the writer of `bell`. **A run is alive
 exactly while that FIFO has a writer**, and orders go through the other FIFO: no pid is trusted,
-and FIFOs, unlike Unix sockets, work under a path of any length.
+and FIFOs, unlike Unix sockets, work under a path of any length. On Linux the files are
+opened through the supervisor's own descriptors, so a run outlasts the loss of its folder.
 
 The record begins with the line `boot ID`, which the agent writes.
 """
@@ -11,53 +12,59 @@ The record begins with the line `boot ID`, which the agent writes.
 import asyncio
 import json
 import os
+import re
 import signal
 import subprocess
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import ExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-import psutil
-import structlog
 from typing_extensions import override
 
 from nodestate.agents.host import supervisor
-from nodestate.agents.host.directory import DataDirectory, boot_id, remove_tree
-from nodestate.agents.host.drivers.interface import Driver, Exit, Run
+from nodestate.agents.host.directory import DataDirectory, boot_id
+from nodestate.agents.host.drivers.interface import Exit, Run
 from nodestate.agents.host.drivers.sessions import (
     KEPT_SESSION,
     SUPERVISOR,
+    Member,
     Supervised,
+    TaskKey,
     kill_session,
+    kill_task,
+    make_folders,
+    marked_environment,
 )
 from nodestate.agents.host.launch import LaunchError
+from nodestate.agents.host.tree import remove_tree
+from nodestate.agents.host.usage import measure_task
+from nodestate.clock import Clock
+from nodestate.wire.agent_proxy import ResourceUsage
 
 RECORD_BYTES: Final = 2048
 """Written before the start, so that the exit code finds room on a full disk."""
 LOOK_EVERY_S: Final = 5.0
 """macOS does not wake the reader of a FIFO when the last writer has gone."""
 LOOK_AT_THE_END_S: Final = 0.02
+START_S_MAX: Final = 10.0
+"""Longest wait for a supervisor that an earlier agent has only just started."""
 
-log = structlog.get_logger()
-
-
-def KeptProcesses(directory: DataDirectory) -> Driver:  # noqa: N802  stands for a class
-    from nodestate.agents.host.drivers.process import Processes  # noqa: PLC0415  a circle
-
-    return Processes(directory, is_enabled=True)
+_SUMMED: Final = re.compile(
+    rf"((?:{'|'.join(supervisor.SUMMED)})[-0-9 ]*) sum=([0-9]+)"
+)
 
 
 @asynccontextmanager
 async def running(
-    folder: Path, launch: supervisor.Launch, directory: DataDirectory
+    directory: DataDirectory, key: TaskKey, launch: supervisor.Launch
 ) -> AsyncIterator[Run]:
-    folder.parent.mkdir(0o700, exist_ok=True)
-    # This refuses a second run beside one that was not taken up.
-    folder.mkdir(0o700)  # noqa: ASYNC240  quick
+    folder = directory.kept.joinpath(*key)
+    make_folders(directory.kept, folder.parent)
+    folder.mkdir(0o700)  # refuses a second run beside one that was not taken up
     try:
         _make_files(folder)
-        process = KeptProcess(folder, directory)
+        process = KeptProcess(directory, key)
     except OSError:
         remove_tree(folder)
         raise
@@ -66,36 +73,35 @@ async def running(
         yield process
 
 
-async def clear(directory: DataDirectory, allocation_id: str) -> None:
-    """Stop what is left of an allocation's kept processes, and forget the allocation."""
-    path = directory.kept / allocation_id
-    if not path.is_dir():
-        return
-    try:
-        for folder in [one for one in path.iterdir() if one.is_dir()]:
-            async with found(folder, directory) as process:
-                if process is not None:
-                    process.stop()
-                    await process.wait()
-        remove_tree(path)
-    except OSError as error:
-        log.warning("directory not removed", path=str(path), error=str(error))
-
-
 class KeptProcess(Supervised):
-    """The agent's end of a run's files."""
+    """The agent's end of a run's files. `members` are the task's processes on the machine."""
 
-    def __init__(self, folder: Path, directory: DataDirectory) -> None:
-        self.is_stopping = False
-        self._folder = folder
+    def __init__(
+        self, directory: DataDirectory, key: TaskKey, members: Sequence[Member] = ()
+    ) -> None:
         self._directory = directory
+        self._key = key
+        self._folder = directory.kept.joinpath(*key)
+        self._members = members
         self._child: subprocess.Popen[bytes] | None = None
         self._lines: dict[str, str] = {}
-        self._is_alive = self._was_seen_alive = False
+        self._is_alive = False
+        supervisors = [one for one in members if one.files]
+        if supervisors:
+            newest = max(supervisors, key=lambda one: one.process.create_time())
+            with suppress(
+                FileNotFoundError, PermissionError, ProcessLookupError
+            ):  # ended
+                self._open(*newest.files)
+                self.session = newest.root
+        if not self.session:
+            self._open(*_usable_files(self._folder))
+
+    def _open(self, orders: Path, record: Path, bell: Path) -> None:
         with ExitStack() as opened:
-            self._record = _open(folder / "record", os.O_RDWR, opened)
-            self._orders = _open(folder / "orders", os.O_RDWR, opened)
-            self._bell = _open(folder / "bell", os.O_RDONLY, opened)
+            self._record = _open(record, os.O_RDWR, opened)
+            self._orders = _open(orders, os.O_RDWR, opened)
+            self._bell = _open(bell, os.O_RDONLY, opened)
             self._look()
             self._opened = opened.pop_all()
 
@@ -128,9 +134,11 @@ class KeptProcess(Supervised):
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,
                 cwd=Path(launch["directory"]).parent,
+                env=marked_environment(launch),
                 start_new_session=True,
                 pass_fds=given,
             )
+        self.session = child.pid
         try:
             await asyncio.to_thread(self._send_launch, child, launch)
         except OSError:
@@ -142,14 +150,21 @@ class KeptProcess(Supervised):
 
     async def can_be_taken_up(self) -> bool:
         """Say whether the task runs, or has come to an end of its own."""
-        await self._until(lambda: "started" in self._lines)
+        if self.session and any(one.root != self.session for one in self._members):
+            # A double, which an agent of an earlier release has lost sight of.
+            await asyncio.to_thread(kill_task, self._directory, self._key, self.session)
+        with suppress(TimeoutError):  # a damaged record never says so
+            async with asyncio.timeout(START_S_MAX):
+                await self._until(
+                    lambda: "started" in self._lines or len(self._members) > 1
+                )
         # Whatever a task returns when the machine shuts down, its work is not done.
         is_shut_down = "terminated" in self._lines and not self._is_of_this_boot()
         return self._is_alive or ("exited" in self._lines and not is_shut_down)
 
     @property
     def id(self) -> str:
-        return self._lines.get("started", "").partition(" ")[0]
+        return str(self._number("started") or self.session)
 
     @property
     def has_ended(self) -> bool:
@@ -160,9 +175,15 @@ class KeptProcess(Supervised):
         with suppress(BlockingIOError):  # the supervisor has thousands of unread orders
             os.write(self._orders, bytes([number]))
 
-    def stop(self) -> None:
-        self.is_stopping = True
+    async def stop_within(self, wait_s: float) -> None:
+        """Have the supervisor stop the task by its kill signal and its kill timeout."""
         self.send_signal(supervisor.STOP)
+        self.thaw()
+        try:
+            async with asyncio.timeout(wait_s):
+                await self.wait()
+        except TimeoutError:
+            self._is_alive = False  # so all that is left gets killed
 
     async def wait(self) -> Exit:
         await self._until(lambda: False)
@@ -170,7 +191,12 @@ class KeptProcess(Supervised):
             code, at_ns = map(int, self._lines["exited"].split()[:2])
         except (KeyError, ValueError):
             return Exit(-signal.SIGKILL)
-        return Exit(code, at_ns=at_ns)
+        return Exit(code, at_ns=at_ns if 0 < at_ns < 1 << 63 else 0)
+
+    async def measure(self, core_mhz: int, clock: Clock) -> ResourceUsage:
+        return await measure_task(
+            self.session or self._number("session"), core_mhz, clock
+        )
 
     def _send_launch(
         self, child: subprocess.Popen[bytes], launch: supervisor.Launch
@@ -187,12 +213,8 @@ class KeptProcess(Supervised):
                 pass
             self._is_alive = False
         except BlockingIOError:
-            self._is_alive = self._was_seen_alive = True
-        text = os.pread(self._record, RECORD_BYTES, 0).decode(errors="replace")
-        lines = (line.partition(" ") for line in text.split("\n")[:-1])
-        self._lines = {kind: rest for kind, _, rest in lines}
-        session = self._lines.get("session", "").partition(" ")[0]
-        self.session = int(session) if session.isdecimal() else 0
+            self._is_alive = True
+        self._lines |= read_lines(os.pread(self._record, RECORD_BYTES, 0))
 
     async def _until(self, is_so: Callable[[], bool]) -> None:
         """Wait for that, or for the end of the supervisor."""
@@ -216,45 +238,48 @@ class KeptProcess(Supervised):
     async def _remove_if_ended(self) -> None:
         if self._is_alive:
             return
-        await self._kill_leftovers()
+        # The task's processes outlive a supervisor that was killed.
+        is_killed = not self._lines.keys() & {"exited", "failed"}
+        is_killed &= bool(self.session) or self._is_of_this_boot()
+        if is_killed or any(one.root != self.session for one in self._members):
+            await asyncio.to_thread(kill_task, self._directory, self._key)
+        if is_killed and self.session:
+            await asyncio.to_thread(kill_session, self.session, None)
+        elif is_killed:
+            own = self._directory.allocations / self._key[0]
+            pipes = self._lines.get("pipes", "").split()
+            await asyncio.to_thread(kill_session, self._number("session"), own, pipes)
         with suppress(OSError):
-            if self._child is not None or self._was_seen_alive:
-                pid = self._child.pid if self._child else self.session
-                (self._directory.sessions / str(pid)).unlink()
-        with suppress(FileNotFoundError):
+            (self._directory.sessions / str(self.session)).unlink()
+        if os.path.lexists(self._folder):  # noqa: ASYNC240  quick
             remove_tree(self._folder)
 
-    async def _kill_leftovers(self) -> None:
-        """Kill the processes of a task whose supervisor was killed."""
-        session = self.session
-        if not session or self._lines.keys() & {"exited", "failed"}:
-            return
-        if self._was_seen_alive:
-            await asyncio.to_thread(kill_session, session, Path("/"))
-        elif self._is_of_this_boot() and not _is_running(session):
-            # The session id may have been reused, so check the working directory too.
-            own = self._directory.allocations / self._folder.parent.name
-            await asyncio.to_thread(kill_session, session, own)
+    def _number(self, kind: str) -> int:
+        text = self._lines.get(kind, "").partition(" ")[0]
+        return int(text) if text.isdecimal() else 0
 
     def _is_of_this_boot(self) -> bool:
         return self._lines.get("boot") == boot_id()
 
 
-@asynccontextmanager
-async def found(
-    folder: Path, directory: DataDirectory
-) -> AsyncIterator[KeptProcess | None]:
-    try:
-        process = KeptProcess(folder, directory)
-    except FileNotFoundError:  # no supervisor is started before all files are there
-        process = None
-    if process is None:
-        with suppress(FileNotFoundError):
-            remove_tree(folder)
-        yield None
-    else:
-        async with process.attached():
-            yield process
+def read_lines(record: bytes) -> dict[str, str]:
+    """Return the words of each kind of line, without the lines whose checksum is wrong."""
+    # A supervisor writes on at its offset, after zeros, if the file was cut.
+    text = record.decode(errors="replace").replace("\0", "\n")
+    lines = text.split("\n")[:-1]
+    if summed := _SUMMED.findall(text):  # the first supervisors wrote no checksums
+        lines = [one for one in lines if not one.startswith(supervisor.SUMMED)]
+        lines += [one for one, sum_ in summed if supervisor.checksum(one) == int(sum_)]
+    return {kind: rest for kind, _, rest in (one.partition(" ") for one in lines)}
+
+
+def _usable_files(folder: Path) -> tuple[Path, Path, Path]:
+    """Put the null device for what is lost: it reads as an empty record, and as a dead run."""
+    orders, record, bell = (folder / name for name in ("orders", "record", "bell"))
+    null = Path(os.devnull)
+    if not (orders.is_fifo() and bell.is_fifo()):
+        orders = bell = null
+    return orders, record if record.is_file() else null, bell
 
 
 def _make_files(folder: Path) -> None:
@@ -271,10 +296,3 @@ def _open(path: Path, mode: int, opened: ExitStack) -> int:
     descriptor = os.open(path, mode | os.O_NONBLOCK)
     opened.callback(os.close, descriptor)
     return descriptor
-
-
-def _is_running(pid: int) -> bool:
-    try:
-        return bool(psutil.Process(pid).status() != psutil.STATUS_ZOMBIE)
-    except psutil.Error:
-        return False

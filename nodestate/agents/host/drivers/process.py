@@ -9,11 +9,9 @@ from contextlib import (
     asynccontextmanager,
     suppress,
 )
-from pathlib import Path
 from secrets import token_hex
 from typing import Final
 
-import psutil
 import structlog
 from typing_extensions import override
 
@@ -21,16 +19,29 @@ from nodestate.agents.host import supervisor
 from nodestate.agents.host.directory import DataDirectory
 from nodestate.agents.host.drivers import kept_process
 from nodestate.agents.host.drivers.interface import Exit, Fingerprint, Run, Start
+from nodestate.agents.host.drivers.kept_process import KeptProcess
 from nodestate.agents.host.drivers.sessions import (
-    KEPT_SESSION,
     SUPERVISOR,
+    Member,
     Supervised,
+    TaskKey,
+    find_tasks,
+    is_running,
     kill_session,
+    kill_task,
+    make_folders,
+    marked_environment,
 )
 from nodestate.agents.host.launch import LaunchError
 from nodestate.agents.host.templates.files import with_own_command
+from nodestate.agents.host.tree import remove_tree
+from nodestate.agents.host.usage import measure_task
+from nodestate.clock import Clock
+from nodestate.wire.agent_proxy import ResourceUsage
 
 LOCK_POLL_S: Final = 0.1
+STOP_S_MAX: Final = 600.0
+"""Longest wait for supervisors that stop their tasks by themselves; then they are killed."""
 
 log = structlog.get_logger()
 
@@ -41,13 +52,18 @@ class Processes:
     def __init__(self, directory: DataDirectory, *, is_enabled: bool) -> None:
         self._directory = directory
         self._is_enabled = is_enabled
+        self._found: dict[TaskKey, list[Member]] = {}
+        """The last search of the machine, which is too slow to repeat for each task."""
 
     async def open(self) -> None:
         if not self._directory.lock_tasks():
             log.info("waiting for the tasks of an earlier agent to stop")
-            while not self._directory.lock_tasks():  # noqa: ASYNC110  a lock wakes no loop
-                await asyncio.sleep(LOCK_POLL_S)
-        await asyncio.to_thread(kill_leftovers, self._directory)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(STOP_S_MAX):
+                    while not self._directory.lock_tasks():  # noqa: ASYNC110  a lock wakes no loop
+                        await asyncio.sleep(LOCK_POLL_S)
+        await asyncio.to_thread(_kill_leftovers, self._directory)
+        self._found = await asyncio.to_thread(find_tasks, self._directory)
 
     def fingerprint(self) -> Fingerprint | None:
         return Fingerprint() if self._is_enabled else None
@@ -57,29 +73,41 @@ class Processes:
 
     def running(self, start: Start) -> AbstractAsyncContextManager[Run]:
         launch = with_own_command(start.launch)
-        if self._directory.keeps_tasks:
-            return kept_process.running(self._folder(start), launch, self._directory)
-        return _running_tied(launch, self._directory)
+        make_folders(self._directory.sessions)
+        running = kept_process.running if self._directory.keeps_tasks else _running_tied
+        return running(self._directory, (start.assignment.id, start.task.name), launch)
 
     @asynccontextmanager
     async def taken_up(self, start: Start, /) -> AsyncIterator[Run | None]:
-        async with kept_process.found(self._folder(start), self._directory) as process:
-            if process is not None and await process.can_be_taken_up():
+        process = self._kept((start.assignment.id, start.task.name))
+        async with process.attached():
+            if await process.can_be_taken_up():
                 yield process
                 return
         yield None
 
     async def allocation_ids(self) -> set[str] | None:
         try:
-            return set(self._directory.kept_ids())
+            self._found = await asyncio.to_thread(find_tasks, self._directory)
+            return {*self._directory.kept_ids(), *(id_ for id_, _ in self._found)}
         except OSError:
             return None
 
     async def release(self, allocation_id: str, /) -> None:
-        await kept_process.clear(self._directory, allocation_id)
+        path = self._directory.kept / allocation_id
+        try:
+            names = {name for id_, name in self._found if id_ == allocation_id}
+            for name in sorted(names | {one.name for one in path.glob("[!.]*")}):
+                process = self._kept((allocation_id, name))
+                async with process.attached():
+                    await process.stop_within(STOP_S_MAX)
+            remove_tree(path)
+        except OSError as error:
+            log.warning("directory not removed", path=str(path), error=str(error))
 
-    def _folder(self, start: Start) -> Path:
-        return self._directory.kept / start.assignment.id / start.task.name
+    def _kept(self, key: TaskKey) -> KeptProcess:
+        members = [one for one in self._found.get(key, ()) if one.process.is_running()]
+        return KeptProcess(self._directory, key, members)
 
 
 class TiedProcess(Supervised):
@@ -98,25 +126,20 @@ class TiedProcess(Supervised):
         self._orders = orders
         self._answers = answers
 
-    @property
-    def is_stopping(self) -> bool:
-        return self._orders.is_closing()
-
     @override
     def send_signal(self, number: int) -> None:
         self._orders.write(bytes([number]))
 
-    def stop(self) -> None:
-        """Have it sent its kill signal, and SIGKILL after its kill timeout."""
-        self._orders.close()
-
     async def wait(self) -> Exit:
         return Exit(int(await self._answers.readline() or -signal.SIGKILL))
+
+    async def measure(self, core_mhz: int, clock: Clock) -> ResourceUsage:
+        return await measure_task(self.session, core_mhz, clock)
 
 
 @asynccontextmanager
 async def _running_tied(
-    launch: supervisor.Launch, directory: DataDirectory
+    directory: DataDirectory, key: TaskKey, launch: supervisor.Launch
 ) -> AsyncIterator[TiedProcess]:
     """Start a task; no process of it is left after the context.
 
@@ -126,6 +149,7 @@ async def _running_tied(
         *SUPERVISOR,
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
+        env=marked_environment(launch),
         start_new_session=True,
         pass_fds=(directory.tasks_lock,),
     )
@@ -142,19 +166,16 @@ async def _running_tied(
     finally:
         process.stdin.close()
         if await process.wait() != 0:
-            await asyncio.to_thread(kill_session, process.pid, Path("/"))
+            await asyncio.to_thread(kill_task, directory, key)
+            await asyncio.to_thread(kill_session, process.pid, None)
         with suppress(OSError):
             session.unlink()
 
 
-def kill_leftovers(directory: DataDirectory) -> None:
+def _kill_leftovers(directory: DataDirectory) -> None:
     """Kill what was left when an agent and its supervisors were killed together."""
-    for session in directory.sessions.iterdir():
-        if not session.name.isdecimal():
-            continue
-        if session.read_bytes() != KEPT_SESSION:
-            # The session id may have been reused, so check the working directory too.
+    for session in directory.sessions.glob("*"):
+        if session.name.isdecimal() and not is_running(int(session.name)):
             kill_session(int(session.name), directory.allocations)
-            session.unlink()
-        elif not psutil.pid_exists(int(session.name)):
-            session.unlink()
+            with suppress(OSError):
+                remove_tree(session)

@@ -1,20 +1,28 @@
-"""What tied and kept runs of `raw_exec` share: a supervisor that leads a session."""
+"""Supervisors' sessions, and the search for the processes of tasks on the machine.
+
+Files get lost and pids are used again, so neither decides alone what is killed. A process
+belongs to a task if it descends from the task's supervisor, or from a process whose
+environment names the task's directory.
+"""
 
 import os
+import re
 import signal
 import sys
+import time
 from abc import ABC, abstractmethod
+from collections import defaultdict
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import psutil
 
 from nodestate.agents.host import supervisor
+from nodestate.agents.host.directory import DataDirectory
 from nodestate.agents.host.drivers import commands
-from nodestate.agents.host.usage import measure_task
-from nodestate.clock import Clock
-from nodestate.wire.agent_proxy import ResourceUsage
+from nodestate.agents.host.launch import folder_variables
 
 SUPERVISOR: Final = (sys.executable, "-P", "-S", supervisor.__file__)
 KEPT_SESSION: Final = b"kept"
@@ -23,9 +31,18 @@ and so start no double of its task."""
 KILL_ROUNDS_MAX: Final = 100
 KILL_ROUND_S: Final = 0.05
 
+_MARK: Final = "NOMAD_SECRETS_DIR"
+"""Tasks of all releases have it, and jobs have no reason to set it."""
+_TASK: Final = r"([0-9a-f-]{36})/([^./][^/]*)"
+_SECRETS: Final = re.compile(rf"(.*)/alloc/{_TASK}/secrets")
+_RECORD: Final = re.compile(rf"(.*)/kept/{_TASK}/record(?: \(deleted\))?")
+
+TaskKey = tuple[str, str]
+"""The id of an allocation, and the name of a task."""
+
 
 class Supervised(ABC):
-    """A run under a supervisor, whose pid is `session`."""
+    """A run under a supervisor, whose pid is `session`; 0 unless that is certain."""
 
     session = 0
     executing = staticmethod(commands.executing)
@@ -38,28 +55,181 @@ class Supervised(ABC):
 
     def kill(self) -> None:
         self.send_signal(signal.SIGKILL)
+        self.thaw()
 
-    async def measure(self, core_mhz: int, clock: Clock) -> ResourceUsage:
-        return await measure_task(self.session, core_mhz, clock)
+    def thaw(self) -> None:
+        """Have a supervisor that was sent SIGSTOP read its orders."""
+        if self.session:
+            with suppress(OSError):
+                os.kill(self.session, signal.SIGCONT)
 
 
-def kill_session(session_id: int, working_in: Path) -> None:
-    """Kill repeatedly until none is left, since a process may fork meanwhile."""
+class Member(NamedTuple):
+    """A process of a task. `root` is the pid of its first ancestor that is one too."""
+
+    process: psutil.Process
+    root: int
+    files: tuple[Path, ...]
+    """For a kept supervisor on Linux: its three files, even if their names are gone."""
+
+
+def marked_environment(launch: supervisor.Launch) -> dict[str, str]:
+    """Return the environment for a supervisor."""
+    return os.environ | {_MARK: folder_variables(Path(launch["directory"]))[_MARK]}
+
+
+def find_tasks(directory: DataDirectory) -> dict[TaskKey, list[Member]]:
+    """Return the processes of this data directory's tasks, with supervisors. Blocks."""
+    children = defaultdict[int, list[psutil.Process]](list)
+    pids = set(psutil.pids()) - {0, os.getpid()}  # a task may have started the agent
+    for pid in pids:
+        with suppress(psutil.Error), (process := psutil.Process(pid)).oneshot():
+            if _is_alive(process):
+                process.create_time()  # cached, so it can be asked for after the end
+                children[process.ppid()].append(process)
+    alive = {one.pid for each in children.values() for one in each}
+    found: dict[TaskKey, list[Member]] = {}
+    moved_away: set[str] = set()
+    todo: list[tuple[int, TaskKey | None, int]]
+    todo = [(pid, None, 0) for pid in children.keys() - alive]
+    while todo:
+        parent, parents_key, parents_root = todo.pop()
+        for process in children.pop(parent, ()):
+            files, record = _files_of_supervisor(process)
+            key, root = parents_key, parents_root
+            if record and _is_ours(record[1], process, directory):
+                key, root = (record[2], record[3]), process.pid
+            elif key is None:
+                key, root = _marked_task(process, directory), process.pid
+                if key and record and not (directory.allocations / key[0]).exists():
+                    moved_away.add(key[0])  # with the directory that had our path
+            if key is not None:
+                own_files = files if root == process.pid else ()
+                found.setdefault(key, []).append(Member(process, root, own_files))
+            todo.append((process.pid, key, root))
+    return {key: each for key, each in found.items() if key[0] not in moved_away}
+
+
+def _files_of_supervisor(
+    process: psutil.Process,
+) -> tuple[tuple[Path, ...], re.Match[str] | None]:
+    """Return the open files of a kept supervisor, and where its record is or was."""
+    with suppress(OSError, psutil.Error):
+        match process.cmdline() if os.getsid(process.pid) == process.pid else []:
+            case [_, "-P", "-S", program, orders, record, bell, *_] if (
+                program.endswith("/agents/host/supervisor.py")
+                and process.uids().real == os.getuid()
+            ):
+                opened = Path(f"/proc/{process.pid}/fd")
+                files = (opened / orders, opened / record, opened / bell)
+                return files, _RECORD.fullmatch(str(files[1].readlink()))
+    return (), None
+
+
+def _marked_task(process: psutil.Process, directory: DataDirectory) -> TaskKey | None:
+    with suppress(OSError, psutil.Error):
+        named = _SECRETS.fullmatch(process.environ().get(_MARK, ""))
+        if not (named and _is_ours(named[1], process, directory)):
+            return None
+        # Not an operator's shell with a task's variables, nor a child of an agent with them.
+        if not _has_terminal(process) and named[0] != os.environ.get(_MARK):
+            return named[2], named[3]
+    return None
+
+
+def _has_terminal(process: psutil.Process) -> bool:
+    if not psutil.LINUX:
+        return process.terminal() is not None
+    # psutil knows only the terminals that were there at its first call.
+    status = Path(f"/proc/{process.pid}/stat").read_bytes()
+    return status.rpartition(b")")[2].split()[4:5] != [b"0"]
+
+
+def _is_ours(path: str, process: psutil.Process, directory: DataDirectory) -> bool:
+    """Check a data directory as the process sees it: a container may have the same path."""
+    root = f"/proc/{process.pid}/root" if psutil.LINUX else ""
+    with suppress(OSError):
+        return path == str(directory.path) and directory.path.samefile(root + path)
+    return False
+
+
+def kill_task(directory: DataDirectory, key: TaskKey, before_pid: int = 0) -> None:
+    """Kill a task's processes; with a supervisor's pid, only those of earlier runs."""
+
+    def find() -> list[psutil.Process]:
+        members = find_tasks(directory).get(key, ())
+        began_s = {one.process.pid: one.process.create_time() for one in members}
+        return [
+            one.process
+            for one in members
+            if not before_pid or began_s[one.root] < began_s.get(before_pid, 0)
+        ]
+
+    _kill(find)
+
+
+def kill_session(
+    session_id: int, working_in: Path | None, pipes: Collection[str] = ()
+) -> None:
+    """Kill what is left in a dead supervisor's session, whatever its environment.
+
+    The id may be another session's by now. So a member must work in the given directory,
+    or write to one of the task's pipes, which are named by their inodes. `None` is
+    for a supervisor that has ended just now.
+    """
 
     def members() -> list[psutil.Process]:
         found = []
         for pid in psutil.pids():
             with suppress(OSError, psutil.Error):
-                if os.getsid(pid) == session_id:
-                    process = psutil.Process(pid)
-                    if Path(process.cwd()).is_relative_to(working_in):
-                        found.append(process)
+                if os.getsid(pid) == session_id and is_running(pid):
+                    found.append(psutil.Process(pid))
         return found
 
+    def is_of_the_task(process: psutil.Process, working_in: Path) -> bool:
+        outputs = (Path(f"/proc/{process.pid}/fd/{number}") for number in (1, 2))
+        with suppress(OSError, psutil.Error):
+            return Path(process.cwd()).is_relative_to(working_in) or any(
+                one.is_fifo() and str(one.stat().st_ino) in pipes for one in outputs
+            )
+        return False
+
+    if session_id in (0, os.getsid(0)) or (working_in and is_running(session_id)):
+        return
+    if working_in is None or any(is_of_the_task(one, working_in) for one in members()):
+        _kill(members)
+
+
+def _kill(find: Callable[[], list[psutil.Process]]) -> None:
+    """Kill repeatedly until none is left, since a process may fork meanwhile."""
+    found: set[psutil.Process] = set()
     for _ in range(KILL_ROUNDS_MAX):
-        if not (found := members()):
+        # A process that is ending shows no environment, and still has its ports.
+        found = {one for one in found if one.is_running() and is_running(one.pid)}
+        found.update(find())
+        if not found:
             return
         for process in found:
             with suppress(psutil.Error):
                 process.kill()
-        psutil.wait_procs(found, timeout=KILL_ROUND_S)
+        time.sleep(KILL_ROUND_S)  # the killed need a moment to end
+
+
+def is_running(pid: int) -> bool:
+    try:
+        return _is_alive(psutil.Process(pid))
+    except psutil.Error:
+        return False
+
+
+def _is_alive(process: psutil.Process) -> bool:
+    # Linux shows a zombie as soon as the first thread has ended.
+    return bool(process.status() != psutil.STATUS_ZOMBIE or process.num_threads() > 1)
+
+
+def make_folders(*paths: Path) -> None:
+    """Create private folders, in place of anything else that has their names."""
+    for path in paths:
+        if not path.is_dir():
+            path.unlink(missing_ok=True)
+            path.mkdir(0o700)

@@ -46,7 +46,6 @@ class Container:
     ) -> None:
         self.id = id_
         self.has_ended = False
-        self.is_stopping = False
         self._has_lost_bridge = False
         self._engine = engine
         self._path = f"/containers/{id_}"
@@ -58,11 +57,6 @@ class Container:
 
     def send_signal(self, number: int) -> None:
         self._spawn(self._signal(number))
-
-    def stop(self) -> None:
-        if not self.is_stopping:
-            self.is_stopping = True
-            self.ask_to_stop(None)
 
     def ask_to_stop(self, number: int | None) -> None:
         self._spawn(self._insist(partial(self._send, number)))
