@@ -50,7 +50,7 @@ def test_ids_are_nomads_and_a_tasks_service_needs_that_task_to_run():
     group = {"Services": [service(), service("c", Provider="")], "Tasks": tasks}
 
     instances, _ = offered_by(
-        assigned(group=group, AllocatedResources=PORTS), ["up"], NODE.node
+        assigned(group=group, AllocatedResources=PORTS), ["up"], NODE.node, {}
     )
 
     assert [one.id for one in instances] == [
