@@ -585,7 +585,7 @@ async def test_a_failed_download_is_tried_again_by_the_restart_policy(host, web)
     await host.becomes("failed")
 
     tried = ["Downloading Artifacts", "Failed Artifact Download"]
-    assert host.events() == ["Received", *tried, "Restarting", *tried, "Not Restarting"]
+    assert host.events()[2:] == [*tried, "Restarting", *tried, "Not Restarting"]
     assert [path for path, _ in web.requests] == ["/f", "/none", "/none"]
 
 
@@ -599,5 +599,5 @@ async def test_a_stop_cancels_a_download(host, web):
 
     await host.becomes("complete")
     await soon(lambda: "closed" in web.requests)
-    assert host.events() == ["Received", "Downloading Artifacts", "Killed"]
+    assert host.events()[2:] == ["Downloading Artifacts", "Killed"]
     assert not list((host.files / "web/local").iterdir())

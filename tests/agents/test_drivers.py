@@ -2,6 +2,7 @@
 
 import asyncio
 import signal
+import sys
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
 
@@ -17,10 +18,11 @@ from nodestate.jobspec.drivers import TRAITS, Traits
 from nodestate.jobspec.features import features_needed
 from tests.agents.assigned import ALLOCATION_ID, SECOND, assigned
 from tests.agents.engine import FakeEngine
-from tests.agents.hosts import kill_all_in, processes_in, script
+from tests.agents.hosts import kill_all_in, processes_in, script, take_pids
 from tests.agents.runs import leave, opened, processes, start_of
 from tests.agents.test_commands import Caller
 from tests.agents.virtual import task, virtual
+from tests.local.running import is_alive
 from tests.waiting import soon
 
 pytestmark = pytest.mark.slow
@@ -164,6 +166,35 @@ async def test_a_rendered_value_becomes_no_code_of_a_script_and_no_event(kind):
 
     assert "successfully" in await event_of_script(kind, "sh", "-c", text, **values)
     assert "exit 7" not in await event_of_script(kind, "${WORD}", **values)
+
+
+@pytest.mark.parametrize("kind", [Tied], indirect=True)
+async def test_a_script_leaves_no_process_behind(kind, tmp_path):
+    path = tmp_path / "child"
+    text = f"sleep 300 & echo $! >{path}; while [ -e {path} ]; do sleep 0.02; done"
+
+    event, (child,) = await asyncio.gather(
+        event_of_script(kind, "sh", "-c", text), take_pids(path)
+    )
+
+    assert "successfully" in event
+    await soon(lambda: not is_alive(child))
+
+
+async def test_a_script_ends_with_an_agent_that_is_killed(tmp_path):
+    words = ["/bin/sh", "-c", f"sleep 300 & echo $$ $! >{tmp_path}/pids; wait"]
+    program = (
+        "import asyncio; from nodestate.agents.host.drivers.commands import run_for_output;"
+        f"asyncio.run(run_for_output({words}, {{}}, 0))"
+    )
+    agent = await asyncio.create_subprocess_exec(sys.executable, "-c", program)
+    try:
+        processes = await take_pids(tmp_path / "pids")
+    finally:
+        agent.kill()
+        await agent.wait()
+
+    await soon(lambda: not any(map(is_alive, processes)))
 
 
 @keeping
