@@ -202,7 +202,9 @@ class SimulatedMachine:
         """Draw whether a power loss undoes an unsynced change of that time."""
         return self.loop.time() - at_s < WRITE_BACK_S and self.rng.random() < 0.7
 
-    def _read_facts(self, drivers: Mapping[str, Fingerprint]) -> dict[str, Any]:
+    def _read_facts(
+        self, drivers: Mapping[str, Fingerprint], *_: object
+    ) -> dict[str, Any]:
         node = {key: one for key, one in self._identity.node.items() if key != "ID"}
         return node | {
             "Name": self.spec.name or self.name,

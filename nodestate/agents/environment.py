@@ -153,6 +153,18 @@ def ports_of(assignment: Assignment, task: Task | None) -> list[AllocatedPort]:
     return [*shared, *_ports(None if own is None else own.networks)]
 
 
+def addresses_of(assignment: Assignment) -> dict[str, str]:
+    """Return the addresses of an allocation's ports, by host network."""
+    resources = assignment.allocated_resources or AllocatedResources()
+    shared = {one.label: one.host_ip for one in resources.shared.ports or ()}
+    return {
+        port.host_network: address
+        for network in all_networks(resources)
+        for port in network.ports
+        if (address := shared.get(port.label, network.ip))
+    }
+
+
 def exclusive_parts(assignment: Assignment) -> set[int | InstanceId]:
     """Return the ports and the instances of devices that an allocation has."""
     resources = assignment.allocated_resources or AllocatedResources()

@@ -300,16 +300,16 @@ def test_facts_are_the_machines_and_need_no_connection(tmp_path, monkeypatch):
     monkeypatch.delattr(socket, "getaddrinfo")
     facts = Facts(HostSpec(), tmp_path)
 
-    node = facts.read()
+    node = facts.read({})
 
     assert node["Attributes"]["memory.totalbytes"] == str(psutil.virtual_memory().total)
     assert node["Drivers"] == {}
-    assert facts.read() == node
+    assert facts.read({}) == node
 
 
 def test_an_unknown_interface_is_refused_with_those_that_there_are(tmp_path):
     with pytest.raises(ConfigError, match=r'"nope".*lo'):
-        Facts(HostSpec(interface="nope"), tmp_path).read()
+        Facts(HostSpec(interface="nope"), tmp_path).read({})
 
 
 def test_a_data_directory_is_for_one_agent_and_keeps_its_secret(tmp_path):
@@ -364,7 +364,7 @@ def test_only_a_believable_clock_speed_is_reported(
     monkeypatch.setattr(psutil, "cpu_freq", cpu_freq, raising=False)
     monkeypatch.setattr(psutil, "cpu_count", lambda: 10)
 
-    node = Facts(HostSpec(), tmp_path).read()
+    node = Facts(HostSpec(), tmp_path).read({})
 
     assert node["NodeResources"]["Cpu"]["CpuShares"] == 10 * core_mhz
 

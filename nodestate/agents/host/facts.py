@@ -24,11 +24,11 @@ from nodestate.agents.identities import NOMAD_VERSION
 from nodestate.errors import ConfigError
 from nodestate.jobspec.agent_support import (
     AGENT_USER,
+    DEFAULT_KILL_TIMEOUT_S_MAX,
     MAX_KILL_TIMEOUT,
     OWN_BUILD,
     ROOT,
 )
-from nodestate.jobspec.docker_config import DOCKER, HOST_BINDS, PRIVILEGED
 from nodestate.jobspec.features import (
     ARTIFACTS,
     CHECKS,
@@ -37,7 +37,6 @@ from nodestate.jobspec.features import (
     IDENTITY,
     STICKY_DISK,
     TEMPLATES,
-    VOLUMES,
     later_features,
 )
 from nodestate.model.node import DEFAULT_NETWORK, HostNetwork, HostVolume
@@ -45,7 +44,6 @@ from nodestate.model.text import format_duration, host_and_port
 
 log = structlog.get_logger()
 
-RAW_EXEC: Final = "raw_exec"
 ASSUMED_MHZ: Final = 1000
 ASSUMED_MBITS: Final = 1000
 """For machines that do not tell their speeds, as many virtual ones."""
@@ -93,7 +91,7 @@ class HostSpec(msgspec.Struct, frozen=True, kw_only=True):
     docker: DockerSpec | None = None
     host_volumes: tuple[HostVolume, ...] = ()
     devices: tuple[DeviceSpec, ...] = ()
-    kill_timeout_s_max: float = 30.0
+    kill_timeout_s_max: float = DEFAULT_KILL_TIMEOUT_S_MAX
     """Nomad's `max_kill_timeout`; it bounds how long the agent takes to shut down."""
 
 
@@ -127,13 +125,11 @@ class Facts:
 
     def read(
         self,
-        fingerprints: Mapping[str, Fingerprint] | str = "",
+        fingerprints: Mapping[str, Fingerprint],
         booked_mb: Mapping[str, int] = {},
     ) -> dict[str, Any]:
         """Return the node as it is registered, without id, secret and status."""
         spec = self._spec
-        if isinstance(fingerprints, str):
-            fingerprints = _fingerprints(spec, fingerprints)
         features = _FEATURES.union(*(one.features for one in fingerprints.values()))
         self._interfaces = _interfaces(spec, self._interfaces)
         interface = self._interfaces[DEFAULT_NETWORK]
@@ -207,19 +203,10 @@ def _add_driver(node: dict[str, Any], name: str, fingerprint: Fingerprint) -> No
     node["NodeResources"]["NodeNetworks"] += modes
 
 
-def _fingerprints(spec: HostSpec, docker_version: str) -> dict[str, Fingerprint]:
-    """Stand in for the drivers, for a caller that only knows Docker's version."""
-    fingerprints = {RAW_EXEC: Fingerprint()} if spec.has_raw_exec else {}
-    if spec.docker is not None:
-        shown = sorted(spec.docker.consents & {PRIVILEGED, HOST_BINDS})
-        fingerprints[DOCKER] = Fingerprint(
-            "" if docker_version else "Docker does not answer",
-            {"driver.docker.version": docker_version}
-            | {f"driver.{feature}.enabled": "true" for feature in shown},
-            spec.docker.consents | {VOLUMES},
-            ("bridge",),
-        )
-    return fingerprints
+def has_address(address: str) -> bool:
+    """Say whether an interface has the address, even one that is down."""
+    interfaces = psutil.net_if_addrs().values()
+    return any(one.address == address for each in interfaces for one in each)
 
 
 def _system() -> dict[str, str]:

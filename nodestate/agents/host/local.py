@@ -10,7 +10,7 @@ from nodestate.agents.host.directory import DataDirectory, boot_id, replace_file
 from nodestate.agents.host.drivers.docker.driver import Docker
 from nodestate.agents.host.drivers.interface import Driver
 from nodestate.agents.host.drivers.process import Processes
-from nodestate.agents.host.facts import Facts, HostSpec
+from nodestate.agents.host.facts import Facts, HostSpec, has_address
 from nodestate.agents.host.folders import LocalFolders
 from nodestate.agents.host.machine import Machine
 from nodestate.clock import Clock
@@ -42,6 +42,7 @@ def local_machine(spec: HostSpec, directory: DataDirectory, clock: Clock) -> Mac
         folders=LocalFolders(directory.allocations),
         drivers=drivers,
         read_facts=Facts(spec, directory.path).read,
+        has_address=has_address,
     )
 
 

@@ -65,5 +65,9 @@ class Machine(NamedTuple):
     store: Store
     folders: Folders
     drivers: Mapping[str, Driver]
-    read_facts: Callable[[Mapping[str, Fingerprint]], dict[str, Any]]
-    """Returns the node's record with these drivers, without id, secret and status. Blocks."""
+    read_facts: Callable[[Mapping[str, Fingerprint], Mapping[str, int]], dict[str, Any]]
+    """Returns the node's record with these drivers, without id, secret and status. Blocks.
+
+    It also takes the MiB of disk that each unfinished allocation has booked.
+    """
+    has_address: Callable[[str], bool] = lambda _: True

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from nodestate.agents.agent import NodeAgent, Tally
 from nodestate.agents.assignments import Assignment
 from nodestate.agents.environment import exclusive_parts
+from nodestate.agents.host.addresses import Addresses
 from nodestate.agents.host.allocation import HostAllocation
 from nodestate.agents.host.calls import Calls
 from nodestate.agents.host.cleaning import Collector, Strays
@@ -131,6 +132,7 @@ class HostAgent:
         self._agent.identity = self._identity()
         await self._strays.look()
         self._resume()
+        self._agent.identity = self._identity()  # with the disk that the records book
         async with asyncio.TaskGroup() as group:
             for driver in self._machine.drivers.values():
                 group.create_task(driver.watch())
@@ -152,9 +154,14 @@ class HostAgent:
         enabled = {
             name: found for name, one in drivers.items() if (found := one.fingerprint())
         }
+        booked_mb = {
+            id_: resources.shared.disk_mb
+            for id_, one in self.allocations.copy().items()  # this may run on a thread
+            if not one.is_over and (resources := one.assignment.allocated_resources)
+        }
         node = {
             "ID": node_id,
-            **self._machine.read_facts(enabled),
+            **self._machine.read_facts(enabled, booked_mb),
             "Meta": self._metadata.current.meta,
         }
         return Identity(
@@ -279,12 +286,15 @@ class HostAgent:
             await self._clock.sleep(CLEAN_EVERY_S)
 
     async def _keep_up(self) -> None:
+        addresses = Addresses(self._machine.has_address)
         while True:
             await self._metadata.wait_for_change(UPKEEP_EVERY_S)
             if not self._agent.has_read:
                 continue
             try:
                 self._agent.identity = await asyncio.to_thread(self._identity)
+                node = self._agent.identity.node
+                node["Attributes"] |= addresses.follow(self.allocations.values(), node)
                 if self._agent.identity != self._registered:
                     await self._register(NodeStatus.READY)
             except (NodestateError, OSError) as error:

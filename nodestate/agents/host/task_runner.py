@@ -12,6 +12,7 @@ import structlog
 from msgspec.structs import replace
 
 from nodestate.agents import tasks
+from nodestate.agents.environment import addresses_of
 from nodestate.agents.host.artifacts import Artifacts
 from nodestate.agents.host.drivers.interface import Run, Start, TemporaryLaunchError
 from nodestate.agents.host.launch import LaunchError, plan_launch, plan_payload
@@ -31,10 +32,13 @@ from nodestate.agents.host.unpacking import ArtifactError
 from nodestate.clock import Clock
 from nodestate.errors import NodestateError
 from nodestate.model.allocation import RUNNING, TaskState
-from nodestate.model.job import Task
+from nodestate.model.job import POSTSTOP, Task
 from nodestate.model.text import Timestamp
 
 FRAMES_LOGGED_MAX: Final = 8
+ADDRESS_WAIT_S_MAX: Final = 30
+"""After a reboot, DHCP or a VPN may come later than the agent."""
+ADDRESS_GONE: Final = "the node no longer has the address {} of the allocation's ports"
 
 log = structlog.get_logger()
 
@@ -146,6 +150,7 @@ class TaskRunner:
     async def _start(self) -> None:
         recorder, clock = self._recorder, self._site.clock
         try:
+            await self._wait_for_addresses()
             await self._prepare()
             await recorder.until_saved()
             if not self._is_called_off():
@@ -244,6 +249,18 @@ class TaskRunner:
             partial(self.note, "Driver"),
             partial(self._recorder.until, self._is_called_off),
         )
+
+    async def _wait_for_addresses(self) -> None:
+        lifecycle = self._spec().lifecycle
+        if lifecycle and lifecycle.hook == POSTSTOP:
+            return  # it has to clear up after this failure too
+        for address in addresses_of(self._recorder.record.assignment).values():
+            for _ in range(ADDRESS_WAIT_S_MAX):
+                if self._site.machine.has_address(address) or self._is_called_off():
+                    break
+                await self._recorder.until(self._is_called_off, 1.0)
+            else:
+                raise LaunchError(ADDRESS_GONE.format(address))
 
     async def _prepare(self) -> None:
         """Put in place what a new run needs, unless the start is called off."""

@@ -1,0 +1,68 @@
+"""What becomes of an allocation whose address the machine has lost."""
+
+from collections.abc import Callable, Iterable, Mapping
+from functools import cache, partial
+from typing import Any, Final
+
+from nodestate.agents import tasks
+from nodestate.agents.environment import addresses_of
+from nodestate.agents.host.allocation import HostAllocation
+from nodestate.agents.host.lifecycle import inputs
+from nodestate.agents.host.lifecycle.steps import is_ending
+from nodestate.agents.host.task_runner import ADDRESS_GONE
+
+MOVED_S_MAX: Final = 60.0
+LOST_ADDRESSES: Final = "unique.network.lost-addresses"
+
+
+class Addresses:
+    """Fails a running service once its network has had another address for `MOVED_S_MAX`.
+
+    A network without any address fails nothing: a link may be down for a while.
+    """
+
+    def __init__(self, has_address: Callable[[str], bool]) -> None:
+        self._has_address = has_address
+        self._moved_s: dict[str, float] = {}
+
+    def follow(
+        self, allocations: Iterable[HostAllocation], node: Mapping[str, Any]
+    ) -> dict[str, str]:
+        """Return an attribute that lasts until the servers know of such an allocation's end.
+
+        Servers replace a failed allocation of a system job only when its node changes.
+        """
+        offered = {
+            one["Alias"]: one["Address"]
+            for interface in node["NodeResources"].get("NodeNetworks", ())
+            for one in interface.get("Addresses", ())
+        }
+        has_address, lost = cache(self._has_address), set[str]()
+        earlier, self._moved_s = self._moved_s, {}
+        for work in (
+            one for one in allocations if one.is_unreported or not one.is_over
+        ):
+            for network, address in addresses_of(work.record.assignment).items():
+                if not has_address(address):
+                    lost.add(address)
+                    if offered.get(network, address) != address:
+                        self._note_move(work, address, earlier)
+        return {LOST_ADDRESSES: ",".join(sorted(lost))} if lost else {}
+
+    def _note_move(
+        self, work: HostAllocation, address: str, earlier: Mapping[str, float]
+    ) -> None:
+        record, now, id_ = work.record, work.recorder.now(), work.assignment.id
+        if record.assignment.is_batch or is_ending(record):
+            return
+        self._moved_s[id_] = earlier.get(id_, now.monotonic_s)
+        if now.monotonic_s - self._moved_s[id_] >= MOVED_S_MAX:
+            text = ADDRESS_GONE.format(address)
+            fail = partial(
+                tasks.noted,
+                at_ns=now.wall_ns,
+                kind=tasks.KILLING,
+                text=text,
+                fails=True,
+            )
+            work.recorder.put(inputs.changed(record, fail))

@@ -1,0 +1,117 @@
+"""Allocations whose address the machine loses, and what the facts are told of allocations."""
+
+import pytest
+
+from tests.agents.assigned import ALLOCATION_ID
+from tests.agents.virtual import task, virtual
+
+OLD, NEW = "10.77.0.5", "10.77.0.9"
+SHARED = {
+    "DiskMB": 30,
+    "Networks": [{"DynamicPorts": [{"Label": "p", "HostNetwork": "vpn"}]}],
+    "Ports": [{"Label": "p", "Value": 20_000, "HostIP": OLD}],
+}
+
+
+class Network:
+    """Starts an agent with the host network `vpn`, and an allocation there."""
+
+    def __init__(self, node, kind="service", *more):
+        self.node, self.addresses = node, [OLD]
+        self.start()
+        node.add(kind, task(), *more, fields={"AllocatedResources": {"Shared": SHARED}})
+
+    def start(self):
+        def read_facts(drivers, booked_mb):
+            self.booked_mb = booked_mb
+            listed = [{"Alias": "vpn", "Address": one} for one in self.addresses]
+            resources = {"NodeNetworks": [{"Addresses": listed}]}
+            return usual(drivers) | {"NodeResources": resources}
+
+        usual = self.node.machine.for_agent().read_facts
+        self.node.start(
+            read_facts=read_facts, has_address=lambda one: one in self.addresses
+        )
+
+    async def change(self, second, *addresses, by_reboot=False):
+        await self.node.at(second)
+        self.addresses = addresses
+        if by_reboot:
+            self.node.machine.reboot()
+            self.start()
+
+
+def reason(node):
+    return node.stored.task_states["web"].failure.display_message
+
+
+@virtual
+async def test_a_task_is_not_started_with_an_address_that_is_gone(node):
+    network = Network(node, "service", task("run_s=1", "last", "poststop"))
+    await network.change(5, NEW, by_reboot=True)
+    await node.at(40)
+
+    assert (node.status(), node.times("start")) == ("failed", [0])
+    assert f"no longer has the address {OLD}" in reason(node)
+    assert node.times("start", "last")
+
+
+@virtual
+async def test_a_start_waits_for_an_address_that_comes_late(node):
+    network = Network(node)
+    await network.change(5, by_reboot=True)
+    await network.change(20.5, OLD)
+    await node.at(200)
+
+    assert (node.status(), node.times("start")) == ("running", [0, 21])
+
+
+@pytest.mark.parametrize(
+    ("kind", "meanwhile", "for_s"),
+    [("service", [], 200), ("service", [NEW], 50), ("batch", [NEW], 200)],
+)
+@virtual
+async def test_a_running_task_outlasts_a_loss_of_its_address(
+    node, kind, meanwhile, for_s
+):
+    network = Network(node, kind)
+    for second in (5, 250):
+        await network.change(second, *meanwhile)
+        await network.change(second + for_s, OLD)
+
+    assert (node.status(), node.events()) == ("running", ["Started"])
+
+
+@virtual
+async def test_a_service_fails_once_its_network_has_another_address_for_good(node):
+    await Network(node).change(5, NEW)
+    await node.at(100)
+
+    assert (node.status(), node.times("stop")) == ("failed", [75])
+    assert f"no longer has the address {OLD}" in reason(node)
+
+
+@virtual
+async def test_the_node_changes_after_the_failure_so_that_system_jobs_return(node):
+    def attributes():
+        return node.agent._registered.node["Attributes"]
+
+    await Network(node, "system").change(5, NEW, by_reboot=True)
+    await node.at(30)
+    before = attributes()
+    await node.at(60)
+
+    assert node.status() == "failed"
+    assert attributes() != before
+
+
+@virtual
+async def test_the_facts_know_the_booked_disk_from_an_agents_first_registration(node):
+    network = Network(node)
+    await network.change(5, OLD, by_reboot=True)
+    await node.at(6)
+    assert network.booked_mb == {ALLOCATION_ID: 30}
+
+    node.stop()
+    await node.at(30)
+    assert network.booked_mb == {}
