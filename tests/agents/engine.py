@@ -10,6 +10,8 @@ from aiohttp import web
 
 from nodestate.testing.proxy import close_listener
 
+NO_PROCESS = 1 << 30
+
 
 class FakeContainer:
     def __init__(self, id_, name, body):
@@ -211,7 +213,7 @@ class FakeEngine:
                 return await self.commands[int(number)].run(request)
             case ["exec", number, "json"]:
                 code = self.commands[int(number)].code
-                return web.json_response({"Pid": 9, "ExitCode": code})
+                return web.json_response({"Pid": NO_PROCESS, "ExitCode": code})
         raise AssertionError(request.path)
 
     async def _about(self, one, verb, query):

@@ -666,10 +666,10 @@ async def test_a_long_absence_fails_the_task_and_its_container_goes_later(
     assert not host.agent._docker._lost.is_set()  # or each new run would end at once
 
 
-def log_in(path):
+def log_in(path, bytes_max=4):
     (path / "alloc/logs").mkdir(parents=True, exist_ok=True)
     launch = {"directory": str(path / "web"), "logs": str(path / "alloc/logs/web")}
-    return ContainerLog(launch | {"log_files_max": 2, "log_bytes_max": 4}, "id")
+    return ContainerLog(launch | {"log_files_max": 2, "log_bytes_max": bytes_max}, "id")
 
 
 def test_logs_rotate_and_the_next_agent_goes_on_where_they_end(tmp_path):
@@ -680,6 +680,16 @@ def test_logs_rotate_and_the_next_agent_goes_on_where_they_end(tmp_path):
 
     files = sorted(tmp_path.glob("alloc/logs/web.stdout.*"))
     assert {one.suffix: one.read_text() for one in files} == {".1": "efgh", ".2": "i"}
+
+
+def test_a_log_file_ends_with_a_whole_line(tmp_path):
+    log = log_in(tmp_path, 320)
+    for number in range(100, 160):  # Docker sends a long line in pieces
+        log.write([(1, b"%da one" % number)], NOW_NS)
+        log.write([(1, b"%db two\n" % number)], NOW_NS)
+
+    files = sorted(tmp_path.glob("alloc/logs/web.stdout.*"))
+    assert [one.read_text() for one in files] == [45 * "onetwo\n", 15 * "onetwo\n"]
 
 
 def test_a_disk_that_fills_up_rotates_no_log(tmp_path, monkeypatch):
@@ -719,13 +729,16 @@ def test_an_older_line_is_a_repeat_unless_the_clock_was_set_back(tmp_path, now_s
     assert (tmp_path / "alloc/logs/web.stdout.0").read_text() == text
 
 
-@pytest.mark.parametrize("swapped", ["file", "fifo", "directory"])
+@pytest.mark.parametrize("swapped", ["file", "hard", "fifo", "directory"])
 def test_output_goes_through_no_link_that_a_container_makes(tmp_path, swapped):
     log, logs, outside = log_in(tmp_path), tmp_path / "alloc/logs", tmp_path / "outside"
     outside.mkdir()
     (logs / "web.stdout.0").unlink()
     if swapped == "file":
         (logs / "web.stdout.0").symlink_to(outside / "file")
+    elif swapped == "hard":
+        (tmp_path / "other").write_text("o")
+        (logs / "web.stdout.0").hardlink_to(tmp_path / "other")
     elif swapped == "fifo":
         os.mkfifo(logs / "web.stdout.0")
     else:

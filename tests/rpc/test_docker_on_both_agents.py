@@ -276,6 +276,15 @@ def a_task_that_the_daemon_stops_fails(site, docker):
     allocation(site, f"cut-{OURS}", "failed")
 
 
+def a_command_ends_with_its_caller(site, docker):
+    web = allocation(site, f"web-{OURS}", "running")
+    text = "setsid sleep 771 & (sleep 772 &); echo in; sleep 773"
+    caller = start_exec(site, [NOMAD], web, "sh", "-c", text)
+    assert caller.stdout.readline() == b"in\n"
+    caller.kill()
+    until(lambda: "sleep 77" not in docker.run("exec", f"web-{web.id}", "ps"))
+
+
 def until_both_ran(site, docker, pair, times):
     """Wait also until the agent has noted each start, and what it has copied."""
     until(lambda: output(site, pair, "fetches") == times * "both\n")
@@ -319,6 +328,7 @@ def containers_run_alike(directory):
         submit(site, pair, OURS)
 
         run_commands(site)
+        a_command_ends_with_its_caller(site, docker)
         seen, reference = (observed(site, docker, node) for node in (OURS, NOMADS))
         assert seen == reference, f"\n{seen}\n{reference}"
         assert ("Terminated", 0, True) in seen["hungry"]

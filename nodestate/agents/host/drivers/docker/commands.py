@@ -1,25 +1,29 @@
 """A command in a running container: one of `alloc exec`, or a template's script.
 
-Docker cannot kill such a command. If its caller leaves, it loses its input and output, and
-runs until it ends or the container does.
+Docker cannot kill such a command, so the agent does, by the pid that Docker names.
 """
 
 import asyncio
+import os
 import signal
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import (
     AbstractAsyncContextManager,
+    AsyncExitStack,
     asynccontextmanager,
     closing,
     contextmanager,
     suppress,
 )
+from pathlib import Path
 from typing import Any, Final
 
 import msgspec
+import psutil
 
 from nodestate.agents.host.drivers.commands import CTRL_D
 from nodestate.agents.host.drivers.docker.engine import Attachment, Engine, EngineError
+from nodestate.agents.host.drivers.sessions import KILL_ROUNDS_MAX
 from nodestate.errors import RpcError
 from nodestate.rpc.codec import MessageStream
 from nodestate.wire.agent_proxy import ExecData, ExecOutput, ExecResult
@@ -27,6 +31,7 @@ from nodestate.wire.agent_proxy import ExecData, ExecOutput, ExecResult
 POLL_S: Final = 0.02
 STATE_S_MAX: Final = 30.0
 """Longest wait for Docker to say that a command has started, or how it has ended."""
+KILL_S_MAX: Final = 5.0
 KILLED: Final = 128 + signal.SIGKILL
 
 _STDERR: Final = 2
@@ -35,10 +40,14 @@ _STDERR: Final = 2
 class ContainerCommand:
     """A command that Docker has started. Every failure is an `RpcError`."""
 
-    def __init__(self, engine: Engine, path: str, streams: Attachment) -> None:
+    def __init__(
+        self, engine: Engine, container: str, path: str, streams: Attachment
+    ) -> None:
         self.streams = streams
         self._engine = engine
+        self._container = container
         self._path = path
+        self._is_cut_off = False
 
     async def write(self, data: bytes, /) -> None:
         await self.streams.write(data)
@@ -52,6 +61,7 @@ class ContainerCommand:
                 yield piece
 
     def end(self) -> None:
+        self._is_cut_off = True
         self.streams.end()
 
     async def resize(self, height: int, width: int) -> None:
@@ -59,10 +69,22 @@ class ContainerCommand:
             path = f"{self._path}/resize"
             await self._engine.call("POST", path, h=f"{height:d}", w=f"{width:d}")
 
-    async def until_started(self) -> None:
-        await self._state_when(lambda one: one["Pid"] or one["ExitCode"] is not None)
+    async def until_started(self) -> Any:
+        return await self._state_when(
+            lambda one: one["Pid"] or one["ExitCode"] is not None
+        )
+
+    async def kill(self) -> None:
+        """Spare what a command that has exited has left: a script may restart a daemon."""
+        with suppress(EngineError, TimeoutError):
+            async with asyncio.timeout(KILL_S_MAX):
+                state = await self.until_started()
+            if state["ExitCode"] is None:
+                await asyncio.to_thread(_kill_session, state["Pid"], self._container)
 
     async def exit_code(self) -> int:
+        if self._is_cut_off:
+            await self.kill()
         with _as_rpc_error():
             state = await self._state_when(lambda one: one["ExitCode"] is not None)
         return int(state["ExitCode"])
@@ -95,17 +117,39 @@ async def executing(
     """Start a command under `starting`: Docker starts none in a paused container."""
     body = dict.fromkeys(("AttachStdin", "AttachStdout", "AttachStderr"), True)
     with _as_rpc_error(), closing(Attachment(has_tty=has_tty)) as streams:
-        async with starting:
-            created = await engine.call(
-                "POST",
-                f"/containers/{container}/exec",
-                {**body, "Cmd": words, "Tty": has_tty},
-            )
-            path = f"/exec/{created['Id']}"
-            await engine.attach(f"{path}/start", streams)
-            command = ContainerCommand(engine, path, streams)
-            await command.until_started()
-        yield command
+        async with AsyncExitStack() as ending:
+            async with starting:
+                created = await engine.call(
+                    "POST",
+                    f"/containers/{container}/exec",
+                    {**body, "Cmd": words, "Tty": has_tty},
+                )
+                path = f"/exec/{created['Id']}"
+                command = ContainerCommand(engine, container, path, streams)
+                ending.push_async_callback(command.kill)
+                await engine.attach(f"{path}/start", streams)
+                await command.until_started()
+            yield command
+
+
+def _kill_session(session: int, container: str) -> None:
+    """Kill a session and its descendants; in rounds, since a process may fork meanwhile."""
+    killed: set[psutil.Process] = set()
+    for _ in range(KILL_ROUNDS_MAX):
+        found: set[psutil.Process] = set()
+        for pid in psutil.pids():
+            with suppress(OSError, psutil.Error):
+                if os.getsid(pid) != session or (one := psutil.Process(pid)) in found:
+                    continue
+                # If the daemon is in another namespace, the pid is a stranger's here.
+                if container.encode() in Path(f"/proc/{pid}/cgroup").read_bytes():
+                    found |= {one, *one.children(recursive=True)}
+        if found <= killed:
+            return
+        for one in found - killed:
+            with suppress(psutil.Error):
+                one.kill()
+        killed |= found
 
 
 @contextmanager

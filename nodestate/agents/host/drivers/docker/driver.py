@@ -27,7 +27,6 @@ from nodestate.agents.host.drivers.docker.container import (
 )
 from nodestate.agents.host.drivers.docker.engine import CALL_S_MAX, Engine, EngineError
 from nodestate.agents.host.drivers.docker.images import Images
-from nodestate.agents.host.drivers.docker.logs import opened_directory
 from nodestate.agents.host.drivers.docker.plan import (
     ALLOCATION_LABEL,
     Body,
@@ -45,6 +44,7 @@ from nodestate.agents.host.drivers.interface import (
 )
 from nodestate.agents.host.facts import DockerSpec
 from nodestate.agents.host.launch import IN_A_CONTAINER, SECRETS, SHARED, LaunchError
+from nodestate.agents.host.tree import Tree
 from nodestate.clock import Clock
 from nodestate.jobspec.docker_config import HOST_BINDS, PRIVILEGED, DockerConfig
 from nodestate.jobspec.features import VOLUMES
@@ -385,13 +385,10 @@ def _name_of(start: Start) -> str:
 
 def _open_to_all_users(own: Path) -> None:
     """Let the image's user write, whoever that is; `own` keeps the node's users out."""
-    shared = own.parent / SHARED
-    modes = {own / "local": 0o777, own / SECRETS: 0o777, shared: 0o1777}
-    for path, mode in (
-        modes | {shared / "data": 0o1777, shared / "tmp": 0o1777}
-    ).items():
-        depth = len(path.relative_to(own.parent).parts)
-        with suppress(OSError), opened_directory(path, depth) as directory:
+    modes = {(own.name, "local"): 0o777, (own.name, SECRETS): 0o777, (SHARED,): 0o1777}
+    modes |= {(SHARED, "data"): 0o777, (SHARED, "tmp"): 0o777}
+    for parts, mode in modes.items():
+        with suppress(OSError), Tree(own.parent).directory(parts) as directory:
             os.fchmod(directory, mode)
 
 

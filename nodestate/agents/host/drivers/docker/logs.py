@@ -1,11 +1,9 @@
 """Copies a container's output from Docker into its task's log files. Every function blocks.
 
-Containers can write to the directory of those files, often as root, and the agent may be
-root. So no link is followed, and only regular files are written.
+Containers can write to the directory of those files, so a `Tree` opens them.
 """
 
 import os
-import stat
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -14,14 +12,15 @@ from typing import Final
 import msgspec
 
 from nodestate.agents.host.directory import replace_file
-from nodestate.agents.host.supervisor import Launch
+from nodestate.agents.host.supervisor import Launch, room_in_log
+from nodestate.agents.host.tree import LOGS, Tree, UnsafeEntryError
 from nodestate.model.text import NANOSECONDS, parse_rfc3339
 
 OVERLAP_S: Final = 2
 """The two streams are stamped apart, so their lines are not quite in the order of time."""
 
 _STREAMS: Final = {1: "stdout", 2: "stderr"}
-_WRITING: Final = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK
+_WRITING: Final = os.O_RDWR | os.O_APPEND | os.O_CREAT
 
 _Place = tuple[str, int]
 """The time of a line, and which of the lines with that time it is."""
@@ -42,7 +41,7 @@ class ContainerLog:
         self._launch = launch
         own = Path(launch["directory"])
         self._path = own.with_name(f".{own.name}.copied.json")
-        self._stem = Path(launch["logs"])
+        self._tree, self._task = Tree(own.parent), own.name
         self._copied = _Copied(container)
         with suppress(OSError, msgspec.DecodeError):
             saved = msgspec.json.decode(self._path.read_bytes(), type=_Copied)
@@ -81,15 +80,17 @@ class ContainerLog:
                 replace_file(self._path, msgspec.json.encode(self._copied))
 
     def _append(self, stream: str, content: bytes) -> None:
-        stem = f"{self._stem.name}.{stream}"
+        stem = f"{self._task}.{stream}"
         # A full disk costs output, and must not end the task.
-        with suppress(OSError), opened_directory(self._stem.parent, 2) as logs:
+        with suppress(OSError), self._tree.directory(LOGS) as logs:
             if stem not in self._numbers:
                 self._numbers[stem] = max(_numbers(logs, stem), default=0)
             while True:
-                with _opened_log(logs, f"{stem}.{self._numbers[stem]}") as file:
-                    room = self._launch["log_bytes_max"] - os.fstat(file).st_size
-                    written = os.write(file, content[: max(room, 0)])
+                with _opened_log(
+                    self._tree, logs, f"{stem}.{self._numbers[stem]}"
+                ) as file:
+                    room = room_in_log(file, content, self._launch["log_bytes_max"])
+                    written = os.write(file, content[:room])
                 if not (content := content[written:]):
                     return
                 if written < room:  # the disk is full, and not the file
@@ -108,31 +109,15 @@ def _ns(time: str) -> int:
 
 
 @contextmanager
-def opened_directory(path: Path, depth: int) -> Iterator[int]:
-    """Open a directory; none of its last `depth` names may be a link."""
+def _opened_log(tree: Tree, logs: int, name: str) -> Iterator[int]:
     with ExitStack() as opened:
-        descriptor = None
-        for name in (str(path.parents[depth - 1]), *path.parts[-depth:]):
-            flags = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
-            descriptor = os.open(name, flags, dir_fd=descriptor)
-            opened.callback(os.close, descriptor)
-        assert descriptor is not None
-        yield descriptor
-
-
-@contextmanager
-def _opened_log(logs: int, name: str) -> Iterator[int]:
-    with suppress(FileNotFoundError):
-        if not stat.S_ISREG(os.lstat(name, dir_fd=logs).st_mode):
+        try:
+            file = opened.enter_context(tree.opened((*LOGS, name), _WRITING))
+        except (UnsafeEntryError, PermissionError):  # a task has put it there
             os.unlink(name, dir_fd=logs)
-    file = os.open(name, _WRITING | os.O_NOCTTY, 0o644, dir_fd=logs)
-    try:
-        if not stat.S_ISREG(os.fstat(file).st_mode):  # swapped meanwhile
-            raise OSError(f"{name} is no regular file")
+            file = opened.enter_context(tree.opened((*LOGS, name), _WRITING))
         os.fchmod(file, 0o644)
         yield file
-    finally:
-        os.close(file)
 
 
 def _numbers(logs: int, stem: str) -> list[int]:
