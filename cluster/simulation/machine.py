@@ -329,6 +329,7 @@ class MemoryFolders:
         self.made: dict[str, dict[str, Payload | None]] = {}
         self.inherited: dict[str, str] = {}
         self.closed: set[str] = set()
+        self.small: set[str] = set()
         self._store = machine.store
 
     def ids(self) -> list[str]:
@@ -336,6 +337,9 @@ class MemoryFolders:
 
     def is_short_of_room(self) -> bool:
         return self._store.is_full or len(self.made) > self.room
+
+    async def is_worth_removing(self, id_: str) -> bool:
+        return id_ not in self.small
 
     async def make(self, launch: Launch, payload: Payload | None) -> None:
         *_, id_, task = launch["directory"].split("/")

@@ -6,7 +6,8 @@ from contextlib import asynccontextmanager, suppress
 from nodestate.agents.host.directory import open_directory
 from nodestate.agents.host.drivers.interface import Start
 from nodestate.agents.host.drivers.process import Processes
-from nodestate.agents.host.launch import make_directories, plan_launch
+from nodestate.agents.host.folders import LocalFolders
+from nodestate.agents.host.launch import plan_launch
 from nodestate.clock import SystemIdSource
 from tests.agents.assigned import assigned
 from tests.agents.hosts import NODE
@@ -28,7 +29,7 @@ def start_of(path, task):
     one = assigned(group={"Tasks": [task]})
     (spec,), node = one.group.tasks, NODE | {"Drivers": {task["Driver"]: {}}}
     launch = plan_launch(one, spec, node, path / "alloc" / one.id)
-    make_directories(launch)
+    LocalFolders(path / "alloc").make_at_once(launch, None)
     return Start(one, spec, node, launch, lambda _: None, asyncio.Event().wait)
 
 

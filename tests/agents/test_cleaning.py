@@ -38,6 +38,15 @@ async def test_the_oldest_make_room_before_new_work_starts(node):
 
 
 @virtual
+async def test_a_disk_that_is_full_of_other_things_costs_no_small_job_its_logs(node):
+    node.machine.folders.room, node.machine.folders.small = 0, {IDS[1]}
+    add_finishing(node)
+    await node.at(120)
+
+    assert node.machine.folders.ids() == [IDS[1]]
+
+
+@virtual
 async def test_a_record_outlives_its_directory_until_a_server_has_the_end(
     node, monkeypatch
 ):

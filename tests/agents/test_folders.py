@@ -64,6 +64,20 @@ def test_room_is_short_by_space_or_by_inodes(
     assert folders.is_short_of_room() is is_short
 
 
+@pytest.mark.parametrize("work", ["head -c 2000000 /dev/urandom >f", "touch $(seq 50)"])
+async def test_a_directory_is_worth_removing_for_its_space_or_its_inodes(
+    folders, monkeypatch, work
+):
+    disk = SimpleNamespace(f_blocks=1_000_000, f_frsize=4096, f_files=200_000)
+    monkeypatch.setattr(os, "statvfs", lambda _: disk)
+    await make(folders)
+    assert not await folders.is_worth_removing("one")
+
+    shell(work, await make(folders))
+
+    assert await folders.is_worth_removing("one")
+
+
 @pytest.mark.slow
 async def test_a_payload_may_lie_as_deep_as_a_path_can_lead(folders):
     path = "local/" + "d/" * 1200 + "f"

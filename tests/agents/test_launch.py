@@ -3,9 +3,9 @@ from pathlib import Path
 
 import pytest
 
+from nodestate.agents.host.folders import LocalFolders
 from nodestate.agents.host.launch import (
     LaunchError,
-    make_directories,
     plan_launch,
     plan_payload,
 )
@@ -174,22 +174,26 @@ def test_the_payload_is_written_once_before_the_task_starts(tmp_path, file, path
     planned = plan_launch(*dispatched(file), NODE, tmp_path)
     payload, written = plan_payload(*dispatched(file)), tmp_path / "web" / path
 
-    make_directories(planned, payload)
+    LocalFolders(tmp_path.parent).make_at_once(planned, payload)
     assert written.read_bytes() == b"\xff\0"
     written.unlink()
-    make_directories(planned, payload)
+    LocalFolders(tmp_path.parent).make_at_once(planned, payload)
 
-    assert not written.exists()
+    assert written.exists() is ("secrets" in path)  # a reboot empties that folder
 
 
-def test_the_payload_is_on_disk_before_its_directory_is_in_place(tmp_path, monkeypatch):
+def test_the_payload_is_on_disk_before_its_directory_is_complete(tmp_path, monkeypatch):
     def sync(descriptor):
-        synced.append((os.fstat(descriptor).st_size, (tmp_path / "web").exists()))
+        synced.append(
+            (os.fstat(descriptor).st_size, (tmp_path / "web/secrets").exists())
+        )
 
     synced, asked = [], dispatched("in")
-    monkeypatch.setattr("nodestate.agents.host.launch.sync_all", sync)
+    monkeypatch.setattr("nodestate.agents.host.tree.sync_all", sync)
 
-    make_directories(plan_launch(*asked, NODE, tmp_path), plan_payload(*asked))
+    LocalFolders(tmp_path.parent).make_at_once(
+        plan_launch(*asked, NODE, tmp_path), plan_payload(*asked)
+    )
 
     assert synced == [(2, False)]
 

@@ -12,6 +12,7 @@ import psutil
 import pytest
 
 from nodestate.agents.host.drivers import kept_process
+from nodestate.agents.host.folders import unmount_secrets
 from nodestate.agents.host.tree import remove_tree
 from tests.agents.assigned import ALLOCATION_ID
 from tests.agents.hosts import WITH_A_CHILD, kill_all_in, script, take_pids
@@ -54,6 +55,7 @@ def damage(data, pattern, how):
     elif how == "moved":
         path.rename(data.parent / "elsewhere")
     else:
+        unmount_secrets(path)
         remove_tree(path)
     if make := {"file": Path.touch, "folder": Path.mkdir, "fifo": os.mkfifo}.get(how):
         make(path)

@@ -7,6 +7,7 @@
 - `drivers`: start tasks and find them again; `launch`: a task's command and environment;
 - `supervisor`, `command_guard`: programs that run one task, and one command beside a task;
 - `directory`: the data directory; `folders`: allocations' directories; `tree`: the way into one;
+  `mounts`: the mount table, and secrets in memory;
 - `facts`, `metadata`: the node's record, read locally: no other host is asked;
 - `artifacts`, `unpacking`, `templates`: a task's files;
 - `health`: checks of services and of the machine;

@@ -109,7 +109,9 @@ class Collector:
         if not (is_forced or folders.is_short_of_room()):
             return
         for id_ in self._finished(set(folders.ids())):
-            if is_forced or folders.is_short_of_room():
+            if is_forced or (
+                folders.is_short_of_room() and await folders.is_worth_removing(id_)
+            ):
                 await self._remove(id_)
 
     async def remove(self, id_: str) -> None:

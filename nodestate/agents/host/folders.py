@@ -6,10 +6,12 @@ has its secrets in memory if it got the directory `IN_MEMORY` before its first t
 """
 
 import asyncio
+import math
 import os
 import re
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
+from itertools import count
 from pathlib import Path
 from typing import Final
 
@@ -26,6 +28,7 @@ from nodestate.agents.host.tree import (
     SHARED,
     Access,
     Tree,
+    bytes_below,
     remove_tree,
 )
 from nodestate.errors import system_reason
@@ -34,6 +37,8 @@ from nodestate.portable import sync_all
 SPACE_USED_MAX: Final = 0.8
 INODES_USED_MAX: Final = 0.7
 """Both are the defaults of Nomad's garbage collection."""
+SMALL_SHARE_MAX: Final = 0.0002
+"""Fifty finished allocations of this size take 1 % of the disk."""
 
 _ALLOCATION_ID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _PRIVATE: Final = Access(0o700)
@@ -47,6 +52,7 @@ class LocalFolders:
     def __init__(self, root: Path) -> None:
         self.root = root
         self._has_told_of_disk = False
+        self._small: set[str] = set()
 
     def ids(self) -> list[str]:
         names = (one.name for one in self.root.iterdir())
@@ -60,12 +66,30 @@ class LocalFolders:
             or disk.f_files - disk.f_ffree > INODES_USED_MAX * disk.f_files
         )
 
+    async def is_worth_removing(self, id_: str) -> bool:
+        def has_many_entries() -> bool:
+            return next(entries) > SMALL_SHARE_MAX * (disk.f_files or math.inf)
+
+        if id_ not in self._small:
+            disk, entries = os.statvfs(self.root), count()
+            size = await asyncio.to_thread(
+                bytes_below, self.root / id_, has_many_entries
+            )
+            if (
+                has_many_entries()
+                or size > SMALL_SHARE_MAX * disk.f_blocks * disk.f_frsize
+            ):
+                return True
+            self._small.add(id_)
+        return False
+
     async def make(self, launch: Launch, payload: Payload | None) -> None:
         # Without an await: neither a sibling nor a removal sees half of the work.
-        self._make(launch, payload)
+        self.make_at_once(launch, payload)
 
-    def _make(self, launch: Launch, payload: Payload | None) -> None:
+    def make_at_once(self, launch: Launch, payload: Payload | None) -> None:
         own = Path(launch["directory"])
+        self._small.discard(own.parent.name)
         tree, is_new = Tree(own.parent), not os.path.lexists(own / SECRETS)
         is_first = is_new and not any(tree.root.glob(f"*/{SECRETS}"))
         if is_first or not os.path.lexists(tree.root / SHARED):
@@ -114,6 +138,7 @@ class LocalFolders:
         await asyncio.to_thread(unmount_secrets, self.root / id_)
 
     async def remove(self, id_: str) -> None:
+        self._small.discard(id_)
         await self.close(id_)
         await asyncio.to_thread(remove_tree, self.root / id_)
 

@@ -9,7 +9,6 @@ import sys
 from base64 import b64decode
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from tempfile import mkdtemp
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -20,12 +19,11 @@ from nodestate.agents.environment import (
     environment_of,
     node_variables,
 )
-from nodestate.agents.host.directory import make_passable
 from nodestate.agents.host.lifecycle.steps import kill_timeout_s
 from nodestate.agents.host.supervisor import Launch
+from nodestate.agents.host.tree import SECRETS, SHARED
 from nodestate.errors import NodestateError
 from nodestate.jobspec.agent_support import (
-    TASK_FOLDERS,
     why_own_agent_fails,
     why_own_agent_refuses_payload,
 )
@@ -34,13 +32,10 @@ from nodestate.jobspec.drivers import traits_of
 from nodestate.jobspec.features import features_of, why_task_lacks
 from nodestate.jobspec.interpolation import filled_config
 from nodestate.model.job import Task
-from nodestate.portable import sync_all
 
 INHERITED: Final = ("PATH", "HOME", "USER", "LANG", "LC_ALL", "TZ")
 """All that tasks get of the agent's environment, which may hold its token."""
 
-SHARED: Final = "alloc"
-SECRETS: Final = "secrets"
 IN_A_CONTAINER: Final = {
     "NOMAD_ALLOC_DIR": "/alloc",
     "NOMAD_TASK_DIR": "/local",
@@ -155,45 +150,6 @@ def plan_payload(assignment: Assignment, task: Task) -> Payload | None:
     except UnicodeEncodeError:
         raise LaunchError(f'the agent\'s locale cannot encode "{name}"') from None
     return Payload(path, b64decode(job.payload or ""))
-
-
-def make_directories(launch: Launch, payload: Payload | None = None) -> None:
-    """Create what Nomad's tasks expect; what an earlier run has made is left alone."""
-    own = Path(launch["directory"])
-    shared = own.parent / SHARED
-    if not shared.exists():
-        make_passable(own.parent)
-        (shared / "logs").mkdir(parents=True)
-        # Tasks of other users may read the logs. They must not write here: the supervisor
-        # would follow a link that stands in place of a log file.
-        (shared / "logs").chmod(0o755)
-        for path in (shared / "data", shared / "tmp", shared):
-            path.mkdir(exist_ok=True)
-            # Sticky, so that another user's task cannot put a link in place of `logs`.
-            path.chmod(0o1777 if os.geteuid() == 0 else 0o700)
-    if not own.exists():
-        _make_own_directory(launch, payload)
-
-
-def _make_own_directory(launch: Launch, payload: Payload | None) -> None:
-    """Fill a task's directory under another name, so that it is there whole or not at all.
-
-    Its user gets it last: until then no task can put a link in the payload's way.
-    """
-    own = Path(launch["directory"])
-    new = Path(mkdtemp(prefix=".", dir=own.parent))
-    for name in TASK_FOLDERS:
-        (new / name).mkdir(0o700)
-    if payload is not None:
-        (new / payload.path).parent.mkdir(parents=True, exist_ok=True)
-        with (new / payload.path).open("wb") as file:
-            file.write(payload.content)
-            file.flush()
-            sync_all(file.fileno())  # or a power loss leaves it empty for good
-    if launch["user"] is not None and launch["group"] is not None:
-        for path in (*new.rglob("*"), new):
-            os.chown(path, launch["user"], launch["group"])
-    new.rename(own)
 
 
 def _check(assignment: Assignment, task: Task, node: Mapping[str, Any]) -> None:

@@ -40,6 +40,9 @@ class Folders(Protocol):
     def is_short_of_room(self) -> bool:
         """Say whether space or inodes are so few that finished allocations must make way."""
 
+    async def is_worth_removing(self, id_: str) -> bool:
+        """Say whether a finished allocation takes a share of the disk that matters."""
+
     async def make(self, launch: Launch, payload: Payload | None) -> None:
         """Create what a task expects; what an earlier run has made is left alone."""
 
@@ -47,7 +50,7 @@ class Folders(Protocol):
         """Move a sticky disk over, before any `make`; harmless if repeated or if it is gone."""
 
     async def close(self, id_: str) -> None:
-        """Drop the secrets of an allocation that is over; its other files stay."""
+        """Drop the secrets that an allocation has in memory; call when no task runs."""
 
     async def remove(self, id_: str) -> None:
         """Remove all that is not a foreign mount; harmless if the directory is gone."""

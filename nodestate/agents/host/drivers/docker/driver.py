@@ -43,8 +43,8 @@ from nodestate.agents.host.drivers.interface import (
     TemporaryLaunchError,
 )
 from nodestate.agents.host.facts import DockerSpec
-from nodestate.agents.host.launch import IN_A_CONTAINER, SECRETS, SHARED, LaunchError
-from nodestate.agents.host.tree import Tree
+from nodestate.agents.host.launch import IN_A_CONTAINER, LaunchError
+from nodestate.agents.host.tree import SECRETS, SHARED, Tree
 from nodestate.clock import Clock
 from nodestate.jobspec.docker_config import HOST_BINDS, PRIVILEGED, DockerConfig
 from nodestate.jobspec.features import VOLUMES

@@ -20,7 +20,8 @@ from nodestate.agents.environment import (
     ports_of,
 )
 from nodestate.agents.host.drivers.interface import Start
-from nodestate.agents.host.launch import SECRETS, SHARED, LaunchError
+from nodestate.agents.host.launch import LaunchError
+from nodestate.agents.host.tree import SECRETS, SHARED
 from nodestate.jobspec.blocks import JobBlocks
 from nodestate.jobspec.docker_config import (
     ALL,
