@@ -165,6 +165,7 @@ def remove_tree(path: Path) -> None:
 
 def bytes_below(path: Path, is_late: Callable[[], bool] = bool) -> int:
     """Return the room that a tree takes on its own mount, as far as it can be read in time."""
+    total = 0
 
     def count(outer: int, name: str) -> bool:
         nonlocal total
@@ -175,7 +176,6 @@ def bytes_below(path: Path, is_late: Callable[[], bool] = bool) -> int:
         total += status.st_blocks * 512 // (1 if is_directory else status.st_nlink or 1)
         return is_directory
 
-    total = 0
     with suppress(OSError):
         _walk(path, count, lambda *_: None)
     return total
