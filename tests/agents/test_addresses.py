@@ -3,7 +3,7 @@
 import pytest
 
 from tests.agents.assigned import ALLOCATION_ID
-from tests.agents.virtual import task, virtual
+from tests.agents.virtual import OTHER_ID, task, virtual
 
 OLD, NEW = "10.77.0.5", "10.77.0.9"
 SHARED = {
@@ -96,10 +96,14 @@ async def test_the_node_changes_after_the_failure_so_that_system_jobs_return(nod
     def attributes():
         return node.agent._registered.node["Attributes"]
 
-    await Network(node, "system").change(5, NEW, by_reboot=True)
+    network = Network(node, "system")
+    node.add(
+        "batch", task(), id_=OTHER_ID, fields={"AllocatedResources": {"Shared": SHARED}}
+    )
+    await network.change(5, NEW)
     await node.at(30)
     before = attributes()
-    await node.at(60)
+    await node.at(100)
 
     assert node.status() == "failed"
     assert attributes() != before

@@ -12,7 +12,7 @@ from nodestate.agents.host.lifecycle.steps import is_ending
 from nodestate.agents.host.task_runner import ADDRESS_GONE
 
 MOVED_S_MAX: Final = 60.0
-LOST_ADDRESSES: Final = "unique.network.lost-addresses"
+STRANDED: Final = "unique.network.stranded-allocations"
 
 
 class Addresses:
@@ -28,7 +28,7 @@ class Addresses:
     def follow(
         self, allocations: Iterable[HostAllocation], node: Mapping[str, Any]
     ) -> dict[str, str]:
-        """Return an attribute that lasts until the servers know of such an allocation's end.
+        """Return an attribute that counts such allocations until the servers know their end.
 
         Servers replace a failed allocation of a system job only when its node changes.
         """
@@ -44,10 +44,10 @@ class Addresses:
         ):
             for network, address in addresses_of(work.record.assignment).items():
                 if not has_address(address):
-                    lost.add(address)
+                    lost.add(work.assignment.id)
                     if offered.get(network, address) != address:
                         self._note_move(work, address, earlier)
-        return {LOST_ADDRESSES: ",".join(sorted(lost))} if lost else {}
+        return {STRANDED: str(len(lost))} if lost else {}
 
     def _note_move(
         self, work: HostAllocation, address: str, earlier: Mapping[str, float]
