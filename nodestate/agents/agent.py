@@ -112,6 +112,8 @@ class NodeAgent:
         """Is told each new reason for which the removed node may not join again."""
         self.before_work: Callable[[], Awaitable[None]] | None = None
         """A node without work becomes ready only after this."""
+        self.was_gone = False
+        """Whether the servers have lacked the node since it was last ready."""
         self._is_removed = False
         self._refusal = ""
         self._receipt = ""
@@ -331,7 +333,7 @@ class NodeAgent:
                 beating.cancel()
         while not await self._heartbeat(NodeStatus.READY):
             await self._servers.pause(RETRY_S)
-        self._is_ready = True
+        self._is_ready, self.was_gone = True, False
 
     async def _send_heartbeats(self, status: NodeStatus) -> None:
         """Send heartbeats; the first is jittered to spread out a fleet."""
@@ -385,6 +387,7 @@ class NodeAgent:
         is_certain = _status_of(gone) == 404
         if self._refusal == REGISTER_SECRET_MISMATCH and not is_certain:
             return False  # each attempt would be an entry of the log
+        self.was_gone = True
         try:
             await self.register(NodeStatus.INITIALIZING)
         except ResponseError as error:

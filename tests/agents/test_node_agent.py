@@ -139,13 +139,13 @@ async def test_a_token_is_all_that_a_machine_needs_and_only_once(tmp_path, capfd
     settings = {"http_tls_cert": cert, "http_tls_key": key, "http_tls_client_ca": ca}
     tls, logs = client_context(ca_cert=ca), []
 
+    def has_said(text):
+        logs.append(capfd.readouterr().err)
+        return text in logs[-1]
+
     async def registers(url, *flags, **environment):
         with agent(data, *flags, NODESTATE_ADDR=url, **environment) as process:
-            await soon(
-                lambda: (
-                    logs.append(capfd.readouterr().err) or "node registered" in logs[-1]
-                )
-            )
+            await soon(lambda: has_said("node registered"))
             process.terminate()
             assert await asyncio.to_thread(process.wait, 30) == 0
 
@@ -174,9 +174,18 @@ async def test_a_token_is_all_that_a_machine_needs_and_only_once(tmp_path, capfd
         async with Client(url, tls=tls, token=admin) as client:
             assert [one.node_pool for one in await client.nodes.list()] == ["gpu"]
             assert [one.used for one in await client.join_tokens.list()] == [1]
+
+            (node,) = await client.nodes.list()
+            await client.nodes.purge(node.id)
+            file.unlink()
+            with agent(data, "-join-file", file, NODESTATE_ADDR=url) as process:
+                await soon(lambda: has_said("needs a new join token") or process.poll())
+                assert process.poll() is None
+                file.write_text((await client.join_tokens.create())[0].reveal())
+                await soon(client.nodes.list)
         logs += [server.log(), capfd.readouterr().err]
 
-    assert "the join token is used up" in logs[-1]
+    assert "the join token is used up" in str(logs)
     assert text.secret.reveal() not in str(logs)
 
 

@@ -54,12 +54,15 @@ class Node:
         self.id = self.machine.node_id
         self.cluster = FakeCluster(SimulatedClock())
         self.client = FakeClient(self.cluster)
+        self.options = {}
 
     def start(self, *, keeps_tasks=True, **parts):
         """Kill the agent, if there is one, and start another; `parts` replace the machine's."""
         machine = self.machine.for_agent(keeps_tasks=keeps_tasks)._replace(**parts)
         links, clock = [HttpLink(self.client)], self.machine.clock
-        self.agent = HostAgent(links, machine, clock=clock, ids=SequentialIds())
+        self.agent = HostAgent(
+            links, machine, clock=clock, ids=SequentialIds(), **self.options
+        )
         self.told_to_stop = asyncio.Event()
         self.running = self.machine.process.spawn(self.agent.run(self.told_to_stop))
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import ssl
+from argparse import Namespace
 from hashlib import sha256
 
 import pytest
@@ -135,3 +136,20 @@ async def test_bad_input_leaves_no_directory_and_shows_no_secret(tmp_path, flags
 
     assert (ran.code, said in ran.err, SECRET[:-1] in ran.err) == (1, True, False)
     assert not (tmp_path / "node").exists()
+
+
+@pytest.mark.parametrize("flag", ["config", "join_file"])
+def test_a_new_token_is_read_from_its_file_but_sent_only_as_it_allows(tmp_path, flag):
+    file, new = tmp_path / "file", "f" * 32
+    args = Namespace(**{"config": None, "join_file": None, flag: str(file)})
+    session = Session(console=None, environment={}, clock=None, ids=None, args=args)
+    secret = joining.renewed_secret(session, parse_join_text(f"nsjoin1.none.{SECRET}"))
+    assert secret() == SECRET
+
+    for token, sent in (
+        (f"nsjoin1.none.{new}", new),
+        ('half"', SECRET),
+        (f"nsjoin1.{FINGERPRINT}.{new}", SECRET),  # the address has no HTTPS
+    ):
+        file.write_text(f'join = "{token}"' if flag == "config" else token)
+        assert secret() == sent

@@ -8,7 +8,7 @@ a time, when the stream has room, so a slow reader costs one frame.
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing, closing, suppress
-from itertools import cycle, islice
+from itertools import count
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -95,14 +95,15 @@ class Calls:
         self._reading = asyncio.Semaphore(READS_AT_ONCE_MAX)
         self._stream_count = 0
 
-    async def run(self, links: Sequence[HttpLink]) -> None:
-        """Stay connected to any one server, until cancelled.
+    async def run(self, links: Sequence[HttpLink], first: int = 0) -> None:
+        """Stay connected to any one server, beginning with the `first`, until cancelled.
 
         A refusal is no reason to avoid a server for heartbeats, and none to give up: servers
         of earlier releases answer 404 until they are upgraded.
         """
         node, pause_s, reported = self._agent.identity, RECONNECT_S_MIN, False
-        for link in islice(cycle(links), node.number % len(links), None):
+        for turn in count():
+            link = links[(first + turn) % len(links)]  # learnt servers come and go
             try:
                 async with link.connect(node) as socket:
                     log.info("connected for logs, files and stats")
@@ -111,7 +112,9 @@ class Calls:
                         await carry(socket, self._new_connection(group))
             except NodestateError as error:
                 pause_s = min(pause_s * 2, RECONNECT_S_MAX)
-                if pause_s == RECONNECT_S_MAX and not reported:
+                if pause_s == RECONNECT_S_MAX and not (
+                    reported or self._agent.is_removed
+                ):
                     log.warning("logs cannot be read through servers", error=str(error))
                     reported = True
             await self._clock.sleep(pause_s * (0.5 + self._ids.jitter()) / len(links))

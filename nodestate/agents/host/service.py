@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -16,7 +17,12 @@ from nodestate.agents.host.allocation import HostAllocation
 from nodestate.agents.host.calls import Calls
 from nodestate.agents.host.cleaning import Collector, Strays
 from nodestate.agents.host.health.conditions import Conditions
-from nodestate.agents.host.health.node_checks import NodeCheck
+from nodestate.agents.host.health.node_checks import (
+    DUPLICATE_AGENT,
+    NodeCheck,
+    twin_check,
+)
+from nodestate.agents.host.known_servers import Connect, KnownServers
 from nodestate.agents.host.lifecycle import inputs
 from nodestate.agents.host.machine import Machine
 from nodestate.agents.host.metadata import Metadata
@@ -28,13 +34,15 @@ from nodestate.agents.identities import Identity
 from nodestate.agents.links import HttpLink, Link
 from nodestate.agents.servers import Servers
 from nodestate.clock import Clock, IdSource
-from nodestate.errors import NodestateError, is_temporary
+from nodestate.errors import NodestateError, ResponseError
 from nodestate.model.allocation import CLIENT_TERMINAL
 from nodestate.model.node import NodeStatus
 
 UPKEEP_EVERY_S: Final = 15.0
 CLEAN_EVERY_S: Final = 5.0
 STRAYS_EVERY_S: Final = 300.0
+LOST_WORK_S_MAX: Final = 60.0
+"""How long a node that has joined again waits for its lost work to stop."""
 LEAVE_S_MAX: Final = 5.0
 HEAD_START_S: Final = 2.0
 """Longest wait for the servers before kept work goes on: it may have been replaced."""
@@ -53,6 +61,7 @@ class HostAgent:
         clock: Clock,
         ids: IdSource,
         checks: Mapping[str, NodeCheck] | None = None,
+        connect: Connect | None = None,
     ) -> None:
         self.allocations: dict[str, HostAllocation] = {}
         """Those that have a record, also if the servers have forgotten them."""
@@ -64,17 +73,23 @@ class HostAgent:
         self._left: dict[str, Recorder] = {}
         self._is_ending = False
         self._may_work = asyncio.Event()
-        self._links = links
+        self._known = KnownServers(links, connect, machine)
+        links = self._known.links
         self._metadata = Metadata(machine.spec.meta, machine.store)
         servers = Servers[Link](
             links,
             clock=clock,
             ids=ids,
-            on_error=lambda error: log.warning("request failed", error=str(error)),
+            on_error=lambda error: log.warning(
+                "request failed", server=error.address, error=str(error)
+            ),
         )
         self._agent = NodeAgent(
             self._identity(), servers, self._start_work, Tally(), clock=clock, ids=ids
         )
+        self._agent.on_answer = self._known.hear
+        self._agent.on_removed = self._say_removed
+        self._agent.before_work = self._before_work
         self._strays = Strays(machine, self._running.__contains__)
         self._collector = Collector(
             machine, self._agent, self.allocations, self._running
@@ -88,15 +103,20 @@ class HostAgent:
             ids=ids,
         )
         self._renderer = Renderer(links, self._agent.identity, clock=clock, ids=ids)
+        twin = twin_check(lambda: self._agent.is_suspected_twin)
         self._conditions = Conditions(
-            checks or {}, links, self._agent.identity, clock=clock, ids=ids
+            {DUPLICATE_AGENT: twin, **(checks or {})},
+            links,
+            self._agent.identity,
+            clock=clock,
+            ids=ids,
         )
 
     async def run(self, told_to_stop: asyncio.Event) -> None:
         """Be the node until told to stop; then stop all tasks and mark the node down.
 
         If tasks are kept, they run on instead, and the node stays as it is.
-        Servers are waited for. If they refuse the node, that is raised.
+        Servers are waited for. If they refuse a node that they have not removed, that is raised.
         """
         keeps_tasks = self._machine.keeps_tasks
         try:
@@ -118,7 +138,7 @@ class HostAgent:
             while isinstance(first, BaseExceptionGroup):
                 first = first.exceptions[0]
             raise first from None
-        if self._registered is None:
+        if self._registered is None or self._agent.is_removed:
             return
         try:
             async with asyncio.timeout(LEAVE_S_MAX):
@@ -132,20 +152,22 @@ class HostAgent:
         self._agent.identity = self._identity()
         await self._strays.look()
         self._resume()
+        has_joined = await self._known.load()
+        with suppress(OSError):  # agents of 0.3.0 kept no list of servers
+            has_joined |= bool(self.allocations or self._machine.folders.ids())
         self._agent.identity = self._identity()  # with the disk that the records book
         async with asyncio.TaskGroup() as group:
             for driver in self._machine.drivers.values():
                 group.create_task(driver.watch())
             group.create_task(self._stop_strays(group))
             group.create_task(self._clean())
-            while self._registered is None:
-                try:
-                    await self._register(NodeStatus.INITIALIZING)
-                except NodestateError as error:
-                    if not is_temporary(error):
-                        raise
+            group.create_task(self._known.run())
+            await self._agent.join(has_joined_before=has_joined)
+            if not self._agent.is_removed:
+                self._note_registered()
             group.create_task(self._agent.run())
-            group.create_task(self._calls.run(self._links))
+            first = self._agent.identity.number % len(self._known.given)
+            group.create_task(self._calls.run(self._known.links, first))
             group.create_task(self._keep_up())
             group.create_task(self._conditions.run())
 
@@ -172,10 +194,25 @@ class HostAgent:
             node=node,
         )
 
-    async def _register(self, status: NodeStatus) -> None:
-        await self._agent.register(status)
+    def _note_registered(self) -> None:
         self._registered = node = self._agent.identity
         log.info("node registered", node_id=node.node_id, name=node.name)
+
+    def _say_removed(self, refusal: ResponseError) -> None:
+        if self._agent.is_removed:
+            log.warning("join token refused", reason=refusal.text)
+        else:
+            log.error(
+                "the servers have removed this node; it stops its tasks, "
+                "and needs a new join token",
+                server=refusal.address,
+                reason=refusal.text,
+            )
+
+    async def _before_work(self) -> None:
+        if self._agent.was_gone and self._running:
+            await asyncio.wait(self._running.values(), timeout=LOST_WORK_S_MAX)
+        await self._conditions.before_work()
 
     # Allocations
 
@@ -289,13 +326,14 @@ class HostAgent:
         addresses = Addresses(self._machine.has_address)
         while True:
             await self._metadata.wait_for_change(UPKEEP_EVERY_S)
-            if not self._agent.has_read:
+            if not self._agent.is_ready:
                 continue
             try:
                 self._agent.identity = await asyncio.to_thread(self._identity)
                 node = self._agent.identity.node
                 node["Attributes"] |= addresses.follow(self.allocations.values(), node)
                 if self._agent.identity != self._registered:
-                    await self._register(NodeStatus.READY)
+                    await self._agent.register(NodeStatus.READY)
+                    self._note_registered()
             except (NodestateError, OSError) as error:
                 log.warning("node not updated", error=str(error))

@@ -6,6 +6,10 @@ against it alone.
 """
 
 import argparse
+import os
+import ssl
+import tomllib
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
@@ -16,6 +20,7 @@ from nodestate.agents.host.directory import replace_file
 from nodestate.cli.node.simulate_agents import client_for_each_server
 from nodestate.cli.session import CommandError, Session, failing
 from nodestate.errors import ConfigError, NodestateError, is_temporary, system_reason
+from nodestate.texts import read_text
 from nodestate.wire.join_tokens import (
     AuthorityShown,
     JoinText,
@@ -50,7 +55,16 @@ def read_join_token(session: Session) -> JoinText | None:
             )
     text = args.join
     if args.join_file is not None:
-        content = session.read_bytes(args.join_file, TOKEN_BYTES_MAX)
+        # A node needs no token after its first start, and has its tasks to look after.
+        is_restart = os.path.exists(Path(args.data_dir, "node.json"))  # noqa: PTH110  never raises
+        try:
+            content = session.read_bytes(args.join_file, TOKEN_BYTES_MAX)
+        except CommandError:
+            if not is_restart:
+                raise
+            content = b""
+        if is_restart and not content.strip():
+            return None
         text = content.decode("utf-8-sig", errors="replace")
     if text is None:
         text = session.environment.get("NODESTATE_JOIN_TOKEN") or None
@@ -65,6 +79,48 @@ def read_join_token(session: Session) -> JoinText | None:
                 "does not begin with https://"
             )
     return token
+
+
+def renewed_secret(session: Session, first: JoinText | None) -> Callable[[], str]:
+    """Return a function for the join secret: `first`'s, until a file has another token.
+
+    `session` is that of `trusting`. A token with a fingerprint goes only to verified servers.
+    """
+    at_start = _token_in_files(session.args)
+    is_verified = (
+        all(
+            one.addresses[0].startswith("https://")
+            for one in client_for_each_server(session)
+        )
+        and session.tls().verify_mode is ssl.CERT_REQUIRED
+    )
+
+    def secret() -> str:
+        token = _token_in_files(session.args)
+        if (
+            token is None
+            or token == at_start
+            or (token.fingerprint and not is_verified)
+        ):
+            token = first
+        return "" if token is None else token.secret.reveal()
+
+    return secret
+
+
+def _token_in_files(args: argparse.Namespace) -> JoinText | None:
+    """Read `-config` and `-join-file` again, unless they are pipes, gone or half written."""
+    join, file = "", args.join_file
+    try:
+        if args.config and Path(args.config).is_file():
+            table = tomllib.loads(read_text(Path(args.config), may_be_empty=True))
+            join = table.get("join", "")
+            file = file or table.get("join_file") or table.get("join-file")
+        if file and Path(str(file)).is_file():
+            join = read_text(Path(str(file)), bytes_max=TOKEN_BYTES_MAX)
+        return parse_join_text(str(join))
+    except (NodestateError, OSError, ValueError, RecursionError):
+        return None
 
 
 async def trusting(session: Session, token: JoinText | None, data: Path) -> Session:

@@ -1,10 +1,13 @@
 """`node agent`: make this machine a node."""
 
+import argparse
 import asyncio
 import signal
 import sys
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
+
+from msgspec.structs import replace
 
 from nodestate.agents.host.directory import open_directory
 from nodestate.agents.host.facts import HostSpec
@@ -17,17 +20,19 @@ from nodestate.cli.node.check_flags import CHECK_FLAGS, read_checks
 from nodestate.cli.node.device_flags import DEVICE_FLAG, read_devices
 from nodestate.cli.node.docker_flags import DOCKER_FLAGS, read_docker, read_host_volumes
 from nodestate.cli.node.flag_file import FLAG_FILE
-from nodestate.cli.node.joining import read_join_token, trusting
+from nodestate.cli.node.joining import read_join_token, renewed_secret, trusting
 from nodestate.cli.node.network_flags import (
     NETWORK_FLAGS,
     check_ports,
     read_host_networks,
 )
 from nodestate.cli.node.simulate_agents import client_for_each_server
-from nodestate.cli.session import Session, command, failing
+from nodestate.cli.session import CommandError, Session, command, failing
+from nodestate.errors import ConfigError
 from nodestate.jobspec.agent_support import DEFAULT_KILL_TIMEOUT_S_MAX
 from nodestate.logs import configure_logging
 from nodestate.model.text import parse_duration_ns
+from nodestate.wire.join_tokens import JoinText
 
 
 @command(
@@ -43,6 +48,7 @@ from nodestate.model.text import parse_duration_ns
         *DOCKER_FLAGS,
         Flag("join", "<token>", "join token; else NODESTATE_JOIN_TOKEN"),
         Flag("join-file", "<file>", "file that holds the join token"),
+        switch("only-given-servers", "learn no servers besides those of -address"),
         Flag("name", "<name>", "the node's name; else the host name", default=""),
         Flag("datacenter", "<name>", "its datacenter", default="dc1"),
         Flag("class", "<name>", "its class", default=""),
@@ -95,8 +101,7 @@ async def _node_agent(session: Session) -> None:
     )
     checks = read_checks(session)
     token = read_join_token(session)
-    join_secret = "" if token is None else token.secret.reveal()
-    client_for_each_server(session)  # a bad address or file must leave no directory
+    given = client_for_each_server(session)  # a bad address must leave no directory
     configure_logging("info", "auto", sys.stderr)
     told_to_stop = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
@@ -115,21 +120,43 @@ async def _node_agent(session: Session) -> None:
             await asyncio.wait([trusted])
             return
         async with AsyncExitStack() as opened:
-            clients = client_for_each_server(trusted.result())
-            for one in clients:
-                one.allow_connections(AGENT_CONNECTIONS_MAX)
-            links = [
-                HttpLink(await opened.enter_async_context(one), join_secret)
-                for one in clients
-            ]
+            links = _Links(trusted.result(), token, opened)
             agent = HostAgent(
-                links,
+                [await links.to(one.addresses[0]) for one in given],
                 local_machine(spec, directory, session.clock),
                 clock=session.clock,
                 ids=session.ids,
                 checks=checks,
+                connect=None if args.only_given_servers else links.to,
             )
             await agent.run(told_to_stop)
+
+
+class _Links:
+    """One link for each server, open until the agent ends."""
+
+    def __init__(
+        self, session: Session, token: JoinText | None, opened: AsyncExitStack
+    ) -> None:
+        self._session = session
+        self._join_secret = renewed_secret(session, token)
+        self._opened = opened
+        self._links: dict[tuple[str, str], HttpLink] = {}
+
+    async def to(self, address: str, cluster_id: str = "") -> HttpLink:
+        """Raise `ConfigError` for a bad address, or if a file for TLS cannot be read."""
+        if (address, cluster_id) not in self._links:
+            args = argparse.Namespace(
+                **{**vars(self._session.args), "address": address}
+            )
+            try:
+                client = replace(self._session, args=args).client(cluster_id)
+            except CommandError as error:
+                raise ConfigError(str(error)) from error
+            client.allow_connections(AGENT_CONNECTIONS_MAX)
+            await self._opened.enter_async_context(client)
+            self._links[address, cluster_id] = HttpLink(client, self._join_secret)
+        return self._links[address, cluster_id]
 
 
 def _kill_timeout_s_max(session: Session) -> float:

@@ -1,0 +1,107 @@
+"""The servers that the agent was given, and those that it has learnt from their answers."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
+from urllib.parse import urlsplit
+
+import msgspec
+import structlog
+
+from nodestate.agents.host.machine import Machine
+from nodestate.agents.links import HttpLink
+from nodestate.config.settings import is_loopback
+from nodestate.errors import NodestateError
+from nodestate.wire.nodes import ClusterListed, NodeWritten
+
+FILE: Final = "servers.json"
+LEARNT_MAX: Final = 16
+
+Connect = Callable[[str, str], Awaitable[HttpLink]]
+"""Takes an address and a cluster's id. For the link, any other cluster is unreachable."""
+
+log = structlog.get_logger()
+
+
+class _Kept(msgspec.Struct, frozen=True):
+    node_id: str
+    given: list[str]
+    cluster: ClusterListed
+
+
+class KnownServers:
+    """`links` has the given servers and then the learnt servers, and changes in place."""
+
+    def __init__(
+        self, given: Sequence[HttpLink], connect: Connect | None, machine: Machine
+    ) -> None:
+        self.links = list(given)
+        self.given = sorted(one.address for one in given)
+        self._connect = connect
+        self._machine = machine
+        self._cluster = ClusterListed()
+        self._kept: _Kept | None = None
+        self._heard = asyncio.Event()
+
+    async def load(self) -> bool:
+        """Take up an earlier agent's list, and return whether the node has ever joined."""
+        try:
+            kept = msgspec.json.decode(
+                self._machine.store.read(FILE) or b"", type=_Kept
+            )
+            if (
+                kept.given == self.given
+            ):  # else the node may be meant for another cluster
+                await self._link(kept.cluster)
+                self._kept, self._cluster = kept, kept.cluster
+        except (OSError, ValueError, RecursionError, NodestateError):
+            return False
+        return kept.node_id == self._machine.node_id
+
+    def hear(self, written: NodeWritten) -> None:
+        """Note the servers of an answer, unless no given port is theirs, as behind a proxy."""
+        if (cluster := written.cluster) and (
+            cluster.id == self._cluster.id
+            or _ports(self.given) & _ports(cluster.addresses)
+        ):
+            self._cluster = cluster
+        self._heard.set()
+
+    async def run(self) -> None:
+        """Follow the answers until cancelled; a failure is tried again with the next answer."""
+        failed = None
+        while True:
+            await self._heard.wait()
+            self._heard.clear()
+            kept = _Kept(self._machine.node_id, self.given, self._cluster)
+            try:
+                if kept != self._kept:
+                    await self._link(kept.cluster)
+                    await self._machine.store.replace(FILE, msgspec.json.encode(kept))
+                    self._kept = kept
+            except (OSError, ValueError, NodestateError) as error:
+                if kept != failed:
+                    log.warning("list of servers not kept", error=str(error))
+                self._kept, failed = None, kept
+
+    async def _link(self, cluster: ClusterListed) -> None:
+        if self._connect is None or not cluster.id:
+            return
+        is_secure = any(one.startswith("https:") for one in self.given)
+        # On a machine without a server, any task could listen at a loopback address.
+        is_beside_server = any(map(_is_local, self.given))
+        self.links[len(self.given) :] = [
+            await self._connect(one, cluster.id)
+            for one in cluster.addresses[:LEARNT_MAX]
+            if one not in self.given
+            and one.startswith("https://" if is_secure else "http://")
+            and (is_beside_server or not _is_local(one))
+        ]
+
+
+def _ports(addresses: Sequence[str]) -> set[str]:
+    return {one.rpartition(":")[2] for one in addresses}
+
+
+def _is_local(address: str) -> bool:
+    return is_loopback(urlsplit(address).hostname or "")
