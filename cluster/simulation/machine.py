@@ -335,7 +335,7 @@ class MemoryFolders:
     def ids(self) -> list[str]:
         return sorted(self.made)
 
-    def is_short_of_room(self) -> bool:
+    def is_short_of_room(self, _needed_mb: int = 0, /) -> bool:
         return self._store.is_full or len(self.made) > self.room
 
     async def is_worth_removing(self, id_: str) -> bool:

@@ -112,3 +112,29 @@ async def test_a_sticky_disk_reaches_the_next_that_runs_though_room_is_short(
 
     assert node.machine.folders.inherited == ({OTHER_ID: ALLOCATION_ID} if disk else {})
     assert (node.machine.folders.ids(), node.times("start")) == ([OTHER_ID], [0, 6])
+
+
+@virtual
+async def test_an_end_that_the_servers_have_yet_to_date_is_the_latest(
+    node, monkeypatch
+):
+    monkeypatch.setattr(cleaning, "FINISHED_KEPT_MAX", 2)
+    node.add("batch", task("run_s=9.9"))
+    add_finishing(node)
+    await node.at(11)
+
+    assert node.machine.folders.ids() == [ALLOCATION_ID, IDS[2]]
+
+
+@virtual
+async def test_new_work_gets_the_disk_that_it_has_asked_for(node):
+    folders = node.machine.folders
+    folders.is_short_of_room = lambda needed_mb=0: (
+        needed_mb > 100 - 20 * len(folders.made)
+    )
+    add_finishing(node)
+    await node.at(6)
+    node.add("service", task(), EphemeralDisk={"SizeMB": 50})
+    await node.at(7)
+
+    assert folders.ids() == [ALLOCATION_ID, IDS[0], IDS[2]]

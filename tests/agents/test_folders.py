@@ -58,10 +58,11 @@ def test_room_is_short_by_space_or_by_inodes(
     folders, monkeypatch, free, inodes, free_inodes, is_short
 ):
     disk = SimpleNamespace(f_blocks=105, f_bfree=free + 5, f_bavail=free)
-    disk.f_files, disk.f_ffree = inodes, free_inodes
+    disk.f_files, disk.f_ffree, disk.f_frsize = inodes, free_inodes, 1 << 20
     monkeypatch.setattr(os, "statvfs", lambda _: disk)
 
-    assert folders.is_short_of_room() is is_short
+    assert folders.is_short_of_room(free) is is_short
+    assert folders.is_short_of_room(free + 1)
 
 
 @pytest.mark.parametrize("work", ["head -c 2000000 /dev/urandom >f", "touch $(seq 50)"])

@@ -2,6 +2,7 @@
 
 import asyncio
 import signal
+from contextlib import asynccontextmanager
 
 import pytest
 from msgspec.structs import replace
@@ -411,3 +412,23 @@ async def test_any_exception_fails_its_own_allocation_alone(
     )
     assert "RecursionError" in node.stored.task_states["web"].failure.display_message
     assert "a secret" not in repr((node.stored, capsys.readouterr()))
+
+
+@virtual
+async def test_a_task_that_fails_while_its_last_run_is_removed_does_not_start_again(
+    node,
+):
+    running = node.machine.driver.running
+
+    @asynccontextmanager
+    async def not_removed(start):
+        async with running(start) as run:
+            yield run
+        await asyncio.sleep(1)
+        raise OSError(5, "Input/output error")
+
+    node.machine.driver.running = not_removed
+    node.add("service", task("run_s=1,inf"))
+    await node.at(10)
+
+    assert (node.status(), node.times("start")) == ("failed", [0])

@@ -364,3 +364,101 @@ async def test_the_files_of_0_3_0_are_taken_over_without_a_server(node, runs, st
     assert all(
         one.launch["environment"]["POOL"] == "gpu" for one in node.machine.alive()
     )
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+@virtual
+async def test_interrupted_tasks_start_again_in_the_order_of_their_lifecycle(
+    node, is_killed
+):
+    node.start(keeps_tasks=False)
+    side = task("start_s=2", "side", "prestart", sidecar=True)
+    node.add("service", side, task("start_s=1"), task("", "after", "poststart"))
+    await node.at(5)
+    node.machine.kill_agent() if is_killed else node.told_to_stop.set()
+    await node.at(10)
+    node.start()
+    await node.at(20)
+
+    assert [node.times("start", x)[1] for x in ("side", "web", "after")] == [12, 13, 13]
+
+
+@virtual
+async def test_a_reboot_does_not_bring_back_the_failures_of_a_past_interval(node):
+    policy = ONE_RESTART | {"Interval": 10 * SECOND}
+    node.add("service", task("run_s=1,inf,1,inf"), RestartPolicy=policy)
+    await node.at(30)
+    node.machine.reboot()
+    node.start()
+    await node.at(35)
+
+    assert node.times("start") == [0, 1, 30, 31]
+
+
+@virtual
+async def test_a_restart_that_a_stop_overtook_holds_up_no_poststop_task(node):
+    node.add("service", task("stop_s=3"), task("run_s=5", "last", "poststop"))
+    await node.at(5)
+    node.machine.later(1, node.stop)
+    await asyncio.gather(node.work.restart_all(), return_exceptions=True)
+    await node.at(10)
+    node.machine.reboot()
+    node.start()
+    await node.at(20)
+
+    assert (node.times("start", "last"), node.status()) == ([8, 10], "complete")
+
+
+@virtual
+async def test_a_task_with_neither_record_nor_job_is_stopped(node):
+    node.add("service", task())
+    await node.at(5)
+    node.machine.store.files.clear()
+    node.start()
+    node.update(desired_status="stop", job=None)
+    await node.at(10)
+
+    assert (node.status(), node.machine.alive()) == ("complete", [])
+
+
+@virtual
+async def test_a_stray_that_cannot_be_stopped_does_not_hold_up_new_work_for_ever(node):
+    node.add("service", task())
+    await node.at(5)
+    node.machine.store.files.clear()
+    node.machine.driver.release = lambda _: asyncio.Event().wait()
+    node.start()
+    node.forget()
+    node.add("service", task(), id_=OTHER_ID)
+    await node.at(70)
+
+    assert node.times("start") == [0, 65]
+
+
+@pytest.mark.parametrize("end", ["stop", "reboot", "partition"])
+@virtual
+async def test_lost_batch_work_that_was_not_done_is_no_success(node, end):
+    node.start(keeps_tasks=False)
+    node.add("batch", task())
+    await node.at(5)
+    ends = {"stop": node.told_to_stop.set, "reboot": node.machine.reboot}
+    ends.get(end, node.cut_off)()
+    await node.at(20)
+    node.update(client_status="lost", desired_status="stop")
+    node.start() if end in ends else node.reconnect()
+    await node.at(40)
+
+    assert (node.status(), node.times("start")) == ("failed", [0])
+
+
+@virtual
+async def test_lost_batch_work_is_done_though_its_sidecar_has_yet_to_stop(node):
+    node.add("batch", task("run_s=5"), task("", "side", "prestart", sidecar=True))
+    await node.at(2)
+    node.machine.kill_agent()
+    await node.at(10)
+    node.update(client_status="lost", desired_status="stop")
+    node.start()
+    await node.at(15)
+
+    assert node.status() == "complete"

@@ -114,7 +114,7 @@ class HostAllocation(Work):
             finally:
                 for runner in self._runners.values():
                     runner.close_templates()
-            used = {one.driver for one in self.record.specs}
+            used = {one.driver for one in self.record.specs} or machine.drivers
             releases = [
                 x.release for name, x in machine.drivers.items() if name in used
             ]
@@ -141,7 +141,11 @@ class HostAllocation(Work):
         for runner in self._runners.values() if self.record.is_sought else ():
             runner.take_up(group)
         while True:
-            variables = {name: one.variables() for name, one in self._runners.items()}
+            variables = {
+                one.name: self._runners[one.name].variables(one)
+                for one in self.record.specs
+                if one.services
+            }
             if is_ending(self.record):
                 self.checks.stop()
             self.checks.follow(self.record.assignment, variables)

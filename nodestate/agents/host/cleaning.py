@@ -16,6 +16,8 @@ from nodestate.errors import RpcError
 
 FINISHED_KEPT_MAX: Final = 50
 """Finished allocations whose records and directories, and so their logs, are kept."""
+STRAYS_WAIT_S_MAX: Final = 60.0
+"""Longest wait of new work for the strays of other allocations, which may have its ports."""
 
 log = structlog.get_logger()
 
@@ -60,7 +62,7 @@ class Strays:
     async def until_stopped(self, id_: str = "") -> None:
         """Wait for the stops under way, of one allocation or of all."""
         if stops := [x for (_, own), x in self._stopping.items() if id_ in ("", own)]:
-            await asyncio.wait(stops)
+            await asyncio.wait(stops, timeout=None if id_ else STRAYS_WAIT_S_MAX)
 
     async def _release(self, driver: Driver, id_: str) -> None:
         log.info("stopping what no allocation claims", allocation=id_)
@@ -104,13 +106,14 @@ class Collector:
             if id_ not in kept:
                 await self._remove(id_, has_record=True)
 
-    async def make_room(self, *, is_forced: bool = False) -> None:
+    async def make_room(self, needed_mb: int = 0, *, is_forced: bool = False) -> None:
         folders = self._machine.folders
-        if not (is_forced or folders.is_short_of_room()):
+        if not (is_forced or folders.is_short_of_room(needed_mb)):
             return
         for id_ in self._finished(set(folders.ids())):
             if is_forced or (
-                folders.is_short_of_room() and await folders.is_worth_removing(id_)
+                folders.is_short_of_room(needed_mb)
+                and await folders.is_worth_removing(id_)
             ):
                 await self._remove(id_)
 
@@ -142,10 +145,12 @@ class Collector:
     def _finished(self, ids: set[str]) -> list[str]:
         """Return the oldest first, but last a sticky disk, which a successor may yet want."""
 
-        def rank(id_: str) -> tuple[bool, int, str]:
+        def rank(id_: str) -> tuple[bool, bool, int, str]:
             work, own = self._agent.machines.get(id_), self._allocations.get(id_)
             is_awaited = bool(own and own.record.is_sticky) and id_ not in replaced
-            return is_awaited, work.assignment.modify_time if work else 0, id_
+            # Until the servers have dated an end, the time is that of the start.
+            is_new = work is not None and not work.is_settled
+            return is_awaited, is_new, work.assignment.modify_time if work else 0, id_
 
         replaced = {
             one.assignment.previous_allocation for one in self._allocations.values()

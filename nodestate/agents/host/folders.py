@@ -58,11 +58,12 @@ class LocalFolders:
         names = (one.name for one in self.root.iterdir())
         return sorted(filter(_ALLOCATION_ID.fullmatch, names))
 
-    def is_short_of_room(self) -> bool:
+    def is_short_of_room(self, needed_mb: int = 0, /) -> bool:
         disk = os.statvfs(self.root)
         used = disk.f_blocks - disk.f_bfree  # as `df` counts: without root's reserve
         return (
             used > SPACE_USED_MAX * (used + disk.f_bavail)
+            or disk.f_bavail * disk.f_frsize < needed_mb << 20
             or disk.f_files - disk.f_ffree > INODES_USED_MAX * disk.f_files
         )
 

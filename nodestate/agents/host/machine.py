@@ -37,7 +37,7 @@ class Folders(Protocol):
 
     def ids(self) -> list[str]: ...
 
-    def is_short_of_room(self) -> bool:
+    def is_short_of_room(self, needed_mb: int = 0, /) -> bool:
         """Say whether space or inodes are so few that finished allocations must make way."""
 
     async def is_worth_removing(self, id_: str) -> bool:

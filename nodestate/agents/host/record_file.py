@@ -2,7 +2,7 @@
 
 A file has two halves of equal size, which are overwritten in turn. So a save needs no room
 on a full disk, and a torn save leaves the one before. A half is a line of JSON behind its
-CRC-32 in eight hex digits and a space, padded with spaces.
+CRC-32 in eight hex digits and a space; what follows the line means nothing.
 """
 
 from contextlib import suppress
@@ -146,9 +146,7 @@ class RecordFile:
         size, is_saved = self._half_bytes, False
         if len(line) <= size:
             with suppress(OSError):  # somebody may have removed the file
-                await self._store.overwrite(
-                    self._name, number % 2 * size, line.ljust(size)
-                )
+                await self._store.overwrite(self._name, number % 2 * size, line)
                 is_saved = True
         if not is_saved:
             size = len(line) + TASK_ROOM_BYTES * len(record.tasks)

@@ -290,7 +290,8 @@ class HostAgent:
         ]:
             await asyncio.wait(earlier)
         await self._strays.until_stopped()
-        await self._collector.make_room()
+        disk = own.group.ephemeral_disk if own.group else None
+        await self._collector.make_room(disk.size_mb if disk else 0)
         await self._collector.until_removed(own.id, *replaced)
         for id_ in replaced if work.record.is_sticky else ():
             if id_ not in self._running or self.allocations[id_].is_over:

@@ -115,15 +115,11 @@ class TaskRunner:
 
     def latest_launch(self) -> Launch:
         """Return its user and environment, with what its templates say by now."""
-        return self._plan(self._rendered())
+        return self._plan(self._rendered(self._spec()))
 
-    def variables(self) -> Mapping[str, str]:
-        """Return the environment for the task's services and checks, if it has any."""
-        if (
-            self.run
-            and (spec := self._rendered()).services
-            and spec != self._variables[0]
-        ):
+    def variables(self, spec: Task) -> Mapping[str, str]:
+        """Return the environment for the task's services and checks."""
+        if self.run and (spec := self._rendered(spec)) != self._variables[0]:
             with suppress(LaunchError):  # after a bad update in place
                 self._variables = spec, self._plan(spec)["environment"]
         return self._variables[1]
@@ -214,7 +210,7 @@ class TaskRunner:
         await self._recorder.until_known()
 
     def _is_called_off(self) -> bool:
-        return self.task.stop is not None
+        return self.task.stop is not None or self.task.is_dead
 
     def _record(self, change: Callable[..., Any], *details: object) -> None:
         recorder = self._recorder
@@ -228,8 +224,7 @@ class TaskRunner:
     def _spec(self) -> Task:
         return self._recorder.record.spec(self.name)
 
-    def _rendered(self) -> Task:
-        spec = self._spec()
+    def _rendered(self, spec: Task) -> Task:
         return self._templates.with_latest(spec) if self._templates else spec
 
     def _plan(self, spec: Task) -> Launch:

@@ -21,7 +21,14 @@ from nodestate.agents.host.lifecycle.record import (
     runs_once,
 )
 from nodestate.agents.tasks import DEAD, Restarts
-from nodestate.model.allocation import COMPLETE, FAILED, PENDING, RUNNING, TaskState
+from nodestate.model.allocation import (
+    COMPLETE,
+    FAILED,
+    LOST,
+    PENDING,
+    RUNNING,
+    TaskState,
+)
 from nodestate.model.text import NO_TIME
 
 ENDED_RUNS_MAX: Final = 16
@@ -73,6 +80,8 @@ def assigned(
     record = merged(replace(record, assignment=own), assignment.task_states or {})
     if assignment.client_status in (COMPLETE, FAILED):
         record = changed(record, partial(tasks.killed, at_ns=now.wall_ns))
+    elif assignment.client_status == LOST:
+        record = replace(record, is_lost=True)
     return replace(record, is_unwanted=record.is_unwanted or not assignment.is_wanted)
 
 
@@ -111,7 +120,9 @@ def resumed(record: AllocationRecord) -> AllocationRecord:
         if stop is not None and stop.stage is StopStage.KILLED:
             stop = replace(stop, stage=StopStage.SIGNALLED)  # SIGKILL may not have left
         sought[name] = replace(task, phase=RunPhase.SOUGHT, stop=stop)
-    return replace(record, tasks=sought, is_interrupted=False, judged_from_s=None)
+    return replace(
+        record, tasks=sought, hook_count=1, is_interrupted=False, judged_from_s=None
+    )
 
 
 def rebooted(record: AllocationRecord, now: Now) -> AllocationRecord:
@@ -125,7 +136,7 @@ def rebooted(record: AllocationRecord, now: Now) -> AllocationRecord:
                 started_s=now_s,
                 stop=task.stop and replace(task.stop, since_s=now_s),
                 not_before_s=now_s,
-                interval_began_s=now_s,
+                failure_count=0,
             )
             for name, task in record.tasks.items()
         },
@@ -184,8 +195,8 @@ def started(
 def without_run(record: AllocationRecord, name: str) -> AllocationRecord:
     """Record that no run was found, or that a start was called off."""
     if record.tasks[name].state.state == RUNNING:
-        # Only the servers may know how the run has ended. Sidecars start first again.
-        record = replace(record, is_trusted=False, hook_count=1)
+        # Only the servers may know how the run has ended.
+        record = replace(record, is_trusted=False)
     return record.with_task(name, phase=RunPhase.IDLE, run_id="")
 
 

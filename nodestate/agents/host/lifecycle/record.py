@@ -113,6 +113,7 @@ class AllocationRecord(Record, frozen=True, kw_only=True):
     hook_count: int = 1
     """How many hooks of `START_ORDER` may start."""
     is_unwanted: bool = False
+    is_lost: bool = False
     dropped_s: float | None = None
     """When the servers were found to have forgotten the allocation."""
     is_interrupted: bool = False

@@ -38,6 +38,7 @@ DROPPED_S_MAX: Final = 60.0
 """How long poststop tasks may run once the servers have forgotten their allocation."""
 
 _CUT_OFF: Final = "No server was reached for stop_after_client_disconnect"
+_LOST: Final = "The allocation was lost before the task was done"
 
 
 class Surroundings(NamedTuple):
@@ -195,6 +196,12 @@ class _Turn:
         """Begin to stop tasks, whose instances have left the registry with the group's."""
         record, at_ns = self.record, self._now.wall_ns
         is_for_good, sibling = is_ending(record), record.failed_name
+        # The servers take a batch task that is dead without a failure for done.
+        is_cut_short = (
+            record.is_lost
+            and record.assignment.is_batch
+            and not is_ending(replace(record, is_unwanted=False))
+        )
         for spec in specs:
             task = record.tasks[spec.name]
             state, is_idle = task.state, task.phase is RunPhase.IDLE
@@ -210,6 +217,8 @@ class _Turn:
                 elif record.is_restarting and not is_for_good:
                     state = tasks.restart_signaled(state, at_ns, inputs.BY_USER)
             if is_idle:
+                if is_cut_short and not is_sidecar(spec):
+                    state = tasks.noted(state, at_ns, "Lost", _LOST, fails=True)
                 self._set(spec, tasks.killed(state, at_ns), None)
             elif task.stop is None:
                 self._set(
@@ -223,7 +232,9 @@ class _Turn:
         task, now = self.record.tasks[spec.name], self._now
         state, stop = task.state, task.stop
         if task.phase is RunPhase.IDLE:
-            if state.state == RUNNING and not self.record.is_restarting:
+            if state.state == RUNNING and (
+                not self.record.is_restarting or hook_of(spec) == POSTSTOP
+            ):
                 self._set(spec, tasks.interrupted(state, now.wall_ns), None)
             return
         if stop is None and task.is_dead:  # the servers know more than the record did
