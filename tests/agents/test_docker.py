@@ -11,7 +11,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from nodestate.agents import agent
-from nodestate.agents.host import ledger, service
+from nodestate.agents.host import local, service
 from nodestate.agents.host.directory import open_directory
 from nodestate.agents.host.drivers.docker import (
     container as docker_run,
@@ -58,8 +58,9 @@ class DockerHost(Host):
             self.node_id = directory.node_id
             self.agent = service.HostAgent(
                 [HttpLink(self.client, "")],
-                HostSpec(docker=ours, **spec),
-                directory,
+                local.local_machine(
+                    HostSpec(docker=ours, **spec), directory, SystemClock()
+                ),
                 clock=SystemClock(),
                 ids=IDS,
             )
@@ -77,6 +78,9 @@ class DockerHost(Host):
         self.cluster.add(
             self.node_id, ALLOCATION_ID, kind, group=group, AllocatedResources=RESOURCES
         )
+
+    def events(self, task="web"):
+        return [one for one in super().events(task) if one != "Task Setup"]
 
     def messages(self, task="web"):
         return [one.display_message for one in self.stored.task_states[task].events]
@@ -97,7 +101,8 @@ async def engine(tmp_path_factory):
 def idle(tmp_path, engine, monkeypatch):
     for name in ("WATCH_PAUSE_S", "REPORT_EVERY_S"):
         monkeypatch.setattr(agent, name, 0.001)
-    monkeypatch.setattr(service, "UPKEEP_EVERY_S", 0.05)
+    for name in ("UPKEEP_EVERY_S", "CLEAN_EVERY_S"):
+        monkeypatch.setattr(service, name, 0.05)
     monkeypatch.setattr(docker, "CHECK_EVERY_S", 0.02)
     monkeypatch.setattr(docker_run, "RETRY_S", 0.02)
     return DockerHost(tmp_path, engine)
@@ -338,6 +343,17 @@ async def test_a_container_gets_its_limits_and_its_way_to_stop(
     assert made["CapDrop"] == ["NET_RAW"]
 
 
+async def test_a_container_that_ignores_its_kill_signal_is_killed(host, engine):
+    host.add("service", container(fields={"KillSignal": "SIGHUP", "KillTimeout": 1000}))
+    await host.becomes("running")
+    web = engine.running()
+
+    host.stop()
+
+    await host.becomes("complete")
+    assert web.code == 137
+
+
 async def test_a_group_without_a_network_gets_none_and_publishes_no_port(host, engine):
     host.add("service", container(ports=["http"]), Networks=[{"Mode": "none"}])
 
@@ -540,11 +556,10 @@ async def test_tasks_on_a_bridge_join_one_container_that_holds_the_ports(host, e
 async def test_the_next_start_removes_our_containers_and_no_others(idle, engine):
     async with idle.running():
         ours = {docker.NODE_LABEL: idle.node_id, docker.NAME_LABEL: "left"}
+    ours[docker.ALLOCATION_LABEL] = "gone"
     engine.add("left", {"Labels": ours}).state = "running"
     engine.add("from-a-committed-image", {"Labels": ours})
-    engine.add(
-        "other", {"Labels": {docker.NODE_LABEL: "x", docker.NAME_LABEL: "other"}}
-    )
+    engine.add("other", {"Labels": dict.fromkeys(ours, "other")})
     engine.add(f"web-{ALLOCATION_ID}", {"Labels": {}})
 
     async with idle.running():
@@ -591,7 +606,7 @@ async def test_a_kept_container_that_a_shutdown_ended_runs_again(
     web = engine.running()
     web.say("told to stop\n")
     web.end(0)
-    for module in (docker, ledger):
+    for module in (docker, local):
         monkeypatch.setattr(module, "boot_id", lambda: "another")
 
     async with idle.running(keeps_tasks=True):
@@ -607,8 +622,7 @@ async def test_a_kept_container_that_nobody_claims_is_removed(idle, engine):
         idle.add("service", container())
         await idle.becomes("running")
     del idle.cluster.allocations[idle.node_id][ALLOCATION_ID]
-    for path in idle.path.glob(f"kept/{ALLOCATION_ID}/*.json"):
-        path.unlink()
+    (idle.path / "records" / ALLOCATION_ID).unlink()
 
     async with idle.running(keeps_tasks=True):
         await soon(lambda: not engine.containers)
@@ -663,7 +677,6 @@ async def test_a_long_absence_fails_the_task_and_its_container_goes_later(
     await engine.start()
 
     await soon(lambda: not engine.containers)
-    assert not host.agent._docker._lost.is_set()  # or each new run would end at once
 
 
 def log_in(path, bytes_max=4):

@@ -45,6 +45,7 @@ ONCE = {
     "RestartPolicy": {"Attempts": 0, "Mode": "fail"},
     "ReschedulePolicy": {"Attempts": 0, "Unlimited": False},
 }
+LOGIN = [{"username": USER, "password": PASSWORD}]
 NETWORK = {"DynamicPorts": [{"Label": "http", "To": 8080}]}
 
 
@@ -64,7 +65,7 @@ def jobs(private_image):
         "",
         image=private_image,
         force_pull=True,
-        auth=[{"username": USER, "password": PASSWORD}],
+        auth=LOGIN,
         entrypoint=["sh"],
         command="-c",
         args=[TELLS, "${NOMAD_TASK_NAME}"],
@@ -266,14 +267,19 @@ def observed(site, docker, node):
     }
 
 
-def a_task_that_the_daemon_stops_fails(site, docker):
+def a_task_that_the_daemon_stops_fails_and_its_image_goes(site, docker, image):
+    docker.run("rmi", "--force", image)  # either agent may have pulled it
     text = "trap 'exit 0' TERM; echo ready; while :; do sleep 0.1; done"
-    submit(site, job("cut", container("cut", text), **ONCE), OURS)
+    submit(
+        site, job("cut", container("cut", text, image=image, auth=LOGIN), **ONCE), OURS
+    )
     cut = allocation(site, f"cut-{OURS}", "running")
     until(lambda: output(site, cut, "cut"))
     docker.stop()
     docker.start()
     allocation(site, f"cut-{OURS}", "failed")
+    tags = ("images", "--format", "{{.Repository}}:{{.Tag}}")
+    until(lambda: set(docker.run(*tags).split()) == {IMAGE, INFRA_IMAGE})
 
 
 def a_command_ends_with_its_caller(site, docker):
@@ -324,6 +330,7 @@ def containers_run_alike(directory):
             container("serves", serves, init=True),
             container("fetches", fetches, init=True, volumes=["../alloc/data:/d"]),
             Networks=[NETWORK | {"Mode": "bridge"}],
+            RestartPolicy={"Attempts": 1, "Delay": 1000, "Mode": "fail"},
         )
         submit(site, pair, OURS)
 
@@ -347,21 +354,22 @@ def containers_run_alike(directory):
 
         left = containers()
         assert len(left) == 3
-        ours.kill()
-        ours.wait()
-        ours = start_ours(site, docker, "-keep-tasks")
+        docker.run("kill", f"nomad_init_{bridged.id}")
         until_both_ran(site, docker, bridged, times=2)
+        assert page(bridged) == (200, b"both\n")
         kept = containers()
         assert (len(kept), kept & left) == (3, set())
 
         ours.kill()
         ours.wait()
         docker.run("exec", f"fetches-{bridged.id}", "sh", "-c", "echo on >/proc/1/fd/1")
-        ours = start_ours(site, docker)
+        ours = start_ours(site, docker, "-docker-image-delay=0s")
         until(lambda: output(site, bridged, "fetches") == 2 * "both\n" + "on\n")
         assert containers() == kept
 
-        a_task_that_the_daemon_stops_fails(site, docker)
+        a_task_that_the_daemon_stops_fails_and_its_image_goes(
+            site, docker, private_image
+        )
         ours.terminate()
         assert ours.wait() == 0
         assert not containers()

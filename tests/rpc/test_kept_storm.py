@@ -1,13 +1,13 @@
-"""An agent with `-keep-tasks` is upgraded, it and its servers are killed, and no task restarts.
+"""An agent of 0.3.0 is upgraded, it and its servers are killed, and no task restarts.
 
 The tasks are processes, containers, and containers on a bridge network, with templates and checks.
+The way back to 0.3.0 leaves no double.
 `STORM_KILLS=100` and `STORM_SEED` play a longer storm, or another.
 """
 
 import itertools
 import os
 import random
-import shutil
 import subprocess
 import sys
 import time
@@ -24,13 +24,15 @@ from tests.rpc.docker import INFRA_IMAGE, PROGRAMS, Docker
 from tests.rpc.test_docker_on_both_agents import container
 from tests.rpc.test_real_site import visit
 from tests.rpc.test_real_stories import SECOND, job
+from tests.test_upgrade import unpack_release
 from tests.waiting import DEADLINE_S, until
 
 KILLS = int(os.environ.get("STORM_KILLS", "6"))
 SEED = int(os.environ.get("STORM_SEED", "1"))
 SERVER_COUNT = 3 if KILLS > 6 else 1
 KINDS = ("process", "container", "bridged")
-OLD_VERSION = "0.2.99"
+RELEASE = "b7e7e3b"
+OLD_VERSION = "0.3.0+released"
 # Each run of a task leaves a line in a host volume, which outlasts the allocation's files.
 BEGINNING = "echo $NOMAD_ALLOC_ID >>$NOTES/runs; "
 SERVING = """
@@ -40,6 +42,13 @@ n=0; while :; do echo $n; n=$((n + 1)); sleep 0.5; done
 AWAITING = (
     "echo before; until [ -e $NOTES/end ]; do sleep 0.1; done; echo after; exit 7"
 )
+FAILING_TWICE = """
+[ -e $NOMAD_TASK_DIR/ran ] || { touch $NOMAD_TASK_DIR/ran; exit 5; }
+echo again; until [ -e $NOTES/fail ]; do sleep 0.1; done; exit 6
+"""
+NOTING_ITS_END = """
+until [ -e $NOTES/back ]; do sleep 0.1; done; echo $NOMAD_ALLOC_ID >>$NOTES/ends
+"""
 WAIT = {"Min": SECOND // 100, "Max": SECOND}
 TEMPLATES = [
     {
@@ -98,7 +107,7 @@ class Machine:
         assert self.agent.poll() is None
         return b"node registered" in self.log.read_bytes()[self._log_start :]
 
-    def submit(self, id_, kind, text, job_type="batch"):
+    def submit(self, id_, kind, text, job_type="batch", *, has_history=False):
         group = {"RestartPolicy": {"Attempts": 0, "Mode": "fail"}, "Networks": [{}]}
         if kind == "process":
             task = script(BEGINNING + text) | {"Env": {"NOTES": str(self.notes)}}
@@ -119,7 +128,13 @@ class Machine:
             group["Services"] = [SERVICE]
             if kind == "container":
                 task["Config"]["ports"] = ["http"]
-        described = job(id_, task | {"Templates": TEMPLATES}, kind=job_type, **group)
+        tasks = [task | {"Templates": TEMPLATES}]
+        if has_history:
+            group["RestartPolicy"] |= {"Attempts": 1, "Delay": 1000}
+            first = {"Name": "first", "Lifecycle": {"Hook": "prestart"}}
+            first["Config"] = task["Config"] | {"args": ["-c", BEGINNING]}
+            tasks.append(task | first)
+        described = job(id_, *tasks, kind=job_type, **group)
         until(lambda: self.client.jobs.register(described))
 
     def allocations(self, prefix, status, count):
@@ -157,17 +172,27 @@ class Machine:
         until(lambda: all(map(goes_on, running, line_counts)))
 
 
+def exit_codes(allocation):
+    return {
+        name: [one.exit_code for one in state.events if one.type == "Terminated"]
+        for name, state in allocation.task_states.items()
+    }
+
+
 def upgrade(machine, old):
     """Remove the running agent's installation, as pip does, and start the next agent."""
     client = machine.client
     for kind in KINDS:
         machine.submit(f"ending-{kind}", kind, AWAITING)
+        machine.submit(f"worn-{kind}", kind, FAILING_TWICE, has_history=True)
+    worn = machine.allocations("worn", "running", len(KINDS))
+    until(lambda: all(machine.output(one) == ["again"] for one in worn))
     ending = machine.allocations("ending", "running", len(KINDS))
     until(lambda: all(machine.output(one) == ["before"] for one in ending))
     node_id = ending[0].node_id
     assert client.nodes.read(node_id).attributes["nodestate.version"] == OLD_VERSION
 
-    shutil.rmtree(old)
+    old.rename(old.with_name("removed"))
     machine.agent.terminate()
     assert machine.agent.wait(WAIT_S_MAX) == 0
     (machine.notes / "end").touch()
@@ -181,11 +206,35 @@ def upgrade(machine, old):
     machine.start_agent()
 
     for one in machine.allocations("ending", "failed", len(KINDS)):
-        events = one.task_states["web"].events
-        assert [each.exit_code for each in events if each.type == "Terminated"] == [7]
+        assert exit_codes(one) == {"web": [7]}
         assert machine.output(one) == ["before", "after"]
     version = client.nodes.read(node_id).attributes["nodestate.version"]
     assert version == nodestate.__version__
+
+    (machine.notes / "fail").touch()  # the one restart was used up under the old agent
+    for one in machine.allocations("worn", "failed", len(KINDS)):
+        assert exit_codes(one) == {"first": [0], "web": [5, 6]}
+
+
+def switch_agent(machine, page, **environment):
+    machine.agent.terminate()
+    assert machine.agent.wait(WAIT_S_MAX) == 0
+    machine.start_agent(**environment)
+    until(machine.is_registered)
+    machine.check_services(page)
+
+
+def go_back_and_forth(machine, old):
+    """0.3.0 may restart a task that it has not started, but one run comes to its end."""
+    for kind in KINDS:
+        machine.submit(f"late-{kind}", kind, NOTING_ITS_END)
+    late = machine.allocations("late", "running", len(KINDS))
+    switch_agent(machine, "back", PYTHONPATH=str(old))
+    (machine.notes / "back").touch()
+    machine.allocations("late", "complete", len(KINDS))
+    switch_agent(machine, "forth")
+    ends = (machine.notes / "ends").read_text().split()
+    assert sorted(ends) == sorted(one.id for one in late)
 
 
 def storm(machine):
@@ -211,9 +260,8 @@ def storm(machine):
 
 
 def no_task_restarts(directory):
-    machine, old = Machine(directory), directory / "old"
+    machine, old = Machine(directory), Path(os.environ["OLD_CODE"])
     client = machine.client
-    shutil.copytree(Path(nodestate.__file__).parent, old / "nodestate")
     with (old / "nodestate/__init__.py").open("a") as file:
         file.write(f"__version__ = {OLD_VERSION!r}\n")
     machine.start_agent(PYTHONPATH=str(old))
@@ -227,22 +275,37 @@ def no_task_restarts(directory):
     machine.check_services("stormed")
 
     listed = client.allocations.list()
+    worn = [one for one in listed if one.job_id.startswith("worn")]
     for one in listed:
+        restarts = int(one in worn)
         state = one.task_states["web"]
         events = [event.type for event in state.events]
-        assert (events.count("Started"), state.restarts) == (1, 0), (one.job_id, events)
+        assert (events.count("Started"), state.restarts) == (1 + restarts, restarts), (
+            one.job_id,
+            events,
+        )
     runs = (machine.notes / "runs").read_text().split()
-    assert sorted(runs) == sorted(one.id for one in listed)
+    assert sorted(runs) == sorted(one.id for one in (*listed, *worn, *worn))
     for one in machine.allocations("web", "running", len(KINDS)):
         lines = machine.output(one)
         assert lines == [str(number) for number in range(len(lines))], one.job_id
-        until(lambda one=one: client.jobs.stop(one.job_id))
-    until(lambda: not list((machine.data / "kept").iterdir()))
+
+    go_back_and_forth(machine, old.with_name("removed"))
+    for kind in KINDS:
+        until(lambda kind=kind: client.jobs.stop(f"web-{kind}"))
+    machine.allocations("web", "complete", len(KINDS))
+    later = (machine.notes / "runs").read_text().split()[len(runs) :]
+    assert not {*later} & {*runs}
+    until(lambda: not list(machine.data.glob("kept/*/*")))
     until(lambda: not machine.docker.run("ps", "--all", "--quiet"))
     until(lambda: not processes_in(machine.data))
     assert "Traceback" not in machine.log.read_text()
 
 
 @pytest.mark.story
-def test_no_task_restarts_in_an_upgrade_and_a_storm_of_kills(play_with_docker):
+def test_no_task_restarts_in_an_upgrade_and_a_storm_of_kills(
+    play_with_docker, tmp_path, monkeypatch
+):
+    unpack_release(RELEASE, tmp_path / "old")  # outside the box, since it may skip
+    monkeypatch.setenv("OLD_CODE", str(tmp_path / "old"))
     play_with_docker(no_task_restarts, wait_s_max=600 + 10 * KILLS)

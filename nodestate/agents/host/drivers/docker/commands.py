@@ -6,9 +6,8 @@ Docker cannot kill such a command, so the agent does, by the pid that Docker nam
 import asyncio
 import os
 import signal
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import (
-    AbstractAsyncContextManager,
     AsyncExitStack,
     asynccontextmanager,
     closing,
@@ -18,23 +17,17 @@ from contextlib import (
 from pathlib import Path
 from typing import Any, Final
 
-import msgspec
 import psutil
 
-from nodestate.agents.host.drivers.commands import CTRL_D
 from nodestate.agents.host.drivers.docker.engine import Attachment, Engine, EngineError
 from nodestate.agents.host.drivers.sessions import KILL_ROUNDS_MAX
 from nodestate.errors import RpcError
-from nodestate.rpc.codec import MessageStream
-from nodestate.wire.agent_proxy import ExecData, ExecOutput, ExecResult
 
 POLL_S: Final = 0.02
 STATE_S_MAX: Final = 30.0
 """Longest wait for Docker to say that a command has started, or how it has ended."""
 KILL_S_MAX: Final = 5.0
 KILLED: Final = 128 + signal.SIGKILL
-
-_STDERR: Final = 2
 
 
 class ContainerCommand:
@@ -43,26 +36,26 @@ class ContainerCommand:
     def __init__(
         self, engine: Engine, container: str, path: str, streams: Attachment
     ) -> None:
-        self.streams = streams
+        self._streams = streams
         self._engine = engine
         self._container = container
         self._path = path
         self._is_cut_off = False
 
     async def write(self, data: bytes, /) -> None:
-        await self.streams.write(data)
+        await self._streams.write(data)
 
     def close_input(self) -> None:
-        self.streams.close_input()
+        self._streams.close_input()
 
     async def output(self) -> AsyncIterator[tuple[int, bytes]]:
         with _as_rpc_error():
-            async for piece in self.streams.output():
+            async for piece in self._streams.output():
                 yield piece
 
     def end(self) -> None:
         self._is_cut_off = True
-        self.streams.end()
+        self._streams.end()
 
     async def resize(self, height: int, width: int) -> None:
         with suppress(EngineError):  # it may have ended
@@ -158,54 +151,3 @@ def _as_rpc_error() -> Iterator[None]:
         yield
     except EngineError as error:
         raise RpcError(f"exec in the container failed: {error}") from None
-
-
-async def relay_command(
-    messages: MessageStream,
-    started: AbstractAsyncContextManager[ContainerCommand],
-    until_task_ends: Callable[[], Awaitable[None]],
-) -> None:
-    """Pass on a command's input, output and exit code; `RpcError` if Docker fails."""
-
-    async def send(output: ExecOutput) -> None:
-        await messages.send({"Payload": msgspec.json.encode(output)})
-
-    async def end_with_task() -> None:
-        await until_task_ends()
-        command.streams.end()
-
-    try:
-        async with started as command:
-            beside = [
-                asyncio.create_task(_feed(messages, command)),
-                asyncio.create_task(end_with_task()),
-            ]
-            try:
-                async for stream, data in command.streams.output():
-                    piece = ExecData(data=data)
-                    await send(
-                        ExecOutput(stderr=piece)
-                        if stream == _STDERR
-                        else ExecOutput(stdout=piece)
-                    )
-            finally:
-                for one in beside:
-                    one.cancel()
-                await asyncio.gather(*beside, return_exceptions=True)
-            code = await command.exit_code()
-    except EngineError as error:
-        raise RpcError(f"exec in the container failed: {error}") from None
-    await send(ExecOutput(exited=True, result=ExecResult(code)))
-
-
-async def _feed(messages: MessageStream, command: ContainerCommand) -> None:
-    streams = command.streams
-    while (message := await messages.receive(keeps_bytes=True)) is not None:
-        stdin, size = message.get("Stdin") or {}, message.get("TtySize")
-        if size and streams.has_tty:
-            await command.resize(size["Height"], size["Width"])
-        await streams.write(stdin.get("Data") or b"")
-        if stdin.get("Close") and streams.has_tty:
-            await streams.write(CTRL_D)  # closing would end a terminal's output too
-        elif stdin.get("Close"):
-            streams.close_input()
