@@ -30,7 +30,9 @@ def start_of(path, task):
     (spec,), node = one.group.tasks, NODE | {"Drivers": {task["Driver"]: {}}}
     launch = plan_launch(one, spec, node, path / "alloc" / one.id)
     LocalFolders(path / "alloc").make_at_once(launch, None)
-    return Start(one, spec, node, launch, lambda _: None, asyncio.Event().wait)
+    return Start(
+        one, spec, node, launch, lambda _: None, asyncio.Event().wait, lambda _: None
+    )
 
 
 async def leave(context):

@@ -53,7 +53,9 @@ class Node:
         launch = {"environment": {}, "logs": "", "kill_timeout_s": 600}
         launch["directory"] = str(Path(self.path, "alloc", id_, "web"))
         (task,), never = assignment.group.tasks, asyncio.Event().wait
-        return Start(assignment, task, node, launch, self.notes.append, never)
+        return Start(
+            assignment, task, node, launch, self.notes.append, never, self.notes.append
+        )
 
     def running(self, **start):
         return self.driver.running(self.start(**start))
@@ -201,17 +203,14 @@ async def test_a_run_fails_with_its_bridge_and_the_next_has_one(node, engine, fa
             elif fate == "restarted":
                 holder.state, holder.start_count = "running", 2
 
-    async def exit_with_0(one):
-        one.end(0)
-
-    engine.before |= {"wait": end_the_holder, "kill": exit_with_0}
+    engine.before |= {"wait": end_the_holder}
     async with node.running(networks=BRIDGE) as run:
         holder = engine.running("nomad_init")
         waiting = asyncio.create_task(run.wait())
-        await soon(waiting.done)
+        await soon(lambda: "network" in "".join(node.notes))
+        run.kill()
+        await waiting
 
-    assert waiting.result().code != 0
-    assert "network" in node.notes[-1]
     async with node.running(networks=BRIDGE):
         assert engine.running("nomad_init")
 

@@ -432,3 +432,16 @@ async def test_a_task_that_fails_while_its_last_run_is_removed_does_not_start_ag
     await node.at(10)
 
     assert (node.status(), node.times("start")) == ("failed", [0])
+
+
+@virtual
+async def test_a_run_that_its_driver_fails_is_stopped_in_order_and_counted(node):
+    starts, running = [], node.machine.driver.running
+    node.machine.driver.running = lambda start: starts.append(start) or running(start)
+    node.add("batch", task("stop_code=0", ShutdownDelay=3 * SECOND), RestartPolicy=None)
+    await node.at(5)
+
+    starts[0].fail_run("no network")
+    await node.at(10)
+
+    assert (node.times("stop"), node.status()) == ([8], "failed")

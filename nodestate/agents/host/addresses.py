@@ -1,10 +1,9 @@
 """What becomes of an allocation whose address the machine has lost."""
 
 from collections.abc import Callable, Iterable, Mapping
-from functools import cache, partial
+from functools import cache
 from typing import Any, Final
 
-from nodestate.agents import tasks
 from nodestate.agents.environment import addresses_of
 from nodestate.agents.host.allocation import HostAllocation
 from nodestate.agents.host.lifecycle import inputs
@@ -58,11 +57,4 @@ class Addresses:
         self._moved_s[id_] = earlier.get(id_, now.monotonic_s)
         if now.monotonic_s - self._moved_s[id_] >= MOVED_S_MAX:
             text = ADDRESS_GONE.format(address)
-            fail = partial(
-                tasks.noted,
-                at_ns=now.wall_ns,
-                kind=tasks.KILLING,
-                text=text,
-                fails=True,
-            )
-            work.recorder.put(inputs.changed(record, fail))
+            work.recorder.put(inputs.failing(record, text, now))

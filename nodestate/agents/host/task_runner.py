@@ -243,6 +243,7 @@ class TaskRunner:
             self._plan(spec),
             partial(self.note, "Driver"),
             partial(self._recorder.until, self._is_called_off),
+            partial(self.restart, cause=StopCause.CHECK),
         )
 
     async def _wait_for_addresses(self) -> None:

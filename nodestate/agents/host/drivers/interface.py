@@ -27,6 +27,8 @@ class Start(NamedTuple):
     """Adds a message of the driver to the task's events."""
     until_stopped: Callable[[], Awaitable[None]]
     """Returns once the task is told to stop, so that a long start can be given up."""
+    fail_run: Callable[[str], None]
+    """Has the run stopped in order, with this reason, and counted as a failure."""
 
 
 class Exit(NamedTuple):

@@ -162,6 +162,14 @@ def changed(
     )
 
 
+def failing(record: AllocationRecord, reason: str, now: Now) -> AllocationRecord:
+    """Have all tasks stopped as failed: the servers would not replace what is `complete`."""
+    return changed(
+        record,
+        lambda one: tasks.noted(one, now.wall_ns, tasks.KILLING, reason, fails=True),
+    )
+
+
 def restart_asked(
     record: AllocationRecord, name: str, cause: StopCause, reason: str, now: Now
 ) -> AllocationRecord:

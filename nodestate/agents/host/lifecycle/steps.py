@@ -8,7 +8,6 @@ stage began and no deadline, so an update in place counts even for a stop under 
 import math
 from collections.abc import Collection, Sequence
 from enum import Enum
-from functools import partial
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -134,20 +133,12 @@ class _Turn:
         self._now = now
 
     def follow_disconnect(self) -> None:
-        """Fail the tasks: the servers would not replace an allocation that is `complete`."""
         group = self.record.assignment.group
         after_ns = group.on_disconnect.stop_on_client_after if group else None
         if not after_ns or is_ending(self.record):
             return
         if self._has_come(self._around.ttl_end_s + after_ns / 1e9):
-            fail = partial(
-                tasks.noted,
-                at_ns=self._now.wall_ns,
-                kind=tasks.KILLING,
-                text=_CUT_OFF,
-                fails=True,
-            )
-            self.record = inputs.changed(self.record, fail)
+            self.record = inputs.failing(self.record, _CUT_OFF, self._now)
 
     # Stops
 

@@ -46,7 +46,6 @@ class Container:
     ) -> None:
         self.id = id_
         self.has_ended = False
-        self._has_lost_bridge = False
         self._engine = engine
         self._path = f"/containers/{id_}"
         self._start = start
@@ -73,8 +72,6 @@ class Container:
         if await first_of(exiting, self._until_lost()):
             await asyncio.wait([copying], timeout=LOG_END_S_MAX)
             ended: Exit = exiting.result()
-            if self._has_lost_bridge and ended.code == 0:
-                return ended._replace(code=-signal.SIGKILL)
             return ended
         self._start.note("Docker is away; the container is removed when it is back")
         return Exit(-signal.SIGKILL)
@@ -130,16 +127,11 @@ class Container:
             await self._clock.sleep(RETRY_S)
 
     async def _end_with_bridge(self) -> None:
-        """Stop the container when its bridge ends: only a new container can join another."""
+        """Fail the run when its bridge ends: only a new container can join another."""
         network, config = shared_network(self._start), self._start.task.config or {}
         if not network or network.mode != "bridge" or config.get("network_mode"):
             return
         await self._insist(self._until_bridge_ends)
-        if self._has_lost_bridge:
-            self._start.note("The container that holds the group's network has ended")
-            self.ask_to_stop(None)
-            await self._clock.sleep(self._start.launch["kill_timeout_s"])
-            self.kill()
 
     async def _until_bridge_ends(self) -> None:
         own = await self._engine.call("GET", f"{self._path}/json")
@@ -151,7 +143,10 @@ class Container:
                 break
             await self._engine.call("POST", f"{path}/wait", wait_s_max=None)
         own = await self._engine.call("GET", f"{self._path}/json")
-        self._has_lost_bridge = own["State"]["Running"]
+        if own["State"]["Running"]:
+            self._start.fail_run(
+                "The container that holds the group's network has ended"
+            )
 
     async def _exit(self) -> Exit:
         while True:
