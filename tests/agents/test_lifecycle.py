@@ -445,3 +445,46 @@ async def test_a_run_that_its_driver_fails_is_stopped_in_order_and_counted(node)
     await node.at(10)
 
     assert (node.times("stop"), node.status()) == ([8], "failed")
+
+
+@virtual
+async def test_a_poststop_task_waits_for_a_start_under_way(node):
+    node.add("service", task("start_s=5 stop_s=1"), task("", "last", "poststop"))
+    await node.at(2)
+    node.stop()
+    await node.at(10)
+
+    assert node.times("start", "last") == [6]
+
+
+@virtual
+async def test_an_update_in_place_is_judged_from_its_arrival(node):
+    node.add("service", task())
+    await node.at(20)
+    node.update(deployment_id="next", deployment_status=None)
+
+    await node.at(29)
+    assert node.stored.deployment_status is None
+    await node.at(31)
+    assert node.stored.deployment_status.healthy is True
+
+
+@virtual
+async def test_a_task_that_ran_out_of_memory_has_failed_whatever_it_returns(node):
+    node.add("batch", task(), RestartPolicy=None)
+    await node.at(2)
+    (run,) = node.machine.runs
+    run.end(0)
+    run.exit = run.exit._replace(is_oom_killed=True)
+    await node.at(5)
+
+    assert node.status() == "failed"
+
+
+@virtual
+async def test_the_sidecar_of_batch_work_is_restarted_though_it_ends_well(node):
+    side = task("run_s=1,inf", "side", "prestart", sidecar=True)
+    node.add("batch", task(), side)
+    await node.at(5)
+
+    assert node.times("start", "side") == [0, 1]

@@ -5,7 +5,9 @@ import json
 from itertools import count
 
 import pytest
+from msgspec.structs import replace
 
+from nodestate.errors import RpcError
 from nodestate.model.encoding import encode_json
 from tests.agents.assigned import ALLOCATION_ID, SECOND
 from tests.agents.virtual import ONE_RESTART, OTHER_ID, Node, task, virtual
@@ -462,3 +464,107 @@ async def test_lost_batch_work_is_done_though_its_sidecar_has_yet_to_stop(node):
     await node.at(15)
 
     assert node.status() == "complete"
+
+
+@virtual
+async def test_a_task_that_the_servers_know_as_dead_is_stopped(node):
+    node.add("batch", task(), task("", "other"))
+    await node.at(5)
+    states = node.stored.task_states
+    node.update(task_states=states | {"web": replace(states["web"], state="dead")})
+    await node.at(10)
+
+    assert [one.task for one in node.machine.alive()] == ["other"]
+
+
+@virtual
+async def test_nothing_starts_of_an_allocation_that_the_servers_know_as_complete(node):
+    node.add("service", task(), task("", "last", "poststop"))
+    await node.at(5)
+    node.update(client_status="complete", task_states=None)
+    await node.at(10)
+
+    assert (node.times("end"), node.times("start", "last")) == ([5], [])
+
+
+@pytest.mark.parametrize(("act", "end_s"), [("ask_to_stop", 13), ("kill", 8)])
+@virtual
+async def test_a_signal_that_was_recorded_but_not_sent_is_sent(node, act, end_s):
+    node.add("service", task("stop_s=inf"))
+    await node.at(2)
+    (run,) = node.machine.runs
+    setattr(run, act, lambda *_: node.machine.kill_agent())
+    node.stop()
+    await node.at(8)
+    delattr(run, act)
+    node.start()
+    await node.at(15)
+
+    assert (len(node.times("stop")), node.times("end")) == (1, [end_s])
+
+
+@pytest.mark.parametrize("keeps_tasks", [False, True])
+@virtual
+async def test_only_a_kept_task_of_this_boot_restarts_without_a_server(
+    node, keeps_tasks
+):
+    node.start(keeps_tasks=keeps_tasks)
+    node.add("batch", task("run_s=1 code=1"), RestartPolicy=SLOW_RESTART)
+    await node.at(2)
+    if keeps_tasks:
+        node.machine.reboot()
+    node.cut_off()
+    node.start()
+    await node.at(40)
+
+    assert node.times("start") == [0]
+
+
+@virtual
+async def test_what_the_disk_has_refused_is_saved_once_it_works(node):
+    node.start(keeps_tasks=False)
+    node.add("batch", task("run_s=5"))
+    await node.at(2)
+    node.cut_off()
+    node.machine.store.is_failing = True
+    await node.at(10)
+    node.machine.store.is_failing = False
+    await node.at(12)
+    node.start()
+    node.reconnect()
+    await node.at(20)
+
+    assert (node.status(), node.times("start")) == ("complete", [0])
+
+
+@virtual
+async def test_a_run_that_the_agent_has_let_go_takes_no_signal(node):
+    """Its descriptors are closed, and their numbers may be those of other files."""
+    node.add("service", task())
+    await node.at(2)
+    node.told_to_stop.set()
+    await node.running
+
+    with pytest.raises(RpcError, match="not running"):
+        node.work.signal("web", "SIGHUP")
+
+
+@virtual
+async def test_an_assignment_is_read_back_whole(node):
+    check = {"Name": "up", "Type": "http", "Path": "/", "Interval": 60 * SECOND}
+    last = task(
+        hook="poststop",
+        Templates=[{"EmbeddedTmpl": "é {{ 1 }}", "DestPath": "local/a", "Splay": 5}],
+        Artifacts=[{"GetterSource": "https://example.com/a", "RelativeDest": "local/"}],
+        Services=[{"Name": "web", "Provider": "nomad", "Checks": [check]}],
+    )
+    ports = {"Shared": {"Ports": [{"Label": "http", "Value": 2000, "HostIP": "::1"}]}}
+    fields = {"AllocatedResources": ports}
+    node.add("service", task("", "main"), last, fields=fields, ShutdownDelay=0)
+    await node.at(1)
+    saved = node.work.record.assignment
+    node.cut_off()
+    node.start()
+    await node.at(2)
+
+    assert node.work.record.assignment == saved
