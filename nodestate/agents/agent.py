@@ -117,6 +117,7 @@ class NodeAgent:
         self._is_removed = False
         self._refusal = ""
         self._receipt = ""
+        self._members: set[str] = set()
         self._twin_countdown = 0
         self._beating = asyncio.Lock()
         self._listing_services = asyncio.Lock()
@@ -374,6 +375,11 @@ class NodeAgent:
             TWIN_HEARTBEATS if written.has_twin else self._twin_countdown - 1
         )
         self.registered(written)
+        if written.cluster:
+            before, self._members = self._members, set(written.cluster.addresses)
+            if before - self._members and self._communicating:
+                # A blocking query at the removed server would miss new work for a minute.
+                self._communicating.cancel()
         if written.register_again and status is NodeStatus.READY:
             await self._succeeds(self.register(status))
         return True

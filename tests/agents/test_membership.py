@@ -12,7 +12,7 @@ from nodestate.agents.links import HttpLink
 from nodestate.errors import ResponseError
 from nodestate.wire.nodes import ClusterListed
 from tests.agents.assigned import ALLOCATION_ID, SECOND
-from tests.agents.cluster import FakeClient
+from tests.agents.cluster import FakeClient, FakeCluster
 from tests.agents.virtual import task, virtual
 
 
@@ -153,6 +153,23 @@ async def test_a_list_is_ignored_if_damaged_or_for_other_addresses(node, content
     await node.at(4)
 
     assert not clients
+
+
+@virtual
+async def test_a_blocking_query_at_a_removed_server_is_not_waited_for(node):
+    learning(node, "http://server1:4646", "http://server4:4646")
+    await node.at(2)
+    node.client.cluster = FakeCluster(node.cluster.clock)  # hears of no change any more
+    node.client.cluster.index = node.cluster.index
+    node.cluster.change()
+    await node.at(3)
+    node.client.error = ResponseError(503, "No cluster leader")
+    left = ClusterListed(id="ours", addresses=("http://server4:4646",))
+    node.cluster.heartbeat_fields["cluster"] = left
+    node.add("service", task())
+    await node.at(15)
+
+    assert node.status() == "running"
 
 
 def conditions_of(node):

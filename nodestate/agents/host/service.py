@@ -210,8 +210,10 @@ class HostAgent:
             )
 
     async def _before_work(self) -> None:
-        if self._agent.was_gone and self._running:
-            await asyncio.wait(self._running.values(), timeout=LOST_WORK_S_MAX)
+        if self._agent.was_gone:
+            log.info("node has joined again")
+            if self._running:
+                await asyncio.wait(self._running.values(), timeout=LOST_WORK_S_MAX)
         await self._conditions.before_work()
 
     # Allocations
