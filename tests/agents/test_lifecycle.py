@@ -411,6 +411,7 @@ async def test_any_exception_fails_its_own_allocation_alone(
         ["other"],
     )
     assert "RecursionError" in node.stored.task_states["web"].failure.display_message
+    assert node.stored.deployment_status.healthy is False
     assert "a secret" not in repr((node.stored, capsys.readouterr()))
 
 

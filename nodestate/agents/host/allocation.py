@@ -16,6 +16,7 @@ from nodestate.agents.host.drivers.interface import Command
 from nodestate.agents.host.health.checks import Checks
 from nodestate.agents.host.launch import LaunchError
 from nodestate.agents.host.lifecycle import inputs
+from nodestate.agents.host.lifecycle.health import CheckSummary, judged
 from nodestate.agents.host.lifecycle.record import (
     AllocationRecord,
     StopCause,
@@ -111,6 +112,7 @@ class HostAllocation(Work):
                     recorder.put(
                         inputs.failed(self.record, name, reason, recorder.now())
                     )
+                recorder.put(judged(self.record, CheckSummary(), recorder.now())[0])
             finally:
                 for runner in self._runners.values():
                     runner.close_templates()
