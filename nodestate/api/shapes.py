@@ -9,6 +9,7 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import asdict, replace
 
+from nodestate.jobspec.agent_support import is_own_agent
 from nodestate.jobspec.shown import shown_job
 from nodestate.model.allocation import (
     AllocatedPort,
@@ -129,7 +130,9 @@ def encode_node(node: Node) -> bytes:
     reserved = _shown_reserved(node)
     filled: dict[str, Any] = {
         "resources": node.resources
-        or replace(_in_old_form(owned), networks=owned.networks),
+        or replace(
+            _in_old_form(owned), networks=owned.networks if is_own_agent(node) else None
+        ),
         "reserved": node.reserved or _in_old_form(reserved),
         "node_resources": owned,
         "reserved_resources": reserved,

@@ -494,9 +494,10 @@ def test_a_task_event_without_details_has_an_empty_object():
     assert with_messages({"web": state})["web"].events[0].details == {}
 
 
-def test_a_nodes_networks_are_there_in_the_old_form_too():
+def test_our_own_agents_networks_are_there_in_the_old_form_too():
     owned = NodeResources(networks=[NetworkResource(device="eth0")])
+    own = {"nomad.version": "1.6.3+nodestate"}
 
-    shown = json.loads(encode_node(Node(node_resources=owned)))
+    shown = json.loads(encode_node(Node(attributes=own, node_resources=owned)))
 
     assert shown["Resources"]["Networks"] == shown["NodeResources"]["Networks"]
