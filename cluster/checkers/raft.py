@@ -138,6 +138,7 @@ class Judge:
         self.trace: Trace | None = None
         self.on_role: Callable[[str, bool, int], None] = lambda *_: None
         self.on_message: Callable[[str, str, Message], None] = lambda *_: None
+        self.on_state: Callable[[int, State], None] = lambda *_: None
         self.on_change: Callable[[int, Sequence[Event]], None] = lambda *_: None
         self.has_snapshot: Callable[[str, int], bool] = lambda *_: False
         self._log: dict[tuple[int, int], tuple[int, bytes]] = {}
@@ -352,6 +353,7 @@ class Judge:
 
     def on_entry(self, server_id: str, index: int, state: State) -> None:
         """Compare table indexes and node count after an entry with other servers'."""
+        self.on_state(index, state)
         tables = (*state.indexes.values(), len(state.nodes))
         if self._tables.setdefault(index, tables) != tables:
             self.blame(

@@ -19,6 +19,7 @@ from typing_extensions import override
 from cluster.faults.catalogue import CATALOGUE, Value
 from cluster.history import ALL_NODES, Part, Verb
 from cluster.scenario import Environment, Scenario, Step
+from cluster.scenarios.hosts import draw_hosts
 from cluster.stage import FOLLOWER, LEADER, names_of
 from cluster.workload import operations as ops
 from cluster.workload.operations import Operation, Workload
@@ -32,6 +33,7 @@ VARIABLES: Final = "variables"
 HEALTH: Final = "health"
 LOCKS: Final = "locks"
 HEALTH_LOCKS: Final = "health-locks"
+AGENTS: Final = "agents"
 VERBS: Final = (
     "register",
     "down",
@@ -182,6 +184,7 @@ SCENARIOS: Final = {
     f" isolate cut pause {_RESTARTS}",
     "members": f"{_MEMBERS} kill|power_loss kill_leading kill_snapshotting isolate",
     "calm": "",
+    AGENTS: "",  # `cluster.scenarios.hosts` draws these
     WORK: f"{_KILLS} pause cut isolate break|refuse slow slow_disk transfer save_snapshot",
     HEALTH: f"{_KILLS} pause cut isolate slow slow_disk transfer save_snapshot",
     VARIABLES: f"{_KILLS} {_RESTARTS} pause cut isolate break|refuse slow slow_disk"
@@ -358,6 +361,8 @@ def draw_scenario(
     A longer scenario has more faults and operations. One with jobs ignores
     `duration_ms`.
     """
+    if kinds == AGENTS:
+        return draw_hosts(seed, server_count)
     rng = random.Random(f"schedule {seed}")  # noqa: S311  it has to be repeatable
     drawn_count = rng.choice(SERVER_COUNTS)
     count = server_count or drawn_count

@@ -23,7 +23,7 @@ from cluster.simulation.servers import SimulatedCluster, SimulatedServer
 from cluster.simulation.stage import SimulatedStage
 from cluster.workload import operations as ops
 from cluster.workload.agents import MS, is_broken
-from cluster.workload.jobs import LOOK_S, Jobs, identity_of, job_of
+from cluster.workload.jobs import LOOK_S, Jobs, identity_of, job_of, job_with_tasks
 from nodestate.agents.assignments import AssignedJob, Assignment, Listing, Report
 from nodestate.agents.identities import Identity
 from nodestate.agents.links import WATCH_S, HttpLink, Link
@@ -432,6 +432,8 @@ def _command_of(step: ops.OrderStep, at_ns: int) -> Command:
         return _rule_command_of(step, seed, at_ns=at_ns, asked_by=asked_by)
     if isinstance(step, ops.RunJob):
         return commands.RegisterJob(**common, job=complete_job(job_of(step)))
+    if isinstance(step, ops.RunTasks):
+        return commands.RegisterJob(**common, job=complete_job(job_with_tasks(step)))
     if isinstance(step, ops.StopJob):
         job = jobs.JobKey((jobs.DEFAULT_NAMESPACE, step.job))
         return commands.DeregisterJob(**common, key=job, is_purge=step.is_purge)

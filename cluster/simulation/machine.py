@@ -232,7 +232,7 @@ def _os_error(number: int) -> OSError:
 class MemoryStore:
     """The agent's files. A full disk refuses new files; a failing disk refuses all changes.
 
-    `on_synced` gets the name of each file whose write has succeeded.
+    `refused` has the last part of each path that could not be written.
     """
 
     def __init__(self, machine: SimulatedMachine) -> None:
@@ -240,7 +240,7 @@ class MemoryStore:
         self.delay_s_max = 0.0
         self.is_full = False
         self.is_failing = False
-        self.on_synced: Callable[[str], None] = lambda _: None
+        self.refused: set[str] = set()
         self._machine = machine
         self._removed: dict[str, tuple[float, bytes]] = {}
 
@@ -254,10 +254,9 @@ class MemoryStore:
 
     async def replace(self, name: str, content: bytes) -> None:
         await self.wait()
-        self.check(needs_room=True)
+        self.check(name, needs_room=True)
         self.files[name] = content
         self._removed.pop(name, None)
-        self.on_synced(name)
         await self.wait()
 
     async def overwrite(self, name: str, offset: int, content: bytes) -> None:
@@ -272,15 +271,14 @@ class MemoryStore:
         await self.wait()
         if name not in self.files:
             raise _os_error(errno.ENOENT)
-        self.check(needs_room=offset + len(content) > len(self.files[name]))
+        self.check(name, needs_room=offset + len(content) > len(self.files[name]))
         await self._machine.crash_point(tear)
         put(content)
-        self.on_synced(name)
         await self.wait()
 
     def remove(self, name: str) -> None:
         if name in self.files:
-            self.check(needs_room=False)
+            self.check(name, needs_room=False)
             self._removed[name] = self._machine.loop.time(), self.files.pop(name)
 
     def damage(
@@ -311,7 +309,9 @@ class MemoryStore:
         await asyncio.sleep(self._machine.rng.random() * self.delay_s_max)
         await self._machine.crash_point()
 
-    def check(self, *, needs_room: bool) -> None:
+    def check(self, name: str, *, needs_room: bool) -> None:
+        if self.is_failing or (self.is_full and needs_room):
+            self.refused.add(name.rpartition("/")[2])
         if self.is_failing:
             self._machine.struck["failed writes"] += 1
             raise _os_error(errno.EIO)
@@ -345,7 +345,7 @@ class MemoryFolders:
         *_, id_, task = launch["directory"].split("/")
         await self._store.wait()
         if task not in self.made.get(id_, ()):
-            self._store.check(needs_room=True)
+            self._store.check(id_, needs_room=True)
             self.made.setdefault(id_, {})[task] = payload
         self.closed.discard(id_)
 
@@ -353,7 +353,7 @@ class MemoryFolders:
         del tasks
         await self._store.wait()
         if previous_id in self.made and id_ not in self.made:
-            self._store.check(needs_room=True)
+            self._store.check(id_, needs_room=True)
             self.made[id_] = {}
             self.inherited[id_] = previous_id
 
@@ -364,7 +364,7 @@ class MemoryFolders:
     async def remove(self, id_: str) -> None:
         await self._store.wait()
         if id_ in self.made:
-            self._store.check(needs_room=False)
+            self._store.check(id_, needs_room=False)
             del self.made[id_]
 
 
@@ -404,9 +404,6 @@ class SimulatedRun:
             self.is_stopping = True
             self.ask_to_stop(self.launch["kill_signal"], cause)
             self._machine.later(self.launch["kill_timeout_s"], self.kill, cause)
-
-    def stop(self) -> None:
-        self.wind_down("agent")
 
     def send_signal(self, number: int) -> None:
         if number == signal.SIGKILL:
@@ -490,6 +487,7 @@ class MemoryDriver:
     def __init__(self, machine: SimulatedMachine) -> None:
         self.keeps_tasks = False
         self.fault = ""
+        self.refused: set[tuple[str, str]] = set()
         self.kept: dict[tuple[str, str], SimulatedRun] = {}
         self._machine = machine
         self._attempts: Counter[tuple[str, str]] = Counter()
@@ -515,11 +513,13 @@ class MemoryDriver:
         self._attempts[key] += 1
         await asyncio.sleep(behaviour.start_s)
         await machine.crash_point()
+        if words[0] == MISSING or behaviour.busy:
+            self.refused.add(key)
         if words[0] == MISSING:
             raise LaunchError(f'"{MISSING}" was not found')
         if behaviour.busy:
             raise TemporaryLaunchError("the driver is busy")
-        machine.store.check(needs_room=self.keeps_tasks)
+        machine.store.check(key[0], needs_room=self.keeps_tasks)
         run = SimulatedRun(machine, start, behaviour)
         if run.is_kept:
             self.kept[key] = run

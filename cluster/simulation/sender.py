@@ -384,8 +384,11 @@ class DirectCall(HttpCall):
         *,
         key: str = "",
     ) -> None:
-        self._connection = SimpleNamespace(address="client", on_lost=None)
+        self._connection = SimpleNamespace(
+            address="client", on_lost=None, permitted=None
+        )
         request: Any = SimpleNamespace(
+            protocol=self._connection,
             method=method,
             path=path,
             raw_path=f"{path}?{query}",

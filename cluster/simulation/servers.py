@@ -54,6 +54,7 @@ from nodestate.testing.simulated.ports import (
 from nodestate.watch import Watch
 
 FIRST_PORT: Final = 4001
+FIRST_HTTP_PORT: Final = 5001
 HISTORY_LOSS_CHANCE: Final = 0.25
 """Of a power loss taking the history's file along."""
 
@@ -385,7 +386,7 @@ class SimulatedCluster:
             ServerEntry(
                 name=name,
                 peer=f"127.0.0.1:{FIRST_PORT + number}",
-                http=f"127.0.0.1:{FIRST_PORT + 1000 + number}",
+                http=f"127.0.0.1:{FIRST_HTTP_PORT + number}",
             )
             for number, name in enumerate(names)
         )

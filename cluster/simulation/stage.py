@@ -12,7 +12,11 @@ from cluster.checkers.raft import NO_SURPRISE
 from cluster.history import AnyRecord, History, ServerState
 from cluster.inside.orders import SNAPSHOT, DiskOrder, Effect
 from cluster.simulation.sender import DEADLINE_S, DirectSender
-from cluster.simulation.servers import SimulatedCluster, SimulatedServer
+from cluster.simulation.servers import (
+    FIRST_HTTP_PORT,
+    SimulatedCluster,
+    SimulatedServer,
+)
 from cluster.stage import (
     FOLLOWER,
     LEADER,
@@ -66,6 +70,8 @@ class SimulatedStage(Stage):
             self.sender.send_variable, note=self.note, now=self.now
         )
         self.destroying = asyncio.Lock()
+        self.moves_servers = False
+        """Whether a server that joins anew has another HTTP address."""
         self._judge = cluster.judge
         self._now_ns = 0
         self._is_calm = False
@@ -433,6 +439,9 @@ class SimulatedStage(Stage):
         if joins:
             configs = self.cluster.configs
             configs[name] = replace(configs[name], servers=(), join=True)
+            if self.moves_servers:
+                host = f"127.0.{self._judge.life(name)}.{self.names.index(name) + 1}"
+                configs[name] = replace(configs[name], http=f"{host}:{FIRST_HTTP_PORT}")
         return True
 
     @override

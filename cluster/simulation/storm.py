@@ -35,6 +35,7 @@ from cluster.scenario import Scenario
 from cluster.scenarios.generator import moves_time_far, operations_of
 from cluster.simulation.consumers import Consumers
 from cluster.simulation.contenders import Contenders
+from cluster.simulation.hosts import SimulatedHosts, watched_logs
 from cluster.simulation.jobs import (
     REPORT_ALLOCATIONS_MAX,
     REPORT_PART_BYTES_MAX,
@@ -46,6 +47,7 @@ from cluster.simulation.stage import SimulatedStage
 from cluster.simulation.travellers import Traveller
 from cluster.stage import Engine
 from cluster.workload.clients import UNANSWERED, Request
+from cluster.workload.operations import AddMachine, RunTasks
 from nodestate.calls import agents
 from nodestate.errors import NodestateError
 from nodestate.fsm.snapshot import encode_pieces
@@ -106,6 +108,7 @@ def play(
         # At each start PySyncObj scans all attributes for replicated methods; we have
         # none.
         mock.patch.object(core.Engine, "__dir__", list),
+        watched_logs(),
     ):
         return loop.run(_play(scenario, trace, keep))
 
@@ -116,7 +119,14 @@ async def _play(
     cluster = _cluster_of(scenario)
     stage, judge = SimulatedStage(cluster), cluster.judge
     judge.trace = trace
-    jobs = SimulatedJobs(stage, scenario.seed)
+    has_hosts = any(
+        isinstance(one, AddMachine | RunTasks) for one in scenario.operations
+    )
+    jobs = (
+        SimulatedHosts(stage, scenario)
+        if has_hosts
+        else SimulatedJobs(stage, scenario.seed)
+    )
     player = Player(stage, scenario, scenario.impossible(Engine.SIM))
 
     await stage.start_all()
@@ -125,7 +135,8 @@ async def _play(
     raising = stage.begin(_raise_version(stage, version))
     if moves_time_far(scenario):
         await asyncio.wait([raising], timeout=SETTLE_S_MAX)
-    consumers = Consumers(cluster, scenario.seed)
+    # With real agents, the time goes to those: `work` judges events and the scheduler.
+    consumers = Consumers(cluster, scenario.seed, is_idle=has_hosts)
     traveller = Traveller(cluster, scenario.seed)
     contenders = Contenders(stage)
     await player.play(operations_of(scenario), jobs.take, contenders.take)
@@ -146,7 +157,7 @@ async def _play(
 
     bodies = {index: judge.body_at(index) for index in judge.entries}
     work = WorkJudge()
-    reference = Reference(bodies, work if scenario.has_jobs else None)
+    reference = Reference(bodies, work if scenario.has_jobs and not has_hosts else None)
     _judge_servers(cluster, reference)
     judge.violations += [*consumers.violations(reference.events), *work.violations]
     judge.violations += _judge_rules(work.rules, jobs, reference.state)

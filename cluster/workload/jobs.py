@@ -31,6 +31,8 @@ from nodestate.testing.simulated.ports import SeededIds
 NO_TASK_DROPPED: Final = "no running task is dropped wrongly"
 DATACENTER: Final = "work"
 """The agents' own datacenter, so that the clients' nodes do not disturb the jobs."""
+GROUP: Final = "group"
+"""The name of each job's group, and with real agents of the group's service."""
 SPARES: Final = ("spare1", "spare2")
 SPARE_CPU: Final = 50_000
 SPARE_GPUS: Final = 32
@@ -219,6 +221,68 @@ def identity_of(name: str, cpu: int = 0) -> Identity:
     )
     (identity,) = identities(spec)
     return replace(identity, name=name, node={**identity.node, "Name": name})
+
+
+def job_with_tasks(step: ops.RunTasks) -> dict[str, Any]:
+    """Return a job for real agents; a failed allocation is rescheduled once."""
+
+    def services(name: str, *, has_one: bool) -> list[dict[str, Any]]:
+        return [{"Name": name, "Provider": NOMAD, "Tags": [f"t{step.tag}"]}] * has_one
+
+    def task(plan: ops.TaskPlan) -> dict[str, Any]:
+        command, *args = plan.command.split()
+        lifecycle = {"Hook": plan.hook, "Sidecar": plan.is_sidecar}
+        return {
+            "Name": plan.name,
+            "Driver": "raw_exec",
+            "Config": {"command": command, "args": args},
+            "Env": {"VERSION": str(step.version)},
+            "Resources": {"CPU": 20, "MemoryMB": 16},
+            "Lifecycle": lifecycle if plan.hook else None,
+            "Leader": plan.is_leader,
+            "Services": services(plan.name, has_one=plan.has_service),
+            "ShutdownDelay": plan.shutdown_delay_ms * MS,
+            "KillTimeout": plan.kill_timeout_ms * MS,
+        }
+
+    group: dict[str, Any] = {
+        "Name": GROUP,
+        "Count": step.count,
+        "Tasks": [task(one) for one in step.tasks],
+        "Services": services(GROUP, has_one=step.has_service),
+        "ShutdownDelay": step.shutdown_delay_ms * MS,
+        "EphemeralDisk": {"Sticky": step.is_sticky},
+        "MaxClientDisconnect": step.max_disconnect_ms * MS or None,
+        "StopAfterClientDisconnect": step.stop_after_disconnect_ms * MS or None,
+        "RestartPolicy": {
+            "Attempts": step.restart_attempts,
+            "Delay": step.restart_delay_ms * MS,
+            "Interval": 8000 * MS,
+            "Mode": step.restart_mode,
+        },
+    }
+    health = {
+        "MaxParallel": 1,
+        "MinHealthyTime": 1000 * MS,
+        "HealthyDeadline": 8000 * MS,
+    }
+    if step.kind == "service":
+        group["Migrate"] = health
+        group["Update"] = health if step.has_update else {"MaxParallel": 0}
+    if step.kind != "system":
+        group["ReschedulePolicy"] = {
+            "Unlimited": False,
+            "Attempts": 1,
+            "Interval": PROGRESS_DEADLINE_NS,
+            "Delay": 5000 * MS,
+            "DelayFunction": "constant",
+        }
+    return {
+        "ID": step.job,
+        "Type": step.kind,
+        "Datacenters": [DATACENTER],
+        "TaskGroups": [group],
+    }
 
 
 def job_of(step: ops.RunJob) -> dict[str, Any]:

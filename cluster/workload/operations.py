@@ -3,7 +3,7 @@
 An operation names a server, or `leader` or `follower`, resolved when it is sent.
 """
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta
@@ -311,12 +311,121 @@ class SetBudget(_Request, frozen=True, kw_only=True, tag="set_budget"):
     percent: int = 0
 
 
+# Real agents, on machines in memory
+
+
+class AddMachine(_Operation, frozen=True, kw_only=True, tag="add_machine"):
+    """Start a real agent; with ACLs it gets a join token of `join_uses` uses."""
+
+    node: str
+    keeps_tasks: bool = False
+    sync_ms: int = 2
+    join_uses: int = 1
+    knows_one_server: bool = False
+    room: int = 100
+    """How many directories of allocations fit on its disk."""
+
+
+class TaskPlan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A task; `command` has the words of a `cluster.simulation.machine.Behaviour`."""
+
+    name: str
+    command: str = "task"
+    hook: Literal["", "prestart", "poststart", "poststop"] = ""
+    is_sidecar: bool = False
+    is_leader: bool = False
+    has_service: bool = False
+    shutdown_delay_ms: int = 0
+    kill_timeout_ms: int = 1000
+
+
+class RunTasks(_Request, frozen=True, kw_only=True, tag="run_tasks"):
+    """Register a job of one group. A new `version` replaces its allocations; a `tag` not."""
+
+    job: str
+    kind: str = "service"
+    count: int = 1
+    version: int = 0
+    tag: int = 0
+    has_service: bool = False
+    has_update: bool = False
+    is_sticky: bool = False
+    shutdown_delay_ms: int = 0
+    restart_attempts: int = 1
+    restart_delay_ms: int = 500
+    restart_mode: str = "fail"
+    max_disconnect_ms: int = 0
+    stop_after_disconnect_ms: int = 0
+    tasks: tuple[TaskPlan, ...]
+
+
+class EndAgent(_Operation, frozen=True, kw_only=True, tag="end_agent"):
+    """End an agent, now or at its crash point `at_write`; the next starts after `for_ms`."""
+
+    node: str
+    how: Literal["stop", "kill", "reboot", "power_cut"] = "kill"
+    at_write: int | None = None
+    for_ms: int = 100
+    switches_keeping: bool = False
+
+
+class BreakDisk(_Operation, frozen=True, kw_only=True, tag="break_disk"):
+    """Make a machine's disk full, failing or slow for a while."""
+
+    node: str
+    how: Literal["full", "failing", "slow"]
+    for_ms: int
+
+
+class DamageFile(_Operation, frozen=True, kw_only=True, tag="damage_file"):
+    """Damage the agent's file number `place`, or remove the files of a kept run."""
+
+    node: str
+    how: Literal["flip", "cut", "empty", "noise", "remove", "remove_run"]
+    place: int = 0
+
+
+class StepClock(_Operation, frozen=True, kw_only=True, tag="step_clock"):
+    """Move a machine's wall clock for good."""
+
+    node: str
+    by_ms: int
+
+
+class Partition(_Operation, frozen=True, kw_only=True, tag="partition"):
+    """Cut a machine off: packets wait, connections are refused, or answers are lost."""
+
+    node: str
+    how: Literal["silent", "refused", "unanswered"] = "refused"
+    for_ms: int
+
+
+class RestartTask(_Operation, frozen=True, kw_only=True, tag="restart_task"):
+    """Do `alloc restart` for a machine's process number `place`, or for its allocation."""
+
+    node: str
+    place: int = 0
+    all_tasks: bool = False
+
+
+class EndProcess(_Operation, frozen=True, kw_only=True, tag="end_process"):
+    """Let a machine's process number `place` exit."""
+
+    node: str
+    place: int = 0
+    code: int = 1
+
+
+MachineStep = (
+    EndAgent | BreakDisk | DamageFile | StepClock | Partition | RestartTask | EndProcess
+)
 RuleStep = PutRule | DeleteRule | ResumeRule | ReleaseNode | SetBudget
 VariableStep = PutVariable | DeleteVariable | ReadVariable
 ClientStep = Write | Read | Follow | VariableStep
 AgentStep = Enlist | Refit | Hush | Perish | RestartAgent | FailTask | CompleteTask
 OrderStep = (
     RunJob
+    | RunTasks
     | StopJob
     | DrainNode
     | UndrainNode
@@ -331,5 +440,5 @@ OrderStep = (
     | ReportCondition
     | RuleStep
 )
-WorkStep = AgentStep | OrderStep
+WorkStep = AgentStep | OrderStep | AddMachine | MachineStep
 Operation = ClientStep | WorkStep | Contend

@@ -20,12 +20,18 @@ T = TypeVar("T")
 START_NS: Final = 1_700_000_000_000_000_000
 CALLBACKS_MAX: Final = 2_000_000
 """More callbacks than this in one simulation are taken for an endless loop."""
+CLEANUPS_MAX: Final = 100
+"""How often a task that is being closed may await again."""
 
 _PROCESS: ContextVar["Process | None"] = ContextVar("process", default=None)
 
 
 class SimulationError(Exception):
     """The simulation cannot go on: a deadlock or an endless loop."""
+
+
+class _Closed(BaseException):
+    """Ends a task that is left when the loop ends."""
 
 
 class Handle(msgspec.Struct, eq=False):
@@ -330,9 +336,10 @@ class VirtualTimeLoop(asyncio.AbstractEventLoop):
 def _close(task: asyncio.Task[Any]) -> None:
     """Close a task that ignored cancellation, as one of a dead process may."""
     coroutine: Any = task.get_coro()
-    # A task group wraps the `GeneratorExit`, which is no `Exception`.
-    with suppress(Exception, BaseExceptionGroup):
-        coroutine.close()
+    # Not `close`, which leaves a coroutine to the GC if that awaits in a `finally`.
+    with suppress(Exception, BaseExceptionGroup, asyncio.CancelledError, _Closed):
+        for _ in range(CLEANUPS_MAX):
+            coroutine.throw(_Closed())
 
 
 def run(main: Coroutine[Any, Any, T]) -> T:

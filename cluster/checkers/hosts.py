@@ -1,0 +1,484 @@
+"""Judges a real agent by its machine's processes and the servers' state.
+
+The agent is never asked. Its files are read only to demand more: what a synced record says
+at the agent's end must hold under the next agent.
+"""
+
+import math
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+from contextvars import Context
+from typing import Final
+
+from cluster.checkers.raft import Judge, Violation
+from cluster.simulation.machine import Happening, SimulatedMachine, SimulatedRun
+from cluster.workload.jobs import GROUP
+from nodestate.agents.host.machine import Machine
+from nodestate.agents.host.record_file import FOLDER, RecordFile
+from nodestate.agents.host.recorder import now_on
+from nodestate.agents.tasks import DEAD, TERMINATED
+from nodestate.fsm.disconnects import restore_index
+from nodestate.fsm.state import State
+from nodestate.model.allocation import (
+    COMPLETE,
+    FAILED,
+    RUNNING,
+    TASK_EVENTS_MAX,
+    Allocation,
+    TaskState,
+)
+from nodestate.model.job import POSTSTOP, Task, TaskGroup
+from nodestate.model.node import Node, NodeStatus
+from nodestate.model.node_id import node_key
+from nodestate.testing.simulated.loop import START_NS
+
+ONE_PROCESS: Final = "a task has at most one process, and none once it is stopped"
+ENDED: Final = "a task that has ended never runs again, and its exit code arrives"
+UNLISTED: Final = "an instance leaves the registry before its task is signalled"
+HEALTHY: Final = "healthy is said only when every task that must run does"
+ASSIGNED: Final = "once faults end, a node runs exactly what it is assigned"
+NO_DEFECT: Final = "no exception ends an agent or is logged as a defect"
+CAUSED: Final = "no task is stopped without a cause"
+
+SAVE_S_MAX: Final = 1.0
+"""An agent with a sound disk has synced what it learnt this long ago."""
+BACK_OFF_S_MAX: Final = 11.0
+"""How long an agent may take to find that the servers can be reached again."""
+REGISTRY_S_MAX: Final = 5.0
+"""How long a stop waits for servers that do not answer."""
+NOTICE_S_MAX: Final = 8.0
+"""How long an agent that reaches the servers may take to begin a stop."""
+GRAIN_S: Final = 0.002
+
+Key = tuple[str, str]
+"""An allocation's id, and the name of a task or of a service."""
+
+
+class HostJudge:
+    """The promises about one machine. Each exception to a promise is named at its check."""
+
+    def __init__(self, machine: SimulatedMachine, judge: Judge) -> None:
+        self._machine = machine
+        self._judge = judge
+        self._now_s = machine.loop.time
+        self._key = node_key(machine.node_id)
+        machine.on_happening = self._on_happening
+        # The servers
+        self._state = State()
+        self._restore_index = 0
+        self._allocations: dict[str, Allocation] = {}
+        self._groups: dict[str, list[TaskGroup]] = defaultdict(list)
+        """Each version that an allocation has had."""
+        self._unwanted_s: dict[str, float] = {}
+        self._ever_unwanted: set[str] = set()
+        self._settled: set[str] = set()
+        """The allocations whose end a server has acknowledged, or that were removed."""
+        self._listed: set[Key] = set()
+        self._unlisted_s: dict[Key, float] = {}
+        # The agent and its surroundings
+        self._given: Machine | None = None
+        self._up_since_s = math.inf
+        self._is_told_to_stop = False
+        self._reached_for_s = math.inf
+        """For how long agents have run since the servers were last out of reach."""
+        self._disk_sound_since_s = 0.0
+        self._offsets_ns = [(0.0, 0)]
+        # The tasks
+        self._ended: dict[Key, SimulatedRun] = {}
+        """Each task's last run, if it has ended by itself and the machine must know so."""
+        self._saved: set[SimulatedRun] = set()
+        self._excused: set[SimulatedRun] = set()
+        """The runs that a user has restarted, or whose files are gone."""
+        self._revivals: Counter[Key] = Counter()
+        self._signalled_s: dict[SimulatedRun, float] = {}
+
+    def blame(self, promise: str, text: str) -> None:
+        self.note(f"VIOLATED: {text}")
+        self._judge.blame(
+            promise, f"{self._machine.name} at {self._now_s():.3f} s: {text}"
+        )
+
+    def note(self, text: str) -> None:
+        if self._judge.trace is not None:
+            self._judge.trace.append((self._now_s(), self._machine.name, text))
+
+    def node(self) -> Node | None:
+        return self._state.node(self._key)
+
+    # What the servers know
+
+    def see(self, state: State) -> None:
+        """Take the state after an entry, from the first server that has applied it."""
+        self._state, before, now_s = state, self._allocations, self._now_s()
+        self._allocations = {one.id: one for one in state.allocations_on(self._key)}
+        is_restored = restore_index(state) != self._restore_index
+        if is_restored:
+            self._restore_index = restore_index(state)
+            self.note("servers: restored")
+            self.on_cut_off()  # the registry is the snapshot's until the agent has noticed
+            for id_ in self._settled:  # the record may go once a server knows the end
+                self._forget_ends(id_)
+        for id_ in sorted(before.keys() - self._allocations.keys()):
+            self.note(f"servers: {id_[:8]} is removed")
+            self._unwanted_s.setdefault(id_, now_s)
+            self._settled.add(id_)
+        for id_, one in self._allocations.items():
+            if one.is_terminal or self.node() is None:
+                self._unwanted_s.setdefault(id_, now_s)
+            else:
+                self._unwanted_s.pop(id_, None)
+            if one is not (old := before.get(id_)):
+                self._see_allocation(one)
+                if _is_healthy(one) and not (is_restored or _is_healthy(old)):
+                    self._check_health(one)
+        self._ever_unwanted.update(self._unwanted_s)
+        listed = {
+            (one.alloc_id, one.service_name)
+            for one in state.services.values()
+            if one.node_id == self._machine.node_id
+        }
+        if listed != self._listed:
+            self.note(f"servers: listed are {sorted(map(_named, listed))}")
+        self._unlisted_s |= dict.fromkeys(self._listed - listed, now_s)
+        self._listed = listed
+
+    def _see_allocation(self, one: Allocation) -> None:
+        tasks = {name: task.state for name, task in (one.task_states or {}).items()}
+        self.note(
+            f"servers: {one.id[:8]} of {one.job_id} is {one.desired_status}, {one.client_status}, {tasks}"
+        )
+        job = self._state.job_of(one)
+        if (
+            job
+            and (group := job.group(one.task_group))
+            and [group] != self._groups[one.id][-1:]
+        ):
+            self._groups[one.id].append(group)
+        if one.client_status in (COMPLETE, FAILED):
+            self._settled.add(one.id)
+
+    def _told(self, key: Key) -> TaskState | None:
+        allocation = self._allocations.get(key[0])
+        return (allocation.task_states or {}).get(key[1]) if allocation else None
+
+    # What the lab does
+
+    def on_agent_start(self, given: Machine) -> None:
+        self.note(f"an agent starts, and keeps tasks: {given.keeps_tasks}")
+        self._given, self._up_since_s, self._is_told_to_stop = (
+            given,
+            self._now_s(),
+            False,
+        )
+
+    def on_told_to_stop(self) -> None:
+        self._is_told_to_stop = True
+
+    def on_agent_end(self, *, has_power_loss: bool) -> None:
+        """Forget an end that the agent had no time or no disk for, and no supervisor keeps."""
+        assert self._given is not None
+        for key, run in list(self._ended.items()):
+            file = RecordFile(self._given, run.allocation_id)
+            record = Context().run(file.load, now_on(self._machine.clock))
+            if record and run.id in record.tasks[run.task].ended_run_ids:
+                self._saved.add(run)
+            is_kept = run.is_kept and not has_power_loss and run not in self._excused
+            if not (is_kept or run in self._saved):
+                del self._ended[key]
+        self._up_since_s = math.inf
+
+    def on_cut_off(self) -> None:
+        self._reached_for_s = 0.0
+
+    def on_disk(self, *, is_sound: bool) -> None:
+        since_s = min(self._disk_sound_since_s, self._now_s())
+        self._disk_sound_since_s = since_s if is_sound else math.inf
+
+    def on_clock_step(self) -> None:
+        self._offsets_ns.append((self._now_s(), self._machine.clock.offset_ns))
+
+    def on_damage(self, name: str) -> None:
+        self.note(f"{name} is damaged")
+        self._forget_ends(name.removeprefix(f"{FOLDER}/"))
+
+    def on_run_lost(self, run: SimulatedRun) -> None:
+        self._excused.add(run)
+        if run not in self._saved:
+            self._ended.pop(run.key, None)
+
+    def on_restart_asked(self, id_: str, task: str) -> None:
+        """Note a user's restart of a task, or without a name of all, also the finished."""
+        self._excused.update(
+            x for x in self._runs(id_) if not x.exit and task in ("", x.task)
+        )
+        if not task:
+            self._revivals.update(
+                (id_, one.name) for one in self._groups[id_][-1].tasks
+            )
+
+    def has_saved_since(self, at_s: float) -> bool:
+        since_s = max(at_s, self._up_since_s, self._disk_sound_since_s)
+        return (
+            self._now_s() - since_s >= SAVE_S_MAX - GRAIN_S
+            and not self._is_told_to_stop
+        )
+
+    def _forget_ends(self, id_: str) -> None:
+        self._ended = {key: run for key, run in self._ended.items() if key[0] != id_}
+
+    def look(self, elapsed_s: float) -> None:
+        """Check that what the servers have stopped ends in time; poststop tasks may go on."""
+        if self._up_since_s == math.inf:
+            return
+        self._reached_for_s += elapsed_s
+        self._saved.update(
+            one
+            for one in self._ended.values()
+            if one.started_s >= self._up_since_s and self.has_saved_since(one.ended_s)
+        )
+        for run in self._machine.alive():
+            id_ = run.allocation_id
+            since_s = max(
+                self._unwanted_s.get(id_, math.inf), self._up_since_s, run.started_s
+            )
+            for_s = min(self._now_s() - since_s, self._reached_for_s - BACK_OFF_S_MAX)
+            is_late = for_s > 0 and for_s > NOTICE_S_MAX + self._stop_s(id_)
+            if is_late and _hook(self._versions(run)[-1]) != POSTSTOP:
+                self.blame(
+                    ONE_PROCESS, f"{_named(run.key)} runs {for_s:.1f} s after its stop"
+                )
+                del self._unwanted_s[id_]
+
+    # What happens on the machine
+
+    def _on_happening(self, happening: Happening) -> None:
+        _, kind, run, detail, cause = happening
+        self.note(
+            f"process: {kind} {_named(run.key)} {run.id} ({detail}) by the {cause}"
+        )
+        if kind == "start":
+            self._check_start(run)
+        elif kind == "end" and cause == "task":
+            if (
+                self._up_since_s < math.inf
+                or self._machine.driver.kept.get(run.key) is run
+            ):
+                self._ended[run.key] = run
+        elif kind in ("stop", "kill") and cause != "supervisor":
+            if run not in self._signalled_s:
+                self._signalled_s[run] = self._now_s()
+                if not self._has_cause(run):
+                    self.blame(CAUSED, f"{_named(run.key)} is stopped by the {cause}")
+                # The driver alone stops a process whose files or whose job are gone.
+                if cause == "agent":
+                    self._check_unlisted(run)
+            timeout_s = min(one.kill_timeout for one in self._versions(run)) / 1e9
+            if (
+                kind == "kill"
+                and self._now_s() < self._signalled_s[run] + timeout_s - GRAIN_S
+            ):
+                self.blame(
+                    CAUSED, f"{_named(run.key)} is killed before its kill_timeout"
+                )
+
+    def _check_start(self, run: SimulatedRun) -> None:
+        key, name = run.key, _named(run.key)
+        self._judge.count("starts judged")
+        if sum(one.key == key for one in self._machine.alive()) > 1:
+            self.blame(ONE_PROCESS, f"{name} has two processes")
+        last, told = self._ended.pop(key, None), self._told(key)
+        if last is not None and self._is_done(last):
+            if self._revivals[key]:
+                self._revivals[key] -= 1
+            else:
+                self.blame(ENDED, f"{name} runs again after its success")
+        elif told is not None and told.state == DEAD:
+            # The servers may not have heard yet of a user's restart of all tasks.
+            is_over = self._allocations[key[0]].client_status in (COMPLETE, FAILED)
+            if is_over or key not in self._revivals:
+                self.blame(ENDED, f"{name} runs, and the servers know it to be dead")
+
+    def _check_unlisted(self, run: SimulatedRun) -> None:
+        """Check a signal, unless no server answered. A group stays listed over a restart."""
+        id_, name = run.allocation_id, _named(run.key)
+        if self._reached_for_s < REGISTRY_S_MAX + self._stop_s(id_):
+            self._judge.count("signals without servers")
+            return
+        delays_ns = {run.task: min(one.shutdown_delay for one in self._versions(run))}
+        if run not in self._excused:
+            delays_ns[GROUP] = min(one.shutdown_delay or 0 for one in self._groups[id_])
+        for service, delay_ns in delays_ns.items():
+            if (id_, service) in self._listed:
+                self.blame(UNLISTED, f"{name} is signalled while {service} is listed")
+            elif (since_s := self._unlisted_s.get((id_, service))) is not None:
+                self._judge.count("signals after an unlisting judged")
+                if self._now_s() < since_s + delay_ns / 1e9 - GRAIN_S:
+                    self.blame(
+                        UNLISTED, f"{name} is signalled in the delay of {service}"
+                    )
+
+    def _has_cause(self, run: SimulatedRun) -> bool:
+        id_, driver = run.allocation_id, self._machine.driver
+        group, runs = self._groups[id_][-1], self._runs(id_)
+        if (
+            id_ in self._ever_unwanted
+            or run in self._excused
+            or run.key in self._revivals
+        ):
+            return True
+        if self._is_told_to_stop and not driver.keeps_tasks:
+            return True
+        if group.on_disconnect.stop_on_client_after and self._reached_for_s < math.inf:
+            return True
+        latest = {one.task: one for one in runs}
+        for spec in group.tasks:
+            last = latest.get(spec.name)
+            if last is not None and last.exit is None:
+                continue
+            if (
+                last
+                and last.cause == "task"
+                and (spec.leader or not self._is_done(last))
+            ):
+                return True
+            # A start may have failed, which it also does without a disk.
+            if (id_, spec.name) in driver.refused or id_ in self._machine.store.refused:
+                return True
+        return _is_sidecar(self._versions(run)[-1]) and all(
+            one.name in latest and self._is_done(latest[one.name])
+            for one in group.tasks
+            if not _hook(one)
+        )
+
+    def _check_health(self, allocation: Allocation) -> None:
+        """Check the moment of the verdict: a report may arrive much later."""
+        status, group = allocation.deployment_status, self._groups[allocation.id][-1]
+        assert status is not None
+        assert group.migrate is not None
+        runs, healthy_s = (
+            self._runs(allocation.id),
+            group.migrate.min_healthy_time / 1e9,
+        )
+
+        def is_up(spec: Task, at_s: float) -> bool:
+            return _hook(spec) == POSTSTOP or any(
+                one.started_s <= at_s - healthy_s + GRAIN_S
+                and (one.ended_s >= at_s - GRAIN_S or self._is_done(one))
+                for one in runs
+                if one.task == spec.name
+            )
+
+        self._judge.count("healthy verdicts judged")
+        ends_s = [at_s for at_s, _ in self._offsets_ns[1:]] + [self._now_s()]
+        for (from_s, offset_ns), to_s in zip(self._offsets_ns, ends_s, strict=True):
+            at_s = (status.timestamp.ns - START_NS - offset_ns) / 1e9
+            if from_s - GRAIN_S <= at_s <= to_s + GRAIN_S and all(
+                is_up(one, at_s) for one in group.tasks
+            ):
+                return
+        self.blame(HEALTHY, f"{allocation.id[:8]} has not run for its min_healthy_time")
+
+    # At rest
+
+    def unfinished(self) -> Iterator[Violation]:
+        """Yield what must not stay as it is, now that the faults are over."""
+        name = self._machine.name
+        for text in self._differences():
+            yield Violation(ASSIGNED, f"{name}: {text}")
+        for key, run in self._ended.items():
+            if key[0] in self._allocations and not _has_exit(self._told(key), run):
+                yield Violation(
+                    ENDED, f"{name}: the exit of {_named(key)} has not arrived"
+                )
+
+    def _differences(self) -> Iterator[str]:
+        node, machine = self.node(), self._machine
+        if self._up_since_s == math.inf or self._is_told_to_stop:
+            yield "no agent runs"
+        if node is None or node.status is not NodeStatus.READY:
+            yield f"the node is {node.status if node else 'unknown'}"
+        tasks: set[Key] = set()
+        services: set[Key] = set()
+        for id_, one in self._allocations.items():
+            if one.is_client_terminal:
+                continue
+            if (
+                one.is_terminal
+                or one.job_type.runs_to_completion
+                or one.client_status != RUNNING
+            ):
+                yield f"{id_[:8]} is {one.client_status}, and is to {one.desired_status}"
+                continue
+            group = self._groups[id_][-1]
+            lasting = [x for x in group.tasks if _is_sidecar(x) or not _hook(x)]
+            tasks.update((id_, x.name) for x in lasting)
+            services.update((id_, x.name) for x in lasting if x.services)
+            services.update([(id_, GROUP)] if group.services else ())
+            status = one.deployment_status
+            if one.deployment_id and (status is None or status.healthy is None):
+                yield f"{id_[:8]} has no verdict on its health"
+        for key in sorted(tasks ^ {one.key for one in machine.alive()}):
+            yield f"{_named(key)} {'does not run' if key in tasks else 'runs'}"
+        for key in sorted(tasks):
+            if (told := self._told(key)) is None or told.state != RUNNING:
+                yield f"{_named(key)} is not reported as running"
+        for key in sorted(services ^ self._listed):
+            yield f"{_named(key)} is {'not ' * (key in services)}listed"
+        for key in sorted(machine.driver.kept.keys() - tasks):
+            yield f"the remains of {_named(key)} stay"
+
+    # Tasks and their runs
+
+    def _runs(self, id_: str) -> list[SimulatedRun]:
+        return [one for one in self._machine.runs if one.allocation_id == id_]
+
+    def _versions(self, run: SimulatedRun) -> list[Task]:
+        groups = self._groups[run.allocation_id]
+        return [one for group in groups for one in group.tasks if one.name == run.task]
+
+    def _is_done(self, run: SimulatedRun) -> bool:
+        """Say whether a run has done the work of a task that is meant to end."""
+        spec = self._versions(run)[-1]
+        may_end = bool(_hook(spec) or run.assignment.is_batch) and not _is_sidecar(spec)
+        return (
+            may_end
+            and run.cause == "task"
+            and run.exit is not None
+            and not run.exit.code
+        )
+
+    def _stop_s(self, id_: str) -> float:
+        """Return the longest time that the delays and timeouts of a stop can take."""
+        return (
+            max(
+                (group.shutdown_delay or 0)
+                + sum(x.shutdown_delay + x.kill_timeout for x in group.tasks)
+                for group in self._groups[id_]
+            )
+            / 1e9
+        )
+
+
+def _named(key: Key) -> str:
+    return f"{key[0][:8]}/{key[1]}"
+
+
+def _hook(spec: Task) -> str:
+    return spec.lifecycle.hook if spec.lifecycle else ""
+
+
+def _is_sidecar(spec: Task) -> bool:
+    return spec.lifecycle is not None and spec.lifecycle.sidecar
+
+
+def _is_healthy(allocation: Allocation | None) -> bool:
+    status = allocation.deployment_status if allocation else None
+    return bool(status and status.healthy)
+
+
+def _has_exit(told: TaskState | None, run: SimulatedRun) -> bool:
+    assert run.exit is not None
+    events = (told.events if told else None) or ()
+    exits = [(one.time, one.exit_code) for one in events if one.type == TERMINATED]
+    is_pushed_out = len(events) == TASK_EVENTS_MAX and not exits
+    return is_pushed_out or (run.exit.at_ns, run.exit.code) in exits

@@ -1,0 +1,254 @@
+"""Draws the scenarios `agents`: real agents on machines in memory, their jobs and faults.
+
+Each seed has a few kinds of incidents. Incidents come in bursts, since most faults of an
+agent need a second event while the first is still being dealt with.
+"""
+
+import random
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import count
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from cluster.scenario import Environment, Scenario, Step
+from cluster.stage import LEADER, names_of
+from cluster.workload import operations as ops
+
+DURATION_MS: Final = 28_000
+BEGINNING_MS: Final = 3000
+SERVER_COUNTS: Final = (1, 1, 1, 1, 3)
+SETTINGS: Final = {
+    "raft_heartbeat_s": 0.5,
+    "election_timeout_s_min": 1.2,
+    "election_timeout_s_max": 2.0,
+    "heartbeat_ttl_s_min": 2.0,
+    "heartbeat_grace_s": 2.0,
+    "failover_heartbeat_ttl_s": 6.0,
+    "propose_timeout_s": 3.0,
+}
+"""Few and slow servers leave most of a seed's processor time to the agents."""
+GAPS_MS: Final = (0, 5, 50, 250, 600, 1500, 3000)
+LASTS_MS: Final = (100, 1000, 3000, 9000)
+
+_Choices = Mapping[str, Sequence[Any]]
+_EITHER: Final = (False, True)
+_SELDOM: Final = (False, False, False, True)
+_PLACES: Final = range(12)
+MACHINE: Final[_Choices] = {
+    "keeps_tasks": (False, True, True),
+    "sync_ms": (0, 2, 20),
+    "join_uses": (1, 1, 5),
+    "knows_one_server": _EITHER,
+    "room": (2, 100),
+}
+TIMES: Final[_Choices] = {
+    "shutdown_delay_ms": (0, 0, 300, 1500),
+    "kill_timeout_ms": (500, 2000),
+}
+GROUP: Final[_Choices] = {
+    "has_service": _EITHER,
+    "has_update": _EITHER,
+    "is_sticky": _SELDOM,
+    "shutdown_delay_ms": (0, 0, 1000),
+    "restart_attempts": (0, 1, 2, 2),
+    "restart_delay_ms": (100, 500, 2000),
+    "restart_mode": ("fail", "delay"),
+}
+DISCONNECTS: Final[Sequence[Mapping[str, Any]]] = (
+    {},
+    {},
+    {"max_disconnect_ms": 600_000},
+    {"max_disconnect_ms": 600_000},
+    {"max_disconnect_ms": 4000},
+    {"stop_after_disconnect_ms": 3000},
+)
+ENDLESS: Final = ("",) * 5 + ("run_s=0.5,inf code=3", "run_s=4,2,inf code=4,0")
+FINITE: Final = ("run_s=0", "run_s=0.3", "run_s=2", "run_s=1 code=5,0")
+LONG: Final = ("run_s=3", "run_s=6", "run_s=12", "run_s=5 code=6,0")
+STOPS: Final = ("", "", "stop_s=0.3", "stop_s=0.3 stop_code=0", "stop_s=inf")
+STARTS: Final = ("",) * 6 + ("start_s=0.2", "start_s=1.5", "busy=1,0")
+COMPANIONS: Final[Mapping[str, Mapping[str, Any]]] = {
+    "second": {},
+    "init": {"hook": "prestart"},
+    "proxy": {"hook": "prestart", "is_sidecar": True},
+    "notify": {"hook": "poststart"},
+    "shipper": {"hook": "poststart", "is_sidecar": True},
+    "cleanup": {"hook": "poststop"},
+}
+_END: Final[_Choices] = {
+    "for_ms": (100, *LASTS_MS),
+    "switches_keeping": (False,) * 7 + (True,),
+}
+MACHINE_FAULTS: Final[Mapping[str, tuple[type[ops.MachineStep], _Choices]]] = {
+    "end": (ops.EndAgent, {**_END, "how": ("stop", "kill")}),
+    "reboot": (ops.EndAgent, {**_END, "how": ("reboot", "power_cut", "power_cut")}),
+    "crash": (
+        ops.EndAgent,
+        {**_END, "how": ("kill", "kill", "power_cut"), "at_write": range(30)},
+    ),
+    "disk": (
+        ops.BreakDisk,
+        {"how": ("full", "full", "failing", "slow"), "for_ms": LASTS_MS[1:]},
+    ),
+    "damage": (
+        ops.DamageFile,
+        {
+            "how": ("flip", "cut", "empty", "noise", "remove", "remove_run"),
+            "place": _PLACES,
+        },
+    ),
+    "clock": (
+        ops.StepClock,
+        {"by_ms": (-86_400_000, -3_600_000, -5000, 5000, 3_600_000)},
+    ),
+    "partition": (
+        ops.Partition,
+        {"how": ("silent", "refused", "unanswered"), "for_ms": (1000, 4000, 12_000)},
+    ),
+    "restart": (ops.RestartTask, {"place": _PLACES, "all_tasks": _EITHER}),
+    "exit": (ops.EndProcess, {"place": _PLACES, "code": (0, 7)}),
+}
+CHANGES: Final = ("update", "replace", "stop", "restart", "exit", "drain")
+FAULTS: Final = (
+    *("end", "reboot", "crash", "crash", "disk", "damage", "clock", "partition"),
+    *("purge", "restore", "collect", "servers"),
+)
+
+
+def draw_hosts(seed: int, server_count: int | None) -> Scenario:
+    rng = random.Random(f"hosts {seed}")  # noqa: S311  it has to be repeatable
+    drawn_count = rng.choice(SERVER_COUNTS)
+    draw = _Draw(rng, names_of(server_count or drawn_count))
+    drawn = sorted(draw.everything(), key=lambda one: one.at_ms)
+    return Scenario(
+        name=f"agents {seed}",
+        seed=seed,
+        servers=len(draw.servers),
+        duration_ms=DURATION_MS,
+        has_jobs=True,
+        settings={**SETTINGS, "acl_enabled": rng.choice(_EITHER)},
+        environment=Environment(delay_ms_max=rng.choice((1.0, 4.0, 30.0))),
+        steps=tuple(one for one in drawn if isinstance(one, Step)),
+        operations=tuple(one for one in drawn if not isinstance(one, Step)),
+    )
+
+
+class _Draw:
+    def __init__(self, rng: random.Random, servers: Sequence[str]) -> None:
+        self.servers = servers
+        self._rng = rng
+        self._nodes = ("m1", "m2")[: rng.choice((1, 1, 1, 2))]
+        self._ops = count(1)
+        self._jobs: dict[str, ops.RunTasks] = {}
+
+    def everything(self) -> Iterator[Step | ops.Operation]:
+        rng = self._rng
+        for node in self._nodes:
+            yield ops.AddMachine(at_ms=0, node=node, **self._fields(MACHINE))
+        kinds = rng.sample(
+            ("service", "batch") * 2 + ("system",), rng.choice((1, 2, 2))
+        )
+        for number, kind in enumerate(kinds):
+            job = self._job(f"{kind}{number}", kind)
+            self._jobs[job.job] = job
+            yield job
+        if len(self.servers) > 1 and rng.random() < 0.5:
+            at_ms = rng.randrange(BEGINNING_MS, DURATION_MS // 2)
+            yield Step(
+                at_ms=at_ms,
+                fault="replace",
+                target=rng.choice(("all", self.servers[0])),
+            )
+        incidents = rng.sample(CHANGES, 3) + rng.sample(FAULTS, rng.randint(2, 6))
+        moments = rng.sample(range(BEGINNING_MS, DURATION_MS - 5000), rng.randint(1, 3))
+        for moment_ms in (BEGINNING_MS + rng.choice(GAPS_MS), *sorted(moments)):
+            node, at_ms = rng.choice(self._nodes), moment_ms
+            for name in rng.choices(incidents, k=rng.randint(1, 5)):
+                yield from self._incident(name, node, at_ms)
+                at_ms += rng.choice(GAPS_MS)
+
+    def _incident(
+        self, name: str, node: str, at_ms: int
+    ) -> Iterator[Step | ops.Operation]:
+        rng, request = self._rng, self._request(at_ms)
+        job = rng.choice(list(self._jobs.values()))
+        match name:
+            case "update":
+                tasks = tuple(replace(one, **self._fields(TIMES)) for one in job.tasks)
+                self._jobs[job.job] = replace(
+                    job, **request, tag=job.tag + 1, tasks=tasks
+                )
+                yield self._jobs[job.job]
+            case "replace":
+                self._jobs[job.job] = replace(job, **request, version=job.version + 1)
+                yield self._jobs[job.job]
+            case "stop":
+                yield ops.StopJob(**request, job=job.job, is_purge=rng.choice(_EITHER))
+                if rng.random() < 0.6:
+                    yield replace(job, **self._request(at_ms + rng.choice(LASTS_MS)))
+            case "drain":
+                yield ops.DrainNode(
+                    **request, node=node, deadline_ms=rng.choice((-1, 2000))
+                )
+                later = self._request(at_ms + rng.choice(LASTS_MS[:-1]))
+                yield ops.UndrainNode(**later, node=node, mark_eligible=True)
+            case "purge":
+                yield ops.PurgeNode(**request, node=node)
+            case "restore":
+                yield ops.SaveState(
+                    **self._request(max(at_ms - rng.choice(LASTS_MS), 2500))
+                )
+                yield ops.RestoreState(**request)
+            case "collect":
+                yield ops.ForceCollection(**request)
+            case "servers":
+                faults = ("kill", "power_loss", "pause", "isolate")
+                yield Step(
+                    at_ms=at_ms,
+                    fault=rng.choice(faults if len(self.servers) > 1 else faults[:-1]),
+                    target=rng.choice(self.servers),
+                    for_ms=rng.choice(LASTS_MS),
+                )
+            case _:
+                kind, choices = MACHINE_FAULTS[name]
+                if name == "damage":  # only an agent that starts reads its files
+                    yield from self._incident(
+                        rng.choice(("end", "end", "reboot")), node, at_ms
+                    )
+                    at_ms += rng.choice((50, 50, 50, -500))
+                yield kind(at_ms=at_ms, node=node, **self._fields(choices))
+
+    def _job(self, name: str, kind: str) -> ops.RunTasks:
+        rng = self._rng
+        names = rng.sample(sorted(COMPANIONS), rng.choice((0, 1, 1, 2, 3)))
+        plans = [ops.TaskPlan(name="main", is_leader=rng.choice(_SELDOM))]
+        plans += (ops.TaskPlan(name=one, **COMPANIONS[one]) for one in names)
+        return ops.RunTasks(
+            **self._request(BEGINNING_MS + rng.choice(GAPS_MS)),
+            **self._fields(GROUP),
+            **rng.choice(DISCONNECTS[:-1] if kind == "system" else DISCONNECTS),
+            job=name,
+            kind=kind,
+            count=1 if kind == "system" else rng.choice((1, 1, 1, 2)),
+            tasks=tuple(self._task(one, is_batch=kind == "batch") for one in plans),
+        )
+
+    def _task(self, plan: ops.TaskPlan, *, is_batch: bool) -> ops.TaskPlan:
+        rng = self._rng
+        lives: Sequence[str] = ENDLESS
+        if not plan.is_sidecar and (plan.hook or is_batch):
+            lives = FINITE if plan.hook else FINITE + LONG * 2
+        words = ["task", *(rng.choice(one) for one in (lives, STOPS, STARTS))]
+        return replace(
+            plan,
+            **self._fields(TIMES),
+            command="missing" if rng.random() < 0.02 else " ".join(filter(None, words)),
+            has_service=plan.hook != "poststop" and rng.random() < 0.4,
+        )
+
+    def _fields(self, choices: _Choices) -> dict[str, Any]:
+        return {name: self._rng.choice(values) for name, values in choices.items()}
+
+    def _request(self, at_ms: int) -> dict[str, Any]:
+        return {"at_ms": at_ms, "op": next(self._ops), "server": LEADER}

@@ -1,0 +1,390 @@
+"""Real agents on machines in memory: their operator, and the faults that strike them."""
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+import structlog
+from typing_extensions import override
+
+from cluster.checkers.hosts import ASSIGNED, NO_DEFECT, SAVE_S_MAX, HostJudge
+from cluster.scenario import Scenario
+from cluster.simulation.agent_http import HttpPorts, Uplink
+from cluster.simulation.jobs import SimulatedJobs
+from cluster.simulation.machine import SimulatedMachine
+from cluster.simulation.sender import DEADLINE_S
+from cluster.simulation.stage import SimulatedStage
+from cluster.workload import operations as ops
+from cluster.workload.jobs import DATACENTER, LOOK_S, LOOKS_AT_REST
+from nodestate.agents.host import known_servers
+from nodestate.agents.host.facts import HostSpec
+from nodestate.agents.host.service import HostAgent
+from nodestate.agents.links import HttpLink
+from nodestate.client.transport import Reply, Request
+from nodestate.errors import NodestateError, ResponseError, RpcError
+from nodestate.fsm.state import State
+from nodestate.model.acl import secret_digest
+from nodestate.model.command import CreateJoinToken
+from nodestate.model.join_token import JoinToken, join_token_id
+from nodestate.model.outcome import Accepted
+from nodestate.model.text import Timestamp
+from nodestate.testing.simulated.loop import START_NS
+from nodestate.testing.simulated.ports import SeededIds
+
+REST_S_MAX: Final = 120.0
+STOP_S_MAX: Final = 45.0
+"""How long an agent may take to end: far longer than the drawn delays and timeouts."""
+START_AGAIN_S: Final = 2.0
+SLOW_SYNC_S: Final = 0.4
+
+_HOST: Final[ContextVar["Host | None"]] = ContextVar("host", default=None)
+
+
+class SimulatedHosts(SimulatedJobs):
+    """Operators, and machines in place of simulated agents."""
+
+    def __init__(self, stage: SimulatedStage, scenario: Scenario) -> None:
+        super().__init__(stage, scenario.seed)
+        self._scenario = scenario
+        self._hosts: dict[str, Host] = {}
+        self._new_host = partial(Host, stage, HttpPorts(stage.cluster))
+        self._state_index = 0
+        self._looking = stage.begin(self._look())
+        stage.moves_servers = True
+        stage.cluster.judge.on_state = self._on_state
+
+    @override
+    def take(self, step: ops.WorkStep) -> None:
+        if isinstance(step, ops.AddMachine):
+            self._hosts[step.node] = self._new_host(step, self._scenario.seed)
+        elif not isinstance(step, ops.MachineStep):
+            super().take(step)
+        elif step.node in self._hosts:
+            self._hosts[step.node].take(step)
+
+    def _on_state(self, index: int, state: State) -> None:
+        if index > self._state_index:
+            self._state_index = index
+            for host in self._hosts.values():
+                host.judge.see(state)
+
+    async def _look(self) -> None:
+        while True:
+            await asyncio.sleep(LOOK_S)
+            soon_ms = (self._cluster.loop.time() + LOOK_S) * 1000
+            begun_count = sum(one.at_ms <= soon_ms for one in self._scenario.steps)
+            has_fault = begun_count > len(self._stage.history.faults)
+            lacks_leader = self._state_index > 0 and self._cluster.leader() is None
+            for host in self._hosts.values():
+                if has_fault or lacks_leader or host.is_cut_off():
+                    host.judge.on_cut_off()
+                host.judge.look(LOOK_S)
+
+    @override
+    async def demand_rest(self, quiet_s: float) -> None:
+        """End the machines' faults, and check that each node runs what it is assigned."""
+        await asyncio.gather(*self._orders)
+        hosts, judge = self._hosts.values(), self._cluster.judge
+        for host in hosts:
+            host.heal()
+        give_up_at_s, rested = self._cluster.loop.time() + REST_S_MAX, 0
+        while rested < LOOKS_AT_REST and not judge.violations:
+            await asyncio.sleep(LOOK_S)
+            for host in hosts:
+                await host.let_in()
+            left = [one for host in hosts for one in host.judge.unfinished()]
+            rested = 0 if left else rested + 1
+            if self._cluster.loop.time() > give_up_at_s:
+                judge.violations += left
+
+    @override
+    async def finish(self) -> None:
+        self._looking.cancel()
+        for host in self._hosts.values():
+            host.close()
+            self.counts += host.machine.struck
+        await super().finish()
+
+
+class Host:
+    """A machine whose agent is started again after each end, as by systemd."""
+
+    def __init__(
+        self, stage: SimulatedStage, ports: HttpPorts, step: ops.AddMachine, seed: int
+    ) -> None:
+        spec = HostSpec(name=step.node, datacenter=DATACENTER, has_raw_exec=True)
+        self.machine = machine = SimulatedMachine(step.node, seed=seed, spec=spec)
+        self.judge = HostJudge(machine, stage.cluster.judge)
+        self._stage = stage
+        self._ports = ports
+        self._step = step
+        self._ids = SeededIds(machine.rng)
+        self._uplink = Uplink(ports, machine.rng, machine.struck)
+        self._uplink.on_reply = self._on_reply
+        self._given = list(ports.addresses())[: 1 if step.knows_one_server else None]
+        self._heard: list[str] = []
+        """The addresses of servers that the running agent must know."""
+        self._kept: list[str] = []
+        """The addresses that the next agent must know."""
+        self._is_list_damaged = False
+        self._keeps_tasks = step.keeps_tasks
+        self._join_secret = ""
+        self._disk_faults: list[str] = []
+        self._agent: HostAgent | None = None
+        self._told_to_stop = asyncio.Event()
+        self._down_s = START_AGAIN_S
+        machine.folders.room = step.room
+        self._set_disk()
+        self._living = stage.begin(self._live())
+
+    # The agent's lives
+
+    async def _live(self) -> None:
+        await self._stage.wait_until(self._stage.cluster.leader, REST_S_MAX)
+        await self._give_join_token()
+        while True:
+            await self._run_agent()
+            down_s, self._down_s = self._down_s, START_AGAIN_S
+            await asyncio.sleep(down_s)
+
+    async def _run_agent(self) -> None:
+        machine = self.machine
+        given = machine.for_agent(keeps_tasks=self._keeps_tasks)
+
+        async def connect(address: str, _: str = "") -> HttpLink:
+            return self._uplink.link(
+                address, lambda: self._join_secret, machine.clock, self._ids
+            )
+
+        async def run() -> None:
+            try:
+                links = [await connect(one) for one in self._given]
+                self._agent = HostAgent(
+                    links, given, clock=machine.clock, ids=self._ids, connect=connect
+                )
+                await self._agent.run(self._told_to_stop)
+            except Exception as error:  # noqa: BLE001  a finding
+                # An agent that knows of no earlier join ends at a bad join token.
+                is_refused = isinstance(error, ResponseError) and error.status == 403
+                if not is_refused or self._kept or machine.alive():
+                    self.judge.blame(NO_DEFECT, f"the agent ended with {error!r}")
+            self._crash("exit")
+
+        self._told_to_stop, self._is_list_damaged = asyncio.Event(), False
+        machine.process.context.run(_HOST.set, self)
+        machine.process.spawn(run())
+        self.judge.on_agent_start(given)
+        await asyncio.shield(machine.process.gone)
+
+    def _end(self, step: ops.EndAgent) -> None:
+        machine, process = self.machine, self.machine.process
+
+        def check_ended() -> None:
+            if not process.is_dead:
+                self.judge.blame(ASSIGNED, "the agent does not end when it is told to")
+
+        self._down_s = step.for_ms / 1000
+        self._keeps_tasks ^= step.switches_keeping
+        if self._agent is None:
+            return
+        machine.struck[f"agents ended by {step.how}"] += 1
+        if step.how == "stop":
+            self.judge.on_told_to_stop()
+            self._told_to_stop.set()
+            machine.later(STOP_S_MAX, check_ended)
+        else:
+            self._crash(step.how)
+
+    def _crash(self, how: str) -> None:
+        self.judge.note(f"the agent ends: {how}")
+        self._agent, self._heard = None, self._kept
+        if how in ("reboot", "power_cut"):
+            self.machine.reboot(has_power_loss=how == "power_cut")
+        else:
+            self.machine.kill_agent()
+        self._uplink.hang_up()
+        self.judge.on_agent_end(has_power_loss=how == "power_cut")
+
+    def close(self) -> None:
+        self._living.cancel()
+        self.machine.on_happening = lambda _: None
+        self.machine.process.kill()
+        self._uplink.hang_up()
+
+    # Faults
+
+    def take(self, step: ops.MachineStep) -> None:
+        machine, alive = self.machine, self.machine.alive()
+        self.judge.note(repr(step))
+        match step:
+            case ops.EndAgent():
+                if step.at_write is None:
+                    self._end(step)
+                else:
+                    machine.crash_at(step.at_write, partial(self._end, step))
+            case ops.BreakDisk():
+                self._hold(self._disk_faults, step)
+            case ops.Partition():
+                self._hold(self._uplink.partitions, step)
+                self.judge.on_cut_off()
+            case ops.DamageFile():
+                self._damage(step)
+            case ops.StepClock():
+                machine.step_clock(step.by_ms / 1000)
+                machine.struck["clocks stepped under tasks"] += bool(alive)
+                self.judge.on_clock_step()
+            case ops.EndProcess():
+                if alive:
+                    alive[step.place % len(alive)].end(step.code)
+            case ops.RestartTask():
+                if alive:
+                    id_, task = alive[step.place % len(alive)].key
+                    machine.process.spawn(
+                        self._restart(id_, "" if step.all_tasks else task)
+                    )
+
+    def _hold(self, active: list[str], step: ops.BreakDisk | ops.Partition) -> None:
+        def end() -> None:
+            if step.how in active:
+                active.remove(step.how)
+                self._set_disk()
+
+        active.append(step.how)
+        self._set_disk()
+        self.machine.later(step.for_ms / 1000, end)
+
+    def _set_disk(self) -> None:
+        store, faults = self.machine.store, self._disk_faults
+        store.is_full, store.is_failing = "full" in faults, "failing" in faults
+        store.delay_s_max = (
+            SLOW_SYNC_S if "slow" in faults else self._step.sync_ms / 1000
+        )
+        self.judge.on_disk(is_sound=not faults)
+
+    def _damage(self, step: ops.DamageFile) -> None:
+        machine = self.machine
+        if step.how == "remove_run":
+            if keys := sorted(machine.driver.kept):
+                self.judge.on_run_lost(
+                    machine.driver.kept.pop(keys[step.place % len(keys)])
+                )
+                machine.struck["files of runs removed"] += 1
+        elif names := sorted(machine.store.files):
+            name = names[step.place % len(names)]
+            machine.store.damage(name, step.how)
+            machine.struck[f"files damaged: {step.how}"] += 1
+            self.judge.on_damage(name)
+            if name == known_servers.FILE:
+                self._kept, self._is_list_damaged = [], True
+                self._heard = self._heard if self._agent else []
+
+    async def _restart(self, id_: str, task: str) -> None:
+        if self._agent and (allocation := self._agent.allocations.get(id_)):
+            self.judge.on_restart_asked(id_, task)
+            with suppress(RpcError):
+                await (allocation.restart(task) if task else allocation.restart_all())
+                self.machine.struck["restarts by a user"] += 1
+
+    # The way to the servers
+
+    def is_cut_off(self) -> bool:
+        return bool(self._uplink.partitions) or not self._knows_a_server()
+
+    def _knows_a_server(self) -> bool:
+        return not self._ports.addresses().keys().isdisjoint(self._given + self._heard)
+
+    def _on_reply(self, address: str, request: Request, reply: Reply) -> None:
+        def keep(addresses: list[str]) -> None:
+            if self.judge.has_saved_since(now_s) and not self._is_list_damaged:
+                self._kept = addresses
+
+        self.judge.note(f"{request.path} at {address}: {reply.status}")
+        self.machine.struck["answers of learnt servers"] += address not in self._given
+        self.machine.struck["refusals of a node"] += reply.status == 403
+        if b'"HeartbeatTTL"' not in reply.body:
+            return
+        written, now_s = msgspec.json.decode(reply.body), self.machine.loop.time()
+        if written.get("HasTwin"):
+            self.judge.blame(NO_DEFECT, "the only agent is taken for one of two")
+        if cluster := written.get("Cluster"):
+            self._heard = cluster["Addresses"]
+            self.machine.loop.call_later(SAVE_S_MAX, keep, self._heard)
+
+    # The operator
+
+    def heal(self) -> None:
+        self.judge.note("the faults end")
+        self.machine.crash_at(None)
+        self._uplink.partitions.clear()
+        self._disk_faults.clear()
+        self._set_disk()
+
+    async def let_in(self) -> None:
+        """Give what an agent cannot get by itself: an address, or a new join token."""
+        if not self._knows_a_server():
+            self.machine.struck["agents that missed all new servers"] += 1
+            self._given = list(self._ports.addresses())
+            self._end(ops.EndAgent(at_ms=0, node=self.machine.name))
+        # Not before the tasks have ended: the refusal alone has to stop them.
+        if self.judge.node() is None and not self.machine.alive():
+            await self._give_join_token()
+
+    async def _give_join_token(self) -> None:
+        cluster = self._stage.cluster
+        for _ in range(int(REST_S_MAX / LOOK_S)):
+            if (leader := cluster.leader()) is not None:
+                tokens = leader.replica.state().join_tokens
+                known = tokens.get(join_token_id(secret_digest(self._join_secret)))
+                if not leader.config.acl_enabled or (known and not known.is_used_up):
+                    return
+                digest: Any = secret_digest(secret := self._ids.new_id())
+                token = JoinToken(
+                    secret_sha256=digest,
+                    id=join_token_id(digest),
+                    uses=self._step.join_uses,
+                    expiration_time=Timestamp(2 * START_NS),
+                )
+                command = CreateJoinToken(at_ns=leader.clock.now_ns(), token=token)
+                asking = leader.proposer.propose(command, deadline_s=DEADLINE_S)
+                with suppress(NodestateError):
+                    outcome = await self._stage.sender.ask_once(
+                        "a token", leader, asking
+                    )
+                    if isinstance(outcome, Accepted):
+                        self._join_secret = secret
+                        return
+            await asyncio.sleep(LOOK_S)
+
+
+class _AgentLog:
+    """Takes the place of structlog's logger, and gives each agent's lines to its judge."""
+
+    def __init__(self, *_: object, **__: object) -> None:
+        pass
+
+    def bind(self, **_: object) -> "_AgentLog":
+        return self
+
+    def __getattr__(self, level: str) -> Any:
+        def write(event: str, **fields: object) -> None:
+            if (host := _HOST.get()) is not None:
+                host.judge.note(line := f"{event} {fields}")
+                if level == "exception" or "exc_info" in fields or "defect" in event:
+                    host.judge.blame(NO_DEFECT, line)
+
+        return write
+
+
+@contextmanager
+def watched_logs() -> Iterator[None]:
+    before = structlog.get_config()
+    wrapper: Any = _AgentLog
+    structlog.configure(wrapper_class=wrapper, cache_logger_on_first_use=False)
+    try:
+        yield
+    finally:
+        structlog.configure(**before)
