@@ -22,6 +22,7 @@ from nodestate.fsm.state import State
 from nodestate.model.allocation import (
     COMPLETE,
     FAILED,
+    LOST,
     RUNNING,
     TASK_EVENTS_MAX,
     Allocation,
@@ -89,6 +90,7 @@ class HostJudge:
         self._saved: set[SimulatedRun] = set()
         self._excused: set[SimulatedRun] = set()
         """The runs that a user has restarted, or whose files are gone."""
+        self._damaged: set[str] = set()
         self._revivals: Counter[Key] = Counter()
         self._signalled_s: dict[SimulatedRun, float] = {}
 
@@ -199,7 +201,8 @@ class HostJudge:
 
     def on_damage(self, name: str) -> None:
         self.note(f"{name} is damaged")
-        self._forget_ends(name.removeprefix(f"{FOLDER}/"))
+        self._damaged.add(id_ := name.removeprefix(f"{FOLDER}/"))
+        self._forget_ends(id_)
 
     def on_run_lost(self, run: SimulatedRun) -> None:
         self._excused.add(run)
@@ -386,7 +389,11 @@ class HostJudge:
         for text in self._differences():
             yield Violation(ASSIGNED, f"{name}: {text}")
         for key, run in self._ended.items():
-            if key[0] in self._allocations and not _has_exit(self._told(key), run):
+            one = self._allocations.get(key[0])
+            # Servers send a lost allocation without its job: only a record says what it was.
+            if one is None or (one.client_status == LOST and one.id in self._damaged):
+                continue
+            if not _has_exit(self._told(key), run):
                 yield Violation(
                     ENDED, f"{name}: the exit of {_named(key)} has not arrived"
                 )

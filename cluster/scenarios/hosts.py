@@ -107,13 +107,21 @@ MACHINE_FAULTS: Final[Mapping[str, tuple[type[ops.MachineStep], _Choices]]] = {
         {"how": ("silent", "refused", "unanswered"), "for_ms": (1000, 4000, 12_000)},
     ),
     "restart": (ops.RestartTask, {"place": _PLACES, "all_tasks": _EITHER}),
-    "exit": (ops.EndProcess, {"place": _PLACES, "code": (0, 7)}),
+    "exit": (ops.EndProcess, {"place": _PLACES, "code": (0, 0, 7)}),
 }
 CHANGES: Final = ("update", "replace", "stop", "restart", "exit", "drain")
 FAULTS: Final = (
     *("end", "reboot", "crash", "crash", "disk", "damage", "clock", "partition"),
     *("purge", "restore", "collect", "servers"),
+    "disk|disk|crash exit|restart|stop partition end|reboot|damage",
+    "partition disk|crash exit|exit|restart end|reboot|damage",
+    "disk exit|exit|restart|update exit end|reboot",
+    "partition|end purge|purge|stop|restore exit|collect|damage",
+    "exit|restart|replace|stop clock clock|end|reboot",
+    "crash exit|restart|replace|update crash",
+    "stop|replace|restart end|end|reboot|damage|restore",
 )
+"""Several words follow each other closely; of those joined by `|`, one is drawn."""
 
 
 def draw_hosts(seed: int, server_count: int | None) -> Scenario:
@@ -164,7 +172,7 @@ class _Draw:
         moments = rng.sample(range(BEGINNING_MS, DURATION_MS - 5000), rng.randint(1, 3))
         for moment_ms in (BEGINNING_MS + rng.choice(GAPS_MS), *sorted(moments)):
             node, at_ms = rng.choice(self._nodes), moment_ms
-            for name in rng.choices(incidents, k=rng.randint(1, 5)):
+            for name in rng.choices(incidents, k=rng.randint(1, 4)):
                 yield from self._incident(name, node, at_ms)
                 at_ms += rng.choice(GAPS_MS)
 
@@ -202,6 +210,12 @@ class _Draw:
                 yield ops.RestoreState(**request)
             case "collect":
                 yield ops.ForceCollection(**request)
+            case _ if " " in name:
+                for joined in name.split():
+                    yield from self._incident(
+                        rng.choice(joined.split("|")), node, at_ms
+                    )
+                    at_ms += rng.choice(GAPS_MS[1:-2])
             case "servers":
                 faults = ("kill", "power_loss", "pause", "isolate")
                 yield Step(

@@ -129,11 +129,15 @@ class Consumer:
 class Consumers:
     """The consumers of one scenario; creating this starts them."""
 
-    def __init__(self, cluster: SimulatedCluster, seed: int, *, is_idle: bool = False) -> None:
+    def __init__(
+        self, cluster: SimulatedCluster, seed: int, *, is_idle: bool = False
+    ) -> None:
         # A separate generator, so that the consumers do not change the storm's other
         # draws.
         rng = random.Random(f"{seed}/consumers")  # noqa: S311  it has to be repeatable
-        self._consumers = [Consumer(cluster, topics, rng) for topics in TOPICS if not is_idle]
+        self._consumers = [
+            Consumer(cluster, topics, rng) for topics in TOPICS if not is_idle
+        ]
         self._tasks = [asyncio.create_task(one.follow()) for one in self._consumers]
 
     async def finish(self) -> None:

@@ -209,6 +209,9 @@ class HostAllocation(Work):
         self._is_assigned = True
         keeps_tasks = self._site.machine.keeps_tasks
         self.recorder.put(replace(record, is_trusted=keeps_tasks, dropped_s=None))
+        # A restore raises the index, and may bring back earlier states of the tasks.
+        if assignment.alloc_modify_index != self.assignment.alloc_modify_index:
+            self._revision += not self.is_over and assignment.task_states != self._tasks
         super().see(assignment, now_ns)
         self.recorder.wake()
 

@@ -101,7 +101,9 @@ class Collector:
             *self._allocations,
         }
         finished = self._finished(found)
-        kept = set([id_ for id_ in finished if id_ in works][-FINISHED_KEPT_MAX:])
+        # A removed node is sent no list, and reports these ends if it joins again.
+        known = [id_ for id_ in finished if id_ in works or not self._agent.is_ready]
+        kept = set(known[-FINISHED_KEPT_MAX:])
         for id_ in finished:
             if id_ not in kept:
                 await self._remove(id_, has_record=True)
