@@ -198,3 +198,11 @@ def test_a_size_counts_a_file_once_and_no_mount(root, tmp_path, mount):
     mount("--bind", tmp_path / "share", root / "web/local/d")
 
     assert bytes_below(root) >> 20 == 1
+
+
+def test_a_foreign_mount_in_the_place_of_secrets_is_not_entered(root, outside, mount):
+    (root / "web/secrets").mkdir(exist_ok=True)
+    mount("--bind", outside, root / "web/secrets")
+
+    with pytest.raises(NodestateError, match="mount points"):
+        TaskFile(root / "web", "secrets/file", "source").read(100)
