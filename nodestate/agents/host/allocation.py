@@ -222,7 +222,10 @@ class HostAllocation(Work):
     @override
     def drop(self, now_ns: int) -> None:
         since_s = self.record.dropped_s or self.recorder.now().monotonic_s
-        self.recorder.put(replace(self.record, is_unwanted=True, dropped_s=since_s))
+        is_lost = self.record.is_lost or not self.record.is_unwanted
+        self.recorder.put(
+            replace(self.record, is_unwanted=True, is_lost=is_lost, dropped_s=since_s)
+        )
 
     def interrupt(self) -> None:
         """Stop the processes and leave their tasks `pending`: they have not completed."""

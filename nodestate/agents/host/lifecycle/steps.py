@@ -106,11 +106,16 @@ def is_ending(record: AllocationRecord) -> bool:
     if record.is_unwanted or record.failed_name:
         return True
     living = [one for one in record.specs if not record.tasks[one.name].is_dead]
+    # Only a stop ends a service's main task. A restore may have undone that stop.
+    is_batch = record.assignment.is_batch
+    needed = (
+        one for one in record.specs if one.leader or not (is_batch or hook_of(one))
+    )
     return (
         record.has_begun
         and not record.is_restarting
         and (
-            any(one.leader and record.tasks[one.name].is_dead for one in record.specs)
+            any(record.tasks[one.name].is_dead for one in needed)
             or all(is_sidecar(one) or hook_of(one) == POSTSTOP for one in living)
         )
     )
