@@ -40,6 +40,7 @@ HEALTHY: Final = "healthy is said only when every task that must run does"
 ASSIGNED: Final = "once faults end, a node runs exactly what it is assigned"
 NO_DEFECT: Final = "no exception ends an agent or is logged as a defect"
 CAUSED: Final = "no task is stopped without a cause"
+DONE: Final = "batch work counts as done only if it was done"
 
 SAVE_S_MAX: Final = 1.0
 """An agent with a sound disk has synced what it learnt this long ago."""
@@ -72,6 +73,7 @@ class HostJudge:
         """Each version that an allocation has had."""
         self._unwanted_s: dict[str, float] = {}
         self._ever_unwanted: set[str] = set()
+        self._stopped: set[str] = set()
         self._settled: set[str] = set()
         """The allocations whose end a server has acknowledged, or that were removed."""
         self._listed: set[Key] = set()
@@ -88,8 +90,8 @@ class HostJudge:
         self._ended: dict[Key, SimulatedRun] = {}
         """Each task's last run, if it has ended by itself and the machine must know so."""
         self._saved: set[SimulatedRun] = set()
-        self._excused: set[SimulatedRun] = set()
-        """The runs that a user has restarted, or whose files are gone."""
+        self._restarted: set[SimulatedRun] = set()
+        self._without_files: set[SimulatedRun] = set()
         self._damaged: set[str] = set()
         self._revivals: Counter[Key] = Counter()
         self._signalled_s: dict[SimulatedRun, float] = {}
@@ -131,6 +133,8 @@ class HostJudge:
                 self._unwanted_s.pop(id_, None)
             if one is not (old := before.get(id_)):
                 self._see_allocation(one)
+                if not is_restored and old and old.client_status != one.client_status:
+                    self._check_success(one)
                 if _is_healthy(one) and not (is_restored or _is_healthy(old)):
                     self._check_health(one)
         self._ever_unwanted.update(self._unwanted_s)
@@ -158,6 +162,8 @@ class HostJudge:
             self._groups[one.id].append(group)
         if one.client_status in (COMPLETE, FAILED):
             self._settled.add(one.id)
+        elif one.is_server_terminal and one.client_status != LOST:
+            self._stopped.add(one.id)
 
     def _told(self, key: Key) -> TaskState | None:
         allocation = self._allocations.get(key[0])
@@ -184,7 +190,9 @@ class HostJudge:
             record = Context().run(file.load, now_on(self._machine.clock))
             if record and run.id in record.tasks[run.task].ended_run_ids:
                 self._saved.add(run)
-            is_kept = run.is_kept and not has_power_loss and run not in self._excused
+            is_kept = (
+                run.is_kept and not has_power_loss and run not in self._without_files
+            )
             if not (is_kept or run in self._saved):
                 del self._ended[key]
         self._up_since_s = math.inf
@@ -205,13 +213,13 @@ class HostJudge:
         self._forget_ends(id_)
 
     def on_run_lost(self, run: SimulatedRun) -> None:
-        self._excused.add(run)
+        self._without_files.add(run)
         if run not in self._saved:
             self._ended.pop(run.key, None)
 
     def on_restart_asked(self, id_: str, task: str) -> None:
         """Note a user's restart of a task, or without a name of all, also the finished."""
-        self._excused.update(
+        self._restarted.update(
             x for x in self._runs(id_) if not x.exit and task in ("", x.task)
         )
         if not task:
@@ -293,7 +301,7 @@ class HostJudge:
         if last is not None and self._is_done(last):
             if self._revivals[key]:
                 self._revivals[key] -= 1
-            else:
+            elif last not in self._restarted:
                 self.blame(ENDED, f"{name} runs again after its success")
         elif told is not None and told.state == DEAD:
             # The servers may not have heard yet of a user's restart of all tasks.
@@ -308,7 +316,7 @@ class HostJudge:
             self._judge.count("signals without servers")
             return
         delays_ns = {run.task: min(one.shutdown_delay for one in self._versions(run))}
-        if run not in self._excused:
+        if run not in self._restarted:
             delays_ns[GROUP] = min(one.shutdown_delay or 0 for one in self._groups[id_])
         for service, delay_ns in delays_ns.items():
             if (id_, service) in self._listed:
@@ -325,7 +333,7 @@ class HostJudge:
         group, runs = self._groups[id_][-1], self._runs(id_)
         if (
             id_ in self._ever_unwanted
-            or run in self._excused
+            or run in self._restarted | self._without_files
             or run.key in self._revivals
         ):
             return True
@@ -352,6 +360,19 @@ class HostJudge:
             for one in group.tasks
             if not _hook(one)
         )
+
+    def _check_success(self, allocation: Allocation) -> None:
+        """Except for work that servers have stopped, even if a restore has undone that."""
+        is_complete = (
+            allocation.client_status == COMPLETE and allocation.id not in self._stopped
+        )
+        if not (is_complete and allocation.job_type.runs_to_completion):
+            return
+        specs = self._groups[allocation.id][-1].tasks
+        needed = [x for x in specs if x.leader] or [x for x in specs if not _hook(x)]
+        done = {one.task for one in self._runs(allocation.id) if self._is_done(one)}
+        if any(one.name not in done for one in needed):
+            self.blame(DONE, f"{allocation.id[:8]} is complete, and was cut short")
 
     def _check_health(self, allocation: Allocation) -> None:
         """Check the moment of the verdict: a report may arrive much later."""

@@ -117,7 +117,7 @@ FAULTS: Final = (
     "partition disk|crash exit|exit|restart end|reboot|damage",
     "disk exit|exit|restart|update exit end|reboot",
     "partition|end purge|purge|stop|restore exit|collect|damage",
-    "exit|restart|replace|stop clock clock|end|reboot",
+    "exit|restart|replace|stop clock update|end|reboot",
     "crash exit|restart|replace|update crash",
     "stop|replace|restart end|end|reboot|damage|restore",
 )
@@ -170,7 +170,8 @@ class _Draw:
             )
         incidents = rng.sample(CHANGES, 3) + rng.sample(FAULTS, rng.randint(2, 6))
         moments = rng.sample(range(BEGINNING_MS, DURATION_MS - 5000), rng.randint(1, 3))
-        for moment_ms in (BEGINNING_MS + rng.choice(GAPS_MS), *sorted(moments)):
+        *_, last = self._jobs.values()
+        for moment_ms in (last.at_ms + rng.choice(GAPS_MS), *sorted(moments)):
             node, at_ms = rng.choice(self._nodes), moment_ms
             for name in rng.choices(incidents, k=rng.randint(1, 4)):
                 yield from self._incident(name, node, at_ms)
@@ -231,7 +232,11 @@ class _Draw:
                         rng.choice(("end", "end", "reboot")), node, at_ms
                     )
                     at_ms += rng.choice((50, 50, 50, -500))
-                yield kind(at_ms=at_ms, node=node, **self._fields(choices))
+                # One step of the clock seldom falls into a delay or a timeout.
+                for later_ms in range(0, 4000, 400) if name == "clock" else (0,):
+                    yield kind(
+                        at_ms=at_ms + later_ms, node=node, **self._fields(choices)
+                    )
 
     def _job(self, name: str, kind: str) -> ops.RunTasks:
         rng = self._rng

@@ -4,6 +4,7 @@ import asyncio
 import random
 from collections import Counter
 from collections.abc import Callable
+from contextvars import Context
 from types import SimpleNamespace
 from typing import Any, Final
 from urllib.parse import urlencode
@@ -11,7 +12,7 @@ from urllib.parse import urlencode
 from multidict import CIMultiDict
 
 from cluster.checkers.raft import NO_SURPRISE
-from cluster.simulation.sender import DirectCall
+from cluster.simulation.sender import DirectCall, ask_blocking
 from cluster.simulation.servers import SimulatedCluster, SimulatedServer
 from nodestate.agents.links import HttpLink
 from nodestate.api.middleware import Middleware
@@ -74,7 +75,8 @@ class Uplink:
         self.partitions: list[str] = []
         self.everywhere: dict[str, str] = {}
         self.on_reply: Callable[[str, Request, Reply], None] = lambda *_: None
-        self._watches: list[asyncio.Task[Reply]] = []
+        self._under_way: dict[asyncio.Task[Reply], bool] = {}
+        """Says of each request whether it is a blocking query."""
         self._ports = ports
         self._rng = rng
         self._struck = struck
@@ -90,34 +92,34 @@ class Uplink:
         return HttpLink(client, join_secret)
 
     async def send(self, address: str, request: Request) -> Reply:
-        is_sent = False
+        # A request that has left still arrives when its agent has given up or ended.
+        asking = asyncio.create_task(self._ask(address, request), context=Context())
+        self._under_way[asking] = bool(request.wait_s)
+        asking.add_done_callback(self._under_way.pop, context=Context())
         try:
             async with asyncio.timeout(request.timeout_s + request.wait_s):
-                await self._travel("refused")
-                server = self._ports.cluster.running(
-                    self._ports.addresses().get(address, "")
-                )
-                if server is None:
-                    raise UnreachableError(f"no connection to {address}")
-                # The server goes on with a request whose client has given up.
-                answering = server.process.spawn(self._ports.answer(server, request))
-                is_sent = True
-                if request.wait_s:
-                    self._watches.append(answering)
-                await server.wait_for(answering, None)
-                await self._travel("refused", "unanswered")
-                reply = answering.result()
-        except (TimeoutError, ConnectionError, asyncio.InvalidStateError):
-            is_open = is_sent and request.repeat is not Repeat.HARMLESS
+                reply = await asyncio.shield(asking)
+        except (TimeoutError, ConnectionError, OutcomeUnknownError):
+            is_open = request.repeat is not Repeat.HARMLESS
             failure = OutcomeUnknownError if is_open else UnreachableError
             raise failure(f"no answer from {address}") from None
         self.on_reply(address, request, reply)
         return reply
 
+    async def _ask(self, address: str, request: Request) -> Reply:
+        await self._travel("refused")
+        server = self._ports.cluster.running(self._ports.addresses().get(address, ""))
+        if server is None:
+            raise UnreachableError(f"no connection to {address}")
+        reply = await ask_blocking(server, self._ports.answer(server, request))
+        await self._travel("refused", "unanswered")
+        return reply
+
     def hang_up(self) -> None:
         """End the blocking queries of an agent that has ended."""
-        while self._watches:
-            self._watches.pop().cancel()
+        for asking, is_blocking in self._under_way.items():
+            if is_blocking:
+                asking.cancel()
 
     async def socket(self, *_: object) -> None:
         """Never connect: the lab calls an agent's allocations directly."""

@@ -50,6 +50,7 @@ class SimulatedHosts(SimulatedJobs):
     def __init__(self, stage: SimulatedStage, scenario: Scenario) -> None:
         super().__init__(stage, scenario.seed)
         self._scenario = scenario
+        self._history = stage.history
         self._hosts: dict[str, Host] = {}
         self._new_host = partial(Host, stage, HttpPorts(stage.cluster))
         self._state_index = 0
@@ -77,7 +78,7 @@ class SimulatedHosts(SimulatedJobs):
             await asyncio.sleep(LOOK_S)
             soon_ms = (self._cluster.loop.time() + LOOK_S) * 1000
             begun_count = sum(one.at_ms <= soon_ms for one in self._scenario.steps)
-            has_fault = begun_count > len(self._stage.history.faults)
+            has_fault = begun_count > len(self._history.faults)
             lacks_leader = self._state_index > 0 and self._cluster.leader() is None
             for host in self._hosts.values():
                 if has_fault or lacks_leader or host.is_cut_off():

@@ -7,14 +7,13 @@ from types import SimpleNamespace
 import pytest
 
 from cluster.simulation.machine import SimulatedMachine
-from nodestate.agents.host.drivers.interface import Start
 from nodestate.testing.simulated.loop import run
 
 
 def start_of(*words):
     launch = {"command": ["x", *words], "kill_signal": 2, "kill_timeout_s": 5}
     named = SimpleNamespace(id="a", name="web")
-    return Start(named, named, {}, launch, None, None)
+    return SimpleNamespace(assignment=named, task=named, launch=launch)
 
 
 async def orphaned(start, *, keeps_tasks):

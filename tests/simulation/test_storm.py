@@ -23,6 +23,7 @@ from cluster.scenario import (
     read_scenario,
 )
 from cluster.scenarios.generator import (
+    AGENTS,
     HEALTH,
     HEALTH_LOCKS,
     LOCKS,
@@ -57,7 +58,7 @@ for seed in map(int, sys.argv[1:]):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize(
-    "kinds", sorted(set(SCENARIOS) - {"all", WORK, HEALTH, LOCKS, HEALTH_LOCKS})
+    "kinds", sorted(set(SCENARIOS) - {"all", AGENTS, WORK, HEALTH, LOCKS, HEALTH_LOCKS})
 )
 def test_each_kind_of_fault_alone(kinds):
     verdicts = play_seeds(range(500, 505), 3, kinds=kinds)

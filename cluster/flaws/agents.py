@@ -1,0 +1,103 @@
+"""Flaws of the real agent."""
+
+import json
+from typing import Any
+
+from cluster.checkers.hosts import (
+    ASSIGNED,
+    CAUSED,
+    DONE,
+    ENDED,
+    HEALTHY,
+    NO_DEFECT,
+    ONE_PROCESS,
+    UNLISTED,
+)
+from cluster.flaws.catalogue import Patches, flaw, instead_of
+from cluster.scenarios.generator import AGENTS
+from nodestate.agents.host.allocation import HostAllocation
+from nodestate.agents.host.cleaning import Strays
+from nodestate.agents.host.known_servers import FILE, KnownServers
+from nodestate.agents.host.lifecycle import health, inputs, steps
+from nodestate.agents.host.lifecycle.record import Now
+from nodestate.agents.host.recorder import Recorder
+
+
+@flaw(ONE_PROCESS, AGENTS, 0)
+@instead_of(inputs, "resumed")
+def seeks_only_recorded_runs(real: Any, record: Any) -> Any:
+    """A new agent does not ask the machine for a task whose record names no run."""
+    sought = real(record)
+    for name, task in record.tasks.items():
+        if not task.run_id:
+            sought = inputs.without_run(sought, name)
+    return sought
+
+
+@flaw(ONE_PROCESS, AGENTS, 0)
+def takes_a_refusal_for_silence(patch: Patches) -> None:
+    """Tasks run on when the servers have removed their node or their allocation."""
+    patch.put(HostAllocation, "drop", lambda *_: None)
+
+
+@flaw(ENDED, AGENTS, 0)
+def believes_its_record_before_the_servers(patch: Patches) -> None:
+    """A task runs again if its record is behind, though the servers know its end."""
+    patch.put(inputs, "merged", lambda record, _: record)
+
+
+@flaw(ENDED, AGENTS, 0)
+@instead_of(Recorder, "until_known")
+async def drops_an_exit_before_it_is_saved(*_: Any) -> None:
+    """The driver removes a run while only the agent's memory has the exit code."""
+
+
+@flaw(DONE, AGENTS, 0)
+def completes_what_a_purge_has_cut_short(patch: Patches) -> None:
+    """The batch work of a removed node ends as if an operator had stopped it."""
+    patch.put(HostAllocation, "drop", HostAllocation.stop)
+
+
+@flaw(UNLISTED, AGENTS, 0)
+def signals_a_listed_task(patch: Patches) -> None:
+    """A stop does not wait for the registry."""
+    patch.put(steps, "REGISTRY_S_MAX", 0.0)
+
+
+@flaw(HEALTHY, AGENTS, 0)
+@instead_of(health, "_up_since_s")
+def is_content_with_one_running_task(real: Any, record: Any, checks: Any) -> Any:
+    """An allocation is healthy while any of its tasks runs."""
+    up = (one.started_s for one in record.tasks.values() if one.is_up)
+    return min(up, default=real(record, checks))
+
+
+@flaw(ASSIGNED, AGENTS, 0)
+@instead_of(Recorder, "now")
+def waits_by_the_wall_clock(real: Any, recorder: Recorder) -> Now:
+    """Delays and timeouts of tasks are measured on the wall clock."""
+    wall_ns = real(recorder).wall_ns
+    return Now(wall_ns / 1e9, wall_ns)
+
+
+@flaw(ASSIGNED, AGENTS, 0)
+def learns_no_servers(patch: Patches) -> None:
+    """The agent asks only the servers that it was given."""
+    patch.put(KnownServers, "hear", lambda *_: None)
+
+
+@flaw(CAUSED, AGENTS, 0)
+@instead_of(Strays, "__init__")
+def takes_kept_tasks_for_strays(
+    real: Any, strays: Strays, machine: Any, _: Any
+) -> None:
+    """A new agent stops every process that it finds."""
+    real(strays, machine, lambda _: False)
+
+
+@flaw(NO_DEFECT, AGENTS, 0)
+@instead_of(KnownServers, "load")
+def trusts_its_list_of_servers(real: Any, known: Any) -> Any:
+    """A damaged list of servers ends the agent."""
+    json.loads(known._machine.store.read(FILE) or b"{}")
+    return real(known)
