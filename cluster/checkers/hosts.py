@@ -44,6 +44,8 @@ DONE: Final = "batch work counts as done only if it was done"
 
 SAVE_S_MAX: Final = 1.0
 """An agent with a sound disk has synced what it learnt this long ago."""
+RETRY_S_MAX: Final = 6.0
+"""How long an agent may take to save what its disk has refused before."""
 BACK_OFF_S_MAX: Final = 11.0
 """How long an agent may take to find that the servers can be reached again."""
 REGISTRY_S_MAX: Final = 5.0
@@ -73,6 +75,7 @@ class HostJudge:
         """Each version that an allocation has had."""
         self._unwanted_s: dict[str, float] = {}
         self._ever_unwanted: set[str] = set()
+        self._removed: set[str] = set()
         self._stopped: set[str] = set()
         self._settled: set[str] = set()
         """The allocations whose end a server has acknowledged, or that were removed."""
@@ -92,6 +95,9 @@ class HostJudge:
         self._saved: set[SimulatedRun] = set()
         self._restarted: set[SimulatedRun] = set()
         self._without_files: set[SimulatedRun] = set()
+        self._arrived: set[SimulatedRun] = set()
+        self._behind: set[str] = set()
+        """The allocations whose records a disk has refused until their agent's end."""
         self._damaged: set[str] = set()
         self._revivals: Counter[Key] = Counter()
         self._signalled_s: dict[SimulatedRun, float] = {}
@@ -138,6 +144,10 @@ class HostJudge:
                 if _is_healthy(one) and not (is_restored or _is_healthy(old)):
                     self._check_health(one)
         self._ever_unwanted.update(self._unwanted_s)
+        self._removed.update(before.keys() - (self._allocations if self.node() else ()))
+        self._arrived.update(
+            x for x in self._ended.values() if _has_exit(self._told(x.key), x)
+        )
         listed = {
             (one.alloc_id, one.service_name)
             for one in state.services.values()
@@ -185,6 +195,11 @@ class HostJudge:
     def on_agent_end(self, *, has_power_loss: bool) -> None:
         """Forget an end that the agent had no time or no disk for, and no supervisor keeps."""
         assert self._given is not None
+        since_s = max(self._up_since_s, self._disk_sound_since_s)
+        if self._now_s() - since_s < RETRY_S_MAX:
+            self._behind |= self._machine.store.refused
+        # An agent that ends its tasks, or whose node is gone, waits for no failing disk.
+        is_leaving = self._is_told_to_stop and not self._given.keeps_tasks
         for key, run in list(self._ended.items()):
             file = RecordFile(self._given, run.allocation_id)
             record = Context().run(file.load, now_on(self._machine.clock))
@@ -193,6 +208,10 @@ class HostJudge:
             is_kept = (
                 run.is_kept and not has_power_loss and run not in self._without_files
             )
+            if key[0] in self._behind and (
+                is_leaving or key[0] in self._removed or run in self._arrived
+            ):
+                is_kept = False
             if not (is_kept or run in self._saved):
                 del self._ended[key]
         self._up_since_s = math.inf
@@ -304,6 +323,15 @@ class HostJudge:
             elif last not in self._restarted:
                 self.blame(ENDED, f"{name} runs again after its success")
         elif told is not None and told.state == DEAD:
+            # A start that failed for the disk is in no record, and no server can tell of it.
+            if (
+                key[0] in self._behind
+                and self._reached_for_s < BACK_OFF_S_MAX
+                and not any(
+                    self._is_done(one) for one in self._machine.runs if one.key == key
+                )
+            ):
+                return
             # The servers may not have heard yet of a user's restart of all tasks.
             is_over = self._allocations[key[0]].client_status in (COMPLETE, FAILED)
             if is_over or key not in self._revivals:
@@ -371,6 +399,10 @@ class HostJudge:
         specs = self._groups[allocation.id][-1].tasks
         needed = [x for x in specs if x.leader] or [x for x in specs if not _hook(x)]
         done = {one.task for one in self._runs(allocation.id) if self._is_done(one)}
+        if allocation.id in self._behind:  # an exit with 0 after an unrecorded signal
+            done |= {
+                x.task for x in self._runs(allocation.id) if x.exit and not x.exit.code
+            }
         if any(one.name not in done for one in needed):
             self.blame(DONE, f"{allocation.id[:8]} is complete, and was cut short")
 

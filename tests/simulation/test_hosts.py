@@ -1,12 +1,16 @@
 """Real agents keep their promises on machines in memory, whatever strikes them."""
 
+import re
 from collections import Counter
 
 import pytest
+from msgspec.structs import replace
 
 from cluster.commands.run import play_one, play_seeds
+from cluster.flaws.museum import read_directed
 from cluster.scenario import decode_scenario, encode_scenario
 from cluster.scenarios.generator import AGENTS, draw_scenario
+from cluster.workload.operations import BreakDisk, Partition
 from tests import sweeps
 
 SEEDS = range(1, 41)
@@ -48,3 +52,20 @@ def test_a_scenario_with_real_agents_plays_the_same_from_its_file():
     scenario = draw_scenario(2, 1, AGENTS)
 
     assert play_one(decode_scenario(encode_scenario(scenario))) == play_one(scenario)
+
+
+def test_an_agent_whose_record_is_behind_does_not_report_a_dead_task_as_pending():
+    scenario = read_directed()["believes_its_record_before_the_servers"]
+    cut_off = Partition(at_ms=2900, node="m1", for_ms=1000)
+    slow = BreakDisk(at_ms=3500, node="m1", how="slow", for_ms=3000)
+    trace = []
+
+    play_one(
+        replace(
+            scenario, operations=(*scenario.operations, cut_off, slow), duration_ms=7000
+        ),
+        trace,
+    )
+
+    states = re.findall(r"'main': '(\w+)'", "".join(text for *_, text in trace))
+    assert set(states[states.index("dead") :]) == {"dead"}

@@ -179,6 +179,7 @@ class HostAllocation(Work):
         if version == self._published_version:
             return
         await self.recorder.until_saved(SAVE_S_MAX)
+        record = inputs.merged(record, self.assignment.task_states or {})
         states = {name: one.state for name, one in record.tasks.items()}
         is_current = record.assignment.deployment_id == self.assignment.deployment_id
         told = (states, record.client_status, record.health if is_current else None)
@@ -209,6 +210,12 @@ class HostAllocation(Work):
         self._is_assigned = True
         keeps_tasks = self._site.machine.keeps_tasks
         self.recorder.put(replace(record, is_trusted=keeps_tasks, dropped_s=None))
+        # At once: the next report would take back what only the servers have known.
+        self._tasks = self._tasks | {
+            name: state
+            for name, state in (assignment.task_states or {}).items()
+            if name in record.tasks and record.tasks[name].state is state
+        }
         # A restore raises the index, and may bring back earlier states of the tasks.
         if assignment.alloc_modify_index != self.assignment.alloc_modify_index:
             self._revision += not self.is_over and assignment.task_states != self._tasks

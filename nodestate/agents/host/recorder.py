@@ -105,21 +105,25 @@ class Recorder:
         while True:
             wait_s_max = RETRY_S if self.fault else math.inf
             await self.until(lambda: self._tried_version < self.version, wait_s_max)
-            version = self.version
-            try:
-                await self._file.save(self.record, self.now())
-            except Exception as error:  # noqa: BLE001  stops must go on without the disk
-                fault = (
-                    system_reason(error)
-                    if isinstance(error, OSError)
-                    else type(error).__name__
-                )
-                if not self.fault:
-                    id_ = self.record.assignment.id
-                    log.warning("record not saved", allocation=id_, error=fault)
-                self.fault = fault
-            else:
-                self.fault = ""
-                self._known_version = max(self._known_version, version)
-            self._tried_version = version
-            self.wake()
+            await self.save()
+
+    async def save(self) -> None:
+        """Try once; others call this only outside `saving`."""
+        version = self.version
+        try:
+            await self._file.save(self.record, self.now())
+        except Exception as error:  # noqa: BLE001  stops must go on without the disk
+            fault = (
+                system_reason(error)
+                if isinstance(error, OSError)
+                else type(error).__name__
+            )
+            if not self.fault:
+                id_ = self.record.assignment.id
+                log.warning("record not saved", allocation=id_, error=fault)
+            self.fault = fault
+        else:
+            self.fault = ""
+            self._known_version = max(self._known_version, version)
+        self._tried_version = version
+        self.wake()

@@ -323,6 +323,10 @@ class HostAgent:
                 await self._collector.collect()
             except OSError as error:
                 log.warning("data directory not read", error=str(error))
+            # The next agent may reach no server, and would start what has ended.
+            for id_, work in list(self.allocations.items()):
+                if work.recorder.fault and id_ not in self._running:
+                    await work.recorder.save()
             await self._clock.sleep(CLEAN_EVERY_S)
 
     async def _keep_up(self) -> None:
