@@ -207,6 +207,8 @@ class HostAllocation(Work):
         record = inputs.assigned(self.record, assignment, self.recorder.now())
         if not self._is_assigned and is_judged(assignment.deployment_status):
             record = replace(record, health=assignment.deployment_status)
+        if not self._is_assigned:
+            self.recorder.wake()
         self._is_assigned = True
         keeps_tasks = self._site.machine.keeps_tasks
         self.recorder.put(replace(record, is_trusted=keeps_tasks, dropped_s=None))
@@ -220,7 +222,6 @@ class HostAllocation(Work):
         if assignment.alloc_modify_index != self.assignment.alloc_modify_index:
             self._revision += not self.is_over and assignment.task_states != self._tasks
         super().see(assignment, now_ns)
-        self.recorder.wake()
 
     @override
     def stop(self, now_ns: int) -> None:

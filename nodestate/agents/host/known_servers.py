@@ -49,9 +49,8 @@ class KnownServers:
             kept = msgspec.json.decode(
                 self._machine.store.read(FILE) or b"", type=_Kept
             )
-            if (
-                kept.given == self.given
-            ):  # else the node may be meant for another cluster
+            # With other given addresses, the node may be meant for another cluster.
+            if kept.given == self.given:
                 await self._link(kept.cluster)
                 self._kept, self._cluster = kept, kept.cluster
         except (OSError, ValueError, RecursionError, NodestateError):

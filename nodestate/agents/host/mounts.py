@@ -43,11 +43,12 @@ def mount_id(descriptor: int) -> int:
     return os.fstat(descriptor).st_dev
 
 
-def mount_table() -> dict[int, MountPoint]:
-    """Return the mounts by id; none but on Linux."""
+def mount_table(only: int | None = None) -> dict[int, MountPoint]:
+    """Return the mounts by id, or `only` one; none but on Linux."""
     table = {}
     text = Path("/proc/self/mountinfo").read_bytes() if _HAS_TABLE else b""
-    for line in text.split(b"\n")[:-1]:
+    start = rb"\d+" if only is None else b"%d" % only
+    for line in re.findall(rb"\n(%s .*)" % start, b"\n" + text):
         id_, parent, _, part, path, rest = line.split(b" ", 5)
         tags, _, kind = rest.partition(b" - ")
         table[int(id_)] = MountPoint(
@@ -63,7 +64,8 @@ def mount_memory(directory: int) -> None:
     """Cover a directory with a tmpfs of the same owners. Jobs run scripts there: no `noexec`."""
     if not _HAS_TABLE or os.geteuid() != 0:
         raise OSError("the agent is not root on Linux")
-    outer = mount_table().get(mount_id(directory))
+    id_ = mount_id(directory)
+    outer = mount_table(id_).get(id_)
     if outer is None or outer.is_confined:
         raise OSError("mounts in the data directory would not reach other programs")
     if os.listdir(directory):

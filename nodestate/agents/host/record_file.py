@@ -113,9 +113,8 @@ class RecordFile:
                 or newest.saved_s > now.monotonic_s
             ):
                 record = inputs.rebooted(record, now)
-            if (
-                states or len(halves) < 2
-            ):  # 0.3.0 has run since, or the newer half is lost
+            # 0.3.0 has run since, or the newer half is lost.
+            if states or len(halves) < 2:
                 record = replace(inputs.merged(record, states or {}), is_trusted=False)
             return record
         assignment = kept.assignment if kept else listed

@@ -233,9 +233,8 @@ class HostAgent:
     ) -> HostAllocation:
         id_, agent, clock = assignment.id, self._agent, self._clock
         left = self._left.pop(id_, None)
-        if (
-            work := self.allocations.get(id_)
-        ) is None:  # else a restore brought it back
+        # A restore may bring back an allocation that the servers had forgotten.
+        if (work := self.allocations.get(id_)) is None:
             node = agent.identity.node
             site = Site(
                 self._machine,

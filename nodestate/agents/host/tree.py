@@ -138,7 +138,7 @@ def _open(outer: int, name: str, flags: int, *, may_be_own: bool = False) -> int
     try:
         _check_kind(name, os.fstat(descriptor))
         if (id_ := mount_id(descriptor)) != mount_id(outer):
-            mount = mount_table().get(id_) if may_be_own else None
+            mount = mount_table(id_).get(id_) if may_be_own else None
             if not (mount and mount.is_own):
                 raise UnsafeEntryError(name, _MOUNT_POINT)  # noqa: TRY301  closed below
     except BaseException:

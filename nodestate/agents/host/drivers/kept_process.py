@@ -89,9 +89,8 @@ class KeptProcess(Supervised):
         supervisors = [one for one in members if one.files]
         if supervisors:
             newest = max(supervisors, key=lambda one: one.process.create_time())
-            with suppress(
-                FileNotFoundError, PermissionError, ProcessLookupError
-            ):  # ended
+            # It may have ended since the search.
+            with suppress(FileNotFoundError, PermissionError, ProcessLookupError):
                 self._open(*newest.files)
                 self.session = newest.root
         if not self.session:

@@ -74,9 +74,8 @@ def assigned(
         record = replace(record, health=None, judged_from_s=None)
     own = _own_part(assignment)
     if own.group is None or set(own.task_names) != record.tasks.keys():
-        own = replace(
-            own, job=record.assignment.job
-        )  # a lost one comes without its job
+        # A lost one comes without its job.
+        own = replace(own, job=record.assignment.job)
     record = merged(replace(record, assignment=own), assignment.task_states or {})
     if assignment.client_status in (COMPLETE, FAILED):
         record = changed(record, partial(tasks.killed, at_ns=now.wall_ns))

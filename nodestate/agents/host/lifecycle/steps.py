@@ -302,9 +302,8 @@ class _Turn:
             if hook_of(one) == START_ORDER[count - 1]
         ):
             count += 1
-        if (
-            not record.has_begun
-        ):  # its deadline begins, and it may have no task to start
+        # Its deadline begins, and it may have no task to start.
+        if not record.has_begun:
             self.due_s = self._now.monotonic_s
         self.record = replace(record, has_begun=True, hook_count=count)
         self._start([x for x in record.specs if hook_of(x) in START_ORDER[:count]])
