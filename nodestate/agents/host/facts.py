@@ -88,6 +88,9 @@ class HostSpec(msgspec.Struct, frozen=True, kw_only=True):
     cpu_mhz: int = 0
     memory_mb: int = 0
     has_raw_exec: bool = False
+    task_user: str = ""
+    allowed_users: tuple[str, ...] = ()
+    has_task_cgroups: bool = False
     docker: DockerSpec | None = None
     host_volumes: tuple[HostVolume, ...] = ()
     devices: tuple[DeviceSpec, ...] = ()

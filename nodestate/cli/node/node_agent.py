@@ -45,6 +45,11 @@ from nodestate.wire.join_tokens import JoinText
         Flag("data-dir", "<dir>", "where its identity and its tasks' files are kept"),
         switch("raw-exec", "run raw_exec tasks: jobs can then run any command here"),
         switch("keep-tasks", "leave tasks running when it ends, for the next agent"),
+        Flag(
+            "task-user", "<name>", "user of raw_exec tasks that name none", default=""
+        ),
+        Flag("allow-user", "<name>", "another user that tasks may name", kind=list),
+        switch("task-cgroups", "limit each raw_exec task's memory, and weigh its CPU"),
         *DOCKER_FLAGS,
         Flag("join", "<token>", "join token; else NODESTATE_JOIN_TOKEN"),
         Flag("join-file", "<file>", "file that holds the join token"),
@@ -95,6 +100,9 @@ async def _node_agent(session: Session) -> None:
         cpu_mhz=args.cpu,
         memory_mb=args.memory,
         has_raw_exec=args.raw_exec,
+        task_user=args.task_user,
+        allowed_users=tuple(args.allow_user or ()),
+        has_task_cgroups=args.task_cgroups,
         docker=read_docker(session),
         host_volumes=read_host_volumes(session),
         devices=read_devices(session),
