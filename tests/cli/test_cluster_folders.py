@@ -257,7 +257,8 @@ def test_the_unit_for_nodes_keeps_tasks_and_is_the_manuals():
     page = (DOCS / "operate/add-nodes.md").read_text(encoding="utf-8")
     assert f"nodestate-node.service\n{unit}```" in page
     assert (" -keep-tasks" in unit, "\nKillMode=process\n" in unit) == (True, True)
-    assert "prod/nodestate-node.service" in said
+    assert "\n  nodestate server install a\n" in said
+    assert "docs/" not in said
 
 
 @pytest.mark.slow

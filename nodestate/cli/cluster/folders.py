@@ -68,6 +68,7 @@ FOLDER_MODE: Final = 0o700
 
 _SECRET_FILES: Final = frozenset({ADMIN_FILE, CA_KEY, SERVER_KEY, AGENT_KEY})
 _HOST_NAME: Final = re.compile(r"([a-z0-9][a-z0-9_-]*\.)*[a-z][a-z0-9_-]*")
+# These two units are for scripts that install by hand; `install` writes its own.
 _UNIT: Final = f"""\
 [Unit]
 Description=nodestate server
@@ -215,9 +216,9 @@ def _init(session: Session) -> None:
         f"Wrote {folder}. Keep it safe and off the servers: {CA_KEY} issues certificates,\n"
         f"and {ADMIN_FILE} has the management token.\n\n"
         f"{_about_backups(cluster)}\n\n"
-        f"{_how_to_start(folder, servers, args.data_dir)}\n\n"
-        f"{folder / NODE_UNIT_FILE} is the unit for nodes: see docs/operate/add-nodes.md.\n\n"
-        f"When all servers run, on this machine:\n  . {admin}\n  nodestate server members"
+        f"{_how_to_start(folder, servers)}\n\n"
+        f"When all servers run, on this machine:\n  . {admin}\n  nodestate server members\n"
+        "  nodestate node join-token create   # prints the line that installs a node"
     )
 
 
@@ -245,7 +246,7 @@ def _add_server(session: Session) -> None:
     _write_all(folder, _server_files(session, authority, server, cluster))
     http, peer, _ = map(shlex.quote, server.addresses)
     session.console.output(
-        f"{_how_to_start(folder, [server], args.data_dir)}\n\n"
+        f"{_how_to_start(folder, [server])}\n\n"
         "When it runs, add it to the cluster, and its address to NODESTATE_ADDR in "
         f"{ADMIN_FILE}:\n  nodestate operator raft add-peer -peer-id {server.name} "
         f"-peer-address {peer} -peer-http {http}"
@@ -505,9 +506,7 @@ def _admin_file(folder: Path, servers: Sequence[_Server], token: str) -> bytes:
 
 
 def _about_backups(cluster: ServerConfig) -> str:
-    text = (
-        f"Each server saves a backup every hour, into '{OWN_BACKUP_DIR}' in its folder."
-    )
+    text = f"Each server saves a backup every hour, once installed into {SERVER_HOME}/{OWN_BACKUP_DIR}."
     if cluster.backup_public_keys:
         return text
     return (
@@ -516,25 +515,13 @@ def _about_backups(cluster: ServerConfig) -> str:
     )
 
 
-def _how_to_start(
-    folder: Path, servers: Sequence[_Server], data_dir: str | None
-) -> str:
+def _how_to_start(folder: Path, servers: Sequence[_Server]) -> str:
     lines = [
-        f"Copy {folder / one.name} to {SERVER_HOME} on {one.host}." for one in servers
+        f"Copy {folder / one.name} to {one.host}, and run there as root:\n"
+        f"  nodestate server install {one.name}\n"
+        for one in servers
     ]
-    lines += [
-        "There, as root, with nodestate installed in /opt/nodestate:",
-        "  useradd --system --user-group --shell /usr/sbin/nologin nodestate",
-        f"  install -m 644 {SERVER_HOME}/nodestate.service /etc/systemd/system",
-        f"  chown -R nodestate: {SERVER_HOME}",
-    ]
-    if data_dir:
-        lines.append(f"  install -d -m 700 -o nodestate {shlex.quote(data_dir)}")
-    lines += [
-        "  systemctl enable --now nodestate",
-        f"Or, with the folder anywhere: nodestate agent -config FOLDER/{SETTINGS_FILE}",
-    ]
-    return "\n".join(lines)
+    return f"{''.join(lines)}Without systemd: nodestate agent -config FOLDER/{SETTINGS_FILE}"
 
 
 def _quoted(path: Path) -> str:

@@ -1,6 +1,7 @@
 """`node join-token`: create, list, delete."""
 
 import re
+import shlex
 from typing import Final
 
 from nodestate.cli.flags import Flag, duration, switch
@@ -41,11 +42,14 @@ async def _create(session: Session, client: Client) -> None:
         console.output(text.reveal())
         return
     console.output(pairs(_described(session, token)))
+    flags = ["-address", ",".join(client.addresses), "-join", text.reveal()]
+    if token.node_pool:
+        flags = ["-node-pool", token.node_pool, *flags]
     console.output(
-        "\nThe token is shown only now. On the new machine, run:\n\n"
-        "  nodestate node agent -data-dir /var/lib/nodestate-node"
-        f" -address {','.join(client.addresses)} -join {text.reveal()}\n\n"
-        "Add -raw-exec to let jobs run commands there."
+        "\nThe token is shown only now. On the new machine, run as root:\n\n"
+        f"  nodestate node install -raw-exec {shlex.join(flags)}\n\n"
+        "-raw-exec lets jobs run commands there, and -docker containers.\n"
+        "Without systemd, give these flags and -data-dir to 'nodestate node agent'."
     )
 
 
