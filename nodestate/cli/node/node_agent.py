@@ -45,6 +45,10 @@ from nodestate.wire.join_tokens import JoinText
         Flag("data-dir", "<dir>", "where its identity and its tasks' files are kept"),
         switch("raw-exec", "run raw_exec tasks: jobs can then run any command here"),
         switch("keep-tasks", "leave tasks running when it ends, for the next agent"),
+        duration(
+            "drain-on-shutdown",
+            "drain the node before its tasks stop, with this deadline",
+        ),
         Flag(
             "task-user", "<name>", "user of raw_exec tasks that name none", default=""
         ),
