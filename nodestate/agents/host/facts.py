@@ -87,6 +87,8 @@ class HostSpec(msgspec.Struct, frozen=True, kw_only=True):
     dynamic_port_max: int = 0
     cpu_mhz: int = 0
     memory_mb: int = 0
+    allocations_max: int = 0
+    starts_ineligible: bool = False
     has_raw_exec: bool = False
     task_user: str = ""
     allowed_users: tuple[str, ...] = ()

@@ -77,6 +77,8 @@ from nodestate.wire.join_tokens import JoinText
         ),
         Flag("cpu", "<MHz>", "CPU to offer; else all", default=0, kind=int),
         Flag("memory", "<MiB>", "memory to offer; else all", default=0, kind=int),
+        Flag("max-allocs", "<n>", "most allocations at once", default=0, kind=int),
+        switch("start-ineligible", "a new node gets no work until it is made eligible"),
         *CHECK_FLAGS,
         DEVICE_FLAG,
     ],
@@ -86,8 +88,8 @@ async def _node_agent(session: Session) -> None:
     args = session.args
     if not args.data_dir:
         raise session.refuse("-data-dir is required: it keeps the node's identity")
-    if min(args.cpu, args.memory) < 0:
-        raise session.refuse("-cpu and -memory must not be negative")
+    if min(args.cpu, args.memory, args.max_allocs) < 0:
+        raise session.refuse("-max-allocs, -cpu and -memory must not be negative")
     check_ports(session)
     spec = HostSpec(
         name=args.name,
@@ -103,6 +105,8 @@ async def _node_agent(session: Session) -> None:
         kill_timeout_s_max=_kill_timeout_s_max(session),
         cpu_mhz=args.cpu,
         memory_mb=args.memory,
+        allocations_max=args.max_allocs,
+        starts_ineligible=args.start_ineligible,
         has_raw_exec=args.raw_exec,
         task_user=args.task_user,
         allowed_users=tuple(args.allow_user or ()),
