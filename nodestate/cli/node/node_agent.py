@@ -86,35 +86,7 @@ from nodestate.wire.join_tokens import JoinText
 async def _node_agent(session: Session) -> None:
     """Make this machine a node, and run its tasks."""
     args = session.args
-    if not args.data_dir:
-        raise session.refuse("-data-dir is required: it keeps the node's identity")
-    if min(args.cpu, args.memory, args.max_allocs) < 0:
-        raise session.refuse("-max-allocs, -cpu and -memory must not be negative")
-    check_ports(session)
-    spec = HostSpec(
-        name=args.name,
-        datacenter=args.datacenter,
-        node_class=vars(args)["class"],
-        node_pool=args.node_pool,
-        meta=dict(args.meta),
-        interface=args.network_interface,
-        host_networks=read_host_networks(session),
-        reserved_ports=args.reserved_ports,
-        dynamic_port_min=args.min_dynamic_port,
-        dynamic_port_max=args.max_dynamic_port,
-        kill_timeout_s_max=_kill_timeout_s_max(session),
-        cpu_mhz=args.cpu,
-        memory_mb=args.memory,
-        allocations_max=args.max_allocs,
-        starts_ineligible=args.start_ineligible,
-        has_raw_exec=args.raw_exec,
-        task_user=args.task_user,
-        allowed_users=tuple(args.allow_user or ()),
-        has_task_cgroups=args.task_cgroups,
-        docker=read_docker(session),
-        host_volumes=read_host_volumes(session),
-        devices=read_devices(session),
-    )
+    spec = read_spec(session)
     checks = read_checks(session)
     token = read_join_token(session)
     given = client_for_each_server(session)  # a bad address must leave no directory
@@ -146,6 +118,40 @@ async def _node_agent(session: Session) -> None:
                 connect=None if args.only_given_servers else links.to,
             )
             await agent.run(told_to_stop)
+
+
+def read_spec(session: Session) -> HostSpec:
+    """Check the flags, and change nothing: `node install` calls this too."""
+    args = session.args
+    if not args.data_dir:
+        raise session.refuse("-data-dir is required: it keeps the node's identity")
+    if min(args.cpu, args.memory, args.max_allocs) < 0:
+        raise session.refuse("-max-allocs, -cpu and -memory must not be negative")
+    check_ports(session)
+    return HostSpec(
+        name=args.name,
+        datacenter=args.datacenter,
+        node_class=vars(args)["class"],
+        node_pool=args.node_pool,
+        meta=dict(args.meta),
+        interface=args.network_interface,
+        host_networks=read_host_networks(session),
+        reserved_ports=args.reserved_ports,
+        dynamic_port_min=args.min_dynamic_port,
+        dynamic_port_max=args.max_dynamic_port,
+        kill_timeout_s_max=_kill_timeout_s_max(session),
+        cpu_mhz=args.cpu,
+        memory_mb=args.memory,
+        allocations_max=args.max_allocs,
+        starts_ineligible=args.start_ineligible,
+        has_raw_exec=args.raw_exec,
+        task_user=args.task_user,
+        allowed_users=tuple(args.allow_user or ()),
+        has_task_cgroups=args.task_cgroups,
+        docker=read_docker(session),
+        host_volumes=read_host_volumes(session),
+        devices=read_devices(session),
+    )
 
 
 class _Links:
