@@ -35,6 +35,7 @@ ADOPTED: Final = "unique.nodestate.adopted"
 AGENT_USER: Final = "nodestate.user"
 MAX_KILL_TIMEOUT: Final = "nodestate.max_kill_timeout"
 """Both are attributes of our own agent's node, which 0.3.0 and older lack."""
+TASK_USERS: Final = "nodestate.task_users"
 ROOT: Final = "root"
 DEFAULT_KILL_TIMEOUT_S_MAX: Final = 30
 REASON_LENGTH_MAX: Final = 256
@@ -132,6 +133,16 @@ def users_of(group: TaskGroup) -> list[str]:
 def agent_user(node: Node) -> str:
     """Return the user of a node's agent; an agent that does not say may be root."""
     return (node.attributes or {}).get(AGENT_USER, ROOT)
+
+
+def task_users(attributes: Mapping[str, str] | None) -> list[str]:
+    """Return an agent's `-task-user`, then each `-allow-user`; none if it allows all."""
+    names = (attributes or {}).get(TASK_USERS)
+    return names.split(",") if names else []
+
+
+def allows_user(name: str, node: Node) -> bool:
+    return name in (task_users(node.attributes) or [name])
 
 
 def kill_timeout_ns_max(attributes: Mapping[str, str] | None) -> int:

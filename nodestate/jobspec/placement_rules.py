@@ -17,6 +17,7 @@ from nodestate.jobspec.agent_support import (
     kill_timeout_ns_max,
     needs_consul,
     own_agent_runs_check,
+    task_users,
     users_of,
 )
 from nodestate.jobspec.blocks import NOMAD, blocks_of
@@ -35,6 +36,7 @@ from nodestate.jobspec.drivers import RAW_EXEC, traits_of
 from nodestate.jobspec.features import (
     CHECKS,
     IDENTITY,
+    MEMORY_LIMITS,
     STICKY_DISK,
     demands_of,
     features_of,
@@ -331,9 +333,13 @@ def _limits_passed(job: Job, agents: list[Node]) -> Iterator[str]:
     if any(task.kill_timeout > limit_ns for group in groups for task in group.tasks):
         yield f"cuts kill_timeout to {format_duration(limit_ns)} (its -max-kill-timeout)"
     users = set(map(agent_user, agents)) - {ROOT}
+    allowed = {tuple(task_users(node.attributes)) for node in agents} - {()}
     for name in (name for group in groups for name in users_of(group)):
         if users - {name}:
             yield f"is not root, and gets no task of the user {_quoted(name)}"
+            return
+        if any(name not in each for each in allowed):
+            yield f"gets no task of the user {_quoted(name)} without -allow-user"
             return
 
 
@@ -380,8 +386,8 @@ def _lacks_of_own_agent(job: Job) -> list[_Lack]:
                 ("gives no task a token", IDENTITY, wants_token),
                 ("reserves no cores, only their MHz", "", task.resources.cores),
                 (
-                    "enforces no memory_max",
-                    "",
+                    "enforces no memory_max without -task-cgroups and cgroup v2",
+                    MEMORY_LIMITS,
                     "memory_max" not in traits_of(task.driver).can
                     and task.resources.memory_max_mb,
                 ),

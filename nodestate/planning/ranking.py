@@ -16,6 +16,7 @@ from nodestate.fsm.capacity import devices_on, totals_of
 from nodestate.jobspec.agent_support import (
     ROOT,
     agent_user,
+    allows_user,
     has_consul,
     is_nomad_agent,
     is_own_agent,
@@ -587,6 +588,8 @@ def _own_agent_requirements(job: Job, group: TaskGroup) -> Iterator[Requirement]
     for name in users_of(group):
         text = f'{NOT_ON_OWN_AGENT}the user "{name}" needs an agent that runs as root'
         yield Requirement(text[:REASON_LENGTH_MAX], partial(_can_be_user, name), name)
+        text = f'{NOT_ON_OWN_AGENT}the user "{name}" needs -allow-user'
+        yield Requirement(text[:REASON_LENGTH_MAX], partial(allows_user, name), name)
 
 
 def _can_be_user(name: str, node: Node) -> bool:

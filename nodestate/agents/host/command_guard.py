@@ -16,6 +16,7 @@ import termios
 import threading
 import time
 from contextlib import suppress
+from pathlib import Path
 from typing import Final, TypedDict
 
 import psutil
@@ -37,6 +38,7 @@ class Command(TypedDict):
     group: int | None
     groups: list[int] | None
     streams: list[int]
+    cgroup: str | None
 
 
 def main() -> None:
@@ -69,6 +71,11 @@ def _start(command: Command) -> subprocess.Popen[bytes]:
         if os.isatty(0):
             fcntl.ioctl(0, termios.TIOCSCTTY, 0)
 
+    if (cgroup := command.get("cgroup")) is not None:  # an older agent sends none
+        with suppress(OSError):
+            Path("/proc/self/oom_score_adj").write_bytes(b"0")
+        if cgroup:  # the memory that this program has by now is not charged to the task
+            Path(cgroup, "cgroup.procs").write_bytes(b"0")
     stdin, stdout, stderr = command["streams"]
     process = subprocess.Popen(  # noqa: S603  running the caller's command is the purpose
         command["words"],

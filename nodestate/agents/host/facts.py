@@ -28,6 +28,7 @@ from nodestate.jobspec.agent_support import (
     MAX_KILL_TIMEOUT,
     OWN_BUILD,
     ROOT,
+    TASK_USERS,
 )
 from nodestate.jobspec.features import (
     ARTIFACTS,
@@ -127,6 +128,9 @@ class Facts:
             AGENT_USER: _user(),
             MAX_KILL_TIMEOUT: format_duration(round(spec.kill_timeout_s_max * 1e9)),
         }
+        if spec.task_user:
+            users = (spec.task_user, *spec.allowed_users)
+            self._constants[TASK_USERS] = ",".join(users)
 
     def read(
         self,

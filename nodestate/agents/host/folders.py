@@ -29,6 +29,7 @@ from nodestate.agents.host.tree import (
     Access,
     Tree,
     bytes_below,
+    hand_over,
     remove_tree,
 )
 from nodestate.errors import system_reason
@@ -85,6 +86,8 @@ class LocalFolders:
         return False
 
     async def make(self, launch: Launch, payload: Payload | None) -> None:
+        if launch.get("owns_files"):
+            await asyncio.to_thread(_hand_over_sticky_disk, launch)
         # Without an await: neither a sibling nor a removal sees half of the work.
         self.make_at_once(launch, payload)
 
@@ -156,6 +159,17 @@ def unmount_secrets(below: Path) -> None:
             # The removal of the allocation names what is left.
             with suppress(OSError), tree.directory(parts) as outer:
                 unmount(outer, name)
+
+
+def _hand_over_sticky_disk(launch: Launch) -> None:
+    own, user, group = Path(launch["directory"]), launch["user"], launch["group"]
+    if user is None or group is None or not own.exists() or own.stat().st_uid == user:
+        return
+    with suppress(FileNotFoundError):
+        if (old_user := (own / "local").lstat().st_uid) != user:
+            for path in (own.parent / SHARED / "data", own / "local"):
+                hand_over(path, old_user, user, group)
+    os.chown(own, user, group)  # the task's later runs are those of this owner
 
 
 def _make_shared(tree: Tree) -> None:

@@ -8,6 +8,7 @@ import signal
 import sys
 from base64 import b64decode
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -24,6 +25,7 @@ from nodestate.agents.host.supervisor import Launch
 from nodestate.agents.host.tree import SECRETS, SHARED
 from nodestate.errors import NodestateError
 from nodestate.jobspec.agent_support import (
+    task_users,
     why_own_agent_fails,
     why_own_agent_refuses_payload,
 )
@@ -59,6 +61,8 @@ def plan_launch(
     node: Mapping[str, Any],
     directory: Path,
     kill_timeout_s_max: float = math.inf,
+    *,
+    has_run: bool = False,
 ) -> Launch:
     """Return how to run a task in its allocation's `directory`, or raise `LaunchError`.
 
@@ -70,13 +74,13 @@ def plan_launch(
     kill_signal = signal.Signals.__members__.get(task.kill_signal.upper() or "SIGINT")
     if kill_signal is None:
         raise LaunchError(f'kill_signal "{task.kill_signal}" is unknown here')
-    user = None if is_container else _other_user(task.user)
+    own, allowed = directory / task.name, task_users(node.get("Attributes"))
+    user = None if is_container else _user(task, allowed, own if has_run else None)
 
     inherited = () if is_container else INHERITED
     environment = {name: os.environ[name] for name in inherited if name in os.environ}
     if user is not None:
         environment |= {"HOME": user.pw_dir, "USER": user.pw_name}
-    own = directory / task.name
     environment |= IN_A_CONTAINER if traits.has_own_paths else folder_variables(own)
     environment = environment_of(assignment, task, node, environment)
     of_node = node_variables(assignment, node)
@@ -97,6 +101,7 @@ def plan_launch(
         log_bytes_max=max(logs.max_file_size_mb, 1) << 20,
         kill_signal=kill_signal,
         kill_timeout_s=kill_timeout_s(task, kill_timeout_s_max),
+        owns_files=bool(allowed and user),
     )
 
 
@@ -168,7 +173,21 @@ def _check(assignment: Assignment, task: Task, node: Mapping[str, Any]) -> None:
         raise LaunchError(f'the agent\'s locale cannot encode "{task.name}"') from None
 
 
-def _other_user(name: str) -> pwd.struct_passwd | None:
+def _user(
+    task: Task, allowed: list[str], used: Path | None
+) -> pwd.struct_passwd | None:
+    """Return whom to run as. A task that has `used` its directory keeps its user."""
+    if not allowed:
+        return other_user(task.user)
+    if used is not None:
+        with suppress(OSError, KeyError):
+            return other_user(task.user or pwd.getpwuid(used.lstat().st_uid).pw_name)
+    if task.user and task.user not in allowed:
+        raise LaunchError(f'user "{task.user}" needs -allow-user on this node')
+    return other_user(task.user or allowed[0])
+
+
+def other_user(name: str) -> pwd.struct_passwd | None:
     """Return whom to run as, `None` for the agent's own user."""
     if not name:
         return None

@@ -1,19 +1,28 @@
 """The real computer as a `Machine`: the one place that puts the real drivers and disk together."""
 
 import asyncio
+import os
+import stat
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+import structlog
+
 from nodestate.agents.host.directory import DataDirectory, boot_id, replace_file
+from nodestate.agents.host.drivers.cgroups import Cgroups
 from nodestate.agents.host.drivers.docker.driver import Docker
 from nodestate.agents.host.drivers.interface import Driver
 from nodestate.agents.host.drivers.process import Processes
 from nodestate.agents.host.facts import Facts, HostSpec, has_address
 from nodestate.agents.host.folders import LocalFolders
+from nodestate.agents.host.launch import LaunchError, other_user
 from nodestate.agents.host.machine import Machine
+from nodestate.agents.host.tree import SHARED, Access, Tree, hand_over
 from nodestate.clock import Clock
+from nodestate.errors import ConfigError
 from nodestate.portable import allow_open_files, sync_data
 from nodestate.storage.disk import sync_directory
 
@@ -23,12 +32,15 @@ WRITES_AT_ONCE_MAX: Final = 4
 
 # A slow disk must not take the threads on which heartbeats resolve names.
 _writers: Final = ThreadPoolExecutor(WRITES_AT_ONCE_MAX, "store")
+log = structlog.get_logger()
 
 
 def local_machine(spec: HostSpec, directory: DataDirectory, clock: Clock) -> Machine:
     allow_open_files(OPEN_FILES)
+    _prepare_users(spec, directory)
+    cgroups = Cgroups() if spec.has_task_cgroups else None
     drivers: dict[str, Driver] = {
-        "raw_exec": Processes(directory, is_enabled=spec.has_raw_exec)
+        "raw_exec": Processes(directory, is_enabled=spec.has_raw_exec, cgroups=cgroups)
     }
     if spec.docker is not None:
         drivers["docker"] = Docker(spec.docker, directory, clock)
@@ -44,6 +56,39 @@ def local_machine(spec: HostSpec, directory: DataDirectory, clock: Clock) -> Mac
         read_facts=Facts(spec, directory.path).read,
         has_address=has_address,
     )
+
+
+def _prepare_users(spec: HostSpec, directory: DataDirectory) -> None:
+    """Make the data directory root's, and passable; raise `ConfigError` for a bad user."""
+    if not spec.task_user:
+        if spec.allowed_users:
+            raise ConfigError("-allow-user needs -task-user")
+        return
+    try:
+        for name in (spec.task_user, *spec.allowed_users):
+            other_user(name)
+        if os.geteuid() == 0:
+            _take_over(directory)
+    except (LaunchError, OSError) as error:
+        raise ConfigError(f"-task-user, -allow-user: {error}") from None
+    for above in directory.path.parents:
+        if not above.stat().st_mode & stat.S_IXOTH:
+            log.warning("tasks cannot reach their directories", closed=str(above))
+
+
+def _take_over(directory: DataDirectory) -> None:
+    """Take the agent's files from an earlier agent's user, as whom tasks may still run."""
+    tree, passable = Tree(directory.path), Access(0o711, 0, 0)
+    for parts in ([], ["alloc"]):
+        with tree.directory(parts) as opened:
+            passable.give(opened)
+    for path in directory.path.iterdir():
+        if owner := path.lstat().st_uid:
+            hand_over(path, owner, 0, 0)
+    for path in directory.allocations.iterdir():
+        for parts, access in (([], passable), ([SHARED], Access(0o1777, 0, 0))):
+            with suppress(OSError), Tree(path).directory(parts) as opened:
+                access.give(opened)
 
 
 class LocalStore:

@@ -233,7 +233,8 @@ class TaskRunner:
             machine.folders.root / assignment.id,
             machine.spec.kill_timeout_s_max,
         )
-        return plan_launch(assignment, spec, self._site.node, path, timeout_s_max)
+        node, has_run = self._site.node, self.task.state.started_at.ns > 0
+        return plan_launch(assignment, spec, node, path, timeout_s_max, has_run=has_run)
 
     def _start_of(self, spec: Task) -> Start:
         return Start(

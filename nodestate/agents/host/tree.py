@@ -163,6 +163,25 @@ def remove_tree(path: Path) -> None:
     _walk(path, _remove_entry, lambda outer, name: os.rmdir(name, dir_fd=outer))
 
 
+def hand_over(path: Path, old_user: int, user: int, group: int) -> None:
+    """Give one user's files to another, the top last. Links of both kinds stay as they are."""
+
+    def give(outer: int, name: str) -> None:
+        descriptor = _open(outer, name, os.O_RDONLY)
+        with suppress(OSError):
+            if os.fstat(descriptor).st_uid == old_user:
+                os.fchown(descriptor, user, group)
+        os.close(descriptor)
+
+    def visit(outer: int, name: str) -> bool:
+        if not (is_directory := stat.S_ISDIR(os.lstat(name, dir_fd=outer).st_mode)):
+            give(outer, name)
+        return is_directory
+
+    with suppress(OSError):
+        _walk(path, visit, give)
+
+
 def bytes_below(path: Path, is_late: Callable[[], bool] = bool) -> int:
     """Return the room that a tree takes on its own mount, as far as it can be read in time."""
     total = 0

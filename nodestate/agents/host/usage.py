@@ -29,11 +29,14 @@ class _Sample(NamedTuple):
     rss: int
 
 
-async def measure_task(supervisor: int, core_mhz: int, clock: Clock) -> ResourceUsage:
-    """Return the use of a task: that of all descendants of its supervisor's pid."""
-    before, began_s = await asyncio.to_thread(_sample, supervisor), clock.monotonic_s()
+async def measure_task(
+    supervisor: int, core_mhz: int, clock: Clock, cgroup: str | None = None
+) -> ResourceUsage:
+    """Return the use of a task: that of its cgroup, or of all descendants of its supervisor's pid."""
+    before = await asyncio.to_thread(_sample, supervisor, cgroup)
+    began_s = clock.monotonic_s()
     await clock.sleep(INTERVAL_S)
-    now = await asyncio.to_thread(_sample, supervisor)
+    now = await asyncio.to_thread(_sample, supervisor, cgroup)
     percent_per_s = 100 / (clock.monotonic_s() - began_s)
     user = max(now.user_s - before.user_s, 0) * percent_per_s
     system = max(now.system_s - before.system_s, 0) * percent_per_s
@@ -48,7 +51,14 @@ async def measure_task(supervisor: int, core_mhz: int, clock: Clock) -> Resource
     )
 
 
-def _sample(supervisor: int) -> _Sample:
+def _sample(supervisor: int, cgroup: str | None) -> _Sample:
+    if cgroup:
+        with suppress(OSError):  # it has gone, or has no memory controller
+            files = (Path(cgroup, name) for name in ("cpu.stat", "memory.stat"))
+            lines = "".join(one.read_text("ascii") for one in files).splitlines()
+            used = {name: int(number) for name, number in map(str.split, lines)}
+            rss = used["anon"] + used["file_mapped"]
+            return _Sample(used["user_usec"] / 1e6, used["system_usec"] / 1e6, rss)
     user_s, system_s, rss = 0.0, 0.0, 0
     with suppress(psutil.Error):
         for process in psutil.Process(supervisor).children(recursive=True):

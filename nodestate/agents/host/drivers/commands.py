@@ -228,7 +228,12 @@ class ProcessCommand:
 
 @asynccontextmanager
 async def executing(
-    words: Sequence[str], launch: _Setting, /, *, has_tty: bool
+    words: Sequence[str],
+    launch: _Setting,
+    /,
+    *,
+    has_tty: bool,
+    cgroup: str | None = None,
 ) -> AsyncIterator[ProcessCommand]:
     """Start a command as a process of the machine; nothing of it outlives the context."""
     with closing(_Streams()) as streams:
@@ -256,6 +261,7 @@ async def executing(
             group=launch["group"],
             groups=launch["groups"],
             streams=ends,
+            cgroup=cgroup,
         )
         try:
             guard.stdin.write(json.dumps(command).encode() + b"\n")

@@ -24,10 +24,11 @@ from typing_extensions import override
 
 from nodestate.agents.host import supervisor
 from nodestate.agents.host.directory import DataDirectory, boot_id
-from nodestate.agents.host.drivers.interface import Exit, Run
+from nodestate.agents.host.drivers.interface import Exit
 from nodestate.agents.host.drivers.sessions import (
     KEPT_SESSION,
     SUPERVISOR,
+    Confine,
     Member,
     Supervised,
     TaskKey,
@@ -57,8 +58,8 @@ _SUMMED: Final = re.compile(
 
 @asynccontextmanager
 async def running(
-    directory: DataDirectory, key: TaskKey, launch: supervisor.Launch
-) -> AsyncIterator[Run]:
+    directory: DataDirectory, key: TaskKey, launch: supervisor.Launch, confine: Confine
+) -> AsyncIterator["KeptProcess"]:
     folder = directory.kept.joinpath(*key)
     make_folders(directory.kept, folder.parent)
     folder.mkdir(0o700)  # refuses a second run beside one that was not taken up
@@ -69,7 +70,7 @@ async def running(
         remove_tree(folder)
         raise
     async with process.attached():
-        await process.start(launch)
+        await process.start(launch, confine)
         yield process
 
 
@@ -121,7 +122,7 @@ class KeptProcess(Supervised):
                 raise
             await self._remove_if_ended()
 
-    async def start(self, launch: supervisor.Launch) -> None:
+    async def start(self, launch: supervisor.Launch, confine: Confine) -> None:
         """Return once the task runs. A supervisor that gets half a launch starts nothing."""
         os.lseek(self._record, len(_first_line()), os.SEEK_SET)
         with ExitStack() as opened:
@@ -139,6 +140,7 @@ class KeptProcess(Supervised):
             )
         self.session = child.pid
         try:
+            await confine(child.pid)
             await asyncio.to_thread(self._send_launch, child, launch)
         except OSError:
             await self.wait()
@@ -190,11 +192,12 @@ class KeptProcess(Supervised):
             code, at_ns = map(int, self._lines["exited"].split()[:2])
         except (KeyError, ValueError):
             return Exit(-signal.SIGKILL)
-        return Exit(code, at_ns=at_ns if 0 < at_ns < 1 << 63 else 0)
+        is_oom_killed = self._lines["exited"].split()[2:3] == ["1"]
+        return Exit(code, is_oom_killed, at_ns if 0 < at_ns < 1 << 63 else 0)
 
     async def measure(self, core_mhz: int, clock: Clock) -> ResourceUsage:
         return await measure_task(
-            self.session or self._number("session"), core_mhz, clock
+            self.session or self._number("session"), core_mhz, clock, self.cgroup
         )
 
     def _send_launch(

@@ -4,11 +4,8 @@ import asyncio
 import json
 import signal
 from collections.abc import AsyncIterator
-from contextlib import (
-    AbstractAsyncContextManager,
-    asynccontextmanager,
-    suppress,
-)
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
 from secrets import token_hex
 from typing import Final
 
@@ -18,10 +15,12 @@ from typing_extensions import override
 from nodestate.agents.host import supervisor
 from nodestate.agents.host.directory import DataDirectory
 from nodestate.agents.host.drivers import kept_process
+from nodestate.agents.host.drivers.cgroups import Cgroups
 from nodestate.agents.host.drivers.interface import Exit, Fingerprint, Run, Start
 from nodestate.agents.host.drivers.kept_process import KeptProcess
 from nodestate.agents.host.drivers.sessions import (
     SUPERVISOR,
+    Confine,
     Member,
     Supervised,
     TaskKey,
@@ -37,6 +36,7 @@ from nodestate.agents.host.templates.files import with_own_command
 from nodestate.agents.host.tree import remove_tree
 from nodestate.agents.host.usage import measure_task
 from nodestate.clock import Clock
+from nodestate.jobspec.features import MEMORY_LIMITS
 from nodestate.wire.agent_proxy import ResourceUsage
 
 LOCK_POLL_S: Final = 0.1
@@ -49,13 +49,23 @@ log = structlog.get_logger()
 class Processes:
     """The driver `raw_exec`. It takes up kept runs even if it starts no new ones."""
 
-    def __init__(self, directory: DataDirectory, *, is_enabled: bool) -> None:
+    def __init__(
+        self,
+        directory: DataDirectory,
+        *,
+        is_enabled: bool,
+        cgroups: Cgroups | None = None,
+    ) -> None:
+        self._makes_cgroups = cgroups is not None
+        self._cgroups = cgroups or Cgroups()  # an earlier agent may have made some
         self._directory = directory
         self._is_enabled = is_enabled
         self._found: dict[TaskKey, list[Member]] = {}
         """The last search of the machine, which is too slow to repeat for each task."""
 
     async def open(self) -> None:
+        if self._makes_cgroups:
+            self._cgroups.open()
         if not self._directory.lock_tasks():
             log.info("waiting for the tasks of an earlier agent to stop")
             with suppress(TimeoutError):
@@ -66,25 +76,45 @@ class Processes:
         self._found = await asyncio.to_thread(find_tasks, self._directory)
 
     def fingerprint(self) -> Fingerprint | None:
-        return Fingerprint() if self._is_enabled else None
+        features = [MEMORY_LIMITS] if "memory" in self._cgroups.controllers else []
+        return Fingerprint(features=frozenset(features)) if self._is_enabled else None
 
     async def watch(self) -> None:
         pass
 
-    def running(self, start: Start) -> AbstractAsyncContextManager[Run]:
-        launch = with_own_command(start.launch)
+    @asynccontextmanager
+    async def running(self, start: Start) -> AsyncIterator[Run]:
+        async def confine(pid: int) -> None:
+            if self._makes_cgroups:
+                launch["cgroup"] = await self._cgroups.make(start, pid)
+
+        launch = with_own_command(start.launch).copy()
         make_folders(self._directory.sessions)
         running = kept_process.running if self._directory.keeps_tasks else _running_tied
-        return running(self._directory, (start.assignment.id, start.task.name), launch)
+        key, own = (start.assignment.id, start.task.name), Path(launch["directory"])
+        try:
+            async with running(self._directory, key, launch, confine) as run:
+                run.cgroup = launch.get("cgroup")
+                yield run
+        except LaunchError:
+            await self._cgroups.remove(own)
+            raise
+        if run.has_ended or not self._directory.keeps_tasks:
+            await self._cgroups.remove(own)
 
     @asynccontextmanager
     async def taken_up(self, start: Start, /) -> AsyncIterator[Run | None]:
+        own = Path(start.launch["directory"])
         process = self._kept((start.assignment.id, start.task.name))
         async with process.attached():
-            if await process.can_be_taken_up():
+            if is_taken_up := await process.can_be_taken_up():
+                if self._makes_cgroups:
+                    process.cgroup = self._cgroups.find(own)
                 yield process
-                return
-        yield None
+        if process.has_ended:
+            await self._cgroups.remove(own)
+        if not is_taken_up:
+            yield None
 
     async def allocation_ids(self) -> set[str] | None:
         try:
@@ -101,6 +131,8 @@ class Processes:
                 process = self._kept((allocation_id, name))
                 async with process.attached():
                     await process.stop_within(STOP_S_MAX)
+                own = self._directory.allocations / allocation_id / name
+                await self._cgroups.remove(own)
             remove_tree(path)
         except OSError as error:
             log.warning("directory not removed", path=str(path), error=str(error))
@@ -131,15 +163,16 @@ class TiedProcess(Supervised):
         self._orders.write(bytes([number]))
 
     async def wait(self) -> Exit:
-        return Exit(int(await self._answers.readline() or -signal.SIGKILL))
+        code, _, rest = (await self._answers.readline()).partition(b" ")
+        return Exit(int(code or -signal.SIGKILL), is_oom_killed=rest.startswith(b"1"))
 
     async def measure(self, core_mhz: int, clock: Clock) -> ResourceUsage:
-        return await measure_task(self.session, core_mhz, clock)
+        return await measure_task(self.session, core_mhz, clock, self.cgroup)
 
 
 @asynccontextmanager
 async def _running_tied(
-    directory: DataDirectory, key: TaskKey, launch: supervisor.Launch
+    directory: DataDirectory, key: TaskKey, launch: supervisor.Launch, confine: Confine
 ) -> AsyncIterator[TiedProcess]:
     """Start a task; no process of it is left after the context.
 
@@ -158,6 +191,7 @@ async def _running_tied(
     session = directory.sessions / str(process.pid)
     try:
         session.write_bytes(b"")
+        await confine(process.pid)
         process.stdin.write(json.dumps(launch).encode() + b"\n")
         answer = await process.stdout.readline()
         if answer != b"\n":

@@ -12,8 +12,8 @@ import sys
 import time
 from abc import ABC, abstractmethod
 from collections import defaultdict
-from collections.abc import Callable, Collection
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import AbstractAsyncContextManager, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -37,6 +37,8 @@ _TASK: Final = r"([0-9a-f-]{36})/([^./][^/]*)"
 _SECRETS: Final = re.compile(rf"(.*)/alloc/{_TASK}/secrets")
 _RECORD: Final = re.compile(rf"(.*)/kept/{_TASK}/record(?: \(deleted\))?")
 
+Confine = Callable[[int], Awaitable[None]]
+"""Takes the pid of a supervisor that waits for its launch, and adds the launch's cgroup."""
 TaskKey = tuple[str, str]
 """The id of an allocation, and the name of a task."""
 
@@ -45,7 +47,12 @@ class Supervised(ABC):
     """A run under a supervisor, whose pid is `session`; 0 unless that is certain."""
 
     session = 0
-    executing = staticmethod(commands.executing)
+    cgroup: str | None = None
+
+    def executing(
+        self, words: Sequence[str], launch: supervisor.Launch, /, *, has_tty: bool
+    ) -> AbstractAsyncContextManager[commands.ProcessCommand]:
+        return commands.executing(words, launch, has_tty=has_tty, cgroup=self.cgroup)
 
     @abstractmethod
     def send_signal(self, number: int) -> None: ...

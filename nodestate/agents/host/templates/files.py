@@ -21,10 +21,13 @@ class TemplateFileError(NodestateError):
 class TaskFile:
     """A file in the directory of a task, or in the one that an allocation's tasks share."""
 
-    def __init__(self, task_directory: Path, path: str, role: str) -> None:
+    def __init__(
+        self, task_directory: Path, path: str, role: str, folders: Access = _FOLDER
+    ) -> None:
         """As in Nomad, a destination such as `/etc/x` is in the task's directory."""
         root = task_directory.parent
         self._tree = Tree(root)
+        self._folders = folders
         whole = Path(os.path.normpath(task_directory / path))
         if role == "destination" and not whole.is_relative_to(root):
             whole = Path(os.path.normpath(task_directory / path.lstrip("/")))
@@ -55,7 +58,7 @@ class TaskFile:
                 is_same = old.read(len(content) + 1) == content
                 if is_same and _has_access(os.fstat(old.fileno()), access):
                     return False
-            with self._tree.replacing(self._names, access, _FOLDER) as new:
+            with self._tree.replacing(self._names, access, self._folders) as new:
                 new.write(content)
             return not is_same
 

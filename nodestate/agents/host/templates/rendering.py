@@ -325,13 +325,16 @@ class TaskTemplates:
         self._variables = launch["environment"] | of_node
         # A change may be written just before a start, after the command was made executable.
         commands = {one.name for one in command_files(launch).values()}
+        owner = Access(0o755)
+        if launch.get("owns_files"):
+            owner = Access(0o755, launch["user"] or -1, launch["group"] or -1)
         folders = folder_variables(own)
         for_paths = (
             environment_of(assignment, self._task, self._node, folders) | of_node
         )
 
         def file_at(path: str, role: str) -> TaskFile:
-            return TaskFile(own, interpolate(path, for_paths), role)
+            return TaskFile(own, interpolate(path, for_paths), role, owner)
 
         files: dict[str, _File] = {}
         for block in templates_of(task):
@@ -343,7 +346,7 @@ class TaskTemplates:
                 block.change_signal not in Signals.__members__
             ):
                 raise TemplateFileError(f'unknown signal "{block.change_signal}"')
-            access = _access(block, is_command=destination.name in commands)
+            access = _access(block, owner, is_command=destination.name in commands)
             file = _File(block, source, destination, access)
             # Of two for one destination the last counts; `env` of either reads that file.
             if (earlier := files.pop(destination.name, None)) and earlier.block.envvars:
@@ -555,13 +558,12 @@ class TaskTemplates:
                 self._save()
 
 
-def _access(block: Template, *, is_command: bool) -> Access:
+def _access(block: Template, owner: Access, *, is_command: bool) -> Access:
     """As in Nomad, `perms` cannot set the setuid, setgid or sticky bit."""
     try:
         mode = int(block.perms or "644", 8) & 0o777
     except ValueError:
         raise TemplateFileError(f'perms "{block.perms}" is not octal') from None
-    user, group = (
-        -1 if one is None else max(one, -1) for one in (block.uid, block.gid)
-    )
+    user = owner.user if block.uid is None or block.uid < 0 else block.uid
+    group = owner.group if block.gid is None or block.gid < 0 else block.gid
     return Access(executable(mode) if is_command else mode, user, group)
