@@ -298,8 +298,10 @@ def _check_peer_address(config: ServerConfig, setting: str, address: str) -> int
 
 def _check_servers(config: ServerConfig) -> None:
     servers = config.servers
-    if config.join:
-        _check_joining(config)
+    if config.join and _check_address("peer", config.peer)[1] == 0:
+        raise _UnfitError(
+            "peer", config.peer, "port 0 cannot be reached by the other servers"
+        )
     if not servers:
         return
     for entry in servers:
@@ -309,7 +311,7 @@ def _check_servers(config: ServerConfig) -> None:
         twice = sorted({value for value in values if values.count(value) > 1})
         if twice:
             raise _UnfitError("servers", twice[0], f"is the {part} of two servers")
-    if len(servers) not in CLUSTER_SIZES:
+    if len(servers) not in CLUSTER_SIZES and not config.join:
         raise _UnfitError(
             "servers",
             len(servers),
@@ -317,20 +319,6 @@ def _check_servers(config: ServerConfig) -> None:
             "survives no failure more. To add a server to one that runs, set join",
         )
     _check_own_entry(config)
-
-
-def _check_joining(config: ServerConfig) -> None:
-    if config.servers:
-        raise _UnfitError(
-            "join",
-            True,
-            "a server that joins has no list of servers: they tell it who they are; "
-            "peer and http are where it listens",
-        )
-    if _check_address("peer", config.peer)[1] == 0:
-        raise _UnfitError(
-            "peer", config.peer, "port 0 cannot be reached by the other servers"
-        )
 
 
 def _check_entry(config: ServerConfig, entry: ServerEntry) -> None:
@@ -355,7 +343,8 @@ def _check_own_entry(config: ServerConfig) -> None:
         raise _UnfitError(
             "name", config.name, f"is not among the servers, which are {names}"
         )
-    if own.peer != config.peer:
+    listens_everywhere = config.join and split_address(config.peer)[0] in EVERYWHERE
+    if own.peer != config.peer and not listens_everywhere:
         raise _UnfitError(
             "peer",
             config.peer,

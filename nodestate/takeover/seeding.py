@@ -1,8 +1,8 @@
 """Writes an imported state as the data directory of a new cluster.
 
-Only the founder is seeded, the server whose name sorts first. It begins as the only voter, and
-takes the others in as they start empty. They cannot form a cluster of their own meanwhile:
-only the founder forms one. Two seeded servers would each lead a cluster, and both answer agents.
+One server is seeded. It begins as the only voter, and takes the others in as they start empty.
+They form no cluster meanwhile if they have `join`, or list the seeded server, which never says
+that it is empty. Two seeded servers would each lead a cluster, and both answer agents.
 """
 
 import os
@@ -43,14 +43,11 @@ _NO_DATA: Final = frozenset({LOCK_NAME, "lost+found"})
 
 
 def check_target(config: ServerConfig) -> None:
-    """Raise `ConfigError` unless this server is the one to seed, and has no data."""
-    if config.join:
-        raise ConfigError("an import founds a new cluster, but join is set")
-    founder = servers_of(config)[0].server_id
-    if config.name != founder:
+    """Raise `ConfigError` unless this server knows the members, and has no data."""
+    if config.join and not config.servers:
         raise ConfigError(
-            f"import on {founder} alone, the server whose name sorts first:"
-            f" {config.name} starts empty, and gets the state from there"
+            "join is set, and no [[servers]] say who the members are: import in the"
+            " cluster's folder, or list all servers in the settings of each"
         )
     directory = Path(config.data_dir).absolute()
     try:

@@ -152,6 +152,9 @@ def test_secrets_are_private_and_in_no_servers_folder():
         ("add-server -dir prod -server z=h", "both have h:4646"),
         ("add-server -dir new -server z=i", "cannot be read"),
         ("add-server -server z=i", "-dir is needed"),
+        ("remove-server -dir prod", "-server are needed"),
+        ("remove-server -dir prod -server a", "the last server"),
+        ("remove-server -dir prod -server ..", "has no server"),
         ("nomad-agent -dir prod -name a", "is there already"),
         ("nomad-agent -dir prod -name a/b", "a name must be"),
         ("renew -dir prod -days 2000", "The CA has 182"),
@@ -175,6 +178,7 @@ def test_bad_input_changes_nothing(words, complaint):
         f"init -out . {THREE}",
         "add-server -dir prod -server z=i",
         "nomad-agent -dir prod -name n",
+        "remove-server -dir prod -server a",
         "renew -dir prod",
     ],
 )

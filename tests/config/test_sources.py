@@ -417,12 +417,10 @@ def test_a_cluster_has_one_three_or_five_servers(count):
         assert refusal in objection(servers=servers(count))
 
 
-def test_a_server_that_joins_says_only_where_it_listens():
+def test_a_server_that_joins_may_list_any_number_of_servers():
     check_config(first_server(join=True))
+    check_config(first_server(join=True, servers=servers(4)))
 
-    assert "join = True: a server that joins has no list of servers" in objection(
-        join=True, servers=servers(3)
-    )
     assert "port 0 cannot be reached" in objection(join=True, peer="127.0.0.1:0")
 
 

@@ -133,11 +133,10 @@ async def test_failure_at_any_write_leaves_nothing(
     assert (tmp_path / name / "identity").exists()
 
 
-async def test_only_the_founder_is_seeded(tmp_path, imported):
+async def test_any_server_that_knows_the_members_is_seeded(tmp_path, imported):
     second = load_config(lay_out(tmp_path)[1].config_path, {}, {})
 
-    with pytest.raises(ConfigError, match="import on server1 alone"):
-        await seed_directory(second, imported)
+    await seed_directory(second, imported)
     with pytest.raises(ConfigError, match="join is set"):
         await seed_directory(config_for(tmp_path / "data", join=True), imported)
 

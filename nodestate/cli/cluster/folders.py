@@ -18,6 +18,13 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from nodestate.cli.cluster import members
+from nodestate.cli.cluster.members import (
+    ADMIN_FILE,
+    SETTINGS_FILE,
+    as_toml,
+    dialled_rpc,
+)
 from nodestate.cli.cluster.operator import check_public_keys
 from nodestate.cli.cluster.tls import (
     CA_CERTIFICATE,
@@ -42,16 +49,14 @@ from nodestate.config.settings import (
     peer_dns_name,
     split_address,
 )
-from nodestate.config.sources import CLUSTER_SIZES, load_config
+from nodestate.config.sources import CLUSTER_SIZES
 from nodestate.errors import ConfigError
 from nodestate.model.acl import secret_digest
 from nodestate.model.text import NANOSECONDS
 from nodestate.tls import certificates
 from nodestate.tls.certificates import Authority, Subject
 
-ADMIN_FILE: Final = "admin.env"
 NODE_UNIT_FILE: Final = "nodestate-node.service"
-SETTINGS_FILE: Final = "server.toml"
 SERVER_CERTIFICATE: Final = "server.pem"
 SERVER_KEY: Final = "server-key.pem"
 AGENT_CERTIFICATE: Final = "client.pem"
@@ -67,6 +72,7 @@ HTTP_PORT_MAX: Final = 65_533
 FOLDER_MODE: Final = 0o700
 
 _SECRET_FILES: Final = frozenset({ADMIN_FILE, CA_KEY, SERVER_KEY, AGENT_KEY})
+_SERVER_FILES: Final = (SETTINGS_FILE, SERVER_KEY, SERVER_CERTIFICATE, CA_CERTIFICATE)
 _HOST_NAME: Final = re.compile(r"([a-z0-9][a-z0-9_-]*\.)*[a-z][a-z0-9_-]*")
 # These two units are for scripts that install by hand; `install` writes its own.
 _UNIT: Final = f"""\
@@ -113,6 +119,10 @@ RestartSec=5
 [Install]
 WantedBy=multi-user.target
 """
+
+_UPDATED: Final = f"""\
+The folder's files now list the new set of servers: source {ADMIN_FILE} again.
+Each {SETTINGS_FILE} has join = true: it fits the running cluster, and forms no new one."""
 
 _Files = Mapping[str, bytes]
 
@@ -230,26 +240,69 @@ def _init(session: Session) -> None:
     flags=[_FOLDER_FLAG, *_server_flags("once")],
 )
 def _add_server(session: Session) -> None:
-    """Write the folder for one more server."""
+    """Write the folder for one more server, and list it in the other files."""
     args = session.args
     if len(args.server) != 1:
         raise session.refuse("-server is needed, once")
     server = _parse_server(*args.server[0])
     folder, authority = _open_cluster(session)
-    others = _read_servers(folder)
-    known = [(one.name, [one.http, one.peer, _dialled_rpc(one)]) for one in others]
+    before = members.read_servers(folder)
+    others = list(before.values())
+    known = [(one.name, [one.http, one.peer, dialled_rpc(one)]) for one in others]
     _check_apart([*known, (server.name, server.addresses)])
     keys = dict.fromkeys(key for one in others for key in one.backup_public_keys)
     cluster = ServerConfig(
-        region=others[0].region, join=True, backup_public_keys=tuple(keys)
+        name=server.name,
+        rpc=server.addresses[2],
+        region=others[0].region,
+        servers=(*map(members.entry_of, others), server.entry),
+        join=True,
+        backup_public_keys=tuple(keys),
     )
-    _write_all(folder, _server_files(session, authority, server, cluster))
+    with members.replacing(members.updated_files(before, [*others, cluster])):
+        _write_all(folder, _server_files(session, authority, server, cluster))
     http, peer, _ = map(shlex.quote, server.addresses)
     session.console.output(
         f"{_how_to_start(folder, [server])}\n\n"
-        "When it runs, add it to the cluster, and its address to NODESTATE_ADDR in "
-        f"{ADMIN_FILE}:\n  nodestate operator raft add-peer -peer-id {server.name} "
+        f"{_UPDATED}\n\nWhen {server.name} runs, add it to the cluster:\n"
+        f"  nodestate operator raft add-peer -peer-id {server.name} "
         f"-peer-address {peer} -peer-http {http}"
+    )
+
+
+@command(
+    "cluster remove-server",
+    "-dir prod -server server1",
+    does="write",
+    asks="nobody",
+    flags=[_FOLDER_FLAG, Flag("server", "<name>", "the server's name")],
+)
+def _remove_server(session: Session) -> None:
+    """Delete a server's settings and key, and take it out of the other files."""
+    folder, name = session.args.dir, session.args.server
+    if not (folder and name):
+        raise session.refuse("-dir and -server are needed")
+    before = members.read_servers(Path(folder))
+    gone = [path.parent for path, one in before.items() if one.name == name]
+    after = [one for one in before.values() if one.name != name]
+    if not (gone or any(entry.name == name for one in after for entry in one.servers)):
+        raise CommandError(f'{folder} has no server "{name}"')
+    if not after:
+        raise CommandError(f"{name} is the last server in {folder}")
+    with members.replacing(members.updated_files(before, after)):
+        for own in gone:
+            try:
+                for file in (*_SERVER_FILES, "nodestate.service"):
+                    (own / file).unlink(missing_ok=True)
+            except OSError as error:
+                raise CommandError(f"{error.filename}: {error.strerror}") from error
+            try:
+                own.rmdir()
+            except OSError:
+                session.console.output(f"Kept {own}, which has data or other files.")
+    session.console.output(
+        f"{_UPDATED}\n\nIf {name} is still in the cluster, remove it before you stop it:\n"
+        f"  nodestate operator raft remove-peer -peer-id {name}"
     )
 
 
@@ -272,7 +325,7 @@ def _nomad_agent(session: Session) -> None:
         raise session.refuse("-name is needed")
     _check_name("-name", name)
     folder, authority = _open_cluster(session)
-    servers = [one for one in _read_servers(folder) if one.rpc]
+    servers = [one for one in members.read_servers(folder).values() if one.rpc]
     if not servers:
         raise CommandError(f"No server in {folder} has the setting rpc")
     region = servers[0].region
@@ -288,7 +341,7 @@ data_dir = "/var/lib/nomad"
 
 client {{
   enabled = true
-  servers = {json.dumps([_dialled_rpc(one) for one in servers])}
+  servers = {json.dumps([dialled_rpc(one) for one in servers])}
 }}
 
 tls {{
@@ -341,14 +394,8 @@ def _renew(session: Session) -> None:
                 raise CommandError(f"{path} {error}; nothing was renewed") from error
     if not renewed:
         raise CommandError(f"{folder} has no folder with a certificate")
-    # All are written before any is replaced, so that a full disk changes nothing.
-    staged = {path: path.with_name(f".{path.name}.{os.getpid()}") for path in renewed}
-    with ExitStack() as cleaning:
-        for path, content in renewed.items():
-            cleaning.callback(staged[path].unlink, missing_ok=True)
-            write_new(str(staged[path]), content, PUBLIC_MODE)
+    with members.replacing(renewed):
         for path in renewed:
-            staged[path].replace(path)
             session.console.output(f"Renewed {path} until {validity[1]:%Y-%m-%d}")
     session.console.output(
         "Copy each file over the old one on its machine. Then send SIGHUP to the server\n"
@@ -457,7 +504,6 @@ def _server_files(
 
 
 def _settings_file(server: _Server, cluster: ServerConfig, data_dir: str) -> bytes:
-    http, peer, rpc = server.addresses
     own: dict[str, object] = {
         "name": server.name,
         "region": cluster.region,
@@ -465,31 +511,25 @@ def _settings_file(server: _Server, cluster: ServerConfig, data_dir: str) -> byt
         "data_dir": data_dir,
     }
     if cluster.join:
-        own |= {"join": True, "http": http, "peer": peer}
-    own |= {"rpc": rpc, "acl_enabled": True}
+        own["join"] = True
+    own |= {"rpc": server.addresses[2], "acl_enabled": True}
     if cluster.acl_bootstrap_sha256:
         own["acl_bootstrap_sha256"] = cluster.acl_bootstrap_sha256
     own["backup_dir"] = OWN_BACKUP_DIR
     if cluster.backup_public_keys:
         own["backup_public_keys"] = cluster.backup_public_keys
-    parts = [_toml(own)]
+    parts = [as_toml(own)]
     for port, ca in (("peer", "ca"), ("http", "client_ca"), ("rpc", "ca")):
         tls = {"cert": SERVER_CERTIFICATE, "key": SERVER_KEY, ca: CA_CERTIFICATE}
-        parts.append(_toml({f"{port}_tls_{part}": file for part, file in tls.items()}))
-    if cluster.servers:
-        parts.append("# Put further settings above this line.\n")
+        parts.append(
+            as_toml({f"{port}_tls_{part}": file for part, file in tls.items()})
+        )
+    parts.append("# Put further settings above this line.\n")
     parts += (
-        f"[[servers]]\n{_toml(msgspec.structs.asdict(one))}" for one in cluster.servers
+        f"[[servers]]\n{as_toml(msgspec.structs.asdict(one))}"
+        for one in cluster.servers
     )
     return "\n".join(parts).encode()
-
-
-def _toml(settings: Mapping[str, object]) -> str:
-    """Format printable texts, their lists and switches, which TOML writes as JSON does."""
-    return "".join(
-        f"{name} = {json.dumps(value, ensure_ascii=False)}\n"
-        for name, value in settings.items()
-    )
 
 
 def _admin_file(folder: Path, servers: Sequence[_Server], token: str) -> bytes:
@@ -551,23 +591,6 @@ def _open_cluster(session: Session) -> tuple[Path, Authority]:
             hint='give fewer -days, and see "Replace the CA" in docs/operate/security.md',
         )
     return folder, authority
-
-
-def _read_servers(folder: Path) -> list[ServerConfig]:
-    paths = sorted(folder.glob(f"*/{SETTINGS_FILE}"))
-    if not paths:
-        raise CommandError(
-            f"{folder} has no server's folder",
-            hint="copy one back: its settings say where the cluster is",
-        )
-    try:
-        return [load_config(path, {}, {}) for path in paths]
-    except ConfigError as error:
-        raise CommandError(f"Error in configuration: {error}") from error
-
-
-def _dialled_rpc(server: ServerConfig) -> str:
-    return server.rpc_advertise or server.rpc
 
 
 def _write_all(folder: Path, files: _Files) -> None:

@@ -5,6 +5,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from msgspec.structs import replace
+
+from nodestate.cli.cluster import members
 from nodestate.cli.cluster.operator import IDENTITY_FLAG, identity_file
 from nodestate.cli.flags import Flag, switch
 from nodestate.cli.session import CommandError, Session, as_json, command, failing
@@ -28,7 +31,7 @@ NAMES_MAX: Final = 3
     does="write",
     asks="nobody",
     flags=[
-        Flag("config", "<file>", "the settings of the server whose name sorts first"),
+        Flag("config", "<file>", "the settings of any one server of the new cluster"),
         Flag(
             "keystore",
             "<path>",
@@ -49,13 +52,19 @@ def _import(session: Session, file: str) -> None:
     path = Path(file)
     if not (args.config or args.check):
         raise session.refuse("-config names the server whose data directory is written")
-    config = None
-    with failing("Error in configuration"):
-        if args.config:
+    config, updated = None, {}
+    if args.config:
+        with failing("Error in configuration"):
             config = load_config(Path(args.config), session.environment, {})
-    with failing("Nothing was imported"):
-        if config is not None:
-            seeding.check_target(config)
+        if servers := members.servers_around(Path(args.config)):
+            entries = tuple(map(members.entry_of, servers.values()))
+            config = replace(config, servers=entries)
+            updated = members.updated_files(servers, list(servers.values()))
+        # The others too: two servers with data would lead two clusters.
+        others = [one for one in servers.values() if one.name != config.name]
+        with failing("Nothing was imported"):
+            for one in (config, *others):
+                seeding.check_target(replace(config, data_dir=one.data_dir))
     with failing(f"Error reading {path}"):
         imported = reading.read_snapshot(
             path,
@@ -85,9 +94,15 @@ def _import(session: Session, file: str) -> None:
         say("The snapshot can be imported. Nothing was written.")
         return
     console.progress("Writing …")
-    with failing("Nothing was imported"), interrupted_at_end():
+    with (
+        failing("Nothing was imported"),
+        interrupted_at_end(),
+        members.replacing(updated),
+    ):
         asyncio.run(seeding.seed_directory(config, imported))
     console.progress("")
+    for changed in updated:
+        say(f"Updated the servers in {changed}.")
     say(
         f"Wrote {Path(config.data_dir).absolute()}; its log begins at {imported.index}."
     )
@@ -110,6 +125,7 @@ def _next_steps(config: ServerConfig, file: str) -> str:
     if others := [one.name for one in config.servers if one.name != config.name]:
         lines.append(
             f"Start {', '.join(others)} with empty data directories, and import nothing there."
+            "\nGive each its current settings first: older ones may form an empty cluster."
             f"\nThe cluster is whole once 'nodestate operator raft list-peers' shows"
             f" {len(config.servers)} voters."
         )

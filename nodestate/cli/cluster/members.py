@@ -1,0 +1,178 @@
+"""The servers of a cluster's folder, and the edits that keep its files true to them.
+
+The members are the servers that have a folder. Settings whose list of servers is rewritten get
+`join = true`: the list may be ahead of the running cluster, and must never form another one.
+"""
+
+import json
+import os
+import re
+import shlex
+import tomllib
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+from msgspec.structs import asdict
+
+from nodestate.cli.cluster.tls import CA_CERTIFICATE, CA_KEY, read_file, write_new
+from nodestate.cli.session import CommandError, failing
+from nodestate.config.settings import (
+    EVERYWHERE,
+    ServerConfig,
+    ServerEntry,
+    split_address,
+)
+from nodestate.config.sources import load_config
+from nodestate.texts import read_text
+
+ADMIN_FILE: Final = "admin.env"
+SETTINGS_FILE: Final = "server.toml"
+
+_SERVER_TABLE: Final = re.compile(
+    r"(?m)^[ \t]*\[\[ *servers *]].*\n((?![ \t]*\[).*\n)*"
+)
+_ADMIN_ADDRESSES: Final = re.compile(
+    r"(?m)^((?:export )?(?:NODESTATE|NOMAD)_ADDR=)(\S+)"
+)
+_AGENT_ADDRESSES: Final = re.compile(r'(?m)^(\s*servers\s*=\s*)\[((?:"[^"]*"|[\s,])*)]')
+
+Servers = Mapping[Path, ServerConfig]
+
+
+def read_servers(folder: Path) -> Servers:
+    """Return the settings of each server in a cluster's folder, by their file."""
+    paths = sorted(folder.glob(f"*/{SETTINGS_FILE}"))
+    if not paths:
+        raise CommandError(
+            f"{folder} has no server's folder",
+            hint="copy one back: its settings say where the cluster is",
+        )
+    with failing("Error in configuration"):
+        servers = {path: load_config(path, {}, {}) for path in paths}
+    files: dict[str, Path] = {}
+    for path, server in servers.items():
+        if (first := files.setdefault(server.name, path)) != path:
+            raise CommandError(f"{first} and {path} are both of server {server.name}")
+    return servers
+
+
+def servers_around(settings: Path) -> Servers:
+    """Return the servers of the cluster's folder that a file lies in; none for a lone copy."""
+    folder = settings.parent.resolve().parent
+    if settings.name != SETTINGS_FILE or not (folder / CA_CERTIFICATE).exists():
+        return {}
+    has_others = len(list(folder.glob(f"*/{SETTINGS_FILE}"))) > 1
+    return read_servers(folder) if has_others or (folder / CA_KEY).exists() else {}
+
+
+def entry_of(server: ServerConfig) -> ServerEntry:
+    """Return where the others dial a server, according to its own settings."""
+    for entry in server.servers:
+        if entry.name == server.name:
+            return entry
+    if split_address(server.peer)[0] in EVERYWHERE:
+        raise CommandError(
+            f"{server.name} needs a [[servers]] table: the others dial it"
+        )
+    host, port = split_address(server.http)
+    http = _at_port(server.peer, port) if host in EVERYWHERE else server.http
+    return ServerEntry(name=server.name, http=http, peer=server.peer)
+
+
+def dialled_rpc(server: ServerConfig) -> str:
+    """Return where Nomad's agents dial a server; "" if nowhere."""
+    return server.rpc_advertise or server.rpc
+
+
+def _at_port(address: str, port: int) -> str:
+    return f"{address.rpartition(':')[0]}:{port}"
+
+
+def updated_files(before: Servers, after: Sequence[ServerConfig]) -> dict[Path, bytes]:
+    """Return the new content of each file that is wrong once the members are `after`."""
+    folder = next(iter(before)).parent.parent
+    entries = [entry_of(one) for one in after]
+    files = {
+        path: _with_servers(path, entries)
+        for path, server in before.items()
+        if server in after and set(server.servers) != set(entries)
+    }
+    known = {dialled_rpc(one) for one in before.values()}
+    for server in before.values():
+        # A server whose folder was deleted by hand is left only in these lists.
+        for one in server.servers or [entry_of(server)]:
+            rpc = _at_port(one.peer, split_address(one.peer)[1] + 1)
+            known |= {f"https://{one.http}", rpc}
+
+    def merged(found: list[str], wanted: list[str]) -> list[str]:
+        """Keep the operator's own addresses, such as a load balancer's."""
+        kept = [one for one in found if one in wanted or one not in known]
+        return list(dict.fromkeys(kept + wanted))
+
+    def edit_admin(line: re.Match[str]) -> str:
+        found = line[2].strip("'\"").split(",")
+        urls = merged(found, [f"https://{one.http}" for one in entries])
+        value = urls[0] if "NOMAD" in line[1] else ",".join(urls)
+        return line[0] if known.isdisjoint(found) else line[1] + shlex.quote(value)
+
+    def edit_agent(line: re.Match[str]) -> str:
+        found = re.findall(r'"([^"]*)"', line[2])
+        value = merged(found, [dialled_rpc(one) for one in after if one.rpc])
+        return line[0] if known.isdisjoint(found) else line[1] + json.dumps(value)
+
+    for path in (*folder.glob(ADMIN_FILE), *sorted(folder.glob("*/client.hcl"))):
+        old = os.fsdecode(read_file(str(path)))
+        new = _AGENT_ADDRESSES.sub(edit_agent, _ADMIN_ADDRESSES.sub(edit_admin, old))
+        if new != old:
+            files[path] = os.fsencode(new)
+    return files
+
+
+def _with_servers(path: Path, entries: Iterable[ServerEntry]) -> bytes:
+    """Edit lines, so that comments stay, and check the result by parsing it."""
+    text = read_text(path).rstrip() + "\n"
+    old, wanted = tomllib.loads(text), [asdict(one) for one in entries]
+    kept = [one for one in old.get("servers", ()) if one in wanted]
+    added = [one for one in wanted if one not in kept]
+
+    def edit_table(table: re.Match[str]) -> str:
+        if tomllib.loads(table[0])["servers"][0] in kept:
+            return table[0]
+        return "".join(re.findall(r"(?m)^[ \t]*#.*\n", table[0]))
+
+    if "join" not in old:
+        text = f"join = true\n{text}"
+    text = re.sub(r"(?m)^(\s*join\s*=\s*)false", r"\1true", text)
+    with suppress(tomllib.TOMLDecodeError):
+        text = _SERVER_TABLE.sub(edit_table, text)
+        text += "".join(f"\n[[servers]]\n{as_toml(one)}" for one in added)
+        if tomllib.loads(text) == old | {"join": True, "servers": kept + added}:
+            return text.encode()
+    raise CommandError(f"{path} cannot be edited: list servers as [[servers]] tables")
+
+
+def as_toml(settings: Mapping[str, object]) -> str:
+    """Format printable texts, their lists and switches, which TOML writes as JSON does."""
+    return "".join(
+        f"{name} = {json.dumps(value, ensure_ascii=False)}\n"
+        for name, value in settings.items()
+    )
+
+
+@contextmanager
+def replacing(files: Mapping[Path, bytes]) -> Iterator[None]:
+    """Replace files if the block succeeds; write all first, so a full disk changes nothing."""
+    real = {path.resolve(): content for path, content in files.items()}
+    staged = {path: path.with_name(f".{path.name}.{os.getpid()}") for path in real}
+    with ExitStack() as cleaning:
+        for path, content in real.items():
+            old = path.stat()
+            write_new(str(staged[path]), content, old.st_mode)
+            cleaning.callback(staged[path].unlink, missing_ok=True)
+            with suppress(PermissionError):
+                os.chown(staged[path], old.st_uid, old.st_gid)
+        yield
+        for path in real:
+            staged[path].replace(path)
