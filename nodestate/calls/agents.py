@@ -65,6 +65,7 @@ from nodestate.model.command import (
     Registration,
     ReportAllocations,
 )
+from nodestate.model.holds import SHUTDOWN, hold_of
 from nodestate.model.node import (
     ALL_POOLS,
     DEFAULT_POOL,
@@ -471,6 +472,7 @@ async def heartbeat(caller: Caller, sent: HeartbeatSent) -> NodeWritten:
         register_again=has_false_identity(state, question.key) or UNSET,
         cluster=_cluster(services) if is_own else UNSET,
         receipt=answer.receipt or UNSET,
+        has_shutdown_hold=bool(node and hold_of(node, SHUTDOWN)) or UNSET,
         has_twin=answer.has_twin or UNSET,
     )
 

@@ -35,6 +35,7 @@ from nodestate.wire.nodes import (
     NodeWritten,
     PreviewSent,
     PreviewShown,
+    ShutdownProgress,
     TaskTokens,
 )
 from nodestate.wire.services import ServicesUpdated
@@ -498,6 +499,12 @@ class Agents(Part):
         body = {"SecretID": secret_id, "AllocID": allocation_id}
         path = path_of("node", node_id, "task-tokens")
         return await self._calls.question(path, body, TaskTokens)
+
+    async def shutdown(self, node_id: str, secret_id: str, deadline_ns: int) -> bool:
+        """Drain the node and say whether to wait for that; 0 releases the drain's hold."""
+        body = {"SecretID": secret_id, "Deadline": deadline_ns}
+        path = path_of("node", node_id, "shutdown")
+        return (await self._calls.question(path, body, ShutdownProgress)).should_wait
 
     async def read_as_task(
         self, token: str, path: str, parameters: Mapping[str, str], query: Query = NOW

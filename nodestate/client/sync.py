@@ -448,6 +448,7 @@ class SyncAgents(_SyncPart):
     emit_events = _blocking(Agents.emit_events)
     report = _blocking(Agents.report)
     connect = _blocking(Agents.connect)
+    shutdown = _blocking(Agents.shutdown)
     task_tokens = _blocking(Agents.task_tokens)
     read_as_task = _blocking(Agents.read_as_task)
     update_services = _blocking(Agents.update_services)

@@ -67,6 +67,7 @@ from nodestate.model.event import (
     Event,
     NodePurged,
 )
+from nodestate.model.holds import is_pinned
 from nodestate.model.job import Job, JobKey, JobStatus, TaskGroup, version_key
 from nodestate.model.node import DrainStrategy, NodeStatus
 from nodestate.model.outcome import (
@@ -643,6 +644,6 @@ def is_seen_node_gone(state: State, seen: SeenNode) -> bool:
         node is not None
         and node.modify_index == seen.modify_index
         and node.status is NodeStatus.DOWN
-        and not node.holds
+        and not is_pinned(node, state.version)
         and all(item.is_terminal for item in state.allocations_on(seen.key))
     )

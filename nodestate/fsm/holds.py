@@ -44,7 +44,9 @@ from nodestate.model.holds import (
     BUILT_IN_OWNERS,
     ELIGIBILITY,
     HOLDS_MAX,
+    SHUTDOWN,
     hold_of,
+    is_pinned,
     joint_drain,
     placed_holds,
     refuse_held,
@@ -225,13 +227,13 @@ def decide_purge(
             return UNKNOWN_NODE
         if (refused := refuse_changed(node, command.cas_index)) is not None:
             return refused
-        holds = placed_holds(node.holds or ())
+        holds = [x for x in placed_holds(node.holds or ()) if x.owner != SHUTDOWN]
         do_holds_yield = (
             state.version >= LIVE_BUDGETS_VERSION
             and node.status is NodeStatus.DOWN
             and all(case_of_hold(state, key, one.owner) for one in holds)
         )
-        if node.holds and not do_holds_yield:
+        if is_pinned(node, state.version) and not do_holds_yield:
             # Its agent would register it again, open and without its holds.
             return refuse_held(node)
         decided.append(NodePurged(key, node))

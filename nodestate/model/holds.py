@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from nodestate.model.node import DrainStrategy, Hold, Node
 from nodestate.model.outcome import RefusalCode, Refused
 from nodestate.model.text import NANOSECONDS, format_rfc3339
+from nodestate.model.versions import SHUTDOWNS_VERSION
 
 HOLDS_MAX: Final = 16
 """The holds of one node, besides those of the built-in owners."""
@@ -23,6 +24,8 @@ ELIGIBILITY: Final = "eligibility"
 """The owner that stands for whoever closed or drained the node with Nomad's calls."""
 AGENT: Final = "agent"
 """The owner of a drain that the node's agent asked for; it goes when the drain is over."""
+SHUTDOWN: Final = "agent:shutdown"
+"""The owner of the one hold that a node's secret places and releases."""
 BUILT_IN_OWNERS: Final = frozenset({AGENT, ELIGIBILITY})
 OWNER_RULE: Final = (
     "1 to 64 letters, digits, '-', '_', '.', ':' and '@', the first a letter or digit"
@@ -41,6 +44,12 @@ def hold_of(node: Node, owner: str) -> Hold | None:
 def placed_holds(holds: Iterable[Hold]) -> list[Hold]:
     """Return the holds whose owners are not built in."""
     return [one for one in holds if one.owner not in BUILT_IN_OWNERS]
+
+
+def is_pinned(node: Node, version: int) -> bool:
+    """Say whether holds keep the node's record; a machine may have shut down for good."""
+    owners = {one.owner for one in placed_holds(node.holds or ())}
+    return bool(owners - {SHUTDOWN} if version >= SHUTDOWNS_VERSION else owners)
 
 
 def with_holds(node: Node, holds: Iterable[Hold]) -> Node:

@@ -104,6 +104,8 @@ REPAIRS_VERSION: Final = 7
 LIVE_BUDGETS_VERSION: Final = 7
 """A rule's share is of the nodes that are alive or held, and a held node keeps its group. A
 node that is down is closed only for a repair, and can be purged under a rule's hold."""
+SHUTDOWNS_VERSION: Final = 7
+"""Adds the hold of a node's own shutdown, which prevents no purge and no collection."""
 LATEST_VERSION: Final = 7
 """The newest version of the state that this code knows."""
 

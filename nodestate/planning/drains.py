@@ -349,6 +349,16 @@ class DrainView(NamedTuple):
             if not group.job_type.is_daemon
         )
 
+    @property
+    def is_advancing(self) -> bool:
+        """Say whether work can leave before the deadline, without more room elsewhere."""
+        passing = (Waits.MAX_PARALLEL, Waits.HEALTH, Waits.FINISH)
+        return any(
+            one.moving_ids
+            or (self.is_draining and (one.next_ids or one.waits in passing))
+            for one in self.groups
+        )
+
 
 def view_drain(
     state: State, key: NodeKey, now_ns: int, asked: DrainStrategy | None = None

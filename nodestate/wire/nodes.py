@@ -108,7 +108,7 @@ class NodeWritten(Record, frozen=True, kw_only=True):
     A registration's has `NodePool` if a join token binds the node to a pool. A heartbeat's
     has `RegisterAgain` if the node lists the feature `identity`, but would get no tokens.
     nodestate's own agent also gets `Cluster`, a `Receipt` to send with its next heartbeat,
-    and `HasTwin` if the receipts prove that the node has a second agent.
+    `HasShutdownHold`, and `HasTwin` if the receipts prove that the node has a second agent.
     """
 
     eval_create_index: int = 0
@@ -128,6 +128,7 @@ class NodeWritten(Record, frozen=True, kw_only=True):
     register_again: bool | msgspec.UnsetType = msgspec.UNSET
     cluster: ClusterListed | msgspec.UnsetType = msgspec.UNSET
     receipt: str | msgspec.UnsetType = msgspec.UNSET
+    has_shutdown_hold: bool | msgspec.UnsetType = msgspec.UNSET
     has_twin: bool | msgspec.UnsetType = msgspec.UNSET
 
 
@@ -200,6 +201,19 @@ class HoldSent(Handwritten, frozen=True, kw_only=True):
     until: Timestamp = NO_TIME
     drain: DrainSpec | None = None
     meta: dict[str, str] | None = None
+
+
+class ShutdownSent(Record, frozen=True, kw_only=True):
+    """A shutdown's drain with its `Deadline` in ns; 0 says that the machine is back."""
+
+    secret_id: str = ""
+    deadline: int = 0
+
+
+class ShutdownProgress(Record, frozen=True, kw_only=True):
+    """Whether more of the node's work will move or end if its agent waits."""
+
+    should_wait: bool = False
 
 
 class ConditionSent(Handwritten, frozen=True, kw_only=True):

@@ -32,6 +32,8 @@ class FakeCluster:
         self.service_call_count = 0
         self.service_error = None
         self.conditions = {}
+        self.shutdowns = []
+        self.shutdown_answer = True
         self.join_secret = None
         self.heartbeat_fields = {}
         self._changed = asyncio.Event()
@@ -148,6 +150,14 @@ class FakeClient:
         self._ask()
         self._check(node_id, secret_id)
         return dict(self.cluster.conditions)
+
+    async def shutdown(self, node_id, secret_id, deadline_ns):
+        self._ask()
+        if isinstance(answer := self.cluster.shutdown_answer, Exception):
+            raise answer
+        self.cluster.shutdowns.append(deadline_ns)
+        self.cluster.heartbeat_fields["has_shutdown_hold"] = bool(deadline_ns)
+        return answer
 
     async def report(self, node_id, secret_id, reports):
         self._ask()

@@ -70,6 +70,7 @@ NOT_LOGGED = {
     "deployment.unblock",
     "deployment.write",
     "job.plan",
+    "node.shutdown",
     "node.task_tokens",
     "job.validate",
     "jobs.parse",

@@ -210,7 +210,7 @@ class HostAllocation(Work):
         if not self._is_assigned:
             self.recorder.wake()
         self._is_assigned = True
-        keeps_tasks = self._site.machine.keeps_tasks
+        keeps_tasks = self._site.machine.keeps_tasks and not record.is_interrupted
         self.recorder.put(replace(record, is_trusted=keeps_tasks, dropped_s=None))
         # At once: the next report would take back what only the servers have known.
         self._tasks = self._tasks | {
@@ -237,7 +237,7 @@ class HostAllocation(Work):
 
     def interrupt(self) -> None:
         """Stop the processes and leave their tasks `pending`: they have not completed."""
-        self.recorder.put(replace(self.record, is_interrupted=True))
+        self.recorder.put(replace(self.record, is_interrupted=True, is_trusted=False))
 
     @override
     def confirm(self, revision: int) -> None:

@@ -90,6 +90,7 @@ class HostSpec(msgspec.Struct, frozen=True, kw_only=True):
     memory_mb: int = 0
     allocations_max: int = 0
     starts_ineligible: bool = False
+    drain_deadline_s: float = 0.0
     has_raw_exec: bool = False
     task_user: str = ""
     allowed_users: tuple[str, ...] = ()

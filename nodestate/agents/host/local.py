@@ -3,6 +3,7 @@
 import asyncio
 import os
 import stat
+import subprocess
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -28,6 +29,7 @@ from nodestate.storage.disk import sync_directory
 
 OPEN_FILES: Final = 65_536
 """The limit that tasks inherit, if the hard limit allows it; as in Nomad's systemd unit."""
+SYSTEMCTL_S_MAX: Final = 10.0
 WRITES_AT_ONCE_MAX: Final = 4
 
 # A slow disk must not take the threads on which heartbeats resolve names.
@@ -55,6 +57,7 @@ def local_machine(spec: HostSpec, directory: DataDirectory, clock: Clock) -> Mac
         drivers=drivers,
         read_facts=Facts(spec, directory.path).read,
         has_address=has_address,
+        is_going_down=is_going_down,
     )
 
 
@@ -89,6 +92,20 @@ def _take_over(directory: DataDirectory) -> None:
         for parts, access in (([], passable), ([SHARED], Access(0o1777, 0, 0))):
             with suppress(OSError), Tree(path).directory(parts) as opened:
                 access.give(opened)
+
+
+def is_going_down() -> bool:
+    """Ask systemd whether the machine shuts down or reboots. Blocks."""
+    if not Path("/run/systemd/system").is_dir():
+        return False
+    ask = ["systemctl", "is-system-running"]
+    try:
+        said = subprocess.check_output(ask, timeout=SYSTEMCTL_S_MAX)  # noqa: S603  fixed words
+    except subprocess.CalledProcessError as error:  # each state but `running`
+        said = error.output
+    except (OSError, subprocess.TimeoutExpired):
+        return False
+    return said.strip() == b"stopping"
 
 
 class LocalStore:

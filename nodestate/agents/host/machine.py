@@ -74,3 +74,4 @@ class Machine(NamedTuple):
     It also takes the MiB of disk that each unfinished allocation has booked.
     """
     has_address: Callable[[str], bool] = lambda _: True
+    is_going_down: Callable[[], bool] = lambda: False

@@ -28,6 +28,7 @@ from nodestate.agents.host.machine import Machine
 from nodestate.agents.host.metadata import Metadata
 from nodestate.agents.host.record_file import RecordFile, recorded_ids
 from nodestate.agents.host.recorder import Recorder, now_on
+from nodestate.agents.host.shutdown import ShutdownHold
 from nodestate.agents.host.task_runner import Site
 from nodestate.agents.host.templates.rendering import Renderer
 from nodestate.agents.identities import Identity
@@ -37,6 +38,7 @@ from nodestate.clock import Clock, IdSource
 from nodestate.errors import NodestateError, ResponseError
 from nodestate.model.allocation import CLIENT_TERMINAL
 from nodestate.model.node import NodeStatus
+from nodestate.wire.nodes import NodeWritten
 
 UPKEEP_EVERY_S: Final = 15.0
 CLEAN_EVERY_S: Final = 5.0
@@ -44,6 +46,7 @@ STRAYS_EVERY_S: Final = 300.0
 LOST_WORK_S_MAX: Final = 60.0
 """How long a node that has joined again waits for its lost work to stop."""
 LEAVE_S_MAX: Final = 5.0
+RESUME_S_MAX: Final = 30.0
 HEAD_START_S: Final = 2.0
 """Longest wait for the servers before kept work goes on: it may have been replaced."""
 
@@ -72,6 +75,7 @@ class HostAgent:
         self._running: dict[str, asyncio.Task[None]] = {}
         self._left: dict[str, Recorder] = {}
         self._is_ending = False
+        self._has_resumed = asyncio.Event()
         self._may_work = asyncio.Event()
         self._known = KnownServers(links, connect, machine)
         links = self._known.links
@@ -87,7 +91,8 @@ class HostAgent:
         self._agent = NodeAgent(
             self._identity(), servers, self._start_work, Tally(), clock=clock, ids=ids
         )
-        self._agent.on_answer = self._known.hear
+        self._hold = ShutdownHold(links, self._agent.identity, clock, ids)
+        self._agent.on_answer = self._hear
         self._agent.on_removed = self._say_removed
         self._agent.before_work = self._before_work
         self._strays = Strays(machine, self._running.__contains__)
@@ -115,7 +120,7 @@ class HostAgent:
     async def run(self, told_to_stop: asyncio.Event) -> None:
         """Be the node until told to stop; then stop all tasks and mark the node down.
 
-        If tasks are kept, they run on instead, and the node stays as it is.
+        Kept tasks run on instead, and the node stays as it is, unless the machine goes down.
         Servers are waited for. If they refuse a node that they have not removed, that is raised.
         """
         keeps_tasks = self._machine.keeps_tasks
@@ -124,6 +129,19 @@ class HostAgent:
                 serving = self._group.create_task(self._serve())
                 await told_to_stop.wait()
                 log.info("agent stopping", allocations=len(self._running))
+                if keeps_tasks and await asyncio.to_thread(self._machine.is_going_down):
+                    log.info("the machine goes down, so its tasks stop")
+                    keeps_tasks = False
+                    with suppress(TimeoutError):  # the agent may only just have started
+                        await asyncio.wait_for(self._has_resumed.wait(), RESUME_S_MAX)
+                    self._strays.stop(self._group)
+                deadline_s = self._machine.spec.drain_deadline_s
+                if (
+                    deadline_s
+                    and not keeps_tasks
+                    and (self._registered or self._running)
+                ):
+                    await self._hold.drain(deadline_s)
                 self._is_ending = True
                 for id_, task in self._running.items():
                     if keeps_tasks:
@@ -152,6 +170,7 @@ class HostAgent:
         self._agent.identity = self._identity()
         await self._strays.look()
         self._resume()
+        self._has_resumed.set()
         has_joined = await self._known.load()
         with suppress(OSError):  # agents of 0.3.0 kept no list of servers
             has_joined |= bool(self.allocations or self._machine.folders.ids())
@@ -162,6 +181,7 @@ class HostAgent:
             group.create_task(self._stop_strays(group))
             group.create_task(self._clean())
             group.create_task(self._known.run())
+            group.create_task(self._hold.keep_released())
             await self._agent.join(has_joined_before=has_joined)
             if not self._agent.is_removed:
                 self._note_registered()
@@ -193,6 +213,11 @@ class HostAgent:
             name=node["Name"],
             node=node,
         )
+
+    def _hear(self, written: NodeWritten) -> None:
+        self._known.hear(written)
+        if written.has_shutdown_hold:
+            self._hold.is_seen.set()
 
     def _note_registered(self) -> None:
         self._registered = node = self._agent.identity

@@ -13,17 +13,22 @@ from nodestate.api.replies import Reply
 from nodestate.api.request import read_cas
 from nodestate.api.route import DELETES, WRITES, Route, write_of
 from nodestate.api.shapes import encode
-from nodestate.calls.permissions import NODE_WRITE
+from nodestate.calls.agents import hiding_nodes, proof
+from nodestate.calls.authorization import make_fresh
+from nodestate.calls.permissions import NODE_SECRET, NODE_WRITE
 from nodestate.calls.problems import refused
 from nodestate.errors import RequestError
+from nodestate.fsm.nodes import refuse_agent
 from nodestate.model.command import ReleaseHold, SetHold
 from nodestate.model.decoding import misfit_text
-from nodestate.model.holds import OWNER_RULE, is_owner_name
+from nodestate.model.holds import OWNER_RULE, SHUTDOWN, hold_of, is_owner_name
 from nodestate.model.node import DrainStrategy
 from nodestate.model.node_rule import OWNER_PREFIX
 from nodestate.model.outcome import RefusalCode, Refused
 from nodestate.model.text import excerpt
-from nodestate.wire.nodes import HoldSent, NodeUpdated
+from nodestate.model.versions import SHUTDOWNS_VERSION
+from nodestate.planning.drains import view_drain
+from nodestate.wire.nodes import HoldSent, NodeUpdated, ShutdownProgress, ShutdownSent
 
 HOLD_META_BYTES_MAX: Final = 1024
 """Holds are in every list of nodes, so their metadata is small."""
@@ -41,6 +46,8 @@ async def set_hold(call: HttpCall) -> Reply:
     call.stand_for(b"hold" + body)
     await call.prepare_write()
     spec, owner = sent.drain, _owner(call)
+    if owner == SHUTDOWN:
+        raise RequestError(f'the owner "{owner}" is built in: choose another name')
     name = owner.removeprefix(OWNER_PREFIX)
     if name != owner and name in call.services.view.state().node_rules:
         text = f'the owner "{owner}" is a node rule: choose another name'
@@ -77,6 +84,28 @@ async def release_hold(call: HttpCall) -> Reply:
     return await write_node(call, command)
 
 
+async def follow_shutdown(call: HttpCall) -> Reply:
+    """Answer `PUT /v1/node/:id/shutdown`; a repeat writes nothing."""
+    sent = await call.decoded(ShutdownSent)
+    await call.prepare_write()
+    await make_fresh(call)
+    services, key = call.services, call.node_key()
+    state, now_ns = services.view.state, services.clock.now_ns()
+    if refusal := refuse_agent(state(), key, proof(call, sent.secret_id)):
+        raise await hiding_nodes(call, refused(refusal))
+    is_held = hold_of(state().nodes[key], SHUTDOWN) is not None
+    drain, seed = DrainStrategy(deadline=sent.deadline), services.ids.new_seed()
+    if sent.deadline and not is_held:
+        await call.require_version(SHUTDOWNS_VERSION)
+        hold = SetHold(key=key, owner=SHUTDOWN, drain=drain, at_ns=now_ns, seed=seed)
+        await call.propose_without_key(hold)
+    elif is_held and not sent.deadline:
+        release = ReleaseHold(key=key, owner=SHUTDOWN, at_ns=now_ns, seed=seed)
+        await call.propose_without_key(release)
+    view = view_drain(state(), key, now_ns, drain)
+    return call.json(ShutdownProgress(should_wait=bool(view and view.is_advancing)))
+
+
 def _owner(call: HttpCall) -> str:
     owner = last_segment(call)
     if not is_owner_name(owner):
@@ -85,6 +114,14 @@ def _owner(call: HttpCall) -> str:
 
 
 ROUTES: Final = (
+    Route(
+        WRITES,
+        "/v1/node/:id/shutdown",
+        "node.shutdown",
+        follow_shutdown,
+        NODE_SECRET,
+        write_of("Drain a node, as its agent", ShutdownProgress, body=ShutdownSent),
+    ),
     Route(
         WRITES,
         "/v1/node/:id/hold/:owner",

@@ -45,10 +45,7 @@ from nodestate.wire.join_tokens import JoinText
         Flag("data-dir", "<dir>", "where its identity and its tasks' files are kept"),
         switch("raw-exec", "run raw_exec tasks: jobs can then run any command here"),
         switch("keep-tasks", "leave tasks running when it ends, for the next agent"),
-        duration(
-            "drain-on-shutdown",
-            "drain the node before its tasks stop, with this deadline",
-        ),
+        duration("drain-on-shutdown", "drain this long at most before tasks stop"),
         Flag(
             "task-user", "<name>", "user of raw_exec tasks that name none", default=""
         ),
@@ -139,7 +136,8 @@ def read_spec(session: Session) -> HostSpec:
         reserved_ports=args.reserved_ports,
         dynamic_port_min=args.min_dynamic_port,
         dynamic_port_max=args.max_dynamic_port,
-        kill_timeout_s_max=_kill_timeout_s_max(session),
+        kill_timeout_s_max=_seconds(session, "max-kill-timeout"),
+        drain_deadline_s=_seconds(session, "drain-on-shutdown", may_be_0=True),
         cpu_mhz=args.cpu,
         memory_mb=args.memory,
         allocations_max=args.max_allocs,
@@ -181,11 +179,9 @@ class _Links:
         return self._links[address, cluster_id]
 
 
-def _kill_timeout_s_max(session: Session) -> float:
-    text = session.args.max_kill_timeout
+def _seconds(session: Session, flag: str, *, may_be_0: bool = False) -> float:
+    text = vars(session.args)[flag.replace("-", "_")] or "0"
     with suppress(ValueError):
-        if (ns := parse_duration_ns(text)) > 0:
+        if (ns := parse_duration_ns(text)) > 0 or (may_be_0 and ns == 0):
             return ns / 1e9
-    raise session.refuse(
-        f'-max-kill-timeout is a duration above 0, such as 2m, not "{text}"'
-    )
+    raise session.refuse(f'-{flag} is a duration above 0, such as 2m, not "{text}"')
