@@ -1,10 +1,15 @@
 """The command `nodestate`, and `python -m nodestate`."""
 
 import gc
+import signal
+import sys
 
 
 def main() -> int:
     """Run the command line; Ctrl-C ends it quietly even while it is being imported."""
+    if sys.argv[1:2] == ["agent"] or sys.argv[1:3] == ["node", "agent"]:
+        # A reload during the start waits for `systemd.on_reload`.
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP])
     gc.disable()  # imports make no garbage; `cli.main.loading` turns it on again
     try:
         from nodestate.cli.main import main as run  # noqa: PLC0415  see above

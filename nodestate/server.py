@@ -17,7 +17,7 @@ from typing import Any, Final
 import structlog
 import uvloop
 
-from nodestate import __version__, metrics as nodestate_metrics
+from nodestate import __version__, metrics as nodestate_metrics, systemd
 from nodestate.api import server as api_server
 from nodestate.api.call import Services
 from nodestate.api.server import HttpListener
@@ -275,6 +275,14 @@ class Server:
         self._spawner.spawn(self._freeze_what_was_loaded(), name="freeze")
         return await self._listener.start()
 
+    def status(self) -> str:
+        known = self.replica.status()
+        if known.is_removed:
+            return f"{systemd.REMOVED}: this server is no member of the cluster"
+        if known.leader_id is None:
+            return systemd.NO_LEADER
+        return f"{systemd.HAS_LEADER}: {known.leader_id}"
+
     async def retire(self) -> None:
         """Hand leadership to another server; call this while all tasks still run."""
         await self._administration.retire()
@@ -367,9 +375,11 @@ async def serve(
         server = Server(config, spawner, logs)
         try:
             announce(await server.start())
+            systemd.ready(server.status)
             if reload is not None:
                 spawner.spawn(server.reload_when(reload), name="reload")
             await stop.wait()
+            systemd.stopping()
             await server.retire()
         finally:
             await server.stop()
@@ -404,15 +414,14 @@ async def _serve_until_signalled(
 ) -> None:
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
-    loop.set_default_executor(started_pool(WORKER_THREADS, "worker"))
     for number in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(number, stop.set)
     reload = asyncio.Event()
     # Without TLS there is nothing to read again, but it is no reason to end either,
     # unless the terminal has gone in which somebody tried things.
     has_tls = config.has_peer_tls or config.has_http_tls or bool(config.rpc_tls_cert)
-    if has_tls or not (sys.stdin and sys.stdin.isatty()):
-        loop.add_signal_handler(signal.SIGHUP, reload.set)
+    systemd.on_reload(reload.set, on_terminal_too=has_tls)
+    loop.set_default_executor(started_pool(WORKER_THREADS, "worker"))
     scheme = "https" if config.has_http_tls else "http"
 
     def announce(address: str) -> None:
@@ -441,8 +450,10 @@ def _report(error: BaseException, logger: structlog.stdlib.BoundLogger) -> None:
         if getattr(error.__cause__, "errno", None) == errno.EADDRINUSE:
             logger = logger.bind(advice=PORT_IN_USE)
         logger.error("server failed", kind=type(error).__name__, error=str(error))
+        systemd.failed(str(error))
     else:
         logger.error("server failed", exc_info=error)
+        systemd.failed(type(error).__name__)
 
 
 def _raise_open_files_limit(

@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from nodestate import __version__
+from nodestate import __version__, systemd
 from nodestate.cli import completion
 from nodestate.cli.catalog import all_commands, find
 from nodestate.cli.flags import HelpWantedError, UsageError
@@ -166,10 +166,12 @@ def execute(arguments: Sequence[str], session: Session) -> int:
         return EXIT_OK
     except UsageError as error:
         console.error(f"{error}\n{session.usage_hint()}")
+        systemd.failed(str(error))
         return command.error_code or EXIT_USAGE
     except CommandError as error:
         text, hint = explain(session, error)
         console.error(text)
+        systemd.failed(text)
         if hint:
             console.error(f"Hint: {hint}")
         return command.error_code or error.exit_code

@@ -9,6 +9,7 @@ from typing import Final
 import structlog
 from msgspec.structs import replace
 
+from nodestate import systemd
 from nodestate.agents.agent import NodeAgent, Tally
 from nodestate.agents.assignments import Assignment
 from nodestate.agents.environment import exclusive_parts
@@ -80,7 +81,7 @@ class HostAgent:
         self._known = KnownServers(links, connect, machine)
         links = self._known.links
         self._metadata = Metadata(machine.spec.meta, machine.store)
-        servers = Servers[Link](
+        self._servers = servers = Servers[Link](
             links,
             clock=clock,
             ids=ids,
@@ -128,6 +129,7 @@ class HostAgent:
             async with self._group:
                 serving = self._group.create_task(self._serve())
                 await told_to_stop.wait()
+                systemd.stopping()
                 log.info("agent stopping", allocations=len(self._running))
                 if keeps_tasks and await asyncio.to_thread(self._machine.is_going_down):
                     log.info("the machine goes down, so its tasks stop")
@@ -182,6 +184,7 @@ class HostAgent:
             group.create_task(self._clean())
             group.create_task(self._known.run())
             group.create_task(self._hold.keep_released())
+            systemd.ready(self.status)
             await self._agent.join(has_joined_before=has_joined)
             if not self._agent.is_removed:
                 self._note_registered()
@@ -190,6 +193,16 @@ class HostAgent:
             group.create_task(self._calls.run(self._known.links, first))
             group.create_task(self._keep_up())
             group.create_task(self._conditions.run())
+
+    def status(self) -> str:
+        agent, error = self._agent, self._servers.last_error or "waiting for a server"
+        if agent.is_removed:
+            return f"{systemd.REMOVED}: this node needs a new join token"
+        if self._registered is None and not agent.has_read:
+            return f"{systemd.NOT_JOINED}: {error}"
+        if agent.overdue_s > 0:
+            return f"{systemd.NO_CONTACT}: {error}"
+        return f"{systemd.JOINED}: {agent.identity.name} ({agent.node_id})"
 
     def _identity(self) -> Identity:
         node_id, drivers = self._machine.node_id, self._machine.drivers

@@ -10,7 +10,7 @@ from typing import Annotated
 
 import msgspec
 
-from nodestate import __version__
+from nodestate import __version__, systemd
 from nodestate.cli.flags import Flag, boolean, switch, under
 from nodestate.cli.main import loading
 from nodestate.cli.session import EXIT_OK, CommandError, Session, command
@@ -84,6 +84,7 @@ def _setting_flags() -> Iterator[Flag]:
 )
 def _agent(session: Session) -> int:
     """Run a server until it is interrupted."""
+    systemd.starting()
     args = session.args
     if args.dev and args.config:
         raise session.refuse("-dev can't be combined with -config")

@@ -16,6 +16,7 @@ from typing import Final
 import structlog
 from msgspec.structs import replace
 
+from nodestate import systemd
 from nodestate.agents.host.directory import replace_file
 from nodestate.cli.node.simulate_agents import client_for_each_server
 from nodestate.cli.session import CommandError, Session, failing
@@ -148,6 +149,8 @@ async def trusting(session: Session, token: JoinText | None, data: Path) -> Sess
 
 async def _fetch_authority(session: Session, fingerprint: str) -> str:
     unverified = _with(session, token="", ca_cert="", ca_path="", tls_skip_verify=True)
+    reason = "asking the servers for their CA"
+    systemd.ready(lambda: f"{systemd.NOT_JOINED}: {reason}")
     while True:
         faults = []
         for client in client_for_each_server(unverified):
@@ -156,7 +159,8 @@ async def _fetch_authority(session: Session, fingerprint: str) -> str:
                     shown = await client.join_tokens.authority()
             except NodestateError as error:
                 if is_temporary(error):
-                    log.warning("request failed", error=str(error))
+                    reason = str(error)
+                    log.warning("request failed", error=reason)
                     continue
                 fault = f"does not show its CA ({error})"
             else:

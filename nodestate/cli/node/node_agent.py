@@ -7,8 +7,10 @@ import sys
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 
+import structlog
 from msgspec.structs import replace
 
+from nodestate import systemd
 from nodestate.agents.host.directory import open_directory
 from nodestate.agents.host.facts import HostSpec
 from nodestate.agents.host.local import local_machine
@@ -82,6 +84,9 @@ from nodestate.wire.join_tokens import JoinText
 )
 async def _node_agent(session: Session) -> None:
     """Make this machine a node, and run its tasks."""
+    systemd.starting()
+    log = structlog.get_logger()
+    systemd.on_reload(lambda: log.info("SIGHUP ignored; new flags need a restart"))
     args = session.args
     spec = read_spec(session)
     checks = read_checks(session)
