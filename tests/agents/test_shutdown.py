@@ -1,8 +1,11 @@
 """A machine that goes down, the drain before that, and `node stop-tasks`."""
 
+import asyncio
+
 import pytest
 from msgspec.structs import replace
 
+from nodestate.agents.host.service import HostAgent
 from nodestate.errors import ResponseError
 from tests.agents.cluster import unreachable
 from tests.agents.virtual import task, virtual
@@ -77,4 +80,26 @@ async def test_the_next_agent_releases_the_hold_after_a_power_cut_in_the_drain(n
     await node.at(60)
 
     assert node.cluster.shutdowns[-2:] == [60e9, 0]
+    assert len(node.machine.alive()) == 2
+
+
+@virtual
+async def test_stop_tasks_needs_no_server_and_fails_no_task(node, monkeypatch):
+    await working(node, goes_down=False)
+    await node.running
+    asked_count = node.client.asked_count
+    with monkeypatch.context() as patch:
+        patch.setattr(HostAgent, "run", lambda agent, _: agent.stop_tasks())
+        patch.setattr(node.machine.driver, "fingerprint", lambda: None)
+        node.start()
+        assert await node.running
+    assert (node.times("stop"), node.times("stop", "proxy")) == ([10], [12])
+    assert node.client.asked_count == asked_count
+
+    node.cut_off()
+    node.start()
+    await asyncio.sleep(30)
+    assert not node.machine.alive()  # the work may run elsewhere by now
+    node.reconnect()
+    await asyncio.sleep(30)
     assert len(node.machine.alive()) == 2

@@ -66,7 +66,9 @@ def open_directory(
                 for name in ("agent.lock", "tasks.lock")
             )
             if not _try_lock(agent_lock):
-                raise ConfigError(f"data directory {path}: another agent is using it")
+                raise ConfigError(
+                    f"data directory {path}: another agent is using it; stop that agent first"
+                )
             directory = DataDirectory(
                 path,
                 _identity(path / "node.json", ids),

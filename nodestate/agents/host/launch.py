@@ -63,12 +63,14 @@ def plan_launch(
     kill_timeout_s_max: float = math.inf,
     *,
     has_run: bool = False,
+    is_for_stop: bool = False,
 ) -> Launch:
     """Return how to run a task in its allocation's `directory`, or raise `LaunchError`.
 
     For a container the command and the user are left to its driver.
     """
-    _check(assignment, task, node)
+    if not is_for_stop:  # `node stop-tasks` knows nothing of what the node allows
+        _check(assignment, task, node)
     traits = traits_of(task.driver)
     is_container = traits.has_image
     kill_signal = signal.Signals.__members__.get(task.kill_signal.upper() or "SIGINT")

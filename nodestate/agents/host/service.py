@@ -138,11 +138,8 @@ class HostAgent:
                         await asyncio.wait_for(self._has_resumed.wait(), RESUME_S_MAX)
                     self._strays.stop(self._group)
                 deadline_s = self._machine.spec.drain_deadline_s
-                if (
-                    deadline_s
-                    and not keeps_tasks
-                    and (self._registered or self._running)
-                ):
+                is_node = self._registered or self._running
+                if deadline_s and is_node and not keeps_tasks:
                     await self._hold.drain(deadline_s)
                 self._is_ending = True
                 for id_, task in self._running.items():
@@ -165,6 +162,26 @@ class HostAgent:
                 await (self._agent.step_out() if keeps_tasks else self._agent.leave())
         except (NodestateError, TimeoutError):
             log.warning("no server was told; the node is down when its TTL is over")
+
+    async def stop_tasks(self) -> bool:
+        """Stop kept tasks, in place of `run` and without servers; say whether all are gone."""
+        drivers = self._machine.drivers
+        async with self._group as group:
+            for driver in drivers.values():
+                await driver.open()
+            self._resume()
+            works = [self.allocations[id_] for id_ in self._running]
+            for work in works:
+                work.interrupt()
+            watching = [group.create_task(one.watch()) for one in drivers.values()]
+            await asyncio.gather(*self._running.values())
+            await self._strays.look()
+            self._strays.stop(group)
+            for task in watching:
+                task.cancel()
+        used = {one.driver for work in works for one in work.record.specs}
+        left = [await x.allocation_ids() for name, x in drivers.items() if name in used]
+        return all(ids == set() for ids in left)
 
     async def _serve(self) -> None:
         for driver in self._machine.drivers.values():

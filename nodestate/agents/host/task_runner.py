@@ -17,7 +17,7 @@ from nodestate.agents.host.artifacts import Artifacts
 from nodestate.agents.host.drivers.interface import Run, Start, TemporaryLaunchError
 from nodestate.agents.host.launch import LaunchError, plan_launch, plan_payload
 from nodestate.agents.host.lifecycle import inputs
-from nodestate.agents.host.lifecycle.record import StopCause, TaskRecord
+from nodestate.agents.host.lifecycle.record import RunPhase, StopCause, TaskRecord
 from nodestate.agents.host.lifecycle.steps import REGISTRY_S_MAX, Act
 from nodestate.agents.host.machine import Machine
 from nodestate.agents.host.recorder import Recorder
@@ -185,7 +185,8 @@ class TaskRunner:
         else:
             async with self._site.machine.drivers[spec.driver].taken_up(start) as run:
                 if run is not None and run.id not in self.task.ended_run_ids:
-                    if needs_rendering(spec) and not run.has_ended:
+                    goes_on = not (run.has_ended or recorder.record.is_interrupted)
+                    if needs_rendering(spec) and goes_on:
                         self._begin_templates()
                     await self._follow(run, has_ended=run.has_ended)
                     return
@@ -234,7 +235,11 @@ class TaskRunner:
             machine.spec.kill_timeout_s_max,
         )
         node, has_run = self._site.node, self.task.state.started_at.ns > 0
-        return plan_launch(assignment, spec, node, path, timeout_s_max, has_run=has_run)
+        is_for_stop = (
+            self._recorder.record.is_interrupted and self.task.phase is RunPhase.SOUGHT
+        )
+        plan = partial(plan_launch, has_run=has_run, is_for_stop=is_for_stop)
+        return plan(assignment, spec, node, path, timeout_s_max)
 
     def _start_of(self, spec: Task) -> Start:
         return Start(
