@@ -42,14 +42,13 @@ def edit(file, old, new):
 def add_as_0_3_0(name, address):
     """Add a server that lists no other, and that no other file names."""
     before = tree()
-    said = good(f"{ADD} {name}={address}")
+    good(f"{ADD} {name}={address}")
     for file, content in before.items():
         if file.endswith((".toml", ".env", ".hcl")):
             Path(file).write_bytes(content)
     own = config_of(f"prod/{name}")
     addresses = f'http = "{own.http}"\npeer = "{own.peer}"\n'
     edit(f"prod/{name}/server.toml", r"(?s)\[\[servers.*", addresses)
-    return said
 
 
 def assert_members(names):
@@ -93,7 +92,7 @@ def test_the_operators_settings_comments_and_data_stay(newline):
     Path("prod/a/backups").mkdir()
 
     good(f"{ADD} d=[fd00::4]")
-    assert "Kept prod/a" in good(f"{REMOVE} a")
+    good(f"{REMOVE} a")
 
     assert all(one in Path(file).read_text() for one in ("# why", "# rack", "# here"))
     assert config_of("prod/b").http_response_headers == {"name": "x"}
@@ -110,7 +109,7 @@ def test_the_operators_settings_comments_and_data_stay(newline):
     [
         (r'\Aname = "c"', 'name = "b"', "are both of server b"),
         (r"(?s)\[\[.*", 'servers = [{name="c", http="hc:1", peer="hc:2"}]', "tables"),
-        (r"(?s)\[\[.*", 'join = true\npeer = "0.0.0.0:1"', "the others dial"),
+        (r"(?s)\[\[.*", 'join = true\npeer = "0.0.0.0:1"', "no address to dial"),
     ],
 )
 def test_settings_that_cannot_be_kept_true_change_nothing(old, new, complaint):
@@ -137,7 +136,6 @@ def test_a_server_whose_folder_was_deleted_can_be_removed():
 def test_an_import_takes_the_members_from_an_old_folder(seeded, others):
     good(INIT)
     add_as_0_3_0("d", "hd")
-    edit("prod/d/server.toml", "hd:4646", "0.0.0.0:4646")
     shutil.rmtree("prod/a")
     before, words = tree(), IMPORT.format(f"prod/{seeded}")
 

@@ -11,7 +11,7 @@ import re
 import shlex
 import shutil
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -19,12 +19,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from nodestate.cli.cluster import members
-from nodestate.cli.cluster.members import (
-    ADMIN_FILE,
-    SETTINGS_FILE,
-    as_toml,
-    dialled_rpc,
-)
+from nodestate.cli.cluster.members import ADMIN_FILE, SETTINGS_FILE, dialled_rpc
 from nodestate.cli.cluster.operator import check_public_keys
 from nodestate.cli.cluster.tls import (
     CA_CERTIFICATE,
@@ -296,10 +291,8 @@ def _remove_server(session: Session) -> None:
                     (own / file).unlink(missing_ok=True)
             except OSError as error:
                 raise CommandError(f"{error.filename}: {error.strerror}") from error
-            try:
+            with suppress(OSError):  # data and backups stay
                 own.rmdir()
-            except OSError:
-                session.console.output(f"Kept {own}, which has data or other files.")
     session.console.output(
         f"{_UPDATED}\n\nIf {name} is still in the cluster, remove it before you stop it:\n"
         f"  nodestate operator raft remove-peer -peer-id {name}"
@@ -518,15 +511,15 @@ def _settings_file(server: _Server, cluster: ServerConfig, data_dir: str) -> byt
     own["backup_dir"] = OWN_BACKUP_DIR
     if cluster.backup_public_keys:
         own["backup_public_keys"] = cluster.backup_public_keys
-    parts = [as_toml(own)]
+    parts = [members.as_toml(own)]
     for port, ca in (("peer", "ca"), ("http", "client_ca"), ("rpc", "ca")):
         tls = {"cert": SERVER_CERTIFICATE, "key": SERVER_KEY, ca: CA_CERTIFICATE}
         parts.append(
-            as_toml({f"{port}_tls_{part}": file for part, file in tls.items()})
+            members.as_toml({f"{port}_tls_{part}": file for part, file in tls.items()})
         )
     parts.append("# Put further settings above this line.\n")
     parts += (
-        f"[[servers]]\n{as_toml(msgspec.structs.asdict(one))}"
+        f"[[servers]]\n{members.as_toml(msgspec.structs.asdict(one))}"
         for one in cluster.servers
     )
     return "\n".join(parts).encode()

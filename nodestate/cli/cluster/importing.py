@@ -61,9 +61,8 @@ def _import(session: Session, file: str) -> None:
             config = replace(config, servers=entries)
             updated = members.updated_files(servers, list(servers.values()))
         # The others too: two servers with data would lead two clusters.
-        others = [one for one in servers.values() if one.name != config.name]
         with failing("Nothing was imported"):
-            for one in (config, *others):
+            for one in (config, *servers.values()):
                 seeding.check_target(replace(config, data_dir=one.data_dir))
     with failing(f"Error reading {path}"):
         imported = reading.read_snapshot(
@@ -101,8 +100,8 @@ def _import(session: Session, file: str) -> None:
     ):
         asyncio.run(seeding.seed_directory(config, imported))
     console.progress("")
-    for changed in updated:
-        say(f"Updated the servers in {changed}.")
+    if updated:
+        say("\n".join(f"Updated the servers in {one}." for one in updated))
     say(
         f"Wrote {Path(config.data_dir).absolute()}; its log begins at {imported.index}."
     )

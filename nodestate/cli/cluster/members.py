@@ -30,13 +30,9 @@ from nodestate.texts import read_text
 ADMIN_FILE: Final = "admin.env"
 SETTINGS_FILE: Final = "server.toml"
 
-_SERVER_TABLE: Final = re.compile(
-    r"(?m)^[ \t]*\[\[ *servers *]].*\n((?![ \t]*\[).*\n)*"
-)
-_ADMIN_ADDRESSES: Final = re.compile(
-    r"(?m)^((?:export )?(?:NODESTATE|NOMAD)_ADDR=)(\S+)"
-)
-_AGENT_ADDRESSES: Final = re.compile(r'(?m)^(\s*servers\s*=\s*)\[((?:"[^"]*"|[\s,])*)]')
+_TABLE: Final = re.compile(r"(?m)^[ \t]*\[\[ *servers *]].*\n((?![ \t]*\[).*\n)*")
+_ADMIN_LINE: Final = re.compile(r"(?m)^((?:export )?(?:NODESTATE|NOMAD)_ADDR=)(\S+)")
+_AGENT_LINE: Final = re.compile(r'(?m)^(\s*servers\s*=\s*)\[((?:"[^"]*"|[\s,])*)]')
 
 Servers = Mapping[Path, ServerConfig]
 
@@ -72,22 +68,14 @@ def entry_of(server: ServerConfig) -> ServerEntry:
     for entry in server.servers:
         if entry.name == server.name:
             return entry
-    if split_address(server.peer)[0] in EVERYWHERE:
-        raise CommandError(
-            f"{server.name} needs a [[servers]] table: the others dial it"
-        )
-    host, port = split_address(server.http)
-    http = _at_port(server.peer, port) if host in EVERYWHERE else server.http
-    return ServerEntry(name=server.name, http=http, peer=server.peer)
+    if EVERYWHERE & {split_address(one)[0] for one in (server.peer, server.http)}:
+        hint = "give its settings a [[servers]] table with its name, peer and http"
+        raise CommandError(f"{server.name} has no address to dial", hint=hint)
+    return ServerEntry(name=server.name, http=server.http, peer=server.peer)
 
 
 def dialled_rpc(server: ServerConfig) -> str:
-    """Return where Nomad's agents dial a server; "" if nowhere."""
     return server.rpc_advertise or server.rpc
-
-
-def _at_port(address: str, port: int) -> str:
-    return f"{address.rpartition(':')[0]}:{port}"
 
 
 def updated_files(before: Servers, after: Sequence[ServerConfig]) -> dict[Path, bytes]:
@@ -103,8 +91,8 @@ def updated_files(before: Servers, after: Sequence[ServerConfig]) -> dict[Path, 
     for server in before.values():
         # A server whose folder was deleted by hand is left only in these lists.
         for one in server.servers or [entry_of(server)]:
-            rpc = _at_port(one.peer, split_address(one.peer)[1] + 1)
-            known |= {f"https://{one.http}", rpc}
+            host, _, port = one.peer.rpartition(":")
+            known |= {f"https://{one.http}", f"{host}:{int(port) + 1}"}
 
     def merged(found: list[str], wanted: list[str]) -> list[str]:
         """Keep the operator's own addresses, such as a load balancer's."""
@@ -124,7 +112,7 @@ def updated_files(before: Servers, after: Sequence[ServerConfig]) -> dict[Path, 
 
     for path in (*folder.glob(ADMIN_FILE), *sorted(folder.glob("*/client.hcl"))):
         old = os.fsdecode(read_file(str(path)))
-        new = _AGENT_ADDRESSES.sub(edit_agent, _ADMIN_ADDRESSES.sub(edit_admin, old))
+        new = _AGENT_LINE.sub(edit_agent, _ADMIN_LINE.sub(edit_admin, old))
         if new != old:
             files[path] = os.fsencode(new)
     return files
@@ -146,7 +134,7 @@ def _with_servers(path: Path, entries: Iterable[ServerEntry]) -> bytes:
         text = f"join = true\n{text}"
     text = re.sub(r"(?m)^(\s*join\s*=\s*)false", r"\1true", text)
     with suppress(tomllib.TOMLDecodeError):
-        text = _SERVER_TABLE.sub(edit_table, text)
+        text = _TABLE.sub(edit_table, text)
         text += "".join(f"\n[[servers]]\n{as_toml(one)}" for one in added)
         if tomllib.loads(text) == old | {"join": True, "servers": kept + added}:
             return text.encode()
@@ -168,11 +156,8 @@ def replacing(files: Mapping[Path, bytes]) -> Iterator[None]:
     staged = {path: path.with_name(f".{path.name}.{os.getpid()}") for path in real}
     with ExitStack() as cleaning:
         for path, content in real.items():
-            old = path.stat()
-            write_new(str(staged[path]), content, old.st_mode)
+            write_new(str(staged[path]), content, path.stat().st_mode)
             cleaning.callback(staged[path].unlink, missing_ok=True)
-            with suppress(PermissionError):
-                os.chown(staged[path], old.st_uid, old.st_gid)
         yield
         for path in real:
             staged[path].replace(path)
