@@ -1,0 +1,241 @@
+"""`node install` and `node uninstall`."""
+
+import argparse
+import asyncio
+import os
+import re
+import shlex
+import tempfile
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from nodestate.agents.host.directory import replace_file
+from nodestate.agents.host.facts import Facts
+from nodestate.cli.flags import Flags, repeated
+from nodestate.cli.install import service
+from nodestate.cli.install.service import InstalledFile, call
+from nodestate.cli.node.check_flags import read_checks
+from nodestate.cli.node.joining import read_join_token, trusting
+from nodestate.cli.node.node_agent import read_spec
+from nodestate.cli.session import (
+    DECLARED,
+    CommandError,
+    Session,
+    command,
+    duration_flag,
+)
+from nodestate.model.text import NANOSECONDS
+from nodestate.wire.join_tokens import JoinText
+
+UNIT: Final = Path("/etc/systemd/system/nodestate-node.service")
+CONFIG: Final = Path("/etc/nodestate/node.toml")
+VARIABLES: Final = Path("/etc/nodestate/node.env")
+CONTAINER_ORDER: Final = UNIT.with_name("docker-.scope.d") / "nodestate.conf"
+JOIN_FILE: Final = Path("/run/nodestate-join.env")
+TASK_USER: Final = "nodestate-task"
+PROBE_S_MAX: Final = 10
+STOP_SPARE_S: Final = 60
+
+_DEFAULTS: Final = {
+    "data_dir": "/var/lib/nodestate-node",
+    "keep_tasks": True,
+    "task_user": TASK_USER,
+    "task_cgroups": True,
+    "drain_on_shutdown": "1m",
+}
+_CONNECTION: Final = {
+    "address": "ADDR",
+    "ca_cert": "CACERT",
+    "ca_path": "CAPATH",
+    "tls_skip_verify": "SKIP_VERIFY",
+    **{one: one.upper() for one in ("token", "region", "tls_server_name")},
+    **{one: one.upper() for one in ("client_cert", "client_key")},
+}
+_JOINING: Final = {"join", "join_file"}
+_AGENT: Final = DECLARED["node agent"].parser()
+_FLAGS: Final = [
+    replace(one, text=one.help, default=None) for one in _AGENT.declared.values()
+]
+"""The agent's flags without their defaults, which tells the given ones from the others."""
+_PARSER: Final = Flags("node agent", _FLAGS)
+_AFTER: Final = " docker.service containerd.service dbus.service nodestate.service"
+_LINES: Final = f"""\
+EnvironmentFile=-{VARIABLES}
+EnvironmentFile=-{JOIN_FILE}
+# Signals go to the agent alone, so that its tasks keep running.
+KillMode=process
+TimeoutStopSec={{stop_s}}
+TasksMax=infinity
+# No sandbox: Docker and the next agent must see this agent's mounts.
+"""
+
+
+@command(
+    "node install",
+    "-raw-exec -address https://10.0.0.1:4646 -join-file token",
+    does="write",
+    asks="nobody",
+    flags=[service.DRY_RUN, repeated("unset", "an earlier flag to take away"), *_FLAGS],
+)
+def _install(session: Session) -> None:
+    """Run this machine's agent as a service of systemd; earlier flags stay."""
+    variables = service.read_earlier(session, VARIABLES)
+    earlier = _earlier_flags(session, variables)
+    unset = {name.lstrip("-").replace("-", "_") for name in session.args.unset}
+    if unknown := unset - vars(session.args).keys():
+        raise session.refuse(f'-unset: no flag is called "{min(unknown)}"')
+    settings = {k: v for k, v in earlier.items() if k not in unset | _JOINING}
+    settings |= {"keep_tasks": True} | _given(session.args)
+    agent = _checked(session, settings)
+    token = read_join_token(agent)
+    data = Path(settings["data_dir"])
+    files = _files(agent, settings, variables)
+    if session.args.dry_run:
+        service.show(session, files, f"make {data}, and the tasks' user if it is new")
+        return
+    service.require_systemd()
+    if service.state_of(UNIT)["ActiveState"] == "active":
+        if not earlier.get("keep_tasks") or earlier["data_dir"] != str(data):
+            raise CommandError(
+                "Tasks would be lost: the running agent has another -data-dir, or no -keep-tasks",
+                hint=f"drain the node, and run 'systemctl stop {UNIT.stem}' first",
+            )
+        if token or any(settings.get(one) != earlier.get(one) for one in _CONNECTION):
+            asyncio.run(_probe(agent, token, data))
+    _make_task_user(settings.get("task_user", ""))
+    with service.replacing(session, UNIT, files):
+        call("mkdir", "-p", "-m711", data, umask=0o022)
+        try:
+            if token:
+                line = f"NODESTATE_JOIN_TOKEN={token.reveal()}\n"
+                replace_file(JOIN_FILE, line.encode())
+            status = service.start(session, UNIT)
+        finally:
+            JOIN_FILE.unlink(missing_ok=True)
+    session.console.output(f"{UNIT.name} runs: {status}\nIts flags are in {CONFIG}.")
+    own = settings.get("join_file") or session.args.config or "-"
+    if token and own not in {"-", str(CONFIG)}:
+        session.console.output(f"Delete any join token in {own}: it is not read again.")
+
+
+def _given(args: argparse.Namespace) -> dict[str, Any]:
+    """Return the given flags as `-config` has them, with absolute paths."""
+    settings = {}
+    for flag in _FLAGS:
+        key = flag.name.replace("-", "_")
+        value = getattr(args, flag.stored_as or key)
+        if value in (None, []) or key == "config":
+            continue
+        if flag.metavar in {"<file>", "<dir>"} and value not in {"", "-"}:
+            value = value if key == "join_file" else os.path.abspath(value)  # noqa: PTH100  keeps links
+        settings[key] = dict(value) if flag.kind is dict else value
+    return settings
+
+
+def _from_variables(session: Session, variables: Mapping[str, str]) -> dict[str, Any]:
+    session = replace(session, environment=variables)
+    texts = {key: session.setting("", name) for key, name in _CONNECTION.items()}
+    words = [f"-{key.replace('_', '-')}={text}" for key, text in texts.items() if text]
+    return _given(_PARSER.parse(words))
+
+
+def _earlier_flags(session: Session, variables: str) -> dict[str, Any]:
+    """Return the flags to start from: the installed ones, or else the defaults."""
+    words, user = service.made_by_hand(session, UNIT)
+    text = "" if user else service.read_earlier(session, CONFIG)
+    flags = _given(_PARSER.parse([f"-config={CONFIG}"] if text else words))
+    found = dict(re.findall(r"""(?m)^\s*(\w+) *= *["']?(.*?)["']?\s*$""", variables))
+    flags = _from_variables(session, found) | flags
+    if user:
+        # The files of its tasks, also in host volumes, belong to that user.
+        as_before = {"task_user": "" if user == "root" else user, "keep_tasks": False}
+        return _DEFAULTS | as_before | flags
+    if text.startswith(service.MARK):
+        return flags
+    shell = _from_variables(session, session.environment)
+    args = session.args
+    if args.join or args.join_file or session.setting("", "JOIN_TOKEN"):
+        shell.pop("token", None)  # the operator's own, which the node does not need
+    return _DEFAULTS | shell | flags
+
+
+def _checked(session: Session, settings: Mapping[str, Any]) -> Session:
+    """Refuse what the agent would refuse, and return the session that it would have."""
+    args = _AGENT.parse([])
+    for key, value in settings.items():
+        setattr(args, key, list(value.items()) if isinstance(value, dict) else value)
+    if args.task_user == TASK_USER and not service.account(TASK_USER):
+        args.task_user = "nobody"
+    for name in filter(None, (args.task_user, *args.allow_user)):
+        if not (args.task_user and service.account(name)):
+            raise session.refuse(f'There is no user "{name}", or no -task-user')
+    names = session.environment.keys() & {"DOCKER_HOST", "NODESTATE_JOIN_TOKEN"}
+    environment = {name: session.environment[name] for name in names}
+    agent = replace(session, args=args, environment=environment)
+    Facts(read_spec(agent), Path("/")).read({})
+    read_checks(agent)
+    agent.client()
+    data = Path(args.data_dir)
+    if service.has_files(data) and not (data / "agent.lock").exists():
+        raise CommandError(f"-data-dir {data} has files that are no agent's")
+    return agent
+
+
+def _files(session: Session, settings: dict[str, Any], variables: str) -> service.Files:
+    kept = {k: v for k, v in settings.items() if k not in _JOINING}
+    # The command of a check may hold a password.
+    shown = kept | dict.fromkeys(kept.keys() & {"token", "check"}, "(not shown)")
+    files = {CONFIG: InstalledFile(service.toml(kept).encode(), service.toml(shown))}
+    rest = re.sub(r"(?m)^[#\s]*(NODESTATE|NOMAD)_.*\n?", "", variables)
+    if host := session.environment.get("DOCKER_HOST"):
+        rest = re.sub(r"(?m)^DOCKER_HOST=.*\n?", "", rest)
+        rest = f"DOCKER_HOST={shlex.quote(host)}\n{rest}"
+    if rest != variables:
+        files[VARIABLES] = InstalledFile(rest.encode(), "(not shown)\n")
+    if kept.get("docker"):
+        text = f"{service.MARK}[Unit]\nBefore={UNIT.name}\n"
+        files[CONTAINER_ORDER] = InstalledFile(text.encode(), text, 0o644)
+    # A leader, the other main tasks and the sidecars stop one after the other.
+    stop_ns = 3 * duration_flag(session, "max-kill-timeout")
+    stop_ns += duration_flag(session, "drain-on-shutdown")
+    lines = _LINES.format(stop_s=stop_ns // NANOSECONDS + STOP_SPARE_S)
+    words = f"node agent -config {CONFIG}"
+    files[UNIT] = service.unit_file(
+        Path(kept["data_dir"]), role="node", after=_AFTER, words=words, lines=lines
+    )
+    return files
+
+
+async def _probe(agent: Session, token: JoinText | None, data: Path) -> None:
+    """Ask a server the new way: a node that tried it in vain would miss its heartbeats."""
+    with tempfile.TemporaryDirectory() as scratch:
+        ca_folder = Path(scratch) if token and token.fingerprint else data
+        try:
+            async with asyncio.timeout(PROBE_S_MAX):
+                trusted = await trusting(agent, token, ca_folder)
+                async with trusted.client() as client:
+                    await client.status.leader()
+        except TimeoutError:
+            raise CommandError("No server answers, so nothing was changed") from None
+
+
+def _make_task_user(name: str) -> None:
+    if name == TASK_USER:
+        service.add_user(name, Path("/var/lib", name))
+    user = service.account(name)
+    if user and name.startswith("nodestate") and not Path(user.pw_dir).exists():
+        call("install", "-d", "-m700", f"-o{name}", f"-g{user.pw_gid}", user.pw_dir)
+
+
+@command("node uninstall", does="destroy", asks="nobody", flags=[service.DELETE_DATA])
+def _uninstall(session: Session) -> None:
+    """Stop this machine's agent and its tasks, and remove the service."""
+    service.remove_unit(session, UNIT)
+    CONTAINER_ORDER.unlink(missing_ok=True)
+    if CONFIG.exists() and (data := _PARSER.parse([f"-config={CONFIG}"]).data_dir):
+        if Path(data, "node.json").exists():
+            call(*service.program(), "node", "stop-tasks", "-data-dir", data)
+        service.keep_or_delete(session, Path(data), CONFIG, VARIABLES)

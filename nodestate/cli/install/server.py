@@ -1,0 +1,178 @@
+"""`server install` and `server uninstall`."""
+
+import os
+import tomllib
+from pathlib import Path
+from typing import Any, Final
+
+from nodestate.cli.install import service
+from nodestate.cli.install.service import InstalledFile, call, has_files
+from nodestate.cli.session import CommandError, Session, command
+from nodestate.config.settings import SETTINGS, ServerConfig, environment_name, is_path
+from nodestate.config.sources import load_config
+from nodestate.systemd import NO_LEADER
+from nodestate.texts import read_text
+
+USER: Final = "nodestate"
+UNIT: Final = Path("/etc/systemd/system/nodestate.service")
+CONFIG: Final = Path("/etc/nodestate/server/server.toml")
+HOME: Final = Path("/var/lib/nodestate")
+
+_WRITTEN: Final = ("data_dir", "backup_dir", "audit_file")
+_LINES: Final = """\
+ExecReload=/bin/sh -c "kill -HUP $MAINPID"
+TimeoutStopSec=15
+User=nodestate
+UMask=0077
+ReadWritePaths={writable}
+ProtectSystem=strict
+ProtectHome=read-only
+ProtectControlGroups=yes
+ProtectKernelTunables=yes
+PrivateTmp=yes
+PrivateDevices=yes
+NoNewPrivileges=yes
+CapabilityBoundingSet=
+RestrictNamespaces=yes
+RestrictSUIDSGID=yes
+RestrictAddressFamilies=AF_INET AF_INET6 AF_UNIX AF_NETLINK
+SystemCallArchitectures=native
+SystemCallFilter=@system-service
+SystemCallErrorNumber=EPERM
+"""
+
+
+@command(
+    "server install", "server1", does="write", asks="nobody", flags=[service.DRY_RUN]
+)
+def _install(session: Session, folder: str | None = None) -> None:
+    """Run a server's folder as a service of systemd."""
+    flags, user = service.made_by_hand(session, UNIT)
+    if user and (len(flags), flags[:1]) != (2, ["-config"]):
+        raise CommandError(f"{UNIT}: move all flags but -config into the settings")
+    earlier = Path(flags[1]) if user else CONFIG
+    is_rerun = bool(service.read_earlier(session, earlier))
+    if not (folder or is_rerun):
+        raise session.refuse("Name this server's folder, which 'cluster init' wrote")
+    source = Path(folder).resolve() / CONFIG.name if folder else earlier
+    shell = {one: session.environment.get(environment_name(one)) for one in SETTINGS}
+    given = {name: text for name, text in shell.items() if text}
+    config = load_config(source, {}, given)
+    given = {"data_dir": config.data_dir} | tomllib.loads(read_text(source)) | given
+    settings, files = _relocated(source.parent, given)
+    data = Path(settings["data_dir"])
+    if is_rerun:
+        old = load_config(earlier, {}, {})
+        is_moved = old.data_dir not in {str(data), config.data_dir}
+        if (is_moved or old.name != config.name) and has_files(Path(old.data_dir)):
+            raise CommandError(
+                f"This machine has the data of {old.name} in {old.data_dir}, but "
+                f"{source} is for {config.name} in {data}: move that data away first"
+            )
+    brought = _brought_data(source.parent, config, data)
+    writable = [Path(settings[one]) for one in _WRITTEN if one in settings]
+    if config.audit_file:
+        writable[-1] = writable[-1].parent
+    lines = _LINES.format(writable=service.quoted(*(f"-{one}" for one in writable)))
+    files[UNIT] = service.unit_file(
+        data, role="server", after="", words=f"agent -config {CONFIG}", lines=lines
+    )
+    if session.args.dry_run:
+        move = f", move {brought} there" if brought else ""
+        service.show(session, files, f"make the user {USER} and {data}{move}")
+        return
+    service.require_systemd()
+    _check_reach(writable)
+    call(*service.program(), "agent", "-check", "-config", source, cwd=source.parent)
+    service.add_user(USER, HOME)
+    with service.replacing(session, UNIT, files):
+        _make_folders(writable, brought)
+        status = service.start(session, UNIT)
+    if status == NO_LEADER:
+        status += " yet; it waits for the other servers, or to be added to them"
+    session.console.output(
+        f"{config.name} runs as {UNIT.name}: {status}\n"
+        f"It reads its settings and keys in {CONFIG.parent}, and has its data in {data}."
+    )
+
+
+def _relocated(
+    folder: Path, given: dict[str, Any]
+) -> tuple[dict[str, Any], dict[Path, InstalledFile]]:
+    """Return the settings, with new places for all that is in the folder, and the files."""
+    settings, files = given.copy(), {}
+    for name in filter(is_path, settings):
+        place = path = Path(os.path.normpath(folder / settings[name]))
+        if folder in path.parents:
+            home = HOME if name in _WRITTEN else CONFIG.parent
+            place = home / path.relative_to(folder)
+            if name not in _WRITTEN:
+                copy = f"A copy of {path}\n"
+                files[place] = InstalledFile(path.read_bytes(), copy, 0o640, USER)
+        settings[name] = str(place)
+    text = service.toml(settings)
+    files[CONFIG] = InstalledFile(text.encode(), text, 0o640, USER)
+    return settings, files
+
+
+def _brought_data(folder: Path, config: ServerConfig, data: Path) -> Path | None:
+    """Return the data that came in the folder, as after an import, and is to be moved."""
+    if has_files(data) and not (data / "lock").exists():
+        raise CommandError(f"data_dir {data} has files that are no server's data")
+    for brought in (folder / config.data_dir, folder / "data"):
+        if not has_files(brought) or brought.resolve() == data.resolve():
+            continue
+        if has_files(data):
+            raise CommandError(
+                f"Both {brought} and {data} have data, and neither is overwritten",
+                hint="move away the one that this server is not to use",
+            )
+        return brought
+    return None
+
+
+def _check_reach(writable: list[Path]) -> None:
+    """Try the program, and the folders that are not ours to give, as the service's user."""
+    user = service.account(USER) or service.account("nobody")
+    assert user is not None
+    groups = os.getgrouplist(user.pw_name, user.pw_gid)
+    as_user = {"user": user.pw_uid, "group": user.pw_gid, "extra_groups": groups}
+    program = service.program()
+    for path in (Path(program[0]), *writable):
+        if any(map(path.resolve().is_relative_to, ("/tmp", "/var/tmp"))):  # noqa: S108  refused
+            raise CommandError(f"The service has its own /tmp, and cannot see {path}")
+    try:
+        call(*program, "version", env={}, **as_user)
+        for path in writable[1:]:
+            if has_files(path) and not path.is_relative_to(HOME):
+                call("test", "-w", path, **as_user)
+    except CommandError as error:
+        raise CommandError(
+            f"For the user {USER}, {error}",
+            hint="that user must be able to run nodestate and its Python, as in "
+            "/opt/nodestate, and to write backups and the audit log",
+        ) from error
+
+
+def _make_folders(writable: list[Path], brought: Path | None) -> None:
+    data = writable[0]
+    for path in (HOME, *writable):
+        call("mkdir", "-p", "-m700", path, umask=0o022)
+        if not has_files(path) or path.is_relative_to(HOME):
+            call("chown", f"{USER}:", path)
+    if brought:
+        # The source goes last: after half a copy, a rerun finds both and refuses.
+        unless_in_use = ("flock", "--verbose", "--nonblock", brought / "lock")
+        call(*unless_in_use, "cp", "-RT", "--preserve=mode", f"{brought}/", f"{data}/")
+        call("sync", "-f", data)
+        call("rm", "-r", brought)
+    call("chown", "-R", f"{USER}:", data.resolve())
+
+
+@command("server uninstall", does="destroy", asks="nobody", flags=[service.DELETE_DATA])
+def _uninstall(session: Session) -> None:
+    """Stop and remove this machine's server; its backups stay."""
+    service.remove_unit(session, UNIT)
+    if CONFIG.exists():
+        data = Path(load_config(CONFIG, {}, {}).data_dir)
+        service.keep_or_delete(session, data, CONFIG.parent)

@@ -1,0 +1,272 @@
+"""What both installations share: files, users, and the calls to systemd."""
+
+import json
+import os
+import pwd
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from nodestate.agents.host.directory import replace_file
+from nodestate.agents.host.mounts import mount_table
+from nodestate.cli.flags import switch
+from nodestate.cli.session import CommandError, Session
+from nodestate.systemd import HAS_LEADER, JOINED, NO_LEADER, REMOVED
+
+MARK: Final = "# Written by nodestate's install command.\n"
+START_S_MAX: Final = 90
+SETTLE_S_MAX: Final = 3
+CALL_S_MAX: Final = 600
+POLL_S: Final = 0.25
+LOG_LINES_MAX: Final = 8
+DRY_RUN: Final = switch("dry-run", "print what would be written, and change nothing")
+DELETE_DATA: Final = switch("delete-data", "also delete the data and the settings")
+
+_REPLACEABLE_LINE: Final = re.compile(
+    r"(Description|Documentation|ExecReload|User|StateDirectory\w*|KillMode|TasksMax"
+    r"|TimeoutStopSec|LimitNOFILE|OOMPolicy|Restart\w*|WantedBy|Type)=.*|[#;\[].*|"
+    r"|(After|Wants)=(network-online.target| |docker.service)*|ExecStart=[^$%\\]*"
+    r"|EnvironmentFile=-?/etc/nodestate/node.env"
+)
+_UNIT: Final = """\
+[Unit]
+Description=nodestate {role}
+Wants=network-online.target
+After=network-online.target nss-lookup.target remote-fs.target{after}
+RequiresMountsFor={data}
+StartLimitIntervalSec=0
+
+[Service]
+Type=notify
+ExecStart={program} {words}
+SyslogIdentifier=nodestate
+WatchdogSec=60
+Restart=always
+RestartSec=5
+LimitNOFILE=65536
+OOMPolicy=continue
+{lines}
+[Install]
+WantedBy=multi-user.target
+"""
+
+
+class InstalledFile(NamedTuple):
+    """A file that root owns; `-dry-run` prints `shown` in the place of the content."""
+
+    content: bytes
+    shown: str = ""
+    mode: int = 0o600
+    group: str | int = 0
+
+
+Files = Mapping[Path, InstalledFile]
+
+
+def call(*words: str | Path, cwd: str | Path = "/", **options: Any) -> str:
+    """Run a program, and return its output. Raise `CommandError` if it fails."""
+    options |= {"capture_output": True, "errors": "replace", "timeout": CALL_S_MAX}
+    try:
+        ran = subprocess.run(words, check=False, cwd=cwd, **options)  # noqa: S603  no shell
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise CommandError(f"{words[0]} cannot be run: {error}") from error
+    if ran.returncode:
+        raise CommandError(f"{' '.join(map(str, words))} failed: {ran.stderr.strip()}")
+    return str(ran.stdout)
+
+
+def program() -> list[str]:
+    """Return the words that start nodestate. Links stay: an upgrade may move them."""
+    script = Path(sys.argv[0]).absolute()
+    if script.name == "nodestate":
+        return [str(script)]
+    return [sys.executable, "-P", "-m", "nodestate"]
+
+
+def quoted(*words: str | Path) -> str:
+    """Quote paths for a unit, whose settings differ in how they read escapes."""
+    for word in map(str, words):
+        if not word.isprintable() or set(word) & set("\"'\\$"):
+            raise CommandError(f"{word!r}: a unit cannot name a path with such signs")
+    return " ".join(f'"{word}"' for word in words).replace("%", "%%")
+
+
+def toml(settings: Mapping[str, object]) -> str:
+    return MARK + "".join(f"{key} = {_value(one)}\n" for key, one in settings.items())
+
+
+def _value(value: object) -> str:
+    if isinstance(value, dict):
+        pairs = (f"{_value(key)} = {_value(one)}" for key, one in value.items())
+        return f"{{ {', '.join(pairs)} }}"
+    if isinstance(value, list | tuple):
+        return "[\n" + "".join(f"  {_value(one)},\n" for one in value) + "]"
+    return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
+
+
+def unit_file(data: Path, **parts: str) -> InstalledFile:
+    text = MARK + _UNIT.format(program=quoted(*program()), data=quoted(data), **parts)
+    return InstalledFile(text.encode(), text, 0o644)
+
+
+def read_earlier(session: Session, path: Path) -> str:
+    """Return an installed file's text; "" if it is missing, or if only root may read it."""
+    try:
+        return path.read_text("utf-8", errors="replace")
+    except PermissionError:
+        session.console.error(f"Warning: {path} is left out: only root can read it")
+    except FileNotFoundError:
+        pass
+    return ""
+
+
+def made_by_hand(session: Session, unit: Path) -> tuple[list[str], str]:
+    """Return the flags and the user of a unit made by hand; refuse what would be lost."""
+    for path in unit.with_suffix(".service.d").glob("*.conf"):
+        if re.search(r"(?m)^\s*(ExecStart|User)\s*=", read_earlier(session, path)):
+            raise CommandError(f"{path}: move ExecStart and User into {unit} first")
+    text = read_earlier(session, unit).replace("\\\n", " ")
+    if not text or text.startswith(MARK):
+        return [], ""
+    values = {}
+    for line in map(str.strip, text.splitlines()):
+        key, _, values[key] = line.partition("=")
+        if not _REPLACEABLE_LINE.fullmatch(line):
+            raise CommandError(
+                f"{unit} was made by hand, and its {key} cannot be taken over",
+                hint="write ExecStart without $, % and \\, and move your other lines "
+                f"to a drop-in: systemctl edit {unit.stem}",
+            )
+    with suppress(KeyError, ValueError):
+        words = shlex.split(values["ExecStart"])
+        return words[words.index("agent") + 1 :], values.get("User", "root")
+    raise CommandError(f"{unit} starts no agent of nodestate: move it away first")
+
+
+def show(session: Session, files: Files, further: str) -> None:
+    for path, file in files.items():
+        session.console.output(f"==> {path} (mode {file.mode:04o})\n{file.shown}")
+    session.console.output(f"Would {further}, and start the service.")
+
+
+def require_systemd() -> None:
+    if os.geteuid() != 0 or not Path("/run/systemd/system").is_dir():
+        raise CommandError("This command needs root, on a machine that runs systemd")
+
+
+def account(name: str) -> pwd.struct_passwd | None:
+    with suppress(KeyError):
+        return pwd.getpwnam(name)
+    return None
+
+
+def add_user(name: str, home: Path) -> None:
+    if account(name) is None:
+        options = ["--system", "--user-group", "--shell", "/usr/sbin/nologin"]
+        call("/usr/sbin/useradd", *options, "--home-dir", home, name)
+
+
+def has_files(folder: Path) -> bool:
+    """Return whether a folder is in use; false if only root could tell."""
+    with suppress(FileNotFoundError, PermissionError):
+        return any(one.name != "lost+found" for one in folder.iterdir())
+    return False
+
+
+def state_of(unit: Path) -> dict[str, str]:
+    names = "ActiveState,SubState,StatusText,InvocationID"
+    lines = call("systemctl", "show", "-p", names, unit.name).splitlines()
+    return dict(line.partition("=")[::2] for line in lines)
+
+
+def _write(files: Files) -> None:
+    for path, file in files.items():
+        call("mkdir", "-p", path.parent, umask=0o022)
+        replace_file(path, file.content, is_synced=True)
+        shutil.chown(path, 0, file.group)
+        path.chmod(file.mode)
+    call("systemctl", "daemon-reload")
+
+
+@contextmanager
+def replacing(session: Session, unit: Path, files: Files) -> Iterator[None]:
+    """Write the files, and stop the service. Undo both if the body fails to start it."""
+    earlier = {}
+    for path in filter(Path.exists, files):
+        old = path.stat()
+        earlier[path] = InstalledFile(path.read_bytes(), "", old.st_mode, old.st_gid)
+    was_running = state_of(unit)["ActiveState"] in {"active", "activating"}
+    try:
+        _write(files)
+        call("systemctl", "stop", unit.name)
+        yield
+    except BaseException:
+        with suppress(CommandError):  # the unit may not have been written
+            call("systemctl", "stop", unit.name)
+        for path in files.keys() - earlier.keys():
+            path.unlink(missing_ok=True)
+        _write(earlier)
+        if was_running:
+            call("systemctl", "start", "--no-block", unit.name)
+            session.console.error(f"{unit.name} restarts with its earlier settings.")
+        raise
+    call("systemctl", "enable", unit.name)
+
+
+def start(session: Session, unit: Path) -> str:
+    """Return the service's status once it is up. Raise `CommandError` with its log."""
+    call("systemctl", "start", "--no-block", unit.name)
+    deadline_s = session.clock.monotonic_s() + START_S_MAX
+    while True:
+        time.sleep(POLL_S)
+        state, now_s = state_of(unit), session.clock.monotonic_s()
+        word = state["StatusText"].partition(": ")[0]
+        if state["SubState"] == "running":  # else the status may be the last run's
+            if word in {JOINED, HAS_LEADER} or (
+                word == NO_LEADER and now_s > deadline_s
+            ):
+                return state["StatusText"]
+            if word in {NO_LEADER, REMOVED}:
+                deadline_s = min(deadline_s, now_s + SETTLE_S_MAX)
+        if state["SubState"] == "auto-restart" or now_s > deadline_s:
+            break
+    this_run = f"_SYSTEMD_INVOCATION_ID={state['InvocationID']}"
+    log = call("journalctl", "-q", "-ocat", f"-n{LOG_LINES_MAX}", this_run).strip()
+    raise CommandError(
+        f"{unit.name} did not come up ({state['StatusText'] or 'no status'}):\n{log}",
+        hint=f"journalctl -u {unit.stem} has the whole log",
+    )
+
+
+def remove_unit(session: Session, unit: Path) -> None:
+    require_systemd()
+    if not unit.exists():
+        session.console.output(f"{unit.name} is not installed.")
+        return
+    if not read_earlier(session, unit).startswith(MARK):
+        raise CommandError(f"{unit} was made by hand: 'install' takes it over")
+    call("systemctl", "disable", "--now", unit.name)
+    unit.unlink()
+    call("systemctl", "daemon-reload")
+    session.console.output(f"Stopped and removed {unit.name}.")
+
+
+def keep_or_delete(session: Session, data: Path, *settings: Path) -> None:
+    if not session.args.delete_data:
+        session.console.output(f"Kept {data} and {settings[0]}; see -delete-data.")
+        return
+    data = data.resolve()
+    for mount in mount_table().values():
+        if data in Path(mount.path).parents:
+            if not mount.is_own:
+                raise CommandError(f"{mount.path} is mounted, so {data} is not deleted")
+            call("umount", "--lazy", mount.path)
+    call("rm", "-rf", *(data.iterdir() if data.is_mount() else [data]), *settings)
+    session.console.output(f"Deleted {data} and {settings[0]}.")

@@ -1,0 +1,138 @@
+"""What `server install` and `node install` would write, and what they refuse."""
+
+import re
+import shlex
+import shutil
+import subprocess
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from nodestate.cli.install import node, server, service
+from tests.cli.conftest import run_command
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(autouse=True)
+def _machine(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for module in (node, server):
+        for name, path in vars(module).copy().items():
+            if isinstance(path, Path):
+                moved = tmp_path / path.relative_to("/")
+                moved.parent.mkdir(parents=True, exist_ok=True)
+                monkeypatch.setattr(module, name, moved)
+    run_command(["cluster", "init", "-out", "prod", "-server", "a=10.0.0.1"])
+
+
+def dry_run(line, **environment):
+    return run_command([*shlex.split(line), "-dry-run"], environment=environment)
+
+
+def written(path, line, **environment):
+    ran = dry_run(line, **environment)
+    assert ran.code == 0, ran.err
+    return re.search(rf"(?s)==> {path} .*?\n(.*?)\n(==> |Would )", ran.out)[1]
+
+
+def flags(line="", **environment):
+    return tomllib.loads(written(node.CONFIG, f"node install {line}", **environment))
+
+
+def fill(folder, name="lock"):
+    Path(folder).mkdir(parents=True)
+    Path(folder, name).touch()
+
+
+def test_a_rerun_keeps_flags_unless_they_are_given_or_unset():
+    first = "node install -raw-exec -class big -datacenter fra -cpu 5 -meta a=1"
+    node.CONFIG.write_text(written(node.CONFIG, first))
+    expected = flags() | {"datacenter": "dc1", "cpu": 0, "raw_exec": False}
+    del expected["class"]
+
+    again = "-datacenter dc1 -cpu 0 -raw-exec=false -unset class"
+    assert flags(again, NODESTATE_TOKEN="mine", NODESTATE_ADDR="http://b") == expected
+    assert expected["meta"] == {"a": "1"}
+
+
+def test_relative_paths_and_variables_are_carried_over():
+    found = flags("-data-dir d", NODESTATE_CACERT="ca.pem", NODESTATE_ADDR="http://b")
+
+    assert found["data_dir"] == str(Path("d").absolute())
+    assert found["ca_cert"] == str(Path("ca.pem").absolute())
+    assert found["address"] == "http://b"
+
+
+def test_text_stays_text():
+    table = {"meta": {'a.b"': '"\nraw_exec = true\\ \x7f\x1b %h $A \N{ROCKET}'}}
+    assert tomllib.loads(service.toml(table)) == table
+    assert '="/a b/%%h"\n' in written(node.UNIT, "node install -data-dir '/a b/%h'")
+
+
+def test_a_dry_run_shows_no_secret():
+    said = dry_run("node install -token hunter2 -check 'db=login hunter2'").out
+    assert "token" in said
+    assert "hunter2" not in said
+    assert "PRIVATE" not in dry_run("server install prod/a").out
+
+
+@pytest.mark.parametrize(
+    ("line", "reason"),
+    [
+        ("-cpu -1", "negative"),
+        ("-network-interface none0", "none0"),
+        ("-drain-on-shutdown soon", "soon"),
+        ("-task-user no-such-user", "no-such-user"),
+        ("-unset klass", "klass"),
+        ("-join nonsense", "join token"),
+        ("-data-dir prod", "no agent's"),
+        ("-data-dir '/a\nUser=b'", "cannot name"),
+    ],
+)
+def test_a_bad_flag_is_refused(line, reason):
+    assert reason in dry_run(f"node install {line}").err
+
+
+def test_a_unit_made_by_hand_gives_its_flags_and_its_user():
+    unit = Path("prod/nodestate-node.service").read_text()
+    unit = unit.replace("User=nodestate-node", "User=nobody")
+    node.UNIT.write_text(unit.replace("-raw-exec", "-raw-exec \\\n -class 'a b'"))
+    node.VARIABLES.write_text('NODESTATE_ADDR="http://b"\nNODESTATE_JOIN_TOKEN=x\n')
+
+    expected = {"class": "a b", "address": "http://b", "task_user": "nobody"}
+    assert flags().items() >= expected.items()
+
+    node.UNIT.write_text(f"{unit}Environment=A=1\n")
+    assert "its Environment cannot be taken over" in dry_run("node install").err
+
+
+def test_a_servers_keys_and_data_get_places_of_their_own():
+    text = written(server.CONFIG, "server install prod/a", NODESTATE_LOG_LEVEL="debug")
+    found = tomllib.loads(text)
+
+    assert found["log_level"] == "debug"
+    assert found["data_dir"] == str(server.HOME / "data")
+    assert found["peer_tls_key"] == str(server.CONFIG.parent / "server-key.pem")
+
+
+def test_imported_data_never_replaces_other_data():
+    fill("prod/a/data")
+    assert "prod/a/data there" in dry_run("server install prod/a").out
+    fill(server.HOME / "data")
+    assert "neither is overwritten" in dry_run("server install prod/a").err
+
+
+def test_the_data_of_another_server_is_not_used():
+    settings = written(server.CONFIG, "server install prod/a")
+    server.CONFIG.write_text(settings.replace('"a"', '"b"'))
+    fill(server.HOME / "data")
+    assert "has the data of b" in dry_run("server install prod/a").err
+
+
+@pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="needs systemd")
+def test_the_servers_unit_scores_under_three():
+    server.UNIT.write_text(written(server.UNIT, "server install prod/a"))
+    words = ["systemd-analyze", "security", "--offline=true", "--threshold=29"]
+    subprocess.run([*words, server.UNIT], check=True, capture_output=True)
