@@ -63,27 +63,24 @@ def test_a_server_that_is_set_up_by_hand_is_trusted_on_each_port(
     assert_trusted(load_config(path, {}, {}), number)
 
 
-def test_the_servers_of_the_guides_are_trusted_on_each_port(tmp_path, monkeypatch):
+def test_the_servers_of_the_guide_are_trusted_on_each_port(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    pages = text_of("operate/production.md") + text_of("operate/servers.md")
+    page = text_of("operate/production.md")
     key = pyrage.x25519.Identity.generate().to_public()
-    pages = pages.replace("$(age-keygen -y backup.key)", str(key))
-    for command in re.findall(r"^nodestate (cluster .*)", pages, re.MULTILINE):
+    page = page.replace("$(age-keygen -y backup.key)", str(key))
+    for command in re.findall(r"^nodestate (cluster .*)", page, re.MULTILINE):
         assert main(shlex.split(command)) == 0
 
-    for number in (1, 2, 3, 4):
+    for number in (2, 3, 4):
         path = tmp_path / f"prod/server{number}/server.toml"
         assert_trusted(load_config(path, {}, {}), number)
 
 
-def test_the_guide_is_short_and_has_the_steps_that_init_prints(tmp_path, capsys):
-    main(["cluster", "init", "-out", str(tmp_path), "-server", "a=10.0.0.1"])
-    steps = capsys.readouterr().out.partition("as root")[2].partition("\nOr,")[0]
+def test_the_guide_sets_a_cluster_up_within_two_screens():
+    steps, end, _ = text_of("operate/production.md").partition("The cluster is set up.")
 
-    lines = text_of("operate/production.md").splitlines()
-
-    assert len(lines) <= TWO_SCREENS
-    assert set() < {step.strip() for step in steps.splitlines()[1:]} <= set(lines)
+    assert end
+    assert len(steps.splitlines()) <= TWO_SCREENS
 
 
 def assert_trusted(config, number):

@@ -69,7 +69,7 @@ PLAYED_ELSEWHERE = (
     "docs/start/quick-start.md",
     "docs/operate/production.md",
 )
-"""tests/test_readme.py plays the first two, and tests/rpc/test_real_production.py the third."""
+"""tests/test_readme.py plays the first two, and tests/machines/test_production.py the third."""
 
 _BLOCK = re.compile(
     r"^(<!-- not run: .+? -->\n)?```(sh|console)\n((?s:.*?))^```", re.MULTILINE

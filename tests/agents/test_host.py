@@ -6,9 +6,7 @@ import pwd
 import resource
 import socket
 import sys
-from configparser import ConfigParser
 from contextlib import asynccontextmanager
-from pathlib import Path
 from types import SimpleNamespace
 
 import psutil
@@ -367,15 +365,3 @@ def test_only_a_believable_clock_speed_is_reported(
     node = Facts(HostSpec(), tmp_path).read({})
 
     assert node["NodeResources"]["Cpu"]["CpuShares"] == 10 * core_mhz
-
-
-def test_the_systemd_unit_lets_tasks_stop_in_order_and_gives_them_room():
-    page = (Path(__file__).parents[2] / "docs/operate/add-nodes.md").read_text("utf-8")
-    unit = ConfigParser()
-
-    unit.read_string(page.split("```ini\n")[1].partition("```")[0])
-
-    # In any other mode systemd signals the tasks itself once the agent has ended.
-    assert unit["Service"]["KillMode"] == "process"
-    assert int(unit["Service"]["LimitNOFILE"]) == OPEN_FILES
-    assert unit["Service"]["TasksMax"] == "infinity"

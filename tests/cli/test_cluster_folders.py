@@ -254,12 +254,10 @@ def test_a_certificate_of_another_ca_is_not_signed():
     assert tree() == before
 
 
-def test_the_unit_for_nodes_keeps_tasks_and_is_the_manuals():
+def test_the_unit_for_nodes_keeps_tasks():
     said = good("cluster init -out prod -server a=h")
 
     unit = Path("prod/nodestate-node.service").read_text()
-    page = (DOCS / "operate/add-nodes.md").read_text(encoding="utf-8")
-    assert f"nodestate-node.service\n{unit}```" in page
     assert (" -keep-tasks" in unit, "\nKillMode=process\n" in unit) == (True, True)
     assert "\n  nodestate server install a\n" in said
     assert "docs/" not in said

@@ -1,0 +1,333 @@
+"""The manual's production page, played word for word on machines with a real systemd.
+
+A block runs on the machines that its first line names, or else in the reader's one shell, on a
+machine of its own. Between the blocks the story waits for what the text says to wait for, and looks
+at the cluster. The machines have the program already, and `pip` is the only stand-in.
+"""
+
+import json
+import re
+import shlex
+import shutil
+import subprocess
+
+import pytest
+
+from nodestate.agents.host.local import OPEN_FILES
+from nodestate.config.settings import environment_name
+from tests.cluster.running import STEADY
+from tests.machines.network import ROOT, private_network
+from tests.waiting import read_until, until
+
+PAGE = ROOT / "docs/operate/production.md"
+TOKEN = "nsjoin1.…"
+SETTINGS = {**STEADY, "heartbeat_ttl_s_min": 2.0, "heartbeat_grace_s": 120.0}
+"""On a starved machine no leader and no node may be lost; agents soon notice new servers."""
+NEXT_VERSION = "99.0.0"
+PIP = f"""#!/bin/sh -e
+cd /opt/nodestate/lib/*/site-packages
+cp -a nodestate new
+sed -i 's/^__version__ = .*/__version__ = "{NEXT_VERSION}"/' new/__init__.py
+rm -r nodestate
+mv new nodestate
+"""
+FLUSHING_JOB = """nodestate job run -detach - <<'EOF'
+job "%s" {
+  type = "%s"
+  constraint {
+    attribute = "${node.unique.name}"
+    regexp    = "%s"
+  }
+  task "flush" {
+    driver       = "raw_exec"
+    kill_signal  = "SIGUSR1"
+    kill_timeout = "30s"
+    config {
+      command = "/bin/sh"
+      args    = ["-c", <<-END
+        trap 'sleep 1 && echo $NOMAD_JOB_ID >> ~/flushed; exit' USR1
+        sleep infinity & wait
+        END
+      ]
+    }
+  }
+}
+EOF"""
+NODE_FILE = "/var/lib/nodestate-node/node.json"
+_BLOCK = re.compile(r"(?<!-->\n)```sh\n(.*?)```", re.DOTALL)
+_DONE = "-- done --"
+
+
+@pytest.mark.story
+def test_the_production_page_works_and_only_a_reboot_stops_tasks():
+    if not all(map(shutil.which, ("/usr/bin/age-keygen", "/usr/bin/curl"))):
+        pytest.skip("needs Debian's age and curl")
+    with private_network() as network:
+        (own,) = network.boot(reader="10.0.0.100")
+        with subprocess.Popen(
+            own.command("exec bash -e -o pipefail"),
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            encoding="utf-8",
+        ) as shell:
+            reader = Reader(network, shell)
+            try:
+                for chapter in CHAPTERS:
+                    chapter(reader)
+            finally:
+                shell.kill()
+
+    assert not any(reader.unplayed.values())
+
+
+class Reader:
+    """Types the page's blocks; `unplayed` has those that are left, by heading."""
+
+    def __init__(self, network, shell):
+        self.network = network
+        self.unplayed = {
+            text.partition("\n")[0]: _BLOCK.findall(text)
+            for text in PAGE.read_text(encoding="utf-8").split("\n## ")
+        }
+        self._shell = shell
+
+    def each(self, kind):
+        machines = self.network.machines.values()
+        return [one for one in machines if one.name.startswith(kind)]
+
+    def play(self, heading, *, exits=0):
+        """Play the next block under a heading, and return what it printed."""
+        block = self.unplayed[heading].pop(0)
+        if where := re.match(r"# on (?:each (\w+)|([0-9.]+))", block):
+            kind, address = where.groups()
+            machines = self.each(kind) if kind else [self.network.machines[address]]
+            return "".join(one.run(block, exits=exits) for one in machines)
+        printed = self.type(block)
+        if said := re.search(r"# prints (.+)\n\Z", block):
+            assert printed.rstrip().endswith(said[1]), printed
+        return printed
+
+    def type(self, commands):
+        """Run commands in the reader's shell, and return what they printed."""
+        script = f"{{\n{commands}\n}} </dev/null\nprintf '\\n%s\\n' '{_DONE}'"
+        print(script, file=self._shell.stdin, flush=True)
+        printed = ""
+        while (line := self._shell.stdout.readline()) != f"{_DONE}\n":
+            assert line, f"failed:\n{commands}\n{printed}"
+            printed += line
+        return printed
+
+    def get(self, path):
+        """Read from the API as soon as it answers; curl starts much faster than nodestate."""
+        curl = 'curl -sf --cacert "$NOMAD_CACERT" -H "X-Nomad-Token: $NOMAD_TOKEN"'
+        command = f'{curl} "$NOMAD_ADDR/v1/{path}" || true'
+        return json.loads(until(lambda: self.type(command).strip()))
+
+    def node(self, name):
+        (listed,) = (one for one in self.get("nodes") if one["Name"] == name)
+        return self.get(f"node/{listed['ID']}")
+
+    def boot_servers(self, *numbers):
+        lines = [f"Environment={environment_name(k)}={v}" for k, v in SETTINGS.items()]
+        for one in self.network.boot(**{f"server{n}": f"10.0.0.{n}" for n in numbers}):
+            folder = one.path("/etc/systemd/system/nodestate.service.d")
+            folder.mkdir()
+            (folder / "steady.conf").write_text("\n".join(["[Service]", *lines, ""]))
+
+    def wait_for_voters(self, *numbers):
+        read_until(
+            lambda: self.get("operator/raft/configuration")["Servers"],
+            lambda servers: (
+                {one["ID"]: one["Voter"] for one in servers}
+                == {f"server{n}": True for n in numbers}
+            ),
+        )
+
+    def running(self):
+        """Return how often the task of each running allocation has restarted."""
+        return {
+            one["ID"]: sum(task["Restarts"] for task in one["TaskStates"].values())
+            for one in self.get("allocations")
+            if (one["DesiredStatus"], one["ClientStatus"]) == ("run", "running")
+        }
+
+    def processes(self):
+        return {
+            (node.name, pid)
+            for node in self.each("node")
+            for pid in node.run("pgrep -fx 'sleep infinity' || [ $? = 1 ]").split()
+        }
+
+    def tasks(self, count):
+        """Wait for that many tasks, and return their allocations, restarts and processes."""
+        running = read_until(self.running, lambda found: len(found) == count)
+        processes = read_until(self.processes, lambda found: len(found) == count)
+        return running.items() | processes
+
+
+def start_servers(reader):
+    reader.boot_servers(1, 2, 3)
+    printed = reader.play("Write the cluster's folder")
+    assert "  nodestate server install server1\n" in printed
+    reader.play("Start each server")
+    reader.wait_for_voters(1, 2, 3)
+
+    first, _, last = reader.each("server")
+    security = first.run("systemd-analyze security nodestate")
+    assert float(re.search(r"exposure level .*: ([0-9.]+)", security)[1]) < 3
+
+    last.run("systemctl restart nodestate; systemctl reload nodestate")
+    until(lambda: "certificates reloaded" in last.run("journalctl -u nodestate"))
+    state = last.run("systemctl show -p ActiveState,NRestarts nodestate")
+    assert set(state.split()) == {"ActiveState=active", "NRestarts=0"}
+    until(lambda: reader.type("nodestate server members || true").count("alive") == 3)
+
+
+def add_nodes(reader):
+    nodes = reader.network.boot(node1="10.0.0.11", node2="10.0.0.12")
+    printed = reader.play("Add nodes")
+    token = re.search(r"nsjoin1\.\S+", printed)[0]
+    blocks = reader.unplayed["Add nodes"]
+    blocks[0] = blocks[0].replace(TOKEN, token)
+    words = shlex.split(blocks[0].replace("\\\n", ""), comments=True)
+    assert " ".join(words) in printed
+
+    reader.play("Add nodes")
+
+    assert [one["Status"] for one in reader.get("nodes")] == ["ready"] * 2
+    secret = token.split(".")[-1]
+    for node in nodes:
+        places = "/etc /root /run /tmp /var"
+        assert not node.run(f"grep -rlsF -e {secret} {places}", exits=None)
+        assert secret not in node.run("journalctl -o export")
+
+
+def run_jobs(reader):
+    reader.play("Run a job that reads a secret")
+    reader.type(FLUSHING_JOB % ("everywhere", "system", "node"))
+    reader.type(FLUSHING_JOB % ("pinned", "service", "node1"))
+    reader.tasks(4)
+
+    node, _ = reader.each("node")
+    assert set(node.run("ps -o user:20= -C sleep").split()) == {"nodestate-task"}
+    limits = node.run("systemctl show -p LimitNOFILE,TasksMax nodestate-node")
+    assert set(limits.split()) == {f"LimitNOFILE={OPEN_FILES}", "TasksMax=infinity"}
+    assert "secret" in node.run(f"cat {NODE_FILE}").lower()
+    for path in (NODE_FILE, "/etc/nodestate/node.toml"):
+        said = reader.type(f"nodestate alloc exec -job pinned cat {path} 2>&1 || true")
+        assert f"{path}: Permission denied" in said
+    assert "pinned" in node.run("journalctl -u nodestate-node")
+
+
+def use_self(reader):
+    """On a node, `-self` needs nothing but the caller's token."""
+    _, node = reader.each("node")
+    token = reader.type("echo $NODESTATE_TOKEN").strip()
+    as_admin = f"NODESTATE_TOKEN={token} nodestate node"
+
+    assert "403" in node.run("! nodestate node eligibility -self -disable")
+    assert "node2" in node.run(f"{as_admin} status -self")
+    node.run(f"{as_admin} eligibility -self -disable")
+    assert reader.node("node2")["SchedulingEligibility"] == "ineligible"
+    node.run(f"{as_admin} eligibility -self -enable")
+
+
+def restart_and_upgrade(reader):
+    heading, tasks = "Restart, change or upgrade an agent", reader.tasks(4)
+
+    reader.play(heading)
+    assert reader.node("node1")["Meta"]["rack"] == "r1"
+    assert reader.tasks(4) == tasks
+
+    for node in reader.each("node"):
+        node.path("/opt/nodestate/bin/pip").write_text(PIP)
+        node.path("/opt/nodestate/bin/pip").chmod(0o755)
+    reader.play(heading)
+    upgraded = reader.node("node1")
+    assert upgraded["Attributes"]["nodestate.version"] == NEXT_VERSION
+    assert upgraded["Meta"]["rack"] == "r1"
+    reader.type("nodestate alloc exec -job pinned true")
+    assert reader.tasks(4) == tasks
+    for node in reader.each("node"):
+        assert "left-over process" not in node.run("journalctl -u nodestate-node")
+
+
+def reboot_a_node(reader):
+    node, _ = reader.each("node")
+
+    reader.play("Reboot a node", exits=None)  # the connection may be cut
+    node.wait_for_boot()
+
+    assert node.run("sort ~nodestate-task/flushed") == "everywhere\npinned\n"
+    until(lambda: reader.node("node1")["SchedulingEligibility"] == "eligible")
+    assert reader.node("node1")["LastDrain"]["Status"] == "complete"
+    reader.tasks(4)
+    ends = {one["ClientStatus"] for one in reader.get("allocations")}
+    assert ends == {"running", "complete"}
+
+
+def replace_a_server(reader):
+    old, tasks = reader.each("server")[0], reader.tasks(4)
+    reader.boot_servers(4)
+
+    reader.play("Replace a server")
+    reader.wait_for_voters(1, 2, 3, 4)
+    reader.play("Replace a server")
+
+    reader.wait_for_voters(2, 3, 4)
+    assert not old.path("/var/lib/nodestate/data").exists()
+    assert not old.run("find /etc /root /var -name server-key.pem")
+    assert reader.tasks(4) == tasks
+    reader.network.destroy(old.address)
+
+
+def recover(reader):
+    tasks = reader.tasks(4)
+    server = reader.each("server")[0]
+    backups = server.path("/var/lib/nodestate/backups")
+    name = until(lambda: list(backups.glob("*.snap")))[0].name
+    reader.type(f"scp {server.address}:/var/lib/nodestate/backups/{name} hourly.snap")
+    reader.type("nodestate operator snapshot verify -identity backup.key hourly.snap")
+    reader.type("nodestate operator root keyring rotate -full")
+    reader.play("Back up")
+
+    reader.boot_servers(2, 3, 4)
+    reader.play("Recover from the loss of all servers")
+    reader.wait_for_voters(2, 3, 4)
+    reader.play("Recover from the loss of all servers")
+
+    # An agent that starts new work has heard from the new servers what it should run.
+    reader.type(FLUSHING_JOB % ("after", "system", "node"))
+    assert reader.tasks(6) > tasks
+    # The task's token still works: its template follows the variable, by a restart.
+    reader.type("nodestate var put -force nomad/jobs/hello password=changed")
+    until(lambda: 1 in reader.running().values())
+    until(lambda: "changed" in reader.type("nodestate alloc logs -job hello || true"))
+
+
+def read_warnings(reader):
+    node, _ = reader.each("node")
+    for machine in (node, reader.each("server")[0]):
+        lines = "journalctl -q -t nodestate -t nodestate-node"
+        assert 0 < len(machine.run(f"{lines} -p warning")) < len(machine.run(lines))
+
+
+def uninstall(reader):
+    reader.play("Uninstall")
+    reader.play("Uninstall")
+
+    assert not reader.processes()
+    for node in reader.each("node"):
+        assert "after" in node.run("cat ~nodestate-task/flushed")
+        assert not node.path("/var/lib/nodestate-node").exists()
+    for server in reader.each("server"):
+        assert server.path("/var/lib/nodestate/data").exists()
+    for machine in reader.network.machines.values():
+        machine.run("pgrep -af '/opt/[n]odestate'", exits=1)
+        machine.run("systemctl list-unit-files 'nodestate*.service'", exits=1)
+
+
+CHAPTERS = (
+    *(start_servers, add_nodes, run_jobs, use_self, restart_and_upgrade),
+    *(reboot_a_node, replace_a_server, recover, read_warnings, uninstall),
+)
