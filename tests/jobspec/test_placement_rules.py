@@ -251,16 +251,27 @@ def test_what_our_own_agent_does_not_do_for_a_task_is_warned_of(task, feature, l
         ({"User": "www"}, {"nodestate.user": "me"}, 'the user "www"'),
         ({"User": "www"}, {"nodestate.user": "root"}, None),
         ({"User": "www"}, {}, None),
+        ({"User": "www"}, {"nodestate.task_users": "a"}, "-allow-user"),
+        ({"User": "www"}, {"nodestate.task_users": "a,www"}, None),
+        ({"Resources": {"MemoryMaxMB": 900}}, {}, "-task-cgroups"),
+        (
+            {"Resources": {"MemoryMaxMB": 900}},
+            {"nodestate.features": "memory_limits"},
+            None,
+        ),
     ],
 )
 def test_the_limits_of_our_own_agent_are_warned_of(task, attributes, lack):
     own = {"nomad.version": "1.6.3+nodestate", **attributes}
     tasks = [{"Driver": "raw_exec", "Config": {"command": "x"}, **task}]
 
-    found = warnings(None, own, Tasks=tasks)
+    found, of_nomad = (
+        [one for one in warnings(None, node, Tasks=tasks) if "oversub" not in one]
+        for node in (own, AGENT)
+    )
 
     assert [lack in one for one in found] == ([True] if lack else [])
-    assert not warnings(None, AGENT, Tasks=tasks)
+    assert not of_nomad
 
 
 @pytest.mark.parametrize(

@@ -302,3 +302,11 @@ def test_a_process_with_a_user_goes_to_the_agents_that_can_be_that_user():
     cluster = run(job({"Type": "system"}, {"User": "www"}), *nodes(*agents, OWN))
 
     assert homes(cluster) == ["node-2", "node-3", "node-4"]
+
+
+def test_a_process_with_a_user_goes_to_the_agents_that_allow_that_user():
+    agents = [OWN | {"nodestate.task_users": one} for one in ("a", "a,www", "www")]
+
+    cluster = run(job({"Type": "system"}, {"User": "www"}), *nodes(*agents))
+
+    assert homes(cluster) == ["node-2", "node-3"]

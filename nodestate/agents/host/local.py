@@ -39,7 +39,8 @@ log = structlog.get_logger()
 
 def local_machine(spec: HostSpec, directory: DataDirectory, clock: Clock) -> Machine:
     allow_open_files(OPEN_FILES)
-    _prepare_users(spec, directory)
+    if spec.task_user or spec.allowed_users:
+        _prepare_users(spec, directory)
     cgroups = Cgroups() if spec.has_task_cgroups else None
     drivers: dict[str, Driver] = {
         "raw_exec": Processes(directory, is_enabled=spec.has_raw_exec, cgroups=cgroups)
@@ -64,9 +65,7 @@ def local_machine(spec: HostSpec, directory: DataDirectory, clock: Clock) -> Mac
 def _prepare_users(spec: HostSpec, directory: DataDirectory) -> None:
     """Make the data directory root's, and passable; raise `ConfigError` for a bad user."""
     if not spec.task_user:
-        if spec.allowed_users:
-            raise ConfigError("-allow-user needs -task-user")
-        return
+        raise ConfigError("-allow-user needs -task-user")
     try:
         for name in (spec.task_user, *spec.allowed_users):
             other_user(name)
@@ -85,8 +84,9 @@ def _take_over(directory: DataDirectory) -> None:
     for parts in ([], ["alloc"]):
         with tree.directory(parts) as opened:
             passable.give(opened)
-    for path in directory.path.iterdir():
-        if owner := path.lstat().st_uid:
+    for path in directory.path.iterdir():  # an operator may keep volumes here too
+        is_ours = path.is_file() or path.name in ("records", "kept", "sessions")
+        if is_ours and (owner := path.lstat().st_uid):
             hand_over(path, owner, 0, 0)
     for path in directory.allocations.iterdir():
         for parts, access in (([], passable), ([SHARED], Access(0o1777, 0, 0))):

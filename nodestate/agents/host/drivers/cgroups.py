@@ -49,17 +49,16 @@ class Cgroups:
         except OSError as error:
             log.warning("the OOM killer may choose the agent", reason=str(error))
         try:
-            self.controllers = _controllers(self._root)
+            controllers = _controllers(self._root)
             (self._root / SLICE).mkdir(exist_ok=True)
             if not self._has_systemd:
                 _pass_down(self._root)
                 _pass_down(self._root / SLICE)
-                self.controllers = _controllers(self._root / SLICE)
+                controllers = _controllers(self._root / SLICE)
         except OSError as error:
-            self.controllers = frozenset()
             log.warning("tasks get no cgroups (v2), and no limits", reason=str(error))
             return
-        self._is_usable = True
+        self._is_usable, self.controllers = True, controllers
         if missing := CONTROLLERS - self.controllers:
             log.warning("tasks' cgroups lack limits", missing=",".join(sorted(missing)))
 
