@@ -2,15 +2,16 @@
 
 from collections.abc import Callable
 from http import HTTPStatus
+from typing import Final
 
 from typing_extensions import override
 
 from nodestate.acl.permissions import nodes_with_secret
 from nodestate.acl.tasks import claims_of
 from nodestate.calls.authorization import authorize, make_fresh, wait_for_admission
-from nodestate.calls.caller import Backend, Caller
+from nodestate.calls.caller import LEADER_POLL_S, Backend, Caller
 from nodestate.calls.options import NO_QUERY
-from nodestate.calls.permissions import ANY_TOKEN
+from nodestate.calls.permissions import ANY_TOKEN, Need
 from nodestate.calls.sockets import counted_address
 from nodestate.calls.waiting import is_fresh
 from nodestate.errors import PermissionDeniedError
@@ -20,6 +21,8 @@ from nodestate.rpc.connection import Connection, Stream
 from nodestate.rpc.reports import ReportBatcher
 from nodestate.rpc.router import Router
 from nodestate.tls.contexts import Holder, holder_of
+
+PROOF_S_MAX: Final = 60.0
 
 
 class RpcCall(Caller):
@@ -118,6 +121,29 @@ class RpcCall(Caller):
             await wait_for_admission(self)
             if claims_of(self.services.view.state(), self.token()) is None:
                 raise PermissionDeniedError("a task's token")
+
+    async def authorize_user(self, need: Need) -> None:
+        """Check the token of a user of the agent's HTTP port, as a server's port does.
+
+        Without ACLs, the connection must be a node's. An agent that has just changed its
+        server proves that only with its next heartbeat.
+        """
+        backend, connection = self.services, self.connection
+        if backend.config.acl_enabled:
+            await authorize(self, need)
+            return
+        until_s = backend.clock.monotonic_s() + PROOF_S_MAX
+        while not nodes_with_secret(backend.view.state(), connection.proven_secret):
+            if self.is_gone() or backend.clock.monotonic_s() >= until_s:
+                raise PermissionDeniedError("the node's secret")
+            await backend.clock.sleep(LEADER_POLL_S)
+            self.restart_clock()
+
+    async def is_from_user(self) -> bool:
+        """Say whether the call's token is no node's secret."""
+        if not nodes_with_secret(self.services.view.state(), self.token()):
+            await make_fresh(self)
+        return not nodes_with_secret(self.services.view.state(), self.token())
 
     def _own_nodes(self) -> list[NodeKey]:
         keys = nodes_with_secret(self.services.view.state(), self.token())

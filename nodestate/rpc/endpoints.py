@@ -27,10 +27,13 @@ from nodestate.calls.cutting import (
     cut_to_fit,
     note_cut,
 )
+from nodestate.calls.node_shapes import full_node, node_stub
 from nodestate.calls.options import ALL_NAMESPACES, PLAIN_READ, ReadOptions
 from nodestate.calls.permissions import (
     ANY_TOKEN,
     NAMESPACE_READ_JOB,
+    NODE_READ,
+    NODE_READ_OR_OWN_AGENT,
     NODE_WRITE,
     check_variable,
 )
@@ -62,7 +65,12 @@ from nodestate.fsm.variables import keys_under
 from nodestate.jobspec.agent_support import is_nomad_agent
 from nodestate.model.acl import ACLToken
 from nodestate.model.allocation import RUN, UNKNOWN, Allocation
-from nodestate.model.command import AGENT_PREFIX, SetDrain, SetForeignIndex
+from nodestate.model.command import (
+    AGENT_PREFIX,
+    SetDrain,
+    SetEligibility,
+    SetForeignIndex,
+)
 from nodestate.model.decoding import fit
 from nodestate.model.job import DEFAULT_NAMESPACE, Job
 from nodestate.model.node import (
@@ -75,6 +83,7 @@ from nodestate.model.node import (
     NodeStatus,
     Record,
 )
+from nodestate.model.node_id import node_key_prefix
 from nodestate.model.service import ServiceInstance
 from nodestate.model.text import NANOSECONDS, SHOWN_MAX
 from nodestate.model.variable import VariableKey
@@ -117,6 +126,7 @@ class Arguments(Record, frozen=True, kw_only=True):
     max_query_time: int = 0
     alloc_ids: list[str] | None = None
     drain_strategy: DrainStrategy | None = None
+    mark_eligible: bool = False
     meta: dict[str, str] | None = None
     names: list[str] | None = None
 
@@ -273,21 +283,28 @@ async def emit_events(call: RpcCall) -> Message:
 
 
 async def update_drain(call: RpcCall) -> Message:
-    """Drain the caller's own node, as `drain_on_shutdown` asks."""
+    """Change a drain for a user, or start the agent's own `drain_on_shutdown`."""
     sent = fit(call.body, Arguments)
     check_sizes(sent, "Drain")
-    (key, *_), wanted = await call.authenticate(), sent.drain_strategy
-    if wanted is None:
+    wanted = sent.drain_strategy
+    if is_user := await call.is_from_user():
+        await call.authorize_user(NODE_WRITE)
+        accessor_id = f"token:{call.identity().token.accessor_id}"
+    elif wanted is None:
         # An agent may not cancel a drain: an operator may have started it.
         raise PermissionDeniedError(NODE_WRITE.name)
+    else:
+        await call.authenticate()
+        accessor_id = AGENT_PREFIX + call.id_text
     command = SetDrain(
-        key=key,
-        strategy=DrainStrategy(
+        key=call.node_key(),
+        strategy=wanted
+        and DrainStrategy(
             deadline=wanted.deadline, ignore_system_jobs=wanted.ignore_system_jobs
         ),
-        mark_eligible=False,
-        accessor_id=AGENT_PREFIX + call.id_text,
-        asked_by=AGENT_PREFIX + call.id_text,
+        mark_eligible=is_user and sent.mark_eligible,
+        accessor_id=accessor_id,
+        asked_by=call.asked_by() if is_user else accessor_id,
         meta=sent.meta,
         at_ns=call.services.clock.now_ns(),
         seed=call.services.ids.new_seed(),
@@ -296,18 +313,51 @@ async def update_drain(call: RpcCall) -> Message:
     return {"Index": accepted.index, "NodeModifyIndex": accepted.node_modify_index}
 
 
+async def update_eligibility(call: RpcCall) -> Message:
+    await call.authorize_user(NODE_WRITE)
+    await call.wait_for_leader()
+    command = SetEligibility(
+        key=call.node_key(),
+        eligibility=call.text("Eligibility")[:SHOWN_MAX],
+        at_ns=call.services.clock.now_ns(),
+        seed=call.services.ids.new_seed(),
+    )
+    accepted = await call.propose(command)
+    return {"Index": accepted.index, "NodeModifyIndex": accepted.node_modify_index}
+
+
+async def list_nodes(call: RpcCall) -> Message:
+    await call.authorize_user(NODE_READ)
+    sent, prefix = fit(call.body, Arguments), node_key_prefix(call.text("Prefix"))
+    state, reply = await _read(
+        call, sent, table_key(NODES), lambda state: state.table_index(NODES)
+    )
+    found = [state.nodes[key] for key in sorted(state.nodes) if key.startswith(prefix)]
+    paging = fit(call.body, Paging)
+    page, token = await page_of(call, paging, found, Node, lambda one: one.id.lower())
+    shown = fields if isinstance(fields := call.body.get("Fields"), dict) else {}
+    stub = partial(
+        node_stub,
+        shows_resources=bool(shown.get("Resources")),
+        shows_os=bool(shown.get("OS")),
+    )
+    return {**reply, "Nodes": LongList(len(page), map(stub, page)), "NextToken": token}
+
+
 async def get_node(call: RpcCall) -> Message:
     """Read any node: an agent fetches a migrating disk from the address of another."""
     key = call.node_key()
     call.id_text = ""
-    await call.authenticate()
+    is_user = await call.is_from_user()
+    await (call.authorize_user(NODE_READ) if is_user else call.authenticate())
     state, reply = await _read(
         call,
         fit(call.body, Arguments),
         record_key(NODES, key),
         lambda state: state.record_index(NODES, state.node(key)),
     )
-    return {**reply, "Node": state.node(key)}
+    node = state.node(key)
+    return {**reply, "Node": node and full_node(node)}
 
 
 # The node's allocations
@@ -344,6 +394,7 @@ async def _read(
     is_news = index(call.services.view.state()) != sent.min_query_index
     if is_news and is_confirmed:
         await make_fresh(call)
+    call.permit_again()
     state = call.services.view.state()
     return state, {"Index": call.index_of(index(state)), "KnownLeader": True}
 
@@ -377,6 +428,17 @@ async def _read_for_template(
         if index() < sent.min_query_index:
             await make_fresh(call)
     return view.state(), {"Index": index(), "KnownLeader": True}
+
+
+async def get_node_allocs(call: RpcCall) -> Message:
+    """Return the allocations on a node that a user may read, without tasks' tokens."""
+    await call.authorize_user(NODE_READ_OR_OWN_AGENT)
+    sent, key = fit(call.body, Arguments), call.node_key()
+    index = partial(State.node_allocations_index, key=key)
+    state, reply = await _read(call, sent, node_allocations_key(key), index)
+    found = (await agents.allocations_of(call, PLAIN_READ)).allocations
+    picked = [_as_listed(state, one) for one in found]
+    return {**reply, "Allocs": LongList(len(picked), starmap(for_agent, picked))}
 
 
 async def get_client_allocs(call: RpcCall) -> Message:
@@ -772,11 +834,14 @@ ENDPOINTS: Final[dict[str, Callable[[RpcCall], Awaitable[Message]]]] = {
     "Alloc.GetAlloc": get_alloc,
     "Alloc.GetAllocs": get_allocs,
     "Node.EmitEvents": emit_events,
+    "Node.GetAllocs": get_node_allocs,
     "Node.GetClientAllocs": get_client_allocs,
     "Node.GetNode": get_node,
+    "Node.List": list_nodes,
     "Node.Register": register,
     "Node.UpdateAlloc": update_alloc,
     "Node.UpdateDrain": update_drain,
+    "Node.UpdateEligibility": update_eligibility,
     "Node.UpdateStatus": update_status,
     "ServiceRegistration.DeleteByID": delete_service,
     "ServiceRegistration.GetService": get_service,
@@ -792,6 +857,7 @@ WRITES: Final = frozenset(
         "Node.Register",
         "Node.UpdateAlloc",
         "Node.UpdateDrain",
+        "Node.UpdateEligibility",
         "ServiceRegistration.DeleteByID",
         "ServiceRegistration.Upsert",
     }

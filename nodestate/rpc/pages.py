@@ -4,13 +4,13 @@ from collections.abc import Callable, Sequence
 from typing import TypeVar
 
 from nodestate.clock import Pace
-from nodestate.model.node import Record
+from nodestate.model.node import Node, Record
 from nodestate.model.service import ServiceInstance
 from nodestate.query.filters import compile_filter
 from nodestate.rpc.call import RpcCall
 from nodestate.wire.variables import VariableStub
 
-R = TypeVar("R", ServiceInstance, VariableStub)
+R = TypeVar("R", Node, ServiceInstance, VariableStub)
 
 
 class Paging(Record, frozen=True, kw_only=True):
@@ -43,7 +43,7 @@ async def page_of(
     pace = Pace(call.services.clock)
     for one in reversed(records) if sent.reverse else records:
         await pace.pause_if_due()
-        key = one.namespace, id_of(one)
+        key = (id_of(one),) if isinstance(one, Node) else (one.namespace, id_of(one))
         if sent.next_token and (key > first if sent.reverse else key < first):
             continue
         if wanted is None or wanted.matches(one):

@@ -6,7 +6,7 @@ from http import HTTPStatus
 from typing import Final
 
 from nodestate.calls.audit import Audit, Entry
-from nodestate.calls.caller import Backend
+from nodestate.calls.caller import Backend, caller_of
 from nodestate.calls.options import NO_SUCH_REGION
 from nodestate.calls.problems import (
     INTERNAL,
@@ -17,7 +17,7 @@ from nodestate.calls.problems import (
 )
 from nodestate.calls.waiting import is_fresh
 from nodestate.errors import FrameError, NodestateError, NoLeaderError, RequestError
-from nodestate.model.command import AGENT_PREFIX, ANONYMOUS
+from nodestate.model.command import AGENT_PREFIX
 from nodestate.rpc.call import RpcCall
 from nodestate.rpc.codec import (
     CALL_BYTES_MAX,
@@ -192,10 +192,8 @@ class RpcServer:
             self._admit(body, is_write=is_write)
             reply = await ENDPOINTS[method](call)
             index = reply.get("Index", 0)
-            if isinstance(reply.get("Allocs"), LongList):
-                pieces = encode_in_pieces(reply, "Allocs")
-            else:
-                pieces = (encode(reply),)
+            long = [key for key, one in reply.items() if isinstance(one, LongList)]
+            pieces = encode_in_pieces(reply, *long) if long else (encode(reply),)
         except ConnectionError:
             # A blocking call was abandoned: see `RpcCall.is_gone`.
             problem = Problem(HTTPStatus.SERVICE_UNAVAILABLE, NO_LEADER)
@@ -235,10 +233,10 @@ def _method(name: object) -> str:
 
 
 def _audit_entry(call: RpcCall, method: str, status: int, index: int) -> Entry:
-    # Log only an authenticated id: any other text may be a secret sent by mistake.
-    node_id = call.id_text if call.is_proven else ""
+    # Log only an id that is a node's: any other text may be a secret sent by mistake.
+    node_id = call.id_text if call.is_proven or (index and method in WRITES) else ""
     return Entry(
-        who=AGENT_PREFIX + node_id if node_id else ANONYMOUS,
+        who=AGENT_PREFIX + node_id if call.is_proven else caller_of(call),
         source=call.host("peername"),
         method="RPC",
         route=method,

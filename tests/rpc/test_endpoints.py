@@ -217,9 +217,8 @@ async def test_a_predecessor_is_read_by_any_node_and_is_nil_once_gone(served):
     assert (await other.call("Alloc.GetAlloc", AllocID=id_))["Alloc"]["ID"] == id_
     assert (await other.call("Alloc.GetAlloc", AllocID=UNKNOWN_ID))["Alloc"] is None
     assert (await other.call("Alloc.GetAllocs", AllocIDs=[id_]))["Allocs"] == []
-    for method in ("Alloc.GetAlloc", "Node.GetNode"):
-        with pytest.raises(RpcError, match="denied"):
-            await other.call(method, AllocID=id_, AuthToken="")
+    with pytest.raises(RpcError, match="denied"):
+        await other.call("Alloc.GetAlloc", AllocID=id_, AuthToken="")
 
 
 async def test_an_agent_begins_a_drain_and_ends_none(served):

@@ -304,6 +304,24 @@ def a_service_is_changed_without_an_outage(directory):
                 until(lambda count=count: is_deployed("one", count))
 
 
+def users_work_through_the_agent(agent, asking, root, weak):
+    def node(line, token=root, exits=0):
+        return nomad(agent.url, "node", *line.split(), token=token, exits=exits)
+
+    def running():
+        found = asking.jobs.allocations("web")
+        return [one for one in found if one.client_status == "running"]
+
+    (before,) = until(running)
+    assert "403" in node(f"drain -enable -yes {before.node_id}", weak, exits=1)
+    assert before.id[:8] in node("status -self")
+    assert "ineligible" in node("eligibility -self -disable")
+    assert "have stopped" in node("drain -self -enable -yes")
+    assert not running()
+    node("eligibility -self -enable")
+    until(running)
+
+
 def an_agent_with_tls_and_acls_works_and_drains_itself(directory):
     settings, tls = with_tls(directory)
     address = f"127.0.0.1:{take_free_ports(1)[0]}"
@@ -359,6 +377,7 @@ def an_agent_with_tls_and_acls_works_and_drains_itself(directory):
                     == "serving\n" * 2
                 )
             )
+            users_work_through_the_agent(agent, asking, root, reader)
             agent.process.terminate()
 
             def is_drained():

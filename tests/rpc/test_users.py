@@ -1,0 +1,134 @@
+"""The calls that Nomad's agent passes on for the users of its own HTTP port."""
+
+import asyncio
+import json
+
+import pytest
+
+from nodestate.errors import RpcError
+from tests.api.conftest import NODE_ID, OTHER_ID, SECRET
+from tests.api.guarding import IN_TEAM, KINDS, NODE_WRITER, OTHER_SECRET, guard
+from tests.fsm.acls import delete_tokens, uuid
+
+ASKED = {"DrainStrategy": {"Deadline": 5}, "Eligibility": "ineligible"}
+OVER_HTTP = {
+    "Node.List": ("GET", "/v1/nodes", None),
+    "Node.GetNode": ("GET", f"/v1/node/{NODE_ID}", None),
+    "Node.GetAllocs": ("GET", f"/v1/node/{NODE_ID}/allocations", None),
+    "Node.UpdateDrain": ("PUT", f"/v1/node/{NODE_ID}/drain", {"DrainSpec": {}}),
+    "Node.UpdateEligibility": (
+        "PUT",
+        f"/v1/node/{NODE_ID}/eligibility",
+        {"Eligibility": "ineligible"},
+    ),
+}
+
+
+async def test_a_user_ends_a_drain_and_closes_the_node(served):
+    agent = await served.join()
+    await agent.call("Node.UpdateDrain", AuthToken="", **ASKED)
+
+    await agent.call("Node.UpdateDrain", AuthToken="", MarkEligible=True)
+    assert (await served.api.read())["SchedulingEligibility"] == "eligible"
+    await agent.call("Node.UpdateEligibility", AuthToken="", **ASKED)
+    assert (await served.api.read())["SchedulingEligibility"] == "ineligible"
+    with pytest.raises(RpcError, match="invalid scheduling eligibility"):
+        await agent.call("Node.UpdateEligibility", AuthToken="", Eligibility="open")
+
+
+async def test_nodes_are_listed_by_prefix_filter_and_page(served):
+    await served.join(OTHER_ID, OTHER_SECRET, Name="other")
+    agent = await served.join()
+    first, second = sorted([NODE_ID, OTHER_ID])
+
+    async def listed(**asked):
+        reply = await agent.call("Node.List", AuthToken="", **asked)
+        return [one["ID"] for one in reply["Nodes"]], reply["NextToken"]
+
+    assert await listed(Prefix=NODE_ID) == ([NODE_ID], "")
+    assert await listed(Filter='Name == "other"') == ([OTHER_ID], "")
+    assert await listed(PerPage=1) == ([first], second)
+    assert await listed(NextToken=second) == ([second], "")
+
+
+@pytest.mark.parametrize("method", OVER_HTTP)
+async def test_without_acls_only_a_nodes_connection_serves_users(
+    served, method, monkeypatch
+):
+    monkeypatch.setattr("nodestate.rpc.call.PROOF_S_MAX", 0)
+    await served.join()
+    stranger = await served.connect()
+
+    with pytest.raises(RpcError, match="denied"):
+        await stranger.call(method, AuthToken="", **ASKED)
+
+
+async def test_a_call_on_a_new_connection_waits_for_the_agents_heartbeat(served):
+    await served.join()
+    agent = await served.connect()
+    calling = asyncio.create_task(agent.call("Node.List", AuthToken=""))
+    await agent.call("Status.Ping")
+
+    await agent.call("Node.UpdateStatus", Status="ready")
+
+    await served.api.pass_time(calling, 1)
+    assert (await calling)["Nodes"]
+
+
+@pytest.mark.parametrize("method", OVER_HTTP)
+async def test_each_kind_of_token_is_judged_as_over_http(serve, method):
+    served = await serve(acl_enabled=True)
+    guarded, agent = await guard(served.api), await served.join()
+    verb, path, body = OVER_HTTP[method]
+
+    for kind, token in KINDS.items():
+        answer = await guarded.ask(verb, path, token, body)
+        calling = agent.call(method, AuthToken=token, **ASKED)
+        if answer.status == 200:
+            assert SECRET not in str(await calling), kind
+        else:
+            with pytest.raises(RpcError, match=f"{answer.text}|Permission denied"):
+                await calling
+
+
+async def test_a_user_gets_only_readable_allocations_and_no_tasks_token(serve):
+    served = await serve(acl_enabled=True)
+    guarded, agent = await guard(served.api), await served.connect()
+    token, found = guarded.may(nodes=NODE_WRITER, team=IN_TEAM), []
+
+    for id_ in (NODE_ID, OTHER_ID):
+        reply = await agent.call("Node.GetAllocs", NodeID=id_, AuthToken=token)
+        found += reply["Allocs"]
+
+    assert {one["Namespace"] for one in found} == {"team"}
+    assert not any("SignedIdentities" in one for one in found)
+
+
+@pytest.mark.parametrize("method", ["Node.List", "Node.GetNode", "Node.GetAllocs"])
+async def test_a_wait_ends_when_its_token_is_deleted(serve, method):
+    served = await serve(acl_enabled=True)
+    guarded = await guard(served.api)
+    user = await served.connect(secret=KINDS["read"])
+    index = (await user.call(method))["Index"]
+    waiting = asyncio.create_task(user.call(method, MinQueryIndex=index))
+    await served.api.until_waiting()
+
+    guarded.apply(delete_tokens(uuid(4)))
+
+    with pytest.raises(RpcError, match="not found"):
+        await waiting
+
+
+async def test_a_users_drain_is_recorded_under_the_users_token(serve, tmp_path):
+    path = tmp_path / "audit"
+    served = await serve(acl_enabled=True, audit_file=str(path))
+    await guard(served.api)
+    user = await served.connect(secret=KINDS["write"])
+
+    await user.call("Node.UpdateDrain", **ASKED)
+    await served.api.services.audit.wait_until_written()
+
+    line = json.loads(path.read_text().splitlines()[-1])
+    assert (line["who"], line["id"]) == (uuid(5), NODE_ID)
+    node = (await user.call("Node.GetNode"))["Node"]
+    assert node["LastDrain"]["AccessorID"] == f"token:{uuid(5)}"
