@@ -51,6 +51,7 @@ _NODE_GETTERS: Final[dict[str, Callable[[Node], Any]]] = {
     "Conditions": lambda node: node.conditions or None,
     "ForeignIndex": lambda node: node.foreign_index or 0,
     "Holds": lambda node: node.holds or None,
+    "NodeMaxAllocs": lambda node: node.node_max_allocs or 0,
 }
 
 

@@ -405,6 +405,7 @@ def _node(sent: NodeSent, status: NodeStatus) -> Node:
         host_volumes=sent.host_volumes,
         host_networks=sent.host_networks,
         cgroup_parent=sent.cgroup_parent,
+        node_max_allocs=sent.node_max_allocs if sent.node_max_allocs > 0 else UNSET,
         resources=sent.resources,
         reserved=sent.reserved,
         node_resources=sent.node_resources,

@@ -43,6 +43,7 @@ CPU: Final = "cpu"
 CORES: Final = "cores"
 MEMORY: Final = "memory"
 DISK: Final = "disk"
+ALLOCATION_COUNT: Final = "allocations"
 BANDWIDTH_EXCEEDED: Final = "bandwidth exceeded"
 PORT_COLLISION: Final = "reserved port collision"
 DEVICE_COLLISION: Final = "device oversubscribed"
@@ -57,6 +58,7 @@ class Claim(NamedTuple):
     networks: tuple[NetworkResource, ...] = ()
     cores: tuple[int, ...] = ()
     devices: tuple[InstanceKey, ...] = ()
+    allocations: int = 0
 
 
 def claim_of(resources: AllocatedResources) -> Claim:
@@ -78,7 +80,7 @@ def claim_of(resources: AllocatedResources) -> Claim:
             devices += instances_of(task)
     if resources.task_lifecycles:
         cpu, memory_mb = total_cpu(resources), total_memory_mb(resources)
-    return Claim(cpu, memory_mb, shared.disk_mb, tuple(networks), cores, devices)
+    return Claim(cpu, memory_mb, shared.disk_mb, tuple(networks), cores, devices, 1)
 
 
 def by_address(
@@ -132,10 +134,11 @@ class Usage(NamedTuple):
     mbits: tuple[tuple[str, int], ...] = ()
     cores: tuple[int, ...] = ()
     devices: tuple[InstanceKey, ...] = ()
+    allocations: int = 0
 
     def plus(self, claim: Claim, sign: int = 1) -> "Usage":
         """Return the usage with the claim, or without it if `sign` is -1."""
-        cpu, memory_mb, disk_mb, networked, ports, mbits, cores, devices = self
+        cpu, memory_mb, disk_mb, networked, ports, mbits, cores, devices, count = self
         if claim.networks:
             networked += sign
             for network in claim.networks:
@@ -157,6 +160,7 @@ class Usage(NamedTuple):
             mbits,
             cores,
             devices,
+            count + sign * claim.allocations,
         )
 
     def has_port(self, value: int, address: str | None = None) -> bool:
@@ -342,6 +346,10 @@ class Room:
 
     def free_cores(self) -> set[int]:
         return reservable_cores(self.node).difference(self._usage.cores)
+
+    def has_too_many(self, more: int = 0) -> bool:
+        """Say whether `NodeMaxAllocs` is exceeded; that prevents only placements."""
+        return 0 < (self.node.node_max_allocs or 0) < self._usage.allocations + more
 
     def add(self, claim: Claim) -> None:
         """Take the resources, even if they do not fit."""

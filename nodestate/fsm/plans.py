@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from nodestate.fsm.availability import health_of
 from nodestate.fsm.capacity import (
+    ALLOCATION_COUNT,
     Claim,
     Room,
     claim_of,
@@ -273,6 +274,9 @@ class _Check:
                     # Two allocations that share a renamed instance already both stay.
                     taken.append((self._claim_of(part.resources), part.id, False))
         room = Room(node, self._state.usage_of(key))
+        is_limited = node.node_max_allocs and Placement in map(type, parts)
+        if is_limited and room.has_too_many(len(taken) - sum(map(takes_room, freed))):
+            return ALLOCATION_COUNT
         return shortfall_of_changes(room, freed, taken) or ""
 
     def _shortfall_of_old_version(

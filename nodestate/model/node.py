@@ -396,6 +396,8 @@ class Node(Record, frozen=True, kw_only=True):
         msgspec.UNSET
     )
     """By name, and sorted; unset without any."""
+    node_max_allocs: Annotated[int | msgspec.UnsetType, Since(7)] = msgspec.UNSET
+    """The most allocations that may take room on the node; unset for no limit."""
 
     def condition(self, name: str) -> Condition | None:
         return self.conditions.get(name) if self.conditions else None

@@ -11,6 +11,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from nodestate.fsm.capacity import (
+    ALLOCATION_COUNT,
     CORES,
     CPU,
     DISK,
@@ -227,6 +228,8 @@ class NodeSearch:
             self.record.exhaust(check.node, MEMORY)
         elif usage.disk_mb + needs.disk_mb > check.disk_mb:
             self.record.exhaust(check.node, DISK)
+        elif (limit := check.node.node_max_allocs) and usage.allocations >= limit:
+            self.record.exhaust(check.node, ALLOCATION_COUNT)
         elif (
             needs.static_ports
             and any(map(usage.has_port, needs.static_ports))
@@ -528,12 +531,13 @@ class NodeSelector:
         """Undo `stop`."""
         self._context.occupancy.keep(allocation)
 
-    def keep_if_room(self, allocation: Allocation) -> bool:
+    def keep_if_room(self, allocation: Allocation, *, is_placed_on: bool) -> bool:
         """Undo `stop` unless that overcommits the node, which must exist."""
         self.keep(allocation)
         occupancy = self._context.occupancy
         room = occupancy.room(allocation.node_key)
-        if room.shortfall(counts_held=not occupancy.holds_ports) is None:
+        shortfall = room.shortfall(counts_held=not occupancy.holds_ports)
+        if shortfall is None and not (is_placed_on and room.has_too_many()):
             return True
         self.stop(allocation)
         return False

@@ -474,15 +474,18 @@ class _PlanBuilder:
 
     def _defer_stops(self, selector: NodeSelector, left: set[str]) -> Steps[list[Stop]]:
         """Take these stops out and return them, but for those whose room the plan has used."""
-        used = {one.node_key for one in self._placements}
-        used |= {one.node_key for one in self._updates}
+        gaining = {one.node_key for one in self._placements}
+        used = gaining | {one.node_key for one in self._updates}
         known = self._attempt.state.allocations
         stops, deferred, self.stops = self.stops, list[Stop](), []
         for count, one in enumerate(stops, 1):
             if count % STEP_RECORDS == 0:
                 yield
             is_deferred = one.id in left and (
-                one.node_key not in used or selector.keep_if_room(known[one.id])
+                one.node_key not in used
+                or selector.keep_if_room(
+                    known[one.id], is_placed_on=one.node_key in gaining
+                )
             )
             (deferred if is_deferred else self.stops).append(one)
         return deferred

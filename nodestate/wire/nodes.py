@@ -296,6 +296,7 @@ class NodeSent(Record, frozen=True, kw_only=True):
     host_volumes: dict[str, HostVolume] | None = None
     host_networks: dict[str, HostNetwork] | None = None
     cgroup_parent: str = ""
+    node_max_allocs: int = 0
     resources: LegacyResources | None = None
     reserved: LegacyResources | None = None
     node_resources: NodeResources | None = None

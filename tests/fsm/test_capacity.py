@@ -125,8 +125,8 @@ def test_the_whole_claim_counts():
         shared=AllocatedShared(disk_mb=7, networks=[shared]),
     )
 
-    assert claim_of(resources) == Claim(5, 6, 7, (shared, two, one))
-    assert claim_of(AllocatedResources()) == Claim()
+    assert claim_of(resources) == Claim(5, 6, 7, (shared, two, one), allocations=1)
+    assert claim_of(AllocatedResources()) == Claim(allocations=1)
 
 
 def test_the_older_form_counts_where_the_newer_is_missing():

@@ -31,6 +31,7 @@ from nodestate.cli.terminal import (
 )
 from nodestate.cli.watching import next_index, watch
 from nodestate.client import Client, Read
+from nodestate.model.allocation import CLIENT_TERMINAL
 from nodestate.model.conditions import SUBSYSTEM
 from nodestate.model.encoding import encode_json
 from nodestate.model.node import (
@@ -196,7 +197,7 @@ async def _show_node(session: Session, client: Client, named: str | None) -> int
         console.heading("Node Events")
         console.output(_event_table(node.events, verbose=args.verbose))
         console.heading("Allocated Resources")
-        console.output(_resource_table(node, _running(allocations)))
+        console.output(_resource_table(node, allocations))
         show_devices(session, node, allocations)
     console.heading("Allocations")
     console.output(allocation_table(session, allocations))
@@ -324,7 +325,8 @@ def _running(allocations: list[Allocation]) -> list[Allocation]:
     return [each for each in allocations if each.client_status == RUNNING]
 
 
-def _resource_table(node: Node, running: list[Allocation]) -> str:
+def _resource_table(node: Node, allocations: list[Allocation]) -> str:
+    running, heads = _running(allocations), ["CPU", "Memory", "Disk"]
     has = node.node_resources or NodeResources()
     keeps = node.reserved_resources or ReservedResources()
     taken = [each.resources for each in running if each.resources is not None]
@@ -335,7 +337,11 @@ def _resource_table(node: Node, running: list[Allocation]) -> str:
         f"{size(sum(each.memory_mb for each in taken) * _MIB)}/{size(memory_mb * _MIB)}",
         f"{size(sum(each.disk_mb for each in taken) * _MIB)}/{size(disk_mb * _MIB)}",
     ]
-    return columns([["CPU", "Memory", "Disk"], row])
+    if node.node_max_allocs:
+        count = sum(one.client_status not in CLIENT_TERMINAL for one in allocations)
+        heads.append("Alloc Count")
+        row.append(f"{count}/{node.node_max_allocs}")
+    return columns([heads, row])
 
 
 # `node register` and `node heartbeat`: an agent's calls, made by hand.
