@@ -20,6 +20,8 @@ from structlog.typing import (
 )
 from typing_extensions import override
 
+from nodestate import systemd
+
 LISTENERS_MAX: Final = 16
 WAITING_BYTES_MAX: Final = 1 << 20
 """Unread bytes after which a listener is cut off."""
@@ -160,12 +162,15 @@ def configure_logging(
     is_human = log_format == "human" or (log_format == "auto" and is_terminal)
     feed = feed or LogFeed()
     shared: list[Processor] = [
+        structlog.contextvars.merge_contextvars,
         structlog.processors.add_log_level,
         structlog.processors.TimeStamper(fmt="iso", utc=True, key="time"),
         hide_secrets,
         feed.hand_on,
     ]
     rendering = _for_people(is_terminal=is_terminal) if is_human else _as_json()
+    if systemd.is_journal(stream):
+        rendering = [_for_journal(_renderer(rendering), has_time=log_format == "json")]
     structlog.configure(
         processors=[*shared, _drop_below(_LEVELS[level]), *rendering],
         wrapper_class=structlog.make_filtering_bound_logger("debug"),
@@ -194,6 +199,15 @@ def _drop_below(level: int) -> Processor:
         return event
 
     return drop
+
+
+def _for_journal(render: Render, *, has_time: bool) -> Processor:
+    def mark(_: WrappedLogger, __: str, event: EventDict) -> str:
+        if not has_time:
+            del event["time"]
+        return systemd.with_priority(event["level"], render(event).decode().rstrip())
+
+    return mark
 
 
 def _for_people(*, is_terminal: bool) -> list[Processor]:

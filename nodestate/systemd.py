@@ -11,7 +11,7 @@ import socket
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final
+from typing import Final, TextIO
 
 STARTING: Final = "starting"
 STOPPING: Final = "stopping"
@@ -29,6 +29,7 @@ REPORT_EVERY_S: Final = 0.5
 SEND_S_MAX: Final = 5.0
 STATUS_CHARACTERS_MAX: Final = 900
 """systemd drops a message of over 4,096 bytes."""
+_PRIORITIES: Final = {"critical": 2, "error": 3, "warning": 4, "info": 6, "debug": 7}
 
 _address = ""
 _sender: socket.socket | None = None
@@ -69,8 +70,25 @@ def stopping() -> None:
     _send(f"STOPPING=1\n{_status(STOPPING)}")
 
 
-def failed(reason: str) -> None:
+def failed(reason: str) -> str:
+    """Report why the service ends; return the reason as standard error is to get it."""
     _send(_status(f"{FAILED}: {reason}"))
+    is_marked = _sender is not None and is_journal(sys.stderr)
+    return with_priority("error", reason) if is_marked else reason
+
+
+def is_journal(stream: TextIO) -> bool:
+    try:
+        file = os.fstat(stream.fileno())
+    except OSError:
+        return False
+    return os.environ.get("JOURNAL_STREAM") == f"{file.st_dev}:{file.st_ino}"
+
+
+def with_priority(level: str, text: str) -> str:
+    """Mark each line for the journal, which takes the mark off."""
+    mark = f"<{_PRIORITIES.get(level, _PRIORITIES['info'])}>"
+    return mark + text.replace("\n", f"\n{mark}")
 
 
 def on_reload(reload: Callable[[], object], *, on_terminal_too: bool = False) -> None:

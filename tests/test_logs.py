@@ -266,3 +266,27 @@ def test_a_slow_listener_is_cut_off_and_costs_nothing_more():
 
     assert listener.is_cut_off
     assert listener.take() == b""
+
+
+@pytest.mark.parametrize("log_format", ["auto", "human", "json"])
+@pytest.mark.parametrize("is_journal", [True, False])
+def test_the_journal_gets_a_priority_on_each_line(
+    log_format, is_journal, tmp_path, monkeypatch
+):
+    path, feed, listener = tmp_path / "log", LogFeed(), Listener("info", is_json=True)
+    feed.add(listener)
+    with path.open("w", encoding="utf-8") as stream:
+        inode = path.stat().st_ino + (not is_journal)
+        monkeypatch.setenv("JOURNAL_STREAM", f"{path.stat().st_dev}:{inode}")
+        configure_logging("info", log_format, stream, feed)
+        structlog.get_logger().info("one")
+        logging.getLogger("library").warning("two")
+        structlog.get_logger().error("three", exc_info=ValueError("a\nb"))
+
+    first, second, *rest = path.read_text("utf-8").splitlines()
+    priorities = [first[:3], second[:3], *{one[:3] for one in rest}]
+    assert (priorities == ["<6>", "<4>", "<3>"]) == is_journal
+    has_time = bool(re.search(r"\d\d:\d\d", first))
+    assert has_time == (log_format == "json" or not is_journal)
+    assert ('"event":"one"' in first) == (log_format != "human")
+    assert listener.take().startswith(b'{"time"')

@@ -64,6 +64,10 @@ class Assignment(Record, frozen=True, kw_only=True):
     """Why nothing but the id and the statuses could be decoded."""
 
     @property
+    def job_in_logs(self) -> dict[str, str]:
+        return {"job": self.job_id, "namespace": self.namespace}
+
+    @property
     def is_wanted(self) -> bool:
         """Say whether it should run: neither stopped nor terminal on the servers."""
         is_stopped = self.desired_status in SERVER_TERMINAL

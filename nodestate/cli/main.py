@@ -165,13 +165,11 @@ def execute(arguments: Sequence[str], session: Session) -> int:
         console.output(flags.help())
         return EXIT_OK
     except UsageError as error:
-        console.error(f"{error}\n{session.usage_hint()}")
-        systemd.failed(str(error))
+        console.error(f"{systemd.failed(str(error))}\n{session.usage_hint()}")
         return command.error_code or EXIT_USAGE
     except CommandError as error:
         text, hint = explain(session, error)
-        console.error(text)
-        systemd.failed(text)
+        console.error(systemd.failed(text))
         if hint:
             console.error(f"Hint: {hint}")
         return command.error_code or error.exit_code

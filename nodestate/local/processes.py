@@ -243,7 +243,8 @@ class ServerProcess:
             self._process = subprocess.Popen(
                 command or self.files.command,
                 cwd=self.files.directory,
-                env={**self.environment, **(environment or {})},
+                # A child must not speak to systemd for the service that started it.
+                env={**self.environment, **(environment or {}), "NOTIFY_SOCKET": ""},
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,

@@ -254,7 +254,8 @@ class Calls:
         if not asked.cmd:
             raise RpcError("command is not present", 400)
         # Not the command's words: they may hold a secret.
-        log.info("exec started", allocation=asked.alloc_id, task=asked.task)
+        job = work.assignment.job_in_logs
+        log.info("exec started", **job, allocation=asked.alloc_id, task=asked.task)
         await relay_command(messages, command, until_ended, has_tty=asked.tty)
 
     async def _send_frames(

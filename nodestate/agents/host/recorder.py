@@ -50,6 +50,7 @@ class Recorder:
                 if event not in logged:
                     log.info(
                         "task event",
+                        **record.assignment.job_in_logs,
                         allocation=record.assignment.id,
                         task=name,
                         type=event.type,
