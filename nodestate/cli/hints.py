@@ -39,6 +39,7 @@ NO_ACLS: Final = (
     "acl_enabled = true in the settings of every server turns ACLs on; "
     "until then no token is needed"
 )
+TTL_BOUNDS: Final = "the servers set acl_token_ttl_s_min and acl_token_ttl_s_max"
 TOO_BUSY: Final = "try again in a moment; the text says what there is too much of"
 
 _BAD_FILTER: Final = "failed to read filter expression: "
@@ -112,6 +113,8 @@ def _response_hint(error: ResponseError, command: str) -> str:
         return TOO_BUSY
     if error.text.startswith("namespace must be one"):
         return NAME_NAMESPACE
+    if "expiration time cannot be" in error.text:
+        return TTL_BOUNDS
     if "UUID" in error.text:
         return (
             f"an id is wanted, or the start of one: 'nodestate {_listing(command)}' "

@@ -432,7 +432,7 @@ def _settings(
 _HCL_BLOCK: Final = re.compile(r'^[ \t]*\w+[ \t]*("[^"\n]*"[ \t]*)?\{', re.MULTILINE)
 _FROM_NOMAD: Final = (
     'Nomad\'s own settings are not read: "Write the settings" in docs/operate/migrate-from-nomad.md '
-    "shows the file that replaces them"
+    "of nodestate's repository shows the file that replaces them"
 )
 
 

@@ -218,7 +218,9 @@ async def test_a_root_key_is_rotated_and_listed(var, run):
 
     rows = [line.split()[:2] for line in (await keyring("list")).out.splitlines()]
     assert (rows[1][1], rows[2]) == ("rekeying", [new[:8], "active"])
-    assert "save -keyring" in (await keyring("rotate")).out
+    advice = (await keyring("rotate")).out
+    assert "save -keyring" in advice
+    assert "backup_public_keys" in advice
 
 
 async def test_a_root_key_is_removed_by_the_beginning_of_its_id(var, run):

@@ -581,7 +581,8 @@ def _open_cluster(session: Session) -> tuple[Path, Authority]:
     if days_left < checked_days(session):
         raise CommandError(
             f"The CA has {days_left} days left, and no certificate works beyond them",
-            hint='give fewer -days, and see "Replace the CA" in docs/operate/security.md',
+            hint='give fewer -days, and see "Replace the CA" in docs/operate/security.md'
+            " of nodestate's repository",
         )
     return folder, authority
 

@@ -46,7 +46,8 @@ async def _rotate(session: Session, client: Client) -> None:
         return
     session.console.output(_table(session, [key]))
     session.console.output(
-        "\nBack up the new key: nodestate operator snapshot save -keyring <file> <file>"
+        "\nIf the servers have backup_public_keys, their next backup holds the new key.\n"
+        "Otherwise back it up: nodestate operator snapshot save -keyring <file> <file>"
     )
 
 

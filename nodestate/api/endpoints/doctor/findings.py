@@ -437,7 +437,8 @@ def _certificates(server: ServerFacts, facts: Facts) -> Iterator[Finding]:
             severity=WARNING if left_s > 0 else CRITICAL,
             title=f"The CA of {server.name} {_expiry(left_s)}",
             advice='No certificate outlasts its CA. Follow "Replace the CA" in'
-            " docs/operate/security.md, which begins in an empty folder with:",
+            " docs/operate/security.md of nodestate's repository,"
+            " which begins in an empty folder with:",
             command="nodestate tls ca create",
         )
     for warning in server.checkup.name_warnings:
