@@ -1,14 +1,17 @@
 """What the server and the node agent tell a stand-in for systemd."""
 
+import json
 import os
 import signal
 import socket
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
+from urllib.request import urlopen
 
 import pytest
 
@@ -45,6 +48,9 @@ class Service:
         )
         stack.enter_context(self.process)
         stack.callback(self.process.kill)
+        limit = threading.Timer(WAIT_S, self.process.kill)  # ends a wait in `logs`
+        limit.start()
+        stack.callback(limit.cancel)
 
     def tells(self, text: str) -> str:
         deadline_s = time.monotonic() + WAIT_S
@@ -79,6 +85,7 @@ def test_a_server_and_its_node_outlive_a_reload_and_tell_how_they_are(
     node = start(
         *("node", "agent", f"-data-dir={tmp_path}/node", f"-address={url}", "-name=n1"),
         f"-check=child=(env; cat /proc/self/status) > {seen}",
+        "-raw-exec",
     )
     node.tells("READY=1")
     node.tells("STATUS=joined: n1")
@@ -88,6 +95,22 @@ def test_a_server_and_its_node_outlive_a_reload_and_tell_how_they_are(
     assert "WATCHDOG_" not in child
     for mask in ("SigBlk:", "SigIgn:"):
         assert not int(child.split(mask)[1].split()[0], 16) & 1
+
+    task = {"Name": "t", "Driver": "raw_exec", "Config": {"command": "true"}}
+    job = {
+        "ID": "once",
+        "Type": "batch",
+        "TaskGroups": [{"Name": "g", "Tasks": [task]}],
+    }
+    job["Constraints"] = [
+        {
+            "LTarget": "${attr.nodestate.checks}",
+            "Operand": "set_contains",
+            "RTarget": "child",
+        }
+    ]
+    urlopen(f"{url}/v1/jobs", json.dumps({"Job": job}).encode()).close()
+    assert json.loads(node.logs("task event"))["job"] == "once"
 
     for service in (node, server):
         service.process.terminate()

@@ -8,6 +8,8 @@ from nodestate.model.text import NANOSECONDS
 SUBSYSTEM: Final = "Condition"
 """That of the node events about conditions."""
 SERVERS_SOURCE: Final = "nodestate-servers"
+CHECKS_ATTRIBUTE: Final = "nodestate.checks"
+"""The names of an agent's checks, with commas between them."""
 NAME_CHARACTERS_MAX: Final = 64
 NAME_RULE: Final = (
     f"1 to {NAME_CHARACTERS_MAX} letters, digits, '-', '_', '.' and ':', not only dots"

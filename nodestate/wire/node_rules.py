@@ -24,7 +24,7 @@ class RuleNode(Record, frozen=True, kw_only=True):
 class RuleStatus(Record, frozen=True, kw_only=True):
     """A rule, with how many nodes pass its filter, are unhealthy, and are held by it.
 
-    `IsUnreported` says that none of the nodes that pass the filter has the rule's condition.
+    `IsUnreported` says that no node that passes the filter has or checks the rule's condition.
     """
 
     rule: NodeRule

@@ -220,12 +220,12 @@ async def test_a_run_that_cannot_be_stopped_is_late_and_gets_no_second(site, fai
         await site.clock.step(5)
         assert site.writes == []
         await site.clock.step(20)
-        late = Verdict(False, "the check did not end within 5s")
-        assert (site.writes, len(runs)) == ([late] * fails, 1)
+        late = Verdict(not fails, "the check did not end within 5s")
+        assert (site.writes, len(runs)) == ([late], 1)
 
         returned.set()
         await site.clock.step(3)
-        assert site.writes == [late, HEALTHY] * fails
+        assert site.writes == [late, HEALTHY]
 
 
 async def test_a_run_that_cannot_be_stopped_does_not_keep_the_agent(site, monkeypatch):
@@ -257,3 +257,25 @@ async def test_a_run_that_is_late_is_stopped_and_run_again(site):
         await site.clock.step(6)
 
     assert [one.healthy for one in site.writes] == [False, True]
+
+
+async def test_a_warning_shows_on_a_condition_that_stays_healthy(site):
+    warm, shown = Verdict(None, "warning: 71 C"), Verdict(True, "warning: 71 C")
+
+    async with site.running(flip_count=2):
+        assert await site.sees(HEALTHY, warm) == []
+        assert await site.sees(warm, Verdict(None, "warning: 72 C")) == [shown]
+        await site.clock.step(COMPARE_EVERY_S)
+        assert await site.sees(HEALTHY, HEALTHY) == [shown, HEALTHY]
+        assert await site.sees(FULL, FULL, warm, warm) == [shown, HEALTHY, FULL]
+
+
+@pytest.mark.parametrize(
+    ("source", "healthy"), [(SOURCE, False), ("operator", False), ("operator", True)]
+)
+async def test_a_warning_replaces_no_fault_and_no_other_source(site, source, healthy):
+    site.store(source=source, healthy=healthy)
+    site.verdict = Verdict(None, "warning: 71 C")
+
+    async with site.running():
+        assert await site.sees(site.verdict) == []

@@ -258,6 +258,18 @@ async def test_a_rule_for_a_condition_that_no_node_reports_says_so(
     assert (text not in status.out) == is_reported
 
 
+async def test_a_check_that_has_never_failed_is_known_by_its_name(api):
+    await add_nodes(api, 1, Attributes={"nodestate.checks": "gpu,raid"})
+
+    right = await run(api, "node rule apply -name r -", typed='{"Condition": "raid"}')
+    status = await run(api, "node rule status r")
+    wrong = await run(api, "node rule apply -name r -", typed='{"Condition": "riad"}')
+
+    assert (right.code, right.err) == (0, "")
+    assert "No matching node" not in status.out
+    assert 'did you mean "raid"' in wrong.err
+
+
 async def test_a_report_outside_the_filter_does_not_count_for_the_status(api):
     await add_nodes(api, 2)
     tell(api, 1)

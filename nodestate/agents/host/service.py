@@ -38,6 +38,7 @@ from nodestate.agents.servers import Servers
 from nodestate.clock import Clock, IdSource
 from nodestate.errors import NodestateError, ResponseError
 from nodestate.model.allocation import CLIENT_TERMINAL
+from nodestate.model.conditions import CHECKS_ATTRIBUTE
 from nodestate.model.node import NodeStatus
 from nodestate.wire.nodes import NodeWritten
 
@@ -71,6 +72,7 @@ class HostAgent:
         """Those that have a record, also if the servers have forgotten them."""
         self._machine = machine
         self._clock = clock
+        self._check_names = ",".join(sorted({DUPLICATE_AGENT, *(checks or ())}))
         self._registered: Identity | None = None
         self._group = asyncio.TaskGroup()
         self._running: dict[str, asyncio.Task[None]] = {}
@@ -236,6 +238,7 @@ class HostAgent:
             **self._machine.read_facts(enabled, booked_mb),
             "Meta": self._metadata.current.meta,
         }
+        node["Attributes"] = {**node["Attributes"], CHECKS_ATTRIBUTE: self._check_names}
         return Identity(
             number=int(node_id[:8], 16),  # spreads machines over the servers
             node_id=node_id,
@@ -321,6 +324,7 @@ class HostAgent:
 
     async def _run_work(self, work: HostAllocation) -> None:
         id_ = work.assignment.id
+        structlog.contextvars.bind_contextvars(**work.assignment.job_in_logs)
         await self._strays.until_stopped(id_)
         await work.run(partial(self._until_its_turn, work))
         self._strays.forget(id_)

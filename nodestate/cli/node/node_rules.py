@@ -133,7 +133,7 @@ async def _status(session: Session, client: Client, name: str) -> None:
     if status.is_unreported:
         console.output(
             f'\nNo matching node reports the condition "{status.rule.condition}".'
-            " An agent reports a check only once it has failed."
+            " Nor does an agent list a check of that name."
         )
     if status.rule.standing is Standing.SUSPENDED:
         console.output(

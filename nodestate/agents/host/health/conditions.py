@@ -32,7 +32,7 @@ log = structlog.get_logger()
 
 
 class Conditions:
-    """The conditions that this agent reports: faults, and their recovery."""
+    """The conditions that this agent reports: faults, their recovery, and warnings."""
 
     def __init__(
         self,
@@ -50,6 +50,7 @@ class Conditions:
         self._servers = Servers(links, clock=clock, ids=ids)
         self._verdicts: dict[str, Verdict] = {}
         self._latest: dict[str, Verdict] = {}
+        self._warnings: dict[str, str] = {}
         self._changed = asyncio.Event()
 
     async def run(self) -> None:
@@ -91,6 +92,11 @@ class Conditions:
                         self._decide(name, verdict)
                 elif verdict.message and not is_repeat:
                     log.warning("check undecided", check=name, message=verdict.message)
+                if count == check.flip_count:
+                    warning = verdict.message if verdict.healthy is None else ""
+                    if warning != self._warnings.get(name, ""):
+                        self._warnings[name] = warning
+                        self._changed.set()
                 await self._clock.sleep(check.interval_s)
         finally:
             if running is not None and not running.done():
@@ -159,7 +165,12 @@ class Conditions:
                 await link.clear_condition(self._node, name)
         for name in self._checks:
             verdict = self._verdicts.get(name, UNDECIDED)
-            if verdict.healthy is None or not _is_news(verdict, known.get(name)):
+            stored, warning = known.get(name), self._warnings.get(name)
+            # A warning ends no fault, also not one that an earlier agent has reported.
+            is_sound = verdict.healthy is not False and (not stored or stored.healthy)
+            if warning and is_sound:
+                verdict = Verdict(True, warning)
+            if verdict.healthy is None or not _is_news(verdict, stored):
                 continue
             try:
                 await link.set_condition(
@@ -175,10 +186,11 @@ class Conditions:
 
 def _is_news(verdict: Verdict, known: Condition | None) -> bool:
     """Say whether to write; a fault from another source is that source's to end."""
-    if known is not None and known.source == SOURCE:
+    if known is None:
+        return not verdict.healthy or bool(verdict.message)
+    if known.source == SOURCE:
         return verdict != (known.healthy, known.message)
-    is_told = known is not None and known.status is ConditionStatus.UNHEALTHY
-    return not (verdict.healthy or is_told)
+    return not (verdict.healthy or known.status is ConditionStatus.UNHEALTHY)
 
 
 async def _attempt(name: str, check: NodeCheck) -> Verdict:

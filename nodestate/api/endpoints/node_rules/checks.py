@@ -22,6 +22,7 @@ from nodestate.model.decoding import (
     respelled,
 )
 from nodestate.model.job import DEFAULT_NAMESPACE, JobKey
+from nodestate.model.node import Node
 from nodestate.model.node_rule import Budget, NodeRule, Repair, is_budget_key
 from nodestate.model.text import IN_NANOSECONDS, NANOSECONDS, excerpt
 from nodestate.planning.symptoms import DEVICE, DRIVER, FAILING_STARTS, FLAPPING
@@ -40,6 +41,7 @@ BUILT_IN_CONDITIONS: Final = frozenset(
     | {DEVICE, DRIVER, FAILING_STARTS, FLAPPING}
 )
 """The agent's and the servers' conditions, which no node has until its first fault."""
+CHECKS_CHARACTERS_MAX: Final = 2048
 SUGGESTED_NAMES_MAX: Final = 256
 
 _NAME: Final = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,58}")
@@ -184,10 +186,15 @@ def _checked_dispatch(dispatch: Repair) -> Repair:
     return replace(dispatch, namespace=namespace)
 
 
+def condition_names(node: Node) -> list[str]:
+    """Return what the node reports, and what its agent would report after a fault."""
+    checks = (node.attributes or {}).get(conditions.CHECKS_ATTRIBUTE, "")
+    return [*(node.conditions or ()), *checks[:CHECKS_CHARACTERS_MAX].split(",")]
+
+
 def condition_warning(state: State, name: str) -> str:
     """Return a warning if a condition is neither reported nor built in, else `""`."""
-    reported = (one.conditions for one in state.nodes.values() if one.conditions)
-    names = BUILT_IN_CONDITIONS.union(*reported)
+    names = BUILT_IN_CONDITIONS.union(*map(condition_names, state.nodes.values()))
     if name in names:
         return ""
     text = f'no node reports the condition "{name}" so far'

@@ -12,6 +12,7 @@ from nodestate.acl.policies import DISPATCH_JOB, READ_JOB
 from nodestate.api.call import HttpCall, begin_read, read, text_reply, written
 from nodestate.api.endpoints.jobs import check_open
 from nodestate.api.endpoints.node_rules.checks import (
+    condition_names,
     condition_warning,
     dispatch_warnings,
     is_rule_name,
@@ -113,7 +114,7 @@ async def read_status(call: HttpCall) -> Reply:
     state, clock = pinned(state), call.services.clock
     matching = await in_slices(matching_keys(state, rule), clock)
     plan = await in_slices(judge_rule(state, rule, matching, clock.now_ns()), clock)
-    conditions = (state.nodes[key].condition(rule.condition) for key in matching)
+    names = (condition_names(state.nodes[key]) for key in matching)
     call.permit_again()
     shown = partial(_node_shown, state, rule, may_see_job=_may_see_job(call, rule))
     findings = [one for one in plan.findings if one.phase]
@@ -124,7 +125,7 @@ async def read_status(call: HttpCall) -> Reply:
         unhealthy_count=plan.unhealthy_count,
         closed_count=sum(is_held(state, one) for one in cases_of(state, rule.name)),
         nodes=tuple(sorted(nodes, key=lambda one: (one.name, one.id))),
-        is_unreported=not any(conditions),
+        is_unreported=not any(rule.condition in one for one in names),
     )
     return call.json(status, headers=headers)
 
