@@ -12,6 +12,7 @@ def client_context(
     *,
     ca_cert: str = "",
     ca_path: str = "",
+    ca_der: bytes | None = None,
     client_cert: str = "",
     client_key: str = "",
     skip_verify: bool = False,
@@ -26,6 +27,8 @@ def client_context(
         context = ssl.create_default_context(
             cafile=ca_cert or None, capath=ca_path or None
         )
+        if ca_der and not (ca_cert or ca_path):
+            context.load_verify_locations(cadata=ca_der)
     except (OSError, ssl.SSLError) as error:
         raise ConfigError(f"CA {ca_cert or ca_path}: {reason_of(error)}") from error
     if skip_verify:

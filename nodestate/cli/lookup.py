@@ -5,6 +5,7 @@ that the rest of the command is about that record.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
 from http import HTTPStatus
 from typing import Final, TypeVar
 
@@ -77,12 +78,20 @@ def with_namespaces(
 # Nodes
 
 
-async def own_node_id(client: Client) -> str:
-    with failing("Error querying agent info"):
-        agent = await client.status.agent()
-    about_client = agent.get("stats", {}).get("client")
+async def own_node_id(session: Session, client: Client) -> str:
+    """Return the node of Nomad's agent, if that is asked; else that of `use_own_node`."""
+    ids, about_client = session.args.own_node_ids, None
+    if not (session.args.is_server_known or session.args.data_dir):
+        excused = [ResponseError] if ids else []  # the token may lack agent:read
+        with failing("Error querying agent info"), suppress(*excused):
+            about_client = (await client.status.agent()).get("stats", {}).get("client")
+    if about_client is None and len(ids) > 1:
+        raise CommandError("Several agents run on this machine: -data-dir chooses one")
+    if about_client is None and ids:
+        return str(ids[0])
     if about_client is None:
-        raise CommandError("Nomad not running in client mode")
+        hint = "-data-dir finds an agent that is stopped, or another user's"
+        raise CommandError("Nomad not running in client mode", hint=hint)
     if "node_id" not in about_client:
         raise CommandError("Failed to determine node ID")
     return str(about_client["node_id"])

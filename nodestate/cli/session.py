@@ -177,6 +177,7 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
         return client_context(
             ca_cert=self.setting("ca_cert", "CACERT"),
             ca_path=self.setting("ca_path", "CAPATH"),
+            ca_der=getattr(self.args, "ca_der", None),
             client_cert=self.setting("client_cert", "CLIENT_CERT"),
             client_key=self.setting("client_key", "CLIENT_KEY"),
             skip_verify=self._is_set("tls_skip_verify", "SKIP_VERIFY"),
@@ -308,6 +309,7 @@ class Command:
     """First words of other commands, whose hints send the user here for ids and outcomes."""
     error_code: int | None = None
     """Replaces the exit code of every error, also of a wrong flag."""
+    before_client: Callable[[Session], None] = lambda _: None
 
     def __call__(self, function: Function) -> Function:
         self._function: Callable[..., Any] = function
@@ -363,6 +365,7 @@ class Command:
             with failing(self.failing):
                 if not self._wants_client:
                     return await self._function(session, *given)
+                self.before_client(session)
                 async with session.client() as client:
                     return await self._function(session, client, *given)
         except DeclinedError as declined:

@@ -14,6 +14,7 @@ from nodestate.client import Client, SyncClient
 from nodestate.client_tls import client_context
 from tests.agents.hosts import WITH_A_CHILD, agent, script, take_pids
 from tests.authorities import make_authority, server_pair, write_authority, write_pair
+from tests.cli.conftest import run_at
 from tests.cli.test_joining import OTHER, OURS, SECRET, TOKEN, pem_of
 from tests.local.running import is_alive
 from tests.real_server import RealServer
@@ -47,15 +48,26 @@ async def test_it_joins_runs_a_job_and_leaves_no_process_however_it_ends(
         async with Client(url, tls=tls, token=token) as client:
             await client.jobs.register(JOB)
 
-            with agent(data, NODESTATE_TOKEN=token, **reach) as process:
+            async def on_node(line):
+                line += f" -self -data-dir {data} -token {token}"
+                return (await run_at("", line, environment={"NOMAD_ADDR": ""})).out
+
+            closed = ("-start-ineligible", "-max-allocs=50")
+            with agent(data, *closed, NODESTATE_TOKEN=token, **reach) as process:
+                await soon((data / "servers.json").exists)
+                assert "= ineligible" in await on_node("node status")
+                await on_node("node eligibility -enable")
                 (task,) = await soon(lambda: list(data.glob("alloc/*/web")))
                 first = await take_pids(task / "pids")
                 process.kill()
                 await soon(lambda: not any(map(is_alive, first)))
 
             # From now on without a token. Agent and supervisor are killed together.
-            with agent(data, **reach) as process:
+            with agent(data, *closed, **reach) as process:
                 second = await take_pids(task / "pids")
+                shown = await on_node("node status")
+                assert "= eligible" in shown
+                assert " 1/50" in shown
                 second[0].suspend()
                 process.kill()
                 second[0].kill()

@@ -283,7 +283,8 @@ async def test_the_node_of_the_agent_that_is_asked(scripted, run):
         ({"client": {}}, "Failed to determine node ID"),
     ],
 )
-async def test_a_server_has_no_node_of_its_own(scripted, run, stats, text):
+async def test_a_server_has_no_node_of_its_own(scripted, run, stats, text, monkeypatch):
+    monkeypatch.setattr("nodestate.cli.node.own_node.PREFIX", "no other test")
     scripted.on("/v1/agent/self", Answer({"stats": stats}))
 
     ran = await run("node status -self")

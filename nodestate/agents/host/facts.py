@@ -186,6 +186,10 @@ class Facts:
                 "MaxDynamicPort": spec.dynamic_port_max,
             },
         }
+        if spec.allocations_max:
+            node["NodeMaxAllocs"] = spec.allocations_max
+        if spec.starts_ineligible:  # servers ignore it for a node that they know
+            node["SchedulingEligibility"] = "ineligible"
         if spec.host_networks:
             named = {one.name: one for one in spec.host_networks}
             node["HostNetworks"] = msgspec.to_builtins(named)

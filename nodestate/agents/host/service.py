@@ -81,7 +81,7 @@ class HostAgent:
         self._has_resumed = asyncio.Event()
         self._may_work = asyncio.Event()
         self._known = KnownServers(links, connect, machine)
-        links = self._known.links
+        self.links = links = self._known.links
         self._metadata = Metadata(machine.spec.meta, machine.store)
         self._servers = servers = Servers[Link](
             links,

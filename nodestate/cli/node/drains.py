@@ -14,6 +14,7 @@ from nodestate.cli.node.node_choice import (
     check_choice,
     choose_nodes,
 )
+from nodestate.cli.node.own_node import SELF_FLAGS, use_own_node
 from nodestate.cli.node.previews import (
     HIDDEN_JOB,
     NO_PREVIEW,
@@ -344,6 +345,7 @@ _TOGGLING: Final = "Error toggling drain mode"
     "node drain",
     "-enable -deadline 30m -m 'new disks' f7476465",
     does="destroy",
+    before_client=use_own_node,
     flags=[
         switch("enable", "start a drain, or change the one under way"),
         switch("disable", "cancel the drain and make the node eligible"),
@@ -359,7 +361,7 @@ _TOGGLING: Final = "Error toggling drain mode"
         switch("keep-ineligible", "with -disable: leave the node ineligible"),
         switch("detach", "do not wait for the end of the drain"),
         switch("yes", "do not ask whether the right nodes were found"),
-        switch("self", "the node of the agent that is asked"),
+        *SELF_FLAGS,
         Flag("m", "<text>", "why, kept with the drain"),
         key_values("meta", "metadata, kept with the drain; may be repeated"),
         switch("json", "write the server's answer, and do not wait"),

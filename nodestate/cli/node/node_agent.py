@@ -28,6 +28,7 @@ from nodestate.cli.node.network_flags import (
     check_ports,
     read_host_networks,
 )
+from nodestate.cli.node.own_node import announce
 from nodestate.cli.node.simulate_agents import client_for_each_server
 from nodestate.cli.session import CommandError, Session, command, failing
 from nodestate.errors import ConfigError
@@ -119,6 +120,7 @@ async def _node_agent(session: Session) -> None:
                 checks=checks,
                 connect=None if args.only_given_servers else links.to,
             )
+            await announce(trusted.result(), directory.node_id, agent.links, opened)
             await agent.run(told_to_stop)
 
 

@@ -111,7 +111,7 @@ async def choose_nodes(
             stubs.sort(key=lambda stub: (stub.name, stub.id))
             reads = [await client.nodes.read(stub.id).answer() for stub in stubs]
         else:
-            names = names or [await own_node_id(client)]
+            names = names or [await own_node_id(session, client)]
             reads = [
                 await find_node(client, name, prefers_living=prefers_living)
                 for name in names

@@ -19,6 +19,7 @@ from nodestate.cli.node.node_choice import (
     check_choice,
     choose_nodes,
 )
+from nodestate.cli.node.own_node import SELF_FLAGS, use_own_node
 from nodestate.cli.session import CommandError, Session, as_json, command, failing
 from nodestate.cli.terminal import (
     columns,
@@ -61,8 +62,9 @@ _MIB = 1 << 20
     "f7476465",
     does="read",
     past=True,
+    before_client=use_own_node,
     flags=[
-        switch("self", "the node of the agent that is asked"),
+        *SELF_FLAGS,
         switch("short", "leave out events and resources of a single node"),
         switch("verbose", "full ids, and everything that is known"),
         switch("json", "write the server's answer"),
@@ -169,7 +171,7 @@ def _next_page(session: Session, listed: Read[list[NodeStub]]) -> str:
 
 async def _find(session: Session, client: Client, named: str | None) -> Read[Node]:
     if named is None or session.args.self:
-        named = await own_node_id(client)
+        named = await own_node_id(session, client)
     with failing("Error querying node info"):
         return await find_node(
             client, named, verbose=session.args.verbose, described_as="prefix"
@@ -537,13 +539,14 @@ async def _heartbeat(session: Session, client: Client, node: str) -> None:
     "node eligibility",
     "-disable f7476465",
     does="write",
+    before_client=use_own_node,
     flags=[
         switch("enable", "let new allocations be placed on the node"),
         switch("disable", "let none be placed; those that run stay"),
         Flag("m", "<text>", "why, kept in the node's events"),
         *CHOICE_FLAGS,
         switch("yes", "with -filter: do not ask whether the right nodes were found"),
-        switch("self", "the node of the agent that is asked"),
+        *SELF_FLAGS,
         switch("json", "write the server's answer"),
     ],
 )

@@ -1,0 +1,98 @@
+"""How `-self` finds the node of nodestate's agent: by a card, which holds no secret.
+
+A running agent hands its card out at an abstract socket, which any user finds without the
+data directory. A copy in that directory serves when the agent is stopped.
+"""
+
+import asyncio
+import os
+import re
+import socket
+import struct
+from collections.abc import Iterator, Sequence
+from contextlib import AsyncExitStack, suppress
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from nodestate.agents.host.directory import replace_file
+from nodestate.agents.links import HttpLink
+from nodestate.cli.flags import Flag, switch
+from nodestate.cli.session import CommandError, Session
+
+PREFIX: Final = "nodestate-node/"
+SOCKETS: Final = Path("/proc/net/unix")
+FILE: Final = "card.json"
+CONFIG: Final = "/etc/nodestate/node.toml"
+DATA: Final = Path("/var/lib/nodestate-node")
+ANSWER_S_MAX: Final = 10.0
+SELF_FLAGS: Final = (
+    switch("self", "the node of this machine"),
+    Flag("data-dir", "<dir>", "with -self: that of the agent, if it is not found"),
+)
+
+
+class _Card(msgspec.Struct, frozen=True):
+    node_id: str
+    address: str
+    ca_der: bytes
+
+
+async def announce(
+    session: Session, node_id: str, links: Sequence[HttpLink], opened: AsyncExitStack
+) -> None:
+    """Hand the card out until `opened` ends; `links` may change meanwhile."""
+    ca_der = b""
+    if session.setting("ca_cert", "CACERT") and links[0].address.startswith("https:"):
+        ca_der = b"".join(session.tls().get_ca_certs(binary_form=True))
+
+    def card() -> bytes:
+        address = ",".join(one.address for one in links)
+        return msgspec.json.encode(_Card(node_id, address, ca_der))
+
+    def answer(_: object, writer: asyncio.StreamWriter) -> None:
+        writer.write(card())
+        writer.close()
+
+    with suppress(OSError):  # a full disk must not keep the agent from its tasks
+        replace_file(path := Path(session.args.data_dir, FILE), card())
+        path.chmod(0o644)  # noqa: ASYNC240  once, at the start
+    with suppress(OSError):  # only Linux has abstract sockets
+        at = f"\0{PREFIX}{session.ids.new_id()}"
+        opened.callback((await asyncio.start_unix_server(answer, at)).close)
+
+
+def use_own_node(session: Session) -> None:
+    """With `-self`, note this machine's nodes, and fill in the server if none is named."""
+    args, folder = session.args, session.args.data_dir
+    if not args.self:
+        return
+    try:
+        found = [] if folder else list(_cards_of_running_agents())
+        if folder or (not found and os.access(CONFIG, os.F_OK)):
+            found = [Path(folder or DATA, FILE).read_bytes()]
+        cards = [msgspec.json.decode(one, type=_Card) for one in found]
+    except (OSError, ValueError) as error:
+        raise CommandError(f"Error finding this machine's node: {error}") from error
+    args.own_node_ids = [one.node_id for one in cards]
+    args.is_server_known = bool(cards) and not session.setting("address", "ADDR")
+    if args.is_server_known:
+        args.address = cards[0].address
+    args.ca_der = cards[0].ca_der if cards else None
+
+
+def _trusted_users() -> set[int]:
+    """Any task can pose as an agent, and a card says where the caller's token goes."""
+    return {0, os.geteuid(), DATA.stat().st_uid if DATA.exists() else 0}
+
+
+def _cards_of_running_agents() -> Iterator[bytes]:
+    listed = SOCKETS.read_text("latin-1") if SOCKETS.exists() else ""
+    for name in set(re.findall(f"@({PREFIX}[0-9a-f-]{{36}})", listed)):
+        with socket.socket(socket.AF_UNIX) as agent, agent.makefile("rb") as answer:
+            agent.settimeout(ANSWER_S_MAX)
+            if agent.connect_ex(f"\0{name}") == 0:
+                peer = agent.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
+                if struct.unpack("iII", peer)[1] in _trusted_users():
+                    yield answer.read()
