@@ -41,12 +41,13 @@ async def test_a_restart_of_the_service_stops_and_drains_nothing(node):
     assert node.cluster.shutdowns == []
 
 
+@pytest.mark.parametrize("keeps_tasks", [False, True])
 @virtual
-async def test_a_shutdown_at_the_agents_start_stops_kept_tasks(node):
+async def test_a_shutdown_at_the_agents_start_stops_kept_tasks(node, keeps_tasks):
     await working(node, goes_down=False)
     await node.running
     node.machine.driver.open = lambda: node.at(13)
-    node.start(is_going_down=lambda: True)
+    node.start(keeps_tasks=keeps_tasks, is_going_down=lambda: True)
     node.told_to_stop.set()
     await node.running
 

@@ -48,6 +48,7 @@ STRAYS_EVERY_S: Final = 300.0
 LOST_WORK_S_MAX: Final = 60.0
 """How long a node that has joined again waits for its lost work to stop."""
 LEAVE_S_MAX: Final = 5.0
+AFTER_DRAIN_S: Final = 100.0
 RESUME_S_MAX: Final = 30.0
 HEAD_START_S: Final = 2.0
 """Longest wait for the servers before kept work goes on: it may have been replaced."""
@@ -133,7 +134,7 @@ class HostAgent:
                 await told_to_stop.wait()
                 systemd.stopping()
                 log.info("agent stopping", allocations=len(self._running))
-                if keeps_tasks and await asyncio.to_thread(self._machine.is_going_down):
+                if await asyncio.to_thread(self._machine.is_going_down):
                     log.info("the machine goes down, so its tasks stop")
                     keeps_tasks = False
                     with suppress(TimeoutError):  # the agent may only just have started
@@ -142,6 +143,7 @@ class HostAgent:
                 deadline_s = self._machine.spec.drain_deadline_s
                 is_node = self._registered or self._running
                 if deadline_s and is_node and not keeps_tasks:
+                    systemd.extend_timeout(deadline_s + AFTER_DRAIN_S)
                     await self._hold.drain(deadline_s)
                 self._is_ending = True
                 for id_, task in self._running.items():
