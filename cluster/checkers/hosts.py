@@ -28,6 +28,7 @@ from nodestate.model.allocation import (
     Allocation,
     TaskState,
 )
+from nodestate.model.holds import SHUTDOWN, hold_of
 from nodestate.model.job import POSTSTOP, Task, TaskGroup
 from nodestate.model.node import Node, NodeStatus
 from nodestate.model.node_id import node_key
@@ -41,6 +42,7 @@ ASSIGNED: Final = "once faults end, a node runs exactly what it is assigned"
 NO_DEFECT: Final = "no exception ends an agent or is logged as a defect"
 CAUSED: Final = "no task is stopped without a cause"
 DONE: Final = "batch work counts as done only if it was done"
+ORDERLY: Final = "a shutdown leaves no task running, and its drain no node closed"
 
 SAVE_S_MAX: Final = 1.0
 """An agent with a sound disk has synced what it learnt this long ago."""
@@ -85,6 +87,7 @@ class HostJudge:
         self._given: Machine | None = None
         self._up_since_s = math.inf
         self._is_told_to_stop = False
+        self.is_going_down = False
         self._reached_for_s = math.inf
         """For how long agents have run since the servers were last out of reach."""
         self._disk_sound_since_s = 0.0
@@ -188,9 +191,19 @@ class HostJudge:
             self._now_s(),
             False,
         )
+        self.is_going_down = False
 
-    def on_told_to_stop(self) -> None:
-        self._is_told_to_stop = True
+    def on_told_to_stop(self, *, is_going_down: bool) -> None:
+        """Only the first signal counts: an agent that steps out sees no later shutdown."""
+        if not self._is_told_to_stop:
+            self._is_told_to_stop, self.is_going_down = True, is_going_down
+
+    def check_shutdown(self) -> None:
+        """Check what an agent leaves to a machine that goes down."""
+        if self.is_going_down:
+            self._judge.count("shutdowns judged")
+            for run in self._machine.alive():
+                self.blame(ORDERLY, f"{_named(run.key)} runs as the machine goes down")
 
     def on_agent_end(self, *, has_power_loss: bool) -> None:
         """Forget an end that the agent had no time or no disk for, and no supervisor keeps."""
@@ -200,6 +213,7 @@ class HostJudge:
             self._behind |= self._machine.store.refused
         # An agent that ends its tasks, or whose node is gone, waits for no failing disk.
         is_leaving = self._is_told_to_stop and not self._given.keeps_tasks
+        is_leaving |= self.is_going_down
         for key, run in list(self._ended.items()):
             file = RecordFile(self._given, run.allocation_id)
             record = Context().run(file.load, now_on(self._machine.clock))
@@ -365,7 +379,7 @@ class HostJudge:
             or run.key in self._revivals
         ):
             return True
-        if self._is_told_to_stop and not driver.keeps_tasks:
+        if self.is_going_down or (self._is_told_to_stop and not driver.keeps_tasks):
             return True
         if group.on_disconnect.stop_on_client_after and self._reached_for_s < math.inf:
             return True
@@ -441,6 +455,8 @@ class HostJudge:
         name = self._machine.name
         for text in self._differences():
             yield Violation(ASSIGNED, f"{name}: {text}")
+        if (node := self.node()) and hold_of(node, SHUTDOWN):
+            yield Violation(ORDERLY, f"{name}: the hold of a shutdown stays")
         for key, run in self._ended.items():
             one = self._allocations.get(key[0])
             # Servers send a lost allocation without its job: only a record says what it was.

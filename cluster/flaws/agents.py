@@ -11,6 +11,7 @@ from cluster.checkers.hosts import (
     HEALTHY,
     NO_DEFECT,
     ONE_PROCESS,
+    ORDERLY,
     UNLISTED,
 )
 from cluster.flaws.catalogue import Patches, flaw, instead_of
@@ -21,6 +22,8 @@ from nodestate.agents.host.known_servers import FILE, KnownServers
 from nodestate.agents.host.lifecycle import health, inputs, steps
 from nodestate.agents.host.lifecycle.record import Now
 from nodestate.agents.host.recorder import Recorder
+from nodestate.agents.host.service import HostAgent
+from nodestate.agents.host.shutdown import ShutdownHold
 
 
 @flaw(ONE_PROCESS, AGENTS, 0)
@@ -93,6 +96,20 @@ def takes_kept_tasks_for_strays(
 ) -> None:
     """A new agent stops every process that it finds."""
     real(strays, machine, lambda _: False)
+
+
+@flaw(ORDERLY, AGENTS, 0)
+@instead_of(HostAgent, "run")
+def takes_a_shutdown_for_a_restart(real: Any, agent: Any, told_to_stop: Any) -> Any:
+    """Kept tasks run on while their machine goes down."""
+    agent._machine = agent._machine._replace(is_going_down=lambda: False)
+    return real(agent, told_to_stop)
+
+
+@flaw(ORDERLY, AGENTS, 0)
+@instead_of(ShutdownHold, "keep_released")
+async def stays_closed_after_the_boot(*_: Any) -> None:
+    """No agent releases the hold of a shutdown."""
 
 
 @flaw(NO_DEFECT, AGENTS, 0)

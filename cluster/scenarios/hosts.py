@@ -38,6 +38,7 @@ _PLACES: Final = range(12)
 MACHINE: Final[_Choices] = {
     "keeps_tasks": (False, True, True),
     "sync_ms": (0, 2, 20),
+    "drain_ms": (0, 0, 1000, 8000),
     "join_uses": (1, 1, 5),
     "knows_one_server": _EITHER,
     "room": (2, 100),
@@ -83,6 +84,7 @@ _END: Final[_Choices] = {
 MACHINE_FAULTS: Final[Mapping[str, tuple[type[ops.MachineStep], _Choices]]] = {
     "end": (ops.EndAgent, {**_END, "how": ("stop", "kill")}),
     "reboot": (ops.EndAgent, {**_END, "how": ("reboot", "power_cut", "power_cut")}),
+    "shutdown": (ops.EndAgent, {**_END, "how": ("shutdown",)}),
     "crash": (
         ops.EndAgent,
         {**_END, "how": ("kill", "kill", "power_cut"), "at_write": range(30)},
@@ -112,7 +114,8 @@ MACHINE_FAULTS: Final[Mapping[str, tuple[type[ops.MachineStep], _Choices]]] = {
 CHANGES: Final = ("update", "replace", "stop", "restart", "exit", "drain")
 FAULTS: Final = (
     *("end", "reboot", "crash", "crash", "disk", "damage", "clock", "partition"),
-    *("purge", "restore", "collect", "servers"),
+    *("purge", "restore", "collect", "servers", "shutdown"),
+    "end|partition|replace|drain shutdown reboot|restore|exit|drain",
     "disk|disk|crash exit|restart|stop partition end|reboot|damage",
     "partition disk|crash exit|exit|restart end|reboot|damage",
     "disk exit|exit|restart|update exit end|reboot",

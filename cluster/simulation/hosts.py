@@ -117,7 +117,12 @@ class Host:
     def __init__(
         self, stage: SimulatedStage, ports: HttpPorts, step: ops.AddMachine, seed: int
     ) -> None:
-        spec = HostSpec(name=step.node, datacenter=DATACENTER, has_raw_exec=True)
+        spec = HostSpec(
+            name=step.node,
+            datacenter=DATACENTER,
+            has_raw_exec=True,
+            drain_deadline_s=step.drain_ms / 1000,
+        )
         self.machine = machine = SimulatedMachine(step.node, seed=seed, spec=spec)
         self.judge = HostJudge(machine, stage.cluster.judge)
         self._stage = stage
@@ -155,6 +160,7 @@ class Host:
     async def _run_agent(self) -> None:
         machine = self.machine
         given = machine.for_agent(keeps_tasks=self._keeps_tasks)
+        given = given._replace(is_going_down=lambda: self.judge.is_going_down)
 
         async def connect(address: str, _: str = "") -> HttpLink:
             return self._uplink.link(
@@ -173,7 +179,9 @@ class Host:
                 is_refused = isinstance(error, ResponseError) and error.status == 403
                 if not is_refused or self._kept or machine.alive():
                     self.judge.blame(NO_DEFECT, f"the agent ended with {error!r}")
-            self._crash("exit")
+            else:
+                self.judge.check_shutdown()
+            self._crash("reboot" if self.judge.is_going_down else "exit")
 
         self._told_to_stop, self._is_list_damaged = asyncio.Event(), False
         machine.process.context.run(_HOST.set, self)
@@ -193,8 +201,8 @@ class Host:
         if self._agent is None:
             return
         machine.struck[f"agents ended by {step.how}"] += 1
-        if step.how == "stop":
-            self.judge.on_told_to_stop()
+        if step.how in ("stop", "shutdown"):
+            self.judge.on_told_to_stop(is_going_down=step.how == "shutdown")
             self._told_to_stop.set()
             machine.later(STOP_S_MAX, check_ended)
         else:

@@ -320,6 +320,7 @@ class AddMachine(_Operation, frozen=True, kw_only=True, tag="add_machine"):
     node: str
     keeps_tasks: bool = False
     sync_ms: int = 2
+    drain_ms: int = 0
     join_uses: int = 1
     knows_one_server: bool = False
     room: int = 100
@@ -363,7 +364,7 @@ class EndAgent(_Operation, frozen=True, kw_only=True, tag="end_agent"):
     """End an agent, now or at its crash point `at_write`; the next starts after `for_ms`."""
 
     node: str
-    how: Literal["stop", "kill", "reboot", "power_cut"] = "kill"
+    how: Literal["stop", "kill", "shutdown", "reboot", "power_cut"] = "kill"
     at_write: int | None = None
     for_ms: int = 100
     switches_keeping: bool = False

@@ -32,6 +32,7 @@ EFFECTS = {
     "restarts by a user",
     "restore_state done",
     "runs taken up",
+    "shutdowns judged",
     "signals after an unlisting judged",
     "writes without room",
 }
