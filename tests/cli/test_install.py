@@ -10,6 +10,8 @@ from pathlib import Path
 import pytest
 
 from nodestate.cli.install import node, server, service
+from nodestate.secret import Secret
+from nodestate.wire.join_tokens import JoinText
 from tests.cli.conftest import run_command
 
 pytestmark = pytest.mark.slow
@@ -136,3 +138,12 @@ def test_the_servers_unit_scores_under_three():
     server.UNIT.write_text(written(server.UNIT, "server install prod/a"))
     words = ["systemd-analyze", "security", "--offline=true", "--threshold=29"]
     subprocess.run([*words, server.UNIT], check=True, capture_output=True)
+
+
+def test_a_join_token_replaces_the_operators_token_and_ca():
+    token = JoinText(secret=Secret("0" * 32), fingerprint="1" * 64).reveal()
+    shell = {"NOMAD_TOKEN": "mine", "NOMAD_CACERT": "prod/nodestate-ca.pem"}
+
+    found = flags(f"-address https://b -join {token}", **shell)
+
+    assert not found.keys() & {"join", "token", "ca_cert"}

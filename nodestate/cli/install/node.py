@@ -91,6 +91,8 @@ def _install(session: Session) -> None:
     settings |= {"keep_tasks": True} | _given(session.args)
     agent = _checked(session, settings)
     token = read_join_token(agent)
+    if token and token.fingerprint:  # these would replace its CA at the next start
+        settings = {k: v for k, v in settings.items() if not k.startswith("ca_")}
     data = Path(settings["data_dir"])
     files = _files(agent, settings, variables)
     if session.args.dry_run:
@@ -107,7 +109,6 @@ def _install(session: Session) -> None:
             asyncio.run(_probe(agent, token, data))
     _make_task_user(settings.get("task_user", ""))
     with service.replacing(session, UNIT, files):
-        call("mkdir", "-p", "-m711", data, umask=0o022)
         try:
             if token:
                 line = f"NODESTATE_JOIN_TOKEN={token.reveal()}\n"
@@ -156,8 +157,7 @@ def _earlier_flags(session: Session, variables: str) -> dict[str, Any]:
     if text.startswith(service.MARK):
         return flags
     shell = _from_variables(session, session.environment)
-    args = session.args
-    if args.join or args.join_file or session.setting("", "JOIN_TOKEN"):
+    if session.args.join or session.args.join_file or session.setting("", "JOIN_TOKEN"):
         shell.pop("token", None)  # the operator's own, which the node does not need
     return _DEFAULTS | shell | flags
 
@@ -237,5 +237,6 @@ def _uninstall(session: Session) -> None:
     CONTAINER_ORDER.unlink(missing_ok=True)
     if CONFIG.exists() and (data := _PARSER.parse([f"-config={CONFIG}"]).data_dir):
         if Path(data, "node.json").exists():
-            call(*service.program(), "node", "stop-tasks", "-data-dir", data)
+            as_agent = ("systemd-run", "-qPG", f"-pEnvironmentFile=-{VARIABLES}")
+            call(*as_agent, *service.program(), "node", "stop-tasks", input="")
         service.keep_or_delete(session, Path(data), CONFIG, VARIABLES)

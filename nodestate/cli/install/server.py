@@ -1,6 +1,7 @@
 """`server install` and `server uninstall`."""
 
 import os
+import pwd
 import tomllib
 from pathlib import Path
 from typing import Any, Final
@@ -58,8 +59,8 @@ def _install(session: Session, folder: str | None = None) -> None:
     shell = {one: session.environment.get(environment_name(one)) for one in SETTINGS}
     given = {name: text for name, text in shell.items() if text}
     config = load_config(source, {}, given)
-    given = {"data_dir": config.data_dir} | tomllib.loads(read_text(source)) | given
-    settings, files = _relocated(source.parent, given)
+    settings = {"data_dir": config.data_dir} | tomllib.loads(read_text(source)) | given
+    files = _relocate(source.parent, settings)
     data = Path(settings["data_dir"])
     if is_rerun:
         old = load_config(earlier, {}, {})
@@ -96,11 +97,9 @@ def _install(session: Session, folder: str | None = None) -> None:
     )
 
 
-def _relocated(
-    folder: Path, given: dict[str, Any]
-) -> tuple[dict[str, Any], dict[Path, InstalledFile]]:
-    """Return the settings, with new places for all that is in the folder, and the files."""
-    settings, files = given.copy(), {}
+def _relocate(folder: Path, settings: dict[str, Any]) -> dict[Path, InstalledFile]:
+    """Change the paths into the folder to their new places, and return the files to write."""
+    files = {}
     for name in filter(is_path, settings):
         place = path = Path(os.path.normpath(folder / settings[name]))
         if folder in path.parents:
@@ -112,7 +111,7 @@ def _relocated(
         settings[name] = str(place)
     text = service.toml(settings)
     files[CONFIG] = InstalledFile(text.encode(), text, 0o640, USER)
-    return settings, files
+    return files
 
 
 def _brought_data(folder: Path, config: ServerConfig, data: Path) -> Path | None:
@@ -132,26 +131,17 @@ def _brought_data(folder: Path, config: ServerConfig, data: Path) -> Path | None
 
 
 def _check_reach(writable: list[Path]) -> None:
-    """Try the program, and the folders that are not ours to give, as the service's user."""
-    user = service.account(USER) or service.account("nobody")
-    assert user is not None
-    groups = os.getgrouplist(user.pw_name, user.pw_gid)
-    as_user = {"user": user.pw_uid, "group": user.pw_gid, "extra_groups": groups}
+    """Try the program as the service's user, who may not exist yet."""
+    user = service.account(USER) or pwd.getpwnam("nobody")
     program = service.program()
     for path in (Path(program[0]), *writable):
         if any(map(path.resolve().is_relative_to, ("/tmp", "/var/tmp"))):  # noqa: S108  refused
             raise CommandError(f"The service has its own /tmp, and cannot see {path}")
     try:
-        call(*program, "version", env={}, **as_user)
-        for path in writable[1:]:
-            if has_files(path) and not path.is_relative_to(HOME):
-                call("test", "-w", path, **as_user)
+        call(*program, "version", env={}, user=user.pw_uid, group=user.pw_gid)
     except CommandError as error:
-        raise CommandError(
-            f"For the user {USER}, {error}",
-            hint="that user must be able to run nodestate and its Python, as in "
-            "/opt/nodestate, and to write backups and the audit log",
-        ) from error
+        hint = "install nodestate and its Python for all users, as in /opt/nodestate"
+        raise CommandError(f"For the user {USER}, {error}", hint=hint) from error
 
 
 def _make_folders(writable: list[Path], brought: Path | None) -> None:

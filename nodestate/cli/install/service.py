@@ -22,7 +22,7 @@ from nodestate.systemd import HAS_LEADER, JOINED, NO_LEADER, REMOVED
 
 MARK: Final = "# Written by nodestate's install command.\n"
 START_S_MAX: Final = 90
-SETTLE_S_MAX: Final = 3
+SETTLE_S_MAX: Final = 6
 CALL_S_MAX: Final = 600
 POLL_S: Final = 0.25
 LOG_LINES_MAX: Final = 8
@@ -247,15 +247,13 @@ def start(session: Session, unit: Path) -> str:
 
 def remove_unit(session: Session, unit: Path) -> None:
     require_systemd()
-    if not unit.exists():
-        session.console.output(f"{unit.name} is not installed.")
-        return
-    if not read_earlier(session, unit).startswith(MARK):
-        raise CommandError(f"{unit} was made by hand: 'install' takes it over")
-    call("systemctl", "disable", "--now", unit.name)
-    unit.unlink()
-    call("systemctl", "daemon-reload")
-    session.console.output(f"Stopped and removed {unit.name}.")
+    if unit.exists():
+        if not read_earlier(session, unit).startswith(MARK):
+            raise CommandError(f"{unit} was made by hand: 'install' takes it over")
+        call("systemctl", "disable", "--now", unit.name)
+        unit.unlink()
+        call("systemctl", "daemon-reload")
+    session.console.output(f"This machine has no {unit.name} now.")
 
 
 def keep_or_delete(session: Session, data: Path, *settings: Path) -> None:
