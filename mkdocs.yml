@@ -81,6 +81,7 @@ nav:
       - reference/agents.md
       - reference/docker.md
       - reference/server.md
+      - reference/install.md
       - reference/doctor.md
       - reference/node-health.md
       - reference/security.md

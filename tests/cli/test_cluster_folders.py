@@ -269,7 +269,7 @@ def test_systemd_accepts_the_unit_and_those_of_the_manual():
     good("cluster init -out prod -server a=h")
     manual = "".join(page.read_text(encoding="utf-8") for page in DOCS.rglob("*.md"))
     blocks = re.findall(r"```ini\n(.*?)```", manual, re.DOTALL)
-    texts = [Path("prod/a/nodestate.service").read_text()]
+    texts = [one.read_text() for one in Path("prod").rglob("*.service")]
     texts += (one for one in blocks if "[Service]" in one)
     units = [Path(f"{number}.service") for number in range(len(texts))]
     assert len(units) >= 3
