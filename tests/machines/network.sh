@@ -61,7 +61,8 @@ make_system() {
   sed 's/^root:\*/root:x/' /usr/share/base-passwd/passwd.master >etc/passwd
   cp /usr/share/base-passwd/group.master etc/group
   echo 'root:*:::::::' | install -m 600 /dev/stdin etc/shadow
-  printf 'u %s -\n' sshd messagebus systemd-network | packaged systemd-sysusers --root $image - >&2
+  printf 'u %s -\n' sshd messagebus systemd-network |
+    SYSTEMD_LOG_LEVEL=warning packaged systemd-sysusers --root $image -
 
   packaged ssh-keygen -q -t ed25519 -N '' -f root/.ssh/id_ed25519
   cp root/.ssh/{id_ed25519.pub,authorized_keys}

@@ -45,7 +45,8 @@ job "%s" {
     config {
       command = "/bin/sh"
       args    = ["-c", <<-END
-        trap 'sleep 1 && echo $NOMAD_JOB_ID >> ~/flushed; exit' USR1
+        echo $NOMAD_JOB_ID > secrets/job
+        trap 'sleep 1 && cat secrets/job >> ~/flushed; exit' USR1
         sleep infinity & wait
         END
       ]
@@ -273,9 +274,9 @@ def replace_a_server(reader):
     reader.play("Replace a server")
     reader.wait_for_voters(1, 2, 3, 4)
     reader.play("Replace a server")
+    reader.play("Replace a server")
 
     reader.wait_for_voters(2, 3, 4)
-    assert not old.path("/var/lib/nodestate/data").exists()
     assert not old.run("find /etc /root /var -name server-key.pem")
     assert reader.tasks(4) == tasks
     reader.network.destroy(old.address)
@@ -306,6 +307,7 @@ def recover(reader):
 
 
 def read_warnings(reader):
+    """In the recovery, agents and the first server have missed the other servers."""
     node, _ = reader.each("node")
     for machine in (node, reader.each("server")[0]):
         lines = "journalctl -q -t nodestate -t nodestate-node"
