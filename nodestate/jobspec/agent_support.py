@@ -141,10 +141,6 @@ def task_users(attributes: Mapping[str, str] | None) -> list[str]:
     return names.split(",") if names else []
 
 
-def allows_user(name: str, node: Node) -> bool:
-    return name in (task_users(node.attributes) or [name])
-
-
 def kill_timeout_ns_max(attributes: Mapping[str, str] | None) -> int:
     """Return the longest `kill_timeout` that our own agent follows."""
     try:

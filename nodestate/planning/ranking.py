@@ -16,10 +16,10 @@ from nodestate.fsm.capacity import devices_on, totals_of
 from nodestate.jobspec.agent_support import (
     ROOT,
     agent_user,
-    allows_user,
     has_consul,
     is_nomad_agent,
     is_own_agent,
+    task_users,
     users_of,
     why_own_agent_fails,
     why_own_agent_refuses_payload,
@@ -587,13 +587,13 @@ def _own_agent_requirements(job: Job, group: TaskGroup) -> Iterator[Requirement]
         yield Requirement(text[:REASON_LENGTH_MAX], partial(_knows_signal, name), name)
     for name in users_of(group):
         text = f'{NOT_ON_OWN_AGENT}the user "{name}" needs an agent that runs as root'
+        text += " and allows the user (-allow-user)"
         yield Requirement(text[:REASON_LENGTH_MAX], partial(_can_be_user, name), name)
-        text = f'{NOT_ON_OWN_AGENT}the user "{name}" needs -allow-user'
-        yield Requirement(text[:REASON_LENGTH_MAX], partial(allows_user, name), name)
 
 
 def _can_be_user(name: str, node: Node) -> bool:
-    return agent_user(node) in (ROOT, name)
+    allowed = task_users(node.attributes) or [name]
+    return agent_user(node) in (ROOT, name) and name in allowed
 
 
 def _has_feature(name: str, node: Node) -> bool:

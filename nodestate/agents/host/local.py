@@ -2,15 +2,12 @@
 
 import asyncio
 import os
-import stat
 import subprocess
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
-
-import structlog
 
 from nodestate.agents.host.directory import DataDirectory, boot_id, replace_file
 from nodestate.agents.host.drivers.cgroups import Cgroups
@@ -34,7 +31,6 @@ WRITES_AT_ONCE_MAX: Final = 4
 
 # A slow disk must not take the threads on which heartbeats resolve names.
 _writers: Final = ThreadPoolExecutor(WRITES_AT_ONCE_MAX, "store")
-log = structlog.get_logger()
 
 
 def local_machine(spec: HostSpec, directory: DataDirectory, clock: Clock) -> Machine:
@@ -73,9 +69,6 @@ def _prepare_users(spec: HostSpec, directory: DataDirectory) -> None:
             _take_over(directory)
     except (LaunchError, OSError) as error:
         raise ConfigError(f"-task-user, -allow-user: {error}") from None
-    for above in directory.path.parents:
-        if not above.stat().st_mode & stat.S_IXOTH:
-            log.warning("tasks cannot reach their directories", closed=str(above))
 
 
 def _take_over(directory: DataDirectory) -> None:

@@ -73,7 +73,7 @@ class Cgroups:
         scope = self._root / SLICE / name
         try:
             if self._has_systemd:
-                await _start_scope(scope, supervisor_pid, weight, start.assignment.id)
+                await _start_scope(scope, supervisor_pid, weight)
             for child in ("supervisor", "task"):
                 (scope / child).mkdir(parents=True)
             (scope / "supervisor/cgroup.procs").write_text(str(supervisor_pid))
@@ -107,9 +107,9 @@ class Cgroups:
                     break
                 await asyncio.sleep(KILL_ROUND_S)
             if not self._has_systemd:
-                for path, _, _ in os.walk(scope, topdown=False):
+                for path in (scope / "task", scope / "supervisor", scope):
                     with suppress(OSError):
-                        os.rmdir(path)  # noqa: PTH106  a name from `walk`
+                        path.rmdir()
 
     def _scopes(self, directory: Path) -> list[Path]:
         with suppress(OSError):
@@ -117,10 +117,9 @@ class Cgroups:
         return []
 
 
-async def _start_scope(scope: Path, pid: int, weight: int, allocation_id: str) -> None:
+async def _start_scope(scope: Path, pid: int, weight: int) -> None:
     words = ["systemd-run", "--scope", "--quiet", "--collect", "--no-ask-password"]
     words += [f"--unit={scope.name}", f"--slice={SLICE}"]
-    words += [f"--description=Task of allocation {allocation_id}"]
     words += ["-pDelegate=yes", f"-pCPUWeight={weight}"]
     # Units stop in reverse order: at a shutdown, the agent gets to stop its tasks first.
     own = Path("/proc/self/cgroup").read_text("utf-8").strip().rpartition("/")[2]  # noqa: ASYNC240  quick
