@@ -97,3 +97,19 @@ async def test_another_users_agent_is_ignored(start, api, monkeypatch):
     monkeypatch.setattr(own_node, "_trusted_users", lambda: {os.geteuid() + 1})
 
     assert "client mode" in (await typed(CLOSE, url_of(api))).err
+
+
+async def test_a_card_that_tasks_can_write_names_no_server(
+    start, api, tmp_path, monkeypatch
+):
+    await start(api)
+    (tmp_path / "node.env").touch()
+    monkeypatch.setattr(own_node, "_trusted_users", lambda: {os.geteuid() + 1})
+    args = Namespace(data_dir=None, address=None)
+    args.self = True
+
+    own_node.use_own_node(
+        Session(console=None, environment={}, clock=None, ids=None, args=args)
+    )
+
+    assert (args.own_node_ids, args.address, args.ca_der) == ([NODE_ID], None, None)

@@ -68,14 +68,21 @@ def use_own_node(session: Session) -> None:
     args, folder = session.args, session.args.data_dir
     if not args.self:
         return
+    is_trusted = True
     try:
         found = [] if folder else list(_cards_of_running_agents())
-        if folder or (not found and os.access(CONFIG, os.F_OK)):
-            found = [Path(folder or DATA, FILE).read_bytes()]
+        if folder or (not found and any(Path(CONFIG).parent.glob("node.*"))):
+            path = Path(folder or DATA, FILE)
+            is_trusted = {
+                path.stat().st_uid,
+                path.parent.stat().st_uid,
+            } <= _trusted_users()
+            found = [path.read_bytes()]
         cards = [msgspec.json.decode(one, type=_Card) for one in found]
     except (OSError, ValueError) as error:
         raise CommandError(f"Error finding this machine's node: {error}") from error
     args.own_node_ids = [one.node_id for one in cards]
+    cards = cards if is_trusted else []
     args.is_server_known = bool(cards) and not session.setting("address", "ADDR")
     if args.is_server_known:
         args.address = cards[0].address
@@ -84,7 +91,7 @@ def use_own_node(session: Session) -> None:
 
 def _trusted_users() -> set[int]:
     """Any task can pose as an agent, and a card says where the caller's token goes."""
-    return {0, os.geteuid(), DATA.stat().st_uid if DATA.exists() else 0}
+    return {0, os.geteuid()}
 
 
 def _cards_of_running_agents() -> Iterator[bytes]:
