@@ -419,7 +419,8 @@ def _settings(
         for setting, raw in _read_file(path).items():
             _expect_known(str(path), setting)
             _expect_no_secret(str(path), setting)
-            yield str(path), setting, raw
+            is_list = setting == "servers" and isinstance(raw, list)
+            yield str(path), setting, [*filter(_is_founder, raw)] if is_list else raw
     for variable, raw in _environment_settings(environment):
         setting = variable.removeprefix(ENVIRONMENT_PREFIX).lower()
         yield f"environment {variable}", setting, raw
@@ -427,6 +428,11 @@ def _settings(
         _expect_known("flags", setting)
         _expect_no_secret("flags", setting)
         yield f"flag -{setting.replace('_', '-')}", setting, raw
+
+
+def _is_founder(table: object) -> bool:
+    """Say whether a server of the list is waited for when the cluster is formed."""
+    return not (isinstance(table, dict) and table.get("join") is True)
 
 
 _HCL_BLOCK: Final = re.compile(r'^[ \t]*\w+[ \t]*("[^"\n]*"[ \t]*)?\{', re.MULTILINE)

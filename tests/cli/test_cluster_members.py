@@ -5,6 +5,7 @@ import shutil
 import stat
 import subprocess
 import sys
+import tomllib
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -54,9 +55,10 @@ def add_as_0_3_0(name, address):
 def assert_members(names):
     folders = sorted(one.parent for one in Path("prod").glob("*/server.toml"))
     assert [one.name for one in folders] == list(names)
-    for config in map(config_of, folders):
-        assert config.join
-        assert sorted(one.http for one in config.servers) == [
+    for folder in folders:
+        tables = tomllib.loads((folder / "server.toml").read_text())["servers"]
+        assert config_of(folder).join or any("join" in one for one in tables)
+        assert sorted(one["http"] for one in tables) == [
             f"h{name}:4646" for name in names
         ]
     urls, admin = [f"https://h{name}:4646" for name in names], admin_environment()
@@ -77,6 +79,27 @@ def test_every_file_names_the_servers_after_each_change():
     good(f"{ADD} d=hd")
     assert_members("cd")
     assert stat.S_IMODE(Path("prod/admin.env").stat().st_mode) == 0o600
+
+
+def test_added_servers_change_nothing_about_forming_the_cluster_until_an_import():
+    good(INIT)
+    first = config_of("prod/a")
+
+    good(f"{ADD} d=hd")
+    good(f"{ADD} e=he")
+
+    assert_members("abcde")
+    assert config_of("prod/a") == first
+    good(IMPORT.format("prod/e"))
+    assert (config_of("prod/a").join, len(config_of("prod/a").servers)) == (True, 5)
+
+
+def test_a_server_that_is_added_and_removed_again_is_in_no_list():
+    good(INIT)
+    good(f"{ADD} d=hd")
+    good(f"{REMOVE} d")
+
+    assert_members("abc")
 
 
 @pytest.mark.parametrize("newline", ["\n", "\r\n"])

@@ -115,9 +115,7 @@ RestartSec=5
 WantedBy=multi-user.target
 """
 
-_UPDATED: Final = f"""\
-The folder's files now list the new set of servers: source {ADMIN_FILE} again.
-Each {SETTINGS_FILE} has join = true: it fits the running cluster, and forms no new one."""
+_UPDATED: Final = f"The folder now lists the new servers: source {ADMIN_FILE} again."
 
 _Files = Mapping[str, bytes]
 

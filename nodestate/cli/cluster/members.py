@@ -1,7 +1,8 @@
 """The servers of a cluster's folder, and the edits that keep its files true to them.
 
-The members are the servers that have a folder. Settings whose list of servers is rewritten get
-`join = true`: the list may be ahead of the running cluster, and must never form another one.
+The members are the servers that have a folder. An added server's table has `join = true`, so
+the first servers form the cluster as before. After any other change of its list, the whole
+file has `join = true`: the list may be ahead of the running cluster, and must form no other.
 """
 
 import json
@@ -83,9 +84,10 @@ def updated_files(before: Servers, after: Sequence[ServerConfig]) -> dict[Path, 
     folder = next(iter(before)).parent.parent
     entries = [entry_of(one) for one in after]
     files = {
-        path: _with_servers(path, entries)
+        path: _with_servers(path, entries, is_addition=len(after) > len(before))
         for path, server in before.items()
-        if server in after and set(server.servers) != set(entries)
+        if server in after
+        and (len(after) != len(before) or set(server.servers) != set(entries))
     }
     known = {dialled_rpc(one) for one in before.values()}
     for server in before.values():
@@ -118,11 +120,22 @@ def updated_files(before: Servers, after: Sequence[ServerConfig]) -> dict[Path, 
     return files
 
 
-def _with_servers(path: Path, entries: Iterable[ServerEntry]) -> bytes:
+def _with_servers(
+    path: Path, entries: Iterable[ServerEntry], *, is_addition: bool
+) -> bytes:
     """Edit lines, so that comments stay, and check the result by parsing it."""
     text = read_text(path).rstrip() + "\n"
     old, wanted = tomllib.loads(text), [asdict(one) for one in entries]
-    kept = [one for one in old.get("servers", ()) if one in wanted]
+    listed, joining = old.get("servers", ()), {"join": True}
+    marked = [one if one in listed else one | joining for one in wanted]
+    if (
+        is_addition
+        and listed
+        and not old.get("join")
+        and all(x in marked for x in listed)
+    ):
+        wanted, joining = marked, {}
+    kept = [one for one in listed if one in wanted]
     added = [one for one in wanted if one not in kept]
 
     def edit_table(table: re.Match[str]) -> str:
@@ -130,13 +143,13 @@ def _with_servers(path: Path, entries: Iterable[ServerEntry]) -> bytes:
             return table[0]
         return "".join(re.findall(r"(?m)^[ \t]*#.*\n", table[0]))
 
-    if "join" not in old:
-        text = f"join = true\n{text}"
-    text = re.sub(r"(?m)^(\s*join\s*=\s*)false", r"\1true", text)
+    if joining:
+        text = text if "join" in old else f"join = true\n{text}"
+        text = re.sub(r"(?m)^(\s*join\s*=\s*)false", r"\1true", text)
     with suppress(tomllib.TOMLDecodeError):
         text = _TABLE.sub(edit_table, text)
         text += "".join(f"\n[[servers]]\n{as_toml(one)}" for one in added)
-        if tomllib.loads(text) == old | {"join": True, "servers": kept + added}:
+        if tomllib.loads(text) == old | joining | {"servers": kept + added}:
             return text.encode()
     raise CommandError(f"{path} cannot be edited: list servers as [[servers]] tables")
 
