@@ -133,14 +133,14 @@ def test_a_node_knows_what_is_taken_of_it():
     state.put(
         State.allocations, replace(first, id="b", allocated_resources=with_network)
     )
-    assert state.usage_of(N1) == Usage(150, 128, 20, networked=1)
+    assert state.usage_of(N1) == Usage(150, 128, 20, networked=1, allocations=2)
 
     state.put(State.allocations, replace(first, client_status="running"))
-    assert state.usage_of(N1) == Usage(150, 128, 20, networked=1)
+    assert state.usage_of(N1) == Usage(150, 128, 20, networked=1, allocations=2)
     state.put(State.allocations, replace(first, allocated_resources=resources(200)))
-    assert state.usage_of(N1) == Usage(250, 128, 20, networked=1)
+    assert state.usage_of(N1) == Usage(250, 128, 20, networked=1, allocations=2)
     state.put(State.allocations, replace(first, client_status="complete"))
-    assert state.usage_of(N1) == Usage(50, 64, 10, networked=1)
+    assert state.usage_of(N1) == Usage(50, 64, 10, networked=1, allocations=1)
     state.remove(State.allocations, "b")
     state.remove(State.allocations, "a")
 

@@ -12,14 +12,16 @@ import struct
 from collections.abc import Iterator, Sequence
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from nodestate.agents.host.directory import replace_file
-from nodestate.agents.links import HttpLink
 from nodestate.cli.flags import Flag, switch
 from nodestate.cli.session import CommandError, Session
+
+if TYPE_CHECKING:
+    from nodestate.agents.links import HttpLink
 
 PREFIX: Final = "nodestate-node/"
 SOCKETS: Final = Path("/proc/net/unix")
@@ -40,7 +42,7 @@ class _Card(msgspec.Struct, frozen=True):
 
 
 async def announce(
-    session: Session, node_id: str, links: Sequence[HttpLink], opened: AsyncExitStack
+    session: Session, node_id: str, links: Sequence["HttpLink"], opened: AsyncExitStack
 ) -> None:
     """Hand the card out until `opened` ends; `links` may change meanwhile."""
     ca_der = b""
