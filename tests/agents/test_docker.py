@@ -29,6 +29,7 @@ from tests.agents.assigned import ALLOCATION_ID, given_devices
 from tests.agents.engine import FakeEngine
 from tests.agents.test_commands import Caller
 from tests.agents.test_host import IDS, Host
+from tests.cli.conftest import run_command
 from tests.waiting import soon
 
 NOW_NS = 100 * 10**9
@@ -594,6 +595,28 @@ async def test_a_kept_container_is_taken_up_with_its_output_and_exit_code(
 
     assert idle.events() == ["Received", "Started", "Terminated"]
     assert idle.text("alloc/logs/web.stdout.0") == "before\nmeanwhile\n"
+    assert not engine.containers
+
+
+@pytest.mark.slow
+async def test_stop_tasks_stops_kept_containers_once_the_agent_is_gone(
+    idle, engine, monkeypatch
+):
+    def stop_tasks():
+        words = ["node", "stop-tasks", "-data-dir", str(idle.path)]
+        return run_command(
+            words, environment={"DOCKER_HOST": engine.host}, clock=SystemClock()
+        )
+
+    monkeypatch.setattr(
+        "nodestate.cli.install.stop_tasks.configure_logging", lambda *_: None
+    )
+    async with idle.running(keeps_tasks=True):
+        idle.add("service", container(), Networks=[{"Mode": "bridge"}])
+        await idle.becomes("running")
+        assert "stop that agent first" in (await asyncio.to_thread(stop_tasks)).err
+
+    assert (await asyncio.to_thread(stop_tasks)).code == 0
     assert not engine.containers
 
 

@@ -47,12 +47,14 @@ class ShutdownHold:
             log.warning("drain not finished", reason=str(error) or "out of time")
 
     async def keep_released(self) -> None:
-        while await self.is_seen.wait() and not self._is_wanted:
+        await self.is_seen.wait()
+        while not self._is_wanted:
             try:
                 await self._ask(0)
             except (NodestateError, TimeoutError) as error:
                 log.warning("hold of the last shutdown stays", error=repr(error))
             self.is_seen.clear()
+            await self.is_seen.wait()
 
     async def _ask(self, deadline_ns: int) -> bool:
         async with asyncio.timeout(ANSWER_S_MAX):

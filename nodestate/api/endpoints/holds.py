@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from nodestate.api.call import HttpCall
+from nodestate.api.call import HttpCall, index_line
 from nodestate.api.endpoints.nodes import (
     last_segment,
     reason_for,
@@ -103,7 +103,8 @@ async def follow_shutdown(call: HttpCall) -> Reply:
         release = ReleaseHold(key=key, owner=SHUTDOWN, at_ns=now_ns, seed=seed)
         await call.propose_without_key(release)
     view = view_drain(state(), key, now_ns, drain)
-    return call.json(ShutdownProgress(should_wait=bool(view and view.is_advancing)))
+    progress = ShutdownProgress(should_wait=bool(view and view.is_advancing))
+    return call.json(progress, headers=index_line(services.view.applied_index()))
 
 
 def _owner(call: HttpCall) -> str:

@@ -3,7 +3,6 @@
 import os
 import sys
 from pathlib import Path
-from typing import Final
 
 from nodestate.agents.host.directory import open_directory
 from nodestate.agents.host.drivers.docker.engine import host_of
@@ -12,13 +11,11 @@ from nodestate.agents.host.local import local_machine
 from nodestate.agents.host.service import HostAgent
 from nodestate.agents.links import HttpLink
 from nodestate.cli.flags import Flag
-from nodestate.cli.node import node_agent  # noqa: F401  declares the flags
+from nodestate.cli.install.node import CONFIG
 from nodestate.cli.session import DECLARED, CommandError, Session, command
 from nodestate.client import DEFAULT_ADDRESS, Client
 from nodestate.logs import configure_logging
 from nodestate.model.text import parse_duration_ns
-
-CONFIG: Final = "/etc/nodestate/node.toml"
 
 
 @command(
