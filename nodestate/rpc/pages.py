@@ -43,7 +43,9 @@ async def page_of(
     pace = Pace(call.services.clock)
     for one in reversed(records) if sent.reverse else records:
         await pace.pause_if_due()
-        key = (id_of(one),) if isinstance(one, Node) else (one.namespace, id_of(one))
+        key: tuple[str, ...] = (id_of(one),)
+        if namespace := getattr(one, "namespace", ""):
+            key = namespace, *key
         if sent.next_token and (key > first if sent.reverse else key < first):
             continue
         if wanted is None or wanted.matches(one):
