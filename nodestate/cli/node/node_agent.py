@@ -86,14 +86,14 @@ from nodestate.wire.join_tokens import JoinText
 async def _node_agent(session: Session) -> None:
     """Make this machine a node, and run its tasks."""
     systemd.starting()
-    log = structlog.get_logger()
-    systemd.on_reload(lambda: log.info("SIGHUP ignored; new flags need a restart"))
     args = session.args
     spec = read_spec(session)
     checks = read_checks(session)
     token = read_join_token(session)
     given = client_for_each_server(session)  # a bad address must leave no directory
     configure_logging("info", "auto", sys.stderr)
+    log = structlog.get_logger()
+    systemd.on_reload(lambda: log.info("SIGHUP ignored; new flags need a restart"))
     told_to_stop = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(number, told_to_stop.set)
