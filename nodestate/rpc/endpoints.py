@@ -27,6 +27,7 @@ from nodestate.calls.cutting import (
     cut_to_fit,
     note_cut,
 )
+from nodestate.calls.node_shapes import full_node, node_stub
 from nodestate.calls.options import ALL_NAMESPACES, PLAIN_READ, ReadOptions
 from nodestate.calls.permissions import (
     ANY_TOKEN,
@@ -76,7 +77,6 @@ from nodestate.model.node import (
     NODE_EVENTS_MAX,
     REVISION,
     DrainStrategy,
-    LegacyResources,
     Node,
     NodeEvent,
     NodeKey,
@@ -335,7 +335,13 @@ async def list_nodes(call: RpcCall) -> Message:
     found = [state.nodes[key] for key in sorted(state.nodes) if key.startswith(prefix)]
     paging = fit(call.body, Paging)
     page, token = await page_of(call, paging, found, Node, lambda one: one.id.lower())
-    return {**reply, "Nodes": LongList(len(page), iter(page)), "NextToken": token}
+    shown = fields if isinstance(fields := call.body.get("Fields"), dict) else {}
+    stub = partial(
+        node_stub,
+        shows_resources=bool(shown.get("Resources")),
+        shows_os=bool(shown.get("OS")),
+    )
+    return {**reply, "Nodes": LongList(len(page), map(stub, page)), "NextToken": token}
 
 
 async def get_node(call: RpcCall) -> Message:
@@ -351,9 +357,7 @@ async def get_node(call: RpcCall) -> Message:
         lambda state: state.record_index(NODES, state.node(key)),
     )
     node = state.node(key)
-    if node and not node.resources:  # `nomad node status` would crash
-        node = replace(node, resources=LegacyResources())
-    return {**reply, "Node": node}
+    return {**reply, "Node": node and full_node(node)}
 
 
 # The node's allocations

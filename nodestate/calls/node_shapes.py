@@ -1,0 +1,116 @@
+"""Nodes as readers get them, over HTTP and through Nomad's agent."""
+
+from types import NoneType
+from typing import Any, Final
+
+import msgspec
+from msgspec.structs import asdict, replace
+
+from nodestate.jobspec.agent_support import is_own_agent
+from nodestate.model.node import (
+    CpuResources,
+    LegacyResources,
+    Node,
+    NodeResources,
+    ReservedResources,
+)
+from nodestate.planning.ports import DYNAMIC_PORT_MAX, DYNAMIC_PORT_MIN
+from nodestate.wire import ABSENT
+from nodestate.wire.nodes import FullNode, NodeStub
+
+_NO_NODE_RESOURCES: Final = NodeResources()
+_NOTHING_RESERVED: Final = ReservedResources()
+
+
+# A field with a factory is never left out: Nomad always sends these.
+class _NodeCpu(CpuResources, frozen=True, kw_only=True):
+    total_cpu_cores: int = msgspec.field(default_factory=int)
+    reservable_cpu_cores: list[int] | None = msgspec.field(default_factory=NoneType)
+
+
+class _ReservedCpu(CpuResources, frozen=True, kw_only=True):
+    reserved_cpu_cores: list[int] | None = msgspec.field(default_factory=NoneType)
+
+
+def full_node(node: Node) -> FullNode:
+    """Return the full record; resources that were not registered are zeros.
+
+    The `nomad` command crashes on the nulls that Nomad would send there. What the agent
+    says in the new form alone is there in the old one, too.
+    """
+    owned = _shown_resources(node)
+    reserved = _shown_reserved(node)
+    filled: dict[str, Any] = {
+        "resources": node.resources
+        or replace(
+            _in_old_form(owned), networks=owned.networks if is_own_agent(node) else None
+        ),
+        "reserved": node.reserved or _in_old_form(reserved),
+        "node_resources": owned,
+        "reserved_resources": reserved,
+    }
+    return FullNode(**asdict(node) | filled)
+
+
+def _shown_resources(node: Node) -> NodeResources:
+    """Return a node's resources, with the dynamic ports that the scheduler gives out."""
+    owned = node.node_resources or _NO_NODE_RESOURCES
+    return replace(
+        owned,
+        cpu=_NodeCpu(**asdict(owned.cpu)),
+        min_dynamic_port=owned.min_dynamic_port or DYNAMIC_PORT_MIN,
+        max_dynamic_port=owned.max_dynamic_port or DYNAMIC_PORT_MAX,
+    )
+
+
+def _shown_reserved(node: Node) -> ReservedResources:
+    reserved = node.reserved_resources or _NOTHING_RESERVED
+    return replace(reserved, cpu=_ReservedCpu(**asdict(reserved.cpu)))
+
+
+def _in_old_form(resources: NodeResources | ReservedResources) -> LegacyResources:
+    return LegacyResources(
+        cpu=resources.cpu.cpu_shares,
+        memory_mb=resources.memory.memory_mb,
+        disk_mb=resources.disk.disk_mb,
+    )
+
+
+def node_stub(
+    node: Node, *, shows_resources: bool = False, shows_os: bool = False
+) -> NodeStub:
+    """Return a node's entry in the list."""
+    attributes = node.attributes or {}
+    return NodeStub(
+        address=_host(node.http_addr),
+        create_index=node.create_index,
+        datacenter=node.datacenter,
+        drain=node.drain,
+        drivers=node.drivers,
+        host_volumes=node.host_volumes,
+        id=node.id,
+        last_drain=node.last_drain,
+        modify_index=node.modify_index,
+        name=node.name,
+        node_class=node.node_class,
+        node_pool=node.node_pool,
+        scheduling_eligibility=node.scheduling_eligibility,
+        status=node.status,
+        status_description=node.status_description,
+        version=attributes.get("nomad.version", ""),
+        attributes={"os.name": attributes.get("os.name", "")} if shows_os else ABSENT,
+        node_resources=_shown_resources(node) if shows_resources else ABSENT,
+        reserved_resources=_shown_reserved(node) if shows_resources else ABSENT,
+        holds=node.holds or ABSENT,
+        conditions=node.conditions or ABSENT,
+    )
+
+
+def _host(http_addr: str) -> str:
+    """Return the host of `host:port`, IPv6 without brackets; nothing if it is none."""
+    host, colon, _ = http_addr.rpartition(":")
+    if not colon:
+        return ""
+    if host.startswith("[") and host.endswith("]"):
+        return host[1:-1]
+    return "" if ":" in host else host
