@@ -10,6 +10,7 @@ import re
 import shlex
 import shutil
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -23,6 +24,8 @@ PAGE = ROOT / "docs/operate/production.md"
 TOKEN = "nsjoin1.…"
 SETTINGS = {**STEADY, "heartbeat_ttl_s_min": 2.0, "heartbeat_grace_s": 120.0}
 """On a starved machine no leader and no node may be lost; agents soon notice new servers."""
+STORY_S_MAX = 1800
+PROGRAMS = ("age-keygen", "curl", "pgrep")
 NEXT_VERSION = "99.0.0"
 PIP = f"""#!/bin/sh -e
 cd /opt/nodestate/lib/*/site-packages
@@ -61,12 +64,12 @@ _DONE = "-- done --"
 
 @pytest.mark.story
 def test_the_production_page_works_and_only_a_reboot_stops_tasks():
-    if not all(map(shutil.which, ("/usr/bin/age-keygen", "/usr/bin/curl"))):
-        pytest.skip("needs Debian's age and curl")
+    if not all(shutil.which(one, path="/usr/bin") for one in PROGRAMS):
+        pytest.skip(f"needs {', '.join(PROGRAMS)} in /usr/bin")
     with private_network() as network:
         (own,) = network.boot(reader="10.0.0.100")
         with subprocess.Popen(
-            own.command("exec bash -e -o pipefail"),
+            own.command(f"exec timeout {STORY_S_MAX} bash -e -o pipefail"),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             encoding="utf-8",
@@ -102,7 +105,8 @@ class Reader:
         if where := re.match(r"# on (?:each (\w+)|([0-9.]+))", block):
             kind, address = where.groups()
             machines = self.each(kind) if kind else [self.network.machines[address]]
-            return "".join(one.run(block, exits=exits) for one in machines)
+            with ThreadPoolExecutor() as pool:
+                return "".join(pool.map(lambda x: x.run(block, exits=exits), machines))
         printed = self.type(block)
         if said := re.search(r"# prints (.+)\n\Z", block):
             assert printed.rstrip().endswith(said[1]), printed
@@ -211,6 +215,7 @@ def run_jobs(reader):
 
     node, _ = reader.each("node")
     assert set(node.run("ps -o user:20= -C sleep").split()) == {"nodestate-task"}
+    assert "nsjoin1" not in node.run("ps eww -C sleep")
     limits = node.run("systemctl show -p LimitNOFILE,TasksMax nodestate-node")
     assert set(limits.split()) == {f"LimitNOFILE={OPEN_FILES}", "TasksMax=infinity"}
     assert "secret" in node.run(f"cat {NODE_FILE}").lower()
@@ -230,7 +235,8 @@ def use_self(reader):
     assert "node2" in node.run(f"{as_admin} status -self")
     node.run(f"{as_admin} eligibility -self -disable")
     assert reader.node("node2")["SchedulingEligibility"] == "ineligible"
-    node.run(f"{as_admin} eligibility -self -enable")
+    node.run(f"{as_admin} drain -self -disable")
+    assert reader.node("node2")["SchedulingEligibility"] == "eligible"
 
 
 def restart_and_upgrade(reader):
@@ -247,7 +253,9 @@ def restart_and_upgrade(reader):
     upgraded = reader.node("node1")
     assert upgraded["Attributes"]["nodestate.version"] == NEXT_VERSION
     assert upgraded["Meta"]["rack"] == "r1"
-    reader.type("nodestate alloc exec -job pinned true")
+    until(
+        lambda: "up" in reader.type("nodestate alloc exec -job pinned echo up || true")
+    )
     assert reader.tasks(4) == tasks
     for node in reader.each("node"):
         assert "left-over process" not in node.run("journalctl -u nodestate-node")
@@ -293,7 +301,8 @@ def recover(reader):
     reader.play("Back up")
 
     reader.boot_servers(2, 3, 4)
-    reader.play("Recover from the loss of all servers")
+    printed = reader.play("Recover from the loss of all servers")
+    assert "nodestate server install" in printed
     reader.wait_for_voters(2, 3, 4)
     reader.play("Recover from the loss of all servers")
 

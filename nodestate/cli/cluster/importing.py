@@ -120,6 +120,7 @@ def _next_steps(config: ServerConfig, file: str) -> str:
     lines = [
         "Stop all servers of the old cluster, then start this one:",
         f"  nodestate agent -config {file}",
+        "As a service: copy its folder to its machine, for 'nodestate server install FOLDER'.",
     ]
     if others := [one.name for one in config.servers if one.name != config.name]:
         lines.append(
