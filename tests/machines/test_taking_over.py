@@ -35,6 +35,12 @@ job "nap" {
 }
 END
 """
+FULL_DISK = """
+cp -a /etc/nodestate settings
+mount -t tmpfs -o size=1m,mode=755 full /etc/nodestate
+cp -a settings/. /etc/nodestate
+! cat /dev/zero > /etc/nodestate/filler
+"""
 TASK = "pgrep -u nodestate-node -x sleep"
 AGENT = "systemctl show -p MainPID nodestate-node"
 
@@ -57,6 +63,13 @@ def test_services_made_by_hand_are_taken_over_and_no_task_stops():
         agent = run(AGENT)
         run("nodestate node install -address https://10.0.0.1:1", exits=1)
         assert run(AGENT) == agent
+
+        run(FULL_DISK)
+        for role in ("node", "server"):
+            assert "No space left" in run(f"nodestate {role} install", exits=1)
+        assert run(AGENT) == agent
+        run("systemctl is-active nodestate")
+        run("diff -r -x filler settings /etc/nodestate; umount /etc/nodestate")
 
         run("""sed -i 's/^rpc = .*/rpc = "10.0.0.1:22"/' prod/a/server.toml""")
         assert "10.0.0.1:22" in run("nodestate server install prod/a", exits=1)

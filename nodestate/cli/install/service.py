@@ -10,8 +10,9 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any, Final, NamedTuple
 
 from nodestate.agents.host.directory import replace_file
@@ -186,37 +187,62 @@ def state_of(unit: Path) -> dict[str, str]:
     return dict(line.partition("=")[::2] for line in lines)
 
 
-def _write(files: Files) -> None:
-    for path, file in files.items():
-        call("mkdir", "-p", path.parent, umask=0o022)
-        replace_file(path, file.content, is_synced=True)
-        shutil.chown(path, 0, file.group)
-        path.chmod(file.mode)
+@contextmanager
+def _staged(files: Files) -> Iterator[dict[Path, Path]]:
+    """Give each path a folder beside it, with the file's `next` and any `earlier` version.
+
+    After that, only renames are left, so a full disk cannot keep them from being undone.
+    """
+    with ExitStack() as stack:
+        folders = {}
+        for path, file in files.items():
+            call("mkdir", "-p", path.parent, umask=0o022)
+            try:
+                temporary = TemporaryDirectory(prefix=".install-", dir=path.parent)
+                folder = folders[path] = Path(stack.enter_context(temporary))
+                replace_file(folder / "next", file.content, is_synced=True)
+                shutil.chown(folder / "next", 0, file.group)
+                (folder / "next").chmod(file.mode)
+                if path.exists():
+                    os.link(path, folder / "earlier", follow_symlinks=False)
+            except OSError as error:
+                raise CommandError(f"Cannot write {path}: {error.strerror}") from error
+        yield folders
+
+
+def _put_in_place(folders: Mapping[Path, Path], version: str) -> None:
+    for path, folder in folders.items():
+        try:
+            (folder / version).replace(path)
+        except FileNotFoundError:
+            path.unlink(missing_ok=True)
+    call("sync", *{path.parent for path in folders})
     call("systemctl", "daemon-reload")
 
 
 @contextmanager
 def replacing(session: Session, unit: Path, files: Files) -> Iterator[None]:
     """Write the files, and stop the service. Undo both if the body fails to start it."""
-    earlier = {}
-    for path in filter(Path.exists, files):
-        old = path.stat()
-        earlier[path] = InstalledFile(path.read_bytes(), "", old.st_mode, old.st_gid)
     was_running = state_of(unit)["ActiveState"] in {"active", "activating"}
-    try:
-        _write(files)
-        call("systemctl", "stop", unit.name)
-        yield
-    except BaseException:
-        with suppress(CommandError):  # the unit may not have been written
+    with _staged(files) as folders:
+        try:
+            _put_in_place(folders, "next")
+        except BaseException:
+            _put_in_place(folders, "earlier")
+            raise
+        try:
             call("systemctl", "stop", unit.name)
-        for path in files.keys() - earlier.keys():
-            path.unlink(missing_ok=True)
-        _write(earlier)
-        if was_running:
-            call("systemctl", "start", "--no-block", unit.name)
-            session.console.error(f"{unit.name} restarts with its earlier settings.")
-        raise
+            yield
+        except BaseException:
+            with suppress(CommandError):
+                call("systemctl", "stop", unit.name)
+            _put_in_place(folders, "earlier")
+            if was_running:
+                call("systemctl", "start", "--no-block", unit.name)
+                session.console.error(
+                    f"{unit.name} restarts with its earlier settings."
+                )
+            raise
     call("systemctl", "enable", unit.name)
 
 
