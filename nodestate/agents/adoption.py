@@ -57,7 +57,7 @@ def _identity(
     number: int, node: Node, secret: str, instance_ids: dict[str, set[str]]
 ) -> Identity:
     shown = msgspec.json.decode(encode_json(node))
-    registered = {key: shown[key] for key in sorted(_REGISTERED)}
+    registered = {key: shown[key] for key in sorted(_REGISTERED & shown.keys())}
     return Identity(
         number=number,
         node_id=node.id,
