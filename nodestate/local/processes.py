@@ -4,7 +4,6 @@ A server is known by its configuration file alone, and is controlled only from o
 by signals, and through its files while it is down.
 """
 
-import fcntl
 import functools
 import json
 import os
@@ -13,7 +12,6 @@ import signal
 import socket
 import subprocess
 import sys
-import tempfile
 import tomllib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -36,11 +34,8 @@ LOG_TAIL_BYTES: Final = 32 << 10
 # that is restarting, and below the ports that tasks on this machine are given.
 FREE_PORTS: Final = range(10_000, 20_000)
 FREE_PORT_TRIES: Final = 1000
-CLAIMS: Final = Path(tempfile.gettempdir()) / f"nodestate-ports-{os.getuid()}"
 # The system sends SIGHUP to a group with a stopped process whose parent has ended.
 _KILL_AT_END: Final = "trap '' HUP; read _; kill -KILL 0"
-# Lock files by port, held until this process exits.
-_CLAIMED_PORTS: Final[dict[int, int]] = {}
 
 Setting = str | int | float | bool
 
@@ -178,17 +173,15 @@ def take_free_ports(count: int) -> list[int]:
 
 
 def _claim_port(port: int) -> bool:
-    """Reserve a free port by locking its claim file; say whether that succeeded."""
-    if port in _CLAIMED_PORTS or not is_port_free(f"127.0.0.1:{port}"):
-        return False
-    CLAIMS.mkdir(exist_ok=True)
-    claim = os.open(CLAIMS / str(port), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    try:
-        fcntl.flock(claim, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except OSError:
-        os.close(claim)
-        return False
-    _CLAIMED_PORTS[port] = claim
+    """Reserve a free TCP port by binding its number for UDP, which every user's runs see."""
+    with socket.socket(type=socket.SOCK_DGRAM) as claim:
+        try:
+            claim.bind(("127.0.0.1", port))
+        except OSError:
+            return False
+        if not is_port_free(f"127.0.0.1:{port}"):
+            return False
+        claim.detach()  # stays open until this process exits
     return True
 
 
