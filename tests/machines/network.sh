@@ -88,7 +88,7 @@ add_program() {
   local site=lib/$3/site-packages
   binds=("--bind-ro=$2:/opt/python" "--bind-ro=$4:/opt/dependencies")
   find "$2/lib" -maxdepth 1 -name 'libpython*.so*' -printf '/opt/python/lib/%f\n' |
-    xargs -r ln -s -t /run/usr/lib
+    xargs -r ln -s -t /run/usr/lib/*-linux-gnu* # in the place of Debian's
   mkdir -p $image/opt/nodestate/{bin,"$site"}
   cd $image/opt/nodestate
   cp -r --preserve=timestamps "$1" "$4"/nodestate-*.dist-info "$site"
