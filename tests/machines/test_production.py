@@ -174,7 +174,7 @@ def start_servers(reader):
     reader.boot_servers(1, 2, 3)
     printed = reader.play("Write the cluster's folder")
     assert "  nodestate server install server1\n" in printed
-    reader.play("Start each server")
+    assert "If server1 is a copy, delete it" in reader.play("Start each server")
     reader.wait_for_voters(1, 2, 3)
 
     first, _, last = reader.each("server")

@@ -95,6 +95,11 @@ def _install(session: Session, folder: str | None = None) -> None:
         f"{config.name} runs as {UNIT.name}: {status}\n"
         f"It reads its settings and keys in {CONFIG.parent}, and has its data in {data}."
     )
+    kept = (CONFIG, *writable)
+    if folder and not any(one.resolve().is_relative_to(source.parent) for one in kept):
+        session.console.output(
+            f"If {folder} is a copy, delete it: it has the keys too."
+        )
 
 
 def _relocate(folder: Path, settings: dict[str, Any]) -> dict[Path, InstalledFile]:
