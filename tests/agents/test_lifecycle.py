@@ -394,10 +394,10 @@ async def test_any_exception_fails_its_own_allocation_alone(
 ):
     sound = getattr(module, name)
 
-    def broken(subject, *arguments):
+    def broken(subject, *arguments, **named):
         if getattr(subject, "assignment", subject).name == "bad":
             raise RecursionError("a secret")
-        return sound(subject, *arguments)
+        return sound(subject, *arguments, **named)
 
     monkeypatch.setattr(module, name, broken)
     node.add("service", task("run_s=3"), task("", "sibling"))

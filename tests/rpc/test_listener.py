@@ -235,6 +235,7 @@ async def test_arbitrary_arguments_are_answered(served, method):
         "AllocID": id_,
         "AllocIDs": [id_],
         "DrainStrategy": {"Deadline": 1},
+        "Eligibility": "eligible",
         "Alloc": [{"ID": id_, "ClientStatus": "running", "TaskStates": states}],
         "NodeEvents": {NODE_ID: [{"Message": "m", "Timestamp": None}]},
     }

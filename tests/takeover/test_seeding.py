@@ -134,9 +134,12 @@ async def test_failure_at_any_write_leaves_nothing(
 
 
 async def test_any_server_that_knows_the_members_is_seeded(tmp_path, imported):
-    second = load_config(lay_out(tmp_path)[1].config_path, {}, {})
+    second = lay_out(tmp_path)[1]
+    config = load_config(second.config_path, {}, {"data_dir": str(second.data_dir)})
 
-    await seed_directory(second, imported)
+    await seed_directory(config, imported)
+
+    assert (second.data_dir / "identity").exists()
     with pytest.raises(ConfigError, match="join is set"):
         await seed_directory(config_for(tmp_path / "data", join=True), imported)
 
