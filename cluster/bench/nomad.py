@@ -215,7 +215,7 @@ class NomadCluster(BenchCluster):
 @contextmanager
 def laid_out_nomad() -> Iterator[BenchCluster]:
     with tempfile.TemporaryDirectory(prefix="nomad-bench-") as text:
-        directory, ports, processes = Path(text), take_free_ports(9), []
+        directory, ports, processes = Path(text), take_free_ports(9, for_udp=True), []
         peers = json.dumps([f"127.0.0.1:{port}" for port in ports[2::3]])
         for number in range(3):
             http, rpc, serf = ports[3 * number : 3 * number + 3]

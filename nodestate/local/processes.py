@@ -36,6 +36,7 @@ FREE_PORTS: Final = range(10_000, 20_000)
 FREE_PORT_TRIES: Final = 1000
 # The system sends SIGHUP to a group with a stopped process whose parent has ended.
 _KILL_AT_END: Final = "trap '' HUP; read _; kill -KILL 0"
+_TAKEN_PORTS: Final[set[int]] = set()
 
 Setting = str | int | float | bool
 
@@ -157,22 +158,24 @@ def is_port_free(address: str) -> bool:
     return True
 
 
-def take_free_ports(count: int) -> list[int]:
+def take_free_ports(count: int, *, for_udp: bool = False) -> list[int]:
     """Reserve free ports against other runs, until this process exits.
 
-    A server that is down for a while must get its ports back.
+    A server that is down for a while must get its ports back. A claim takes the port's
+    number for UDP, so ports `for_udp` are reserved only within this process.
     """
     chosen: list[int] = []
     for _ in range(FREE_PORT_TRIES):
         if len(chosen) == count:
             return sorted(chosen)
         port = secrets.choice(FREE_PORTS)
-        if _claim_port(port):
+        if port not in _TAKEN_PORTS and _claim_port(port, for_udp=for_udp):
+            _TAKEN_PORTS.add(port)
             chosen.append(port)
     raise OSError(f"no {count} free ports from {FREE_PORTS.start} to {FREE_PORTS.stop}")
 
 
-def _claim_port(port: int) -> bool:
+def _claim_port(port: int, *, for_udp: bool = False) -> bool:
     """Reserve a free TCP port by binding its number for UDP, which every user's runs see."""
     with socket.socket(type=socket.SOCK_DGRAM) as claim:
         try:
@@ -181,7 +184,8 @@ def _claim_port(port: int) -> bool:
             return False
         if not is_port_free(f"127.0.0.1:{port}"):
             return False
-        claim.detach()  # stays open until this process exits
+        if not for_udp:
+            claim.detach()  # stays open until this process exits
     return True
 
 

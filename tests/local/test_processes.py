@@ -161,6 +161,15 @@ def test_a_port_is_taken_once_even_if_nobody_listens_yet():
     assert elsewhere.stdout == b"False\n"
 
 
+def test_a_port_for_udp_can_be_bound_for_udp():
+    (port,) = take_free_ports(1, for_udp=True)
+
+    with socket.socket(type=socket.SOCK_DGRAM) as gossip:
+        gossip.bind(("127.0.0.1", port))
+
+        assert is_port_free(f"127.0.0.1:{port}")
+
+
 def test_no_task_is_given_the_port_of_a_server():
     assert FREE_PORTS.stop <= DYNAMIC_PORT_MIN
 

@@ -105,7 +105,8 @@ class Site:
         for line in ("ca create", "cert create -server", "cert create -client"):
             nomad("", "tls", *line.split())
         self._tls = ssl.create_default_context(cafile=self._ca)
-        https, rpcs, serfs, peers = (take_free_ports(3) for _ in range(4))
+        https, rpcs, peers = (take_free_ports(3) for _ in range(3))
+        serfs = take_free_ports(3, for_udp=True)
         self.url = f"https://127.0.0.1:{https[0]}"
         self._nomad_count = nomad_count
         for number in range(nomad_count):
