@@ -1,0 +1,42 @@
+"""Who may ask a node for names."""
+
+from ipaddress import ip_interface
+
+import pytest
+
+from nodestate.agents.host.names import askers
+from nodestate.agents.host.names.askers import Askers
+from tests.fakes import FakeClock
+
+
+@pytest.fixture
+def interfaces(monkeypatch):
+    had = {"eth0": "10.0.0.5/24", "docker0": "172.17.0.1/16", "br-lan": "10.1.0.1/24"}
+    monkeypatch.setattr(
+        askers,
+        "read_interfaces",
+        lambda: [(name, ip_interface(text)) for name, text in had.items()],
+    )
+    return had
+
+
+def test_only_the_machine_and_its_containers_may_ask(interfaces):
+    own = ["127.0.0.9", "::1", "::ffff:127.0.0.1", "10.0.0.5", "172.17.3.4"]
+    others = ["10.0.0.6", "10.1.0.2", "::ffff:10.0.0.6", "2001:db8::1", "", "x"]
+    assert list(filter(Askers(FakeClock()).allows, 2 * (own + others))) == 2 * own
+
+
+async def test_a_bridge_counts_only_while_it_exists(interfaces):
+    clock = FakeClock()
+    judge = Askers(clock)
+    for _ in range(2):
+        assert not judge.allows("172.18.0.2")
+        interfaces["br-0123456789ab"] = "172.18.0.1/16"
+        await clock.step(2 * askers.REFUSED_S_MAX)
+        assert judge.allows("172.18.0.2")
+        del interfaces["br-0123456789ab"]
+        await clock.step(askers.ALLOWED_S_MAX + 1)
+
+
+def test_interfaces_are_read_with_their_networks():
+    assert ip_interface("127.0.0.1/8") in [one for _, one in askers.read_interfaces()]
