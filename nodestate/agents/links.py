@@ -17,6 +17,7 @@ from nodestate.model.node import Condition
 from nodestate.model.service import ServiceInstance
 from nodestate.ports import AgentSocket
 from nodestate.wire.nodes import NodeWritten
+from nodestate.wire.services import NamesFound
 
 WATCH_S: Final = 60.0
 """Duration of a blocking query, and so the time it takes to notice a hung server."""
@@ -133,6 +134,13 @@ class HttpLink:
             instances,
             deregister=ended_ids,
             replace=replaced_ids,
+        )
+
+    async def look_up(
+        self, node: Identity, names: Mapping[str, int], wait_s: float
+    ) -> NamesFound:
+        return await self._agents.look_up_services(
+            node.node_id, node.secret_id, names, wait_s
         )
 
     async def conditions(self, node: Identity) -> dict[str, Condition]:

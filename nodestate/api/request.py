@@ -29,6 +29,7 @@ from nodestate.errors import RequestError
 from nodestate.model.decoding import misfit_text
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.job import DEFAULT_NAMESPACE
+from nodestate.model.namespace import NAMESPACE_PATTERN
 from nodestate.model.text import SHOWN_MAX, excerpt, parse_bool, parse_duration_ns
 from nodestate.texts import BYTE_ORDER_MARK, is_utf16, json_misfit
 from nodestate.wire.nodes import REASON_CHARACTERS_MAX
@@ -42,7 +43,6 @@ INDEX_MAX: Final = (1 << 64) - 1
 
 DOUBLED_SLASHES: Final = re.compile("//+")
 """Clients whose base URL ends in a slash send these."""
-NAMESPACE_PATTERN: Final = re.compile("[a-zA-Z0-9-]{1,128}")
 _BROKEN_PERCENT: Final = re.compile("%(?![0-9A-Fa-f]{2})")
 STALE_QUERIES: Final = frozenset({"stale", "stale=", "stale=true"})
 """Query strings that ask for a stale read and nothing else, as clients write them."""

@@ -267,6 +267,7 @@ SERVICES: Final = View[ServiceInstance](
         "Service",
         {
             events.ServiceRegistered: "ServiceRegistration",
+            events.ServiceHealthChanged: "ServiceHealthChanged",
             events.ServiceDeregistered: "ServiceDeregistration",
         },
         attrgetter("instance"),

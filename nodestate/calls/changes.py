@@ -128,10 +128,12 @@ def _relisted_namespaces(
 ) -> list[str]:
     """Return where a change has removed the last instance of its kind, or added the first.
 
-    A kind is a name with its tags: the list of services shows nothing else.
+    A kind is a name with its tags and provider: lists of services depend on nothing else.
     """
     old, new = (
-        None if one is None else (one.namespace, one.service_name, one.tags)
+        None
+        if one is None
+        else (one.namespace, one.service_name, one.tags, one.is_consuls)
         for one in (before, after)
     )
     if old == new:
@@ -140,6 +142,6 @@ def _relisted_namespaces(
     for kind, own_count in (old, 0), (new, 1):
         if kind is not None:
             other = bisect_left(rows, kind) + own_count
-            if other == len(rows) or rows[other][:3] != kind:
+            if other == len(rows) or rows[other][:-1] != kind:
                 found.append(kind[0])
     return found

@@ -9,7 +9,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Sequence
 from hashlib import md5
 from heapq import nsmallest
-from itertools import groupby
+from itertools import groupby, islice
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
@@ -50,28 +50,44 @@ def _end_of(rows: Sequence[tuple[Any, ...]], start: tuple[Any, ...]) -> int:
 
 
 def instances_of(
-    state: State, namespace: str, name: str, first_id: str = "", count: int = 0
+    state: State,
+    namespace: str,
+    name: str,
+    first_id: str = "",
+    count: int = 0,
+    *,
+    healthy: bool = False,
 ) -> list[ServiceInstance]:
     """Return a service's instances by id, from `first_id` on; a `count` of 0 is all."""
     rows = state.services_by_name
     first = bisect_left(rows, (namespace, name, first_id))
     end = _end_of(rows, (namespace, name))
-    wanted = rows[first : min(end, first + count) if count else end]
-    return [state.services[row[-1]] for row in wanted]
+    found = (state.services[rows[at][-1]] for at in range(first, end))
+    wanted = (one for one in found if not healthy or one.is_healthy)
+    return list(islice(wanted, count or None))
 
 
 def services_in(
-    state: State, namespace: str, is_seen: Callable[[str], bool]
+    state: State,
+    namespace: str,
+    is_seen: Callable[[str], bool],
+    *,
+    is_for_task: bool = False,
 ) -> list[NamespaceServices]:
-    """Return the services of a namespace or of all, sorted, with their sorted tags."""
+    """Return the services of a namespace or of all, sorted, with their sorted tags.
+
+    A task is not shown those of provider `consul`, as in Nomad: its template would change, and
+    restart the task, when an upgraded agent begins to register them.
+    """
     rows = state.services_by_tags
     start = () if namespace == ALL_NAMESPACES else (namespace,)
     position, end = bisect_left(rows, start), _end_of(rows, start)
     tags: dict[tuple[str, str], set[str]] = {}
     while position < end:
         row = rows[position]
-        tags.setdefault(row[:2], set()).update(row[2])
-        position = _end_of(rows, row[:3])  # most instances of a service are alike
+        if not (is_for_task and row[3]):
+            tags.setdefault(row[:2], set()).update(row[2])
+        position = _end_of(rows, row[:-1])  # most instances of a service are alike
     return [
         NamespaceServices(
             namespace=name,
@@ -115,14 +131,16 @@ def chosen(
     return nsmallest(choice.number, instances, key=choice.rank)
 
 
-def interest_in(namespace: str, name: str, choice: Choice | None) -> Interest:
+def interest_in(
+    namespace: str, name: str, choice: Choice | None, *, healthy: bool
+) -> Interest:
     """Return what may change a read of a service; give only a choice among all instances."""
     key = service_key(namespace, name)
     if choice is None:
         return Interest(SERVICES, key)
 
     def concern_in(state: State) -> Concern:
-        best = chosen(instances_of(state, namespace, name), choice)
+        best = chosen(instances_of(state, namespace, name, healthy=healthy), choice)
         if len(best) < choice.number:
             return lambda _: True
         worst_rank = choice.rank(best[-1]) if best else b""

@@ -38,7 +38,7 @@ from nodestate.wire.nodes import (
     ShutdownProgress,
     TaskTokens,
 )
-from nodestate.wire.services import ServicesUpdated
+from nodestate.wire.services import NamesFound, ServicesUpdated
 from nodestate.wire.work import Allocation, AllocationsReported
 
 Stubs = list[NodeStub]
@@ -50,6 +50,9 @@ PREVIEW_TIMEOUT_S: Final = 60.0
 """A busy server may take long to reach its limit of work."""
 NAMESAKES_SHOWN_MAX: Final = 5
 _MILLISECOND_NS: Final = 1_000_000
+
+LOOKUP_S_MAX: Final = 3.0
+"""How long the answer to a lookup may take after its wait."""
 
 T = TypeVar("T")
 
@@ -491,6 +494,20 @@ class Agents(Part):
         return await self._write_repeatable(
             path, body, ServicesUpdated, idempotency_key
         )
+
+    async def look_up_services(
+        self, node_id: str, secret_id: str, names: Mapping[str, int], wait_s: float
+    ) -> NamesFound:
+        """Wait until a `NAMESPACE.SERVICE` may have changed after its index, as a node does."""
+        reply = await self._calls.change(
+            path_of("node", node_id, "service-lookup"),
+            {"Names": names},
+            parameters={"wait": f"{wait_s:.3f}s"},
+            headers={"X-Nomad-Token": secret_id},
+            repeat=Repeat.HARMLESS,
+            timeout_s=wait_s * 1.1 + LOOKUP_S_MAX,
+        )
+        return reply.decoded(NamesFound)
 
     async def task_tokens(
         self, node_id: str, secret_id: str, allocation_id: str

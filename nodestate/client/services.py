@@ -24,11 +24,17 @@ class Services(Part):
         per_page: int = 0,
         next_token: str = "",
         choose: str = "",
+        healthy: bool | None = None,
     ) -> Reading[Instances]:
-        """List a service's instances; `choose="2|key"` picks two, the same for that key."""
+        """List a service's instances; `choose="2|key"` picks two, the same for that key.
+
+        `healthy` asks for only the healthy instances, or for all; else the servers decide.
+        """
         parameters = written_out(
             filter=filter, per_page=per_page, next_token=next_token, choose=choose
         )
+        if healthy is not None:
+            parameters["healthy"] = "true" if healthy else "false"
         return self._calls.read(path_of("service", name), Instances, query, parameters)
 
     def of_job(self, job_id: str, query: Query = NOW) -> Reading[Instances]:

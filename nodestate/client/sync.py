@@ -451,6 +451,7 @@ class SyncAgents(_SyncPart):
     shutdown = _blocking(Agents.shutdown)
     task_tokens = _blocking(Agents.task_tokens)
     read_as_task = _blocking(Agents.read_as_task)
+    look_up_services = _blocking(Agents.look_up_services)
     update_services = _blocking(Agents.update_services)
     allocations = SyncRead(Agents.allocations)
     conditions = SyncRead(Agents.conditions)

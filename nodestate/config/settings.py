@@ -402,6 +402,9 @@ class ServerConfig(
         str,
         _text("the label of an alert that has a node's id or name", "a label's name"),
     ] = "instance"
+    services_healthy_only: Annotated[
+        bool, _switch("a read of a service lists only healthy instances by default")
+    ] = False
     # ACLs; all servers of a cluster should say the same
     acl_enabled: Annotated[bool, _switch("require ACL tokens")] = False
     acl_bootstrap_sha256: Annotated[

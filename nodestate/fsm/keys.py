@@ -65,8 +65,8 @@ def evaluation_allocations_key(id_: str) -> WatchKey:
 
 
 def service_key(namespace: str, name: str) -> WatchKey:
-    """Return the key of the instances of one service."""
-    return (_SERVICE, f"{namespace}.{name}")  # a namespace has no dot
+    """Return the key of the instances of one service; DNS ignores case, and so does the key."""
+    return (_SERVICE, f"{namespace}.{name.lower()}")  # a namespace has no dot
 
 
 def namespace_services_key(namespace: str) -> WatchKey:

@@ -344,7 +344,7 @@ class _Changes:
         events = list(decided)
         events += decide_job_summaries(state, events, index)
         if state.services:
-            events += services.decide_ended_services(state, events)
+            events += services.decide_followed_services(state, events, index)
         self.events += events
         for event in events:
             assert not isinstance(event, StateRestored)

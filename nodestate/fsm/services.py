@@ -1,18 +1,20 @@
 """The service registry: agents register instances, which never outlive their allocation.
 
 An instance also goes when its node is down or purged. It stays while the node is
-`disconnected`, since its allocation may well be serving.
+`disconnected`, since its allocation may well be serving, but is not healthy then.
 """
 
 from collections import Counter
 from collections.abc import Iterable
 from typing import Final
 
+from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from nodestate.fsm.nodes import refuse_agent
 from nodestate.fsm.rules import decides, evolves
 from nodestate.fsm.state import State
+from nodestate.model.allocation import Allocation
 from nodestate.model.command import DeleteService, UpdateServices
 from nodestate.model.event import (
     AllocationChanged,
@@ -20,17 +22,26 @@ from nodestate.model.event import (
     Event,
     NodeChanged,
     NodePurged,
+    ServiceChanged,
     ServiceDeregistered,
+    ServiceHealthChanged,
     ServiceRegistered,
 )
-from nodestate.model.node import NodeKey, NodeStatus
+from nodestate.model.node import Node, NodeKey, NodeStatus
 from nodestate.model.outcome import RefusalCode, Refused
 from nodestate.model.service import (
+    DISCONNECTED,
     INSTANCES_PER_ALLOCATION_MAX,
+    PENDING,
     SERVICE_NOT_FOUND,
+    STOPPING,
     ServiceInstance,
 )
-from nodestate.model.versions import SERVICES_VERSION
+from nodestate.model.versions import (
+    SERVICE_HEALTH_VERSION,
+    SERVICES_VERSION,
+    without_newer_fields,
+)
 
 OTHER_NODE: Final = Refused(
     RefusalCode.FORBIDDEN, "Permission denied: the allocation is on another node"
@@ -51,7 +62,8 @@ def decide_update_services(
         return refused
     if state.version < SERVICES_VERSION:
         return []  # an older snapshot was restored after this was proposed
-    wanted = {one.id: one for one in command.instances}
+    instances = without_newer_fields(command, state.version).instances
+    wanted = {one.id: one for one in instances}
     removed_ids = list(command.removed_ids)
     for allocation_id in command.replaced_ids:
         removed_ids += sorted(state.services_by_allocation.group(allocation_id))
@@ -84,9 +96,27 @@ def decide_update_services(
             job_id=allocation.job_id,
             node_id=node.id,
             datacenter=node.datacenter,
+            check_status=sent.check_status or UNSET,
+            meta=dict(sorted(sent.meta.items())) if sent.meta else UNSET,
+            provider=sent.provider if sent.is_consuls else UNSET,
         )
+        if known is not None and sent.check_status == PENDING:
+            # A restarted agent has no results yet, which is no news of the instance.
+            instance = replace(instance, check_status=known.check_status)
+        if state.version >= SERVICE_HEALTH_VERSION:
+            instance = replace(instance, health=_health(instance, allocation, node))
         events += _decide_write(known, instance, index)
     return events
+
+
+def _health(
+    instance: ServiceInstance, allocation: Allocation, node: Node
+) -> str | UnsetType:
+    if node.status in (NodeStatus.DOWN, NodeStatus.DISCONNECTED):
+        return DISCONNECTED
+    # Nomad's agent takes its instances back itself, and their readers wake only for that.
+    is_stopping = allocation.is_terminal and instance.check_status
+    return STOPPING if is_stopping else instance.check_status
 
 
 def _is_elsewhere(state: State, instance: ServiceInstance, key: NodeKey) -> bool:
@@ -104,8 +134,12 @@ def _decide_write(
         # Service `a-b` with port `c` has the id of `a` with `b-c`; the readers of both wake.
         return [ServiceDeregistered(known), ServiceRegistered(written)]
     written = replace(written, create_index=known.create_index)
-    is_same = replace(written, modify_index=known.modify_index) == known
-    return [] if is_same else [ServiceRegistered(written)]
+    compared = replace(written, modify_index=known.modify_index)
+    if compared == known:
+        return []
+    if replace(compared, check_status=known.check_status, health=known.health) == known:
+        return [ServiceHealthChanged(written)]
+    return [ServiceRegistered(written)]
 
 
 @decides(DeleteService)
@@ -126,22 +160,48 @@ def is_node_lost(event: NodeChanged) -> bool:
     return event.node.status is NodeStatus.DOWN and not was_down
 
 
-def decide_ended_services(state: State, events: Iterable[Event]) -> list[Event]:
-    """Remove the instances of the allocations and nodes that end with these events."""
-    allocation_ids: set[str] = set()
+def decide_followed_services(
+    state: State, events: Iterable[Event], index: int
+) -> list[Event]:
+    """Remove instances, or change their health, as these events change allocations and nodes."""
+    touched_ids: set[str] = set()
+    ended_ids: set[str] = set()
+    allocations: dict[str, Allocation] = {}
+    nodes: dict[NodeKey, Node] = {}
     for event in events:
         if isinstance(event, AllocationChanged):
-            if type(event) is AllocationRemoved or event.allocation.is_client_terminal:
-                allocation_ids.add(event.allocation.id)
-        elif isinstance(event, NodeChanged) and is_node_lost(event):
-            allocation_ids.update(state.allocations_by_node.group(event.key))
+            one = allocations[event.allocation.id] = event.allocation
+            if type(event) is AllocationRemoved or one.is_client_terminal:
+                ended_ids.add(one.id)
+            elif one.is_terminal:
+                touched_ids.add(one.id)
+        elif isinstance(event, NodeChanged):
+            nodes[event.key] = event.node
+            if is_node_lost(event):
+                ended_ids.update(state.allocations_by_node.group(event.key))
+            elif event.previous and event.previous.status is not event.node.status:
+                touched_ids.update(state.allocations_by_node.group(event.key))
+    decided: list[Event] = [
+        ServiceDeregistered(one) for one in _instances_of(state, ended_ids)
+    ]
+    if state.version < SERVICE_HEALTH_VERSION:
+        return decided
+    for known in _instances_of(state, touched_ids - ended_ids):
+        owner = allocations.get(known.alloc_id) or state.allocations[known.alloc_id]
+        if node := nodes.get(owner.node_key) or state.nodes.get(owner.node_key):
+            judged = replace(known, health=_health(known, owner, node))
+            decided += _decide_write(known, judged, index)
+    return decided
+
+
+def _instances_of(state: State, allocation_ids: Iterable[str]) -> list[ServiceInstance]:
     group = state.services_by_allocation.group
     ids = sorted(id_ for one in allocation_ids for id_ in group(one))
-    return [ServiceDeregistered(state.services[id_]) for id_ in ids]
+    return [state.services[id_] for id_ in ids]
 
 
-@evolves(ServiceRegistered)
-def evolve_service_registered(state: State, event: ServiceRegistered) -> None:
+@evolves(ServiceRegistered, ServiceHealthChanged)
+def evolve_service_written(state: State, event: ServiceChanged) -> None:
     state.put(State.services, event.instance)
 
 

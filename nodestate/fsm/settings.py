@@ -31,6 +31,7 @@ from nodestate.model.versions import (
     LATEST_VERSION,
     NAMESPACES_VERSION,
     NODE_POOLS_VERSION,
+    SERVICE_HEALTH_VERSION,
     SERVICES_VERSION,
     TRUE_COUNTS_VERSION,
 )
@@ -75,6 +76,12 @@ def decide_raise_version(
     if before < SERVICES_VERSION <= command.version:
         allocations = map(state.allocations.__getitem__, state.allocation_ids)
         events += decide_register_again(state, allocations, index)
+    elif before < SERVICE_HEALTH_VERSION <= command.version:
+        # The health that upgraded agents have reported so far was dropped.
+        for key in state.node_keys:
+            features = (state.nodes[key].attributes or {}).get("nodestate.features", "")
+            if "consul_services" in features.split(","):
+                events += decide_register_again(state, state.allocations_on(key), index)
     if before < ADMISSIONS_VERSION <= command.version:
         events += decide_first_admissions(state)
     if before < HTTP_ADMISSIONS_VERSION <= command.version:

@@ -269,7 +269,10 @@ class State(Tables):
     services = Table[str, ServiceInstance](lambda one: one.id, since=5)
     services_by_name = SortedBy(services, attrgetter("namespace", "service_name"))
     services_by_tags = SortedBy(
-        services, attrgetter("namespace", "service_name", "tags")
+        services, attrgetter("namespace", "service_name", "tags", "is_consuls")
+    )
+    services_by_lower_name = Grouped(
+        services, lambda one: (one.namespace, one.service_name.lower())
     )
     services_by_job = Grouped(services, lambda one: one.job_key)
     services_by_allocation = Grouped(services, lambda one: one.alloc_id)

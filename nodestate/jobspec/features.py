@@ -44,6 +44,7 @@ TEXT_SHOWN_MAX: Final = 128
 
 ARTIFACTS: Final = "artifacts"
 CHECKS: Final = "checks"
+CONSUL_SERVICES: Final = "consul_services"
 DEVICES: Final = "devices"
 IDENTITY: Final = "identity"
 MEMORY_LIMITS: Final = "memory_limits"

@@ -482,6 +482,10 @@ class ServiceRegistered(ServiceChanged, frozen=True, tag="service.registered"):
     """An instance was registered, or has changed."""
 
 
+class ServiceHealthChanged(ServiceChanged, frozen=True, tag="service.health_changed"):
+    """An instance's health has changed, and nothing else of it."""
+
+
 class ServiceDeregistered(ServiceChanged, frozen=True, tag="service.deregistered"):
     """An instance was removed; this is what it was."""
 
@@ -707,6 +711,7 @@ Event = (
     | ScalingPolicyRemoved
     | ScalingEventAdded
     | ServiceRegistered
+    | ServiceHealthChanged
     | ServiceDeregistered
     | NamespaceUpserted
     | NamespaceDeleted

@@ -1,5 +1,6 @@
 """Namespaces: what jobs, and the permissions on them, are divided by."""
 
+import re
 from hashlib import blake2b
 from itertools import chain
 from typing import Final
@@ -20,6 +21,7 @@ class NamespaceCapabilities(Record, frozen=True, kw_only=True):
         return (not enabled or driver in enabled) and driver not in (disabled or ())
 
 
+NAMESPACE_PATTERN: Final = re.compile("[a-zA-Z0-9-]{1,128}")
 NO_LIMITS: Final = NamespaceCapabilities()
 
 

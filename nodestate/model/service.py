@@ -1,18 +1,33 @@
 """The service registry's record: where one allocation offers one service."""
 
-from typing import Final
+from typing import Annotated, Final
+
+from msgspec import UNSET, UnsetType
 
 from nodestate.model.job import DEFAULT_NAMESPACE, JobKey
 from nodestate.model.node import PORT_MAX, Record
+from nodestate.model.versions import Since
 
 INSTANCES_PER_ALLOCATION_MAX: Final = 1_000
 SERVICE_NOT_FOUND: Final = "service registration not found"
+
+PENDING: Final = "pending"
+PASSING: Final = "passing"
+WARNING: Final = "warning"
+CRITICAL: Final = "critical"
+CHECK_STATUSES: Final = (PENDING, PASSING, WARNING, CRITICAL)
+STOPPING: Final = "stopping"
+DISCONNECTED: Final = "disconnected"
 
 _ANY_ADDRESS: Final = frozenset({"0.0.0.0", "::", "[::]"})  # noqa: S104  nothing is bound
 
 
 class ServiceInstance(Record, frozen=True, kw_only=True):
-    """A registration. Its job, namespace, node and datacenter are its allocation's."""
+    """A registration. Its job, namespace, node and datacenter are its allocation's.
+
+    `CheckStatus` is what the agent reports: `pending`, `passing`, `warning` or `critical`.
+    `Health` is the same, or `stopping`, or `disconnected`. Nomad's agents report none.
+    """
 
     address: str = ""
     alloc_id: str = ""
@@ -26,6 +41,18 @@ class ServiceInstance(Record, frozen=True, kw_only=True):
     port: int = 0
     service_name: str = ""
     tags: tuple[str, ...] = ()
+    check_status: Annotated[str | UnsetType, Since(7, is_optional=True)] = UNSET
+    health: Annotated[str | UnsetType, Since(7, is_optional=True)] = UNSET
+    meta: Annotated[dict[str, str] | UnsetType, Since(7, is_optional=True)] = UNSET
+    provider: Annotated[str | UnsetType, Since(7, is_optional=True)] = UNSET
+
+    @property
+    def is_healthy(self) -> bool:
+        return not self.health or self.health == PASSING
+
+    @property
+    def is_consuls(self) -> bool:
+        return self.provider == "consul"
 
     @property
     def job_key(self) -> JobKey:
@@ -49,4 +76,6 @@ def instance_fault(instance: ServiceInstance) -> str:
         return "invalid service registration address"
     if not 0 <= instance.port <= PORT_MAX:
         return f"an instance's Port must be from 0 to {PORT_MAX}"
+    if instance.check_status and instance.check_status not in CHECK_STATUSES:
+        return f"an instance's CheckStatus must be one of {', '.join(CHECK_STATUSES)}"
     return ""

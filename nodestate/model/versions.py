@@ -106,6 +106,8 @@ LIVE_BUDGETS_VERSION: Final = 7
 node that is down is closed only for a repair, and can be purged under a rule's hold."""
 SHUTDOWNS_VERSION: Final = 7
 """Adds the hold of a node's own shutdown, which prevents no purge and no collection."""
+SERVICE_HEALTH_VERSION: Final = 7
+"""Adds the health, metadata and provider of service instances."""
 LATEST_VERSION: Final = 7
 """The newest version of the state that this code knows."""
 

@@ -684,11 +684,12 @@ async def get_service(call: RpcCall) -> Message:
         call.text("ServiceName"),
     )
     choice, paging = services.parse_choice(call.text("Choose")), fit(call.body, Paging)
+    healthy = call.services.config.services_healthy_only
     interest = services.interest_in(
-        namespace, name, choice if paging.is_whole else None
+        namespace, name, choice if paging.is_whole else None, healthy=healthy
     )
     state, reply = await _read_services(call, namespace, interest)
-    found = services.instances_of(state, namespace, name)
+    found = services.instances_of(state, namespace, name, healthy=healthy)
     page, token = await page_of(
         call, paging, found, ServiceInstance, lambda one: one.id
     )
@@ -705,7 +706,8 @@ async def list_services(call: RpcCall) -> Message:
     interest = Interest(SERVICES, key_of(namespace))
     state, reply = await _read_services(call, namespace, interest)
     is_seen = call.identity().permissions.allows_services
-    return {**reply, "Services": services.services_in(state, namespace, is_seen)}
+    listed = services.services_in(state, namespace, is_seen, is_for_task=is_task)
+    return {**reply, "Services": listed}
 
 
 # Variables

@@ -1,7 +1,12 @@
 """The service registry's lists, and what agents send to it."""
 
+from typing import Final
+
 from nodestate.model.node import Record
 from nodestate.model.service import ServiceInstance
+
+NAMES_MAX: Final = 2_000
+"""Names that one node watches."""
 
 
 class ServiceStub(Record, frozen=True, kw_only=True):
@@ -34,3 +39,37 @@ class ServicesUpdated(Record, frozen=True, kw_only=True):
     """The result of an agent's update; `Index` is 0 if nothing changed."""
 
     index: int = 0
+
+
+def lookup_name(namespace: str, name: str) -> str:
+    return f"{namespace}.{name.lower()}"
+
+
+class NamesAsked(Record, frozen=True, kw_only=True):
+    """For each `NAMESPACE.SERVICE`, the `Index` of the last answer about it, or 0.
+
+    `NAMESPACE.` stands for the list of that namespace's services.
+    """
+
+    names: dict[str, int] | None = None
+
+
+class FoundInstance(ServiceInstance, frozen=True, kw_only=True):
+    """A service instance, with the name and address of its node."""
+
+    node_name: str = ""
+    node_address: str = ""
+
+
+class FoundName(Record, frozen=True, kw_only=True):
+    """The instances of a service, or the services of a namespace."""
+
+    instances: tuple[FoundInstance, ...] = ()
+    services: tuple[ServiceStub, ...] = ()
+
+
+class NamesFound(Record, frozen=True, kw_only=True):
+    """Those of the names asked for that may have changed."""
+
+    index: int
+    names: dict[str, FoundName]

@@ -72,6 +72,7 @@ NOT_LOGGED = {
     "job.plan",
     "node.shutdown",
     "node.task_tokens",
+    "node.service_lookup",
     "job.validate",
     "jobs.parse",
     "namespace.create",

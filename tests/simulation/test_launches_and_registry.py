@@ -216,7 +216,7 @@ def test_an_instance_that_outlives_its_allocation_is_found(monkeypatch):
     cluster.deregister(job).rest()
     assert result(cluster, REGISTRY) is Result.INCONCLUSIVE
 
-    monkeypatch.setattr(services, "decide_ended_services", lambda *_: [])
+    monkeypatch.setattr(services, "decide_followed_services", lambda *_: [])
 
     assert result(cluster, REGISTRY) is Result.VIOLATED
 

@@ -95,6 +95,9 @@ class HostSpec(msgspec.Struct, frozen=True, kw_only=True):
     task_user: str = ""
     allowed_users: tuple[str, ...] = ()
     has_task_cgroups: bool = False
+    dns_address: str = ""
+    consul_api_address: str = ""
+    service_namespaces: tuple[str, ...] = ()
     docker: DockerSpec | None = None
     host_volumes: tuple[HostVolume, ...] = ()
     devices: tuple[DeviceSpec, ...] = ()

@@ -27,6 +27,7 @@ from nodestate.agents.host.known_servers import Connect, KnownServers
 from nodestate.agents.host.lifecycle import inputs
 from nodestate.agents.host.machine import Machine
 from nodestate.agents.host.metadata import Metadata
+from nodestate.agents.host.names.catalog import Catalog
 from nodestate.agents.host.record_file import RecordFile, recorded_ids
 from nodestate.agents.host.recorder import Recorder, now_on
 from nodestate.agents.host.shutdown import ShutdownHold
@@ -108,6 +109,14 @@ class HostAgent:
             machine.folders.root,
             self._metadata,
             self._collector,
+            clock=clock,
+            ids=ids,
+        )
+        self.catalog = Catalog(
+            links,
+            self._agent.identity,
+            machine.store,
+            machine.spec.service_namespaces,
             clock=clock,
             ids=ids,
         )
@@ -204,6 +213,7 @@ class HostAgent:
             group.create_task(self._stop_strays(group))
             group.create_task(self._clean())
             group.create_task(self._known.run())
+            group.create_task(self.catalog.run())
             group.create_task(self._hold.keep_released())
             systemd.ready(self.status)
             await self._agent.join(has_joined_before=has_joined)

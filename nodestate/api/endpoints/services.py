@@ -9,6 +9,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from nodestate.acl.tasks import claims_of
 from nodestate.api import request
 from nodestate.api.call import (
     HttpCall,
@@ -35,15 +36,20 @@ from nodestate.api.route import (
     NEXT_TOKEN,
     NOTHING,
     OF_READ,
+    READING,
     READS,
+    WITH_BODY,
     WRITES,
+    Operation,
     Parameter,
     Route,
+    flag,
     read_of,
     write_of,
 )
 from nodestate.api.shapes import encode
-from nodestate.calls import services as registry
+from nodestate.calls import lookups, services as registry
+from nodestate.calls.audit import Audit
 from nodestate.calls.changes import Interest
 from nodestate.calls.options import ALL_NAMESPACES
 from nodestate.calls.permissions import (
@@ -51,6 +57,7 @@ from nodestate.calls.permissions import (
     ANY_TOKEN,
     NAMESPACE_READ_JOB,
     NODE_SECRET,
+    OWN_AGENT,
     SERVICE_DELETE,
     SERVICE_READ,
 )
@@ -71,7 +78,14 @@ from nodestate.model.service import ServiceInstance
 from nodestate.model.versions import SERVICES_VERSION
 from nodestate.query.filters import Filter
 from nodestate.query.paging import parse_per_page
-from nodestate.wire.services import NamespaceServices, ServicesSent, ServicesUpdated
+from nodestate.wire.services import (
+    NAMES_MAX,
+    NamesAsked,
+    NamesFound,
+    NamespaceServices,
+    ServicesSent,
+    ServicesUpdated,
+)
 
 MISSING_NAME: Final = "missing service name"
 INVALID_URI: Final = "invalid URI"
@@ -90,7 +104,10 @@ async def list_services(call: HttpCall) -> Reply:
     assert SERVICE_READ.is_met is not None
     if not SERVICE_READ.is_met(permissions, call.query):
         call.warn(NOT_SHOWN)
-    listed = registry.services_in(state, namespace, permissions.allows_services)
+    is_task = claims_of(state, call.token()) is not None
+    listed = registry.services_in(
+        state, namespace, permissions.allows_services, is_for_task=is_task
+    )
     return call.json(listed, headers=headers)
 
 
@@ -114,10 +131,15 @@ async def read_service(call: HttpCall) -> Reply:
     wanted = filter_of(query.get("filter", ""), ServiceInstance)
     per_page = parse_per_page(query.get("per_page", ""))
     first_id = query.get("next_token", "").removeprefix(f"{namespace}.")
+    healthy = backend.config.services_healthy_only
+    if "healthy" in query:
+        healthy = not query["healthy"] or call.lenient_flag("healthy")
     options = await begin_read(call)
     if options.index:
         is_whole = wanted is None and not per_page and not first_id
-        interest = registry.interest_in(namespace, name, choice if is_whole else None)
+        interest = registry.interest_in(
+            namespace, name, choice if is_whole else None, healthy=healthy
+        )
         await wait_for_news(call, options, interest, registry.table_index)
 
     def index() -> int:
@@ -127,7 +149,9 @@ async def read_service(call: HttpCall) -> Reply:
         headers = index_line(index())
         count = per_page + 1 if per_page and wanted is None else 0
         state = backend.view.state()
-        found = registry.instances_of(state, namespace, name, first_id, count)
+        found = registry.instances_of(
+            state, namespace, name, first_id, count, healthy=healthy
+        )
         if wanted is not None:
             found = await _filtered(call, found, wanted)
         if 0 < per_page < len(found):
@@ -220,6 +244,22 @@ async def update_node_services(call: HttpCall) -> Reply:
     return call.json(ServicesUpdated(index=index), headers=index_line(index))
 
 
+async def look_up_services(call: HttpCall) -> Reply:
+    """Answer `PUT /v1/node/:id/service-lookup`: a read, whose names would not fit a URL."""
+    names = (await call.decoded(NamesAsked)).names or {}
+    if len(names) > NAMES_MAX:
+        raise too_large("the number of names", "NAMES_MAX", NAMES_MAX)
+    index, changed = await lookups.changed_names(call, await begin_read(call), names)
+
+    async def make() -> tuple[bytes, Body]:
+        found = await lookups.encoded_names(call.services, changed)
+        return b"", Body(encode({"Index": index, "Names": found}))
+
+    asked = (NamesFound, *changed)  # a change wakes many nodes with the same answer
+    shared = await call.services.lists.shared.at(lambda: index, asked, make)
+    return Reply(200, JSON_TYPE, shared)
+
+
 _INSTANCES: Final = list[ServiceInstance]
 _DELETE_SERVICE: Final = write_of(
     "Delete an instance, named as `SERVICE/ID`", NOTHING, NAMESPACE
@@ -229,6 +269,10 @@ _READ_SERVICE: Final = read_of(
     _INSTANCES,
     NAMESPACE,
     FILTER,
+    flag(
+        "healthy",
+        "Only healthy instances, or all; else as `services_healthy_only` says.",
+    ),
     *(one for one in LISTING if one.name in {"per_page", "next_token"}),
     Parameter(
         "choose",
@@ -294,5 +338,20 @@ ROUTES: Final = (
             ServicesUpdated,
             body=ServicesSent,
         ),
+    ),
+    Route(
+        WRITES,
+        "/v1/node/:id/service-lookup",
+        "node.service_lookup",
+        look_up_services,
+        OWN_AGENT,
+        Operation(
+            summary="Wait for changes of the services that a node's tasks ask for",
+            parameters=tuple(one for one in READING if one.name in {"wait", "region"}),
+            body=NamesAsked,
+            answer=NamesFound,
+            errors=(404, *WITH_BODY, 503),
+        ),
+        audit=Audit.ROUTINE,
     ),
 )

@@ -209,6 +209,7 @@ def _init(session: Session) -> None:
         region=args.region,
         servers=tuple(one.entry for one in servers),
         acl_bootstrap_sha256=secret_digest(token).hex(),
+        services_healthy_only=True,
         backup_public_keys=tuple(args.backup_public_key),
     )
     for server in servers:
@@ -506,6 +507,8 @@ def _settings_file(server: _Server, cluster: ServerConfig, data_dir: str) -> byt
     own |= {"rpc": server.addresses[2], "acl_enabled": True}
     if cluster.acl_bootstrap_sha256:
         own["acl_bootstrap_sha256"] = cluster.acl_bootstrap_sha256
+    if cluster.services_healthy_only:
+        own["services_healthy_only"] = True
     own["backup_dir"] = OWN_BACKUP_DIR
     if cluster.backup_public_keys:
         own["backup_public_keys"] = cluster.backup_public_keys

@@ -34,6 +34,7 @@ from nodestate.cli.session import CommandError, Session, command, failing
 from nodestate.errors import ConfigError
 from nodestate.jobspec.agent_support import DEFAULT_KILL_TIMEOUT_S_MAX
 from nodestate.logs import configure_logging
+from nodestate.model.namespace import NAMESPACE_PATTERN
 from nodestate.model.text import parse_duration_ns
 from nodestate.wire.join_tokens import JoinText
 
@@ -70,6 +71,16 @@ from nodestate.wire.join_tokens import JoinText
             default="",
         ),
         *NETWORK_FLAGS,
+        Flag("dns", "<address>", "answer DNS for NAME.service.consul", default=""),
+        Flag(
+            "consul-api", "<address>", "answer Consul's reads of services", default=""
+        ),
+        Flag(
+            "service-namespace",
+            "<name>",
+            "namespace that both show; else default",
+            kind=list,
+        ),
         duration(
             "max-kill-timeout",
             "the longest kill_timeout that a task gets",
@@ -132,6 +143,9 @@ def read_spec(session: Session) -> HostSpec:
     if min(args.cpu, args.memory, args.max_allocs) < 0:
         raise session.refuse("-max-allocs, -cpu and -memory must not be negative")
     check_ports(session)
+    for name in args.service_namespace or ():
+        if not NAMESPACE_PATTERN.fullmatch(name):
+            raise session.refuse(f'-service-namespace is one namespace, not "{name}"')
     return HostSpec(
         name=args.name,
         datacenter=args.datacenter,
@@ -153,6 +167,9 @@ def read_spec(session: Session) -> HostSpec:
         task_user=args.task_user,
         allowed_users=tuple(args.allow_user or ()),
         has_task_cgroups=args.task_cgroups,
+        dns_address=args.dns,
+        consul_api_address=args.consul_api,
+        service_namespaces=tuple(args.service_namespace or ()),
         docker=read_docker(session),
         host_volumes=read_host_volumes(session),
         devices=read_devices(session),

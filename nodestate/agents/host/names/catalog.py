@@ -1,0 +1,311 @@
+"""The node's copy of those services that somebody on the node has asked for.
+
+One blocking query watches them all. The copy is saved, and answers while no server does.
+"""
+
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import chain
+from typing import Final, Generic, NamedTuple, TypeVar
+
+import msgspec
+import structlog
+from msgspec.structs import replace
+
+from nodestate.agents.host.machine import Store
+from nodestate.agents.identities import Identity
+from nodestate.agents.links import HttpLink
+from nodestate.agents.servers import Servers
+from nodestate.clock import Backoff, Clock, IdSource
+from nodestate.errors import NodestateError, UnreachableError
+from nodestate.model.job import DEFAULT_NAMESPACE
+from nodestate.model.service import DISCONNECTED, PENDING, STOPPING
+from nodestate.wire.services import (
+    NAMES_MAX,
+    FoundInstance,
+    FoundName,
+    ServiceStub,
+    lookup_name,
+)
+
+SAVED_NAME: Final = "services.json"
+ANSWER_S_MAX: Final = 2.0
+"""How long a reader waits for the servers. Resolvers ask again after 5 s."""
+WATCH_S: Final = 15.0
+"""Short, since a server that hangs is noticed only when its answer is overdue."""
+WATCH_S_MIN: Final = 0.5
+"""A new name ends no query sooner, or a flood of names would hold back all news."""
+PAUSE_S: Final = 0.1
+FETCH_PAUSE_S: Final = 0.01
+REFUSED_S_MAX: Final = 10.0
+SAVE_EVERY_S: Final = 1.0
+RENEW_S: Final = 60.0
+UNASKED_S_MAX: Final = 86_400.0
+UNASKED_EMPTY_S_MAX: Final = 600.0
+NAME_BYTES_MAX: Final = 255
+OWN_ALLOCATIONS_MAX: Final = 4_096
+
+_NOTHING: Final = FoundName()
+
+T = TypeVar("T")
+
+log = structlog.get_logger()
+
+
+class Known(NamedTuple, Generic[T]):
+    """A value, and a number of this node's own that rises when the value changes."""
+
+    index: int  # type: ignore[assignment]  # hides the tuple's method
+    value: tuple[T, ...]
+
+
+@dataclass(slots=True)
+class _Entry:
+    asked_s: float
+    found: FoundName | None = None
+    server_index: int = 0
+    own_ids: frozenset[str] = frozenset()
+    shown: FoundName = _NOTHING
+    """`found`, with the health that the node knows of its own allocations."""
+    index: int = 0
+
+
+class Catalog:
+    """Reads raise `UnreachableError` if a name is new and no server answers in time."""
+
+    def __init__(
+        self,
+        links: Sequence[HttpLink],
+        node: Identity,
+        store: Store,
+        namespaces: Sequence[str] = (),
+        *,
+        clock: Clock,
+        ids: IdSource,
+    ) -> None:
+        self.namespaces = tuple(dict.fromkeys(namespaces)) or (DEFAULT_NAMESPACE,)
+        self._servers = Servers(links, clock=clock, ids=ids)
+        self._node = node
+        self._store = store
+        self._clock = clock
+        self._entries: dict[str, _Entry] = {}
+        self._own: dict[str, Mapping[str, str]] = {}
+        self._index = clock.now_ns() // 1_000_000  # above that of the agent before
+        self._fault = ""
+        self._changed = asyncio.Event()
+        self._to_fetch = asyncio.Event()
+        self._to_watch = asyncio.Event()
+        self._to_save = asyncio.Event()
+        self._load()
+        self.has_heard = not self._entries
+        """Whether no answer is left from the agent before."""
+        self._saved_from_s = clock.monotonic_s() + ANSWER_S_MAX / 2
+
+    # Reads
+
+    def known_instances(
+        self, name: str, namespaces: Sequence[str] = ()
+    ) -> Known[FoundInstance] | None:
+        """Return a service's instances, of any health, if that needs no wait."""
+        if not (name.isprintable() and 0 < len(name.encode()) <= NAME_BYTES_MAX):
+            return Known(1, ())
+        if not (entries := self._ask_for(name, namespaces)):
+            return None
+        instances = chain.from_iterable(one.shown.instances for one in entries)
+        return Known(max(one.index for one in entries), tuple(instances))
+
+    async def instances(
+        self, name: str, namespaces: Sequence[str] = ()
+    ) -> Known[FoundInstance]:
+        return await self._until_known(lambda: self.known_instances(name, namespaces))
+
+    async def services(self, namespaces: Sequence[str] = ()) -> Known[ServiceStub]:
+        entries = await self._until_known(lambda: self._ask_for("", namespaces))
+        tags: dict[str, set[str]] = {}
+        for stub in chain.from_iterable(one.shown.services for one in entries):
+            tags.setdefault(stub.service_name, set()).update(stub.tags)
+        stubs = (
+            ServiceStub(service_name=name, tags=tuple(sorted(tags[name])))
+            for name in sorted(tags)
+        )
+        return Known(max(one.index for one in entries), tuple(stubs))
+
+    async def until_changed(self, wait_s: float = RENEW_S) -> None:
+        """Wait for any change. The caller then reads again, which keeps its names watched."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(wait_s):
+                await self._changed.wait()
+
+    async def _until_known(self, read: Callable[[], T | None]) -> T:
+        end_s = self._clock.monotonic_s() + ANSWER_S_MAX
+        while (known := read()) is None:
+            if (left_s := end_s - self._clock.monotonic_s()) <= 0:
+                raise UnreachableError(self._fault or "no server has answered")
+            await self.until_changed(left_s)
+        return known
+
+    def _ask_for(self, name: str, namespaces: Sequence[str]) -> list[_Entry] | None:
+        now_s, entries = self._clock.monotonic_s(), []
+        for namespace in namespaces or self.namespaces:
+            key = lookup_name(namespace, name)
+            if key not in self._entries:
+                if len(self._entries) >= NAMES_MAX:
+                    del self._entries[min(self._entries, key=self._expiry_s)]
+                self._entries[key] = _Entry(now_s)
+                self._to_fetch.set()
+            self._entries[key].asked_s = now_s
+            entries.append(self._entries[key])
+        # Saved answers may be days old, so the servers have a head start.
+        is_early = not self.has_heard and now_s < self._saved_from_s
+        return None if is_early or any(x.found is None for x in entries) else entries
+
+    def _expiry_s(self, key: str) -> float:
+        """Names that nobody offers go first, so that mistyped ones displace no service."""
+        entry = self._entries[key]
+        is_empty = entry.shown == _NOTHING
+        return entry.asked_s + (UNASKED_EMPTY_S_MAX if is_empty else UNASKED_S_MAX)
+
+    # Changes
+
+    def note_own(self, allocation_id: str, statuses: Mapping[str, str]) -> None:
+        """Take the check status of each instance that an allocation here still offers."""
+        self._own.pop(allocation_id, None)
+        self._own[allocation_id] = statuses
+        if len(self._own) > OWN_ALLOCATIONS_MAX:
+            del self._own[next(iter(self._own))]
+        for entry in self._entries.values():
+            if entry.found is not None and allocation_id in entry.own_ids:
+                self._put(entry, entry.found)
+
+    def _put(self, entry: _Entry, found: FoundName) -> None:
+        shown = replace(found, instances=tuple(map(self._as_seen, found.instances)))
+        if entry.found is None or shown != entry.shown:
+            self._index += 1
+            entry.shown, entry.index = shown, self._index
+            self._to_save.set()
+            self._wake_readers()
+        entry.found = found
+        entry.own_ids = frozenset(
+            one.alloc_id for one in found.instances if one.node_id == self._node.node_id
+        )
+
+    def _as_seen(self, one: FoundInstance) -> FoundInstance:
+        if one.alloc_id not in self._own or one.health in (STOPPING, DISCONNECTED):
+            return one
+        status = self._own[one.alloc_id].get(one.id, STOPPING)
+        return one if status == PENDING else replace(one, health=status)
+
+    def _wake_readers(self) -> None:
+        self._changed.set()
+        self._changed = asyncio.Event()
+
+    # The servers
+
+    async def run(self) -> None:
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(self._fetch())
+                group.create_task(self._watch(group))
+                while True:
+                    await self._to_save.wait()
+                    await self._save()
+                    await self._clock.sleep(SAVE_EVERY_S)
+        finally:
+            if self._to_save.is_set():
+                await self._save()
+
+    async def _fetch(self) -> None:
+        while True:
+            await self._to_fetch.wait()
+            self._to_fetch.clear()
+            await self._look_up(are_new=True)
+            self._to_watch.set()
+            await self._clock.sleep(FETCH_PAUSE_S)
+
+    async def _watch(self, group: asyncio.TaskGroup) -> None:
+        async def until_outdated() -> None:
+            await self._clock.sleep(WATCH_S_MIN)
+            await self._to_watch.wait()
+
+        while True:
+            self._to_watch.clear()
+            if all(one.found is None for one in self._entries.values()):
+                await self._to_watch.wait()
+                continue
+            rivals = [
+                group.create_task(self._look_up(are_new=False)),
+                group.create_task(until_outdated()),
+            ]
+            await asyncio.wait(rivals, return_when=asyncio.FIRST_COMPLETED)
+            for one in rivals:
+                one.cancel()
+            now_s = self._clock.monotonic_s()
+            for key in [one for one in self._entries if self._expiry_s(one) < now_s]:
+                del self._entries[key]
+                self._to_save.set()
+            await self._servers.pause(PAUSE_S)
+
+    async def _look_up(self, *, are_new: bool) -> None:
+        """Read the new names, or wait for news of the others; try until a server answers."""
+        backoff = Backoff(PAUSE_S, REFUSED_S_MAX)
+        while True:
+            try:
+                await self._servers.ask(
+                    self._node.number,
+                    lambda link: self._ask(link, are_new=are_new),
+                    is_urgent=True,
+                )
+            except NodestateError as error:
+                if str(error) != self._fault:
+                    log.warning("services not read", error=str(error))
+                self._fault = str(error)
+                await self._servers.pause(backoff.next_pause_s())
+            else:
+                self._fault = ""
+                return
+
+    async def _ask(self, link: HttpLink, *, are_new: bool) -> None:
+        asked = {
+            key: one
+            for key, one in self._entries.items()
+            if (one.found is None) == are_new
+        }
+        indexes = {key: one.server_index for key, one in asked.items()}
+        wait_s = WATCH_S if all(indexes.values()) else WATCH_S_MIN
+        try:
+            answer = await link.look_up(self._node, indexes, wait_s)
+        except NodestateError:
+            for entry in asked.values():  # a recovered cluster has other indexes
+                entry.server_index = 0
+            raise
+        for key, entry in asked.items():
+            entry.server_index = answer.index
+            if key in answer.names:
+                self._put(entry, answer.names[key])
+        if not (are_new or self.has_heard):
+            self.has_heard = True
+            self._wake_readers()
+
+    # The disk
+
+    def _load(self) -> None:
+        try:
+            content = self._store.read(SAVED_NAME) or b"{}"
+            saved = msgspec.json.decode(content, type=dict[str, FoundName])
+        except (OSError, ValueError, msgspec.DecodeError) as error:
+            log.warning("saved services not read", error=str(error))
+            return
+        for key, found in saved.items():
+            self._entries[key] = _Entry(self._clock.monotonic_s())
+            self._put(self._entries[key], found)
+        self._to_save.clear()
+
+    async def _save(self) -> None:
+        self._to_save.clear()
+        shown = {key: one.shown for key, one in self._entries.items() if one.found}
+        try:
+            await self._store.replace(SAVED_NAME, msgspec.json.encode(shown))
+        except OSError:
+            self._to_save.set()  # the node's own check reports a full disk

@@ -1,0 +1,114 @@
+"""A node's one blocking query for all the services that its tasks ask for by name."""
+
+from collections.abc import Mapping, Sequence
+from http import HTTPStatus
+from typing import Final
+
+from msgspec import Raw
+from msgspec.structs import asdict, replace
+
+from nodestate.calls import agents
+from nodestate.calls.caller import Backend, Caller
+from nodestate.calls.changes import FIRST_INDEX, Interest
+from nodestate.calls.options import ReadOptions
+from nodestate.calls.problems import Problem, ProblemError
+from nodestate.calls.services import services_in, table_index
+from nodestate.calls.waiting import wait_until_linearizable, wait_until_past
+from nodestate.clock import Pace
+from nodestate.fsm.admissions import is_trusted
+from nodestate.fsm.keys import service_key, service_names_key
+from nodestate.fsm.state import SERVICES, State
+from nodestate.model.encoding import encode_json
+from nodestate.model.node import Node
+from nodestate.model.service import ServiceInstance
+from nodestate.wire.services import FoundInstance, FoundName
+
+NOT_AN_AGENT: Final = Problem(
+    HTTPStatus.FORBIDDEN,
+    "the node has not joined as an agent, so it may look up no services",
+)
+
+
+async def changed_names(
+    caller: Caller, options: ReadOptions, indexes: Mapping[str, int]
+) -> tuple[int, list[str]]:
+    """Wait until a name may have changed after its index; return an index and those names.
+
+    The replica is then no older than any from which the node has heard of these names.
+    """
+    backend, key = caller.services, caller.node_key()
+    view, recent = backend.view, backend.recent_changes
+
+    def own_index() -> int:
+        return max(view.applied_index(), table_index(view.state()), FIRST_INDEX)
+
+    await agents.refuse_wrong_secret(caller, key, agents.proof(caller, ""))
+    newest = own_index()
+    if not all(0 < index <= newest for index in indexes.values()):
+        await wait_until_linearizable(backend, deadline_s=caller.remaining_s())
+        caller.permit_again()
+        newest = own_index()
+    if backend.config.acl_enabled and not is_trusted(view.state(), key):
+        raise ProblemError(NOT_AN_AGENT)
+    # An index that is still ahead is one of another cluster.
+    asked = [
+        (name, _interest_in(name), index if index <= newest else 0)
+        for name, index in indexes.items()
+    ]
+
+    def changed(state: State) -> list[str]:
+        return [
+            name
+            for name, interest, index in asked
+            if recent.has_news(state, interest, None, index)
+        ]
+
+    if asked:
+        first, *others = (interest.key for _, interest, _ in asked)
+        quiet = caller.index_of(0)
+        await wait_until_past(
+            caller,
+            replace(options, index=quiet),
+            first,
+            lambda state: quiet + len(changed(state)),
+            *others,
+        )
+    return own_index(), changed(view.state())
+
+
+def _interest_in(lookup_name: str) -> Interest:
+    namespace, _, name = lookup_name.partition(".")
+    key = service_key(namespace, name) if name else service_names_key(namespace)
+    return Interest(SERVICES, key)
+
+
+async def encoded_names(backend: Backend, names: Sequence[str]) -> dict[str, Raw]:
+    """Return each name's `FoundName` as of the call, though encoding them pauses."""
+    state, pace = backend.view.state(), Pace(backend.clock)
+    encoded: dict[str, Raw] = {}
+    taken: dict[str, list[tuple[ServiceInstance, Node | None]]] = {}
+    for key in names:
+        namespace, _, name = key.partition(".")
+        if name:
+            ids = sorted(state.services_by_lower_name.group((namespace, name.lower())))
+            taken[key] = [
+                (one, state.node(state.allocations[one.alloc_id].node_key))
+                for one in map(state.services.__getitem__, ids)
+            ]
+        else:
+            listed = services_in(state, namespace, namespace.__eq__)
+            found = FoundName(services=listed[0].services if listed else ())
+            encoded[key] = Raw(encode_json(found))
+    for key, pairs in taken.items():
+        instances = tuple(_with_node(one, node) for one, node in pairs if node)
+        encoded[key] = Raw(encode_json(FoundName(instances=instances)))
+        await pace.pause_if_due()
+    return encoded
+
+
+def _with_node(instance: ServiceInstance, node: Node) -> FoundInstance:
+    return FoundInstance(
+        **asdict(instance),
+        node_name=node.name,
+        node_address=(node.attributes or {}).get("unique.network.ip-address", ""),
+    )
