@@ -271,12 +271,12 @@ class HttpCall(Caller):
             self.warn(no_effect("parameter", "namespace"))
         self.query = {**self.query, "namespace": named}
 
-    def lenient_flag(self, name: str) -> bool:
+    def lenient_flag(self, name: str, *, default: bool = False) -> bool:
         """Return a flag that releases ignored: a wrong value is a warning, not an error."""
-        value = parse_bool(self.query.get(name, "") or "false")
+        value = parse_bool(self.query.get(name, "") or str(default))
         if value is None:
             self.warn(f"{no_effect('parameter', name)} unless it is true or false")
-        return bool(value)
+        return default if value is None else value
 
     def warn(self, text: str) -> None:
         """Add a warning to the answer; `text` is one line of ASCII, and quotes no value."""

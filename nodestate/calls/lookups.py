@@ -7,13 +7,16 @@ from typing import Final
 from msgspec import Raw
 from msgspec.structs import asdict, replace
 
-from nodestate.calls import agents
 from nodestate.calls.caller import Backend, Caller
 from nodestate.calls.changes import FIRST_INDEX, Interest
 from nodestate.calls.options import ReadOptions
 from nodestate.calls.problems import Problem, ProblemError
 from nodestate.calls.services import services_in, table_index
-from nodestate.calls.waiting import wait_until_linearizable, wait_until_past
+from nodestate.calls.waiting import (
+    wait_until_fresh,
+    wait_until_linearizable,
+    wait_until_past,
+)
 from nodestate.clock import Pace
 from nodestate.fsm.admissions import is_trusted
 from nodestate.fsm.keys import service_key, service_names_key
@@ -42,7 +45,7 @@ async def changed_names(
     def own_index() -> int:
         return max(view.applied_index(), table_index(view.state()), FIRST_INDEX)
 
-    await agents.refuse_wrong_secret(caller, key, agents.proof(caller, ""))
+    await wait_until_fresh(caller, options)
     newest = own_index()
     if not all(0 < index <= newest for index in indexes.values()):
         await wait_until_linearizable(backend, deadline_s=caller.remaining_s())

@@ -222,6 +222,7 @@ def particular_requests(state, allocation):
         Asked("node.evaluate", NODE_ID),
         Asked("node.heartbeat", NODE_ID, {"SecretID": SECRET, "Status": "ready"}),
         Asked("node.connect", NODE_ID),
+        Asked("node.service_lookup", NODE_ID, {"Names": {}}),
         Asked("node.shutdown", NODE_ID, {"SecretID": SECRET}),
         Asked("node.task_tokens", NODE_ID, {"SecretID": SECRET, "AllocID": allocation}),
         Asked("node.events", NODE_ID, {"SecretID": SECRET, "NodeEvents": EVENTS}),

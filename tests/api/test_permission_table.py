@@ -79,6 +79,7 @@ EXPECTED = {
     (DELETE, "/v1/node/:id/condition/:name"): "node write, or the node's secret",
     (WRITE, "/v1/node/:id/heartbeat"): "the node's secret in the body",
     (READ, "/v1/node/:id/connect"): "the node's secret",
+    (WRITE, "/v1/node/:id/service-lookup"): "the node's secret",
     (WRITE, "/v1/node/:id/shutdown"): "the node's secret in the body",
     (WRITE, "/v1/node/:id/task-tokens"): "the node's secret in the body",
     (WRITE, "/v1/node/:id/services"): "the node's secret in the body",

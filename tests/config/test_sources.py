@@ -120,6 +120,7 @@ def test_every_setting_can_be_set_by_the_environment(setting):
         "cluster_keys": f"{KEY} {OTHER_KEY}",
         "http_tls_verify_client": "true",
         "acl_enabled": "true",
+        "services_healthy_only": "true",
         "acl_bootstrap_sha256": "0f" * 32,
         "paths_relative_to_file": "true",
         "namespaces_required": "true",

@@ -90,6 +90,7 @@ EVENTS = {
     "job.launch_cursor_removed": e.LaunchCursorRemoved(Job().key),
     "job.source_kept": e.JobSourceKept(version_key(Job()), SOURCE),
     "service.registered": e.ServiceRegistered(ServiceInstance()),
+    "service.health_changed": e.ServiceHealthChanged(ServiceInstance()),
     "service.deregistered": e.ServiceDeregistered(ServiceInstance()),
     "namespace.upserted": e.NamespaceUpserted(Namespace(name="n")),
     "variable.upserted": e.VariableUpserted(Variable(path="p")),

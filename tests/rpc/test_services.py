@@ -132,3 +132,32 @@ async def test_an_election_fails_no_allocation(served, running):
     await api.pass_time(calling, 1)
 
     assert (await calling)["Index"] == api.replica.applied_index()
+
+
+async def test_a_template_lists_no_service_of_provider_consul(served, running):
+    agent, id_ = running
+    token = await token_of(agent, id_)
+    sent = [instance_body(id_, "a", Provider="consul"), instance_body(id_, "b")]
+    await agent.call(UPSERT, Services=sent)
+
+    listings = [
+        (await agent.call(LIST, AuthToken=token))["Services"],
+        (await served.api.get("/v1/services", {"X-Nomad-Token": token})).json,
+        (await served.api.get("/v1/services")).json,
+    ]
+
+    names = [[one["ServiceName"] for one in each[0]["Services"]] for each in listings]
+    assert names == [["b"], ["b"], ["a", "b"]]
+
+
+async def test_the_setting_hides_unhealthy_instances_from_a_template(serve):
+    served = await serve(acl_enabled=True, services_healthy_only=True)
+    guarded = await guard(served.api)
+    agent = await served.connect(*guarded.busy_node())
+    token = await token_of(agent, guarded.allocation_of("web"))
+    for health in "passing", "critical":
+        served.api.replica.state().put(State.services, instance(health, health=health))
+
+    got = await agent.call(GET, AuthToken=token, ServiceName="http")
+
+    assert [one["AllocID"] for one in got["Services"]] == ["passing"]

@@ -17,7 +17,6 @@ from nodestate.api.call import (
     written,
 )
 from nodestate.api.replies import Reply
-from nodestate.api.request import NAMESPACE_PATTERN
 from nodestate.api.route import (
     DELETES,
     NOTHING,
@@ -36,7 +35,11 @@ from nodestate.fsm.namespaces import all_namespaces
 from nodestate.fsm.state import State
 from nodestate.model.command import DeleteNamespace, UpsertNamespace
 from nodestate.model.job import DEFAULT_NAMESPACE
-from nodestate.model.namespace import Namespace, NamespaceCapabilities
+from nodestate.model.namespace import (
+    NAMESPACE_PATTERN,
+    Namespace,
+    NamespaceCapabilities,
+)
 from nodestate.model.text import LONG_SHOWN_MAX, excerpt, listed
 from nodestate.model.versions import NAMESPACES_VERSION
 from nodestate.watch import record_key, table_key

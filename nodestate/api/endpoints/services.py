@@ -131,9 +131,10 @@ async def read_service(call: HttpCall) -> Reply:
     wanted = filter_of(query.get("filter", ""), ServiceInstance)
     per_page = parse_per_page(query.get("per_page", ""))
     first_id = query.get("next_token", "").removeprefix(f"{namespace}.")
-    healthy = backend.config.services_healthy_only
-    if "healthy" in query:
-        healthy = not query["healthy"] or call.lenient_flag("healthy")
+    by_default = backend.config.services_healthy_only
+    healthy = query.get("healthy") == "" or call.lenient_flag(
+        "healthy", default=by_default
+    )
     options = await begin_read(call)
     if options.index:
         is_whole = wanted is None and not per_page and not first_id
@@ -249,7 +250,10 @@ async def look_up_services(call: HttpCall) -> Reply:
     names = (await call.decoded(NamesAsked)).names or {}
     if len(names) > NAMES_MAX:
         raise too_large("the number of names", "NAMES_MAX", NAMES_MAX)
-    index, changed = await lookups.changed_names(call, await begin_read(call), names)
+    config = call.services.config
+    request.check_region(call.query, config)
+    options = request.parse_read_options({"wait": call.query.get("wait", "")}, config)
+    index, changed = await lookups.changed_names(call, options, names)
 
     async def make() -> tuple[bytes, Body]:
         found = await lookups.encoded_names(call.services, changed)
@@ -350,7 +354,7 @@ ROUTES: Final = (
             parameters=tuple(one for one in READING if one.name in {"wait", "region"}),
             body=NamesAsked,
             answer=NamesFound,
-            errors=(404, *WITH_BODY, 503),
+            errors=(*WITH_BODY, 503),
         ),
         audit=Audit.ROUTINE,
     ),

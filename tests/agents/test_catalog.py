@@ -1,0 +1,212 @@
+"""The node's copy of the registry, in virtual time."""
+
+import asyncio
+from contextlib import suppress
+from types import SimpleNamespace
+
+import pytest
+
+from nodestate.agents.host.names import catalog
+from nodestate.errors import UnreachableError
+from nodestate.wire.services import FoundInstance, FoundName, NamesFound, ServiceStub
+from tests.agents.virtual import virtual
+from tests.fakes import SequentialIds
+
+
+class Registry:
+    """A server's link, and the catalog that uses it."""
+
+    def __init__(self, node):
+        self.clock, self.files = node.machine.clock, {}
+        self.index, self.names, self.asked = 1, {}, []
+        self.is_down = self.is_full = False
+        self.changed = asyncio.Event()
+        self.running = None
+
+    async def start(self, *namespaces):
+        if self.running:
+            self.running.cancel()
+            await asyncio.wait([self.running])
+        own = SimpleNamespace(number=0, node_id="here")
+        self.catalog = catalog.Catalog(
+            [self], own, self, namespaces, clock=self.clock, ids=SequentialIds()
+        )
+        self.running = asyncio.create_task(self.catalog.run())
+        return self
+
+    def put(self, key, health="passing", services=()):
+        one = FoundInstance(id=key, alloc_id="a", node_id="here", health=health)
+        self.index += 1
+        self.names[key] = self.index, FoundName(instances=(one,), services=services)
+        self.changed.set()
+
+    async def health(self, name="db"):
+        return [one.health for one in (await self.catalog.instances(name)).value]
+
+    async def look_up(self, _, names, wait_s):
+        def news():
+            if self.is_down:
+                raise UnreachableError("down")
+            found = {key: self.names.get(key, (1, FoundName())) for key in names}
+            return {key: one for key, (at, one) in found.items() if at > names[key]}
+
+        self.asked.append(names)
+        await asyncio.sleep(0.01)
+        if not news():
+            self.changed.clear()
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self.changed.wait(), wait_s)
+        return NamesFound(index=self.index, names=news())
+
+    def read(self, name):
+        return self.files.get(name)
+
+    async def replace(self, name, content):
+        if self.is_full:
+            raise OSError("full")
+        self.files[name] = content
+
+
+async def knowing_db(node):
+    registry = await Registry(node).start()
+    registry.put("default.db")
+    assert await registry.health("DB") == ["passing"]
+    return registry
+
+
+@virtual
+async def test_one_query_watches_just_the_names_that_were_asked_for(node):
+    registry = await Registry(node).start()
+    await node.at(60)
+    assert registry.asked == []
+
+    for name in "db", "web":
+        assert await registry.health(name) == []
+        registry.put(f"default.{name}", "critical")
+        await asyncio.sleep(1)
+        assert await registry.health(name) == ["critical"]
+    registry.asked.clear()
+    await asyncio.sleep(4.5 * catalog.WATCH_S)
+
+    assert registry.asked == [{"default.db": 3, "default.web": 3}] * 4
+
+
+@virtual
+async def test_the_operators_namespaces_are_shown_together(node):
+    registry = await Registry(node).start("a", "b")
+    for namespace in "a", "b", "default":
+        stub = ServiceStub(service_name="db", tags=(namespace,))
+        registry.put(f"{namespace}.db", namespace)
+        registry.put(f"{namespace}.", services=(stub,))
+
+    assert await registry.health() == ["a", "b"]
+    assert [one.tags for one in (await registry.catalog.services()).value] == [
+        ("a", "b")
+    ]
+    assert await registry.health("") == await registry.health("\udc80") == []
+
+
+@virtual
+async def test_the_last_answers_outlast_the_servers_and_the_agent(node):
+    registry = await knowing_db(node)
+    registry.put("default.db", "warning")
+    await asyncio.sleep(0.5)
+    registry.is_down = True
+
+    await registry.start()
+
+    assert (await registry.health(), registry.catalog.has_heard) == (["warning"], False)
+    with pytest.raises(UnreachableError):
+        await registry.health("web")
+    await node.at(300)
+    registry.is_down = False
+    registry.put("default.db")
+    await node.at(305)
+    assert (await registry.health(), registry.catalog.has_heard) == (["passing"], True)
+
+
+@pytest.mark.parametrize("saved", [None, b"{", b"[]", b'{"\xff": {}}'])
+@virtual
+async def test_a_server_goes_before_the_saved_answers(node, saved):
+    registry = await knowing_db(node)
+    await node.at(5)
+    registry.files |= {catalog.SAVED_NAME: saved} if saved else {}
+
+    await registry.start()
+    registry.put("default.db", "critical")
+
+    assert await registry.health() == ["critical"]
+
+
+@virtual
+async def test_a_full_disk_delays_only_the_saving(node):
+    registry = await knowing_db(node)
+    registry.is_full = True
+    registry.put("default.db", "critical")
+    await node.at(5)
+    assert await registry.health() == ["critical"]
+
+    registry.is_full = False
+    await node.at(7)
+
+    assert b"critical" in registry.files[catalog.SAVED_NAME]
+
+
+@virtual
+async def test_after_a_failure_all_names_are_read_anew(node):
+    registry = await knowing_db(node)
+    registry.is_down = True
+    await node.at(20)
+
+    registry.index, registry.is_down = 0, False
+    registry.put("default.db", "critical")
+    await node.at(25)
+
+    assert await registry.health() == ["critical"]
+
+
+@virtual
+async def test_the_node_knows_its_own_instances_better_unless_they_are_stopped(node):
+    registry = await knowing_db(node)
+
+    for status in "pending", "critical", None, "passing":
+        registry.catalog.note_own("a", {"default.db": status} if status else {})
+        shown = {"pending": "passing", None: "stopping"}.get(status, status)
+        assert await registry.health() == [shown]
+    registry.put("default.db", "stopping")
+    await node.at(2)
+
+    assert await registry.health() == ["stopping"]
+
+
+@virtual
+async def test_a_flood_of_unknown_names_displaces_no_service_and_no_news(
+    node, monkeypatch
+):
+    monkeypatch.setattr(catalog, "NAMES_MAX", 3)
+    registry = await knowing_db(node)
+
+    for number in range(200):
+        if number == 100:
+            registry.put("default.db", "critical")
+        registry.catalog.known_instances(f"typo{number}")
+        await asyncio.sleep(0.01)
+
+    assert registry.catalog.known_instances("db").value[0].health == "critical"
+    assert max(map(len, registry.asked)) <= 3
+
+
+@virtual
+async def test_a_name_that_nobody_asks_for_is_dropped(node, monkeypatch):
+    monkeypatch.setattr(catalog, "UNASKED_EMPTY_S_MAX", 20)
+    monkeypatch.setattr(catalog, "UNASKED_S_MAX", 60)
+    registry = await knowing_db(node)
+    await registry.health("typo")
+
+    await node.at(50)
+    await registry.health()
+    await node.at(100)
+    assert list(registry.asked[-1]) == ["default.db"]
+    await node.at(130)
+
+    assert registry.files[catalog.SAVED_NAME] == b"{}"
