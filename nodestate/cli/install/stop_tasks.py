@@ -8,6 +8,7 @@ from nodestate.agents.host.directory import open_directory
 from nodestate.agents.host.drivers.docker.engine import host_of
 from nodestate.agents.host.facts import DockerSpec, HostSpec
 from nodestate.agents.host.local import local_machine
+from nodestate.agents.host.names.forwarding import dismiss_stand_ins
 from nodestate.agents.host.service import HostAgent
 from nodestate.agents.links import HttpLink
 from nodestate.cli.flags import Flag
@@ -44,4 +45,5 @@ async def _stop_tasks(session: Session) -> None:
         agent = HostAgent([unused], machine, clock=session.clock, ids=session.ids)
         if not await agent.stop_tasks():
             raise CommandError("Some tasks may still run: see the log above")
+        dismiss_stand_ins(directory.path)
     session.console.output("No task of this node runs.")

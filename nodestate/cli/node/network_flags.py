@@ -2,11 +2,12 @@
 
 import re
 from contextlib import suppress
-from ipaddress import ip_network
+from ipaddress import ip_address, ip_network
 from typing import Final
 
 from nodestate.cli.flags import Flag, key_values
 from nodestate.cli.session import Session
+from nodestate.config.settings import split_address
 from nodestate.fsm.capacity import parse_ports
 from nodestate.model.node import DEFAULT_NETWORK, PORT_MAX, HostNetwork
 from nodestate.planning.ports import DYNAMIC_PORT_MAX, DYNAMIC_PORT_MIN
@@ -43,8 +44,20 @@ def _host_network(session: Session, name: str, place: str) -> HostNetwork:
     )
 
 
+def read_dns(session: Session) -> tuple[str, int]:
+    text = session.args.dns
+    for whole in (text, f"{text}:53", f"[{text}]:53"):
+        with suppress(ValueError):
+            host, port = split_address(whole)
+            if port:
+                return str(ip_address(host)), port
+    raise session.refuse(f'-dns is IP or IP:PORT, such as 127.0.0.1:8600, not "{text}"')
+
+
 def check_ports(session: Session) -> None:
     args = session.args
+    if args.dns:
+        read_dns(session)
     # Servers would reserve nothing at all for a text with one bad part.
     for part in args.reserved_ports.split(",") if args.reserved_ports else ():
         if not parse_ports(part):

@@ -26,6 +26,7 @@ from nodestate.cli.node.joining import read_join_token, renewed_secret, trusting
 from nodestate.cli.node.network_flags import (
     NETWORK_FLAGS,
     check_ports,
+    read_dns,
     read_host_networks,
 )
 from nodestate.cli.node.own_node import announce
@@ -123,14 +124,21 @@ async def _node_agent(session: Session) -> None:
             return
         async with AsyncExitStack() as opened:
             links = _Links(trusted.result(), token, opened)
+            machine = local_machine(spec, directory, session.clock)
             agent = HostAgent(
                 [await links.to(one.addresses[0]) for one in given],
-                local_machine(spec, directory, session.clock),
+                machine,
                 clock=session.clock,
                 ids=session.ids,
                 checks=checks,
                 connect=None if args.only_given_servers else links.to,
             )
+            if spec.dns_address:
+                from nodestate.agents.host.names.dns import NameServer  # noqa: PLC0415
+
+                names = NameServer(agent.catalog, directory, session.clock, session.ids)
+                serving = names.serving(*read_dns(session), machine.drivers)
+                await opened.enter_async_context(serving)
             await announce(trusted.result(), directory.node_id, agent.links, opened)
             await agent.run(told_to_stop)
 

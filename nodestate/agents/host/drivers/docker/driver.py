@@ -44,6 +44,7 @@ from nodestate.agents.host.drivers.interface import (
 )
 from nodestate.agents.host.facts import DockerSpec
 from nodestate.agents.host.launch import IN_A_CONTAINER, LaunchError
+from nodestate.agents.host.names.askers import CONTAINER_BRIDGE
 from nodestate.agents.host.tree import SECRETS, SHARED, Tree
 from nodestate.clock import Clock
 from nodestate.jobspec.docker_config import HOST_BINDS, PRIVILEGED, DockerConfig
@@ -70,6 +71,7 @@ class Docker:
     def __init__(
         self, spec: DockerSpec, directory: DataDirectory, clock: Clock
     ) -> None:
+        self.name_server: Callable[[], str] = lambda: ""
         self._version = ""
         """That of the daemon; empty while it does not answer."""
         self._spec = spec
@@ -294,7 +296,21 @@ class Docker:
 
     # Our containers
 
+    async def _reaches_node(self, network: str) -> bool:
+        """Say whether the node's name server would hear and answer a container."""
+        if network in ("", "default"):
+            network = "bridge"
+        if not _PLAIN_NAME.fullmatch(network):  # such as container:NAME
+            return False
+        shown = await self._engine.call("GET", f"/networks/{network}")
+        name = (shown.get("Options") or {}).get("com.docker.network.bridge.name")
+        is_known = not name or bool(CONTAINER_BRIDGE.fullmatch(name))
+        return is_known and shown.get("Driver") in ("bridge", "host")
+
     async def _create(self, start: Start, name: str, body: Body) -> str:
+        host, own = body["HostConfig"], self.name_server()
+        if own and await self._reaches_node(host["NetworkMode"]):
+            host["Dns"] = host.get("Dns") or [own]
         labels = body.get("Labels", {}) | {
             ALLOCATION_LABEL: start.assignment.id,
             NODE_LABEL: self._directory.node_id,

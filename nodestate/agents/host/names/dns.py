@@ -1,0 +1,206 @@
+"""The node's name server: its sockets, and the way from a packet to its answer."""
+
+import asyncio
+import errno
+import socket
+from collections import defaultdict
+from collections.abc import AsyncIterator, Coroutine, Mapping
+from contextlib import ExitStack, asynccontextmanager, suppress
+from ipaddress import ip_address
+from random import Random  # noqa: TID251  seeded by the IdSource
+from socket import create_server
+from subprocess import Popen
+from typing import Final
+
+import structlog
+from dns import message, rcode
+from dns.exception import DNSException
+
+from nodestate.agents.host.directory import DataDirectory
+from nodestate.agents.host.drivers.docker.driver import Docker
+from nodestate.agents.host.names import forwarding, zone
+from nodestate.agents.host.names.askers import Askers, read_interfaces
+from nodestate.agents.host.names.catalog import Catalog
+from nodestate.agents.host.names.forwarding import HEADER_BYTES, PORT, start_stand_in
+from nodestate.clock import Clock, IdSource
+from nodestate.errors import ConfigError, UnreachableError, system_reason
+from nodestate.model.text import host_and_port
+
+QUERY_BYTES_MAX: Final = 1024
+CONNECTIONS_MAX: Final = 256
+IDLE_S_MAX: Final = 10.0
+ALIASES_MAX: Final = 3
+LOOK_EVERY_S: Final = 5.0
+
+log = structlog.get_logger()
+
+
+class NameServer:
+    """Listens at an address, and with Docker also at one that containers can use."""
+
+    def __init__(
+        self, catalog: Catalog, directory: DataDirectory, clock: Clock, ids: IdSource
+    ) -> None:
+        self._catalog, self._directory, self._clock = catalog, directory, clock
+        self._askers = Askers(clock)
+        self._shuffle = Random(ids.new_seed()).shuffle  # noqa: S311  spreads load
+        self._opened = ExitStack()
+        self._sockets: dict[tuple[str, int], socket.socket] = {}
+        self._own: set[str] = set()
+        self._stand_ins: dict[str, Popen[bytes]] = {}
+        self._tasks = defaultdict[str, set[asyncio.Task[None]]](set)
+        self._fault = ""
+
+    @asynccontextmanager
+    async def serving(
+        self, host: str, port: int, drivers: Mapping[str, object]
+    ) -> AsyncIterator[None]:
+        """Raise `ConfigError` if the address cannot be had."""
+        docker = next((x for x in drivers.values() if isinstance(x, Docker)), None)
+
+        async def follow_interfaces() -> None:
+            while True:
+                with suppress(OSError):
+                    self._listen(host, port)
+                if docker:
+                    docker.name_server()
+                await self._clock.sleep(LOOK_EVERY_S)
+
+        with self._opened:
+            try:
+                self._listen(host, port)
+            except OSError as error:
+                may_come = docker and not _bridge_address()
+                if not (may_come and error.errno == errno.EADDRNOTAVAIL):
+                    text = f"-dns {host_and_port(host, port)}: {system_reason(error)}"
+                    raise ConfigError(text) from None
+            if docker:
+                docker.name_server = lambda: self._for_containers(host, port)
+            self._start("interfaces", follow_interfaces())
+            try:
+                yield
+            finally:
+                self._opened.close()
+                tasks = [x for each in self._tasks.values() for x in each if x.cancel()]
+                await asyncio.gather(*tasks, return_exceptions=True)
+                if not self._directory.keeps_tasks:
+                    forwarding.dismiss_stand_ins(self._directory.path)
+
+    def _listen(self, host: str, port: int) -> None:
+        # One socket for all addresses would answer from another than was asked.
+        if (ip := ip_address(host)).is_unspecified:
+            for _, one in read_interfaces():
+                if one.version <= ip.version:
+                    self._listen(str(one.ip), port)
+        elif (host, port) not in self._sockets:
+            loop, family = asyncio.get_running_loop(), forwarding.family_of(host)
+            with ExitStack() as new:
+                tcp = new.enter_context(create_server((host, port), family=family))
+                udp = new.enter_context(socket.socket(family, socket.SOCK_DGRAM))
+                # A stand-in may have the port; Linux gives packets to the later socket.
+                udp.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, port == PORT)
+                udp.bind((host, port))
+                for made, read in ((tcp, self._accept), (udp, self._receive)):
+                    made.setblocking(False)
+                    loop.add_reader(made, read, made)
+                    new.callback(loop.remove_reader, made)
+                self._opened.push(new.pop_all())
+            self._sockets[host, port] = udp
+            self._own = {one for one, number in self._sockets if number == PORT}
+
+    def _for_containers(self, host: str, port: int) -> str:
+        """Return a container's name server, or "". Its resolv.conf can name no port."""
+        ip, folder = ip_address(host), self._directory.path
+        try:
+            if port != PORT or ip.is_loopback or ip.is_unspecified or ip.version == 6:
+                host = _bridge_address()
+            self._listen(host, PORT)
+            if host not in self._stand_ins or self._stand_ins[host].poll() is not None:
+                udp = self._sockets[host, PORT].fileno()
+                self._stand_ins[host] = start_stand_in(folder, host, udp, self._own)
+        except (OSError, ValueError) as error:
+            fault = str(error) if host else "there is no interface docker0"
+            if fault != self._fault:
+                log.warning("containers cannot use -dns", error=fault)
+            self._fault = fault
+            return ""
+        return host
+
+    def _start(self, kind: str, work: Coroutine[None, None, None]) -> None:
+        task = asyncio.create_task(work)
+        self._tasks[kind].add(task)
+        task.add_done_callback(self._tasks[kind].discard)
+
+    def _receive(self, udp: socket.socket) -> None:
+        async def answer() -> None:
+            with suppress(OSError):
+                udp.sendto(await self._answer(packet, is_tcp=False), asker)
+
+        with suppress(OSError):
+            packet, asker = udp.recvfrom(QUERY_BYTES_MAX)
+            if self._askers.allows(asker[0]) and _is_query(packet):
+                # Resolvers that hang must leave room for the names of services.
+                kind = "foreign" if zone.read_question(packet[2:]).is_foreign else "own"
+                if len(self._tasks[kind]) < forwarding.WAITING_MAX:
+                    self._start(kind, answer())
+
+    def _accept(self, tcp: socket.socket) -> None:
+        with suppress(OSError):
+            connection, (host, *_) = tcp.accept()
+            if self._askers.allows(host) and len(self._tasks["tcp"]) < CONNECTIONS_MAX:
+                self._start("tcp", self._converse(connection))
+            else:
+                connection.close()
+
+    async def _converse(self, connection: socket.socket) -> None:
+        reader, writer = await asyncio.open_connection(sock=connection)
+        with suppress(OSError, EOFError), ExitStack() as ending:
+            ending.callback(writer.transport.abort)
+            while True:
+                async with asyncio.timeout(IDLE_S_MAX):
+                    packet = (await forwarding.read_packet(reader))[:QUERY_BYTES_MAX]
+                    if not _is_query(packet):
+                        return
+                    answer = await self._answer(packet, is_tcp=True)
+                    if not writer.is_closing():
+                        writer.write(len(answer).to_bytes(2) + answer)
+                    await writer.drain()
+                await asyncio.sleep(0)  # a full buffer must not hold up heartbeats
+
+    async def _answer(self, packet: bytes, *, is_tcp: bool, depth: int = 0) -> bytes:
+        question = zone.read_question(packet[2:])
+        code: int = rcode.SERVFAIL
+        records: list[zone.Record] = []
+        if not question.is_foreign:
+            with suppress(UnreachableError, DNSException):
+                code, records = await self._records(question, depth)
+        elif answer := await forwarding.forward(packet, self._own, is_tcp=is_tcp):
+            return answer
+        return packet[:2] + zone.write_answer(question, code, records, is_tcp=is_tcp)
+
+    async def _records(
+        self, question: zone.Question, depth: int
+    ) -> tuple[int, list[zone.Record]]:
+        known = question.service and await self._catalog.instances(question.service)
+        code, records = zone.look_up(question, known.value if known else ())
+        self._shuffle(records)
+        if records and (host := records[0].alias_of):
+            del records[1:]
+            if depth < ALIASES_MAX:  # the resolver of a C library follows no alias
+                query = message.make_query(host, question.type, use_edns=0).to_wire()
+                answer = await self._answer(query, is_tcp=False, depth=depth + 1)
+                code = answer[3] & 0xF
+                records += [
+                    zone.Record(zone.record(one.rdtype, one.to_text(), each.name))
+                    for each in message.from_wire(answer).answer
+                    for one in each
+                ]
+        return code, records
+
+
+def _is_query(packet: bytes) -> bool:
+    return len(packet) >= HEADER_BYTES and not packet[2] & 0x80  # QR
+
+
+def _bridge_address() -> str:
+    return next((str(x.ip) for name, x in read_interfaces() if name == "docker0"), "")

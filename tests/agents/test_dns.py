@@ -1,0 +1,220 @@
+"""The node's name server on loopback, with a catalog and a resolver of the test's own."""
+
+import asyncio
+import socket
+from contextlib import closing
+from types import SimpleNamespace
+
+import pytest
+from dns import asyncquery, flags, message, rcode, rrset
+from hypothesis import given, strategies as st
+
+from nodestate.agents.host.names import dns, forwarding, zone
+from nodestate.agents.host.names.catalog import Known
+from nodestate.clock import SystemIdSource
+from nodestate.errors import ConfigError, UnreachableError
+from nodestate.local.processes import take_free_ports
+from nodestate.model.service import CRITICAL
+from nodestate.wire.services import FoundInstance
+from tests.agents.resolver import ADDRESS, resolving
+from tests.fakes import FakeClock
+from tests.waiting import DEADLINE_S, soon
+
+HOST = "127.0.0.1"
+SOA = "consul. 0 IN SOA ns.consul. hostmaster.consul. 1 3600 600 86400 0"
+
+
+def instance(address, port=80, datacenter="dc1", **more):
+    return FoundInstance(address=address, port=port, datacenter=datacenter, **more)
+
+
+class Node:
+    def __init__(self, path):
+        (self.port,) = take_free_ports(1, for_udp=True)
+        directory = SimpleNamespace(path=path, keeps_tasks=False)
+        self.server = dns.NameServer(self, directory, FakeClock(), SystemIdSource())
+        self.services = {
+            "web": [
+                instance("10.0.0.1", tags=("V1.2",)),
+                instance("10.0.0.1", 81),
+                instance("10.0.0.2", datacenter="EU.west"),
+                instance("fd00::1", tags=("six",)),
+                instance("10.0.0.3", health=CRITICAL, tags=("ill",)),
+            ],
+            "bare": [instance("", node_address="10.0.0.9")],
+            "named": [instance("db.test")],
+            "mixed": [instance("db.test"), instance("10.0.0.4"), instance("a..b")],
+            "circle": [instance("circle.service.consul")],
+            "many": [instance(f"10.1.0.{number}") for number in range(100)],
+        }
+
+    async def instances(self, name):
+        if name == "new":
+            raise UnreachableError("no server has answered")
+        return Known(1, self.services.get(name, ()))
+
+    async def ask(self, question, by=asyncquery.udp, **more):
+        query = message.make_query(*question.split(), **more)
+        return await by(query, HOST, DEADLINE_S, self.port, one_rr_per_rrset=True)
+
+
+def texts(section):
+    return [str(one[0]) for one in section]
+
+
+@pytest.fixture
+def forwarded(tmp_path, monkeypatch):
+    (port,) = take_free_ports(1, for_udp=True)
+    monkeypatch.setattr(forwarding, "PORT", port)
+    for name in ("OF_MACHINE", "OF_RESOLVED"):
+        monkeypatch.setattr(forwarding, name, tmp_path / name)
+    forwarding.OF_MACHINE.write_text(f"nameserver {HOST}\n")
+    with resolving(HOST, port) as names:
+        yield names
+
+
+@pytest.fixture
+async def node(tmp_path, forwarded):
+    node = Node(tmp_path)
+    async with node.server.serving(HOST, node.port, {}):
+        yield node
+
+
+@pytest.mark.parametrize(
+    ("question", "expected"),
+    [
+        ("WEB.Service.Consul A", ["10.0.0.1", "10.0.0.2"]),
+        ("web.service.consul AAAA", ["fd00::1"]),
+        ("v1.2.web.service.dc1.consul A", ["10.0.0.1"]),
+        ("web.service.eu.west.consul A", ["10.0.0.2"]),
+        ("_web._v1.service.consul SRV", None),
+        ("_web._tcp.eu.west.consul SRV", ["1 1 80 0a000002.addr.consul."]),
+        ("0a000002.addr.consul A", ["10.0.0.2"]),
+        ("0a000002.addr.dc1.consul AAAA", []),
+        ("bare.service.consul A", ["10.0.0.9"]),
+        ("named.service.consul SRV", ["1 1 80 db.test."]),
+        ("mixed.service.consul A", ["10.0.0.4"]),
+        ("six.web.service.consul A", []),
+        ("web.service.consul TXT", []),
+        ("consul A", []),
+        ("ill.web.service.consul A", None),
+        ("web.service.dc9.consul A", None),
+        ("other.service.consul A", None),
+        ("web.query.consul A", None),
+    ],
+)
+async def test_the_zone_has_healthy_instances(node, forwarded, question, expected):
+    for by in (asyncquery.udp, asyncquery.tcp):
+        answer = await node.ask(question, by)
+
+        assert answer.rcode() == (rcode.NXDOMAIN if expected is None else rcode.NOERROR)
+        assert sorted(texts(answer.answer)) == (expected or [])
+        assert list(map(str, answer.authority)) == ([] if expected else [SOA])
+        assert not any(one.ttl for one in answer.answer)
+    assert forwarded == []
+
+
+async def test_answers_are_shuffled_and_follow_the_catalog(node):
+    first, second = [await node.ask("many.service.consul A") for _ in range(2)]
+    assert texts(first.answer) != texts(second.answer)
+    node.services["many"] = [instance("10.0.0.7")]
+    assert texts((await node.ask("many.service.consul A")).answer) == ["10.0.0.7"]
+
+
+@pytest.mark.parametrize(
+    ("how", "count"),
+    [({}, 29), ({"payload": 4096}, 74), ({"by": asyncquery.tcp}, 100)],
+)
+async def test_a_long_answer_is_cut_and_says_so(node, how, count):
+    answer = await node.ask("many.service.consul A", **how)
+    assert (len(answer.answer), flags.TC in answer.flags) == (count, count < 100)
+
+
+async def test_a_host_name_is_followed_but_not_for_ever(node):
+    answer = await node.ask("named.service.consul A")
+    assert texts(answer.answer) == ["db.test.", ADDRESS]
+    assert answer.answer[1] == rrset.from_text("db.test.", 0, "IN", "A", ADDRESS)
+    assert (await node.ask("circle.service.consul A")).answer
+
+
+async def test_what_cannot_be_answered_is_not_called_missing(node):
+    forwarding.OF_MACHINE.unlink()
+    for name in ("new.service.consul", "db.test", "named.service.consul"):
+        assert (await node.ask(f"{name} A")).rcode() == rcode.SERVFAIL
+    assert (await node.ask("test AXFR")).rcode() == rcode.NOTIMP
+    assert (await node.ask("consul A", use_edns=1)).rcode() == rcode.BADVERS
+
+
+@pytest.mark.parametrize("by", [asyncquery.udp, asyncquery.tcp])
+async def test_other_names_go_to_the_first_resolver_that_answers(node, by):
+    forwarding.OF_MACHINE.write_text(f"nameserver 127.0.0.2\nnameserver {HOST} # b\n")
+    with resolving("127.0.0.2", forwarding.PORT, rcode.REFUSED) as first:
+        assert texts((await node.ask("consul.test A", by)).answer) == [ADDRESS]
+    assert first == ["consul.test."]
+
+
+def test_neither_resolved_nor_the_node_is_a_resolver(forwarded):
+    forwarding.OF_MACHINE.write_text("nameserver 127.0.0.53\n#nameserver 10.0.0.8\n")
+    forwarding.OF_RESOLVED.write_text("nameserver 10.0.0.1\nnameserver fe80::1%2\n")
+    assert forwarding.read_resolvers({"10.0.0.1"}) == ["fe80::1%2"]
+
+
+async def test_resolvers_that_hang_leave_room_for_services(node, monkeypatch):
+    monkeypatch.setattr(forwarding, "WAITING_MAX", 2)
+    monkeypatch.setattr(forwarding, "forward", lambda *_, **__: asyncio.Future())
+    with socket.socket(type=socket.SOCK_DGRAM) as udp:
+        for _ in range(3):
+            udp.sendto(message.make_query("a.test", "A").to_wire(), (HOST, node.port))
+        assert (await node.ask("web.service.consul A")).answer
+    assert len(node.server._tasks["foreign"]) == 2
+
+
+async def test_a_stranger_gets_nothing(node):
+    node.server._askers.allows = lambda host: host == HOST
+    query = message.make_query("web.service.consul", "A")
+    with socket.socket(type=socket.SOCK_DGRAM) as udp:
+        udp.bind(("127.0.0.2", 0))
+        udp.sendto(query.to_wire(), (HOST, node.port))
+        await node.ask("web.service.consul A")
+        with pytest.raises(BlockingIOError):
+            udp.recv(512, socket.MSG_DONTWAIT)
+    with pytest.raises((EOFError, OSError)):
+        await asyncquery.tcp(query, HOST, DEADLINE_S, node.port, source="127.0.0.2")
+
+
+@pytest.mark.parametrize("limit", ["CONNECTIONS_MAX", "IDLE_S_MAX"])
+async def test_connections_are_limited(node, monkeypatch, limit):
+    monkeypatch.setattr(dns, limit, 0)
+    reader, writer = await asyncio.open_connection(HOST, node.port)
+    with closing(writer):
+        assert await reader.read() == b""
+    await soon(lambda: not node.server._tasks["tcp"])
+
+
+async def test_a_taken_address_is_refused(node, tmp_path):
+    with pytest.raises(ConfigError, match=rf"-dns {HOST}:\d+: Address already in use$"):
+        async with Node(tmp_path).server.serving(HOST, node.port, {}):
+            pass
+
+
+@given(
+    changes=st.dictionaries(st.integers(0, 50), st.binary(max_size=3), max_size=4),
+    kind=st.sampled_from(["A", "SRV", "ANY"]),
+    address=st.text() | st.ip_addresses().map(str),
+    datacenter=st.text(),
+)
+def test_any_packet_and_instance_give_a_valid_answer(
+    changes, kind, address, datacenter
+):
+    query = message.make_query("web.service.consul", kind, use_edns=0)
+    packet = bytearray(query.to_wire()[2:])
+    for offset, content in changes.items():
+        packet[offset : offset + 1] = content
+
+    question = zone.read_question(bytes(packet))
+    instances = [instance(address, 0, datacenter)] if question.service else []
+    found = zone.look_up(question, instances)
+    answer = b"id" + zone.write_answer(question, *found, is_tcp=False)
+
+    assert flags.QR in message.from_wire(answer).flags
+    assert len(answer) <= (question.edns_bytes or 512)
