@@ -25,7 +25,7 @@ from nodestate.fsm.keys import service_key
 from nodestate.fsm.state import SERVICES, State
 from nodestate.model.command import UpdateServices
 from nodestate.model.service import ServiceInstance, instance_fault
-from nodestate.model.versions import SERVICES_VERSION
+from nodestate.model.versions import SERVICE_HEALTH_VERSION, SERVICES_VERSION
 from nodestate.wire.services import NamespaceServices, ServiceStub
 
 INSTANCES_PER_CALL_MAX: Final = 1_000
@@ -174,6 +174,13 @@ async def update(
     would fail the allocation. It registers again once the version has been raised.
     """
     backend = caller.services
+    if backend.view.state().version < SERVICE_HEALTH_VERSION and any(
+        one.is_consuls for one in instances
+    ):
+        await make_fresh(caller)
+        if backend.view.state().version < SERVICE_HEALTH_VERSION:
+            # They would lose their provider, and so change the templates that list services.
+            instances = [one for one in instances if not one.is_consuls]
     command = UpdateServices(
         key=caller.node_key(),
         secret_sha256=agents.proof(caller, secret),

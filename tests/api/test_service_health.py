@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from nodestate.model.settings import VERSION, StateVersion
 from nodestate.wire.services import NAMES_MAX
 from tests.api.conftest import NODE_ID, SECRET
 from tests.api.guarding import NEW_NODE, OTHER_SECRET, registration
@@ -72,6 +73,16 @@ async def test_a_choice_among_healthy_instances_moves_on_from_each_that_fails(ap
             )
 
     assert sorted(seen) == [0, 1, 2]
+
+
+async def test_a_consul_service_is_not_registered_until_all_servers_are_upgraded(api):
+    await run_job(api)
+    api.replica.state().settings[VERSION] = StateVersion(number=6)
+
+    assert (await offer(api, 1, Provider="consul")).status == 200
+    await offer(api, 2)
+
+    assert (await api.get("/v1/service/http")).each("Port") == [2]
 
 
 async def test_an_unknown_check_status_is_refused(api):
