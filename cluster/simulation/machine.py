@@ -430,6 +430,9 @@ class SimulatedRun:
         assert self.exit is not None
         return self.exit
 
+    async def network_variables(self) -> dict[str, str]:
+        return {}
+
     async def measure(self, core_mhz: int, clock: Clock) -> ResourceUsage:
         del core_mhz, clock
         return ResourceUsage()

@@ -3,6 +3,9 @@
 from collections.abc import Collection, Mapping
 from typing import Any, Final, NamedTuple
 
+from msgspec import UNSET
+from msgspec.structs import replace
+
 from nodestate.agents.assignments import Assignment
 from nodestate.agents.environment import (
     environment_of,
@@ -10,12 +13,18 @@ from nodestate.agents.environment import (
     node_variables,
     ports_of,
 )
-from nodestate.jobspec.blocks import NOMAD, JobBlocks, JobService
+from nodestate.jobspec.blocks import CONSUL, NOMAD, JobBlocks, JobService
+from nodestate.jobspec.drivers import traits_of
 from nodestate.model.job import Job, Task
-from nodestate.model.service import ServiceInstance, id_prefix, instance_fault
+from nodestate.model.service import PASSING, ServiceInstance, id_prefix, instance_fault
 
 GROUP: Final = ""
 """Stands for the group among the names of tasks."""
+INNER_ADDRESS: Final = "driver.address"
+"""The variable for a container's own address; empty on the node's network."""
+INNER_PORT: Final = "driver.port.{}"
+AUTO_MODE: Final = "driver.address_mode"
+"""The variable that says what `address_mode = "auto"` means for a task's services."""
 
 
 class Offered(NamedTuple):
@@ -30,8 +39,13 @@ def offered_by(
     running: Collection[str],
     node: Mapping[str, Any],
     variables: Mapping[str, Mapping[str, str]],
+    statuses: Mapping[str, str] | None = None,
 ) -> Offered:
-    """Return what an allocation offers while these of its tasks run."""
+    """Return what an allocation offers while these of its tasks run.
+
+    Without `statuses` that is what Nomad's agent registers: no health, nothing of Consul.
+    """
+    providers = (NOMAD,) if statuses is None else (NOMAD, CONSUL)
     offered, group = Offered([], []), assignment.group
     if not running or group is None or assignment.job is None:
         return offered
@@ -41,14 +55,17 @@ def offered_by(
         if fault := blocks.faults.get("services"):
             offered.faults.append(f"Services are not registered: {fault}")
         for service in blocks.services:
-            if service.provider != NOMAD:
+            if service.provider not in providers:
                 continue
             instance = _instance(assignment, task, service, node, variables)
             if isinstance(instance, str):
                 fault = f'Service "{service.name}" is not registered: {instance}'
                 offered.faults.append(fault)
-            else:
-                offered.instances.append(instance)
+            elif instance is not None:
+                status = (
+                    UNSET if statuses is None else statuses.get(instance.id, PASSING)
+                )
+                offered.instances.append(replace(instance, check_status=status))
     return offered
 
 
@@ -66,40 +83,95 @@ def known_to(
     }
 
 
+def instance_id(
+    assignment: Assignment,
+    task: Task | None,
+    service: JobService,
+    known: Mapping[str, str],
+) -> str:
+    owner = f"group-{assignment.task_group}" if task is None else task.name
+    name, label = (interpolate(x, known) for x in (service.name, service.port_label))
+    return f"{id_prefix(assignment.id)}{owner}-{name}-{label}"
+
+
+def locate(
+    assignment: Assignment,
+    task: Task | None,
+    service: JobService,
+    known: Mapping[str, str],
+) -> tuple[str, int] | str | None:
+    """Return a service's address and port, or why it has none; `None` until its task runs.
+
+    An empty address stands for the node.
+    """
+    label, address = (
+        interpolate(x, known) for x in (service.port_label, service.address)
+    )
+    ports = {one.label: one for one in ports_of(assignment, task)}
+    is_number = label.isascii() and label.isdigit() and len(label) < 10
+    if label and not (label in ports or is_number):
+        return f'invalid port "{label}": port label not found'
+    port, group = ports.get(label), assignment.group
+    host, number = (port.host_ip, port.value) if port else ("", int(label or 0))
+    assert group is not None
+    has_image = any(
+        traits_of(x.driver).has_image for x in ([task] if task else group.tasks)
+    )
+    if address or service.provider == NOMAD or not has_image:
+        return address or host, number
+    mode = service.address_mode
+    if mode == "auto":
+        mode = known.get(AUTO_MODE, mode)
+    is_inner = mode in ("driver", "alloc")
+    if not is_inner and (port or not label):
+        return host, number
+    inner = known.get(INNER_ADDRESS) if task or is_bridged(assignment) else ""
+    if inner is None:
+        return None
+    inner_ports = {
+        name: int(known.get(INNER_PORT.format(name), max(one.to, 0) or one.value))
+        for name, one in ports.items()
+    }
+    if is_inner and inner:
+        return inner, inner_ports.get(label, number)
+    # A container's port that is given by its number may be any program's on the node.
+    for name, one in () if port else ports.items():
+        if number == one.value or (mode != "host" and number == inner_ports[name]):
+            return one.host_ip, one.value if inner or not task else number
+    return host if mode == "host" else inner or host, number
+
+
+def is_bridged(assignment: Assignment) -> bool:
+    group = assignment.group
+    return bool(group and group.networks and group.networks[0].mode == "bridge")
+
+
 def _instance(
     assignment: Assignment,
     task: Task | None,
     service: JobService,
     node: Mapping[str, Any],
     variables: Mapping[str, Mapping[str, str]],
-) -> ServiceInstance | str:
-    """Return the instance as Nomad's agent makes it, or why there is none.
-
-    Tasks share the node's network, so `address_mode` makes no difference.
-    """
+) -> ServiceInstance | str | None:
+    """Return the instance as Nomad's agent makes it, or what `locate` says instead."""
     known = known_to(assignment, task, node, variables)
-    name, label, address = (
-        interpolate(text, known)
-        for text in (service.name, service.port_label, service.address)
-    )
-    ports = {one.label: one for one in ports_of(assignment, task)}
-    if label in ports:
-        address, port = address or ports[label].host_ip, ports[label].value
-    elif not label or (label.isascii() and label.isdigit() and len(label) < 10):
-        address = address or node["Attributes"].get("unique.network.ip-address", "")
-        port = int(label or 0)
-    else:
-        return f'invalid port "{label}": port label not found'
+    place = locate(assignment, task, service, known)
+    if not isinstance(place, tuple):
+        return place
+    address, port = place
     status = assignment.deployment_status
     is_canary = status is not None and status.canary
     tags = (is_canary and service.canary_tags) or service.tags or ()
-    owner = f"group-{assignment.task_group}" if task is None else task.name
+    meta = (is_canary and service.canary_meta) or service.meta or {}
     instance = ServiceInstance(
-        id=f"{id_prefix(assignment.id)}{owner}-{name}-{label}",
+        id=instance_id(assignment, task, service, known),
         alloc_id=assignment.id,
-        service_name=name,
-        address=address,
+        service_name=interpolate(service.name, known),
+        address=address or node["Attributes"].get("unique.network.ip-address", ""),
         port=port,
         tags=tuple(interpolate(tag, known) for tag in tags),
+        meta={interpolate(x, known): interpolate(meta[x], known) for x in meta}
+        or UNSET,
+        provider=CONSUL if service.provider == CONSUL else UNSET,
     )
     return instance_fault(instance) or instance

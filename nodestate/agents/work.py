@@ -37,6 +37,8 @@ class Serving(NamedTuple):
     """The tasks whose services are listed; if there is any name, so are the group's."""
     variables: Mapping[str, Mapping[str, str]] = {}
     """By task, its environment with what templates have rendered."""
+    statuses: Mapping[str, str] | None = None
+    """By id, the status of each instance that has checks; `None` on a simulated node."""
 
 
 NOT_SERVING: Final = Serving(0, ())
@@ -117,7 +119,9 @@ class Work(ABC):
         """
 
     def offered(self, serving: Serving, node: Mapping[str, Any]) -> Offered:
-        return offered_by(self.assignment, serving.owners, node, serving.variables)
+        return offered_by(
+            self.assignment, serving.owners, node, serving.variables, serving.statuses
+        )
 
     def confirm_services(
         self, serving: Serving, faults: Sequence[str], now_ns: int

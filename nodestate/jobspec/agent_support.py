@@ -151,8 +151,10 @@ def kill_timeout_ns_max(attributes: Mapping[str, str] | None) -> int:
 
 def own_agent_runs_check(service: JobService, check: ServiceCheck) -> bool:
     """Say whether our own agent runs a check; one that it does not run holds nothing up."""
+    if check.type.lower() == "script":
+        return service.provider == CONSUL and bool(check.command and check.task_name)
     return (
-        service.provider == NOMAD
+        service.provider in _CHECK_TYPES
         and check.type.lower() in _CHECK_TYPES[NOMAD]
         and bool(check.port_label or service.port_label)
     )

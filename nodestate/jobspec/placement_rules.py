@@ -35,6 +35,7 @@ from nodestate.jobspec.devices import is_device_target
 from nodestate.jobspec.drivers import RAW_EXEC, traits_of
 from nodestate.jobspec.features import (
     CHECKS,
+    CONSUL_SERVICES,
     IDENTITY,
     MEMORY_LIMITS,
     STICKY_DISK,
@@ -67,12 +68,16 @@ USUAL_KILL_TIMEOUT_NS: Final = 5 * NANOSECONDS
 
 NO_DISTINCT_HOSTS: Final = "distinct_hosts has no effect in a system job"
 NO_CONSUL: Final = (
-    "Some of the job's nodes have no Consul, and its services do not keep it off them: "
-    "add a constraint on ${attr.consul.version}"
+    "Some of the job's nodes have Nomad's agent and no Consul, so its Consul services are "
+    'not registered there: set provider = "nomad"'
 )
 NEEDS_CONSUL: Final = (
     "Some of the job's nodes have no Consul, and get no group with a Consul service: "
     'set provider = "nomad" for services that do not need Consul'
+)
+TWO_REGISTRIES: Final = (
+    "The job's Consul services go to two registries, Consul on Nomad's agents and "
+    "nodestate's on its own: add a constraint on ${attr.consul.version} to choose one"
 )
 NOT_ON_OWN_AGENT: Final = "Some of the job's nodes have nodestate's agent, which {}"
 NO_CHECKS: Final = (
@@ -81,7 +86,7 @@ NO_CHECKS: Final = (
 )
 SKIPPED_CHECKS: Final = (
     "Some of the job's nodes have nodestate's agent, which runs only http and tcp checks "
-    'that have a port and provider = "nomad": there health does not depend on the others'
+    "with a port, and Consul's script checks with a task: there health depends on no other"
 )
 NO_DISK_MIGRATION: Final = "With ACLs on, an ephemeral disk does not migrate to another node: it is only sticky"
 
@@ -297,10 +302,11 @@ def agent_warnings(job: Job, nodes: Iterable[Node], *, has_acls: bool) -> Iterat
         for node in islice(nodes, NODES_CHECKED_MAX)
         if (is_nomad_agent(node) or is_own_agent(node)) and job.is_for(node)
     ]
-    without = [node for node in agents if uses_consul and not has_consul(node)]
-    if without:
-        are_kept_off = len(without) < len(agents) and all(map(is_nomad_agent, without))
-        yield NEEDS_CONSUL if are_kept_off else NO_CONSUL
+    consuls = {has_consul(x) for x in agents if uses_consul and is_nomad_agent(x)}
+    if False in consuls:
+        yield NEEDS_CONSUL if True in consuls else NO_CONSUL
+    if True in consuls and any(map(is_own_agent, agents)):
+        yield TWO_REGISTRIES
     if migrates and any(map(is_nomad_agent, agents)):
         yield NO_DISK_MIGRATION
     kinds = {
@@ -372,6 +378,11 @@ def _lacks_of_own_agent(job: Job) -> list[_Lack]:
                 "carries no ephemeral disk over",
                 STICKY_DISK,
                 disk.sticky or disk.migrate,
+            ),
+            (
+                "neither registers nor checks a Consul service until it is upgraded",
+                CONSUL_SERVICES,
+                needs_consul(job, group),
             ),
             ("moves no ephemeral disk to another node", "", disk.migrate),
             ("ignores dns and hostname", "", has_names and lacks_dns),

@@ -121,7 +121,6 @@ async def test_a_check_that_never_passes_is_named_at_the_deadline(node, site):
     [
         (allocation(service(), update=UPDATE | {"HealthCheck": "task_states"}), 10),
         (allocation(service(OnUpdate="ignore")), 11),
-        (allocation(service(provider="consul")), 10),
         (allocation(service(Type="grpc")), 10),
         (allocation(service(port="")), 10),
     ],

@@ -283,6 +283,7 @@ async def test_an_allocation_of_a_version_without_the_task_is_passed_over(agents
 @pytest.mark.parametrize("case", ["readiness", "task_states", "none", "consul"])
 async def test_checks_that_do_not_count_are_not_waited_for(agents, case):
     result = check("failure", 0, Mode="readiness" if case == "readiness" else "")
+    result = Answer({}) if case == "consul" else result
     agents.count, agents.fates[0] = 1, lambda *at: {**recovers(*at), "check": result}
     agents.group |= {
         "readiness": {},
@@ -294,6 +295,13 @@ async def test_checks_that_do_not_count_are_not_waited_for(agents, case):
     ran = await agents.restart()
 
     assert (ran.code, agents.now_s, "Consul" in ran.err) == (0, 5, case == "consul")
+
+
+async def test_a_consul_check_that_the_agent_runs_is_waited_for(agents):
+    agents.fates[0] = lambda *at: {**recovers(*at), "check": check("failure", 0)}
+    agents.group |= {"Services": [{**CHECKED[0], "Provider": "consul"}]}
+
+    assert "waits for check" in (await agents.restart()).err
 
 
 async def test_an_agent_without_results_is_not_taken_for_healthy(agents):

@@ -181,6 +181,18 @@ def test_a_consul_service_is_warned_of_if_it_is_kept_off_some_agents():
     assert NEEDS_CONSUL in read_submission(sent, nodes=nodes).warnings
 
 
+def test_our_agent_needs_no_consul_but_shares_no_services_with_one():
+    own = {"nomad.version": "1.6.3+nodestate", "nodestate.features": "consul_services"}
+    sent = {"ID": "web", "TaskGroups": [{"Name": "g", "Services": [{"Name": "web"}]}]}
+    nodes = [
+        Node(datacenter="dc1", node_pool="default", attributes=attributes)
+        for attributes in (own, AGENT | {"consul.version": "1.16.0"})
+    ]
+
+    assert not read_submission(sent, nodes=nodes[:1]).warnings
+    assert "two registries" in read_submission(sent, nodes=nodes).warnings
+
+
 def test_a_provider_is_read_in_any_case():
     assert not warnings(None, AGENT, Services=[{"Name": "web", "provider": "nomad"}])
 
@@ -188,7 +200,7 @@ def test_a_provider_is_read_in_any_case():
 @pytest.mark.parametrize(
     ("service", "kind"),
     [
-        ({"Provider": "consul", "PortLabel": "80"}, "tcp"),
+        ({"Provider": "consul", "PortLabel": "80"}, "grpc"),
         ({"Provider": "nomad", "PortLabel": "80"}, "grpc"),
         ({"Provider": "nomad"}, "tcp"),
     ],
@@ -212,7 +224,8 @@ def test_what_our_own_agent_does_not_do_for_a_service_is_warned_of():
 
     assert warnings(None, own, Services=[checked]) == [NO_CHECKS]
     assert warnings(None, own, Services=[plain | {"checks": [check]}]) == [NO_CHECKS]
-    assert warnings(None, own, Services=[{"Name": "web"}]) == [NO_CONSUL]
+    (found,) = warnings(None, own, Services=[{"Name": "web"}])
+    assert "until it is upgraded" in found
     assert not warnings(None, own, Services=[plain])
     assert not warnings(
         None, own | {"nodestate.features": "checks"}, Services=[checked]

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
 from signal import Signals
 from typing import Any, Final
@@ -30,7 +30,7 @@ from nodestate.agents.host.lifecycle.steps import (
 )
 from nodestate.agents.host.recorder import Recorder
 from nodestate.agents.host.task_runner import Site, TaskRunner, defect
-from nodestate.agents.services import GROUP, Offered
+from nodestate.agents.services import GROUP, Offered, is_bridged
 from nodestate.agents.work import NOT_SERVING, Serving, Work, is_judged
 from nodestate.clock import TIMER_GRAIN_S
 from nodestate.errors import RpcError
@@ -65,7 +65,8 @@ class HostAllocation(Work):
         self.checks = Checks(
             site.node,
             site.clock,
-            on_change=recorder.wake,
+            recorder,
+            run_script=lambda name, script: self._runners[name].run_script(script),
             started_s=self._started_s,
             restart=self._restart_unhealthy,
         )
@@ -128,6 +129,7 @@ class HostAllocation(Work):
                         "allocation not cleared", allocation=id_, error=repr(error)
                     )
             self._serving = NOT_SERVING
+            self._site.note_own(id_, {})
             is_over = all(one.is_dead for one in self.record.tasks.values())
             recorder.put(replace(self.record, is_over=is_over))
             await self._publish()
@@ -148,6 +150,14 @@ class HostAllocation(Work):
                 for one in self.record.specs
                 if one.services
             }
+            for one in self.record.specs if is_bridged(self.record.assignment) else ():
+                runner = self._runners[one.name]
+                if (
+                    runner.network
+                    and not (one.config or {}).get("network_mode")
+                    and (runner.run or GROUP not in variables)
+                ):
+                    variables[GROUP] = runner.network
             if is_ending(self.record):
                 self.checks.stop()
             self.checks.follow(self.record.assignment, variables)
@@ -160,14 +170,23 @@ class HostAllocation(Work):
                 return
             for act, name in steps.acts:
                 self._runners[name].take(act, group)
-            wait_s = max(steps.due_s - recorder.now().monotonic_s, TIMER_GRAIN_S)
+            due_s = min(steps.due_s, self.checks.due_s)
+            wait_s = max(due_s - recorder.now().monotonic_s, TIMER_GRAIN_S)
             await recorder.until(news.is_set, wait_s)
 
     def _surroundings(self) -> Surroundings:
         is_believed = self._is_assigned or self.record.is_trusted
+        listed = self._listed
+        if GROUP in listed and self.checks.statuses != (
+            self._registered.statuses or {}
+        ):
+            listed = {
+                *listed,
+                *self._runners,
+            }  # a task that restarts may count as healthy
         return Surroundings(
             may_start=self._has_its_turn and is_believed,
-            listed=self._listed if self.record.dropped_s is None else (),
+            listed=listed if self.record.dropped_s is None else (),
             checks=self.checks.summary(),
             ttl_end_s=self._site.ttl_end_s(),
             kill_timeout_s_max=self._site.machine.spec.kill_timeout_s_max,
@@ -176,13 +195,18 @@ class HostAllocation(Work):
     async def _publish(self) -> None:
         """Have the record reported once it is saved: the next agent must not know less."""
         record, version = self.record, self.recorder.version
-        if version == self._published_version:
+        if version == self._published_version and record.health == self._health:
             return
         await self.recorder.until_saved(SAVE_S_MAX)
         record = inputs.merged(record, self.assignment.task_states or {})
         states = {name: one.state for name, one in record.tasks.items()}
         is_current = record.assignment.deployment_id == self.assignment.deployment_id
-        told = (states, record.client_status, record.health if is_current else None)
+        health = record.health if is_current else None
+        if health and health.healthy and self.has_service_news and not record.is_over:
+            health = (
+                self._health
+            )  # the allocation that it replaces would stop too early
+        told = (states, record.client_status, health)
         self._published_version = version
         if told != (self._tasks, self.client_status, self._health):
             self._tasks, self.client_status, self._health = told
@@ -260,9 +284,14 @@ class HostAllocation(Work):
         if (owners := to_list(self.record)) or (
             self.has_served and not self.record.stop
         ):
-            serving = Serving(self.assignment.alloc_modify_index, owners, variables)
+            index = self.assignment.alloc_modify_index
+            serving = Serving(index, owners, variables, self.checks.statuses)
         if serving != self._serving:
             self._serving = serving
+            with suppress(Exception):  # it becomes an event when the registry is told
+                own = super().offered(serving, self._site.node).instances
+                statuses = {one.id: one.check_status or "" for one in own}
+                self._site.note_own(self.assignment.id, statuses)
             self._on_change()
 
     @property

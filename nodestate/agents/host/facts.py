@@ -33,6 +33,7 @@ from nodestate.jobspec.agent_support import (
 from nodestate.jobspec.features import (
     ARTIFACTS,
     CHECKS,
+    CONSUL_SERVICES,
     DEVICES,
     FEATURES,
     IDENTITY,
@@ -52,7 +53,16 @@ CORE_MHZ_MIN: Final = 100
 """A lower speed counts as unknown: psutil gives 4 MHz for an Apple M4."""
 
 _FEATURES: Final = frozenset(
-    {ARTIFACTS, CHECKS, DEVICES, IDENTITY, STICKY_DISK, TEMPLATES, *later_features()}
+    {
+        ARTIFACTS,
+        CHECKS,
+        CONSUL_SERVICES,
+        DEVICES,
+        IDENTITY,
+        STICKY_DISK,
+        TEMPLATES,
+        *later_features(),
+    }
 )
 """What the agent does with any driver. Servers drop `identity` if they send no tokens."""
 _GO_ARCHITECTURES: Final = {

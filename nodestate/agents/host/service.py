@@ -312,6 +312,7 @@ class HostAgent:
                 clock,
                 self._renderer,
                 lambda: clock.monotonic_s() - agent.overdue_s,
+                self.catalog.note_own,
             )
             recorder = left or self._new_recorder(assignment, site.node["NodePool"])
             work = HostAllocation(assignment, recorder, site, on_change)

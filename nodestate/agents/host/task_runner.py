@@ -12,9 +12,11 @@ import structlog
 from msgspec.structs import replace
 
 from nodestate.agents import tasks
-from nodestate.agents.environment import addresses_of
+from nodestate.agents.environment import addresses_of, interpolate, node_variables
 from nodestate.agents.host.artifacts import Artifacts
+from nodestate.agents.host.drivers.commands import run_to_end
 from nodestate.agents.host.drivers.interface import Run, Start, TemporaryLaunchError
+from nodestate.agents.host.health.probes import OUTPUT_BYTES_MAX, Script
 from nodestate.agents.host.launch import LaunchError, plan_launch, plan_payload
 from nodestate.agents.host.lifecycle import inputs
 from nodestate.agents.host.lifecycle.record import RunPhase, StopCause, TaskRecord
@@ -51,6 +53,7 @@ class Site(NamedTuple):
     clock: Clock
     renderer: Renderer
     ttl_end_s: Callable[[], float]
+    note_own: Callable[[str, Mapping[str, str]], None]
 
 
 def defect(error: BaseException, allocation_id: str) -> str:
@@ -78,6 +81,8 @@ class TaskRunner:
     ) -> None:
         self.name = name
         self.run: Run | None = None
+        self.network: Mapping[str, str] = {}
+        """The `network_variables` of its latest run."""
         self._recorder = recorder
         self._site = site
         self._is_group_listed = is_group_listed
@@ -122,7 +127,28 @@ class TaskRunner:
         if self.run and (spec := self._rendered(spec)) != self._variables[0]:
             with suppress(LaunchError):  # after a bad update in place
                 self._variables = spec, self._plan(spec)["environment"]
-        return self._variables[1]
+        return {**self._variables[1], **self.network}
+
+    async def run_script(self, script: Script) -> tuple[int | None, str]:
+        """Return a check's exit code and first output, or `None` and the reason."""
+        if (run := self.run) is None:
+            return None, "the task is not running"
+        of_node = node_variables(self._recorder.record.assignment, self._site.node)
+        try:
+            launch = self.latest_launch()
+            words = [
+                interpolate(x, launch["environment"] | of_node) for x in script.words
+            ]
+            async with (
+                asyncio.timeout(script.timeout_s),
+                run.executing(words, launch, has_tty=False) as command,
+            ):
+                output = await run_to_end(command, OUTPUT_BYTES_MAX)
+                return await command.exit_code(), output.decode(errors="replace")
+        except TimeoutError:
+            return None, "the script ran over its timeout"
+        except (NodestateError, OSError):  # its text may quote a secret of a variable
+            return None, f'"{script.words[0]}" cannot be started'
 
     def close_templates(self) -> None:
         if self._templates is not None:
@@ -198,6 +224,9 @@ class TaskRunner:
     async def _follow(self, run: Run, *, has_ended: bool = False) -> None:
         # A run that has ended by itself must not be seen running, and so be "stopped".
         end = await run.wait() if has_ended else None
+        group = self._recorder.record.assignment.group
+        if self._spec().services or (group and group.services):
+            self.network = await run.network_variables() or self.network
         self._record(inputs.started, run.id)
         self.run = run
         try:

@@ -187,6 +187,7 @@ class _Restart:
         self._done: list[_Watched] = []
         self._waiting_since_s = 0.0
         self._failure_count = 0
+        self._unchecked_groups: set[str] = set()
 
     def choose(self, listed: Sequence[Allocation]) -> list[Allocation]:
         """Return the allocations to restart, those that do not run first.
@@ -217,12 +218,6 @@ class _Restart:
                 "No allocations to restart",
                 hint=f"try: nodestate job {verb} {shell_quoted(job.id)}",
             )
-        for group in groups:
-            if self._providers_of_checks(job, group) - {NOMAD}:
-                self._session.console.error(
-                    f'Warning: the checks of group "{group.name}" that Consul runs '
-                    "are not waited for"
-                )
         return sorted(
             chosen, key=lambda one: (one.client_status == RUNNING, one.name, one.id)
         )
@@ -442,19 +437,28 @@ class _Restart:
         awaited = watched.failure or awaited_task(
             allocation, group, watched.restarted, may_complete=may_complete
         )
+        services = blocks_of(self._job_of(allocation)).services_in(group)
+        providers = {one.provider for one in services if one.checks}
         if (
             awaited
             or allocation.client_status == COMPLETE
             or watched.update.health_check == "task_states"
-            or NOMAD not in self._providers_of_checks(self._job_of(allocation), group)
+            or not providers
         ):
             return awaited
-        results = await client.tasks.checks(allocation.id)
-        return (
-            awaited_check(results.values(), starts)
-            if results
-            else "its checks to begin"
-        )
+        try:
+            if results := await client.tasks.checks(allocation.id):
+                return awaited_check(results.values(), starts)
+        except ResponseError as error:  # an early agent has no such call
+            if NOMAD in providers or is_temporary(error) or _was_not_delivered(error):
+                raise
+        if NOMAD not in providers and group.name not in self._unchecked_groups:
+            self._unchecked_groups.add(group.name)
+            self._session.console.error(
+                f'Warning: the checks of group "{group.name}" that Consul runs '
+                "are not waited for"
+            )
+        return "its checks to begin" if NOMAD in providers else ""
 
     async def _awaited_replacement(self, eval_id: str, stopped: Allocation) -> str:
         """Name a lack of room, which is not final: the stopped allocation frees its own."""
@@ -531,9 +535,6 @@ class _Restart:
     def _named_tasks(self, allocation: Allocation) -> list[str]:
         tasks = self._group_of(allocation).tasks
         return [one.name for one in tasks if one.name in self._session.args.task]
-
-    def _providers_of_checks(self, job: Job, group: TaskGroup) -> set[str]:
-        return {one.provider for one in blocks_of(job).services_in(group) if one.checks}
 
     def _shown(self, id_: str) -> str:
         return f'"{short_id(id_, verbose=self._session.args.verbose)}"'

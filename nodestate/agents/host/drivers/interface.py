@@ -91,6 +91,9 @@ class Run(Protocol):
 
     async def wait(self) -> Exit: ...
 
+    async def network_variables(self) -> Mapping[str, str]:
+        """Return `INNER_ADDRESS` and the like, if the driver gives tasks networks."""
+
     async def measure(self, core_mhz: int, clock: Clock) -> ResourceUsage: ...
 
     def executing(

@@ -54,6 +54,9 @@ class Supervised(ABC):
     ) -> AbstractAsyncContextManager[commands.ProcessCommand]:
         return commands.executing(words, launch, has_tty=has_tty, cgroup=self.cgroup)
 
+    async def network_variables(self) -> dict[str, str]:
+        return {}
+
     @abstractmethod
     def send_signal(self, number: int) -> None: ...
 

@@ -5,9 +5,11 @@ Results live in memory only. After the agent's start every check is `pending` ag
 
 import asyncio
 import hashlib
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+import math
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from http import HTTPStatus
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -15,31 +17,44 @@ import structlog
 from msgspec.structs import replace
 
 from nodestate.agents.assignments import Assignment
-from nodestate.agents.environment import (
-    interpolate,
-    ports_of,
-)
+from nodestate.agents.environment import interpolate
 from nodestate.agents.host.health.probes import (
     FAILURE,
     SUCCESS,
     Finding,
     Probe,
+    Script,
     run_probe,
 )
-from nodestate.agents.host.lifecycle.health import CheckSummary
-from nodestate.agents.services import known_to
+from nodestate.agents.host.lifecycle.health import (
+    CheckSummary,
+    Runs,
+    runs_behind,
+    runs_up,
+)
+from nodestate.agents.host.lifecycle.record import runs_once
+from nodestate.agents.host.recorder import Recorder
+from nodestate.agents.services import instance_id, known_to, locate
 from nodestate.clock import Clock
 from nodestate.jobspec.agent_support import CHECK_TIME_MIN_NS, own_agent_runs_check
-from nodestate.jobspec.blocks import CheckRestart, JobBlocks, JobService, ServiceCheck
+from nodestate.jobspec.blocks import CONSUL, JobBlocks, JobService, ServiceCheck
 from nodestate.model.allocation import FAILED_CHECK
 from nodestate.model.job import Job, Task
+from nodestate.model.node import PORT_MAX
+from nodestate.model.service import CRITICAL, PASSING, PENDING, WARNING
 from nodestate.wire.agent_proxy import CheckResult
 
 CHECKS_MAX: Final = 128
 """Checks of one allocation that are run; further ones fail."""
 TIMEOUT_S_MAX: Final = 600.0
-PORT_MAX: Final = 65_535
+FIRST_RUN_S_MAX: Final = 2.0
+STARTING_INTERVAL_S_MAX: Final = 10.0
+"""Until the check of a Consul service first passes: its interval may outlast a deployment."""
+RECOVERIES_AT_ONCE_MAX: Final = 3
+RECOVERY_EVERY_S: Final = 10.0
+"""How often an instance's status may improve, after `RECOVERIES_AT_ONCE_MAX`."""
 
+_SEVERITY: Final = (PASSING, PENDING, WARNING, CRITICAL).index
 _WAITING: Final = Finding("pending", "nomad: waiting to run")
 _TOO_MANY: Final = f"too many checks: at most {CHECKS_MAX} are run (CHECKS_MAX)"
 
@@ -52,11 +67,16 @@ class Check(NamedTuple):
     """A check with its variables filled in. `probe` is a text if there is nothing to ask."""
 
     names: CheckResult
-    probe: Probe | str
+    probe: Probe | Script | str
     interval_s: float
-    restart: CheckRestart | None
+    block: ServiceCheck
+    is_consuls: bool
+    instance_id: str
+    """The instance whose status depends on the check, if any."""
     owner: str
     """The task that has the service; empty for a service of the group."""
+    task: str
+    """The task that answers the check, if that is known."""
 
 
 @dataclass(slots=True)
@@ -64,6 +84,12 @@ class _Watched:
     check: Check
     found_ns: int
     finding: Finding = _WAITING
+    status: str = PENDING
+    runs: Runs = frozenset()
+    """The status holds only while all of these are up."""
+    streak: int = 0
+    """Successes in a row, or below zero failures."""
+    has_passed: bool = False
     passing_since_s: float | None = None
     runner: asyncio.Task[None] | None = None
 
@@ -79,25 +105,46 @@ class Checks:
         self,
         node: Mapping[str, Any],
         clock: Clock,
+        recorder: Recorder,
         *,
-        on_change: Callable[[], None],
+        run_script: Callable[[str, Script], Awaitable[tuple[int | None, str]]],
         started_s: Callable[[str], float | None],
         restart: Callable[[str, str], None],
     ) -> None:
+        self.statuses: Mapping[str, str] = {}
+        """What to report of each instance that has checks, as of the last `follow`."""
+        self.due_s = math.inf
+        """When to `follow` again, for a recovery that is held back."""
         self._node = node
         self._clock = clock
-        self._on_change = on_change
+        self._recorder = recorder
+        self._run_script = run_script
         self._started_s = started_s
         self._restart = restart
         self._watched: dict[str, _Watched] = {}
         self._group: asyncio.TaskGroup | None = None
         self._is_stopped = False
         self._followed: tuple[Assignment, _Variables] | None = None
+        self._up: Runs | None = None
+        self._held_ids: set[str] = set()
+        self._recover_s: dict[str, float] = {}
+        """By instance, the time from which its status may improve."""
 
     def summary(self) -> CheckSummary:
-        watched = self._watched.values()
+        record = self._recorder.record
+        idle = {
+            x.name
+            for x in record.specs
+            if runs_once(x) and not record.tasks[x.name].is_up
+        }
+        watched = [x for x in self._watched.values() if x.check.task not in idle]
         return CheckSummary(
-            [one.check.names.check for one in watched if one.passing_since_s is None],
+            [
+                one.check.names.check
+                for one in watched
+                if one.passing_since_s is None
+                or one.check.instance_id in self._held_ids
+            ],
             max((one.passing_since_s or 0.0 for one in watched), default=0.0),
         )
 
@@ -117,6 +164,9 @@ class Checks:
         if not self._is_stopped and (assignment, variables) != self._followed:
             self._followed = assignment, variables
             self._watch(checks_of(assignment, self._node, variables))
+        if not self._recorder.record.is_sought:
+            self._follow_runs()
+            self._follow_statuses()
 
     def stop(self) -> None:
         """End the checks for good, and forget their results."""
@@ -143,26 +193,68 @@ class Checks:
             if one.runner is not None:
                 one.runner.cancel()
 
+    def _follow_runs(self) -> None:
+        """Forget the results of runs that have ended, or were told to."""
+        record, before = self._recorder.record, self._up
+        self._up = up = runs_up(record)
+        has_run = any(one.state.started_at.ns > 0 for one in record.tasks.values())
+        for one in self._watched.values():
+            behind = runs_behind(record, one.check.task)
+            # For `PENDING` the servers would keep what they have.
+            if not one.runs <= up or (has_run and not (one.runs or behind)):
+                one.status, one.runs, one.streak = CRITICAL, frozenset(), 0
+                one.passing_since_s, one.has_passed = None, False
+            initial = one.check.block.initial_status if one.check.is_consuls else ""
+            is_new = before is not None and behind - before and not one.runs
+            if is_new and initial in (PASSING, WARNING, CRITICAL):
+                one.status, one.runs = initial, behind
+
+    def _follow_statuses(self) -> None:
+        """Give each instance its worst status; only a recovery may have to wait."""
+        worst: dict[str, str] = {}
+        for one in self._watched.values():
+            if id_ := one.check.instance_id:
+                worst[id_] = max(worst.get(id_, PASSING), one.status, key=_SEVERITY)
+        now_s = self._clock.monotonic_s()
+        rested_s = now_s - (RECOVERIES_AT_ONCE_MAX - 1) * RECOVERY_EVERY_S
+        self._recover_s = {
+            x: max(self._recover_s.get(x, rested_s), rested_s) for x in worst
+        }
+        self._held_ids = set()
+        for id_, status in worst.items():
+            before = self.statuses.get(id_, PENDING)
+            is_better = _SEVERITY(status) < _SEVERITY(before)
+            if status == PENDING:
+                worst[id_] = before
+            elif is_better and now_s < self._recover_s[id_]:
+                worst[id_] = before
+                self._held_ids.add(id_)
+            elif is_better:
+                self._recover_s[id_] += RECOVERY_EVERY_S
+        self.statuses = worst
+        self.due_s = min((self._recover_s[x] for x in self._held_ids), default=math.inf)
+
     async def _keep_checking(self, watched: _Watched) -> None:
-        check, probe, restart = (
-            watched.check,
-            watched.check.probe,
-            watched.check.restart,
-        )
+        check, recorder = watched.check, self._recorder
+        restart = check.block.check_restart
         failure_count, counted_start_s = 0, None
-        await self._clock.sleep(check.interval_s / 2)
+        pause_s = check.interval_s / 2
         while True:
+            await self._until_due(watched, pause_s)
             began_ns, began_s = self._clock.now_ns(), self._clock.monotonic_s()
-            if isinstance(probe, str):
-                self._record(watched, Finding(FAILURE, probe), began_ns)
-                return  # restarting a task would not help
-            self._record(watched, await run_probe(probe), began_ns)
-            if restart is not None:
+            runs = runs_behind(recorder.record, check.task)
+            status, finding = await self._run(check)
+            watched.finding, watched.found_ns = finding, began_ns
+            if runs and runs | watched.runs <= runs_up(recorder.record):
+                self._count(watched, status, runs)
+            pause_s = check.interval_s
+            if restart is not None and restart.limit > 0 and self._may_restart(check):
                 start_s = self._started_s(check.owner)
                 if start_s != counted_start_s:
                     failure_count, counted_start_s = 0, start_s
+                bad = {CRITICAL} if restart.ignore_warnings else {CRITICAL, WARNING}
                 is_counted = (
-                    watched.finding.status == FAILURE
+                    {status, watched.status} <= bad
                     and start_s is not None
                     and began_s >= start_s + (restart.grace or 0) / 1e9
                 )
@@ -170,24 +262,85 @@ class Checks:
                 if failure_count >= restart.limit:
                     name = msgspec.json.encode(check.names.check).decode()
                     self._restart(check.owner, f"{FAILED_CHECK}check {name} unhealthy")
-            await self._clock.sleep(check.interval_s)
+            elif check.is_consuls and not watched.has_passed:
+                pause_s = min(pause_s, STARTING_INTERVAL_S_MAX)
 
-    def _record(self, watched: _Watched, finding: Finding, began_ns: int) -> None:
-        names, before = watched.check.names, watched.finding
-        watched.finding, watched.found_ns = finding, began_ns
-        if finding.status == before.status:
+    async def _until_due(self, watched: _Watched, pause_s: float) -> None:
+        """Pause; but the check of a Consul service begins anew with each run."""
+        check, recorder = watched.check, self._recorder
+        await recorder.until(lambda: check.is_consuls and not watched.streak, pause_s)
+        if check.is_consuls and not watched.streak:
+            await recorder.until(lambda: bool(runs_behind(recorder.record, check.task)))
+            await self._clock.sleep(min(check.interval_s / 2, FIRST_RUN_S_MAX))
+
+    async def _run(self, check: Check) -> tuple[str, Finding]:
+        """Return the status in the meaning of the provider, and what users are shown."""
+        if isinstance(check.probe, str):
+            return CRITICAL, Finding(FAILURE, check.probe)
+        if isinstance(check.probe, Script):
+            code, output = await self._run_script(check.task, check.probe)
+            status = PASSING if code == 0 else WARNING if code == 1 else CRITICAL
+            finding = Finding("", output)
+        else:
+            finding = await run_probe(check.probe)
+            status, code = (
+                PASSING if finding.status == SUCCESS else CRITICAL,
+                finding.status_code,
+            )
+            if (
+                check.is_consuls
+                and code
+                and not HTTPStatus.OK <= code < HTTPStatus.MULTIPLE_CHOICES
+            ):
+                status = WARNING if code == HTTPStatus.TOO_MANY_REQUESTS else CRITICAL
+        return status, finding._replace(
+            status=SUCCESS if _is_good(check, status) else FAILURE
+        )
+
+    def _count(self, watched: _Watched, status: str, runs: Runs) -> None:
+        check, before = watched.check, (watched.status, watched.passing_since_s)
+        if watched.status != PASSING:
+            watched.runs = runs
+        if status == CRITICAL:
+            watched.streak = min(watched.streak, 0) - 1
+            needed = check.block.failures_before_critical
+        else:
+            watched.streak = max(watched.streak, 0) + 1
+            needed = check.block.success_before_passing
+        if check.is_consuls and abs(watched.streak) < needed:
+            if status not in (CRITICAL, watched.status):
+                watched.finding = watched.finding._replace(status=PENDING)
             return
+        watched.status = status
+        watched.has_passed |= status != CRITICAL
+        if not _is_good(check, status) and check.names.mode != "readiness":
+            watched.passing_since_s = None
+        elif watched.passing_since_s is None:
+            watched.passing_since_s = self._clock.monotonic_s()
+        if (status, watched.passing_since_s) == before:
+            return
+        names, record = check.names, self._recorder.record
         log.info(
             "check result",
             allocation=names.group,
             check=names.check,
-            status=finding.status,
+            status=watched.finding.status,
         )
-        if finding.status != SUCCESS and names.mode != "readiness":
-            watched.passing_since_s = None
-        elif watched.passing_since_s is None:
-            watched.passing_since_s = self._clock.monotonic_s()
-        self._on_change()
+        if status == PASSING and not self._may_restart(check):
+            passed = (*(record.passed_check_ids or ()), names.id)[-CHECKS_MAX:]
+            self._recorder.put(replace(record, passed_check_ids=passed))
+        self._recorder.wake()
+
+    def _may_restart(self, check: Check) -> bool:
+        passed = self._recorder.record.passed_check_ids
+        is_proven = not check.is_consuls or passed is None or check.names.id in passed
+        return is_proven and not isinstance(check.probe, str)
+
+
+def _is_good(check: Check, status: str) -> bool:
+    return status == PASSING or (
+        status == WARNING and check.block.on_update == "ignore_warnings"
+    )
 
 
 def checks_of(
@@ -238,8 +391,11 @@ def _check(
     check = replace(
         sent, **{name: interpolate(getattr(sent, name), known) for name in texts}
     )
-    label = check.port_label or interpolate(service.port_label, known)
-    probe = _target(assignment, task, check, interpolate(service.address, known), label)
+    is_consuls = service.provider == CONSUL
+    answering = task.name if task else _task_behind(assignment, service, check)
+    probe = _target(assignment, task, service, check, known)
+    if isinstance(probe, Script) and not (task or answering == check.task_name):
+        probe = f'the group has no task "{check.task_name}"'
     if isinstance(probe, Probe) and check.type.lower() == "http":
         scheme = check.protocol.lower() or "http"
         probe = probe._replace(
@@ -257,7 +413,9 @@ def _check(
         )
         if scheme not in ("http", "https"):
             probe = f'nomad: unsupported protocol scheme "{scheme}"'
-    restart = check.check_restart
+    # Nomad refuses such a job, and earlier agents have run it.
+    is_skipped = is_consuls and isinstance(probe, str)
+    is_ignored = is_skipped or check.on_update == "ignore"
     return Check(
         names=CheckResult(
             id=check_id(assignment.id, assignment.task_group, check),
@@ -265,35 +423,61 @@ def _check(
             group=assignment.name,
             task=service.task_name,
             service=interpolate(service.name, known),
-            mode="readiness" if check.on_update == "ignore" else "healthiness",
+            mode="readiness" if is_ignored else "healthiness",
         ),
-        probe=probe,
+        probe=probe or "the container has no address",
         # Shorter times are accepted, with a warning.
         interval_s=max(check.interval, CHECK_TIME_MIN_NS) / 1e9,
-        restart=restart if restart is not None and restart.limit > 0 else None,
+        block=check,
+        is_consuls=is_consuls,
+        instance_id="" if is_skipped else instance_id(assignment, task, service, known),
         owner="" if task is None else task.name,
+        task=answering,
     )
+
+
+def _task_behind(
+    assignment: Assignment, service: JobService, check: ServiceCheck
+) -> str:
+    """Return the task that a group's check names, or else the one that lists its port."""
+    if check.task_name in assignment.task_names:
+        return check.task_name
+    label = check.port_label or service.port_label
+    for task in assignment.group.tasks if assignment.group else ():
+        ports = task.config.get("ports") if isinstance(task.config, dict) else None
+        if isinstance(ports, list) and label in ports and not runs_once(task):
+            return task.name
+    return ""
 
 
 def _target(
     assignment: Assignment,
     task: Task | None,
+    service: JobService,
     check: ServiceCheck,
-    address: str,
-    label: str,
-) -> Probe | str:
-    """Return a probe that connects to the check's port, or why there is none."""
+    known: Mapping[str, str],
+) -> Probe | Script | str | None:
+    """Return what the check asks, or why it cannot; `None` until its container runs."""
     timeout_s = min(max(check.timeout, CHECK_TIME_MIN_NS) / 1e9, TIMEOUT_S_MAX)
-    ports = {one.label: one for one in ports_of(assignment, task)}
-    if label in ports:
-        return Probe(address or ports[label].host_ip, ports[label].value, timeout_s)
-    is_number = label.isascii() and label.isdigit() and len(label) < 10
-    if not (is_number and 0 < int(label) <= PORT_MAX):
+    if check.type.lower() == "script":
+        return Script((check.command, *(check.args or ())), timeout_s)
+    label, mode = check.port_label or service.port_label, check.address_mode
+    if service.provider == CONSUL and mode:
+        service = replace(service, address="")
+    # Unlike Nomad, ask where the service is: its port may not be published on the node.
+    service = replace(
+        service, port_label=label, address_mode=mode or service.address_mode
+    )
+    place = locate(assignment, task, service, known)
+    if not isinstance(place, tuple):
+        return place
+    host, port = place
+    if not 0 < port <= PORT_MAX:
         return f'invalid port "{label}": port label not found'
-    if check.address_mode == "alloc":
+    if not host and mode == "alloc":
         # On the node, that port may belong to any other program.
         return 'cannot use address_mode="alloc": no allocation network status reported'
-    return Probe(address or "127.0.0.1", int(label), timeout_s)
+    return Probe(host or "127.0.0.1", port, timeout_s)
 
 
 def check_id(allocation_id: str, group_name: str, check: ServiceCheck) -> str:

@@ -54,6 +54,13 @@ class Probe(NamedTuple):
     is_verified: bool = True
 
 
+class Script(NamedTuple):
+    """A command to run in a task; its variables are not filled in yet."""
+
+    words: tuple[str, ...]
+    timeout_s: float
+
+
 class Finding(NamedTuple):
     """How a run of a check ended."""
 

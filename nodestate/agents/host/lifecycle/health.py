@@ -10,7 +10,9 @@ from nodestate.agents import tasks
 from nodestate.agents.host.lifecycle.record import (
     AllocationRecord,
     Now,
+    RunPhase,
     hook_of,
+    is_sidecar,
     runs_once,
 )
 from nodestate.agents.work import is_judged
@@ -18,12 +20,34 @@ from nodestate.model.allocation import DeploymentStatus
 from nodestate.model.job import POSTSTOP
 from nodestate.model.text import Timestamp
 
+Runs = frozenset[tuple[str, float]]
+"""Runs of tasks, each by its task's name and the time of its start."""
+
 
 class CheckSummary(NamedTuple):
     """The names of the checks that do not pass, and since when all the others do."""
 
     not_passing: Sequence[str] = ()
     passing_since_s: float = 0.0
+
+
+def runs_up(record: AllocationRecord) -> Runs:
+    running = () if record.stop else record.tasks.items()
+    return frozenset((name, one.started_s) for name, one in running if one.is_up)
+
+
+def runs_behind(record: AllocationRecord, name: str) -> Runs:
+    """Return the runs that may answer the check of a task, or without a name of the group.
+
+    Not all tasks need to run: one of them may be waiting for the service of another.
+    """
+    names = [name] if name else [x.name for x in record.specs if not hook_of(x)]
+    named = [record.tasks[one] for one in names]
+    if any(one.stop and one.phase is RunPhase.RUNNING for one in named):
+        return frozenset()
+    if not (name or any(one.state.started_at.ns > 0 for one in named)):
+        names = [one.name for one in record.specs if is_sidecar(one)]
+    return frozenset(one for one in runs_up(record) if one[0] in names)
 
 
 def judged(

@@ -60,6 +60,7 @@ def received(assignment: Assignment, node_pool: str, now: Now) -> AllocationReco
             for name in names
         },
         has_begun=any(one.started_at != NO_TIME for one in known.values()),
+        passed_check_ids=() if known else None,
         is_unwanted=not assignment.is_wanted,
         health=assignment.deployment_status,
     )

@@ -122,6 +122,9 @@ class AllocationRecord(Record, frozen=True, kw_only=True):
     stop: Stop | None = None
     health: DeploymentStatus | None = None
     judged_from_s: float | None = None
+    passed_check_ids: tuple[str, ...] | None = ()
+    """If it may have begun under an agent that ran no checks of Consul services, those
+    that have passed since: no other restarts a task."""
     is_over: bool = False
     """Whether nothing of it is left: the servers then give its ports to others at once."""
 

@@ -10,9 +10,11 @@ from typing import Any, Final
 from nodestate.agents.host.drivers.docker.commands import ContainerCommand, executing
 from nodestate.agents.host.drivers.docker.engine import Engine, EngineError
 from nodestate.agents.host.drivers.docker.logs import ContainerLog
-from nodestate.agents.host.drivers.docker.plan import shared_network
+from nodestate.agents.host.drivers.docker.plan import config_of, shared_network
 from nodestate.agents.host.drivers.interface import Exit, Start
+from nodestate.agents.host.launch import LaunchError
 from nodestate.agents.host.supervisor import Launch
+from nodestate.agents.services import AUTO_MODE, INNER_ADDRESS, INNER_PORT
 from nodestate.clock import Clock
 from nodestate.model.text import parse_rfc3339
 from nodestate.wire.agent_proxy import CpuStats, MemoryStats, ResourceUsage
@@ -75,6 +77,28 @@ class Container:
             return ended
         self._start.note("Docker is away; the container is removed when it is back")
         return Exit(-signal.SIGKILL)
+
+    async def network_variables(self) -> dict[str, str]:
+        found: dict[str, str] = {}
+        with suppress(LaunchError):  # the node may have withdrawn a consent
+            ports = config_of(self._start).port_map
+            found = {INNER_PORT.format(x): str(ports[x]) for x in ports}
+        reading = self._spawn(self._insist(partial(self._read_network, self.id, found)))
+        await first_of(reading, self._until_lost())
+        return found
+
+    async def _read_network(self, id_: str, found: dict[str, str]) -> None:
+        shown = await self._engine.call_if_there("GET", f"/containers/{id_}/json") or {}
+        mode = shown.get("HostConfig", {}).get("NetworkMode", "")
+        if mode.startswith("container:"):
+            await self._read_network(mode.partition(":")[2], found)
+        networks = shown.get("NetworkSettings", {}).get("Networks") or {}
+        for name, network in networks.items():
+            if network["IPAddress"] or name in ("host", "none"):
+                found[INNER_ADDRESS] = network["IPAddress"]
+                if name not in ("bridge", "host", "none") and id_ == self.id:
+                    found[AUTO_MODE] = "driver"
+                return
 
     async def measure(self, core_mhz: int, _: Clock, /) -> ResourceUsage:
         try:

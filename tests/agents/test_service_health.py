@@ -1,0 +1,301 @@
+"""What the agent tells the registry of services and their checks, in simulated time."""
+
+import pytest
+from msgspec.structs import replace
+
+from nodestate.agents.host.health import checks
+from nodestate.agents.host.health.checks import checks_of
+from nodestate.agents.host.health.probes import Finding
+from nodestate.agents.services import (
+    AUTO_MODE,
+    GROUP,
+    INNER_ADDRESS,
+    INNER_PORT,
+    offered_by,
+)
+from tests.agents.assigned import SECOND, assigned
+from tests.agents.cluster import FakeClient
+from tests.agents.hosts import NODE
+from tests.agents.test_checks import AFTER_TWO, PORTS, UPDATE, Site, allocation, service
+from tests.agents.virtual import task, virtual
+
+PROVIDERS = pytest.mark.parametrize("provider", ["nomad", "consul"])
+
+
+def consul(**check):
+    return service(provider="consul", **check)
+
+
+class Registry(Site):
+    """Every probe finds the HTTP code `status`; `writes` has each second and status."""
+
+    def __init__(self):
+        super().__init__()
+        self.status, self.writes = 200, []
+
+    async def probe(self, _):
+        return Finding("success" if self.status < 400 else "failure", "", self.status)
+
+    @property
+    def told(self):
+        return [status for _, status in self.writes]
+
+
+@pytest.fixture
+def site(monkeypatch):
+    made, update = Registry(), FakeClient.update_services
+
+    async def noted(client, node_id, secret_id, instances, **others):
+        await update(client, node_id, secret_id, instances, **others)
+        second = made.node.machine.loop.time()
+        made.writes += [(int(second), one.check_status) for one in instances]
+
+    monkeypatch.setattr(checks, "run_probe", made.probe)
+    monkeypatch.setattr(FakeClient, "update_services", noted)
+    return made
+
+
+@pytest.mark.parametrize("is_canary", [False, True])
+@virtual
+async def test_a_service_without_a_provider_is_registered(node, site, is_canary):
+    sent = {"Name": "db", "Tags": ["${NOMAD_JOB_ID}"], "Meta": {"a": "${NOMAD_JOB_ID}"}}
+    sent |= {"CanaryTags": ["new"], "CanaryMeta": {"a": "new"}}
+    site.start(node, allocation(sent, DeploymentStatus={"Canary": is_canary}))
+    await node.at(1)
+
+    (one,) = node.cluster.instances.values()
+    text = "new" if is_canary else node.stored.job_id
+    assert (one.provider, one.check_status) == ("consul", "passing")
+    assert (one.tags, one.meta) == ((text,), {"a": text})
+
+
+@PROVIDERS
+@virtual
+async def test_only_changes_are_written_and_at_once(node, site, provider):
+    site.start(node, allocation(service(provider=provider)))
+
+    for second, code in (20, 200), (30, 500), (40, 200):
+        await site.until(second, code)
+
+    assert site.writes == [
+        (0, "pending"),
+        (1, "passing"),
+        (21, "critical"),
+        (31, "passing"),
+    ]
+
+
+@virtual
+async def test_a_flapping_check_recovers_at_a_bounded_rate(node, site):
+    site.start(node, allocation(consul()))
+
+    for begin in (0, 200):
+        for second in range(begin, begin + 100, 4):
+            await site.until(second + 2, 200)
+            await site.until(second + 4, 500)
+            assert site.told[-1] == "critical"
+        assert 10 <= site.told.count("passing") <= 13
+        await site.until(begin + 200, 200)
+        assert site.told[-1] == "passing"
+        site.writes.clear()
+
+
+@virtual
+async def test_health_is_reported_only_after_the_registry_has_it(node, site):
+    site.start(node, allocation(consul(), update=UPDATE | {"MinHealthyTime": 0}))
+
+    await node.at(1.1)
+    assert (node.work.record.health.healthy, site.verdict) == (True, None)
+    await node.at(2)
+    assert node.stored.deployment_status.healthy
+
+
+@PROVIDERS
+@virtual
+async def test_a_restart_is_critical_before_the_signal_and_until_a_new_result(
+    node, site, provider
+):
+    site.start(node, allocation(service(provider=provider), other="stop_s=4"))
+    await node.at(10)
+    at_signal = []
+    node.machine.on_happening = lambda _: at_signal.append(site.told[-1])
+
+    await node.work.restart("other")
+    await node.at(20)
+
+    assert set(at_signal) == {"critical"}
+    assert site.writes[2:] == [(10, "critical"), (15, "passing")]
+
+
+@pytest.mark.parametrize(
+    "other",
+    [task("start_s=60", "other"), task("run_s=6", "other", "poststart", sidecar=True)],
+)
+@virtual
+async def test_a_groups_instance_does_not_depend_on_a_bystander(node, site, other):
+    group = {"Services": [consul()], "Tasks": [task(), other]}
+    group["RestartPolicy"] = {"Attempts": 9, "Interval": 600 * SECOND, "Delay": SECOND}
+    site.start(node, assigned(group=group, AllocatedResources=PORTS))
+    await node.at(20)
+    assert site.told == ["pending", "passing"]
+
+
+@pytest.mark.parametrize("hook", ["prestart", "poststop"])
+@virtual
+async def test_the_check_of_a_task_that_runs_once_holds_nothing_up(node, site, hook):
+    once = task("run_s=0", "once", hook, Services=[consul()])
+    site.start(
+        node, assigned(group={"Tasks": [task(), once]}, AllocatedResources=PORTS)
+    )
+    await site.until(20, 500)
+    assert site.verdict == (True, 10)
+
+
+@virtual
+async def test_a_new_agent_and_an_update_in_place_leave_no_gap(node, site):
+    site.start(node, allocation(of_task=[consul(InitialStatus="critical")]))
+    await node.at(5)
+    assert site.told == ["critical", "passing"]
+
+    node.start()
+    await node.at(10)
+    site.start(node, allocation(of_task=[consul(InitialStatus="critical", Path="/b")]))
+    await node.at(15)
+
+    assert set(site.told[2:]) == {"pending", "passing"}
+
+
+@pytest.mark.parametrize(
+    ("sent", "code", "status", "is_healthy"),
+    [
+        (consul(), 204, "passing", True),
+        (consul(), 304, "critical", False),
+        (service(), 304, "passing", True),
+        (consul(), 429, "warning", False),
+        (consul(OnUpdate="ignore_warnings"), 429, "warning", True),
+        (consul(OnUpdate="ignore"), 500, "critical", True),
+        (consul(Type="grpc"), 500, "passing", True),
+        (consul(PortLabel="nosuch"), 500, "passing", True),
+        (
+            consul(Type="script", Command="code=2", TaskName="nosuch"),
+            0,
+            "passing",
+            True,
+        ),
+        (consul(Type="script", Command="code=0", TaskName="web"), 0, "passing", True),
+        (consul(Type="script", Command="code=1", TaskName="web"), 0, "warning", False),
+        (consul(Type="script", Command="code=2", TaskName="web"), 0, "critical", False),
+        (
+            consul(Type="script", Command="run_s=9", TaskName="web"),
+            0,
+            "critical",
+            False,
+        ),
+    ],
+)
+@virtual
+async def test_what_a_result_means(node, site, sent, code, status, is_healthy):
+    site.start(node, allocation(sent))
+    await site.until(61, code)
+    assert (site.told[-1], site.verdict[0]) == (status, is_healthy)
+
+
+@virtual
+async def test_a_status_changes_after_enough_results_in_a_row(node, site):
+    site.start(
+        node, allocation(consul(SuccessBeforePassing=2, FailuresBeforeCritical=3))
+    )
+
+    for second, code in (10, 200), (14, 500), (16, 200), (30, 500), (40, 200):
+        await site.until(second, code)
+
+    assert site.writes[1:] == [(3, "passing"), (21, "critical"), (33, "passing")]
+
+
+@virtual
+async def test_a_long_interval_does_not_outlast_the_deployment(node, site):
+    site.start(node, allocation(consul(Interval=3600 * SECOND)))
+    await site.until(5, 500)
+    await site.until(30, 200)
+    assert site.verdict == (True, 22)
+
+
+@pytest.mark.parametrize("ignores", [False, True])
+@virtual
+async def test_warnings_restart_a_task_unless_ignored(node, site, ignores):
+    site.start(
+        node, allocation(consul(CheckRestart=AFTER_TWO | {"IgnoreWarnings": ignores}))
+    )
+    await site.until(10, 429)
+    assert bool(site.events("Restart Signaled")) != ignores
+
+
+@virtual
+async def test_after_an_upgrade_only_a_check_that_has_passed_restarts(node, site):
+    site.start(node, allocation(consul(CheckRestart=AFTER_TWO)))
+    await site.until(0.5, 500)
+    node.work.recorder.put(replace(node.work.record, passed_check_ids=()))
+    await site.until(20, 500)
+    await site.until(24, 200)
+    assert not site.events("Restart Signaled")
+
+    node.start()
+    await site.until(30, 500)
+
+    assert site.events("Restart Signaled")
+
+
+@virtual
+async def test_the_node_knows_of_a_failure_without_servers(node, site):
+    noted = []
+    node.agent.catalog.note_own = lambda _, statuses: noted.append([*statuses.values()])
+    site.start(node, allocation(consul()))
+    await node.at(2)
+    node.cut_off()
+    await site.until(3, 500)
+    assert noted[-2:] == [["passing"], ["critical"]]
+
+
+INNER = {INNER_ADDRESS: "172.17.0.9"}
+PUBLISHED = ("127.0.0.2", 2000)
+
+
+@pytest.mark.parametrize(
+    ("owner", "mode", "port", "network", "place"),
+    [
+        ("web", "auto", "http", INNER, PUBLISHED),
+        ("web", "auto", "80", INNER, PUBLISHED),
+        ("web", "auto", "81", INNER, ("172.17.0.9", 81)),
+        ("web", "auto", "80", {INNER_ADDRESS: ""}, ("127.0.0.2", 80)),
+        ("web", "auto", "http", INNER | {AUTO_MODE: "driver"}, ("172.17.0.9", 80)),
+        ("web", "host", "http", INNER | {AUTO_MODE: "driver"}, PUBLISHED),
+        ("web", "driver", "http", INNER, ("172.17.0.9", 80)),
+        (
+            "web",
+            "driver",
+            "http",
+            INNER | {INNER_PORT.format("http"): "82"},
+            ("172.17.0.9", 82),
+        ),
+        ("web", "driver", "http", {INNER_ADDRESS: ""}, PUBLISHED),
+        (GROUP, "auto", "http", {}, PUBLISHED),
+        (GROUP, "alloc", "http", INNER, ("172.17.0.9", 80)),
+        (GROUP, "alloc", "81", {}, None),
+    ],
+)
+def test_where_a_container_is_registered_and_asked(owner, mode, port, network, place):
+    services = [consul(port=port) | {"AddressMode": mode}]
+    group = {
+        "Tasks": [task(Driver="docker", Services=services if owner else None)],
+        "Services": None if owner else services,
+        "Networks": [{"Mode": "host" if owner else "bridge"}],
+    }
+    ports = {"Shared": {"Ports": [PORTS["Shared"]["Ports"][0] | {"To": 80}]}}
+    assignment = assigned(group=group, AllocatedResources=ports)
+
+    instances, faults = offered_by(assignment, ["web"], NODE, {owner: network}, {})
+    (check,) = checks_of(assignment, NODE, {owner: network}).values()
+
+    assert not faults
+    assert [(one.address, one.port) for one in instances] == ([place] if place else [])
+    assert check.probe[:2] == place if place else isinstance(check.probe, str)
