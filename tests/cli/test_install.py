@@ -77,7 +77,9 @@ def test_a_dry_run_shows_no_secret():
     said = dry_run("node install -token hunter2 -check 'db=login hunter2'").out
     assert "token" in said
     assert "hunter2" not in said
-    assert "PRIVATE" not in dry_run("server install prod/a").out
+    said = dry_run("server install prod/a").out
+    assert "server-key.pem" in said
+    assert "PRIVATE" not in said
 
 
 @pytest.mark.parametrize(
@@ -124,6 +126,13 @@ def test_imported_data_never_replaces_other_data():
     assert "prod/a/data there" in dry_run("server install prod/a").out
     fill(server.HOME / "data")
     assert "neither is overwritten" in dry_run("server install prod/a").err
+
+
+def test_data_on_a_disk_of_its_own_is_not_moved(monkeypatch):
+    fill("prod/a/data")
+    monkeypatch.setattr(Path, "is_mount", lambda path: path.match("a/data"))
+
+    assert "is a mount point" in dry_run("server install prod/a").err
 
 
 def test_the_data_of_another_server_is_not_used():

@@ -41,6 +41,27 @@ mount -t tmpfs -o size=1m,mode=755 full /etc/nodestate
 cp -a settings/. /etc/nodestate
 ! cat /dev/zero > /etc/nodestate/filler
 """
+HANG_UP_AFTER_THE_STOP = """
+mkdir hanging
+cat > hanging/systemctl <<'END'
+#!/bin/sh -e
+/usr/bin/systemctl "$@"
+[ $1 != stop ] || kill -HUP $PPID
+END
+chmod +x hanging/systemctl
+! PATH=$PWD/hanging:$PATH nodestate node install -class other
+"""
+SERVER_ELSEWHERE = """
+rm -r /var/lib/nodestate/backups /etc/nodestate
+mkdir -p /srv
+mv /var/lib/nodestate /srv/a
+chown -R daemon: /srv/a
+sed 's,/var/lib/nodestate,/srv/a,; s/^User=.*/User=daemon/' prod/a/nodestate.service \\
+  > /etc/systemd/system/nodestate.service
+systemctl daemon-reload
+systemctl start nodestate
+"""
+JOBS = ". prod/admin.env; nodestate job status"
 TASK = "pgrep -u nodestate-node -x sleep"
 AGENT = "systemctl show -p MainPID nodestate-node"
 
@@ -71,6 +92,10 @@ def test_services_made_by_hand_are_taken_over_and_no_task_stops():
         run("systemctl is-active nodestate")
         run("diff -r -x filler settings /etc/nodestate; umount /etc/nodestate")
 
+        run(HANG_UP_AFTER_THE_STOP)
+        assert not run("find /etc -name '.install-*'")
+        until(lambda: run(AGENT) != "MainPID=0\n")
+
         run("""sed -i 's/^rpc = .*/rpc = "10.0.0.1:22"/' prod/a/server.toml""")
         assert "10.0.0.1:22" in run("nodestate server install prod/a", exits=1)
         run("systemctl start nodestate")
@@ -79,3 +104,10 @@ def test_services_made_by_hand_are_taken_over_and_no_task_stops():
         run("nodestate node uninstall -delete-data; nodestate server uninstall")
         run(TASK, exits=1)
         run("test ! -e /var/lib/nodestate-node -a -e /var/lib/nodestate/data/lock")
+
+        # A takeover that fails has moved the data, which the earlier unit still needs.
+        run(SERVER_ELSEWHERE)
+        run("NODESTATE_RPC=10.0.0.1:22 nodestate server install", exits=1)
+        until(lambda: "nap" in run(JOBS, exits=None))
+        run("nodestate server install")
+        assert "nap" in run(JOBS)

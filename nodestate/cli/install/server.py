@@ -3,7 +3,10 @@
 import os
 import pwd
 import tomllib
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any, Final
 
 from nodestate.cli.install import service
@@ -86,8 +89,7 @@ def _install(session: Session, folder: str | None = None) -> None:
     _check_reach(writable)
     call(*service.program(), "agent", "-check", "-config", source, cwd=source.parent)
     service.add_user(USER, HOME)
-    with service.replacing(session, UNIT, files):
-        _make_folders(writable, brought)
+    with service.replacing(session, UNIT, files), _owning(writable, brought, user):
         status = service.start(session, UNIT)
     if status == NO_LEADER:
         status += " yet; it waits for the other servers, or to be added to them"
@@ -131,6 +133,10 @@ def _brought_data(folder: Path, config: ServerConfig, data: Path) -> Path | None
                 f"Both {brought} and {data} have data, and neither is overwritten",
                 hint="move away the one that this server is not to use",
             )
+        if brought.is_mount():
+            raise CommandError(
+                f"{brought} is a mount point: mount it at {data} instead"
+            )
         return brought
     return None
 
@@ -149,19 +155,55 @@ def _check_reach(writable: list[Path]) -> None:
         raise CommandError(f"For the user {USER}, {error}", hint=hint) from error
 
 
-def _make_folders(writable: list[Path], brought: Path | None) -> None:
-    data = writable[0]
-    for path in (HOME, *writable):
-        call("mkdir", "-p", "-m700", path, umask=0o022)
-        if not has_files(path) or path.is_relative_to(HOME):
-            call("chown", f"{USER}:", path)
+@contextmanager
+def _owning(
+    writable: list[Path], brought: Path | None, earlier_user: str
+) -> Iterator[None]:
+    """Give the service its folders and data.
+
+    If the body fails, a unit made by hand starts again. It must find its data, through a
+    link if that was moved: without data it would form an empty cluster.
+    """
+    data, taken = writable[0], []
+    try:
+        for path in (HOME, *writable):
+            call("mkdir", "-p", "-m700", path, umask=0o022)
+            if not has_files(path) or path.is_relative_to(HOME):
+                taken.append(path)
+                call("chown", f"{USER}:", path)
+        if brought:
+            _move(brought, data, leaves_link=bool(earlier_user))
+        call("chown", "-R", f"{USER}:", data.resolve())
+        yield
+    except BaseException:
+        if earlier_user not in {"", "root", USER}:
+            call("systemctl", "stop", UNIT.name)
+            call("chown", "-R", earlier_user, data.resolve(), *taken)
+        raise
     if brought:
-        # The source goes last: after half a copy, a rerun finds both and refuses.
-        unless_in_use = ("flock", "--verbose", "--nonblock", brought / "lock")
-        call(*unless_in_use, "cp", "-RT", "--preserve=mode", f"{brought}/", f"{data}/")
-        call("sync", "-f", data)
-        call("rm", "-r", brought)
-    call("chown", "-R", f"{USER}:", data.resolve())
+        brought.unlink(missing_ok=True)
+
+
+def _move(brought: Path, data: Path, *, leaves_link: bool) -> None:
+    # The source goes last, and at once: after half a copy, a rerun finds both and refuses.
+    unless_in_use = ("flock", "--verbose", "--nonblock", brought / "lock")
+    try:
+        with TemporaryDirectory(prefix=".install-", dir=brought.parent) as aside:
+            Path(aside, "link").symlink_to(data)
+            call(
+                *unless_in_use,
+                "cp",
+                "-RT",
+                "--preserve=mode",
+                f"{brought}/",
+                f"{data}/",
+            )
+            call("sync", "-f", data)
+            brought.rename(Path(aside, "data"))
+            if leaves_link:
+                Path(aside, "link").rename(brought)
+    except OSError as error:
+        raise CommandError(f"Cannot move {brought}: {error.strerror}") from error
 
 
 @command("server uninstall", does="destroy", asks="nobody", flags=[service.DELETE_DATA])

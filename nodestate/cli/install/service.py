@@ -19,6 +19,7 @@ from nodestate.agents.host.directory import replace_file
 from nodestate.agents.host.mounts import mount_table
 from nodestate.cli.flags import switch
 from nodestate.cli.session import CommandError, Session
+from nodestate.local.ending import interrupted_at_end
 from nodestate.systemd import HAS_LEADER, JOINED, NO_LEADER, REMOVED
 
 MARK: Final = "# Written by nodestate's install command.\n"
@@ -224,7 +225,8 @@ def _put_in_place(folders: Mapping[Path, Path], version: str) -> None:
 def replacing(session: Session, unit: Path, files: Files) -> Iterator[None]:
     """Write the files, and stop the service. Undo both if the body fails to start it."""
     was_running = state_of(unit)["ActiveState"] in {"active", "activating"}
-    with _staged(files) as folders:
+    # A lost ssh connection must not leave the service stopped, or a join token in its file.
+    with interrupted_at_end(), _staged(files) as folders:
         try:
             _put_in_place(folders, "next")
         except BaseException:
