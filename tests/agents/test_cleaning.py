@@ -138,3 +138,21 @@ async def test_new_work_gets_the_disk_that_it_has_asked_for(node):
     await node.at(7)
 
     assert folders.ids() == [ALLOCATION_ID, IDS[0], IDS[2]]
+
+
+@virtual
+async def test_a_removed_node_keeps_every_record_until_it_joins_again(
+    node, monkeypatch
+):
+    monkeypatch.setattr(cleaning, "FINISHED_KEPT_MAX", 1)
+    add_finishing(node)
+    await node.at(0.5)
+    node.cluster.secrets.clear()
+    node.cluster.join_secret = "another"
+    await node.at(60)
+    assert node.machine.store.names("records") == IDS
+
+    node.cluster.join_secret = None
+    await node.at(120)
+    assert ({*map(node.status, IDS)}, len(node.machine.runs)) == ({"complete"}, 4)
+    assert len(node.machine.store.names("records")) == 1

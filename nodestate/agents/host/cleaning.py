@@ -102,11 +102,12 @@ class Collector:
         }
         finished = self._finished(found)
         # A removed node is sent no list, and reports these ends if it joins again.
-        known = [id_ for id_ in finished if id_ in works or not self._agent.is_ready]
+        is_ready = self._agent.is_ready
+        known = [id_ for id_ in finished if id_ in works or not is_ready]
         kept = set(known[-FINISHED_KEPT_MAX:])
         for id_ in finished:
             if id_ not in kept:
-                await self._remove(id_, has_record=True)
+                await self._remove(id_, has_record=is_ready)
 
     async def make_room(self, needed_mb: int = 0, *, is_forced: bool = False) -> None:
         folders = self._machine.folders
