@@ -165,7 +165,9 @@ async def test_a_rendered_value_becomes_no_code_of_a_script_and_no_event(kind):
     text = "echo ${WORD} ${NOMAD_META_a}"
 
     assert "successfully" in await event_of_script(kind, "sh", "-c", text, **values)
-    assert "exit 7" not in await event_of_script(kind, "${WORD}", **values)
+    event = await event_of_script(kind, "${WORD}", **values)
+    assert "failed to run script" in event
+    assert "exit 7" not in event
 
 
 @pytest.mark.parametrize("kind", [Tied], indirect=True)

@@ -61,6 +61,8 @@ async def test_a_service_that_keeps_ending_fails_with_its_siblings(node):
         "Killed",
     ]
     assert (node.status(), node.stored.deployment_status.healthy) == ("failed", False)
+    other = node.stored.task_states["other"]
+    assert (other.failed, other.events[-4].failed_sibling) == (False, "web")
 
 
 @pytest.mark.parametrize("step_s", [0, -3600, 3600])
@@ -245,6 +247,8 @@ async def test_the_node_bounds_the_kill_timeout_and_the_event_says_so(
     await node.at(130)
 
     assert node.times("kill") == [kill_s]
+    # A supervisor stops its task by itself when its agent is killed.
+    assert node.machine.runs[0].launch["kill_timeout_s"] == kill_s - 5
     assert (
         f"Waiting {text} " in node.stored.task_states["web"].events[-3].display_message
     )

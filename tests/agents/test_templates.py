@@ -719,3 +719,20 @@ async def test_the_first_rendering_has_the_groups_own_instance(node, host):
     node.add("service", task(Templates=[listing]), Services=[SERVICE], fields=PORTS)
 
     await starts_with(host, "2000")
+
+
+@virtual
+async def test_a_script_sees_the_new_file_and_environment(node, host):
+    def executing(words, launch, **more):
+        seen.append((host.text("web/local/env"), launch["environment"]["WORD"]))
+        return usual(words, launch, **more)
+
+    host.start(node)
+    run(host, block(ChangeMode="script", ChangeScript=PATIENT | {"Command": "program"}))
+    await starts_with(host, "first")
+    (process,), seen = node.machine.runs, []
+    usual, process.executing = process.executing, executing
+
+    host.client.put(a="second")
+
+    assert await soon(lambda: seen) == [("WORD=second", "second")]

@@ -13,6 +13,8 @@ from tests.agents.assigned import ALLOCATION_ID, SECOND, assigned
 from tests.agents.cluster import FakeClient, FakeCluster, unreachable
 from tests.fakes import SequentialIds
 
+TEST_S_MAX = 7200
+"""In virtual time. Heartbeats keep the loop busy, so a wait in vain would never end."""
 OTHER_ID = ALLOCATION_ID.replace("1", "9")
 ONE_RESTART = {"Attempts": 1, "Interval": 600 * SECOND, "Delay": 1000, "Mode": "fail"}
 
@@ -34,7 +36,8 @@ def virtual(test):
     async def main(arguments):
         node = Node()
         node.start()
-        await test(node, **arguments)
+        async with asyncio.timeout(TEST_S_MAX):
+            await test(node, **arguments)
         assert not node.machine.loop.errors
         assert not (node.running.done() and node.running.exception())
 

@@ -23,6 +23,13 @@ NO_SERVER = f"http://127.0.0.1:{take_free_ports(1)[0]}"
 """A port that is reserved for this run, and at which nothing listens."""
 
 
+@pytest.fixture(autouse=True)
+def _no_agent_on_this_machine(monkeypatch):
+    """`-self` would ask the agents of other tests, which may be killed as they answer."""
+    monkeypatch.setattr("nodestate.cli.node.own_node.PREFIX", "no agent")
+    monkeypatch.setattr("nodestate.cli.node.own_node.CONFIG", "/nonexistent/node.toml")
+
+
 class Ran(msgspec.Struct, frozen=True):
     """What a command wrote and returned; the hint of what to do next is apart."""
 

@@ -283,8 +283,7 @@ async def test_the_node_of_the_agent_that_is_asked(scripted, run):
         ({"client": {}}, "Failed to determine node ID"),
     ],
 )
-async def test_a_server_has_no_node_of_its_own(scripted, run, stats, text, monkeypatch):
-    monkeypatch.setattr("nodestate.cli.node.own_node.PREFIX", "no other test")
+async def test_a_server_has_no_node_of_its_own(scripted, run, stats, text):
     scripted.on("/v1/agent/self", Answer({"stats": stats}))
 
     ran = await run("node status -self")

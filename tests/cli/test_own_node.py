@@ -99,12 +99,15 @@ async def test_another_users_agent_is_ignored(start, api, monkeypatch):
     assert "client mode" in (await typed(CLOSE, url_of(api))).err
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root gives files away")
+@pytest.mark.parametrize("owned", [".", own_node.FILE])
 async def test_a_card_that_tasks_can_write_names_no_server(
-    start, api, tmp_path, monkeypatch
+    start, agents, api, tmp_path, owned
 ):
     await start(api)
     (tmp_path / "node.env").touch()
-    monkeypatch.setattr(own_node, "_trusted_users", lambda: {os.geteuid() + 1})
+    await agents.aclose()
+    os.chown(tmp_path / owned, 12, -1)
     args = Namespace(data_dir=None, address=None)
     args.self = True
 
