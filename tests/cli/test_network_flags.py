@@ -15,6 +15,8 @@ import pytest
         ("-reserved-ports 22,ssh", '"ssh" is neither a port nor a range'),
         ("-reserved-ports 22,90-80", '"90-80" is neither'),
         ("-reserved-ports 65536", '"65536" is neither'),
+        ("-consul-api 8500", "-consul-api is IP or IP:PORT"),
+        ("-consul-api http://127.0.0.1:8500", "-consul-api is IP or IP:PORT"),
         ("-min-dynamic-port 40000", "not 40000 and 32000"),
         ("-max-dynamic-port 65536", "from 1 to 65535"),
         ("-reserved-ports 1-40000", "leaves no dynamic port"),

@@ -19,6 +19,7 @@ NETWORK_FLAGS: Final = (
     Flag("max-dynamic-port", "<port>", "the last dynamic port", DYNAMIC_PORT_MAX, int),
 )
 
+_DEFAULT_PORTS: Final = {"dns": 53, "consul-api": 8500}
 _INTERFACE: Final = re.compile(r"(?![0-9.]+\Z)[^\s/:,]+(:\w+)?")
 """Matches no address, which would pass for an interface that is not up yet."""
 
@@ -44,20 +45,22 @@ def _host_network(session: Session, name: str, place: str) -> HostNetwork:
     )
 
 
-def read_dns(session: Session) -> tuple[str, int]:
-    text = session.args.dns
-    for whole in (text, f"{text}:53", f"[{text}]:53"):
+def read_listener(session: Session, flag: str) -> tuple[str, int]:
+    text, usual = vars(session.args)[flag.replace("-", "_")], _DEFAULT_PORTS[flag]
+    for whole in (text, f"{text}:{usual}", f"[{text}]:{usual}"):
         with suppress(ValueError):
             host, port = split_address(whole)
             if port:
                 return str(ip_address(host)), port
-    raise session.refuse(f'-dns is IP or IP:PORT, such as 127.0.0.1:8600, not "{text}"')
+    raise session.refuse(f'-{flag} is IP or IP:PORT, such as 127.0.0.1, not "{text}"')
 
 
 def check_ports(session: Session) -> None:
     args = session.args
     if args.dns:
-        read_dns(session)
+        read_listener(session, "dns")
+    if args.consul_api:
+        read_listener(session, "consul-api")
     # Servers would reserve nothing at all for a text with one bad part.
     for part in args.reserved_ports.split(",") if args.reserved_ports else ():
         if not parse_ports(part):

@@ -26,8 +26,8 @@ from nodestate.cli.node.joining import read_join_token, renewed_secret, trusting
 from nodestate.cli.node.network_flags import (
     NETWORK_FLAGS,
     check_ports,
-    read_dns,
     read_host_networks,
+    read_listener,
 )
 from nodestate.cli.node.own_node import announce
 from nodestate.cli.node.simulate_agents import client_for_each_server
@@ -137,8 +137,16 @@ async def _node_agent(session: Session) -> None:
                 from nodestate.agents.host.names.dns import NameServer  # noqa: PLC0415
 
                 names = NameServer(agent.catalog, directory, session.clock, session.ids)
-                serving = names.serving(*read_dns(session), machine.drivers)
+                serving = names.serving(*read_listener(session, "dns"), machine.drivers)
                 await opened.enter_async_context(serving)
+            if spec.consul_api_address:
+                from nodestate.agents.host.names import consul_api  # noqa: PLC0415
+
+                api = consul_api.ConsulApi(
+                    agent.catalog, spec.datacenter, session.clock
+                )
+                listening = api.listening(*read_listener(session, "consul-api"))
+                await opened.enter_async_context(listening)
             await announce(trusted.result(), directory.node_id, agent.links, opened)
             await agent.run(told_to_stop)
 

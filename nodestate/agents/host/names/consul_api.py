@@ -49,7 +49,7 @@ _PARAMETERS: Final = {
     CATALOG: {"index", "wait", "dc", "filter", "tag"},
     HEALTH: {"index", "wait", "dc", "filter", "tag", "passing"},
 }
-_STATUSES: Final = {"": PASSING, PASSING: PASSING, WARNING: WARNING}
+_STATUSES: Final = {PASSING: PASSING, WARNING: WARNING}
 _PRIVATE_HOST: Final = re.compile(
     r"([\d.]+|\[[\da-f:.]+\]|[\w-]*|[\w.-]+\.(localhost|internal|consul)\.?)(:\d+)?"
 )
@@ -115,7 +115,7 @@ def _record(route: str, one: FoundInstance) -> Record:
     service = (*named, one.address, one.port, dict(one.meta or {}))
     if route in (SERVICES, CATALOG):
         return _CatalogEntry(*node, *service)
-    status = _STATUSES.get(one.health, CRITICAL)
+    status = _STATUSES.get(one.health or PASSING, CRITICAL)
     check_id = f"service:{one.id}"
     check = _ConsulCheck(one.node_name, check_id, status, *named, one.modify_index)
     if route == CHECKS:
