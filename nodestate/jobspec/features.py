@@ -208,7 +208,7 @@ def _template_demands(job: Job, group: TaskGroup, task: Task) -> Iterator[Demand
         names = functions_called(view, block)
         for name in sorted(names - FIRST_FUNCTIONS):
             yield Demand(f"{TEMPLATES}.{name}", f"a template that calls {name}")
-        if any(name.startswith("nomad") for name in names):
+        if any(name.startswith(("nomad", "service")) for name in names):
             cause = (
                 "a template that needs its token, and so a node that joined as an agent"
             )

@@ -3,6 +3,7 @@
 A template from a `source` file, or one that cannot be parsed, is judged on the node.
 """
 
+import re
 from functools import lru_cache
 from typing import Final
 
@@ -35,6 +36,8 @@ FIRST_FUNCTIONS: Final = frozenset({
 """Every release of the agent has these. Never add one: any other function is a feature."""
 
 _READS: Final = ("nomadVar", "nomadService")
+_CATALOG_READ: Final = r"[-\s\w$,:=(]{0,64}?(?<![\w$])(services?)\b"
+"""After a left delimiter. The bare word stands in many texts that old agents can render."""
 _Text = tuple[str, str, str]
 
 
@@ -73,7 +76,8 @@ def _functions_in(view: JobBlocks) -> dict[_Text, frozenset[str] | str]:
             continue
         room -= len(text)
         if room < 0:
-            found[key] = frozenset(name for name in _READS if name in text)
+            called = re.findall(re.escape(left) + _CATALOG_READ, text)
+            found[key] = frozenset(called + [name for name in _READS if name in text])
         else:
             try:
                 found[key] = parse(text, left=left, right=right).functions

@@ -42,10 +42,14 @@ _VARIABLE: Final = "*dependency.NomadVariable"
 _METADATA: Final = "*dependency.NomadVarMeta"
 _SERVICE: Final = "*dependency.NomadService"
 _SERVICE_NAME: Final = "*dependency.NomadServicesSnippet"
+_HEALTH: Final = "*dependency.HealthService"
+_CATALOG_NAME: Final = "*dependency.CatalogSnippet"
+_TAGGED: Final = {f"[]{x}" for x in (_SERVICE, _SERVICE_NAME, _HEALTH, _CATALOG_NAME)}
 _TUPLE: Final = "struct { K string; V string }"
 _SCRATCH: Final = "*template.Scratch"
 
 _REGION: Final = r"(?:@(?P<region>[\w.-]+))?"
+_TAG_AND_NAME: Final = r"(?:(?P<tag>[\w=:.-]+)\.)?(?P<name>[\w-]+)"
 _PLACE: Final = r"(?:@(?P<namespace>[\w-]+{}))?(?:\.(?P<region>[\w-]+))?"
 _QUERIES: Final = {
     "variable": ("PATH@NAMESPACE.REGION", r"(?P<name>[^@]+)" + _PLACE.format("")),
@@ -53,17 +57,19 @@ _QUERIES: Final = {
         "PREFIX@NAMESPACE.REGION",
         r"/?(?P<name>[^@]*)" + _PLACE.format(r"|\*"),
     ),
-    "service": (
-        "TAG.NAME@REGION",
-        r"(?:(?P<tag>[\w=:.-]+)\.)?(?P<name>[\w-]+)" + _REGION,
-    ),
+    "service": ("TAG.NAME@REGION", _TAG_AND_NAME + _REGION),
     "services": ("@REGION", _REGION),
+    "health": (
+        "TAG.NAME@DATACENTER~NEAR|FILTER",
+        _TAG_AND_NAME
+        + r"(?:@(?P<dc>[\w.-]+))?(?:~(?P<near>[\w.-]+))?(?:\|(?P<filter>[\w,]+))?",
+    ),
+    "catalog": ("@DATACENTER", r"(?:@[\w.-]+)?"),
 }
+_FILTERS: Final = ("any", "passing", "warning", "critical", "maintenance")
 
 
-def _dependency(
-    context: Context, kind: Any, query: bytes, choose: bytes = b""
-) -> Dependency:
+def _parts(context: Context, kind: str, query: bytes, choose: bytes) -> dict[str, str]:
     if len(query) + len(choose) > DEPENDENCY_BYTES_MAX:
         raise LimitError(
             f"a query has over {DEPENDENCY_BYTES_MAX} bytes (DEPENDENCY_BYTES_MAX)"
@@ -72,7 +78,13 @@ def _dependency(
     form, pattern = _QUERIES[kind]
     if not (found := re.fullmatch(pattern, query.decode(errors="replace"), re.ASCII)):
         raise EvaluationError(f"the query does not have the form {form}")
-    parts = found.groupdict("")
+    return found.groupdict("")
+
+
+def _dependency(
+    context: Context, kind: Any, query: bytes, choose: bytes = b""
+) -> Dependency:
+    parts = _parts(context, kind, query, choose)
     if not parts.get("name", "").strip("/"):
         parts["name"] = ""
     return Dependency(kind, choose=choose.decode(errors="replace"), **parts)
@@ -182,23 +194,75 @@ def _service(context: Context, *arguments: Any) -> object:
     return _read(context, dependency, convert) or Slice(f"[]{_SERVICE}")
 
 
-def _services(context: Context, *queries: bytes) -> object:
+def _texts(context: Context, texts: Mapping[str, str]) -> Map:
+    pairs = [(encoded(key), encoded(text)) for key, text in texts.items()]
+    context.budget.spend(1 + sum(1 + len(key + text) // 32 for key, text in pairs))
+    return Map("map[string]string", pairs, b"")
+
+
+def _health_record(context: Context, one: Service) -> Record:
+    addresses = dict.fromkeys(("lan", "wan"), one.node_address)
+    fields = {
+        "Node": encoded(one.node_name),
+        "NodeID": encoded(one.node_id),
+        "NodeAddress": encoded(one.node_address),
+        "NodeTaggedAddresses": _texts(context, addresses),
+        "NodeMeta": _texts(context, {}),
+        "ServiceMeta": _texts(context, one.meta),
+        "Address": encoded(one.address or one.node_address),
+        "ID": encoded(one.id),
+        "Name": encoded(one.name),
+        "Tags": _tags(context, one.tags),
+        "Status": encoded(one.status),
+        "Port": one.port,
+        "Weights": Record("api.AgentWeights", {"Passing": 1, "Warning": 1}),
+    }
+    return Record(_HEALTH, fields)
+
+
+def _health(context: Context, *queries: bytes) -> Slice:
+    """Consul's `service`. All queries for one name share one dependency."""
+    if not queries or not queries[0]:
+        return Slice(f"[]{_HEALTH}")
+    parts = _parts(context, "health", context.budget.join(queries, b"|"), b"")
+    statuses = set((parts["filter"] or "passing").split(","))
+    if not statuses <= {"", *_FILTERS}:
+        raise EvaluationError(f"a filter is none of {', '.join(_FILTERS)}")
+    tag, near = parts["tag"].lower(), parts["near"]
+    if near == "_agent":
+        near = context.environment.get("node.unique.name", "")
+    found = _read(context, Dependency("health", parts["name"].lower()), tuple) or ()
+    context.budget.spend(
+        sum(1 + len(x.tags) + sum(map(len, x.tags)) // 256 for x in found)
+    )
+    wanted = [
+        one
+        for one in found
+        if statuses & {"any", one.status}
+        and parts["dc"].lower() in ("", one.datacenter.lower())
+        and (not tag or tag in map(str.lower, one.tags))
+    ]
+    wanted.sort(key=lambda one: (one.node_name != near, one.node_name, one.id))
+    return Slice(f"[]{_HEALTH}", (_health_record(context, one) for one in wanted))
+
+
+def _services(kind: str, type_name: str, context: Context, *queries: bytes) -> object:
     def convert(found: Sequence[ServiceName]) -> Slice:
         records = (
             Record(
-                _SERVICE_NAME,
+                type_name,
                 {"Name": encoded(one.name), "Tags": _tags(context, one.tags)},
             )
             for one in sorted(found, key=lambda one: one.name)
         )
-        return Slice(f"[]{_SERVICE_NAME}", records)
+        return Slice(f"[]{type_name}", records)
 
-    dependency = _dependency(context, "services", b"".join(queries))
-    return _read(context, dependency, convert) or Slice(f"[]{_SERVICE_NAME}")
+    dependency = _dependency(context, kind, b"".join(queries))
+    return _read(context, dependency, convert) or Slice(f"[]{type_name}")
 
 
 def _by_tag(context: Context, services: Any) -> Map:
-    if type_of(services) not in {"nil", f"[]{_SERVICE}", f"[]{_SERVICE_NAME}"}:
+    if services is not None and type_of(services) not in _TAGGED:
         raise wrong_type("a list of services", services)
     groups = Map(f"map[string]{ANY_LIST}", zero=Slice(ANY_LIST))
     for one in services or ():
@@ -302,7 +366,11 @@ OBJECT_FUNCTIONS: Final = {
     "nomadVarList": Function((), partial(_variables, is_needed=False), STRING),
     "nomadVarListSafe": Function((), partial(_variables, is_needed=True), STRING),
     "nomadService": Function((), _service, ANY),
-    "nomadServices": Function((), _services, STRING),
+    "nomadServices": Function(
+        (), partial(_services, "services", _SERVICE_NAME), STRING
+    ),
+    "service": Function((), _health, STRING),
+    "services": Function((), partial(_services, "catalog", _CATALOG_NAME), STRING),
     "byTag": Function((ANY,), _by_tag),
     "scratch": Function((), lambda _: Record(_SCRATCH, {})),
 }

@@ -14,9 +14,10 @@ class Dependency(msgspec.Struct, frozen=True, order=True):
     variables: a sequence of `VariableMetadata`, for the paths that begin with `name`.
     service: a sequence of `Service`, in the servers' order; `render` filters by `tag`.
     services: a sequence of `ServiceName`.
+    health, catalog: the same two for Consul's functions, in any order and of any status.
     """
 
-    kind: Literal["variable", "variables", "service", "services"]
+    kind: Literal["variable", "variables", "service", "services", "health", "catalog"]
     name: str = ""
     namespace: str = ""
     """Empty for the task's own. A list of variables may have "*"."""
@@ -25,6 +26,10 @@ class Dependency(msgspec.Struct, frozen=True, order=True):
     """Empty for the agent's own."""
     choose: str = ""
     """The servers' parameter of that name, "COUNT|KEY", or empty for all instances."""
+
+    @property
+    def is_consuls(self) -> bool:
+        return self.kind in ("health", "catalog")
 
 
 class VariableMetadata(msgspec.Struct, frozen=True):
@@ -61,6 +66,11 @@ class Service(msgspec.Struct, frozen=True):
     tags: tuple[str, ...] = ()
     job_id: str = ""
     alloc_id: str = ""
+    node_name: str = ""
+    node_address: str = ""
+    meta: Mapping[str, str] = {}
+    status: str = ""
+    """As in Consul: "passing", "warning" or "critical"."""
 
 
 class ServiceName(msgspec.Struct, frozen=True):

@@ -104,6 +104,9 @@ def test_a_source_is_shown_without_credentials(source, shown):
         ({"EmbeddedTmpl": "{{ key }}<< nomadServices >>", "LeftDelim": "<<", "RightDelim": ">>"}, ["identity"]),
         ({"EmbeddedTmpl": '{{ nomadVar "a" }}' + " " * PARSED_CHARACTERS_MAX}, ["identity"]),
         ({"EmbeddedTmpl": "{{ if }}"}, []),
+        ({"EmbeddedTmpl": '{{ service "a" }}{{ services }}'}, ["templates.service", "templates.services", "identity"]),
+        ({"EmbeddedTmpl": '{{- range $i, $a := service "a" }}' + " " * PARSED_CHARACTERS_MAX}, ["templates.service", "identity"]),
+        ({"EmbeddedTmpl": '{{ $service := env "service" }} service "a"' + " " * PARSED_CHARACTERS_MAX}, []),
     ],
 )  # fmt: skip
 def test_a_template_needs_its_functions_and_a_token_for_reads(fields, more):

@@ -91,4 +91,4 @@ def test_every_function_was_recorded_with_a_result():
         for name in parse(case.text, left=case.left, right=case.right).functions
     }
 
-    assert called == FUNCTIONS
+    assert called == FUNCTIONS - {"service", "services"}  # the recorder has no Consul

@@ -120,7 +120,9 @@ class HostAgent:
             clock=clock,
             ids=ids,
         )
-        self._renderer = Renderer(links, self._agent.identity, clock=clock, ids=ids)
+        self._renderer = Renderer(
+            links, self._agent.identity, self.catalog, clock=clock, ids=ids
+        )
         twin = twin_check(lambda: self._agent.is_suspected_twin)
         self._conditions = Conditions(
             {DUPLICATE_AGENT: twin, **(checks or {})},

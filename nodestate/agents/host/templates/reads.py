@@ -5,6 +5,9 @@ from collections.abc import AsyncIterator, Sequence
 from http import HTTPStatus
 from typing import Final
 
+from msgspec.structs import replace
+
+from nodestate.agents.host.names.catalog import Catalog
 from nodestate.agents.identities import Identity
 from nodestate.agents.links import WATCH_S, HttpLink
 from nodestate.agents.servers import Servers
@@ -12,7 +15,13 @@ from nodestate.client import Query
 from nodestate.client.transport import CONNECTIONS_MAX, Reply, path_of, written_out
 from nodestate.clock import Clock, IdSource
 from nodestate.errors import NodestateError, ResponseError, is_temporary
-from nodestate.model.service import ServiceInstance
+from nodestate.model.service import (
+    CRITICAL,
+    PASSING,
+    STOPPING,
+    WARNING,
+    ServiceInstance,
+)
 from nodestate.templating import (
     Dependency,
     Service,
@@ -20,7 +29,7 @@ from nodestate.templating import (
     Variable,
     VariableMetadata,
 )
-from nodestate.wire.services import NamespaceServices
+from nodestate.wire.services import FoundInstance, NamespaceServices
 from nodestate.wire.variables import (
     UNDECRYPTABLE,
     WITHOUT_KEY,
@@ -96,6 +105,32 @@ class TemplateReads:
             yield value
             await self._servers.pause(pause_s)
 
+    async def watch_catalog(
+        self, catalog: Catalog, namespace: str, dependency: Dependency
+    ) -> AsyncIterator[object]:
+        """Yield values from the catalog; a service of `namespace` hides the operator's."""
+        # A saved answer may be older than the task's files, and would restart the task.
+        while not catalog.has_heard:
+            await catalog.until_changed()
+        namespaces, index = sorted({namespace, *catalog.namespaces}), 0
+        while True:
+            try:
+                if dependency.kind == "catalog":
+                    stubs = (await catalog.services(namespaces)).value
+                    stubs += (await catalog.services([namespace])).value
+                    tags = {one.service_name: one.tags for one in stubs}
+                    yield tuple(ServiceName(name, tags[name]) for name in tags)
+                else:
+                    known = await catalog.instances(dependency.name, namespaces)
+                    if known.index != index:
+                        index, found = known
+                        seen = [x for x in found if x.namespace == namespace] or found
+                        yield [_with_status(x) for x in seen if x.health != STOPPING]
+            except NodestateError as error:
+                yield error
+            await catalog.until_changed()
+            await self._servers.pause(PAUSE_S)
+
     async def _read(
         self, token: str, namespace: str, dependency: Dependency, index: int
     ) -> Reply:
@@ -142,7 +177,7 @@ def _request_for(dependency: Dependency, namespace: str) -> tuple[str, dict[str,
             return path_of("vars"), parameters | written_out(prefix=dependency.name)
         case "service":
             return path_of("service", dependency.name), parameters
-        case "services":
+        case _:
             return path_of("services"), parameters
 
 
@@ -160,7 +195,7 @@ def _value_in(reply: Reply, dependency: Dependency) -> object:
             return tuple(map(_metadata, reply.decoded(list[VariableStub])))
         case "service":
             return tuple(map(_service, reply.decoded(list[ServiceInstance])))
-        case "services":
+        case _:
             return tuple(
                 ServiceName(one.service_name, one.tags)
                 for listed in reply.decoded(list[NamespaceServices])
@@ -190,4 +225,15 @@ def _service(one: ServiceInstance) -> Service:
         tags=one.tags,
         job_id=one.job_id,
         alloc_id=one.alloc_id,
+    )
+
+
+def _with_status(one: FoundInstance) -> Service:
+    failure = WARNING if one.health == WARNING else CRITICAL
+    return replace(
+        _service(one),
+        node_name=one.node_name,
+        node_address=one.node_address,
+        meta=one.meta or {},
+        status=PASSING if one.is_healthy else failure,
     )

@@ -32,6 +32,7 @@ from nodestate.agents.environment import (
     node_variables,
 )
 from nodestate.agents.host.launch import folder_variables
+from nodestate.agents.host.names.catalog import Catalog
 from nodestate.agents.host.templates.changes import TaskControl, tell_task
 from nodestate.agents.host.templates.env_files import EnvFileError, parse_env_file
 from nodestate.agents.host.templates.files import (
@@ -81,9 +82,16 @@ class Renderer:
     """What the templates of all tasks of an agent share."""
 
     def __init__(
-        self, links: Sequence[HttpLink], node: Identity, *, clock: Clock, ids: IdSource
+        self,
+        links: Sequence[HttpLink],
+        node: Identity,
+        catalog: Catalog,
+        *,
+        clock: Clock,
+        ids: IdSource,
     ) -> None:
         self.reads = TemplateReads(links, node, clock=clock, ids=ids)
+        self.catalog = catalog
         self.threads = asyncio.Semaphore(RENDERINGS_AT_ONCE_MAX)
         self.clock = clock
         self.ids = ids
@@ -462,7 +470,7 @@ class TaskTemplates:
             self._watches[dependency] = group.create_task(self._watch(dependency))
 
     async def _watch(self, dependency: Dependency) -> None:
-        while not self._token:
+        while not (self._token or dependency.is_consuls):
             try:
                 await self._own_token()
             except NodestateError as error:
@@ -470,7 +478,11 @@ class TaskTemplates:
                 await self._clock.sleep(REFUSED_S_MAX)
         reads, namespace = self._renderer.reads, self._assignment.namespace
         id_ = self._assignment.id
-        async for value in reads.watch(self._token, namespace, dependency):
+        if dependency.is_consuls:
+            values = reads.watch_catalog(self._renderer.catalog, namespace, dependency)
+        else:
+            values = reads.watch(self._token, namespace, dependency)
+        async for value in values:
             if isinstance(value, NodestateError):
                 if not is_temporary(value) or dependency not in self._known:
                     self._tell_refusal(dependency, value)
@@ -489,6 +501,7 @@ class TaskTemplates:
 
     def _tell_refusal(self, dependency: Dependency, error: NodestateError) -> None:
         is_answer = isinstance(error, ResponseError | UnreadableError)
+        is_answer |= dependency.is_consuls  # the catalog quotes the last refusal
         reason = str(error) if is_answer else "no server answers"
         is_told = reason in self._refusals.values()
         self._refusals[dependency] = reason
@@ -522,6 +535,8 @@ class TaskTemplates:
             "variables": f"nomad.var.list({name}@{place})",
             "service": f"nomad.service({name})",
             "services": "nomad.services",
+            "health": f"health.service({name})",
+            "catalog": "catalog.services",
         }[dependency.kind]
 
     # Changes
