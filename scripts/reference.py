@@ -21,6 +21,8 @@ from nodestate.api.endpoints.metrics.gauges import (
     CONDITIONS_GAUGE,
     PREFIX,
     RULE_GAUGES,
+    SERVICE_GAUGES,
+    SERVICES_MAX,
     describe_gauge,
 )
 from nodestate.api.openapi import describe
@@ -91,6 +93,12 @@ Each server serves its own metrics at `/v1/metrics?format=prometheus`.
 _RULE_GAUGES: Final = """## Node rules
 
 Only the leader has these gauges of [node rules](node-health.md#how-a-rule-acts).
+"""
+_SERVICE_GAUGES: Final = f"""## Services
+
+Only the leader has these gauges. An instance that is pending or stopping counts in neither, and a
+service without instances has no series. Beyond {SERVICES_MAX:,} services, those with the fewest failing
+instances are summed as `(others)`.
 """
 _NOMADS_GAUGES: Final = """\
 ## Nomad's gauges
@@ -379,6 +387,11 @@ def metrics_page() -> str:
         for name, description in RULE_GAUGES.items()
     ]
     parts.append("\n".join([_RULE_GAUGES, head, *rows, ""]))
+    rows = [
+        _row(f"`{name}`", "gauge", "`namespace`, `service`", description, "`read-job`")
+        for name, description in SERVICE_GAUGES.items()
+    ]
+    parts.append("\n".join([_SERVICE_GAUGES, head, *rows, ""]))
     return "\n".join([*parts, _NOMADS_GAUGES, head, *_nomads_gauge_rows(), ""])
 
 

@@ -1,6 +1,7 @@
 """The nodes of a snapshot, read from the servers for simulated agents to adopt."""
 
 from collections import defaultdict
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -48,7 +49,8 @@ async def _instances(addresses: str, token: str) -> list[ServiceInstance]:
     for each in listed:
         async with Client(addresses, token=token, namespace=each.namespace) as client:
             names = (one.service_name for one in each.services)
-            for some in await in_turns(names, client.services.read):
+            read_all = partial(client.services.read, healthy=False)
+            for some in await in_turns(names, read_all):
                 instances += some
     return instances
 

@@ -6,6 +6,7 @@ instances of other services.
 
 import re
 from bisect import bisect_left, bisect_right
+from collections import Counter
 from collections.abc import Callable, Sequence
 from hashlib import md5
 from heapq import nsmallest
@@ -24,9 +25,9 @@ from nodestate.errors import RequestError
 from nodestate.fsm.keys import service_key
 from nodestate.fsm.state import SERVICES, State
 from nodestate.model.command import UpdateServices
-from nodestate.model.service import ServiceInstance, instance_fault
+from nodestate.model.service import FAILING, ServiceInstance, instance_fault
 from nodestate.model.versions import SERVICE_HEALTH_VERSION, SERVICES_VERSION
-from nodestate.wire.services import NamespaceServices, ServiceStub
+from nodestate.wire.services import FailingService, NamespaceServices, ServiceStub
 
 INSTANCES_PER_CALL_MAX: Final = 1_000
 BAD_CHOICE: Final = (
@@ -98,6 +99,19 @@ def services_in(
         )
         for name, keys in groupby(tags, itemgetter(0))
         if is_seen(name)
+    ]
+
+
+def failing_in(
+    state: State, namespace: str, is_seen: Callable[[str], bool]
+) -> list[FailingService]:
+    counts: Counter[tuple[str, str, str]] = Counter()
+    for (own, job_id, name, health), count in state.services_by_health.counts().items():
+        if health in FAILING and namespace in (own, ALL_NAMESPACES) and is_seen(own):
+            counts[own, job_id, name] += count
+    return [
+        FailingService(namespace=own, job_id=job_id, service_name=name, count=count)
+        for (own, job_id, name), count in sorted(counts.items())
     ]
 
 

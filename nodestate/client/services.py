@@ -2,9 +2,10 @@
 
 from nodestate.client.transport import NOW, Part, Query, Reading, path_of, written_out
 from nodestate.model.service import ServiceInstance
-from nodestate.wire.services import NamespaceServices
+from nodestate.wire.services import FailingService, NamespaceServices
 
 Instances = list[ServiceInstance]
+Failing = list[FailingService]
 Listed = list[NamespaceServices]
 
 
@@ -14,6 +15,10 @@ class Services(Part):
     def list(self, query: Query = NOW) -> Reading[Listed]:
         """List the names and tags of services, by namespace."""
         return self._calls.read(path_of("services"), Listed, query)
+
+    def failing(self, query: Query = NOW) -> Reading[Failing]:
+        """Count the instances that fail a check or are disconnected, by job and service."""
+        return self._calls.read(path_of("services", "failing"), Failing, query)
 
     def read(
         self,

@@ -633,6 +633,7 @@ class SyncServices(_SyncPart):
     """The services that allocations offer."""
 
     list = SyncRead(Services.list)
+    failing = SyncRead(Services.failing)
     read = SyncRead(Services.read)
     of_job = SyncRead(Services.of_job)
     of_allocation = SyncRead(Services.of_allocation)

@@ -271,6 +271,8 @@ _NOT_SENT: Final = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError
 _SENT_AGAIN: Final = frozenset({"DELETE", "PUT"})
 """aiohttp repeats these by itself when a keep-alive connection breaks."""
 FILE_PIECE_BYTES: Final = 1 << 18
+_WITHOUT_HEALTH: Final = 'parameter "healthy" has no effect here'
+"""A warning of 0.3.0, whose answer is right all the same: every instance counts as healthy."""
 WARNINGS_KEPT_MAX: Final = 256
 """Distinct warnings that a client remembers, so that a loop of requests reports each once."""
 
@@ -468,7 +470,8 @@ class Connections:
                 f"{url.origin()} does not answer as a server of cluster {cluster_id}"
             )
         for warning in response.headers.getall(WARNING_HEADER, ()):
-            self.warn_once(warning)
+            if warning != _WITHOUT_HEALTH:
+                self.warn_once(warning)
         fail_at_bad_chunk(response)
         return response
 

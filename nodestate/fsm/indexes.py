@@ -53,6 +53,9 @@ class GroupIndex(Generic[K, M]):
         """Return how many members there are under a key."""
         return len(self._groups.get(key, ()))
 
+    def counts(self) -> dict[K, int]:
+        return {key: len(members) for key, members in self._groups.items()}
+
     def add(self, key: K, member: M) -> None:
         """Enter a member; one that is there stays where it is."""
         (self._owned.get(key) or self._own(key))[member] = None

@@ -274,6 +274,9 @@ class State(Tables):
     services_by_lower_name = Grouped(
         services, lambda one: (one.namespace, one.service_name.lower())
     )
+    services_by_health = Grouped(
+        services, attrgetter("namespace", "job_id", "service_name", "health")
+    )
     services_by_job = Grouped(services, lambda one: one.job_key)
     services_by_allocation = Grouped(services, lambda one: one.alloc_id)
 

@@ -18,6 +18,7 @@ CRITICAL: Final = "critical"
 CHECK_STATUSES: Final = (PENDING, PASSING, WARNING, CRITICAL)
 STOPPING: Final = "stopping"
 DISCONNECTED: Final = "disconnected"
+FAILING: Final = (WARNING, CRITICAL, DISCONNECTED)
 
 _ANY_ADDRESS: Final = frozenset({"0.0.0.0", "::", "[::]"})  # noqa: S104  nothing is bound
 

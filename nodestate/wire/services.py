@@ -23,6 +23,15 @@ class NamespaceServices(Record, frozen=True, kw_only=True):
     services: tuple[ServiceStub, ...] = ()
 
 
+class FailingService(Record, frozen=True, kw_only=True):
+    """How many of a job's instances of a service are `warning`, `critical` or `disconnected`."""
+
+    namespace: str = ""
+    job_id: str = ""
+    service_name: str = ""
+    count: int = 0
+
+
 class ServicesSent(Record, frozen=True, kw_only=True):
     """The instances that an agent registers, and the ids of those that it takes back.
 

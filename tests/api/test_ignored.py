@@ -100,6 +100,7 @@ NOMAD = {
     "deployment.unblock": Parts("DeploymentID"),
     "scaling_policies.list": Parts(f"{PAGES} namespace job type"),
     "services.list": IN_NAMESPACE,
+    "services.failing": IN_NAMESPACE,
     "service.read": Parts("namespace filter per_page next_token choose"),
     "service.delete": IN_NAMESPACE,
     "job.services": IN_NAMESPACE,

@@ -169,6 +169,7 @@ EXPECTED = {
     (READ, "/v1/acl/auth-methods"): "open",
     (READ, "/v1/acl/binding-rules"): "management",
     (READ, "/v1/services"): "any token",
+    (READ, "/v1/services/failing"): "read-job",
     (READ, "/v1/service/*id"): "read-job",
     (DELETE, "/v1/service/*id"): "submit-job",
     (READ, "/v1/vars"): "any token",

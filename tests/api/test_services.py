@@ -3,6 +3,7 @@
 import asyncio
 
 import pytest
+from msgspec.structs import replace
 
 from nodestate.api.endpoints import services as routes
 from nodestate.calls.sizes import NAME_CHARACTERS_MAX
@@ -138,13 +139,16 @@ async def test_a_token_sees_the_services_of_the_namespaces_whose_jobs_it_reads(g
     allocation_id = next(iter(state.allocations))
     hidden, own = instance(allocation_id), instance("b", namespace="team")
     for one in hidden, own:
-        state.put(State.services, one)
+        state.put(State.services, replace(one, health="critical"))
     headers = {"X-Nomad-Token": guarded.may(team=IN_TEAM)}
 
     async def ask(path, method="GET"):
         return await guarded.api.ask(method, f"/v1/{path}", None, headers)
 
     assert (await ask("services?namespace=*")).each("Namespace") == ["team"]
+    assert (await ask("services/failing?namespace=*")).each("Namespace") == ["team"]
+    labels = [one["Labels"] for one in (await ask("metrics")).json["Gauges"]]
+    assert {one["namespace"] for one in labels if "service" in one} == {"team"}
     assert (await ask("service/http?namespace=team")).each("ID") == [own.id]
     assert (await ask("service/http?namespace=*")).json == []
     assert (await ask("service/http")).status == 403

@@ -285,3 +285,35 @@ def test_checks_tell_which_instances_of_a_service_are_healthy(server, agent, pag
     page.go_back()
     why(page).get_by_role("link", name=last.name).click()
     expect(details(page)).to_contain_text(f"alive of shop failsHTTP 503: {MARKUP}")
+
+
+def test_reported_health_shows_in_jobs_services_and_history(server, agent, page):
+    server.client.jobs.register(job("api", count=0))
+    server.client.jobs.register(job(count=3))
+    allocations = placed(server, 3)
+    report(server, allocations, "running", UP)
+    urls = []
+    page.on("request", lambda request: urls.append(request.url))
+
+    def register(*statuses):
+        pairs = zip(allocations, statuses, strict=True)
+        sent = [instance_body(one.id, "shop", CheckStatus=word) for one, word in pairs]
+        server.client.agents.update_services(node_id(0), secret_id(0), sent)
+
+    register("passing", "passing", "pending")
+    page.goto(f"{server.url}/ui/services")
+    expect(rows(page)).to_contain_text(["3 instances: 2 healthy, 1 pending"])
+    visit(page, "/ui/jobs")
+    register("passing", "critical", "pending")
+    first = page.locator(".rows.jobs > a").first
+    expect(first).to_contain_text("1 failing instance of shop")
+    first.click()
+    click(page, "link", "1 failing instance of shop")
+    expect(main(page)).to_contain_text("1 healthy, 1 failing, 1 pending")
+    visit(page, "/ui/history?kind=service")
+    expect(main(page)).to_contain_text("shop became unhealthy")
+    visit(page, "/ui/services/shop")
+    register("passing", "passing", "passing")
+    expect(main(page)).to_contain_text("3 healthy")
+
+    assert all("healthy=false" in one for one in urls if "/v1/service/" in one)

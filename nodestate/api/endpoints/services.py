@@ -80,6 +80,7 @@ from nodestate.query.filters import Filter
 from nodestate.query.paging import parse_per_page
 from nodestate.wire.services import (
     NAMES_MAX,
+    FailingService,
     NamesAsked,
     NamesFound,
     NamespaceServices,
@@ -109,6 +110,16 @@ async def list_services(call: HttpCall) -> Reply:
         state, namespace, permissions.allows_services, is_for_task=is_task
     )
     return call.json(listed, headers=headers)
+
+
+async def list_failing_services(call: HttpCall) -> Reply:
+    """Answer `GET /v1/services/failing`."""
+    options = await begin_read(call)
+    namespace = request.read_namespace(call.query, may_be_all=True)
+    interest = Interest(SERVICES, namespace_services_key(namespace))
+    state, headers = await read_news(call, options, registry.table_index, interest)
+    is_seen = call.identity().permissions.allows_services
+    return call.json(registry.failing_in(state, namespace, is_seen), headers=headers)
 
 
 def _one_namespace(call: HttpCall) -> str:
@@ -296,6 +307,14 @@ ROUTES: Final = (
             list[NamespaceServices],
             NAMESPACES,
         ),
+    ),
+    Route(
+        READS,
+        "/v1/services/failing",
+        "services.failing",
+        list_failing_services,
+        SERVICE_READ,
+        read_of("Count failing instances, by job", list[FailingService], NAMESPACES),
     ),
     Route(
         READS,

@@ -92,7 +92,7 @@ _ROUTINE: Final = re.compile(
     r"|ClientDescription=All tasks have completed"
     r"|TaskStates\..*\.State=.*"
     r"|TaskStates\..*\.Events=((Received|Task Setup|Started)(: [^;]*)?(; |$))+"
-    r"|FollowupEvalID=.*|NetworkStatus=\{\}|Failure=.*"
+    r"|FollowupEvalID=.*|NetworkStatus=\{\}|Failure=.*|CheckStatus=.*"
     r"|Conditions\.[^=]*\.(Healthy=(True|False)|Alerts\.\w+=.*)"
     r"|Holds\[.*\]\.Meta\.(drivers|process|program|reached|ready_index|run)=.*"
     r"|Holds\[.*\]\.Meta\.(reached_count|total)=.*"
@@ -114,7 +114,9 @@ Ask = Callable[..., Reading[HistoryPage]]
 # Commands
 
 
-_KindAndId = Annotated[str, "[<node|job|alloc|eval|deployment|var|namespace> <id>]"]
+_KindAndId = Annotated[
+    str, "[<node|job|alloc|eval|deployment|service|var|namespace> <id>]"
+]
 
 
 _ENTRY_FLAGS: Final = [
@@ -223,8 +225,10 @@ async def _show_record(session: Session, client: Client, kind: str, named: str) 
         raise session.refuse(f"The {kind}'s id is empty")
     with failing(_READING):
         id_ = await _find_id(client, kind, named)
-    is_found = await _show(session, partial(client.history.of, kind, id_))
-    if not is_found and kind in {"job", "variable"}:
+    ask: Ask = partial(client.history.of, kind, id_)
+    if kind == "service" and not named.startswith("_"):  # as an instance's id does
+        ask = partial(client.history.list, kind, name=named)
+    if not await _show(session, ask) and kind in {"job", "variable"}:
         namespace = client.namespace or DEFAULT_NAMESPACE
         session.console.error(
             f'Only the namespace "{namespace}" was searched: -namespace names another'

@@ -55,6 +55,7 @@ async def _enter_namespace(client: Client, name: str) -> None:
     json=True,
     flags=[
         switch("verbose", "show each instance in full, with its id"),
+        switch("healthy", "only the instances that get requests"),
         Flag("filter", "<expression>", "only instances that match"),
         Flag("per-page", "<n>", "list at most so many instances", kind=int),
         Flag("page-token", "<token>", "continue after an earlier page"),
@@ -62,7 +63,7 @@ async def _enter_namespace(client: Client, name: str) -> None:
     failing="Error listing service registrations",
 )
 async def _info(session: Session, client: Client, service: str) -> None:
-    """Show the instances of a service."""
+    """Show the instances of a service, with their health."""
     args = session.args
     await _enter_namespace(client, service)
     read = await client.services.read(
@@ -70,6 +71,7 @@ async def _info(session: Session, client: Client, service: str) -> None:
         filter=args.filter or "",
         per_page=args.per_page or 0,
         next_token=args.page_token or "",
+        healthy=bool(args.healthy),
     ).answer()
     if session.wrote_json(read):
         return
@@ -79,8 +81,11 @@ async def _info(session: Session, client: Client, service: str) -> None:
     elif args.verbose:
         session.console.output("\n\n".join(map(_in_full, instances)))
     else:
-        titles = ["Job ID", "Address", "Tags", "Node ID", "Alloc ID"]
-        session.console.output(columns([titles, *map(_row, instances)]))
+        titles = ["Job ID", "Address", "Tags", "Node ID", "Alloc ID", "Health"]
+        rows = [titles, *map(_row, instances)]
+        if not any(one.health for one in instances):
+            rows = [row[:-1] for row in rows]
+        session.console.output(columns(rows))
     if read.next_token:
         session.console.output(
             "\nResults have been paginated. To get the next page, add: "
@@ -94,7 +99,7 @@ def _address(one: ServiceInstance) -> str:
 
 def _row(one: ServiceInstance) -> list[str]:
     ids = (short_id(id_, verbose=False) for id_ in (one.node_id, one.alloc_id))
-    return [one.job_id, _address(one), _tags(one.tags), *ids]
+    return [one.job_id, _address(one), _tags(one.tags), *ids, one.health or "unknown"]
 
 
 def _in_full(one: ServiceInstance) -> str:
@@ -109,6 +114,7 @@ def _in_full(one: ServiceInstance) -> str:
             ("Datacenter", one.datacenter),
             ("Address", _address(one)),
             ("Tags", _tags(one.tags)),
+            *([("Health", one.health)] if one.health else []),
         ]
     )
 

@@ -58,6 +58,12 @@ const RULES = {
     [/^DeploymentStatus.Healthy:.*>false/, "became unhealthy", "down"],
     [/^JobVersion:/, "updated in place"],
   ],
+  service: [
+    [/^Health:.*>(critical|warning)/, "became unhealthy", "down"],
+    [/^Health:.*>passing/, "became healthy"],
+    [/^Health:.*>disconnected/, "disconnected", "down"],
+    [/^Health:.*>stopping/, "told to stop"],
+  ],
   leader: [[/^/, "became the leader", "go"]],
   member: [
     [/^created/, "joined the servers", "go"],
@@ -123,7 +129,7 @@ export function changesOf(entry) {
   const { Actor: actor, Operation: operation } = entry;
   const isAgent =
     actor.startsWith("client:") ||
-    /^(allocation.report|node.(status|register|events))/.test(operation);
+    /^(allocation.report|service.update|node.(status|register|events))/.test(operation);
   const person = actorName(actor, entry.ActorName);
   const common = {
     index: entry.Index,

@@ -13,7 +13,8 @@ const ASKED_MAX = 20;
 /** Of a service's jobs, so many are read to see whether they have checks. */
 const JOBS_MAX = 5;
 export const CHECKS_REREAD_MS = 5000;
-const HEALTHS = ["healthy", "failing", "pending", "unknown", "without checks"];
+const REPORTED = ["healthy", "failing", "pending", "stopping", "disconnected"];
+const HEALTHS = [...REPORTED, "unknown", "without checks"];
 
 function hasChecks(record, allocation) {
   // An earlier version is not at hand, and may have had some.
@@ -76,7 +77,7 @@ export function Healths({ instances }) {
   const counts = HEALTHS.map(
     (one) => groups[one] && `${number(groups[one].length)} ${one}`,
   );
-  return html`<span class=${groups.failing ? "is-down" : "dim"}>${join(counts)}</span>`;
+  return html`<span class=${groups.failing || groups.disconnected ? "is-down" : "dim"}>${join(counts)}</span>`;
 }
 
 export const outputOf = (result) =>

@@ -16,7 +16,7 @@ import { may } from "../live/session.js";
 import { editorLink, jobLink, route } from "../route.js";
 import { deploymentNote } from "./deployment.js";
 import { Overview } from "./overview.js";
-import { Bar, Blank, Command, Filter, filterText, Paged, Sign } from "./parts.js";
+import { Bar, Blank, Command, Filter, filterText, Paged, Sign, useRecord } from "./parts.js";
 
 /** A shorter list needs no filter. */
 const UNFILTERED_MAX = 12;
@@ -25,6 +25,16 @@ export const JobPage = lazy(() => import("./job.js"), "JobPage");
 const Editor = lazy(() => import("./editor.js"), "Editor");
 const RowNotes = lazy(() => import("./why.js"), "RowNotes");
 const hasFailures = (job) => workOf(job).troubled.length > 0;
+
+/** Returns the services with failing instances by their job's key: one request for all jobs. */
+export function useFailingServices(namespace) {
+  const path = "/v1/services/failing";
+  const { record = [] } = useRecord(path, { namespace }, fleet.servicesVersion);
+  return Map.groupBy(record, (one) => `${one.JobID}@${one.Namespace}`);
+}
+
+export const failingText = (services) =>
+  some(services.map((one) => `${plural(one.Count, "failing instance")} of ${one.ServiceName}`));
 
 export function JobsView() {
   // The job that is named "run" is at `run@default` and `run?namespace=default`.
@@ -83,13 +93,16 @@ function headline(jobs) {
 
 /** Jobs in trouble come first, stopped ones last. */
 export function JobRows({ jobs }) {
+  const failing = useFailingServices("*");
   const all = jobs.toSorted((a, b) => a.isStopped - b.isStopped || byName(a, b));
   const ordered = new Set([
     ...all.filter(unplacedCount),
     ...all.filter(hasFailures),
+    ...all.filter((job) => failing.has(job.key)),
     ...all,
   ]);
-  const row = (job) => html`<${JobRow} key=${job.key} job=${job} />`;
+  const row = (job) =>
+    html`<${JobRow} key=${job.key} job=${job} failing=${failing.get(job.key)} />`;
   return html`
     <div class="rows jobs">
       <${Paged} items=${[...ordered]} step=${100} row=${row} />
@@ -98,7 +111,7 @@ export function JobRows({ jobs }) {
   `;
 }
 
-function JobRow({ job }) {
+function JobRow({ job, failing }) {
   const { running, starting, failed, complete, troubled } = workOf(job);
   const unplaced = unplacedCount(job);
   const wanted = running + starting + unplaced + failed;
@@ -116,7 +129,7 @@ function JobRow({ job }) {
   if (!may.inNamespace(job.namespace, "read-job")) state = "no right to read";
   else if (wanted) state = `${number(running)} of ${number(wanted)} run`;
   else if (job.isStopped) state = "stopped";
-  const isBroken = unplaced > 0 || troubled.length > 0;
+  const isBroken = unplaced > 0 || troubled.length > 0 || Boolean(failing);
   // The bar fills with what runs or is about to.
   const parts = { running, moving: starting - restarting };
   return html`
@@ -128,7 +141,7 @@ function JobRow({ job }) {
       </span>
       ${wanted ? html`<${Bar} parts=${parts} total=${wanted} />` : html`<span />`}
       <span class="${isBroken ? "is-down" : "dim"} right">${state}</span>
-      ${(isBroken || job.spawns === "periodic") && html`<${RowNotes} job=${job} />`}
+      ${(isBroken || job.spawns === "periodic") && html`<${RowNotes} job=${job} note=${failing && failingText(failing)} />`}
     </a>
   `;
 }

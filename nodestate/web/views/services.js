@@ -21,7 +21,8 @@ const TAGS_MAX = 8;
 /** A check's output may be a whole error page, which its allocation's view has. */
 const OUTPUT_CHARACTERS_MAX = 150;
 const LIST_REREAD_MS = 30_000;
-const HOW = 'A service block with provider = "nomad" registers one while its task runs.';
+const HOW = "A service block registers one while its task runs.";
+const WORD_OF_HEALTH = { passing: "healthy", warning: "failing", critical: "failing" };
 
 const useServices = (path, query) => useRecord(path, query, fleet.servicesVersion);
 
@@ -86,26 +87,32 @@ function ServiceList() {
 function InstanceCount({ service: { name, namespace } }) {
   const [element, isInSight] = useInSight();
   const path = `/v1/service/${encodeURIComponent(name)}`;
-  const list = (signal) => askServers(signal, path, { namespace });
+  const list = (signal) => askServers(signal, path, { namespace, healthy: "false" });
   const { value: all, error } = usePolled(
     isInSight && list,
     fleet.servicesVersion,
     LIST_REREAD_MS,
   );
-  const judged = useHealth(isInSight && all, LIST_REREAD_MS);
+  const judged = useHealth(all ?? [], (one) => isInSight && !one.Health, LIST_REREAD_MS);
   return html`
     <span ref=${element}>
       ${all ? plural(all.length, "instance") : error ? "unknown" : "…"}
-      ${judged?.length > 0 && html`: <${Healths} instances=${judged} />`}
+      ${judged.some((one) => one.health) && html`: <${Healths} instances=${judged} />`}
     </span>
   `;
 }
 
-/** Returns the instances with their health, once that is read. */
-function useHealth(instances, ms) {
-  const version = instances && instances.map((one) => one.ID).join();
-  return usePolled(instances && ((signal) => withHealth(signal, instances)), version, ms)
-    .value;
+/** Returns the instances with their `health`, and the `checks` of those whose agent `isAsked`. */
+function useHealth(instances, isAsked, ms) {
+  const asked = instances.filter(isAsked);
+  const load = asked.length > 0 && ((signal) => withHealth(signal, asked));
+  const { value } = usePolled(load, asked.map((one) => one.ID).join(), ms);
+  const byId = new Map(value?.map((one) => [one.ID, one]));
+  return instances.map((one) => ({
+    ...one,
+    checks: isAsked(one) ? byId.get(one.ID)?.checks : [],
+    health: WORD_OF_HEALTH[one.Health] ?? one.Health ?? byId.get(one.ID)?.health,
+  }));
 }
 
 function Tags({ tags }) {
@@ -121,7 +128,7 @@ function Tags({ tags }) {
 function Service() {
   const [name, namespace] = splitKey(route.id);
   const path = `/v1/service/${encodeURIComponent(name)}`;
-  const { record, error } = useServices(path, { namespace });
+  const { record, error } = useServices(path, { namespace, healthy: "false" });
   return html`
     <div class="stage alone">
       <${Heading} trail=${[["Services", address(["services"])]]} title=${name}>
@@ -158,17 +165,16 @@ function Instances({ instances, isOfJob, empty }) {
       .toLowerCase()
       .includes(text);
   const shown = text ? instances.filter(matches) : instances;
-  const judged = useHealth(shown, CHECKS_REREAD_MS);
-  const byId = new Map(judged?.map((one) => [one.ID, one]));
-  function health(instance) {
-    const { health: word = "…", checks = [] } = byId.get(instance.ID) ?? {};
+  const isAsked = (one) => !one.Health || WORD_OF_HEALTH[one.Health] === "failing";
+  const judged = useHealth(shown, isAsked, CHECKS_REREAD_MS);
+  function health({ health: word = "…", checks = [] }) {
     function output(one) {
       const said = join([one.Check, outputOf(one)], ": ");
       const isCut = said.length > OUTPUT_CHARACTERS_MAX;
       return html`<p class="dim">${said.slice(0, OUTPUT_CHARACTERS_MAX)}${isCut && "…"}</p>`;
     }
     return html`
-      <span class="status ${word === "failing" ? "is-down" : "dim"}">${word}</span>
+      <span class="status ${/failing|disconnected/.test(word) ? "is-down" : "dim"}">${word}</span>
       ${checks.filter((one) => one.Status === "failure").map(output)}
     `;
   }
@@ -220,7 +226,7 @@ function Instances({ instances, isOfJob, empty }) {
       instances.length > 0 &&
       html`
         <div class="tools">
-          <p>${judged && html`<${Healths} instances=${judged} />`}</p>
+          <p><${Healths} instances=${judged} /></p>
           <${Filter} label="Filter by address, node or tag" />
         </div>
       `
@@ -228,7 +234,7 @@ function Instances({ instances, isOfJob, empty }) {
     <${Table}
       label="Instances"
       columns=${columns}
-      rows=${shown}
+      rows=${judged}
       keyOf=${(one) => one.ID}
       order=${order}
       empty=${instances.length ? "No instance matches this filter." : empty}

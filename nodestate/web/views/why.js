@@ -129,7 +129,7 @@ function Stderr({ allocation }) {
 }
 
 /** What a row of the list of jobs says below its first line. It reads only while in sight. */
-export function RowNotes({ job }) {
+export function RowNotes({ job, note }) {
   const [element, isInSight] = useInSight();
   const [first] = workOf(job).troubled;
   useDetails([isInSight && first]);
@@ -138,6 +138,7 @@ export function RowNotes({ job }) {
     <div class="notes" ref=${element}>
       ${unplacedCount(job) > 0 && html`<p>No place: <${UnplacedReason} job=${job} /></p>`}
       ${first && html`<${RowFailure} key=${keyOf(first)} allocation=${first} isInSight=${isInSight} />`}
+      ${note && html`<p>${note}</p>`}
       ${isLaunching && html`<p class="dim"><${NextLaunch} job=${job} isWanted=${isInSight} /></p>`}
     </div>
   `;

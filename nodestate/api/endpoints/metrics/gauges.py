@@ -1,4 +1,4 @@
-"""Gauges of jobs, conditions and node rules, and their two encodings.
+"""Gauges of jobs, conditions, services and node rules, and their two encodings.
 
 They are read from the state at each scrape. Only the leader shows them, as in Nomad, so a sum
 over all servers counts each job once. There are seven series for each job, so a table's labels
@@ -28,6 +28,7 @@ from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import GroupSummary, JobKey, JobStatus
 from nodestate.model.node import ConditionStatus, NodeKey
 from nodestate.model.node_rule import Action, NodeRule, Standing, case_key
+from nodestate.model.service import FAILING, PASSING
 from nodestate.planning.node_rules import pinned
 from nodestate.planning.steps import STEP_RECORDS, Steps, filtered, mapped
 
@@ -100,7 +101,8 @@ _DESCRIPTIONS: Final = {
 def describe_gauge(name: str) -> str:
     """Return the text of a gauge's `HELP` line."""
     if not name.startswith(PREFIX):
-        return {CONDITIONS_GAUGE: CONDITIONS_DESCRIPTION, **RULE_GAUGES}[name]
+        own = {CONDITIONS_GAUGE: CONDITIONS_DESCRIPTION} | SERVICE_GAUGES | RULE_GAUGES
+        return own[name]
     name = name.removeprefix(PREFIX)
     family, _, member = name.rpartition(".")
     return _DESCRIPTIONS.get(name) or _DESCRIPTIONS[family].format(member)
@@ -218,6 +220,38 @@ def condition_gauges(state: State) -> Steps[GaugeTable]:
     for name in sorted(counts):
         for status in ConditionStatus:
             table.add([counts[name][status]], condition=name, status=status.value)
+    return table
+
+
+# Services.
+
+SERVICES_MAX: Final = 1_000
+SERVICE_GAUGES: Final = {
+    "nodestate_service_instances_healthy": "Instances that pass, or whose health nobody reports.",
+    "nodestate_service_instances_failing": "Instances that fail a check, or are disconnected.",
+}
+
+
+def service_gauges(state: State, permissions: Permissions) -> Steps[GaugeTable]:
+    """Return the series; the services with the fewest failing instances share the last."""
+    healthy: Counter[tuple[str, str]] = Counter()
+    failing: Counter[tuple[str, str]] = Counter()
+    is_seen, counts = (
+        cache(permissions.allows_services),
+        state.services_by_health.counts(),
+    )
+    for step, ((namespace, _, name, health), count) in enumerate(counts.items(), 1):
+        if is_seen(namespace):
+            healthy[namespace, name] += count * (not health or health == PASSING)
+            failing[namespace, name] += count * (health in FAILING)
+        if step % STEP_RECORDS == 0:
+            yield
+    for key in sorted(failing, key=lambda key: (-failing[key], key))[SERVICES_MAX:]:
+        healthy[OTHERS, OTHERS] += healthy.pop(key)
+        failing[OTHERS, OTHERS] += failing.pop(key)
+    table = gauge_table(*SERVICE_GAUGES)
+    for key in sorted(healthy):
+        table.add([healthy[key], failing[key]], namespace=key[0], service=key[1])
     return table
 
 

@@ -19,6 +19,7 @@ from nodestate.api.endpoints.metrics.gauges import (
     json_parts,
     prometheus_parts,
     rule_gauges,
+    service_gauges,
 )
 from nodestate.api.endpoints.status import ask_health
 from nodestate.api.replies import Body, Reply
@@ -76,6 +77,7 @@ async def _state_gauges(call: HttpCall) -> list[GaugeTable]:
     has_dead_children = services.config.metrics_of_dead_children
     of_jobs = job_gauges(state, permissions, has_dead_children=has_dead_children)
     gauges = await in_slices(of_jobs, services.clock)
+    gauges.append(await in_slices(service_gauges(state, permissions), services.clock))
     if permissions.allows_node_read:
         gauges.append(await in_slices(condition_gauges(state), services.clock))
         work = rule_gauges(services.view.state(), services.clock.now_ns())
