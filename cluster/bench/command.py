@@ -8,12 +8,14 @@ from typing import Final
 
 from cluster.bench import (
     comparisons,
+    consul,
     dispatches,
     finished_children,
     fleet,
     history,
     idle_tasks,
     importing,
+    names,
     nomad,
     operations,
     page,
@@ -48,6 +50,7 @@ PARTS: Final = {
     "rules": rules.measure_rules,
     "page": page.measure_page,
     "import": importing.measure_import,
+    "names": names.measure_names,
 }
 PARTS_IN_ROUNDS: Final[dict[str, Callable[[Report, Rounds], None]]] = {
     "start": operations.measure_start,
@@ -61,6 +64,8 @@ PARTS_IN_ROUNDS: Final[dict[str, Callable[[Report, Rounds], None]]] = {
     "fleet": fleet.measure_fleet,
 }
 ALL_PARTS: Final = (*PARTS, "scheduling", "agent", *PARTS_IN_ROUNDS)
+DEFAULT_PARTS: Final = tuple(one for one in ALL_PARTS if one != "names")
+"""The parts that need no box, and so no root."""
 COMPARABLE: Final = ("loads", "scheduling", "agent", *PARTS_IN_ROUNDS)
 NO_HISTORY: Final = "no-history"
 STARTS: Final = 6
@@ -106,7 +111,9 @@ def add_bench_arguments(command: argparse.ArgumentParser) -> None:
 def run_bench(options: argparse.Namespace) -> int:
     sides = _sides(options)
     is_comparison = len(sides) > 1
-    parts = dict.fromkeys(options.only or (["loads"] if is_comparison else ALL_PARTS))
+    parts = dict.fromkeys(
+        options.only or (["loads"] if is_comparison else DEFAULT_PARTS)
+    )
     if is_comparison and not parts.keys() <= set(COMPARABLE):
         raise ClusterError(f"only these parts can be compared: {', '.join(COMPARABLE)}")
     if "agent" in parts and options.versus == NO_HISTORY:
@@ -115,11 +122,13 @@ def run_bench(options: argparse.Namespace) -> int:
         )
     if "history" in parts and options.versus:
         raise ClusterError("the part history can be compared only with a checkout")
-    report = Report()
+    if "names" in parts and not consul.CONSUL.exists():
+        raise ClusterError(f"the part names {consul.NEEDS_CONSUL}")
+    report, needs_nomad = Report(), options.versus == comparisons.NOMAD
     allow_open_files()
     with interrupted_at_end():
-        if options.versus == comparisons.NOMAD and not nomad.is_in_box():
-            return nomad.run_again_in_box()
+        if (needs_nomad or "names" in parts) and not nomad.is_in_box():
+            return nomad.run_again_in_box(needs_nomad=needs_nomad)
         try:
             for part in parts:
                 print(part, flush=True)

@@ -126,9 +126,9 @@ plugin "raw_exec" {{
 """
 
 
-def missing_for_box() -> str:
-    """Say why Nomad cannot be run here; empty if it can."""
-    if not NOMAD.exists():
+def missing_for_box(*, needs_nomad: bool = True) -> str:
+    """Say why the box, or Nomad in it, cannot be run here; empty if it can."""
+    if needs_nomad and not NOMAD.exists():
         return f"needs Nomad 1.6.3: {INSTALL}"
     tried = ["env", *BOX, "true"]
     if subprocess.run(tried, capture_output=True, check=False).returncode:
@@ -140,12 +140,12 @@ def is_in_box() -> bool:
     return IN_BOX in os.environ and {one for _, one in socket.if_nameindex()} == {"lo"}
 
 
-def run_again_in_box() -> int:
+def run_again_in_box(*, needs_nomad: bool) -> int:
     """Run this process's command line in the box, and return its exit code."""
     if IN_BOX in os.environ:
         raise ClusterError("the box has a network interface besides loopback")
-    if missing := missing_for_box():
-        raise ClusterError(f"--versus nomad {missing}")
+    if missing := missing_for_box(needs_nomad=needs_nomad):
+        raise ClusterError(f"this benchmark {missing}")
     # Ctrl-C kills what is in the box, so its files are removed from outside.
     with tempfile.TemporaryDirectory(prefix="nodestate-box-") as directory:
         return subprocess.call(

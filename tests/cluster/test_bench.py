@@ -18,6 +18,7 @@ from cluster.__main__ import main
 from cluster.bench import (
     cluster,
     comparisons,
+    consul,
     dispatches,
     finished_children,
     history,
@@ -576,3 +577,22 @@ def test_agents_are_counted_with_their_helpers_and_without_their_tasks(tmp_path)
         assert found[f"agent_memory_{side}"] > found[f"agent_own_memory_{side}"] > 0
         assert found.keys() >= {f"agent_running_{side}", f"agent_rest_cpu_{side}"}
     assert ("agent_memory_ratio" in found) == has_nomad
+
+
+@pytest.mark.story
+def test_names_are_measured_beside_consul_and_a_change_wakes_only_watchers(tmp_path):
+    if not consul.CONSUL.exists():
+        pytest.skip(consul.NEEDS_CONSUL)
+    if missing := nomad.missing_for_box(needs_nomad=False):
+        pytest.skip(missing)
+    path, flags = (
+        tmp_path / "figures.json",
+        "-m cluster bench --quick --only names --json",
+    )
+
+    subprocess.run([sys.executable, *flags.split(), path], cwd=nomad.ROOT, check=True)
+
+    figures = json.loads(path.read_bytes())["figures"]
+    found = {one["name"]: one["value"] for one in figures}
+    assert found.keys() >= {"names_a_ratio", "names_srv_ratio", "names_rest_net"}
+    assert found["names_woken"] == found["names_watchers"] == 3  # of six nodes
