@@ -94,7 +94,7 @@ class Uplink:
     async def send(self, address: str, request: Request) -> Reply:
         # A request that has left still arrives when its agent has given up or ended.
         asking = asyncio.create_task(self._ask(address, request), context=Context())
-        self._under_way[asking] = bool(request.wait_s)
+        self._under_way[asking] = bool(request.wait_s) or "wait" in request.parameters
         asking.add_done_callback(self._under_way.pop, context=Context())
         try:
             async with asyncio.timeout(request.timeout_s + request.wait_s):

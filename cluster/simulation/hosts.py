@@ -12,6 +12,8 @@ import structlog
 from typing_extensions import override
 
 from cluster.checkers.hosts import ASSIGNED, NO_DEFECT, SAVE_S_MAX, HostJudge
+from cluster.checkers.names import NameJudge
+from cluster.checkers.raft import Violation
 from cluster.scenario import Scenario
 from cluster.simulation.agent_http import HttpPorts, Uplink
 from cluster.simulation.jobs import SimulatedJobs
@@ -40,6 +42,7 @@ STOP_S_MAX: Final = 45.0
 """How long an agent may take to end: far longer than the drawn delays and timeouts."""
 START_AGAIN_S: Final = 2.0
 SLOW_SYNC_S: Final = 0.4
+ASK_EVERY_S: Final = 0.1
 
 _HOST: Final[ContextVar["Host | None"]] = ContextVar("host", default=None)
 
@@ -72,6 +75,7 @@ class SimulatedHosts(SimulatedJobs):
             self._state_index = index
             for host in self._hosts.values():
                 host.judge.see(state)
+                host.names.see(index, state)
 
     async def _look(self) -> None:
         while True:
@@ -97,7 +101,7 @@ class SimulatedHosts(SimulatedJobs):
             await asyncio.sleep(LOOK_S)
             for host in hosts:
                 await host.let_in()
-            left = [one for host in hosts for one in host.judge.unfinished()]
+            left = [one for host in hosts for one in host.unfinished()]
             rested = 0 if left else rested + 1
             if self._cluster.loop.time() > give_up_at_s:
                 judge.violations += left
@@ -119,12 +123,13 @@ class Host:
     ) -> None:
         spec = HostSpec(
             name=step.node,
-            datacenter=DATACENTER,
+            datacenter=DATACENTER if step.takes_work else "elsewhere",
             has_raw_exec=True,
             drain_deadline_s=step.drain_ms / 1000,
         )
         self.machine = machine = SimulatedMachine(step.node, seed=seed, spec=spec)
         self.judge = HostJudge(machine, stage.cluster.judge)
+        self.names = NameJudge(machine, self.judge, step.asks)
         self._stage = stage
         self._ports = ports
         self._step = step
@@ -173,6 +178,8 @@ class Host:
                 self._agent = HostAgent(
                     links, given, clock=machine.clock, ids=self._ids, connect=connect
                 )
+                if self._step.asks:
+                    machine.process.spawn(self._ask_for_names(self._agent))
                 await self._agent.run(self._told_to_stop)
             except Exception as error:  # noqa: BLE001  a finding
                 # An agent that knows of no earlier join ends at a bad join token.
@@ -181,13 +188,20 @@ class Host:
                     self.judge.blame(NO_DEFECT, f"the agent ended with {error!r}")
             else:
                 self.judge.check_shutdown()
-            self._crash("reboot" if self.judge.is_going_down else "exit")
+            self._crash(
+                "reboot" if self.judge.is_going_down else "exit", is_killed=False
+            )
 
         self._told_to_stop, self._is_list_damaged = asyncio.Event(), False
         machine.process.context.run(_HOST.set, self)
         machine.process.spawn(run())
         self.judge.on_agent_start(given)
         await asyncio.shield(machine.process.gone)
+
+    async def _ask_for_names(self, agent: HostAgent) -> None:
+        while True:
+            self.names.look(agent.catalog)
+            await agent.catalog.until_changed(ASK_EVERY_S)
 
     def _end(self, step: ops.EndAgent) -> None:
         machine, process = self.machine, self.machine.process
@@ -208,7 +222,7 @@ class Host:
         else:
             self._crash(step.how)
 
-    def _crash(self, how: str) -> None:
+    def _crash(self, how: str, *, is_killed: bool = True) -> None:
         self.judge.note(f"the agent ends: {how}")
         self._agent, self._heard = None, self._kept
         if how in ("reboot", "power_cut"):
@@ -217,6 +231,12 @@ class Host:
             self.machine.kill_agent()
         self._uplink.hang_up()
         self.judge.on_agent_end(has_power_loss=how == "power_cut")
+        self.names.on_agent_end(is_killed=is_killed)
+
+    def unfinished(self) -> Iterator[Violation]:
+        yield from self.judge.unfinished()
+        if self._agent is not None:
+            yield from self.names.unfinished(self._agent.catalog)
 
     def close(self) -> None:
         self._living.cancel()
@@ -249,6 +269,9 @@ class Host:
             case ops.EndProcess():
                 if alive:
                     alive[step.place % len(alive)].end(step.code)
+            case ops.SetChecks():
+                if ids := sorted({one.allocation_id for one in alive}):
+                    machine.check_codes[ids[step.place % len(ids)]] = step.code
             case ops.RestartTask():
                 if alive:
                     id_, task = alive[step.place % len(alive)].key
@@ -314,6 +337,7 @@ class Host:
         self.judge.note(f"{request.path} at {address}: {reply.status}")
         self.machine.struck["answers of learnt servers"] += address not in self._given
         self.machine.struck["refusals of a node"] += reply.status == 403
+        self.names.on_reply(request, reply)
         if b'"HeartbeatTTL"' not in reply.body:
             return
         written, now_s = msgspec.json.decode(reply.body), self.machine.loop.time()

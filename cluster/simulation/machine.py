@@ -20,6 +20,7 @@ from contextvars import Context
 from pathlib import Path
 from typing import Any, Final, Literal, NamedTuple, Self
 
+from cluster.workload.operations import CHECK
 from nodestate.agents.host.drivers.interface import (
     Command,
     Exit,
@@ -126,6 +127,10 @@ class SimulatedMachine:
         self.runs: list[SimulatedRun] = []
         self.trace: list[Happening] = []
         self.on_happening: Callable[[Happening], None] = lambda _: None
+        self.check_codes: dict[str, int] = {}
+        """By allocation, the exit code of `CHECK`, if not 0."""
+        self.on_finding: Callable[..., None] = lambda *_, **__: None
+        """Is told what an agent learns about a check or a process."""
         self.struck: Counter[str] = Counter()
         self._trap: tuple[int, Callable[[], None]] | None = None
 
@@ -388,6 +393,7 @@ class SimulatedRun:
         self._ended = asyncio.Event()
         machine.runs.append(self)
         self._note("start", None, "agent")
+        machine.on_finding((*self.key, "process"), is_good=True)
         machine.later(behaviour.run_s, self.end, int(behaviour.code))
 
     def end(self, code: int = 0, cause: Cause = "task") -> None:
@@ -415,6 +421,8 @@ class SimulatedRun:
         if self.exit is None:
             number = number or signal.SIGINT
             self._note("stop", number, cause)
+            if cause == "agent":
+                self._machine.on_finding((*self.key, "process"), is_good=False)
             self.cause = self.cause or cause
             code = self._behaviour.stop_code
             code = -number if code is None else int(code)
@@ -428,6 +436,7 @@ class SimulatedRun:
     async def wait(self) -> Exit:
         await self._ended.wait()
         assert self.exit is not None
+        self._machine.on_finding((*self.key, "process"), is_good=False)
         return self.exit
 
     async def network_variables(self) -> dict[str, str]:
@@ -442,6 +451,12 @@ class SimulatedRun:
         self, words: Sequence[str], _: Launch, /, *, has_tty: bool
     ) -> AsyncIterator[Command]:
         del has_tty
+        if words[0] == CHECK:
+            code = self._machine.check_codes.get(self.allocation_id, 0)
+            yield _SilentCommand(self._machine, Behaviour(run_s=0.05, code=code))
+            key = (self.allocation_id, words[1], "check")
+            self._machine.on_finding(key, is_good=not code)
+            return
         self._note("command", tuple(words), "agent")
         yield _SilentCommand(self._machine, Behaviour.of(["run_s=0", *words]))
 

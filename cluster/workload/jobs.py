@@ -227,7 +227,17 @@ def job_with_tasks(step: ops.RunTasks) -> dict[str, Any]:
     """Return a job for real agents; a failed allocation is rescheduled once."""
 
     def services(name: str, *, has_one: bool) -> list[dict[str, Any]]:
-        return [{"Name": name, "Provider": NOMAD, "Tags": [f"t{step.tag}"]}] * has_one
+        check = {
+            "Name": name,
+            "Type": "script",
+            "Command": ops.CHECK,
+            "Args": [name],
+            "TaskName": step.tasks[0].name if name == GROUP else name,
+            "Interval": 1000 * MS,
+            "Timeout": 1000 * MS,
+        }
+        kind = {"Checks": [check]} if step.has_checks else {"Provider": NOMAD}
+        return [{"Name": name, "Tags": [f"t{step.tag}"], **kind}] * has_one
 
     def task(plan: ops.TaskPlan) -> dict[str, Any]:
         command, *args = plan.command.split()

@@ -3,7 +3,7 @@
 An operation names a server, or `leader` or `follower`, resolved when it is sent.
 """
 
-from typing import Annotated, Literal
+from typing import Annotated, Final, Literal
 
 import msgspec
 from msgspec import Meta
@@ -325,6 +325,9 @@ class AddMachine(_Operation, frozen=True, kw_only=True, tag="add_machine"):
     knows_one_server: bool = False
     room: int = 100
     """How many directories of allocations fit on its disk."""
+    asks: tuple[str, ...] = ()
+    """The services that are looked up on it."""
+    takes_work: bool = True
 
 
 class TaskPlan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -349,6 +352,8 @@ class RunTasks(_Request, frozen=True, kw_only=True, tag="run_tasks"):
     version: int = 0
     tag: int = 0
     has_service: bool = False
+    has_checks: bool = False
+    """Its services are of provider `consul`, each with a script check."""
     has_update: bool = False
     is_sticky: bool = False
     shutdown_delay_ms: int = 0
@@ -417,8 +422,27 @@ class EndProcess(_Operation, frozen=True, kw_only=True, tag="end_process"):
     code: int = 1
 
 
+CHECK: Final = "check-service"
+"""The command of script checks. Its argument is the name of the service."""
+
+
+class SetChecks(_Operation, frozen=True, kw_only=True, tag="set_checks"):
+    """Let the checks of a machine's allocation number `place` exit with `code` from now on."""
+
+    node: str
+    place: int = 0
+    code: Annotated[int, msgspec.Meta(ge=0, le=2)] = 2
+
+
 MachineStep = (
-    EndAgent | BreakDisk | DamageFile | StepClock | Partition | RestartTask | EndProcess
+    EndAgent
+    | BreakDisk
+    | DamageFile
+    | StepClock
+    | Partition
+    | RestartTask
+    | EndProcess
+    | SetChecks
 )
 RuleStep = PutRule | DeleteRule | ResumeRule | ReleaseNode | SetBudget
 VariableStep = PutVariable | DeleteVariable | ReadVariable
