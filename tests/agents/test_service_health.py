@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from nodestate.agents.host.facts import HostSpec
 from nodestate.agents.host.health import checks
 from nodestate.agents.host.health.checks import checks_of
 from nodestate.agents.host.health.probes import Finding
@@ -256,6 +257,45 @@ async def test_the_node_knows_of_a_failure_without_servers(node, site):
     assert noted[-2:] == [["passing"], ["critical"]]
 
 
+@virtual
+async def test_a_failure_counts_while_a_bystander_stops(node, site):
+    site.start(node, allocation(consul(), other="start_s=4 stop_s=60"))
+    await node.at(10)
+    site.status = 500
+    await node.work.restart("other")
+    assert site.writes[2:] == [(11, "critical")]
+
+
+@pytest.mark.parametrize("is_restart", [False, True])
+@pytest.mark.parametrize(
+    ("flag", "of_task", "group", "delay_s"),
+    [
+        ("dns_address", {}, {"Services": [consul()]}, 3),
+        ("consul_api_address", {"Services": [consul()]}, {}, 3),
+        ("dns_address", {"ShutdownDelay": SECOND}, {"Services": [consul()]}, 1),
+        ("dns_address", {}, {"Services": [consul()], "ShutdownDelay": 0}, 0),
+        ("dns_address", {}, {}, 0),
+        ("name", {}, {"Services": [consul()]}, 0),
+    ],
+)
+@virtual
+async def test_a_node_that_answers_for_names_gives_readers_time_before_a_signal(
+    node, site, is_restart, flag, of_task, group, delay_s
+):
+    node.start(spec=HostSpec(**{flag: "127.0.0.1"}))
+    group = {"Tasks": [task(**of_task)], **group}
+    site.start(node, assigned(group=group, AllocatedResources=PORTS))
+    await node.at(10)
+
+    if is_restart:
+        await node.work.restart("web")
+    else:
+        node.stop()
+    await node.at(20)
+
+    assert node.times("stop") == [10 + delay_s]
+
+
 INNER = {INNER_ADDRESS: "172.17.0.9"}
 PUBLISHED = ("127.0.0.2", 2000)
 
@@ -299,3 +339,13 @@ def test_where_a_container_is_registered_and_asked(owner, mode, port, network, p
     assert not faults
     assert [(one.address, one.port) for one in instances] == ([place] if place else [])
     assert check.probe[:2] == place if place else isinstance(check.probe, str)
+
+
+def test_a_published_port_is_asked_on_the_node_whatever_the_service_says():
+    sent = consul() | {"AddressMode": "driver"}
+    web = task(Driver="docker", Config={"ports": ["http"]}, Services=[sent])
+    assignment = assigned(group={"Tasks": [web]}, AllocatedResources=PORTS)
+
+    (check,) = checks_of(assignment, NODE, {"web": INNER}).values()
+
+    assert check.probe[:2] == PUBLISHED

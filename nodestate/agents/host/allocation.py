@@ -176,20 +176,18 @@ class HostAllocation(Work):
 
     def _surroundings(self) -> Surroundings:
         is_believed = self._is_assigned or self.record.is_trusted
-        listed = self._listed
-        if GROUP in listed and self.checks.statuses != (
-            self._registered.statuses or {}
-        ):
-            listed = {
-                *listed,
-                *self._runners,
-            }  # a task that restarts may count as healthy
+        listed, spec = self._listed, self._site.machine.spec
+        told = self._registered.statuses or {}
+        if GROUP in listed and self.checks.statuses != told:
+            # The registry may still call the instance of a restarting task healthy.
+            listed = {*listed, *self._runners}
         return Surroundings(
             may_start=self._has_its_turn and is_believed,
             listed=listed if self.record.dropped_s is None else (),
             checks=self.checks.summary(),
             ttl_end_s=self._site.ttl_end_s(),
-            kill_timeout_s_max=self._site.machine.spec.kill_timeout_s_max,
+            kill_timeout_s_max=spec.kill_timeout_s_max,
+            answers_names=bool(spec.dns_address or spec.consul_api_address),
         )
 
     async def _publish(self) -> None:

@@ -242,7 +242,7 @@ class Checks:
         while True:
             await self._until_due(watched, pause_s)
             began_ns, began_s = self._clock.now_ns(), self._clock.monotonic_s()
-            runs = runs_behind(recorder.record, check.task)
+            runs = runs_behind(recorder.record, check.task) or watched.runs
             status, finding = await self._run(check)
             watched.finding, watched.found_ns = finding, began_ns
             if runs and runs | watched.runs <= runs_up(recorder.record):
@@ -444,10 +444,14 @@ def _task_behind(
         return check.task_name
     label = check.port_label or service.port_label
     for task in assignment.group.tasks if assignment.group else ():
-        ports = task.config.get("ports") if isinstance(task.config, dict) else None
-        if isinstance(ports, list) and label in ports and not runs_once(task):
+        if _lists_port(task, label) and not runs_once(task):
             return task.name
     return ""
+
+
+def _lists_port(task: Task, label: str) -> bool:
+    ports = task.config.get("ports") if isinstance(task.config, dict) else None
+    return isinstance(ports, list) and label in ports
 
 
 def _target(
@@ -464,7 +468,9 @@ def _target(
     label, mode = check.port_label or service.port_label, check.address_mode
     if service.provider == CONSUL and mode:
         service = replace(service, address="")
-    # Unlike Nomad, ask where the service is: its port may not be published on the node.
+    # The node may have no route to a container; but an unpublished port is only there.
+    if not mode and task and _lists_port(task, label):
+        mode = "host"
     service = replace(
         service, port_label=label, address_mode=mode or service.address_mode
     )

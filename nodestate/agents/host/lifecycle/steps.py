@@ -21,6 +21,7 @@ from nodestate.agents.host.lifecycle.record import (
     Now,
     RunPhase,
     Stop,
+    StopCause,
     StopStage,
     hook_of,
     is_sidecar,
@@ -33,6 +34,8 @@ from nodestate.model.job import POSTSTOP, Task
 KILL_TIMEOUT_S: Final = 5.0
 REGISTRY_S_MAX: Final = 5.0
 """Longest wait for a server to change the registry: a stop must work without servers."""
+USUAL_DELAY_NS: Final = 3_000_000_000
+"""For services without a `shutdown_delay`: proxies take a moment to drop an instance."""
 DROPPED_S_MAX: Final = 60.0
 """How long poststop tasks may run once the servers have forgotten their allocation."""
 
@@ -50,6 +53,8 @@ class Surroundings(NamedTuple):
     checks: CheckSummary
     ttl_end_s: float
     kill_timeout_s_max: float
+    answers_names: bool = False
+    """Whether the agent has `-dns` or `-consul-api`."""
 
 
 class Act(Enum):
@@ -156,7 +161,9 @@ class _Turn:
         specs = [one for one in record.specs if hook_of(one) != POSTSTOP]
         stop = record.stop or Stop(since_s=self._now.monotonic_s)
         if self._in_phase(specs, RunPhase.RUNNING):
-            delay_ns = (group.shutdown_delay if group else 0) or 0
+            delay_ns = (group.shutdown_delay if group else 0) or self._usual_delay_ns(
+                specs
+            )
             stop = self._waited(stop, delay_ns, is_listed=bool(self._around.listed))
         self.record = replace(record, stop=stop)
         self._stop_tasks(
@@ -241,7 +248,10 @@ class _Turn:
             timeout_s = kill_timeout_s(spec, self._around.kill_timeout_s_max)
             if stop.is_waiting:
                 is_listed = spec.name in self._around.listed
-                stop = self._waited(stop, spec.shutdown_delay, is_listed=is_listed)
+                delay_ns = spec.shutdown_delay
+                if stop.cause is not StopCause.ALLOCATION:  # else the group has waited
+                    delay_ns = delay_ns or self._usual_delay_ns([spec])
+                stop = self._waited(stop, delay_ns, is_listed=is_listed)
                 is_restart = self.record.stop is None or self.record.is_restarting
                 if not (stop.is_waiting or is_restart or task.is_dead):
                     state = tasks.killing(state, now.wall_ns, round(timeout_s * 1e9))
@@ -253,6 +263,17 @@ class _Turn:
                 stop = replace(stop, stage=StopStage.KILLED)
                 self.acts.append((Act.KILL, spec.name))
         self._set(spec, state, stop)
+
+    def _usual_delay_ns(self, stopped: Sequence[Task]) -> int:
+        group = self.record.assignment.group
+        if group is None or not self._around.answers_names:
+            return 0
+        if group.shutdown_delay is not None or any(
+            x.shutdown_delay for x in group.tasks
+        ):
+            return 0
+        has_services = group.services or any(one.services for one in stopped)
+        return USUAL_DELAY_NS if has_services else 0
 
     def _waited(self, stop: Stop, delay_ns: int, *, is_listed: bool) -> Stop:
         """Return a stop after those of the waits before its signal that are over."""
