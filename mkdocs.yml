@@ -80,6 +80,7 @@ nav:
       - reference/drains.md
       - reference/agents.md
       - reference/docker.md
+      - reference/names.md
       - reference/server.md
       - reference/install.md
       - reference/doctor.md

@@ -90,6 +90,7 @@ class FakeEngine:
         """The tags of each image, by its id."""
         self.registry = {}
         """The id that a pull of a tag brings, if that is not the tag's own."""
+        self.networks = {"none": {"Driver": "null"}}
         self.containers = {}
         self.calls = []
         """(verb, container name) of each call that changes a container."""
@@ -146,7 +147,10 @@ class FakeEngine:
             case ["info"]:
                 return web.json_response({"LiveRestoreEnabled": self.has_live_restore})
             case ["networks", "bridge"]:
-                return web.json_response({"Id": f"bridge{self.start_count}"})
+                id_ = f"bridge{self.start_count}"
+                return web.json_response({"Id": id_, "Driver": "bridge"})
+            case ["networks", name] if name in self.networks:
+                return web.json_response(self.networks[name])
             case ["images", *_]:
                 return await self._about_images(request)
             case ["containers", "json"]:

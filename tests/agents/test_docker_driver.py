@@ -284,3 +284,30 @@ async def test_each_absence_of_the_daemon_is_timed_from_its_own_start(node, engi
         node.clock.pause(docker.AWAY_S_MAX)
 
     assert are_lost == [False, False, False, True, False]
+
+
+@pytest.mark.parametrize(
+    ("start", "expected"),
+    [
+        ({}, [["node"]]),
+        ({"dns_servers": ["own"]}, [["own"]]),
+        ({"networks": BRIDGE}, [["node"], []]),
+        (
+            {"networks": [{"Mode": "bridge", "DNS": {"Servers": ["own"]}}]},
+            [["own"], []],
+        ),
+        ({"network_mode": "users"}, [["node"]]),
+        *(({"network_mode": one}, [[]]) for one in ("none", "macvlan", "lan")),
+    ],
+)
+async def test_which_containers_get_the_node_as_name_server(
+    node, engine, start, expected
+):
+    named = {"com.docker.network.bridge.name": "br0"}
+    engine.networks["lan"] = {"Driver": "bridge", "Options": named}
+    engine.networks |= {"users": {"Driver": "bridge"}, "macvlan": {"Driver": "macvlan"}}
+    node.driver.name_server = lambda: "node"
+
+    async with node.running(**start):
+        made = engine.containers.values()
+        assert [one.body["HostConfig"]["Dns"] for one in made] == expected

@@ -67,6 +67,16 @@ def test_relative_paths_and_variables_are_carried_over():
     assert found["address"] == "http://b"
 
 
+@pytest.mark.parametrize(
+    ("given", "address"), [("0.0.0.0:8600", "127.0.0.1:8600"), ("::1", "[::1]:53")]
+)
+def test_resolved_is_set_up_if_it_runs_and_dns_is_asked_for(given, address):
+    assert "[Resolve]" not in dry_run(f"node install -dns {given}").out
+    node.OF_RESOLVED.touch()
+    assert "[Resolve]" not in dry_run("node install").out
+    assert f"\nDNS={address}\n" in written(node.RESOLVED, f"node install -dns {given}")
+
+
 def test_text_stays_text():
     table = {"meta": {'a.b"': '"\nraw_exec = true\\ \x7f\x1b %h $A \N{ROCKET}'}}
     assert tomllib.loads(service.toml(table)) == table
@@ -86,6 +96,7 @@ def test_a_dry_run_shows_no_secret():
     ("line", "reason"),
     [
         ("-cpu -1", "negative"),
+        ("-dns 8600", "IP:PORT"),
         ("-network-interface none0", "none0"),
         ("-drain-on-shutdown soon", "soon"),
         ("-task-user no-such-user", "no-such-user"),
