@@ -46,6 +46,7 @@ WRITE_BACK_S: Final = 30.0
 MISSING: Final = "missing"
 """The command that cannot be started."""
 _FEATURES: Final = (
+    *features.later_features(),
     features.ARTIFACTS,
     features.CHECKS,
     features.IDENTITY,

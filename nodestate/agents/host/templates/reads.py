@@ -234,6 +234,6 @@ def _with_status(one: FoundInstance) -> Service:
         _service(one),
         node_name=one.node_name,
         node_address=one.node_address,
-        meta=one.meta or {},
+        meta={"external-source": "nomad"} | (one.meta or {}),  # as Nomad registers
         status=PASSING if one.is_healthy else failure,
     )
