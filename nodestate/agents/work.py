@@ -157,6 +157,8 @@ class Work(ABC):
 
         They marked it lost while the node was away, or restored a snapshot.
         """
+        if (self.client_status, assignment.client_status) == (COMPLETE, FAILED):
+            return False  # a restore has undone the stop that cut the work short
         return assignment.client_status != self.client_status or (
             is_judged(self._health) and not is_judged(assignment.deployment_status)
         )

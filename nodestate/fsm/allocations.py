@@ -9,6 +9,7 @@ from nodestate.fsm.buckets import Headcount
 from nodestate.fsm.deployments import with_counters
 from nodestate.fsm.disconnects import (
     after_report,
+    after_undone_stop,
     decide_no_longer_unknown,
     disconnect_of,
     has_ended_early,
@@ -183,7 +184,7 @@ def decide_report_allocations(
             stored = reported.get(sent.id) or state.allocations.get(sent.id)
             if stored is None or stored.node_key != report.key:
                 continue
-            news = sent
+            news = after_undone_stop(state, stored, sent)
             if state.version >= DEPLOYMENTS_VERSION and _is_overtaken(stored, sent):
                 news = replace(
                     sent,

@@ -20,6 +20,7 @@ from nodestate.model.allocation import (
     UNKNOWN,
     Allocation,
     AllocState,
+    ReportedAllocation,
 )
 from nodestate.model.encoding import TIME_NS_MAX
 from nodestate.model.evaluation import EVAL_CANCELED, Trigger
@@ -36,7 +37,7 @@ from nodestate.model.node import NodeKey, NodeStatus
 from nodestate.model.outcome import RefusalCode, Refused
 from nodestate.model.settings import StateVersion
 from nodestate.model.text import NANOSECONDS, Timestamp
-from nodestate.model.versions import RECONNECTS_VERSION
+from nodestate.model.versions import RECONNECTS_VERSION, UNDONE_STOPS_VERSION
 
 ALLOC_STATES_MAX: Final = 10
 """How many disconnects and reconnects an allocation remembers, the newest ones."""
@@ -44,6 +45,7 @@ ALLOC_STATES_MAX: Final = 10
 NODE_DISCONNECTED: Final = "alloc is unknown since its node is disconnected"
 TIMEOUT: Final = "created for delayed disconnect timeout"
 NOTHING_UNKNOWN: Final = "no allocation is unknown any more"
+CUT_SHORT: Final = "Tasks were killed before their work was done"
 TASK_KILLED: Final = "Killed"
 """The type of the task event that follows a kill."""
 
@@ -172,6 +174,43 @@ def is_unconfirmed(state: State, allocation: Allocation) -> bool:
         allocation.create_index < index
         and not allocation.is_client_terminal
         and allocation.confirmed_restore != index + state.agent_index_offset
+    )
+
+
+def after_undone_stop(
+    state: State, stored: Allocation, sent: ReportedAllocation
+) -> ReportedAllocation:
+    """Return a report, as a failure if batch work was killed for a stop that a restore undid.
+
+    Agents report stopped work as complete, perhaps before they hear of the restore. Without
+    the stop in the state, that would read as success, and the work would never be done.
+    """
+    if (
+        state.version < UNDONE_STOPS_VERSION
+        or sent.client_status != COMPLETE
+        or stored.client_status == COMPLETE
+        or (stored.is_server_terminal and not stored.is_client_terminal)
+        or not stored.job_type.runs_to_completion
+        or stored.create_index >= restore_index(state)
+    ):
+        return sent
+    job, states = state.job_of(stored), sent.task_states or {}
+    specs = group.tasks if job and (group := job.group(stored.task_group)) else ()
+    needed = [x for x in specs if x.leader] or [x for x in specs if not x.lifecycle]
+    killed = {
+        one.name: replace(task, failed=True)
+        for one in needed
+        if (task := states.get(one.name))
+        and task.events
+        and task.events[-1].type == TASK_KILLED
+    }
+    if not killed:
+        return sent
+    return replace(
+        sent,
+        client_status=FAILED,
+        client_description=CUT_SHORT,
+        task_states=states | killed,
     )
 
 

@@ -108,6 +108,8 @@ SHUTDOWNS_VERSION: Final = 7
 """Adds the hold of a node's own shutdown, which prevents no purge and no collection."""
 SERVICE_HEALTH_VERSION: Final = 7
 """Adds the health, metadata and provider of service instances."""
+UNDONE_STOPS_VERSION: Final = 7
+"""Batch work has failed if it was killed for a stop that a restore has undone."""
 LATEST_VERSION: Final = 7
 """The newest version of the state that this code knows."""
 

@@ -48,6 +48,7 @@ from tests.fsm.entries import (
     purge,
     status,
 )
+from tests.fsm.saving import restoring
 from tests.fsm.work import (
     LIMITED,
     WEB,
@@ -95,6 +96,34 @@ def test_what_is_known_already_writes_nothing(log):
     log.accept(report(reported("a-1")))
 
     assert log.accept(report(reported("a-1"))).index == 0
+
+
+@pytest.mark.parametrize(
+    ("version", "last_event", "is_stopped", "expected"),
+    [
+        (7, "Killed", False, "failed"),
+        (7, "Killed", True, "complete"),
+        (7, "Terminated", False, "complete"),
+        (6, "Killed", False, "complete"),
+    ],
+)
+def test_killed_batch_work_has_failed_if_a_restore_has_undone_its_stop(
+    version, last_event, is_stopped, expected
+):
+    batch = job("web", type=JobType.BATCH)
+    log = WorkLog(RaiseVersion(at_ns=START_NS, version=version), register_job(batch))
+    log.place(placement("a-1"))
+    if is_stopped:
+        log.accept(evaluate_job())
+        log.place(stop("a-1"))
+    for command in restoring(log.state):
+        log.accept(command)
+    ended = TaskState(state="dead", events=(TaskEvent(type=last_event),))
+    states = {one.name: ended for one in batch.task_groups[0].tasks}
+
+    for _ in range(2):
+        log.accept(report(reported("a-1", "complete", task_states=states)))
+        assert log.alloc("a-1").client_status == expected
 
 
 def test_the_last_word_of_a_report_holds(log):
