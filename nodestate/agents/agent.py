@@ -110,6 +110,8 @@ class NodeAgent:
         self.on_answer: Callable[[NodeWritten], None] = lambda _: None
         self.on_removed: Callable[[ResponseError], None] = servers.note
         """Is told each new reason for which the removed node may not join again."""
+        self.to_own_cluster: Callable[[Link], Awaitable[Link]] | None = None
+        """Gives a link for which a cluster that the node has not joined is unreachable."""
         self.before_work: Callable[[], Awaitable[None]] | None = None
         """A node without work becomes ready only after this."""
         self.was_gone = False
@@ -195,6 +197,9 @@ class NodeAgent:
                         continue
                     if _says_gone(answer) and await self._join_again(answer):
                         return
+                else:  # a restore may have brought the node back; a second refusal counts
+                    has_joined_before = False
+                    continue
                 raise
             return
 
@@ -386,7 +391,18 @@ class NodeAgent:
 
     def _beat(self, status: NodeStatus) -> Awaitable[NodeWritten]:
         node = replace(self.identity, receipt=self._receipt)
-        return self._ask(lambda link: link.heartbeat(node, status))
+
+        async def beat(link: Link) -> NodeWritten:
+            try:
+                return await link.heartbeat(node, status)
+            except ResponseError as error:
+                is_refusal = error.status == 403 and _says_gone(error)
+                if not (is_refusal and self.to_own_cluster):
+                    raise
+            # An empty cluster that waits for its restore refuses every node. That is silence.
+            return await (await self.to_own_cluster(link)).heartbeat(node, status)
+
+        return self._ask(beat)
 
     async def _join_again(self, gone: NodestateError) -> bool:
         """Register a node that is gone, or else drop its work; return whether either was done."""

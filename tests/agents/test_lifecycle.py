@@ -275,6 +275,29 @@ async def test_a_batch_task_that_finishes_before_the_signal_of_a_restart_is_done
 
 
 @virtual
+async def test_a_batch_task_that_finishes_while_its_restart_is_saved_is_done(node):
+    node.add("batch", task("run_s=5"))
+    await node.at(4)
+    node.machine.store.wait = lambda: asyncio.sleep(1)
+    await node.work.restart("web")
+    await node.at(40)
+
+    assert (node.times("start"), node.status()) == ([0], "complete")
+
+
+@virtual
+async def test_the_delay_of_the_group_holds_for_a_poststop_task(node):
+    node.start(keeps_tasks=False)
+    last = task("", "last", "poststop")
+    node.add("batch", task("run_s=1"), last, ShutdownDelay=5 * SECOND)
+    await node.at(2)
+    node.told_to_stop.set()
+    await node.at(10)
+
+    assert node.times("stop", "last") == [6]
+
+
+@virtual
 async def test_a_restart_of_all_tasks_begins_with_the_prestart_task_each_time(node):
     node.add(
         "service", task(), task("run_s=1", "first", "prestart"), RestartPolicy=None

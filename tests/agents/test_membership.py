@@ -1,6 +1,7 @@
 """The real agent and its servers: a removed node, learnt servers, a twin, the first checks."""
 
 import asyncio
+from unittest import mock
 
 import pytest
 from structlog.testing import capture_logs
@@ -10,9 +11,10 @@ from nodestate.agents.host.health.node_checks import HEALTHY, Verdict, command_c
 from nodestate.agents.host.known_servers import FILE
 from nodestate.agents.links import HttpLink
 from nodestate.errors import ResponseError
+from nodestate.model.outcome import NODE_SECRET_MISMATCH
 from nodestate.wire.nodes import ClusterListed
 from tests.agents.assigned import ALLOCATION_ID, SECOND
-from tests.agents.cluster import FakeClient, FakeCluster
+from tests.agents.cluster import FakeClient, FakeCluster, unreachable
 from tests.agents.virtual import task, virtual
 
 
@@ -170,6 +172,39 @@ async def test_a_blocking_query_at_a_removed_server_is_not_waited_for(node):
     await node.at(15)
 
     assert node.status() == "running"
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+@pytest.mark.parametrize("refuser", ["ours", "empty"])
+@virtual
+async def test_only_the_cluster_that_a_node_has_joined_removes_it(
+    node, refuser, is_restarted
+):
+    async def connect(address, cluster_id):
+        client = FakeClient(node.cluster, address)
+        client.error = None if cluster_id == refuser else unreachable()
+        return HttpLink(client)
+
+    def refuse(*_):
+        raise ResponseError(403, NODE_SECRET_MISMATCH)
+
+    node.cluster.heartbeat_fields["cluster"] = ClusterListed(id="ours")
+    node.options["connect"] = connect
+    node.start()
+    node.add("service", task())
+    await node.at(2)
+    saved, node.cluster.secrets = node.cluster.secrets, {}
+    node.cluster.join_secret = "another"
+    with mock.patch.object(FakeClient, "_check", refuse):
+        if is_restarted:
+            node.start()
+        await node.at(200)
+    node.cluster.secrets = saved
+    node.cluster.statuses.clear()
+    await node.at(230)
+
+    assert node.cluster.statuses == {node.id: "ready"}
+    assert bool(node.times("stop")) == (refuser == "ours")
 
 
 def conditions_of(node):

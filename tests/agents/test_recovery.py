@@ -568,3 +568,63 @@ async def test_an_assignment_is_read_back_whole(node):
     await node.at(2)
 
     assert node.work.record.assignment == saved
+
+
+@virtual
+async def test_the_exit_of_a_lost_allocation_arrives_without_its_record(node):
+    node.add("batch", task("run_s=5"))
+    await node.at(2)
+    node.machine.kill_agent()
+    node.machine.store.damage(RECORD, "noise")
+    await node.at(10)
+    node.update(client_status="lost", desired_status="stop")
+    node.start()
+    await node.at(20)
+
+    assert (node.status(), node.events()) == ("complete", ["Started", "Terminated"])
+
+
+@virtual
+async def test_a_start_that_may_have_failed_is_not_repeated_without_servers(node):
+    node.add("batch", task("start_s=2"))
+    await node.at(1)
+    node.machine.store.is_failing = True
+    await node.at(5)
+    node.cut_off()
+    node.start()
+    node.machine.store.is_failing = False
+    await node.at(20)
+
+    assert (node.status(), node.times("start")) == ("failed", [])
+
+
+@pytest.mark.parametrize("is_told_to_stop", [False, True])
+@virtual
+async def test_a_refused_end_is_saved_within_a_second_and_at_the_agents_end(
+    node, is_told_to_stop
+):
+    node.add("batch", task("run_s=1 code=1"), RestartPolicy=SLOW_RESTART)
+    await node.at(2)
+    node.machine.store.is_failing = True
+    await node.at(36)
+    node.machine.store.is_failing = False
+    if is_told_to_stop:
+        node.told_to_stop.set()
+    await node.at(37)
+    node.cut_off()
+    node.start()
+    await node.at(50)
+
+    assert (node.status(), node.times("start")) == ("failed", [0])
+
+
+@virtual
+async def test_an_end_that_the_servers_count_as_failed_is_settled(node):
+    node.add("batch", task())
+    await node.at(2)
+    node.stop()
+    await node.at(4)
+    node.update(desired_status="run", client_status="failed")
+    await node.at(6)
+
+    assert (node.status(), node.work.is_settled) == ("failed", True)

@@ -35,8 +35,8 @@ class Strays:
     def are_known(self) -> bool:
         return None not in self._found.values()
 
-    def may_include(self, id_: str) -> bool:
-        return any(ids is None or id_ in ids for ids in self._found.values())
+    def include(self, id_: str) -> bool:
+        return any(id_ in ids for ids in self._found.values() if ids)
 
     def forget(self, id_: str) -> None:
         for ids in filter(None, self._found.values()):

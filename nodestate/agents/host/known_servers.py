@@ -9,7 +9,7 @@ import msgspec
 import structlog
 
 from nodestate.agents.host.machine import Machine
-from nodestate.agents.links import HttpLink
+from nodestate.agents.links import HttpLink, Link
 from nodestate.config.settings import is_loopback
 from nodestate.errors import NodestateError
 from nodestate.wire.nodes import ClusterListed, NodeWritten
@@ -27,18 +27,27 @@ class _Kept(msgspec.Struct, frozen=True):
     node_id: str
     given: list[str]
     cluster: ClusterListed
+    joined_id: str = ""
 
 
 class KnownServers:
     """`links` has the given servers and then the learnt servers, and changes in place."""
 
     def __init__(
-        self, given: Sequence[HttpLink], connect: Connect | None, machine: Machine
+        self,
+        given: Sequence[HttpLink],
+        connect: Connect | None,
+        machine: Machine,
+        *,
+        learns: bool,
     ) -> None:
         self.links = list(given)
         self.given = sorted(one.address for one in given)
         self._connect = connect
+        self._learns = learns
         self._machine = machine
+        self._joined_id = ""
+        """The cluster that has last accepted the node. Servers of 0.3.0 name none."""
         self._cluster = ClusterListed()
         self._kept: _Kept | None = None
         self._heard = asyncio.Event()
@@ -49,6 +58,7 @@ class KnownServers:
             kept = msgspec.json.decode(
                 self._machine.store.read(FILE) or b"", type=_Kept
             )
+            self._joined_id = kept.joined_id
             # With other given addresses, the node may be meant for another cluster.
             if kept.given == self.given:
                 await self._link(kept.cluster)
@@ -64,7 +74,14 @@ class KnownServers:
             or _ports(self.given) & _ports(cluster.addresses)
         ):
             self._cluster = cluster
+        self._joined_id = cluster.id if cluster else ""
         self._heard.set()
+
+    async def to_own_cluster(self, link: Link) -> Link:
+        """Return a link to the same address on which only the node's cluster can answer."""
+        if self._connect and self._joined_id and isinstance(link, HttpLink):
+            return await self._connect(link.address, self._joined_id)
+        return link
 
     async def run(self) -> None:
         """Follow the answers until cancelled; a failure is tried again with the next answer."""
@@ -72,7 +89,9 @@ class KnownServers:
         while True:
             await self._heard.wait()
             self._heard.clear()
-            kept = _Kept(self._machine.node_id, self.given, self._cluster)
+            kept = _Kept(
+                self._machine.node_id, self.given, self._cluster, self._joined_id
+            )
             try:
                 if kept != self._kept:
                     await self._link(kept.cluster)
@@ -84,7 +103,7 @@ class KnownServers:
                 self._kept, failed = None, kept
 
     async def _link(self, cluster: ClusterListed) -> None:
-        if self._connect is None or not cluster.id:
+        if self._connect is None or not (self._learns and cluster.id):
             return
         is_secure = any(one.startswith("https:") for one in self.given)
         # On a machine without a server, any task could listen at a loopback address.

@@ -14,7 +14,7 @@ from nodestate.agents.agent import NodeAgent, Tally
 from nodestate.agents.assignments import Assignment
 from nodestate.agents.environment import exclusive_parts
 from nodestate.agents.host.addresses import Addresses
-from nodestate.agents.host.allocation import HostAllocation
+from nodestate.agents.host.allocation import SAVE_S_MAX, HostAllocation
 from nodestate.agents.host.calls import Calls
 from nodestate.agents.host.cleaning import Collector, Strays
 from nodestate.agents.host.health.conditions import Conditions
@@ -29,7 +29,7 @@ from nodestate.agents.host.machine import Machine
 from nodestate.agents.host.metadata import Metadata
 from nodestate.agents.host.names.catalog import Catalog
 from nodestate.agents.host.record_file import RecordFile, recorded_ids
-from nodestate.agents.host.recorder import Recorder, now_on
+from nodestate.agents.host.recorder import RETRY_S, Recorder, now_on
 from nodestate.agents.host.shutdown import ShutdownHold
 from nodestate.agents.host.task_runner import Site
 from nodestate.agents.host.templates.rendering import Renderer
@@ -38,7 +38,7 @@ from nodestate.agents.links import HttpLink, Link
 from nodestate.agents.servers import Servers
 from nodestate.clock import Clock, IdSource
 from nodestate.errors import NodestateError, ResponseError
-from nodestate.model.allocation import CLIENT_TERMINAL
+from nodestate.model.allocation import CLIENT_TERMINAL, LOST
 from nodestate.model.conditions import CHECKS_ATTRIBUTE
 from nodestate.model.node import NodeStatus
 from nodestate.wire.nodes import NodeWritten
@@ -69,6 +69,7 @@ class HostAgent:
         ids: IdSource,
         checks: Mapping[str, NodeCheck] | None = None,
         connect: Connect | None = None,
+        learns_servers: bool = True,
     ) -> None:
         self.allocations: dict[str, HostAllocation] = {}
         """Those that have a record, also if the servers have forgotten them."""
@@ -82,7 +83,7 @@ class HostAgent:
         self._is_ending = False
         self._has_resumed = asyncio.Event()
         self._may_work = asyncio.Event()
-        self._known = KnownServers(links, connect, machine)
+        self._known = KnownServers(links, connect, machine, learns=learns_servers)
         self.links = links = self._known.links
         self._metadata = Metadata(machine.spec.meta, machine.store)
         self._servers = servers = Servers[Link](
@@ -98,6 +99,7 @@ class HostAgent:
         )
         self._hold = ShutdownHold(links, self._agent.identity, clock, ids)
         self._agent.on_answer = self._hear
+        self._agent.to_own_cluster = self._known.to_own_cluster
         self._agent.on_removed = self._say_removed
         self._agent.before_work = self._before_work
         self._strays = Strays(machine, self._running.__contains__)
@@ -170,6 +172,11 @@ class HostAgent:
             while isinstance(first, BaseExceptionGroup):
                 first = first.exceptions[0]
             raise first from None
+        await self._tell_end(keeps_tasks=keeps_tasks)
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self._save_refused(), SAVE_S_MAX)
+
+    async def _tell_end(self, *, keeps_tasks: bool) -> None:
         if self._registered is None or self._agent.is_removed:
             return
         try:
@@ -214,6 +221,7 @@ class HostAgent:
                 group.create_task(driver.watch())
             group.create_task(self._stop_strays(group))
             group.create_task(self._clean())
+            group.create_task(self._keep_saving())
             group.create_task(self._known.run())
             group.create_task(self.catalog.run())
             group.create_task(self._hold.keep_released())
@@ -329,11 +337,14 @@ class HostAgent:
     def _new_recorder(self, assignment: Assignment, node_pool: str) -> Recorder:
         file, now = RecordFile(self._machine, assignment.id), now_on(self._clock)
         record = inputs.received(assignment, node_pool, now)
-        if assignment.client_status in CLIENT_TERMINAL or assignment.fault:
+        status, has_runs = assignment.client_status, self._strays.include(assignment.id)
+        # The runs of a lost allocation may have ended, which only this machine knows.
+        is_untold = status == LOST and has_runs and bool(record.tasks)
+        if (status in CLIENT_TERMINAL and not is_untold) or assignment.fault:
             record = replace(record, is_over=True)
         elif old := file.load(now, assignment):
             record = inputs.resumed(replace(old, node_pool=node_pool))
-        elif assignment.task_states or self._strays.may_include(assignment.id):
+        elif assignment.task_states or has_runs or not self._strays.are_known:
             record = inputs.resumed(record)
         return Recorder(record, file, self._clock)
 
@@ -396,11 +407,19 @@ class HostAgent:
                 await self._collector.collect()
             except OSError as error:
                 log.warning("data directory not read", error=str(error))
-            # The next agent may reach no server, and would start what has ended.
-            for id_, work in list(self.allocations.items()):
-                if work.recorder.fault and id_ not in self._running:
-                    await work.recorder.save()
             await self._clock.sleep(CLEAN_EVERY_S)
+
+    async def _keep_saving(self) -> None:
+        while True:
+            await self._clock.sleep(RETRY_S)
+            await self._save_refused()
+
+    async def _save_refused(self) -> None:
+        """Try the disk again: the next agent may reach no server, and start what has ended."""
+        for id_, work in list(self.allocations.items()):
+            task = self._running.get(id_)
+            if work.recorder.fault and (task is None or task.done()):
+                await work.recorder.save()
 
     async def _keep_up(self) -> None:
         addresses = Addresses(self._machine.has_address)

@@ -229,12 +229,15 @@ class TaskRunner:
             self.network = await run.network_variables() or self.network
         self._record(inputs.started, run.id)
         self.run = run
+        inherited = self.task.stop  # an earlier agent may have sent that stop's signal
         try:
             end = end or await run.wait()
         finally:
             self.run = None  # also when cancelled: the driver closes a kept run's files
         if self._recorder.record.stop is not None:
             self.close_templates()
+        if inherited is None or inherited.is_waiting:
+            self._recorder.put(inputs.not_signalled(self._recorder.record, self.name))
         self._record(inputs.exited, end)
         # The driver then removes the run, which is all that has had the exit code so far.
         await self._recorder.until_known()

@@ -131,7 +131,8 @@ async def _node_agent(session: Session) -> None:
                 clock=session.clock,
                 ids=session.ids,
                 checks=checks,
-                connect=None if args.only_given_servers else links.to,
+                connect=links.to,
+                learns_servers=not args.only_given_servers,
             )
             if spec.dns_address:
                 from nodestate.agents.host.names.dns import NameServer  # noqa: PLC0415

@@ -75,7 +75,7 @@ def assigned(
         record = replace(record, health=None, judged_from_s=None)
     own = _own_part(assignment)
     if own.group is None or set(own.task_names) != record.tasks.keys():
-        # A lost one comes without its job.
+        # A finished one comes without its job.
         own = replace(own, job=record.assignment.job)
     record = merged(replace(record, assignment=own), assignment.task_states or {})
     if assignment.client_status in (COMPLETE, FAILED):
@@ -114,6 +114,10 @@ def _own_part(assignment: Assignment) -> Assignment:
 
 def resumed(record: AllocationRecord) -> AllocationRecord:
     """Have the machine asked for each task: a record does not know what runs now."""
+    # A start may have failed for the disk, and then only the servers were told.
+    phases = {one.phase for one in record.tasks.values()}
+    if RunPhase.STARTING in phases or not record.has_begun:
+        record = replace(record, is_trusted=False)
     sought = {}
     for name, task in record.tasks.items():
         stop = task.stop
@@ -213,6 +217,14 @@ def signalled(record: AllocationRecord, name: str, now: Now) -> AllocationRecord
         return record
     stop = replace(stop, stage=StopStage.SIGNALLED, since_s=now.monotonic_s)
     return record.with_task(name, stop=stop)
+
+
+def not_signalled(record: AllocationRecord, name: str) -> AllocationRecord:
+    """Take back a signal that was still being saved when its run ended."""
+    stop = record.tasks[name].stop
+    if stop is None or stop.stage is not StopStage.SIGNALLING:
+        return record
+    return record.with_task(name, stop=replace(stop, stage=StopStage.DELAYING))
 
 
 def exited(

@@ -160,7 +160,7 @@ class _Turn:
             return
         specs = [one for one in record.specs if hook_of(one) != POSTSTOP]
         stop = record.stop or Stop(since_s=self._now.monotonic_s)
-        if self._in_phase(specs, RunPhase.RUNNING):
+        if self._in_phase(record.specs, RunPhase.RUNNING):
             delay_ns = (group.shutdown_delay if group else 0) or self._usual_delay_ns(
                 specs
             )
@@ -175,16 +175,17 @@ class _Turn:
                 served = [one for one in running if not is_sidecar(one)]
                 self._stop_tasks(leaders or served or running)
         elif not self._in_phase(specs, RunPhase.STARTING):
-            self._after_the_stop()
+            self._after_the_stop(stop)
 
-    def _after_the_stop(self) -> None:
+    def _after_the_stop(self, stop: Stop) -> None:
         record = self.record
         last = [one for one in record.specs if hook_of(one) == POSTSTOP]
         if not is_ending(record):
             if record.is_restarting:
                 self._rewind()
         elif record.is_interrupted or self._skips_poststop():
-            self._stop_tasks(last)
+            spared = self._in_phase(last, RunPhase.RUNNING) if stop.is_waiting else []
+            self._stop_tasks([one for one in last if one not in spared])
         else:
             self._stop_tasks([x for x in last if record.tasks[x.name].state.failed])
             self._start([x for x in last if not record.tasks[x.name].state.failed])
