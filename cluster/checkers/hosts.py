@@ -5,7 +5,7 @@ at the agent's end must hold under the next agent.
 """
 
 import math
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterator
 from contextvars import Context
 from typing import Final
@@ -46,7 +46,7 @@ ORDERLY: Final = "a shutdown leaves no task running, and its drain no node close
 
 SAVE_S_MAX: Final = 1.0
 """An agent with a sound disk has synced what it learnt this long ago."""
-RETRY_S_MAX: Final = 6.0
+RETRY_S_MAX: Final = 1.5
 """How long an agent may take to save what its disk has refused before."""
 BACK_OFF_S_MAX: Final = 11.0
 """How long an agent may take to find that the servers can be reached again."""
@@ -88,6 +88,8 @@ class HostJudge:
         self._up_since_s = math.inf
         self._is_told_to_stop = False
         self.is_going_down = False
+        self.has_list = False
+        """Whether a server has listed the allocations to the running agent."""
         self._reached_for_s = math.inf
         """For how long agents have run since the servers were last out of reach."""
         self._disk_sound_since_s = 0.0
@@ -101,8 +103,14 @@ class HostJudge:
         self._arrived: set[SimulatedRun] = set()
         self._behind: set[str] = set()
         """The allocations whose records a disk has refused until their agent's end."""
-        self._damaged: set[str] = set()
-        self._revivals: Counter[Key] = Counter()
+        self._unrecorded: set[SimulatedRun] = set()
+        """The runs whose signal may be in no record, for that reason."""
+        self._final: set[SimulatedRun] = set()
+        """The runs after which a synced record has their task as dead."""
+        self._may_repeat: set[SimulatedRun] = set()
+        """The runs whose tasks may start again even after a success, since a user asked."""
+        self._starting: set[Key] = set()
+        """The tasks that may have been starting at a user's restart of all tasks."""
         self._signalled_s: dict[SimulatedRun, float] = {}
 
     def blame(self, promise: str, text: str) -> None:
@@ -177,6 +185,8 @@ class HostJudge:
             self._settled.add(one.id)
         elif one.is_server_terminal and one.client_status != LOST:
             self._stopped.add(one.id)
+        elif not one.is_terminal:  # a restore may have undone the stop
+            self._stopped.discard(one.id)
 
     def _told(self, key: Key) -> TaskState | None:
         allocation = self._allocations.get(key[0])
@@ -191,7 +201,7 @@ class HostJudge:
             self._now_s(),
             False,
         )
-        self.is_going_down = False
+        self.is_going_down = self.has_list = False
 
     def on_told_to_stop(self, *, is_going_down: bool) -> None:
         """Only the first signal counts: an agent that steps out sees no later shutdown."""
@@ -210,7 +220,12 @@ class HostJudge:
         assert self._given is not None
         since_s = max(self._up_since_s, self._disk_sound_since_s)
         if self._now_s() - since_s < RETRY_S_MAX:
-            self._behind |= self._machine.store.refused
+            paths = (one.partition("/") for one in self._machine.store.behind)
+            refused = {id_ for folder, _, id_ in paths if folder == FOLDER}
+            self._behind |= refused
+            self._unrecorded.update(x for x in self._signalled_s if x.key[0] in refused)
+        elif self.has_list:
+            self._behind.clear()
         # An agent that ends its tasks, or whose node is gone, waits for no failing disk.
         is_leaving = self._is_told_to_stop and not self._given.keeps_tasks
         is_leaving |= self.is_going_down
@@ -219,6 +234,8 @@ class HostJudge:
             record = Context().run(file.load, now_on(self._machine.clock))
             if record and run.id in record.tasks[run.task].ended_run_ids:
                 self._saved.add(run)
+                if record.tasks[run.task].is_dead:
+                    self._final.add(run)
             is_kept = (
                 run.is_kept and not has_power_loss and run not in self._without_files
             )
@@ -228,6 +245,8 @@ class HostJudge:
                 is_kept = False
             if not (is_kept or run in self._saved):
                 del self._ended[key]
+        # The next agent cannot know whether the signal of a restart has left.
+        self._may_repeat |= self._restarted - self._saved
         self._up_since_s = math.inf
 
     def on_cut_off(self) -> None:
@@ -242,8 +261,7 @@ class HostJudge:
 
     def on_damage(self, name: str) -> None:
         self.note(f"{name} is damaged")
-        self._damaged.add(id_ := name.removeprefix(f"{FOLDER}/"))
-        self._forget_ends(id_)
+        self._forget_ends(name.removeprefix(f"{FOLDER}/"))
 
     def on_run_lost(self, run: SimulatedRun) -> None:
         self._without_files.add(run)
@@ -256,9 +274,9 @@ class HostJudge:
             x for x in self._runs(id_) if not x.exit and task in ("", x.task)
         )
         if not task:
-            self._revivals.update(
-                (id_, one.name) for one in self._groups[id_][-1].tasks
-            )
+            self._may_repeat.update(self._runs(id_))
+            keys = {(id_, one.name) for one in self._groups[id_][-1].tasks}
+            self._starting |= keys - {one.key for one in self._machine.alive()}
 
     def has_saved_since(self, at_s: float) -> bool:
         since_s = max(at_s, self._up_since_s, self._disk_sound_since_s)
@@ -331,24 +349,23 @@ class HostJudge:
         if sum(one.key == key for one in self._machine.alive()) > 1:
             self.blame(ONE_PROCESS, f"{name} has two processes")
         last, told = self._ended.pop(key, None), self._told(key)
-        if last is not None and self._is_done(last):
-            if self._revivals[key]:
-                self._revivals[key] -= 1
-            elif last not in self._restarted:
-                self.blame(ENDED, f"{name} runs again after its success")
+        earlier = [x for x in self._machine.runs if x.key == key and x is not run]
+        if key in self._starting:
+            self._starting.remove(key)
+            self._may_repeat.add(run)
+        if last is not None and (self._is_done(last) or last in self._final):
+            if last not in self._may_repeat:
+                self.blame(ENDED, f"{name} runs again after its end")
         elif told is not None and told.state == DEAD:
-            # A start that failed for the disk is in no record, and no server can tell of it.
-            if (
-                key[0] in self._behind
-                and self._reached_for_s < BACK_OFF_S_MAX
-                and not any(
-                    self._is_done(one) for one in self._machine.runs if one.key == key
-                )
-            ):
+            # The disk is as if the last agent had died before the task's end, and silence
+            # must not keep a task down.
+            is_blind = key[0] in self._behind and not self.has_list
+            if is_blind and not any(map(self._is_done, earlier)):
+                self._judge.count("starts from a record that is behind")
                 return
             # The servers may not have heard yet of a user's restart of all tasks.
             is_over = self._allocations[key[0]].client_status in (COMPLETE, FAILED)
-            if is_over or key not in self._revivals:
+            if is_over or self._may_repeat.isdisjoint(earlier):
                 self.blame(ENDED, f"{name} runs, and the servers know it to be dead")
 
     def _check_unlisted(self, run: SimulatedRun) -> None:
@@ -376,7 +393,7 @@ class HostJudge:
         if (
             id_ in self._ever_unwanted
             or run in self._restarted | self._without_files
-            or run.key in self._revivals
+            or run in self._may_repeat
         ):
             return True
         if self.is_going_down or (self._is_told_to_stop and not driver.keeps_tasks):
@@ -404,7 +421,7 @@ class HostJudge:
         )
 
     def _check_success(self, allocation: Allocation) -> None:
-        """Except for work that servers have stopped, even if a restore has undone that."""
+        """Except for work that servers have stopped: that is `complete`, as in Nomad."""
         is_complete = (
             allocation.client_status == COMPLETE and allocation.id not in self._stopped
         )
@@ -413,10 +430,9 @@ class HostJudge:
         specs = self._groups[allocation.id][-1].tasks
         needed = [x for x in specs if x.leader] or [x for x in specs if not _hook(x)]
         done = {one.task for one in self._runs(allocation.id) if self._is_done(one)}
-        if allocation.id in self._behind:  # an exit with 0 after an unrecorded signal
-            done |= {
-                x.task for x in self._runs(allocation.id) if x.exit and not x.exit.code
-            }
+        # Nothing tells an exit with 0 after an unrecorded signal from a success.
+        unrecorded = self._unrecorded.intersection(self._runs(allocation.id))
+        done |= {one.task for one in unrecorded if one.exit and not one.exit.code}
         if any(one.name not in done for one in needed):
             self.blame(DONE, f"{allocation.id[:8]} is complete, and was cut short")
 
@@ -458,11 +474,7 @@ class HostJudge:
         if (node := self.node()) and hold_of(node, SHUTDOWN):
             yield Violation(ORDERLY, f"{name}: the hold of a shutdown stays")
         for key, run in self._ended.items():
-            one = self._allocations.get(key[0])
-            # Servers send a lost allocation without its job: only a record says what it was.
-            if one is None or (one.client_status == LOST and one.id in self._damaged):
-                continue
-            if not _has_exit(self._told(key), run):
+            if key[0] in self._allocations and not _has_exit(self._told(key), run):
                 yield Violation(
                     ENDED, f"{name}: the exit of {_named(key)} has not arrived"
                 )

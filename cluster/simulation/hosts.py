@@ -338,6 +338,8 @@ class Host:
         self.machine.struck["answers of learnt servers"] += address not in self._given
         self.machine.struck["refusals of a node"] += reply.status == 403
         self.names.on_reply(request, reply)
+        is_list = request.method == "GET" and request.path.endswith("/allocations")
+        self.judge.has_list |= is_list and reply.status == 200
         if b'"HeartbeatTTL"' not in reply.body:
             return
         written, now_s = msgspec.json.decode(reply.body), self.machine.loop.time()

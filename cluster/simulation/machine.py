@@ -238,7 +238,8 @@ def _os_error(number: int) -> OSError:
 class MemoryStore:
     """The agent's files. A full disk refuses new files; a failing disk refuses all changes.
 
-    `refused` has the last part of each path that could not be written.
+    `refused` has the last part of each path that could not be written, and `behind` each
+    file that has not been written since.
     """
 
     def __init__(self, machine: SimulatedMachine) -> None:
@@ -247,6 +248,7 @@ class MemoryStore:
         self.is_full = False
         self.is_failing = False
         self.refused: set[str] = set()
+        self.behind: set[str] = set()
         self._machine = machine
         self._removed: dict[str, tuple[float, bytes]] = {}
 
@@ -262,6 +264,7 @@ class MemoryStore:
         await self.wait()
         self.check(name, needs_room=True)
         self.files[name] = content
+        self.behind.discard(name)
         self._removed.pop(name, None)
         await self.wait()
 
@@ -280,6 +283,7 @@ class MemoryStore:
         self.check(name, needs_room=offset + len(content) > len(self.files[name]))
         await self._machine.crash_point(tear)
         put(content)
+        self.behind.discard(name)
         await self.wait()
 
     def remove(self, name: str) -> None:
@@ -318,6 +322,7 @@ class MemoryStore:
     def check(self, name: str, *, needs_room: bool) -> None:
         if self.is_failing or (self.is_full and needs_room):
             self.refused.add(name.rpartition("/")[2])
+            self.behind.add(name)
         if self.is_failing:
             self._machine.struck["failed writes"] += 1
             raise _os_error(errno.EIO)
