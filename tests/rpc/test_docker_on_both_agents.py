@@ -47,6 +47,17 @@ ONCE = {
 }
 LOGIN = [{"username": USER, "password": PASSWORD}]
 NETWORK = {"DynamicPorts": [{"Label": "http", "To": 8080}]}
+CHECK = {"Interval": 10**9, "Timeout": WAIT_S_MAX * 10**9}
+ON_THE_BRIDGE = {
+    "Name": "pair",
+    "PortLabel": "http",
+    "AddressMode": "alloc",
+    "TaskName": "serves",
+    "Checks": [
+        CHECK | {"Type": "http", "Path": "/"},
+        CHECK | {"Type": "script", "Command": "ls", "Args": ["/alloc/index.html"]},
+    ],
+}
 
 
 def container(name, text, **config):
@@ -330,6 +341,7 @@ def containers_run_alike(directory):
             container("serves", serves, init=True),
             container("fetches", fetches, init=True, volumes=["../alloc/data:/d"]),
             Networks=[NETWORK | {"Mode": "bridge"}],
+            Services=[ON_THE_BRIDGE],
             RestartPolicy={"Attempts": 1, "Delay": 1000, "Mode": "fail"},
         )
         submit(site, pair, OURS)
@@ -357,6 +369,7 @@ def containers_run_alike(directory):
         docker.run("kill", f"nomad_init_{bridged.id}")
         until_both_ran(site, docker, bridged, times=2)
         assert page(bridged) == (200, b"both\n")
+        until(lambda: site.client.services.read("pair", healthy=True))
         kept = containers()
         assert (len(kept), kept & left) == (3, set())
 
