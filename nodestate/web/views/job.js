@@ -37,7 +37,7 @@ import {
   Unread,
   useRecord,
 } from "./parts.js";
-import { failingText, useFailingServices } from "./jobs.js";
+import { failingText, useFailingServices } from "./overview.js";
 import { JobServices } from "./services.js";
 import { Table } from "./table.js";
 import { Definition, EditButton, mayEdit, Versions } from "./versions.js";
@@ -171,7 +171,7 @@ function Summary({ job, record }) {
     (deployment?.Status === "failed" && deployment.JobVersion === record.Version);
   const failing = useFailingServices(job.namespace).get(job.key);
   return html`
-    ${failing && html`<a class="notice grave" href=${jobLink(job.key, "services")}>${failingText(failing)}</a>`}
+    ${failing && html`<a class="notice grave link" href=${jobLink(job.key, "services")}>${failingText(failing)}</a>`}
     <${Failures} job=${job} />
     ${unplacedCount(job) > 0 && html`<${Unplaced} job=${job} record=${record} />`}
     ${isShown && html`<${Deployment} key=${deployment.ID} deployment=${deployment} />`}

@@ -15,8 +15,8 @@ import { pause } from "../live/servers.js";
 import { may } from "../live/session.js";
 import { editorLink, jobLink, route } from "../route.js";
 import { deploymentNote } from "./deployment.js";
-import { Overview } from "./overview.js";
-import { Bar, Blank, Command, Filter, filterText, Paged, Sign, useRecord } from "./parts.js";
+import { failingText, Overview, useFailingServices } from "./overview.js";
+import { Bar, Blank, Command, Filter, filterText, Paged, Sign } from "./parts.js";
 
 /** A shorter list needs no filter. */
 const UNFILTERED_MAX = 12;
@@ -25,16 +25,6 @@ export const JobPage = lazy(() => import("./job.js"), "JobPage");
 const Editor = lazy(() => import("./editor.js"), "Editor");
 const RowNotes = lazy(() => import("./why.js"), "RowNotes");
 const hasFailures = (job) => workOf(job).troubled.length > 0;
-
-/** Returns the services with failing instances by their job's key: one request for all jobs. */
-export function useFailingServices(namespace) {
-  const path = "/v1/services/failing";
-  const { record = [] } = useRecord(path, { namespace }, fleet.servicesVersion);
-  return Map.groupBy(record, (one) => `${one.JobID}@${one.Namespace}`);
-}
-
-export const failingText = (services) =>
-  some(services.map((one) => `${plural(one.Count, "failing instance")} of ${one.ServiceName}`));
 
 export function JobsView() {
   // The job that is named "run" is at `run@default` and `run?namespace=default`.

@@ -20,7 +20,7 @@ import { awaitsPromotion } from "./deployment.js";
 import { ruleLink, Rules } from "./health.js";
 import { lineLink, LineText, NoLines, TOLD_KINDS, useHistory } from "./history.js";
 import { HoldSummary } from "./holds.js";
-import { Paged, Sign, UnplacedReason } from "./parts.js";
+import { Paged, Sign, UnplacedReason, useRecord } from "./parts.js";
 import { signOf } from "./servers.js";
 
 const FEED_LINES = 25;
@@ -47,7 +47,20 @@ export function Overview({ at }) {
   `;
 }
 
+/** Returns the services with failing instances by their job's key: one request for all jobs. */
+export function useFailingServices(namespace) {
+  const path = may.readJobs() && "/v1/services/failing";
+  const { record = [] } = useRecord(path, { namespace }, fleet.servicesVersion);
+  return Map.groupBy(record, (one) => `${one.JobID}@${one.Namespace}`);
+}
+
+export const failingText = (services) =>
+  some(
+    services.map((one) => `${plural(one.Count, "failing instance")} of ${one.ServiceName}`),
+  );
+
 function Care() {
+  const failing = useFailingServices("*");
   const nodes = Object.groupBy(fleet.nodes.values(), (node) => node.state);
   const concerns = [
     // Unhealthy nodes have an item of their own.
@@ -57,7 +70,7 @@ function Care() {
     nodes.down && downConcern(nodes.down),
     ailingConcern([...fleet.nodes.values()].filter(isAiling)),
     ...rollsIn(holdsOn(fleet.nodes.values())).map(rollConcern),
-    ...listedJobs().map(jobConcern),
+    ...listedJobs().map((job) => jobConcern(job, failing.get(job.key))),
     ...(nodes.draining ?? []).map(drainConcern),
   ].filter(Boolean);
   const calm = join(
@@ -126,7 +139,7 @@ const rollConcern = ({ hasStopped, owner, reason, held }) =>
     href: address(["clients"], { as: "holds" }),
   };
 
-function jobConcern(job) {
+function jobConcern(job, failing) {
   const concern = (sign, what, note) => ({
     sign,
     title: `${job.name}: ${what}`,
@@ -148,6 +161,7 @@ function jobConcern(job) {
   if (failed && job.spawns) return concern("down", "its latest child failed");
   if (failed)
     return concern("down", `${number(failed)} failed`, cause ?? "not replaced yet");
+  if (failing) return concern("down", failingText(failing));
   const deployment = fleet.deployments.get(job.key);
   if (!deployment || job.isStopped) return null;
   if (deployment.Status === "failed") {
