@@ -32,10 +32,10 @@ async def test_a_bridge_counts_only_while_it_exists(interfaces):
     for _ in range(2):
         assert not judge.allows("172.18.0.2")
         interfaces["br-0123456789ab"] = "172.18.0.1/16"
-        await clock.step(2 * askers.REFUSED_S_MAX)
+        await clock.step(2 * askers.READING_S_MAX)
         assert judge.allows("172.18.0.2")
         del interfaces["br-0123456789ab"]
-        await clock.step(askers.ALLOWED_S_MAX + 1)
+        await clock.step(2 * askers.READING_S_MAX)
 
 
 def test_interfaces_are_read_with_their_networks():

@@ -6,7 +6,7 @@ from contextlib import closing
 from types import SimpleNamespace
 
 import pytest
-from dns import asyncquery, flags, message, rcode, rrset
+from dns import asyncquery, flags, message, rcode, rdata, rrset
 from hypothesis import given, strategies as st
 
 from nodestate.agents.host.names import dns, forwarding, zone
@@ -197,6 +197,7 @@ async def test_a_taken_address_is_refused(node, tmp_path):
             pass
 
 
+@pytest.mark.slow
 @given(
     changes=st.dictionaries(st.integers(0, 50), st.binary(max_size=3), max_size=4),
     kind=st.sampled_from(["A", "SRV", "ANY"]),
@@ -218,3 +219,22 @@ def test_any_packet_and_instance_give_a_valid_answer(
 
     assert flags.QR in message.from_wire(answer).flags
     assert len(answer) <= (question.edns_bytes or 512)
+
+
+def test_the_records_of_a_query_leave_nothing_in_dnspython():
+    packet = bytearray(message.make_query("consul", "A").to_wire())
+    packet[7] = 1  # one answer, of a private type and the class ANY
+    before = dict(rdata._rdata_classes)
+
+    zone.read_question(bytes(packet[2:]) + bytes.fromhex("00 ff01 00ff 00000000 0000"))
+
+    assert rdata._rdata_classes == before
+
+
+async def test_scraps_and_answers_get_no_answer(node):
+    answer = message.make_response(message.make_query("consul", "A")).to_wire()
+    with socket.socket(type=socket.SOCK_DGRAM) as udp:
+        for packet in (b"", b"short", answer, b"id" + bytes(2000)):
+            udp.sendto(packet, (HOST, node.port))
+        await node.ask("web.service.consul A")
+        assert udp.recv(512, socket.MSG_DONTWAIT)[:4] == b"id\x80\x81"  # FORMERR

@@ -137,10 +137,8 @@ def _tell_resolved(session: Session, *, is_wanted: bool) -> None:
         with suppress(CommandError):
             if re.match(r"Global: \S+\n(?! )", call("resolvectl", "dns")):
                 return
-        session.console.error(
-            "Warning: only containers find .consul names: "
-            "systemd-resolved does not run, or has other global DNS servers."
-        )
+        why = "systemd-resolved does not run, or has other global DNS servers"
+        session.console.error(f"Warning: processes may find no .consul name: {why}.")
 
 
 def _given(args: argparse.Namespace) -> dict[str, Any]:

@@ -1,6 +1,5 @@
 """Who may ask this node for names: loopback, the machine itself, and its containers."""
 
-import math
 import re
 import socket
 from contextlib import suppress
@@ -11,18 +10,12 @@ import psutil
 
 from nodestate.clock import Clock
 
-ALLOWED_S_MAX: Final = 10.0
-"""How long an address may still ask after its interface has gone."""
-REFUSED_S_MAX: Final = 0.1
-"""How long a new bridge may be refused: strangers must not cost a reading each."""
-REMEMBERED_MAX: Final = 4096
+READING_S_MAX: Final = 1.0
 CONTAINER_BRIDGE: Final = re.compile(r"docker.*|br-[0-9a-f]{12}|(cni-)?podman\d+")
 """Other bridges, such as `br0` or `br-lan`, may lead to other machines."""
 
-Interface = IPv4Interface | IPv6Interface
 
-
-def read_interfaces() -> list[tuple[str, Interface]]:
+def read_interfaces() -> list[tuple[str, IPv4Interface | IPv6Interface]]:
     """Return the machine's addresses with their interfaces' names, but no link-local IPv6."""
     found = []
     for name, addresses in psutil.net_if_addrs().items():
@@ -39,30 +32,18 @@ class Askers:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._read_s = -math.inf
-        self._interfaces: list[tuple[str, Interface]] = []
-        self._allowed: set[str] = set()
+        self._due_s = clock.monotonic_s()
+        self._interfaces: list[tuple[str, IPv4Interface | IPv6Interface]] = []
 
     def allows(self, host: str) -> bool:
-        age_s = self._clock.monotonic_s() - self._read_s
-        if host in self._allowed and age_s < ALLOWED_S_MAX:
-            return True
-        if age_s >= ALLOWED_S_MAX or (age_s >= REFUSED_S_MAX and not self._has(host)):
-            with suppress(OSError):  # out of files: the last reading stays
-                self._interfaces = read_interfaces()
-            self._read_s = self._clock.monotonic_s()
-            self._allowed.clear()
-        is_allowed = self._has(host)
-        if is_allowed and len(self._allowed) < REMEMBERED_MAX:
-            self._allowed.add(host)
-        return is_allowed
-
-    def _has(self, host: str) -> bool:
         try:
-            ip = ip_address(host)
+            ip = ip_address(host.removeprefix("::ffff:") if "." in host else host)
         except ValueError:
             return False
-        ip = getattr(ip, "ipv4_mapped", None) or ip
+        if not ip.is_loopback and self._clock.monotonic_s() >= self._due_s:
+            self._due_s = self._clock.monotonic_s() + READING_S_MAX
+            with suppress(OSError):  # out of files: the last reading stays
+                self._interfaces = read_interfaces()
         return ip.is_loopback or any(
             ip in own.network if CONTAINER_BRIDGE.fullmatch(name) else ip == own.ip
             for name, own in self._interfaces

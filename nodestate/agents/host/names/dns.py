@@ -169,18 +169,15 @@ class NameServer:
 
     async def _answer(self, packet: bytes, *, is_tcp: bool, depth: int = 0) -> bytes:
         question = zone.read_question(packet[2:])
-        code: int = rcode.SERVFAIL
-        records: list[zone.Record] = []
+        found: zone.Found = rcode.SERVFAIL, []
         if not question.is_foreign:
             with suppress(UnreachableError, DNSException):
-                code, records = await self._records(question, depth)
+                found = await self._records(question, depth)
         elif answer := await forwarding.forward(packet, self._own, is_tcp=is_tcp):
             return answer
-        return packet[:2] + zone.write_answer(question, code, records, is_tcp=is_tcp)
+        return packet[:2] + zone.write_answer(question, *found, is_tcp=is_tcp)
 
-    async def _records(
-        self, question: zone.Question, depth: int
-    ) -> tuple[int, list[zone.Record]]:
+    async def _records(self, question: zone.Question, depth: int) -> zone.Found:
         known = question.service and await self._catalog.instances(question.service)
         code, records = zone.look_up(question, known.value if known else ())
         self._shuffle(records)

@@ -11,9 +11,9 @@ from functools import lru_cache
 from ipaddress import ip_address
 from typing import Final, NamedTuple
 
-from dns import flags, message, name, rcode, rdata, rdataclass, rdatatype
+from dns import flags, message, name, rcode, rdata, rdataclass
 from dns.exception import DNSException
-from dns.rdatatype import AAAA, ANY, CNAME, SOA, SRV, A, RdataType
+from dns.rdatatype import AAAA, ANY, AXFR, CNAME, IXFR, OPT, SOA, SRV, A, RdataType
 
 from nodestate.wire.services import FoundInstance
 
@@ -25,6 +25,7 @@ ZONE: Final = name.from_text("consul.")
 _SERVICE: Final = re.compile(r"(?:(.+)\.)?([^.]+)\.service(?:\.(.+))?\.consul\.")
 _RFC_2782: Final = re.compile(r"_([^.]+)\._([^.]+)(?:\.service)?(?:\.(.+))?\.consul\.")
 _ADDRESS: Final = re.compile(r"([\da-f]{8}|[\da-f]{32})\.addr(\.[^.]+)?\.consul\.")
+_OPT: Final = re.compile(rb"(?s)\0\0\x29(?P<size>..).(?P<version>.)")  # RFC 6891
 _ASKED_NAME: Final = b"\xc0\x0c"  # a pointer to the question (RFC 1035, 4.1.4)
 
 
@@ -57,28 +58,32 @@ def record(kind: RdataType, text: str, owner: name.Name | None = None) -> bytes:
     return (owner.to_digestable() if owner else _ASKED_NAME) + fields + content
 
 
+Found = tuple[int, list[Record]]
 _SOA: Final = record(SOA, "ns.consul. hostmaster.consul. 1 3600 600 86400 0", ZONE)
 
 
 @lru_cache(CACHED_MAX)
 def read_question(after_id: bytes) -> Question:
     try:
-        query = message.from_wire(b"\0\0" + after_id)
+        # dnspython keeps a class for each kind of record that it reads, without a limit;
+        # after an A of the class ANY it could write no A at all.
+        query = message.from_wire(b"\0\0" + after_id, question_only=True)
         (asked,) = query.question
-    except (DNSException, ValueError, NotImplementedError):
+    except (DNSException, ValueError):
         return Question(rcode.FORMERR)
     kind, text = asked.rdtype, asked.name.to_text().lower()
+    wire = (asked.name.to_wire() or b"") + struct.pack(">HH", kind, asked.rdclass)
+    edns = _OPT.match(after_id, 10 + len(wire))
     question = Question(
         code=rcode.NXDOMAIN,
         flags=int(query.flags) & 0x7910,  # the opcode, RD and CD
-        wire=(asked.name.to_wire() or b"") + struct.pack(">HH", kind, asked.rdclass),
+        wire=wire,
         type=kind,
-        edns_bytes=max(query.payload, PLAIN_BYTES_MAX) if query.edns >= 0 else 0,
+        edns_bytes=max(int.from_bytes(edns["size"]), PLAIN_BYTES_MAX) if edns else 0,
     )
-    if query.edns > 0:
+    if edns and ord(edns["version"]):
         return question._replace(code=rcode.BADVERS)
-    is_transfer = kind in (rdatatype.AXFR, rdatatype.IXFR)
-    if query.opcode() or is_transfer or asked.rdclass != rdataclass.IN:
+    if query.opcode() or kind in (AXFR, IXFR) or asked.rdclass != rdataclass.IN:
         return question._replace(code=rcode.NOTIMP)
     if not asked.name.is_subdomain(ZONE):
         return question._replace(is_foreign=True)
@@ -119,9 +124,7 @@ def _record_of(kind: int, address: str, port: int, datacenter: str) -> Record | 
     return Record(record(SRV, f"1 1 {port} {target}"), record(family, str(ip), target))
 
 
-def look_up(
-    question: Question, instances: Iterable[FoundInstance]
-) -> tuple[int, list[Record]]:
+def look_up(question: Question, instances: Iterable[FoundInstance]) -> Found:
     """Return the code and the records; aliases only if there is no address."""
     kind, tag = question.type, question.tag
     found = dict.fromkeys(
@@ -146,7 +149,7 @@ def write_answer(
         bits |= flags.AA.value
         authority = [] if records else [_SOA]
     if question.edns_bytes:
-        extras = [struct.pack(">xHHB5x", rdatatype.OPT, EDNS_BYTES_MAX, code >> 4)]
+        extras = [struct.pack(">xHHB5x", OPT, EDNS_BYTES_MAX, code >> 4)]
     room = min(question.edns_bytes or PLAIN_BYTES_MAX, EDNS_BYTES_MAX)
     room = (0xFFFF if is_tcp else room) - 12 - len(question.wire + b"".join(extras))
     for one in records:

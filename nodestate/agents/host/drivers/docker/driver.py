@@ -298,8 +298,7 @@ class Docker:
 
     async def _reaches_node(self, network: str) -> bool:
         """Say whether the node's name server would hear and answer a container."""
-        if network in ("", "default"):
-            network = "bridge"
+        network = "bridge" if network in ("", "default") else network
         if not _PLAIN_NAME.fullmatch(network):  # such as container:NAME
             return False
         shown = await self._engine.call("GET", f"/networks/{network}")
