@@ -1,6 +1,7 @@
 """The node's copy of the registry, in virtual time."""
 
 import asyncio
+import zlib
 from contextlib import suppress
 from types import SimpleNamespace
 
@@ -34,8 +35,8 @@ class Registry:
         self.running = asyncio.create_task(self.catalog.run())
         return self
 
-    def put(self, key, health="passing", services=()):
-        one = FoundInstance(id=key, alloc_id="a", node_id="here", health=health)
+    def put(self, key, health="passing", services=(), node_id="here"):
+        one = FoundInstance(id=key, alloc_id="a", node_id=node_id, health=health)
         self.index += 1
         self.names[key] = self.index, FoundName(instances=(one,), services=services)
         self.changed.set()
@@ -109,7 +110,7 @@ async def test_the_operators_namespaces_are_shown_together(node):
 @virtual
 async def test_the_last_answers_outlast_the_servers_and_the_agent(node):
     registry = await knowing_db(node)
-    registry.put("default.db", "warning")
+    registry.put("default.db", "warning", node_id="there")
     await asyncio.sleep(0.5)
     registry.is_down = True
 
@@ -130,12 +131,27 @@ async def test_the_last_answers_outlast_the_servers_and_the_agent(node):
 async def test_a_server_goes_before_the_saved_answers(node, saved):
     registry = await knowing_db(node)
     await node.at(5)
-    registry.files |= {catalog.SAVED_NAME: saved} if saved else {}
+    registry.files |= {catalog.SAVED_NAME: zlib.compress(saved)} if saved else {}
 
     await registry.start()
     registry.put("default.db", "critical")
 
     assert await registry.health() == ["critical"]
+
+
+@virtual
+async def test_a_flipped_bit_in_the_saved_answers_makes_nothing_healthy(node):
+    registry = await knowing_db(node)
+    registry.put("default.db", "critical")
+    await node.at(5)
+    saved = registry.files[catalog.SAVED_NAME]
+    registry.files[catalog.SAVED_NAME] = saved.replace(b"Health", b"Iealth")
+
+    registry.is_down = True
+    await registry.start()
+
+    with pytest.raises(UnreachableError):
+        await registry.health()
 
 
 @virtual
@@ -209,4 +225,4 @@ async def test_a_name_that_nobody_asks_for_is_dropped(node, monkeypatch):
     assert list(registry.asked[-1]) == ["default.db"]
     await node.at(130)
 
-    assert registry.files[catalog.SAVED_NAME] == b"{}"
+    assert zlib.decompress(registry.files[catalog.SAVED_NAME]) == b"{}"

@@ -1,5 +1,7 @@
 """Templates that read the node's catalog with Consul's functions, in virtual time."""
 
+import zlib
+
 from nodestate.agents.host.names.catalog import SAVED_NAME
 from nodestate.errors import ResponseError
 from nodestate.wire.services import FoundInstance, FoundName, NamesFound, ServiceStub
@@ -89,7 +91,7 @@ async def test_a_saved_answer_restarts_no_task(node, tmp_path):
     run(host, STATUSES)
     await starts_with(host, "passing,")
     store = node.machine.for_agent(keeps_tasks=True).store
-    await store.replace(SAVED_NAME, b'{"default.db": {}}')
+    await store.replace(SAVED_NAME, zlib.compress(b'{"default.db": {}}'))
 
     host.client.read_error = unreachable()
     host.restart()

@@ -145,19 +145,7 @@ class HostAllocation(Work):
         for runner in self._runners.values() if self.record.is_sought else ():
             runner.take_up(group)
         while True:
-            variables = {
-                one.name: self._runners[one.name].variables(one)
-                for one in self.record.specs
-                if one.services
-            }
-            for one in self.record.specs if is_bridged(self.record.assignment) else ():
-                runner = self._runners[one.name]
-                if (
-                    runner.network
-                    and not (one.config or {}).get("network_mode")
-                    and (runner.run or GROUP not in variables)
-                ):
-                    variables[GROUP] = runner.network
+            variables = self._variables()
             if is_ending(self.record):
                 self.checks.stop()
             self.checks.follow(self.record.assignment, variables)
@@ -195,7 +183,7 @@ class HostAllocation(Work):
         record, version = self.record, self.recorder.version
         if version == self._published_version and record.health == self._health:
             return
-        await self.recorder.until_saved(SAVE_S_MAX)
+        await self.recorder.until_saved(SAVE_S_MAX, self._serve_meanwhile)
         record = inputs.merged(record, self.assignment.task_states or {})
         states = {name: one.state for name, one in record.tasks.items()}
         is_current = record.assignment.deployment_id == self.assignment.deployment_id
@@ -274,6 +262,28 @@ class HostAllocation(Work):
         self.recorder.put(inputs.changed(self.record, change))
 
     # Services and checks
+
+    def _variables(self) -> Mapping[str, Mapping[str, str]]:
+        variables = {
+            one.name: self._runners[one.name].variables(one)
+            for one in self.record.specs
+            if one.services
+        }
+        for one in self.record.specs if is_bridged(self.record.assignment) else ():
+            runner = self._runners[one.name]
+            if (
+                runner.network
+                and not (one.config or {}).get("network_mode")
+                and (runner.run or GROUP not in variables)
+            ):
+                variables[GROUP] = runner.network
+        return variables
+
+    def _serve_meanwhile(self) -> None:
+        """Withdraw an instance that fails while the steps wait for a slow disk."""
+        if self._serving != NOT_SERVING:
+            self.checks.follow(self.record.assignment, variables := self._variables())
+            self._serve(variables)
 
     def _serve(self, variables: Mapping[str, Mapping[str, str]]) -> None:
         if self.record.is_sought:

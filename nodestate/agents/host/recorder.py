@@ -73,10 +73,17 @@ class Recorder:
                 while not is_so():
                     await self.news.wait()
 
-    async def until_saved(self, wait_s_max: float = math.inf) -> None:
+    async def until_saved(
+        self, wait_s_max: float = math.inf, on_wake: Callable[[], None] = lambda: None
+    ) -> None:
         """Return when the present record is synced, or `fault` says why it is not."""
         version = self.version
-        await self.until(lambda: self._tried_version >= version, wait_s_max)
+
+        def is_tried() -> bool:
+            on_wake()
+            return self._tried_version >= version
+
+        await self.until(is_tried, wait_s_max)
 
     async def until_known(self) -> None:
         """Return when the disk or a server has the present record, or no server will."""

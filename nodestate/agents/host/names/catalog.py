@@ -4,6 +4,7 @@ One blocking query watches them all. The copy is saved, and answers while no ser
 """
 
 import asyncio
+import zlib
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -21,7 +22,7 @@ from nodestate.agents.servers import Servers
 from nodestate.clock import Backoff, Clock, IdSource
 from nodestate.errors import NodestateError, UnreachableError
 from nodestate.model.job import DEFAULT_NAMESPACE
-from nodestate.model.service import DISCONNECTED, PENDING, STOPPING
+from nodestate.model.service import CRITICAL, DISCONNECTED, PENDING, STOPPING, WARNING
 from nodestate.wire.services import (
     NAMES_MAX,
     FoundInstance,
@@ -30,7 +31,8 @@ from nodestate.wire.services import (
     lookup_name,
 )
 
-SAVED_NAME: Final = "services.json"
+SAVED_NAME: Final = "services"
+"""JSON in zlib's frame, for the checksum: an instance without `Health` is healthy."""
 ANSWER_S_MAX: Final = 2.0
 """How long a reader waits for the servers. Resolvers ask again after 5 s."""
 WATCH_S: Final = 15.0
@@ -92,6 +94,8 @@ class Catalog:
         self._clock = clock
         self._entries: dict[str, _Entry] = {}
         self._own: dict[str, Mapping[str, str]] = {}
+        self._failed: dict[str, str] = {}
+        """What the agent before has seen fail here, and may have told no server."""
         self._index = clock.now_ns() // 1_000_000  # above that of the agent before
         self._fault = ""
         self._changed = asyncio.Event()
@@ -157,8 +161,10 @@ class Catalog:
                 self._to_fetch.set()
             self._entries[key].asked_s = now_s
             entries.append(self._entries[key])
-        # Saved answers may be days old, so the servers have a head start.
-        is_early = not self.has_heard and now_s < self._saved_from_s
+        # Saved answers may be days old, so the servers and the drivers have a head start.
+        is_early = now_s < self._saved_from_s and not (
+            self.has_heard and all(x.own_ids <= self._own.keys() for x in entries)
+        )
         return None if is_early or any(x.found is None for x in entries) else entries
 
     def _expiry_s(self, key: str) -> float:
@@ -178,6 +184,7 @@ class Catalog:
         for entry in self._entries.values():
             if entry.found is not None and allocation_id in entry.own_ids:
                 self._put(entry, entry.found)
+                self._wake_readers()  # some may wait out the head start
 
     def _put(self, entry: _Entry, found: FoundName) -> None:
         shown = replace(found, instances=tuple(map(self._as_seen, found.instances)))
@@ -192,10 +199,13 @@ class Catalog:
         )
 
     def _as_seen(self, one: FoundInstance) -> FoundInstance:
-        if one.alloc_id not in self._own or one.health in (STOPPING, DISCONNECTED):
+        own = self._own.get(one.alloc_id)
+        status = PENDING if own is None else own.get(one.id, STOPPING)
+        if status == PENDING:
+            status = self._failed.get(one.id, PENDING)
+        if status == PENDING or one.health in (STOPPING, DISCONNECTED):
             return one
-        status = self._own[one.alloc_id].get(one.id, STOPPING)
-        return one if status == PENDING else replace(one, health=status)
+        return replace(one, health=status)
 
     def _wake_readers(self) -> None:
         self._changed.set()
@@ -204,10 +214,11 @@ class Catalog:
     # The servers
 
     async def run(self) -> None:
+        self._saved_from_s = self._clock.monotonic_s() + ANSWER_S_MAX / 2
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._fetch())
-                group.create_task(self._watch(group))
+                group.create_task(self._watch())
                 while True:
                     await self._to_save.wait()
                     await self._save()
@@ -224,7 +235,7 @@ class Catalog:
             self._to_watch.set()
             await self._clock.sleep(FETCH_PAUSE_S)
 
-    async def _watch(self, group: asyncio.TaskGroup) -> None:
+    async def _watch(self) -> None:
         async def until_outdated() -> None:
             await self._clock.sleep(WATCH_S_MIN)
             await self._to_watch.wait()
@@ -234,13 +245,14 @@ class Catalog:
             if all(one.found is None for one in self._entries.values()):
                 await self._to_watch.wait()
                 continue
-            rivals = [
-                group.create_task(self._look_up(are_new=False)),
-                group.create_task(until_outdated()),
-            ]
-            await asyncio.wait(rivals, return_when=asyncio.FIRST_COMPLETED)
-            for one in rivals:
-                one.cancel()
+            async with asyncio.TaskGroup() as group:
+                rivals = [
+                    group.create_task(self._look_up(are_new=False)),
+                    group.create_task(until_outdated()),
+                ]
+                await asyncio.wait(rivals, return_when=asyncio.FIRST_COMPLETED)
+                for one in rivals:
+                    one.cancel()
             now_s = self._clock.monotonic_s()
             for key in [one for one in self._entries if self._expiry_s(one) < now_s]:
                 del self._entries[key]
@@ -292,12 +304,19 @@ class Catalog:
 
     def _load(self) -> None:
         try:
-            content = self._store.read(SAVED_NAME) or b"{}"
+            packed = self._store.read(SAVED_NAME)
+            content = zlib.decompress(packed) if packed else b"{}"
             saved = msgspec.json.decode(content, type=dict[str, FoundName])
-        except (OSError, ValueError, msgspec.DecodeError) as error:
+        except (OSError, ValueError, zlib.error, msgspec.DecodeError) as error:
             log.warning("saved services not read", error=str(error))
             return
         for key, found in saved.items():
+            for one in found.instances:
+                if one.node_id == self._node.node_id and one.health in (
+                    WARNING,
+                    CRITICAL,
+                ):
+                    self._failed[one.id] = str(one.health)
             self._entries[key] = _Entry(self._clock.monotonic_s())
             self._put(self._entries[key], found)
         self._to_save.clear()
@@ -306,6 +325,8 @@ class Catalog:
         self._to_save.clear()
         shown = {key: one.shown for key, one in self._entries.items() if one.found}
         try:
-            await self._store.replace(SAVED_NAME, msgspec.json.encode(shown))
+            await self._store.replace(
+                SAVED_NAME, zlib.compress(msgspec.json.encode(shown), 0)
+            )
         except OSError:
             self._to_save.set()  # the node's own check reports a full disk
