@@ -216,3 +216,17 @@ async def test_a_task_that_keeps_crashing_beside_its_canary_is_not_past(status):
     crashing = placed(1, "pending", EXITED, state="pending")
 
     assert (await status(crashing, placed(2, "running")))[0] == "Failures"
+
+
+async def test_the_registrys_health_counts_before_the_agents_checks(scripted, status):
+    allocations = serve(scripted, 1)
+    answer_check(scripted, 1, "success")
+    instances = [
+        {"AllocID": uuid(1), "ServiceName": "shop", "Health": health}
+        for health in ("passing", "warning", "critical", "stopping")
+    ]
+    scripted.on("/v1/job/web/services", Answer(instances))
+
+    shown = await status(*allocations, **served([{"Name": "alive"}]))
+
+    assert shown[2] == "shop|4|2 failing, 1 healthy, 1 stopping"

@@ -17,6 +17,7 @@ from nodestate.client import Client
 from nodestate.errors import NodestateError
 from nodestate.model.allocation import FAILED, RUN, RUNNING, failing_task
 from nodestate.model.job import Job, TaskGroup
+from nodestate.model.service import CRITICAL, PASSING, WARNING
 from nodestate.wire.agent_proxy import CheckResult
 from nodestate.wire.work import Allocation
 
@@ -25,6 +26,7 @@ CAUSES_MAX: Final = 5
 CHECKED_MAX: Final = 20
 """Allocations whose agents are asked for their checks."""
 
+_WORDS: Final = {PASSING: "healthy", WARNING: "failing", CRITICAL: "failing"}
 _UNHEALTHY: Final = "Alloc Unhealthy"
 _AFTER_RUNNING: Final = frozenset({"Terminated", "Restart Signaled", _UNHEALTHY})
 """After other failures the task has not run, and its log is empty or of an earlier run."""
@@ -184,8 +186,8 @@ async def _show_instances(
         return
     counts: dict[str, Counter[str]] = {}
     for one in instances:
-        health = _health(results.get(one.alloc_id), one.service_name)
-        counts.setdefault(one.service_name, Counter())[health] += 1
+        health = one.health or _health(results.get(one.alloc_id), one.service_name)
+        counts.setdefault(one.service_name, Counter())[_WORDS.get(health, health)] += 1
     rows = [
         [
             name,
