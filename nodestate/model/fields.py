@@ -45,14 +45,16 @@ class Rewriter:
     """Replaces the values of the fields that `is_chosen` picks by what `rewrite` returns.
 
     Only fields whose type can lead to a chosen field are visited, so a value without any
-    costs one lookup.
+    costs one lookup. `finish` is given each record that was rewritten.
     """
 
     def __init__(
         self,
         is_chosen: Callable[[FieldInfo], bool],
         rewrite: Callable[[FieldInfo, Any], Any],
+        finish: Callable[[msgspec.Struct], Any] = lambda record: record,
     ) -> None:
+        self._finish = finish
         self._is_chosen = is_chosen
         self._rewrite = rewrite
         self._paths_of = cache(self._find_paths)
@@ -67,7 +69,7 @@ class Rewriter:
             changed = {name: self._visit(getattr(value, name)) for name in leading_on}
             for field in chosen:
                 changed[field.name] = self._rewrite(field, getattr(value, field.name))
-            return replace(value, **changed) if changed else value
+            return self._finish(replace(value, **changed)) if changed else value
         if type(value) in (list, tuple):
             return type(value)(map(self._visit, value))
         if isinstance(value, dict):

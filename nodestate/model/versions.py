@@ -16,7 +16,7 @@ from functools import cache
 from typing import Any, Final, TypeVar
 
 import msgspec
-from msgspec.structs import FieldInfo
+from msgspec.structs import FieldInfo, astuple
 
 from nodestate.model.fields import Rewriter, fields_of, records_in, types_in
 
@@ -115,6 +115,8 @@ LATEST_VERSION: Final = 7
 
 LAYOUT_VERSION_MIN: Final = DEPLOYMENTS_VERSION
 """Records of older states are encoded with the fields of this version, as its release did."""
+FIXMAP_KEYS_MAX: Final = 15
+"""msgspec gives a class with more fields a longer header, even if some are left out."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,9 +158,22 @@ def layout_of(version: int) -> Rewriter:
     defect, and a digest that differs is better than a snapshot that loses data.
     """
     known = max(version, LAYOUT_VERSION_MIN)
+
+    @cache
+    def has_outgrown_header(kind: type[msgspec.Struct]) -> bool:
+        versions = [_since(one).version for one in fields_of(kind)]
+        return sum(one <= known for one in versions) <= FIXMAP_KEYS_MAX < len(versions)
+
+    def finish(record: msgspec.Struct) -> Any:
+        if not has_outgrown_header(type(record)):
+            return record
+        pairs = zip(record.__struct_encode_fields__, astuple(record), strict=True)
+        return {key: value for key, value in pairs if value is not msgspec.UNSET}
+
     return Rewriter(
         lambda field: _since(field).version > known,
         lambda field, value: msgspec.UNSET if value == field.default else value,
+        finish,
     )
 
 
