@@ -25,7 +25,7 @@ from tests.authorities import (
     write_authority,
     write_pair,
 )
-from tests.build import group_body, job_body, node_body
+from tests.build import group_body, instance_body, job_body, node_body
 from tests.fakes import FakeClock
 from tests.real_server import running_server
 from tests.waiting import read_until
@@ -286,6 +286,10 @@ def test_the_manual_names_every_series_that_a_leader_serves(tmp_path):
         assert server.put(disk, {"Healthy": True}).status == 200
         assert server.put("/v1/jobs", {"Job": too_large}).status == 200
         assert server.put("/v1/node-rule/disk", {"Condition": "disk"}).status == 200
+        assert server.put("/v1/jobs", {"Job": job_body("small")}).status == 200
+        placed, *_ = read_until(lambda: server.get("/v1/allocations").json, bool)
+        sent = {"SecretID": node["SecretID"], "Services": [instance_body(placed["ID"])]}
+        assert server.put(f"/v1/node/{node['ID']}/services", sent).status == 200
         served = read_until(
             lambda: server.get("/v1/metrics?format=prometheus").text,
             lambda text: "nomad_nomad_blocked_evals_job_memory" in text,
