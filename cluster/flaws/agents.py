@@ -1,5 +1,6 @@
 """Flaws of the real agent."""
 
+import asyncio
 import json
 from typing import Any
 
@@ -14,6 +15,7 @@ from cluster.checkers.hosts import (
     ORDERLY,
     UNLISTED,
 )
+from cluster.checkers.names import UNANSWERED
 from cluster.flaws.catalogue import Patches, flaw, instead_of
 from cluster.scenarios.generator import AGENTS
 from nodestate.agents.host.allocation import HostAllocation
@@ -21,9 +23,11 @@ from nodestate.agents.host.cleaning import Strays
 from nodestate.agents.host.known_servers import FILE, KnownServers
 from nodestate.agents.host.lifecycle import health, inputs, steps
 from nodestate.agents.host.lifecycle.record import Now
+from nodestate.agents.host.names.catalog import Catalog
 from nodestate.agents.host.recorder import Recorder
 from nodestate.agents.host.service import HostAgent
 from nodestate.agents.host.shutdown import ShutdownHold
+from nodestate.calls import lookups
 
 
 @flaw(ONE_PROCESS, AGENTS, 0)
@@ -118,3 +122,23 @@ def trusts_its_list_of_servers(real: Any, known: Any) -> Any:
     """A damaged list of servers ends the agent."""
     json.loads(known._machine.store.read(FILE) or b"{}")
     return real(known)
+
+
+@flaw(UNANSWERED, AGENTS, 0)
+@instead_of(Catalog, "note_own")
+def waits_for_servers_to_tell_of_its_own_checks(*_: Any) -> None:
+    """A node answers with its own instance until the registry says that it has failed."""
+
+
+@flaw(UNANSWERED, AGENTS, 0)
+@instead_of(lookups, "wait_until_linearizable")
+async def looks_names_up_while_it_lags(*_: Any, **__: Any) -> None:
+    """A server answers a node that has heard newer things from another server."""
+
+
+@flaw(UNANSWERED, AGENTS, 0)
+@instead_of(Catalog, "_save")
+async def saves_no_names_at_its_end(real: Any, catalog: Catalog) -> None:
+    """An agent that is told to stop loses its latest news of services."""
+    if (task := asyncio.current_task()) and not task.cancelling():
+        await real(catalog)

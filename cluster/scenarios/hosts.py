@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from cluster.scenario import Environment, Scenario, Step
 from cluster.stage import LEADER, names_of
 from cluster.workload import operations as ops
+from cluster.workload.jobs import GROUP as GROUP_SERVICE
 
 DURATION_MS: Final = 28_000
 BEGINNING_MS: Final = 3000
@@ -125,21 +126,33 @@ FAULTS: Final = (
     "stop|replace|restart end|end|reboot|damage|restore",
 )
 """Several words follow each other closely; of those joined by `|`, one is drawn."""
+NAMES: Final = (GROUP_SERVICE, "main", "second", "proxy", "notify", "shipper")
+ONLOOKER: Final = "m0"
+"""A machine that has no tasks, and so hears of instances only from the servers."""
+LAGS: Final = ("lag", "lag servers", "lag partition", "lag end") * 2
+NAME_FAULTS: Final = (
+    *("servers", "restore", "damage"),
+    *("partition end|reboot|crash", "disk partition end", "partition damage"),
+)
 
 
 def draw_hosts(seed: int, server_count: int | None) -> Scenario:
     rng = random.Random(f"hosts {seed}")  # noqa: S311  it has to be repeatable
     drawn_count = rng.choice(SERVER_COUNTS)
     draw = _Draw(rng, names_of(server_count or drawn_count))
-    drawn = sorted(draw.everything(), key=lambda one: one.at_ms)
+    drawn, has_acls = list(draw.everything()), rng.choice(_EITHER)
+    environment = Environment(delay_ms_max=rng.choice((1.0, 4.0, 30.0)))
+    if rng.choice(_EITHER):
+        drawn = list(draw.with_names(drawn))
+    drawn.sort(key=lambda one: one.at_ms)
     return Scenario(
         name=f"agents {seed}",
         seed=seed,
         servers=len(draw.servers),
         duration_ms=DURATION_MS,
         has_jobs=True,
-        settings={**SETTINGS, "acl_enabled": rng.choice(_EITHER)},
-        environment=Environment(delay_ms_max=rng.choice((1.0, 4.0, 30.0))),
+        settings={**SETTINGS, "acl_enabled": has_acls},
+        environment=environment,
         steps=tuple(one for one in drawn if isinstance(one, Step)),
         operations=tuple(one for one in drawn if not isinstance(one, Step)),
     )
@@ -179,6 +192,38 @@ class _Draw:
             for name in rng.choices(incidents, k=rng.randint(1, 4)):
                 yield from self._incident(name, node, at_ms)
                 at_ms += rng.choice(GAPS_MS)
+
+    def with_names(
+        self, drawn: Sequence[Step | ops.Operation]
+    ) -> Iterator[Step | ops.Operation]:
+        """Add checks that fail, flap and heal, and faults around the news of them."""
+        rng = self._rng
+        checked = {name for name in self._jobs if rng.random() < 0.8}
+        for one in drawn:
+            if isinstance(one, ops.AddMachine):
+                yield replace(one, asks=NAMES)
+            elif isinstance(one, ops.RunTasks) and one.job in checked:
+                yield replace(one, has_service=True, has_checks=True)
+            else:
+                yield one
+        yield ops.AddMachine(
+            at_ms=0,
+            node=ONLOOKER,
+            asks=NAMES,
+            takes_work=False,
+            **self._fields(MACHINE),
+        )
+        for at_ms in rng.sample(range(2 * BEGINNING_MS, DURATION_MS - 8000), 2):
+            node, place = rng.choice(self._nodes), rng.choice(_PLACES)
+            codes = rng.choice(((2,), (1,), (2, 0), (1, 2, 0), (2, 0) * 4))
+            for turn, code in enumerate(codes):
+                due_ms = at_ms + turn * 8000 // len(codes)
+                yield ops.SetChecks(at_ms=due_ms, node=node, place=place, code=code)
+            yield from self._incident(
+                rng.choice(NAME_FAULTS + LAGS * (len(self.servers) > 1)),
+                rng.choice((node, ONLOOKER)),
+                at_ms + rng.choice(GAPS_MS),
+            )
 
     def _incident(
         self, name: str, node: str, at_ms: int
@@ -220,6 +265,13 @@ class _Draw:
                         rng.choice(joined.split("|")), node, at_ms
                     )
                     at_ms += rng.choice(GAPS_MS[1:-2])
+            case "lag":
+                yield Step(
+                    at_ms=at_ms - rng.choice(GAPS_MS),
+                    fault=rng.choice(("isolate", "isolate", "slow", "slow_apply")),
+                    target=rng.choice(self.servers),
+                    for_ms=rng.choice(LASTS_MS[2:]),
+                )
             case "servers":
                 faults = ("kill", "power_loss", "pause", "isolate")
                 yield Step(

@@ -396,7 +396,7 @@ class SimulatedRun:
         self.started_s, self.ended_s = machine.loop.time(), math.inf
         self._machine = machine
         self._behaviour = behaviour
-        self._ended = asyncio.Event()
+        self.ended = asyncio.Event()
         machine.runs.append(self)
         self._note("start", None, "agent")
         machine.on_finding((*self.key, "process"), is_good=True)
@@ -408,7 +408,7 @@ class SimulatedRun:
             self.cause = cause if cause == "machine" else self.cause or cause
             self.ended_s = self._machine.loop.time()
             self._note("end", code, self.cause)
-            self._ended.set()
+            self.ended.set()
 
     def wind_down(self, cause: Cause) -> None:
         """Stop as a supervisor does by itself, with the launch's signal and timeout."""
@@ -440,7 +440,7 @@ class SimulatedRun:
             self.end(-signal.SIGKILL, cause)
 
     async def wait(self) -> Exit:
-        await self._ended.wait()
+        await self.ended.wait()
         assert self.exit is not None
         self._machine.on_finding((*self.key, "process"), is_good=False)
         return self.exit
@@ -521,7 +521,7 @@ class MemoryDriver:
     async def open(self) -> None:
         for run in self._machine.alive():
             if not run.is_kept:
-                await run.wait()
+                await run.ended.wait()
 
     def fingerprint(self) -> Fingerprint | None:
         return Fingerprint(self.fault)
@@ -553,7 +553,7 @@ class MemoryDriver:
         finally:
             if not run.is_kept:
                 run.wind_down("agent")
-                await run.wait()
+                await run.ended.wait()
         await self._remove_if_ended(run)
 
     @asynccontextmanager
@@ -563,6 +563,7 @@ class MemoryDriver:
         run = self.kept.get(key)
         if run is None or run.cause == "machine":
             await self._clear(lambda one: one.key == key)
+            self._machine.on_finding((*key, "process"), is_good=False)
             yield None
         else:
             run.has_ended = run.exit is not None
@@ -599,7 +600,7 @@ class MemoryDriver:
             if run.exit is None:
                 run.wind_down("release")
         for run in runs:
-            await run.wait()
+            await run.ended.wait()
             await self._remove_if_ended(run)
 
     async def _remove_if_ended(self, run: SimulatedRun) -> None:

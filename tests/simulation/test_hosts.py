@@ -10,7 +10,14 @@ from cluster.commands.run import play_one, play_seeds
 from cluster.flaws.museum import read_directed
 from cluster.scenario import decode_scenario, encode_scenario
 from cluster.scenarios.generator import AGENTS, draw_scenario
-from cluster.workload.operations import BreakDisk, Partition
+from cluster.workload.operations import (
+    BreakDisk,
+    EndAgent,
+    EndProcess,
+    Partition,
+    RestartTask,
+    SetChecks,
+)
 from tests import sweeps
 
 SEEDS = range(1, 41)
@@ -25,8 +32,12 @@ EFFECTS = {
     "failed writes",
     "files damaged",
     "healthy verdicts judged",
+    "instances withheld as critical",
+    "instances withheld as stopping",
     "members replaced",
     "messages lost in a partition",
+    "other nodes' instances answered",
+    "own instances answered",
     "refusals of a node",
     "removed runs brought back",
     "restarts by a user",
@@ -70,3 +81,34 @@ def test_an_agent_whose_record_is_behind_does_not_report_a_dead_task_as_pending(
 
     states = re.findall(r"'main': '(\w+)'", "".join(text for *_, text in trace))
     assert set(states[states.index("dead") :]) == {"dead"}
+
+
+OWN_NEWS = {
+    "a check fails, and only the next agent reaches a server": (
+        Partition(at_ms=3500, node="m1", how="refused", for_ms=4000),
+        SetChecks(at_ms=4000, node="m1"),
+        EndAgent(at_ms=7000, node="m1", for_ms=1000),
+    ),
+    "a task ends while the record is being saved": (
+        BreakDisk(at_ms=3900, node="m1", how="slow", for_ms=2000),
+        RestartTask(at_ms=4000, node="m1"),
+        EndProcess(at_ms=4010, node="m1", place=1),
+    ),
+    "a task is gone, and its sibling is still sought": (
+        BreakDisk(at_ms=3900, node="m1", how="slow", for_ms=3000),
+        EndAgent(at_ms=4000, node="m1", how="reboot"),
+    ),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", OWN_NEWS)
+def test_a_node_answers_with_no_instance_that_it_has_seen_fail(case):
+    scenario = read_directed()["waits_for_servers_to_tell_of_its_own_checks"]
+    machine, job, *_ = scenario.operations
+    machine = replace(machine, asks=("main", "second"))
+    job = replace(job, tasks=(*job.tasks, replace(job.tasks[0], name="second")))
+
+    played = play_one(replace(scenario, operations=(machine, job, *OWN_NEWS[case])))
+
+    assert not played.violations
