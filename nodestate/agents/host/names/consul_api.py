@@ -114,7 +114,7 @@ def _record(route: str, one: FoundInstance) -> Record:
     named = (one.id, one.service_name, one.tags)
     service = (*named, one.address, one.port, dict(one.meta or {}))
     if route in (SERVICES, CATALOG):
-        return _CatalogEntry(*node, *service)
+        return _CatalogEntry(*(node + service))
     status = _STATUSES.get(one.health or PASSING, CRITICAL)
     check_id = f"service:{one.id}"
     check = _ConsulCheck(one.node_name, check_id, status, *named, one.modify_index)
