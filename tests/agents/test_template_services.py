@@ -2,6 +2,8 @@
 
 import zlib
 
+import pytest
+
 from nodestate.agents.host.names.catalog import SAVED_NAME
 from nodestate.errors import ResponseError
 from nodestate.wire.services import FoundInstance, FoundName, NamesFound, ServiceStub
@@ -61,16 +63,22 @@ async def test_service_follows_health_in_consuls_words(node, tmp_path):
     await starts_with(host, "passing,warning,critical,", "")
 
 
+@pytest.mark.parametrize(
+    ("named", "more"), [((), ""), (("default",), "mail[default]1")]
+)
 @virtual
-async def test_a_service_of_the_jobs_namespace_hides_the_operators(node, tmp_path):
+async def test_the_jobs_namespace_comes_before_those_that_the_operator_names(
+    node, tmp_path, named, more
+):
     host = started(node, tmp_path)
+    node.agent.catalog.named_namespaces = named
     for name in "default.mail", "other.mail", "other.secret":
         host.client.offer(name, "passing")
     host.client.offer("team.db", "critical")
     text = "WORD={{ range services }}{{ .Name }}{{ .Tags }}{{ len (service .Name) }}{{ end }}"
     node.add("service", task(Templates=[block(text)]), fields={"Namespace": "team"})
 
-    await starts_with(host, "db[team]0mail[default]1")
+    await starts_with(host, f"db[team]0{more}")
 
 
 @virtual

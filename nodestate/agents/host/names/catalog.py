@@ -87,7 +87,8 @@ class Catalog:
         clock: Clock,
         ids: IdSource,
     ) -> None:
-        self.namespaces = tuple(dict.fromkeys(namespaces)) or (DEFAULT_NAMESPACE,)
+        self.named_namespaces = tuple(dict.fromkeys(namespaces))
+        self.namespaces = self.named_namespaces or (DEFAULT_NAMESPACE,)
         self._servers = Servers(links, clock=clock, ids=ids)
         self._node = node
         self._store = store

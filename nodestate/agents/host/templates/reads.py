@@ -112,7 +112,8 @@ class TemplateReads:
         # A saved answer may be older than the task's files, and would restart the task.
         while not catalog.has_heard:
             await catalog.until_changed()
-        namespaces, index = sorted({namespace, *catalog.namespaces}), 0
+        # Not `default` unasked: staging would find production's database while its own is down.
+        namespaces, index = sorted({namespace, *catalog.named_namespaces}), 0
         while True:
             try:
                 if dependency.kind == "catalog":
