@@ -50,6 +50,21 @@ def _end_of(rows: Sequence[tuple[Any, ...]], start: tuple[Any, ...]) -> int:
     return bisect_right(rows, start, key=itemgetter(slice(len(start))))
 
 
+class Shown(NamedTuple):
+    """The instances that a reader gets; `services_in` says why a task gets fewer."""
+
+    only_healthy: bool = False
+    is_for_task: bool = False
+
+    def includes(self, one: ServiceInstance) -> bool:
+        if self.is_for_task and one.is_consuls:
+            return False
+        return one.is_healthy or not self.only_healthy
+
+
+_ALL: Final = Shown()
+
+
 def instances_of(
     state: State,
     namespace: str,
@@ -57,15 +72,14 @@ def instances_of(
     first_id: str = "",
     count: int = 0,
     *,
-    healthy: bool = False,
+    shown: Shown = _ALL,
 ) -> list[ServiceInstance]:
     """Return a service's instances by id, from `first_id` on; a `count` of 0 is all."""
     rows = state.services_by_name
     first = bisect_left(rows, (namespace, name, first_id))
     end = _end_of(rows, (namespace, name))
     found = (state.services[rows[at][-1]] for at in range(first, end))
-    wanted = (one for one in found if not healthy or one.is_healthy)
-    return list(islice(wanted, count or None))
+    return list(islice(filter(shown.includes, found), count or None))
 
 
 def services_in(
@@ -146,7 +160,7 @@ def chosen(
 
 
 def interest_in(
-    namespace: str, name: str, choice: Choice | None, *, healthy: bool
+    namespace: str, name: str, choice: Choice | None, shown: Shown = _ALL
 ) -> Interest:
     """Return what may change a read of a service; give only a choice among all instances."""
     key = service_key(namespace, name)
@@ -154,7 +168,7 @@ def interest_in(
         return Interest(SERVICES, key)
 
     def concern_in(state: State) -> Concern:
-        best = chosen(instances_of(state, namespace, name, healthy=healthy), choice)
+        best = chosen(instances_of(state, namespace, name, shown=shown), choice)
         if len(best) < choice.number:
             return lambda _: True
         worst_rank = choice.rank(best[-1]) if best else b""

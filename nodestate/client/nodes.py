@@ -488,6 +488,10 @@ class Agents(Part):
         The allocations whose ids are in `replace` keep no instance but those given.
         """
         body = {"SecretID": secret_id, "Services": instances, "Deregister": deregister}
+        # Servers of 0.3.0 would show these to `nomadServices`, which restarts tasks.
+        if consuls := [one for one in instances if getattr(one, "is_consuls", False)]:
+            others = [one for one in instances if one not in consuls]
+            body |= {"Services": others, "ConsulServices": consuls}
         if replace:  # servers of earlier releases warn of the key
             body["Replace"] = replace
         path = path_of("node", node_id, "services")

@@ -684,12 +684,13 @@ async def get_service(call: RpcCall) -> Message:
         call.text("ServiceName"),
     )
     choice, paging = services.parse_choice(call.text("Choose")), fit(call.body, Paging)
-    healthy = call.services.config.services_healthy_only
+    is_task = claims_of(call.services.view.state(), call.token()) is not None
+    shown = services.Shown(call.services.config.services_healthy_only, is_task)
     interest = services.interest_in(
-        namespace, name, choice if paging.is_whole else None, healthy=healthy
+        namespace, name, choice if paging.is_whole else None, shown
     )
     state, reply = await _read_services(call, namespace, interest)
-    found = services.instances_of(state, namespace, name, healthy=healthy)
+    found = services.instances_of(state, namespace, name, shown=shown)
     page, token = await page_of(
         call, paging, found, ServiceInstance, lambda one: one.id
     )

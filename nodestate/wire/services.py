@@ -35,11 +35,13 @@ class FailingService(Record, frozen=True, kw_only=True):
 class ServicesSent(Record, frozen=True, kw_only=True):
     """The instances that an agent registers, and the ids of those that it takes back.
 
-    `Replace` has ids of allocations that keep no instance but those in `Services`.
+    `Replace` has ids of allocations that keep no instance but those sent.
+    `ConsulServices` adds to `Services`; servers that know no providers ignore it.
     """
 
     secret_id: str = ""
     services: list[ServiceInstance] | None = None
+    consul_services: list[ServiceInstance] | None = None
     deregister: list[str] | None = None
     replace: list[str] | None = None
 

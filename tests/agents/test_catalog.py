@@ -226,3 +226,20 @@ async def test_a_name_that_nobody_asks_for_is_dropped(node, monkeypatch):
     await node.at(130)
 
     assert zlib.decompress(registry.files[catalog.SAVED_NAME]) == b"{}"
+
+
+@virtual
+async def test_a_saved_failure_counts_only_until_the_next_result(node, monkeypatch):
+    monkeypatch.setattr(catalog, "OWN_ALLOCATIONS_MAX", 1)
+    registry = await knowing_db(node)
+    registry.catalog.note_own("a", {"default.db": "critical"})
+    await registry.start()
+    registry.catalog.note_own("a", {"default.db": "pending"})
+    assert await registry.health() == ["critical"]
+
+    registry.catalog.note_own("a", {"default.db": "passing"})
+    registry.catalog.note_own("later", {})
+    registry.put("default.db")
+    await node.at(5)
+
+    assert await registry.health() == ["passing"]

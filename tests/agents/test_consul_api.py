@@ -163,6 +163,7 @@ async def node(monkeypatch):
         ("web?dc=dc2", "c"),
         ('web?filter="x" in Service.Tags', "ab"),
         ('web?filter=Service.Meta.k == "v"', "a"),
+        ('web?filter=Service.Meta["external-source"] == nomad', "abc"),
         ("web?filter=all Checks as c { c.Status == passing }", "ac"),
         (f"web?index={2**63}", "abc"),
     ],

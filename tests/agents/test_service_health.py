@@ -349,3 +349,16 @@ def test_a_published_port_is_asked_on_the_node_whatever_the_service_says():
     (check,) = checks_of(assignment, NODE, {"web": INNER}).values()
 
     assert check.probe[:2] == PUBLISHED
+
+
+@pytest.mark.parametrize(
+    ("sent", "headers"),
+    [
+        (consul(), [("Accept", "text/plain, text/*, */*")]),
+        (consul(Header={"ACCEPT": ["a/b"]}), [("ACCEPT", "a/b")]),
+        (service(), []),
+    ],
+)
+def test_a_check_accepts_what_its_provider_accepts(sent, headers):
+    (check,) = checks_of(allocation(sent), NODE, {}).values()
+    assert list(check.probe.headers) == headers

@@ -1,9 +1,11 @@
 """Reads of healthy instances, and a node's lookup of services by name."""
 
 import asyncio
+from unittest.mock import patch
 
 import pytest
 
+from nodestate.client import Client
 from nodestate.model.settings import VERSION, StateVersion
 from nodestate.wire.services import NAMES_MAX
 from tests.api.conftest import NODE_ID, SECRET
@@ -11,6 +13,7 @@ from tests.api.guarding import NEW_NODE, OTHER_SECRET, registration
 from tests.api.restoring import restore, snapshot_of
 from tests.api.working import register_services, run_job, still_waits
 from tests.build import instance_body
+from tests.fsm.work import instance
 
 STATUSES = ("critical", "passing", "pending", "", "warning", "passing")
 
@@ -83,6 +86,22 @@ async def test_a_consul_service_is_not_registered_until_all_servers_are_upgraded
     await offer(api, 2)
 
     assert (await api.get("/v1/service/http")).each("Port") == [2]
+
+
+async def test_a_consul_service_is_sent_under_a_key_that_older_servers_ignore(api):
+    await run_job(api)
+    (id_,) = api.replica.state().allocations
+    sent = [instance(id_, provider="consul")]
+
+    async with Client(f"http://127.0.0.1:{api.port}") as client:
+        agents = client.agents
+        with patch.object(
+            agents, "_write_repeatable", wraps=agents._write_repeatable
+        ) as write:
+            await agents.update_services(NODE_ID, SECRET, sent)
+
+    assert write.call_args.args[1]["Services"] == []
+    assert (await api.get("/v1/service/http")).each("Provider") == ["consul"]
 
 
 async def test_an_unknown_check_status_is_refused(api):

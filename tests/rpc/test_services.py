@@ -134,7 +134,7 @@ async def test_an_election_fails_no_allocation(served, running):
     assert (await calling)["Index"] == api.replica.applied_index()
 
 
-async def test_a_template_lists_no_service_of_provider_consul(served, running):
+async def test_a_template_finds_no_service_of_provider_consul(served, running):
     agent, id_ = running
     token = await token_of(agent, id_)
     sent = [instance_body(id_, "a", Provider="consul"), instance_body(id_, "b")]
@@ -148,6 +148,12 @@ async def test_a_template_lists_no_service_of_provider_consul(served, running):
 
     names = [[one["ServiceName"] for one in each[0]["Services"]] for each in listings]
     assert names == [["b"], ["b"], ["a", "b"]]
+    found = [
+        (await agent.call(GET, AuthToken=token, ServiceName="a"))["Services"],
+        (await served.api.get("/v1/service/a", {"X-Nomad-Token": token})).json,
+        (await served.api.get("/v1/service/a")).json,
+    ]
+    assert list(map(len, found)) == [0, 0, 1]
 
 
 async def test_the_setting_hides_unhealthy_instances_from_a_template(serve):

@@ -334,10 +334,11 @@ def beside_a_real_consul(directory):
             lambda: [*client.services.read("web"), *client.services.read("db")],
             lambda found: len(found) == len(OFFERED) + 1,
         )
+        meta = META | {"external-source": "nomad"}  # as Nomad's agent registers
         ids = {one.port: one.id for one in listed}
         for port, (name, status, tags) in OFFERED.items():
             consul.register(
-                name, "127.0.0.1", port, status, ID=ids[port], Tags=tags, Meta=META
+                name, "127.0.0.1", port, status, ID=ids[port], Tags=tags, Meta=meta
             )
         targets = start_prometheus(directory, (ours, theirs))
 

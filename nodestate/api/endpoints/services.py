@@ -147,10 +147,12 @@ async def read_service(call: HttpCall) -> Reply:
         "healthy", default=by_default
     )
     options = await begin_read(call)
+    is_task = claims_of(backend.view.state(), call.token()) is not None
+    shown = registry.Shown(healthy, is_task)
     if options.index:
         is_whole = wanted is None and not per_page and not first_id
         interest = registry.interest_in(
-            namespace, name, choice if is_whole else None, healthy=healthy
+            namespace, name, choice if is_whole else None, shown
         )
         await wait_for_news(call, options, interest, registry.table_index)
 
@@ -162,7 +164,7 @@ async def read_service(call: HttpCall) -> Reply:
         count = per_page + 1 if per_page and wanted is None else 0
         state = backend.view.state()
         found = registry.instances_of(
-            state, namespace, name, first_id, count, healthy=healthy
+            state, namespace, name, first_id, count, shown=shown
         )
         if wanted is not None:
             found = await _filtered(call, found, wanted)
@@ -175,7 +177,7 @@ async def read_service(call: HttpCall) -> Reply:
         return headers, await list_body(call, parts)
 
     contact = contact_lines(backend, options)
-    shared = await backend.lists.shared.at(index, call.asked(), make)
+    shared = await backend.lists.shared.at(index, (call.asked(), shown), make)
     return Reply(200, JSON_TYPE + shared.headers + contact, shared)
 
 
@@ -235,7 +237,8 @@ async def delete_service(call: HttpCall) -> Reply:
 
 
 def _check_instance_count(body: object) -> None:
-    lists = (list_at(body, key) for key in ("Services", "Deregister", "Replace"))
+    keys = ("Services", "ConsulServices", "Deregister", "Replace")
+    lists = (list_at(body, key) for key in keys)
     limit = registry.INSTANCES_PER_CALL_MAX
     if sum(map(len, lists)) > limit:
         raise too_large("the number of instances", "instances per call", limit)
@@ -245,7 +248,7 @@ async def update_node_services(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node/:id/services`."""
     sent = await call.decoded(ServicesSent, _check_instance_count)
     await call.prepare_write()
-    instances = sent.services or ()
+    instances = (sent.services or []) + (sent.consul_services or [])
     for instance in instances:
         registry.check_instance(instance)
     index = await registry.update(

@@ -398,13 +398,16 @@ def _check(
         probe = f'the group has no task "{check.task_name}"'
     if isinstance(probe, Probe) and check.type.lower() == "http":
         scheme = check.protocol.lower() or "http"
+        headers = dict(check.header or {})
+        if is_consuls and "accept" not in map(str.lower, headers):
+            headers["Accept"] = ["text/plain, text/*, */*"]  # as Consul sends
         probe = probe._replace(
             scheme=scheme,
             method=check.method.upper() or "GET",
             path=check.path,
             headers=tuple(
                 (interpolate(name, known), interpolate(value, known))
-                for name, values in (check.header or {}).items()
+                for name, values in headers.items()
                 for value in values
             ),
             body=check.body,

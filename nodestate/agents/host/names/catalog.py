@@ -180,6 +180,9 @@ class Catalog:
         """Take the check status of each instance that an allocation here still offers."""
         self._own.pop(allocation_id, None)
         self._own[allocation_id] = statuses
+        for id_, status in statuses.items():
+            if status != PENDING:
+                self._failed.pop(id_, None)
         if len(self._own) > OWN_ALLOCATIONS_MAX:
             del self._own[next(iter(self._own))]
         for entry in self._entries.values():

@@ -112,7 +112,8 @@ _RECORDS: Final[dict[str, type[Record]]] = {HEALTH: _HealthEntry, CHECKS: _Consu
 def _record(route: str, one: FoundInstance) -> Record:
     node = (one.node_id, one.node_name, one.node_address, one.datacenter)
     named = (one.id, one.service_name, one.tags)
-    service = (*named, one.address, one.port, dict(one.meta or {}))
+    meta = {"external-source": "nomad"} | (one.meta or {})  # as Nomad registers
+    service = (*named, one.address, one.port, meta)
     if route in (SERVICES, CATALOG):
         return _CatalogEntry(*(node + service))
     status = _STATUSES.get(one.health or PASSING, CRITICAL)
