@@ -243,3 +243,20 @@ async def test_a_saved_failure_counts_only_until_the_next_result(node, monkeypat
     await node.at(5)
 
     assert await registry.health() == ["passing"]
+
+
+@virtual
+async def test_readers_wake_when_the_saved_names_are_confirmed_and_no_sooner(node):
+    async def slow_for_db(own, names, wait_s):
+        await asyncio.sleep(0.3 * ("default.db" in names))
+        return await usual(own, names, wait_s)
+
+    registry = await knowing_db(node)
+    usual, registry.look_up = registry.look_up, slow_for_db
+    await registry.start()
+    registry.catalog.known_instances("new")
+
+    async with asyncio.timeout(1):
+        for has_heard in False, True:
+            await registry.catalog.until_changed()
+            assert registry.catalog.has_heard == has_heard

@@ -1,7 +1,6 @@
 """What the agent tells the registry of services and their checks, in simulated time."""
 
 import pytest
-from msgspec.structs import replace
 
 from nodestate.agents.host.facts import HostSpec
 from nodestate.agents.host.health import checks
@@ -214,6 +213,27 @@ async def test_a_status_changes_after_enough_results_in_a_row(node, site):
 
 
 @virtual
+async def test_failures_below_the_threshold_restart_nothing(node, site):
+    sent = consul(FailuresBeforeCritical=9, CheckRestart=AFTER_TWO)
+    site.start(node, allocation(sent))
+    await site.until(10, 200)
+    await site.until(24, 500)
+    assert not site.events("Restart Signaled")
+
+
+@pytest.mark.parametrize("codes", ["120", "021"])
+@virtual
+async def test_an_instance_has_the_worst_status_of_its_checks(node, site, codes):
+    each = [
+        consul(Name=x, Type="script", Command=f"code={x}", TaskName="web")
+        for x in codes
+    ]
+    site.start(node, allocation(consul() | {"Checks": [x["Checks"][0] for x in each]}))
+    await node.at(5)
+    assert site.told == ["pending", "critical"]
+
+
+@virtual
 async def test_a_long_interval_does_not_outlast_the_deployment(node, site):
     site.start(node, allocation(consul(Interval=3600 * SECOND)))
     await site.until(5, 500)
@@ -235,7 +255,8 @@ async def test_warnings_restart_a_task_unless_ignored(node, site, ignores):
 async def test_after_an_upgrade_only_a_check_that_has_passed_restarts(node, site):
     site.start(node, allocation(consul(CheckRestart=AFTER_TWO)))
     await site.until(0.5, 500)
-    node.work.recorder.put(replace(node.work.record, passed_check_ids=()))
+    node.machine.store.remove(f"records/{node.stored.id}")  # 0.3.0 has written none
+    node.start()
     await site.until(20, 500)
     await site.until(24, 200)
     assert not site.events("Restart Signaled")

@@ -112,6 +112,7 @@ async def test_an_unknown_check_status_is_refused(api):
 
 async def test_a_lookup_finds_instances_in_any_case_and_lists_a_namespace(api):
     await offer(api, 1, "critical", "MyDB", Provider="consul", Meta={"a": "b"})
+    await api.register(Attributes={"unique.network.ip-address": "10.0.0.5"})
     asked = ["default.mydb", "default.", "team.mydb", "*.", ""]
 
     names = (await look_up(api, dict.fromkeys(asked, 0))).json["Names"]
@@ -119,6 +120,7 @@ async def test_a_lookup_finds_instances_in_any_case_and_lists_a_namespace(api):
     (found,) = names.pop("default.mydb")["Instances"]
     assert (found["Health"], found["Meta"]) == ("critical", {"a": "b"})
     assert found["NodeName"] == (await api.read())["Name"]
+    assert found["NodeAddress"] == "10.0.0.5"
     assert names.pop("default.")["Services"][0]["ServiceName"] == "MyDB"
     assert list(names.values()) == [{"Instances": [], "Services": []}] * 3
 
@@ -167,6 +169,7 @@ async def test_a_server_catches_up_before_a_first_answer_or_if_it_is_behind(api,
     await api.until(lambda: rounds)
     await offer(api, 1, "critical")
     api.replica.read_gate.set()
+    await api.until(asking.done)
 
     (found,) = (await asking).json["Names"]["default.http"]["Instances"]
     assert found["Health"] == "critical"
