@@ -1,6 +1,5 @@
 """Flaws of the real agent."""
 
-import asyncio
 import json
 from typing import Any
 
@@ -137,8 +136,6 @@ async def looks_names_up_while_it_lags(*_: Any, **__: Any) -> None:
 
 
 @flaw(UNANSWERED, AGENTS, 0)
-@instead_of(Catalog, "_save")
-async def saves_no_names_at_its_end(real: Any, catalog: Catalog) -> None:
+@instead_of(Catalog, "flush")
+async def saves_no_names_at_its_end(*_: Any) -> None:
     """An agent that is told to stop loses its latest news of services."""
-    if (task := asyncio.current_task()) and not task.cancelling():
-        await real(catalog)

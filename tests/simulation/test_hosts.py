@@ -112,3 +112,32 @@ def test_a_node_answers_with_no_instance_that_it_has_seen_fail(case):
     played = play_one(replace(scenario, operations=(machine, job, *OWN_NEWS[case])))
 
     assert not played.violations
+
+
+@pytest.mark.slow
+def test_names_are_saved_if_the_disk_has_room_again_while_the_agent_ends():
+    scenario = read_directed()["saves_no_names_at_its_end"]
+    full = BreakDisk(at_ms=3900, node="m0", how="full", for_ms=3000)
+    cut_off = Partition(at_ms=4790, node="m0", how="silent", for_ms=9000)
+    operations = sorted((*scenario.operations, full, cut_off), key=lambda x: x.at_ms)
+
+    played = play_one(replace(scenario, operations=operations, duration_ms=14000))
+
+    assert not played.violations
+
+
+@pytest.mark.slow
+def test_a_failed_allocation_is_not_healthy_for_having_no_checks_any_more():
+    scenario = read_directed()["waits_for_servers_to_tell_of_its_own_checks"]
+    machine, job, *_ = scenario.operations
+    tasks = (*job.tasks, replace(job.tasks[0], name="second"))
+    operations = (
+        replace(machine, asks=("group",)),
+        replace(job, tasks=tasks, has_service=True, restart_attempts=0),
+        SetChecks(at_ms=2000, node="m1"),
+        BreakDisk(at_ms=3900, node="m1", how="slow", for_ms=3000),
+        EndAgent(at_ms=4000, node="m1"),
+        EndProcess(at_ms=4050, node="m1"),
+    )
+
+    assert not play_one(replace(scenario, seed=12, operations=operations)).violations

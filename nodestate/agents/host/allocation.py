@@ -289,9 +289,9 @@ class HostAllocation(Work):
         if self.record.is_sought:
             return
         serving = NOT_SERVING
-        if (owners := to_list(self.record)) or (
-            self.has_served and not self.record.stop
-        ):
+        # The checks have stopped, and an instance without checks would count as passing.
+        owners = () if is_ending(self.record) else to_list(self.record)
+        if owners or (self.has_served and not self.record.stop):
             index = self.assignment.alloc_modify_index
             serving = Serving(index, owners, variables, self.checks.statuses)
         if serving != self._serving:

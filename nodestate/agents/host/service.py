@@ -184,6 +184,7 @@ class HostAgent:
                 await (self._agent.step_out() if keeps_tasks else self._agent.leave())
         except (NodestateError, TimeoutError):
             log.warning("no server was told; the node is down when its TTL is over")
+        await self.catalog.flush()  # a full disk may have room by now
 
     async def stop_tasks(self) -> bool:
         """Stop kept tasks, in place of `run` and without servers; say whether all are gone."""

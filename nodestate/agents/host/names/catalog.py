@@ -228,8 +228,7 @@ class Catalog:
                     await self._save()
                     await self._clock.sleep(SAVE_EVERY_S)
         finally:
-            if self._to_save.is_set():
-                await self._save()
+            await self.flush()
 
     async def _fetch(self) -> None:
         while True:
@@ -325,6 +324,10 @@ class Catalog:
             self._put(self._entries[key], found)
         self._to_save.clear()
 
+    async def flush(self) -> None:
+        if self._to_save.is_set():
+            await self._save()
+
     async def _save(self) -> None:
         self._to_save.clear()
         shown = {key: one.shown for key, one in self._entries.items() if one.found}
@@ -334,3 +337,6 @@ class Catalog:
             )
         except OSError:
             self._to_save.set()  # the node's own check reports a full disk
+        except asyncio.CancelledError:
+            self._to_save.set()
+            raise
