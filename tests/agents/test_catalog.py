@@ -260,3 +260,16 @@ async def test_readers_wake_when_the_saved_names_are_confirmed_and_no_sooner(nod
         for has_heard in False, True:
             await registry.catalog.until_changed()
             assert registry.catalog.has_heard == has_heard
+
+
+@virtual
+async def test_an_instance_withdrawn_here_stays_so_until_the_next_agent_checks_it(node):
+    registry = await knowing_db(node)
+    registry.catalog.note_own("a", {})
+
+    await registry.start()
+
+    registry.catalog.note_own("a", {"default.db": "pending"})
+    assert await registry.health() == ["stopping"]
+    registry.catalog.note_own("a", {"default.db": "passing"})
+    assert await registry.health() == ["passing"]

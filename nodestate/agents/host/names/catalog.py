@@ -49,6 +49,7 @@ UNASKED_EMPTY_S_MAX: Final = 600.0
 NAME_BYTES_MAX: Final = 255
 OWN_ALLOCATIONS_MAX: Final = 4_096
 
+_WITHDRAWN: Final = (WARNING, CRITICAL, STOPPING)
 _NOTHING: Final = FoundName()
 
 T = TypeVar("T")
@@ -315,10 +316,7 @@ class Catalog:
             return
         for key, found in saved.items():
             for one in found.instances:
-                if one.node_id == self._node.node_id and one.health in (
-                    WARNING,
-                    CRITICAL,
-                ):
+                if one.node_id == self._node.node_id and one.health in _WITHDRAWN:
                     self._failed[one.id] = str(one.health)
             self._entries[key] = _Entry(self._clock.monotonic_s())
             self._put(self._entries[key], found)
