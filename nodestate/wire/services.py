@@ -84,3 +84,4 @@ class NamesFound(Record, frozen=True, kw_only=True):
 
     index: int
     names: dict[str, FoundName]
+    node_count: int = 0

@@ -17,6 +17,8 @@ from tests.fakes import SequentialIds
 class Registry:
     """A server's link, and the catalog that uses it."""
 
+    address, node_count = "http://server", 1
+
     def __init__(self, node):
         self.clock, self.files = node.machine.clock, {}
         self.index, self.names, self.asked = 1, {}, []
@@ -57,7 +59,7 @@ class Registry:
             self.changed.clear()
             with suppress(TimeoutError):
                 await asyncio.wait_for(self.changed.wait(), wait_s)
-        return NamesFound(index=self.index, names=news())
+        return NamesFound(index=self.index, names=news(), node_count=self.node_count)
 
     def read(self, name):
         return self.files.get(name)
@@ -273,3 +275,34 @@ async def test_an_instance_withdrawn_here_stays_so_until_the_next_agent_checks_i
     assert await registry.health() == ["stopping"]
     registry.catalog.note_own("a", {"default.db": "passing"})
     assert await registry.health() == ["passing"]
+
+
+@virtual
+async def test_a_large_fleet_asks_seldom_but_at_once_when_its_server_fails(node):
+    registry = await Registry(node).start()
+    registry.node_count = 1000
+    await registry.health()
+    await node.at(110)
+    assert len(registry.asked) == 4
+
+    error = UnreachableError("no answer")
+    for error.address, count in ("http://other", 4), (registry.address, 6):
+        registry.catalog.note_failure(error)
+        await asyncio.sleep(1)
+        assert len(registry.asked) == count
+    assert registry.asked[-2] == {"default.db": 0}
+
+
+@virtual
+async def test_a_failure_on_a_disconnected_node_outlasts_the_agent(node):
+    registry = await knowing_db(node)
+    registry.put("default.db", "disconnected")
+    registry.catalog.note_own("a", {"default.db": "passing"})
+    await node.at(2)
+    assert await registry.health() == ["disconnected"]
+    registry.catalog.note_own("a", {"default.db": "critical"})
+
+    await registry.start()
+    registry.put("default.db")
+
+    assert await registry.health() == ["critical"]

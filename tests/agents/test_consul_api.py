@@ -52,6 +52,8 @@ INSTANCES = (
 class Node:
     """The catalog's server and disk, and a client of the API."""
 
+    address = ""
+
     def __init__(self):
         self.index, self.asked, self.changed = 0, set(), asyncio.Event()
         self.is_cut_off = False

@@ -144,7 +144,8 @@ async def test_a_lookup_in_an_empty_registry_waits_and_ends_without_news(api):
 
     await api.pass_time(waiting, 2)
 
-    assert (await waiting).json["Names"] == {}
+    answer = (await waiting).json
+    assert (answer["Names"], answer["NodeCount"]) == ({}, 1)
 
 
 async def test_a_lookup_hears_of_a_restore(api):

@@ -87,12 +87,7 @@ class HostAgent:
         self.links = links = self._known.links
         self._metadata = Metadata(machine.spec.meta, machine.store)
         self._servers = servers = Servers[Link](
-            links,
-            clock=clock,
-            ids=ids,
-            on_error=lambda error: log.warning(
-                "request failed", server=error.address, error=str(error)
-            ),
+            links, clock=clock, ids=ids, on_error=self._note_failure
         )
         self._agent = NodeAgent(
             self._identity(), servers, self._start_work, Tally(), clock=clock, ids=ids
@@ -269,6 +264,10 @@ class HostAgent:
             name=node["Name"],
             node=node,
         )
+
+    def _note_failure(self, error: NodestateError) -> None:
+        log.warning("request failed", server=error.address, error=str(error))
+        self.catalog.note_failure(error)
 
     def _hear(self, written: NodeWritten) -> None:
         self._known.hear(written)

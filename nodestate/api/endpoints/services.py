@@ -271,7 +271,8 @@ async def look_up_services(call: HttpCall) -> Reply:
 
     async def make() -> tuple[bytes, Body]:
         found = await lookups.encoded_names(call.services, changed)
-        return b"", Body(encode({"Index": index, "Names": found}))
+        count = len(call.services.view.state().nodes)
+        return b"", Body(encode({"Index": index, "Names": found, "NodeCount": count}))
 
     asked = (NamesFound, *changed)  # a change wakes many nodes with the same answer
     shared = await call.services.lists.shared.at(lambda: index, asked, make)

@@ -20,7 +20,7 @@ from nodestate.agents.identities import Identity
 from nodestate.agents.links import HttpLink
 from nodestate.agents.servers import Servers
 from nodestate.clock import Backoff, Clock, IdSource
-from nodestate.errors import NodestateError, UnreachableError
+from nodestate.errors import NodestateError, UnreachableError, is_temporary
 from nodestate.model.job import DEFAULT_NAMESPACE
 from nodestate.model.service import CRITICAL, DISCONNECTED, PENDING, STOPPING, WARNING
 from nodestate.wire.services import (
@@ -37,6 +37,9 @@ ANSWER_S_MAX: Final = 2.0
 """How long a reader waits for the servers. Resolvers ask again after 5 s."""
 WATCH_S: Final = 15.0
 """Short, since a server that hangs is noticed only when its answer is overdue."""
+WATCH_S_MAX: Final = 120.0
+FLEET_QUERIES_PER_S: Final = 20
+"""In a large fleet a query waits longer, so that the servers' cost at rest stays small."""
 WATCH_S_MIN: Final = 0.5
 """A new name ends no query sooner, or a flood of names would hold back all news."""
 PAUSE_S: Final = 0.1
@@ -100,6 +103,8 @@ class Catalog:
         """What the agent before has seen fail here, and may have told no server."""
         self._index = clock.now_ns() // 1_000_000  # above that of the agent before
         self._fault = ""
+        self._watch_s = WATCH_S
+        self._watched_address = ""
         self._changed = asyncio.Event()
         self._to_fetch = asyncio.Event()
         self._to_watch = asyncio.Event()
@@ -208,7 +213,8 @@ class Catalog:
         status = PENDING if own is None else own.get(one.id, STOPPING)
         if status == PENDING:
             status = self._failed.get(one.id, PENDING)
-        if status == PENDING or one.health in (STOPPING, DISCONNECTED):
+        is_cut_off = one.health == DISCONNECTED and status not in _WITHDRAWN
+        if status == PENDING or one.health == STOPPING or is_cut_off:
             return one
         return replace(one, health=status)
 
@@ -230,6 +236,13 @@ class Catalog:
                     await self._clock.sleep(SAVE_EVERY_S)
         finally:
             await self.flush()
+
+    def note_failure(self, error: NodestateError) -> None:
+        """Ask anew if the watched server has failed another call: it may hang."""
+        if is_temporary(error) and error.address == self._watched_address != "":
+            for entry in self._entries.values():
+                entry.server_index = 0
+            self._to_watch.set()
 
     async def _fetch(self) -> None:
         while True:
@@ -289,13 +302,17 @@ class Catalog:
             if (one.found is None) == are_new
         }
         indexes = {key: one.server_index for key, one in asked.items()}
-        wait_s = WATCH_S if all(indexes.values()) else WATCH_S_MIN
+        wait_s = self._watch_s if all(indexes.values()) else WATCH_S_MIN
+        if not are_new:
+            self._watched_address = link.address if all(indexes.values()) else ""
         try:
             answer = await link.look_up(self._node, indexes, wait_s)
         except NodestateError:
             for entry in asked.values():  # a recovered cluster has other indexes
                 entry.server_index = 0
             raise
+        share_s = answer.node_count / FLEET_QUERIES_PER_S
+        self._watch_s = min(max(WATCH_S, share_s), WATCH_S_MAX)
         for key, entry in asked.items():
             entry.server_index = answer.index
             if key in answer.names:
