@@ -4,7 +4,12 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from nodestate.fsm.availability import is_broken, is_canary, unavailable_count
+from nodestate.fsm.availability import (
+    is_available,
+    is_broken,
+    is_canary,
+    unavailable_count,
+)
 from nodestate.fsm.buckets import Headcount
 from nodestate.fsm.deployments import with_counters
 from nodestate.fsm.disconnects import (
@@ -17,6 +22,11 @@ from nodestate.fsm.disconnects import (
     refuse_report,
 )
 from nodestate.fsm.evaluations import Cause, make_evaluation
+from nodestate.fsm.handovers import (
+    copy_ids_of,
+    decide_handovers,
+    would_start_first,
+)
 from nodestate.fsm.jobs import (
     decide_purge_job,
     decide_skip_shutdown_delay,
@@ -131,16 +141,27 @@ def is_expendable(allocation: Allocation) -> bool:
 
 def move_limit(state: State, job: Job, group: TaskGroup) -> MoveLimit:
     """In a group with rolling updates, whatever does not serve uses up the budget."""
-    headcount = state.headcount(job.key)
-    if (
-        state.version < DEPLOYMENTS_VERSION
-        or update_of(job, group, state.version) is None
-    ):
-        return MoveLimit(group_budget(group, headcount))
-    if group.migrate is None or not group.migrate.max_parallel:
+    if group.migrate is None:
         return MoveLimit(NO_BUDGET)
-    budget = group.migrate.max_parallel - unavailable_count(state, group, headcount)
-    return MoveLimit(max(NO_BUDGET, budget), frees_expendable=True)
+    headcount, limit = state.headcount(job.key), group.migrate.max_parallel
+    is_rolling = (
+        state.version >= DEPLOYMENTS_VERSION
+        and update_of(job, group, state.version) is not None
+    )
+    if is_rolling:
+        budget = limit - unavailable_count(state, group, headcount)
+    else:
+        budget = group_budget(group, headcount)
+    # An allocation whose copy has started first is one too many until it has ended.
+    if extra_count := sum(
+        count
+        for one, count in headcount
+        if one.task_group == group.name
+        and one.desired_transition.start_first
+        and not one.is_client_terminal
+    ):
+        budget = min(budget, limit - extra_count)
+    return MoveLimit(max(NO_BUDGET, budget), is_rolling and bool(limit))
 
 
 def deadline_ns(strategy: DrainStrategy) -> int | None:
@@ -355,11 +376,12 @@ def decide_mark_allocations(
     ]
     if not found and command.ids and not command.is_drain:
         return Refused(RefusalCode.NOT_FOUND, ALLOCATION_NOT_FOUND)
-    if command.is_drain:
-        found = _drainable(state, found, command)
     cause = Cause(index, command.at_ns, command.seed)
+    marked = decide_handovers(state, found, cause) if command.is_paced else []
+    first_ids: set[str] = set()
+    if command.is_drain:
+        found, first_ids = _drainable(state, found, command)
     trigger = Trigger.NODE_DRAIN if command.is_drain else Trigger.ALLOC_STOP
-    marked: list[Event] = []
     wanted: dict[JobKey, EvaluationCreated] = {}
     for allocation in found:
         if allocation.is_terminal:
@@ -367,6 +389,8 @@ def decide_mark_allocations(
                 marked += decide_skip_shutdown_delay([allocation], index)
             continue
         transition = _merged(allocation.desired_transition, command.transition)
+        if allocation.id in first_ids:
+            transition = replace(transition, start_first=True)
         if transition != allocation.desired_transition:
             marked.append(
                 AllocationMarked(
@@ -387,14 +411,17 @@ def decide_mark_allocations(
 
 def _drainable(
     state: State, allocations: list[Allocation], command: MarkAllocations
-) -> list[Allocation]:
-    """Return those of the allocations that the current drains may move now.
+) -> tuple[list[Allocation], set[str]]:
+    """Return the allocations that drains may move now, and the ids of those that start first.
 
     A drain that was planned as forced may have got a later deadline since; then it is
     paced.
     """
     unpaced: list[Allocation] = []
     paced: list[Allocation] = []
+    first_ids: set[str] = set()
+    job_keys = {one.job_key for one in allocations}
+    copy_ids = {id_ for key in job_keys for id_ in copy_ids_of(state, key)}
     for allocation in allocations:
         node = state.node(allocation.node_key)
         strategy = None if node is None else node.drain_strategy
@@ -403,13 +430,17 @@ def _drainable(
         is_system = allocation.job_type.is_daemon
         if is_system and strategy.ignore_system_jobs:
             continue
-        if command.is_paced or not is_forced(strategy, command.at_ns):
-            paced.append(allocation)
-        else:
+        if not command.is_paced and is_forced(strategy, command.at_ns):
             unpaced.append(allocation)
+        elif allocation.id not in copy_ids:
+            paced.append(allocation)
+            if would_start_first(state, allocation, strategy):
+                first_ids.add(allocation.id)
+        elif not is_available(state, allocation):  # else it takes over, and moves then
+            paced.append(allocation)
     last = [one for one in paced if _is_system_due(state, one, command)]
     drainable_ids = {one.id for one in (*unpaced, *last, *_paced(state, paced))}
-    return [one for one in allocations if one.id in drainable_ids]
+    return [one for one in allocations if one.id in drainable_ids], first_ids
 
 
 def _is_system_due(
@@ -452,6 +483,7 @@ def _merged(known: DesiredTransition, more: DesiredTransition) -> DesiredTransit
             else more.force_reschedule
         ),
         no_shutdown_delay=known.no_shutdown_delay or more.no_shutdown_delay,
+        start_first=more.start_first if more.migrate else known.start_first,
     )
 
 

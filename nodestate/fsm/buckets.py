@@ -57,6 +57,7 @@ def _likeness(one: Allocation, hosts: dict[NodeKey, Host]) -> _Likeness:
         one.client_status,
         one.desired_status,
         one.desired_transition.migrate,
+        one.desired_transition.start_first,
         one.was_healthy,
         not one.next_allocation,
         status and status.healthy,

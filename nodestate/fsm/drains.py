@@ -5,6 +5,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from nodestate.fsm.evaluations import Cause, decide_node_evaluations
+from nodestate.fsm.handovers import decide_cancelled_moves
 from nodestate.fsm.nodes import (
     add_node_events,
     availability,
@@ -128,6 +129,7 @@ def strategy_from(node: Node, asked: DrainStrategy, at_ns: int) -> DrainStrategy
         ignore_system_jobs=asked.ignore_system_jobs,
         force_deadline=deadline,
         started_at=started_at,
+        start_first=asked.start_first,
     )
 
 
@@ -168,8 +170,10 @@ def _decide_stop(
     decided: list[Event] = [
         NodeDrainUpdated(command.key, updated, previous=availability(node))
     ]
-    if is_opened:
-        cause = Cause(index, command.at_ns, command.seed)
+    cause = Cause(index, command.at_ns, command.seed)
+    moves = decide_cancelled_moves(state, command.key, cause)
+    if is_opened or moves:
+        decided += moves
         decided += decide_node_evaluations(
             state, command.key, updated, cause, node_modify_index=index
         )

@@ -12,6 +12,7 @@ from nodestate.fsm import drains
 from nodestate.fsm.cases import case_of_hold, decide_released_by_hand
 from nodestate.fsm.evaluations import Cause, decide_node_evaluations
 from nodestate.fsm.foreign_agents import HELD_OFF
+from nodestate.fsm.handovers import decide_cancelled_moves
 from nodestate.fsm.nodes import (
     MARKED_INELIGIBLE,
     UNKNOWN_NODE,
@@ -108,7 +109,8 @@ def decide_set_hold(
     message = PLACED if known is None else CHANGED
     details = _details(state, command, hold) | _until(hold)
     event = cluster_event(message, command.at_ns, index, dict(sorted(details.items())))
-    return _decide_holds(command, command.key, node, [*others, hold], [event])
+    decided = _decide_holds(command, command.key, node, [*others, hold], [event])
+    return _with_evaluations(state, decided, Cause(index, command.at_ns, command.seed))
 
 
 def _refuse_hold(node: Node, command: SetHold) -> Refused | None:
@@ -131,7 +133,11 @@ def _drain_of(node: Node, known: Hold | None, command: SetHold) -> DrainStrategy
     if asked is None:
         return None
     if running is not None and running.deadline == asked.deadline:
-        return replace(running, ignore_system_jobs=asked.ignore_system_jobs)
+        return replace(
+            running,
+            ignore_system_jobs=asked.ignore_system_jobs,
+            start_first=asked.start_first,
+        )
     return drains.strategy_from(node, asked, command.at_ns)
 
 
@@ -289,15 +295,18 @@ def _decide_holds(
 
 
 def _with_evaluations(state: State, decided: list[Event], cause: Cause) -> list[Event]:
-    """Add the evaluations for the nodes that open."""
-    evaluations: list[Event] = []
+    """Add what follows for the nodes that open, or whose drain is cancelled."""
+    following: list[Event] = []
     for event in decided:
         assert isinstance(event, NodeEligibilityUpdated | NodeDrainUpdated)
-        if event.node.scheduling_eligibility == ELIGIBLE:
-            evaluations += decide_node_evaluations(
-                state, event.key, event.node, cause, node_modify_index=cause.entry_index
+        key, node = event.key, event.node
+        moves = [] if node.is_draining else decide_cancelled_moves(state, key, cause)
+        if node.scheduling_eligibility == ELIGIBLE or moves:
+            following += moves
+            following += decide_node_evaluations(
+                state, key, node, cause, node_modify_index=cause.entry_index
             )
-    return decided + evaluations
+    return decided + following
 
 
 def _details(

@@ -178,9 +178,12 @@ class _Check:
         if placement.previous_allocation in known:
             return False
         previous = self._state.allocations.get(placement.previous_allocation)
+        outgoing = self._state.allocations.get(placement.beside)
+        if placement.beside and not (outgoing and outgoing.is_outgoing):
+            return False  # its drain was cancelled, or an earlier copy has taken over
         if previous is None:
             return not placement.keeps_version
-        return not previous.next_allocation
+        return previous is outgoing or not previous.next_allocation
 
     # Node by node
 
@@ -470,13 +473,13 @@ class _PlanEvents:
 
     def _link_back(self, placement: Placement) -> None:
         """Set the predecessor's `next_allocation`, without waking its agent."""
-        id_ = placement.previous_allocation
-        previous = self._changed.get(id_) or self._state.allocations.get(id_)
-        # One that has reconnected since the plan was made may yet be the one that stays.
-        if previous is not None and not previous.is_reconnected:
-            self._changed[id_] = replace(
-                previous, next_allocation=placement.id, modify_index=self._index
-            )
+        for id_ in filter(None, (placement.previous_allocation, placement.beside)):
+            previous = self._changed.get(id_) or self._state.allocations.get(id_)
+            # One that has reconnected since the plan was made may yet be the one that stays.
+            if previous and (id_ == placement.beside or not previous.is_reconnected):
+                self._changed[id_] = replace(
+                    previous, next_allocation=placement.id, modify_index=self._index
+                )
 
     def _deployment_id(self, group_name: str) -> str:
         """Return the active deployment that the group takes part in, `""` if there is none."""

@@ -48,12 +48,13 @@ EVICT: Final = "evict"
 SERVER_TERMINAL: Final = frozenset({STOP, EVICT})
 
 NOT_NEEDED: Final = "alloc not needed due to job update"
+DRAIN_CANCELLED: Final = "alloc not needed as the drain was cancelled"
 MIGRATING: Final = "alloc is being migrated"
 UPDATING: Final = "alloc is being updated due to job update"
 NODE_DOWN: Final = "alloc is lost since its node is down"
 NODE_TAINTED: Final = "alloc not needed as node is tainted"
 RESCHEDULED: Final = "alloc was rescheduled because it failed"
-STILL_WANTED: Final = ("", NODE_DOWN, MIGRATING)
+STILL_WANTED: Final = ("", NODE_DOWN, DRAIN_CANCELLED, MIGRATING)
 """Desired descriptions of ended allocations whose instance the job still wants."""
 
 TASK_EVENTS_MAX: Final = 10
@@ -331,6 +332,8 @@ class DesiredTransition(Record, frozen=True, kw_only=True):
     force_reschedule: bool | None = None
     no_shutdown_delay: Annotated[bool | None, Since(5)] = None
     """Tells the agent to skip the `shutdown_delay` of the group and its tasks."""
+    start_first: Annotated[bool | msgspec.UnsetType, Since(7)] = msgspec.UNSET
+    """With `migrate`: it runs until its `next_allocation` is healthy."""
 
 
 class RescheduleEvent(Record, frozen=True, kw_only=True):
@@ -442,6 +445,11 @@ class Allocation(Record, frozen=True, kw_only=True):
     @property
     def is_migrating(self) -> bool:
         return self.desired_transition.migrate is True
+
+    @property
+    def is_outgoing(self) -> bool:
+        """Say whether a drain keeps it running until its replacement is healthy."""
+        return self.desired_transition.start_first is True and not self.is_terminal
 
     @property
     def is_healthy(self) -> bool:

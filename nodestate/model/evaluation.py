@@ -136,6 +136,8 @@ class Placement(_Part, frozen=True, kw_only=True):
     reschedule_tracker: RescheduleTracker | None = None
     is_canary: Annotated[bool, Since(4)] = False
     keeps_version: Annotated[bool, Since(4)] = False
+    beside: Annotated[str, Since(7)] = ""
+    """The outgoing allocation that runs until this one is healthy."""
 
 
 class InPlaceUpdate(_Part, frozen=True, kw_only=True):

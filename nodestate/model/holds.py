@@ -82,13 +82,16 @@ def marked_ready(node: Node, index: int) -> Node:
 def joint_drain(holds: Iterable[Hold]) -> DrainStrategy | None:
     """Return the drain that does what each hold asks for, `None` if none asks for one.
 
-    It has the earliest deadline, and leaves system jobs alone only if all of them do.
+    It has the earliest deadline, and leaves system jobs alone only if all of them do. It
+    starts first if any does.
     """
     drains = [one.drain for one in holds if one.drain is not None]
     if not drains:
         return None
     first = min(drains, key=lambda one: (_urgency(one), one.force_deadline.ns))
     is_ignored = all(one.ignore_system_jobs for one in drains)
+    if any(one.start_first for one in drains):
+        first = replace(first, start_first=True)
     return replace(first, ignore_system_jobs=is_ignored)
 
 

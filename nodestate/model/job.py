@@ -195,6 +195,7 @@ class MigrateStrategy(Record, frozen=True, kw_only=True):
     health_check: str = ""
     min_healthy_time: int = 0
     healthy_deadline: int = 0
+    start_first: Annotated[bool | msgspec.UnsetType, Since(7)] = msgspec.UNSET
 
 
 class RestartPolicy(Record, frozen=True, kw_only=True):

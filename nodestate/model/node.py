@@ -291,6 +291,7 @@ class DrainStrategy(Record, frozen=True, kw_only=True):
     ignore_system_jobs: bool = False
     force_deadline: Timestamp = NO_TIME
     started_at: Timestamp = NO_TIME
+    start_first: Annotated[bool | msgspec.UnsetType, Since(7)] = msgspec.UNSET
 
 
 class LastDrain(Record, frozen=True, kw_only=True):

@@ -110,6 +110,8 @@ SERVICE_HEALTH_VERSION: Final = 7
 """Adds the health, metadata and provider of service instances."""
 UNDONE_STOPS_VERSION: Final = 7
 """Batch work has failed if it was killed for a stop that a restore has undone."""
+START_FIRST_VERSION: Final = 7
+"""A drain can start a replacement before it stops an allocation."""
 LATEST_VERSION: Final = 7
 """The newest version of the state that this code knows."""
 

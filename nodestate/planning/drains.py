@@ -21,6 +21,7 @@ from nodestate.fsm.allocations import (
     settled_count,
 )
 from nodestate.fsm.availability import is_available
+from nodestate.fsm.handovers import is_relieved
 from nodestate.fsm.state import ALLOCATIONS, NODES, State
 from nodestate.fsm.tables import Change
 from nodestate.model.allocation import Allocation
@@ -36,7 +37,7 @@ from nodestate.model.node import DrainStrategy, Node, NodeKey
 from nodestate.planning.guard import UNGUARDED, Guard, of_job, of_node
 from nodestate.planning.observers import StateObserver
 from nodestate.planning.reconcile import BY_CREATION, in_order
-from nodestate.planning.steps import STEP_RECORDS, Steps
+from nodestate.planning.steps import STEP_RECORDS, Steps, filtered
 
 T = TypeVar("T")
 
@@ -50,7 +51,7 @@ class DrainPlan(NamedTuple):
     """The result of one pass.
 
     `forced_ids` and `system_ids` are marked regardless of `migrate` limits, `paced_ids`
-    within them. `completions` are applied after the marks. `next_deadline_ns` is the
+    within them; an outgoing one of those is stopped. `completions` are applied after the marks. `next_deadline_ns` is the
     earliest deadline of the remaining drains.
     """
 
@@ -95,7 +96,12 @@ def plan_drains(
             allocations = state.allocations_on(key)
             if survey.take(key, node, allocations):
                 waiting.add(key, deadline_ns(node.drain_strategy), allocations)
-    paced: list[str] = []
+    outgoing = list(chain.from_iterable(waiting.outgoing.values()))
+    relieved = yield from filtered(
+        lambda one: is_relieved(state, one) and not guard.skips(of_job(one.job_key)),
+        outgoing,
+    )
+    paced = sorted(one.id for one in relieved)
     for job_key in sorted({job_key for job_key, _ in waiting.queues}):
         job = state.job(job_key)
         if job is not None and not guard.skips(of_job(job_key)):
@@ -185,7 +191,8 @@ class _Survey:
             if not system:
                 self._end(key, node, is_forced=False)
         elif deadline is not None and self._now_ns >= deadline:
-            unmarked = [*filter(_is_unmarked, unfinished), *system]
+            unmarked = [x for x in unfinished if _is_unmarked(x) or x.is_outgoing]
+            unmarked += system
             ids = self._markable_ids(unmarked)
             self.forced_ids += ids
             if len(ids) == len(unmarked):
@@ -240,12 +247,14 @@ class WaitingDrains(StateObserver):
     """The draining nodes that wait for their allocations, kept between the drainer's passes.
 
     `queues` has those allocations by group, and `deadlines` the nodes that have one.
+    `outgoing` has by node those that wait for their copies.
     """
 
     @override
     def _forget(self) -> None:
         self.queues: dict[GroupKey, _Queue] = {}
         self.deadlines: dict[NodeKey, int] = {}
+        self.outgoing: dict[NodeKey, list[Allocation]] = {}
         self._queued: dict[NodeKey, list[Allocation]] = {}
         self._changed_keys: set[NodeKey] = set()
 
@@ -283,10 +292,13 @@ class WaitingDrains(StateObserver):
             raise
         if deadline is not None:
             self.deadlines[key] = deadline
+        if outgoing := [one for one in found if one.is_outgoing]:
+            self.outgoing[key] = outgoing
 
     def remove(self, key: NodeKey) -> None:
         self._changed_keys.discard(key)
         self.deadlines.pop(key, None)
+        self.outgoing.pop(key, None)
         for one in self._queued.pop(key, ()):
             queue = self.queues[one.job_key, one.task_group]
             queue.remove(one)

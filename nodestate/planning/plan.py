@@ -311,6 +311,7 @@ class _PlanBuilder:
             yield from self._update_all(selector, found)
         if self._rollout is not None:
             yield from self._rollout.pace(found, self._ids.new_id())
+        yield from found.tie_to_outgoing()
         queued = yield from found.queued()
         self._queued = {group.name: queued[group.name] for group in job.task_groups}
         limit = stagger_limit(attempt.state, job, attempt.evaluation)
@@ -583,6 +584,7 @@ class _PlanBuilder:
             reschedule_tracker=tracker,
             is_canary=request.is_canary,
             keeps_version=request.old_job is not None,
+            beside=request.beside,
         )
         self._placements.append(placement)
         self._count_bytes(placement)

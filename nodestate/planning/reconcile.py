@@ -30,6 +30,7 @@ from nodestate.model.allocation import (
 from nodestate.model.evaluation import Evaluation, Stop
 from nodestate.model.job import Job, JobVersionKey, ReschedulePolicy, TaskGroup
 from nodestate.model.node import Node, NodeKey
+from nodestate.model.start_first import starts_first
 from nodestate.planning.disconnects import (
     RECONNECTED,
     Absence,
@@ -123,6 +124,15 @@ class ReconcilerInput(NamedTuple):
         """Return by when its agent has stopped a lost allocation, 0 if it never does."""
         return stopped_by_agent_at_ns(lost, self.view.job_of(lost), self.now_ns)
 
+    def runs_beside_copy(self, marked: Allocation) -> bool:
+        """Say whether it is outgoing, its node is up, and the job still allows two copies."""
+        node = self.view.node(marked.node_key) if marked.is_outgoing else None
+        # A node that was purged comes back without its drain.
+        if self.job is None or node is None or node.is_silent or not node.is_draining:
+            return False
+        running = self.view.job_of(marked) or self.job
+        return starts_first(self.job, running, marked.task_group, is_asked=True)
+
     def has_ended_early(self, allocation: Allocation) -> bool:
         """Say whether it is complete though its work is not done."""
         return has_ended_early(allocation, self.view.job_of(allocation))
@@ -146,6 +156,7 @@ class PlacementRequest(NamedTuple):
     node_key: NodeKey | None = None
     is_canary: bool = False
     old_job: Job | None = None
+    beside: str = ""
 
 
 class InPlace(NamedTuple):
@@ -202,6 +213,19 @@ class Reconciled:
     waiting: dict[str, list[Allocation]] = field(default_factory=dict)
     retry_at_ns: int | None = None
     changes: dict[str, Changes] = field(default_factory=dict)
+    outgoing_ids: dict[str, str] = field(default_factory=dict)
+    """Those that run on, by the id of the allocation whose replacement they would wait for."""
+
+    def tie_to_outgoing(self) -> Steps[None]:
+        """Name in each request the outgoing allocation that is to wait for it."""
+
+        def tied(one: PlacementRequest) -> PlacementRequest:
+            previous_id = one.previous.id if one.previous else ""
+            return one._replace(beside=self.outgoing_ids.get(previous_id, ""))
+
+        if self.outgoing_ids:
+            self.replacements = yield from mapped(tied, self.replacements)
+            self.placements = yield from mapped(tied, self.placements)
 
     def follow_ups(self) -> Steps[list[FollowUp]]:
         """Return the failed allocations to reschedule later, unless updated now."""
@@ -455,7 +479,8 @@ class _Classified:
     are stopped batch allocations that had succeeded. `away` are unknown ones, which are
     replaced without being stopped. `vacated` has, by name, the newest allocation if it
     ended early or was left for its agent to stop. `retries_ns` are when the reschedule
-    delays of unknown allocations end.
+    delays of unknown allocations end. Each of the `outgoing` has had a copy started first,
+    which is the instance.
     """
 
     __slots__ = (
@@ -466,6 +491,7 @@ class _Classified:
         "lost",
         "migrating",
         "now",
+        "outgoing",
         "retries_ns",
         "vacated",
     )
@@ -474,6 +500,7 @@ class _Classified:
         self.kept: list[Allocation] = []
         self.ended: list[Allocation] = []
         self.migrating: list[Allocation] = []
+        self.outgoing: list[Allocation] = []
         self.lost: list[Allocation] = []
         self.away: list[Allocation] = []
         self.now: list[Allocation] = []
@@ -483,6 +510,21 @@ class _Classified:
 
     def counted(self) -> list[Allocation]:
         return [*self.kept, *self.migrating, *self.now]
+
+    def without_copy(self, group: TaskGroup) -> Steps[list[Allocation]]:
+        """Take out the `outgoing` whose copy neither runs nor has a successor to come."""
+        if not self.outgoing:
+            return []
+        copies = yield from filtered(lambda one: not one.is_unknown, self.counted())
+        copies += (
+            one
+            for one in self.vacated.values()
+            if one.client_status == COMPLETE and one.index < group.count
+        )
+        ids = {one.id for one in copies}
+        alone = [one for one in self.outgoing if one.next_allocation not in ids]
+        self.outgoing = [one for one in self.outgoing if one.next_allocation in ids]
+        return alone
 
     def keep_ended(self) -> Steps[None]:
         """Keep the `ended` allocations whose name has not been placed again."""
@@ -529,10 +571,13 @@ def reconcile_generic(inputs: ReconcilerInput) -> Steps[Reconciled]:
     versions = VersionComparer(job, inputs.view)
     for group in job.task_groups:
         sets = yield from _classify(inputs, job, group, groups[group.name])
+        yield from _follow_copies(inputs, sets, found, group)
         found.stops += yield from mapped(lost_stop, sets.lost)
         found.changes_of(group.name).stopped += len(sets.lost)
         yield from _stop_reconnect_losers(inputs, sets, found, group, versions)
         yield from _stop_surplus(inputs, sets, found, group)
+        yield from stop_all(inputs, (yield from sets.without_copy(group)), found)
+        found.outgoing_ids |= {one.next_allocation: one.id for one in sets.outgoing}
         yield from _update(sets, found, group, versions)
         yield from _delay_replacements(inputs, sets, found, group, groups[group.name])
         yield from _place(inputs, sets, found, group, job)
@@ -554,6 +599,8 @@ def _classify(
             _classify_terminal(inputs, job, group, allocation, sets)
         elif allocation.is_unknown:
             _classify_unknown(inputs, group, allocation, sets)
+        elif allocation.next_allocation and allocation.is_migrating:
+            sets.outgoing.append(allocation)
         elif not inputs.is_gone(allocation.node_key):
             (sets.migrating if allocation.is_migrating else sets.kept).append(
                 allocation
@@ -641,6 +688,27 @@ def _classify_failed(
     sets.kept.append(allocation)
     if not allocation.followup_eval_id:
         sets.later.append(_DelayedReschedule(due, allocation))
+
+
+def _follow_copies(
+    inputs: ReconcilerInput, sets: _Classified, found: Reconciled, group: TaskGroup
+) -> Steps[None]:
+    """Stop outgoing allocations that may wait no longer; move again those that lost a copy."""
+    outgoing, sets.outgoing = sets.outgoing, []
+    for one in outgoing:
+        yield
+        if inputs.runs_beside_copy(one):
+            sets.outgoing.append(one)
+        else:
+            found.stops.append(_stop_or_lose(inputs, one, MIGRATING))
+            found.changes_of(group.name).stopped += 1
+    if alone := (yield from sets.without_copy(group)):
+        sets.migrating += alone
+        # A disconnected copy would be one too many when its node returns.
+        ids = {one.next_allocation for one in alone}
+        unknown = yield from filtered(lambda one: one.id in ids, sets.kept + sets.away)
+        yield from sets.drop(unknown)
+        sets.lost += unknown
 
 
 def _stop_reconnect_losers(
@@ -801,10 +869,12 @@ def _place(
     for count, marked in enumerate((yield from ordered(sets.migrating, _by_number)), 1):
         if count % STEP_RECORDS == 0:
             yield
-        is_gone = inputs.is_gone(marked.node_key)
-        found.stops.append(
-            lost_stop(marked, MIGRATING) if is_gone else stop(marked, MIGRATING)
-        )
+        if inputs.is_gone(marked.node_key):
+            found.stops.append(lost_stop(marked, MIGRATING))
+        elif inputs.runs_beside_copy(marked):
+            found.outgoing_ids[marked.id] = marked.id
+        else:
+            found.stops.append(stop(marked, MIGRATING))
         found.placements.append(PlacementRequest(marked.name, group, marked))
     changes.migrated += len(sets.migrating)
 

@@ -467,7 +467,9 @@ class Rollout:
             if count % STEP_RECORDS == 0:
                 yield
             previous = request.previous or newest.get(request.name)
-            if previous is None or previous.next_allocation:
+            if previous is None or (
+                previous.next_allocation and not previous.is_outgoing
+            ):
                 continue
             if (
                 request.previous is None

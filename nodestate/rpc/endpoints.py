@@ -579,6 +579,10 @@ def _as_listed(state: State, allocation: Allocation) -> tuple[Allocation, Job]:
     """Return an allocation with the index that its agent was told, and its job."""
     job = state.job_of(allocation)
     assert job is not None, "an allocation without its job crashes the agent"
+    previous = state.allocations.get(allocation.previous_allocation)
+    if previous is not None and previous.is_outgoing:
+        # Nomad's agent starts no allocation until its predecessor has ended.
+        allocation = replace(allocation, previous_allocation="")
     index = max(allocation.alloc_modify_index, restore_index(state))
     return replace(allocation, alloc_modify_index=index + state.agent_index_offset), job
 

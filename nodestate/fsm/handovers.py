@@ -1,0 +1,95 @@
+"""Drains that start first: an outgoing allocation runs until its copy is healthy.
+
+The outgoing allocation is marked to migrate, with `start_first`. Its `next_allocation` names
+the latest copy. It is stopped here and not by a plan, so that the copy's health is judged
+in the very entry that stops it.
+"""
+
+from collections.abc import Iterable
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from nodestate.fsm.availability import is_available, is_broken, is_canary
+from nodestate.fsm.evaluations import Cause
+from nodestate.fsm.state import State
+from nodestate.model.allocation import (
+    DRAIN_CANCELLED,
+    MIGRATING,
+    RUNNING,
+    STOP,
+    Allocation,
+)
+from nodestate.model.event import AllocationMarked, AllocationUpdated, Event
+from nodestate.model.job import JobKey
+from nodestate.model.node import DrainStrategy, NodeKey
+from nodestate.model.start_first import starts_first
+from nodestate.model.versions import START_FIRST_VERSION
+
+
+def would_start_first(state: State, one: Allocation, strategy: DrainStrategy) -> bool:
+    """Say whether this drain, before its deadline, keeps the allocation beside a copy."""
+    if state.version < START_FIRST_VERSION or one.client_status != RUNNING:
+        return False
+    job, running = state.job(one.job_key), state.job_of(one)
+    if job is None or running is None or is_canary(one) or is_broken(one):
+        return False
+    is_asked = strategy.start_first is True
+    return starts_first(job, running, one.task_group, is_asked=is_asked)
+
+
+def copy_ids_of(state: State, key: JobKey) -> list[str]:
+    """Return the allocations that a job's outgoing ones wait for."""
+    found = state.allocations_like(key, lambda x: x.is_outgoing and x.next_allocation)
+    return [one.next_allocation for one in found]
+
+
+def is_relieved(state: State, one: Allocation) -> bool:
+    """Say whether an allocation is outgoing, and its copy serves."""
+    copy = state.allocations.get(one.next_allocation)
+    return one.is_outgoing and copy is not None and is_available(state, copy)
+
+
+def decide_handovers(
+    state: State, allocations: Iterable[Allocation], cause: Cause
+) -> list[Event]:
+    return [_stopped(x, MIGRATING, cause) for x in allocations if is_relieved(state, x)]
+
+
+def decide_cancelled_moves(state: State, key: NodeKey, cause: Cause) -> list[Event]:
+    """Leave one of each pair when a drain is cancelled; the jobs then need evaluations.
+
+    The old allocation stays, unless its copy serves already or its own node is gone.
+    """
+    events: list[Event] = []
+    for one in state.allocations_on(key):
+        if is_relieved(state, one):
+            events.append(_stopped(one, MIGRATING, cause))
+        elif one.is_outgoing:
+            transition = replace(one.desired_transition, start_first=UNSET)
+            next_id = one.next_allocation
+            if not state.nodes[key].is_silent:
+                copy = state.allocations.get(next_id)
+                if copy is not None and not copy.is_server_terminal:
+                    events.append(_stopped(copy, DRAIN_CANCELLED, cause))
+                transition, next_id = replace(transition, migrate=None), ""
+            unmarked = replace(
+                one,
+                desired_transition=transition,
+                next_allocation=next_id,
+                modify_index=cause.entry_index,
+            )
+            events.append(AllocationMarked(unmarked))
+    return events
+
+
+def _stopped(one: Allocation, description: str, cause: Cause) -> Event:
+    stopped = replace(
+        one,
+        desired_status=STOP,
+        desired_description=description,
+        modify_index=cause.entry_index,
+        alloc_modify_index=cause.entry_index,
+        modify_time=cause.at_ns,
+    )
+    return AllocationUpdated(stopped)
