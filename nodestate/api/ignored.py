@@ -43,7 +43,7 @@ _ALWAYS_SENT: Final = frozenset({"namespace", "wait"})
 _REPEATABLE: Final = frozenset({"address", "topic"})
 _TRUE_IF_BARE: Final = frozenset(
     {"consistent", "details", "force", "global", "ignore_system_jobs", "pretty"}
-    | {"reverse", "stale"}
+    | {"reverse", "stale", "start_first"}
 )
 """The flags that `read_flag` reads. As in Nomad, the others need a value."""
 _LINE: Final = f"{WARNING.name}: %b\r\n".encode("ascii")

@@ -169,6 +169,14 @@ class DrainSpec(Handwritten, frozen=True, kw_only=True):
 
     deadline: int = 0
     ignore_system_jobs: bool = False
+    start_first: bool = False
+
+    def strategy(self) -> DrainStrategy:
+        return DrainStrategy(
+            deadline=self.deadline,
+            ignore_system_jobs=self.ignore_system_jobs,
+            start_first=self.start_first or msgspec.UNSET,
+        )
 
     if TYPE_CHECKING:
 
@@ -178,7 +186,11 @@ class DrainSpec(Handwritten, frozen=True, kw_only=True):
             def total_seconds(self) -> float: ...
 
         def __init__(
-            self, *, deadline: int | _Timedelta = 0, ignore_system_jobs: bool = False
+            self,
+            *,
+            deadline: int | _Timedelta = 0,
+            ignore_system_jobs: bool = False,
+            start_first: bool = False,
         ) -> None: ...
 
 
@@ -426,6 +438,7 @@ class DrainShown(Record, frozen=True, kw_only=True):
     forced: bool = False
     deadline: Timestamp = NO_TIME
     ignore_system_jobs: bool = False
+    start_first: bool = False
     groups: tuple[GroupShown, ...] | None = ()
     preview: PreviewShown | msgspec.UnsetType = msgspec.UNSET
     missing: tuple[MissingShown, ...] | msgspec.UnsetType = msgspec.UNSET

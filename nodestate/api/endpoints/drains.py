@@ -50,6 +50,7 @@ from nodestate.model.node import DrainStrategy, Node, NodeKey
 from nodestate.model.node_id import node_key
 from nodestate.model.outcome import NODE_NOT_FOUND
 from nodestate.model.text import NANOSECONDS, NO_TIME, Timestamp, parse_duration_ns
+from nodestate.model.versions import START_FIRST_VERSION
 from nodestate.planning.drains import GroupDrain, view_drain
 from nodestate.planning.moves import Missing, missing_work
 from nodestate.planning.preview import Fate, Prospect, Rehearsal, private_copy
@@ -84,6 +85,8 @@ async def read_drain(call: HttpCall) -> Reply:
     await wait_until_fresh(call, options)
     key = call.node_key()
     deadline_ns, ignores_system_jobs = _drain_asked_for(call.query)
+    if starts_first := request.read_flag(call.query, "start_first"):
+        await call.require_version(START_FIRST_VERSION)
     wants_room = request.read_flag(call.query, "room")
     wants_missing = call.lenient_flag("missing")
     services = call.services
@@ -109,11 +112,11 @@ async def read_drain(call: HttpCall) -> Reply:
     known = node.drain_strategy
     strategy = known or DrainStrategy()
     if deadline_ns is not None:
-        strategy = DrainStrategy(
-            deadline=deadline_ns, ignore_system_jobs=strategy.ignore_system_jobs
-        )
+        strategy = replace(strategy, deadline=deadline_ns, force_deadline=NO_TIME)
     if ignores_system_jobs is not None:
         strategy = replace(strategy, ignore_system_jobs=ignores_system_jobs)
+    if "start_first" in call.query:
+        strategy = replace(strategy, start_first=starts_first or UNSET)
     now_ns = services.clock.now_ns()
     view = view_drain(state, key, now_ns, None if strategy is known else strategy)
     assert view is not None, "there is a node, and a drain to look at"
@@ -144,6 +147,7 @@ async def read_drain(call: HttpCall) -> Reply:
         forced=view.deadline_ns is not None and now_ns >= view.deadline_ns,
         deadline=Timestamp(view.deadline_ns) if view.deadline_ns else NO_TIME,
         ignore_system_jobs=view.ignore_system_jobs,
+        start_first=strategy.start_first is True,
         groups=tuple(
             group if call.may(READ_JOB, group.namespace) else _redacted(group)
             for group in groups
@@ -301,14 +305,13 @@ async def preview_nodes(call: HttpCall) -> Reply:
         raise too_large("NodeIDs", "PREVIEW_NODES_MAX", PREVIEW_NODES_MAX)
     wanted = api_call.filter_of(sent.filter, Node)
     spec = sent.drain_spec or DrainSpec(deadline=DEADLINE_NS_DEFAULT)
-    strategy = DrainStrategy(
-        deadline=spec.deadline, ignore_system_jobs=spec.ignore_system_jobs
-    )
+    if spec.start_first:
+        await call.require_version(START_FIRST_VERSION)
     await wait_until_fresh(call, options)
     shown = await _preview(
         call,
         partial(_chosen, ids, wanted),
-        None if sent.lost else strategy,
+        None if sent.lost else spec.strategy(),
         PREVIEW_WORK_MAX,
     )
     return call.json(shown, headers=api_call.index_line(shown.index))
@@ -447,6 +450,7 @@ ROUTES: Final = (
             DrainShown,
             Parameter("deadline", "The deadline to preview, such as `1h`, or in ns."),
             flag("ignore_system_jobs", "Preview a drain that leaves system jobs."),
+            flag("start_first", "Preview a drain that starts replacements first."),
             flag("room", "Add `Preview`: where the allocations would go."),
             Parameter(
                 "missing",

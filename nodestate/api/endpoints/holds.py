@@ -57,11 +57,7 @@ async def set_hold(call: HttpCall) -> Reply:
         owner=owner,
         reason=reason_for(call, sent.reason),
         until_ns=sent.until.ns,
-        drain=None
-        if spec is None
-        else DrainStrategy(
-            deadline=spec.deadline, ignore_system_jobs=spec.ignore_system_jobs
-        ),
+        drain=None if spec is None else spec.strategy(),
         meta=sent.meta,
         cas_index=read_cas(call.query),
         at_ns=call.services.clock.now_ns(),

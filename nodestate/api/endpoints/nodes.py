@@ -57,7 +57,7 @@ from nodestate.model.command import (
     SetHold,
 )
 from nodestate.model.decoding import misfit_text
-from nodestate.model.node import ELIGIBLE, INELIGIBLE, DrainStrategy, Node, NodeKey
+from nodestate.model.node import ELIGIBLE, INELIGIBLE, Node, NodeKey
 from nodestate.model.node_id import node_key, node_key_prefix
 from nodestate.model.outcome import NODE_CHANGED, NODE_NOT_FOUND
 from nodestate.model.text import SHOWN_MAX, parse_bool, quoted
@@ -237,11 +237,7 @@ async def drain_node(call: HttpCall) -> Reply:
     # No warning for `MarkEligible` beside a drain: the command lines always send both.
     command = SetDrain(
         key=key,
-        strategy=None
-        if spec is None
-        else DrainStrategy(
-            deadline=spec.deadline, ignore_system_jobs=spec.ignore_system_jobs
-        ),
+        strategy=None if spec is None else spec.strategy(),
         mark_eligible=sent.mark_eligible,
         accessor_id=_accessor_text(call),
         meta=sent.meta,

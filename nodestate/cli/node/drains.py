@@ -94,6 +94,7 @@ def _spec_text(spec: DrainSpec, view: DrainShown) -> str:
     else:
         at = point_in_time(view.deadline.ns)
         text = f"deadline after {format_duration(spec.deadline)}, at {at}"
+    text += "; replacements start first" if spec.start_first else ""
     return text + ("; system jobs are left alone" if spec.ignore_system_jobs else "")
 
 
@@ -358,6 +359,7 @@ _TOGGLING: Final = "Error toggling drain mode"
         switch("no-deadline", "wait for ever"),
         switch("force", "stop everything at once"),
         switch("ignore-system", "leave allocations of system jobs alone"),
+        switch("start-first", "stop a service only when its new copy is healthy"),
         switch("keep-ineligible", "with -disable: leave the node ineligible"),
         switch("detach", "do not wait for the end of the drain"),
         switch("yes", "do not ask whether the right nodes were found"),
@@ -372,7 +374,9 @@ async def _drain(session: Session, client: Client, *nodes: NodeName) -> int:
     _check_flags(session, nodes)
     args = session.args
     spec = DrainSpec(
-        deadline=_deadline_ns(session), ignore_system_jobs=args.ignore_system
+        deadline=_deadline_ns(session),
+        ignore_system_jobs=args.ignore_system,
+        start_first=args.start_first,
     )
     choice = await choose_nodes(
         session, client, nodes, _PLANNING if args.plan else _TOGGLING
@@ -445,7 +449,9 @@ def _check_flags(session: Session, nodes: Sequence[str]) -> None:
             "Either the '-enable' or '-disable' flag must be set, unless using '-monitor'"
         )
     check_choice(session, nodes, "Node ID must be specified if -self isn't being used")
-    how = args.deadline is not None or args.force or args.no_deadline
+    how = (
+        args.deadline is not None or args.force or args.no_deadline or args.start_first
+    )
     if args.lost and (how or args.ignore_system or not args.plan):
         raise session.refuse(
             "-lost needs -plan, and no flags configuring drain strategy"
@@ -458,6 +464,8 @@ def _check_flags(session: Session, nodes: Sequence[str]) -> None:
         raise session.refuse("-deadline can't be combined with -force or -no-deadline")
     if args.force and args.no_deadline:
         raise session.refuse("-force and -no-deadline are mutually exclusive")
+    if args.force and args.start_first:
+        raise session.refuse("-force stops everything at once: it cannot -start-first")
 
 
 def _deadline_ns(session: Session) -> int:

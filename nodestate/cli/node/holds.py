@@ -53,7 +53,9 @@ def drain_of(hold: Hold) -> DrainSpec | None:
     if hold.drain is None:
         return None
     return DrainSpec(
-        deadline=hold.drain.deadline, ignore_system_jobs=hold.drain.ignore_system_jobs
+        deadline=hold.drain.deadline,
+        ignore_system_jobs=hold.drain.ignore_system_jobs,
+        start_first=hold.drain.start_first is True,
     )
 
 
@@ -84,6 +86,7 @@ def _owner(session: Session) -> str:
         switch("drain", "also move the node's work away"),
         duration("deadline", "with -drain: stop what is left by then"),
         switch("ignore-system", "with -drain: leave system jobs alone"),
+        switch("start-first", "with -drain: start replacements first"),
     ],
 )
 async def _add(session: Session, client: Client, *nodes: NodeName) -> None:
@@ -93,9 +96,15 @@ async def _add(session: Session, client: Client, *nodes: NodeName) -> None:
     owner, until, drain = _owner(session), _until(session), None
     if args.drain:
         deadline_ns = duration_flag(session, "deadline")
-        drain = DrainSpec(deadline=deadline_ns, ignore_system_jobs=args.ignore_system)
+        drain = DrainSpec(
+            deadline=deadline_ns,
+            ignore_system_jobs=args.ignore_system,
+            start_first=args.start_first,
+        )
     elif args.deadline or args.ignore_system:
         raise session.refuse("-deadline and -ignore-system need -drain")
+    elif args.start_first:
+        raise session.refuse("-start-first needs -drain")
     choice = await choose_nodes(session, client, nodes, doing)
     if args.filter:
         choice.confirm("hold", "Canceling hold")

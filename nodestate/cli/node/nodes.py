@@ -248,6 +248,7 @@ def _drain_text(node: Node) -> str:
         text = "true; no deadline"
     else:
         text = f"true; {point_in_time(strategy.force_deadline.ns)} deadline"
+    text += "; starting replacements first" if strategy.start_first else ""
     return text + ("; ignoring system jobs" if strategy.ignore_system_jobs else "")
 
 

@@ -82,6 +82,7 @@ _DOING: Final = "Error preparing the roll"
             "the drain",
             duration("deadline", "stop the work that is left by then"),
             switch("ignore-system", "leave allocations of system jobs alone"),
+            switch("start-first", "stop a service only when its new copy is healthy"),
             switch("ignore-room", "drain also if the work would find no room"),
             switch("ignore-health", "do not wait until the work is healthy elsewhere"),
         ),
@@ -184,6 +185,7 @@ def _options(session: Session, nodes: Sequence[str]) -> Options:
         drain=DrainSpec(
             deadline=duration_flag(session, "deadline"),
             ignore_system_jobs=args.ignore_system,
+            start_first=args.start_first,
         ),
         down_max=args.max_down,
         skipped=frozenset(),
