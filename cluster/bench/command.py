@@ -103,7 +103,7 @@ def add_bench_arguments(command: argparse.ArgumentParser) -> None:
         choices=STEPS,
         default=scheduling.DEFAULT_STEPS,
         metavar="STEP",
-        help=f"of {', '.join(STEPS)}, and those they need; default: all but million",
+        help=f"of {', '.join(STEPS)}, and those they need; default: all but the last two",
     )
     add("--slices", action="store_true", help="also time the event loops' turns")
 

@@ -33,7 +33,9 @@ from nodestate.local.processes import ServerProcess, stop_all
 NODES: Final = 1000
 """N at scale 1; the stage `million` has half as many."""
 NODES_MIN: Final = 10
-DEFAULT_STEPS: Final = tuple(name for name in STEPS if name != "million")
+DEFAULT_STEPS: Final = tuple(
+    name for name in STEPS if name not in {"start_first_drain", "million"}
+)
 LIMIT_S: Final = 150.0
 WITHOUT_LEADER: Final = frozenset({"restart", "failover"})
 PROBE: Final = Request("GET", node_path(1))
@@ -110,6 +112,12 @@ def _measure_round(report: Report, sides: Sides, plan: Plan) -> None:
         for size, other in by_nodes.items():
             if side != THIS and (own := rows.get((name, title, THIS), {}).get(size)):
                 _add_ratio(report, f"{own.name}_ratio", own.title, own, other)
+    figures = {(one.name, one.where): one for one in report.figures}
+    for (name, side), first in figures.items():
+        paced = figures.get((name.replace("start_first", "paced"), side))
+        if paced and "start_first_drain_cpu_servers" in name:
+            title = f"{first.title}, to that of a paced drain"
+            _add_ratio(report, f"{name}_to_paced", title, first, paced)
 
 
 def _add_ratio(report: Report, name: str, title: str, a: Figure, b: Figure) -> None:
@@ -135,9 +143,10 @@ class _Stage:
         """The figures of which ratios are made, by name and title without the size."""
         self._added: set[str] = set()
         self._playing = ""
+        self._names: Sequence[str] = ()
 
     def run(self, names: Sequence[str]) -> None:
-        left = list(names)
+        self._names, left = names, list(names)
         while left:
             self._playing = left[0]
             try:
@@ -261,7 +270,7 @@ class _Stage:
         bound: str = "",
     ) -> None:
         """Add a figure, unless its step is only played again for another one."""
-        if name not in self._added:
+        if name not in self._added and self._playing in self._names:
             self._added.add(name)
             sized = f"scheduling_{name}_{self.nodes}", self._title(title)
             self.report.add(*sized, value, unit, self.side, bound=bound)

@@ -1,7 +1,7 @@
 """The steps of the part `scheduling`: work for a fleet of N nodes, and when it is done.
 
-They use only what nodestate and Nomad have in common. Only the stage `agents` has
-agents; elsewhere allocations stay pending, and jobs have no deployments.
+The default steps use only what nodestate and Nomad have in common. Only the stages `agents` and
+`start_first` have agents; elsewhere allocations stay pending, and jobs have no deployments.
 """
 
 import asyncio
@@ -70,10 +70,10 @@ class Run:
         await self.until(self.is_idle)
         await in_parallel(map(check, jobs, jobs.values()), CLIENTS)
 
-    async def drain(self, deadline_ns: int) -> None:
+    async def drain(self, deadline_ns: int, **more: object) -> None:
         """Drain every tenth node, and wait until its work is placed elsewhere."""
         paths = [node_path(number) for number in range(0, self.nodes, 10)]
-        spec = {"Deadline": deadline_ns}
+        spec = {"Deadline": deadline_ns, **more}
         writes = (put(f"{path}/drain", DrainSpec=spec) for path in paths)
         await in_parallel(map(self.leader.send, writes), CLIENTS)
 
@@ -231,6 +231,11 @@ async def paced_drain(run: Run) -> None:
         await run.drain(HOUR_NS)
 
 
+async def start_first_drain(run: Run) -> None:
+    async with run.with_agents():
+        await run.drain(HOUR_NS, StartFirst=True)
+
+
 async def million(run: Run) -> None:
     await run.place({f"job-{number}": 1000 for number in range(run.nodes // 5)})
 
@@ -261,6 +266,11 @@ STAGES: Final[dict[str, dict[str, Step]]] = {
         "rolling_update": Step("its rolling update", rolling_update, ("deployment",)),
         "paced_drain": Step("paced drain of N/10 nodes", paced_drain, ("deployment",)),
         "failover": Step("failover, until a write is acknowledged", failover),
+    },
+    "start_first": {
+        "start_first_drain": Step(
+            "start-first drain of N/10 nodes", start_first_drain, ("deployment",)
+        ),
     },
     "million": {
         "million": Step("N/5 jobs of 1,000", million),
