@@ -11,6 +11,16 @@ from typing import Final, NamedTuple
 import msgspec
 
 from cluster.checkers.devices import check_devices
+from cluster.checkers.handovers import (
+    COPIED,
+    FEW_COPIES,
+    NO_COPY,
+    NO_GAP,
+    Findings,
+    HandoverJudge,
+    drain_of,
+    is_forced,
+)
 from cluster.checkers.launches import GO_ON, LAUNCHED, LAUNCHED_ONCE, LaunchJudge
 from cluster.checkers.node_rules import RuleJudge, is_closed_by_rules_alone
 from cluster.checkers.raft import Violation
@@ -46,7 +56,7 @@ from nodestate.model.event import (
     StateRestored,
 )
 from nodestate.model.job import Job, JobKey, JobType, TaskGroup
-from nodestate.model.node import ELIGIBLE, DrainStrategy, Node, NodeKey, NodeStatus
+from nodestate.model.node import ELIGIBLE, Node, NodeKey, NodeStatus
 from nodestate.model.outcome import Origin
 from nodestate.model.secrets import REDACTED
 from nodestate.raft.entries import Body, Envelope
@@ -62,10 +72,6 @@ RECORDS: Final = "records of work agree"
 
 _Changed = AllocationPlaced | AllocationUpdated | AllocationMarked | AllocationReported
 GroupKey = tuple[JobKey, str]
-
-
-Findings = Iterator[tuple[str, str]]
-"""Broken promises, each with a description of the violation."""
 
 
 class Replayed(NamedTuple):
@@ -91,13 +97,15 @@ class WorkJudge:
         self.counts: Counter[str] = Counter()
         self.rules = RuleJudge(self.counts)
         self._launches = LaunchJudge(self.counts)
+        self._handovers = HandoverJudge(self.counts)
 
     def observe(self, replayed: Replayed) -> None:
         index, command, before, after, events = replayed
         changes = [one for one in events if isinstance(one, _Changed)]
         found = [
-            *_judge_placements(replayed, changes),
-            *_judge_records(replayed, changes),
+            *self._handovers.observe(command, before, after, events),
+            *_judge_placements(replayed, changes, self._handovers.originals),
+            *_judge_records(replayed, changes, self._handovers.originals),
             *_judge_nodes(replayed),
             *((ROLLOUTS, text) for text in check_entry(before, after, command, events)),
             *((REPLACED, text) for text in unexplained_gaps(after, events)),
@@ -114,7 +122,7 @@ class WorkJudge:
             self.counts[f"event {event.__struct_config__.tag}"] += 1
             match event, command:
                 case NodeDrainUpdated(key=key), CompleteDrains():
-                    if strategy := _drain_of(before, key):
+                    if strategy := drain_of(before, key):
                         self.drained[key] = strategy.ignore_system_jobs
                         self.counts["drains completed"] += 1
                 case (NodeDrainUpdated(key=key), SetDrain()) | (NodePurged(key=key), _):
@@ -135,7 +143,9 @@ class WorkJudge:
 # Placements
 
 
-def _judge_placements(replayed: Replayed, changes: list[_Changed]) -> Findings:
+def _judge_placements(
+    replayed: Replayed, changes: list[_Changed], originals: Mapping[str, str]
+) -> Findings:
     before, after = replayed.before, replayed.after
     touched: dict[NodeKey, str] = {}
     for event in changes:
@@ -147,10 +157,13 @@ def _judge_placements(replayed: Replayed, changes: list[_Changed]) -> Findings:
         if reason:
             yield PLACEMENT, f"{placed.name} is placed on {placed.node_name}, {reason}"
         previous = before.allocations.get(placed.previous_allocation)
-        if previous is not None and previous.next_allocation:
+        original_id = originals.get(placed.id)
+        if previous and previous.next_allocation and previous.id != original_id:
             yield ONCE, f"{placed.name} is a second successor of {previous.id}"
         live = (
-            one for one in after.allocations_of(placed.job_key) if not one.is_terminal
+            one
+            for one in after.allocations_of(placed.job_key)
+            if not one.is_terminal and one.id != original_id
         )
         if (count := sum(_is_alike(one, placed) for one in live)) > 1:
             yield ONCE, f"{placed.name} is there {count} times"
@@ -189,7 +202,9 @@ def _is_alike(one: Allocation, other: Allocation) -> bool:
     return is_same_job and one.name == other.name and is_canary(one) == is_canary(other)
 
 
-def _judge_records(replayed: Replayed, changes: list[_Changed]) -> Findings:
+def _judge_records(
+    replayed: Replayed, changes: list[_Changed], originals: Mapping[str, str]
+) -> Findings:
     """Check that terminal states are final, indexes rise, and successor links agree."""
     before, after = replayed.before.allocations, replayed.after.allocations
     for new in (event.allocation for event in changes):
@@ -208,18 +223,18 @@ def _judge_records(replayed: Replayed, changes: list[_Changed]) -> Findings:
             yield RECORDS, f"{one.name} has the indexes {indexes}"
         former = after.get(one.previous_allocation)
         successor = after.get(one.next_allocation)
-        if former is not None and former.next_allocation != id_:
+        # An original names only its latest copy, which may follow an earlier copy.
+        is_given_up = one.is_terminal and originals.get(id_) == one.previous_allocation
+        if former is not None and former.next_allocation != id_ and not is_given_up:
             yield RECORDS, f"{former.name} does not know that {one.name} follows it"
-        if successor is not None and successor.previous_allocation != id_:
+        if successor and id_ not in (
+            successor.previous_allocation,
+            originals.get(successor.id),
+        ):
             yield RECORDS, f"{successor.name} does not know that it follows {one.name}"
 
 
 # Drains
-
-
-def _drain_of(state: State, key: NodeKey) -> DrainStrategy | None:
-    node = state.node(key)
-    return None if node is None else node.drain_strategy
 
 
 def _judge_nodes(replayed: Replayed) -> Findings:
@@ -243,7 +258,7 @@ def _judge_marks(replayed: Replayed, changes: list[_Changed]) -> Findings:
     paced: dict[GroupKey, None] = {}
     for event in changes:
         marked = event.allocation
-        strategy = _drain_of(before, marked.node_key)
+        strategy = drain_of(before, marked.node_key)
         if strategy is None:
             yield PACING, f"{marked.name} moves, and {marked.node_name} does not drain"
         elif marked.job_type.is_daemon:
@@ -253,6 +268,8 @@ def _judge_marks(replayed: Replayed, changes: list[_Changed]) -> Findings:
                 strategy, at_ns
             ):
                 yield PACING, f"{marked.name} moves before all others"
+        elif marked.is_terminal and before.allocations[marked.id].is_migrating:
+            continue  # a handover ends a move, and begins none
         elif not (is_forced(strategy, at_ns) or is_canary(marked)):
             paced[marked.job_key, marked.task_group] = None
     for key, name in paced:
@@ -274,13 +291,6 @@ def _judge_marks(replayed: Replayed, changes: list[_Changed]) -> Findings:
             )
 
 
-def is_forced(strategy: DrainStrategy, at_ns: int) -> bool:
-    """Say whether a drain is forced, or its deadline has passed."""
-    if strategy.deadline < 0:
-        return True
-    return 0 < strategy.force_deadline.ns <= at_ns
-
-
 def _drain_blockers(state: State, key: NodeKey) -> list[Allocation]:
     """Return the allocations that keep a node's drain from completing."""
     return [
@@ -295,7 +305,7 @@ def _judge_completions(replayed: Replayed) -> Findings:
     for event in replayed.events:
         if not isinstance(event, NodeDrainUpdated):
             continue
-        strategy = _drain_of(before, event.key)
+        strategy = drain_of(before, event.key)
         ends = f"the drain of {event.node.name} ends"
         if strategy is None:
             yield DRAINS, f"{ends}, and there was none"
@@ -499,6 +509,11 @@ def check_work(history: History) -> list[Verdict]:
     verdicts = [
         judge(promise, found[promise], observer.counts[counted], unit)
         for promise, (counted, unit) in UNITS.items()
+    ]
+    verdicts += [
+        judge(promise, found[promise], observer.counts[COPIED], "copies")
+        for promise in (NO_GAP, NO_COPY, FEW_COPIES)
+        if found[promise] or observer.counts[COPIED]
     ]
     if Part.LAUNCHES in parts:
         count = observer.counts[LAUNCHED]

@@ -7,6 +7,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from cluster.checkers.clocks import TIMELY
+from cluster.checkers.handovers import FEW_COPIES, NO_COPY, NO_GAP
 from cluster.checkers.jobs import DRAINS, ONCE, PACING, PLACEMENT, REST
 from cluster.checkers.leaders import CAUGHT_UP
 from cluster.checkers.linearizability import SOME_ORDER
@@ -22,6 +23,8 @@ from nodestate.errors import RequestError
 from nodestate.fsm import (
     allocations as fsm_allocations,
     deployments,
+    drains as fsm_drains,
+    handovers,
     machine,
     nodes,
     plans,
@@ -34,7 +37,7 @@ from nodestate.leader.broker import EvaluationBroker
 from nodestate.leader.drainer import Drainer
 from nodestate.leader.heartbeats import Heartbeats
 from nodestate.leader.term import LeaderTerm
-from nodestate.model import deployment as deployment_records
+from nodestate.model import deployment as deployment_records, start_first
 from nodestate.model.command import MissHeartbeats, SetDrain, SetEligibility
 from nodestate.model.node import ELIGIBLE, INELIGIBLE
 from nodestate.model.versions import LATEST_VERSION
@@ -265,6 +268,34 @@ def forgets_who_drains_in_a_snapshot(real: Any, self: Any) -> Any:
     state = real(self)
     state.draining_keys.clear()
     return state
+
+
+# Drains that start first
+
+
+@flaw(NO_GAP, WORK, 20)
+def hands_over_to_any_copy(patch: Patches) -> None:
+    """An outgoing allocation is stopped as soon as it has a copy, healthy or not."""
+    patch.put(handovers, "is_available", lambda *_: True)
+
+
+@flaw(NO_COPY, WORK, 100)
+def copies_groups_with_state(patch: Patches) -> None:
+    """An operator's wish to start first also covers a group with a sticky disk."""
+    patch.put(start_first, "why_stateful", lambda _: "")
+
+
+@flaw(FEW_COPIES, WORK, 0)
+def keeps_both_after_a_cancel(patch: Patches) -> None:
+    """Cancelling a drain stops neither the outgoing allocation nor its copy."""
+    patch.put(fsm_drains, "decide_cancelled_moves", lambda *_: [])
+
+
+@flaw(FEW_COPIES, WORK, 40)
+@instead_of(State, "headcount")
+def overlooks_originals_that_are_stopping(real: Any, state: State, key: Any) -> Any:
+    """The next copy starts while the tasks of the last outgoing allocation still run."""
+    return [(x, count) for x, count in real(state, key) if not x.is_server_terminal]
 
 
 # Rolling updates

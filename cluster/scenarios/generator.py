@@ -235,6 +235,8 @@ ROLLED: Final = "web"
 UPDATES: Final = ((1, 0), (1, 0), (2, 0), (1, 1), (2, 2))
 """`max_parallel` and `canary` of the job that has an update block."""
 DRAIN_DEADLINES_MS: Final = (0, 0, 800, 3000, 60_000, -1)
+START_FIRST_EVERY: Final = 2
+"""In one seed of this many, groups and operators ask drains to start first."""
 TROUBLE_SHARE: Final = 0.35
 """The chance of each: a broken version of a service, restarts of agents, and restores."""
 CHORES_COUNT: Final = 20
@@ -390,6 +392,7 @@ def draw_scenario(
         operations = [*_draw_contenders(rng, names), *_draw_rotations(seed, names)]
     elif kinds == WORK:
         operations = _add_agent_trouble(seed, names, list(_draw_work(rng, names)))
+        operations = _add_start_first(seed, names, operations)
     else:
         operations = _add_holds(seed, _draw_operations(rng, names, duration_ms))
     if kinds != VARIABLES and seed % VARIABLES_EVERY == 0:
@@ -791,6 +794,42 @@ def _add_agent_trouble(
             at_ms = rng.randrange(saved_ms + 500, WORK_DURATION_MS)
             drawn.append(ops.RestoreState(**draw.request(at_ms)))
     return drawn
+
+
+def _add_start_first(
+    seed: int, servers: Sequence[str], work: list[Operation]
+) -> list[Operation]:
+    """Let groups and drains ask to start first, and add drains that something interrupts."""
+    if seed % START_FIRST_EVERY:
+        return work
+    rng = random.Random(f"start first {seed}")  # noqa: S311  it has to be repeatable
+    nodes = [one.node for one in work if isinstance(one, ops.Enlist)]
+    job = rng.choice(("api", ROLLED))
+    draw = WorkDraw(rng, servers, nodes, [job], last_op=len(work))
+    added: list[Operation] = [draw.run_job(job, WORK_BEGINNING_MS)]
+    for node in rng.choices(nodes, k=3):
+        at_ms = rng.randrange(2 * WORK_BEGINNING_MS, WORK_DURATION_MS - 2000)
+        added += [
+            ops.DrainNode(**draw.request(at_ms), node=node, deadline_ms=0),
+            draw.step(dict.fromkeys(WORK_STEPS, 1), at_ms + rng.randrange(500)),
+        ]
+        if rng.random() < 0.6:
+            later = draw.request(at_ms + rng.randrange(1500))
+            added.append(ops.UndrainNode(**later, node=node, mark_eligible=True))
+
+    def asking(one: Operation) -> Operation:
+        if isinstance(one, ops.DrainNode):
+            return replace(one, start_first=rng.random() < 0.8)
+        if isinstance(one, ops.RunJob) and one.kind == "service":
+            return replace(
+                one,
+                start_first=rng.choices(("", "true", "false"), (4, 3, 1))[0],
+                is_by_meta=rng.random() < 0.5,
+                is_sticky=rng.random() < 0.2,
+            )
+        return one
+
+    return [asking(one) for one in work + added]
 
 
 def _draw_health(

@@ -443,6 +443,7 @@ def _command_of(step: ops.OrderStep, at_ns: int) -> Command:
             strategy = DrainStrategy(
                 deadline=max(step.deadline_ms * MS, -1),
                 ignore_system_jobs=step.ignore_system_jobs,
+                start_first=step.start_first or msgspec.UNSET,
             )
             return commands.SetDrain(**common, key=key, strategy=strategy)
         case ops.UndrainNode():

@@ -309,6 +309,12 @@ def job_of(step: ops.RunJob) -> dict[str, Any]:
     group: dict[str, Any] = {"Name": "group", "Count": step.count, "Tasks": [task]}
     if step.kind == "service":
         group["Migrate"] = {"MaxParallel": step.max_parallel, "MinHealthyTime": 0}
+        if step.start_first and step.is_by_meta:
+            group["Meta"] = {"nodestate_start_first": step.start_first}
+        elif step.start_first:
+            group["Migrate"]["StartFirst"] = step.start_first == "true"
+    if step.is_sticky:
+        group["EphemeralDisk"] = {"Sticky": True}
     if step.kind != "system":
         group["ReschedulePolicy"] = {
             "Unlimited": True,

@@ -192,6 +192,10 @@ class RunJob(_Request, frozen=True, kw_only=True, tag="run_job"):
     gpus: int = 0
     """How many each instance needs."""
     is_parameterized: bool = False
+    start_first: str = ""
+    """What the group says, "true" or "false": in `migrate`, or in `meta` with `is_by_meta`."""
+    is_by_meta: bool = False
+    is_sticky: bool = False
 
 
 class StopJob(_Request, frozen=True, kw_only=True, tag="stop_job"):
@@ -207,6 +211,7 @@ class DrainNode(_Request, frozen=True, kw_only=True, tag="drain_node"):
     node: str
     deadline_ms: int
     ignore_system_jobs: bool = False
+    start_first: bool = False
 
 
 class UndrainNode(_Request, frozen=True, kw_only=True, tag="undrain_node"):
