@@ -12,7 +12,7 @@ from nodestate.cli.times import days_as_hours
 from nodestate.errors import RequestError, TextError
 from nodestate.hcl.tree import Array, Body, Item, Other
 from nodestate.model.decoding import Keys, keys_of, respelled
-from nodestate.model.fields import fields_of
+from nodestate.model.fields import fields_of, types_in
 from nodestate.model.text import parse_duration_ns
 from nodestate.texts import decode_json
 
@@ -117,7 +117,7 @@ def _value(item: Item, kind: object, unsupported: str) -> object:
             raise RequestError(
                 f'{where} is not a duration, such as "90s", "5m" or "2d"'
             ) from None
-    if kind is bool:
+    if bool in types_in(kind):
         if word not in {"true", "false"}:
             raise RequestError(f"{where} is not true or false")
         return word == "true"

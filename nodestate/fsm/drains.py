@@ -93,6 +93,8 @@ def started(
 ) -> Node:
     """Return the node with a drain that begins, or that replaces the one under way."""
     message = CHANGED if node.is_draining else STARTED
+    if strategy.start_first:
+        details = dict(sorted({**(details or {}), "start_first": "true"}.items()))
     event = drain_event(message, command.at_ns, index, details)
     return replace(
         node,

@@ -261,7 +261,9 @@ def _drain(
 
 def strategy_of(rule: NodeRule) -> DrainStrategy:
     return DrainStrategy(
-        deadline=rule.drain.deadline, ignore_system_jobs=rule.drain.ignore_system_jobs
+        deadline=rule.drain.deadline,
+        ignore_system_jobs=rule.drain.ignore_system_jobs,
+        start_first=rule.drain.start_first,
     )
 
 

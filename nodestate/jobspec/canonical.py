@@ -82,7 +82,7 @@ def _merged(*layers: Mapping[str, Any] | Record | None) -> Json:
             _fill(block, dict(zip(names, msgspec.structs.astuple(layer), strict=True)))
         elif layer is not None:
             _fill(block, layer)
-    return block
+    return {key: one for key, one in block.items() if one is not msgspec.UNSET}
 
 
 def _each(block: Json, *path: str) -> Iterator[Json]:

@@ -357,12 +357,15 @@ TASK: Final = _schema({
 
 # Groups and jobs
 
-_MIGRATE: Final = _schema({
+_PACE: Final = {
     "max_parallel": INT, "health_check": TEXT, "min_healthy_time": DURATION,
     "healthy_deadline": DURATION,
-})
+}
+_MIGRATE: Final = _schema({**_PACE, "start_first": BOOL})._replace(
+    blank=_schema(_PACE).blank  # a file without `start_first` gives Nomad's JSON
+)
 _UPDATE: Final = _schema({
-    **_MIGRATE.fields, "stagger": DURATION, "progress_deadline": DURATION, "canary": INT,
+    **_PACE, "stagger": DURATION, "progress_deadline": DURATION, "canary": INT,
     "auto_revert": BOOL, "auto_promote": BOOL,
 })
 _RESCHEDULE: Final = _schema({

@@ -20,8 +20,9 @@ from nodestate.jobspec.blocks import (
 from nodestate.jobspec.template_functions import syntax_fault
 from nodestate.model.decoding import dicts_in
 from nodestate.model.encoding import encode_json
-from nodestate.model.job import Job, Task, TaskGroup
-from nodestate.model.text import NANOSECONDS
+from nodestate.model.job import Job, JobType, Task, TaskGroup
+from nodestate.model.start_first import META_KEY, why_stateful, wish_of
+from nodestate.model.text import NANOSECONDS, parse_bool
 
 DURATION_NS_MIN: Final = 1_000_000
 """Nobody means less than a millisecond, and as seconds that covers eleven days."""
@@ -90,7 +91,9 @@ def mistake_warnings(job: Job) -> Iterator[str]:
     yield from (f"Job: {fault}" for fault in of_job)
     for group in job.task_groups:
         ports = _Ports(group)
-        of_group = _faults(group, None, view.of(group), ports)
+        of_group = chain(
+            _faults(group, None, view.of(group), ports), _start_first_faults(job, group)
+        )
         # A group inherits the job's update block, and a task the group's restart block.
         yield from (
             f'Group "{group.name}": {one}' for one in of_group if one not in of_job
@@ -106,6 +109,23 @@ def mistake_warnings(job: Job) -> Iterator[str]:
                         f'Task "{group.name}.{task.name}": nodestate cannot parse the '
                         f'template for "{block.dest_path}": {fault}'
                     )
+
+
+def _start_first_faults(job: Job, group: TaskGroup) -> Iterator[str]:
+    if any(META_KEY in (task.meta or ()) for task in group.tasks):
+        yield f"meta.{META_KEY} has no effect on a task: put it on the group or the job"
+    text = (group.meta or {}).get(META_KEY, (job.meta or {}).get(META_KEY))
+    if text is not None and parse_bool(text) is None:
+        yield f'meta.{META_KEY} is neither "true" nor "false", and counts as false'
+    if not wish_of(job, group):
+        if group.migrate and group.migrate.start_first:
+            yield f"migrate.start_first and meta.{META_KEY} disagree, and false wins"
+    elif job.type is not JobType.SERVICE:
+        yield "start_first has no effect: only a service job starts first"
+    elif group.migrate and not group.migrate.max_parallel:
+        yield "start_first has no effect with migrate.max_parallel = 0"
+    elif why := why_stateful(group):
+        yield f"start_first runs two copies during a drain, though the group has {why}"
 
 
 class _Ports:

@@ -7,6 +7,8 @@ of the node, also after the hold, is the node's case. Durations are nanoseconds.
 from enum import StrEnum
 from typing import Annotated, Final
 
+from msgspec import UNSET, UnsetType
+
 from nodestate.model.node import Node, NodeKey, Record
 from nodestate.model.text import NANOSECONDS, NO_TIME, Timestamp
 from nodestate.model.versions import LIVE_BUDGETS_VERSION, Since
@@ -81,6 +83,7 @@ class RuleDrain(Record, frozen=True, kw_only=True):
 
     deadline: int = _HOUR_NS
     ignore_system_jobs: bool = False
+    start_first: Annotated[bool | UnsetType, Since(7)] = UNSET
 
 
 class Repair(Record, frozen=True, kw_only=True):

@@ -17,6 +17,7 @@ from nodestate.jobspec.shown import as_written
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.job import Identity, Job, Opaque, Task, TaskGroup
 from nodestate.model.node import NetworkResource, Record
+from nodestate.model.start_first import META_KEY
 from nodestate.model.versions import NAMESPACES_VERSION
 
 RELEASED_MBITS: Final = 10
@@ -90,6 +91,7 @@ class _Meta:
     """The job's and group's `meta` in two versions.
 
     Only changed keys are compared per task: there may be thousands of tasks and keys.
+    `META_KEY` is for the servers, and a restart for it would be the outage that it avoids.
     """
 
     def __init__(self, old: Sequence[_Texts], new: Sequence[_Texts]) -> None:
@@ -99,7 +101,9 @@ class _Meta:
         if self._old != self._new:
             keys = {**self._old, **self._new}
             self._changed = [
-                key for key in keys if self._old.get(key) != self._new.get(key)
+                key
+                for key in keys
+                if self._old.get(key) != self._new.get(key) and key != META_KEY
             ]
 
     def differs(self, old: _Texts, new: _Texts) -> bool:

@@ -6,6 +6,7 @@ from nodestate.api.call import HttpCall, index_line
 from nodestate.api.endpoints.nodes import (
     last_segment,
     reason_for,
+    strategy_of,
     unless_changed,
     write_node,
 )
@@ -57,7 +58,7 @@ async def set_hold(call: HttpCall) -> Reply:
         owner=owner,
         reason=reason_for(call, sent.reason),
         until_ns=sent.until.ns,
-        drain=None if spec is None else spec.strategy(),
+        drain=strategy_of(call, spec),
         meta=sent.meta,
         cas_index=read_cas(call.query),
         at_ns=call.services.clock.now_ns(),

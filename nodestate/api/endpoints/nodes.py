@@ -57,7 +57,7 @@ from nodestate.model.command import (
     SetHold,
 )
 from nodestate.model.decoding import misfit_text
-from nodestate.model.node import ELIGIBLE, INELIGIBLE, Node, NodeKey
+from nodestate.model.node import ELIGIBLE, INELIGIBLE, DrainStrategy, Node, NodeKey
 from nodestate.model.node_id import node_key, node_key_prefix
 from nodestate.model.outcome import NODE_CHANGED, NODE_NOT_FOUND
 from nodestate.model.text import SHOWN_MAX, parse_bool, quoted
@@ -237,7 +237,7 @@ async def drain_node(call: HttpCall) -> Reply:
     # No warning for `MarkEligible` beside a drain: the command lines always send both.
     command = SetDrain(
         key=key,
-        strategy=None if spec is None else spec.strategy(),
+        strategy=strategy_of(call, spec),
         mark_eligible=sent.mark_eligible,
         accessor_id=_accessor_text(call),
         meta=sent.meta,
@@ -247,6 +247,12 @@ async def drain_node(call: HttpCall) -> Reply:
         seed=call.services.ids.new_seed(),
     )
     return await write_node(call, command)
+
+
+def strategy_of(call: HttpCall, spec: DrainSpec | None) -> DrainStrategy | None:
+    if spec is not None and spec.start_first and spec.deadline < 0:
+        call.warn("StartFirst has no effect: a negative Deadline stops all at once")
+    return None if spec is None else spec.strategy()
 
 
 def _accessor_text(call: HttpCall) -> str:

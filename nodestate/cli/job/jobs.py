@@ -4,6 +4,7 @@ import argparse
 import re
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from http import HTTPStatus
 from importlib.resources import files
@@ -59,7 +60,7 @@ from nodestate.cli.session import (
 from nodestate.cli.terminal import columns, pairs, point_in_time, short_id, yes_no
 from nodestate.cli.watching import next_index, watch
 from nodestate.client import Client, Read
-from nodestate.errors import RequestError, ResponseError
+from nodestate.errors import NodestateError, RequestError, ResponseError
 from nodestate.jobspec.keys import read_keys
 from nodestate.model.allocation import RUNNING
 from nodestate.model.deployment import GroupRollout
@@ -74,7 +75,9 @@ from nodestate.model.job_diff import (
     ObjectDiff,
     TaskDiff,
 )
+from nodestate.model.start_first import OLD_SERVERS, wish_of
 from nodestate.model.text import format_duration
+from nodestate.model.versions import START_FIRST_VERSION
 from nodestate.texts import FILE_BYTES_MAX, decode_json
 from nodestate.wire.deployments import DeploymentProgress
 from nodestate.wire.work import Allocation, JobPlanned, JobWritten, SubmissionSent
@@ -243,6 +246,8 @@ async def _run(session: Session, path: _JobFile) -> int:
     async with client_for(session, job) as client:
         with failing("Error submitting job"):
             written = await _register(client, job, submission, args)
+        if await _would_stop_first(client, job):
+            console.error(f"Warning: {OLD_SERVERS}")
         if session.wrote_json(written):
             return 0
         if written.warnings:
@@ -256,6 +261,17 @@ async def _run(session: Session, path: _JobFile) -> int:
                 console.output(await next_run_text(session, client, parent))
             return 0
         return await follow_change(session, client, written)
+
+
+async def _would_stop_first(client: Client, sent: dict[str, object]) -> bool:
+    """Say whether the job asks to start first, of servers that are known to ignore that."""
+    # Reading a job takes slow imports, and few jobs ask.
+    job = as_stored(sent) if re.search(r"(?i)start_?first", str(sent)) else None
+    if job and any(wish_of(job, group) for group in job.task_groups):
+        with suppress(NodestateError):  # the token may lack `agent:read`
+            raft = (await client.status.agent()).get("stats", {}).get("raft", {})
+            return int(raft.get("state_version", 0)) < START_FIRST_VERSION
+    return False
 
 
 async def _register(

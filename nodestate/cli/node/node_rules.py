@@ -78,6 +78,8 @@ def _described(rule: NodeRule) -> list[tuple[str, str]]:
     action, relapses, job = str(rule.action), rule.relapses, rule.dispatch
     if rule.action is Action.DRAIN and rule.drain.deadline > 0:
         action += f", within {format_duration(rule.drain.deadline)}"
+    if rule.action is Action.DRAIN and rule.drain.start_first:
+        action += ", starting replacements first"
     release = f"{format_duration(rule.recover_after)} after recovery"
     if relapses.count:
         within = format_duration(relapses.within)

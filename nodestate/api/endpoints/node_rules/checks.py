@@ -85,6 +85,8 @@ async def parse_rule(call: HttpCall) -> NodeRule:
     _check_duration("Relapses.Within", rule.relapses.within)
     if rule.drain.deadline != -1:  # as in a node's drain: at once
         _check_duration("Drain.Deadline", rule.drain.deadline)
+    elif rule.drain.start_first:
+        raise RequestError("Drain.StartFirst needs time: Deadline -1 stops all at once")
     if rule.relapses.count == 1 or not 0 <= rule.relapses.count <= RELAPSES_MAX:
         raise RequestError(
             f"Relapses.Count must be from 2 to {RELAPSES_MAX}, or 0 for no limit;"
@@ -96,7 +98,8 @@ async def parse_rule(call: HttpCall) -> NodeRule:
     if not (budget.nodes or budget.percent):
         budget = replace(NodeRule().budget, per=budget.per)
     dispatch = rule.dispatch and _checked_dispatch(rule.dispatch)
-    return replace(rule, name=name, budget=budget, dispatch=dispatch)
+    drain = replace(rule.drain, start_first=rule.drain.start_first or msgspec.UNSET)
+    return replace(rule, name=name, budget=budget, dispatch=dispatch, drain=drain)
 
 
 async def parse_overall_budget(call: HttpCall) -> Budget:
