@@ -7,7 +7,7 @@ simulated node, and no job of the demo on a real one.
 import asyncio
 import itertools
 from collections import Counter
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Final, NamedTuple
 
@@ -26,6 +26,7 @@ from nodestate.local.demo_jobs import (
     REPORT,
     SEARCH,
     THUMBNAILS,
+    WIKI,
     DemoJob,
     job_file,
 )
@@ -91,7 +92,7 @@ async def demo_fleet(cluster: LocalCluster) -> AsyncIterator[Welcome]:
             try:
                 yield Welcome(
                     f"{len(nodes)} simulated nodes and their jobs are in pool {POOL}",
-                    ("job status search",),
+                    ("job status search", "job status wiki"),
                 )
             finally:
                 playing.cancel()
@@ -162,13 +163,14 @@ async def _play(client: Client, fleet: AgentFleet) -> None:
             agent.fall_silent()
             with suppress(NodestateError):
                 await agent.leave()  # or it would be down only after its TTL
-    drained: Sequence[str] = ()
+    drained: list[str] = []
     for release in itertools.count(1):
         await asyncio.sleep(STEP_S)
         with suppress(NodestateError):
             for node_id in drained:
                 await client.nodes.drain(node_id, None, mark_eligible=True)
-            drained = await _drain_two(client)
+            drained = await _move_wiki(client)
+            drained += await _drain_two(client, drained)
             await run_job(client, SEARCH, release)
         await overheat(client, nodes[-1].node_id)
 
@@ -187,15 +189,25 @@ async def overheat(client: Client, node_id: str) -> None:
         await asyncio.sleep(ROUND_S / 2)
 
 
-async def _drain_two(client: Client) -> list[str]:
-    """Drain the two nodes that run most of the job `api`; return their ids."""
+async def _drain_two(client: Client, drained: list[str]) -> list[str]:
+    """Drain the two other nodes that run most of the job `api`; return their ids."""
     counts = Counter(
         one.node_id
         for one in await client.jobs.allocations("api")
-        if one.desired_status == "run"
+        if one.desired_status == "run" and one.node_id not in drained
     )
     node_ids = [node_id for node_id, _ in counts.most_common(2)]
     for node_id in node_ids:
         spec = DrainSpec(deadline=600 * NANOSECONDS)
         await client.nodes.drain(node_id, spec, reason="replacing the power supply")
+    return node_ids
+
+
+async def _move_wiki(client: Client) -> list[str]:
+    """Drain the node of the only instance, which serves until its copy does."""
+    found = await client.jobs.allocations(WIKI.name)
+    node_ids = [one.node_id for one in found if one.desired_status == "run"][:1]
+    for node_id in node_ids:
+        spec = DrainSpec(deadline=600 * NANOSECONDS, start_first=True)
+        await client.nodes.drain(node_id, spec, reason="new firmware, without a gap")
     return node_ids

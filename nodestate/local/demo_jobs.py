@@ -115,6 +115,7 @@ meta {{
 SEARCH: Final = DemoJob(
     "search", "service", 30, 1800, 32_768, "memory", of_group=_SERVED
 )
+WIKI: Final = DemoJob("wiki", "service", 1, 300, 512, "general", of_group=_SERVED)
 REPORT: Final = DemoJob("report", "batch", 2, 500, 1024, of_job=_PERIODIC)
 THUMBNAILS: Final = DemoJob("thumbnails", "batch", 1, 500, 512, of_job=_PARAMETERIZED)
 JOBS: Final = (
@@ -125,6 +126,7 @@ JOBS: Final = (
     DemoJob("cache", "service", 45, 1200, 49_152, "memory"),
     DemoJob("inference", "service", 18, 4000, 32_768, "gpu", gpu_count=2),
     SEARCH,
+    WIKI,
     REPORT,
     THUMBNAILS,
     DemoJob("warehouse", "service", 6, 2000, 196_608, "memory"),  # fits on no node

@@ -126,3 +126,10 @@ def test_the_demo_lives_and_takes_no_real_work(tmp_path):
         until(lambda: sum(one.desired_status == "run" for one in placed()) == 18)
         assert client.node_rules.status(RULE.name).matching_count == 12
         until(lambda: RULE.condition in client.nodes.conditions("gpu-299"))
+        wiki = partial(client.jobs.allocations, "wiki")
+        serving = ("run", "running")
+        until(
+            lambda: (
+                sum((x.desired_status, x.client_status) == serving for x in wiki()) == 2
+            )
+        )
