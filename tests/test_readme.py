@@ -132,6 +132,18 @@ def test_the_commands_of_the_readme(programs, tmp_path):
         assert "running" in reader.play("nodestate job status")
         assert f"started {killed}" in reader.play("nodestate local heal")
         assert _running_on(client, "web") == ["local"] * 3
+
+        beginnings = ("nodestate node agent", "nodestate job scale", "visit()")
+        beginnings += ("nodestate node drain", "while", "kill")
+        *lines, last = map(reader.take, beginnings)
+        script = "\n".join(
+            ["set -e", f"trap '{last}; wait $two' EXIT", *lines, "wait $!"]
+        )
+        on_loopback = f"-raw-exec -network-interface={loopback_interface()}"
+        ran = reader.run(script.replace("-raw-exec", on_loopback))
+        assert ran.returncode == 0, ran.stdout
+        assert "Welcome" in ran.stdout
+        assert "two" in {one.node_name for one in client.jobs.allocations("web")}
     assert reader.left == []
 
 

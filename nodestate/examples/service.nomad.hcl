@@ -24,6 +24,9 @@ job "web" {
       }
     }
 
+    # Whoever has just looked up an address has this long to use it.
+    shutdown_delay = "3s"
+
     # How a drain moves these allocations to other nodes.
     migrate {
       max_parallel     = 2
