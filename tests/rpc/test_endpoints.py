@@ -8,7 +8,9 @@ import pytest
 from nodestate.errors import RpcError
 from nodestate.jobspec.agent_support import is_nomad_agent
 from nodestate.local.processes import take_free_ports
+from nodestate.model.command import MarkAllocations
 from nodestate.model.settings import VERSION, StateVersion
+from nodestate.model.start_first import META_KEY
 from nodestate.model.text import Timestamp
 from nodestate.model.versions import LATEST_VERSION
 from nodestate.ports import Recovery, ServerAddress
@@ -16,7 +18,7 @@ from nodestate.rpc.endpoints import ENDPOINTS
 from nodestate.testing import running_cluster
 from tests.api.conftest import NODE_ID, OTHER_ID, SECRET, TTL_NS, UNKNOWN_ID, node_body
 from tests.api.guarding import KINDS, OTHER_SECRET, guard
-from tests.api.working import ROOM, schedule, submit
+from tests.api.working import ROOM, report, schedule, submit
 from tests.build import group_body
 from tests.fsm.pooling import raise_version
 from tests.fsm.test_restores import restoring
@@ -100,6 +102,33 @@ async def test_work_is_listed_pulled_and_reported(served):
     shown = (await served.api.get(f"/v1/allocation/{id_}")).json
     assert shown["TaskStates"]["app"]["StartedAt"] == "1970-01-01T00:00:01Z"
     assert await agent.call("Node.GetClientAllocs") == await waiting
+
+
+@pytest.mark.parametrize("starts_first", [True, False])
+async def test_an_agent_waits_only_for_a_predecessor_that_is_stopped(
+    served, starts_first
+):
+    api = served.api
+    api.replica.apply(raise_version())
+    await served.join()
+    group = group_body(
+        Meta={META_KEY: json.dumps(starts_first)}, Migrate={"MaxParallel": 2}
+    )
+    old_id = await served.place(TaskGroups=[group])
+    report(api, "running")
+    agent = await served.join(OTHER_ID, OTHER_SECRET)
+    await api.put(f"/v1/node/{NODE_ID}/drain", {"DrainSpec": {}})
+    now_ns, seed = api.clock.now_ns(), api.ids.new_seed()
+    api.replica.apply(
+        MarkAllocations(at_ns=now_ns, ids=(old_id,), seed=seed, is_drain=True)
+    )
+    schedule(api)
+
+    (id_,) = (await agent.call("Node.GetClientAllocs"))["Allocs"]
+    (pulled,) = (await agent.call("Alloc.GetAllocs", AllocIDs=[id_]))["Allocs"]
+
+    assert pulled.get("PreviousAllocation", "") == ("" if starts_first else old_id)
+    assert api.replica.state().allocations[id_].previous_allocation == old_id
 
 
 async def test_an_agent_brings_devices_and_is_told_their_ids(served):

@@ -1,11 +1,12 @@
 """Holds under the unmodified command line and agents of Nomad 1.6.3."""
 
+import re
 import subprocess
 import sys
 
 import pytest
 
-from tests.rpc.box import nomad, play_in_box
+from tests.rpc.box import WAIT_S_MAX, nomad, play_in_box, start_nomad
 from tests.rpc.test_real_stories import SECOND, running_site, sleeping
 from tests.waiting import until
 
@@ -13,6 +14,32 @@ DRAINS_ON_SHUTDOWN = {
     "client": 'drain_on_shutdown { deadline = "10s" }',
     "more": "leave_on_terminate = true",
 }
+SINGLE = """
+variable "gate" {}
+
+job "single" {
+  group "g" {
+    meta { nodestate_start_first = "true" }
+    update { min_healthy_time = "1s" }
+    migrate { min_healthy_time = "1s" }
+    task "gate" {
+      driver = "raw_exec"
+      lifecycle { hook = "prestart" }
+      config {
+        command = "/bin/sh"
+        args    = ["-c", "until [ -e ${var.gate} ]; do sleep 0.1; done"]
+      }
+    }
+    task "app" {
+      driver = "raw_exec"
+      config {
+        command = "/bin/sleep"
+        args    = ["1001"]
+      }
+    }
+  }
+}
+"""
 
 
 def owners(site, agent):
@@ -75,6 +102,33 @@ def a_roll_restarts_each_agent_once_its_work_has_left(directory):
             node = site.client.nodes.read(agent.node_id)
             assert (node.scheduling_eligibility, node.drain) == ("eligible", False)
         until(lambda: len(sleeping(1000)) == 2)
+        nomads_drain_starts_first_where_the_job_asks(site)
+
+
+def nomads_drain_starts_first_where_the_job_asks(site):
+    client, gate = site.client, site.directory / "gate"
+    client.jobs.stop("web")
+    gate.touch()
+    nomad(site.url, "job", "run", "-detach", f"-var=gate={gate}", "-", typed=SINGLE)
+    until(
+        lambda: [x.status for x in client.jobs.deployments("single")] == ["successful"]
+    )
+    (old,), processes = client.jobs.allocations("single"), sleeping(1001)
+    gate.unlink()
+
+    drain = start_nomad(site.url, "node", "drain", "-enable", "-yes", old.node_id)
+    until(lambda: site.statuses("single") == ["running", "running"])
+    assert sleeping(1001) == processes
+    assert "Replacement Alloc ID" in nomad(site.url, "alloc", "status", old.id)
+    assert len(re.findall("run +running", nomad(site.url, "status", "single"))) == 2
+    assert drain.poll() is None
+
+    gate.touch()
+    printed, _ = drain.communicate(timeout=WAIT_S_MAX)
+    assert (drain.returncode, "have stopped" in printed) == (0, True), printed
+    until(lambda: site.statuses("single") == ["complete", "running"])
+    (process,) = sleeping(1001)
+    assert process not in processes
 
 
 @pytest.mark.story
