@@ -15,6 +15,7 @@ from nodestate.model.allocation import (
     TaskState,
 )
 from nodestate.model.batch import Parameterized
+from nodestate.model.deployment import system_update
 from nodestate.model.job import Job, JobType, RestartPolicy, TaskGroup
 from nodestate.model.node import Record
 
@@ -114,13 +115,17 @@ class Assignment(Record, frozen=True, kw_only=True):
     def health_ns(self) -> tuple[int, int] | None:
         """Return the minimum healthy time and the healthy deadline.
 
-        `None` if the agent does not judge health: for manual checks and non-service
-        jobs.
+        `None` if the agent does not judge health: for manual checks, batch work, and a
+        system job outside a deployment.
         """
         group = self.group
-        if self.job is None or self.job.type != "service" or group is None:
+        if self.job is None or group is None:
             return None
         strategy = group.update if self.deployment_id else group.migrate
+        if self.job.type == "system" and self.deployment_id and group.update:
+            strategy = system_update(group.update)
+        elif self.job.type != "service":
+            return None
         if strategy is None:
             return _HEALTH
         if strategy.health_check == "manual":

@@ -8,6 +8,7 @@ import msgspec
 
 from nodestate import __version__
 from nodestate.agents.devices import DeviceSpec, registered_devices
+from nodestate.model.deployment import SYSTEM_HEALTH
 from nodestate.model.node import NodeStatus
 from nodestate.model.text import format_rfc3339
 
@@ -130,6 +131,7 @@ def _attributes(spec: FleetSpec, name: str, address: str) -> dict[str, str]:
         "os.name": "debian",
         "os.version": "12.11",
         "os.signals": "SIGHUP,SIGINT,SIGKILL,SIGQUIT,SIGTERM,SIGUSR1,SIGUSR2",
+        "nodestate.features": SYSTEM_HEALTH,
         "nodestate.version": __version__,
         "nomad.version": NOMAD_VERSION,
         "nomad.service_discovery": "true",

@@ -42,6 +42,7 @@ from nodestate.model.allocation import (
     COMPLETE,
     FAILED,
     LOST,
+    NODE_TAINTED,
     PENDING,
     RUNNING,
     STILL_WANTED,
@@ -619,7 +620,8 @@ def _awaits_repair(state: State, job: Job, ended: Allocation) -> bool:
 
     One that is paused, failed or has canaries places an instance only for such a record.
     """
-    if ended.next_allocation or ended.desired_description not in STILL_WANTED:
+    wanted = (*STILL_WANTED, NODE_TAINTED) if job.type.is_daemon else STILL_WANTED
+    if ended.next_allocation or ended.desired_description not in wanted:
         return False
     latest = state.latest_deployment(job.key)
     if latest is None or latest.status == DEPLOYMENT_SUCCESSFUL:

@@ -44,6 +44,7 @@ from nodestate.model.command import (
     SetAllocationHealth,
 )
 from nodestate.model.deployment import (
+    DEPLOYMENT_CANCELLED,
     DEPLOYMENT_FAILED,
     DEPLOYMENT_PAUSED,
     DEPLOYMENT_RUNNING,
@@ -53,9 +54,11 @@ from nodestate.model.deployment import (
     FAILED_UNHEALTHY,
     IS_PAUSED,
     IS_SUCCESSFUL,
+    NO_NODE_LEFT,
     NO_STABLE_VERSION,
     ROLLING_BACK,
     SAME_SPECIFICATION,
+    SYSTEM_HEALTH,
     Deployment,
     DeploymentGroup,
     changed_deployment,
@@ -84,7 +87,7 @@ from nodestate.model.event import (
     EvaluationCreated,
     Event,
 )
-from nodestate.model.job import JobKey, JobType, version_key
+from nodestate.model.job import Job, JobKey, version_key
 from nodestate.model.outcome import DEPLOYMENT_NOT_FOUND, RefusalCode, Refused
 from nodestate.model.text import Timestamp, listed
 from nodestate.model.versions import DEFAULT_DEPLOYMENTS_VERSION
@@ -102,8 +105,10 @@ def find_active(state: State, id_: str, verb: str) -> Deployment | Refused:
     return deployment
 
 
-def _evaluation(deployment: Deployment, cause: Cause) -> EvaluationCreated:
-    kind = (JobType.SERVICE, deployment.eval_priority)
+def _evaluation(
+    state: State, deployment: Deployment, cause: Cause
+) -> EvaluationCreated:
+    kind = (state.jobs[deployment.job_key].type, deployment.eval_priority)
     made = make_evaluation(deployment.job_key, kind, Trigger.DEPLOYMENT_WATCHER, cause)
     return EvaluationCreated(replace(made.evaluation, deployment_id=deployment.id))
 
@@ -257,6 +262,19 @@ def _staying(state: State, key: JobKey, stopped_ids: AbstractSet[str]) -> Headco
     return state.headcount(key) + [(one, -1) for one in stopped if one.job_key == key]
 
 
+def system_members(
+    state: State, deployment: Deployment, leaving_ids: AbstractSet[str]
+) -> dict[str, Headcount]:
+    """Return by group the allocations of a system job's deployment on nodes that are up."""
+    members: dict[str, Headcount] = defaultdict(list)
+    for one, count in _staying(state, deployment.job_key, leaving_ids):
+        is_gone = host_of(state.node(one.node_key)) is Host.GONE
+        has_left = is_gone or one.next_allocation or one.is_migrating
+        if _is_awaited(deployment, one) and (is_broken(one) or not has_left):
+            members[one.task_group].append((one, count))
+    return members
+
+
 def is_rolled_out(
     state: State, deployment: Deployment, stopped_ids: AbstractSet[str] = frozenset()
 ) -> bool:
@@ -298,7 +316,7 @@ def decide_pause(
     )
     events: list[Event] = [DeploymentStatusUpdated(deployment)]
     if not command.is_paused:
-        events.append(_evaluation(found, Cause(index, at_ns, command.seed)))
+        events.append(_evaluation(state, found, Cause(index, at_ns, command.seed)))
     return events
 
 
@@ -348,7 +366,11 @@ def _promote(
         and not one.is_terminal
         and one.task_group in names
     ]
-    return [DeploymentPromoted(promoted), *canaries, _evaluation(deployment, cause)]
+    return [
+        DeploymentPromoted(promoted),
+        *canaries,
+        _evaluation(state, deployment, cause),
+    ]
 
 
 def _with_status(allocation: Allocation, cause: Cause, **fields: object) -> Allocation:
@@ -409,7 +431,7 @@ def _fail(
     return [
         DeploymentStatusUpdated(failed, reverted_version),
         *reverted,
-        _evaluation(deployment, cause),
+        _evaluation(state, deployment, cause),
     ]
 
 
@@ -444,7 +466,7 @@ def decide_set_health(
             state, found, FAILED_UNHEALTHY, names & found.task_groups.keys(), cause
         )
     elif events:
-        events.append(_evaluation(found, cause))
+        events.append(_evaluation(state, found, cause))
     return with_counters(state, events, index, command.at_ns)
 
 
@@ -478,7 +500,7 @@ def next_step(state: State, census: Census, cause: Cause) -> list[Event]:
         if due_ns <= cause.at_ns
     ]
     if presumed:
-        presumed.append(_evaluation(deployment, cause))
+        presumed.append(_evaluation(state, deployment, cause))
         return with_counters(state, presumed, cause.entry_index, cause.at_ns)
     broken = census.awaited(is_broken)
     hopeless = [one.task_group for one in broken if _is_fatal(state, deployment, one)]
@@ -503,7 +525,7 @@ def next_step(state: State, census: Census, cause: Cause) -> list[Event]:
         if not one.desired_transition.reschedule
     ]
     if marks or _has_unseen_health(state, census):
-        return [*marks, _evaluation(deployment, cause)]
+        return [*marks, _evaluation(state, deployment, cause)]
     return []
 
 
@@ -517,6 +539,8 @@ def presumed_healthy(state: State, census: Census) -> list[tuple[int, Allocation
     if state.version < DEFAULT_DEPLOYMENTS_VERSION:
         return []
     job = state.jobs[census.deployment.job_key]
+    if job.type.is_daemon:
+        return _presumed_of_system(state, job, census)
     waits_ns = {
         group.name: group.update.min_healthy_time
         for group in job.task_groups
@@ -540,6 +564,28 @@ def presumed_healthy(state: State, census: Census) -> list[tuple[int, Allocation
         for one in unjudged
         if one.node_key not in judging or one.was_healthy is True
     ]
+
+
+def _presumed_of_system(
+    state: State, job: Job, census: Census
+) -> list[tuple[int, Allocation]]:
+    """Nomad's agent and our earlier ones judge no system job, whatever its update block."""
+    waits_ns = {
+        group.name: update.min_healthy_time
+        for group in job.task_groups
+        if (update := update_of(job, group, state.version))
+        and update.health_check != "manual"
+    }
+    presumed = []
+    for one in census.awaited(
+        lambda one: one.client_status == RUNNING and health_of(one) is None
+    ):
+        node = state.node(one.node_key)
+        if node is not None and not node.is_silent and one.task_group in waits_ns:
+            features = (node.attributes or {}).get("nodestate.features", "")
+            if SYSTEM_HEALTH not in features.split(","):
+                presumed.append((one.modify_time + waits_ns[one.task_group], one))
+    return presumed
 
 
 def _is_fatal(state: State, deployment: Deployment, broken: Allocation) -> bool:
@@ -598,6 +644,7 @@ def is_stale(state: State, rollout: DeploymentPlan) -> bool:
         latest is not None
         and latest.version_key == seen.version_key
         and latest.status != DEPLOYMENT_SUCCESSFUL
+        and latest.status_description != NO_NODE_LEFT
     )
     return is_begun or not rollout.is_changed
 
@@ -612,6 +659,9 @@ def over_budget(state: State, rollout: DeploymentPlan, stops: list[Stop]) -> lis
 
     A drain's mark, a failure or a lost node may have come between the plan and its entry.
     """
+    job = state.jobs[rollout.deployment.job_key]
+    if job.type.is_daemon:
+        return _over_system_budget(state, job, rollout.deployment, stops)
     updated: defaultdict[str, list[Allocation]] = defaultdict(list)
     for stop in stops:
         allocation = state.allocations[stop.id]
@@ -619,7 +669,6 @@ def over_budget(state: State, rollout: DeploymentPlan, stops: list[Stop]) -> lis
             updated[allocation.task_group].append(allocation)
     if not updated:
         return []
-    job = state.jobs[rollout.deployment.job_key]
     stopped = {stop.id for stop in stops if stop.description != UPDATING}
     left = _staying(state, job.key, stopped)
     ids: list[str] = []
@@ -637,6 +686,30 @@ def over_budget(state: State, rollout: DeploymentPlan, stops: list[Stop]) -> lis
     return ids
 
 
+def _over_system_budget(
+    state: State, job: Job, deployment: Deployment, stops: list[Stop]
+) -> list[str]:
+    members = system_members(state, deployment, {stop.id for stop in stops})
+    replaced = [state.allocations[stop.id] for stop in stops if stop.only_with]
+    ids: list[str] = []
+    for group in job.task_groups:
+        if (update := update_of(job, group, state.version)) is not None:
+            down = (n for one, n in members[group.name] if not is_serving(state, one))
+            taken = [one.id for one in replaced if one.task_group == group.name]
+            ids += taken[max(0, update.max_parallel - sum(down)) :]
+    return ids
+
+
+def _recounted(stored: Deployment, planned: Deployment, at_ns: int) -> Deployment:
+    """Take a system job's totals from a plan. A node that joins needs time of its own."""
+    groups = dict(stored.task_groups)
+    for name, group in stored.task_groups.items():
+        total = planned.task_groups[name].desired_total
+        if total != group.desired_total or not group.require_progress_by.ns:
+            groups[name] = with_new_deadline(replace(group, desired_total=total), at_ns)
+    return replace(stored, task_groups=groups)
+
+
 def decide_rollout(
     state: State,
     rollout: DeploymentPlan,
@@ -644,13 +717,19 @@ def decide_rollout(
     index: int,
     at_ns: int,
 ) -> list[Event]:
-    """Create the deployment, give it canaries, or complete it and make its version stable."""
+    """Create the deployment, change it, or complete it and make its version stable."""
     planned = rollout.deployment
     stored = state.deployments.get(planned.id)
+    job = state.jobs[planned.job_key]
     if stored is None:
         made = replace(planned, create_index=index, create_time=at_ns)
+        made = _recounted(made, made, at_ns) if job.type.is_daemon else made
         return [DeploymentPlanned(changed_deployment(made, index, at_ns))]
-    if rollout.is_changed:
+    unfinished: list[Event] = []
+    if rollout.is_changed and job.type.is_daemon:
+        stored = _recounted(stored, planned, at_ns)
+        unfinished = [DeploymentPlanned(changed_deployment(stored, index, at_ns))]
+    elif rollout.is_changed:
         groups = {
             name: replace(
                 group, desired_canaries=planned.task_groups[name].desired_canaries
@@ -663,7 +742,11 @@ def decide_rollout(
             )
         ]
     if not (rollout.is_complete and is_rolled_out(state, stored, stopped_ids)):
-        return []
+        return unfinished
+    totals = (one.desired_total for one in stored.task_groups.values())
+    if job.type.is_daemon and not any(totals):
+        ending = {"status": DEPLOYMENT_CANCELLED, "status_description": NO_NODE_LEFT}
+        return [DeploymentPlanned(changed_deployment(stored, index, at_ns, **ending))]
     done = changed_deployment(
         stored,
         index,
@@ -671,5 +754,4 @@ def decide_rollout(
         status=DEPLOYMENT_SUCCESSFUL,
         status_description=IS_SUCCESSFUL,
     )
-    job = state.jobs[stored.job_key]
     return [DeploymentPlanned(done), *decide_stability(job, index, is_stable=True)]

@@ -404,9 +404,8 @@ def reverted_to(state: State, job: Job, earlier: Job) -> Job | Refused:
     In a state without default deployments, a job with an update block still goes back step
     by step to a version without one.
     """
-    if has_deployments(job, state.version) and not has_deployments(
-        earlier, state.version
-    ):
+    is_paced = has_deployments(job, state.version) and not job.type.is_daemon
+    if is_paced and not has_deployments(earlier, state.version):
         earlier = replace(earlier, explicit_update=True)
     return place_in_pool(state, earlier)
 

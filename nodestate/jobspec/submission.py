@@ -123,6 +123,8 @@ def _group_warnings(job: Job) -> Iterator[str]:
     for group in job.task_groups:
         if found := list(_warnings_of_group(group)):
             yield f'Group "{group.name}" has warnings: {listed(found).rstrip()}'
+        if job.type.is_daemon and group.update and group.update.canary:
+            yield f'Group "{group.name}": canary is ignored in a system job'
     updates = (group.update for group in job.task_groups)
     if {one.auto_promote for one in updates if one and one.canary} == {True, False}:
         yield NO_AUTO_PROMOTION

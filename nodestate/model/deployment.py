@@ -1,4 +1,4 @@
-"""Deployments, which roll out one version of a service job, and a job's scaling events."""
+"""Deployments, which roll out one version of a job, and a job's scaling events."""
 
 from enum import StrEnum
 from typing import Any, Final
@@ -20,7 +20,10 @@ from nodestate.model.job import (
 )
 from nodestate.model.node import Record
 from nodestate.model.text import NO_TIME, Timestamp
-from nodestate.model.versions import DEFAULT_DEPLOYMENTS_VERSION
+from nodestate.model.versions import (
+    DEFAULT_DEPLOYMENTS_VERSION,
+    SYSTEM_DEPLOYMENTS_VERSION,
+)
 
 DEPLOYMENT_RUNNING: Final = "running"
 DEPLOYMENT_PAUSED: Final = "paused"
@@ -36,6 +39,7 @@ IS_PAUSED: Final = "Deployment is paused"
 IS_SUCCESSFUL: Final = "Deployment completed successfully"
 JOB_STOPPED: Final = "Cancelled because job is stopped"
 NEWER_JOB: Final = "Cancelled due to newer version of job"
+NO_NODE_LEFT: Final = "Cancelled because no node is left for the job"
 FAILED_UNHEALTHY: Final = "Failed due to unhealthy allocations"
 FAILED_DEADLINE: Final = "Failed due to progress deadline"
 FAILED_BY_OPERATOR: Final = "Deployment marked as failed"
@@ -45,6 +49,8 @@ SAME_SPECIFICATION: Final = (
 )
 NO_STABLE_VERSION: Final = " - no stable job version to auto revert to"
 
+SYSTEM_HEALTH: Final = "system_health"
+"""The feature of an agent that judges the health of system jobs."""
 SCALING_EVENTS_MAX: Final = 20
 """How many scaling events of a group are kept, the newest ones."""
 
@@ -64,7 +70,11 @@ def has_any_own_update(job: Job) -> bool:
 
 
 def has_deployments(job: Job, state_version: int) -> bool:
-    """Say whether it is a service job; in older states, one with an update block."""
+    """Say whether it is a service, or a system job with an update block."""
+    if job.type is JobType.SYSTEM and state_version >= SYSTEM_DEPLOYMENTS_VERSION:
+        return any(
+            one.update and one.update.max_parallel > 0 for one in job.task_groups
+        )
     return job.type is JobType.SERVICE and (
         state_version >= DEFAULT_DEPLOYMENTS_VERSION or has_any_own_update(job)
     )
@@ -75,7 +85,29 @@ def update_of(job: Job, group: TaskGroup, state_version: int) -> UpdateStrategy 
     update = group.update
     if update is None or update.max_parallel <= 0:
         return None
-    return update if has_deployments(job, state_version) else None
+    if not has_deployments(job, state_version):
+        return None
+    return system_update(update) if job.type is JobType.SYSTEM else update
+
+
+def system_update(update: UpdateStrategy) -> UpdateStrategy:
+    """Return a system job's update block, with its `stagger` as the minimum healthy time.
+
+    A default counts as not written. The deadlines grow by what the stagger adds.
+    """
+    least_ns = update.min_healthy_time
+    if update.stagger != DEFAULT_UPDATE.stagger:
+        is_written = least_ns != DEFAULT_UPDATE.min_healthy_time
+        least_ns = max(update.stagger, least_ns if is_written else 0)
+    added_ns = max(0, least_ns - update.min_healthy_time)
+    progress_ns = update.progress_deadline and update.progress_deadline + added_ns
+    return replace(
+        update,
+        min_healthy_time=least_ns,
+        healthy_deadline=update.healthy_deadline + added_ns,
+        progress_deadline=min(progress_ns, TIME_NS_MAX),
+        auto_promote=False,
+    )
 
 
 class DeploymentGroup(Record, frozen=True, kw_only=True):

@@ -174,7 +174,7 @@ class DeploymentPlan(_Part, frozen=True, kw_only=True):
     """The deployment that a plan was made for, as the scheduler saw it or wants it made.
 
     If it has been paused, promoted or ended since, nothing of the plan is applied.
-    `is_changed` says that it is new, or that a group of it now needs canaries;
+    `is_changed` says that it is new, or that a group of it now needs canaries or other nodes;
     `is_complete` that it has succeeded. Its counters are never taken from a plan.
     """
 

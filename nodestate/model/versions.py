@@ -112,6 +112,8 @@ UNDONE_STOPS_VERSION: Final = 7
 """Batch work has failed if it was killed for a stop that a restore has undone."""
 START_FIRST_VERSION: Final = 7
 """A drain can start a replacement before it stops an allocation."""
+SYSTEM_DEPLOYMENTS_VERSION: Final = 7
+"""A system job with an update block has deployments."""
 LATEST_VERSION: Final = 7
 """The newest version of the state that this code knows."""
 

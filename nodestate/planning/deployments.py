@@ -95,7 +95,9 @@ def view_deployment(state: State, deployment: Deployment) -> tuple[GroupProgress
     for group in job.task_groups:
         name = group.name
         progress = deployment.task_groups.get(name)
-        if progress is None and name not in without_room:
+        # A full node holds up a system job only once the other nodes are done.
+        lacks_room = name in without_room and not job.type.is_daemon
+        if progress is None and not lacks_room:
             continue
         awaited: list[str] = []
         if deployment.status == DEPLOYMENT_PAUSED:
@@ -104,7 +106,7 @@ def view_deployment(state: State, deployment: Deployment) -> tuple[GroupProgress
             progress and progress.is_canarying and counts[name] >= progress.needed_count
         ):
             waits = DeploymentWaits.PROMOTION
-        elif progress is None or name in without_room:
+        elif progress is None or lacks_room:
             waits = DeploymentWaits.ROOM
         elif counts[name] >= progress.needed_count:
             waits = DeploymentWaits.NOTHING
@@ -112,6 +114,8 @@ def view_deployment(state: State, deployment: Deployment) -> tuple[GroupProgress
             waits, awaited = _awaited(state, deployment, group)
             if not awaited and (awaited := _replaced_later(state, job, group)):
                 waits = DeploymentWaits.RESCHEDULE
+            elif not awaited and name in without_room:
+                waits = DeploymentWaits.ROOM
         found.append(
             GroupProgress(
                 task_group=name,
@@ -170,6 +174,9 @@ def _awaited(
             and not (one.is_server_terminal or one.next_allocation)
             # An old allocation on a disconnected node cannot be updated until it is back.
             and (is_needed(one) or one.is_unknown)
+            and not (
+                one.job_type.is_daemon and (one.is_unknown or not one.deployment_id)
+            )
             and not is_available(state, one)
         )
 

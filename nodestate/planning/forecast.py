@@ -229,7 +229,10 @@ def _deployment(
     if not group.count:
         return GroupRollout(steps=steps)
     risks = []
-    if min(limit, replaced) >= group.count:
+    if job.type.is_daemon:
+        if replaced and not (changes.ignored or changes.updated_in_place):
+            risks.append("The group is down on all its nodes at once.")
+    elif min(limit, replaced) >= group.count:
         risks.append(
             "The group is down until the new allocations run. "
             "A Canary, or a MaxParallel below its Count, keeps it up."
@@ -249,7 +252,7 @@ def _deployment(
 
 def _on_failure(state: State, job: Job, update: UpdateStrategy) -> str:
     cause = "If an allocation is unhealthy"
-    if update.progress_deadline:
+    if update.progress_deadline and not job.type.is_daemon:
         cause = f"After {format_duration(update.progress_deadline)} without progress"
     if not update.auto_revert:
         return f"{cause} it fails and stops where it is."

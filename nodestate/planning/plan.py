@@ -18,6 +18,7 @@ from nodestate.fsm.capacity import CPU, MEMORY
 from nodestate.fsm.deployments import is_stale
 from nodestate.fsm.state import SETTINGS, State
 from nodestate.model.allocation import FAILED, UPDATING, Allocation, AllocMetric
+from nodestate.model.deployment import has_deployments
 from nodestate.model.encoding import MSGPACK, TIME_NS_MAX
 from nodestate.model.evaluation import (
     Annotation,
@@ -52,6 +53,7 @@ from nodestate.planning.reconcile import (
 from nodestate.planning.rollouts import Rollout, needs_rollout, stagger_limit
 from nodestate.planning.roster import Roster, basis_of
 from nodestate.planning.steps import STEP_RECORDS, Steps, filtered, mapped
+from nodestate.planning.system_rollouts import SystemRollout
 
 PLACEMENTS_MAX: Final = 256
 """Placements per plan, and in-place updates per plan."""
@@ -237,6 +239,7 @@ class _PlanBuilder:
         self._byte_count = 0
         self._is_all_at_once = attempt.job is not None and attempt.job.all_at_once
         self._rollout: Rollout | None = None
+        self._system: SystemRollout | None = None
         self._old_selectors: dict[int, NodeSelector] = {}
 
     @property
@@ -300,6 +303,10 @@ class _PlanBuilder:
         if job.type.runs_on_every_node:
             keys = self._roster.unserved(selector.ready_keys)
             found = yield from reconcile_system(inputs, keys)
+            if has_deployments(job, attempt.state.version):
+                self._system = SystemRollout(
+                    attempt.state, job, attempt.evaluation, self._roster
+                )
         elif (yield from needs_rollout(attempt.state, job, inputs)):
             self._rollout = Rollout(attempt.state, job, inputs)
             found = yield from self._rollout.reconcile()
@@ -309,8 +316,8 @@ class _PlanBuilder:
         yield from self._free_stopped(selector)
         if not self._is_cut:
             yield from self._update_all(selector, found)
-        if self._rollout is not None:
-            yield from self._rollout.pace(found, self._ids.new_id())
+        if rollout := self._rollout or self._system:
+            yield from rollout.pace(found, self._ids.new_id())
         yield from found.tie_to_outgoing()
         queued = yield from found.queued()
         self._queued = {group.name: queued[group.name] for group in job.task_groups}
@@ -320,9 +327,27 @@ class _PlanBuilder:
             found.replacements = []
         if not self._is_cut:
             yield from self._place_all(selector, found.replacements + found.placements)
+        if self._system is not None and not self._is_cut:
+            yield from self._take_turns(selector, job, self._system)
         yield from self._shorten_stops(selector)
         yield from self._fail_groups_without_nodes(selector)
         return found
+
+    def _take_turns(
+        self, selector: NodeSelector, job: Job, rollout: SystemRollout
+    ) -> Steps[None]:
+        """Replace what a system job's deployment allows; a full node uses up no turn."""
+        for group in job.task_groups:
+            for request in (yield from rollout.turns(group, selector.ready_keys)):
+                if self._is_full(len(self._placements)):
+                    self._cut_off()
+                    return
+                yield
+                self._queued[group.name] += 1
+                self._changes[group.name].defer(-1)
+                stop_count = len(self.stops)
+                yield from self._place(selector, request)
+                rollout.retired[group.name] += len(self.stops) - stop_count
 
     def _fail_groups_without_nodes(self, selector: NodeSelector) -> Steps[None]:
         """Report each group of a system job for which every ready node was filtered."""
@@ -392,10 +417,7 @@ class _PlanBuilder:
                 continue
             is_any_left = True
             self._queued[one.group.name] -= 1
-            changes = self._changes[one.group.name]
-            changes.updated -= 1
-            changes.deferred += 1
-            changes.ignored += 1
+            self._changes[one.group.name].defer(1)
         if is_any_left and limit:
             self._follow_ups.append(
                 child_of(
@@ -516,6 +538,8 @@ class _PlanBuilder:
         )
         self._updates.append(updated)
         self._count_bytes(updated)
+        if self._system is not None:
+            self._system.updated[update.group.name] += 1
         return True
 
     def _place(self, selector: NodeSelector, request: PlacementRequest) -> Steps[None]:
@@ -537,7 +561,7 @@ class _PlanBuilder:
         is_spared = request.is_update and any(map(spares_running, reasons))
         if request.node_key is not None and choice.is_filtered and not is_spared:
             self._refusals[request.group.name][request.node_key] = min(reasons)
-            self._filter(request)
+            self._filter(selector, request)
             return
         if request.is_update and previous is not None:
             selector.keep(previous)
@@ -553,16 +577,19 @@ class _PlanBuilder:
             failed, coalesced_failures=failed.coalesced_failures + 1
         )
 
-    def _filter(self, request: PlacementRequest) -> None:
+    def _filter(self, selector: NodeSelector, request: PlacementRequest) -> None:
         """Skip a node that is infeasible for a system job, and stop its old allocation."""
         self._queued[request.group.name] -= 1
         changes = self._changes[request.group.name]
-        if request.is_update and request.previous is not None:
+        if not request.is_update or request.previous is None:
+            changes.placed -= 1
+        elif self._system is not None and self._system.spares_unfit(request.group.name):
+            selector.keep(request.previous)
+            changes.defer(1)
+        else:
             self.stops.append(stop(request.previous, UPDATING))
             changes.updated -= 1
             changes.stopped += 1
-        else:
-            changes.placed -= 1
 
     def _add(
         self, request: PlacementRequest, selected: Selected, metrics: AllocMetric
@@ -588,6 +615,8 @@ class _PlanBuilder:
         )
         self._placements.append(placement)
         self._count_bytes(placement)
+        if self._system is not None:
+            self._system.placed[request.group.name] += 1
         if request.stop_text and previous is not None:
             alone = stop(previous, request.stop_text)
             self.stops.append(replace(alone, only_with=placement.id))
@@ -645,8 +674,10 @@ class _PlanBuilder:
             rollout = self._rollout.plan(
                 is_all_placed=not (self._is_cut or self._failed)
             )
-            if backlog is not None and rollout is not None:
-                backlog.rollout = replace(rollout, is_changed=False)
+        elif self._system is not None:
+            rollout = self._system.plan(is_cut=self._is_cut)
+        if backlog is not None and rollout is not None:
+            backlog.rollout = replace(rollout, is_changed=False)
         plan = Plan(
             eval_id=attempt.evaluation.id,
             eval_modify_index=attempt.evaluation.modify_index,

@@ -193,6 +193,11 @@ class Changes:
     deferred: int = 0
     """Destructive updates that are left for later passes; they count as `ignored`, too."""
 
+    def defer(self, count: int) -> None:
+        self.updated -= count
+        self.deferred += count
+        self.ignored += count
+
 
 @dataclass(kw_only=True, slots=True)
 class Reconciled:

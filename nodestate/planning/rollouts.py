@@ -85,6 +85,43 @@ def paced_groups(job: Job, state_version: int) -> dict[str, UpdateStrategy]:
     }
 
 
+def new_deployment(
+    job: Job, updates: dict[str, UpdateStrategy], id_: str, priority: int
+) -> Deployment:
+    """Return a deployment of these groups, still without their totals."""
+    groups = {
+        name: DeploymentGroup(
+            auto_revert=update.auto_revert,
+            auto_promote=update.auto_promote,
+            progress_deadline=update.progress_deadline,
+        )
+        for name, update in updates.items()
+    }
+    return Deployment(
+        id=id_,
+        namespace=job.namespace,
+        job_id=job.id,
+        job_version=job.version,
+        job_modify_index=job.modify_index,
+        job_spec_modify_index=job.job_modify_index,
+        job_create_index=job.create_index,
+        task_groups=groups,
+        eval_priority=priority,
+    )
+
+
+def downgraded(state: State, job: Job, request: PlacementRequest) -> PlacementRequest:
+    """Return the request for the job version of the allocation that it replaces."""
+    previous = request.previous
+    old = previous and state.job_of(previous)
+    if previous is None or old is None or old.create_index != job.create_index:
+        return request
+    group = old.group(request.group.name)
+    if group is None or VersionComparer(job, state).is_current(previous):
+        return request
+    return request._replace(group=group, old_job=old)
+
+
 class Rollout:
     """One pass over a job with deployments: call `reconcile`, then `pace`, then `plan`.
 
@@ -257,31 +294,16 @@ class Rollout:
         return not (yield from filtered(self._versions.is_current, allocations))
 
     def _new_deployment(self, found: Reconciled, id_: str) -> Steps[Deployment]:
-        job = self._job
-        groups: dict[str, DeploymentGroup] = {}
+        job, priority = self._job, self._inputs.evaluation.priority
+        deployment = new_deployment(job, self._updates, id_, priority)
+        groups = dict(deployment.task_groups)
         for group in job.task_groups:
-            if (update := self._updates.get(group.name)) is None:
+            if (name := group.name) not in groups:
                 continue
-            kept = found.kept[group.name]
-            current = yield from filtered(self._versions.is_current, kept)
-            current_count = len(current) + self._inputs.steady_in(group).current_count
-            groups[group.name] = DeploymentGroup(
-                auto_revert=update.auto_revert,
-                auto_promote=update.auto_promote,
-                progress_deadline=update.progress_deadline,
-                desired_total=group.count - current_count,
-            )
-        return Deployment(
-            id=id_,
-            namespace=job.namespace,
-            job_id=job.id,
-            job_version=job.version,
-            job_modify_index=job.modify_index,
-            job_spec_modify_index=job.job_modify_index,
-            job_create_index=job.create_index,
-            task_groups=groups,
-            eval_priority=self._inputs.evaluation.priority,
-        )
+            current = yield from filtered(self._versions.is_current, found.kept[name])
+            count = len(current) + self._inputs.steady_in(group).current_count
+            groups[name] = replace(groups[name], desired_total=group.count - count)
+        return replace(deployment, task_groups=groups)
 
     def _pace_group(
         self,
@@ -478,20 +500,9 @@ class Rollout:
                 continue
             repair = request._replace(previous=previous)
             repairs.append(
-                self._downgraded(repair, previous) if is_canarying else repair
+                downgraded(self._state, self._job, repair) if is_canarying else repair
             )
         return repairs
-
-    def _downgraded(
-        self, request: PlacementRequest, previous: Allocation
-    ) -> PlacementRequest:
-        old = self._state.job_of(previous)
-        if old is None or old.create_index != self._job.create_index:
-            return request
-        group = old.group(request.group.name)
-        if group is None or self._versions.is_current(previous):
-            return request
-        return request._replace(group=group, old_job=old)
 
     def plan(self, *, is_all_placed: bool) -> DeploymentPlan | None:
         """Return the plan's part about the deployment, `None` if there is no deployment."""
@@ -535,7 +546,9 @@ def stagger_limit(state: State, job: Job, evaluation: Evaluation) -> int | None:
     update = job.update
     if not job.type.is_daemon or state.version < DEPLOYMENTS_VERSION:
         return None
-    if update.max_parallel <= 0 or update.stagger <= 0:
+    if min(update.max_parallel, update.stagger) <= 0 or has_deployments(
+        job, state.version
+    ):
         return None
     is_waiting = any(
         one.triggered_by == Trigger.ROLLING_UPDATE

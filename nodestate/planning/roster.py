@@ -7,7 +7,7 @@ only counted. So an evaluation that moves a few allocations of a large job costs
 When in doubt a slot is open: that costs time, and never changes a plan.
 """
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from itertools import chain, filterfalse, islice
 from operator import attrgetter
@@ -15,11 +15,11 @@ from typing import Final
 
 from typing_extensions import override
 
-from nodestate.fsm.availability import is_available, is_broken, is_canary
+from nodestate.fsm.availability import is_available, is_broken, is_canary, is_serving
 from nodestate.fsm.disconnects import has_ended_early
 from nodestate.fsm.state import ALLOCATIONS, JOBS, NODES, State
 from nodestate.fsm.tables import Change
-from nodestate.model.allocation import COMPLETE, Allocation
+from nodestate.model.allocation import COMPLETE, RUNNING, Allocation
 from nodestate.model.job import Job, JobKey
 from nodestate.model.node import Node, NodeKey
 from nodestate.planning.fleet import is_ready
@@ -54,6 +54,8 @@ class Roster:
         self.counts: dict[str, dict[NodeKey, int]] = {}
         self.changed_ids: set[str] = set()
         """The allocations that, or whose nodes, changed since `begin`."""
+        self.outdated: dict[str, dict[NodeKey, Allocation]] = defaultdict(dict)
+        """By group, what only waits on a steady node for its turn in a deployment."""
         self._job = job
         self._is_by_node = job is not None and job.type.runs_on_every_node
         self._names = sorted(system_names(job)) if job and self._is_by_node else []
@@ -115,10 +117,15 @@ class Roster:
         members = self._members(slot)
         if isinstance(slot, tuple):
             is_steady = self._judge_instance(state, slot, members, versions)
-        elif is_steady := bool(members) and self._is_served(state, members, versions):
-            self._steady_keys.add(slot)
         else:
+            is_steady = bool(members) and self._is_served(state, members, versions)
             self._steady_keys.discard(slot)
+            for waiting in self.outdated.values():
+                waiting.pop(slot, None)
+            if is_steady:
+                self._steady_keys.add(slot)
+                for one in filterfalse(versions.is_current, filter(_is_live, members)):
+                    self.outdated[one.task_group][slot] = one
         if members and not is_steady:
             self._open.add(slot)
         else:
@@ -159,7 +166,7 @@ class Roster:
     def _is_served(
         self, state: State, members: list[Allocation], versions: VersionComparer
     ) -> bool:
-        """Say whether a node runs exactly what a job that runs on every node wants there."""
+        """Say whether a node runs what the job wants there, or only waits for its turn."""
         job, node = self._job, state.node(members[0].node_key)
         assert job is not None
         if node is None or node.is_silent:
@@ -167,9 +174,13 @@ class Roster:
         live = [one for one in members if not one.is_terminal]
         if not (is_ready(node) and job.is_for(node)):
             return not live
+        if any(one.is_unknown or one.is_migrating for one in live):
+            return False
         return sorted(one.name for one in live) == self._names and all(
-            versions.is_current(one) and not (one.is_unknown or one.is_migrating)
-            for one in live
+            one.task_group in self._paced
+            and runs_well(state, one)
+            and versions.needs_replacement(one)
+            for one in filterfalse(versions.is_current, live)
         )
 
     def unserved(self, ready_keys: Sequence[NodeKey]) -> list[NodeKey]:
@@ -215,6 +226,13 @@ class Roster:
             for slot in slots[start : start + STEP_RECORDS]:
                 found += self._members(slot)
         return found
+
+
+def runs_well(state: State, system: Allocation) -> bool:
+    """Say whether a system job's allocation serves; outside a deployment none is judged."""
+    if system.deployment_id:
+        return is_serving(state, system)
+    return system.client_status == RUNNING
 
 
 def basis_of(state: State, job: Job | None) -> tuple[int, ...]:

@@ -244,6 +244,7 @@ class Cluster(HttpFaults):
         node = identity.registration("ready", SystemClock().now_ns())
         # The attribute would promise an agent that reports its allocations' health.
         del node["Attributes"]["nodestate.version"]
+        del node["Attributes"]["nodestate.features"]
         node |= fields
         node_id = str(node["ID"])
         self.client.agents.register(node)

@@ -41,6 +41,7 @@ from nodestate.jobspec.features import (
     TEMPLATES,
     later_features,
 )
+from nodestate.model.deployment import SYSTEM_HEALTH
 from nodestate.model.node import DEFAULT_NETWORK, HostNetwork, HostVolume
 from nodestate.model.text import format_duration, host_and_port
 
@@ -60,6 +61,7 @@ _FEATURES: Final = frozenset(
         DEVICES,
         IDENTITY,
         STICKY_DISK,
+        SYSTEM_HEALTH,
         TEMPLATES,
         *later_features(),
     }

@@ -1,0 +1,157 @@
+"""Deployments of system jobs: which nodes get the new version in this pass.
+
+Only replacements are paced: a node that runs nothing is served at once. Nodes come and go,
+so each pass counts again how many allocations the deployment needs.
+"""
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+from itertools import chain
+
+from msgspec.structs import replace
+
+from nodestate.fsm.availability import is_available, is_broken, is_serving
+from nodestate.fsm.deployments import is_rolled_out, system_members
+from nodestate.fsm.state import State
+from nodestate.model.allocation import RUNNING, UPDATING, Allocation
+from nodestate.model.deployment import (
+    DEPLOYMENT_CANCELLED,
+    DEPLOYMENT_RUNNING,
+    DEPLOYMENT_SUCCESSFUL,
+)
+from nodestate.model.evaluation import DeploymentPlan, Evaluation
+from nodestate.model.job import Job, TaskGroup, version_key
+from nodestate.model.node import NodeKey
+from nodestate.planning.reconcile import PlacementRequest, Reconciled, previous_ids
+from nodestate.planning.rollouts import downgraded, new_deployment, paced_groups
+from nodestate.planning.roster import Roster, runs_well
+from nodestate.planning.steps import Steps, mapped, ordered
+
+
+class SystemRollout:
+    """One pass: call `pace`, place what is left and then the `turns`, and call `plan`.
+
+    The caller counts by group what it has `placed`, `updated` in place, and `retired`: the
+    old allocations that it has stopped for the update.
+    """
+
+    def __init__(
+        self, state: State, job: Job, evaluation: Evaluation, roster: Roster
+    ) -> None:
+        self._state, self._job, self._roster = state, job, roster
+        self._priority = evaluation.priority
+        self._updates = paced_groups(job, state.version)
+        self.placed: Counter[str] = Counter()
+        self.updated: Counter[str] = Counter()
+        self.retired: Counter[str] = Counter()
+        self._outdated: dict[str, dict[NodeKey, Allocation]] = defaultdict(dict)
+        version = version_key(job)
+        self._current = [
+            one for one, _ in state.headcount(job.key) if one.version_key == version
+        ]
+        latest = state.latest_deployment(job.key)
+        status = latest.status if latest and latest.version_key == version else ""
+        # A job that ran before there were such deployments gets none until it changes.
+        self._is_due = status == DEPLOYMENT_CANCELLED or not (status or self._current)
+        is_over = status in ("", DEPLOYMENT_SUCCESSFUL, DEPLOYMENT_CANCELLED)
+        self._stored = None if is_over else latest
+        self._is_halted = not is_over and status != DEPLOYMENT_RUNNING
+
+    def pace(self, found: Reconciled, new_id: str) -> Steps[None]:
+        """Take the paced replacements out of `found`; `new_id` is for a new deployment."""
+        state, job = self._state, self._job
+        self._deployment = self._stored or new_deployment(
+            job, self._updates, new_id, self._priority
+        )
+        replaced_ids = yield from previous_ids(found.placements)
+        self._members = system_members(state, self._deployment, replaced_ids)
+        requests, found.replacements = found.replacements, []
+        for one in requests:
+            yield
+            if one.previous is None or one.group.name not in self._updates:
+                found.replacements.append(one)
+            else:
+                self._outdated[one.group.name][one.previous.node_key] = one.previous
+                found.changes_of(one.group.name).defer(1)
+        if self._is_halted:
+            found.placements = yield from mapped(self._repair, found.placements)
+
+    def _repair(self, request: PlacementRequest) -> PlacementRequest:
+        """Keep a node's version: or a round of reboots would spread one that has failed."""
+        if request.group.name not in self._updates:
+            return request
+        return downgraded(self._state, self._job, request)
+
+    def spares_unfit(self, group_name: str) -> bool:
+        """Say whether old allocations stay on the nodes that the new version rules out.
+
+        They do until it runs well somewhere: a mistyped constraint must not stop them all.
+        """
+        return group_name in self._updates and not any(
+            one.task_group == group_name and runs_well(self._state, one)
+            for one in self._current
+        )
+
+    def turns(
+        self, group: TaskGroup, ready_keys: Sequence[NodeKey]
+    ) -> Steps[Iterator[PlacementRequest]]:
+        """Return the replacements to try one by one, of what serves least first."""
+        if self._is_halted or group.name not in self._updates:
+            return iter(())
+        outdated = self._outdated[group.name]
+        ailing: list[Allocation] = []
+        well = self._roster.outdated[group.name].copy()
+        for key, one in outdated.items():
+            yield
+            if runs_well(self._state, one):
+                well[key] = one
+            else:
+                ailing.append(one)
+        ailing = yield from ordered(ailing, _replacement_order)
+        by_node = filter(None, map(well.get, ready_keys))
+        return self._within_limit(group, chain(ailing, by_node))
+
+    def _within_limit(
+        self, group: TaskGroup, outdated: Iterator[Allocation]
+    ) -> Iterator[PlacementRequest]:
+        state, name = self._state, group.name
+        members = self._members[name]
+        if any(is_broken(one) for one, _ in members):
+            return  # the watcher is about to fail the deployment
+        down_count = sum(n for one, n in members if not is_serving(state, one))
+        unjudged_count = sum(n for one, n in members if not is_available(state, one))
+        for one in outdated:
+            # A broken one need not wait for the health of those updated in place.
+            used = down_count if is_broken(one) else unjudged_count + self.updated[name]
+            if used + self.placed[name] >= self._updates[name].max_parallel:
+                return
+            yield PlacementRequest(
+                one.name, group, one, UPDATING, is_update=True, node_key=one.node_key
+            )
+
+    def plan(self, *, is_cut: bool) -> DeploymentPlan | None:
+        """Return the plan's part about the deployment, `None` if there is no deployment."""
+        deployment, joined = self._deployment, self.placed + self.updated
+        if not deployment.is_active:
+            return DeploymentPlan(deployment=deployment)
+        groups, is_due = {}, self._is_due
+        for name, group in deployment.task_groups.items():
+            old_count = len(self._outdated[name]) + len(self._roster.outdated[name])
+            is_due |= bool(old_count or self.updated[name])
+            total = sum(count for _, count in self._members[name]) + joined[name]
+            total += old_count - self.retired[name]
+            groups[name] = replace(group, desired_total=total)
+        has_begun = joined.keys() & groups.keys() or (joined and is_cut)
+        if self._stored is None and not (is_due and has_begun):
+            return None
+        deployment = replace(deployment, task_groups=groups)
+        return DeploymentPlan(
+            deployment=deployment,
+            is_changed=deployment != self._stored,
+            is_complete=not is_cut and is_rolled_out(self._state, deployment),
+        )
+
+
+def _replacement_order(one: Allocation) -> tuple[bool, bool, int, str]:
+    """Order: broken, not running, not judged; of each the youngest first."""
+    return not is_broken(one), one.client_status == RUNNING, -one.create_index, one.id

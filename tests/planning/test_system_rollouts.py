@@ -1,0 +1,243 @@
+"""Deployments of system jobs that have an update block."""
+
+import random
+
+import pytest
+from msgspec.structs import replace
+
+from nodestate.model.command import FailDeployment, PauseDeployment, RaiseVersion
+from nodestate.model.job import DEFAULT_UPDATE, Constraint, JobType
+from nodestate.model.node import NodeStatus
+from nodestate.planning import plan, roster
+from nodestate.planning.scheduling import Scheduling
+from tests.planning.clusters import JOB, roomy
+from tests.planning.rolling import DEADLINE_S, Rolling, home, running, with_group
+from tests.planning.works import SECOND_NS, group, job, with_command
+from tests.steps import finish
+
+JUDGING = {"nodestate.version": "1", "nodestate.features": "system_health"}
+
+
+@pytest.fixture(autouse=True, params=[0, 64], ids=["roster", "plain"])
+def _rosters(request, monkeypatch):
+    monkeypatch.setattr(roster, "ROSTER_ALLOCATIONS_MIN", request.param)
+
+
+def system(command, cpu=100, **update):
+    web = group(count=1, update=replace(DEFAULT_UPDATE, **update))
+    (task,) = web.tasks
+    task = replace(task, resources=replace(task.resources, cpu=cpu))
+    web = replace(web, tasks=(task,), migrate=None, reschedule_policy=None)
+    return with_command(job(web, kind=JobType.SYSTEM), command)
+
+
+def only_on(wanted, pattern):
+    name = "${node.unique.name}"
+    rule = Constraint(l_target=name, operand="regexp", r_target=pattern)
+    return replace(wanted, constraints=(rule,))
+
+
+def updating(**update):
+    cluster = running(system("old", **update), node_count=4)
+    return cluster.register(system("new", **update)).lead()
+
+
+def versions(cluster):
+    return [one.job_version for one in sorted(cluster.live(), key=home)]
+
+
+def outcome(cluster):
+    return cluster.deployment.status, cluster.progress.desired_total, versions(cluster)
+
+
+def test_each_step_waits_for_health_and_canaries_are_left_out():
+    cluster = updating(max_parallel=2, canary=1)
+    assert outcome(cluster) == ("running", 4, [1, 1, 0, 0])
+    assert versions(cluster.judge(cluster.unjudged()[0]).lead()) == [1, 1, 1, 0]
+    assert outcome(cluster.rest()) == ("successful", 4, [1, 1, 1, 1])
+    assert cluster.job.stable
+    assert {one.type for one in cluster.evaluations()} == {JobType.SYSTEM}
+
+
+def test_a_failure_reverts_only_the_nodes_that_were_updated():
+    cluster = updating(auto_revert=True)
+    untouched = {one.id for one in cluster.live() if home(one)}
+    cluster.fail(*cluster.unjudged()).rest()
+    assert outcome(cluster) == ("successful", 4, [2, 2, 2, 2])
+    assert untouched < {one.id for one in cluster.live()}
+
+
+@pytest.mark.parametrize(
+    ("kind", "fields"), [(FailDeployment, {}), (PauseDeployment, {"is_paused": True})]
+)
+def test_a_halted_deployment_replaces_nothing_and_keeps_nodes_served(kind, fields):
+    cluster = updating()
+    cluster.ask(kind, **fields)
+    cluster.drain(2).set_status(3, NodeStatus.DOWN).rest().collect()
+    cluster.set_eligibility(2, "eligible").set_status(3, NodeStatus.READY)
+    assert versions(cluster.add(roomy(4)).rest()) == [1, 0, 0, 0, 1]
+
+
+@pytest.mark.parametrize("number", [0, 3])
+@pytest.mark.parametrize("how", ["drain", "purge", "set_status"])
+def test_a_node_that_leaves_is_not_waited_for(how, number):
+    cluster = updating()
+    getattr(cluster, how)(number, *[NodeStatus.DOWN] * (how == "set_status"))
+    assert outcome(cluster.rest()) == ("successful", 3, [1, 1, 1])
+
+
+def test_a_version_that_lost_all_its_nodes_is_stable_only_once_it_has_run():
+    cluster = updating().purge(0, 1, 2, 3).rest()
+    assert (cluster.deployment.status, cluster.job.stable) == ("cancelled", False)
+    assert cluster.add(roomy(4)).rest().job.stable
+
+
+def test_nodes_that_were_ineligible_get_a_deployment_of_their_own():
+    cluster = updating()
+    cluster.set_eligibility(2, "ineligible").set_eligibility(3, "ineligible")
+    assert outcome(cluster.rest()) == ("successful", 2, [1, 1, 0, 0])
+    cluster.set_eligibility(2, "eligible").set_eligibility(3, "eligible")
+    assert outcome(cluster.lead()) == ("running", 2, [1, 1, 1, 0])
+    assert outcome(cluster.rest().add(roomy(4)).rest()) == ("successful", 2, [1] * 5)
+
+
+def test_a_full_node_counts_only_if_it_runs_an_old_version():
+    cluster = running(system("old"), node_count=1).add(roomy(1, 10), roomy(2, 5000))
+    cluster.rest().register(system("new")).lead()
+    assert cluster.waits() == "health"
+    assert outcome(cluster.rest()) == ("successful", 2, [1, 1])
+    assert cluster.register(system("new", cpu=2000)).rest().waits() == "room"
+    cluster.wait(DEADLINE_S)
+    assert outcome(cluster) == ("failed", 2, [1, 2])
+
+
+def test_nodes_that_no_longer_fit_run_on_until_the_new_version_is_healthy():
+    cluster = running(system("old"), node_count=3)
+    assert versions(cluster.register(only_on(system("new"), "x")).rest()) == [0, 0, 0]
+    assert cluster.evaluations()[-1].failed_tg_allocs
+    assert not cluster.deployment.is_active
+    assert versions(cluster.register(only_on(system("new"), "1")).lead()) == [0, 2, 0]
+    assert outcome(cluster.rest()) == ("successful", 1, [2])
+
+
+@pytest.mark.parametrize(
+    ("attributes", "update", "wait_s", "is_presumed"),
+    [
+        ({"nomad.revision": "1"}, {}, 10, True),
+        ({"nodestate.version": "0.3.0"}, {}, 10, True),
+        ({}, {"stagger": 2 * SECOND_NS}, 2, True),
+        ({}, {"stagger": 3600 * SECOND_NS}, 3600, True),
+        ({}, {"health_check": "manual"}, 10, False),
+        (JUDGING, {}, 10, False),
+    ],
+)
+def test_the_servers_judge_for_agents_that_do_not(
+    attributes, update, wait_s, is_presumed
+):
+    cluster = running(system("old", **update), node_count=0).add(roomy(0)).lead()
+    cluster.add(roomy(0, attributes=attributes))
+    cluster.report(*cluster.live(), client_status="running").wait(wait_s - 1)
+    assert cluster.deployment.status == "running"
+    cluster.wait(1)
+    assert cluster.job.stable == is_presumed
+
+
+def test_the_upgrade_changes_no_stored_job():
+    cluster = Rolling().add(roomy(0), roomy(1))
+    cluster.accept(RaiseVersion(at_ns=cluster.now_ns, version=6))
+    cluster.register(system("older")).rest().register(system("old")).lead()
+    assert versions(cluster) == [1, 1]
+    before = cluster.report(*cluster.live(), client_status="running").live()
+    cluster.upgrade()
+    assert cluster.register(system("old")).lead().live() == before
+    assert not cluster.add(roomy(2)).lead().state.deployments
+    assert versions(cluster.register(system("new")).lead()) == [1, 1, 2]
+
+
+def test_a_stale_plan_takes_no_second_node_down():
+    cluster = updating()
+    (first,) = cluster.unjudged()
+    cluster.judge(first).watch()
+    (evaluation,) = cluster.pending()
+    stale = cluster.plan(Scheduling(evaluation), evaluation)
+    cluster.report(first, client_status="pending").apply(stale)
+    assert versions(cluster) == [1, 0, 0, 0]
+
+
+def test_a_step_does_not_look_at_the_nodes_that_wait(monkeypatch):
+    monkeypatch.setattr(roster, "ROSTER_ALLOCATIONS_MIN", 0)
+    cluster = updating()
+    kept = cluster.rosters.take(cluster.state, JOB)
+    finish(kept.catch_up(cluster.state))
+    assert finish(kept.to_reconcile()) == ([], {})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(8))
+def test_an_update_never_takes_more_than_max_parallel_nodes_down(seed, monkeypatch):
+    rng = random.Random(seed)
+    monkeypatch.setattr(plan, "PLACEMENTS_MAX", rng.choice((2, 256)))
+    limits = {"web": rng.randint(1, 3), "side": rng.randint(1, 3), "free": 0}
+
+    def drawn():
+        groups = (
+            with_group(
+                system(rng.choice("abc"), max_parallel=limit, auto_revert=True),
+                name=name,
+                max_client_disconnect=3600 * SECOND_NS * (seed % 2) or None,
+            ).task_groups[0]
+            for name, limit in limits.items()
+        )
+        return job(*groups, kind=JobType.SYSTEM)
+
+    cluster = running(drawn())
+    state, apply, stale = cluster.state, cluster.apply, []
+
+    def is_up(one):
+        is_healthy = one.is_healthy or (one.was_healthy and not one.deployment_status)
+        return one.client_status == "running" and is_healthy
+
+    def checked(command):
+        up = [one for one in cluster.live() if is_up(one) and limits[one.task_group]]
+        result = apply(command)
+        for old in up:
+            if "updated" in state.allocations[old.id].desired_description:
+                down_count = sum(
+                    one.task_group == old.task_group
+                    and one.deployment_id == cluster.deployment.id
+                    and not (is_up(one) or one.is_migrating)
+                    and not state.nodes[one.node_key].is_silent
+                    for one in cluster.live()
+                )
+                assert 0 < down_count <= limits[old.task_group]
+        return result
+
+    def some():
+        return rng.sample(cluster.live(), bool(cluster.live()))
+
+    def plan_ahead():
+        cluster.watch()
+        stale.extend(cluster.plan(Scheduling(x), x) for x in cluster.pending()[:1])
+
+    monkeypatch.setattr(cluster, "apply", checked)
+    silent = NodeStatus.DISCONNECTED if seed % 2 else NodeStatus.DOWN
+    steps = [
+        *[cluster.lead, cluster.obey, plan_ahead] * 4,
+        *[lambda: stale and (late := stale.pop()) and cluster.apply(late)] * 4,
+        lambda: cluster.register(drawn()),
+        lambda: cluster.fail(*some()),
+        lambda: cluster.report(*some(), client_status="pending"),
+        lambda: cluster.add(roomy(rng.randrange(9))),
+        lambda: cluster.set_status(rng.randrange(3), silent),
+        lambda: cluster.set_status(rng.randrange(3), NodeStatus.READY),
+        lambda: cluster.drain(rng.randrange(3)),
+        lambda: cluster.stop_drain(n := rng.randrange(3)).set_eligibility(
+            n, "eligible"
+        ),
+        lambda: cluster.ask(PauseDeployment, is_paused=rng.random() < 0.3),
+    ]
+    cluster.register(drawn())
+    for _ in range(100):
+        rng.choice(steps)()
+    cluster.ask(PauseDeployment, is_paused=False)
+    assert not cluster.judge(*cluster.live()).rest().deployment.is_active
