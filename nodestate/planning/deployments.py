@@ -112,6 +112,8 @@ def view_deployment(state: State, deployment: Deployment) -> tuple[GroupProgress
             waits = DeploymentWaits.NOTHING
         else:
             waits, awaited = _awaited(state, deployment, group)
+            if job.type.is_daemon and waits is DeploymentWaits.RESCHEDULE:
+                waits = DeploymentWaits.UNHEALTHY  # it has no reschedule policy
             if not awaited and (awaited := _replaced_later(state, job, group)):
                 waits = DeploymentWaits.RESCHEDULE
             elif not awaited and name in without_room:

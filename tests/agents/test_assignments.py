@@ -58,8 +58,15 @@ def test_health_is_by_the_migrate_block_or_that_of_the_deployment():
 
 
 @pytest.mark.parametrize("kind", ["batch", "system"])
-def test_only_services_are_judged(kind):
+def test_only_services_are_judged_outside_deployments(kind):
     assert assigned(kind).health_ns is None
+
+
+def test_a_system_job_is_judged_in_a_deployment_for_at_least_its_stagger():
+    group = {"Update": {"Stagger": 90, "MinHealthyTime": 3, "HealthyDeadline": 60}}
+
+    assert assigned("system", group=group).health_ns is None
+    assert assigned("system", group=group, DeploymentID="d").health_ns == (90, 147)
 
 
 def test_health_that_is_set_by_hand_is_left_alone():

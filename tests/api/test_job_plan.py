@@ -294,9 +294,15 @@ async def test_a_system_job_is_paced_by_its_stagger(site):
     rollout = await rollout_of(site, job | {"Meta": {"release": "2"}})
 
     assert [one["Text"] for one in rollout["Steps"]] == [
-        "Replace 2 allocations, 1 every 10s"
+        "Replace 2 allocations, 1 at a time as new ones become healthy"
     ]
-    assert rollout["DurationMin"] == MIN_HEALTHY_NS
+    assert (rollout["DurationMin"], rollout["Risks"]) == (2 * MIN_HEALTHY_NS, [])
+
+
+async def test_canaries_of_a_system_job_get_a_warning(api):
+    answer = await plan(api, group_body(Update={"Canary": 1}), Type="system")
+
+    assert "canary is ignored" in answer.json["Warnings"]
 
 
 async def test_no_steps_are_promised_while_a_server_is_of_the_first_release(api):
