@@ -35,6 +35,7 @@ from nodestate.model.deployment import update_of
 from nodestate.model.job import Job, JobKey, JobType, TaskGroup
 from nodestate.model.node import DrainStrategy, Node, NodeKey
 from nodestate.planning.guard import UNGUARDED, Guard, of_job, of_node
+from nodestate.planning.moves import Lack, Missing, awaited_copies, groups_without_room
 from nodestate.planning.observers import StateObserver
 from nodestate.planning.reconcile import BY_CREATION, in_order
 from nodestate.planning.steps import STEP_RECORDS, Steps, filtered
@@ -328,7 +329,7 @@ class GroupDrain(NamedTuple):
     `moving_ids` are migrating or stopping, `next_ids` would be marked now, and
     `waiting_ids` wait for `waits`. `finished_count` have ended on this node.
     `wanted_count`, `max_parallel` and `settled_count` (running, with known health) cover
-    the whole group.
+    the whole group. `outgoing` are those of `moving_ids` that wait for their copies.
     """
 
     job_key: JobKey
@@ -342,6 +343,7 @@ class GroupDrain(NamedTuple):
     max_parallel: int
     settled_count: int
     finished_count: int
+    outgoing: tuple[Missing, ...] = ()
 
 
 class DrainView(NamedTuple):
@@ -365,9 +367,11 @@ class DrainView(NamedTuple):
     def is_advancing(self) -> bool:
         """Say whether work can leave before the deadline, without more room elsewhere."""
         passing = (Waits.MAX_PARALLEL, Waits.HEALTH, Waits.FINISH)
+        lasting = (Lack.ROOM, Lack.UNHEALTHY, Lack.GIVEN_UP)
         return any(
-            one.moving_ids
-            or (self.is_draining and (one.next_ids or one.waits in passing))
+            len(one.moving_ids) > sum(copy.lack in lasting for copy in one.outgoing)
+            or (self.is_draining and one.next_ids)
+            or (self.is_draining and one.waits in passing and not one.outgoing)
             for one in self.groups
         )
 
@@ -401,6 +405,7 @@ def view_drain(
         ignore_system_jobs=strategy.ignore_system_jobs,
         is_forced=is_forced,
         is_held_up=is_held_up,
+        now_ns=now_ns,
     )
     return DrainView(
         is_draining=node.is_draining,
@@ -418,6 +423,7 @@ class _DrainContext(NamedTuple):
     ignore_system_jobs: bool
     is_forced: bool
     is_held_up: bool
+    now_ns: int
 
     def view(
         self, job_key: JobKey, group_name: str, allocations: list[Allocation]
@@ -448,6 +454,7 @@ class _DrainContext(NamedTuple):
             ),
             settled_count=settled_count(group_name, self.state.headcount(job_key)),
             finished_count=sum(one.is_client_terminal for one in allocations),
+            outgoing=awaited_copies(self.state, job, group, allocations, self.now_ns),
         )
 
     def _next(
@@ -508,20 +515,3 @@ class _DrainContext(NamedTuple):
             if one.task_group == group.name and _is_unmarked(one)
         )
         return Waits.MAX_PARALLEL if is_judged else Waits.HEALTH
-
-
-def groups_without_room(state: State, key: JobKey) -> set[str]:
-    """Return the groups of a job for which a blocked evaluation waits."""
-    names: set[str] = set()
-    for blocked in state.open_evaluations_of(key):
-        if not blocked.is_blocked:
-            continue
-        previous = state.evaluations.get(blocked.previous_eval, blocked)
-        failed = blocked.failed_tg_allocs or previous.failed_tg_allocs
-        if failed:
-            names.update(failed)
-        elif key in state.job_summaries:
-            # The evaluation that said why has been garbage collected.
-            groups = state.job_summaries[key].summary
-            names.update(name for name, numbers in groups.items() if numbers.queued)
-    return names

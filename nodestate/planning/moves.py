@@ -15,6 +15,7 @@ from nodestate.fsm.availability import (
     unavailable_count,
 )
 from nodestate.fsm.buckets import Host, host_of
+from nodestate.fsm.handovers import is_relieved
 from nodestate.fsm.state import State
 from nodestate.model.allocation import (
     COMPLETE,
@@ -29,7 +30,6 @@ from nodestate.model.allocation import (
 from nodestate.model.evaluation import EVAL_PENDING
 from nodestate.model.job import DEFAULT_UPDATE, Job, JobKey, JobType, TaskGroup
 from nodestate.model.node import ELIGIBLE, NodeKey
-from nodestate.planning.drains import groups_without_room
 from nodestate.planning.reconcile import BY_CREATION, in_order
 from nodestate.planning.steps import Steps, filtered, mapped
 
@@ -76,6 +76,22 @@ def missing_work(state: State, key: NodeKey, now_ns: int) -> Steps[list[Missing]
             if (found := judge.missing(moved[name], allocations)) is not None:
                 missing.append(found)
     return missing
+
+
+def awaited_copies(
+    state: State,
+    job: Job | None,
+    group: TaskGroup | None,
+    found: list[Allocation],
+    now_ns: int,
+) -> tuple[Missing, ...]:
+    """Return what the copy of each outgoing allocation among `found` lacks."""
+    outgoing = [one for one in found if one.is_outgoing and not is_relieved(state, one)]
+    if job is None or group is None or not outgoing:
+        return ()
+    judge, stored = _Judge(state, job, group, now_ns), state.allocations
+    lacks = (judge.lack(one, stored.get(one.next_allocation, one)) for one in outgoing)
+    return tuple(filter(None, lacks))
 
 
 def _instances(
@@ -129,6 +145,9 @@ class _Judge:
             map(self._serves, allocations)
         ):
             return None
+        return self.lack(moved, newest)
+
+    def lack(self, moved: Allocation, newest: Allocation) -> Missing | None:
         if newest.client_status == FAILED and not newest.is_migrating:
             policy = self._group.reschedule_policy
             is_last = not has_attempts_left(policy, newest, self._now_ns)
@@ -146,7 +165,7 @@ class _Judge:
 
     def _serves(self, one: Allocation) -> bool:
         state = self._state
-        if is_serving(state, one):
+        if is_serving(state, one) or (one.is_outgoing and one.is_healthy):
             return True
         if one.is_migrating or one.is_server_terminal:
             return False
@@ -170,3 +189,20 @@ class _Judge:
                 each.has_reported_health for each in state.allocations_on(one.node_key)
             )
         )
+
+
+def groups_without_room(state: State, key: JobKey) -> set[str]:
+    """Return the groups of a job for which a blocked evaluation waits."""
+    names: set[str] = set()
+    for blocked in state.open_evaluations_of(key):
+        if not blocked.is_blocked:
+            continue
+        previous = state.evaluations.get(blocked.previous_eval, blocked)
+        failed = blocked.failed_tg_allocs or previous.failed_tg_allocs
+        if failed:
+            names.update(failed)
+        elif key in state.job_summaries:
+            # The evaluation that said why has been garbage collected.
+            groups = state.job_summaries[key].summary
+            names.update(name for name, numbers in groups.items() if numbers.queued)
+    return names

@@ -45,12 +45,14 @@ from nodestate.model.outcome import Accepted
 from nodestate.model.text import Timestamp
 from nodestate.planning.deployments import plan_deployments
 from nodestate.planning.drains import (
+    GroupKey,
     WaitingDrains,
     drain_commands,
     in_batches,
     plan_drains,
 )
 from nodestate.planning.fleet import Fleet, is_ready
+from nodestate.planning.gaps import Gap, GroupWatch, Verdict
 from nodestate.planning.reconcile import BY_CREATION
 from nodestate.planning.roster import Rosters
 from nodestate.planning.scheduling import Scheduling
@@ -58,6 +60,8 @@ from nodestate.planning.steps import Steps, mapped, ordered
 
 ENTRY_RECORDS_MAX: Final = 64
 """The placements, marks, reports or cancellations that a rehearsal applies in one step."""
+TURN_WORK_MIN: Final = 500
+"""What a turn of nodes counts for at least: it copies the tables."""
 
 
 class Fate(StrEnum):
@@ -94,6 +98,7 @@ class Preview(NamedTuple):
 
     prospects: list[Prospect]
     is_complete: bool
+    verdicts: list[Verdict]
 
 
 def private_copy(state: State) -> State:
@@ -141,10 +146,10 @@ class Rehearsal:
 
     def __init__(self, copy: State, index: int, now_ns: int) -> None:
         self._state = copy
-        self._index = index
+        self.index = index
         self._now_ns = now_ns
         self._seed_count = 0
-        self._work = 0
+        self.work = 0
         self._fleet, self._rosters, self._waiting = Fleet(), Rosters(), WaitingDrains()
         self._deadline_ns: int | None = None
         # What was asked about, and what has become of it.
@@ -154,6 +159,8 @@ class Rehearsal:
         self._left: dict[str, Leaves] = {}
         self._successors: dict[str, Allocation] = {}
         self._failures: dict[JobKey, dict[str, AllocMetric]] = {}
+        self._watches: dict[GroupKey, GroupWatch] = {}
+        self._stopped: set[GroupKey] = set()
         # What the leader and the agents have yet to look at.
         self._pending: dict[str, Evaluation] = {}
         self._changed_jobs: dict[JobKey, None] = {}
@@ -165,9 +172,13 @@ class Rehearsal:
         for key in keys:
             yield
             for one in self._state.allocations_on(key):
-                if one.is_terminal or one.next_allocation:
+                if one.is_terminal or (one.next_allocation and not one.is_outgoing):
                     continue
                 self._asked[one.id] = one
+                if (group := (one.job_key, one.task_group)) not in self._watches:
+                    self._watches[group] = GroupWatch(self._state, one)
+                if not is_canary(one):
+                    self._watches[group].leaving.append(one)
                 if not one.job_type.runs_on_every_node:
                     self._undecided.setdefault(_instance_of(one), []).append(one.id)
         return len(self._asked)
@@ -177,21 +188,23 @@ class Rehearsal:
         strategy: DrainStrategy | None,
         work_max: int,
         only: Sequence[NodeKey] | None = None,
+        reopened: Sequence[NodeKey] = (),
     ) -> Steps[Preview]:
         """Drain the nodes by `strategy`, or lose them if it is `None`.
 
         `work_max` limits the steps of planning and the records written, together. With `only`,
         the other nodes go on as they are, such as with a drain of their own, and blocked
         evaluations are tried first: the leader may be about to give them room that has come.
+        The nodes `reopened` are made eligible at the end.
         """
         is_complete = True
         if only is not None:
             self._keys, self._has_vacancy = only, True
         self._state.observers.append(self._note)
         try:
-            for _ in self._play(strategy):
-                self._work += 1
-                if self._work > work_max:
+            for _ in chain(self._play(strategy), self._reopen(reopened)):
+                self.work += 1
+                if self.work > work_max:
                     is_complete = False
                     break
                 yield
@@ -206,10 +219,20 @@ class Rehearsal:
         prospects = yield from mapped(
             lambda one: self._prospect(one, is_complete=is_complete), asked
         )
-        return Preview(prospects, is_complete)
+        watches = list(self._watches.values())
+        verdicts = yield from mapped(lambda one: one.verdict(strategy), watches)
+        return (yield from _summed_up(Preview(prospects, is_complete, verdicts)))
 
     def _prospect(self, one: Allocation, *, is_complete: bool) -> Prospect:
         leaves = self._left.get(one.id, Leaves.NEVER)
+        watch, stored = (
+            self._watches[one.job_key, one.task_group],
+            self._state.allocations,
+        )
+        watch.is_late |= leaves is Leaves.DEADLINE
+        copy = stored.get(stored[one.id].next_allocation) if one.is_outgoing else None
+        if copy is not None and not copy.is_terminal and leaves is not Leaves.NEVER:
+            return Prospect(one, Fate.MOVES, leaves, copy)
         if one.id in self._successors:
             return Prospect(one, Fate.MOVES, leaves, self._successors[one.id])
         if not is_complete:
@@ -222,6 +245,7 @@ class Rehearsal:
             or (stays and one.job_type.runs_to_completion)
         ):
             return Prospect(one, Fate.STAYS if stays else Fate.STOPS, leaves)
+        watch.lacks_room = True
         return Prospect(one, Fate.NO_ROOM, leaves, failure=failure)
 
     # The log
@@ -231,9 +255,11 @@ class Rehearsal:
         return b"preview" + self._seed_count.to_bytes(9, "big")
 
     def _apply(self, command: Command) -> Accepted | None:
-        self._index += 1
-        applied = apply(self._state, self._index, command)
-        self._work += len(applied.events)
+        self.index += 1
+        applied = apply(self._state, self.index, command)
+        self.work += len(applied.events)
+        while self._stopped:
+            self._watches[self._stopped.pop()].note_stop()
         return applied.outcome if isinstance(applied.outcome, Accepted) else None
 
     def _note(self, change: Change) -> None:
@@ -249,6 +275,8 @@ class Rehearsal:
             self._note_placed(after)
         elif key in self._asked and _is_told_to_leave(after):
             is_due = self._deadline_ns is not None and self._now_ns >= self._deadline_ns
+            if key not in self._left and not is_canary(after):
+                self._stopped.add((after.job_key, after.task_group))
             self._left.setdefault(key, Leaves.DEADLINE if is_due else Leaves.SOON)
         if after.is_client_terminal and (node := self._state.node(after.node_key)):
             self._has_vacancy |= is_ready(node)
@@ -295,6 +323,16 @@ class Rehearsal:
                 if next_ns is None:
                     return
                 self._now_ns = next_ns
+
+    def _reopen(self, keys: Sequence[NodeKey]) -> Steps[None]:
+        for key in keys:
+            yield from self._obey()
+            stop = SetDrain(
+                at_ns=self._now_ns, seed=self._new_seed(), key=key, strategy=None
+            )
+            self._apply(replace(stop, mark_eligible=True))
+            yield from self._schedule()
+            yield from self._obey()
 
     def _take_over(self) -> Steps[None]:
         """Find the work that is under way, and the jobs that wait for room already."""
@@ -377,7 +415,7 @@ class Rehearsal:
         while scheduling.is_open:
             yield
             roster = self._rosters.take(state, evaluation.job_key)
-            work = scheduling.plan(state, self._index, self._now_ns, roster)
+            work = scheduling.plan(state, self.index, self._now_ns, roster)
             if (command := (yield from work)) is not None:
                 yield
                 accepted = self._apply(command)
@@ -429,6 +467,49 @@ class Rehearsal:
             health = DeploymentStatus(healthy=True, timestamp=Timestamp(self._now_ns))
             return replace(running, deployment_status=health)
         return running if one.client_status == PENDING else None
+
+
+def preview_in_turns(
+    state: State,
+    index: int,
+    now_ns: int,
+    keys: list[NodeKey],
+    strategy: DrainStrategy | None,
+    parallel: int,
+    work_max: int,
+) -> Steps[Preview]:
+    """Play a roll on a `private_copy`: `parallel` nodes at a time, or fewer for lack of room.
+
+    Of the prospects, only those without room are kept.
+    """
+    verdicts: list[Verdict] = []
+    homeless: list[Prospect] = []
+    size = parallel
+    while keys and work_max > 0:
+        turn, copy = keys[:size], private_copy(state)
+        rehearsal = Rehearsal(copy, index, now_ns)
+        yield from rehearsal.ask_about(turn)
+        reopened = [key for key in turn if is_ready(state.nodes[key])]
+        found = yield from rehearsal.preview(strategy, work_max, reopened=reopened)
+        work_max -= max(rehearsal.work, TURN_WORK_MIN)
+        lacking = [one for one in found.prospects if one.fate is Fate.NO_ROOM]
+        if lacking and len(turn) > 1:
+            size = len(turn) - 1
+            continue
+        verdicts += found.verdicts
+        homeless += lacking
+        state, index, keys, size = copy, rehearsal.index, keys[size:], parallel
+    return (yield from _summed_up(Preview(homeless, work_max > 0, verdicts)))
+
+
+def _summed_up(preview: Preview) -> Steps[Preview]:
+    """Keep each group's worst verdict; of a rehearsal that was given up, only outages hold."""
+    worst: dict[GroupKey, Verdict] = {}
+    for one in (yield from ordered(preview.verdicts, Verdict.rank)):
+        gap = Gap.OUTAGE if one.gap is Gap.OUTAGE else Gap.UNKNOWN
+        known = one if preview.is_complete else one._replace(gap=gap, advice="")
+        worst.setdefault((one.sample.job_key, one.sample.task_group), known)
+    return preview._replace(verdicts=list(worst.values()))
 
 
 def _broker_order(evaluation: Evaluation) -> tuple[int, int, str]:

@@ -44,7 +44,7 @@ def find_room(
     yield
     rehearsal = Rehearsal(private_copy(copy) if others else copy, index, now_ns)
     yield from rehearsal.ask_about([*others, *keys])
-    prospects, is_complete = yield from rehearsal.preview(strategy, WORK_MAX, keys)
+    prospects, is_complete, _ = yield from rehearsal.preview(strategy, WORK_MAX, keys)
     if not is_complete:
         return Room(GIVEN_UP)
     homeless = [one for one in prospects if one.fate is Fate.NO_ROOM]

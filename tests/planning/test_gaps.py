@@ -1,0 +1,196 @@
+"""Who would notice a drain, whether the advice helps, and what a copy is waited for."""
+
+import random
+
+import pytest
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from nodestate.model.job import Constraint, JobType, MigrateStrategy, ReschedulePolicy
+from nodestate.planning.drains import view_drain
+from nodestate.planning.moves import missing_work
+from nodestate.planning.preview import preview_in_turns, private_copy
+from tests.build import SECOND_NS
+from tests.planning.clusters import roomy
+from tests.planning.rolling import home, with_group
+from tests.planning.test_preview import ENDLESS, FORCED, HOUR, LOST, preview, sized
+from tests.planning.test_start_first import STICKY, Moving, web
+from tests.steps import finish
+
+FIRST = replace(HOUR, start_first=True)
+SLOW = MigrateStrategy(max_parallel=1, min_healthy_time=10 * SECOND_NS)
+NEVER_AGAIN = ReschedulePolicy(attempts=0, unlimited=False)
+ONE_A_DATACENTER = Constraint(
+    l_target="${node.datacenter}", operand="distinct_property"
+)
+
+
+def verdict(cluster, strategy, numbers=(0,), job="job", **options):
+    found = preview(cluster, numbers, strategy, **options).verdicts
+    return next(one for one in found if one.sample.job_id == job)
+
+
+def really(cluster, strategy, numbers=(0,), rng=None):
+    """Drain with agents that report one by one; return the gap and the fewest healthy."""
+    counts, apply = [cluster.healthy_count()], cluster.apply
+
+    def counting(command):
+        outcome = apply(command)
+        counts.append(cluster.healthy_count())
+        return outcome
+
+    cluster.apply = counting
+    for number in numbers:
+        deadline_s = strategy.deadline / SECOND_NS
+        cluster.drain(number, deadline_s, start_first=strategy.start_first)
+    while rng and (new := cluster.lead().unjudged()):
+        cluster.judge(rng.choice(new))
+    cluster.rest().wait(3600)
+    least = min(counts)
+    return ("none" if least == counts[0] else "fewer" if least else "outage"), least
+
+
+def drawn(seed, advice=""):
+    """Return a cluster, a drain and its nodes, after following the advice."""
+    rng = random.Random(seed)
+    at_once, strategy = rng.randint(0, 3), rng.choice([HOUR, HOUR, FORCED, ENDLESS])
+    if "deadline" in advice:
+        strategy = HOUR
+    if rng.random() < 0.4 or "-start-first" in advice:
+        strategy = replace(strategy, start_first=True)
+    wanted = web(
+        count=rng.randint(1, 4),
+        wish=rng.choice([UNSET, UNSET, True, False]),
+        at_once=1 if "max_parallel = 1" in advice else at_once,
+        update=rng.choice([{}, {"max_parallel": 0}]),
+        **rng.choice([{}, {}, STICKY]),
+    )
+    others = rng.randint(0, 3)
+    cluster = Moving(web(), others).deregister(is_purge=True).rest()
+    homes = sorted({home(one) for one in cluster.register(wanted).rest().live()})
+    numbers = rng.sample(homes, rng.randint(1, len(homes)))
+    if "room" in advice:
+        cluster.add(roomy(9, 10_000))
+    return cluster, strategy, numbers, rng
+
+
+@pytest.mark.slow
+def test_the_verdict_is_what_the_drain_does_and_the_advice_helps():
+    seen = set()
+    for seed in range(120):
+        cluster, strategy, numbers, rng = drawn(seed)
+        said = verdict(cluster, strategy, numbers)
+        promise = said.advice.partition(":")[0]
+        seen |= {said.gap, promise}
+
+        assert (said.gap, said.least) == really(cluster, strategy, numbers, rng), seed
+        assert bool(said.advice) == (said.gap != "none"), seed
+        if promise.startswith("To "):
+            hoped = "none" if promise == "To avoid it" else "fewer"
+            assert really(*drawn(seed, said.advice))[0] == hoped, seed
+    assert seen > {"none", "fewer", "outage", "To avoid it", "To keep some running"}
+
+
+@pytest.mark.parametrize(
+    ("cluster", "strategy", "words"),
+    [
+        (Moving, HOUR, "To avoid it: start replacements first (-start-first)."),
+        (Moving, LOST, "other nodes"),
+        (
+            lambda: Moving(with_group(web(), migrate=SLOW)),
+            replace(FIRST, deadline=SECOND_NS),
+            "deadline well over 10s.",
+        ),
+        (lambda: Moving(web(**STICKY)), FIRST, "it has a sticky disk."),
+        (lambda: Moving(web(wish=False)), HOUR, "its job forbids"),
+        (lambda: Moving(version=6), HOUR, "upgrade"),
+        (lambda: Moving().begin(), FORCED, "deadline"),
+        (lambda: sick(Moving().begin()), FIRST, "healthy"),
+    ],
+)
+def test_an_outage_has_its_line(cluster, strategy, words):
+    said = verdict(cluster(), strategy)
+
+    assert said.gap == "outage"
+    assert words in said.advice
+
+
+def test_a_distinct_property_does_not_make_the_advice_false():
+    cluster = Moving(web(constraints=(ONE_A_DATACENTER,)))
+
+    advice = verdict(cluster, HOUR).advice
+
+    assert ("distinct_property" in advice) == (really(cluster, FIRST)[0] != "none")
+
+
+@pytest.mark.parametrize(
+    ("kind", "strategy", "gap"),
+    [
+        (JobType.BATCH, FIRST, "interrupted"),
+        (JobType.BATCH, ENDLESS, "none"),
+        (JobType.SYSTEM, FIRST, "fewer"),
+        (JobType.SYSTEM, replace(FORCED, ignore_system_jobs=True), "none"),
+    ],
+)
+def test_only_services_are_advised_to_start_first(kind, strategy, gap):
+    cluster = Moving(others=0).register(sized("b", 1, kind=kind, migrate=None)).rest()
+
+    said = verdict(cluster.add(roomy(1)).rest(), strategy, job="b")
+
+    assert (said.gap, "first" in said.advice) == (gap, False)
+
+
+def test_a_preview_that_was_given_up_promises_nothing():
+    assert verdict(Moving(), HOUR, work_max=1).gap == "unknown"
+
+
+@pytest.mark.parametrize("parallel", [1, 2, 3])
+@pytest.mark.parametrize(("strategy", "gap"), [(HOUR, "fewer"), (FIRST, "none")])
+def test_nodes_in_turn_open_again_and_wait_for_room(parallel, strategy, gap):
+    cluster = Moving(web(count=2), others=2)
+    start = private_copy(cluster.state), cluster.index, cluster.now_ns
+    keys = [cluster.key(number) for number in range(3)]
+
+    found = finish(preview_in_turns(*start, keys, strategy, parallel, 100_000))
+
+    assert [one.gap for one in found.verdicts] == [gap]
+
+
+def sick(cluster):
+    return cluster.judge(cluster.copy, is_healthy=False).lead()
+
+
+def failed(cluster):
+    return cluster.fail(cluster.copy).lead()
+
+
+@pytest.mark.parametrize(
+    ("begun", "lack", "is_advancing", "prospect"),
+    [
+        (lambda: Moving().begin(), "start", True, ("moves", "soon")),
+        (lambda: Moving(others=0).begin(), "room", False, ("no_room", "deadline")),
+        (
+            lambda: sick(Moving(web(count=2)).begin()),
+            "unhealthy",
+            False,
+            ("moves", "deadline"),
+        ),
+        (lambda: failed(Moving().begin()), "failed", True, ("moves", "soon")),
+        (
+            lambda: failed(Moving(web(reschedule_policy=NEVER_AGAIN)).begin()),
+            "given_up",
+            False,
+            ("stops", "deadline"),
+        ),
+    ],
+)
+def test_an_outgoing_allocation_waits_and_is_not_missing(
+    begun, lack, is_advancing, prospect
+):
+    cluster = begun()
+    at = cluster.state, cluster.key(0), cluster.now_ns
+
+    assert finish(missing_work(*at)) == []
+    assert [one.lack for one in view_drain(*at).groups[0].outgoing] == [lack]
+    assert view_drain(*at).is_advancing is is_advancing
+    assert preview(cluster, [0], FIRST).prospects[0][1:3] == prospect
