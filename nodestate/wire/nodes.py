@@ -331,6 +331,25 @@ class RegistrationSent(Record, frozen=True, kw_only=True):
     join_secret: str = ""
 
 
+class MissingShown(Record, frozen=True, kw_only=True):
+    """An instance that was moved off a node, is still wanted, and does not serve anywhere.
+
+    `lacks` is `scheduler` or `room` without a replacement; else `start`, `health`,
+    `unhealthy`, `failed`, or `given_up` for a failure that is not rescheduled. `id` and the
+    node are the replacement's, and `cause` is why its task failed. A caller who may not read
+    the job gets only `lacks` and the node. `from_id` is the allocation that is replaced.
+    """
+
+    name: str = ""
+    namespace: str = ""
+    lacks: str = ""
+    id: str = ""
+    node_id: str = ""
+    node_name: str = ""
+    cause: str = ""
+    from_id: str = ""
+
+
 class GroupShown(Record, frozen=True, kw_only=True):
     """The progress of one task group on a draining node, actual or planned.
 
@@ -338,6 +357,7 @@ class GroupShown(Record, frozen=True, kw_only=True):
     be told to now, and `waiting` those held back for the reason `waits_for`. `wanted`,
     `max_parallel` and `settled` cover the group on all nodes. A caller who may not read the
     job gets no names or ids, only how many allocations move.
+    `outgoing` says what the copies lack for which some of `moving` keep running.
     """
 
     namespace: str = ""
@@ -353,18 +373,21 @@ class GroupShown(Record, frozen=True, kw_only=True):
     settled: int = 0
     finished: int = 0
     drained: int = 0
+    outgoing: tuple[MissingShown, ...] = ()
 
 
 class PreviewSent(Handwritten, frozen=True, kw_only=True):
     """The nodes that are named or match `Filter`, and how they would be drained.
 
     Without `DrainSpec` the deadline is an hour. With `Lost` the nodes fall silent instead.
+    With `Parallel` so many are drained at a time, in order, and opened again.
     """
 
     node_ids: tuple[str, ...] | None = msgspec.field(name="NodeIDs", default=None)
     filter: str = ""
     drain_spec: DrainSpec | None = None
     lost: bool = False
+    parallel: int = 0
 
 
 class ProspectShown(Record, frozen=True, kw_only=True):
@@ -391,6 +414,18 @@ class ProspectShown(Record, frozen=True, kw_only=True):
     ruled_out: bool = False
 
 
+class VerdictShown(Record, frozen=True, kw_only=True):
+    """A group's `gap`: `outage`, `fewer`, `interrupted`, `none` or `unknown`."""
+
+    namespace: str = ""
+    job_id: str = ""
+    task_group: str = ""
+    gap: str = ""
+    before: int = 0
+    least: int = 0
+    advice: str = ""
+
+
 class PreviewShown(Record, frozen=True, kw_only=True):
     """What would become of the allocations on nodes, by the state at `index`.
 
@@ -402,25 +437,8 @@ class PreviewShown(Record, frozen=True, kw_only=True):
     complete: bool = False
     no_room: int = 0
     allocations: tuple[ProspectShown, ...] = ()
+    groups: tuple[VerdictShown, ...] = ()
     index: int = 0
-
-
-class MissingShown(Record, frozen=True, kw_only=True):
-    """An instance that was moved off a node, is still wanted, and does not serve anywhere.
-
-    `lacks` is `scheduler` or `room` without a replacement; else `start`, `health`,
-    `unhealthy`, `failed`, or `given_up` for a failure that is not rescheduled. `id` and the
-    node are the replacement's, and `cause` is why its task failed. A caller who may not read
-    the job gets only `lacks` and the node.
-    """
-
-    name: str = ""
-    namespace: str = ""
-    lacks: str = ""
-    id: str = ""
-    node_id: str = ""
-    node_name: str = ""
-    cause: str = ""
 
 
 class DrainShown(Record, frozen=True, kw_only=True):

@@ -451,6 +451,8 @@ async def test_a_drain_names_jobs_only_to_who_may_read_them(guarded):
     body = {"NodeIDs": [guarded.busy_node()[0]]}
     preview = await guarded.put("/v1/nodes/preview", secret, body)
     assert {one["Namespace"] for one in preview.json["Allocations"]} == {"", "team"}
+    unnamed = [one for one in preview.json["Groups"] if one["Namespace"] != "team"]
+    assert {one["JobID"] + one["TaskGroup"] + one["Advice"] for one in unnamed} == {""}
     assert not any(f'"{id_}' in answer.text + preview.text for id_ in hidden)
 
 

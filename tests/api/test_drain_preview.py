@@ -89,6 +89,7 @@ async def test_it_says_of_a_node_what_a_drain_would_do(working):
         "Settled": 2,
         "Finished": 0,
         "Drained": 0,
+        "Outgoing": [],
     }
     assert len(found["web"]["Next"]) == len(found["web"]["Waiting"]) == 1
     assert {*found["web"]["Next"], *found["web"]["Waiting"]} == set(web)
@@ -372,3 +373,10 @@ async def test_a_limit_refuses_a_preview_but_not_the_view_of_a_drain(
     assert answer.status == status
     assert limit in answer.text
     assert "Preview" not in await view(working, "?room=true")
+
+
+@pytest.mark.parametrize("more", [{"Parallel": -1}, {"Parallel": 1, "Lost": True}])
+async def test_only_drains_are_previewed_in_turns(working, more):
+    answer = await working.put("/v1/nodes/preview", {"NodeIDs": [NODE_ID], **more})
+
+    assert answer.status == 400

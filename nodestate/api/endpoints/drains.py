@@ -52,8 +52,15 @@ from nodestate.model.outcome import NODE_NOT_FOUND
 from nodestate.model.text import NANOSECONDS, NO_TIME, Timestamp, parse_duration_ns
 from nodestate.model.versions import START_FIRST_VERSION
 from nodestate.planning.drains import GroupDrain, view_drain
+from nodestate.planning.gaps import Verdict
 from nodestate.planning.moves import Missing, missing_work
-from nodestate.planning.preview import Fate, Prospect, Rehearsal, private_copy
+from nodestate.planning.preview import (
+    Fate,
+    Prospect,
+    Rehearsal,
+    preview_in_turns,
+    private_copy,
+)
 from nodestate.planning.steps import Steps, mapped
 from nodestate.query.filters import Filter
 from nodestate.watch import WatchKey, record_key
@@ -65,6 +72,7 @@ from nodestate.wire.nodes import (
     PreviewSent,
     PreviewShown,
     ProspectShown,
+    VerdictShown,
 )
 
 INVALID_DEADLINE: Final = (
@@ -126,7 +134,7 @@ async def read_drain(call: HttpCall) -> Reply:
         if known is not None and _has_ended_since(one, known.started_at.ns)
     )
     groups = [
-        _group_shown(group, drained[group.job_key, group.task_group])
+        _group_shown(call, group, drained[group.job_key, group.task_group])
         for group in view.groups
     ]
     # Only on request: it costs a copy of the tables, and changes with any node of the fleet.
@@ -224,7 +232,7 @@ def _has_ended_since(allocation: Allocation, at_ns: int) -> bool:
     return allocation.is_client_terminal and allocation.modify_time > at_ns
 
 
-def _group_shown(group: GroupDrain, drained_count: int) -> GroupShown:
+def _group_shown(call: HttpCall, group: GroupDrain, drained_count: int) -> GroupShown:
     namespace, job_id = group.job_key
     return GroupShown(
         namespace=namespace,
@@ -240,6 +248,7 @@ def _group_shown(group: GroupDrain, drained_count: int) -> GroupShown:
         settled=group.settled_count,
         finished=group.finished_count,
         drained=drained_count,
+        outgoing=tuple(_missing_shown(call, one) for one in group.outgoing),
     )
 
 
@@ -268,6 +277,7 @@ def _missing_shown(call: HttpCall, missing: Missing) -> MissingShown:
         name=moved.name,
         namespace=moved.namespace,
         id=newest.id,
+        from_id=moved.id,
         cause=failure_text(newest.task_states),
     )
 
@@ -301,6 +311,8 @@ async def preview_nodes(call: HttpCall) -> Reply:
         raise RequestError(NO_NODES)
     if sent.lost and sent.drain_spec is not None:
         raise RequestError(LOST_AND_DRAINED)
+    if sent.parallel < 0 or (sent.parallel and sent.lost):
+        raise RequestError("Parallel cannot be negative, or combined with Lost")
     if len(ids) > PREVIEW_NODES_MAX:
         raise too_large("NodeIDs", "PREVIEW_NODES_MAX", PREVIEW_NODES_MAX)
     wanted = api_call.filter_of(sent.filter, Node)
@@ -313,6 +325,7 @@ async def preview_nodes(call: HttpCall) -> Reply:
         partial(_chosen, ids, wanted),
         None if sent.lost else spec.strategy(),
         PREVIEW_WORK_MAX,
+        sent.parallel,
     )
     return call.json(shown, headers=api_call.index_line(shown.index))
 
@@ -320,15 +333,15 @@ async def preview_nodes(call: HttpCall) -> Reply:
 def _chosen(
     ids: Sequence[str], wanted: Filter | None, state: State
 ) -> Steps[list[NodeKey]]:
-    keys = set((yield from mapped(node_key, ids)))
-    if not keys <= state.nodes.keys():
+    keys = dict.fromkeys((yield from mapped(node_key, ids)))
+    if not keys.keys() <= state.nodes.keys():
         raise ProblemError(Problem(404, NODE_NOT_FOUND))
     if wanted is not None:
         for key in state.node_keys:
             yield
             if wanted.matches(state.nodes[key]):
-                keys.add(key)
-    return sorted(keys)
+                keys[key] = None
+    return list(keys)
 
 
 async def _preview(
@@ -336,6 +349,7 @@ async def _preview(
     choose: Callable[[State], Steps[list[NodeKey]]],
     strategy: DrainStrategy | None,
     work_max: int,
+    parallel: int = 0,
 ) -> PreviewShown:
     """Rehearse a drain of the chosen nodes, or their loss; `ProblemError` at a limit."""
     services = call.services
@@ -347,7 +361,7 @@ async def _preview(
         copy = private_copy(state)
         await take_turn(services.clock)
         keys = await in_slices(choose(copy), services.clock)
-        work = _rehearsed(call, copy, index, keys, strategy, work_max)
+        work = _rehearsed(call, copy, index, keys, strategy, work_max, parallel)
         return await in_slices(work, services.clock)
 
 
@@ -358,12 +372,18 @@ def _rehearsed(
     keys: list[NodeKey],
     strategy: DrainStrategy | None,
     work_max: int,
+    parallel: int,
 ) -> Steps[PreviewShown]:
-    rehearsal = Rehearsal(copy, index, call.services.clock.now_ns())
+    now_ns, keys = call.services.clock.now_ns(), keys if parallel else sorted(keys)
+    rehearsal = Rehearsal(copy, index, now_ns)
     if (yield from rehearsal.ask_about(keys)) > PREVIEW_ALLOCATIONS_MAX:
         what = "the number of allocations on the nodes"
         raise too_large(what, "PREVIEW_ALLOCATIONS_MAX", PREVIEW_ALLOCATIONS_MAX)
-    prospects, is_complete = yield from rehearsal.preview(strategy, work_max)
+    prospects, is_complete, verdicts = yield from (
+        preview_in_turns(copy, index, now_ns, keys, strategy, parallel, work_max)
+        if parallel
+        else rehearsal.preview(strategy, work_max)
+    )
     no_room_count = sum(one.fate is Fate.NO_ROOM for one in prospects)
     return PreviewShown(
         node_ids=tuple(copy.nodes[key].id for key in keys),
@@ -373,8 +393,18 @@ def _rehearsed(
         allocations=tuple(
             (yield from mapped(partial(_prospect, call, copy), prospects))
         ),
+        groups=tuple((yield from mapped(partial(_verdict, call), verdicts))),
         index=index,
     )
+
+
+def _verdict(call: HttpCall, verdict: Verdict) -> VerdictShown:
+    one, gap, before, least, advice = verdict
+    shown = VerdictShown(gap=gap, before=before, least=least)
+    if not call.may(READ_JOB, one.namespace):
+        return shown
+    shown = replace(shown, namespace=one.namespace, job_id=one.job_id)
+    return replace(shown, task_group=one.task_group, advice=advice)
 
 
 def _prospect(call: HttpCall, state: State, prospect: Prospect) -> ProspectShown:

@@ -19,6 +19,7 @@ from nodestate.cli.node.previews import (
     HIDDEN_JOB,
     NO_PREVIEW,
     lacks,
+    missing_text,
     preview_text,
     warn_of_room,
 )
@@ -165,6 +166,9 @@ def progress(view: DrainShown) -> dict[str, str]:
 
 
 def _progress_text(group: GroupShown) -> str:
+    if copies := group.outgoing:
+        text = f"{len(copies)} kept running; the copy {missing_text(copies)}"
+        return text + (f"; {len(group.waiting)} to follow" if group.waiting else "")
     if group.waiting and group.waits_for != "ignored":
         verb = "waits" if len(group.waiting) == 1 else "wait"
         return f"{len(group.waiting)} {verb} for {reason(group)}"

@@ -9,7 +9,13 @@ from nodestate.cli.node.node_choice import NodeChoice
 from nodestate.cli.terminal import columns, counted, short_id
 from nodestate.client import Client
 from nodestate.errors import NodestateError, ResponseError
-from nodestate.wire.nodes import DrainSpec, MissingShown, PreviewShown, ProspectShown
+from nodestate.wire.nodes import (
+    DrainSpec,
+    MissingShown,
+    PreviewShown,
+    ProspectShown,
+    VerdictShown,
+)
 
 ROWS_MAX: Final = 50
 NO_PREVIEW: Final = (
@@ -38,10 +44,25 @@ def preview_text(preview: PreviewShown, names: Mapping[str, str]) -> str:
     if len(prospects) > ROWS_MAX:
         lines.append(f"and {len(prospects) - ROWS_MAX} more; -json shows all")
     verdict = [*lacks(preview)] or ["There is room for all that has to move."]
-    return "\n".join([*lines, "", *verdict])
+    return "\n".join([*lines, "", *gaps(preview), *verdict])
 
 
-def _qualified(name: str, one: ProspectShown | MissingShown) -> str:
+def gaps(preview: PreviewShown) -> Iterator[str]:
+    """Yield a line for each group, the worst first: who would notice, and what helps."""
+    for one in preview.groups[:ROWS_MAX]:
+        gap = {
+            "outage": "Outage",
+            "fewer": f"Fewer instances for a while ({one.least} of {one.before})",
+            "interrupted": "Interrupted unless it has finished",
+            "none": "No gap",
+        }.get(one.gap, "Gap not known")
+        whose = f'job "{_qualified(one.job_id, one)}", group "{one.task_group}"'
+        yield f"{gap}: {whose if one.job_id else HIDDEN_JOB}. {one.advice}".rstrip()
+    if len(preview.groups) > ROWS_MAX:
+        yield f"and {len(preview.groups) - ROWS_MAX} more, which fare no worse"
+
+
+def _qualified(name: str, one: ProspectShown | MissingShown | VerdictShown) -> str:
     return name if one.namespace in ("", "default") else f"{name}@{one.namespace}"
 
 

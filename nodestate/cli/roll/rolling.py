@@ -458,7 +458,8 @@ class Roll:
             left = f"{counted(count, 'allocation')} left"
             why = "".join(
                 f"; in {one}: {text}" for one, text in drains.progress(view).items()
-            ) + (unwell and f"; {unwell}")
+            )
+            why += "" if unwell in why else f"; {unwell}"
             if self._is_over(began_s, limit_s):
                 raise StopError(f"{left} after -drain-timeout{why}")
             if self._is_over(told_s, TELL_S):
@@ -492,7 +493,10 @@ class Roll:
         missing = [one for one in view.missing or () if one.lacks != excused]
         if lost := [one for one in missing if one.lacks == "given_up"]:
             raise StopError(f"its work is down: {missing_text(lost)}{_OR_IGNORE}")
-        text = missing_text(missing)
+        copies = [one for group in view.groups or () for one in group.outgoing]
+        if lost := [one for one in copies if one.lacks == "given_up"]:
+            raise StopError(f"its work runs, but cannot move: {missing_text(lost)}")
+        text = missing_text(missing + [one for one in copies if one.lacks != excused])
         if text and self._is_over(since_s, self._options.health_s_max):
             raise StopError(
                 f"its work is not healthy after -health-timeout: {text}{_OR_IGNORE}"

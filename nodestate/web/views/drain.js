@@ -4,7 +4,7 @@ import { join, plural, sum, when } from "../format.js";
 import { html, useState } from "../html.js";
 import { fleet } from "../live/fleet.js";
 import { ActionForm, useNodeChange } from "./actions.js";
-import { Checkbox, Choice, Squares, useRecord, useTicks } from "./parts.js";
+import { Checkbox, Choice, Paged, Squares, useRecord, useTicks } from "./parts.js";
 
 const DEADLINES_NS = {
   "after 10 min": 600e9,
@@ -24,6 +24,21 @@ const WAITS = {
   ignored: ["staying", () => "stays"],
 };
 
+/** For each `Lacks` of a copy, and each `Gap` of a preview, the class and the words. */
+const LACKS = {
+  room: ["is-down", "finds no room"],
+  health: ["dim", "is not healthy yet"],
+  unhealthy: ["is-down", "is unhealthy"],
+  failed: ["is-down", "has failed"],
+  given_up: ["is-down", "has failed for good"],
+};
+const GAPS = {
+  outage: ["is-down", () => "outage"],
+  fewer: ["is-closed", (one) => `${one.Least} of ${one.Before} for a while`],
+  interrupted: ["is-closed", () => "interrupted unless finished"],
+  none: ["dim", () => "no gap"],
+};
+
 const movingIn = (group) => group.Moving.length + group.Next.length;
 const stuckIn = (group) =>
   WAITS[group.WaitsFor]?.[0] === "stuck" ? group.Waiting.length : 0;
@@ -35,6 +50,7 @@ export const PREVIEW_REREAD_MS = 15_000;
 /** Jobs that the token cannot see send no event. */
 const PROGRESS_REREAD_MS = 3000;
 const REASONS_MAX = 3;
+const GAPS_AT_FIRST = 5;
 
 export function DrainProgress({ node }) {
   const version = [node.index, fleet.workVersion, useTicks(PROGRESS_REREAD_MS)].join();
@@ -59,10 +75,23 @@ export function Room({ preview }) {
   `;
 }
 
+export function Gaps({ preview }) {
+  const row = (one) => {
+    const [look, words] = GAPS[one.Gap] ?? ["dim", () => "gap not known"];
+    const name = one.JobID ? `${one.JobID} ${one.TaskGroup}` : "a hidden job";
+    return html`<div>
+      <p class=${look}>${name}: ${words(one)}</p>
+      ${one.Advice && html`<p class="dim">${one.Advice}</p>`}
+    </div>`;
+  };
+  return html`<${Paged} items=${preview?.Groups ?? []} step=${GAPS_AT_FIRST} row=${row} />`;
+}
+
 /** Returns the `DrainSpec` that is chosen, and the fields of a form that choose it. */
 export function useDrainSpec() {
   const [deadline, setDeadline] = useState("after 1 h");
   const [keepsSystemJobs, setKeepsSystemJobs] = useState(false);
+  const [startsFirst, setStartsFirst] = useState(false);
   const fields = html`
     <${Choice}
       look="segments"
@@ -71,20 +100,23 @@ export function useDrainSpec() {
       value=${deadline}
       onChoose=${setDeadline}
     />
+    <${Checkbox} label="Start replacements first" checked=${startsFirst} onChange=${setStartsFirst} />
     <${Checkbox}
       label="Leave system jobs running"
       checked=${keepsSystemJobs}
       onChange=${setKeepsSystemJobs}
     />
   `;
-  return [{ Deadline: DEADLINES_NS[deadline], IgnoreSystemJobs: keepsSystemJobs }, fields];
+  const spec = { Deadline: DEADLINES_NS[deadline], IgnoreSystemJobs: keepsSystemJobs };
+  return [{ ...spec, StartFirst: startsFirst }, fields];
 }
 
 /** Returns how many allocations a drain would leave waiting, and its preview. */
 export function usePreview(node, spec) {
+  const asked = { deadline: spec?.Deadline, ignore_system_jobs: spec?.IgnoreSystemJobs };
   const { record: plan } = useRecord(
     spec && `/v1/node/${node.id}/drain`,
-    { deadline: spec?.Deadline, ignore_system_jobs: spec?.IgnoreSystemJobs, room: true },
+    { ...asked, start_first: spec?.StartFirst, room: true },
     useTicks(PREVIEW_REREAD_MS),
   );
   const stuck = Math.max(sum(plan?.Groups ?? [], stuckIn), plan?.Preview?.NoRoom ?? 0);
@@ -140,6 +172,7 @@ function Plan({ plan }) {
         (group) => html`<${GroupRow} group=${group} isDraining=${plan.Draining} />`,
       )}
       ${needsRoom && html`<${Room} preview=${plan.Preview} />`}
+      <${Gaps} preview=${plan.Preview} />
       ${deadline && html`<p class="faint">What is left at ${deadline} is stopped.</p>`}
     </div>
   `;
@@ -172,5 +205,13 @@ function GroupRow({ group, isDraining }) {
       </span>
       <${Squares} counts=${{ gone: group.Drained, moving, [kind]: waiting }} />
     </div>
+    ${group.Outgoing?.map(copies)}
   `;
+}
+
+function copies({ FromID, ID, NodeName, Lacks, Cause }) {
+  const [look, words] = LACKS[Lacks] ?? ["dim", "has not started"];
+  const copy = join(["its copy", ID.slice(0, 8), NodeName && `on ${NodeName}`, words], " ");
+  const old = FromID.slice(0, 8) || "One";
+  return html`<p class=${look}>${old} keeps running; ${join([copy, Cause], ": ")}</p>`;
 }

@@ -5,7 +5,7 @@ import { GROUPINGS, liveCountOn, shareUsed } from "../live/fleet.js";
 import { may } from "../live/session.js";
 import { nodeLink } from "../route.js";
 import { ActionForm, Actions, useNodeChange } from "./actions.js";
-import { PREVIEW_REREAD_MS, Room, useDrainSpec } from "./drain.js";
+import { Gaps, PREVIEW_REREAD_MS, Room, useDrainSpec } from "./drain.js";
 import { Sign, timeIn, useRecord, useTicks } from "./parts.js";
 import { nameColumn, Table } from "./table.js";
 
@@ -275,6 +275,7 @@ function DrainForm({ nodes, ...props }) {
     >
       <p>${text}</p>
       ${leaving > 0 && html`<${Room} preview=${preview} />`}
+      <${Gaps} preview=${preview} />
       ${fields}
     <//>
   `;
