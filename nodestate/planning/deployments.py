@@ -11,8 +11,8 @@ from nodestate.fsm.state import State
 from nodestate.model.allocation import COMPLETE, FAILED, LOST, STILL_WANTED, Allocation
 from nodestate.model.deployment import DEPLOYMENT_PAUSED, Deployment
 from nodestate.model.job import Job, TaskGroup
-from nodestate.planning.drains import groups_without_room
 from nodestate.planning.guard import UNGUARDED, Guard, of_job
+from nodestate.planning.moves import groups_without_room
 from nodestate.planning.reconcile import BY_CREATION, in_order
 from nodestate.planning.steps import Steps, mapped, ordered
 

@@ -470,7 +470,8 @@ async def test_missing_work_is_counted_but_not_named_to_who_may_not_read_it(guar
     shown = (await guarded.get(path, secret)).json["Missing"]
 
     assert [bool(one["Name"]) for one in whole] == [True] * len(ids)
-    assert shown == [one | {"Name": "", "Namespace": "", "ID": ""} for one in whole]
+    blank = {"Name": "", "Namespace": "", "ID": "", "FromID": ""}
+    assert shown == [one | blank for one in whole]
 
 
 @pytest.mark.parametrize(

@@ -72,6 +72,7 @@ async def test_it_says_of_a_node_what_a_drain_would_do(working):
         "Forced": False,
         "Deadline": None,
         "IgnoreSystemJobs": False,
+        "StartFirst": False,
     }
     assert [group["JobID"] for group in shown["Groups"]] == ["bat", "sys", "web"]
     found = groups(shown)

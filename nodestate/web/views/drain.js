@@ -51,6 +51,7 @@ export const PREVIEW_REREAD_MS = 15_000;
 const PROGRESS_REREAD_MS = 3000;
 const REASONS_MAX = 3;
 const GAPS_AT_FIRST = 5;
+const FLAG = / \(-[a-z-]+\)/;
 
 export function DrainProgress({ node }) {
   const version = [node.index, fleet.workVersion, useTicks(PROGRESS_REREAD_MS)].join();
@@ -81,7 +82,7 @@ export function Gaps({ preview }) {
     const name = one.JobID ? `${one.JobID} ${one.TaskGroup}` : "a hidden job";
     return html`<div>
       <p class=${look}>${name}: ${words(one)}</p>
-      ${one.Advice && html`<p class="dim">${one.Advice}</p>`}
+      ${one.Advice && html`<p class="dim">${one.Advice.replace(FLAG, "")}</p>`}
     </div>`;
   };
   return html`<${Paged} items=${preview?.Groups ?? []} step=${GAPS_AT_FIRST} row=${row} />`;
