@@ -55,7 +55,7 @@ from nodestate.model.event import (
     EvaluationUpdated,
     Event,
 )
-from nodestate.model.job import Job
+from nodestate.model.job import Job, version_key
 from nodestate.model.node import ELIGIBLE, Node, NodeKey, NodeStatus
 from nodestate.model.outcome import PLAN_IS_OLD, RefusalCode, Refused
 from nodestate.model.versions import (
@@ -124,9 +124,13 @@ class _Check:
         self.annotations = [part for part in plan.annotations if self._runs(part)]
         self.placements = list(plan.placements)
         is_wanted = self._is_wanted(plan)
+        latest = state.job(plan.job_key)
+        is_latest = latest is not None and version_key(latest) == plan.version
         known: set[str] = set()
         for placement in plan.placements:
-            if not is_wanted or not self._is_new(placement, known):
+            # A newer version of the job may forbid two copies.
+            is_allowed = is_wanted and (is_latest or not placement.beside)
+            if not is_allowed or not self._is_new(placement, known):
                 self.dropped[placement.id] = None
             known |= {placement.id, placement.previous_allocation} - {""}
         if not is_wanted:

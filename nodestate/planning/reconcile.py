@@ -543,7 +543,7 @@ class _Classified:
 
     def drop(self, allocations: Sequence[Allocation]) -> Steps[None]:
         ids = set((yield from mapped(attrgetter("id"), allocations)))
-        for members in (self.kept, self.migrating, self.now):
+        for members in (self.kept, self.migrating, self.now, self.outgoing):
             members[:] = yield from filtered(lambda one: one.id not in ids, members)
         self.later = yield from filtered(
             lambda one: one.allocation.id not in ids, self.later
@@ -738,19 +738,29 @@ def _stop_surplus(
     inputs: ReconcilerInput, sets: _Classified, found: Reconciled, group: TaskGroup
 ) -> Steps[None]:
     """Scale down: skip reschedules, then stop migrating ones, then the highest numbers."""
-    staying = inputs.steady_in(group).total + len(sets.kept) + len(sets.migrating)
-    room = group.count - staying
-    if len(sets.now) <= room:
+    kept, migrating, now = sets.kept, sets.migrating, sets.now
+    if sets.outgoing:
+        # While its copy has ended, an outgoing allocation is the instance.
+        ended = yield from filtered(attrgetter("is_terminal"), kept + now)
+        ids = {one.id for one in (*ended, *sets.vacated.values())}
+        olds = {x.next_allocation: x for x in sets.outgoing if x.next_allocation in ids}
+        kept = yield from filtered(lambda one: one.id not in olds, kept)
+        now = yield from filtered(lambda one: one.id not in olds, now)
+        migrating = [*migrating, *olds.values()]
+    room = group.count - inputs.steady_in(group).total - len(kept) - len(migrating)
+    if len(now) <= room:
         return
     surplus = max(0, -room)
     # Terminal ones go first; otherwise the next evaluation would stop their replacements.
-    over = yield from filtered(attrgetter("is_terminal"), sets.kept)
+    over = yield from filtered(attrgetter("is_terminal"), kept)
     dropped = (yield from _highest_first(over))[:surplus]
-    running = yield from filtered(lambda one: not one.is_terminal, sets.kept)
-    stopped = yield from _highest_first(sets.migrating)
+    running = yield from filtered(lambda one: not one.is_terminal, kept)
+    stopped = yield from _highest_first(migrating)
     stopped += yield from _highest_first(running)
     del stopped[surplus - len(dropped) :]
-    stopped += (yield from _highest_first(sets.now))[: len(sets.now) - max(0, room)]
+    stopped += (yield from _highest_first(now))[: len(now) - max(0, room)]
+    if copy_ids := {one.next_allocation for one in stopped if one.is_outgoing}:
+        stopped += yield from filtered(lambda one: one.id in copy_ids, sets.counted())
     yield from sets.drop(stopped + dropped)
     found.stops += yield from mapped(lambda one: _stop_or_lose(inputs, one), stopped)
     found.changes_of(group.name).stopped += len(stopped)
@@ -891,7 +901,10 @@ def _successors(
     away_ids = {one.id for one in sets.away}
     requests: list[PlacementRequest] = []
     gone = [*sets.lost, *sets.away, *sets.vacated.values()]
-    for count, lost in enumerate((yield from ordered(gone, _by_number)), 1):
+    # Copies go first: an outgoing allocation would wait for ever if another took the place.
+    copy_ids = {one.next_allocation for one in sets.outgoing}
+    gone = yield from ordered(gone, lambda x: (x.id not in copy_ids, _by_number(x)))
+    for count, lost in enumerate(gone, 1):
         if count % STEP_RECORDS == 0:
             yield
         is_free = 0 <= lost.index < group.count and lost.index not in taken

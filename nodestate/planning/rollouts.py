@@ -215,6 +215,10 @@ class Rollout:
             lambda one: one.id in promoted_ids and not one.alloc_states, instances
         )
         canaries = {one.name: one for one in promoted}
+        instances += yield from filtered(
+            lambda one: one.is_outgoing and one.next_allocation,
+            self._inputs.allocations,
+        )
         superseded: dict[str, Allocation] = {}
         for count, one in enumerate(instances, 1):
             if count % STEP_RECORDS == 0:

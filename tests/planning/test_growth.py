@@ -14,7 +14,7 @@ from nodestate.planning.deployments import (
 )
 from nodestate.planning.drains import drain_commands, plan_drains
 from nodestate.planning.fleet import Fleet
-from nodestate.planning.reconcile import in_order
+from nodestate.planning.reconcile import in_order, is_stopping
 from nodestate.planning.scheduling import Scheduling
 from nodestate.planning.vacancies import Endings, find_vacancies
 from nodestate.planning.views import JobViews
@@ -212,3 +212,28 @@ def test_only_the_first_search_for_vacancies_reads_allocations():
         return cluster.costs["search"]
 
     assert cost(2) == cost(20)
+
+
+def drain_cost(node_count, **asked):
+    """Return the calls for each allocation that a drain of a tenth of the nodes moves."""
+    cluster, migrate = Counted(), MigrateStrategy(max_parallel=10)
+    cluster.upgrade()
+    cluster.add(*(roomy(one, 10_000) for one in range(node_count)))
+    cluster.register(with_group(web("old", node_count * PER_NODE), migrate=migrate))
+    cluster.turn()
+    cluster.turn()
+    with cluster.measuring("draining"):
+        for number in range(node_count // 10):
+            cluster.drain(number, **asked)
+        while cluster.state.draining_keys:
+            cluster.turn()
+            stopping = filter(is_stopping, cluster.state.allocations.values())
+            cluster.report(*stopping, client_status="complete")
+    return cluster.call_count / (cluster.reported_count - node_count * PER_NODE)
+
+
+def test_a_drain_that_starts_first_costs_little_more_and_grows_with_the_work():
+    small, large = (drain_cost(count, start_first=True) for count in NODE_COUNTS)
+
+    assert large < 1.3 * drain_cost(NODE_COUNTS[1])
+    assert large < 1.2 * small

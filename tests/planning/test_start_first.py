@@ -245,6 +245,44 @@ def test_scaling_takes_pairs_for_one_instance(count):
     assert len(cluster.rest().live()) == count
 
 
+@pytest.mark.parametrize("other", ["running", "failed", "complete"])
+@pytest.mark.parametrize("copy", ["failed", "complete"])
+@pytest.mark.parametrize("seconds", [0, 120])
+@pytest.mark.parametrize("number", [0, 1])
+def test_scaling_down_counts_an_old_allocation_for_its_ended_copy(
+    other, copy, seconds, number
+):
+    cluster = Moving(web(count=2, at_once=2)).begin()
+    copies = sorted(cluster.unjudged(), key=lambda one: one.index != number)
+    cluster.judge(copies[1]).lead()
+    cluster.report(copies[0], client_status=copy).report(copies[1], client_status=other)
+
+    cluster.register(web(update={"max_parallel": 0})).wait(seconds)
+
+    assert cluster.healthy_count() == 1
+    cluster.rest().wait(120)
+    assert (len(cluster.rest().live()), len(cluster.state.draining_keys)) == (1, 0)
+
+
+def test_a_promoted_canary_takes_the_place_of_both():
+    cluster = Moving().begin()
+    cluster.register(web("new", count=2, update={"canary": 1})).lead()
+
+    cluster.judge(*cluster.canaries()).ask(PromoteDeployment, is_all=True)
+
+    assert [one.index for one in cluster.lead().instances()] == [0, 1]
+
+
+def test_a_plan_places_no_copy_that_the_job_has_forbidden_since():
+    cluster = Moving().drain(0, start_first=True)
+    cluster.move()
+    plans = [cluster.plan(Scheduling(one), one) for one in cluster.pending()]
+
+    cluster.register(web(wish=False)).apply(plans[0])
+
+    assert cluster.live() == [cluster.old]
+
+
 def test_stopping_the_job_stops_both():
     assert Moving().begin().deregister().lead().live() == []
 
