@@ -166,6 +166,26 @@ def test_several_nodes_are_sorted_selected_and_drained_together(server, page):
     expect(headline(page)).to_have_text("All 4 nodes are ready")
 
 
+def test_a_drain_says_who_would_notice_and_shows_both_copies(server, page):
+    agents = server.run_agents(1, speed=100)
+    server.client.jobs.register(job())
+    (old,) = until(
+        lambda: [x for x in server.client.allocations.list() if x.deployment_status]
+    )
+    server.client.agents.register_batch(make_fleet([7]))
+    page.goto(f"{server.url}/ui/clients/{agents.node_ids[0]}")
+
+    click(page, "button", "Drain…")
+    expect(details(page)).to_contain_text("outageTo avoid it: start replacements first")
+    click(page, "checkbox", "Start replacements first")
+    expect(details(page)).to_contain_text("no gap")
+    page.get_by_label("Reason").fill("new kernel")
+    page.keyboard.press("Enter")
+
+    expect(details(page)).to_contain_text(f"{old.id[:8]} keeps running")
+    expect(details(page)).to_contain_text(".example.net has not started")
+
+
 def test_after_a_restored_snapshot_the_fleet_is_read_again(server, page):
     server.add_node()
     page.goto(server.url)
