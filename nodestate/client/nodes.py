@@ -189,12 +189,17 @@ class Nodes(Part):
         *,
         filter: str = "",  # noqa: A002  the API's word
         lost: bool = False,
+        parallel: int = 0,
         query: Query = NOW,
     ) -> PreviewShown:
-        """Say where the work of nodes would go if all were drained, or `lost`, at once."""
+        """Say where the work of nodes would go if drained or `lost`: all, or `parallel`, at once."""
         ids = [await find_node_id(self._calls, one, query) for one in node_ids]
         body = PreviewSent(
-            node_ids=tuple(ids), filter=filter, drain_spec=self._sent(spec), lost=lost
+            node_ids=tuple(ids),
+            filter=filter,
+            drain_spec=self._sent(spec),
+            lost=lost,
+            parallel=parallel,
         )
         path = path_of("nodes", "preview")
         reply = await self._calls.change(
