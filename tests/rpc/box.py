@@ -57,6 +57,7 @@ class Agent:
         more="",
         denied="",
         drivers="raw_exec",
+        consul="",
     ):
         self.name = f"client{number}"
         self.directory = directory / self.name
@@ -66,20 +67,22 @@ class Agent:
         self._path = directory / f"{self.name}.hcl"
         # All agents share one address here, so each has ports of its own.
         first_port = FIRST_TASK_PORT + 500 * number
-        self._path.write_text(
-            AGENT_CONFIGURATION.format(
-                name=self.name,
-                directory=self.directory,
-                port=port,
-                server=server,
-                first_port=first_port,
-                last_port=first_port + 499,
-                client=client,
-                more=more,
-                drivers=drivers,
-                denied=denied and f",{denied}",
-            )
+        text = AGENT_CONFIGURATION.format(
+            name=self.name,
+            directory=self.directory,
+            port=port,
+            server=server,
+            first_port=first_port,
+            last_port=first_port + 499,
+            client=client,
+            more=more,
+            drivers=drivers,
+            denied=denied and f",{denied}",
         )
+        if consul:
+            text = text.replace('address = "127.0.0.1:1"', f'address = "{consul}"')
+            text = text.replace(",consul,", ",")  # among the denied fingerprints
+        self._path.write_text(text)
         self.start()
 
     def start(self):
