@@ -961,3 +961,36 @@ def test_of_much_missing_work_the_failures_are_named_first():
     parts = missing_text(missing).split("; ")
 
     assert [part.split()[0] for part in parts] == ["e", "a", "b", "and"]
+
+
+@pytest.mark.parametrize("flag", ["-plan", "-yes"])
+async def test_a_roll_says_first_who_would_notice(fleet, flag):
+    await fleet.run_job("blog", 1)
+
+    ran = await fleet.roll(*ALL, flag, "-parallel", "3")
+
+    before = ran.out.partition("draining")[0]
+    assert 'Outage: job "blog", group "grp". To avoid it: start repl' in before
+    assert 'Fewer instances for a while (2 of 3): job "web"' in before
+
+
+@pytest.mark.parametrize(
+    ("fate", "words"),
+    [
+        ("healthy", "Rolled 3"),
+        ("unhealthy", "-health-timeout"),
+        ("failed", "cannot move"),
+    ],
+)
+async def test_a_roll_that_starts_first_stops_at_a_broken_copy(empty, fate, words):
+    await empty.add(*THREE)
+    await empty.run_job("web", 1, ReschedulePolicy={"Attempts": 0, "Unlimited": False})
+    empty.limits, empty.fate = {}, lambda _: fate
+
+    ran = await empty.roll(
+        *ALL, "-start-first", "-health-timeout", "40s", "-drain-timeout", "90s"
+    )
+
+    assert 'No gap: job "web"' in ran.out
+    assert words in ran.out + ran.err
+    assert fate != "unhealthy" or "1 kept running; the copy web.grp[0]" in ran.out

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from nodestate.cli.flags import Flag, duration, repeated, switch, under
 from nodestate.cli.lookup import confirm, find_node
 from nodestate.cli.node.node_choice import NODES_OR_FILTER, NodeName
-from nodestate.cli.node.previews import lacks
+from nodestate.cli.node.previews import PREVIEW_WAIT_S, gaps, lacks
 from nodestate.cli.roll.roll_program import (
     PLACEHOLDER,
     arguments_for,
@@ -53,6 +53,7 @@ from nodestate.cli.session import (
 )
 from nodestate.cli.terminal import columns, counted, short_id
 from nodestate.client import Client
+from nodestate.errors import NodestateError
 from nodestate.model.holds import OWNER_RULE, is_owner_name
 from nodestate.model.node import ELIGIBLE, NodeStatus
 from nodestate.model.text import NANOSECONDS
@@ -127,6 +128,8 @@ async def _roll(session: Session, client: Client, *nodes: NodeName) -> int:
     _check_last_run(session, survey, options)
     if obstacle := _obstacle(survey, options):
         raise CommandError(obstacle)
+    for line in await _gaps(client, survey, options):
+        console.output(line)
     if not session.args.yes:
         console.output(f"\n{_table(survey)}\n")
         confirm(session, f"roll {counted(len(survey.left), 'node')}", "Canceling roll")
@@ -392,10 +395,21 @@ async def _show_plan(
                 elif not options.ignores_room:
                     obstacles += [f"{labels[id_]}: {line}" for line in lacks(alone)]
     verdict = "The roll would stop:" if obstacles else "Nothing stands in the way now."
-    session.console.output(
-        "\n".join([f"\n{_table(survey, outlooks)}\n", verdict, *obstacles])
-    )
+    lines = [f"\n{_table(survey, outlooks)}\n", *await _gaps(client, survey, options)]
+    session.console.output("\n".join([*lines, verdict, *obstacles]))
     return EXIT_FAILED if obstacles else EXIT_OK
+
+
+async def _gaps(client: Client, survey: _Survey, options: Options) -> list[str]:
+    """Say who would notice a new roll; a preview cannot open the held nodes of an old one."""
+    if survey.held or not survey.left:
+        return []
+    ids = [one.id for one in survey.left]
+    preview = client.nodes.preview(ids, options.drain, parallel=options.parallel)
+    try:
+        return list(gaps(await asyncio.wait_for(preview, PREVIEW_WAIT_S)))
+    except (NodestateError, TimeoutError):
+        return ["Who would notice is not known: the server gave no preview"]
 
 
 def _fates_text(fates: Counter[str]) -> str:
