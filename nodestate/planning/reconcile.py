@@ -15,6 +15,7 @@ from typing import Final, NamedTuple, Protocol
 from nodestate.fsm.disconnects import has_ended_early
 from nodestate.model.allocation import (
     COMPLETE,
+    DRAIN_CANCELLED,
     FAILED,
     LOST,
     MIGRATING,
@@ -598,7 +599,8 @@ def _classify(
     for count, allocation in enumerate(allocations):
         if count % STEP_RECORDS == 0:
             yield
-        if sets.vacated:
+        # A cancelled copy is newer than the allocation that stayed, yet replaces nothing.
+        if sets.vacated and allocation.desired_description != DRAIN_CANCELLED:
             sets.vacated.pop(allocation.name, None)
         if allocation.is_terminal:
             _classify_terminal(inputs, job, group, allocation, sets)

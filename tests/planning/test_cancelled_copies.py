@@ -1,0 +1,25 @@
+"""A cancelled drain leaves a stopped copy, which is newer than the allocation that stays."""
+
+from tests.build import SECOND_NS
+from tests.planning.test_start_first import Moving, web
+
+
+def cancelled(wanted=None):
+    return Moving(wanted).begin().stop_drain(0).rest()
+
+
+def test_the_allocation_that_stayed_is_repaired_while_canaries_wait():
+    cluster = cancelled().register(web("new", update={"canary": 1})).rest()
+
+    cluster.report(cluster.old, client_status="complete").lead().wait(120)
+
+    assert [one.job_version for one in cluster.instances()] == [0]
+
+
+def test_the_allocation_that_stayed_is_replaced_only_after_its_agent_has_stopped_it():
+    wanted = web(stop_after_client_disconnect=600 * SECOND_NS)
+    cluster = cancelled(wanted).miss(0).lead()
+
+    assert cluster.register(wanted).lead().live() == []
+    cluster.wait(700)
+    assert len(cluster.live()) == 1
