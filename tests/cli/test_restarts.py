@@ -617,3 +617,14 @@ async def test_a_stopped_job_is_not_said_to_be_restarted(site):
 
     assert (ran.code, ran.err) == (1, "No allocations to restart\n")
     assert "job start 'web'" in ran.hint
+
+
+@pytest.mark.parametrize(("copy_id", "restarted"), [(uuid(1), {1, 2}), ("", {0, 1, 2})])
+async def test_an_allocation_that_serves_until_its_copy_is_healthy_is_skipped(
+    agents, copy_id, restarted
+):
+    outgoing = {"DesiredTransition": {"StartFirst": True}, "NextAllocation": copy_id}
+    agents.untouched = lambda number: {} if number else dict(outgoing)
+
+    assert (await agents.restart()).code == 0
+    assert agents.restarted_s.keys() == restarted

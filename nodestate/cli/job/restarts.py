@@ -331,7 +331,10 @@ class _Restart:
                 lambda: client.allocations.read(id_, _LATEST)
             )
             watched.update = self._group_of(before).update or DEFAULT_UPDATE
-            if why := ending(before, may_complete=False):
+            why, marks = ending(before, may_complete=False), before.desired_transition
+            if marks and marks.start_first and before.next_allocation:
+                why = why or "serves until a drain's copy of it is healthy"
+            if why:
                 if before.client_status in {FAILED, LOST}:
                     watched.failure = why
                 else:
