@@ -23,9 +23,10 @@ from nodestate.client.transport import (
     path_of,
     written_out,
 )
-from nodestate.errors import ResponseError
+from nodestate.errors import RequestError, ResponseError
 from nodestate.model.node import Condition, Node
 from nodestate.model.node_id import ID_LENGTH, typed_digits
+from nodestate.model.start_first import OLD_SERVERS
 from nodestate.model.text import NANOSECONDS, NO_TIME
 from nodestate.wire.nodes import (
     DrainShown,
@@ -150,6 +151,7 @@ class Nodes(Part):
         idempotency_key: str = "",
     ) -> NodeWritten:
         """Start or change a drain, or stop it with `None`."""
+        await require_order(self, node_id, spec)
         body = {
             "DrainSpec": self._sent(spec),
             "MarkEligible": mark_eligible,
@@ -180,6 +182,7 @@ class Nodes(Part):
             options["ignore_system_jobs"] = (
                 "true" if spec.ignore_system_jobs else "false"
             )
+            options["start_first"] = "true" if spec.start_first else "false"
         return self._read(node_id, ("drain",), DrainShown, query, options)
 
     async def preview(
@@ -238,6 +241,7 @@ class Nodes(Part):
         idempotency_key: str = "",
     ) -> NodeWritten:
         """Keep a node closed for `owner`, or replace that owner's hold."""
+        await require_order(self, node_id, drain)
         body = {
             "Reason": reason,
             "Until": time_text(until) or None,
@@ -377,6 +381,21 @@ class Nodes(Part):
         if not reply.body.startswith(b"{"):
             raise reply.error()
         raise NodeChangedError(reply.decoded(Node))
+
+
+async def require_order(nodes: Nodes, node_id: str, spec: DrainSpec | None) -> None:
+    """Refuse a drain that starts first if the servers would ignore the key and stop first."""
+    if spec is None or not spec.start_first:
+        return
+    try:
+        if (await nodes.drain_view(node_id, spec)).start_first:
+            return
+    except ResponseError as error:
+        if error.status == 403:  # a node's secret may drain, but not look
+            return
+        if error.status not in {405, 409}:  # Nomad; a cluster that is half upgraded
+            raise
+    raise RequestError(OLD_SERVERS)
 
 
 # Agents' calls, authenticated by the node's SecretID.
@@ -526,9 +545,20 @@ class Agents(Part):
         path = path_of("node", node_id, "task-tokens")
         return await self._calls.question(path, body, TaskTokens)
 
-    async def shutdown(self, node_id: str, secret_id: str, deadline_ns: int) -> bool:
+    async def shutdown(
+        self,
+        node_id: str,
+        secret_id: str,
+        deadline_ns: int,
+        *,
+        start_first: bool = False,
+    ) -> bool:
         """Drain the node and say whether to wait for that; 0 releases the drain's hold."""
-        body = {"SecretID": secret_id, "Deadline": deadline_ns}
+        body = {
+            "SecretID": secret_id,
+            "Deadline": deadline_ns,
+            "StartFirst": start_first,
+        }
         path = path_of("node", node_id, "shutdown")
         return (await self._calls.question(path, body, ShutdownProgress)).should_wait
 

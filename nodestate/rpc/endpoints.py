@@ -8,6 +8,7 @@ from itertools import starmap
 from operator import attrgetter
 from typing import Any, Final
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from nodestate.acl.agent_rules import rules_for_agent
@@ -300,7 +301,9 @@ async def update_drain(call: RpcCall) -> Message:
         key=call.node_key(),
         strategy=wanted
         and DrainStrategy(
-            deadline=wanted.deadline, ignore_system_jobs=wanted.ignore_system_jobs
+            deadline=wanted.deadline,
+            ignore_system_jobs=wanted.ignore_system_jobs,
+            start_first=wanted.start_first or UNSET,
         ),
         mark_eligible=is_user and sent.mark_eligible,
         accessor_id=accessor_id,

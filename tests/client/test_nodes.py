@@ -3,7 +3,7 @@
 import pytest
 
 from nodestate.client import ONCE, Client, Query
-from nodestate.errors import ResponseError
+from nodestate.errors import RequestError, ResponseError
 from nodestate.model.node import NodeStatus
 from nodestate.model.text import Timestamp
 from nodestate.wire.nodes import DrainSpec
@@ -54,7 +54,11 @@ async def test_a_query_says_how_to_answer(scripted, client, query, sent):
             ),
             f"/v1/node/{NODE_ID}/drain",
             {
-                "DrainSpec": {"Deadline": 5, "IgnoreSystemJobs": False},
+                "DrainSpec": {
+                    "Deadline": 5,
+                    "IgnoreSystemJobs": False,
+                    "StartFirst": False,
+                },
                 "MarkEligible": False,
                 "Meta": {"message": "m"},
             },
@@ -159,3 +163,13 @@ async def test_an_agent_reads_and_reports_with_its_nodes_secret(scripted):
     assert pulled.headers["X-Nomad-Token"] == "s3cret"
     assert pulled.query == {"index": "3"}
     assert pushed.body == {"SecretID": "s3cret", "Alloc": [{"ID": "a"}]}
+
+
+async def test_no_drain_starts_first_on_a_server_that_ignores_the_key(scripted, client):
+    scripted.on(f"/v1/node/{NODE_ID}/drain", Answer({}))
+    spec = DrainSpec(start_first=True)
+
+    with pytest.raises(RequestError, match="cannot start"):
+        await client.nodes.drain(NODE_ID, spec)
+    with pytest.raises(RequestError, match="cannot start"):
+        await client.nodes.hold(NODE_ID, "me", drain=spec)

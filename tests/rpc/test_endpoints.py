@@ -259,6 +259,14 @@ async def test_an_agent_begins_a_drain_and_ends_none(served):
     assert (await agent.call("Node.GetNode"))["Node"]["DrainStrategy"]["Deadline"] == 5
 
 
+@pytest.mark.parametrize("is_asked", [True, False])
+async def test_a_drain_over_rpc_starts_first(served, is_asked):
+    agent = await served.join()
+    await agent.call("Node.UpdateDrain", DrainStrategy={"StartFirst": is_asked})
+
+    assert ("StartFirst" in (await served.api.read())["DrainStrategy"]) is is_asked
+
+
 async def test_an_agent_that_drains_itself_and_restarts_keeps_the_nodes_holds(served):
     agent = await served.join(Status="ready")
     await served.api.put(f"/v1/node/{NODE_ID}/hold/oncall")

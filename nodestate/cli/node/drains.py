@@ -33,6 +33,7 @@ from nodestate.cli.session import (
 )
 from nodestate.cli.terminal import bar, columns, counted, go_time, point_in_time
 from nodestate.client import Client, Query
+from nodestate.client.nodes import require_order
 from nodestate.errors import NodestateError
 from nodestate.model.node import ELIGIBLE, INELIGIBLE, DrainStrategy, Node
 from nodestate.model.text import format_duration, parse_duration_ns
@@ -385,6 +386,8 @@ async def _drain(session: Session, client: Client, *nodes: NodeName) -> int:
     choice = await choose_nodes(
         session, client, nodes, _PLANNING if args.plan else _TOGGLING
     )
+    with failing(_PLANNING if args.plan else _TOGGLING):  # before any node is closed
+        await require_order(client.nodes, choice.nodes[0].id, spec)
     if args.plan:
         if choice.is_single and not args.lost:
             has_room = await show_plan(session, client, choice.nodes[0], spec)

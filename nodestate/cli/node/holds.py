@@ -25,6 +25,7 @@ from nodestate.cli.session import (
 )
 from nodestate.cli.terminal import columns, point_in_time, short_id, yes_no
 from nodestate.client import Client
+from nodestate.client.nodes import require_order
 from nodestate.model.holds import ELIGIBILITY, hold_of, hold_text
 from nodestate.model.node import ELIGIBLE, Hold, Node
 from nodestate.model.text import Timestamp
@@ -123,6 +124,8 @@ async def _add(session: Session, client: Client, *nodes: NodeName) -> None:
         )
 
     if drain is not None:
+        with failing(doing):  # before any node is closed
+            await require_order(client.nodes, choice.nodes[0].id, drain)
         await warn_of_room(client, choice, drain)
     if drain is not None and len(choice.nodes) > 1:
         # Or the work of the first node would move to the last, and then move again.

@@ -53,6 +53,7 @@ from nodestate.cli.session import (
 )
 from nodestate.cli.terminal import columns, counted, short_id
 from nodestate.client import Client
+from nodestate.client.nodes import require_order
 from nodestate.errors import NodestateError
 from nodestate.model.holds import OWNER_RULE, is_owner_name
 from nodestate.model.node import ELIGIBLE, NodeStatus
@@ -122,6 +123,8 @@ async def _roll(session: Session, client: Client, *nodes: NodeName) -> int:
     skipped = [await find_node(client, one) for one in session.args.skip]
     options = replace(options, skipped=frozenset(one.value.id for one in skipped))
     survey = await _survey(session, client, nodes, options)
+    if survey.left:
+        await require_order(client.nodes, survey.left[0].id, options.drain)
     console.output(_headline(survey, options))
     if session.args.plan:
         return await _show_plan(session, client, survey, options)

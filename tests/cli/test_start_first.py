@@ -1,0 +1,90 @@
+"""`-start-first` in commands, and servers that do not know it."""
+
+import json
+
+import pytest
+
+from nodestate.model.start_first import META_KEY
+from tests.api.conftest import running_api
+from tests.build import NODE_ID as API_NODE_ID, job_body
+from tests.cli.test_node_rules import HCL, run as run_at
+from tests.scripted_server import NODE_ID, OTHER_ID, Answer, node
+from tests.scripted_work import drain_view
+
+DRAIN = "node drain -enable -detach -yes -start-first"
+HOLD = "node hold add -owner me -drain -start-first"
+
+
+@pytest.mark.parametrize("lines", [[DRAIN], [HOLD, "node hold add -owner me -for 1h"]])
+async def test_node_status_shows_the_order(lines):
+    async with running_api() as api:
+        await api.register()
+        for line in *lines, "node status":
+            ran = await run_at(api, f"{line} {API_NODE_ID}")
+
+    assert "; starting replacements first" in ran.out
+
+
+async def test_a_rule_file_asks(tmp_path):
+    path = tmp_path / "disk.hcl"
+    text = HCL.replace("ignore_system_jobs = false", "start_first = true")
+    path.write_text(text.replace('dispatch { job_id = "mend" }', ""))
+    async with running_api() as api:
+        await run_at(api, f"node rule apply {path}")
+
+        assert "replacements first" in (await run_at(api, "node rule status disk")).out
+
+
+@pytest.mark.parametrize(
+    ("line", "text"),
+    [
+        (f"{DRAIN} -force n", "cannot -start-first"),
+        ("node drain -disable -start-first n", "can't be combined"),
+        ("node hold add -owner me -start-first n", "needs -drain"),
+    ],
+)
+async def test_the_flag_is_refused_where_it_would_do_nothing(run, line, text):
+    ran = await run(line)
+
+    assert (ran.code, text in ran.err) == (1, True)
+
+
+@pytest.mark.parametrize(
+    "line",
+    [DRAIN, HOLD, "node drain -plan -start-first", "node roll -yes -start-first"],
+)
+@pytest.mark.parametrize(
+    "answer", [Answer(drain_view()), Answer("Invalid method", status=405)]
+)
+async def test_servers_that_would_stop_first_get_no_write(scripted, run, line, answer):
+    scripted.add_nodes(node(), node(ID=OTHER_ID))
+    for id_ in NODE_ID, OTHER_ID:
+        scripted.on(f"/v1/node/{id_}/drain", answer)
+
+    program = ["--", "true", "{id}"] if "roll" in line else []
+    ran = await run(line, NODE_ID, OTHER_ID, *program)
+
+    assert (ran.code, "cannot start replacements first" in ran.err) == (1, True)
+    assert {one.method for one in scripted.asked} == {"GET"}
+
+
+@pytest.mark.parametrize(
+    ("answer", "warns"),
+    [
+        (Answer({"stats": {"raft": {}}}), True),
+        (Answer({"stats": {"raft": {"state_version": "6"}}}), True),
+        (Answer({"stats": {"raft": {"state_version": "7"}}}), False),
+        (Answer("Permission denied", status=403), False),
+    ],
+)
+async def test_job_run_warns_of_servers_that_ignore_the_wish(
+    scripted, run, tmp_path, answer, warns
+):
+    path = tmp_path / "web.json"
+    path.write_text(json.dumps({"Job": job_body("web", Meta={META_KEY: "true"})}))
+    scripted.on("/v1/jobs", Answer({"EvalID": "e"}))
+    scripted.on("/v1/agent/self", answer)
+
+    ran = await run("job run -detach", str(path))
+
+    assert (ran.code, "cannot start replacements first" in ran.err) == (0, warns)
