@@ -161,8 +161,12 @@ class HttpLink:
     async def clear_condition(self, node: Identity, name: str) -> None:
         await self._nodes.clear_condition(node.node_id, name, secret_id=node.secret_id)
 
-    async def shutdown(self, node: Identity, deadline_ns: int) -> bool:
-        return await self._agents.shutdown(node.node_id, node.secret_id, deadline_ns)
+    async def shutdown(
+        self, node: Identity, deadline_ns: int, *, start_first: bool
+    ) -> bool:
+        return await self._agents.shutdown(
+            node.node_id, node.secret_id, deadline_ns, start_first=start_first
+        )
 
     async def task_tokens(self, node: Identity, allocation_id: str) -> dict[str, str]:
         sent = await self._agents.task_tokens(

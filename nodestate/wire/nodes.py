@@ -220,6 +220,7 @@ class ShutdownSent(Record, frozen=True, kw_only=True):
 
     secret_id: str = ""
     deadline: int = 0
+    start_first: bool = False
 
 
 class ShutdownProgress(Record, frozen=True, kw_only=True):

@@ -33,6 +33,7 @@ class FakeCluster:
         self.service_error = None
         self.conditions = {}
         self.shutdowns = []
+        self.starts_first = False
         self.shutdown_answer = True
         self.join_secret = None
         self.heartbeat_fields = {}
@@ -151,11 +152,12 @@ class FakeClient:
         self._check(node_id, secret_id)
         return dict(self.cluster.conditions)
 
-    async def shutdown(self, node_id, secret_id, deadline_ns):
+    async def shutdown(self, node_id, secret_id, deadline_ns, start_first):
         self._ask()
         if isinstance(answer := self.cluster.shutdown_answer, Exception):
             raise answer
         self.cluster.shutdowns.append(deadline_ns)
+        self.cluster.starts_first = start_first
         self.cluster.heartbeat_fields["has_shutdown_hold"] = bool(deadline_ns)
         return answer
 

@@ -13,9 +13,9 @@ from tests.agents.virtual import task, virtual
 TASKS = (task("stop_s=2"), task("", "proxy", "prestart", sidecar=True))
 
 
-async def working(node, *, goes_down=True, deadline_s=0, keeps_tasks=True):
+async def working(node, *, goes_down=True, deadline_s=0, keeps_tasks=True, **more):
     """Run two tasks, and tell the agent to stop at second 10."""
-    spec = replace(node.machine.spec, drain_deadline_s=deadline_s)
+    spec = replace(node.machine.spec, drain_deadline_s=deadline_s, **more)
     node.start(keeps_tasks=keeps_tasks, spec=spec, is_going_down=lambda: goes_down)
     node.add("service", *TASKS)
     await node.at(10)
@@ -30,6 +30,15 @@ async def test_a_shutdown_stops_kept_tasks_in_order_and_tells_the_servers(node):
     assert (node.times("stop"), node.times("stop", "proxy")) == ([10], [12])
     assert node.cluster.statuses[node.id] == "down"
     assert node.cluster.shutdowns == []
+
+
+@pytest.mark.parametrize("is_asked", [False, True])
+@virtual
+async def test_a_shutdown_starts_first_if_asked(node, is_asked):
+    await working(node, deadline_s=3, drain_starts_first=is_asked)
+    await node.running
+
+    assert node.cluster.starts_first is is_asked
 
 
 @virtual

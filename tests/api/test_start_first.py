@@ -2,9 +2,17 @@
 
 import pytest
 
-from tests.api.conftest import NODE_PATH
+from nodestate.model.outcome import NOT_YET
+from nodestate.model.settings import VERSION, StateVersion
+from nodestate.model.start_first import META_KEY
+from tests.api.conftest import NODE_ID, NODE_PATH, SECRET
+from tests.api.test_node_rules import act, put_rule, tell
+from tests.api.working import add_node, schedule, submit
+from tests.build import job_body
 
 DRAIN = f"{NODE_PATH}/drain"
+FIRST = {"StartFirst": True}
+YES = {META_KEY: "true"}
 WAYS = [("drain", "DrainSpec"), ("hold/oncall", "Drain")]
 
 
@@ -36,3 +44,98 @@ async def test_the_view_takes_the_order_from_the_query_or_the_drain(
     await api.put(DRAIN, {"DrainSpec": {"StartFirst": is_running}})
 
     assert (await api.get(DRAIN + query)).json["StartFirst"] is is_shown
+
+
+@pytest.mark.parametrize(("path", "key"), WAYS)
+async def test_the_nodes_event_tells_the_order(api, path, key):
+    await api.register()
+    await api.put(f"{NODE_PATH}/{path}", {key: FIRST})
+
+    [event] = [x for x in (await api.read())["Events"] if x["Subsystem"] == "Drain"]
+    assert event["Details"]["start_first"] == "true"
+
+
+@pytest.mark.parametrize(("path", "key"), WAYS)
+async def test_a_forced_drain_warns_that_it_cannot_start_first(api, path, key):
+    await api.register()
+
+    answer = await api.put(f"{NODE_PATH}/{path}", {key: FIRST | {"Deadline": -1}})
+
+    assert "StartFirst has no effect" in answer.headers["x-nodestate-warning"]
+
+
+async def test_a_shutdown_starts_first(api):
+    await api.register()
+    await api.put(f"{NODE_PATH}/shutdown", {"SecretID": SECRET, "Deadline": 9} | FIRST)
+
+    assert (await api.read())["DrainStrategy"]["StartFirst"] is True
+
+
+@pytest.mark.parametrize("is_asked", [True, False])
+async def test_a_rule_starts_first(api, is_asked):
+    await api.register()
+    await put_rule(api, Action="drain", For=0, Drain={"StartFirst": is_asked})
+    tell(api, NODE_ID)
+    act(api)
+
+    rule = (await api.get("/v1/node-rule/disk")).json
+    for drain in rule["Drain"], (await api.read())["DrainStrategy"]:
+        assert drain.get("StartFirst") is (is_asked or None)
+
+
+async def test_a_rule_cannot_both_force_and_start_first(api):
+    rule = {"Condition": "disk", "Drain": FIRST | {"Deadline": -1}}
+
+    assert "at once" in (await api.put("/v1/node-rule/disk", rule)).text
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "body"),
+    [
+        ("GET", f"{DRAIN}?start_first", None),
+        ("PUT", f"{NODE_PATH}/hold/oncall", {"Drain": FIRST}),
+        ("PUT", "/v1/nodes/preview", {"NodeIDs": [NODE_ID], "DrainSpec": FIRST}),
+    ],
+)
+async def test_a_cluster_with_older_servers_refuses(api, method, path, body):
+    await api.register()
+    api.replica.state().settings[VERSION] = StateVersion(number=6)
+
+    answer = await api.within(3, api.ask(method, path, body))
+
+    assert (answer.status, answer.text) == (409, NOT_YET)
+
+
+@pytest.mark.parametrize("block", [FIRST, {}])
+async def test_only_a_write_that_asks_needs_all_servers_upgraded(api, block):
+    await api.register()
+    await api.put(DRAIN, {"DrainSpec": block})
+    await put_rule(api, Drain=block)
+    await submit(api, Migrate=block)
+
+    assert {x.version_needed == 7 for x in api.proposer.commands[-3:]} == {bool(block)}
+
+
+@pytest.mark.parametrize(
+    ("fields", "name"), [({"Migrate": FIRST}, "StartFirst"), ({"Meta": YES}, META_KEY)]
+)
+async def test_a_job_asks_without_a_restart(api, fields, name):
+    await add_node(api)
+    await submit(api)
+    schedule(api)
+    ids = set(api.replica.state().allocations)
+    assert "StartFirst" not in (await api.get("/v1/job/web")).text
+
+    body = {"Job": job_body("web", **fields), "Diff": True}
+    plan = await api.put("/v1/job/web/plan", body)
+    await submit(api, **fields)
+    schedule(api)
+    shown = await api.get("/v1/job/web")
+    await api.put("/v1/jobs", {"Job": shown.json})
+
+    assert name in str(plan.json["Diff"])
+    assert "destroy" not in plan.text
+    assert "UNSET" not in plan.text
+    assert name in shown.text
+    assert set(api.replica.state().allocations) == ids
+    assert (await api.get("/v1/job/web")).json["Version"] == 1

@@ -77,6 +77,10 @@ def test_resolved_is_set_up_if_it_runs_and_dns_is_asked_for(given, address):
     assert f"\nDNS={address}\n" in written(node.RESOLVED, f"node install -dns {given}")
 
 
+def test_the_default_drain_can_start_first():
+    assert flags("-start-first")["start_first"] is True
+
+
 def test_text_stays_text():
     table = {"meta": {'a.b"': '"\nraw_exec = true\\ \x7f\x1b %h $A \N{ROCKET}'}}
     assert tomllib.loads(service.toml(table)) == table
@@ -99,6 +103,7 @@ def test_a_dry_run_shows_no_secret():
         ("-dns 8600", "IP:PORT"),
         ("-network-interface none0", "none0"),
         ("-drain-on-shutdown soon", "soon"),
+        ("-drain-on-shutdown 0 -start-first", "needs -drain-on-shutdown"),
         ("-task-user no-such-user", "no-such-user"),
         ("-unset klass", "klass"),
         ("-join nonsense", "join token"),

@@ -103,6 +103,7 @@ class HostSpec(msgspec.Struct, frozen=True, kw_only=True):
     allocations_max: int = 0
     starts_ineligible: bool = False
     drain_deadline_s: float = 0.0
+    drain_starts_first: bool = False
     has_raw_exec: bool = False
     task_user: str = ""
     allowed_users: tuple[str, ...] = ()

@@ -152,7 +152,8 @@ class HostAgent:
                 is_node = self._registered or self._running
                 if deadline_s and is_node and not keeps_tasks:
                     systemd.extend_timeout(deadline_s + AFTER_DRAIN_S)
-                    await self._hold.drain(deadline_s)
+                    start_first = self._machine.spec.drain_starts_first
+                    await self._hold.drain(deadline_s, start_first=start_first)
                 self._is_ending = True
                 for id_, task in self._running.items():
                     if keeps_tasks:

@@ -35,13 +35,13 @@ class ShutdownHold:
         self._clock = clock
         self._is_wanted = False
 
-    async def drain(self, deadline_s: float) -> None:
+    async def drain(self, deadline_s: float, *, start_first: bool) -> None:
         """Return at the deadline, or as soon as waiting would move no more work."""
         self._is_wanted = True
         log.info("draining the node", deadline_s=deadline_s)
         try:
             async with asyncio.timeout(deadline_s):
-                while await self._ask(round(deadline_s * 1e9)):
+                while await self._ask(round(deadline_s * 1e9), start_first=start_first):
                     await self._clock.sleep(ASK_EVERY_S)
         except (NodestateError, TimeoutError) as error:
             log.warning("drain not finished", reason=str(error) or "out of time")
@@ -56,8 +56,11 @@ class ShutdownHold:
             self.is_seen.clear()
             await self.is_seen.wait()
 
-    async def _ask(self, deadline_ns: int) -> bool:
+    async def _ask(self, deadline_ns: int, *, start_first: bool = False) -> bool:
         async with asyncio.timeout(ANSWER_S_MAX):
             return await self._servers.ask(
-                self._node.number, lambda link: link.shutdown(self._node, deadline_ns)
+                self._node.number,
+                lambda link: link.shutdown(
+                    self._node, deadline_ns, start_first=start_first
+                ),
             )

@@ -23,13 +23,18 @@ from nodestate.fsm.nodes import refuse_agent
 from nodestate.model.command import ReleaseHold, SetHold
 from nodestate.model.decoding import misfit_text
 from nodestate.model.holds import OWNER_RULE, SHUTDOWN, hold_of, is_owner_name
-from nodestate.model.node import DrainStrategy
 from nodestate.model.node_rule import OWNER_PREFIX
 from nodestate.model.outcome import RefusalCode, Refused
 from nodestate.model.text import excerpt
 from nodestate.model.versions import SHUTDOWNS_VERSION
 from nodestate.planning.drains import view_drain
-from nodestate.wire.nodes import HoldSent, NodeUpdated, ShutdownProgress, ShutdownSent
+from nodestate.wire.nodes import (
+    DrainSpec,
+    HoldSent,
+    NodeUpdated,
+    ShutdownProgress,
+    ShutdownSent,
+)
 
 HOLD_META_BYTES_MAX: Final = 1024
 """Holds are in every list of nodes, so their metadata is small."""
@@ -91,7 +96,8 @@ async def follow_shutdown(call: HttpCall) -> Reply:
     if refusal := refuse_agent(state(), key, proof(call, sent.secret_id)):
         raise await hiding_nodes(call, refused(refusal))
     is_held = hold_of(state().nodes[key], SHUTDOWN) is not None
-    drain, seed = DrainStrategy(deadline=sent.deadline), services.ids.new_seed()
+    drain = DrainSpec(deadline=sent.deadline, start_first=sent.start_first).strategy()
+    seed = services.ids.new_seed()
     if sent.deadline and not is_held:
         await call.require_version(SHUTDOWNS_VERSION)
         hold = SetHold(key=key, owner=SHUTDOWN, drain=drain, at_ns=now_ns, seed=seed)

@@ -51,6 +51,7 @@ from nodestate.wire.join_tokens import JoinText
         switch("raw-exec", "run raw_exec tasks: jobs can then run any command here"),
         switch("keep-tasks", "leave tasks running when it ends, for the next agent"),
         duration("drain-on-shutdown", "drain this long at most before tasks stop"),
+        switch("start-first", "with -drain-on-shutdown: start replacements first"),
         Flag(
             "task-user", "<name>", "user of raw_exec tasks that name none", default=""
         ),
@@ -163,6 +164,9 @@ def read_spec(session: Session) -> HostSpec:
     for name in args.service_namespace or ():
         if not NAMESPACE_PATTERN.fullmatch(name):
             raise session.refuse(f'-service-namespace is one namespace, not "{name}"')
+    drain_deadline_s = _seconds(session, "drain-on-shutdown", may_be_0=True)
+    if args.start_first and not drain_deadline_s:
+        raise session.refuse("-start-first needs -drain-on-shutdown")
     return HostSpec(
         name=args.name,
         datacenter=args.datacenter,
@@ -175,7 +179,8 @@ def read_spec(session: Session) -> HostSpec:
         dynamic_port_min=args.min_dynamic_port,
         dynamic_port_max=args.max_dynamic_port,
         kill_timeout_s_max=_seconds(session, "max-kill-timeout"),
-        drain_deadline_s=_seconds(session, "drain-on-shutdown", may_be_0=True),
+        drain_deadline_s=drain_deadline_s,
+        drain_starts_first=args.start_first,
         cpu_mhz=args.cpu,
         memory_mb=args.memory,
         allocations_max=args.max_allocs,
