@@ -34,6 +34,7 @@ from nodestate.model.allocation import (
     UPDATING,
     Allocation,
     DeploymentStatus,
+    failing_task,
     has_attempts_left,
 )
 from nodestate.model.command import (
@@ -583,7 +584,9 @@ def _presumed_of_system(
         node = state.node(one.node_key)
         if node is not None and not node.is_silent and one.task_group in waits_ns:
             features = (node.attributes or {}).get("nodestate.features", "")
-            if SYSTEM_HEALTH not in features.split(","):
+            if not (
+                SYSTEM_HEALTH in features.split(",") or failing_task(one.task_states)
+            ):
                 presumed.append((one.modify_time + waits_ns[one.task_group], one))
     return presumed
 

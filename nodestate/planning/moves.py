@@ -174,8 +174,8 @@ class _Judge:
         if one.job_type.runs_to_completion:
             return True
         unchanged_ns = self._now_ns - one.modify_time
-        if one.job_type.is_daemon:
-            # No agent judges a system job, and one that is about to crash runs at first.
+        if one.job_type.is_daemon and health_of(one) is None:
+            # Only deployments judge a system job, and one about to crash runs at first.
             update = self._group.update or DEFAULT_UPDATE
             is_restarting = bool(failure_text(one.task_states))
             return unchanged_ns >= update.min_healthy_time and not is_restarting

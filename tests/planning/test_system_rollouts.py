@@ -5,6 +5,7 @@ import random
 import pytest
 from msgspec.structs import replace
 
+from nodestate.model.allocation import TaskEvent, TaskState
 from nodestate.model.command import FailDeployment, PauseDeployment, RaiseVersion
 from nodestate.model.job import DEFAULT_UPDATE, Constraint, JobType
 from nodestate.model.node import NodeStatus
@@ -140,6 +141,15 @@ def test_the_servers_judge_for_agents_that_do_not(
     assert cluster.deployment.status == "running"
     cluster.wait(1)
     assert cluster.job.stable == is_presumed
+
+
+def test_the_servers_do_not_take_a_restarting_task_for_healthy():
+    cluster = updating()
+    events = (TaskEvent(type="Terminated", exit_code=1),)
+    tasks = {"app": TaskState(state="pending", restarts=1, events=events)}
+    cluster.report(*cluster.unjudged(), client_status="running", task_states=tasks)
+    cluster.wait(60)
+    assert versions(cluster) == [1, 0, 0, 0]
 
 
 def test_the_upgrade_changes_no_stored_job():
