@@ -374,8 +374,9 @@ async def test_a_resumed_roll_waits_for_the_work_of_the_nodes_that_are_done(empt
     [
         {"client_status": "failed", "task_states": {"app": NO_PROGRAM}},
         {"task_states": {"app": replace(NO_PROGRAM, state="pending", failed=False)}},
+        {"deployment_status": DeploymentStatus(healthy=False)},
     ],
-    ids=["fails", "one of its tasks restarts"],
+    ids=["fails", "one of its tasks restarts", "unhealthy"],
 )
 async def test_a_system_job_that_the_command_broke_stops_the_roll(empty, end):
     await empty.add("web1", "web2")
@@ -396,7 +397,8 @@ async def test_a_system_job_that_the_command_broke_stops_the_roll(empty, end):
         empty.state.put(State.allocations, replace(records[id_], **end))
     ran = await empty.play(task)
 
-    assert (ran.code, empty.rebooted, "no /bin/shop" in ran.err) == (1, ["web1"], True)
+    assert (ran.code, empty.rebooted) == (1, ["web1"])
+    assert ("no /bin/shop" if "task_states" in end else "unhealthy") in ran.err
 
 
 async def missing(fleet):
