@@ -113,7 +113,7 @@ def new_deployment(
 def downgraded(state: State, job: Job, request: PlacementRequest) -> PlacementRequest:
     """Return the request for the job version of the allocation that it replaces."""
     previous = request.previous
-    old = previous and state.job_of(previous)
+    old = None if previous is None else state.job_of(previous)
     if previous is None or old is None or old.create_index != job.create_index:
         return request
     group = old.group(request.group.name)
