@@ -440,11 +440,9 @@ class HostJudge:
         """Check the moment of the verdict: a report may arrive much later."""
         status, group = allocation.deployment_status, self._groups[allocation.id][-1]
         assert status is not None
-        assert group.migrate is not None
-        runs, healthy_s = (
-            self._runs(allocation.id),
-            group.migrate.min_healthy_time / 1e9,
-        )
+        block = group.migrate or group.update
+        assert block is not None
+        runs, healthy_s = self._runs(allocation.id), block.min_healthy_time / 1e9
 
         def is_up(spec: Task, at_s: float) -> bool:
             return _hook(spec) == POSTSTOP or any(

@@ -40,6 +40,8 @@ def check_entry(
     for key, name in reduced:
         job = before.job(key)
         group = None if job is None else job.group(name)
+        if job and group and job.type is JobType.SYSTEM:
+            yield from _check_nodes(before, after, job, group)
         if job is None or group is None or not _is_paced(after, job, group):
             continue
         block = group.migrate if is_drain else group.update
@@ -54,6 +56,23 @@ def check_entry(
         )
         if up_count < group.count - allowed:
             yield f"{job.id}.{name} is left with {up_count} of {group.count}, {allowed} may be down"
+
+
+def _check_nodes(
+    before: State, after: State, job: Job, group: TaskGroup
+) -> Iterator[str]:
+    """Yield if a system job's deployment has too many nodes waiting for health."""
+    down_count = sum(
+        one.task_group == group.name
+        and one.deployment_id in after.active_deployment_ids
+        and _stays(one)
+        and not (one.is_healthy or one.was_healthy is True)
+        and one.node_key in before.nodes
+        and not before.nodes[one.node_key].is_silent
+        for one in after.allocations_of(job.key)
+    )
+    if group.update and down_count > group.update.max_parallel:
+        yield f"{job.id}.{group.name} is down on {down_count} nodes"
 
 
 def _is_paced(state: State, job: Job, group: TaskGroup) -> bool:

@@ -884,6 +884,8 @@ class WorkDraw:
     def run_job(self, job: str, at_ms: int = 0) -> ops.RunJob:
         rng, common = self.rng, self.request(at_ms)
         update_parallel, canary = rng.choice(UPDATES) if job == ROLLED else (0, 0)
+        if JOBS[job] == "system":
+            update_parallel = (1, 1, 2, 0)[self.last_op % 4]
         return ops.RunJob(
             **common,
             job=job,

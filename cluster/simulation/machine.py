@@ -37,6 +37,7 @@ from nodestate.agents.identities import NOMAD_VERSION, FleetSpec, identities
 from nodestate.clock import Clock
 from nodestate.jobspec import features
 from nodestate.jobspec.agent_support import OWN_BUILD
+from nodestate.model.deployment import SYSTEM_HEALTH
 from nodestate.testing.simulated.loop import Process, VirtualTimeLoop
 from nodestate.testing.simulated.ports import SimulatedClock
 from nodestate.wire.agent_proxy import ResourceUsage
@@ -47,6 +48,7 @@ MISSING: Final = "missing"
 """The command that cannot be started."""
 _FEATURES: Final = (
     *features.later_features(),
+    SYSTEM_HEALTH,
     features.ARTIFACTS,
     features.CHECKS,
     features.IDENTITY,

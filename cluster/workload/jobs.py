@@ -278,6 +278,7 @@ def job_with_tasks(step: ops.RunTasks) -> dict[str, Any]:
     }
     if step.kind == "service":
         group["Migrate"] = health
+    if step.kind in ("service", "system"):
         group["Update"] = health if step.has_update else {"MaxParallel": 0}
     if step.kind != "system":
         group["ReschedulePolicy"] = {
