@@ -558,6 +558,7 @@ def values_of(kind):
 
 SCALARS = {
     type(None): st.none(),
+    msgspec.UnsetType: st.just(msgspec.UNSET),
     bool: st.booleans(),
     int: st.integers(INT64_MIN, INT64_MAX),
     float: st.floats(allow_nan=False, allow_infinity=False),
