@@ -143,10 +143,10 @@ class _Stage:
         """The figures of which ratios are made, by name and title without the size."""
         self._added: set[str] = set()
         self._playing = ""
-        self._names: Sequence[str] = ()
+        self._other_steps: set[str] = set()
 
     def run(self, names: Sequence[str]) -> None:
-        self._names, left = names, list(names)
+        left, self._other_steps = list(names), STEPS.keys() - names
         while left:
             self._playing = left[0]
             try:
@@ -270,7 +270,7 @@ class _Stage:
         bound: str = "",
     ) -> None:
         """Add a figure, unless its step is only played again for another one."""
-        if name not in self._added and self._playing in self._names:
+        if name not in self._added and self._playing not in self._other_steps:
             self._added.add(name)
             sized = f"scheduling_{name}_{self.nodes}", self._title(title)
             self.report.add(*sized, value, unit, self.side, bound=bound)
