@@ -109,8 +109,10 @@ class HandoverJudge:
         """Leave lost nodes and rolling updates out: those are not the drain's doing."""
         if one.client_status == LOST or one.desired_description == UPDATING:
             return
+        # After the handover a copy is an instance like any other.
+        waiting_ids = self._kept_ids & {x.id for x in _namesakes(before, one)}
         if (
-            self._kept_ids & {one.id, self.originals.get(one.id)}
+            waiting_ids & {one.id, self.originals.get(one.id)}
             and _is_healthy(before, before.allocations[one.id])
             and not any(_is_healthy(after, x) for x in _namesakes(after, one))
         ):
