@@ -184,6 +184,15 @@ def test_a_drain_says_who_would_notice_and_shows_both_copies(server, page):
 
     expect(details(page)).to_contain_text(f"{old.id[:8]} keeps running")
     expect(details(page)).to_contain_text(".example.net has not started")
+    click(page, "link", "Jobs")
+    expect(main(page)).to_contain_text("1 of 1 run")
+
+    (copy,) = (one for one in server.client.allocations.list() if one.id != old.id)
+    running = [{"ID": copy.id, "ClientStatus": "running"}]
+    server.client.agents.report(node_id(7), secret_id(7), running)
+    page.reload()
+    expect(main(page)).to_contain_text("1 moving")
+    expect(main(page)).to_contain_text("1 of 1 run")
 
 
 def test_after_a_restored_snapshot_the_fleet_is_read_again(server, page):

@@ -145,7 +145,7 @@ export function nodeMatches(node, text) {
 
 export const ALLOCATION_FIELDS =
   "Name,Namespace,NodeID,NodeName,JobID,JobVersion,TaskGroup,ClientStatus,DesiredStatus," +
-  "DeploymentStatus,CreateIndex,CreateTime,ModifyIndex,Allocated";
+  "DesiredTransition,DeploymentStatus,CreateIndex,CreateTime,ModifyIndex,Allocated";
 
 export const isLive = ({ status }) => !["complete", "failed", "lost"].includes(status);
 export const hasFailed = ({ status }) => status === "failed" || status === "lost";
@@ -182,6 +182,7 @@ export function toAllocation(raw) {
     isHealthy: raw.DeploymentStatus?.Healthy,
     createdAt: raw.CreateTime / 1e6,
     isWanted: raw.DesiredStatus === "run",
+    isOutgoing: raw.DesiredStatus === "run" && Boolean(raw.DesiredTransition?.StartFirst),
     createIndex: raw.CreateIndex,
     index: raw.ModifyIndex,
     cpu: raw.Allocated?.CPU ?? sum(tasks, cpuOf),
@@ -395,7 +396,8 @@ function whereNodesAreReady() {
 /**
  * A job's allocations in counts; `failed` are those that have no replacement. `troubled`
  * lists these and the ones that restart a task or are unhealthy, the newest first. A parent
- * has the work of its children, and the failures of its latest child.
+ * has the work of its children, and the failures of its latest child. `outgoing` of the
+ * running ones wait for a drain's copy, and for `doubled` of those the copy runs too.
  */
 export function workOf(job) {
   if (job.spawns) {
@@ -441,5 +443,9 @@ function countWork(job) {
   const troubled = [...failures.values(), ...ailing].sort(
     (a, b) => b.createIndex - a.createIndex || a.slot - b.slot || (a.id < b.id ? -1 : 1),
   );
-  return { ...work, failed: failures.size, troubled };
+  const runs = (one) => one.isWanted && one.status === "running" && !one.isCanary;
+  const moving = new Set(allocations.filter((x) => x.isOutgoing && runs(x)).map(slotOf));
+  const isCopy = (one) => moving.has(one.name) && !one.isOutgoing && runs(one);
+  const doubled = allocations.filter(isCopy).length;
+  return { ...work, failed: failures.size, troubled, outgoing: moving.size, doubled };
 }

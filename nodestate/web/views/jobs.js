@@ -102,9 +102,12 @@ export function JobRows({ jobs }) {
 }
 
 function JobRow({ job, failing }) {
-  const { running, starting, failed, complete, troubled } = workOf(job);
+  const work = workOf(job);
+  const { starting, failed, complete, troubled, outgoing = 0, doubled = 0 } = work;
   const unplaced = unplacedCount(job);
-  const wanted = running + starting + unplaced + failed;
+  // An outgoing allocation and its copy are one instance.
+  const running = work.running - doubled;
+  const wanted = Math.max(running, work.running + starting + unplaced + failed - outgoing);
   const restarting = troubled.filter((one) => one.status === "pending").length;
   const note =
     (unplaced && `${number(unplaced)} without a place`) ||
@@ -114,6 +117,7 @@ function JobRow({ job, failing }) {
       failed && (job.spawns ? "the latest failed" : `${number(failed)} failed`),
       restarting && `${number(restarting)} restarting`,
       starting > restarting && `${number(starting - restarting)} starting`,
+      outgoing && `${number(outgoing)} moving`,
     ]);
   let state = complete ? `${number(complete)} complete` : "nothing runs";
   if (!may.inNamespace(job.namespace, "read-job")) state = "no right to read";
@@ -121,7 +125,7 @@ function JobRow({ job, failing }) {
   else if (job.isStopped) state = "stopped";
   const isBroken = unplaced > 0 || troubled.length > 0 || Boolean(failing);
   // The bar fills with what runs or is about to.
-  const parts = { running, moving: starting - restarting };
+  const parts = { running, moving: Math.min(starting - restarting, wanted - running) };
   return html`
     <a href=${jobLink(job.key)}>
       <${Sign} of=${isBroken ? "down" : "ready"} />
