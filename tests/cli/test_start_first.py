@@ -4,7 +4,9 @@ import json
 
 import pytest
 
+from nodestate.cli.node.drains import progress
 from nodestate.model.start_first import META_KEY
+from nodestate.wire.nodes import DrainShown, GroupShown, MissingShown
 from tests.api.conftest import running_api
 from tests.build import NODE_ID as API_NODE_ID, job_body
 from tests.cli.test_node_rules import HCL, run as run_at
@@ -23,6 +25,15 @@ async def test_node_status_shows_the_order(lines):
             ran = await run_at(api, f"{line} {API_NODE_ID}")
 
     assert "; starting replacements first" in ran.out
+
+
+def test_the_copy_of_a_hidden_job_is_named_by_its_node():
+    copy = MissingShown(lacks="start", node_id=NODE_ID, node_name="web2")
+    view = DrainShown(groups=(GroupShown(moving=("",), outgoing=(copy,)),))
+
+    (text,) = progress(view).values()
+
+    assert text == "1 kept running; the copy on web2 has not started"
 
 
 async def test_a_rule_file_asks(tmp_path):
@@ -54,7 +65,7 @@ async def test_the_flag_is_refused_where_it_would_do_nothing(run, line, text):
     [DRAIN, HOLD, "node drain -plan -start-first", "node roll -yes -start-first"],
 )
 @pytest.mark.parametrize(
-    "answer", [Answer(drain_view()), Answer("Invalid method", status=405)]
+    "answer", [Answer(drain_view()), Answer("", status=405), Answer("", status=409)]
 )
 async def test_servers_that_would_stop_first_get_no_write(scripted, run, line, answer):
     scripted.add_nodes(node(), node(ID=OTHER_ID))

@@ -168,7 +168,7 @@ def progress(view: DrainShown) -> dict[str, str]:
 
 def _progress_text(group: GroupShown) -> str:
     if copies := group.outgoing:
-        text = f"{len(copies)} kept running; the copy {missing_text(copies)}"
+        text = f"{len(copies)} kept running; {missing_text(copies, 'the copy')}"
         return text + (f"; {len(group.waiting)} to follow" if group.waiting else "")
     if group.waiting and group.waits_for != "ignored":
         verb = "waits" if len(group.waiting) == 1 else "wait"

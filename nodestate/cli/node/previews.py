@@ -110,11 +110,12 @@ _LACKS: Final = {
 }
 
 
-def missing_text(missing: Sequence[MissingShown]) -> str:
+def missing_text(missing: Sequence[MissingShown], noun: str = "") -> str:
     """Say in one line which moved work does not serve, and why; failures come first."""
     texts = []
     for one in sorted(missing, key=lambda one: not one.cause)[:MISSING_SHOWN_MAX]:
-        text = _qualified(one.name, one) or f"an allocation of {HIDDEN_JOB}"
+        text = f"{noun} {_qualified(one.name, one)}".strip()
+        text = text or f"an allocation of {HIDDEN_JOB}"
         text += f" ({short_id(one.id, verbose=False)})" if one.id else ""
         text += f" on {one.node_name}" if one.node_name else ""
         text += f" {_LACKS.get(one.lacks, one.lacks)}"
