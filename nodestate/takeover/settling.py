@@ -98,7 +98,7 @@ def _settle_deployment(
         return
     if job.type is not JobType.SERVICE:
         state.remove(State.deployments, deployment.id)
-        notes.add("deployments", "left out: only services have any", deployment.id)
+        notes.add("deployments", "left out: their job is no service", deployment.id)
         return
     if not deployment.create_time:  # Nomad 1.6 keeps no times
         at_ns = state.job_versions.get(deployment.version_key, job).submit_time
