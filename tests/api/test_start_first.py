@@ -64,6 +64,14 @@ async def test_a_forced_drain_warns_that_it_cannot_start_first(api, path, key):
     assert "StartFirst has no effect" in answer.headers["x-nodestate-warning"]
 
 
+async def test_one_of_several_holds_is_enough_to_start_first(api):
+    await api.register()
+    await api.put(f"{NODE_PATH}/hold/patient", {"Drain": FIRST})
+    await api.put(f"{NODE_PATH}/hold/urgent", {"Drain": {"Deadline": 10**12}})
+
+    assert (await api.read())["DrainStrategy"]["StartFirst"] is True
+
+
 async def test_a_shutdown_starts_first(api):
     await api.register()
     await api.put(f"{NODE_PATH}/shutdown", {"SecretID": SECRET, "Deadline": 9} | FIRST)

@@ -98,7 +98,7 @@ def test_the_verdict_is_what_the_drain_does_and_the_advice_helps():
         (Moving, LOST, "other nodes"),
         (
             lambda: Moving(with_group(web(), migrate=SLOW)),
-            replace(FIRST, deadline=SECOND_NS),
+            replace(FIRST, deadline=SLOW.min_healthy_time),
             "deadline well over 10s.",
         ),
         (lambda: Moving(web(**STICKY)), FIRST, "it has a sticky disk."),

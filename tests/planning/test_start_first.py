@@ -79,6 +79,7 @@ class Moving(Flaky):
         ({"volumes": {"a": VolumeRequest()}}, False, False),
         ({"volumes": {"a": VolumeRequest(read_only=True)}}, False, True),
         (configured(volumes=["/srv/db:/db"]), False, False),
+        (configured(volumes=["local/${meta.path}:/db"]), False, False),
         (configured(volumes=["data:/db:rw"]), False, False),
         (configured(volumes=["local/../../..:/db"]), False, False),
         (configured(volumes=["/a:/a:z,ro", "./local/a.conf:/a.conf"]), False, True),
@@ -139,6 +140,16 @@ def test_max_parallel_bounds_the_copies_until_the_old_ones_have_ended(update):
         cluster.judge(*cluster.unjudged()).lead()
         assert (len(cluster.live()), cluster.healthy_count()) == (5, 5)
         cluster.obey().lead()
+
+
+def test_an_unhealthy_allocation_is_stopped_first():
+    cluster = Moving().register(web("new")).lead()
+    (sick,) = cluster.unjudged()
+
+    cluster.judge(sick, is_healthy=False).drain(home(sick), start_first=True).move()
+
+    marked = cluster.state.allocations[sick.id]
+    assert (marked.is_migrating, marked.is_outgoing) == (True, False)
 
 
 def test_without_room_the_old_allocation_runs_until_there_is_some():

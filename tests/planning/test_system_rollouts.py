@@ -5,6 +5,7 @@ import random
 import pytest
 from msgspec.structs import replace
 
+from nodestate.fsm.jobs import reverted_to
 from nodestate.model.allocation import TaskEvent, TaskState
 from nodestate.model.command import FailDeployment, PauseDeployment, RaiseVersion
 from nodestate.model.job import DEFAULT_UPDATE, Constraint, JobType
@@ -58,6 +59,23 @@ def test_each_step_waits_for_health_and_canaries_are_left_out():
     assert outcome(cluster.rest()) == ("successful", 4, [1, 1, 1, 1])
     assert cluster.job.stable
     assert {one.type for one in cluster.evaluations()} == {JobType.SYSTEM}
+
+
+def test_no_node_follows_an_unhealthy_one_before_the_watcher_has_looked():
+    cluster = updating(max_parallel=2)
+    good, bad = cluster.unjudged()
+    cluster.judge(good).watch()
+    cluster.judge(bad, is_healthy=False)
+    (evaluation,) = cluster.pending()
+    assert cluster.plan(Scheduling(evaluation), evaluation) is None
+
+
+def test_a_version_without_the_block_is_reverted_to_as_it_was_and_at_once():
+    cluster = running(with_group(system("old"), update=None), node_count=2)
+    plain = cluster.job
+    cluster.register(system("new")).rest()
+    assert reverted_to(cluster.state, cluster.job, plain) == plain
+    assert versions(cluster.register(plain).lead()) == [2, 2]
 
 
 def test_a_failure_reverts_only_the_nodes_that_were_updated():
@@ -127,6 +145,7 @@ def test_nodes_that_no_longer_fit_run_on_until_the_new_version_is_healthy():
         ({"nomad.revision": "1"}, {}, 10, True),
         ({"nodestate.version": "0.3.0"}, {}, 10, True),
         ({}, {"stagger": 2 * SECOND_NS}, 2, True),
+        ({}, {"stagger": SECOND_NS, "min_healthy_time": 5 * SECOND_NS}, 5, True),
         ({}, {"stagger": 3600 * SECOND_NS}, 3600, True),
         ({}, {"health_check": "manual"}, 10, False),
         (JUDGING, {}, 10, False),
