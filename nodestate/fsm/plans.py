@@ -95,7 +95,10 @@ def decide_apply_plan(
             )
         check.dropped |= dict.fromkeys(over_budget(state, plan.rollout, check.stops))
     check.settle()
-    if plan.is_all_at_once and check.dropped:
+    # After a handover or a cancel, the plan might stop what is left of the pair.
+    paired = (state.allocations.get(x.beside) for x in plan.placements if x.beside)
+    is_overtaken = not all(one and one.is_outgoing for one in paired)
+    if is_overtaken or (plan.is_all_at_once and check.dropped):
         check.drop_everything()
     return _PlanEvents(state, check, command, index).carry_out(evaluation)
 
@@ -182,12 +185,9 @@ class _Check:
         if placement.previous_allocation in known:
             return False
         previous = self._state.allocations.get(placement.previous_allocation)
-        outgoing = self._state.allocations.get(placement.beside)
-        if placement.beside and not (outgoing and outgoing.is_outgoing):
-            return False  # its drain was cancelled, or an earlier copy has taken over
         if previous is None:
             return not placement.keeps_version
-        return previous is outgoing or not previous.next_allocation
+        return previous.id == placement.beside or not previous.next_allocation
 
     # Node by node
 

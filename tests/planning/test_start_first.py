@@ -294,6 +294,18 @@ def test_a_plan_places_no_copy_that_the_job_has_forbidden_since():
     assert cluster.live() == [cluster.old]
 
 
+def test_a_plan_that_gives_a_copy_up_is_void_once_that_copy_has_taken_over():
+    cluster = Moving().begin()
+    number = home(cluster.copy)
+    (evaluation,) = cluster.miss(number).pending()
+    stale = cluster.plan(Scheduling(evaluation), evaluation)
+    cluster.back(number).judge(cluster.copy).move()
+
+    cluster.apply(stale)
+
+    assert cluster.live() == [cluster.copy]
+
+
 def test_stopping_the_job_stops_both():
     assert Moving().begin().deregister().lead().live() == []
 
