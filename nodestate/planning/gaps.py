@@ -99,7 +99,7 @@ class GroupWatch:
     def _advice(self, drain: DrainStrategy, *, is_outage: bool) -> str:
         """Name all that a service needs; two copies of a stateful one are never advised."""
         at_once, may = self._migrate.max_parallel, self._starts_first(is_asked=True)
-        needs = ["make room on a node that fits it"] if self.lacks_room else []
+        needs = ["provide a node that can take it"] if self.lacks_room else []
         is_stuck = self._before < self._group.count or (self.is_late and at_once)
         if is_stuck and not self.lacks_room:
             needs.append("get all its allocations healthy")

@@ -69,7 +69,7 @@ def drawn(seed, advice=""):
     cluster = Moving(web(), others).deregister(is_purge=True).rest()
     homes = sorted({home(one) for one in cluster.register(wanted).rest().live()})
     numbers = rng.sample(homes, rng.randint(1, len(homes)))
-    if "room" in advice:
+    if "provide a node" in advice:
         cluster.add(roomy(9, 10_000))
     return cluster, strategy, numbers, rng
 
