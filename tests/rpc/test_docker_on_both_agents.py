@@ -208,7 +208,8 @@ def use_pipes_and_a_terminal(site, program, web):
     shell.send_signal(signal.SIGWINCH)  # as a controlling terminal would
     until(lambda: shows(b"is 50 120"))
     os.write(own, b"7\r")
-    assert shell.wait(WAIT_S_MAX) == 7
+    code = shell.wait(WAIT_S_MAX)
+    assert code == 7, (code, program, web.name, shell.stderr.read())
 
 
 def run_commands(site):
