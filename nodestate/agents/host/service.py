@@ -142,12 +142,12 @@ class HostAgent:
                 await told_to_stop.wait()
                 systemd.stopping()
                 log.info("agent stopping", allocations=len(self._running))
-                if await asyncio.to_thread(self._machine.is_going_down):
+                is_going_down = await asyncio.to_thread(self._machine.is_going_down)
+                if is_going_down:
                     log.info("the machine goes down, so its tasks stop")
                     keeps_tasks = False
                     with suppress(TimeoutError):  # the agent may only just have started
                         await asyncio.wait_for(self._has_resumed.wait(), RESUME_S_MAX)
-                    self._strays.stop(self._group)
                 deadline_s = self._machine.spec.drain_deadline_s
                 is_node = self._registered or self._running
                 if deadline_s and is_node and not keeps_tasks:
@@ -155,6 +155,9 @@ class HostAgent:
                     start_first = self._machine.spec.drain_starts_first
                     await self._hold.drain(deadline_s, start_first=start_first)
                 self._is_ending = True
+                if is_going_down:
+                    # Not before the drain: a server may yet claim them, and their exit codes.
+                    self._strays.stop(self._group)
                 for id_, task in self._running.items():
                     if keeps_tasks:
                         task.cancel()
