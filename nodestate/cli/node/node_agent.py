@@ -136,13 +136,13 @@ async def _node_agent(session: Session) -> None:
                 learns_servers=not args.only_given_servers,
             )
             if spec.dns_address:
-                from nodestate.agents.host.names.dns import NameServer  # noqa: PLC0415
+                from nodestate.agents.host.names.dns import NameServer  # noqa: PLC0415  slow
 
                 names = NameServer(agent.catalog, directory, session.clock, session.ids)
                 serving = names.serving(*read_listener(session, "dns"), machine.drivers)
                 await opened.enter_async_context(serving)
             if spec.consul_api_address:
-                from nodestate.agents.host.names import consul_api  # noqa: PLC0415
+                from nodestate.agents.host.names import consul_api  # noqa: PLC0415  slow
 
                 api = consul_api.ConsulApi(
                     agent.catalog, spec.datacenter, session.clock

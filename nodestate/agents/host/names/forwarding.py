@@ -83,7 +83,7 @@ def start_stand_in(data_dir: Path, host: str, udp: int, own: set[str]) -> Popen[
     words = [sys.executable, "-P", "-m", __name__, str(udp), *own]
     with (data_dir / f"dns-stand-in-{host}").open("wb") as log:
         streams: Any = {"stdin": PIPE, "stdout": log, "stderr": STDOUT}
-        return Popen(words, pass_fds=[udp], start_new_session=True, **streams)  # noqa: S603
+        return Popen(words, pass_fds=[udp], start_new_session=True, **streams)  # noqa: S603  our own module
 
 
 def dismiss_stand_ins(data_dir: Path, host: str = "*") -> None:
