@@ -39,9 +39,9 @@ _DEFAULTS: Final[tuple[object, ...]] = (None, "", 0, "default", [])
 
 
 _IGNORED: Final[Mapping[type[msgspec.Struct], str]] = {
-    Job: "Multiregion ConsulNamespace VaultNamespace UI",
-    TaskGroup: "Consul PreventRescheduleOnLost MaxRunDuration",
-    Task: "Actions Consul Identities ScalingPolicies Schedule Secrets",
+    Job: "Multiregion ConsulNamespace VaultNamespace",
+    TaskGroup: "Consul PreventRescheduleOnLost",
+    Task: "Consul Identities ScalingPolicies Schedule",
     Resources: "DiskMB NUMA SecretsMB",
     NetworkResource: "CNI",
     Identity: "Name Audience ChangeMode ChangeSignal Filepath ServiceName TTL",

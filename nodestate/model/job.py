@@ -2,7 +2,7 @@
 
 Fields have Nomad's names and meanings. A stored job has its defaults filled in, but for
 those of its opaque blocks (`jobspec`). Unset lists and maps are `None`, and durations are
-nanoseconds.
+nanoseconds. A field that Nomad 1.6.3 lacks is `UNSET`, so that it is shown only if set.
 """
 
 from enum import StrEnum
@@ -127,6 +127,7 @@ class VolumeRequest(Record, frozen=True, kw_only=True):
     attachment_mode: Annotated[str, ALWAYS_EMPTY] = ""
     mount_options: Annotated[Opaque, ALWAYS_EMPTY] = None
     per_alloc: Annotated[bool, ALWAYS_EMPTY] = False
+    sticky: Annotated[Opaque, Since(7)] = msgspec.UNSET
 
 
 class ConsulOfGroup(Record, frozen=True, kw_only=True):
@@ -254,6 +255,24 @@ class Identity(Record, frozen=True, kw_only=True):
     file: bool = False
 
 
+class JobAction(Record, frozen=True, kw_only=True):
+    """A named command that users can run in a task."""
+
+    name: str = ""
+    command: str = ""
+    args: tuple[str, ...] | None = None
+
+
+class TaskSecret(Record, frozen=True, kw_only=True):
+    """A variable whose items the agent fills in for `${secret.NAME.KEY}`; it holds no value."""
+
+    name: str = ""
+    provider: str = ""
+    path: str = ""
+    config: Opaque = None
+    env: dict[str, str] | None = None
+
+
 BEST_SCORE: Final = "best_score"
 LONGEST_RUNNING: Final = "longest_running"
 KEEP_ORIGINAL: Final = "keep_original"
@@ -336,6 +355,14 @@ class Task(Record, frozen=True, kw_only=True):
     )
     """Kept to be read back; no agent is sent it."""
     scaling_policies: Annotated[Opaque, ALWAYS_EMPTY] = None
+    actions: Annotated[
+        tuple[JobAction, ...] | msgspec.UnsetType, Since(7, is_optional=True)
+    ] = msgspec.UNSET
+    secrets: Annotated[tuple[TaskSecret, ...] | msgspec.UnsetType, Since(7)] = (
+        msgspec.UNSET
+    )
+    identities: Annotated[Opaque, Since(7)] = msgspec.UNSET
+    schedule: Annotated[Opaque, Since(7)] = msgspec.UNSET
 
 
 class TaskGroup(Record, frozen=True, kw_only=True):
@@ -362,6 +389,7 @@ class TaskGroup(Record, frozen=True, kw_only=True):
     stop_after_client_disconnect: Annotated[int | None, Since(4)] = None
     disconnect: Annotated[Disconnect | None, Since(4)] = None
     consul: Annotated[ConsulOfGroup, ALWAYS_EMPTY] = ConsulOfGroup()
+    max_run_duration: Annotated[int | msgspec.UnsetType, Since(7)] = msgspec.UNSET
 
     @property
     def on_disconnect(self) -> Disconnect:
@@ -370,6 +398,20 @@ class TaskGroup(Record, frozen=True, kw_only=True):
             lost_after=self.max_client_disconnect or 0,
             stop_on_client_after=self.stop_after_client_disconnect,
         )
+
+
+class JobLink(Record, frozen=True, kw_only=True):
+    """A link on a job's page."""
+
+    label: str = ""
+    url: str = msgspec.field(name="URL", default="")
+
+
+class JobUi(Record, frozen=True, kw_only=True):
+    """What a job's author wants its page to show."""
+
+    description: str = ""
+    links: tuple[JobLink, ...] | None = None
 
 
 class Job(Record, frozen=True, kw_only=True):
@@ -420,6 +462,9 @@ class Job(Record, frozen=True, kw_only=True):
     vault_namespace: Annotated[str, ALWAYS_EMPTY] = ""
     multiregion: Annotated[Opaque, ALWAYS_EMPTY] = None
     nomad_token_id: Annotated[str, ALWAYS_EMPTY] = ""
+    ui: Annotated[JobUi | msgspec.UnsetType, Since(7, is_optional=True)] = (
+        msgspec.field(name="UI", default=msgspec.UNSET)
+    )
 
     @property
     def key(self) -> JobKey:

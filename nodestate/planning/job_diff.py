@@ -79,9 +79,13 @@ _BLOCKS: Final = {
     "Templates": "Template",
     "Identity": "Identity",
     "Lifecycle": "Lifecycle",
+    "Actions": "Action",
+    "Secrets": "Secret",
+    "UI": "UI",
+    "Links": "Link",
 }
 """Fields that hold blocks, in Nomad's order, and what one of these is called."""
-_BY_NAME: Final = frozenset({"Checks", "Services", "Volumes"})
+_BY_NAME: Final = frozenset({"Actions", "Checks", "Secrets", "Services", "Volumes"})
 _TEXT_SETS: Final = frozenset(
     {"CanaryTags", "Datacenters", "MetaOptional", "MetaRequired", "Specs", "Tags"}
 )

@@ -43,4 +43,7 @@ def test_no_field_is_only_named_like_a_secret():
         if "secret" in field.name and Secret not in types_in(field.type)
     ]
 
-    assert named == [("Node", "secret_id")]  # by its type, always empty
+    assert sorted(named) == [
+        ("Node", "secret_id"),  # by its type, always empty
+        ("Task", "secrets"),  # the paths of variables, not their items
+    ]

@@ -76,14 +76,14 @@ def test_unknown_types_of_record_are_counted(edited):
 def test_unknown_fields_are_named_where_they_are_set(edited):
     edited.first(NODE)["NodeResources"] |= {"Qubits": 5, "Unset": 0}
     for task in edited.tasks_of("sys"):
-        task["Actions"] = [{"Name": "flush"}]
+        task["Rituals"] = [{"Name": "flush"}]
     edited.first(VERSION, ID="web", Version=1)["Forgotten"] = "by now"
 
     report = edited.imported().report
 
     assert found(report.losses) == {
         "field NodeResources.Qubits": (),
-        "field Job.TaskGroups.Tasks.Actions": ("default/sys",),
+        "field Job.TaskGroups.Tasks.Rituals": ("default/sys",),
     }
     assert not report.risks
 
