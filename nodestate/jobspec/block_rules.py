@@ -12,6 +12,7 @@ from typing import Final
 
 from nodestate.jobspec.blocks import (
     NOMAD,
+    SELINUX_LABELS,
     Blocks,
     JobBlocks,
     JobService,
@@ -203,6 +204,8 @@ def _file_faults(blocks: Blocks) -> Iterator[str]:
                 f"Volume Mount ({number}) has an invalid propagation mode: "
                 f'"{mount.propagation_mode}"'
             )
+        if mount.selinux_label not in ("", *SELINUX_LABELS):
+            yield f'Volume Mount ({number}): selinux_label is "z" or "Z", or is ignored'
 
 
 def _template_faults(template: Template) -> Iterator[str]:

@@ -28,6 +28,8 @@ S = TypeVar("S", "Template", "Vault")
 NOMAD: Final = "nomad"
 CONSUL: Final = "consul"
 CHANGE_SIGNAL: Final = "SIGHUP"
+SELINUX_LABELS: Final = ("z", "Z")
+"""Shared by containers, and private to one."""
 GRACE_NS: Final = NANOSECONDS
 BLOCKS_MAX: Final = 1_000
 """Services, checks, templates, artifacts and mounts of a job: each is filled in whenever
@@ -41,7 +43,7 @@ _NAME_PART: Final = re.compile(r"\$\{(JOB|TASKGROUP|TASK|BASE)\}")
 
 Duration = Annotated[int, "nanoseconds"]
 LATER: Final = "of a later Nomad"
-"""Marks a field that Nomad 1.6.3 lacks: job files refuse it, and it is shown only if set."""
+"""Marks a field that Nomad 1.6.3 lacks: it is parsed and shown only if set."""
 
 
 class ChangeScript(Record, frozen=True, kw_only=True):

@@ -48,6 +48,7 @@ CONSUL_SERVICES: Final = "consul_services"
 DEVICES: Final = "devices"
 IDENTITY: Final = "identity"
 MEMORY_LIMITS: Final = "memory_limits"
+SELINUX_LABEL: Final = "selinux_label"
 STICKY_DISK: Final = "sticky_disk"
 TEMPLATES: Final = "templates"
 VAULT: Final = "vault"
@@ -146,6 +147,8 @@ def _placement_demands(group: TaskGroup) -> Iterator[tuple[Demand, str]]:
     for task in group.tasks:
         if is_connected or _has_connect(task):
             yield Demand("connect", "a service that uses Consul Connect"), task.name
+        if task.vault == {}:
+            yield Demand(VAULT, "a vault block"), task.name
         if task.csi_plugin_config:
             yield Demand("csi_plugin", "a csi_plugin block"), task.name
 
@@ -164,6 +167,8 @@ def _task_demands(job: Job, group: TaskGroup, task: Task) -> Iterator[Demand]:
     }
     used = {name: demand for name, (blocks, demand) in asked.items() if blocks}
     yield from used.values()
+    if task.secrets:
+        yield Demand(IDENTITY, "a secret, and so needs a node that joined as an agent")
     if task.resources.devices:
         yield Demand(DEVICES, "a device")
     driver, traits = task.driver, traits_of(task.driver)

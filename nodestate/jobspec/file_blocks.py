@@ -1,8 +1,9 @@
-"""The blocks and arguments of Nomad 1.6.3's job files, and the keys that they become.
+"""The blocks and arguments of job files, and the keys that they become.
 
 A key is the name in CamelCase unless `named` says otherwise. What a file leaves out is
-`null`, or for a `PLAIN_` kind the empty text, zero or false. The arguments of the blocks
-that have a record in `blocks` follow from that record.
+`null`, or for a `PLAIN_` kind the empty text, zero or false. A word that is `later` than
+Nomad 1.6.3 has no key unless it is written, so a file gives the same job in every release.
+The arguments of the blocks that have a record in `blocks` follow from that record.
 """
 
 from collections.abc import Callable, Mapping
@@ -14,6 +15,7 @@ from nodestate.hcl.values import (
     UnsuitableError,
     Value,
     as_bool,
+    as_json,
     as_map,
     as_string,
     as_strings,
@@ -55,13 +57,11 @@ class Schema(NamedTuple):
     """A kind of block.
 
     `label` is the key of its label, if it has one. `blank` is its JSON while it is empty.
-    `later` has the names that only later releases of Nomad know here.
     """
 
     fields: Mapping[str, Field]
     label: str
     blank: Mapping[str, Any]
-    later: frozenset[str]
 
 
 def _schema(
@@ -69,15 +69,15 @@ def _schema(
     *,
     label: str = "",
     more: Mapping[str, Any] | None = None,
-    later: str = "",
+    later: Mapping[str, Field] | None = None,
 ) -> Schema:
     """`more` has the keys of the JSON that no argument sets."""
     keyed = {
         name: one.named(one.key or name.title().replace("_", ""))
-        for name, one in fields.items()
+        for name, one in {**fields, **(later or {})}.items()
     }
-    blank = {one.key: one.unset for one in keyed.values()} | dict(more or {})
-    return Schema(keyed, label, blank, frozenset(later.split()))
+    blank = {keyed[name].key: keyed[name].unset for name in fields}
+    return Schema(keyed, label, blank | dict(more or {}))
 
 
 def _one(schema: Schema, key: str = "") -> Field:
@@ -134,19 +134,19 @@ def _schema_of(
     *,
     filled: str | None = None,
     more: Mapping[str, Field] | None = None,
-    later: str = "",
+    later: Mapping[str, Field] | None = None,
 ) -> Schema:
     """Return a block with an argument for each of a record's plain fields, and `more`.
 
     `names` has the fields that a file names otherwise, or with `""` not at all. `filled` has
     those whose default Nomad's parser fills in, if that is not all of them.
     """
-    fields = {}
+    fields, later = {}, dict(later or {})
     for one in fields_of(kind):
         name = (names or {}).get(one.name, one.name)
         field = next(filter(None, map(_BY_TYPE.get, types_in(one.type))), None)
-        if blocks.LATER in types_in(one.type):
-            later += f" {name}"
+        if field and blocks.LATER in types_in(one.type):
+            later[name] = field.named(one.encode_name)
         elif name and field:
             is_filled = filled is None or one.name in filled.split()
             unset = one.default if is_filled else None
@@ -193,7 +193,7 @@ _SPREAD: Final = _schema(
 
 _PORT: Final = _schema(
     {"static": PLAIN_INT.named("Value"), "to": PLAIN_INT, "host_network": PLAIN_TEXT},
-    label="Label", later="ignore_collision",
+    label="Label", later={"ignore_collision": BOOL},
 )
 NETWORK: Final = _schema({
     "mode": PLAIN_TEXT, "device": PLAIN_TEXT, "hostname": PLAIN_TEXT,
@@ -201,16 +201,26 @@ NETWORK: Final = _schema({
     "mbits": INT.named("MBits"),
     "dns": _one(_schema({"servers": TEXTS, "searches": TEXTS, "options": TEXTS}), "DNS"),
     "port": _many(_PORT, "DynamicPorts"), "reserved_ports": _many(_PORT, "ReservedPorts"),
-}, later="cni")
+}, later={"cni": _one(_schema({"args": PAIRS}), "CNI")})
 _RESOURCES: Final = _schema({
     "cpu": INT.named("CPU"), "cores": INT, "memory": INT.named("MemoryMB"),
     "memory_max": INT.named("MemoryMaxMB"), "disk": INT.named("DiskMB"),
     "iops": INT.named("IOPS"), "network": _many(NETWORK, "Networks"),
     "device": _many(_schema({"count": INT, **_RULES}, label="Name"), "Devices"),
-}, later="numa secrets")
+}, later={
+    "numa": _one(_schema({"affinity": PLAIN_TEXT, "devices": TEXTS}), "NUMA"),
+    "secrets": INT.named("SecretsMB"),
+})
 _LOGS: Final = _schema({
     "max_files": INT, "max_file_size": INT.named("MaxFileSizeMB"), "enabled": BOOL,
     "disabled": BOOL,
+})
+
+_VOLUME_MOUNT: Final = _schema_of(blocks.VolumeMount, filled="")
+_IDENTITY: Final = _schema({"env": PLAIN_BOOL, "file": PLAIN_BOOL}, later={
+    "name": TEXT, "aud": TEXTS.named("Audience"), "ttl": DURATION.named("TTL"),
+    "filepath": TEXT, "change_mode": TEXT, "change_signal": TEXT, "service_name": TEXT,
+    "extra_claims": PAIRS,
 })
 
 # Connect
@@ -226,12 +236,18 @@ _UPSTREAM: Final = _schema({
     "local_bind_address": PLAIN_TEXT, "local_bind_socket_path": PLAIN_TEXT,
     "local_bind_socket_mode": PLAIN_TEXT,
     "mesh_gateway": _one(_schema({"mode": PLAIN_TEXT})), "config": FREE,
-}, later="destination_partition")
+}, later={"destination_partition": TEXT})
+_TRANSPARENT_PROXY: Final = _schema({
+    "uid": TEXT.named("UID"), "outbound_port": INT, "exclude_inbound_ports": TEXTS,
+    "exclude_outbound_ports": Field(Form.ARGUMENT, as_json),
+    "exclude_outbound_cidrs": TEXTS.named("ExcludeOutboundCIDRs"),
+    "exclude_uids": TEXTS.named("ExcludeUIDs"), "no_dns": BOOL.named("NoDNS"),
+})
 _PROXY: Final = _schema({
     "local_service_address": PLAIN_TEXT, "local_service_port": PLAIN_INT,
     "expose": _one(_schema({"path": _many(_EXPOSED_PATH, "Paths")}, more={"Path": None})),
     "upstreams": _many(_UPSTREAM, "Upstreams"), "config": FREE,
-}, more={"ExposeConfig": None}, later="transparent_proxy")
+}, more={"ExposeConfig": None}, later={"transparent_proxy": _one(_TRANSPARENT_PROXY)})
 _SIDECAR_SERVICE: Final = _schema({
     "tags": TEXTS, "port": PLAIN_TEXT, "proxy": _one(_PROXY), "meta": PAIRS,
     "disable_default_tcp_check": PLAIN_BOOL.named("DisableDefaultTCPCheck"),
@@ -241,7 +257,10 @@ _SIDECAR_TASK: Final = _schema({
     "env": PAIRS, "meta": PAIRS, "resources": _one(_RESOURCES),
     "logs": _one(_LOGS, "LogConfig"), "kill_timeout": DURATION,
     "kill_signal": PLAIN_TEXT, "shutdown_delay": DURATION,
-}, later="identity volume_mount")
+}, later={
+    "identity": _many(_IDENTITY, "Identities"),
+    "volume_mount": _many(_VOLUME_MOUNT, "VolumeMounts"),
+})
 _GATEWAY_PROXY: Final = _schema({
     "connect_timeout": DURATION, "envoy_gateway_bind_tagged_addresses": PLAIN_BOOL,
     "envoy_gateway_bind_addresses": Field(
@@ -255,12 +274,13 @@ _GATEWAY_PROXY: Final = _schema({
 _GATEWAY_TLS: Final = _schema({
     "enabled": PLAIN_BOOL, "tls_min_version": PLAIN_TEXT.named("TLSMinVersion"),
     "tls_max_version": PLAIN_TEXT.named("TLSMaxVersion"), "cipher_suites": TEXTS,
-}, later="sds")
-_INGRESS_SERVICE: Final = _schema(
-    {"name": PLAIN_TEXT, "hosts": TEXTS},
-    later="tls request_headers response_headers max_connections max_pending_requests "
-    "max_concurrent_requests",
-)
+}, later={"sds": _one(_schema({"cluster_name": TEXT, "cert_resource": TEXT}), "SDS")})
+_HEADERS: Final = _one(_schema({"add": PAIRS, "set": PAIRS, "remove": TEXTS}))
+_INGRESS_SERVICE: Final = _schema({"name": PLAIN_TEXT, "hosts": TEXTS}, later={
+    "tls": _one(_GATEWAY_TLS, "TLS"), "request_headers": _HEADERS,
+    "response_headers": _HEADERS, "max_connections": INT, "max_pending_requests": INT,
+    "max_concurrent_requests": INT,
+})
 _LISTENER: Final = _schema({
     "port": PLAIN_INT, "protocol": PLAIN_TEXT,
     "service": _many(_INGRESS_SERVICE, "Services"),
@@ -288,7 +308,7 @@ _CHECK_RESTART: Final = _one(_schema_of(blocks.CheckRestart))
 _CHECK: Final = _schema_of(
     blocks.ServiceCheck, {"port_label": "port", "task_name": "task"},
     more={"advertise": PLAIN_TEXT, "check_restart": _CHECK_RESTART},
-    later="failures_before_warning notes",
+    later={"failures_before_warning": INT, "notes": TEXT},
 )
 _SERVICE: Final = _schema_of(
     blocks.JobService, {"port_label": "port", "task_name": "task", "namespace": ""},
@@ -296,14 +316,17 @@ _SERVICE: Final = _schema_of(
         "check": _many(_CHECK, "Checks"), "check_restart": _CHECK_RESTART,
         "connect": _one(_CONNECT),
     },
-    later="cluster identity kind weights",
+    later={
+        "cluster": TEXT, "kind": TEXT, "identity": _one(_IDENTITY),
+        "weights": _one(_schema({"passing": INT, "warning": INT})),
+    },
 )
 
 # Tasks
 
 _CHANGE_SCRIPT: Final = _schema_of(
     blocks.ChangeScript, filled="timeout fail_on_error",
-    more={"args": TEXTS._replace(unset=())},
+    more={"args": TEXTS._replace(unset=())}, later={"run_on_first_render": BOOL},
 )
 _TEMPLATE: Final = _schema_of(blocks.Template, {
     "source_path": "source", "dest_path": "destination", "embedded_tmpl": "data",
@@ -318,22 +341,23 @@ _ARTIFACT: Final = _schema_of(blocks.Artifact, {
     "getter_mode": "mode", "getter_insecure": "insecure", "relative_dest": "destination",
 }, filled="")
 VAULT: Final = _schema_of(blocks.Vault, filled="env disable_file change_mode")
-GROUP_VAULT: Final = _schema(
-    {**VAULT.fields, **{name: TEXT.named(name) for name in VAULT.later}}
-)
-"""In a group alone, Nomad 1.6.3 lets the later arguments pass, and files rely on it."""
+GROUP_VAULT: Final = VAULT._replace()
+"""In a group alone, Nomad 1.6.3 and our releases read the later arguments, and drop them."""
 _RESTART: Final = _schema({
     "interval": DURATION, "attempts": INT, "delay": DURATION, "mode": TEXT,
     "render_templates": BOOL,
 })
-_VOLUME_MOUNT: Final = _schema_of(blocks.VolumeMount, filled="")
 _CSI_PLUGIN: Final = _schema({
     "id": PLAIN_TEXT.named("ID"), "type": PLAIN_TEXT, "mount_dir": PLAIN_TEXT,
     "stage_publish_base_dir": PLAIN_TEXT, "health_timeout": PLAIN_DURATION,
 })
-_IDENTITY: Final = _schema(
-    {"env": PLAIN_BOOL, "file": PLAIN_BOOL},
-    later="aud change_mode change_signal filepath name service_name ttl",
+_SECRET: Final = _many(_schema(
+    {"provider": PLAIN_TEXT, "path": PLAIN_TEXT, "config": FREE, "env": PAIRS}, label="Name"
+), "Secrets")
+_ACTION: Final = _schema({"command": PLAIN_TEXT, "args": TEXTS}, label="Name")
+_CRON: Final = _schema({"start": PLAIN_TEXT, "end": PLAIN_TEXT, "timezone": PLAIN_TEXT})
+_CONSUL: Final = _one(
+    _schema({"namespace": PLAIN_TEXT}, later={"cluster": TEXT, "partition": TEXT})
 )
 GROUP_SCALING: Final = _schema(
     {"min": INT, "max": INT, "enabled": BOOL, "type": PLAIN_TEXT, "policy": FREE},
@@ -348,12 +372,15 @@ TASK: Final = _schema({
     "restart": _one(_RESTART, "RestartPolicy"), "logs": _one(_LOGS, "LogConfig"),
     "kill_timeout": DURATION, "kill_signal": PLAIN_TEXT, "shutdown_delay": PLAIN_DURATION,
     "artifact": _many(_ARTIFACT, "Artifacts"), "template": _many(_TEMPLATE, "Templates"),
-    "vault": _one(VAULT), "identity": _one(_IDENTITY),
+    "vault": _one(VAULT), "identity": _many(_IDENTITY, "Identity"),
     "dispatch_payload": _one(_schema({"file": PLAIN_TEXT})),
     "volume_mount": _many(_VOLUME_MOUNT, "VolumeMounts"),
     "csi_plugin": _one(_CSI_PLUGIN, "CSIPluginConfig"),
     "scaling": _many(TASK_SCALING, "ScalingPolicies"),
-}, label="Name", later="action consul schedule secret")
+}, label="Name", later={
+    "action": _many(_ACTION, "Actions"), "consul": _CONSUL, "secret": _SECRET,
+    "schedule": _one(_schema({"cron": _one(_CRON)})),
+})
 
 # Groups and jobs
 
@@ -361,9 +388,11 @@ _PACE: Final = {
     "max_parallel": INT, "health_check": TEXT, "min_healthy_time": DURATION,
     "healthy_deadline": DURATION,
 }
-_MIGRATE: Final = _schema({**_PACE, "start_first": BOOL})._replace(
-    blank=_schema(_PACE).blank  # a file without `start_first` gives Nomad's JSON
-)
+_MIGRATE: Final = _schema(_PACE, later={"start_first": BOOL})
+_DISCONNECT: Final = _schema({
+    "lost_after": DURATION, "stop_on_client_after": DURATION, "replace": BOOL,
+    "reconcile": TEXT,
+})
 _UPDATE: Final = _schema({
     **_PACE, "stagger": DURATION, "progress_deadline": DURATION, "canary": INT,
     "auto_revert": BOOL, "auto_promote": BOOL,
@@ -378,7 +407,7 @@ _VOLUME: Final = _schema({
     "mount_options": _one(_schema(
         {"fs_type": PLAIN_TEXT.named("FSType"), "mount_flags": TEXTS}
     )),
-}, label="Name", later="sticky")
+}, label="Name", later={"sticky": BOOL})
 _OF_JOB_AND_GROUP: Final = {
     **_RULES, "spread": _many(_SPREAD, "Spreads"), "update": _one(_UPDATE),
     "migrate": _one(_MIGRATE), "meta": PAIRS, "task": _many(TASK, "Tasks"),
@@ -394,8 +423,13 @@ GROUP: Final = _schema({
     )),
     "shutdown_delay": DURATION, "stop_after_client_disconnect": DURATION,
     "max_client_disconnect": DURATION, "scaling": _one(GROUP_SCALING),
-    "consul": _one(_schema({"namespace": PLAIN_TEXT}, later="cluster partition")),
-}, label="Name", later="disconnect prevent_reschedule_on_lost secret")
+    "consul": _CONSUL,
+}, label="Name", later={
+    "disconnect": _one(_DISCONNECT), "max_run_duration": DURATION,
+    "prevent_reschedule_on_lost": BOOL, "secret": _SECRET,
+})
+_LINK: Final = _schema({"label": PLAIN_TEXT, "url": PLAIN_TEXT.named("URL")})
+_UI: Final = _schema({"description": PLAIN_TEXT, "link": _many(_LINK, "Links")})
 _REGION: Final = _schema(
     {"count": INT, "datacenters": TEXTS, "node_pool": PLAIN_TEXT, "meta": PAIRS},
     label="Name",
@@ -423,6 +457,8 @@ JOB: Final = _schema({
     "reschedule": _one(_RESCHEDULE), "multiregion": _one(_MULTIREGION),
     "periodic": _one(PERIODIC), "parameterized": _one(_PARAMETERIZED, "ParameterizedJob"),
     "consul_token": TEXT, "vault_token": TEXT,
-}, label="label", more={**_OF_SERVERS, "Dispatched": False}, later="secret ui")
+}, label="label", more={**_OF_SERVERS, "Dispatched": False}, later={
+    "secret": _SECRET, "ui": _one(_UI, "UI"),
+})
 
 # fmt: on

@@ -1,6 +1,6 @@
 """From a job file in HCL to the JSON that Nomad's command line makes of it."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -19,6 +19,7 @@ from nodestate.hcl.values import Budget, Value, as_json, as_map, as_string
 from nodestate.hcl.variables import DECLARATIONS, Inputs, declare
 from nodestate.jobspec import file_blocks
 from nodestate.jobspec.file_blocks import Field, Form, Schema, read_pairs
+from nodestate.jobspec.later_fields import SECRETS_MAX
 
 Json = dict[str, Any]
 
@@ -67,17 +68,16 @@ def _read_block(evaluator: Evaluator, expanded: Expanded, schema: Schema) -> Jso
     for inner in evaluator.blocks(block.body, names):
         field, name = _field(schema, inner.block), inner.block.name
         if field.form is Form.BLOCKS:
-            read[field.key] = read[field.key] or []
+            read[field.key] = read.get(field.key) or []
             read[field.key].append(_read_block(evaluator, inner, field.schema))
         elif field.form is Form.BLOCKS_BY_LABEL:
             one = _read_block(evaluator, inner, field.schema)
             read[field.key] = read[field.key] or {}
             read[field.key][inner.block.labels[0]] = one
         else:
-            # Read first: a second `identity` has a `name`, whose error says more.
-            read[field.key] = _read_single(evaluator, inner, field)
             if name in seen:
                 raise _duplicate(inner.block, seen[name])
+            read[field.key] = _read_single(evaluator, inner, field)
             seen[name] = inner.block.span
     if finish := _FINISH.get(id(schema)):
         finish(read, block)
@@ -92,13 +92,6 @@ def _field(schema: Schema, item: Argument | Block) -> Field:
         or (field.form is Form.ARGUMENT) == isinstance(item, Argument)
     ):
         return field
-    if item.name in schema.later:
-        noun = "argument" if isinstance(item, Argument) else "block type"
-        raise HclError(
-            item.span,
-            f"Unsupported {noun}",
-            f'"{item.name}" is from a later Nomad; job files are read as by Nomad 1.6.3.',
-        )
     fields = schema.fields
     arguments = [name for name in fields if fields[name].form is Form.ARGUMENT]
     raise unexpected(item, arguments, [one for one in fields if one not in arguments])
@@ -201,8 +194,8 @@ def _finish_task_scaling(scaling: Json, block: Block) -> None:
 
 
 def _finish_group_vault(vault: Json, _: Block) -> None:
-    for name in file_blocks.VAULT.later:
-        del vault[name]
+    for key in vault.keys() - file_blocks.VAULT.blank.keys():
+        del vault[key]
 
 
 def _finish_task(task: Json, block: Block) -> None:
@@ -212,12 +205,32 @@ def _finish_task(task: Json, block: Block) -> None:
         raise HclError(block.span, "Duplicate scaling block", detail)
     if task["CSIPluginConfig"] is None:
         del task["CSIPluginConfig"]
+    identities, task["Identity"] = task["Identity"] or (), None
+    for identity in identities:
+        if identity.get("Name") not in (None, "", "default"):
+            task.setdefault("Identities", []).append(identity)
+        elif task["Identity"] is None:
+            task["Identity"] = identity
+        else:
+            detail = "Only one identity block of a task may be without a name."
+            raise HclError(block.span, "Duplicate identity block", detail)
 
 
-def _finish_group(group: Json, _: Block) -> None:
-    vault = group.pop("Vault")
-    for task in group["Tasks"] or ():
+def _hand_down(outer: Json, tasks: Iterable[Json], block: Block) -> None:
+    """Move the `vault` and `secret` blocks of a job or group to its tasks; theirs win."""
+    vault, secrets = outer.pop("Vault"), outer.pop("Secrets", ())
+    if len(secrets) > SECRETS_MAX:
+        detail = f"A task has at most {SECRETS_MAX} secret blocks."
+        raise HclError(block.span, "Too many secret blocks", detail)
+    for task in tasks:
         task["Vault"] = task["Vault"] or vault
+        own = {one["Name"] for one in task.get("Secrets", ())}
+        if added := [one for one in secrets if one["Name"] not in own]:
+            task["Secrets"] = [*added, *task.get("Secrets", ())]
+
+
+def _finish_group(group: Json, block: Block) -> None:
+    _hand_down(group, group["Tasks"] or (), block)
 
 
 def _finish_periodic(periodic: Json, _: Block) -> None:
@@ -225,8 +238,8 @@ def _finish_periodic(periodic: Json, _: Block) -> None:
         periodic["SpecType"] = "cron"
 
 
-def _finish_job(job: Json, _: Block) -> None:
-    label, vault = job.pop("label"), job.pop("Vault")
+def _finish_job(job: Json, block: Block) -> None:
+    label = job.pop("label")
     for key in ("ID", "Name"):
         job[key] = label if job[key] is None else job[key]
     blank = {key: None for key in file_blocks.GROUP.blank if key != "Vault"}
@@ -235,9 +248,8 @@ def _finish_job(job: Json, _: Block) -> None:
         for task in job.pop("Tasks") or ()
     ]
     job["TaskGroups"] = [*alone, *(job["TaskGroups"] or ())] or None
-    for group in job["TaskGroups"] or ():
-        for task in group["Tasks"] or ():
-            task["Vault"] = task["Vault"] or vault
+    tasks = (task for group in job["TaskGroups"] or () for task in group["Tasks"] or ())
+    _hand_down(job, tasks, block)
 
 
 _FINISH: Final[dict[int, Callable[[Json, Block], None]]] = {

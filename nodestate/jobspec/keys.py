@@ -4,19 +4,20 @@ Like Nomad, we accept unknown keys. We warn of them, since a job with `Cuont` wo
 otherwise run once without a hint why.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from difflib import get_close_matches
 from functools import cache
 from typing import Any, Final
 
 import msgspec
 
-from nodestate.jobspec.blocks import RECORDS, JobService, ServiceCheck, Template
-from nodestate.model.decoding import Key, Keys, keys_of, respelled
+from nodestate.jobspec.blocks import RECORDS, Template
+from nodestate.jobspec.field_kinds import KINDS, Kinds
+from nodestate.jobspec.later_fields import gives_token
+from nodestate.model.decoding import Key, Keys, dicts_in, keys_of, respelled
 from nodestate.model.job import (
     Affinity,
     Constraint,
-    Identity,
     Job,
     MigrateStrategy,
     ReschedulePolicy,
@@ -33,30 +34,25 @@ KEY_SHOWN_MAX: Final = 64
 LIKENESS_MIN: Final = 0.7
 """The similarity from which an unknown key gets a "did you mean"."""
 
+_Sent = dict[str, Any]
+
 _EMPTY: Final[tuple[object, ...]] = (None, "", [], {})
 _DEFAULTS: Final[tuple[object, ...]] = (None, "", 0, "default", [])
 """What clients write where their user wrote nothing."""
-
-
-_IGNORED: Final[Mapping[type[msgspec.Struct], str]] = {
-    Job: "Multiregion ConsulNamespace VaultNamespace",
-    TaskGroup: "Consul PreventRescheduleOnLost",
-    Task: "Consul Identities ScalingPolicies Schedule",
-    Resources: "DiskMB NUMA SecretsMB",
-    NetworkResource: "CNI",
-    Identity: "Name Audience ChangeMode ChangeSignal Filepath ServiceName TTL",
-    Port: "IgnoreCollision",
-    VolumeRequest: "AccessMode AttachmentMode MountOptions PerAlloc Sticky",
-    JobService: "Identity Weights Cluster Kind",
-    ServiceCheck: "Notes FailuresBeforeWarning",
+_STILL_STORED: Final[Mapping[type[msgspec.Struct], tuple[str, ...]]] = {
+    Job: ("ConsulToken", "VaultToken"),
+    Task: ("Kind", "CSIPluginConfig"),
+    Resources: ("IOPS",),
+    NetworkResource: ("Device", "CIDR", "IP", "MBits"),
+    Template: ("VaultGrace",),
 }
-_SERVER_KEYS: Final[Mapping[type[msgspec.Struct], str]] = {
-    Job: "VersionTag",
-    JobService: "ID",
-    ServiceCheck: "ID",
-    Template: "VaultGrace",
-}
-"""Keys that Nomad's servers set. They get no warning, as clients send back what they read."""
+"""Harmless keys that releases have read into the job. Each has a warning of its own."""
+_IF_MALFORMED: Final[Mapping[str, object]] = {
+    "UI": None, "Actions": None, "Secrets": [{}], "MaxRunDuration": -1, "PerAlloc": True,
+    "Multiregion": None, "Sticky": None, "Schedule": None, "Identities": None,
+}  # fmt: skip
+"""Keys that releases dropped unread, so that no value may be refused, and what stands for a
+value of the wrong type: nothing, or something that keeps the group off real agents."""
 _FOR_ALL_GROUPS: Final = {"Migrate": MigrateStrategy, "Reschedule": ReschedulePolicy}
 """Job-level blocks that are defaults for its groups."""
 _PLAIN: Final = (Task, Constraint, Affinity, NetworkResource, Port, VolumeRequest)
@@ -85,8 +81,13 @@ def _keys_of(kind: type[msgspec.Struct], *, is_kept: bool = False) -> Keys:
             keys.append(key)
         else:
             keys.append(key._replace(inner=inner, unset=(None,)))
-    keys += (Key(name, is_ignored=True) for name in _IGNORED.get(kind, "").split())
-    keys += map(Key, _SERVER_KEYS.get(kind, "").split())
+    kinds, known = KINDS.get(kind, Kinds("")), keys_of(kind)
+    harmless = kinds.harmless.split()
+    for name in (*harmless, *kinds.of_servers.split()):
+        if name in harmless and name not in _STILL_STORED.get(kind, ()):
+            keys.append(Key(name, is_ignored=True))
+        elif name.lower() not in known:
+            keys.append(Key(name))
     if kind is Job:
         keys += (Key(name, _keys_of(each)) for name, each in _FOR_ALL_GROUPS.items())
     return {key.name.lower(): key for key in keys}
@@ -116,10 +117,48 @@ def _read(sent: Mapping[str, Any]) -> tuple[Any, list[tuple[str, str, Keys]]]:
 
     def note(place: str, written: str, value: Any, known: Keys) -> None:
         key = known.get(written.lower())
-        if not (_is_default(value) if key else value in _EMPTY):
+        # For the `Enabled` of logs, it is `false` that asks for something.
+        has_default = key and key.name != "Enabled"
+        if not (_is_default(value) if has_default else value in _EMPTY):
             unused.append((place, key.name if key else written, known))
 
-    return respelled(sent, _keys_of(Job), "Job", note), unused
+    read = respelled(sent, _keys_of(Job), "Job", note)
+    for place, kind, block in _holders(read):
+        lost = [x for x in _IF_MALFORMED if x in block and not _settle(kind, block, x)]
+        unused += ((place, name, _keys_of(kind)) for name in lost)
+    return read, unused
+
+
+def _holders(job: _Sent) -> Iterator[tuple[str, type[msgspec.Struct], _Sent]]:
+    """Yield the job, its groups, their volumes and their tasks, each with its path."""
+    yield "Job", Job, job
+    for number, group in enumerate(dicts_in(job.get("TaskGroups"))):
+        place, volumes = f"Job.TaskGroups[{number}]", group.get("Volumes")
+        yield place, TaskGroup, group
+        for name, volume in volumes.items() if isinstance(volumes, dict) else ():
+            if isinstance(volume, dict):
+                yield f"{place}.Volumes[{name}]", VolumeRequest, volume
+        for position, task in enumerate(dicts_in(group.get("Tasks"))):
+            yield f"{place}.Tasks[{position}]", Task, task
+
+
+def _settle(kind: type[msgspec.Struct], block: _Sent, name: str) -> bool:
+    """Keep a value of `_IF_MALFORMED` only if it can matter; false if a wish is lost.
+
+    Today's clients write these keys into every job, which must stay the job that is stored.
+    """
+    value = block.pop(name)
+    if _is_default(value):
+        return True
+    if name == "Identities" and not gives_token(value):
+        return False
+    try:
+        msgspec.convert({name: value}, kind)
+    except msgspec.ValidationError:
+        if (value := _IF_MALFORMED[name]) is None:
+            return False
+    block[name] = value
+    return True
 
 
 def _warning(place: str, key: str, known: Keys) -> str:

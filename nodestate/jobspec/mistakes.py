@@ -11,12 +11,15 @@ from functools import cache, partial
 from itertools import chain
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
 from nodestate.jobspec.blocks import (
     Blocks,
     JobService,
     Template,
     blocks_of,
 )
+from nodestate.jobspec.later_fields import secrets_named
 from nodestate.jobspec.template_functions import syntax_fault
 from nodestate.model.decoding import dicts_in
 from nodestate.model.encoding import encode_json
@@ -40,9 +43,11 @@ class _Driver(NamedTuple):
 _MEANT: Final = '; did you mean "{}"?'
 _ISOLATION: Final = "pid_mode ipc_mode cap_add cap_drop"
 _DRIVERS: Final = {
-    "raw_exec": _Driver(("command",), "args"),
-    "exec": _Driver(("command",), f"args {_ISOLATION}"),
-    "java": _Driver(("jar_path", "class"), f"args class_path jvm_options {_ISOLATION}"),
+    "raw_exec": _Driver(("command",), "args work_dir"),
+    "exec": _Driver(("command",), f"args work_dir {_ISOLATION}"),
+    "java": _Driver(
+        ("jar_path", "class"), f"args class_path jvm_options work_dir {_ISOLATION}"
+    ),
     "qemu": _Driver(
         ("image_path",),
         "accelerator args drive_interface graceful_shutdown guest_agent port_map",
@@ -77,7 +82,8 @@ _DURATIONS: Final = {
     "restart_policy": "interval delay",
     "reschedule_policy": "interval delay max_delay",
     "disconnect": "lost_after stop_on_client_after",
-    "": "shutdown_delay kill_timeout max_client_disconnect stop_after_client_disconnect",
+    "": "shutdown_delay kill_timeout max_client_disconnect stop_after_client_disconnect "
+    "max_run_duration",
 }
 """By block of a job, group or task. The times of checks have a minimum (`agent_support`)."""
 
@@ -169,7 +175,7 @@ def _faults(
     """Yield the faults of a task, or without one those of the group itself, each once."""
     if "services" in blocks.faults:
         return  # a malformed block has its own warning
-    sources = [_service_faults(blocks.services, ports)]
+    sources = [_service_faults(blocks.services, ports), _secret_faults(task, blocks)]
     if "templates" not in blocks.faults:  # which may set any variable
         sources.append(_variable_faults(group, task, blocks.templates, ports))
         sources.append(_duration_faults(_durations(task or group)))
@@ -193,6 +199,17 @@ def _service_faults(services: Sequence[JobService], ports: _Ports) -> Iterator[s
                 yield from ports.of_label(f"a check of {who}", check.port_label)
                 grace = check.check_restart.grace if check.check_restart else None
                 yield from _duration_faults([("check_restart.grace", grace)])
+
+
+def _secret_faults(task: Task | None, blocks: Blocks) -> Iterator[str]:
+    """Yield each secret that a service names where every reader of services would see it."""
+    private = {"header": None, "command": "", "args": None} if task else {}
+    services = [
+        replace(one, checks=[replace(x, **private) for x in one.checks or ()])
+        for one in blocks.services
+    ]
+    for name, key in secrets_named(services) if services else ():
+        yield f"${{secret.{name}.{key}}} is not filled into a service, which is public"
 
 
 def _variable_faults(
@@ -258,7 +275,7 @@ def _durations(owner: Job | TaskGroup | Task) -> Iterator[tuple[str, int | None]
         block = getattr(owner, block_name, None) if block_name else owner
         start = block_name and f"{block_name.removesuffix('_policy')}."
         for name in names.split():
-            yield start + name, getattr(block, name, None)
+            yield start + name, getattr(block, name, None) or None
 
 
 def _template_durations(

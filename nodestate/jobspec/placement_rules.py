@@ -38,11 +38,14 @@ from nodestate.jobspec.features import (
     CONSUL_SERVICES,
     IDENTITY,
     MEMORY_LIMITS,
+    SELINUX_LABEL,
     STICKY_DISK,
     demands_of,
     features_of,
 )
+from nodestate.jobspec.later_fields import LATER_FEATURES, later_demands
 from nodestate.jobspec.rules import CONDITIONS_MAX, DATACENTERS_MAX
+from nodestate.model.decoding import dicts_in, value_at
 from nodestate.model.job import (
     Affinity,
     Constraint,
@@ -80,6 +83,7 @@ TWO_REGISTRIES: Final = (
     "nodestate's on its own: add a constraint on ${attr.consul.version} to choose one"
 )
 NOT_ON_OWN_AGENT: Final = "Some of the job's nodes have nodestate's agent, which {}"
+NOT_ON_NOMADS_AGENT: Final = "Some of the job's nodes have Nomad's agent, which {}"
 NO_CHECKS: Final = (
     "Some of the job's nodes have nodestate's agent, which runs no service checks: "
     "there an allocation is healthy once its tasks run"
@@ -89,6 +93,8 @@ SKIPPED_CHECKS: Final = (
     "with a port, and Consul's script checks with a task: there health depends on no other"
 )
 NO_DISK_MIGRATION: Final = "With ACLs on, an ephemeral disk does not migrate to another node: it is only sticky"
+
+_NOT_IN_NOMAD: Final = LATER_FEATURES | {SELINUX_LABEL}
 
 _Rule = Constraint | Affinity | Spread
 
@@ -263,6 +269,8 @@ def _network_faults(group: TaskGroup) -> Iterator[str]:
         for port in network.ports
     ):
         yield "only the ports of the group's network can choose a host network"
+    if any(x.device or x.cidr or x.ip for each in (of_group, *of_tasks) for x in each):
+        yield "a network's Device, CIDR and IP are ignored: choose with host_network"
     for network in of_group[:1]:
         yield from _target_faults(*(port.host_network for port in network.ports))
 
@@ -286,6 +294,7 @@ def agent_warnings(job: Job, nodes: Iterable[Node], *, has_acls: bool) -> Iterat
         one.checks for group in job.task_groups for one in view.services_in(group)
     )
     lacks = _lacks_of_own_agent(job)
+    later = [lack.text for lack in lacks if lack.feature in _NOT_IN_NOMAD]
     asks_more = any(
         task.user or task.kill_timeout > USUAL_KILL_TIMEOUT_NS
         for group in job.task_groups
@@ -309,6 +318,8 @@ def agent_warnings(job: Job, nodes: Iterable[Node], *, has_acls: bool) -> Iterat
         yield TWO_REGISTRIES
     if migrates and any(map(is_nomad_agent, agents)):
         yield NO_DISK_MIGRATION
+    if later and any(map(is_nomad_agent, agents)):
+        yield NOT_ON_NOMADS_AGENT.format("; ".join(dict.fromkeys(later)))
     kinds = {
         (features_of(node.attributes), frozenset({RAW_EXEC, *(node.drivers or ())}))
         for node in agents
@@ -391,10 +402,27 @@ def _lacks_of_own_agent(job: Job) -> list[_Lack]:
             (f"gets no task with {demand.text}", demand.feature, True)
             for demand in demands_of(job, group)
         )
+        asked += (
+            (
+                f"gets no new allocation, since {reason}",
+                feature,
+                feature in LATER_FEATURES,
+            )
+            for feature, reason in later_demands(job, group).items()
+        )
+        asked += (
+            (f"ignores a service's {key}", "", value_at(service, key))
+            for services in (group.services, *(one.services for one in group.tasks))
+            for service in dicts_in(services)
+            for key in ("EnableTagOverride", "TaggedAddresses")
+        )
         for task in group.tasks:
+            mounts = dicts_in(task.volume_mounts)
+            has_label = any(value_at(one, "SELinuxLabel") for one in mounts)
             wants_token = task.identity and (task.identity.env or task.identity.file)
             asked += [
                 ("gives no task a token", IDENTITY, wants_token),
+                ("ignores selinux_label", SELINUX_LABEL, has_label),
                 ("reserves no cores, only their MHz", "", task.resources.cores),
                 (
                     "enforces no memory_max without -task-cgroups and cgroup v2",

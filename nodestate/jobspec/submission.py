@@ -10,6 +10,7 @@ from nodestate.jobspec.batch import batch_warnings
 from nodestate.jobspec.block_rules import block_warnings
 from nodestate.jobspec.defaults import Sent, complete_read
 from nodestate.jobspec.keys import WARNINGS_MAX, read_keys
+from nodestate.jobspec.later_fields import LATER_FEATURES, later_demands
 from nodestate.jobspec.mistakes import mistake_warnings
 from nodestate.jobspec.placement_rules import agent_warnings, placement_warnings
 from nodestate.jobspec.rules import faults_of, refuse_submission
@@ -93,6 +94,7 @@ def read_submission(
     job = complete_read(read, namespace=namespace)
     of_job = chain(
         unsupported_groups(job),
+        _unmet_demands(job),
         _group_warnings(job),
         batch_warnings(job),
         block_warnings(job),
@@ -118,6 +120,13 @@ def warnings_text(warnings: Sequence[str]) -> str:
     return "\n* ".join([f"{head}:\n", *warnings])
 
 
+def _unmet_demands(job: Job) -> Iterator[str]:
+    for group in job.task_groups:
+        for feature, reason in later_demands(job, group).items():
+            if feature not in LATER_FEATURES:
+                yield f'No agent can run group "{group.name}", so only simulated nodes get it: {reason}'
+
+
 def _group_warnings(job: Job) -> Iterator[str]:
     """Yield the warnings that Nomad has for groups, in its nested lists."""
     for group in job.task_groups:
@@ -125,6 +134,8 @@ def _group_warnings(job: Job) -> Iterator[str]:
             yield f'Group "{group.name}" has warnings: {listed(found).rstrip()}'
         if job.type.is_daemon and group.update and group.update.canary:
             yield f'Group "{group.name}": canary is ignored in a system job'
+        if group.max_run_duration and not job.type.runs_to_completion:
+            yield f'Group "{group.name}": max_run_duration is ignored outside batch jobs'
     updates = (group.update for group in job.task_groups)
     if {one.auto_promote for one in updates if one and one.canary} == {True, False}:
         yield NO_AUTO_PROMOTION

@@ -126,7 +126,7 @@ class VolumeRequest(Record, frozen=True, kw_only=True):
     access_mode: Annotated[str, ALWAYS_EMPTY] = ""
     attachment_mode: Annotated[str, ALWAYS_EMPTY] = ""
     mount_options: Annotated[Opaque, ALWAYS_EMPTY] = None
-    per_alloc: Annotated[bool, ALWAYS_EMPTY] = False
+    per_alloc: Annotated[bool, Since(5, is_optional=True)] = False
     sticky: Annotated[Opaque, Since(7)] = msgspec.UNSET
 
 
@@ -270,7 +270,12 @@ class TaskSecret(Record, frozen=True, kw_only=True):
     provider: str = ""
     path: str = ""
     config: Opaque = None
-    env: dict[str, str] | None = None
+
+    @property
+    def namespace(self) -> str:
+        """Return the variable's namespace; as in Nomad, the job's own is not the default."""
+        named = self.config.get("namespace") if isinstance(self.config, dict) else None
+        return str(named or DEFAULT_NAMESPACE)
 
 
 BEST_SCORE: Final = "best_score"
@@ -460,7 +465,7 @@ class Job(Record, frozen=True, kw_only=True):
     dispatch_idempotency_token: Annotated[str, Since(5)] = ""
     consul_namespace: Annotated[str, ALWAYS_EMPTY] = ""
     vault_namespace: Annotated[str, ALWAYS_EMPTY] = ""
-    multiregion: Annotated[Opaque, ALWAYS_EMPTY] = None
+    multiregion: Annotated[Opaque, Since(5, is_optional=True)] = None
     nomad_token_id: Annotated[str, ALWAYS_EMPTY] = ""
     ui: Annotated[JobUi | msgspec.UnsetType, Since(7, is_optional=True)] = (
         msgspec.field(name="UI", default=msgspec.UNSET)

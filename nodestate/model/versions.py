@@ -114,6 +114,8 @@ START_FIRST_VERSION: Final = 7
 """A drain can start a replacement before it stops an allocation."""
 SYSTEM_DEPLOYMENTS_VERSION: Final = 7
 """A system job with an update block has deployments."""
+LATER_FIELDS_VERSION: Final = 7
+"""A job keeps the fields that hold its groups off real agents, such as `Multiregion`."""
 LATEST_VERSION: Final = 7
 """The newest version of the state that this code knows."""
 

@@ -19,6 +19,7 @@ from nodestate.jobspec.agent_support import (
     has_consul,
     is_nomad_agent,
     is_own_agent,
+    runs_real_tasks,
     task_users,
     users_of,
     why_own_agent_fails,
@@ -35,6 +36,7 @@ from nodestate.jobspec.constraints import (
     target_reader,
 )
 from nodestate.jobspec.features import demands_of, features_of
+from nodestate.jobspec.later_fields import later_demands
 from nodestate.jobspec.placement_rules import implied_constraints
 from nodestate.model.allocation import (
     MISSING_DRIVERS,
@@ -404,12 +406,13 @@ class Requirement(NamedTuple):
 
 
 NOT_ON_OWN_AGENT: Final = "unsupported on nodestate's agent: "
+NOT_ON_THIS_AGENT: Final = "unsupported on the node's agent: "
 MISSING_CONSUL: Final = "missing Consul, which other nodes of the job have"
 
 
 def spares_running(reason: str) -> bool:
     """Say whether a refusal keeps only new allocations off a node; such checks come last."""
-    return reason.startswith((NOT_ON_OWN_AGENT, MISSING_CONSUL))
+    return reason.startswith((NOT_ON_THIS_AGENT, NOT_ON_OWN_AGENT, MISSING_CONSUL))
 
 
 def requirements_of(
@@ -433,6 +436,7 @@ def requirements_of(
         *_device_requirements(group, gives_devices=gives_devices),
         *_network_requirements(group),
         *_agent_requirements(job, group),
+        *_later_requirements(job, group),
         *_own_agent_requirements(job, group),
         *([_CONSUL] if requires_consul else ()),
     )
@@ -565,6 +569,15 @@ def _is_met_by_agent(is_met: Callable[[Node], bool], node: Node) -> bool:
 _CONSUL: Final = Requirement(
     MISSING_CONSUL, partial(_is_met_by_agent, has_consul), None, has_consul.weight
 )
+
+
+def _later_requirements(job: Job, group: TaskGroup) -> Iterator[Requirement]:
+    for feature, reason in later_demands(job, group).items():
+        yield Requirement(NOT_ON_THIS_AGENT + reason, partial(_meets, feature), feature)
+
+
+def _meets(feature: str, node: Node) -> bool:
+    return not runs_real_tasks(node) or feature in features_of(node.attributes)
 
 
 def _own_agent_requirements(job: Job, group: TaskGroup) -> Iterator[Requirement]:

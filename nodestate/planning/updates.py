@@ -18,7 +18,7 @@ from nodestate.model.encoding import MSGPACK
 from nodestate.model.job import Identity, Job, Opaque, Task, TaskGroup
 from nodestate.model.node import NetworkResource, Record
 from nodestate.model.start_first import META_KEY
-from nodestate.model.versions import NAMESPACES_VERSION
+from nodestate.model.versions import LATER_FIELDS_VERSION, NAMESPACES_VERSION
 
 RELEASED_MBITS: Final = 10
 """The bandwidth that releases before state version 5 gave a network that named none."""
@@ -166,6 +166,10 @@ def _task_facts(group: TaskGroup, task: Task) -> tuple[Any, ...]:
         task.env or {},
         task.lifecycle,
         task.identity or Identity(),
+        {
+            one.name: (one.provider, one.path, one.namespace)
+            for one in task.secrets or ()
+        },
         task.log_config.disabled,
         restart is not None and restart.render_templates,
         resources.cpu,
@@ -204,6 +208,9 @@ def as_stored(state: State, sent: Job) -> Job:
     loses the bandwidth, but only once all servers are upgraded: an older leader would
     restart its tasks.
     """
+    if state.version < LATER_FIELDS_VERSION:
+        # An older server would send the block to Nomad's agents, unread.
+        sent = replace(sent, multiregion=None)
     known = state.job(sent.key)
     sent = as_written(sent, known)
     if known is None:

@@ -86,6 +86,8 @@ def _job(view: JobBlocks, group_name: str) -> tuple[dict[str, Any], bool]:
         affinities=None,
         spreads=None,
         explicit_update=msgspec.UNSET,
+        multiregion=None,
+        ui=msgspec.UNSET,
     )
     sent: dict[str, Any] = _plain(job)
     if job.dispatched:
@@ -107,6 +109,11 @@ def _group(job: Job, group: TaskGroup) -> TaskGroup:
         affinities=None,
         spreads=None,
         scaling=None,
+        volumes=group.volumes
+        and {
+            name: replace(one, sticky=msgspec.UNSET)
+            for name, one in group.volumes.items()
+        },
     )
 
 
@@ -129,6 +136,10 @@ def _task(job: Job, group: TaskGroup, task: Task, blocks: Blocks) -> Task:
         kill_timeout=task.kill_timeout or KILL_TIMEOUT_NS,
         vault=None,
         csi_plugin_config=None,
+        actions=msgspec.UNSET,
+        secrets=msgspec.UNSET,
+        identities=msgspec.UNSET,
+        schedule=msgspec.UNSET,
         affinities=None,
         dispatch_payload={"File": payload_file(task)} if job.dispatched else None,
     )

@@ -21,6 +21,7 @@ from nodestate.jobspec.agent_support import (
     why_unsupported,
 )
 from nodestate.jobspec.blocks import blocks_of
+from nodestate.jobspec.later_fields import later_demands
 from nodestate.jobspec.rules import faults_of
 from nodestate.model.acl import ACLPolicy
 from nodestate.model.allocation import Allocation
@@ -60,8 +61,8 @@ _READS_VARIABLES: Final = re.compile(r"\bnomadVar")
 _NEEDS_TOKEN: Final = re.compile(r"\bnomad(?:Var|Service)")
 _POSITION: Final = re.compile(r"\[[^]]*\]")
 _LIST_HEAD: Final = re.compile(r"\d+ errors? occurred:\s+\*")
-_VITAL_FIELDS: Final = (".Identities", ".Identity", ".Secrets", ".Consul", ".PerAlloc")
-"""Fields without which a task loses a token, its Consul namespace or its own volume."""
+_VITAL_FIELDS: Final = (".Identities", ".Identity", ".Consul")
+"""Fields without which a task loses a token or its Consul namespace."""
 
 
 class Finding(Record, frozen=True, kw_only=True):
@@ -282,6 +283,7 @@ def one_line(fault: str) -> str:
 def _unsupported(job: Job, group: TaskGroup) -> Iterator[str]:
     if reason := why_unsupported(job, group):
         yield reason
+    yield from later_demands(job, group).values()
     if any(one.type == "csi" for one in (group.volumes or {}).values()):
         yield "it has a CSI volume, and CSI is not supported"
     if any(task.csi_plugin_config for task in group.tasks):

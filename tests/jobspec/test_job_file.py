@@ -83,9 +83,7 @@ def test_a_fault_points_at_its_cause(name, said):
         ("resorces {}", '3,1-9: Unsupported block type; Blocks of type "resorces" are not expected here. Did you mean "resources"?'),
         ("resources = {}", 'Did you mean to define a block of type "resources"?'),
         ("driver {}", 'Did you mean to define argument "driver"?'),
-        ('action "a" {}', '3,1-11: Unsupported block type; "action" is from a later Nomad'),
-        ('vault { role = "r" }', '"role" is from a later Nomad'),
-        ('identity {}\nidentity { name = "n" }', '"name" is from a later Nomad'),
+        ('identity {}\nidentity { name = "default" }', "Duplicate identity block"),
         ('logs "x" {}', "Extraneous label for logs"),
         ("resources {\ndevice {}\n}", "4,1-7: Missing name for device"),
         ("resources { cpu = 0.5 }", "3,19-22: Unsuitable value type; A whole number is required."),
@@ -230,3 +228,22 @@ def test_a_validation_refuses_with_its_message():
     said = fault(case("18-variables")[0], "n = 0")
 
     assert said.endswith('Invalid value for variable "n"; It must be above zero.')
+
+
+def test_the_innermost_secret_of_a_name_counts():
+    def secret(name, path):
+        return f'secret "{name}" {{ path = "{path}" }}\n'
+
+    own, outer = secret("a", "task"), secret("a", "job") + secret("b", "job")
+    group = f'group "g" {{\n{secret("b", "group")}task "t" {{\n{own}}}\n}}\n'
+
+    job = read(f'job "j" {{\n{outer}{secret("c", "job")}{group}task "u" {{}}\n}}')
+
+    paths = [
+        {one["Name"]: one["Path"] for one in group["Tasks"][0]["Secrets"]}
+        for group in job["TaskGroups"]
+    ]
+    assert paths == [
+        dict.fromkeys("abc", "job"),
+        {"a": "task", "b": "group", "c": "job"},
+    ]

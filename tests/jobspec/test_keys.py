@@ -50,8 +50,8 @@ def in_task(**fields):
             "Job.TaskGroups[0].Services[0].PortLable is unknown: did you mean PortLabel?",
         ),
         (
-            in_task(Schedule={"Cron": "daily"}),
-            "Job.TaskGroups[0].Tasks[0].Schedule has no effect here",
+            in_task(Consul={"Cluster": "other"}),
+            "Job.TaskGroups[0].Tasks[0].Consul has no effect here",
         ),
         (
             in_task(Resources={"MemoryMaxMB": 900}),
@@ -209,3 +209,77 @@ def test_a_gateway_without_tasks_is_explained_in_any_spelling():
     faults = read_submission({"ID": "web", "TaskGroups": [group]}).faults()
 
     assert "Consul Connect is not supported" in faults.text
+
+
+LATER_KEYS = [
+    ("job", "UI"), ("job", "Multiregion"), ("group", "MaxRunDuration"), ("task", "Actions"),
+    ("task", "Secrets"), ("task", "Identities"), ("task", "Schedule"), ("volume", "Sticky"),
+    ("volume", "PerAlloc"),
+]  # fmt: skip
+
+
+def with_key(place, key, value):
+    parts = {"job": {}, "group": {}, "task": {}, "volume": {}} | {place: {key: value}}
+    group = {
+        "Tasks": [parts["task"]],
+        "Volumes": {"v": parts["volume"]},
+        **parts["group"],
+    }
+    job = {"ID": "web", "Type": "batch", "TaskGroups": [group], **parts["job"]}
+    return read_submission(job)
+
+
+@pytest.mark.parametrize("value", [None, 0, False, "", [], {}, {"Cron": None}])
+@pytest.mark.parametrize(("place", "key"), LATER_KEYS)
+def test_a_later_key_that_asks_for_nothing_leaves_the_job_as_it_was(place, key, value):
+    job, text = with_key(place, key, value)
+
+    assert (job, text) == with_key(place, "Unknown", None)
+
+
+@pytest.mark.parametrize("value", ["5m", [1], {"Links": 1, "Name": 1}, [{"Name": 1}]])
+@pytest.mark.parametrize(("place", "key"), LATER_KEYS)
+def test_a_key_that_releases_dropped_is_not_refused_for_its_type(place, key, value):
+    _, text = with_key(place, key, value)
+
+    is_harmless = key in ("UI", "Actions", "Identities")
+    assert (f"{key} has no effect" if is_harmless else "No agent can run") in text
+
+
+@pytest.mark.parametrize(
+    ("task", "is_named"),
+    [
+        ({"Env": {"P": "a${secret.db.password}"}}, True),
+        ({"Config": {"args": ["${upper(secret.db.password)}"]}}, True),
+        ({"Artifacts": [{"GetterSource": "https://${secret.db.password}@a/b"}]}, True),
+        (
+            {"Env": {"P": "$${secret.db.password}", "Q": "${cfg.secret.db.password}"}},
+            False,
+        ),
+        (
+            {"Templates": [{"EmbeddedTmpl": "${secret.db.password}", "DestPath": "a"}]},
+            False,
+        ),
+    ],
+)
+def test_a_secret_without_its_block_is_named(task, is_named):
+    found = "".join(in_task(**task))
+
+    assert ('${secret.db.password}, but no secret block "db"' in found) is is_named
+
+
+def test_a_secret_in_a_service_is_warned_of_unless_a_check_sends_it():
+    secret = {"Name": "db", "Provider": "nomad", "Path": "a"}
+    check = {"Type": "http", "Path": "/", "Header": {"Key": ["${secret.db.key}"]}}
+    check |= {"Interval": 10**9, "Timeout": 10**9, "PortLabel": "80"}
+    service = {"Name": "s", "Tags": ["${secret.db.tag}"], "Checks": [check]}
+
+    assert in_task(Secrets=[secret], Services=[service]) == [
+        'Task "g.t": ${secret.db.tag} is not filled into a service, which is public'
+    ]
+
+
+def test_max_run_duration_is_for_batch_jobs():
+    assert in_group(MaxRunDuration=10**9) == [
+        'Group "g": max_run_duration is ignored outside batch jobs'
+    ]

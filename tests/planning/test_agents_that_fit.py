@@ -20,6 +20,7 @@ NOMAD = {"nomad.revision": "ca1fb85", "nomad.version": "1.6.3", **SIGNALS}
 CONSUL = NOMAD | {"consul.version": "1.16.0", "os.signals": "SIGINT,SIGIOT"}
 OWN = {"nomad.version": "1.6.3+nodestate", **SIGNALS}
 TEMPLATE = {"Templates": [{"EmbeddedTmpl": "x", "DestPath": "local/x"}]}
+ONCE = {"Templates": [{"EmbeddedTmpl": "x", "DestPath": "local/x", "Once": True}]}
 SERVICE = {"Services": [{"Name": "web"}]}
 CONNECT = {"Services": [{"Name": "web", "Connect": {"SidecarService": {}}}]}
 CSI_PLUGIN = {"CSIPluginConfig": {"ID": "nfs", "Type": "node"}}
@@ -310,3 +311,69 @@ def test_a_process_with_a_user_goes_to_the_agents_that_allow_that_user():
     cluster = run(job({"Type": "system"}, {"User": "www"}), *nodes(*agents))
 
     assert homes(cluster) == ["node-2", "node-3"]
+
+
+SECRET = {"Name": "db", "Provider": "nomad", "Path": "nomad/jobs"}
+
+
+@pytest.mark.parametrize(
+    ("task", "group", "feature"),
+    [
+        (ONCE, {}, "template_once"),
+        ({"Secrets": [SECRET]}, {}, "secrets"),
+        ({"Driver": "raw_exec", "Config": {"work_dir": "/srv"}}, {}, "work_dir"),
+        ({}, {"MaxRunDuration": 10**9}, "max_run_duration"),
+    ],
+)
+def test_a_later_field_goes_to_the_agents_that_have_it(task, group, feature):
+    earlier = "templates", "identity"
+    agents = NOMAD, able(*earlier), able(*earlier, feature), {}
+    driver = {"driver.raw_exec": "1"}
+
+    cluster = run(
+        job({"Type": "sysbatch"}, task, **group), *nodes(*(x | driver for x in agents))
+    )
+
+    assert homes(cluster) == ["node-3", "node-4"]
+
+
+def test_a_secret_needs_a_node_that_gets_tokens():
+    wanted = job({"Type": "system"}, {"Secrets": [SECRET]})
+
+    cluster = run(wanted, *nodes(able("secrets"), able("secrets", "identity")))
+
+    assert homes(cluster) == ["node-2"]
+
+
+@pytest.mark.parametrize("attributes", [NOMAD, OWN])
+@pytest.mark.parametrize("kind", ["batch", "sysbatch"])
+@pytest.mark.parametrize(
+    ("task", "group"),
+    [({}, {"MaxRunDuration": 10**9}), ({"Schedule": {"Cron": {"Start": "0 9"}}}, {})],
+)
+def test_a_field_that_a_release_dropped_restarts_nothing_when_it_is_sent_again(
+    attributes, kind, task, group
+):
+    cluster = run(job({"Type": kind}), *nodes(attributes))
+    (before,) = cluster.live()
+
+    cluster.register(job({"Type": kind}, task, **group)).rest()
+
+    assert [(one.id, one.job_version) for one in cluster.live()] == [(before.id, 1)]
+
+
+@pytest.mark.parametrize(
+    ("change", "is_replaced"),
+    [
+        ({"Path": "nomad/jobs/web"}, True),
+        ({"Config": {"namespace": "team"}}, True),
+        ({"Config": {"namespace": "default"}}, False),
+    ],
+)
+def test_a_task_is_replaced_to_get_another_secret(change, is_replaced):
+    cluster = run(job(of_task={"Secrets": [SECRET]}), *nodes({}))
+    (before,) = cluster.live()
+
+    cluster.register(job(of_task={"Secrets": [SECRET | change]})).rest()
+
+    assert (cluster.live()[0].id != before.id) is is_replaced

@@ -10,7 +10,7 @@ from nodestate.planning import placement, ranking
 from tests.planning import test_cores as cores, test_devices as devices
 from tests.planning.clusters import JOB, roomy
 from tests.planning.rolling import Rolling
-from tests.planning.test_agents_that_fit import CONNECT, CSI_PLUGIN, OWN
+from tests.planning.test_agents_that_fit import CONNECT, CSI_PLUGIN, NOMAD, ONCE, OWN
 from tests.planning.test_placement_rules import job
 from tests.planning.works import with_count
 
@@ -23,6 +23,17 @@ def with_connect(cluster, patch, kind):
 def with_csi_plugin(cluster, patch, kind):
     patch.setattr(ranking, "demands_of", lambda *_: {})
     cluster.add(roomy(1, attributes=OWN)).register(job({"Type": kind}, CSI_PLUGIN))
+
+
+def with_once_on_nomads_agent(cluster, patch, kind):
+    patch.setattr(ranking, "later_demands", lambda *_: {})
+    cluster.add(roomy(1, attributes=NOMAD)).register(job({"Type": kind}, ONCE))
+
+
+def with_a_dropped_secret(cluster, patch, kind):
+    patch.setattr(ranking, "later_demands", lambda *_: {})
+    task = {"Config": {"command": "a", "args": ["${secret.db.password}"]}}
+    cluster.add(roomy(1, attributes=OWN)).register(job({"Type": kind}, task))
 
 
 def with_too_many_cores(cluster, patch, kind):
@@ -77,7 +88,15 @@ def any_gpu(task):
 
 @pytest.mark.parametrize("kind", ["service", "batch", "system", "sysbatch"])
 @pytest.mark.parametrize(
-    "place", [with_connect, with_csi_plugin, with_too_many_cores, with_a_shared_gpu]
+    "place",
+    [
+        with_connect,
+        with_csi_plugin,
+        with_too_many_cores,
+        with_a_shared_gpu,
+        with_once_on_nomads_agent,
+        with_a_dropped_secret,
+    ],
 )
 @pytest.mark.parametrize("is_upgraded", [False, True])
 def test_a_running_allocation_stays_with_its_resources(place, kind, is_upgraded):

@@ -140,13 +140,14 @@ def test_every_dropped_field_is_named_and_weighed(edited):
     unknown = {f"New{number}": 1 for number in range(WARNINGS_MAX)}
     volume = {"Type": "host", "Source": "data", "PerAlloc": True}
     for job in edited.copies_of("sys"):
-        job["TaskGroups"][0]["Tasks"][0] |= unknown
+        job["TaskGroups"][0]["Tasks"][0] |= unknown | {"Consul": {"Namespace": "a"}}
         job["TaskGroups"][0]["Volumes"] = {"data": volume}
 
     report = edited.imported().report
 
     assert len(report.losses) == len(unknown) + 1
-    assert at_risk(report) == [("sys.g[0]", "its field Volumes.PerAlloc is dropped")]
+    why = "the group has a volume with per_alloc; its field Tasks.Consul is dropped"
+    assert at_risk(report) == [("sys.g[0]", why)]
 
 
 def test_allocation_without_resources_is_at_risk(edited):
