@@ -30,12 +30,13 @@ def environment_of(
     task: Task | None,
     node: Mapping[str, Any],
     inherited: Mapping[str, str],
+    secrets: Mapping[str, str] = {},
 ) -> dict[str, str]:
     """Return the environment of a task, or without one that of the group."""
     own = _with_cleaned_names(_nomad_variables(assignment, task, node))
     devices = _device_variables(assignment, task) if task else {}
     environment = {**inherited, **own, **devices}
-    of_node = node_variables(assignment, node)
+    of_node = node_variables(assignment, node, secrets)
     fill = Filler(environment | of_node).text
     meta = {fill(name): fill(text) for name, text in _meta(assignment, task).items()}
     environment |= _with_cleaned_names(meta)
@@ -201,7 +202,9 @@ def _meta(assignment: Assignment, task: Task | None) -> dict[str, str]:
     }
 
 
-def node_variables(assignment: Assignment, node: Mapping[str, Any]) -> dict[str, str]:
+def node_variables(
+    assignment: Assignment, node: Mapping[str, Any], secrets: Mapping[str, str] = {}
+) -> dict[str, str]:
     """Return what `${…}` may name besides the environment."""
     assert assignment.job is not None
     return {
@@ -213,4 +216,5 @@ def node_variables(assignment: Assignment, node: Mapping[str, Any]) -> dict[str,
         "node.region": assignment.job.region,
         **{f"attr.{key}": text for key, text in node["Attributes"].items()},
         **{f"meta.{key}": text for key, text in node["Meta"].items()},
+        **secrets,
     }

@@ -75,10 +75,11 @@ def known_to(
     node: Mapping[str, Any],
     variables: Mapping[str, Mapping[str, str]],
 ) -> dict[str, str]:
-    """Return what `${…}` may name in a service and its checks."""
+    """Return what `${…}` may name in a service and its checks; a secret would be published."""
+    own = variables.get(task.name if task else GROUP, {})
     return {
         **environment_of(assignment, task, node, {}),
-        **variables.get(task.name if task else GROUP, {}),
+        **{name: own[name] for name in own if not name.startswith("secret.")},
         **node_variables(assignment, node),
     }
 

@@ -328,6 +328,22 @@ async def test_the_group_or_the_task_can_make_a_host_volume_read_only(
     assert made["Mounts"][-1]["ReadOnly"] == (by != "nobody")
 
 
+@pytest.mark.parametrize(("label", "is_read_only"), [("z", False), ("Z", True)])
+async def test_an_selinux_label_reaches_dockers_bind(
+    idle, engine, tmp_path, label, is_read_only
+):
+    mount = {"Volume": "v", "Destination": "/data", "ReadOnly": is_read_only}
+    mounts = [mount | {"SELinuxLabel": label}, mount | {"SELinuxLabel": "z,rshared"}]
+    async with idle.running(host_volumes=(HostVolume(name="v", path=str(tmp_path)),)):
+        volumes = {"v": {"Type": "host", "Source": "v"}}
+        idle.add("service", container(fields={"VolumeMounts": mounts}), Volumes=volumes)
+        made = (await soon(engine.running)).body["HostConfig"]
+
+    access = "ro" if is_read_only else "rw"
+    assert made["Binds"] == [f"{tmp_path}:/data:{access},rprivate,{label}"]
+    assert [one["Source"] for one in made["Mounts"][3:]] == [str(tmp_path)]
+
+
 async def test_a_container_gets_its_limits_and_its_way_to_stop(
     idle, engine, monkeypatch
 ):

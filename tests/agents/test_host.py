@@ -15,6 +15,7 @@ import pytest
 from nodestate.agents import agent
 from nodestate.agents.host import service
 from nodestate.agents.host.directory import open_directory
+from nodestate.agents.host.drivers.commands import run_to_end
 from nodestate.agents.host.facts import ASSUMED_MHZ, Facts, HostSpec
 from nodestate.agents.host.local import OPEN_FILES, local_machine
 from nodestate.agents.links import HttpLink
@@ -162,6 +163,46 @@ async def test_a_task_whose_supervisor_is_killed_is_cleared_away_and_restarted(h
     await host.pids()
 
     assert not any(map(is_alive, processes))
+
+
+async def test_a_task_and_its_commands_start_in_its_work_dir(host, tmp_path):
+    (place := tmp_path.resolve() / "work").mkdir()
+    text = "#!/bin/sh\npwd -P >task; exec sleep 300"
+    templates = [{"EmbeddedTmpl": text, "DestPath": "local/run"}]
+    config = {"command": "run", "work_dir": str(place)}
+    host.add("service", script("", Config=config, Templates=templates))
+    await soon(lambda: [x.read_text() for x in place.iterdir()] == [f"{place}\n"])
+    await host.becomes("running")
+
+    work = host.agent.allocations[ALLOCATION_ID]
+    command, _ = work.executing("web", ["/bin/pwd"], has_tty=False)
+    async with command as started:
+        assert await run_to_end(started, 1000) == bytes(place)
+
+
+@pytest.mark.parametrize(
+    ("place", "said"), [("local", "absolute path"), ("/no/such", "'/no/such'")]
+)
+async def test_a_bad_work_dir_fails_the_start(host, place, said):
+    host.add("batch", script("", Config={"command": "/bin/true", "work_dir": place}))
+
+    await host.becomes("failed")
+
+    assert said in repr(host.stored.task_states)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root switches users")
+async def test_a_work_dir_leads_into_no_directory_that_is_closed_to_the_user(
+    host, tmp_path
+):
+    (place := tmp_path / "closed/open").mkdir(parents=True)
+    place.parent.chmod(0o700)
+    config = {"command": "/bin/true", "work_dir": str(place)}
+    host.add("batch", script("", Config=config, User="nobody"))
+
+    await host.becomes("failed")
+
+    assert "work_dir: Permission denied" in host.text("alloc/logs/web.stderr.0")
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root switches users")

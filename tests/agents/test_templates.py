@@ -736,3 +736,40 @@ async def test_a_script_sees_the_new_file_and_environment(node, host):
     host.client.put(a="second")
 
     assert await soon(lambda: seen) == [("WORD=second", "second")]
+
+
+@virtual
+async def test_a_template_with_once_is_rendered_once_under_any_agent(node, host):
+    host.start(node)
+    other = block(DestPath="local/other", Envvars=False, ChangeMode="noop")
+    run(host, block(Once=True), other)
+    await starts_with(host, "first")
+
+    for word in ("second", "third"):
+        host.client.put(a=word)
+        await holds(host, f"WORD={word}", "web/local/other")
+        await starts_with(host, "first")
+        assert host.text("web/local/env") == "WORD=first"
+        host.restart()
+    await asyncio.sleep(1)
+    await node.work.restart("web")
+
+    await starts_with(host, "first", "first")
+
+
+@virtual
+async def test_a_template_with_once_waits_for_its_input_and_then_reads_no_more(
+    node, host
+):
+    host.start(node)
+    host.client.words = {}
+    run(host, block(Once=True))
+    await tells(host, "Missing: ")
+    host.client.put(a="first")
+    await starts_with(host, "first")
+    count = len(host.client.reads)
+
+    host.client.put(a="second")
+    await starts_with(host, "first")
+
+    assert len(host.client.reads) == count

@@ -84,8 +84,9 @@ class Artifacts:
         self._folder = Folder(
             own.parent, -1 if user is None else user, -1 if group is None else group
         )
-        self._variables = environment_of(assignment, task, node, folder_variables(own))
-        self._variables |= node_variables(assignment, node)
+        folders, secrets = folder_variables(own), launch.get("secrets", {})
+        self._variables = environment_of(assignment, task, node, folders, secrets)
+        self._variables |= node_variables(assignment, node, secrets)
         asked = blocks_of(assignment.as_job()).of(assignment.group, task).artifacts
         self.missing = [one for one in asked if not self._is_marked(one)]
 

@@ -34,6 +34,7 @@ class Command(TypedDict):
     words: list[str]
     environment: dict[str, str]
     directory: str
+    work_dir: str
     user: int | None
     group: int | None
     groups: list[int] | None
@@ -67,7 +68,9 @@ def main() -> None:
 
 
 def _start(command: Command) -> subprocess.Popen[bytes]:
-    def take_terminal() -> None:
+    def prepare() -> None:
+        if work_dir := command.get("work_dir"):  # as the user, unlike `cwd`
+            os.chdir(work_dir)
         if os.isatty(0):
             fcntl.ioctl(0, termios.TIOCSCTTY, 0)
 
@@ -88,7 +91,7 @@ def _start(command: Command) -> subprocess.Popen[bytes]:
         stdout=stdout,
         stderr=stderr,
         start_new_session=True,
-        preexec_fn=take_terminal,  # noqa: PLW1509  no thread yet
+        preexec_fn=prepare,  # noqa: PLW1509  no thread yet
     )
     for descriptor in set(command["streams"]):
         os.close(descriptor)

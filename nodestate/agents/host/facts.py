@@ -37,10 +37,12 @@ from nodestate.jobspec.features import (
     DEVICES,
     FEATURES,
     IDENTITY,
+    SELINUX_LABEL,
     STICKY_DISK,
     TEMPLATES,
     later_features,
 )
+from nodestate.jobspec.later_fields import LATER_FEATURES
 from nodestate.model.deployment import SYSTEM_HEALTH
 from nodestate.model.node import DEFAULT_NETWORK, HostNetwork, HostVolume
 from nodestate.model.text import format_duration, host_and_port
@@ -60,9 +62,11 @@ _FEATURES: Final = frozenset(
         CONSUL_SERVICES,
         DEVICES,
         IDENTITY,
+        SELINUX_LABEL,
         STICKY_DISK,
         SYSTEM_HEALTH,
         TEMPLATES,
+        *LATER_FEATURES,
         *later_features(),
     }
 )

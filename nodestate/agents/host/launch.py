@@ -53,6 +53,7 @@ class LaunchError(NodestateError):
 class _Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     command: str
     args: list[str | int | float] | None = None
+    work_dir: str | None = None
 
 
 def plan_launch(
@@ -62,6 +63,7 @@ def plan_launch(
     directory: Path,
     kill_timeout_s_max: float = math.inf,
     *,
+    secrets: Mapping[str, str] = {},
     has_run: bool = False,
     is_for_stop: bool = False,
 ) -> Launch:
@@ -84,11 +86,12 @@ def plan_launch(
     if user is not None:
         environment |= {"HOME": user.pw_dir, "USER": user.pw_name}
     environment |= IN_A_CONTAINER if traits.has_own_paths else folder_variables(own)
-    environment = environment_of(assignment, task, node, environment)
-    of_node = node_variables(assignment, node)
+    environment = environment_of(assignment, task, node, environment, secrets)
+    of_node = node_variables(assignment, node, secrets)
+    config = None if is_container else _config(task, environment, of_node)
     logs = task.log_config
     return Launch(
-        command=[] if is_container else _command(task, environment, of_node),
+        command=[config.command, *map(str, config.args or ())] if config else [],
         environment={
             spelling: text
             for name, text in environment.items()
@@ -104,6 +107,8 @@ def plan_launch(
         kill_signal=kill_signal,
         kill_timeout_s=kill_timeout_s(task, kill_timeout_s_max),
         owns_files=bool(allowed and user),
+        secrets=dict(secrets),
+        work_dir=(config.work_dir if config else None) or "",
     )
 
 
@@ -126,15 +131,14 @@ def _spellings(name: str, *, is_container: bool) -> Iterator[str]:
         yield NOT_IN_A_NAME.sub("_", name)
 
 
-def _command(
+def _config(
     task: Task, environment: Mapping[str, str], of_node: Mapping[str, str]
-) -> list[str]:
+) -> _Config:
     filled = filled_config(task.config or {}, environment, of_node)
     try:
-        config = msgspec.convert(filled, _Config)
+        return msgspec.convert(filled, _Config)
     except msgspec.ValidationError as error:
-        raise LaunchError(f"config takes command and args: {error}") from None
-    return [config.command, *map(str, config.args or ())]
+        raise LaunchError(f"config takes command, args and work_dir: {error}") from None
 
 
 class Payload(NamedTuple):

@@ -1,8 +1,9 @@
 """One task on this machine: prepares and follows each run, and records what became of it."""
 
 import asyncio
+import math
 import traceback
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
 from functools import partial
 from signal import Signals
@@ -12,7 +13,12 @@ import structlog
 from msgspec.structs import replace
 
 from nodestate.agents import tasks
-from nodestate.agents.environment import addresses_of, interpolate, node_variables
+from nodestate.agents.environment import (
+    addresses_of,
+    environment_of,
+    interpolate,
+    node_variables,
+)
 from nodestate.agents.host.artifacts import Artifacts
 from nodestate.agents.host.drivers.commands import run_to_end
 from nodestate.agents.host.drivers.interface import Run, Start, TemporaryLaunchError
@@ -24,8 +30,10 @@ from nodestate.agents.host.lifecycle.steps import REGISTRY_S_MAX, Act
 from nodestate.agents.host.machine import Machine
 from nodestate.agents.host.recorder import Recorder
 from nodestate.agents.host.supervisor import Launch
+from nodestate.agents.host.task_secrets import TaskSecrets
 from nodestate.agents.host.templates.changes import TaskControl
 from nodestate.agents.host.templates.rendering import (
+    FRESH_S_MAX,
     Renderer,
     TaskTemplates,
     needs_rendering,
@@ -41,6 +49,7 @@ FRAMES_LOGGED_MAX: Final = 8
 ADDRESS_WAIT_S_MAX: Final = 30
 """After a reboot, DHCP or a VPN may come later than the agent."""
 ADDRESS_GONE: Final = "the node no longer has the address {} of the allocation's ports"
+_SECRETS_EVENT: Final = "Secret"
 
 log = structlog.get_logger()
 
@@ -89,6 +98,9 @@ class TaskRunner:
         self._one_run = asyncio.Lock()
         """The next run waits until the driver has removed the one before."""
         self._templates: TaskTemplates | None = None
+        self._secrets = TaskSecrets(
+            site.machine.folders.root / recorder.record.assignment.id, name
+        )
         self._variables: tuple[Task | None, Mapping[str, str]] = (None, {})
 
     @property
@@ -111,11 +123,11 @@ class TaskRunner:
             recorder.put(inputs.signalled(recorder.record, self.name, recorder.now()))
 
     def restart(self, reason: str, cause: StopCause = StopCause.RESTART) -> None:
-        self._record(inputs.restart_asked, cause, reason)
+        self._record(inputs.restart_asked, cause, self._secrets.masked(reason))
 
     def note(self, kind: str, text: str, *, fails: bool = False) -> None:
         if not self.task.is_dead:
-            now_ns = self._site.clock.now_ns()
+            now_ns, text = self._site.clock.now_ns(), self._secrets.masked(text)
             self._set(tasks.noted(self.task.state, now_ns, kind, text, fails=fails))
 
     def latest_launch(self) -> Launch:
@@ -123,17 +135,21 @@ class TaskRunner:
         return self._plan(self._rendered(self._spec()))
 
     def variables(self, spec: Task) -> Mapping[str, str]:
-        """Return the environment for the task's services and checks."""
+        """Return the environment for the task's services and checks, and its secrets.
+
+        No secret is filled into that environment: a service's tags would publish the value.
+        """
         if self.run and (spec := self._rendered(spec)) != self._variables[0]:
             with suppress(LaunchError):  # after a bad update in place
-                self._variables = spec, self._plan(spec)["environment"]
-        return {**self._variables[1], **self.network}
+                self._variables = spec, self._plan(spec, is_public=True)["environment"]
+        return {**self._variables[1], **self.network, **self._secrets.values}
 
     async def run_script(self, script: Script) -> tuple[int | None, str]:
         """Return a check's exit code and first output, or `None` and the reason."""
         if (run := self.run) is None:
             return None, "the task is not running"
-        of_node = node_variables(self._recorder.record.assignment, self._site.node)
+        assignment, secrets = self._recorder.record.assignment, self._secrets.values
+        of_node = node_variables(assignment, self._site.node, secrets)
         try:
             launch = self.latest_launch()
             words = [
@@ -144,7 +160,8 @@ class TaskRunner:
                 run.executing(words, launch, has_tty=False) as command,
             ):
                 output = await run_to_end(command, OUTPUT_BYTES_MAX)
-                return await command.exit_code(), output.decode(errors="replace")
+                said = self._secrets.masked(output.decode(errors="replace"))
+                return await command.exit_code(), said
         except TimeoutError:
             return None, "the script ran over its timeout"
         except (NodestateError, OSError):  # its text may quote a secret of a variable
@@ -163,9 +180,8 @@ class TaskRunner:
             try:
                 await work()
             except Exception as error:  # noqa: BLE001  the other tasks still stop in order
-                self._record(
-                    inputs.failed, defect(error, recorder.record.assignment.id)
-                )
+                reason = defect(error, recorder.record.assignment.id)
+                self._record(inputs.failed, self._secrets.masked(reason))
             if self.task.is_dead:
                 self.close_templates()
 
@@ -189,10 +205,12 @@ class TaskRunner:
                 return
             state = None
         except ArtifactError as error:
-            state = tasks.download_failed(self.task.state, clock.now_ns(), str(error))
+            reason = self._secrets.masked(str(error))
+            state = tasks.download_failed(self.task.state, clock.now_ns(), reason)
         except TemporaryLaunchError as error:
+            reason = self._secrets.masked(str(error))
             state = tasks.noted(
-                self.task.state, clock.now_ns(), "Driver Failure", str(error)
+                self.task.state, clock.now_ns(), "Driver Failure", reason
             )
             state = replace(state, finished_at=Timestamp(clock.now_ns()))
         if state is None or self._is_called_off():
@@ -203,6 +221,8 @@ class TaskRunner:
     async def _take_up(self) -> None:
         """Go on with the run that an earlier agent has left, ended or not."""
         recorder, spec = self._recorder, self._spec()
+        if spec.secrets:
+            self._secrets.load()
         try:
             start = self._start_of(spec)
         except LaunchError:
@@ -260,7 +280,7 @@ class TaskRunner:
     def _rendered(self, spec: Task) -> Task:
         return self._templates.with_latest(spec) if self._templates else spec
 
-    def _plan(self, spec: Task) -> Launch:
+    def _plan(self, spec: Task, *, is_public: bool = False) -> Launch:
         assignment, machine = self._recorder.record.assignment, self._site.machine
         path, timeout_s_max = (
             machine.folders.root / assignment.id,
@@ -271,7 +291,8 @@ class TaskRunner:
             self._recorder.record.is_interrupted and self.task.phase is RunPhase.SOUGHT
         )
         plan = partial(plan_launch, has_run=has_run, is_for_stop=is_for_stop)
-        return plan(assignment, spec, node, path, timeout_s_max)
+        secrets = {} if is_public else self._secrets.values
+        return plan(assignment, spec, node, path, timeout_s_max, secrets=secrets)
 
     def _start_of(self, spec: Task) -> Start:
         return Start(
@@ -299,8 +320,14 @@ class TaskRunner:
     async def _prepare(self) -> None:
         """Put in place what a new run needs, unless the start is called off."""
         assignment, spec = self._recorder.record.assignment, self._spec()
+        if spec.secrets:
+            await self._read_secrets(spec)
+            if self._is_called_off():
+                return
         launch, until = self._plan(spec), self._recorder.until
         await self._site.machine.folders.make(launch, plan_payload(assignment, spec))
+        if spec.secrets:
+            self._secrets.save()
         if spec.artifacts:
             await self._fetch(Artifacts(assignment, spec, self._site.node, launch))
         if not needs_rendering(spec) or self._is_called_off():
@@ -313,19 +340,47 @@ class TaskRunner:
             await templates.write_again()
         await until(lambda: templates.is_ready or self._is_called_off())
 
-    async def _fetch(self, artifacts: Artifacts) -> None:
-        if not artifacts.missing:
-            return
-        self._set(tasks.downloading(self.task.state, self._site.clock.now_ns()))
-        fetching = asyncio.create_task(artifacts.fetch())
-        fetching.add_done_callback(lambda _: self._recorder.wake())
+    async def _read_secrets(self, spec: Task) -> None:
+        """Read them afresh. One bad write to a variable must not stop what has run before."""
+        assignment, site, secrets = (
+            self._recorder.record.assignment,
+            self._site,
+            self._secrets,
+        )
+        secrets.load()
+        earlier, note = secrets.values, partial(self.note, _SECRETS_EVENT)
+        known = environment_of(assignment, spec, site.node, {})
+        known |= node_variables(assignment, site.node)
+        reading = secrets.read(site.renderer.reads, assignment, spec, known, note)
         try:
-            await self._recorder.until(lambda: fetching.done() or self._is_called_off())
+            await self._unless_called_off(reading, FRESH_S_MAX if earlier else math.inf)
+        except LaunchError as error:
+            if not earlier:
+                raise
+            note(f"{error}; the task keeps its last values")
+        if secrets.values != earlier:
+            self.close_templates()  # they have the old values in their environment
+
+    async def _fetch(self, artifacts: Artifacts) -> None:
+        if artifacts.missing:
+            self._set(tasks.downloading(self.task.state, self._site.clock.now_ns()))
+            await self._unless_called_off(artifacts.fetch())
+
+    async def _unless_called_off(
+        self, work: Coroutine[None, None, None], limit_s: float = math.inf
+    ) -> None:
+        """Do a part of the start, and give it up after `limit_s` or when the task is to stop."""
+        working = asyncio.create_task(work)
+        working.add_done_callback(lambda _: self._recorder.wake())
+        try:
+            await self._recorder.until(
+                lambda: working.done() or self._is_called_off(), limit_s
+            )
         finally:
-            fetching.cancel()
-            await asyncio.gather(fetching, return_exceptions=True)
-        if not self._is_called_off():
-            fetching.result()
+            working.cancel()
+            await asyncio.gather(working, return_exceptions=True)
+        if not (self._is_called_off() or working.cancelled()):
+            working.result()
 
     def _begin_templates(self) -> TaskTemplates:
         recorder, site = self._recorder, self._site

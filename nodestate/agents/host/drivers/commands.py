@@ -18,7 +18,7 @@ from contextlib import (
     closing,
     suppress,
 )
-from typing import Final, TypedDict
+from typing import Final, NotRequired, TypedDict
 
 import msgspec
 
@@ -41,6 +41,7 @@ class _Setting(TypedDict):
 
     environment: dict[str, str]
     directory: str
+    work_dir: NotRequired[str]
     user: int | None
     group: int | None
     groups: list[int] | None
@@ -257,6 +258,7 @@ async def executing(
             words=list(words),
             environment=launch["environment"],
             directory=launch["directory"],
+            work_dir=launch.get("work_dir", ""),
             user=launch["user"],
             group=launch["group"],
             groups=launch["groups"],

@@ -88,6 +88,8 @@ class Processes:
             if self._makes_cgroups:
                 launch["cgroup"] = await self._cgroups.make(start, pid)
 
+        if not (start.launch.get("work_dir") or "/").startswith("/"):
+            raise LaunchError("work_dir must be an absolute path")
         launch = with_own_command(start.launch).copy()
         make_folders(self._directory.sessions)
         running = kept_process.running if self._directory.keeps_tasks else _running_tied

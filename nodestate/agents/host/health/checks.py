@@ -377,7 +377,8 @@ def _checks(
         ]
         if pairs:
             known = known_to(assignment, task, node, variables)
-            yield from (_check(assignment, task, *pair, known) for pair in pairs)
+            private = {**variables.get(task.name, {}), **known} if task else known
+            yield from (_check(assignment, task, *x, known, private) for x in pairs)
 
 
 def _check(
@@ -386,7 +387,9 @@ def _check(
     service: JobService,
     sent: ServiceCheck,
     known: Mapping[str, str],
+    private: Mapping[str, str],
 ) -> Check:
+    """`private` has the task's secrets too, for the values of headers, which no result shows."""
     texts = ("name", "path", "protocol", "port_label", "method")
     check = replace(
         sent, **{name: interpolate(getattr(sent, name), known) for name in texts}
@@ -406,7 +409,7 @@ def _check(
             method=check.method.upper() or "GET",
             path=check.path,
             headers=tuple(
-                (interpolate(name, known), interpolate(value, known))
+                (interpolate(name, known), interpolate(value, private))
                 for name, values in headers.items()
                 for value in values
             ),

@@ -114,7 +114,9 @@ def with_own_command(launch: Launch) -> Launch:
     for path, file in command_files(launch).items():
         with suppress(TemplateFileError):
             file.make_executable()
-            return {**launch, "command": [path, *launch["command"][1:]]}
+            whole = str(Path(launch["directory"], path))
+            program = whole if launch.get("work_dir") else path
+            return {**launch, "command": [program, *launch["command"][1:]]}
     return launch
 
 

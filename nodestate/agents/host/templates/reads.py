@@ -1,7 +1,7 @@
 """What templates ask the servers for: a task's token, and with it variables and services."""
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from http import HTTPStatus
 from typing import Final
 
@@ -86,7 +86,7 @@ class TemplateReads:
 
     async def watch(
         self, token: str, namespace: str, dependency: Dependency
-    ) -> AsyncIterator[object]:
+    ) -> AsyncGenerator[object, None]:
         """Yield a value as `render` takes it, or a `NodestateError`, after each read."""
         assert token, "without one, the read would be made with the agent's own token"
         index, pause_s = 0, PAUSE_S

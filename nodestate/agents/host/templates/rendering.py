@@ -55,7 +55,7 @@ from nodestate.jobspec.blocks import Template, templates_of
 from nodestate.jobspec.drivers import traits_of
 from nodestate.model.job import Identity as IdentityBlock, Task
 from nodestate.templating import Dependency, Rendering, TemplateError
-from nodestate.templating.limits import TEMPLATE_BYTES_MAX
+from nodestate.templating.limits import OUTPUT_BYTES_MAX, TEMPLATE_BYTES_MAX
 
 RENDERINGS_AT_ONCE_MAX: Final = 2
 """Leaves the other threads to the heartbeats, which resolve names on them."""
@@ -135,6 +135,12 @@ class _File:
             text = self.source.read(TEMPLATE_BYTES_MAX).decode(errors="surrogateescape")
         left, right = block.left_delim or "{{", block.right_delim or "}}"
         return templating.parse(text, left=left, right=right)
+
+    def keep_earlier(self) -> None:
+        """Take what an earlier agent has rendered as the rendering, if the file is there."""
+        with suppress(TemplateFileError):
+            self.content = self.destination.read(OUTPUT_BYTES_MAX)
+            self.digest, self.due_s = sha256(self.content).hexdigest(), None
 
     def note_change(self, now_s: float) -> None:
         """Make it due once its inputs have rested for `wait.min`, or after `wait.max`."""
@@ -328,8 +334,9 @@ class TaskTemplates:
     def _load(self) -> list[_File]:
         assignment, own = self._assignment, self._directory
         task = self._with_environment(self._task, {})
-        of_node = node_variables(assignment, self._node)
         launch = self._control.plan(task)
+        secrets = launch.get("secrets", {})
+        of_node = node_variables(assignment, self._node, secrets)
         self._variables = launch["environment"] | of_node
         # A change may be written just before a start, after the command was made executable.
         commands = {one.name for one in command_files(launch).values()}
@@ -337,9 +344,8 @@ class TaskTemplates:
         if launch.get("owns_files"):
             owner = Access(0o755, launch["user"] or -1, launch["group"] or -1)
         folders = folder_variables(own)
-        for_paths = (
-            environment_of(assignment, self._task, self._node, folders) | of_node
-        )
+        for_paths = environment_of(assignment, self._task, self._node, folders, secrets)
+        for_paths |= of_node
 
         def file_at(path: str, role: str) -> TaskFile:
             return TaskFile(own, interpolate(path, for_paths), role, owner)
@@ -359,6 +365,8 @@ class TaskTemplates:
             # Of two for one destination the last counts; `env` of either reads that file.
             if (earlier := files.pop(destination.name, None)) and earlier.block.envvars:
                 file.block = replace(block, envvars=True)
+            if block.once and destination.name in self._record.told:
+                file.keep_earlier()
             files[destination.name] = file
         return list(files.values())
 
@@ -371,6 +379,8 @@ class TaskTemplates:
             for file in due:
                 file.end_wait()
                 await self._render(file)
+                if file.block.once and file.digest:
+                    file.used, file.due_s = frozenset(), None
         is_whole = all(one.digest for one in self._files)
         if before != [one.digest for one in due] or is_whole > self.is_ready:
             self.is_ready |= is_whole
@@ -495,7 +505,8 @@ class TaskTemplates:
             if dependency not in self._known or self._known[dependency] != value:
                 self._known[dependency] = value
                 for file in self._files:
-                    if dependency in file.used or file.fault:
+                    is_final = file.block.once and file.digest
+                    if (dependency in file.used or file.fault) and not is_final:
                         file.note_change(self._clock.monotonic_s())
                 self._news.set()
 
@@ -546,6 +557,7 @@ class TaskTemplates:
             one
             for one in self._files
             if one.block.change_mode != "noop"
+            and not one.block.once
             and one.digest not in ("", self._record.told.get(one.destination.name))
         ]
 

@@ -19,10 +19,10 @@ from nodestate.agents.environment import (
     nvidia_gpus,
     ports_of,
 )
-from nodestate.agents.host.drivers.interface import Start
+from nodestate.agents.host.drivers.interface import Start, TemporaryLaunchError
 from nodestate.agents.host.launch import LaunchError
 from nodestate.agents.host.tree import SECRETS, SHARED
-from nodestate.jobspec.blocks import JobBlocks
+from nodestate.jobspec.blocks import SELINUX_LABELS, JobBlocks
 from nodestate.jobspec.docker_config import (
     ALL,
     DOCKER,
@@ -128,6 +128,7 @@ def plan_container(start: Start, config: DockerConfig, holder: str) -> Body:
         dropped.add("net_raw")
     logging = config.logging
     kept = KEPT_OUTPUT if logging.name == JSON_FILE else {}
+    volumes = list(_host_volumes(start))
     host: Body = {
         **_limits(start, config),
         "Init": config.init,
@@ -151,8 +152,9 @@ def plan_container(start: Start, config: DockerConfig, holder: str) -> Body:
         "GroupAdd": config.group_add,
         "Sysctls": config.sysctl,
         "ReadonlyRootfs": config.readonly_rootfs,
-        "Binds": [_bind(start, one) for one in config.volumes],
-        "Mounts": list(_mounts(start, config)),
+        "Binds": [_bind(start, one) for one in config.volumes]
+        + [_labelled(mount, label) for mount, label in volumes if label],
+        "Mounts": [*_mounts(start, config), *(x for x, label in volumes if not label)],
         "LogConfig": {"Type": logging.name, "Config": kept | logging.config},
         "Dns": config.dns_servers,
         "DnsSearch": config.dns_search_domains,
@@ -198,14 +200,17 @@ def bound_paths(body: Body) -> list[Path]:
     ]
 
 
+def _of_node(start: Start) -> dict[str, str]:
+    return node_variables(start.assignment, start.node, start.launch.get("secrets", {}))
+
+
 def _read(config: object, start: Start) -> DockerConfig:
-    of_node = node_variables(start.assignment, start.node)
-    return read_config(filled_config(config, start.launch["environment"], of_node))
+    environment = start.launch["environment"]
+    return read_config(filled_config(config, environment, _of_node(start)))
 
 
 def _filler(start: Start) -> Callable[[str], str]:
-    known = start.launch["environment"] | node_variables(start.assignment, start.node)
-    return partial(interpolate, variables=known)
+    return partial(interpolate, variables=start.launch["environment"] | _of_node(start))
 
 
 def _group_network(start: Start) -> NetworkResource:
@@ -292,6 +297,10 @@ def _mounts(start: Start, config: DockerConfig) -> Iterator[Body]:
         yield _mount(start, Mount(f"/{source.removeprefix('../')}", "bind", source))
     for mount in (*config.mount, *config.mounts):
         yield _mount(start, mount)
+
+
+def _host_volumes(start: Start) -> Iterator[tuple[Body, str]]:
+    """Yield the mount of each `volume_mount`, and its SELinux label."""
     job, group = start.assignment.job, start.assignment.group
     assert job is not None
     assert group is not None
@@ -301,7 +310,7 @@ def _mounts(start: Start, config: DockerConfig) -> Iterator[Body]:
         volume = request and start.node["HostVolumes"].get(request.source)
         if not (request and volume):
             raise LaunchError(f'volume "{asked.volume}" is no host volume of this node')
-        yield {
+        mount = {
             "Type": "bind",
             "Source": volume["Path"],
             "Target": _filler(start)(asked.destination),
@@ -310,6 +319,24 @@ def _mounts(start: Start, config: DockerConfig) -> Iterator[Body]:
                 "Propagation": _PROPAGATIONS.get(asked.propagation_mode, "rprivate")
             },
         }
+        yield (
+            mount,
+            asked.selinux_label if asked.selinux_label in SELINUX_LABELS else "",
+        )
+
+
+def _labelled(mount: Body, label: str) -> str:
+    """Return a mount as a bind, the only form in which Docker takes a label."""
+    source, target = mount["Source"], mount["Target"]
+    if ":" in source + target:
+        raise LaunchError(
+            "a volume_mount with selinux_label cannot have a colon in a path"
+        )
+    # For a bind Docker would create the directory, and the task would start without its data.
+    if not Path(source).exists():
+        raise TemporaryLaunchError(f"the host volume {source} does not exist")
+    access = "ro" if mount["ReadOnly"] else "rw"
+    return f"{source}:{target}:{access},{mount['BindOptions']['Propagation']},{label}"
 
 
 def _mount(start: Start, mount: Mount) -> Body:
