@@ -278,6 +278,12 @@ class HttpCall(Caller):
             self.warn(f"{no_effect('parameter', name)} unless it is true or false")
         return default if value is None else value
 
+    async def warn_before_version(self, version: int, field: str) -> None:
+        """Warn of a field that is dropped until every server knows a state version."""
+        await self.wait_for_version(version)
+        if self.services.view.state().version < version:
+            self.warn(f"{no_effect('field', field)} until every server is upgraded")
+
     def warn(self, text: str) -> None:
         """Add a warning to the answer; `text` is one line of ASCII, and quotes no value."""
         self.warnings += (text,)

@@ -48,6 +48,7 @@ class Outline(NamedTuple):
     previous: Availability | None = None
     job_version: int | None = None
     record: object = None
+    is_deleted: bool = False
 
 
 _JOB_WRITES: Final = (JobRegistered, JobStopped, JobPurged)
@@ -82,6 +83,7 @@ def outline(event: Event, leading: Event) -> Outline | None:
         previous,
         record.job_version if isinstance(record, Allocation) else None,
         record,
+        type(event) is JobPurged,
     )
 
 
@@ -98,6 +100,9 @@ def streamed() -> list[tuple[View[Any], Topic]]:
 
 def encode_event(index: int, outlined: Outline, *, has_details: bool = False) -> bytes:
     version = outlined.job_version if has_details else None
+    payload = {outlined.topic: msgspec.Raw(outlined.encode())}
+    if outlined.is_deleted:
+        payload["Deleted"] = msgspec.Raw(b"true")
     return encode(
         StreamedEvent(
             topic=outlined.topic,
@@ -106,7 +111,7 @@ def encode_event(index: int, outlined: Outline, *, has_details: bool = False) ->
             namespace=outlined.namespace,
             filter_keys=outlined.filter_keys or None,
             index=index,
-            payload={outlined.topic: msgspec.Raw(outlined.encode())},
+            payload=payload,
             previous=outlined.previous if has_details and outlined.previous else ABSENT,
             job_version=ABSENT if version is None else version,
         )

@@ -429,6 +429,8 @@ class Middleware:
         if query_text.count("&") >= PARAMETERS_MAX:
             return Target(path, query_text, place, None)
         query = parse_query(query_text) if query_text else NO_QUERY
+        if path.endswith(("/action", "/action/")) and "action" not in query:
+            place = self._routes.without_action(place)
         is_long = len(request.raw_path) > KEPT_TARGET_LENGTH_MAX
         if is_long or place.resource is None or "index" in query:
             return Target(path, query_text, place, query)

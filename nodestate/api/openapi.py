@@ -152,7 +152,7 @@ def _first_sentence(cls: type) -> str:
 
 def _is_omitted(cls: type[msgspec.Struct], field: msgspec.structs.FieldInfo) -> bool:
     """Say whether a field is left out of answers while it has its default."""
-    return (
+    return field.default is msgspec.UNSET or (
         cls.__struct_config__.omit_defaults and field.default is not msgspec.NODEFAULT
     )
 

@@ -237,6 +237,13 @@ class RouteTable:
         lacks_id = path.rstrip("/").endswith(f"//{word}")
         return f"{start}//{word}" if lacks_id else cleaned
 
+    def without_action(self, place: Match) -> Match:
+        """Take `/v1/job/web/action` for the job `web/action`, as no action is named."""
+        by_tail = self._below["/v1/job/"].by_tail
+        if place.resource is not by_tail["/action"]:
+            return place
+        return Match(by_tail[""], f"{place.id_text}/action")
+
     def find_escaped(self, path: str) -> Match:
         """Match a path that has escapes; an escaped slash belongs to the id.
 

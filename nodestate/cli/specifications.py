@@ -125,7 +125,7 @@ def _value(item: Item, kind: object, unsupported: str) -> object:
         if not re.fullmatch("-?[0-9]{1,18}", word):
             raise RequestError(f"{where} is not a whole number")
         return int(word)
-    if kind == tuple[str, ...] | None:
+    if tuple[str, ...] in types_in(kind):
         if not isinstance(item.value, Array):
             raise RequestError(unsupported or f"{where} is not a list")
         return [_text(replace(item, value=one)) for one in item.value.values]

@@ -472,20 +472,22 @@ class Namespaces(Part):
         meta: Mapping[str, str] | None = None,
         enabled_task_drivers: Sequence[str] = (),
         disabled_task_drivers: Sequence[str] = (),
+        enabled_network_modes: Sequence[str] = (),
+        disabled_network_modes: Sequence[str] = (),
         idempotency_key: str = "",
     ) -> None:
         """Create a namespace, or replace its whole record."""
-        capabilities = None
-        if enabled_task_drivers or disabled_task_drivers:
-            capabilities = CapabilitiesSent(
-                enabled_task_drivers=tuple(enabled_task_drivers) or None,
-                disabled_task_drivers=tuple(disabled_task_drivers) or None,
-            )
+        capabilities = CapabilitiesSent(
+            enabled_task_drivers=tuple(enabled_task_drivers) or None,
+            disabled_task_drivers=tuple(disabled_task_drivers) or None,
+            enabled_network_modes=tuple(enabled_network_modes) or None,
+            disabled_network_modes=tuple(disabled_network_modes) or None,
+        )
         body = NamespaceSent(
             name=name,
             description=description,
             meta=dict(meta) if meta else None,
-            capabilities=capabilities,
+            capabilities=None if capabilities == CapabilitiesSent() else capabilities,
         )
         await self._calls.change(path_of("namespace"), body, key=idempotency_key)
 

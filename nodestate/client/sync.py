@@ -467,6 +467,7 @@ class SyncJobs(_SyncPart):
     allocations = SyncRead(Jobs.allocations)
     evaluations = SyncRead(Jobs.evaluations)
     versions = SyncRead(Jobs.versions)
+    actions = SyncRead(Jobs.actions)
     submission = SyncRead(Jobs.submission)
     deployments = SyncRead(Jobs.deployments)
     deployment = SyncRead(Jobs.deployment)
@@ -530,6 +531,7 @@ class SyncTasks(_SyncPart):
     restart = _blocking(Tasks.restart)
     signal = _blocking(Tasks.signal)
     execute = _iterating(Tasks.execute)
+    run_action = _iterating(Tasks.run_action)
 
 
 class SyncEvaluations(_SyncPart):

@@ -147,7 +147,7 @@ class Tasks(Part):
             repeat=Repeat.NEVER,
         )
 
-    async def execute(
+    def execute(
         self,
         allocation_id: str,
         task: str,
@@ -161,11 +161,34 @@ class Tasks(Part):
         The command is never started twice. If its end is not seen, `OutcomeUnknownError`
         is raised.
         """
+        path = path_of("client", "allocation", allocation_id, "exec")
+        parameters = written_out(task=task, command=json.dumps([*command]), tty=tty)
+        return self._run(path, parameters, stdin)
+
+    def run_action(
+        self,
+        job_id: str,
+        allocation_id: str,
+        task: str,
+        action: str,
+        *,
+        stdin: bytes | AsyncIterable[bytes | TerminalSize] = b"",
+        tty: bool = False,
+    ) -> AsyncGenerator[ExecOutput, None]:
+        """Run an action of a task, as `execute` runs a command."""
+        parameters = written_out(allocID=allocation_id, task=task, tty=tty)
+        return self._run(
+            path_of("job", job_id, "action"), parameters | {"action": action}, stdin
+        )
+
+    async def _run(
+        self,
+        path: str,
+        parameters: Mapping[str, str],
+        stdin: bytes | AsyncIterable[bytes | TerminalSize],
+    ) -> AsyncGenerator[ExecOutput, None]:
         request = Request(
-            method="GET",
-            path=path_of("client", "allocation", allocation_id, "exec"),
-            parameters=written_out(task=task, command=json.dumps([*command]), tty=tty),
-            repeat=Repeat.NEVER,
+            method="GET", path=path, parameters=parameters, repeat=Repeat.NEVER
         )
         async with await self._calls.socket(request) as socket:
             sending = asyncio.create_task(_send_input(socket, stdin))

@@ -34,6 +34,7 @@ from nodestate.wire.deployments import (
 )
 from nodestate.wire.job_files import ParseSent
 from nodestate.wire.work import (
+    ActionListed,
     Allocation,
     DispatchSent,
     EvaluationsCounted,
@@ -51,6 +52,7 @@ from nodestate.wire.work import (
 )
 
 Stubs = list[JobStub]
+ActionList = list[ActionListed]
 AllocationList = list[Allocation]
 DeploymentList = list[Deployment]
 EvaluationList = list[Evaluation]
@@ -104,11 +106,26 @@ class Jobs(Part):
         return self._calls.read(path, EvaluationList, query)
 
     def versions(
-        self, job_id: str, query: Query = NOW, *, diffs: bool = False
+        self,
+        job_id: str,
+        query: Query = NOW,
+        *,
+        diffs: bool = False,
+        diff_version: int | None = None,
     ) -> Reading[JobVersions]:
-        """Read a job's versions, the newest first; with `diffs` what each one changed."""
+        """Read a job's versions, the newest first; with `diffs` what each one changed.
+
+        With `diff_version`, the diffs say how each one differs from that version.
+        """
+        options = written_out(diffs=diffs)
+        if diff_version is not None:
+            options["diff_version"] = str(diff_version)
         path = path_of("job", job_id, "versions")
-        return self._calls.read(path, JobVersions, query, written_out(diffs=diffs))
+        return self._calls.read(path, JobVersions, query, options)
+
+    def actions(self, job_id: str, query: Query = NOW) -> Reading[ActionList]:
+        """List the actions of a job's tasks."""
+        return self._calls.read(path_of("job", job_id, "actions"), ActionList, query)
 
     def submission(
         self, job_id: str, version: int, query: Query = NOW
@@ -137,19 +154,23 @@ class Jobs(Part):
         *,
         enforced_index: int | None = None,
         preserve_counts: bool = False,
+        preserve_resources: bool = False,
         submission: SubmissionSent | None = None,
         idempotency_key: str = "",
     ) -> JobWritten:
         """Register a job from its JSON; `enforced_index` makes it a check-and-set.
 
-        With `preserve_counts`, existing groups keep their counts. `submission` is the
-        file that the job was written as, which is kept for people to read.
+        With `preserve_counts`, existing groups keep their counts, and with
+        `preserve_resources` existing tasks their resources. `submission` is the file that
+        the job was written as, which is kept for people to read.
         """
         body: dict[str, object] = {"Job": with_plain_times(job)}
         if submission is not None:
             body["Submission"] = submission
         if preserve_counts:
             body["PreserveCounts"] = True
+        if preserve_resources:
+            body["PreserveResources"] = True
         if enforced_index is not None:
             body |= {"EnforceIndex": True, "JobModifyIndex": enforced_index}
         return await self._calls.write(
@@ -183,8 +204,9 @@ class Jobs(Part):
         meta: Mapping[str, str] | None = None,
         id_prefix: str = "",
         idempotency_token: str = "",
+        priority: int = 0,
     ) -> JobDispatched:
-        """Run a child of a parameterized job.
+        """Run a child of a parameterized job; the `priority` 0 is the parent's.
 
         While a child has the `idempotency_token`, the answer names it and no other is made.
         """
@@ -193,6 +215,7 @@ class Jobs(Part):
             payload=b64encode(payload).decode(),
             meta=dict(meta or {}),
             id_prefix_template=id_prefix,
+            priority=priority,
         )
         path = path_of("job", job_id, "dispatch")
         options = written_out(idempotency_token=idempotency_token)

@@ -139,6 +139,7 @@ def decide_dispatch_job(
         parent,
         command.child_id,
         dispatched=True,
+        priority=command.priority or parent.priority,
         payload=b64encode(command.payload).decode() or None,
         meta=dict(sorted({**(parent.meta or {}), **command.meta}.items())) or None,
         dispatch_idempotency_token=command.idempotency_token,

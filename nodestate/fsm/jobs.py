@@ -121,6 +121,11 @@ def decide_register_job(
         sent = _with_counts_of(known, sent)
         if (total := sum(one.count for one in sent.task_groups)) > JOB_COUNT_MAX:
             return Refused(RefusalCode.INVALID, _TOO_MANY.format(total))
+    if command.keeps_resources and known is not None:
+        groups = (
+            _with_resources_of(known.group(one.name), one) for one in sent.task_groups
+        )
+        sent = replace(sent, task_groups=tuple(groups))
     may_create = not command.needs_namespace
     of_namespace = decide_namespace_of_job(state, sent, index, may_create=may_create)
     if isinstance(of_namespace, Refused):
@@ -231,6 +236,18 @@ def _with_counts_of(known: Job, sent: Job) -> Job:
         for group in sent.task_groups
     )
     return replace(sent, task_groups=groups)
+
+
+def _with_resources_of(known: TaskGroup | None, sent: TaskGroup) -> TaskGroup:
+    """Networks stay as sent: the job's services were validated against those ports."""
+    before = {task.name: task for task in known.tasks} if known else {}
+    tasks = []
+    for task in sent.tasks:
+        kept = before.get(task.name, task).resources
+        tasks.append(
+            replace(task, resources=replace(kept, networks=task.resources.networks))
+        )
+    return replace(sent, tasks=tuple(tasks))
 
 
 def _refuse_registration(known: Job | None, command: RegisterJob) -> Refused | None:

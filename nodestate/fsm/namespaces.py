@@ -104,14 +104,28 @@ def namespace_fault(state: State, job: Job, *, may_create: bool) -> str:
     limits = namespace.capabilities or NO_LIMITS
     drivers = (task.driver for group in job.task_groups for task in group.tasks)
     refused = [quoted(one) for one in dict.fromkeys(drivers) if not limits.allows(one)]
+    kind = "task driver"
+    if not refused:
+        modes = dict.fromkeys(_network_modes(job))
+        refused = [quoted(one) for one in modes if not limits.allows_network(one)]
+        kind = "group network mode"
     if not refused:
         return ""
     what = (
-        f"driver {refused[0]} is"
+        f"{kind} {refused[0]} is"
         if len(refused) == 1
-        else f"drivers [{' '.join(refused)}] are"
+        else f"{kind}s [{' '.join(refused)}] are"
     )
-    return f'used task {what} not allowed in namespace "{namespace.name}"'
+    return f'used {what} not allowed in namespace "{namespace.name}"'
+
+
+def _network_modes(job: Job) -> Iterator[str]:
+    """Yield the mode of each group's networks, or else of the networks of its tasks."""
+    for group in job.task_groups:
+        of_tasks = (
+            one for task in group.tasks for one in task.resources.networks or ()
+        )
+        yield from (one.mode or "host" for one in group.networks or of_tasks)
 
 
 def decide_namespace_of_job(

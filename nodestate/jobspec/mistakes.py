@@ -1,11 +1,12 @@
 """Warnings of what is valid, but fails on the node or does not do what it seems to.
 
 These are port labels that no network has, keys of a driver's config, durations without a unit,
-and the syntax of templates. None may be false, so whatever could be right gets no warning.
+the syntax of templates, and actions. None may be false, so whatever could be right gets no warning.
 """
 
 import difflib
 import re
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import cache, partial
 from itertools import chain
@@ -29,6 +30,7 @@ from nodestate.model.text import NANOSECONDS, parse_bool
 
 DURATION_NS_MIN: Final = 1_000_000
 """Nobody means less than a millisecond, and as seconds that covers eleven days."""
+ACTION_CHARACTERS_MAX: Final = 128
 SUGGESTED_MAX: Final = 64
 """The most names, and characters of a word, that are compared for a suggestion."""
 
@@ -109,12 +111,27 @@ def mistake_warnings(job: Job) -> Iterator[str]:
             for fault in _faults(group, task, view.of(group, task), ports):
                 if not (fault.startswith("restart.") and fault in inherited):
                     yield f'Task "{group.name}.{task.name}": {fault}'
+            for fault in _action_faults(task):
+                yield f'Task "{group.name}.{task.name}": {fault}'
             for block in view.of(group, task).templates:
                 if fault := syntax_fault(view, block):
                     yield (
                         f'Task "{group.name}.{task.name}": nodestate cannot parse the '
                         f'template for "{block.dest_path}": {fault}'
                     )
+
+
+def _action_faults(task: Task) -> Iterator[str]:
+    actions = task.actions or ()
+    incomplete = {one.name for one in actions if not one.command}
+    for name, count in Counter(one.name for one in actions).items():
+        who = f'the action "{name[:ACTION_CHARACTERS_MAX]}"'
+        if name in incomplete:
+            yield f"{who} has no command"
+        if count > 1:
+            yield f"{who} is defined {count} times, and only the first can be run"
+        if len(name) > ACTION_CHARACTERS_MAX:
+            yield f"{who} has a name of over {ACTION_CHARACTERS_MAX} characters"
 
 
 def _start_first_faults(job: Job, group: TaskGroup) -> Iterator[str]:

@@ -462,6 +462,8 @@ class RegisterJob(_Command, frozen=True, kw_only=True, tag="job.register"):
     needs_namespace: Annotated[bool, Since(5, is_optional=True)] = False
     """Refuse the job if its namespace does not exist, rather than create the namespace."""
     source: Annotated[JobSource | None, Since(5, is_optional=True)] = None
+    keeps_resources: Annotated[bool, Since(7, is_optional=True)] = False
+    """Existing tasks keep their resources, except for networks."""
 
     @property
     @override
@@ -565,6 +567,8 @@ class DispatchJob(_Command, frozen=True, kw_only=True, tag="job.dispatch"):
     meta: dict[str, str]
     seed: bytes
     idempotency_token: str = ""
+    priority: Annotated[int, Since(7, is_optional=True)] = 0
+    """The child's priority; 0 stands for the parent's."""
 
 
 class DeploymentCommand(_Command, frozen=True, kw_only=True):

@@ -52,10 +52,12 @@ _Fit = Callable[[Any], Any]
 class Handwritten(Record, frozen=True, kw_only=True):
     """A body that people also write by hand, so a misspelt key is refused.
 
-    If `decisive_key` is missing from the body, every unknown key is refused.
+    If `decisive_key` is missing from the body, every unknown key is refused. Releases ignored
+    the `lenient_keys`, so a misspelling or a wrong type of those is skipped, not refused.
     """
 
     decisive_key: ClassVar[str] = ""
+    lenient_keys: ClassVar[tuple[str, ...]] = ()
 
 
 def fit(value: Any, kind: type[T]) -> T:
@@ -80,6 +82,9 @@ def unused_keys(value: Any, kind: type[msgspec.Struct]) -> list[str]:
         key = known.get(written.lower())
         if key is None:
             if part and written.lower() not in SERVER_KEYS:
+                paths.append(written)
+        elif key.name in getattr(kind, "lenient_keys", ()):
+            if part and fit({written: part}, kind) == kind():
                 paths.append(written)
         elif key.record and issubclass(key.record, Handwritten):
             for each in part if isinstance(part, list) else (part,):
@@ -259,7 +264,7 @@ def _plan_struct(info: inspect.StructType) -> _Fit:
         key, is_nullable = one.encode_name, isinstance(one.type, inspect.UnionType)
         by_key[key] = one.name, key, _plan_for(one.type), is_nullable
     by_lower = {key.lower(): by_key[key] for key in reversed(by_key)}
-    decisive_key = cls.decisive_key if issubclass(cls, Handwritten) else None
+    lenient_keys = getattr(cls, "lenient_keys", ())
 
     def fit_object(value: Any) -> Any:
         if not isinstance(value, dict):
@@ -279,22 +284,23 @@ def _plan_struct(info: inspect.StructType) -> _Fit:
             try:
                 found[name] = fit_part(part)
             except MisfitError as misfit:
-                misfit.path.append(step)
-                raise
-        if has_unknown and decisive_key is not None:
-            _refuse_misspelt(value, keys_of(cls), decisive_key)
+                if step not in lenient_keys:
+                    misfit.path.append(step)
+                    raise
+        if has_unknown and issubclass(cls, Handwritten):
+            _refuse_misspelt(value, cls)
         return cls(**found)
 
     return fit_object
 
 
-def _refuse_misspelt(sent: Mapping[str, Any], known: "Keys", decisive_key: str) -> None:
+def _refuse_misspelt(sent: Mapping[str, Any], kind: type[Handwritten]) -> None:
     """Refuse an unknown key that resembles a missing one.
 
     Other unknown keys come from other tools and versions, and are ignored. But if the
     decisive key is missing, every unknown key is refused: it may be meant as that key.
     """
-    given = {key.lower() for key in sent}
+    known, given = keys_of(kind), {key.lower() for key in (*sent, *kind.lenient_keys)}
     missing = {lower: key.name for lower, key in known.items() if lower not in given}
     unknown = [key for key in sent if key.lower() not in known]
     if len(unknown) > UNKNOWN_KEYS_MAX:
@@ -305,8 +311,8 @@ def _refuse_misspelt(sent: Mapping[str, Any], known: "Keys", decisive_key: str) 
         if lower in PASSED_KEYS:
             continue
         similar = difflib.get_close_matches(lower, missing, n=1, cutoff=MISSPELT)
-        if similar or decisive_key.lower() in missing:
-            meant = missing[similar[0]] if similar else decisive_key
+        if similar or kind.decisive_key.lower() in missing:
+            meant = missing[similar[0]] if similar else kind.decisive_key
             found = f"a key that nobody knows, {json.dumps(key[:KEY_CHARACTERS_MAX])}"
             raise MisfitError(found, meant)
 

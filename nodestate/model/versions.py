@@ -116,6 +116,8 @@ SYSTEM_DEPLOYMENTS_VERSION: Final = 7
 """A system job with an update block has deployments."""
 LATER_FIELDS_VERSION: Final = 7
 """A job keeps the fields that hold its groups off real agents, such as `Multiregion`."""
+REQUEST_OPTIONS_VERSION: Final = 7
+"""Adds a namespace's network modes, `PreserveResources`, and the priority of a dispatch."""
 LATEST_VERSION: Final = 7
 """The newest version of the state that this code knows."""
 

@@ -1,6 +1,6 @@
 """Jobs, allocations and evaluations."""
 
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, ClassVar, Final
 
 import msgspec
 
@@ -17,7 +17,7 @@ from nodestate.model.allocation import (
 from nodestate.model.decoding import Handwritten
 from nodestate.model.deployment import GroupRollout
 from nodestate.model.evaluation import Evaluation
-from nodestate.model.job import Job, JobSummary, Opaque
+from nodestate.model.job import Job, JobAction, JobSummary, Opaque
 from nodestate.model.job_diff import JobDiff
 from nodestate.model.node import LegacyResources, NetworkResource, Record
 from nodestate.model.text import NO_TIME, Timestamp
@@ -181,10 +181,13 @@ class JobSubmission(SubmissionSent, frozen=True, kw_only=True):
 class JobSent(Handwritten, frozen=True, kw_only=True):
     """A job to register."""
 
+    lenient_keys: ClassVar[tuple[str, ...]] = ("PreserveResources",)
+
     job: Opaque = None
     enforce_index: bool = False
     job_modify_index: int = 0
     preserve_counts: bool = False
+    preserve_resources: bool = False
     eval_priority: int = 0
     submission: SubmissionSent | None = None
     namespace: str = ""
@@ -193,12 +196,22 @@ class JobSent(Handwritten, frozen=True, kw_only=True):
 class DispatchSent(Handwritten, frozen=True, kw_only=True):
     """What a child of a parameterized job gets; `Payload` is base64."""
 
+    lenient_keys: ClassVar[tuple[str, ...]] = ("Priority",)
+
     job_id: str = ""
     payload: str = ""
     meta: dict[str, str] | None = None
     id_prefix_template: str = msgspec.field(name="IdPrefixTemplate", default="")
     namespace: str = ""
     idempotency_token: str = ""
+    priority: int = 0
+
+
+class ActionListed(JobAction, frozen=True, kw_only=True):
+    """An action of a job, with its group and task."""
+
+    task_group_name: str = ""
+    task_name: str = ""
 
 
 class ValidationSent(Handwritten, frozen=True, kw_only=True):
@@ -449,10 +462,17 @@ class AllocationsReported(Record, frozen=True, kw_only=True):
 
 
 class CapabilitiesSent(Handwritten, frozen=True, kw_only=True):
-    """The task drivers that a namespace's jobs may use: if any are enabled, only those."""
+    """The drivers and network modes that a namespace's jobs may use: if any are enabled, only those."""
+
+    lenient_keys: ClassVar[tuple[str, ...]] = (
+        "EnabledNetworkModes",
+        "DisabledNetworkModes",
+    )
 
     enabled_task_drivers: tuple[str, ...] | None = None
     disabled_task_drivers: tuple[str, ...] | None = None
+    enabled_network_modes: tuple[str, ...] | None = None
+    disabled_network_modes: tuple[str, ...] | None = None
 
 
 class NamespaceSent(Handwritten, frozen=True, kw_only=True):

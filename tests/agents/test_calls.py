@@ -121,6 +121,9 @@ TASKS = [
         "while :; do sleep 300 & wait; done",
         RestartPolicy={"Attempts": 0, "Mode": "fail"},
         Templates=[{"EmbeddedTmpl": "WORD=ours", "DestPath": "env", "Envvars": True}],
+        Actions=[
+            {"Name": "say", "Command": "sh", "Args": ["-c", "echo $WORD; exit 4"]}
+        ],
     ),
 ]
 JOB = {"ID": "web", "TaskGroups": [{"Name": "grp", "Tasks": TASKS}]}
@@ -219,6 +222,10 @@ async def test_a_command_runs_beside_a_task_and_ends_with_its_caller(site):
     assert await site.nodestate(
         "alloc exec -i=false -job web sh -c", "echo $WORD $NOMAD_TASK_NAME; exit 3"
     ) == (3, "ours web\n")
+    for where in "", f"-alloc {site.id} -task web":
+        line = f"job action -i=false -job web {where}"
+        assert await site.nodestate(line, "say") == (4, "ours\n")
+    assert (await site.nodestate("job action -job web -group x say"))[0] == 1
     *pieces, last = await results("cat", stdin=b"\xff" * 2_000_000)
     assert b"".join(one.stdout.data for one in pieces) == b"\xff" * 2_000_000
     assert last.result.exit_code == 0

@@ -3,6 +3,7 @@
 import json
 from typing import get_args
 
+import msgspec
 import pytest
 
 from nodestate.acl.permissions import MANAGEMENT, Permissions
@@ -73,6 +74,7 @@ from nodestate.model.node import Node, NodeKey, NodePool
 from nodestate.model.service import ServiceInstance
 from nodestate.model.variable import Variable
 from nodestate.secret import Secret
+from nodestate.wire.events import StreamedEvent
 
 ENTRY = Recorded(
     7,
@@ -326,7 +328,7 @@ def test_each_event_has_nomads_topic_and_type(event, topic, kind):
     sent = json.loads(encode_event(7, outlined))
 
     assert (sent["Topic"], sent["Type"], sent["Index"]) == (topic, kind, 7)
-    assert list(sent["Payload"]) == [topic]
+    assert sent["Payload"].keys() - {"Deleted"} == {topic}
     assert SECRET.encode() not in encode_event(7, outlined)
 
 
@@ -401,3 +403,15 @@ def test_every_event_is_told_or_known_not_to_be():
     assert told | UNTOLD | {StateRestored} == set(get_args(Event))
     assert not told & UNTOLD
     assert {type(event) for event, *_ in TOLD + CONSEQUENCES} == told
+
+
+@pytest.mark.parametrize(
+    ("event", "keys"),
+    [(JobStopped(JOB), ["Job"]), (JobPurged(JOB), ["Job", "Deleted"])],
+)
+def test_only_a_purge_is_marked_as_deleted(event, keys):
+    line = encode_event(1, outline(event, event))
+    streamed = msgspec.json.decode(line, type=StreamedEvent)
+
+    assert list(streamed.payload) == keys
+    assert streamed.is_deleted == ("Deleted" in keys)

@@ -42,7 +42,7 @@ class Parts(NamedTuple):
 
 PAGES = "prefix filter per_page next_token reverse"
 REGISTER = Parts(
-    "namespace Job EnforceIndex JobModifyIndex PreserveCounts EvalPriority Submission",
+    "namespace Job EnforceIndex JobModifyIndex PreserveCounts PreserveResources EvalPriority Submission",
     "PolicyOverride",
 )
 POOL = Parts("Name Description Meta", refused="SchedulerConfiguration")
@@ -85,10 +85,12 @@ NOMAD = {
     "job.allocations": Parts("namespace all"),
     "job.deployments": Parts("namespace", "all"),
     "job.submission": Parts("namespace version"),
-    "job.versions": Parts("namespace diffs"),
+    "job.versions": Parts("namespace diffs diff_version"),
+    "job.actions": IN_NAMESPACE,
+    "job.action": Parts("namespace action allocID task group tty ws_handshake"),
     "job.evaluate": Parts("namespace JobID EvalOptions"),
     "job.revert": Parts("namespace JobID JobVersion EnforcePriorVersion", "ConsulToken VaultToken"),
-    "job.dispatch": Parts("namespace idempotency_token JobID Payload Meta IdPrefixTemplate"),
+    "job.dispatch": Parts("namespace idempotency_token JobID Payload Meta IdPrefixTemplate Priority"),
     "job.next_launch": IN_NAMESPACE,
     "job.force_launch": Parts("namespace"),
     "job.stable": Parts("namespace JobID JobVersion Stable"),

@@ -410,15 +410,6 @@ async def test_what_is_no_job_can_not_be_checked(api, path, body, text):
     assert text in answer.text
 
 
-async def test_what_is_not_done_to_jobs_here_is_named(api):
-    await submit(api)
-
-    answer = await api.put("/v1/job/web/versions/first/tag", {"Version": 0})
-
-    assert answer.status == 501
-    assert answer.text.startswith("versions/first/tag is not supported")
-
-
 async def test_a_job_may_be_called_like_an_action(api):
     await submit(api, "web/scale")
     await api.put("/v1/job/scale", {"Job": job_body("scale")})

@@ -86,7 +86,7 @@ async def test_an_id_below_that_of_a_job_is_a_job_that_is_not_found(api, id_):
 @pytest.mark.parametrize(
     ("part", "status", "text"),
     [
-        ("actions", 501, "actions of jobs are not supported"),
+        ("action", 404, "no such path: /v1/job/team/web/action"),
         ("bogus", 404, "no such path: /v1/job/team/web/bogus"),
     ],
 )

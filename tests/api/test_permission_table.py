@@ -189,6 +189,12 @@ EXPECTED = {
     (READ, "/v1/client/fs/*id"): "write; 404 without read",
     (READ, "/v1/client/allocation/*id/gc"): "write; 404 without read",
     (READ, "/v1/client/allocation/*id/exec"): "write; 404 without read",
+    (READ, "/v1/job/*id/action"): "write; 404 without read",
+    (READ, "/v1/job/*id/actions"): "read-job",
+    (READ, "/v1/jobs/statuses"): "open",
+    (WRITE, "/v1/jobs/statuses"): "open",
+    (READ, "/v1/operator/license"): "open",
+    (WRITE, "/v1/operator/license"): "open",
     (WRITE, "/v1/client/metadata"): "node write",
     (READ, "/v1/event/stream"): "management",
     (READ, "/v1/status/leader"): "open",
@@ -279,6 +285,8 @@ def path_of(guarded, route):
         "/v1/client/allocation/": f"{guarded.allocation_of('web')}/stats",
         "/v1/client/fs/": f"ls/{guarded.allocation_of('web')}",
     }
+    if route.name == "job.action":
+        return f"/v1/job/web/action?action=a&allocID={guarded.allocation_of('web')}"
     for mark in (":id", "*id"):
         prefix, found, tail = route.path.partition(mark)
         if found:

@@ -175,8 +175,9 @@ def test_every_route_says_who_may_use_it():
     for route in ROUTES:
         assert isinstance(route.need, Need), route.name
         assert route.is_write is (route.methods is not READS), route.name
-        # As in Nomad, any token may list the ids of root keys.
-        if route.path.startswith("/v1/operator/") and route.name != "keyring.list":
+        # As in Nomad, any token may list the ids of root keys, and the licence needs none.
+        is_exempt = route.name == "keyring.list" or route.path.endswith("/license")
+        if route.path.startswith("/v1/operator/") and not is_exempt:
             assert route.need in of_operators, route.name
 
 

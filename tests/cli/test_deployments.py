@@ -7,6 +7,7 @@ import pytest
 
 from nodestate.cli.job.deployments import RETRIES_MAX
 from tests.api.leading import BROKEN, running_site, service
+from tests.build import job_body
 from tests.cli.conftest import StoppedClock, run_at
 from tests.scripted_server import Answer
 
@@ -158,6 +159,32 @@ async def test_history_shows_what_scaling_and_reverting_did(site):
 
     assert words(ran).startswith("Version = 2 Stable = true")
     assert 'Count: "5" => "3"' in ran.out
+
+
+async def test_history_compares_with_version_0(site):
+    for count in 5, 7:
+        job = service(count=count)
+        job["TaskGroups"][0]["Tasks"][0]["Resources"] = {"CPU": 21}
+        await typing(site, "job run -detach -preserve-resources -", job)
+
+    ran = await typing(site, "job history -diff-version 0 -version 2 web")
+    unknown = await typing(site, "job history -diff-version 9 web")
+
+    assert 'Count: "3" => "7"' in ran.out
+    assert "CPU" not in ran.out
+    assert "has no version 9" in unknown.err
+
+
+async def test_a_dispatch_takes_a_priority(site):
+    parent = job_body("print", Type="batch", ParameterizedJob={})
+    await typing(site, "job run -detach -", parent)
+
+    ran = await typing(site, "job dispatch -json -priority 80 print")
+    refused = await typing(site, "job dispatch -priority 500 print")
+
+    child = json.loads(ran.out)["DispatchedJobID"]
+    assert '"Priority": 80' in (await typing(site, f"job inspect {child}")).out
+    assert "from 1 to 100" in refused.err
 
 
 async def test_run_can_preserve_counts(site):

@@ -13,14 +13,17 @@ description = "For the night shift"
 capabilities {
   enabled_task_drivers  = ["exec", "raw_exec"]
   disabled_task_drivers = ["docker"]
+  disabled_network_modes = ["host"]
 }
 meta { team = "night" }
 """
 STATUS = """\
-Name            = ops
-Description     = For the night shift
-EnabledDrivers  = exec,raw_exec
-DisabledDrivers = docker
+Name                 = ops
+Description          = For the night shift
+EnabledDrivers       = exec,raw_exec
+DisabledDrivers      = docker
+EnabledNetworkModes  = *
+DisabledNetworkModes = host
 
 Metadata
 team = night

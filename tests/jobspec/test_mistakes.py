@@ -179,3 +179,16 @@ def test_a_template_that_does_not_parse_is_named_with_its_line():
 
     assert found.startswith('Task "g.t": ')
     assert 'cannot parse the template for "a": line 2' in found
+
+
+def test_an_action_without_command_or_with_a_repeated_or_long_name_is_warned_of():
+    sent = job()
+    names = ("twice", "twice", "a" * 128, "b" * 129)
+    actions = [{"Name": "idle"}, *({"Name": one, "Command": "x"} for one in names)]
+    sent["TaskGroups"][0]["Tasks"][0]["Actions"] = actions
+
+    assert [one.removeprefix('Task "g.t": the action ') for one in mistakes(sent)] == [
+        '"idle" has no command',
+        '"twice" is defined 2 times, and only the first can be run',
+        f'"{"b" * 128}" has a name of over 128 characters',
+    ]

@@ -20,7 +20,7 @@ from tests import build
 from tests.api.conftest import NODE_ID, NODE_PATH, request_bytes
 from tests.api.guarding import OTHER_SECRET, guard
 from tests.api.test_web import OTHER, add_server
-from tests.api.working import DRIVERS
+from tests.api.working import DRIVERS, submit
 from tests.fsm.acls import delete_tokens, put_policies
 
 STATS = f"/v1/client/stats?node_id={NODE_ID}"
@@ -516,3 +516,52 @@ async def test_streams_end_with_their_token(secured):
         assert await command.receive() == {"Stdin": {"Data": "\x03"}}
         with pytest.raises(aiohttp.ClientPayloadError):
             await answer.content.readany()
+
+
+def with_actions(*args):
+    group = build.group_body()
+    actions = [{"Name": "flush", "Command": "cache", "Args": args}, {"Name": "idle"}]
+    group["Tasks"][0]["Actions"] = actions
+    return [group]
+
+
+ACTION = "/v1/job/web/action?action=flush&task=app&group=grp&allocID={}"
+
+
+async def test_an_action_is_that_of_the_version_that_the_allocation_runs(served):
+    agent = await served.join()
+    path = ACTION.format(await served.place(TaskGroups=with_actions("old")))
+    await submit(served.api, TaskGroups=with_actions("new"))
+    agent.streams["Allocations.Exec"] = [{"Payload": b"{}"}]
+
+    async with (await http_session(served)).ws_connect(
+        f'{path}&command=["rm"]'
+    ) as socket:
+        assert await socket.receive_json() == {}
+
+    assert dict(agent.asked)["Allocations.Exec"]["Cmd"] == ["cache", "old"]
+    assert (await served.api.get("/v1/job/web/actions")).json[0] == {
+        "Name": "flush",
+        "Command": "cache",
+        "Args": ["new"],
+        "TaskGroupName": "grp",
+        "TaskName": "app",
+    }
+
+
+async def test_an_action_that_does_not_fit_the_allocation_is_not_run(served):
+    agent = await served.join()
+    path = ACTION.format(await served.place(TaskGroups=with_actions()))
+    await submit(served.api, "other", TaskGroups=with_actions())
+
+    for right, wrong, status, text in (
+        ("/web/", "/other/", 400, "another job"),
+        ("?", "?namespace=team&", 400, "another job or namespace"),
+        ("=grp", "=x", 400, "another group"),
+        ("=app", "=x", 400, "unknown task"),
+        ("=flush", "=x", 404, 'no action "x"'),
+        ("=flush", "=idle", 400, "no command"),
+    ):
+        answer = await served.api.get(path.replace(right, wrong))
+        assert (answer.status, text in answer.text) == (status, True), wrong
+    assert agent.asked == []

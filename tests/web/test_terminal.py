@@ -39,7 +39,16 @@ WRITER = """echo "first of $NOMAD_ALLOC_INDEX"; seq 20000
 echo "last of $NOMAD_ALLOC_INDEX"; echo "oops $NOMAD_ALLOC_INDEX" >&2
 mkfifo say; exec cat <>say >&2"""
 SMALL = {"CPU": 20, "MemoryMB": 32}
-GROUP = {"Name": "main", "Count": 2, "Tasks": [script(WRITER, "app", Resources=SMALL)]}
+ACTION = {"Name": "greet", "Command": "sh", "Args": ["-c", "echo $((6 * 7)); exit 3"]}
+TASK = script(WRITER, "app", Resources=SMALL, Actions=[ACTION])
+GROUP = {"Name": "main", "Count": 2, "Tasks": [TASK]}
+UI = {
+    "Description": f"The shop's front.\n{MARKUP}",
+    "Links": [
+        {"Label": "Runbook", "URL": "https://wiki.example/web"},
+        {"Label": "Script", "URL": "javascript:void(0)"},
+    ],
+}
 # A title, the clipboard, a link, and a colour that only an inline style can show.
 ESCAPES = (
     r"\033]0;taken\007\033]52;c;dGFrZW4=\007"
@@ -69,7 +78,7 @@ def site(browser, tmp_path_factory):
             SyncClient(cluster.url, token=root) as client,
             agent(data, NODESTATE_ADDR=cluster.url, NODESTATE_TOKEN=root),
         ):
-            client.jobs.register({"ID": "web", "TaskGroups": [GROUP]})
+            client.jobs.register({"ID": "web", "TaskGroups": [GROUP], "UI": UI})
             tokens = client_tokens(
                 client,
                 reader=may("read-logs", "alloc-exec"),
@@ -142,6 +151,23 @@ def test_a_shell_is_opened_from_the_job_resized_and_ended(site, own_page):
     )
 
 
+def test_a_job_shows_its_description_and_links_and_runs_an_action(site, own_page):
+    page = own_page
+    page.goto(f"{site.url}/ui/jobs/web")
+    sign_in(page, site.runner)
+    expect(main(page)).to_contain_text(MARKUP)
+    expect(page.locator(".about a")).to_have_attribute("href", UI["Links"][0]["URL"])
+    expect(page.get_by_role("table", name="Actions")).to_contain_text('sh -c "echo')
+    assert_accessible(page)
+
+    click(page, "button", "Run")
+
+    expect(screen(page)).to_contain_text("42")
+    expect(main(page)).to_contain_text("ended with exit code 3")
+    page.reload()  # an address alone starts nothing
+    expect(main(page)).to_contain_text("No command runs")
+
+
 def test_an_address_starts_no_command_and_a_lost_one_is_unknown(site, own_page):
     page, sockets = own_page, []
     page.route_web_socket("**/exec?*", lambda socket: sockets.append(socket))  # noqa: PLW0108  Playwright sets attributes on it
@@ -171,6 +197,7 @@ def test_a_shell_is_offered_only_to_a_token_that_may_have_it(site, page):
         visit(page, address)
         expect(main(page)).to_contain_text(shown)
         expect(page.get_by_role("button", name="Shell")).to_have_count(0)
+        expect(page.get_by_role("button", name="Run", exact=True)).to_have_count(0)
 
 
 def output(page):

@@ -40,8 +40,10 @@ from nodestate.clock import in_slices
 from nodestate.errors import RequestError
 from nodestate.model.batch import DISPATCH_INFIX
 from nodestate.model.command import DispatchJob, ForceLaunch
+from nodestate.model.job import PRIORITY_MAX
 from nodestate.model.outcome import JOB_NOT_FOUND
 from nodestate.model.text import NANOSECONDS
+from nodestate.model.versions import REQUEST_OPTIONS_VERSION
 from nodestate.planning.launches import expected_launch
 from nodestate.wire import ABSENT
 from nodestate.wire.work import DispatchSent, JobDispatched, JobLaunched, LaunchShown
@@ -79,6 +81,12 @@ async def dispatch_job(call: HttpCall) -> Reply:
         )
     payload = _decoded(sent.payload)
     await call.prepare_write()
+    priority = sent.priority
+    if not 0 <= priority <= PRIORITY_MAX:
+        call.warn(f"{no_effect('field', 'Priority')} unless it is 1 to {PRIORITY_MAX}")
+        priority = 0
+    elif priority:
+        await call.warn_before_version(REQUEST_OPTIONS_VERSION, "Priority")
     await authorize_if(call, check_open)
     now_ns, ids = call.services.clock.now_ns(), call.services.ids
     parts = (prefix, str(now_ns // NANOSECONDS), ids.new_id()[:8])
@@ -88,6 +96,7 @@ async def dispatch_job(call: HttpCall) -> Reply:
         payload=payload,
         meta=sent.meta or {},
         idempotency_token=token,
+        priority=priority,
         at_ns=now_ns,
         seed=ids.new_seed(),
     )

@@ -113,6 +113,7 @@ from nodestate.model.command import (
     RevertJob,
     SetJobStability,
 )
+from nodestate.model.decoding import value_at
 from nodestate.model.deployment import Deployment
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.event import JobRegistered
@@ -123,6 +124,7 @@ from nodestate.model.text import NANOSECONDS, listed
 from nodestate.model.versions import (
     DEVICES_VERSION,
     NAMESPACES_VERSION,
+    REQUEST_OPTIONS_VERSION,
     TIMETABLES_VERSION,
 )
 from nodestate.planning.forecast import dry_run, forecast
@@ -135,6 +137,7 @@ from nodestate.planning.views import JobViews
 from nodestate.wire import ABSENT
 from nodestate.wire.deployments import RevertSent, StabilitySent, StabilityWritten
 from nodestate.wire.work import (
+    ActionListed,
     AllocationStub,
     DesiredUpdates,
     EvaluationSent,
@@ -158,7 +161,6 @@ NO_DEVICES_YET: Final = (
 )
 VERSIONS_NOT_FOUND: Final = "job versions not found"
 NOT_UNICODE: Final = "job ID is not valid Unicode"
-NO_ACTIONS: Final = "actions of jobs are not supported"
 
 
 def jobs_index(state: State) -> int:
@@ -203,8 +205,8 @@ async def _begin(call: HttpCall) -> tuple[JobKey, ReadOptions]:
 # One job
 
 
-def _split(call: HttpCall, key: JobKey) -> tuple[Job | None, str]:
-    """Read an unknown id `web/x` as job `web` and endpoint `x`, if `web` exists.
+def _owner(call: HttpCall, key: JobKey) -> Job | None:
+    """Return the job `web` for an unknown id `web/x`, in which `x` is an endpoint.
 
     An unknown endpoint of an existing job must not be answered with "job not found". An
     escaped slash belongs to the id, as does the one in the id of a child.
@@ -212,24 +214,24 @@ def _split(call: HttpCall, key: JobKey) -> tuple[Job | None, str]:
     state = call.services.view.state()
     namespace, job_id = key
     owner_id, _, part = job_id.rpartition("/")
-    last_written = call.request.rel_url.raw_path.rstrip("/").rpartition("/")[2]
     is_job = (
         state.job(key) is not None
-        or "%2f" in last_written.lower()
+        or _is_last_slash_escaped(call)
         or f"/{part}".startswith((PERIODIC_INFIX, DISPATCH_INFIX))
     )
-    return None if is_job else state.job(JobKey((namespace, owner_id))), part
+    return None if is_job else state.job(JobKey((namespace, owner_id)))
+
+
+def _is_last_slash_escaped(call: HttpCall) -> bool:
+    return "%2f" in call.request.rel_url.raw_path.rstrip("/").rpartition("/")[2].lower()
 
 
 async def read_job(call: HttpCall) -> Reply:
     """Answer `GET /v1/job/:id`."""
     key, options = await _begin(call)
-    owner, part = _split(call, key)
-    if owner is not None and part == "actions":
-        raise ProblemError(Problem(501, NO_ACTIONS))
     _, job, headers = await read_job_record(call, options, key)
     if job is None:
-        owner, _ = _split(call, key)
+        owner = _owner(call, key)
         text = JOB_NOT_FOUND if owner is None else no_such_path(call.request.path).text
         return text_reply(404, text, headers)
     body = call.services.jobs.body(key, lambda: encode_job(job), job)
@@ -258,15 +260,42 @@ async def read_job_submission(call: HttpCall) -> Reply:
     return await job_sources.read_source(call, key_of(call))
 
 
+async def list_job_actions(call: HttpCall) -> Reply:
+    """Answer `GET /v1/job/:id/actions`; a job whose id ends in `/actions` is read instead."""
+    key, options = await _begin(call)
+    if take_namesake(call, "/actions"):
+        return await read_job(call)
+    _, job, headers = await read_job_record(call, options, key)
+    if job is None:
+        return text_reply(404, JOB_NOT_FOUND, headers)
+    actions = [
+        ActionListed(**asdict(one), task_group_name=group.name, task_name=task.name)
+        for group in job.task_groups
+        for task in group.tasks
+        for one in task.actions or ()
+    ]
+    return call.json(actions, headers=headers)
+
+
 async def list_job_versions(call: HttpCall) -> Reply:
     """Answer `GET /v1/job/:id/versions`."""
     key, options = await _begin(call)
     shows_diffs = request.read_word_flag(call.query, "diffs")
+    base_text = call.query.get("diff_version", "")
     state, job, headers = await read_job_record(call, options, key)
     if job is None:
         return text_reply(404, VERSIONS_NOT_FOUND, headers)
     index, versions = state.record_index(JOBS, job), tuple(state.history_of(job))
-    diffs = await _diffs(versions, call.services.clock) if shows_diffs else None
+    base = next((one for one in versions if str(one.version) == base_text), None)
+    if base_text and base is None:
+        call.warn(
+            f"{no_effect('parameter', 'diff_version')}: the job has no such version"
+        )
+    diffs = (
+        await _diffs(versions, base, call.services.clock)
+        if shows_diffs or base
+        else None
+    )
     status = call.services.leadership.status()
     answer = JobVersions(
         diffs=diffs,
@@ -278,9 +307,11 @@ async def list_job_versions(call: HttpCall) -> Reply:
     return call.json(answer, headers=headers)
 
 
-async def _diffs(versions: tuple[Job, ...], clock: Clock) -> tuple[JobDiff, ...]:
-    """Diff each version against its predecessor; `versions` is newest first."""
-    pairs = pairwise(versions)
+async def _diffs(
+    versions: tuple[Job, ...], base: Job | None, clock: Clock
+) -> tuple[JobDiff, ...]:
+    """Diff each version against `base`, or else its predecessor; the newest is first."""
+    pairs = pairwise(versions) if base is None else ((one, base) for one in versions)
     diffs = [await in_slices(compare_jobs(old, new), clock) for new, old in pairs]
     return tuple(diffs)
 
@@ -441,17 +472,28 @@ REGISTRATION_DISABLED: Final = (
 )
 
 
-_UNSUPPORTED_ACTION: Final = re.compile(r".+/(versions/[^/]+/tag)", re.DOTALL)
-"""Matches paths of Nomad's job actions that are unsupported."""
+_UNSUPPORTED_ENDING: Final = re.compile(
+    r".+/(versions/[^/]+/tag|dispatch/payload)", re.DOTALL
+)
+"""Matches endpoints of later versions of Nomad, which routing takes for part of a job's id."""
 
 
 async def register_job(call: HttpCall) -> Reply:
     """Answer `PUT /v1/jobs` and `PUT /v1/job/:id`."""
-    _refuse_unsupported_action(call.id_text)
-    sent = await job_sources.read_registration(call)
+    unsupported = _unsupported_endpoint(call)
+    try:
+        sent = await job_sources.read_registration(call)
+    except RequestError as error:
+        raise unsupported or error from None
+    if unsupported and not (
+        isinstance(sent.job, dict) and value_at(sent.job, "ID") == call.id_text
+    ):
+        raise unsupported
     if sent.job_modify_index and not sent.enforce_index:
         call.warn(f"{no_effect('field', 'JobModifyIndex')} without EnforceIndex")
     await call.prepare_write()
+    if sent.preserve_resources:
+        await call.warn_before_version(REQUEST_OPTIONS_VERSION, "PreserveResources")
     call.take_namespace(sent.namespace)
     submission = await submitted_job(call, sent.job, REGISTER_JOB, OTHER_JOB)
     job = submission.job
@@ -474,6 +516,7 @@ async def register_job(call: HttpCall) -> Reply:
         is_index_enforced=sent.enforce_index,
         enforced_index=sent.job_modify_index,
         keeps_counts=sent.preserve_counts,
+        keeps_resources=sent.preserve_resources,
         needs_namespace=services.config.namespaces_required,
         eval_priority=_checked_priority(sent.eval_priority),
         at_ns=services.clock.now_ns(),
@@ -494,12 +537,12 @@ def _checked_priority(priority: int) -> int:
     return priority
 
 
-def _refuse_unsupported_action(id_text: str) -> None:
-    """Refuse an unsupported action, which would be misread as part of a job id."""
-    found = _UNSUPPORTED_ACTION.fullmatch(id_text)
-    if found is not None:
-        text = f"{found[1]} is not supported: a job is changed by registering it again"
-        raise ProblemError(Problem(501, text))
+def _unsupported_endpoint(call: HttpCall) -> ProblemError | None:
+    """Return the error for such a path, which holds unless a job has that whole id."""
+    found = _UNSUPPORTED_ENDING.fullmatch(call.id_text)
+    if found is None or _is_last_slash_escaped(call):
+        return None
+    return ProblemError(Problem(501, f"{found[1]} is not supported"))
 
 
 async def submitted_job(
@@ -671,6 +714,11 @@ async def deregister_job(call: HttpCall) -> Reply:
     eval_priority = _checked_priority(int(priority_text))
     await call.prepare_write()
     services = call.services
+    if (unsupported := _unsupported_endpoint(call)) and not call.has_used_key():
+        # This server may not have the job with that id yet.
+        await wait_until_linearizable(services, deadline_s=call.remaining_s())
+        if key_of(call) not in services.view.state().jobs:
+            raise unsupported
     command = DeregisterJob(
         key=key_of(call),
         is_purge=is_purge,
@@ -866,6 +914,11 @@ async def _load_job(call: HttpCall, past: PastState) -> None:
     await past.load(State.jobs, _job_keys(call))
 
 
+async def _load_job_actions(call: HttpCall, past: PastState) -> None:
+    namesake = JobKey((key_of(call)[0], f"{call.id_text}/actions"))
+    await past.load(State.jobs, {*_job_keys(call), namesake})
+
+
 async def _load_job_summary(call: HttpCall, past: PastState) -> None:
     await _load_job(call, past)
     await past.load(State.job_summaries, _job_keys(call))
@@ -957,6 +1010,7 @@ ROUTES: Final = (
                 "The evaluation's priority; 0 means the job's.",
                 integer(minimum=0, maximum=PRIORITY_MAX),
             ),
+            errors=(501,),
         ),
     ),
     Route(
@@ -1002,8 +1056,22 @@ ROUTES: Final = (
             JobVersions,
             NAMESPACE,
             flag("diffs", "Add what each version changed."),
+            Parameter(
+                "diff_version",
+                "Add how each version differs from this one.",
+                integer(minimum=0),
+            ),
         ),
         load=_load_job_versions,
+    ),
+    Route(
+        READS,
+        "/v1/job/*id/actions",
+        "job.actions",
+        list_job_actions,
+        NAMESPACE_READ_JOB,
+        read_of("List a job's actions", list[ActionListed], NAMESPACE),
+        load=_load_job_actions,
     ),
     Route(
         READS,
@@ -1103,8 +1171,8 @@ def _with_ending(route: Route, ending: str) -> Route:
 _ACTIONS: Final = ("/revert", "/stable", "/dispatch", "/periodic/force")
 _ENDINGS: Final = {
     "job.read": _ACTIONS,
-    "job.register": ("/submission", "/history"),
-    "job.deregister": (*_ACTIONS, "/scale", "/submission", "/history"),
+    "job.register": ("/submission", "/history", "/actions"),
+    "job.deregister": (*_ACTIONS, "/scale", "/submission", "/history", "/actions"),
 }
 
 

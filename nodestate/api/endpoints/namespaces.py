@@ -5,7 +5,7 @@ from difflib import get_close_matches
 from functools import partial
 from typing import Final
 
-from msgspec.structs import asdict
+from msgspec import UNSET
 
 from nodestate.api import views
 from nodestate.api.call import (
@@ -41,9 +41,9 @@ from nodestate.model.namespace import (
     NamespaceCapabilities,
 )
 from nodestate.model.text import LONG_SHOWN_MAX, excerpt, listed
-from nodestate.model.versions import NAMESPACES_VERSION
+from nodestate.model.versions import NAMESPACES_VERSION, REQUEST_OPTIONS_VERSION
 from nodestate.watch import record_key, table_key
-from nodestate.wire.work import NamespaceSent
+from nodestate.wire.work import CapabilitiesSent, NamespaceSent
 
 NAMESPACE_NOT_FOUND: Final = "Namespace not found"
 OTHER_NAMESPACE: Final = "Namespace name does not match request path"
@@ -83,17 +83,35 @@ async def write_namespace(call: HttpCall) -> Reply:
     if call.id_text and sent.name != call.id_text:
         raise RequestError(OTHER_NAMESPACE)
     _validate(sent)
-    drivers = sent.capabilities
     namespace = Namespace(
         name=sent.name,
         description=sent.description,
-        capabilities=None
-        if drivers is None
-        else NamespaceCapabilities(**asdict(drivers)),
+        capabilities=await _capabilities(call, sent.capabilities),
         meta=sent.meta,
     )
     command = UpsertNamespace(at_ns=call.services.clock.now_ns(), namespace=namespace)
     return written((await call.propose(command)).index)
+
+
+async def _capabilities(
+    call: HttpCall, sent: CapabilitiesSent | None
+) -> NamespaceCapabilities | None:
+    if sent is None:
+        return None
+    for key, modes in (
+        ("EnabledNetworkModes", sent.enabled_network_modes),
+        ("DisabledNetworkModes", sent.disabled_network_modes),
+    ):
+        if modes:
+            await call.warn_before_version(
+                REQUEST_OPTIONS_VERSION, f"Capabilities.{key}"
+            )
+    return NamespaceCapabilities(
+        enabled_task_drivers=sent.enabled_task_drivers,
+        disabled_task_drivers=sent.disabled_task_drivers,
+        enabled_network_modes=sent.enabled_network_modes or UNSET,
+        disabled_network_modes=sent.disabled_network_modes or UNSET,
+    )
 
 
 def _validate(sent: NamespaceSent) -> None:

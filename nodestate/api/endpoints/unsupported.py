@@ -1,17 +1,26 @@
-"""Unsupported lists, such as volumes: empty, so Nomad's tools work."""
+"""Unsupported lists, such as volumes: empty, so Nomad's tools work. Also the licence."""
 
 from typing import Final
 
 from nodestate.api import call as api_call
 from nodestate.api.call import HttpCall
-from nodestate.api.replies import Reply
-from nodestate.api.route import READS, Route, read_of
+from nodestate.api.replies import Body, Reply
+from nodestate.api.route import (
+    NO_CONTENT,
+    READS,
+    WRITES,
+    Operation,
+    Route,
+    read_of,
+    unsupported,
+)
 from nodestate.calls.permissions import (
     ANY_TOKEN,
     MANAGEMENT,
     NAMESPACE_READ_JOB,
     OPEN,
 )
+from nodestate.calls.problems import Problem, ProblemError
 from nodestate.calls.waiting import wait_until_fresh, wait_until_past
 from nodestate.watch import table_key
 
@@ -34,6 +43,19 @@ async def list_nothing_of_acls(call: HttpCall) -> Reply:
     return await list_nothing(call)
 
 
+async def read_license(_: HttpCall) -> Reply:
+    """Answer as Nomad's free edition does."""
+    return Reply(204, b"", Body(b""))
+
+
+async def write_license(_: HttpCall) -> Reply:
+    raise ProblemError(Problem(501, "Nomad Enterprise only endpoint"))
+
+
+async def list_job_statuses(_: HttpCall) -> Reply:
+    raise ProblemError(Problem(501, "jobs/statuses is not supported: use /v1/jobs"))
+
+
 _LISTS: Final = (
     ("/v1/volumes", "volumes.list", NAMESPACE_READ_JOB, "volumes"),
     ("/v1/plugins", "plugins.list", ANY_TOKEN, "plugins"),
@@ -41,7 +63,7 @@ _LISTS: Final = (
     ("/v1/acl/binding-rules", "acl.binding_rules", MANAGEMENT, "binding rules"),
 )
 
-ROUTES: Final = tuple(
+_LIST_ROUTES: Final = tuple(
     Route(
         READS,
         path,
@@ -51,4 +73,29 @@ ROUTES: Final = tuple(
         read_of(f"List {what} (always empty)", list[None]),
     )
     for path, name, need, what in _LISTS
+)
+_STATUSES: Final = unsupported("List jobs with their allocations (unsupported)")
+
+ROUTES: Final = (
+    *_LIST_ROUTES,
+    Route(
+        READS,
+        "/v1/operator/license",
+        "operator.license",
+        read_license,
+        OPEN,
+        Operation(summary="Read the licence (there is none)", answer=NO_CONTENT),
+    ),
+    Route(
+        WRITES,
+        "/v1/operator/license",
+        "operator.set_license",
+        write_license,
+        OPEN,
+        unsupported("Set the licence (unsupported)"),
+    ),
+    *(
+        Route(methods, "/v1/jobs/statuses", name, list_job_statuses, OPEN, _STATUSES)
+        for methods, name in ((READS, "jobs.statuses"), (WRITES, "jobs.statuses_of"))
+    ),
 )

@@ -17,7 +17,8 @@ from nodestate.model.namespace import NO_LIMITS, Namespace
 
 _FORM: Final = (
     'expected: name = "…" description = "…" meta { key = "value" } '
-    'capabilities { enabled_task_drivers = ["…"] disabled_task_drivers = ["…"] }'
+    'capabilities { enabled_task_drivers = ["…"] disabled_task_drivers = ["…"] '
+    'enabled_network_modes = ["…"] disabled_network_modes = ["…"] }'
 )
 
 
@@ -68,6 +69,8 @@ async def _status(session: Session, client: Client, namespace: str) -> None:
         ("Description", found.description),
         ("EnabledDrivers", ",".join(limits.enabled_task_drivers or ["*"])),
         ("DisabledDrivers", ",".join(limits.disabled_task_drivers or [])),
+        ("EnabledNetworkModes", ",".join(limits.enabled_network_modes or ["*"])),
+        ("DisabledNetworkModes", ",".join(limits.disabled_network_modes or [])),
     ]
     session.console.output(pairs(shown))
     if found.meta:
@@ -101,6 +104,8 @@ async def _apply(session: Session, client: Client, name_or_path: str) -> None:
         meta=namespace.meta,
         enabled_task_drivers=limits.enabled_task_drivers or (),
         disabled_task_drivers=limits.disabled_task_drivers or (),
+        enabled_network_modes=limits.enabled_network_modes or (),
+        disabled_network_modes=limits.disabled_network_modes or (),
     )
     session.console.output(f'Successfully applied namespace "{namespace.name}"!')
 

@@ -40,7 +40,7 @@ from nodestate.errors import RequestError, ResponseError, UnreachableError
 from nodestate.model.allocation import FAILED, LOST
 from nodestate.model.batch import PAYLOAD_BYTES_MAX
 from nodestate.model.encoding import encode_json
-from nodestate.model.job import GroupSummary, Job, JobStatus, JobType
+from nodestate.model.job import PRIORITY_MAX, GroupSummary, Job, JobStatus, JobType
 from nodestate.model.text import LocalTimestamp, Timestamp
 from nodestate.planning.launches import expected_launch
 from nodestate.wire.work import Allocation, JobStub
@@ -59,6 +59,13 @@ CHILDREN_READ_MAX: Final = 20
         key_values("meta", "metadata for the child; the job says which keys it takes"),
         Flag("idempotency-token", "<text>", "make no second child with this token"),
         Flag("id-prefix-template", "<text>", "put this into the child's id"),
+        Flag(
+            "priority",
+            "<n>",
+            "the child's priority, from 1 to 100",
+            default=0,
+            kind=int,
+        ),
     ],
     failing="Failed to dispatch job",
 )
@@ -70,12 +77,15 @@ async def _dispatch(
 ) -> int:
     """Run a child of a parameterized job, with a file or standard input as its payload."""
     args = session.args
+    if not 0 <= args.priority <= PRIORITY_MAX:
+        raise session.refuse(f"-priority must be from 1 to {PRIORITY_MAX}")
     payload = b"" if path is None else _read_payload(session, path)
     dispatch = partial(
         client.jobs.dispatch,
         payload=payload,
         meta=dict(args.meta),
         id_prefix=args.id_prefix_template,
+        priority=args.priority,
         idempotency_token=args.idempotency_token,
     )
     child = await act_on_job(client, job, dispatch, kind="parameterized job")

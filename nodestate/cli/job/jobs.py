@@ -226,6 +226,7 @@ _SENT_BYTES_MAX: Final = FILE_BYTES_MAX - 1024
             kind=int,
         ),
         switch("preserve-counts", "keep the counts that the groups have now"),
+        switch("preserve-resources", "keep the resources that the tasks have now"),
         switch("output", "write the request, and send nothing"),
         switch("json", "write the server's answer, and do not wait"),
     ],
@@ -285,6 +286,7 @@ async def _register(
             job,
             enforced_index=args.check_index,
             preserve_counts=args.preserve_counts,
+            preserve_resources=args.preserve_resources,
             submission=submission,
         )
     except ResponseError as error:
@@ -807,6 +809,12 @@ def _validate(session: Session, path: _JobFile) -> int:
     flags=[
         switch("p", "show what each version changed"),
         Flag("version", "<n>", "show only this version", kind=int),
+        Flag(
+            "diff-version",
+            "<n>",
+            "show how each version differs from this one",
+            kind=int,
+        ),
     ],
     failing="Error retrieving job versions",
 )
@@ -814,14 +822,17 @@ async def _history(session: Session, client: Client, job: str) -> None:
     """List the versions of a job, and which of them are stable."""
     args = session.args
     job_id = await find_job_id(client, job)
-    kept = await client.jobs.versions(job_id, diffs=args.p)
+    kept = await client.jobs.versions(
+        job_id, diffs=args.p, diff_version=args.diff_version
+    )
     shown = [one for one in kept.versions if args.version in {None, one.version}]
     numbers = [one.version for one in kept.versions]
-    if not shown:
-        raise CommandError(
-            f'Job "{job_id}" has no version {args.version}: '
-            f"it has {', '.join(map(str, numbers))}"
-        )
+    for named in args.version, args.diff_version:
+        if named not in {None, *numbers}:
+            raise CommandError(
+                f'Job "{job_id}" has no version {named}: '
+                f"it has {', '.join(map(str, numbers))}"
+            )
     if session.wrote_json(shown):
         return
     diffs = dict(zip(numbers, kept.diffs or (), strict=False))

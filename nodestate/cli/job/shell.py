@@ -1,4 +1,4 @@
-"""`alloc exec`: a command beside a task, with this terminal as its own."""
+"""`alloc exec` and `job action`: a command beside a task, with this terminal as its own."""
 
 import asyncio
 import os
@@ -7,15 +7,26 @@ import termios
 import tty
 from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import ExitStack, aclosing, contextmanager, suppress
+from functools import partial
 from typing import Annotated, Final
 
 from nodestate.cli.flags import Flag, boolean
 from nodestate.cli.job.tasks import ALLOCATION_FLAGS, named_allocation, task_of
+from nodestate.cli.job.work import find_allocation, newest_first
+from nodestate.cli.lookup import find_job_id
 from nodestate.cli.session import CommandError, Session, command, failing
 from nodestate.client import Client
+from nodestate.model.allocation import RUNNING
 from nodestate.wire.agent_proxy import ExecOutput, TerminalSize
 
 READ_BYTES_MAX: Final = 32 << 10
+
+_COMMAND_FLAGS: Final = [
+    Flag("task", "<name>", "the task; needed if there are several", default=""),
+    boolean("i", "pass standard input on, unless -i=false"),
+    boolean("t", "give the command a terminal; by default if this is one"),
+    Flag("e", "<key>", "on a new line, this key and a dot leave; or none", default="~"),
+]
 
 
 class Escapes:
@@ -47,18 +58,7 @@ class Escapes:
     "-job web /bin/sh",
     does="write",
     asks="server",
-    flags=[
-        *ALLOCATION_FLAGS,
-        Flag("task", "<name>", "the task; needed if there are several", default=""),
-        boolean("i", "pass standard input on, unless -i=false"),
-        boolean("t", "give the command a terminal; by default if this is one"),
-        Flag(
-            "e",
-            "<key>",
-            "on a new line, this key and a dot leave; or none",
-            default="~",
-        ),
-    ],
+    flags=[*ALLOCATION_FLAGS, *_COMMAND_FLAGS],
     program="last",
 )
 async def _exec(
@@ -67,16 +67,93 @@ async def _exec(
     *given: Annotated[str, "<allocation> <command>..."],
 ) -> int:
     """Run a command in a task, and exit with the command's code."""
-    args, console = session.args, session.console
     if len(given) < 2:
         raise session.refuse("This command takes an <allocation> and a <command>")
-    if args.e != "none" and len(args.e.encode()) != 1:
-        raise session.refuse("-e takes one ASCII character, or none")
+    _check_escape(session)
     named, *words = given
+    allocation = await named_allocation(session, client, named)
+    task = task_of(allocation, session.args.task, is_required=True)
+    return await _run(
+        session, partial(client.tasks.execute, allocation.id, task, words)
+    )
+
+
+@command(
+    "job action",
+    "-job web flush-cache",
+    does="write",
+    asks="server",
+    flags=[
+        Flag("job", "<job>", "the job; required", default=""),
+        Flag("alloc", "<id>", "the allocation; by default the newest that runs"),
+        Flag("group", "<name>", "the group; needed if several have the action"),
+        *_COMMAND_FLAGS,
+    ],
+    failing="Error querying job",
+)
+async def _action(session: Session, client: Client, action: str) -> int:
+    """Run an action of a job's task, and exit with the action's code."""
+    args = session.args
+    if not args.job:
+        raise session.refuse("This command takes -job")
+    _check_escape(session)
+    job_id = await find_job_id(client, args.job)
+    if args.alloc:
+        allocation = (await find_allocation(session, client, args.alloc)).value
+        if args.group not in {None, allocation.task_group}:
+            raise CommandError(
+                f'The allocation is of the group "{allocation.task_group}"'
+            )
+        # The server looks the action up in the version that the allocation runs.
+        id_, task = allocation.id, task_of(allocation, args.task, is_required=True)
+    else:
+        id_, task = await _place_of(session, client, job_id, action)
+    return await _run(
+        session, partial(client.tasks.run_action, job_id, id_, task, action)
+    )
+
+
+async def _place_of(
+    session: Session, client: Client, job_id: str, name: str
+) -> tuple[str, str]:
+    """Return the id of a running allocation, and the task in it that has an action."""
+    args, actions = session.args, await client.jobs.actions(job_id)
+    places = {
+        (one.task_group_name, one.task_name)
+        for one in actions
+        if one.name == name
+        and args.group in {None, one.task_group_name}
+        and args.task in {"", one.task_name}
+    }
+    if len(places) != 1:
+        known = (
+            f"{one.name} in {one.task_group_name}.{one.task_name}" for one in actions
+        )
+        fault = (
+            "Several tasks have the action: give -group and -task"
+            if places
+            else "No such action"
+        )
+        raise CommandError(f"{fault}. The job has {', '.join(known) or 'none'}")
+    [(group, task)] = places
+    for one in newest_first(await client.jobs.allocations(job_id)):
+        if one.task_group == group and one.client_status == RUNNING:
+            return one.id, task
+    raise CommandError(f'No allocation of the group "{group}" is running')
+
+
+def _check_escape(session: Session) -> None:
+    if session.args.e != "none" and len(session.args.e.encode()) != 1:
+        raise session.refuse("-e takes one ASCII character, or none")
+
+
+async def _run(
+    session: Session, start: Callable[..., AsyncGenerator[ExecOutput, None]]
+) -> int:
+    """Connect this terminal to the command that `start(stdin=, tty=)` runs."""
+    args, console = session.args, session.console
     has_input = args.i is not False
     has_tty = has_input and console.is_interactive if args.t is None else args.t
-    allocation = await named_allocation(session, client, named)
-    task = task_of(allocation, args.task, is_required=True)
     with failing("Error running the command"), ExitStack() as stack:
         stdin: bytes | AsyncGenerator[bytes | TerminalSize, None] = b""
         if has_input and has_tty and os.isatty(console.input_descriptor):
@@ -85,10 +162,7 @@ async def _exec(
             stdin = _typed(console.input_descriptor, escapes, leave)
         elif has_input:
             stdin = _piped(console.input_descriptor)
-        outputs = client.tasks.execute(
-            allocation.id, task, words, stdin=stdin, tty=has_tty
-        )
-        return await _write(session, outputs, has_tty=has_tty)
+        return await _write(session, start(stdin=stdin, tty=has_tty), has_tty=has_tty)
 
 
 async def _write(

@@ -274,7 +274,7 @@ function apply({ Topic: topic, Type: type, Payload: payload, JobVersion: version
   else if (topic === "Deployment") store.keepDeployment(raw);
   else if (topic === "Job") store.keepJob(raw);
   if (type === "JobDeregistered") {
-    // The event does not say whether the job was stopped or purged.
+    // The event of an older server does not say whether the job was stopped or purged.
     clearTimeout(jobsTimer);
     jobsTimer = setTimeout(() => dropRemovedJobs().catch(retryLater), RETRY_MS_MIN);
   }

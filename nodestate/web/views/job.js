@@ -39,6 +39,7 @@ import {
 } from "./parts.js";
 import { failingText, useFailingServices } from "./overview.js";
 import { JobServices } from "./services.js";
+import { actionsOf, hasShell, ShellButton, shellTasks } from "./shell-button.js";
 import { Table } from "./table.js";
 import { Definition, EditButton, mayEdit, Versions } from "./versions.js";
 import { Failures } from "./why.js";
@@ -172,12 +173,49 @@ function Summary({ job, record }) {
   const failing = useFailingServices(job.namespace).get(job.key);
   return html`
     ${failing && html`<a class="notice grave link" href=${jobLink(job.key, "services")}>${failingText(failing)}</a>`}
+    ${record.UI && html`<${About} ui=${record.UI} />`}
     <${Failures} job=${job} />
     ${unplacedCount(job) > 0 && html`<${Unplaced} job=${job} record=${record} />`}
     ${isShown && html`<${Deployment} key=${deployment.ID} deployment=${deployment} />`}
+    <${TaskActions} job=${job} record=${record} />
     <${JobChecks} job=${job} record=${record} />
     <${job.spawns ? Children : Allocations} job=${job} record=${record} />
   `;
+}
+
+/** What the job's author has written. Any other address than a web page's stays text. */
+function About({ ui: { Description: description, Links: links } }) {
+  const link = ({ Label: label, URL: url }) =>
+    /^https?:\/\//i.test(url)
+      ? html`<a class="link" href=${url} title=${url} target="_blank" rel="noopener noreferrer">${label || url}</a>`
+      : html`<span class="dim">${join([label, url], ": ")}</span>`;
+  return html`
+    <div class="about">
+      ${description && html`<p>${description}</p>`}
+      ${links?.length > 0 && html`<div>${links.map(link)}</div>`}
+    </div>
+  `;
+}
+
+function TaskActions({ job, record }) {
+  const actions = actionsOf(record);
+  if (!actions.length) return null;
+  function button(action) {
+    // An allocation of another version may have another command than the one shown.
+    const fits = (one) =>
+      one.group === action.group && one.version === record.Version && hasShell(one, record);
+    const allocation = allocationsOf(job.key).find(fits);
+    if (!allocation || !action.name) return null;
+    if (!shellTasks(record, action.group).includes(action.task)) return null;
+    return html`<${ShellButton} allocation=${allocation} job=${record} action=${action} look="link" />`;
+  }
+  const columns = [
+    { title: "Action", cell: (one) => one.name },
+    { title: "Task", look: "dim optional", cell: (one) => `${one.group}.${one.task}` },
+    { title: "Command", look: "prose", cell: (one) => html`<code>${one.line}</code>` },
+    actions.some(button) && { title: "Run", look: "right", cell: button },
+  ];
+  return html`<${Table} label="Actions" columns=${columns} rows=${actions} keyOf=${(one) => one.key} />`;
 }
 
 function Unplaced({ job, record }) {

@@ -25,11 +25,28 @@ export const hasShell = (allocation, job) =>
   fleet.nodes.get(allocation.nodeId)?.agent !== "simulated" &&
   shellTasks(job, allocation.group).length > 0;
 
-export function ShellButton({ allocation, job, look = "button" }) {
+/** The actions of a job's tasks; `line` is the command, for people to read. */
+export const actionsOf = (job) =>
+  job.TaskGroups.flatMap(({ Name: group, Tasks: tasks }) =>
+    tasks.flatMap(({ Name: task, Actions: actions }) =>
+      (actions ?? []).map(({ Name: name, Command: command, Args: args }, index) => ({
+        key: JSON.stringify([group, task, index]),
+        group,
+        task,
+        name,
+        line: [command, ...(args ?? [])].map(quoted).join(" "),
+      })),
+    ),
+  );
+
+const quoted = (word) => (/^[^\s"']+$/.test(word) ? word : JSON.stringify(word));
+
+/** With an `action`, the button runs that in place of a shell. */
+export function ShellButton({ allocation, job, action, look = "button" }) {
   if (!hasShell(allocation, job)) return null;
   function open() {
     asked.id = allocation.id;
-    go(address(["allocations", allocation.id, "shell"]));
+    go(address(["allocations", allocation.id, "shell"], { action: action?.name, task: action?.task }));
   }
-  return html`<button class=${look} onClick=${open}>Shell</button>`;
+  return html`<button class=${look} onClick=${open}>${action ? "Run" : "Shell"}</button>`;
 }

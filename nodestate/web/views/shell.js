@@ -1,8 +1,9 @@
 // An allocation's shell: which command runs in which task, and how it ended.
 import { html, useEffect, useRef, useState } from "../html.js";
 import { useStyle } from "../lazy.js";
+import { route } from "../route.js";
 import { Checkbox, Select } from "./parts.js";
-import { asked, shellTasks } from "./shell-button.js";
+import { actionsOf, asked, shellTasks } from "./shell-button.js";
 import { openTerminal, runCommand } from "./terminal.js";
 
 useStyle("shell");
@@ -19,15 +20,33 @@ const wordsOf = (line) =>
 
 export function Shell({ record }) {
   const tasks = shellTasks(record.Job, record.TaskGroup);
-  return tasks.length
-    ? html`<${Session} record=${record} tasks=${tasks} />`
-    : html`<p class="dim">Your token may not run commands here.</p>`;
+  if (!tasks.length) return html`<p class="dim">Your token may not run commands here.</p>`;
+  const { action: name, task } = route.params;
+  if (name === undefined) return html`<${Session} record=${record} tasks=${tasks} />`;
+  const action = actionsOf(record.Job).find(
+    (one) => one.group === record.TaskGroup && one.task === task && one.name === name,
+  );
+  return action
+    ? html`<${Session} key=${action.key} record=${record} tasks=${[task]} action=${action} />`
+    : html`<p class="dim">This allocation has no such action.</p>`;
 }
 
-function Session({ record, tasks }) {
+/** The path and query that run an action, or else the words of a command. */
+function requestFor(record, task, action, words) {
+  if (!action) {
+    const query = { task, command: JSON.stringify(words) };
+    return { path: `/v1/client/allocation/${record.ID}/exec`, query };
+  }
+  return {
+    path: `/v1/job/${encodeURIComponent(record.JobID)}/action`,
+    query: { namespace: record.Namespace, allocID: record.ID, task, action: action.name },
+  };
+}
+
+function Session({ record, tasks, action }) {
   const isUp = (name) => record.TaskStates?.[name]?.State === "running";
   const [task, setTask] = useState(tasks.find(isUp) ?? tasks[0]);
-  const [line, setLine] = useState(SHELL);
+  const [line, setLine] = useState(action?.line ?? SHELL);
   const [state, setState] = useState({ text: "No command runs." });
   const [isSpoken, setSpoken] = useState(false);
   const box = useRef();
@@ -38,8 +57,8 @@ function Session({ record, tasks }) {
     const words = wordsOf(line);
     terminal.reset();
     terminal.focus();
-    own.hangUp = runCommand(terminal, { id: record.ID, task, words, onEnd });
-    const text = `${words[0]} in ${task}. Leaving this view hangs up. Shift+Tab leaves the terminal.`;
+    own.hangUp = runCommand(terminal, { ...requestFor(record, task, action, words), onEnd });
+    const text = `${action?.name ?? words[0]} in ${task}. Leaving this view hangs up. Shift+Tab leaves the terminal.`;
     setState({ text, isRunning: true });
   }
   function onEnd({ code, reason }) {
@@ -77,6 +96,7 @@ function Session({ record, tasks }) {
         <input
           aria-label="Command"
           required
+          readonly=${Boolean(action)}
           pattern=".*\\S.*"
           autocapitalize="off"
           spellcheck=${false}

@@ -60,12 +60,12 @@ export function openTerminal(box) {
 }
 
 /**
- * Run a command, and return the function that hangs up. Unless that is called first,
- * `onEnd` gets `{code}`, or `{reason}` if no exit code came; the reason may be "".
+ * Run the command that `path` and `query` name, and return the function that hangs up.
+ * Unless that is called first, `onEnd` gets `{code}`, or `{reason}` if no exit code came;
+ * the reason may be "".
  */
-export function runCommand(terminal, { id, task, words, onEnd }) {
-  const query = { task, tty: true, command: JSON.stringify(words) };
-  const socket = openSocket(`/v1/client/allocation/${id}/exec`, query);
+export function runCommand(terminal, { path, query, onEnd }) {
+  const socket = openSocket(path, { ...query, tty: true });
   // What is typed while the socket opens is sent then.
   const early = [];
   function send(message) {

@@ -8,6 +8,7 @@ import asyncio
 import re
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import ExitStack, asynccontextmanager, closing
+from functools import partial
 from http import HTTPStatus
 from typing import Any, Final, NoReturn, TypeVar
 
@@ -30,6 +31,7 @@ from nodestate.api.endpoints.agent_proxy.merged_logs import (
     MergedLogs,
 )
 from nodestate.api.endpoints.agent_proxy.simulated_agents import SimulatedAgents
+from nodestate.api.endpoints.jobs import key_of
 from nodestate.api.problems import no_such_path, wrong_method
 from nodestate.api.replies import (
     JSON_TYPE,
@@ -40,6 +42,7 @@ from nodestate.api.replies import (
 )
 from nodestate.api.request import read_word_flag
 from nodestate.api.route import (
+    NAMESPACE,
     NEVER,
     READING,
     READS,
@@ -75,6 +78,7 @@ from nodestate.errors import (
 from nodestate.jobspec.agent_support import is_simulated
 from nodestate.jobspec.drivers import traits_of
 from nodestate.model.allocation import Allocation
+from nodestate.model.job import Task
 from nodestate.model.node import Node, NodeKey, NodeStatus
 from nodestate.model.node_id import KEY_LENGTH, hyphenated, typed_digits
 from nodestate.ports import AgentCalls, AgentStream
@@ -373,15 +377,16 @@ async def collect_allocation(call: HttpCall) -> Reply:
     return call.json(None)
 
 
-async def execute(call: HttpCall) -> Reply:
+async def execute(call: HttpCall, *, is_action: bool = False) -> Reply:
+    """Run a command in a task: the one that is sent, or that of one of the task's actions."""
     headers = call.request.headers
     if not (call.lenient_flag("ws_handshake") and "Upgrade" in headers):
-        return await _execute(call)
+        return await _execute(call, is_action=is_action)
     lacks_token = call.services.config.acl_enabled and not call.token()
     # A browser shows a script no status, so its socket is opened even for a refusal.
     if not lacks_token and "Origin" not in headers:
         call.warn(f"{no_effect('parameter', 'ws_handshake')} unless a token is missing")
-        return await _execute(call)
+        return await _execute(call, is_action=is_action)
     socket = agent_exec.new_socket(call)
     await socket.prepare(call.request)
     try:
@@ -390,7 +395,7 @@ async def execute(call: HttpCall) -> Reply:
         if first is not None:
             call.socket_token = (first.auth_token or "").strip()
             await authorize(call, ANY_TOKEN)
-        return await _execute(call, socket, first)
+        return await _execute(call, socket, first, is_action=is_action)
     except NodestateError as error:
         return agent_exec.refusal(socket, error)
 
@@ -399,19 +404,25 @@ async def _execute(
     call: HttpCall,
     opened: WebSocketResponse | None = None,
     first: agent_exec.Input | None = None,
+    *,
+    is_action: bool,
 ) -> Reply:
-    allocation = await _allocation(call, call.id_text, ALLOC_EXEC)
+    id_text = _text(call, "allocID") if is_action else call.id_text
+    allocation = await _allocation(call, id_text, ALLOC_EXEC)
     name = _text(call, "task")
     job = call.services.view.state().job_of(allocation)
     group = None if job is None else job.group(allocation.task_group)
-    drivers = {task.name: task.driver for task in group.tasks} if group else {}
-    if name not in drivers:
+    tasks = {task.name: task for task in group.tasks} if group else {}
+    if name not in tasks:
         raise RequestError(f'unknown task name "{name[:SHOWN_MAX]}"')
-    if not traits_of(drivers[name]).isolates:
-        await _allocation(call, call.id_text, ALLOC_NODE_EXEC)
+    if not traits_of(tasks[name].driver).isolates:
+        await _allocation(call, id_text, ALLOC_NODE_EXEC)
     _check_as_write(call)
     has_tty = read_word_flag(call.query, "tty")
-    command = agent_exec.parse_command(_text(call, "command"))
+    if is_action:
+        command = _action_command(call, allocation, tasks[name])
+    else:
+        command = agent_exec.parse_command(_text(call, "command"))
     socket = agent_exec.new_socket(call) if opened is None else opened
     key, common = await _arguments(call, allocation)
     async with _agents(call, key) as agents:
@@ -423,6 +434,22 @@ async def _execute(
     return UpgradeReply(
         lambda: agent_exec.relay(call, socket, stream, first, has_tty=has_tty)
     )
+
+
+def _action_command(call: HttpCall, allocation: Allocation, task: Task) -> list[str]:
+    """Return an action's command; `task` is of the job version that the allocation runs."""
+    if allocation.job_key != key_of(call):
+        raise RequestError("the allocation is of another job or namespace")
+    if _text(call, "group") not in {"", allocation.task_group}:
+        raise RequestError("the allocation is of another group")
+    name = _text(call, "action")
+    action = next((one for one in task.actions or () if one.name == name), None)
+    if action is None:
+        text = f'version {allocation.job_version} of the task has no action "{name[:SHOWN_MAX]}"'
+        raise ProblemError(Problem(404, text))
+    if not action.command:
+        raise RequestError(f'the action "{name[:SHOWN_MAX]}" has no command')
+    return [action.command, *(action.args or ())]
 
 
 # Files
@@ -600,6 +627,8 @@ def _of_agent(
 
 NODE_ID: Final = Parameter("node_id", "The node's id.", is_required=True)
 TASK: Final = Parameter("task", "The task's name.")
+TTY: Final = flag("tty", "Give the command a terminal.")
+WS_HANDSHAKE: Final = flag("ws_handshake", "The token comes in the first message.")
 
 ROUTES: Final = (
     Route(
@@ -682,8 +711,27 @@ ROUTES: Final = (
             "Run a command in a task, over a WebSocket; takes `alloc-exec`",
             TASK,
             Parameter("command", "The program and its arguments, as a list in JSON."),
-            flag("tty", "Give the command a terminal."),
-            flag("ws_handshake", "The token comes in the first message."),
+            TTY,
+            WS_HANDSHAKE,
+            answer=NEVER,
+        ),
+        audit=Audit.SECRETS,
+    ),
+    Route(
+        READS,
+        "/v1/job/*id/action",
+        "job.action",
+        partial(execute, is_action=True),
+        ANY_TOKEN,
+        _of_agent(
+            "Run an action of a task, over a WebSocket; takes `alloc-exec`",
+            NAMESPACE,
+            Parameter("action", "The action's name.", is_required=True),
+            Parameter("allocID", "The allocation to run it in.", is_required=True),
+            TASK,
+            Parameter("group", "The allocation's group."),
+            TTY,
+            WS_HANDSHAKE,
             answer=NEVER,
         ),
         audit=Audit.SECRETS,

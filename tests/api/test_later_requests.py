@@ -1,0 +1,174 @@
+"""Fields, parameters and paths that versions of Nomad after 1.6.3 have added."""
+
+import pytest
+
+from nodestate.model.settings import VERSION, StateVersion
+from tests.api.test_ignored import warnings_of
+from tests.api.working import submit
+from tests.build import group_body, job_body
+
+PRINT = {"Type": "batch", "ParameterizedJob": {}, "Priority": 60}
+
+
+def limited(**capabilities):
+    return {"Name": "default", "Capabilities": capabilities}
+
+
+def with_tasks(**resources):
+    [task] = group_body()["Tasks"]
+    tasks = [task | {"Name": name, "Resources": one} for name, one in resources.items()]
+    return [group_body(Tasks=tasks)]
+
+
+@pytest.mark.parametrize(
+    ("limits", "groups", "refused"),
+    [
+        ({"DisabledNetworkModes": ["host"]}, [group_body(Networks=[{"Mode": "host"}])], "host"),
+        ({"DisabledNetworkModes": ["host"]}, [group_body(Networks=[{}])], "host"),
+        ({"DisabledNetworkModes": ["host"]}, with_tasks(app={"Networks": [{}]}), "host"),
+        ({"DisabledNetworkModes": ["host"]}, [group_body(Networks=[{"Mode": "bridge"}])], ""),
+        ({"EnabledNetworkModes": ["bridge"]}, [group_body(Networks=[{"Mode": "bridge"}])], ""),
+        ({"EnabledNetworkModes": ["bridge"]}, [group_body(Networks=[{"Mode": "cni/a"}])], "cni/a"),
+        ({"EnabledNetworkModes": ["bridge"]}, [group_body()], ""),
+    ],
+)  # fmt: skip
+async def test_a_namespace_limits_network_modes(api, limits, groups, refused):
+    await api.put("/v1/namespace", limited(**limits))
+    text = f'network mode "{refused}" is not allowed in namespace "default"'
+
+    for path in "/v1/validate/job", "/v1/job/web/plan", "/v1/jobs":
+        answer = await api.put(path, {"Job": job_body(TaskGroups=groups)})
+        assert (
+            text in answer.json["Error"] if "validate" in path else text in answer.text
+        ) == bool(refused)
+
+    assert answer.status == (400 if refused else 200)
+    assert (
+        limits.items()
+        <= (await api.get("/v1/namespace/default")).json["Capabilities"].items()
+    )
+
+
+async def test_a_job_with_a_forbidden_mode_stays_and_scales_but_is_not_reverted(api):
+    await submit(api, TaskGroups=[group_body(Networks=[{}])])
+    await api.put("/v1/namespace", limited(DisabledNetworkModes=["host"]))
+
+    scaled = await api.put(
+        "/v1/job/web/scale", {"Target": {"Group": "grp"}, "Count": 2}
+    )
+    reverted = await api.put("/v1/job/web/revert", {"JobID": "web", "JobVersion": 0})
+
+    assert (scaled.status, reverted.status) == (200, 400)
+    assert api.replica.state().jobs["default", "web"].task_groups[0].count == 2
+
+
+async def test_existing_tasks_keep_their_resources_but_get_the_ports_sent(api):
+    await submit(api, TaskGroups=with_tasks(app={"CPU": 111, "MemoryMB": 64}))
+    ports = {"Networks": [{"DynamicPorts": [{"Label": "http"}]}]}
+    groups = with_tasks(app={"CPU": 222} | ports, new={"CPU": 333})
+    groups.append(with_tasks(app={"CPU": 444})[0] | {"Name": "other"})
+
+    await api.put(
+        "/v1/jobs", {"Job": job_body(TaskGroups=groups), "PreserveResources": True}
+    )
+
+    job = api.replica.state().jobs["default", "web"]
+    resources = [task.resources for group in job.task_groups for task in group.tasks]
+    assert [one.cpu for one in resources] == [111, 333, 444]
+    assert (resources[0].memory_mb, len(resources[0].networks)) == (64, 1)
+
+
+@pytest.mark.parametrize(
+    ("sent", "priority", "warnings"),
+    [
+        ({"Priority": 80}, 80, 0),
+        ({"Priority": 0}, 60, 0),
+        ({"Priority": 500}, 60, 1),
+        ({"Priority": -1}, 60, 1),
+        ({"Priority": "80"}, 60, 1),
+        ({"Priorty": 80}, 60, 1),
+    ],
+)
+async def test_a_child_gets_a_valid_priority_and_any_other_is_warned_of(
+    api, sent, priority, warnings
+):
+    await submit(api, "print", **PRINT)
+
+    status, warned = await warnings_of(api, "PUT", "/v1/job/print/dispatch", sent)
+
+    [evaluation] = api.replica.state().evaluations.values()
+    child = api.replica.state().jobs["default", evaluation.job_id]
+    assert (status, len(warned)) == (200, warnings)
+    assert (child.priority, evaluation.priority) == (priority, priority)
+
+
+async def test_new_fields_are_dropped_with_a_warning_until_all_are_upgraded(
+    api, monkeypatch
+):
+    monkeypatch.setattr("nodestate.calls.caller.VERSION_S_MAX", 0)
+    state = api.replica.state()
+    state.settings[VERSION] = StateVersion(number=6)
+    await submit(api, "print", **PRINT)
+
+    for path, body in (
+        ("/v1/namespace", limited(DisabledNetworkModes=["host"])),
+        ("/v1/jobs", {"Job": job_body(), "PreserveResources": True}),
+        ("/v1/job/print/dispatch", {"Priority": 80}),
+    ):
+        status, [warning] = await warnings_of(api, "PUT", path, body)
+        assert (status, warning.endswith("until every server is upgraded")) == (
+            200,
+            True,
+        )
+
+
+async def test_each_version_is_compared_with_the_one_that_is_named(api):
+    for priority in 10, 20, 30:
+        await submit(api, Priority=priority)
+    path = "/v1/job/web/versions?diffs=true&diff_version="
+
+    diffs = (await api.get(f"{path}0")).json["Diffs"]
+
+    changes = [
+        [(one["Old"], one["New"]) for one in diff["Fields"] or ()] for diff in diffs
+    ]
+    assert changes == [[("10", "30")], [("10", "20")], []]
+    for unknown in "9", "x":
+        status, [warning] = await warnings_of(api, "GET", path + unknown)
+        assert (status, "no such version" in warning) == (200, True)
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "body", "status"),
+    [
+        ("PUT", "job/web/versions/good/tag", {"Version": 0}, 501),
+        ("DELETE", "job/web/versions/good/tag", None, 501),
+        ("DELETE", "job/web%2Fversions%2Fgood%2Ftag", None, 200),
+        ("POST", "job/web/dispatch/payload", "no JSON", 501),
+        ("POST", "job/web/dispatch/payload", {"job": {"id": "7"}}, 501),
+        ("GET", "jobs/statuses", None, 501),
+        ("POST", "jobs/statuses", {"Jobs": []}, 501),
+        ("GET", "operator/license", None, 204),
+        ("PUT", "operator/license", None, 501),
+    ],
+)
+async def test_an_unsupported_endpoint_says_so(api, method, path, body, status):
+    await submit(api)
+
+    assert (await api.ask(method, f"/v1/{path}", body)).status == status
+    assert not api.replica.state().jobs["default", "web"].stop
+
+
+@pytest.mark.parametrize(
+    "ending", ["versions/good/tag", "dispatch/payload", "actions", "action"]
+)
+async def test_a_job_whose_id_ends_like_an_endpoint_is_a_job(api, ending):
+    await submit(api)
+    id_ = f"web/{ending}"
+    path = f"/v1/job/{id_}"
+
+    assert (await api.put(path, {"Job": job_body(id_)})).status == 200
+    assert (await api.get(path)).json["ID"] == id_
+    assert (await api.ask("DELETE", path)).status == 200
+
+    assert [job.id for job in api.replica.state().jobs.values() if job.stop] == [id_]
