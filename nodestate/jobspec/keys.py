@@ -13,8 +13,7 @@ import msgspec
 
 from nodestate.jobspec.blocks import RECORDS, Template
 from nodestate.jobspec.field_kinds import KINDS, Kinds
-from nodestate.jobspec.later_fields import gives_token
-from nodestate.model.decoding import Key, Keys, dicts_in, keys_of, respelled
+from nodestate.model.decoding import Key, Keys, dicts_in, keys_of, respelled, value_at
 from nodestate.model.job import (
     Affinity,
     Constraint,
@@ -150,8 +149,9 @@ def _settle(kind: type[msgspec.Struct], block: _Sent, name: str) -> bool:
     value = block.pop(name)
     if _is_default(value):
         return True
-    if name == "Identities" and not gives_token(value):
-        return False
+    wishes = (value_at(one, key) for one in dicts_in(value) for key in ("Env", "File"))
+    if name == "Identities" and not any(wishes):
+        return False  # the task expects no token
     try:
         msgspec.convert({name: value}, kind)
     except msgspec.ValidationError:

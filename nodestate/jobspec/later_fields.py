@@ -36,12 +36,6 @@ def secrets_named(*parts: object) -> list[tuple[str, str]]:
     return _REFERENCE.findall(text) if "secret." in text else []
 
 
-def gives_token(identities: object) -> bool:
-    """Say whether a task expects the token of one of its further identities."""
-    blocks = dicts_in(identities)
-    return any(value_at(one, "Env") or value_at(one, "File") for one in blocks)
-
-
 def later_demands(job: Job, group: TaskGroup) -> dict[str, str]:
     """Return by feature why a group needs the feature, as a sentence."""
     owners = [
