@@ -24,7 +24,6 @@ ALIASES: Final = {
     "node-drain": "node drain",
     "node-status": "node status",
     "server-members": "server members",
-    "namespace inspect": "namespace status -json",
     "node list": "node status",
     "job list": "job status",
     "alloc list": "alloc status",

@@ -45,6 +45,7 @@ STANDARD_INPUT: Final = "-"
 MORE_OF_ID: Final = "give more of the id; -verbose shows all of it"
 """The hint for an ambiguous id prefix."""
 NAME_NAMESPACE: Final = "-namespace or NODESTATE_NAMESPACE names one namespace"
+_FORMATTING: Final = "Error formatting the data"
 
 
 class CommandError(Exception):
@@ -165,13 +166,43 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
         else:
             self.failures[address] = error
 
-    def wrote_json(self, answer: object) -> bool:
-        """With `-json`, print the answer and return true."""
+    def wrote_json(
+        self, answer: object, shape: Literal["", "map", "newest first"] = ""
+    ) -> bool:
+        """With `-json` or a template, print the answer and return true.
+
+        `shape` says what Nomad's Go package makes of the answer, which templates see.
+        """
         if self.args.json:
             # Reads are printed as the server sent them.
             body = getattr(answer, "body", None) or encode_json(answer)
-            self.console.output(as_json(body))
+            if self.has_template:
+                self._render(body, shape)
+            else:
+                self.console.output(as_json(body))
         return bool(self.args.json)
+
+    @property
+    def has_template(self) -> bool:
+        return bool(getattr(self.args, "template", None))
+
+    def check_template(self) -> None:
+        """Parse the template before any request; to the command, it then counts as `-json`."""
+        from nodestate.templating import answers  # noqa: PLC0415  few commands need it
+
+        if self.args.json:
+            raise CommandError("Both json and template formatting are not allowed")
+        with failing(_FORMATTING):
+            self.args.template = answers.parse_for_answers(self.args.template)
+        self.args.json = True
+
+    def _render(self, body: bytes, shape: str) -> None:
+        from nodestate.templating import answers  # noqa: PLC0415  as above
+
+        is_read = DECLARED[self.command].does == "read"
+        with failing(_FORMATTING if is_read else f"{_FORMATTING} after the write"):
+            text = answers.render_answer(self.args.template, body, shape)
+        self.console.exactly(text, end="\n")
 
     def tls(self) -> ssl.SSLContext:
         return client_context(
@@ -264,6 +295,9 @@ _COUNTS: Final = {
 """Nomad's words for the fewest and the most arguments of a command."""
 _STALE: Final = switch("stale", "answer even without a leader", stored_as="reads_stale")
 _REASON: Final = Flag("m", "<text>", "why, for the history", stored_as="history_reason")
+_TEMPLATE: Final = Flag(
+    "t", "<template>", "format with a Go template", stored_as="template"
+)
 _PAST: Final = (
     Flag("at", "<time>", "as it was then: 2h, 14:00, 'yesterday 14:00'"),
     Flag("at-index", "<index>", "as it was at this index", kind=int),
@@ -297,6 +331,8 @@ class Command:
     """What stands before the text of a `NodestateError`."""
     json: bool = False
     """Takes `-json`, for `Session.wrote_json`."""
+    template: bool = False
+    """Takes `-json` and `-t`, for the same."""
     past: bool = False
     """Takes `-at` and `-at-index`."""
     flags: Sequence[Flag] = ()
@@ -329,8 +365,10 @@ class Command:
     def parser(self) -> Flags:
         """Return all the command's flags: its own, and those that follow from its kind."""
         flags = [] if self.asks == "nobody" else connection_flags()
-        if self.json:
+        if self.json or self.template:
             flags.append(switch("json", "write the server's answer"))
+        if self.template:
+            flags.append(_TEMPLATE)
         flags += self.flags
         if self.takes_stale:
             flags.append(_STALE)
@@ -354,6 +392,8 @@ class Command:
             inspect.Signature(self._arguments).bind(*given)
         except TypeError:
             raise session.refuse(f"This command takes {self._takes()}") from None
+        if session.has_template:
+            session.check_template()
         if inspect.iscoroutinefunction(self._function):
             return self._run_async(session, given)
         with failing(self.failing):

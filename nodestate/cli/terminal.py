@@ -152,12 +152,12 @@ class Console:
         text = _printable(text)
         self._above(self._out, _coloured(text) if self._has_colour else text)
 
-    def exactly(self, text: str) -> None:
+    def exactly(self, text: str, end: str = "") -> None:
         """Write a value for another program, unchanged; on a terminal, as any output."""
         if self._out.isatty():
             self.output(text)
         else:
-            print(text, file=self._out, end="", flush=True)
+            print(text, file=self._out, end=end, flush=True)
 
     @contextlib.contextmanager
     def copying(

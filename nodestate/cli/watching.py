@@ -43,6 +43,8 @@ async def watch(session: Session, show: Show, waits: Sequence[Wait]) -> int:
 
     Temporary errors are retried: the server may be restarting or have no leader.
     """
+    if session.has_template:
+        raise session.refuse("-watch cannot be used with -t")
     view = _View(session, show)
     try:
         indexes = [await wait(0) for wait in waits]

@@ -7,6 +7,7 @@ missing. Nothing here reads a clock, a file or a socket.
 `tokens` and `syntax` make the tree, which `rendering` walks. `values` has Go's types and
 their rules, `printing` and `json_text` turn them into text, `functions`, `patterns` and
 `sprig` are the library, and `objects` has the fields and methods of variables and services.
+`answers` renders a server's answer for the command line's `-t`.
 
 Invariants:
 - The results are those of Nomad 1.6.3's agent, which was built with Go 1.21.

@@ -11,6 +11,7 @@ from nodestate.templating.values import (
     ANY_LIST,
     ANY_MAP,
     ITEM,
+    NIL,
     Map,
     Record,
     Slice,
@@ -66,7 +67,9 @@ def to_json(
 
     def written(value: Any, margin: bytes) -> bytes:
         budget.spend(2)
-        if type_of(value) == ITEM:
+        if value is NIL:
+            value = None
+        elif type_of(value) == ITEM:
             value = value.text
         elif type_of(value) == "time.Time":
             value = (

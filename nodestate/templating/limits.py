@@ -48,14 +48,16 @@ class LimitError(Exception):
 class Budget:
     """What is left for one rendering. `with budget:` goes one level deeper."""
 
-    def __init__(self) -> None:
-        self._steps = STEPS_MAX
+    def __init__(self, steps_max: int = STEPS_MAX) -> None:
+        self._steps = self._steps_max = steps_max
         self._depth = 0
 
     def spend(self, steps: int) -> None:
         self._steps -= steps
         if self._steps < 0:
-            raise LimitError(f"the rendering takes over {STEPS_MAX} steps (STEPS_MAX)")
+            raise LimitError(
+                f"the rendering takes over {self._steps_max} steps (STEPS_MAX)"
+            )
 
     def spend_on_text(self, size: int) -> None:
         check_size(size)

@@ -26,6 +26,7 @@ from nodestate.templating.values import (
     ITEM,
     STRINGS,
     TAGS,
+    ZERO_TIME_NS,
     Int64,
     Map,
     NanoTime,
@@ -342,6 +343,7 @@ METHODS: Final[Mapping[str, Mapping[str, Function]]] = {
     },
     "time.Time": _STRING_METHOD
     | {
+        "IsZero": Function((), lambda _, time: time.fields["ns"] == ZERO_TIME_NS),
         "UTC": Function((), lambda _, time: time),
         "Unix": _since_1970(10**9),
         "UnixMilli": _since_1970(10**6),

@@ -8,7 +8,9 @@ from typing import Any, Final, NamedTuple
 
 from nodestate.templating.limits import Budget, EvaluationError
 from nodestate.templating.values import (
+    NIL,
     Channel,
+    Duration,
     Map,
     NanoTime,
     Record,
@@ -162,7 +164,19 @@ class _Printf:
 def _own_text(value: object) -> bytes | None:
     if isinstance(value, NanoTime):
         return date_of(value)
+    if isinstance(value, Duration):
+        return _duration_of(value).encode()
+    if value is NIL:
+        return b"<nil>"
     return value.text if isinstance(value, Record) else None
+
+
+def _duration_of(nanoseconds: int) -> str:
+    minutes, rest = divmod(abs(nanoseconds), 60 * 10**9)
+    scale = 3 if minutes or not rest else min((len(str(rest)) - 1) // 3, 3)
+    text = f"{Decimal(rest) / 1000**scale:f}" + ("ns", "\xb5s", "ms", "s")[scale]
+    hours = f"{minutes // 60}h" * (minutes >= 60)
+    return "-" * (nanoseconds < 0) + hours + f"{minutes % 60}m" * (minutes > 0) + text
 
 
 def date_of(nanoseconds: int) -> bytes:
@@ -174,7 +188,9 @@ def date_of(nanoseconds: int) -> bytes:
     day -= 365 * year + year // 4 - year // 100
     month = (5 * day + 2) // 153
     day -= (153 * month + 2) // 5
-    date = f"{400 * era + year + (month >= 10)}-{(month + 2) % 12 + 1:02}-{day + 1:02}"
+    date = (
+        f"{400 * era + year + (month >= 10):04}-{(month + 2) % 12 + 1:02}-{day + 1:02}"
+    )
     clock = f"{seconds // 3600:02}:{seconds // 60 % 60:02}:{seconds % 60:02}"
     return (
         f"{date} {clock}{f'.{fraction:09}'.rstrip('0').rstrip('.')} +0000 UTC".encode()

@@ -1,11 +1,12 @@
 """Evaluate a template's tree."""
 
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Container, Iterable, Mapping, Sequence
+from typing import Any, Final, Literal
 
 from nodestate.templating.calls import Context
 from nodestate.templating.functions import LIBRARY
 from nodestate.templating.limits import (
+    Budget,
     EvaluationError,
     LimitError,
     TemplateError,
@@ -41,6 +42,8 @@ from nodestate.templating.values import (
 
 _FUNCTIONS: Final = {**LIBRARY, **OBJECT_FUNCTIONS, **SPRIG}
 FUNCTIONS: Final = frozenset({*_FUNCTIONS, "and", "or"})
+_MissingKey = Literal["zero", "error", "no value"]
+"""What `.key` gives for a key that a map lacks."""
 
 
 def render(
@@ -55,22 +58,23 @@ def render(
     An error that comes after something missing only ends the pass, unless it is a limit:
     the first instance of a service, say, is out of range until the service is known.
     """
-    for name, line in template.first_calls.items():
-        if name not in FUNCTIONS:
-            raise TemplateError(line, f"there is no function {name}")
-    renderer = _Renderer(template, environment, known, is_missing_key_an_error)
-    context, text, cause = renderer.context, b"", ""
-    try:
-        text = context.execute(b"", None)
-    except LimitError as error:
-        cause = str(error)
-    except EvaluationError as error:
-        cause = "" if context.missing else str(error)
-    # Raised out here, so that it leads to no exception that holds a value.
-    if cause:
-        raise TemplateError(renderer.line, cause)
+    check_calls(template, FUNCTIONS)
+    missing_key: _MissingKey = "error" if is_missing_key_an_error else "zero"
+    renderer = _Renderer(template, environment, known, missing_key, Budget())
+    context, text = renderer.context, renderer.run(None)
     missing = frozenset(context.missing)
     return Rendering("" if missing else decoded(text), frozenset(context.used), missing)
+
+
+def render_value(template: Template, dot: object, steps_max: int) -> bytes:
+    """Render a value with Go's own options, or raise `TemplateError`."""
+    return _Renderer(template, {}, {}, "no value", Budget(steps_max)).run(dot)
+
+
+def check_calls(template: Template, functions: Container[str]) -> None:
+    for name, line in template.first_calls.items():
+        if name not in functions:
+            raise TemplateError(line, f"there is no function {name}")
 
 
 class _Renderer:
@@ -79,15 +83,29 @@ class _Renderer:
         template: Template,
         environment: Mapping[str, str],
         known: Mapping[Dependency, object],
-        is_missing_key_an_error: bool,
+        missing_key: _MissingKey,
+        budget: Budget,
     ) -> None:
-        self.context = Context(environment, known, self._execute)
+        self.context = Context(environment, known, self._execute, budget)
         self.line = 1
         self._budget = self.context.budget
         self._bodies = template.bodies
-        self._is_missing_key_an_error = is_missing_key_an_error
+        self._missing_key = missing_key
         self._scope = Scope(None)
         self._output = bytearray()
+
+    def run(self, dot: object) -> bytes:
+        text, cause = b"", ""
+        try:
+            text = self._execute(b"", dot)
+        except LimitError as error:
+            cause = str(error)
+        except EvaluationError as error:
+            cause = "" if self.context.missing else str(error)
+        # Raised out here, so that it leads to no exception that holds a value.
+        if cause:
+            raise TemplateError(self.line, cause)
+        return text
 
     def _execute(self, name: bytes, dot: object) -> bytes:
         outer, self._output = self._output, bytearray()
@@ -219,7 +237,7 @@ class _Renderer:
             value = self._pipeline(start, dot)
         else:
             value = dot if start == "." else self._values_of(start)[-1]
-        if fields and value is None and not self._is_missing_key_an_error:
+        if fields and value is None and self._missing_key != "error":
             return None
         for name in fields[:-1]:
             value = self._member(value, name, [])
@@ -261,12 +279,10 @@ class _Renderer:
                 raise EvaluationError(f".{name}: {error}") from None
         if isinstance(value, Map):
             key = encoded(name)
-            if key not in value and self._is_missing_key_an_error:
+            if key not in value and self._missing_key == "error":
                 raise EvaluationError(f"the map has no key {name}")
-            found = value.get(key, value.zero)
-        elif isinstance(value, Record) and name in value.fields:
-            found = value.fields[name]
-        else:
+            found = value.get(key, value.zero if self._missing_key == "zero" else None)
+        elif not isinstance(value, Record) or (found := value.field(name)) is None:
             raise EvaluationError(f"{type_name} has no field or method {name}")
         if arguments:
             raise EvaluationError(f".{name} takes no arguments")

@@ -13,6 +13,7 @@ TAGS: Final = "dependency.ServiceTags"
 ANY_LIST: Final = "[]interface {}"
 ANY_MAP: Final = "map[string]interface {}"
 ITEM: Final = "dependency.NomadVarItem"
+ZERO_TIME_NS: Final = -62_135_596_800 * 10**9
 
 
 class Int64(int):
@@ -21,6 +22,10 @@ class Int64(int):
 
 class NanoTime(Int64):
     """Nanoseconds since 1970, which print as a date."""
+
+
+class Duration(Int64):
+    """Nanoseconds, which print as `1m30s`."""
 
 
 class Uint64(int):
@@ -37,6 +42,10 @@ class Slice(list[Any]):
     def __init__(self, type_name: str, elements: Iterable[object] = ()) -> None:
         super().__init__(elements)
         self.type_name = type_name
+
+
+NIL: Final = Slice("nil")
+"""A nil pointer. JSON cannot tell it from a nil list, so it passes for an empty one."""
 
 
 class Map(dict[bytes, Any]):
@@ -70,6 +79,10 @@ class Record:
         self.text = text
         self.parent = parent
 
+    def field(self, name: str) -> object:
+        """Return `None` if the struct has no such field."""
+        return self.fields.get(name)
+
 
 class Channel:
     """The numbers of `loop`, each of which can be taken once."""
@@ -86,6 +99,7 @@ _BASIC_TYPES: Final[Mapping[type, tuple[str, str]]] = {
     int: ("int", "integer"),
     Int64: ("int64", "integer"),
     NanoTime: ("dependency.nanoTime", "integer"),
+    Duration: ("time.Duration", "integer"),
     Uint64: ("uint64", "integer"),
     Byte: ("uint8", "integer"),
     float: ("float64", "float"),
@@ -121,8 +135,9 @@ def wrong_type(wanted: str, *found: object) -> EvaluationError:
 
 
 def is_equal(one: Any, other: Any) -> bool:
-    if one is None or other is None:
-        return one is other
+    nils = [value is None or value is NIL for value in (one, other)]
+    if any(nils):
+        return all(nils)
     if kind_of(one) != kind_of(other):
         raise wrong_type("values of one type", one, other)
     if kind_of(one):

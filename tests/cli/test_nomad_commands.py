@@ -5,6 +5,7 @@ import io
 import json
 import re
 import subprocess
+from fnmatch import fnmatchcase
 from pathlib import Path
 
 import pytest
@@ -28,8 +29,23 @@ from tests.cli.conftest import (
 from tests.rpc.box import play_in_box
 from tests.scripted_server import Answer, raw_server, scripted_server
 
-LISTED = Path(__file__).with_name("nomad_commands.txt").read_text().splitlines()
-"""The commands that Nomad's help lists; `story` checks them against the binary."""
+LINES = Path(__file__).with_name("nomad_commands.txt").read_text().splitlines()
+"""The commands that Nomad's help lists, and the flags of those that we have too.
+
+`story` checks both against the binary. The word -GENERAL stands for `GENERAL`.
+"""
+GENERAL = (
+    "-address -ca-cert -ca-path -client-cert -client-key -force-color -no-color -region "
+    "-tls-server-name -tls-skip-verify -token"
+)
+FLAGS = {
+    line.partition(" -")[0]: set(
+        re.findall(r" (-\S+)", line.replace("-GENERAL", GENERAL))
+    )
+    for line in LINES
+}
+LISTED = [*FLAGS]
+MANUAL = Path(__file__).parents[2] / "docs/reference/compatibility.md"
 UNLISTED = (
     *("alloc-status", "check", "client-config", "debug", "eval-status", "fs", "init"),
     *("inspect", "logs", "node-drain", "node-status", "plan", "server-force-leave"),
@@ -64,10 +80,19 @@ def commands_under(words):
         yield from [name] if name in LISTED else commands_under(longer)
 
 
+def flags_of(name):
+    headings = re.findall(
+        r"^(?: {1,4}|\t)-[a-zA-Z].*", help_of(name.split()), re.MULTILINE
+    )
+    return {x for one in headings for x in re.findall(r"(?:^\s+|, )-?(-[\w-]+)", one)}
+
+
 def story(_directory):
     assert sorted(commands_under([])) == LISTED
     overview = help_of([])
     assert [name for name in UNLISTED if help_of([name]) == overview] == []
+    for name in LISTED:
+        assert FLAGS[name] == (flags_of(name) if find(name.split())[0] else set()), name
 
 
 @pytest.mark.story
@@ -89,6 +114,30 @@ def test_each_command_is_here_or_says_why_not():
             code = 0 if more == ["-h"] and words[0] in nouns else 2
             assert (ran.code, ran.out) == (code, ""), name
             assert re.fullmatch("nodestate has no '.+': .{20,}\n", ran.err), name
+
+
+def test_the_manual_names_exactly_the_flags_that_are_missing():
+    section = MANUAL.read_text().partition("## Missing flags")[2].partition("\n## ")[0]
+    rows = [line.split("|")[1:3] for line in section.splitlines() if line[:3] == "| `"]
+    named = {
+        name: re.findall("`(.+?)`", flags)
+        for names, flags in rows
+        for name in re.findall("`(.+?)`", names)
+    }
+    assert "`-force-color`" in section
+    for name, theirs in FLAGS.items():
+        command, _ = find(name.split())
+        if command is None or name in SHORT_FORMS:
+            continue
+        ours = {f"-{one}" for one in command.parser().declared}
+        assert "-force-color" not in ours
+        listed = {"-force-color"} & theirs
+        for pattern in named.pop(name, ()):
+            matching = {one for one in theirs if fnmatchcase(one, pattern)}
+            assert matching, f"Nomad has no {name} {pattern}"
+            listed |= matching
+        assert listed == theirs - ours, name
+    assert named == {}
 
 
 def test_reasons_and_aliases_name_only_commands_that_exist():

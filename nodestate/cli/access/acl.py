@@ -7,7 +7,7 @@ from typing import Annotated, Final
 from msgspec.structs import astuple
 
 from nodestate.cli.flags import Flag, duration, repeated, switch
-from nodestate.cli.session import Session, command, failing
+from nodestate.cli.session import CommandError, Session, command, failing
 from nodestate.cli.terminal import NONE, Console, columns, go_time, pairs, yes_no
 from nodestate.client import Client
 from nodestate.client.acl import RoleSpec, Token, TokenSpec
@@ -144,7 +144,7 @@ def _token_flags(*, default_type: str) -> list[Flag]:
 @command(
     "acl bootstrap",
     does="write",
-    json=True,
+    template=True,
     failing="Error bootstrapping",
     takes="at most one argument: <path>",
 )
@@ -152,14 +152,20 @@ async def _bootstrap(session: Session, client: Client, path: str | None = None) 
     """Create the first management token; its secret is generated, or read from a file (- for standard input)."""
     with failing("Error reading bootstrap token"):
         secret = "" if path is None else session.read_text(path).strip()
-    show_token(session, await client.acl.bootstrap(secret))
+    token = await client.acl.bootstrap(secret)
+    try:
+        show_token(session, token)
+    except CommandError:  # of the template; this secret cannot be read a second time
+        session.args.template = None
+        show_token(session, token)
+        raise
 
 
 @command(
     "acl token create",
     "-name ops -policy node-admin -ttl 8h",
     does="write",
-    json=True,
+    template=True,
     flags=[
         *_token_flags(default_type=CLIENT),
         switch("global", "mark it as global"),
@@ -218,7 +224,7 @@ async def _self(session: Session, client: Client) -> None:
 @command(
     "acl token list",
     does="read",
-    json=True,
+    template=True,
     failing="Error listing tokens",
     lists="acl",
 )
@@ -309,7 +315,7 @@ async def _apply(session: Session, client: Client, name: str, path: str) -> None
 
 
 @command(
-    "acl policy list", does="read", json=True, failing="Error listing ACL policies"
+    "acl policy list", does="read", template=True, failing="Error listing ACL policies"
 )
 async def _list_policies(session: Session, client: Client) -> None:
     """List the policies that your token may see."""
@@ -361,7 +367,7 @@ _ROLE_FLAGS: Final = [
     "acl role create",
     "-name ops -policy node-admin -policy reader",
     does="write",
-    json=True,
+    template=True,
     flags=_ROLE_FLAGS,
     failing="Error creating ACL role",
 )
@@ -383,7 +389,7 @@ def _links(names: list[str]) -> list[PolicyLink]:
     return [PolicyLink(name=name) for name in dict.fromkeys(names)]
 
 
-@command("acl role list", does="read", json=True, failing="Error listing ACL roles")
+@command("acl role list", does="read", template=True, failing="Error listing ACL roles")
 async def _list_roles(session: Session, client: Client) -> None:
     """List the roles that your token may see."""
     read = await client.acl.roles().answer()
@@ -395,7 +401,7 @@ async def _list_roles(session: Session, client: Client) -> None:
     "acl role info",
     "-by-name ops",
     does="read",
-    json=True,
+    template=True,
     flags=[switch("by-name", "look the role up by name")],
     failing="Error reading ACL role",
 )
@@ -412,7 +418,7 @@ async def _show_role(session: Session, client: Client, role_id: _RoleId) -> None
     "acl role update",
     "-policy reader 3f1c7a52-09be-4c61-a1d3-5b8e2f6d9c04",
     does="write",
-    json=True,
+    template=True,
     flags=[
         *_ROLE_FLAGS,
         switch("no-merge", "replace the role instead of adding policies to it"),

@@ -42,17 +42,24 @@ def _table(namespaces: list[Namespace]) -> str:
     return columns([["Name", "Description"], *rows])
 
 
-@command("namespace list", does="read", json=True, failing=_READING)
+@command("namespace list", does="read", template=True, failing=_READING)
 async def _list(session: Session, client: Client) -> None:
     """List the namespaces in which your token may do anything."""
     read = await client.namespaces.list().answer()
-    if not session.wrote_json(read):
+    if not session.wrote_json(read, "newest first"):
         session.console.output(
             _table(read.value) if read.value else "No namespaces found"
         )
 
 
-@command("namespace status", "ops", does="read", json=True, failing=_READING)
+@command("namespace inspect", "ops", does="read", template=True, failing=_READING)
+async def _inspect(session: Session, client: Client, namespace: str) -> None:
+    """Write a namespace as JSON."""
+    session.args.json = True
+    await _status(session, client, namespace)
+
+
+@command("namespace status", "ops", does="read", template=True, failing=_READING)
 async def _status(session: Session, client: Client, namespace: str) -> None:
     """Show a namespace."""
     listed = await client.namespaces.list(prefix=namespace)

@@ -6,7 +6,7 @@ from nodestate.cli.terminal import pairs
 from nodestate.client import Client
 
 
-@command("server info", does="read", json=True, failing="Error querying agent info")
+@command("server info", does="read", template=True, failing="Error querying agent info")
 async def _info(session: Session, client: Client) -> None:
     """Show the figures that a server gives of itself, as Nomad's agent-info does."""
     read = await client.status.agent().answer()
@@ -25,6 +25,7 @@ async def _info(session: Session, client: Client) -> None:
     "-format prometheus",
     does="read",
     asks="server",
+    template=True,
     flags=[
         one_of("format", ("json", "prometheus"), "the form; by default JSON"),
         switch("pretty", "indent the JSON"),
@@ -35,6 +36,9 @@ async def _info(session: Session, client: Client) -> None:
 async def _metrics(session: Session, client: Client) -> None:
     """Write a server's metrics."""
     args = session.args
+    if session.has_template:
+        session.wrote_json(await client.status.metrics().answer())
+        return
     if args.format == "prometheus":
         text = await client.status.metrics_text()
     else:

@@ -38,10 +38,10 @@ _LEFT = "left"
     "-address http://127.0.0.1:5646",
     does="read",
     asks="server",
+    template=True,
     flags=[
         switch("verbose", "show protocol versions and all tags"),
         switch("detailed", "an older name of -verbose"),
-        switch("json", "write the members as JSON"),
     ],
     failing="Error querying servers",
 )
@@ -62,7 +62,7 @@ async def _members(session: Session, client: Client) -> int:
             )
             for member in members
         ]
-        console.output(as_json(msgspec.json.encode(shown)))
+        session.wrote_json(shown)
         return 0
     is_verbose = args.verbose or args.detailed
     console.output(columns(_rows(members, leaders, verbose=is_verbose), empty=""))
@@ -488,13 +488,14 @@ def _named_peer(session: Session) -> tuple[str, str]:
 @command(
     "operator scheduler get-config",
     does="read",
-    flags=[switch("json", "write the settings as JSON")],
+    template=True,
     failing="Error querying scheduler configuration",
 )
 async def _get_scheduler(session: Session, client: Client) -> None:
     """Show the scheduler's settings."""
     settings = await client.operator.scheduler_configuration()
-    if session.wrote_json(settings):
+    as_in_go = {"SchedulerConfig": settings}
+    if session.wrote_json(as_in_go if session.has_template else settings):
         return
     session.console.output(
         pairs(

@@ -135,7 +135,7 @@ async def _force(session: Session, client: Client, job: str) -> int:
     "job allocs",
     "web",
     does="read",
-    json=True,
+    template=True,
     past=True,
     flags=[
         switch("all", "allocations of purged jobs of the same id as well"),
@@ -149,7 +149,7 @@ async def _allocs(session: Session, client: Client, job: str) -> None:
     listed = await client.jobs.allocations(
         job_id, all_incarnations=session.args.all
     ).answer()
-    if not session.wrote_json(listed):
+    if not session.wrote_json(listed, "newest first"):
         session.console.output(allocation_table(session, listed.value))
 
 
@@ -157,6 +157,7 @@ async def _allocs(session: Session, client: Client, job: str) -> None:
     "job inspect",
     "web",
     does="read",
+    template=True,
     flags=[
         Flag("version", "<n>", "this version, not the current one", kind=int),
         switch("hcl", "the file that the job was written as, if it was sent along"),
@@ -164,9 +165,14 @@ async def _allocs(session: Session, client: Client, job: str) -> None:
     ],
     failing="Error inspecting job",
 )
-async def _inspect(session: Session, client: Client, job: str) -> None:
+async def _inspect(session: Session, client: Client, job: str | None = None) -> None:
     """Write a job with all its defaults, as JSON that `job run` takes."""
     args = session.args
+    if job is None:
+        if not args.json:
+            raise session.refuse("This command takes one argument: <job>")
+        session.wrote_json(await client.jobs.list().answer())
+        return
     job_id = await find_job_id(client, job)
     versions = (await client.jobs.versions(job_id)).versions
     shown = next((one for one in versions if args.version in {None, one.version}), None)
@@ -181,7 +187,8 @@ async def _inspect(session: Session, client: Client, job: str) -> None:
         return
     if shown is versions[0]:
         shown = await client.jobs.read(job_id)  # a version has no current status
-    session.console.output(as_json(encode_json(shown if args.json else {"Job": shown})))
+    if not session.wrote_json(shown):
+        session.console.output(as_json(encode_json({"Job": shown})))
 
 
 # Parents, in `job run`, `job plan` and `job status`

@@ -291,7 +291,7 @@ def _group_lines(progress: DeploymentProgress) -> Iterator[str]:
 @command(
     "deployment list",
     does="read",
-    json=True,
+    template=True,
     past=True,
     flags=[
         Flag("filter", "<expression>", "only those that match"),
@@ -304,7 +304,7 @@ async def _list(session: Session, client: Client) -> None:
     """List deployments, the newest first."""
     wanted = session.args.filter or ""
     listed = await client.deployments.list(filter=wanted).answer()
-    if not session.wrote_json(listed):
+    if not session.wrote_json(listed, "newest first"):
         found = listed.value
         session.console.output(_table(session, found) if found else _NONE_FOUND)
 
@@ -313,7 +313,7 @@ async def _list(session: Session, client: Client) -> None:
     "job deployments",
     "-latest web",
     does="read",
-    json=True,
+    template=True,
     flags=[
         switch("latest", "show the latest one in full"),
         switch("all", "as in Nomad; a purge removes deployments, so it adds none"),
@@ -327,7 +327,7 @@ async def _of_job(session: Session, client: Client, job: str) -> None:
     job_id = await find_job_id(client, job)
     if not session.args.latest:
         listed = await client.jobs.deployments(job_id).answer()
-        if not session.wrote_json(listed):
+        if not session.wrote_json(listed, "newest first"):
             found = listed.value
             console.output(_table(session, found) if found else _NONE_FOUND)
         return
@@ -371,7 +371,7 @@ async def _find(session: Session, client: Client, named: str) -> Deployment:
     "deployment status",
     "-monitor 5b1c8e2a",
     does="read",
-    json=True,
+    template=True,
     flags=[
         switch("monitor", "follow it to its end; exit code 1 unless it succeeds"),
         switch("verbose", "full ids"),
@@ -381,7 +381,7 @@ async def _find(session: Session, client: Client, named: str) -> Deployment:
 async def _status(session: Session, client: Client, deployment: str) -> int:
     """Show how far a deployment is, and what it waits for."""
     if session.args.monitor and session.args.json:
-        raise session.refuse("The -monitor flag cannot be used with -json")
+        raise session.refuse("The -monitor flag cannot be used with -json or -t")
     found = await _find(session, client, deployment)
     if session.args.monitor:
         return await _monitor(session, client, found.id)

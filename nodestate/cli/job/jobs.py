@@ -805,7 +805,7 @@ def _validate(session: Session, path: _JobFile) -> int:
     "job history",
     "-p web",
     does="read",
-    json=True,
+    template=True,
     flags=[
         switch("p", "show what each version changed"),
         Flag("version", "<n>", "show only this version", kind=int),
@@ -833,7 +833,8 @@ async def _history(session: Session, client: Client, job: str) -> None:
                 f'Job "{job_id}" has no version {named}: '
                 f"it has {', '.join(map(str, numbers))}"
             )
-    if session.wrote_json(shown):
+    is_one = session.has_template and args.version is not None
+    if session.wrote_json(shown[0] if is_one else shown):
         return
     diffs = dict(zip(numbers, kept.diffs or (), strict=False))
     texts = (_version_text(one, diffs.get(one.version)) for one in shown)

@@ -52,7 +52,7 @@ async def _events(session: Session, client: Client, job: str) -> None:
     "scaling policy list",
     "-job web",
     does="read",
-    json=True,
+    template=True,
     flags=[
         Flag("job", "<id>", "only those of this job", default=""),
         Flag("type", "<type>", "only those of this type", default=""),
@@ -73,7 +73,7 @@ async def _list(session: Session, client: Client) -> None:
     "scaling policy info",
     "7c1e40a2",
     does="read",
-    json=True,
+    template=True,
     flags=[switch("verbose", "full ids")],
     failing="Error retrieving scaling policy",
 )

@@ -20,7 +20,7 @@ def _tags(tags: tuple[str, ...]) -> str:
 @command(
     "service list",
     does="read",
-    json=True,
+    template=True,
     failing="Error listing service registrations",
 )
 async def _list(session: Session, client: Client) -> None:
@@ -52,7 +52,7 @@ async def _enter_namespace(client: Client, name: str) -> None:
     "service info",
     "web",
     does="read",
-    json=True,
+    template=True,
     flags=[
         switch("verbose", "show each instance in full, with its id"),
         switch("healthy", "only the instances that get requests"),

@@ -249,7 +249,7 @@ def _file_table(session: Session, files: Sequence[FileInfo]) -> str:
     "-job web",
     does="read",
     asks="server",
-    json=True,
+    template=True,
     flags=ALLOCATION_FLAGS,
     failing="Error querying allocation checks",
 )
@@ -258,7 +258,7 @@ async def _checks(session: Session, client: Client, allocation: str) -> None:
     console = session.console
     found = await named_allocation(session, client, allocation)
     checks = await client.tasks.checks(found.id)
-    if session.wrote_json(checks):
+    if session.wrote_json(checks, "map"):
         return
     console.output(f"Status of {len(checks)} Nomad Service Checks")
     for one in sorted(

@@ -365,10 +365,10 @@ CHECKS_S_MAX: Final = 2.0
     "0af996ed",
     does="read",
     past=True,
+    template=True,
     flags=[
         switch("short", "only the last event of each task"),
         switch("verbose", "full ids, and how the node was chosen"),
-        switch("json", "write the server's answer"),
     ],
     failing=_LISTING,
     lists="alloc",
@@ -382,7 +382,7 @@ async def _status(
         _show(session, found, await _checks_to_show(session, client, found))
     else:
         listed = await client.allocations.list().answer()
-        if not session.wrote_json(listed):
+        if not session.wrote_json(listed, "newest first"):
             session.console.output(_table(session, listed.value))
 
 
@@ -644,10 +644,10 @@ _IN_PROGRESS: Final = "N/A - In Progress"
     "eval status",
     "-monitor 2ae0e6a5",
     does="read",
+    template=True,
     flags=[
         switch("monitor", "follow it to its end"),
         switch("verbose", "full ids, and the evaluations before and after"),
-        switch("json", "write the server's answer"),
     ],
     failing="Error querying allocations",
 )
@@ -731,6 +731,7 @@ def failures_text(evaluation: Evaluation) -> str:
     "eval list",
     "-status blocked",
     does="read",
+    template=True,
     flags=[
         Flag("job", "<id>", "only those of this job"),
         Flag("status", "<status>", "only those with this status"),
@@ -738,7 +739,6 @@ def failures_text(evaluation: Evaluation) -> str:
         Flag("per-page", "<n>", "list at most so many", kind=int),
         Flag("page-token", "<token>", "continue after an earlier page"),
         switch("verbose", "full ids"),
-        switch("json", "write the server's answer"),
     ],
     failing=_LISTING_EVALUATIONS,
     lists="eval",
@@ -753,7 +753,7 @@ async def _list_evaluations(session: Session, client: Client) -> None:
         per_page=args.per_page or 0,
         next_token=args.page_token or "",
     ).answer()
-    if session.wrote_json(listed):
+    if session.wrote_json(listed, "newest first"):
         return
     found = listed.value
     none = "No evals match the filter" if args.filter else "No evals found"

@@ -26,7 +26,7 @@ async def _node_id(session: Session, client: Client) -> str:
     "-node-id web1",
     does="read",
     asks="server",
-    json=True,
+    template=True,
     flags=[_NODE_FLAG],
     failing="Error reading dynamic node metadata",
 )

@@ -41,7 +41,9 @@ def _pool(body: Body) -> NodePool:
     return msgspec.convert(read_block(block, NodePool, named, _FORM), NodePool)
 
 
-@command("node pool list", does="read", json=True, failing="Error querying node pools")
+@command(
+    "node pool list", does="read", template=True, failing="Error querying node pools"
+)
 async def _list(session: Session, client: Client) -> None:
     """List the node pools that your token may read."""
     read = await client.node_pools.list().answer()
@@ -53,7 +55,11 @@ async def _list(session: Session, client: Client) -> None:
 
 
 @command(
-    "node pool info", "gpu", does="read", json=True, failing="Error querying node pool"
+    "node pool info",
+    "gpu",
+    does="read",
+    template=True,
+    failing="Error querying node pool",
 )
 async def _info(session: Session, client: Client, node_pool: str) -> None:
     """Show a node pool."""
@@ -87,7 +93,7 @@ async def _delete(session: Session, client: Client, node_pool: str) -> None:
     "node pool nodes",
     "gpu",
     does="read",
-    json=True,
+    template=True,
     flags=[switch("verbose", "full ids")],
     failing="Error querying node pool nodes",
 )
@@ -104,7 +110,7 @@ async def _nodes(session: Session, client: Client, node_pool: str) -> None:
     "node pool jobs",
     "gpu",
     does="read",
-    json=True,
+    template=True,
     failing="Error querying node pool jobs",
 )
 async def _jobs(session: Session, client: Client, node_pool: str) -> None:

@@ -63,11 +63,11 @@ _MIB = 1 << 20
     does="read",
     past=True,
     before_client=use_own_node,
+    template=True,
     flags=[
         *SELF_FLAGS,
         switch("short", "leave out events and resources of a single node"),
         switch("verbose", "full ids, and everything that is known"),
-        switch("json", "write the server's answer"),
         switch("quiet", "list ids only"),
         switch("allocs", "list the number of running allocations of each node"),
         switch("os", "list the operating system of each node"),
@@ -109,7 +109,7 @@ async def _list_nodes(session: Session, client: Client) -> int:
             next_token=args.page_token or "",
             os=args.os,
         ).answer()
-    if session.wrote_json(listed):
+    if session.wrote_json(listed, "newest first"):
         return 0
     stubs = newest_first(listed.value)
     if not stubs:
