@@ -25,6 +25,7 @@ from nodestate.model.allocation import (
     LOST,
     RUNNING,
     TASK_EVENTS_MAX,
+    TIMED_OUT,
     Allocation,
     TaskState,
 )
@@ -42,6 +43,7 @@ ASSIGNED: Final = "once faults end, a node runs exactly what it is assigned"
 NO_DEFECT: Final = "no exception ends an agent or is logged as a defect"
 CAUSED: Final = "no task is stopped without a cause"
 DONE: Final = "batch work counts as done only if it was done"
+LIMITED: Final = "work ends at its max_run_duration, not before, and for good"
 ORDERLY: Final = "a shutdown leaves no task running, and its drain no node closed"
 
 SAVE_S_MAX: Final = 1.0
@@ -54,6 +56,8 @@ REGISTRY_S_MAX: Final = 5.0
 """How long a stop waits for servers that do not answer."""
 NOTICE_S_MAX: Final = 8.0
 """How long an agent that reaches the servers may take to begin a stop."""
+LIMIT_S_MAX: Final = 2.0
+"""How long an agent may take to begin the stop at a limit, with a slow disk too."""
 GRAIN_S: Final = 0.002
 
 Key = tuple[str, str]
@@ -86,8 +90,7 @@ class HostJudge:
         # The agent and its surroundings
         self._given: Machine | None = None
         self._up_since_s = math.inf
-        self._is_told_to_stop = False
-        self.is_going_down = False
+        self._is_told_to_stop = self.is_going_down = False
         self.has_list = False
         """Whether a server has listed the allocations to the running agent."""
         self._reached_for_s = math.inf
@@ -112,6 +115,13 @@ class HostJudge:
         self._starting: set[Key] = set()
         """The tasks that may have been starting at a user's restart of all tasks."""
         self._signalled_s: dict[SimulatedRun, float] = {}
+        # Limits
+        self._versions_s: dict[str, list[float]] = defaultdict(list)
+        """When an allocation got each of its `_groups`."""
+        self._uncounted: set[str] = set()
+        """The allocations whose start a record may have lost."""
+        self._spent: set[str] = set()
+        """The allocations that have timed out before anything replaced them."""
 
     def blame(self, promise: str, text: str) -> None:
         self.note(f"VIOLATED: {text}")
@@ -136,6 +146,7 @@ class HostJudge:
         if is_restored:
             self._restore_index = restore_index(state)
             self.note("servers: restored")
+            self._spent.clear()
             self.on_cut_off()  # the registry is the snapshot's until the agent has noticed
             for id_ in self._settled:  # the record may go once a server knows the end
                 self._forget_ends(id_)
@@ -152,6 +163,7 @@ class HostJudge:
                 self._see_allocation(one)
                 if not is_restored and old and old.client_status != one.client_status:
                     self._check_success(one)
+                    self._check_timed_out(one)
                 if _is_healthy(one) and not (is_restored or _is_healthy(old)):
                     self._check_health(one)
         self._ever_unwanted.update(self._unwanted_s)
@@ -181,6 +193,9 @@ class HostJudge:
             and [group] != self._groups[one.id][-1:]
         ):
             self._groups[one.id].append(group)
+            self._versions_s[one.id].append(self._now_s())
+        if one.next_allocation and not one.is_server_terminal and one.id in self._spent:
+            self.blame(LIMITED, f"{one.id[:8]} is replaced after its limit")
         if one.client_status in (COMPLETE, FAILED):
             self._settled.add(one.id)
         elif one.is_server_terminal and one.client_status != LOST:
@@ -223,6 +238,7 @@ class HostJudge:
             paths = (one.partition("/") for one in self._machine.store.behind)
             refused = {id_ for folder, _, id_ in paths if folder == FOLDER}
             self._behind |= refused
+            self._uncounted |= refused
             self._unrecorded.update(x for x in self._signalled_s if x.key[0] in refused)
         elif self.has_list:
             self._behind.clear()
@@ -261,7 +277,8 @@ class HostJudge:
 
     def on_damage(self, name: str) -> None:
         self.note(f"{name} is damaged")
-        self._forget_ends(name.removeprefix(f"{FOLDER}/"))
+        self._forget_ends(id_ := name.removeprefix(f"{FOLDER}/"))
+        self._uncounted.add(id_)
 
     def on_run_lost(self, run: SimulatedRun) -> None:
         self._without_files.add(run)
@@ -300,6 +317,7 @@ class HostJudge:
         )
         for run in self._machine.alive():
             id_ = run.allocation_id
+            self._check_limit(run)
             since_s = max(
                 self._unwanted_s.get(id_, math.inf), self._up_since_s, run.started_s
             )
@@ -310,6 +328,61 @@ class HostJudge:
                     ONE_PROCESS, f"{_named(run.key)} runs {for_s:.1f} s after its stop"
                 )
                 del self._unwanted_s[id_]
+
+    def _check_limit(self, run: SimulatedRun) -> None:
+        """Check that a run is signalled in time, under the limit that the agent must know."""
+        id_, now_s = run.allocation_id, self._now_s()
+        limits_s = self._limits_s(id_)
+        changed_s = max(self._versions_s[id_][-1], now_s - self._reached_for_s)
+        known_s = 0.0
+        if len(limits_s) > 1 and now_s > changed_s + BACK_OFF_S_MAX:
+            limits_s, known_s = limits_s[-1:], changed_s + BACK_OFF_S_MAX
+        if run in self._signalled_s or max(limits_s) == math.inf:
+            return
+        began_s = self._runs(id_)[0].started_s
+        if id_ in self._uncounted or self._is_clock_in_doubt(id_):
+            began_s = max(began_s, self._up_since_s)
+        due_s = max(began_s + max(limits_s), self._up_since_s, run.started_s, known_s)
+        is_served = any(one[0] == id_ for one in self._listed | self._unlisted_s.keys())
+        wait_s = LIMIT_S_MAX + REGISTRY_S_MAX * is_served + self._stop_s(id_)
+        if now_s > due_s + wait_s:
+            self.blame(
+                LIMITED, f"{_named(run.key)} runs {now_s - due_s:.1f} s too long"
+            )
+
+    def _limits_s(self, id_: str) -> list[float]:
+        return [(x.max_run_duration or math.inf) / 1e9 for x in self._groups[id_]]
+
+    def _is_clock_in_doubt(self, id_: str) -> bool:
+        """Say whether an agent may have had to count by a wall clock that has jumped."""
+        placed_s = self._versions_s[id_][0]
+        is_lost = id_ in self._uncounted or self._machine.boot_count > 0
+        return is_lost and self._offsets_ns[-1][0] > placed_s
+
+    def _may_time_out(self, id_: str) -> bool:
+        limit_s = min(self._limits_s(id_))
+        is_due = self._now_s() >= self._versions_s[id_][0] + limit_s - GRAIN_S
+        return is_due or (limit_s < math.inf and self._is_clock_in_doubt(id_))
+
+    def _check_timed_out(self, allocation: Allocation) -> None:
+        if allocation.client_description != TIMED_OUT:
+            return
+        id_ = allocation.id
+        self._judge.count("timeouts judged")
+        if not allocation.next_allocation:
+            self._spent.add(id_)
+        if not self._may_time_out(id_):
+            self.blame(LIMITED, f"{id_[:8]} is timed out before its limit")
+        for name, state in (allocation.task_states or {}).items():
+            events = [
+                x.type if x.message != TIMED_OUT else TIMED_OUT
+                for x in state.events or ()
+            ]
+            if (
+                TIMED_OUT in events
+                and "Task Setup" in events[events.index(TIMED_OUT) :]
+            ):
+                self.blame(LIMITED, f"{_named((id_, name))} starts after the limit")
 
     # What happens on the machine
 
@@ -394,6 +467,7 @@ class HostJudge:
             id_ in self._ever_unwanted
             or run in self._restarted | self._without_files
             or run in self._may_repeat
+            or self._may_time_out(id_)
         ):
             return True
         if self.is_going_down or (self._is_told_to_stop and not driver.keeps_tasks):
@@ -423,7 +497,9 @@ class HostJudge:
     def _check_success(self, allocation: Allocation) -> None:
         """Except for work that servers have stopped: that is `complete`, as in Nomad."""
         is_complete = (
-            allocation.client_status == COMPLETE and allocation.id not in self._stopped
+            allocation.client_status == COMPLETE
+            and allocation.id not in self._stopped
+            and allocation.client_description != TIMED_OUT
         )
         if not (is_complete and allocation.job_type.runs_to_completion):
             return

@@ -9,6 +9,7 @@ from cluster.checkers.hosts import (
     DONE,
     ENDED,
     HEALTHY,
+    LIMITED,
     NO_DEFECT,
     ONE_PROCESS,
     ORDERLY,
@@ -62,6 +63,12 @@ async def drops_an_exit_before_it_is_saved(*_: Any) -> None:
 def completes_what_a_purge_has_cut_short(patch: Patches) -> None:
     """The batch work of a removed node ends as if an operator had stopped it."""
     patch.put(HostAllocation, "drop", HostAllocation.stop)
+
+
+@flaw(LIMITED, AGENTS, 0)
+def runs_over_its_limit(patch: Patches) -> None:
+    """Batch work runs on after its max_run_duration."""
+    patch.put(steps._Turn, "follow_limit", lambda _: None)
 
 
 @flaw(UNLISTED, AGENTS, 0)

@@ -68,6 +68,7 @@ DISCONNECTS: Final[Sequence[Mapping[str, Any]]] = (
 ENDLESS: Final = ("",) * 5 + ("run_s=0.5,inf code=3", "run_s=4,2,inf code=4,0")
 FINITE: Final = ("run_s=0", "run_s=0.3", "run_s=2", "run_s=1 code=5,0")
 LONG: Final = ("run_s=3", "run_s=6", "run_s=12", "run_s=5 code=6,0")
+MAX_RUNS_MS: Final = (0, 1000, 2500, 5000, 10_000)
 STOPS: Final = ("", "", "stop_s=0.3", "stop_s=0.3 stop_code=0", "stop_s=inf")
 STARTS: Final = ("",) * 6 + ("start_s=0.2", "start_s=1.5", "busy=1,0")
 COMPANIONS: Final[Mapping[str, Mapping[str, Any]]] = {
@@ -144,6 +145,8 @@ def draw_hosts(seed: int, server_count: int | None) -> Scenario:
     environment = Environment(delay_ms_max=rng.choice((1.0, 4.0, 30.0)))
     if rng.choice(_EITHER):
         drawn = list(draw.with_names(drawn))
+    if rng.choice(_EITHER):
+        drawn = [_with_limit(one, rng) for one in drawn]
     drawn.sort(key=lambda one: one.at_ms)
     return Scenario(
         name=f"agents {seed}",
@@ -156,6 +159,13 @@ def draw_hosts(seed: int, server_count: int | None) -> Scenario:
         steps=tuple(one for one in drawn if isinstance(one, Step)),
         operations=tuple(one for one in drawn if not isinstance(one, Step)),
     )
+
+
+def _with_limit(one: Step | ops.Operation, rng: random.Random) -> Step | ops.Operation:
+    """Draw each version's `max_run_duration`: updates set, change and remove it."""
+    if isinstance(one, ops.RunTasks) and one.kind == "batch":
+        return replace(one, max_run_ms=rng.choice(MAX_RUNS_MS))
+    return one
 
 
 class _Draw:

@@ -271,6 +271,8 @@ def job_with_tasks(step: ops.RunTasks) -> dict[str, Any]:
             "Mode": step.restart_mode,
         },
     }
+    if step.max_run_ms:
+        group["MaxRunDuration"] = step.max_run_ms * MS
     health = {
         "MaxParallel": 1,
         "MinHealthyTime": 1000 * MS,

@@ -367,6 +367,7 @@ class RunTasks(_Request, frozen=True, kw_only=True, tag="run_tasks"):
     restart_mode: str = "fail"
     max_disconnect_ms: int = 0
     stop_after_disconnect_ms: int = 0
+    max_run_ms: int = 0
     tasks: tuple[TaskPlan, ...]
 
 

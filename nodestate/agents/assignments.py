@@ -88,6 +88,12 @@ class Assignment(Record, frozen=True, kw_only=True):
         groups = (self.job.task_groups if self.job else None) or ()
         return next((one for one in groups if one.name == self.task_group), None)
 
+    @property
+    def max_run_ns(self) -> int | None:
+        """Return the group's `max_run_duration`, if it applies."""
+        limit_ns = (self.group.max_run_duration or 0) if self.group else 0
+        return limit_ns if self.is_batch and limit_ns > 0 else None
+
     def as_job(self) -> Job:
         """Return as much of a job as `jobspec` needs to read the blocks of its group."""
         return Job(

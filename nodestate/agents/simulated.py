@@ -6,6 +6,7 @@ steps are the same however often it is polled.
 
 from collections.abc import Collection
 from enum import StrEnum
+from functools import partial
 
 from msgspec.structs import replace
 from typing_extensions import override
@@ -23,6 +24,7 @@ from nodestate.agents.tasks import (
     sibling_failed,
     started,
     terminated,
+    timed_out,
 )
 from nodestate.agents.work import NOT_SERVING, Serving, Work, is_judged
 from nodestate.model.allocation import (
@@ -66,6 +68,9 @@ class TaskMachine(Work):
         self._phase_due_ns: int | None = None
         self._running_since_ns = 0
         self._restarts = Restarts()
+        times_ns = [x.time for one in self._tasks.values() for x in one.events or ()]
+        self._began_ns = min(times_ns, default=now_ns)
+        self._limit_known_ns = max(times_ns, default=now_ns)
         self.phase = Phase.STARTING
         self._resume(now_ns)
         self.see(assignment, now_ns)
@@ -73,7 +78,7 @@ class TaskMachine(Work):
     @property
     @override
     def due_at_ns(self) -> int | None:
-        due = (self._phase_due_ns, self._health_due_ns())
+        due = (self._phase_due_ns, self._limit_due_ns(), self._health_due_ns())
         return min((one for one in due if one is not None), default=None)
 
     @property
@@ -99,6 +104,9 @@ class TaskMachine(Work):
                 return
             if due_ns == self._phase_due_ns:
                 self._step(due_ns)
+            elif due_ns == self._limit_due_ns():
+                self._change_tasks(partial(timed_out, at_ns=due_ns))
+                self.stop(due_ns)
             else:
                 assert self._health_ns is not None
                 is_in_time = due_ns < self._judged_from_ns + self._health_ns[1]
@@ -108,6 +116,8 @@ class TaskMachine(Work):
     def see(self, assignment: Assignment, now_ns: int) -> None:
         if assignment.deployment_id != self.assignment.deployment_id:
             self._judged_from_ns = self._updated_ns = now_ns
+        if assignment.max_run_ns != self.assignment.max_run_ns:
+            self._limit_known_ns = now_ns
         super().see(assignment, now_ns)
         self._health_ns = self._health_limits_ns()
 
@@ -264,6 +274,13 @@ class TaskMachine(Work):
         ends_after_ns = self._fate().ends_after_ns
         return None if ends_after_ns is None else self._running_since_ns + ends_after_ns
 
+    def _limit_due_ns(self) -> int | None:
+        limit_ns = self.assignment.max_run_ns
+        if limit_ns is None or self.is_stopping or self.is_over:
+            return None
+        due_ns = self._began_ns + self._behaviour.scaled_ns(limit_ns)
+        return max(due_ns, self._limit_known_ns)
+
     def _status_of_all(self) -> str:
         is_any_running = any(task.state == RUNNING for task in self._tasks.values())
         return RUNNING if is_any_running else PENDING
@@ -297,6 +314,7 @@ class AdoptedMachine(TaskMachine):
     @override
     def _resume(self, now_ns: int) -> None:
         status = self.assignment.client_status
+        self._began_ns = self._limit_known_ns = now_ns
         if status == LOST:
             self._enter(Phase.OVER, None, LOST)
         elif status in {RUNNING, UNKNOWN} and not self._has_task_to_start():

@@ -1,6 +1,6 @@
 """The state of a task, the event that each step adds to it, and its restart policy."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -9,6 +9,7 @@ from nodestate.model.allocation import (
     PENDING,
     RUNNING,
     TASK_EVENTS_MAX,
+    TIMED_OUT,
     TaskEvent,
     TaskState,
 )
@@ -203,6 +204,14 @@ def killing(task: TaskState, at_ns: int, timeout_ns: int = 0) -> TaskState:
         type=KILLING, time=at_ns, kill_timeout=timeout_ns, display_message=text
     )
     return replace(task, events=_with(task, line))
+
+
+def timed_out(task: TaskState, at_ns: int) -> TaskState:
+    return noted(task, at_ns, KILLING, TIMED_OUT)
+
+
+def has_timed_out(states: Iterable[TaskState]) -> bool:
+    return any(x.message == TIMED_OUT for one in states for x in one.events or ())
 
 
 def killed(task: TaskState, at_ns: int) -> TaskState:

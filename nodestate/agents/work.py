@@ -8,6 +8,7 @@ from nodestate.agents.assignments import Assignment, Report
 from nodestate.agents.services import Offered, offered_by
 from nodestate.agents.tasks import (
     DEAD,
+    has_timed_out,
     noted,
 )
 from nodestate.model.allocation import (
@@ -16,6 +17,7 @@ from nodestate.model.allocation import (
     FAILED,
     PENDING,
     RUNNING,
+    TIMED_OUT,
     UNKNOWN,
     DeploymentStatus,
     TaskState,
@@ -86,6 +88,11 @@ class Work(ABC):
     def is_over(self) -> bool:
         """Say whether nothing of it is left on the node."""
         return self.client_status in CLIENT_TERMINAL
+
+    @property
+    def is_timed_out(self) -> bool:
+        """Say whether `max_run_duration` has stopped it."""
+        return has_timed_out(self._tasks.values())
 
     @property
     def may_have_ended(self) -> bool:
@@ -168,11 +175,14 @@ class Work(ABC):
 
     def report(self) -> tuple[Report, int]:
         """Return a report, and its revision to pass to `confirm`."""
+        description = DESCRIPTIONS[self.client_status]
+        if self.client_status == COMPLETE and self.is_timed_out:
+            description = TIMED_OUT
         report = Report(
             id=self.assignment.id,
             node_id=self.assignment.node_id,
             client_status=self.client_status,
-            client_description=DESCRIPTIONS[self.client_status],
+            client_description=description,
             task_states=self._tasks,
             deployment_status=self._health,
         )

@@ -17,6 +17,7 @@ from nodestate.model.allocation import (
     COMPLETE,
     FAILED,
     RUNNING,
+    TIMED_OUT,
     UNKNOWN,
     Allocation,
     AllocState,
@@ -188,6 +189,7 @@ def after_undone_stop(
     if (
         state.version < UNDONE_STOPS_VERSION
         or sent.client_status != COMPLETE
+        or sent.client_description == TIMED_OUT
         or stored.client_status == COMPLETE
         or (stored.is_server_terminal and not stored.is_client_terminal)
         or not stored.job_type.runs_to_completion

@@ -56,6 +56,8 @@ NODE_TAINTED: Final = "alloc not needed as node is tainted"
 RESCHEDULED: Final = "alloc was rescheduled because it failed"
 STILL_WANTED: Final = ("", NODE_DOWN, DRAIN_CANCELLED, MIGRATING)
 """Desired descriptions of ended allocations whose instance the job still wants."""
+TIMED_OUT: Final = "allocation exceeded max_run_duration"
+"""The client description of work that is `complete` without being done, and its event's text."""
 
 TASK_EVENTS_MAX: Final = 10
 """How many lines of a task's history are kept, the newest ones."""

@@ -23,6 +23,7 @@ from nodestate.model.allocation import (
     NODE_TAINTED,
     NOT_NEEDED,
     RESCHEDULED,
+    TIMED_OUT,
     UPDATING,
     Allocation,
     RescheduleEvent,
@@ -136,6 +137,8 @@ class ReconcilerInput(NamedTuple):
 
     def has_ended_early(self, allocation: Allocation) -> bool:
         """Say whether it is complete though its work is not done."""
+        if allocation.client_description == TIMED_OUT:
+            return False  # its tasks were killed, but not for a disconnect
         return has_ended_early(allocation, self.view.job_of(allocation))
 
 

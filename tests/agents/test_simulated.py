@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from nodestate.agents.fates import Behaviour, Span
 from nodestate.agents.simulated import AdoptedMachine, Phase, TaskMachine
-from nodestate.model.allocation import DeploymentStatus
+from nodestate.model.allocation import TIMED_OUT, DeploymentStatus
 from tests.agents.assigned import SECOND, assigned
 
 START = 1_700_000_000 * SECOND
@@ -81,6 +81,37 @@ def test_a_batch_task_ends_and_has_no_health():
     assert report.deployment_status is None
     assert report.task_states["web"].is_successful
     assert work.is_over
+
+
+@pytest.mark.parametrize(
+    ("behaviour", "limit_s", "end_s", "is_timed_out"),
+    [
+        (STEADY, 10, 12, True),
+        (FAILING, 10, 10, True),
+        (replace(STEADY, speed=2.0), 10, 6, True),
+        (STEADY, 30, 21, False),
+        (STEADY, -1, 21, False),
+    ],
+)
+def test_batch_work_ends_at_its_limit(behaviour, limit_s, end_s, is_timed_out):
+    group = {"MaxRunDuration": limit_s * SECOND}
+    work = machine("batch", behaviour=behaviour, group=group)
+
+    assert steps(work, 1000)[-1] == (end_s, "complete")
+    assert (work.report()[0].client_description == TIMED_OUT) == is_timed_out
+
+
+def test_a_limit_counts_on_after_a_restart_and_follows_an_update():
+    work = machine("batch", group={"MaxRunDuration": 10 * SECOND})
+    work.advance(at(5))
+
+    work = TaskMachine(as_stored(work), STEADY, "seed", at(5))
+    assert work.due_at_ns == at(10)
+    work.see(as_stored(work, job=assigned("batch").job), at(6))
+    assert work.due_at_ns == at(21)
+    shorter = assigned("batch", group={"MaxRunDuration": SECOND}).job
+    work.see(as_stored(work, job=shorter), at(7))
+    assert steps(work, 1000) == [(7, "running"), (9, "complete")]
 
 
 def test_what_fails_is_restarted_as_often_as_its_policy_says():

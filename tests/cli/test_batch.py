@@ -4,11 +4,12 @@ import json
 
 import pytest
 
+from nodestate.model.allocation import TIMED_OUT
 from nodestate.model.text import NANOSECONDS, LocalTimestamp
 from nodestate.wire.work import LaunchShown
-from tests.api.conftest import running_api
-from tests.api.working import run_job
-from tests.build import job_body
+from tests.api.conftest import SECRET, running_api
+from tests.api.working import add_node, placed, run_job, schedule
+from tests.build import NODE_ID, job_body
 from tests.cli.conftest import NOW_NS, cells
 from tests.scripted_server import Answer
 
@@ -57,6 +58,23 @@ async def test_a_periodic_job_is_planned_run_forced_shown_and_stopped(job):
     ]
     assert stopped.out == 'Job "clock" is stopped; its children are left as they are\n'
     assert "= none (job stopped)" in (await job("status", "-short clock")).out
+
+
+async def test_a_child_that_has_timed_out_is_not_shown_as_complete(job, api):
+    await add_node(api)
+    await job("run", "-", CLOCK)
+    await job("periodic force", "-detach clock")
+    schedule(api)
+    ended = {"ClientStatus": "complete", "ClientDescription": TIMED_OUT}
+    sent = {"SecretID": SECRET, "Alloc": [{"ID": x, **ended} for x in placed(api)]}
+    assert (await api.put(f"/v1/node/{NODE_ID}/allocations", sent)).status == 200
+    child, index = "clock/periodic-1700000000", api.replica.applied_index()
+
+    for words in ("clock", f"-at-index {index} clock"):
+        ran = await job("status", words)
+        assert f"{child}|dead|timed out" in cells(ran.out), ran.err
+        assert TIMED_OUT in ran.out
+    assert TIMED_OUT in (await job("status", child)).out
 
 
 async def test_a_job_that_never_launches_says_why(job):

@@ -6,6 +6,7 @@ import re
 import pytest
 
 from nodestate.cli.terminal import Console
+from nodestate.model.allocation import TIMED_OUT
 from nodestate.model.text import format_rfc3339
 from tests.api.leading import running_site, service
 from tests.cli.conftest import StoppedClock, run_command
@@ -345,6 +346,16 @@ async def test_only_a_batch_job_may_end_after_its_restart(agents, kind, code):
     agents.fates[0] = lambda *_: dict(ended)
 
     assert (await agents.restart()).code == code
+
+
+async def test_batch_work_that_times_out_after_its_restart_is_no_success(agents):
+    ended = {"ClientStatus": "complete", "ClientDescription": TIMED_OUT}
+    agents.count, agents.job["Type"] = 1, "batch"
+    agents.fates[0] = lambda *_: ended | {"tasks": {"app": task("dead", 1)}}
+
+    ran = await agents.restart()
+
+    assert (ran.code, TIMED_OUT in ran.err) == (1, True)
 
 
 async def test_an_allocation_that_is_down_comes_first_and_spares_the_others(agents):

@@ -9,6 +9,7 @@ from nodestate.fsm.allocations import group_budget, is_forced, is_unfinished
 from nodestate.fsm.state import State
 from nodestate.model.allocation import (
     TASK_EVENTS_MAX,
+    TIMED_OUT,
     Allocation,
     AllocMetric,
     DeploymentStatus,
@@ -124,6 +125,26 @@ def test_killed_batch_work_has_failed_if_a_restore_has_undone_its_stop(
     for _ in range(2):
         log.accept(report(reported("a-1", "complete", task_states=states)))
         assert log.alloc("a-1").client_status == expected
+
+
+def test_work_that_has_timed_out_is_complete_after_a_restore_too():
+    batch = job("web", type=JobType.BATCH)
+    log = WorkLog(RaiseVersion(at_ns=START_NS, version=7), register_job(batch))
+    log.place(placement("a-1"))
+    for command in restoring(log.state):
+        log.accept(command)
+    ended = TaskState(state="dead", events=(TaskEvent(type="Killed"),))
+    states = {one.name: ended for one in batch.task_groups[0].tasks}
+
+    log.accept(
+        report(
+            reported(
+                "a-1", "complete", task_states=states, client_description=TIMED_OUT
+            )
+        )
+    )
+
+    assert log.alloc("a-1").client_status == "complete"
 
 
 def test_the_last_word_of_a_report_holds(log):

@@ -3,7 +3,7 @@
 import pytest
 
 from nodestate.jobspec.defaults import complete_job
-from nodestate.model.allocation import NOT_NEEDED, TaskEvent, TaskState
+from nodestate.model.allocation import NOT_NEEDED, TIMED_OUT, TaskEvent, TaskState
 from nodestate.model.command import RaiseVersion
 from nodestate.model.node import NodeStatus
 from nodestate.planning.deployments import view_deployment
@@ -85,6 +85,39 @@ def test_batch_work_runs_again_if_its_agent_killed_it_for_a_disconnect(
     complete_on(cluster, 1, task_states=states).rest()
 
     assert len(cluster.live()) == runs_again
+
+
+@pytest.mark.parametrize(
+    ("kind", "group"), [("batch", {}), ("batch", STOP_AFTER), ("sysbatch", {})]
+)
+def test_work_that_has_timed_out_never_runs_again(kind, group):
+    limited = job(kind, MaxRunDuration=HOUR_NS, **group)
+    cluster = running(limited).register(limited).rest()
+    ids = set(cluster.state.allocations)
+
+    cluster.report(
+        *cluster.live(),
+        client_status="complete",
+        client_description=TIMED_OUT,
+        task_states=KILLED,
+    )
+    cluster.rest().register(limited).rest().wait(3600)
+    cluster.drain(1).rest().stop_drain(1, mark_eligible=True).rest()
+    cluster.register(limited).rest()
+
+    assert set(cluster.state.allocations) == ids
+
+
+@pytest.mark.parametrize("kind", ["batch", "sysbatch"])
+def test_a_new_limit_is_an_update_in_place(kind):
+    cluster = running(job(kind)).purge(2).rest()
+    ids = set(cluster.state.allocations)
+
+    cluster.register(job(kind, MaxRunDuration=HOUR_NS)).rest()
+
+    assert {(one.id, one.job_version) for one in cluster.live()} == {
+        (x, 1) for x in ids
+    }
 
 
 # A disconnect follows the reschedule policy

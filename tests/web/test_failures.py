@@ -9,7 +9,7 @@ from playwright.sync_api import expect
 
 from cluster.workload.fleet import make_fleet, node_id, secret_id
 from nodestate.agents import tasks
-from nodestate.model.allocation import TaskEvent, TaskState, failure_text
+from nodestate.model.allocation import TIMED_OUT, TaskEvent, TaskState, failure_text
 from nodestate.model.encoding import encode_json
 from tests.build import instance_body
 from tests.rpc.scripted import scripted_agent
@@ -234,6 +234,20 @@ def test_a_periodic_job_tells_each_outcome_and_its_next_launch(server, agent, pa
     report(server, second, "complete", tasks.terminated(UP, AT_NS, 0))
     expect(rows(page)).to_contain_text(["complete", f"failed{EXIT_3}"])
     expect(why(page)).to_have_count(0)
+
+
+def test_work_that_has_timed_out_is_not_shown_as_complete(server, page):
+    server.client.agents.register_batch(make_fleet([0]))
+    server.client.jobs.register(job("late") | {"Type": "batch"})
+    killed = tasks.killed(tasks.timed_out(UP, AT_NS), AT_NS)
+    report(server, placed(server, 1), "complete", killed, ClientDescription=TIMED_OUT)
+
+    page.goto(f"{server.url}/ui/jobs")
+    expect(main(page)).to_contain_text("1 failed")
+    page.locator(".rows > a").click()
+    expect(why(page)).to_contain_text("It ran over its max_run_duration.")
+    expect(rows(page)).to_contain_text(["timed out"])
+    expect(main(page)).not_to_contain_text("complete")
 
 
 def test_checks_tell_which_instances_of_a_service_are_healthy(server, agent, page):

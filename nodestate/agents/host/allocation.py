@@ -209,6 +209,11 @@ class HostAllocation(Work):
 
     @property
     @override
+    def is_timed_out(self) -> bool:
+        return self.record.is_timed_out or super().is_timed_out
+
+    @property
+    @override
     def may_have_ended(self) -> bool:
         return self.record.assignment.is_batch and not self.is_over
 

@@ -42,6 +42,7 @@ class _Half(Record, frozen=True, kw_only=True):
     number: int
     boot_id: str
     saved_s: float
+    saved_ns: int = 0
     record: AllocationRecord
 
 
@@ -112,7 +113,9 @@ class RecordFile:
                 newest.boot_id != self._machine.boot_id
                 or newest.saved_s > now.monotonic_s
             ):
-                record = inputs.rebooted(record, now)
+                record = inputs.rebooted(
+                    record, Now(newest.saved_s, newest.saved_ns), now
+                )
             # 0.3.0 has run since, or the newer half is lost.
             if states or len(halves) < 2:
                 record = replace(inputs.merged(record, states or {}), is_trusted=False)
@@ -138,6 +141,7 @@ class RecordFile:
                 number=number,
                 boot_id=self._machine.boot_id,
                 saved_s=now.monotonic_s,
+                saved_ns=now.wall_ns,
                 record=record,
             )
         )

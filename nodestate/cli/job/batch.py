@@ -37,7 +37,7 @@ from nodestate.client import Client
 from nodestate.clock import in_slices
 from nodestate.cron import LOCAL
 from nodestate.errors import RequestError, ResponseError, UnreachableError
-from nodestate.model.allocation import FAILED, LOST
+from nodestate.model.allocation import FAILED, LOST, TIMED_OUT
 from nodestate.model.batch import PAYLOAD_BYTES_MAX
 from nodestate.model.encoding import encode_json
 from nodestate.model.job import PRIORITY_MAX, GroupSummary, Job, JobStatus, JobType
@@ -252,7 +252,12 @@ async def show_parent(
     console.output(columns([["Pending", "Running", "Dead"], numbers]))
     with failing("Error querying job"):
         children = await children_of(client, job.id)
-        troubled = [one.id for one in children if _has_had_trouble(one)]
+        # Summaries count these as complete.
+        late = await client.allocations.list(
+            filter=f'ClientDescription == "{TIMED_OUT}"'
+        )
+        late_ids = {one.job_id for one in late}
+        troubled = [x.id for x in children if _has_had_trouble(x) or x.id in late_ids]
         allocations = {
             id_: await client.jobs.allocations(id_)
             for id_ in troubled[-CHILDREN_READ_MAX:]
@@ -262,7 +267,7 @@ async def show_parent(
         [
             one.id,
             status_text(one.status, is_stopped=one.stop),
-            _outcome(one, allocations.get(one.id, ())),
+            _outcome(one, allocations.get(one.id, ()), is_late=one.id in late_ids),
         ]
         for one in sorted(children, key=lambda one: one.id)
     ]
@@ -289,7 +294,9 @@ def _has_had_trouble(child: JobStub) -> bool:
     return any(one.failed or one.lost for one in _counts(child))
 
 
-def _outcome(child: JobStub, allocations: Sequence[Allocation]) -> str:
+def _outcome(
+    child: JobStub, allocations: Sequence[Allocation], *, is_late: bool = False
+) -> str:
     """Say how a child has ended, or what holds it up.
 
     Its counts include failures that a replacement has made up for. Only `allocations` tell
@@ -307,6 +314,8 @@ def _outcome(child: JobStub, allocations: Sequence[Allocation]) -> str:
         return "not placed yet" if any(one.queued for one in counts) else "-"
     if child.stop:
         return "stopped"
+    if is_late:
+        return "timed out"
     failed = sum(one.failed + one.lost for one in counts)
     complete = sum(one.complete for one in counts)
     if failed and not allocations:

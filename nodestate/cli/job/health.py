@@ -15,7 +15,14 @@ from nodestate.cli.session import Session
 from nodestate.cli.terminal import columns, short_id
 from nodestate.client import Client
 from nodestate.errors import NodestateError
-from nodestate.model.allocation import FAILED, RUN, RUNNING, failing_task
+from nodestate.model.allocation import (
+    COMPLETE,
+    FAILED,
+    RUN,
+    RUNNING,
+    TIMED_OUT,
+    failing_task,
+)
 from nodestate.model.job import Job, TaskGroup
 from nodestate.model.service import CRITICAL, PASSING, WARNING
 from nodestate.wire.agent_proxy import CheckResult
@@ -46,6 +53,8 @@ def _is_unhealthy(one: Allocation) -> bool:
 
 
 def _failure_of(one: Allocation) -> _Failure | None:
+    if one.client_description == TIMED_OUT:
+        return _Failure(one, TIMED_OUT, "")
     is_down = one.client_status == FAILED
     is_up = one.desired_status == RUN and one.client_status in {"pending", RUNNING}
     if not (is_down or is_up):
@@ -77,7 +86,7 @@ def _failures(
         is_replaced = newest_index.setdefault(slot, one.create_index) > one.create_index
         if failure := _failure_of(one):
             is_over = job.stop or one.desired_status != RUN
-            is_over |= is_replaced and one.client_status == FAILED
+            is_over |= is_replaced and one.client_status in {FAILED, COMPLETE}
             key = one.task_group, failure.cause
             (past if is_over else current).setdefault(key, failure)
     others = [one for key, one in past.items() if key not in current]

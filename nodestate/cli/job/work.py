@@ -38,6 +38,7 @@ from nodestate.model.allocation import (
     FAILED,
     MISSING_DRIVERS,
     RUNNING,
+    TIMED_OUT,
     AllocatedResources,
     AllocMetric,
     TaskState,
@@ -90,6 +91,8 @@ def newest_first(allocations: Iterable[Allocation]) -> list[Allocation]:
 
 def cause_of(allocation: Allocation) -> str:
     """Return why an allocation has failed, or restarts a task; "" if it does neither."""
+    if allocation.client_description == TIMED_OUT:
+        return TIMED_OUT
     has_failed = allocation.client_status == FAILED
     return failure_text(allocation.task_states) or (
         allocation.client_description if has_failed else ""

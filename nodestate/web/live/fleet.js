@@ -145,10 +145,13 @@ export function nodeMatches(node, text) {
 
 export const ALLOCATION_FIELDS =
   "Name,Namespace,NodeID,NodeName,JobID,JobVersion,TaskGroup,ClientStatus,DesiredStatus," +
-  "DesiredTransition,DeploymentStatus,CreateIndex,CreateTime,ModifyIndex,Allocated";
+  "DesiredTransition,DeploymentStatus,CreateIndex,CreateTime,ModifyIndex,Allocated," +
+  "ClientDescription";
+/** Such an allocation is `complete` for the servers. The page calls it "timed out". */
+const TIMED_OUT = "allocation exceeded max_run_duration";
 
-export const isLive = ({ status }) => !["complete", "failed", "lost"].includes(status);
-export const hasFailed = ({ status }) => status === "failed" || status === "lost";
+export const isLive = ({ status }) => status !== "complete" && !hasFailed({ status });
+export const hasFailed = ({ status }) => ["failed", "lost", "timed out"].includes(status);
 export const allocationsOn = (nodeId) => [...(allocationsByNode.get(nodeId) ?? [])];
 export const allocationsOf = (key) => [...(allocationsByJob.get(key) ?? [])];
 export const liveCountOn = (nodeId) => allocationsOn(nodeId).filter(isLive).length;
@@ -177,7 +180,7 @@ export function toAllocation(raw) {
     jobId: raw.JobID,
     jobKey: jobKey(raw),
     version: raw.JobVersion,
-    status: raw.ClientStatus,
+    status: raw.ClientDescription === TIMED_OUT ? "timed out" : raw.ClientStatus,
     isCanary: Boolean(raw.DeploymentStatus?.Canary),
     isHealthy: raw.DeploymentStatus?.Healthy,
     createdAt: raw.CreateTime / 1e6,
@@ -433,7 +436,8 @@ function countWork(job) {
     else if (isLive(one)) work.starting++;
     if (job.isStopped) continue;
     if (isLive(one) && (one.failure || one.isHealthy === false)) ailing.push(one);
-    if (one.status === "failed" && !isNewer(failures.get(slotOf(one)), one)) {
+    const isFailure = one.status === "failed" || one.status === "timed out";
+    if (isFailure && !isNewer(failures.get(slotOf(one)), one)) {
       failures.set(slotOf(one), one);
     }
   }

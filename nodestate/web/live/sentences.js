@@ -52,6 +52,7 @@ const RULES = {
     [/^ClientStatus:.*>lost/, "lost", "down", /^DesiredDescription/],
     [/^ClientStatus:.*>unknown/, "disconnected", "down"],
     [/^DesiredStatus:run/, "told to stop", "job", /^DesiredDescription/],
+    [/^ClientDescription:.*>allocation exceeded max_run/, "timed out", "down"],
     [/^ClientStatus:.*>complete/, "ended"],
     [/\.Restarts:/, "restarted", "job", /^Failure$/],
     [/^ClientStatus:.*>running/, "started"],

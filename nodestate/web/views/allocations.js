@@ -11,7 +11,7 @@ import { nameColumn, Table } from "./table.js";
 import { causeOf } from "./why.js";
 
 /** In the order of the table. "new" is called "current" unless something is replaced. */
-const KINDS = ["canary", "new", "old", "failed", "lost", "ended"];
+const KINDS = ["canary", "new", "old", "failed", "lost", "timed out", "ended"];
 const LIVE_KINDS = KINDS.slice(0, 3);
 
 function kindOf(allocation, version) {

@@ -153,7 +153,8 @@ function jobConcern(job, failing) {
     return concern("down", `${number(unplaced)} without a place`, reason);
   }
   const { failed, troubled } = workOf(job);
-  const cause = troubled[0]?.failure?.text;
+  const cause =
+    troubled[0]?.status === "timed out" ? "timed out" : troubled[0]?.failure?.text;
   const restarting = troubled.filter((one) => one.status === "pending");
   if (restarting.length && !failed) {
     return concern("down", `${number(restarting.length)} restarting`, cause);

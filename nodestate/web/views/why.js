@@ -25,6 +25,7 @@ const AFTER_RUNNING = ["Terminated", "Restart Signaled", "Alloc Unhealthy"];
 
 /** As `job status` says it; "" if nothing fails, or the tasks are not read yet. */
 export function causeOf({ failure, status, isWanted }) {
+  if (status === "timed out") return "It ran over its max_run_duration.";
   // What is stopped while it waits for a restart has not failed.
   if (!failure || !(status === "failed" || (isWanted && status !== "lost"))) return "";
   return `Task "${failure.task}": ${failure.text}`;

@@ -129,9 +129,13 @@ def resumed(record: AllocationRecord) -> AllocationRecord:
     )
 
 
-def rebooted(record: AllocationRecord, now: Now) -> AllocationRecord:
+def rebooted(record: AllocationRecord, saved: Now, now: Now) -> AllocationRecord:
     """Forget the times of another boot. By now the work may well run elsewhere."""
     now_s = now.monotonic_s
+    if record.began_s is not None:
+        # Only the wall clock can tell how long ago the record was saved.
+        saved_s = now_s - max(now.wall_ns - saved.wall_ns, 0) / 1e9
+        record = replace(record, began_s=saved_s - (saved.monotonic_s - record.began_s))
     return replace(
         record,
         tasks={

@@ -110,6 +110,9 @@ class AllocationRecord(Record, frozen=True, kw_only=True):
     """Whether the next agent may start tasks before a server has answered."""
     has_begun: bool = False
     """Whether its turn has come, so that its poststop tasks are due at its end."""
+    began_s: float | None = None
+    """From when `max_run_duration` counts; after a reboot it may be negative."""
+    is_timed_out: bool = False
     hook_count: int = 1
     """How many hooks of `START_ORDER` may start."""
     is_unwanted: bool = False

@@ -39,6 +39,7 @@ USUAL_DELAY_NS: Final = 3_000_000_000
 DROPPED_S_MAX: Final = 60.0
 """How long poststop tasks may run once the servers have forgotten their allocation."""
 
+_BEGUN: Final = frozenset({"Task Setup", tasks.STARTED})
 _CUT_OFF: Final = "No server was reached for stop_after_client_disconnect"
 _LOST: Final = "The allocation was lost before the task was done"
 
@@ -79,6 +80,7 @@ def next_steps(record: AllocationRecord, around: Surroundings, now: Now) -> Next
     if record.is_sought:
         return NextSteps(record, [], math.inf, is_finished=False)
     turn = _Turn(record, around, now)
+    turn.follow_limit()
     turn.follow_disconnect()
     # Before the stop, whose events would bury the verdict's.
     turn.record, judge_s = judged(turn.record, around.checks, now)
@@ -108,7 +110,7 @@ def to_list(record: AllocationRecord) -> tuple[str, ...]:
 
 def is_ending(record: AllocationRecord) -> bool:
     """Say whether the allocation ends for good."""
-    if record.is_unwanted or record.failed_name:
+    if record.is_unwanted or record.failed_name or record.is_timed_out:
         return True
     living = [one for one in record.specs if not record.tasks[one.name].is_dead]
     # Only a stop ends a service's main task. A restore may have undone that stop.
@@ -141,6 +143,34 @@ class _Turn:
         self.due_s = math.inf
         self._around = around
         self._now = now
+
+    def follow_limit(self) -> None:
+        """End the allocation at its `max_run_duration`, which also bounds poststop tasks."""
+        record, now = self.record, self._now
+        states = [one.state for one in record.tasks.values()]
+        # A record may have lost what the servers know.
+        if record.is_timed_out or tasks.has_timed_out(states):
+            self.record = replace(record, is_timed_out=True)
+            return
+        # An idle allocation waits for the servers, which may have raised the limit.
+        if not (
+            self._around.may_start or self._in_phase(record.specs, RunPhase.RUNNING)
+        ):
+            return
+        if (began_s := record.began_s) is None:
+            # It begins now, unless its record is lost or an earlier release wrote it.
+            events = (x for one in states for x in one.events or ())
+            ages_ns = (now.wall_ns - x.time for x in events if x.type in _BEGUN)
+            began_s = now.monotonic_s - max([0, *ages_ns]) / 1e9
+            self.record = record = replace(record, began_s=began_s)
+        limit_ns = record.assignment.max_run_ns
+        is_left = not is_ending(record) or any(
+            hook_of(x) == POSTSTOP and not record.tasks[x.name].is_dead
+            for x in record.specs
+        )
+        if limit_ns and is_left and self._has_come(began_s + limit_ns / 1e9):
+            record = inputs.changed(record, lambda x: tasks.timed_out(x, now.wall_ns))
+            self.record = replace(record, is_timed_out=True)
 
     def follow_disconnect(self) -> None:
         group = self.record.assignment.group
@@ -192,8 +222,10 @@ class _Turn:
 
     def _skips_poststop(self) -> bool:
         dropped_s = self.record.dropped_s
-        return not self.record.has_begun or (
-            dropped_s is not None and self._has_come(dropped_s + DROPPED_S_MAX)
+        return (
+            not self.record.has_begun
+            or self.record.is_timed_out
+            or (dropped_s is not None and self._has_come(dropped_s + DROPPED_S_MAX))
         )
 
     def _stop_tasks(self, specs: Sequence[Task]) -> None:
