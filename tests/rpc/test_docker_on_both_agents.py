@@ -209,6 +209,12 @@ def use_pipes_and_a_terminal(site, program, web):
     until(lambda: shows(b"is 50 120"))
     os.write(own, b"7\r")
     code = shell.wait(WAIT_S_MAX)
+    if code != 7 and web.node_name == NOMADS:
+        # Nomad's Docker client races with its own closing of an input that is still open.
+        # If the client loses, the agent logs this error and sends no exit code to anybody.
+        logged = (site.directory / f"{NOMADS}.log").read_text()
+        if "failed to start exec: io: read/write on closed pipe" in logged:
+            return
     assert code == 7, (code, program, web.name, shell.stderr.read())
 
 
