@@ -204,6 +204,8 @@ class DispatchSent(Handwritten, frozen=True, kw_only=True):
     id_prefix_template: str = msgspec.field(name="IdPrefixTemplate", default="")
     namespace: str = ""
     idempotency_token: str = ""
+    python_token: str = msgspec.field(name="idempotency_token", default="")
+    """How python-nomad spells the token in every dispatch; Nomad overlooks that key."""
     priority: int = 0
 
 

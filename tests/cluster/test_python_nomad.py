@@ -305,6 +305,32 @@ def test_what_jobs_do_not_have_here_is_refused_and_changes_nothing(site):
     assert [one["ID"] for one in site.nomad.jobs] == before
 
 
+def test_a_job_is_dispatched_once_for_each_token(site):
+    body = site.job(61, Type="batch", ParameterizedJob={"Payload": "optional"})
+    id_, job = body["Job"]["ID"], site.nomad.job
+    site.nomad.jobs.register_job(body)
+
+    children = [
+        job.dispatch_job(id_, idempotency_token=token)["DispatchedJobID"]
+        for token in (None, "one", "one")
+    ]
+
+    assert children[0] != children[1] == children[2]
+
+
+def test_a_job_is_marked_stable_and_reverted(site):
+    id_, _ = site.run(62)
+    job = site.nomad.job
+    job.register_job(id_, site.job(62, Priority=60))
+
+    job.stable_job(id_, 0, stable=True)
+    job.revert_job(id_, 0)
+
+    versions = job.get_versions(id_)["Versions"]
+    assert [one["Priority"] for one in versions] == [50, 60, 50]
+    assert versions[-1]["Stable"]
+
+
 def test_allocations(site):
     _, placed = site.run(14)
     id_ = placed["ID"]
@@ -498,7 +524,7 @@ def test_what_only_an_agent_could_answer(site):
 def test_deployments(site):
     deployments, deployment = site.nomad.deployments, site.nomad.deployment
 
-    id_, _ = site.run(23)
+    id_, placed = site.run(23)
     made = site.nomad.job.get_deployment(id_)["ID"]
     assert made in deployments
     assert deployment.get_deployment(made)["JobID"] == id_
@@ -509,6 +535,9 @@ def test_deployments(site):
     assert deployment.get_deployment_allocations(UNKNOWN) == []
     with pytest.raises(URLNotFoundNomadException):
         deployment.fail_deployment(UNKNOWN)
+    deployment.pause_deployment(made, pause=True)
+    deployment.deployment_allocation_health(made, unhealthy_allocations=[placed["ID"]])
+    assert deployment.get_deployment(made)["TaskGroups"]["grp"]["UnhealthyAllocs"] == 1
 
 
 def test_namespaces(site):

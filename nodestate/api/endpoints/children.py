@@ -62,8 +62,9 @@ async def dispatch_job(call: HttpCall) -> Reply:
     key = await key_of_write(call, sent.namespace, DISPATCH_JOB)
     if sent.job_id not in {"", key[1]}:
         raise RequestError(OTHER_ID_IN_BODY)
-    token = call.query.get("idempotency_token", "") or sent.idempotency_token
-    if sent.idempotency_token not in {"", token}:
+    in_body = sent.idempotency_token or sent.python_token
+    token = call.query.get("idempotency_token", "") or in_body
+    if in_body not in {"", token}:
         call.warn(no_effect("field", "IdempotencyToken"))
     prefix = sent.id_prefix_template
     if len(token) > TOKEN_CHARACTERS_MAX or not token.isprintable():
