@@ -70,6 +70,7 @@ nav:
   - Integrate:
       - integrate/tools.md
       - integrate/python.md
+      - integrate/find-bugs.md
       - integrate/pytest.md
       - integrate/simulated-nodes.md
   - Reference:

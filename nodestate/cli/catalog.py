@@ -24,7 +24,7 @@ _LISTED_FIRST: Final = (
     "access/namespaces", "access/variables", "access/locks", "access/acl",
     "cluster/operator", "cluster/doctor", "cluster/root_keys", "cluster/importing",
     "cluster/requests", "cluster/figures", "cluster/folders", "cluster/tls",
-    "node/simulate_agents", "cluster/page", "completion",
+    "node/simulate_agents", "cluster/fault_search", "cluster/page", "completion",
 )  # fmt: skip
 """The order of the help. A file needs no entry here: other files follow, by their names."""
 

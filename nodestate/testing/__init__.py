@@ -14,6 +14,10 @@ servers begin with the state of a snapshot file.
 Request faults are declared in `faults` and injected by a `proxy`. Server faults are in
 `servers`, and use signals and `switches`. `schedules` draws both kinds, `simulated`
 runs everything in virtual time, and `relay` breaks TCP connections of any protocol.
+
+`nodestate test` needs no test code. A `testbed` runs a program again and again from one state,
+`search` breaks each of its writes, and `end_states` compares what the runs leave. `control`
+offers the faults over HTTP.
 """
 
 import contextlib

@@ -102,7 +102,7 @@ class Cluster(HttpFaults):
     def stop(self) -> None:
         """Stop agents and servers."""
         if self.servers.faults:
-            self._loop.run(self._heal())
+            self.heal()
         self._stop_agents()
         stop_all(self.processes)
         if self._loop.is_running:
@@ -161,6 +161,10 @@ class Cluster(HttpFaults):
             run(servers.end(fault))
             run(servers.settle())
 
+    def heal(self) -> None:
+        """End all faults, and wait until all servers serve."""
+        self._loop.run(self._heal())
+
     async def _heal(self) -> None:
         for fault in tuple(self.servers.faults):
             await self.servers.end(fault)
@@ -204,7 +208,7 @@ class Cluster(HttpFaults):
         snapshot, nodes, secrets = self._checkpoints[-1]
         are_running = all(process.is_running for process in self.processes)
         if self.servers.faults or self.request_faults or not are_running:
-            self._loop.run(self._heal())
+            self.heal()
         self._stop_agents()
         self._free_locks()  # a restore would keep them, even without their variables
         self._first_index = self.client.operator.restore_snapshot(snapshot, force=True)
@@ -261,7 +265,12 @@ class Cluster(HttpFaults):
         self.client.agents.heartbeat(node_id, self._secrets[node_id], status)
 
     def run_agents(
-        self, count: int = 1, *, speed: float = SPEED, devices: Iterable[str] = ()
+        self,
+        count: int = 1,
+        *,
+        speed: float = SPEED,
+        devices: Iterable[str] = (),
+        name_prefix: str = "simulated",
     ) -> Agents:
         """Add nodes with simulated agents, whose tasks run `speed` times as fast.
 
@@ -273,6 +282,7 @@ class Cluster(HttpFaults):
         spec = FleetSpec(
             node_count=count,
             seed=f"agents {len(self._agents)}{self._salt}",
+            name_prefix=name_prefix,
             devices=tuple(map(parse_device, devices)),
         )
         return self._start_agents(spec, speed)

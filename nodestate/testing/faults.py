@@ -70,6 +70,8 @@ class HttpFaults:
         self.request_faults: list[RequestFault] = []
         self.before_request: Callable[[Exchange], Awaitable[None]] | None = None
         self.exchanges: deque[Exchange] = deque(maxlen=EXCHANGES_KEPT_MAX)
+        self.key_salt = ""
+        """A change makes idempotency keys that were used before count as new."""
         self._seen: deque[str] = deque(maxlen=REQUESTS_SHOWN_MAX)
 
     def lose_answers(
@@ -137,6 +139,7 @@ class HttpFaults:
 
     async def _choose(self, exchange: Exchange) -> RequestFault | None:
         method, path = exchange.method, exchange.path
+        exchange.key_salt = self.key_salt
         self.exchanges.append(exchange)
         self._seen.append(f"{method} {path}")
         if self.before_request is not None:

@@ -10,6 +10,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
+from hashlib import sha256
 from http.client import responses
 from typing import Final
 
@@ -31,6 +32,7 @@ _LENGTH: Final = re.compile(rb"(?im)^content-length:[ \t]*(\d+)")
 _CHUNKED: Final = re.compile(rb"(?im)^transfer-encoding:.*chunked")
 _EXPECT: Final = re.compile(rb"(?im)^expect:[ \t]*100-continue\r\n")
 _UPGRADE: Final = re.compile(rb"(?im)^upgrade:[ \t]*websocket")
+_KEY: Final = re.compile(rb"(?im)^idempotency-key:[ \t]*([!-~]{1,255})[ \t]*\r\n")
 _BROKEN: Final = (OSError, EOFError, ValueError, asyncio.LimitOverrunError)
 
 
@@ -46,6 +48,8 @@ class RequestFault:
     is_forwarded: bool = True
     answer: bytes | None = None
     """Sent in place of the server's answer; then the connection is closed."""
+    before_answer: Callable[[], Awaitable[None]] | None = None
+    """Is awaited when the server has handled the request."""
     hits: list[str] = field(default_factory=list)
     ended: asyncio.Event = field(default_factory=asyncio.Event, repr=False)
     writes: list[asyncio.Event] = field(default_factory=list, repr=False)
@@ -81,6 +85,8 @@ class Exchange:
     path: str
     query: str
     status: str = ""
+    key_salt: str = ""
+    """If set, the server gets another `Idempotency-Key`, which is made of both."""
 
     def note_answer(self, piece: bytes) -> None:
         if not self.status and (line := _STATUS_LINE.match(piece)):
@@ -229,7 +235,10 @@ class _Passage:
         if line is not None:
             method, path, query = (part.decode("latin-1") for part in line.groups())
             self._exchange = Exchange(self._exchange.server, method, path, query)
-            if fault := await self._choose(self._exchange):
+            fault = await self._choose(self._exchange)
+            if salt := self._exchange.key_salt.encode():
+                head = _KEY.sub(lambda key: _salted(key[1], salt), head)
+            if fault:
                 done = asyncio.Event()
                 if method not in {"GET", "HEAD"}:
                     fault.writes.append(done)
@@ -269,6 +278,8 @@ class _Passage:
             answers, self._server = await asyncio.open_connection(*self._back)
             self._server.write(request)
             first = await answers.read(PIECE_BYTES)
+            if fault.before_answer is not None:
+                await fault.before_answer()
             if fault.answer is None:
                 self._exchange.note_answer(first)
                 self._writer.write(first)
@@ -317,6 +328,10 @@ class _Passage:
         if self._server is not None:
             self._server.close()
         self._answers = self._server = None
+
+
+def _salted(key: bytes, salt: bytes) -> bytes:
+    return b"Idempotency-Key: %s\r\n" % sha256(salt + b" " + key).hexdigest().encode()
 
 
 async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

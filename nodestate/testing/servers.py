@@ -5,12 +5,16 @@ here run on the event loop of the proxies.
 """
 
 import asyncio
-from collections.abc import Sequence, Sized
+from collections.abc import Mapping, Sequence, Sized
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
+from urllib.parse import quote
+
+import msgspec
 
 from nodestate.client import ONCE, Client, SyncClient
+from nodestate.client.transport import Repeat, Request
 from nodestate.errors import NodestateError
 from nodestate.local.processes import ServerProcess, StartDeadline
 from nodestate.testing.proxy import ChooseFault, Proxy
@@ -56,6 +60,7 @@ class Servers:
                 self._urls[process] = f"http://{process.back}"
                 self._proxies[process] = Proxy(process.files.http, process.back, choose)
         self.client = SyncClient(tuple(self._urls.values()), token=token)
+        self._calls = self.client.asynchronous.nodes._calls  # noqa: SLF001  not for users
         self._token = token
 
     async def start(self) -> None:
@@ -142,13 +147,24 @@ class Servers:
             raise RuntimeError("no majority of the servers is up: end a fault first")
         return [self._urls[process] for process in self._healthy()]
 
+    async def read(self, path: str, parameters: Mapping[str, str]) -> tuple[Any, int]:
+        """Return the JSON and the index of a consistent read; await on the client's loop."""
+        reply = await self._calls.send(
+            Request(
+                method="GET",
+                path=f"/v1/{quote(path)}",
+                parameters={"consistent": "true", **parameters},
+                repeat=Repeat.HARMLESS,
+            )
+        )
+        return msgspec.json.decode(reply.body), reply.index()
+
     def turn_client(self) -> None:
         """Point the client at the first healthy server.
 
         Most tools use that server, so it is the first to show their writes.
         """
-        calls = self.client.asynchronous.nodes._calls  # noqa: SLF001  not for users
-        healthy = self._healthy()
+        calls, healthy = self._calls, self._healthy()
         while healthy and calls.address != self._urls[healthy[0]]:
             calls.move_on(calls.address)
 

@@ -1,0 +1,283 @@
+"""`test`: searches a program for bugs that only faults show, or serves a cluster for tests."""
+
+import asyncio
+import os
+import re
+import shlex
+import signal
+import textwrap
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+from xml.etree.ElementTree import Element, SubElement, tostring
+
+from nodestate.cli.flags import Flag, duration, switch
+from nodestate.cli.session import (
+    EXIT_FAILED,
+    EXIT_OK,
+    EXIT_USAGE,
+    CommandError,
+    Session,
+    as_json,
+    command,
+    duration_flag,
+)
+from nodestate.cli.terminal import bar, counted
+from nodestate.errors import system_reason
+from nodestate.model.encoding import encode_json
+
+if TYPE_CHECKING:
+    from nodestate.testing.search import Result, Search, Trial
+
+NODES_DEFAULT: Final = 3
+RUNS_DEFAULT: Final = 200
+OUTPUT_LINES_MAX: Final = 5
+_OF_SEARCH: Final = ("check", "faults", "runs", "replay", "json", "junit")
+_OF_SHELLS: Final = re.compile(r"[|&;<>]+|.*\$\{?(NOMAD|NODESTATE)_ADDR\b.*")
+_NOT_IN_XML: Final = re.compile("[^\t\n -\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
+
+
+@command(
+    "test",
+    "-setup 'nodestate job run backup.hcl' -- ./backup.sh",
+    does="write",
+    asks="nobody",
+    program="behind --",
+    error_code=EXIT_USAGE,
+    flags=[
+        Flag("setup", "<command>", "run once, to make the state that each run begins with"),
+        Flag("check", "<command>", "run after each run; its failure is a finding"),
+        Flag("nodes", "<n>", f"simulated nodes (default {NODES_DEFAULT}, or 0 with -snapshot)", kind=int),
+        Flag("snapshot", "<file>", "begin with this state, of Nomad or nodestate"),
+        Flag("faults", "<names>", "some of lose_answers,lose_requests,503,504,kill (default all)"),
+        Flag("runs", "<n>", f"try at most so many faults (default {RUNS_DEFAULT})", kind=int),
+        duration("timeout", "a longer run hangs (default 5 times a clean run, at least 30s)"),
+        Flag("replay", "<fault>@<write>", "try only this, and show the requests"),
+        switch("json", "write the results as JSON"),
+        Flag("junit", "<file>", "also write the results there, as JUnit XML"),
+        switch("serve", "only keep the cluster up, with a control port, until the parent ends"),
+    ],
+)  # fmt: skip
+def _test(session: Session) -> int:
+    """Find the bugs of a command: run it under faults, on a test cluster."""
+    parent_pid = os.getppid()
+    # Imported late: help and completion need no cluster.
+    from nodestate.testing import control, search, testbed  # noqa: PLC0415
+
+    args = session.args
+    _check_flags(session, control.NODES_MAX)
+    setup, check = _words(session, "setup"), _words(session, "check")
+    faults = (args.faults or ",".join(search.FAULTS)).split(",")
+    only = _replayed(session)
+    for name in [only[0]] if only else faults:
+        if name not in search.FAULTS:
+            raise session.refuse(
+                f'No fault "{name}": there are {", ".join(search.FAULTS)}'
+            )
+    timeout_s = duration_flag(session, "timeout") / 1e9 or None
+    _write_junit(session, [])  # a bad path should not show only after the search
+    node_count = (
+        NODES_DEFAULT * (not args.snapshot) if args.nodes is None else args.nodes
+    )
+    session.console.progress("Starting three servers")
+    with (
+        _orderly_end(),
+        testbed.running_testbed(node_count, args.snapshot, session.environment) as bed,
+    ):
+        bed.set_up(setup, testbed.CLEAN_S_MAX)
+        if args.serve:
+            session.console.progress("")
+            say = session.console.output
+            asyncio.run(
+                control.serve(bed, parent_pid, lambda x: say(encode_json(x).decode()))
+            )
+            return EXIT_OK
+        searching = search.Search(bed, args.program, check, timeout_s)
+        session.console.progress("Running the command twice without faults")
+        searching.learn()
+        trials = (
+            [search.Trial(*only)]
+            if only
+            else [*searching.trials([*dict.fromkeys(faults)])]
+        )
+        results = list(_play(session, searching, trials[: args.runs or RUNS_DEFAULT]))
+    return _report(session, searching, results, len(trials))
+
+
+def _check_flags(session: Session, nodes_max: int) -> None:
+    args = session.args
+    if args.serve and (args.program or any(getattr(args, x) for x in _OF_SEARCH)):
+        raise session.refuse(f"-serve takes no command, nor -{', -'.join(_OF_SEARCH)}")
+    if not (args.serve or args.program):
+        raise session.refuse("This command takes a command behind --, or -serve")
+    if not 0 <= (args.nodes or 0) <= nodes_max:
+        raise session.refuse(f"-nodes must be 0 to {nodes_max}")
+    if args.runs is not None and args.runs < 1:
+        raise session.refuse("-runs must be at least 1")
+    own = (
+        session.setting("", "ADDR").split(",")[0],
+        session.environment.get("NOMAD_ADDR"),
+    )
+    typed = " ".join([*args.program, args.setup or "", args.check or ""])
+    if any(address and address in typed for address in own):
+        raise CommandError(
+            "The command has the address of your own cluster in it, and was not run",
+            hint="let the command read the variable: sh -c 'curl \"$NOMAD_ADDR/…\"'",
+        )
+
+
+def _words(session: Session, flag: str) -> list[str]:
+    """Split a command as a shell would, which then does nothing else."""
+    try:
+        words = shlex.split(getattr(session.args, flag) or "")
+    except ValueError as error:
+        raise session.refuse(f"-{flag}: {error}") from None
+    if "-c" not in words and any(map(_OF_SHELLS.fullmatch, words)):
+        raise session.refuse(f"-{flag} runs without a shell: write sh -c '…' for one")
+    return words
+
+
+def _replayed(session: Session) -> tuple[str, int] | None:
+    if session.args.replay is None:
+        return None
+    found = re.fullmatch(r"(\w+)@([1-9][0-9]{0,8})", session.args.replay)
+    if found is None:
+        raise session.refuse("-replay is a fault and a write, such as lose_answers@2")
+    return found[1], int(found[2])
+
+
+@contextmanager
+def _orderly_end() -> Iterator[None]:
+    """Stop the command and the servers on a signal too, and never crash with exit code 1."""
+    ending = (signal.SIGTERM, signal.SIGHUP)
+    before = [signal.signal(one, signal.default_int_handler) for one in ending]
+    try:
+        yield
+    except (RuntimeError, OSError) as error:
+        raise CommandError(f"Error of the test's cluster: {error}") from error
+    finally:
+        for number, handler in zip(ending, before, strict=True):
+            signal.signal(number, handler)
+
+
+def _play(
+    session: Session, search: "Search", trials: Sequence["Trial"]
+) -> Iterator["Result"]:
+    console = session.console
+    for number, trial in enumerate(trials):
+        console.progress(f"{bar(number, len(trials))} {trial.name}")
+        result = search.play(trial)
+        console.error(f"{number + 1}/{len(trials)} {result.verdict}: {result.text}")
+        yield result
+
+
+def _report(
+    session: Session, search: "Search", results: Sequence["Result"], trial_count: int
+) -> int:
+    verdicts = Counter(one.verdict for one in results)
+    _write_junit(session, results)
+    if session.args.json:
+        report = {
+            "Findings": verdicts["finding"],
+            "Writes": search.write_count,
+            "Untried": trial_count - len(results),
+            "Ignored": search.expected.ignored,
+            "Runs": [_as_json(session, one) for one in results],
+        }
+        session.console.output(as_json(encode_json(report)))
+    else:
+        session.console.output("\n".join(_lines(session, search, results, trial_count)))
+    if verdicts["unreached"] == len(results):
+        raise CommandError("No fault hit a write, so nothing was tested")
+    return EXIT_FAILED if verdicts["finding"] else EXIT_OK
+
+
+def _lines(
+    session: Session, search: "Search", results: Sequence["Result"], trial_count: int
+) -> Iterator[str]:
+    for one in results:
+        if one.verdict == "finding" or session.args.replay:
+            yield f"\n{one.text}\n{_details(session, one)}"
+        elif one.verdict == "unrepeated":
+            yield f"\nOnce in two tries, so no finding: {one.text}\n{_details(session, one)}"
+    left: dict[str, list[str]] = {}
+    for one in results:
+        for text in one.left_behind:
+            left.setdefault(text, []).append(one.trial.name)
+    if left:
+        yield "\nLeft behind by runs in which the command failed, and said so:"
+        yield from (f"  {text} ({', '.join(names)})" for text, names in left.items())
+    if search.expected.ignored:
+        yield "\nIgnored, since runs without faults differ in it:"
+        yield from (f"  {text}" for text in search.expected.ignored)
+    verdicts = Counter(one.verdict for one in results)
+    untried = trial_count - len(results)
+    yield (
+        f"\n{counted(verdicts['finding'], 'finding')} in {counted(len(results), 'run')} of "
+        f"{counted(search.write_count, 'write')}; the command failed and said so in "
+        f"{verdicts['failed']}{f'; -runs left {untried} untried' if untried else ''}"
+    )
+
+
+def _details(session: Session, result: "Result") -> str:
+    output = result.ran.output.splitlines()
+    lines = [f"request {n}: {one}" for n, one in enumerate(result.requests, 1)]
+    if not session.args.replay:
+        lines, output = [], output[-OUTPUT_LINES_MAX:]
+    lines += [f"output: {one}" for one in output]
+    lines.append(f"replay: {_replay_line(session, result)}")
+    return textwrap.indent("\n".join(lines), "  ")
+
+
+def _replay_line(session: Session, result: "Result") -> str:
+    words = ["nodestate", "test", "-replay", result.trial.name]
+    for flag in ("setup", "check", "nodes", "snapshot", "timeout"):
+        if (value := getattr(session.args, flag)) is not None:
+            words += f"-{flag}", str(value)
+    return shlex.join([*words, "--", *session.args.program])
+
+
+def _as_json(session: Session, result: "Result") -> dict[str, object]:
+    return {
+        "Fault": result.trial.fault,
+        "Write": result.trial.write,
+        "Verdict": result.verdict,
+        "Text": result.text,
+        "ExitCode": result.ran.exit_code,
+        "Output": result.ran.output,
+        "LeftBehind": result.left_behind,
+        "Replay": _replay_line(session, result),
+    }
+
+
+def _write_junit(session: Session, results: Sequence["Result"]) -> None:
+    """Without results, write an error: the file stays so if the search cannot judge."""
+    if session.args.junit is None:
+        return
+    name = shlex.join(session.args.program)
+    suite = Element("testsuite", name=name, tests=str(len(results) or 1))
+    for one in results:
+        case = SubElement(suite, "testcase", classname=name, name=one.trial.name)
+        case.set("time", f"{one.ran.seconds:.3f}")
+        if one.verdict == "finding":
+            SubElement(case, "failure", message=one.text).text = _details(session, one)
+        elif one.verdict in ("unreached", "unrepeated"):
+            SubElement(case, "skipped", message=f"{one.verdict}: {one.text}")
+    if not results:
+        case = SubElement(suite, "testcase", classname=name, name="search")
+        SubElement(case, "error", message="the search did not come to its end")
+    for count, tag in (
+        ("failures", "failure"),
+        ("errors", "error"),
+        ("skipped", "skipped"),
+    ):
+        suite.set(count, str(len(suite.findall(f"testcase/{tag}"))))
+    text = _NOT_IN_XML.sub("?", tostring(suite, encoding="unicode"))
+    try:
+        Path(session.args.junit).write_text(f"{text}\n", encoding="utf-8")
+    except OSError as error:
+        raise CommandError(
+            f"-junit {session.args.junit}: {system_reason(error)}"
+        ) from None

@@ -1,0 +1,176 @@
+"""The control port of `nodestate test -serve`: the fixtures' methods, for tests in any language.
+
+`POST /NAME` calls the method of that name, with the keys of the JSON body as its arguments.
+"""
+
+import asyncio
+import itertools
+import os
+import signal
+from collections import deque
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, suppress
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+from aiohttp import web
+
+from nodestate.errors import NodestateError
+from nodestate.model.encoding import encode_json
+from nodestate.testing.faults import check_count, check_seconds
+from nodestate.testing.proxy import RequestFault
+from nodestate.testing.testbed import SPEED, Testbed
+
+REQUESTS_KEPT_MAX: Final = 10_000
+FAULTS_MAX: Final = 100
+"""Faults that have begun and not ended."""
+NODES_MAX: Final = 5_000
+"""Simulated nodes that are started at once."""
+PARENT_POLL_S: Final = 0.2
+
+_OF_CLUSTER: Final = (
+    "add_node",
+    "set_status",
+    "every_state",
+    "leader",
+    "kill_leader",
+    "start",
+)
+_FAULTS: Final = (
+    "lose_answers", "lose_requests", "answer_with", "slow", "kill", "pause", "isolate",
+    "skew_clock", "silence", "fall_ill",
+)  # fmt: skip
+_OF_BROWSERS: Final = ("Origin", "Referer", "Sec-Fetch-Site")
+
+
+class Control:
+    """Its methods block, and run one at a time."""
+
+    def __init__(self, testbed: Testbed) -> None:
+        self._testbed = testbed
+        self._cluster = cluster = testbed.cluster
+        cluster.exchanges = deque(maxlen=REQUESTS_KEPT_MAX)
+        self._begun: dict[int, tuple[AbstractContextManager[Any], object]] = {}
+        self._numbers = itertools.count(1)
+        self._fleet_count = 0
+        self.methods: dict[str, Callable[..., object]] = {
+            "reset": self.reset,
+            "requests": self.requests,
+            "run_agents": self.run_agents,
+            **{name: getattr(cluster, name) for name in _OF_CLUSTER},
+            **{name: self._beginning(getattr(cluster, name)) for name in _FAULTS},
+            "end": self.end,
+        }
+
+    def reset(self) -> None:
+        for number in reversed([*self._begun]):
+            with suppress(AssertionError, NodestateError):
+                self.end(number)
+        self._fleet_count = 0
+        self._testbed.reset()
+
+    def requests(self) -> list[dict[str, object]]:
+        """Return the requests since the last reset; `status` is 0 without an answer."""
+        return [
+            {
+                "server": f"http://{one.server}",
+                "method": one.method,
+                "path": one.path,
+                "query": one.query.removeprefix("?"),
+                "status": int(one.status or 0),
+            }
+            for one in tuple(self._cluster.exchanges)
+        ]
+
+    def run_agents(self, count: int = 1, speed: float = SPEED, **more: Any) -> object:
+        check_count("count", count, 1, NODES_MAX)
+        check_seconds(speed, "speed")
+        self._fleet_count += 1
+        more.setdefault("name_prefix", f"added{self._fleet_count}")
+        return {
+            "node_ids": self._cluster.run_agents(count, speed=speed, **more).node_ids
+        }
+
+    def end(self, fault: int) -> dict[str, object]:
+        """End a fault; `AssertionError` if it was to hit a request, and has hit none."""
+        if fault not in self._begun:
+            raise ValueError(f"fault={fault!r}: no such fault has begun and not ended")
+        block, value = self._begun.pop(fault)
+        block.__exit__(None, None, None)
+        return {"hits": value.hits} if isinstance(value, RequestFault) else {}
+
+    def _beginning(
+        self, make: Callable[..., AbstractContextManager[Any]]
+    ) -> Callable[..., object]:
+        def begin(**options: object) -> dict[str, object]:
+            if len(self._begun) >= FAULTS_MAX:
+                raise ValueError(f"{FAULTS_MAX} faults have begun and not ended")
+            block = make(**options)
+            value, number = block.__enter__(), next(self._numbers)
+            self._begun[number] = block, value
+            if isinstance(value, str | list):
+                return {
+                    "fault": number,
+                    "server" if isinstance(value, str) else "node_ids": value,
+                }
+            return {"fault": number}
+
+        return begin
+
+
+async def serve(
+    testbed: Testbed, parent_pid: int, say: Callable[[dict[str, object]], None]
+) -> None:
+    """Serve until a signal comes or the parent ends; `say` is given the addresses."""
+    control, cluster = Control(testbed), testbed.cluster
+    loop, ended = asyncio.get_running_loop(), asyncio.Event()
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        loop.add_signal_handler(number, ended.set)
+
+    async def answer(request: web.BaseRequest) -> web.Response:
+        # A page may reach the port under a name of its own, which it has pointed here.
+        is_local = request.host.partition(":")[0] in ("127.0.0.1", "localhost")
+        if not is_local or any(name in request.headers for name in _OF_BROWSERS):
+            return _refusal(403, "the control port takes no request of a web page")
+        name = request.path.removeprefix("/")
+        if name not in control.methods:
+            return _refusal(404, f"there are {', '.join(control.methods)}")
+        if request.method != "POST" and (request.method, name) != ("GET", "requests"):
+            return _refusal(405, "use POST")
+        try:
+            body = await request.read() or b"{}"
+            options = msgspec.json.decode(body, type=dict[str, Any] | None) or {}
+            called = partial(control.methods[name], **options)
+            result = await loop.run_in_executor(one_by_one, called)
+        except (TypeError, ValueError, LookupError, AttributeError) as error:
+            return _refusal(400, f"{name}: {error}")
+        except (AssertionError, RuntimeError, TimeoutError, NodestateError) as error:
+            return _refusal(409, f"{name}: {error}")
+        body = encode_json({} if result is None else result)
+        return web.Response(body=body, content_type="application/json")
+
+    runner = web.ServerRunner(web.Server(answer, access_log=None))
+    with ThreadPoolExecutor(1, "control") as one_by_one:
+        await runner.setup()
+        try:
+            await web.TCPSite(runner, "127.0.0.1", 0).start()
+            own = f"http://127.0.0.1:{runner.addresses[0][1]}"
+            say(
+                {
+                    "url": cluster.url,
+                    "urls": cluster.urls,
+                    "token": cluster.token,
+                    "control": own,
+                }
+            )
+            while os.getppid() == parent_pid and not ended.is_set():
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(ended.wait(), PARENT_POLL_S)
+        finally:
+            await runner.cleanup()
+
+
+def _refusal(status: int, text: str) -> web.Response:
+    return web.Response(status=status, text=f"{text}\n")

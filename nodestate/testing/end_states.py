@@ -1,0 +1,279 @@
+"""What a command has left in a cluster, without ids, indexes and times, and how that differs.
+
+Where an allocation runs is left out too: the scheduler chooses at random.
+"""
+
+import hashlib
+import re
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from nodestate.clock import SystemClock
+
+POLL_S: Final = 0.05
+QUIET_S: Final = 0.2
+"""A cluster without unfinished work is at rest once nothing has changed for so long."""
+STUCK_S: Final = 2.0
+"""The same with unfinished work, such as a drain that finds no room."""
+REST_S_MAX: Final = 60.0
+VALUE_SHOWN_MAX: Final = 60
+
+_CHILD: Final = "child of "
+_ITEMS: Final = "Items."
+_VARYING: Final = re.compile(
+    r"\b[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}\b"
+    r"|\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(?:\.\d+)?(?:Z|[+-]\d\d:\d\d)"
+)
+_ASIDE: Final = re.compile(r"\w*Index|(?:Submit|Create|Modify)Time|Hash|SecretID")
+_OF_PROGRESS: Final = ("Version", "Stable", "Status", "StatusDescription")
+"""Keys of a job that a harmless repeat of a write, or the pace of its tasks, may change."""
+_NODE_FIELDS: Final = "Name,Status,SchedulingEligibility,Drain,LastDrain,Meta,Conditions,Holds,CreateIndex"
+_NAMED: Final = {
+    "namespace": "namespaces",
+    "node pool": "node/pools",
+    "node rule": "node-rules",
+    "join token": "node/join-tokens",
+}
+_OF_ACLS: Final = {"ACL token": "acl/tokens", "ACL role": "acl/roles"}
+
+Json = dict[str, Any]
+Name = tuple[str, str]
+"""A record's kind and name, such as `("node", "web1")`."""
+EndState = dict[Name, dict[str, object]]
+"""The fields of each record, by their paths."""
+ReadJson = Callable[[str, Mapping[str, str]], tuple[Any, int]]
+"""Returns the answer and the index of a consistent read of a path below `/v1/`."""
+
+
+class StateReader:
+    """Reads a cluster's state, again and again."""
+
+    def __init__(self, read: ReadJson, *, has_acls: bool) -> None:
+        self._read = read
+        self._has_acls = has_acls
+        self._details: dict[bytes, Json] = {}
+        """Whole records by their entries in a list, which change when they do."""
+        self._index = 0
+
+    def at_rest(self) -> EndState:
+        """Return the state once the scheduler and the agents have done what they can."""
+        clock = SystemClock()
+        began_s = changed_s = clock.monotonic_s()
+        seen_index = -1
+        while True:
+            state, is_busy = self._look()
+            now_s = clock.monotonic_s()
+            if self._index != seen_index:
+                seen_index, changed_s = self._index, now_s
+            is_quiet = now_s - changed_s >= (STUCK_S if is_busy else QUIET_S)
+            if is_quiet or now_s - began_s > REST_S_MAX:
+                return state
+            time.sleep(POLL_S)
+
+    def _look(self) -> tuple[EndState, bool]:
+        """Also say whether work is unfinished."""
+        state: EndState = {}
+        nodes = self._list("nodes", fields=_NODE_FIELDS)
+        for node in nodes:
+            _add(state, "node", node["Name"], node)
+        allocations = self._list("allocations", namespace="*", task_states="false")
+        deployments = self._list("deployments", namespace="*")
+        self._add_jobs(state, allocations, deployments)
+        for stub in self._list("vars", namespace="*"):
+            variable = self._detail("var", stub["Path"], stub)
+            _add(state, "variable", _qualified(stub, stub["Path"]), variable)
+        for kind, path in (_NAMED | (_OF_ACLS if self._has_acls else {})).items():
+            for record in self._list(path):
+                _add(state, kind, record.get("Name", ""), record)
+        for stub in self._list("acl/policies") if self._has_acls else ():
+            policy = self._detail("acl/policy", stub["Name"], stub)
+            _add(state, "ACL policy", stub["Name"], policy)
+        settings, _ = self._read("operator/scheduler/configuration", {})
+        _add(state, "configuration", "scheduler", settings["SchedulerConfig"])
+        pending = self._list("evaluations", namespace="*", status="pending")
+        return state, (
+            any(not one["WaitUntil"] for one in pending)
+            or any(node["Drain"] for node in nodes)
+            or any(one["Status"] == "running" for one in deployments)
+            or any(map(_is_unfinished, allocations))
+        )
+
+    def _add_jobs(
+        self, state: EndState, allocations: list[Json], deployments: list[Json]
+    ) -> None:
+        running = Counter(
+            (one["Namespace"], one["JobID"])
+            for one in allocations
+            if one["ClientStatus"] == "running"
+        )
+        latest = {(one["Namespace"], one["JobID"]): one for one in deployments}
+        for stub in self._list("jobs", namespace="*"):
+            job, key = (
+                self._detail("job", stub["ID"], stub),
+                (stub["Namespace"], stub["ID"]),
+            )
+            if parent := stub["ParentID"]:
+                given = {name: job[name] for name in ("Payload", "Stop")}
+                name = f"with {_shown(job['Meta'])}" if job["Meta"] else ""
+                _add(state, _CHILD + _qualified(stub, parent), name, given)
+                continue
+            fields = {name: job[name] for name in job if name not in _OF_PROGRESS}
+            if job["Type"] in ("service", "system"):
+                fields["running allocations"] = running[key]
+                if not job["Stop"] and key in latest:
+                    fields["deployment"] = latest[key]["Status"]
+            _add(state, "job", _qualified(stub, stub["ID"]), fields)
+
+    def _list(self, path: str, **parameters: str) -> list[Json]:
+        listed, index = self._read(path, parameters)
+        self._index = max(self._index, index)
+        return sorted(listed or (), key=lambda one: one.get("CreateIndex", 0))
+
+    def _detail(self, kind: str, name: str, stub: Json) -> Json:
+        key = hashlib.sha256(msgspec.json.encode([kind, stub])).digest()
+        if key not in self._details:
+            where = {"namespace": stub["Namespace"]} if "Namespace" in stub else {}
+            self._details[key], _ = self._read(f"{kind}/{name}", where)
+        return self._details[key]
+
+
+def _is_unfinished(allocation: Json) -> bool:
+    if allocation["ClientStatus"] != "running":
+        return bool(allocation["ClientStatus"] == "pending")
+    return allocation["DesiredStatus"] != "run" or "batch" in allocation["JobType"]
+
+
+def _qualified(stub: Json, name: str) -> str:
+    namespace = stub["Namespace"]
+    return name if namespace == "default" else f"{name} in {namespace}"
+
+
+def _add(state: EndState, kind: str, name: str, record: Json) -> None:
+    """Add a record; the second one of a name is `NAME (2)`."""
+    unique = name = _VARYING.sub("…", name)
+    number = 1
+    while (kind, unique) in state:
+        number += 1
+        unique = f"{name} ({number})".lstrip()
+    state[kind, unique] = dict(_fields("", record))
+
+
+def _fields(path: str, value: Any) -> Iterator[tuple[str, object]]:
+    """Yield each plain value that is not null, with its path."""
+    if isinstance(value, dict):
+        is_users = path.endswith(("Meta", "Env", "Items", "Config"))
+        for key, part in value.items():
+            if is_users or not _ASIDE.fullmatch(key):
+                yield from _fields(f"{path}.{_VARYING.sub('…', key)}".lstrip("."), part)
+    elif isinstance(value, list):
+        names = [one.get("Name") if isinstance(one, dict) else None for one in value]
+        are_named = all(isinstance(x, str) for x in names) and len(set(names)) == len(
+            names
+        )
+        for number, part in enumerate(value):
+            yield from _fields(
+                f"{path}[{names[number] if are_named else number}]", part
+            )
+    elif value is not None:
+        yield path, _VARYING.sub("…", value) if isinstance(value, str) else value
+
+
+def _shown(value: object) -> str:
+    text = (
+        "unset"
+        if value is None
+        else msgspec.json.encode(value, order="sorted").decode()
+    )
+    return text if len(text) <= VALUE_SHOWN_MAX else f"{text[:VALUE_SHOWN_MAX]}…"
+
+
+class Difference(NamedTuple):
+    """`where` is a kind, a name and a field; a whole record has no field, a count no name."""
+
+    where: tuple[str, ...]
+    found: object
+    text: str
+
+
+def differences(state: EndState, other: EndState) -> list[Difference]:
+    """Return all that a state has in place of what the other has."""
+    found = []
+    counts, wanted = (Counter(kind for kind, _ in one) for one in (state, other))
+    for kind in sorted(counts | wanted):
+        if counts[kind] != wanted[kind]:
+            text = f"{_counted(counts[kind], kind)} in place of {wanted[kind]}"
+            found.append(Difference((kind,), counts[kind], text))
+    for record in sorted(state.keys() | other.keys()):
+        label = " ".join(record).rstrip()
+        if record not in other or record not in state:
+            text = f"{label} {'exists' if record in state else 'is missing'}"
+            found.append(Difference(record, record in state, text))
+            continue
+        fields, others = state[record], other[record]
+        # Top fields first: few differences are told, and those say the most.
+        for path in sorted(fields | others, key=lambda one: (one.count("."), one)):
+            if (value := fields.get(path)) != others.get(path):
+                text = f"{path} {_shown(value)} in place of {_shown(others.get(path))}"
+                if path.startswith(_ITEMS):  # a variable's values are secrets
+                    text = f"another {path}"
+                found.append(Difference((*record, path), value, f"{label} has {text}"))
+    return found
+
+
+def _counted(count: int, kind: str) -> str:
+    if count == 1:
+        return f"1 {kind}"
+    if kind.startswith(_CHILD):
+        return f"{count} children of {kind.removeprefix(_CHILD)}"
+    return f"{count} {kind.replace('policy', 'policie')}s"
+
+
+class Expectation:
+    """The state that runs without faults leave, but for what differs between them anyway."""
+
+    def __init__(self, first: EndState) -> None:
+        self._first = first
+        self._unsteady: set[tuple[str, ...]] = set()
+        self._renamed_kinds: set[str] = set()
+        """Those whose records have other names in each run, so that only their count tells."""
+        self.ignored: list[str] = []
+
+    def learn(self, state: EndState) -> None:
+        for one in self.compared(state, is_whole=True):
+            self._unsteady.add(one.where)
+            self.ignored.append(one.text)
+            if one.found is True and len(one.where) == 2:
+                self._renamed_kinds.add(one.where[0])
+
+    def compared(self, state: EndState, *, is_whole: bool = False) -> list[Difference]:
+        """Return the differences that count; unless `is_whole`, each is told only once."""
+        found = [
+            one
+            for one in differences(state, self._first)
+            if one.where not in self._unsteady
+            and not (
+                one.where[0] in self._renamed_kinds
+                and one.where[:2] not in self._first
+                and len(one.where) == 2
+            )
+        ]
+        return found if is_whole else _without_repeats(found)
+
+
+def _without_repeats(found: list[Difference]) -> list[Difference]:
+    """Tell children by their count, and other records by their names."""
+    counted = {one.where[0] for one in found if len(one.where) == 1}
+    named = {one.where[0] for one in found if len(one.where) == 2}
+    return [
+        one
+        for one in found
+        if (
+            len(one.where) != 2 or one.where[0] not in counted
+            if one.where[0].startswith(_CHILD)
+            else len(one.where) != 1 or one.where[0] not in named
+        )
+    ]

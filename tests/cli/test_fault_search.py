@@ -1,0 +1,179 @@
+"""`nodestate test`: its flags, its reports, and `-serve`."""
+
+import json
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+from contextlib import suppress
+from http.client import HTTPConnection
+from pathlib import Path
+from urllib.parse import urlsplit
+from xml.etree import ElementTree
+
+import psutil
+import pytest
+
+from tests.cli.conftest import run_command
+from tests.local.running import is_alive
+from tests.waiting import until
+
+TEST = [sys.executable, "-m", "nodestate", "test"]
+PAGE = Path(__file__).parents[2] / "docs/integrate/find-bugs.md"
+GO_PACKAGE = "github.com/hashicorp/nomad/api@v0.0.0-20251216171439-1dee0671280e"
+WITH_NODESTATE = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+
+
+@pytest.mark.parametrize(
+    ("line", "said"),
+    [
+        ("", "takes a command behind --"),
+        ("./script", "takes no arguments"),
+        ("-serve -- true", "-serve takes no command"),
+        ("-faults 503,lose -- true", 'No fault "lose": there are lose_answers'),
+        ("-replay 503 -- true", "such as lose_answers@2"),
+        ("-runs 0 -- true", "at least 1"),
+        ("-nodes -1 -- true", "must be 0 to"),
+        ("-setup 'a && b' -- true", "without a shell"),
+        ("-check 'curl $NOMAD_ADDR/v1' -- true", "without a shell"),
+        ("-junit /no/such/file -- true", "-junit /no/such/file"),
+        ("-- curl http://127.0.0.1:1/v1/jobs", "address of your own cluster"),
+    ],
+)
+def test_a_bad_flag_starts_nothing(line, said):
+    environment = {"NOMAD_ADDR": "http://127.0.0.1:1"}
+
+    ran = run_command(["test", *shlex.split(line)], environment=environment)
+
+    assert (ran.code, said in ran.err) == (2, True), ran
+
+
+def search(tmp_path, *words):
+    return subprocess.run(
+        words,
+        cwd=tmp_path,
+        env=os.environ | WITH_NODESTATE,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+
+@pytest.mark.story
+def test_a_finding_is_reported_and_its_line_replays_it(tmp_path):
+    script = """printf '\\1<'; curl -s -X PUT "$NOMAD_ADDR/v1/namespace/team" -d '{"Name": "team"}'; true"""
+    flags = [
+        "-json",
+        "-junit",
+        "out.xml",
+        "-nodes",
+        "0",
+        "-faults",
+        "lose_answers,503,504",
+    ]
+
+    ran = search(tmp_path, *TEST, *flags, "-runs", "2", "--", "sh", "-c", script)
+
+    report = json.loads(ran.stdout)
+    assert (ran.returncode, report["Findings"], report["Untried"]) == (1, 1, 1), ran
+    assert [one["Verdict"] for one in report["Runs"]] == ["passed", "finding"]
+    text = "request 1, PUT /v1/namespace/team, answered 503: exit 0, but namespace team is missing"
+    assert f"2/2 finding: {text}" in ran.stderr
+    suite = ElementTree.parse(tmp_path / "out.xml").getroot()
+    assert [suite.get(one) for one in ("tests", "failures", "errors")] == [
+        "2",
+        "1",
+        "0",
+    ]
+    assert suite.find("testcase[@name='503@1']/failure").get("message") == text
+
+    again = search(tmp_path, "sh", "-c", report["Runs"][1]["Replay"])
+
+    assert (again.returncode, text in again.stdout) == (1, True), again
+    assert re.search(r"request 1: PUT /v1/namespace/team to \S+ 503", again.stdout)
+
+
+@pytest.mark.story
+def test_a_search_that_cannot_judge_exits_with_2(tmp_path):
+    ran = search(tmp_path, *TEST, "-junit", "out.xml", "-setup", "./none", "--", "true")
+
+    assert (ran.returncode, "cannot start ./none" in ran.stderr) == (2, True), ran
+    assert 'errors="1"' in (tmp_path / "out.xml").read_text()
+
+
+def ask(url, path, body=None, method="POST", **headers):
+    connection = HTTPConnection(urlsplit(url).netloc)
+    try:
+        connection.request(method, path, body and json.dumps(body), headers)
+        answer = connection.getresponse()
+        text = answer.read().decode()
+    finally:
+        connection.close()
+    return json.loads(text) if answer.status == 200 else answer.status
+
+
+@pytest.mark.story
+def test_a_served_cluster_is_controlled_over_http_and_ends_with_its_parent():
+    line = f"{shlex.join(TEST)} -serve -nodes 1 & read _"
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen(["sh", "-c", line], **pipes) as parent:
+        served = json.loads(parent.stdout.readline())
+        started = psutil.Process(parent.pid).children(recursive=True)
+        control(served["control"], served["url"])
+
+    until(lambda: not any(map(is_alive, started)))
+
+
+def control(port, url):
+    def names():
+        return sorted(x["Name"] for x in ask(url, "/v1/nodes?consistent", method="GET"))
+
+    def make_pool():
+        return ask(url, "/v1/node/pools", {"Name": "gpu"}, **{"Idempotency-Key": "k"})
+
+    assert ask(port, "/add_node", {"Name": "web1"})["Status"] == "ready"
+    assert len(ask(port, "/run_agents", {"count": 1})["node_ids"]) == 1
+    assert names() == ["added1-00000", "simulated-00000", "web1"]
+
+    fault = ask(port, "/answer_with", {"status": 502, "applied": True, "times": 1})
+    assert make_pool() == 502
+    assert ask(port, "/end", fault) == {"hits": ["POST /v1/node/pools"]}
+    assert ask(port, "/end", fault) == 400
+    assert ask(port, "/end", ask(port, "/lose_requests", {"path": "/none"})) == 409
+    assert [(x["path"], x["status"]) for x in ask(port, "/requests", method="GET")] == [
+        ("/v1/nodes", 200),
+        ("/v1/node/pools", 502),
+    ]
+
+    assert ask(port, "/pause", {"server": "follower"})["server"].startswith("http://")
+    ask(port, "/answer_with", {"status": 500})
+    assert ask(port, "/reset") == {}
+    assert (ask(port, "/requests"), names()) == ([], ["simulated-00000"])
+    ask(port, "/end", ask(port, "/answer_with", {"status": 502, "required": False}))
+    with suppress(ValueError):  # the answer has no body
+        make_pool()
+    assert ask(url, "/v1/node/pool/gpu?consistent", method="GET")["Name"] == "gpu"
+
+    for bad in ({"count": "2"}, {"count": 10**6}, {"cuont": 1}, [1]):
+        assert ask(port, "/run_agents", bad) == 400
+    assert (ask(port, "/stop"), ask(port, "/reset", method="GET")) == (404, 405)
+    for header in ("Origin", "Sec-Fetch-Site", "Host"):
+        assert ask(port, "/reset", **{header: "example.com"}) == 403
+
+
+@pytest.mark.story
+@pytest.mark.skipif(not shutil.which("go"), reason="needs Go 1.24 or later")
+def test_the_manuals_go_test_passes(tmp_path):
+    (text,) = re.findall(r"```go\n(.*?)```", PAGE.read_text(), re.DOTALL)
+    (tmp_path / "tool_test.go").write_text(text)
+    fetched = search(
+        tmp_path, "sh", "-c", f"go mod init example.com/tool && go get {GO_PACKAGE}"
+    )
+    if fetched.returncode:
+        pytest.skip(f"needs Nomad's Go package: {fetched.stderr[-200:]}")
+
+    ran = search(tmp_path, "go", "test", "-v", "-vet=off")
+
+    assert (ran.returncode, "--- PASS" in ran.stdout) == (0, True), ran

@@ -1,0 +1,200 @@
+"""The search for a program's bugs, with real servers and shell scripts."""
+
+import os
+import shutil
+import sys
+
+import psutil
+import pytest
+
+from nodestate.testing.search import FAULTS, Search, Trial
+from nodestate.testing.testbed import CannotJudgeError, running_testbed
+from tests.local.running import is_alive
+from tests.waiting import until
+
+pytestmark = [
+    pytest.mark.story,
+    pytest.mark.skipif(not shutil.which("curl"), reason="needs curl"),
+]
+NODESTATE = [sys.executable, "-m", "nodestate"]
+JOBS = {
+    "backup": 'type = "batch"\nparameterized {}\ntask "t" { driver = "exec" }',
+    "web": 'group "g" {\ncount = 2\ntask "t" { driver = "exec" }\n}',
+}
+API = 'api() { path=$1; shift; curl -fsS -X PUT "$NOMAD_ADDR/v1/$path" "$@"; }; '
+NODE = "node/$NODE"
+DISPATCH = "api job/backup/dispatch -d {} --retry 2 --retry-delay 1"
+CLOSE = f"""api {NODE}/eligibility -d '{{"Eligibility": "ineligible"}}'"""
+OPEN = f"""api {NODE}/eligibility -d '{{"Eligibility": "eligible"}}'"""
+DRAIN = f"""api {NODE}/drain -d '{{"DrainSpec": {{}}}}'"""
+
+
+def put(value):
+    return f"""api var/a -d '{{"Items": {{"word": "'{value}'"}}}}'"""
+
+
+@pytest.fixture(scope="module")
+def testbed():
+    with running_testbed(3, None, os.environ | {"NOMAD_NAMESPACE": "other"}) as running:
+        client = running.cluster.client
+        for name, body in JOBS.items():
+            client.jobs.register(client.jobs.parse(f'job "{name}" {{\n{body}\n}}'))
+        running.set_up(["true"], 60)
+        first = min(client.nodes.list(), key=lambda node: node.name)
+        running._environment["NODE"] = first.id
+        yield running
+
+
+def shell(script):
+    return ["sh", "-c", API + script] if script else []
+
+
+def learnt(testbed, script, check="", timeout_s=None):
+    search = Search(testbed, shell(script), shell(check), timeout_s)
+    search.learn()
+    return search
+
+
+def test_a_retried_dispatch_is_a_finding_until_it_has_a_key(testbed):
+    trial = Trial("504", 1)
+
+    found = learnt(testbed, DISPATCH).play(trial)
+    keyed = learnt(testbed, f"{DISPATCH} -H 'Idempotency-Key: always'").play(trial)
+
+    assert (found.verdict, keyed.verdict) == ("finding", "passed")
+    assert found.text == (
+        "request 1, PUT /v1/job/backup/dispatch, applied but answered 504: "
+        "exit 0, but 2 children of backup in place of 1"
+    )
+    # The key of an earlier run has not swallowed this one's dispatch.
+    assert ("child of backup", "") in testbed.states.at_rest()
+
+
+def test_an_ignored_failure_of_a_drain_is_a_finding(testbed):
+    result = learnt(testbed, f"{DRAIN}; true").play(Trial("lose_requests", 1))
+
+    assert result.verdict == "finding"
+    assert (
+        'node simulated-00000 has SchedulingEligibility "eligible" in place'
+        in result.text
+    )
+
+
+def test_each_fault_hits_its_write_and_a_failure_is_no_finding(testbed):
+    script = f'set -e; api search -d \'{{"Context": "all"}}\'; {CLOSE}; curl -s $NOMAD_ADDR/v1/nodes; {OPEN}'
+    search = learnt(testbed, script)
+
+    results = [search.play(Trial(name, 2)) for name in FAULTS]
+
+    assert search.write_count == 2
+    assert {one.verdict for one in results} == {"failed"}
+    assert all(one.text.startswith("request 4, PUT") for one in results)
+    closed = [
+        'node simulated-00000 has SchedulingEligibility "ineligible" in place of "eligible"'
+    ]
+    assert [one.left_behind for one in results] == [[], closed, closed, [], []]
+    assert [one.requests[-1].rpartition(": ")[2] for one in results] == [
+        *("no answer", "no answer", "503", "504", "no answer")
+    ]
+    assert search.play(Trial("503", 3)).verdict == "unreached"
+
+
+def test_kill_takes_the_server_that_the_command_knows(testbed):
+    before = [one.pid for one in testbed.cluster.processes]
+    script = f"{CLOSE} || curl -s $NOMAD_ADDR/v1/nodes"
+
+    result = learnt(testbed, script).play(Trial("kill", 1))
+
+    assert result.ran.exit_code == 7  # curl cannot connect
+    assert len({one.pid for one in testbed.cluster.processes} - {*before}) == 1
+
+
+def test_a_check_judges_also_a_command_that_failed(testbed):
+    check = 'echo "code $NODESTATE_TEST_EXIT_CODE"; ! curl -s $NOMAD_ADDR/v1/nodes | grep -q ineligible'
+
+    result = learnt(testbed, f"{CLOSE} && {OPEN}", check).play(Trial("504", 1))
+
+    assert result.verdict == "finding"
+    assert result.text.endswith("exit 22, and the check fails (exit 1): code 22")
+
+
+def test_a_hang_is_a_finding_and_leaves_no_process(testbed, tmp_path):
+    pids = tmp_path / "pids"
+    search = learnt(testbed, f"{CLOSE} || {{ sleep 300 & echo $! >>{pids}; wait; }}")
+    search._limit_s = 1.5
+
+    result = search.play(Trial("503", 1))
+
+    assert (result.verdict, result.ran.exit_code) == ("finding", None)
+    for pid in map(int, pids.read_text().split()):
+        until(
+            lambda pid=pid: (
+                not (psutil.pid_exists(pid) and is_alive(psutil.Process(pid)))
+            )
+        )
+
+
+def test_what_differs_only_in_a_third_clean_run_is_no_finding(testbed, tmp_path):
+    runs = tmp_path / "runs"
+    count = f"echo >>{runs}; n=$(( ($(wc -l <{runs}) + 1) / 2 ))"  # 1, 1, 2, 2
+    search = learnt(testbed, f"{count}; {put('$n')}; true")
+    assert search.expected.ignored == []
+
+    assert search.play(Trial("lose_answers", 1)).verdict == "passed"
+    assert search.expected.ignored == ["variable a has another Items.word"]
+
+
+def test_a_finding_that_does_not_come_again_is_none(testbed, tmp_path):
+    script = f"{CLOSE} || {{ mkdir {tmp_path}/once || {CLOSE}; }}"
+
+    assert learnt(testbed, script).play(Trial("503", 1)).verdict == "unrepeated"
+
+
+@pytest.mark.parametrize(
+    ("script", "check", "said"),
+    [
+        ("echo why; exit 3", "", "the command fails without any fault: exit 3\nwhy"),
+        (CLOSE, "false", "the check fails without any fault"),
+        ("true", "", "sent no request"),
+        ("curl $NOMAD_ADDR/v1/nodes", "", "sent no write"),
+    ],
+)
+def test_without_a_clean_run_there_is_no_judgement(testbed, script, check, said):
+    with pytest.raises(CannotJudgeError, match=said):
+        learnt(testbed, script, check)
+
+
+@pytest.mark.parametrize("attempt", range(int(os.environ.get("SEARCH_TRIES", "1"))))
+def test_a_correct_script_has_no_finding(testbed, attempt):
+    scale = """api job/web/scale -d '{"Count": 3, "Target": {"Group": "g"}}'"""
+    writes = [put("$$"), scale, DRAIN, "api job/backup/dispatch -d {}"]
+    again = (
+        "for n in $(seq 200); do {} -H 'Idempotency-Key: {}' && break; sleep 0.1; done"
+    )
+    search = learnt(
+        testbed, "; ".join(again.format(x, n) for n, x in enumerate(writes))
+    )
+    # Each write gets another fault in each attempt.
+    names = [*FAULTS] * 2
+    trials = [Trial(names[attempt % len(FAULTS) + n], n) for n in range(1, 5)]
+
+    assert [search.play(one).verdict for one in trials] == ["passed"] * 4
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "job run {file}",
+        "job dispatch backup",
+        "node roll -yes -no-restart simulated-00000 -- true {{}}",
+    ],
+)
+def test_our_own_commands_have_no_finding(testbed, tmp_path, words):
+    file = tmp_path / "new.hcl"
+    file.write_text(f'job "new" {{\n{JOBS["web"]}\n}}')
+    search = Search(testbed, [*NODESTATE, *words.format(file=file).split()], [], None)
+    search.learn()
+
+    results = [search.play(one) for one in search.trials([*FAULTS])]
+
+    assert [x.text for x in results if x.verdict not in ("passed", "failed")] == []
