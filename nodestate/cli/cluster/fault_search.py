@@ -61,7 +61,7 @@ _NOT_IN_XML: Final = re.compile("[^\t\n -\ud7ff\ue000-\ufffd\U00010000-\U0010fff
     ],
 )  # fmt: skip
 def _test(session: Session) -> int:
-    """Find the bugs of a command: run it under faults, on a test cluster."""
+    """Find the bugs of a command: run it on a test cluster with faults."""
     parent_pid = os.getppid()
     # Imported late: help and completion need no cluster.
     from nodestate.testing import control, search, testbed  # noqa: PLC0415
