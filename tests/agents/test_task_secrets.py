@@ -6,6 +6,7 @@ from urllib.parse import quote
 import pytest
 from structlog.testing import capture_logs
 
+from nodestate.agents.host import task_runner
 from nodestate.agents.host.drivers.interface import TemporaryLaunchError
 from nodestate.agents.host.health import checks
 from nodestate.agents.host.health.probes import Finding
@@ -165,7 +166,7 @@ async def test_a_service_publishes_no_value_and_a_checks_header_has_it(
 
     async def ask(probe):
         probes.append(probe)
-        return Finding("success", "")
+        return Finding("failure", f"unknown key {probe.headers[0][1]}")
 
     monkeypatch.setattr(checks, "run_probe", ask)
     host.start(node)
@@ -179,6 +180,42 @@ async def test_a_service_publishes_no_value_and_a_checks_header_has_it(
 
     assert probes[-1].headers == (("Key", "hunter2"),)
     assert "hunter2" not in repr([node.cluster.instances, node.stored])
+    (result,) = node.work.checks.results().values()
+    assert result.output == "unknown key [secret]"
+
+
+@virtual
+async def test_the_output_of_a_script_check_has_no_value(node, host, monkeypatch):
+    async def output(*_):
+        return b"no user first"
+
+    monkeypatch.setattr(task_runner, "run_to_end", output)
+    host.start(node)
+    check = {"Type": "script", "Command": "code=2"}
+    check |= {"Interval": SECOND, "Timeout": SECOND}
+    service = SERVICE | {"Provider": "consul", "Checks": [check]}
+    run(host, Services=[service], ports=PORTS)
+    await starts_with(host, "first")
+
+    (result,) = node.work.checks.results().values()
+    assert result.output == "no user [secret]"
+
+
+@virtual
+async def test_a_failed_download_names_no_value(node, host):
+    host.start(node)
+    host.client.words = {"a": "hunter2"}
+    run(host, Artifacts=[{"GetterSource": f"{WORD}://a/b"}])
+
+    await tells(host, "failed to download")
+
+    assert "hunter2" not in repr(node.stored)
+
+
+def test_saved_values_are_for_the_agent_alone(tmp_path):
+    TaskSecrets(tmp_path, "web").save()
+
+    assert [one.stat().st_mode & 0o777 for one in tmp_path.iterdir()] == [0o600]
 
 
 @pytest.mark.parametrize(

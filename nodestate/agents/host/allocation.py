@@ -67,6 +67,7 @@ class HostAllocation(Work):
             site.clock,
             recorder,
             run_script=lambda name, script: self._runners[name].run_script(script),
+            masked=lambda name, text: self._runners[name].secrets.masked(text),
             started_s=self._started_s,
             restart=self._restart_unhealthy,
         )

@@ -98,7 +98,7 @@ class TaskRunner:
         self._one_run = asyncio.Lock()
         """The next run waits until the driver has removed the one before."""
         self._templates: TaskTemplates | None = None
-        self._secrets = TaskSecrets(
+        self.secrets = TaskSecrets(
             site.machine.folders.root / recorder.record.assignment.id, name
         )
         self._variables: tuple[Task | None, Mapping[str, str]] = (None, {})
@@ -123,11 +123,11 @@ class TaskRunner:
             recorder.put(inputs.signalled(recorder.record, self.name, recorder.now()))
 
     def restart(self, reason: str, cause: StopCause = StopCause.RESTART) -> None:
-        self._record(inputs.restart_asked, cause, self._secrets.masked(reason))
+        self._record(inputs.restart_asked, cause, self.secrets.masked(reason))
 
     def note(self, kind: str, text: str, *, fails: bool = False) -> None:
         if not self.task.is_dead:
-            now_ns, text = self._site.clock.now_ns(), self._secrets.masked(text)
+            now_ns, text = self._site.clock.now_ns(), self.secrets.masked(text)
             self._set(tasks.noted(self.task.state, now_ns, kind, text, fails=fails))
 
     def latest_launch(self) -> Launch:
@@ -142,13 +142,13 @@ class TaskRunner:
         if self.run and (spec := self._rendered(spec)) != self._variables[0]:
             with suppress(LaunchError):  # after a bad update in place
                 self._variables = spec, self._plan(spec, is_public=True)["environment"]
-        return {**self._variables[1], **self.network, **self._secrets.values}
+        return {**self._variables[1], **self.network, **self.secrets.values}
 
     async def run_script(self, script: Script) -> tuple[int | None, str]:
         """Return a check's exit code and first output, or `None` and the reason."""
         if (run := self.run) is None:
             return None, "the task is not running"
-        assignment, secrets = self._recorder.record.assignment, self._secrets.values
+        assignment, secrets = self._recorder.record.assignment, self.secrets.values
         of_node = node_variables(assignment, self._site.node, secrets)
         try:
             launch = self.latest_launch()
@@ -160,8 +160,7 @@ class TaskRunner:
                 run.executing(words, launch, has_tty=False) as command,
             ):
                 output = await run_to_end(command, OUTPUT_BYTES_MAX)
-                said = self._secrets.masked(output.decode(errors="replace"))
-                return await command.exit_code(), said
+                return await command.exit_code(), output.decode(errors="replace")
         except TimeoutError:
             return None, "the script ran over its timeout"
         except (NodestateError, OSError):  # its text may quote a secret of a variable
@@ -181,7 +180,7 @@ class TaskRunner:
                 await work()
             except Exception as error:  # noqa: BLE001  the other tasks still stop in order
                 reason = defect(error, recorder.record.assignment.id)
-                self._record(inputs.failed, self._secrets.masked(reason))
+                self._record(inputs.failed, self.secrets.masked(reason))
             if self.task.is_dead:
                 self.close_templates()
 
@@ -205,10 +204,10 @@ class TaskRunner:
                 return
             state = None
         except ArtifactError as error:
-            reason = self._secrets.masked(str(error))
+            reason = self.secrets.masked(str(error))
             state = tasks.download_failed(self.task.state, clock.now_ns(), reason)
         except TemporaryLaunchError as error:
-            reason = self._secrets.masked(str(error))
+            reason = self.secrets.masked(str(error))
             state = tasks.noted(
                 self.task.state, clock.now_ns(), "Driver Failure", reason
             )
@@ -222,7 +221,7 @@ class TaskRunner:
         """Go on with the run that an earlier agent has left, ended or not."""
         recorder, spec = self._recorder, self._spec()
         if spec.secrets:
-            self._secrets.load()
+            self.secrets.load()
         try:
             start = self._start_of(spec)
         except LaunchError:
@@ -291,7 +290,7 @@ class TaskRunner:
             self._recorder.record.is_interrupted and self.task.phase is RunPhase.SOUGHT
         )
         plan = partial(plan_launch, has_run=has_run, is_for_stop=is_for_stop)
-        secrets = {} if is_public else self._secrets.values
+        secrets = {} if is_public else self.secrets.values
         return plan(assignment, spec, node, path, timeout_s_max, secrets=secrets)
 
     def _start_of(self, spec: Task) -> Start:
@@ -327,7 +326,7 @@ class TaskRunner:
         launch, until = self._plan(spec), self._recorder.until
         await self._site.machine.folders.make(launch, plan_payload(assignment, spec))
         if spec.secrets:
-            self._secrets.save()
+            self.secrets.save()
         if spec.artifacts:
             await self._fetch(Artifacts(assignment, spec, self._site.node, launch))
         if not needs_rendering(spec) or self._is_called_off():
@@ -345,7 +344,7 @@ class TaskRunner:
         assignment, site, secrets = (
             self._recorder.record.assignment,
             self._site,
-            self._secrets,
+            self.secrets,
         )
         secrets.load()
         earlier, note = secrets.values, partial(self.note, _SECRETS_EVENT)

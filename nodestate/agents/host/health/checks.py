@@ -98,7 +98,8 @@ class Checks:
     """The checks of one allocation.
 
     `started_s` says when a task, or for `""` the last task of the group, was started, or
-    `None` while it does not run. `restart` takes the same name, and a reason.
+    `None` while it does not run. `restart` takes the same name, and a reason. `masked`
+    takes a task's secrets out of a text.
     """
 
     def __init__(
@@ -108,6 +109,7 @@ class Checks:
         recorder: Recorder,
         *,
         run_script: Callable[[str, Script], Awaitable[tuple[int | None, str]]],
+        masked: Callable[[str, str], str],
         started_s: Callable[[str], float | None],
         restart: Callable[[str, str], None],
     ) -> None:
@@ -119,6 +121,7 @@ class Checks:
         self._clock = clock
         self._recorder = recorder
         self._run_script = run_script
+        self._masked = masked
         self._started_s = started_s
         self._restart = restart
         self._watched: dict[str, _Watched] = {}
@@ -293,6 +296,9 @@ class Checks:
                 and not HTTPStatus.OK <= code < HTTPStatus.MULTIPLE_CHOICES
             ):
                 status = WARNING if code == HTTPStatus.TOO_MANY_REQUESTS else CRITICAL
+        if check.task in self._recorder.record.tasks:
+            # An answer may quote the header that was sent, and `read-job` shows the output.
+            finding = finding._replace(output=self._masked(check.task, finding.output))
         return status, finding._replace(
             status=SUCCESS if _is_good(check, status) else FAILURE
         )
@@ -389,7 +395,7 @@ def _check(
     known: Mapping[str, str],
     private: Mapping[str, str],
 ) -> Check:
-    """`private` has the task's secrets too, for the values of headers, which no result shows."""
+    """`private` has the task's secrets too, for the values of headers."""
     texts = ("name", "path", "protocol", "port_label", "method")
     check = replace(
         sent, **{name: interpolate(getattr(sent, name), known) for name in texts}
