@@ -8,6 +8,9 @@ import re
 from collections.abc import Iterator
 from typing import Final
 
+from msgspec import UNSET
+from msgspec.structs import replace
+
 from nodestate.jobspec.blocks import NOMAD
 from nodestate.jobspec.features import TEXT_SHOWN_MAX, Demand
 from nodestate.model.decoding import dicts_in, value_at
@@ -34,6 +37,24 @@ def secrets_named(*parts: object) -> list[tuple[str, str]]:
     """Return the name and the key of each `${secret.NAME.KEY}` in parts of a job."""
     text = encode_json(parts).decode()
     return _REFERENCE.findall(text) if "secret." in text else []
+
+
+def without_later_fields(job: Job) -> Job:
+    """Return a job without the fields that servers dropped before state version 7."""
+    groups = []
+    for group in job.task_groups:
+        tasks = tuple(
+            replace(one, actions=UNSET, secrets=UNSET, identities=UNSET, schedule=UNSET)
+            for one in group.tasks
+        )
+        volumes = group.volumes and {
+            name: replace(one, sticky=UNSET, per_alloc=False)
+            for name, one in group.volumes.items()
+        }
+        groups.append(
+            replace(group, tasks=tasks, volumes=volumes, max_run_duration=UNSET)
+        )
+    return replace(job, task_groups=tuple(groups), multiregion=None, ui=UNSET)
 
 
 def later_demands(job: Job, group: TaskGroup) -> dict[str, str]:

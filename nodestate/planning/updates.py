@@ -18,7 +18,7 @@ from nodestate.model.encoding import MSGPACK
 from nodestate.model.job import Identity, Job, Opaque, Task, TaskGroup
 from nodestate.model.node import NetworkResource, Record
 from nodestate.model.start_first import META_KEY
-from nodestate.model.versions import LATER_FIELDS_VERSION, NAMESPACES_VERSION
+from nodestate.model.versions import NAMESPACES_VERSION
 
 RELEASED_MBITS: Final = 10
 """The bandwidth that releases before state version 5 gave a network that named none."""
@@ -208,9 +208,6 @@ def as_stored(state: State, sent: Job) -> Job:
     loses the bandwidth, but only once all servers are upgraded: an older leader would
     restart its tasks.
     """
-    if state.version < LATER_FIELDS_VERSION:
-        # An older server would send the block to Nomad's agents, unread.
-        sent = replace(sent, multiregion=None)
     known = state.job(sent.key)
     sent = as_written(sent, known)
     if known is None:

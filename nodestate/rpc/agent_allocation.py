@@ -22,6 +22,7 @@ from nodestate.jobspec.blocks import (
     blocks_of,
 )
 from nodestate.jobspec.defaults import KILL_TIMEOUT_NS
+from nodestate.jobspec.later_fields import without_later_fields
 from nodestate.model.allocation import (
     Allocation,
     legacy_shared,
@@ -86,10 +87,8 @@ def _job(view: JobBlocks, group_name: str) -> tuple[dict[str, Any], bool]:
         affinities=None,
         spreads=None,
         explicit_update=msgspec.UNSET,
-        multiregion=None,
-        ui=msgspec.UNSET,
     )
-    sent: dict[str, Any] = _plain(job)
+    sent: dict[str, Any] = _plain(without_later_fields(job))
     if job.dispatched:
         payload = b64decode(job.payload or "")
         sent["Payload"] = bytes(cramjam.snappy.compress_raw(payload))
@@ -109,11 +108,6 @@ def _group(job: Job, group: TaskGroup) -> TaskGroup:
         affinities=None,
         spreads=None,
         scaling=None,
-        volumes=group.volumes
-        and {
-            name: replace(one, sticky=msgspec.UNSET)
-            for name, one in group.volumes.items()
-        },
     )
 
 
@@ -136,10 +130,6 @@ def _task(job: Job, group: TaskGroup, task: Task, blocks: Blocks) -> Task:
         kill_timeout=task.kill_timeout or KILL_TIMEOUT_NS,
         vault=None,
         csi_plugin_config=None,
-        actions=msgspec.UNSET,
-        secrets=msgspec.UNSET,
-        identities=msgspec.UNSET,
-        schedule=msgspec.UNSET,
         affinities=None,
         dispatch_payload={"File": payload_file(task)} if job.dispatched else None,
     )

@@ -8,6 +8,7 @@ from tests.api.working import submit
 from tests.build import group_body, job_body
 
 PRINT = {"Type": "batch", "ParameterizedJob": {}, "Priority": 60}
+VOLUME = {"Type": "host", "Source": "v"}
 
 
 def limited(**capabilities):
@@ -120,6 +121,36 @@ async def test_new_fields_are_dropped_with_a_warning_until_all_are_upgraded(
             200,
             True,
         )
+
+
+@pytest.mark.parametrize(
+    ("of_job", "of_group", "of_task"),
+    [
+        ({"UI": {"Description": "a"}}, {}, {}),
+        ({"Multiregion": {"Regions": [{"Name": "a"}]}}, {}, {}),
+        ({}, {"MaxRunDuration": 10**9}, {}),
+        ({}, {"Volumes": {"v": VOLUME | {"PerAlloc": True}}}, {}),
+        ({}, {"Volumes": {"v": VOLUME | {"Sticky": True}}}, {}),
+        ({}, {}, {"Actions": [{"Name": "a", "Command": "b"}]}),
+        ({}, {}, {"Secrets": [{"Name": "a", "Provider": "nomad", "Path": "b"}]}),
+        ({}, {}, {"Identities": [{"Name": "a", "Env": True}]}),
+        ({}, {}, {"Schedule": {"Cron": {"Start": "0 9"}}}),
+    ],
+)
+async def test_a_job_is_stored_as_by_the_last_release_until_all_are_upgraded(
+    api, monkeypatch, of_job, of_group, of_task
+):
+    monkeypatch.setattr("nodestate.calls.caller.VERSION_S_MAX", 0)
+    api.replica.state().settings[VERSION] = StateVersion(number=6)
+    group = group_body(Volumes={"v": VOLUME})
+    plain = await api.put("/v1/jobs", {"Job": job_body(TaskGroups=[group])})
+    group |= of_group | {"Tasks": [group["Tasks"][0] | of_task]}
+
+    later = await api.put("/v1/jobs", {"Job": job_body(TaskGroups=[group], **of_job)})
+
+    assert "until every server is upgraded" not in plain.json["Warnings"]
+    assert "until every server is upgraded" in later.json["Warnings"]
+    assert api.replica.state().jobs["default", "web"].version == 0
 
 
 async def test_each_version_is_compared_with_the_one_that_is_named(api):

@@ -95,6 +95,18 @@ def test_an_agent_gets_the_limits_of_a_tasks_logs():
     assert (logs["MaxFiles"], logs["MaxFileSizeMB"]) == (2, 7)
 
 
+def test_an_agent_gets_no_field_that_was_added_in_place_to_what_it_runs():
+    def sent(task, **volume):
+        volumes = {"v": {"Type": "host", "Source": "v", **volume}}
+        group = {"Name": "g", "Tasks": [task], "Volumes": volumes}
+        return groups_sent(complete_job({"ID": "web", "TaskGroups": [group]}))
+
+    later = {"Actions": [{"Name": "a"}], "Secrets": [{"Name": "a"}], "Schedule": "a"}
+
+    # With `PerAlloc`, the agent would look for `v[0]` at the task's next start, and fail it.
+    assert sent(later, PerAlloc=True, Sticky=True) == sent({})
+
+
 def test_times_are_left_to_the_codec():
     states = {"t": TaskState(started_at=Timestamp(5))}
 

@@ -528,6 +528,15 @@ def with_actions(*args):
 ACTION = "/v1/job/web/action?action=flush&task=app&group=grp&allocID={}"
 
 
+async def test_an_action_takes_the_capabilities_of_exec(secured):
+    path, ask = ACTION.format(secured.allocation), secured.guarded.ask
+    both = "alloc-exec", "alloc-node-exec"
+
+    for one in both:
+        assert (await ask("GET", path, token_with(secured, one))).status == 403
+    assert "no action" in (await ask("GET", path, token_with(secured, *both))).text
+
+
 async def test_an_action_is_that_of_the_version_that_the_allocation_runs(served):
     agent = await served.join()
     path = ACTION.format(await served.place(TaskGroups=with_actions("old")))

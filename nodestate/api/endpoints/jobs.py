@@ -101,6 +101,7 @@ from nodestate.fsm.state import ALLOCATIONS, DEPLOYMENTS, EVALUATIONS, JOBS, Sta
 from nodestate.fsm.tables import Table
 from nodestate.jobspec.batch import has_newer_timetable
 from nodestate.jobspec.blocks import blocks_of
+from nodestate.jobspec.later_fields import without_later_fields
 from nodestate.jobspec.rules import OversizedJobError, check_counts
 from nodestate.jobspec.shown import shown_job
 from nodestate.jobspec.submission import Submission, read_submission, warnings_text
@@ -123,6 +124,7 @@ from nodestate.model.outcome import JOB_NOT_FOUND, NODE_POOL_OF_JOB_NOT_FOUND, R
 from nodestate.model.text import NANOSECONDS, listed
 from nodestate.model.versions import (
     DEVICES_VERSION,
+    LATER_FIELDS_VERSION,
     NAMESPACES_VERSION,
     REQUEST_OPTIONS_VERSION,
     TIMETABLES_VERSION,
@@ -158,6 +160,10 @@ FIRST_INDEX: Final = 1
 """The index at which the cluster, and its `default` namespace, was created."""
 NO_DEVICES_YET: Final = (
     "A task with a device is not placed until every server of the cluster is upgraded"
+)
+NO_LATER_FIELDS_YET: Final = (
+    "Secrets, Actions, UI, MaxRunDuration, Schedule, Identities, Multiregion and a volume's "
+    "Sticky and PerAlloc are dropped until every server is upgraded: submit the job again then"
 )
 VERSIONS_NOT_FOUND: Final = "job versions not found"
 NOT_UNICODE: Final = "job ID is not valid Unicode"
@@ -562,6 +568,10 @@ async def submitted_job(
     if reason := submission.faults(call.services.view.state().nodes.values()).text:
         raise RequestError(reason)
     submission = await _with_launch_warning(call, submission)
+    if (earlier := without_later_fields(job)) != job:
+        await call.wait_for_version(LATER_FIELDS_VERSION)
+        if call.services.view.state().version < LATER_FIELDS_VERSION:
+            job, submission = earlier, submission.with_warning(NO_LATER_FIELDS_YET)
     job = replace(job, consul_token="", vault_token="")
     return submission._replace(job=as_stored(call.services.view.state(), job))
 
