@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from nodestate.jobspec.blocks import (
+    NOMAD,
     Blocks,
     JobService,
     Template,
@@ -111,7 +112,7 @@ def mistake_warnings(job: Job) -> Iterator[str]:
             for fault in _faults(group, task, view.of(group, task), ports):
                 if not (fault.startswith("restart.") and fault in inherited):
                     yield f'Task "{group.name}.{task.name}": {fault}'
-            for fault in _action_faults(task):
+            for fault in chain(_action_faults(task), _secret_block_faults(task)):
                 yield f'Task "{group.name}.{task.name}": {fault}'
             for block in view.of(group, task).templates:
                 if fault := syntax_fault(view, block):
@@ -132,6 +133,17 @@ def _action_faults(task: Task) -> Iterator[str]:
             yield f"{who} is defined {count} times, and only the first can be run"
         if len(name) > ACTION_CHARACTERS_MAX:
             yield f"{who} has a name of over {ACTION_CHARACTERS_MAX} characters"
+
+
+def _secret_block_faults(task: Task) -> Iterator[str]:
+    secrets = task.secrets or ()
+    for name, count in Counter(one.name for one in secrets).items():
+        if count > 1:
+            yield f'the secret "{name}" is defined {count} times'
+    for one in secrets:
+        keys = set(one.config) if isinstance(one.config, dict) else None
+        if one.provider == NOMAD and one.config and keys != {"namespace"}:
+            yield f'the config of the secret "{one.name}" takes only namespace'
 
 
 def _start_first_faults(job: Job, group: TaskGroup) -> Iterator[str]:

@@ -283,3 +283,20 @@ def test_max_run_duration_is_for_batch_jobs():
     assert in_group(MaxRunDuration=10**9) == [
         'Group "g": max_run_duration is ignored outside batch jobs'
     ]
+
+
+@pytest.mark.parametrize(
+    ("changes", "said"),
+    [
+        ([{"Config": {"namespace": "a"}}, {"Name": "other", "Config": {}}], ""),
+        ([{"Config": {"namespce": "a"}}], "takes only namespace"),
+        ([{"Config": [{"namespace": "a"}]}], "takes only namespace"),
+        ([{}, {"Path": "b"}], "is defined 2 times"),
+    ],
+)
+def test_a_secret_that_may_read_another_variable_is_warned_of(changes, said):
+    secret = {"Name": "db", "Provider": "nomad", "Path": "a"}
+
+    found = in_task(Secrets=[secret | one for one in changes])
+
+    assert [said in one for one in found] == [True] * bool(said)
