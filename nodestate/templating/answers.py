@@ -67,8 +67,11 @@ _DURATION: Final = re.compile(
     r"(Deadline|(?<!Start)Delay|Disconnect|Duration|Grace|Interval|Timeout|Splay|Stagger"
     r"|Wait|WaitMin|WaitMax|AllocationTime|MinHealthyTime)$"
 )
-_OMITTED: Final = frozenset({"Conditions", "Holds", "RelatedEvals"})
-"""The fields that servers leave out while they are empty."""
+_OMITTED: Final = frozenset({
+    "AllocatedResources", "Attributes", "Conditions", "Holds", "NodeResources",
+    "RelatedEvals", "ReservedResources",
+})  # fmt: skip
+"""The fields that servers leave out while they are empty, or of a list."""
 
 
 def parse_for_answers(text: str) -> Template:

@@ -46,6 +46,7 @@ def rendered(template, sent=SENT):
         ("{{.KillTimeout}} {{.AllocationTime}}", "1h30m0s 12.5\xb5s"),
         ('{{printf "%d" .AllocationTime}} {{gt .KillTimeout 1}}', "12500 true"),
         ("{{.Meta}} {{.Spreads}} {{.DrainStrategy}} {{.Holds}}", "map[] [] <nil> []"),
+        ("{{.Attributes}} {{.NodeResources}}", "map[] <nil>"),
         ("{{eq .DrainStrategy nil}} {{sprig_toJson .DrainStrategy}}", "true null"),
         ('{{.Meta.x}}|{{index .Meta "x"}}|{{eq .Meta.x "y"}}', "<no value>||false"),
         ("{{.Env}}", "map[StartedAt:2023-11-14T22:13:20Z config:c]"),
