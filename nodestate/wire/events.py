@@ -27,11 +27,6 @@ class StreamedEvent(Record, frozen=True, kw_only=True):
     previous: Annotated[Availability | None, MAY_BE_ABSENT] = None
     job_version: Annotated[int | None, MAY_BE_ABSENT] = None
 
-    @property
-    def is_deleted(self) -> bool:
-        """Say whether this is the event of a job's purge."""
-        return self.payload.get("Deleted") == msgspec.Raw(b"true")
-
     def record(self, kind: builtins.type[T]) -> T:
         """Decode the changed record, such as a `Node` for the topic `Node`."""
         raw = self.payload[self.topic]

@@ -74,7 +74,6 @@ from nodestate.model.node import Node, NodeKey, NodePool
 from nodestate.model.service import ServiceInstance
 from nodestate.model.variable import Variable
 from nodestate.secret import Secret
-from nodestate.wire.events import StreamedEvent
 
 ENTRY = Recorded(
     7,
@@ -411,7 +410,7 @@ def test_every_event_is_told_or_known_not_to_be():
 )
 def test_only_a_purge_is_marked_as_deleted(event, keys):
     line = encode_event(1, outline(event, event))
-    streamed = msgspec.json.decode(line, type=StreamedEvent)
+    payload = msgspec.json.decode(line)["Payload"]
 
-    assert list(streamed.payload) == keys
-    assert streamed.is_deleted == ("Deleted" in keys)
+    assert list(payload) == keys
+    assert payload.get("Deleted", True) is True
