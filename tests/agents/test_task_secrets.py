@@ -7,11 +7,13 @@ import pytest
 from structlog.testing import capture_logs
 
 from nodestate.agents.host import task_runner
+from nodestate.agents.host.artifacts import Artifacts
 from nodestate.agents.host.drivers.interface import TemporaryLaunchError
 from nodestate.agents.host.health import checks
 from nodestate.agents.host.health.probes import Finding
 from nodestate.agents.host.launch import LaunchError
 from nodestate.agents.host.task_secrets import TaskSecrets
+from nodestate.agents.host.unpacking import ArtifactError
 from nodestate.errors import ResponseError
 from tests.agents.assigned import SECOND
 from tests.agents.cluster import unreachable
@@ -202,14 +204,15 @@ async def test_the_output_of_a_script_check_has_no_value(node, host, monkeypatch
 
 
 @virtual
-async def test_a_failed_download_names_no_value(node, host):
+async def test_a_failed_download_names_no_value(node, host, monkeypatch):
+    async def fetch(_):
+        raise ArtifactError("no host first")
+
+    monkeypatch.setattr(Artifacts, "fetch", fetch)
     host.start(node)
-    host.client.words = {"a": "hunter2"}
-    run(host, Artifacts=[{"GetterSource": f"{WORD}://a/b"}])
+    run(host, Artifacts=[{"GetterSource": f"https://{WORD}/a"}])
 
-    await tells(host, "failed to download")
-
-    assert "hunter2" not in repr(node.stored)
+    await tells(host, "no host [secret]")
 
 
 def test_saved_values_are_for_the_agent_alone(tmp_path):
