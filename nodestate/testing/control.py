@@ -64,10 +64,13 @@ class Control:
             "end": self.end,
         }
 
-    def reset(self) -> None:
+    def end_all(self) -> None:
         for number in reversed([*self._begun]):
             with suppress(AssertionError, NodestateError):
                 self.end(number)
+
+    def reset(self) -> None:
+        self.end_all()
         self._fleet_count = 0
         self._testbed.reset()
 
@@ -120,9 +123,7 @@ class Control:
         return begin
 
 
-async def serve(
-    testbed: Testbed, parent_pid: int, say: Callable[[dict[str, object]], None]
-) -> None:
+async def serve(testbed: Testbed, parent_pid: int, say: Callable[[str], None]) -> None:
     """Serve until a signal comes or the parent ends; `say` is given the addresses."""
     control, cluster = Control(testbed), testbed.cluster
     loop, ended = asyncio.get_running_loop(), asyncio.Event()
@@ -157,19 +158,14 @@ async def serve(
         try:
             await web.TCPSite(runner, "127.0.0.1", 0).start()
             own = f"http://127.0.0.1:{runner.addresses[0][1]}"
-            say(
-                {
-                    "url": cluster.url,
-                    "urls": cluster.urls,
-                    "token": cluster.token,
-                    "control": own,
-                }
-            )
+            served = {"url": cluster.url, "urls": cluster.urls, "token": cluster.token}
+            say(encode_json(served | {"control": own}).decode())
             while os.getppid() == parent_pid and not ended.is_set():
                 with suppress(TimeoutError):
                     await asyncio.wait_for(ended.wait(), PARENT_POLL_S)
         finally:
             await runner.cleanup()
+            await loop.run_in_executor(one_by_one, control.end_all)
 
 
 def _refusal(status: int, text: str) -> web.Response:

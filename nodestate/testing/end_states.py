@@ -23,7 +23,8 @@ REST_S_MAX: Final = 60.0
 VALUE_SHOWN_MAX: Final = 60
 
 _CHILD: Final = "child of "
-_ITEMS: Final = "Items."
+_SECRET: Final = re.compile(r"^(Items\.|Payload)|\.(Env\.|Config\.auth|EmbeddedTmpl)")
+"""Fields whose values a report leaves out."""
 _VARYING: Final = re.compile(
     r"\b[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}\b"
     r"|\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(?:\.\d+)?(?:Z|[+-]\d\d:\d\d)"
@@ -111,22 +112,22 @@ class StateReader:
             if one["ClientStatus"] == "running"
         )
         latest = {(one["Namespace"], one["JobID"]): one for one in deployments}
-        for stub in self._list("jobs", namespace="*"):
-            job, key = (
-                self._detail("job", stub["ID"], stub),
-                (stub["Namespace"], stub["ID"]),
-            )
-            if parent := stub["ParentID"]:
-                given = {name: job[name] for name in ("Payload", "Stop")}
+        stubs = self._list("jobs", namespace="*")
+        jobs = [self._detail("job", stub["ID"], stub) for stub in stubs]
+        # Not by age: a program may repeat a failed dispatch after its other ones.
+        for job in sorted(jobs, key=lambda one: str((one["Meta"], one["Payload"]))):
+            key = job["Namespace"], job["ID"]
+            if parent := job["ParentID"]:
+                given = {name: job[name] for name in ("Meta", "Payload", "Stop")}
                 name = f"with {_shown(job['Meta'])}" if job["Meta"] else ""
-                _add(state, _CHILD + _qualified(stub, parent), name, given)
+                _add(state, _CHILD + _qualified(job, parent), name, given)
                 continue
             fields = {name: job[name] for name in job if name not in _OF_PROGRESS}
             if job["Type"] in ("service", "system"):
                 fields["running allocations"] = running[key]
                 if not job["Stop"] and key in latest:
                     fields["deployment"] = latest[key]["Status"]
-            _add(state, "job", _qualified(stub, stub["ID"]), fields)
+            _add(state, "job", _qualified(job, job["ID"]), fields)
 
     def _list(self, path: str, **parameters: str) -> list[Json]:
         listed, index = self._read(path, parameters)
@@ -147,8 +148,8 @@ def _is_unfinished(allocation: Json) -> bool:
     return allocation["DesiredStatus"] != "run" or "batch" in allocation["JobType"]
 
 
-def _qualified(stub: Json, name: str) -> str:
-    namespace = stub["Namespace"]
+def _qualified(record: Json, name: str) -> str:
+    namespace = record["Namespace"]
     return name if namespace == "default" else f"{name} in {namespace}"
 
 
@@ -218,7 +219,7 @@ def differences(state: EndState, other: EndState) -> list[Difference]:
         for path in sorted(fields | others, key=lambda one: (one.count("."), one)):
             if (value := fields.get(path)) != others.get(path):
                 text = f"{path} {_shown(value)} in place of {_shown(others.get(path))}"
-                if path.startswith(_ITEMS):  # a variable's values are secrets
+                if _SECRET.search(path):
                     text = f"another {path}"
                 found.append(Difference((*record, path), value, f"{label} has {text}"))
     return found

@@ -5,7 +5,7 @@ program that waits for something makes a different number of them each time.
 """
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final, Literal, NamedTuple
 
 from nodestate.calls.problems import OUTCOME_UNKNOWN
@@ -146,21 +146,21 @@ class Search:
         """Run the command twice without faults, or raise `CannotJudgeError`."""
         self._testbed.reset()
         self._before = self._testbed.states.at_rest()
-        first, second = self._run_clean(), self._run_clean()
-        self.write_count = max(first.seen.write_count, second.seen.write_count)
-        if not self.write_count:
+        first = self._run_clean()
+        if not first.seen.write_count:  # it may write to a real cluster: not once more
             what = "write" if first.seen.exchanges else "request"
             raise CannotJudgeError(
                 f"the command sent no {what} to NOMAD_ADDR or NODESTATE_ADDR"
             )
+        second = self._run_clean()
+        self.write_count = max(first.seen.write_count, second.seen.write_count)
         self.expected = Expectation(first.state)
         self.expected.learn(second.state)
         slowest_s = max(first.ran.seconds, second.ran.seconds)
         self._limit_s = self._timeout_s or max(HANG_S_MIN, HANG_FACTOR * slowest_s)
 
-    def trials(self, faults: Sequence[str]) -> Iterator[Trial]:
-        for fault in faults:
-            yield from (Trial(fault, n) for n in range(1, self.write_count + 1))
+    def trials(self, faults: Iterable[str]) -> list[Trial]:
+        return [Trial(one, n + 1) for one in faults for n in range(self.write_count)]
 
     def play(self, trial: Trial) -> Result:
         """Play a trial; a finding counts only if it comes again."""

@@ -1,11 +1,11 @@
 """A cluster with simulated nodes that returns to one state, and runs of a program against it."""
 
-import os
-import signal
+import shutil
 import subprocess
+import tempfile
 import threading
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from typing import IO, Any, Final, NamedTuple
 
 from nodestate.clock import SystemClock
@@ -24,7 +24,8 @@ OUTPUT_BYTES_MAX: Final = 2048
 OUTPUT_S_MAX: Final = 1.0
 """The wait for that end: a daemon of the program may keep the pipe open."""
 CLEAN_S_MAX: Final = 600.0
-"""For the set-up and for a run without faults, unless the caller has another limit."""
+"""For the set-up; also for the check and for a run without faults, by default."""
+FREE_BYTES_MIN: Final = 8 << 20
 
 _CLOCK: Final = SystemClock()
 _OF_ANOTHER_CLUSTER: Final = frozenset({
@@ -35,7 +36,7 @@ _OF_ANOTHER_CLUSTER: Final = frozenset({
 
 
 class CannotJudgeError(NodestateError):
-    """A program cannot be started, or fails without any fault."""
+    """The disk is full, or a program cannot be started, or fails without any fault."""
 
 
 class Ran(NamedTuple):
@@ -56,8 +57,6 @@ class Ran(NamedTuple):
 class Testbed:
     """Three servers and their nodes; `reset` brings back the state after the set-up."""
 
-    __test__ = False  # for pytest
-
     def __init__(
         self, cluster: Cluster, node_count: int, environment: Mapping[str, str]
     ) -> None:
@@ -72,10 +71,10 @@ class Testbed:
         }
         self._reset_count = 0
 
-    def set_up(self, words: Sequence[str], limit_s: float) -> None:
+    def set_up(self, words: Sequence[str]) -> None:
         self._add_nodes()
         if words:
-            self.expect_success("the set-up", self.run(words, limit_s))
+            self.expect_success("the set-up", self.run(words, CLEAN_S_MAX))
             self.states.at_rest()
         self.cluster.checkpoint()
 
@@ -108,12 +107,12 @@ class Testbed:
         )
         try:
             reading.start()
-            exit_code = process.wait(limit_s)
+            with _at_the_end('kill -s KILL -- "-$1"', str(process.pid)):
+                exit_code = process.wait(limit_s)
         except subprocess.TimeoutExpired:
             exit_code = None
         finally:
-            with suppress(OSError):
-                os.killpg(process.pid, signal.SIGKILL)
+            process.kill()
             process.wait()
         seconds = _CLOCK.monotonic_s() - began_s
         reading.join(OUTPUT_S_MAX)
@@ -155,9 +154,30 @@ def _keep_end(pipe: IO[bytes], kept: bytearray) -> None:
             kept[:] = (kept + piece)[-OUTPUT_BYTES_MAX:]
 
 
+def _at_the_end(script: str, argument: str) -> "subprocess.Popen[bytes]":
+    """Run a script when the block ends, or this process does, even by SIGKILL."""
+    return subprocess.Popen(  # noqa: S603  our own scripts
+        ["/bin/sh", "-c", f"read _; {script}", "nodestate: cleans up", argument],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+        start_new_session=True,
+    )
+
+
 @contextmanager
 def running_testbed(
     node_count: int, snapshot: Snapshot, environment: Mapping[str, str]
 ) -> Iterator[Testbed]:
-    with running_cluster(SERVERS, settings=SETTINGS, snapshot=snapshot) as cluster:
+    # A server without room for its log cannot say why it ends.
+    if shutil.disk_usage(folder := tempfile.gettempdir()).free < FREE_BYTES_MIN:
+        raise CannotJudgeError(f"{folder} is full: make room, or set TMPDIR")
+    with (
+        ExitStack() as last,
+        running_cluster(SERVERS, settings=SETTINGS, snapshot=snapshot) as cluster,
+    ):
+        # Go's `CommandContext` ends `-serve` by SIGKILL. A dying server may still write.
+        remove = 'rm -rf "$1" || { sleep 1; rm -rf "$1"; }'
+        directory = cluster.processes[0].files.directory
+        last.enter_context(_at_the_end(remove, str(directory)))
         yield Testbed(cluster, node_count, environment)

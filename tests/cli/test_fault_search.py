@@ -1,4 +1,4 @@
-"""`nodestate test`: its flags, its reports, and `-serve`."""
+"""`nodestate test`: its flags, its end, and `-serve`; `tests/testing` has its reports."""
 
 import json
 import os
@@ -11,12 +11,12 @@ from contextlib import suppress
 from http.client import HTTPConnection
 from pathlib import Path
 from urllib.parse import urlsplit
-from xml.etree import ElementTree
 
 import psutil
 import pytest
 
 from tests.cli.conftest import run_command
+from tests.local.fleets import OF_NOMAD
 from tests.local.running import is_alive
 from tests.waiting import until
 
@@ -40,14 +40,28 @@ WITH_NODESTATE = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
         ("-check 'curl $NOMAD_ADDR/v1' -- true", "without a shell"),
         ("-junit /no/such/file -- true", "-junit /no/such/file"),
         ("-- curl http://127.0.0.1:1/v1/jobs", "address of your own cluster"),
+        ("-setup 'curl 127.0.0.1:3/v1' -- true", "address of your own cluster"),
+        ("-- echo localhost:4646/v1/jobs", "address of your own cluster"),
     ],
 )
 def test_a_bad_flag_starts_nothing(line, said):
-    environment = {"NOMAD_ADDR": "http://127.0.0.1:1"}
+    environment = {
+        "NOMAD_ADDR": "http://127.0.0.1:1",
+        "NODESTATE_ADDR": "http://127.0.0.1:2,http://127.0.0.1:3/",
+    }
 
     ran = run_command(["test", *shlex.split(line)], environment=environment)
 
     assert (ran.code, said in ran.err) == (2, True), ran
+
+
+def test_a_full_disk_starts_nothing(monkeypatch):
+    usage = shutil.disk_usage(".")._replace(free=4096)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+
+    ran = run_command(["test", "--", "true"])
+
+    assert (ran.code, "is full" in ran.err, "TMPDIR" in ran.err) == (2, True, True), ran
 
 
 def search(tmp_path, *words):
@@ -62,45 +76,27 @@ def search(tmp_path, *words):
 
 
 @pytest.mark.story
-def test_a_finding_is_reported_and_its_line_replays_it(tmp_path):
-    script = """printf '\\1<'; curl -s -X PUT "$NOMAD_ADDR/v1/namespace/team" -d '{"Name": "team"}'; true"""
-    flags = [
-        "-json",
-        "-junit",
-        "out.xml",
-        "-nodes",
-        "0",
-        "-faults",
-        "lose_answers,503,504",
-    ]
+def test_sigkill_leaves_no_process_and_no_folder(tmp_path):
+    (folders := tmp_path / "folders").mkdir()
+    words = [*TEST, "-setup", "sh -c 'sleep 300 & touch up; wait'", "--", "true"]
+    environment = os.environ | {"TMPDIR": str(folders)}
+    with subprocess.Popen(words, cwd=tmp_path, env=environment) as process:
+        until((tmp_path / "up").exists)
+        started = psutil.Process(process.pid).children(recursive=True)
 
-    ran = search(tmp_path, *TEST, *flags, "-runs", "2", "--", "sh", "-c", script)
+        process.kill()
 
-    report = json.loads(ran.stdout)
-    assert (ran.returncode, report["Findings"], report["Untried"]) == (1, 1, 1), ran
-    assert [one["Verdict"] for one in report["Runs"]] == ["passed", "finding"]
-    text = "request 1, PUT /v1/namespace/team, answered 503: exit 0, but namespace team is missing"
-    assert f"2/2 finding: {text}" in ran.stderr
-    suite = ElementTree.parse(tmp_path / "out.xml").getroot()
-    assert [suite.get(one) for one in ("tests", "failures", "errors")] == [
-        "2",
-        "1",
-        "0",
-    ]
-    assert suite.find("testcase[@name='503@1']/failure").get("message") == text
-
-    again = search(tmp_path, "sh", "-c", report["Runs"][1]["Replay"])
-
-    assert (again.returncode, text in again.stdout) == (1, True), again
-    assert re.search(r"request 1: PUT /v1/namespace/team to \S+ 503", again.stdout)
+    until(lambda: not any(map(is_alive, started)))
+    assert list(folders.iterdir()) == []
 
 
-@pytest.mark.story
 def test_a_search_that_cannot_judge_exits_with_2(tmp_path):
-    ran = search(tmp_path, *TEST, "-junit", "out.xml", "-setup", "./none", "--", "true")
+    junit, none = tmp_path / "out.xml", tmp_path / "none.snap"
 
-    assert (ran.returncode, "cannot start ./none" in ran.stderr) == (2, True), ran
-    assert 'errors="1"' in (tmp_path / "out.xml").read_text()
+    ran = run_command(["test", f"-junit={junit}", f"-snapshot={none}", "--", "true"])
+
+    assert (ran.code, "none.snap: No such file" in ran.err) == (2, True), ran
+    assert 'errors="1"' in junit.read_text()
 
 
 def ask(url, path, body=None, method="POST", **headers):
@@ -117,13 +113,36 @@ def ask(url, path, body=None, method="POST", **headers):
 @pytest.mark.story
 def test_a_served_cluster_is_controlled_over_http_and_ends_with_its_parent():
     line = f"{shlex.join(TEST)} -serve -nodes 1 & read _"
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
     with subprocess.Popen(["sh", "-c", line], **pipes) as parent:
         served = json.loads(parent.stdout.readline())
         started = psutil.Process(parent.pid).children(recursive=True)
         control(served["control"], served["url"])
+        ask(served["control"], "/slow", {"seconds": 1})  # and is never ended
+
+        assert parent.communicate() == (b"", b"")
 
     until(lambda: not any(map(is_alive, started)))
+
+
+@pytest.mark.story
+def test_a_cluster_begins_with_a_snapshot_of_nomad_and_hands_out_its_token():
+    setup = """sh -c 'curl -fsS "$NOMAD_ADDR/v1/namespace" -H "X-Nomad-Token: $NOMAD_TOKEN" -d "{\\"Name\\": \\"ci\\"}"'"""
+    words = [*TEST, "-serve", "-snapshot", OF_NOMAD, "-setup", setup]
+    pipes = dict.fromkeys(("stdout", "stderr"), subprocess.PIPE)
+    with subprocess.Popen(words, **pipes) as process:
+        try:
+            served = json.loads(process.stdout.readline())
+            url, token = served["url"], {"X-Nomad-Token": served["token"]}
+            ask(served["control"], "/reset")
+
+            assert ask(url, "/v1/job/web", method="GET") == 403
+            assert ask(url, "/v1/job/web", method="GET", **token)["ID"] == "web"
+            assert ask(url, "/v1/namespace/ci", method="GET", **token)["Name"] == "ci"
+        finally:
+            process.terminate()
+
+        assert (process.communicate(), process.returncode) == ((b"", b""), 0)
 
 
 def control(port, url):
@@ -159,7 +178,7 @@ def control(port, url):
     for bad in ({"count": "2"}, {"count": 10**6}, {"cuont": 1}, [1]):
         assert ask(port, "/run_agents", bad) == 400
     assert (ask(port, "/stop"), ask(port, "/reset", method="GET")) == (404, 405)
-    for header in ("Origin", "Sec-Fetch-Site", "Host"):
+    for header in ("Origin", "Referer", "Sec-Fetch-Site", "Host"):
         assert ask(port, "/reset", **{header: "example.com"}) == 403
 
 

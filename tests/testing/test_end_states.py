@@ -23,7 +23,7 @@ def allocation(status="running", **fields):
     return plain | {"ClientStatus": status, "DesiredStatus": "run", **fields}
 
 
-def look(**lists):
+def reader(lists):
     def read(path, _):
         kind, _, name = path.partition("/")
         if kind in ("job", "var"):
@@ -33,7 +33,11 @@ def look(**lists):
             return found, 1
         return ({"SchedulerConfig": {}} if kind == "operator" else lists.get(path)), 1
 
-    return StateReader(read, has_acls=False)._look()
+    return StateReader(read, has_acls=True)
+
+
+def look(**lists):
+    return reader(lists)._look()
 
 
 def state(**lists):
@@ -66,6 +70,15 @@ def group(**fields):
     return {"jobs": [job("web", TaskGroups=[{"Name": "g", **fields}])]}
 
 
+def task(**fields):
+    return group(Tasks=[{"Name": "t", **fields}])
+
+
+def children(*payloads, **fields):
+    listed = enumerate(payloads)
+    return {"jobs": [job(f"b/{n}", "b", Payload=x, **fields) for n, x in listed]}
+
+
 def variable(word):
     return {"vars": [{"Path": "a", "Namespace": "team", "Items": {"word": word}}]}
 
@@ -76,7 +89,12 @@ def variable(word):
         (group(Count=4), group(Count=3), "job web has TaskGroups[g].Count 4 in place of 3"),
         (group(Meta={"Index": "1"}), group(), 'job web has TaskGroups[g].Meta.Index "1" in place of unset'),
         (group(), group() | {"allocations": [allocation()]}, "job web has running allocations 0 in place of 1"),
+        (task(Env={"KEY": "hunter2"}), task(), "job web has another TaskGroups[g].Tasks[t].Env.KEY"),
+        (task(Config={"auth": [{"password": "hunter2"}]}), task(), "job web has another TaskGroups[g].Tasks[t].Config.auth[0].password"),
+        (task(Templates=[{"EmbeddedTmpl": "hunter2"}]), task(), "job web has another TaskGroups[g].Tasks[t].Templates[0].EmbeddedTmpl"),
+        (children("hunter2"), children("x"), "child of b has another Payload"),
         ({}, group(), "job web is missing"),
+        ({"acl/tokens": [{"Name": "ci"}]}, {}, "ACL token ci exists"),
         ({"nodes": [node(), node()]}, {"nodes": [node()]}, "node a (2) exists"),
         (variable("hunter2"), variable("x"), "variable a in team has another Items.word"),
         ({}, {"jobs": [job("b/1", "b")]}, "0 children of b in place of 1"),
@@ -84,6 +102,18 @@ def variable(word):
 )  # fmt: skip
 def test_a_difference_is_told_once(found, first, text):
     assert told(state(**found), state(**first)) == [text]
+
+
+def test_the_order_of_dispatches_does_not_count():
+    assert told(state(**children("x", "y")), state(**children("y", "x"))) == []
+
+
+def test_the_end_of_a_childs_long_meta_counts():
+    found, first = (state(**children(None, Meta={"a": "x" * 80, "b": n})) for n in "12")
+
+    (text,) = told(found, first)
+
+    assert text.endswith('has Meta.b "1" in place of "2"')
 
 
 def test_the_latest_deployment_counts():
@@ -132,3 +162,13 @@ def test_a_field_that_differs_anyway_hides_no_other():
 )  # fmt: skip
 def test_unfinished_work_is_waited_for(lists, is_busy):
     assert look(**lists)[1] is is_busy
+
+
+def test_the_state_is_read_once_the_work_is_finished(monkeypatch):
+    lists = group() | {"allocations": [allocation("pending")]}
+    monkeypatch.setattr("nodestate.testing.end_states.QUIET_S", 0)
+    monkeypatch.setattr(
+        "time.sleep", lambda _: lists.update(allocations=[allocation()])
+    )
+
+    assert reader(lists).at_rest()["job", "web"]["running allocations"] == 1

@@ -1,14 +1,20 @@
 """The search for a program's bugs, with real servers and shell scripts."""
 
+import json
 import os
+import re
+import shlex
 import shutil
 import sys
+from contextlib import nullcontext
+from xml.etree import ElementTree
 
 import psutil
 import pytest
 
 from nodestate.testing.search import FAULTS, Search, Trial
 from nodestate.testing.testbed import CannotJudgeError, running_testbed
+from tests.cli.conftest import run_command
 from tests.local.running import is_alive
 from tests.waiting import until
 
@@ -35,14 +41,25 @@ def put(value):
 
 @pytest.fixture(scope="module")
 def testbed():
-    with running_testbed(3, None, os.environ | {"NOMAD_NAMESPACE": "other"}) as running:
+    own = dict.fromkeys(("NOMAD_NAMESPACE", "NOMAD_TOKEN", "NODESTATE_TOKEN"), "mine")
+    with running_testbed(3, None, os.environ | own | {"no_proxy": "here"}) as running:
         client = running.cluster.client
         for name, body in JOBS.items():
             client.jobs.register(client.jobs.parse(f'job "{name}" {{\n{body}\n}}'))
-        running.set_up(["true"], 60)
+        running.set_up(["true"])
         first = min(client.nodes.list(), key=lambda node: node.name)
         running._environment["NODE"] = first.id
         yield running
+
+
+@pytest.fixture
+def search_by_cli(testbed, monkeypatch):
+    """Run `nodestate test` on the module's cluster: one of its own takes seconds to start."""
+    monkeypatch.setattr(testbed, "set_up", lambda _: None)
+    monkeypatch.setattr(
+        "nodestate.testing.testbed.running_testbed", lambda *_: nullcontext(testbed)
+    )
+    return lambda *words: run_command(["test", *words])
 
 
 def shell(script):
@@ -155,13 +172,61 @@ def test_a_finding_that_does_not_come_again_is_none(testbed, tmp_path):
     [
         ("echo why; exit 3", "", "the command fails without any fault: exit 3\nwhy"),
         (CLOSE, "false", "the check fails without any fault"),
-        ("true", "", "sent no request"),
         ("curl $NOMAD_ADDR/v1/nodes", "", "sent no write"),
+        ("api job/web/plan -d {}; true", "", "sent no write"),
     ],
 )
 def test_without_a_clean_run_there_is_no_judgement(testbed, script, check, said):
     with pytest.raises(CannotJudgeError, match=said):
         learnt(testbed, script, check)
+
+
+def test_the_users_token_is_not_passed_on_and_no_proxy_is_asked(testbed):
+    ran = testbed.run(shell("echo $NOMAD_TOKEN $NODESTATE_TOKEN $no_proxy"), 60)
+
+    assert ran.output == "here,127.0.0.1"
+
+
+def test_a_finding_is_reported_and_its_line_replays_it(search_by_cli, tmp_path):
+    script = shell("""printf '\\1<'; api namespace/team -d '{"Name": "team"}'; true""")
+    kept = ["-setup", "true", "-check", "echo 'a b'", "--", *script]
+    flags = f"-json -junit {tmp_path}/out.xml -faults lose_answers,503,504 -runs 2"
+
+    ran = search_by_cli(*flags.split(), *kept)
+
+    report = json.loads(ran.out)
+    assert (ran.code, report["Findings"], report["Untried"]) == (1, 1, 1), ran
+    assert [one["Verdict"] for one in report["Runs"]] == ["passed", "finding"]
+    text = "request 1, PUT /v1/namespace/team, answered 503: exit 0, but namespace team is missing"
+    assert f"2/2 finding: {text}" in ran.err
+    suite = ElementTree.parse(tmp_path / "out.xml").getroot()
+    assert [int(suite.get(x)) for x in ("tests", "failures", "errors")] == [2, 1, 0]
+    assert suite.find("testcase[@name='503@1']/failure").get("message") == text
+    line = shlex.split(report["Runs"][1]["Replay"])
+    assert line == ["nodestate", "test", "-replay", "503@1", *kept]
+
+    again = search_by_cli(*line[2:])
+
+    assert (again.code, text in again.out) == (1, True), again
+    assert re.search(r"request 1: PUT /v1/namespace/team to \S+ 503", again.out)
+
+
+def test_a_search_in_which_no_fault_hits_exits_with_2(search_by_cli):
+    ran = search_by_cli("-replay", "503@2", "--", *shell(CLOSE))
+
+    assert (ran.code, "nothing was tested" in ran.err) == (2, True), ran
+
+
+def test_a_command_that_cannot_be_started_is_named(testbed):
+    with pytest.raises(CannotJudgeError, match=r"cannot start \./none: No such file"):
+        testbed.run(["./none"], 60)
+
+
+def test_a_command_that_talks_to_another_cluster_runs_only_once(testbed, tmp_path):
+    with pytest.raises(CannotJudgeError, match="sent no request"):
+        learnt(testbed, f"echo ran >>{tmp_path}/runs")
+
+    assert (tmp_path / "runs").read_text() == "ran\n"
 
 
 @pytest.mark.parametrize("attempt", range(int(os.environ.get("SEARCH_TRIES", "1"))))
@@ -195,6 +260,6 @@ def test_our_own_commands_have_no_finding(testbed, tmp_path, words):
     search = Search(testbed, [*NODESTATE, *words.format(file=file).split()], [], None)
     search.learn()
 
-    results = [search.play(one) for one in search.trials([*FAULTS])]
+    results = [search.play(one) for one in search.trials(FAULTS)]
 
     assert [x.text for x in results if x.verdict not in ("passed", "failed")] == []

@@ -1,6 +1,7 @@
 """`test`: searches a program for bugs that only faults show, or serves a cluster for tests."""
 
 import asyncio
+import logging
 import os
 import re
 import shlex
@@ -35,6 +36,7 @@ NODES_DEFAULT: Final = 3
 RUNS_DEFAULT: Final = 200
 OUTPUT_LINES_MAX: Final = 5
 _OF_SEARCH: Final = ("check", "faults", "runs", "replay", "json", "junit")
+_DEFAULT_ADDRESSES: Final = "127.0.0.1:4646,localhost:4646"
 _OF_SHELLS: Final = re.compile(r"[|&;<>]+|.*\$\{?(NOMAD|NODESTATE)_ADDR\b.*")
 _NOT_IN_XML: Final = re.compile("[^\t\n -\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
 
@@ -69,7 +71,7 @@ def _test(session: Session) -> int:
     args = session.args
     _check_flags(session, control.NODES_MAX)
     setup, check = _words(session, "setup"), _words(session, "check")
-    faults = (args.faults or ",".join(search.FAULTS)).split(",")
+    faults = dict.fromkeys(args.faults.split(",") if args.faults else search.FAULTS)
     only = _replayed(session)
     for name in [only[0]] if only else faults:
         if name not in search.FAULTS:
@@ -81,27 +83,22 @@ def _test(session: Session) -> int:
     node_count = (
         NODES_DEFAULT * (not args.snapshot) if args.nodes is None else args.nodes
     )
+    # The servers' warnings to the testbed, such as of its checkpoint, are not for the user.
+    logging.getLogger("nodestate.client").addHandler(logging.NullHandler())
     session.console.progress("Starting three servers")
     with (
         _orderly_end(),
         testbed.running_testbed(node_count, args.snapshot, session.environment) as bed,
     ):
-        bed.set_up(setup, testbed.CLEAN_S_MAX)
+        bed.set_up(setup)
         if args.serve:
             session.console.progress("")
-            say = session.console.output
-            asyncio.run(
-                control.serve(bed, parent_pid, lambda x: say(encode_json(x).decode()))
-            )
+            asyncio.run(control.serve(bed, parent_pid, session.console.output))
             return EXIT_OK
         searching = search.Search(bed, args.program, check, timeout_s)
         session.console.progress("Running the command twice without faults")
         searching.learn()
-        trials = (
-            [search.Trial(*only)]
-            if only
-            else [*searching.trials([*dict.fromkeys(faults)])]
-        )
+        trials = [search.Trial(*only)] if only else searching.trials(faults)
         results = list(_play(session, searching, trials[: args.runs or RUNS_DEFAULT]))
     return _report(session, searching, results, len(trials))
 
@@ -116,16 +113,21 @@ def _check_flags(session: Session, nodes_max: int) -> None:
         raise session.refuse(f"-nodes must be 0 to {nodes_max}")
     if args.runs is not None and args.runs < 1:
         raise session.refuse("-runs must be at least 1")
-    own = (
-        session.setting("", "ADDR").split(",")[0],
-        session.environment.get("NOMAD_ADDR"),
-    )
+    named = (session.environment.get(x, "") for x in ("NODESTATE_ADDR", "NOMAD_ADDR"))
+    addresses = ",".join((*named, _DEFAULT_ADDRESSES)).split(",")
     typed = " ".join([*args.program, args.setup or "", args.check or ""])
-    if any(address and address in typed for address in own):
+    if any(_is_named(address, typed) for address in addresses):
         raise CommandError(
             "The command has the address of your own cluster in it, and was not run",
             hint="let the command read the variable: sh -c 'curl \"$NOMAD_ADDR/…\"'",
         )
+
+
+def _is_named(address: str, text: str) -> bool:
+    # A host without a port counts only with its scheme: a job may have the same name.
+    address = address.strip(" /")
+    host = address.rpartition("://")[2]
+    return ":" in address and (host if ":" in host else address) in text
 
 
 def _words(session: Session, flag: str) -> list[str]:
