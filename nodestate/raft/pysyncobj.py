@@ -30,6 +30,8 @@ FIRST_COMMIT_INDEX: Final = 1
 
 APPLY_STEP_ENTRIES: Final = 16
 """How many entries one run of the base's apply loop gets."""
+LARGE_ENTRY_BYTES: Final = 4096
+"""Such an entry ends a run: a full plan has some 20,000 bytes, and takes over 10 ms to apply."""
 
 # The base's numbers for a server's role.
 FOLLOWER: Final = 0
@@ -195,9 +197,11 @@ class _SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]  # untyped
     @override
     def __getEntries(self, fromIDx: int, count: int) -> Iterable[tuple[Any, ...]]:
         """Give the apply loop one step: the stock one gives it all at once (F23)."""
-        if count > APPLY_STEP_ENTRIES:
-            count = APPLY_STEP_ENTRIES
-        return map(astuple, self._journal.entries_between(fromIDx, fromIDx + count - 1))
+        last = fromIDx + min(count, APPLY_STEP_ENTRIES) - 1
+        for entry in self._journal.entries_between(fromIDx, last):
+            yield astuple(entry)
+            if len(entry.body) >= LARGE_ENTRY_BYTES:
+                return
 
     @override
     def __doApplyCommand(self, command: bytes) -> None:

@@ -14,7 +14,7 @@ import pytest
 from nodestate.errors import JournalError
 from nodestate.model.outcome import Accepted
 from nodestate.raft.core import APPLY_ENTRIES_MAX, APPLY_S_MAX, Engine
-from nodestate.raft.pysyncobj import APPLY_STEP_ENTRIES, SyncObjBase
+from nodestate.raft.pysyncobj import APPLY_STEP_ENTRIES, LARGE_ENTRY_BYTES, SyncObjBase
 from tests.replication.clusters import KEY, register, servers, until, with_cluster
 from tests.replication.fakes import HandCluster
 
@@ -211,11 +211,11 @@ def test_roles_change_and_the_log_is_cut_through_pysyncobj():
     assert a.terms() == cluster["B"].terms()
 
 
-def with_a_backlog(count):
+def with_a_backlog(count, size=0):
     """Return a leader whose next tick commits so many entries."""
     a = HandCluster("A").elect("A")
     for number in range(count):
-        a.propose(f"v{number}")
+        a.propose(f"v{number}".ljust(size))
     a.sync()
     return a
 
@@ -229,14 +229,17 @@ def test_one_tick_applies_a_bounded_number_of_entries():
     assert len(a.bodies()) == APPLY_ENTRIES_MAX + 5
 
 
-def test_one_tick_stops_applying_when_its_time_is_over():
-    a = with_a_backlog(100)
+@pytest.mark.parametrize(
+    ("size", "count"), [(0, APPLY_STEP_ENTRIES), (LARGE_ENTRY_BYTES, 1)]
+)
+def test_one_tick_stops_applying_when_its_time_is_over(size, count):
+    a = with_a_backlog(100, size)
 
     def apply_slowly(index, body):
-        a.cluster.clock.now_s += APPLY_S_MAX
+        a.cluster.clock.now_s += 2 * APPLY_S_MAX
         a._apply(index, body)
 
     a.engine._apply = apply_slowly
     a.tick()
 
-    assert len(a.bodies()) == APPLY_STEP_ENTRIES
+    assert len(a.bodies()) == count
