@@ -111,7 +111,7 @@ def frees_devices_at_a_stop(patch: Patches) -> None:
     """A plan that stops an allocation gives its devices to others while its tasks still run."""
     real = capacity.held_part
     for module in (capacity, occupancy):
-        patch.put(module, "held_part", lambda claim: real(claim._replace(devices=())))
+        patch.put(module, "held_part", lambda claim: real(replace(claim, devices=())))
 
 
 @flaw(DEVICES_ASKED, HEALTH, 0)

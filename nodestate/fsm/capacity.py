@@ -9,8 +9,9 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, TypeVar
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from nodestate.model.allocation import (
@@ -49,7 +50,7 @@ PORT_COLLISION: Final = "reserved port collision"
 DEVICE_COLLISION: Final = "device oversubscribed"
 
 
-class Claim(NamedTuple):
+class Claim(Struct, frozen=True, gc=False):
     """What one allocation takes: MHz, MiB and MiB, networks with ports, cores, devices."""
 
     cpu: int = 0
@@ -115,7 +116,7 @@ def takes_room(allocation: Allocation) -> bool:
     return not allocation.is_client_terminal
 
 
-class Usage(NamedTuple):
+class Usage(Struct, frozen=True, gc=False):
     """The sum of the claims on a node; the state keeps it, so that nobody adds them up.
 
     `networked` counts the claims with networks. `ports` has the ports by address, and `mbits`
@@ -138,7 +139,8 @@ class Usage(NamedTuple):
 
     def plus(self, claim: Claim, sign: int = 1) -> "Usage":
         """Return the usage with the claim, or without it if `sign` is -1."""
-        cpu, memory_mb, disk_mb, networked, ports, mbits, cores, devices, count = self
+        networked, ports, mbits = self.networked, self.ports, self.mbits
+        cores, devices = self.cores, self.devices
         if claim.networks:
             networked += sign
             for network in claim.networks:
@@ -152,15 +154,15 @@ class Usage(NamedTuple):
         if claim.devices:
             devices = _with_items(devices, claim.devices, sign)
         return Usage(
-            cpu + sign * claim.cpu,
-            memory_mb + sign * claim.memory_mb,
-            disk_mb + sign * claim.disk_mb,
+            self.cpu + sign * claim.cpu,
+            self.memory_mb + sign * claim.memory_mb,
+            self.disk_mb + sign * claim.disk_mb,
             networked,
             ports,
             mbits,
             cores,
             devices,
-            count + sign * claim.allocations,
+            self.allocations + sign * claim.allocations,
         )
 
     def has_port(self, value: int, address: str | None = None) -> bool:
@@ -216,7 +218,7 @@ def _has_twice(items: Sequence[Any]) -> bool:
     return len(set(items)) < len(items)
 
 
-class Totals(NamedTuple):
+class Totals(Struct, frozen=True, gc=False):
     """A node's resources minus the reserved ones."""
 
     cpu: int

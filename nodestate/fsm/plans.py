@@ -260,7 +260,7 @@ class _Check:
 
     def _claim_of(self, resources: AllocatedResources) -> Claim:
         claim = claim_of(resources)
-        return claim if self._has_devices else claim._replace(devices=())
+        return claim if self._has_devices else replace(claim, devices=())
 
     def _shortfall(self, node: Node, key: NodeKey, parts: list[Part]) -> str:
         """Return the resource that the parts would exhaust, `""` if they fit."""

@@ -30,7 +30,7 @@ TARGETS_KEPT_MAX: Final = 16
 SURVEYS_KEPT_MAX: Final = 64
 FAILURES_KEPT_MAX: Final = 64
 CHECKS_KEPT_MAX: Final = 100_000
-"""Checked nodes in all surveys together, about 300 bytes each."""
+"""Checked nodes in all surveys together, about 300 bytes each, or 700 with scores."""
 
 
 def is_ready(node: Node) -> bool:

@@ -165,8 +165,10 @@ class NodeSearch:
         "_has_distinct",
         "_needs",
         "_penalised",
+        "_size",
         "_spread_scores",
         "_usage_of",
+        "_usages",
         "candidates",
         "record",
         "weight",
@@ -182,6 +184,8 @@ class NodeSearch:
     ) -> None:
         self._context = context
         self._usage_of = context.state.usage_of
+        self._usages = context.occupancy.usages
+        self._size = needs.size and not penalised and (needs.size, context.is_spread)
         self._needs = needs
         self._spread_scores = spread_scores
         self._penalised = penalised
@@ -195,8 +199,14 @@ class NodeSearch:
 
     def visit(self, key: NodeKey, check: NodeCheck) -> None:
         """Count the node as filtered or exhausted, or make it a candidate."""
-        needs, occupancy = self._needs, self._context.occupancy
         self.record.evaluated_count += 1
+        usage = self._usages.get(key) or self._usage_of(key)
+        # A search visits about a dozen nodes and changes one, so most visits repeat another.
+        basis = usage, self._counts.get(key), self._size
+        if check.candidate is not None and check.basis == basis:
+            self.candidates.add(check.candidate)
+            return
+        needs, occupancy = self._needs, self._context.occupancy
         refusal = check.refusal
         if refusal is None and self._has_distinct:
             refusal = needs.distinct.refusal(occupancy, key, check.node)
@@ -205,7 +215,7 @@ class NodeSearch:
             return
         if check.offers:
             self.weight += ROOM_WEIGHT * len(check.offers)
-            used = held_instances(check.node, occupancy.usage(key).devices)
+            used = held_instances(check.node, usage.devices)
             grant = needs.conditions.devices.grant(check.offers, used)
             if isinstance(grant, str):
                 self.record.exhaust(check.node, grant)
@@ -219,7 +229,6 @@ class NodeSearch:
                 self.record.exhaust(check.node, CORES)
                 return
             cpu = total_cpu(needs.resources({}, cores=cores))
-        usage = occupancy.usages.get(key) or self._usage_of(key)
         free_cpu = check.cpu - usage.cpu - cpu
         free_memory_mb = check.memory_mb - usage.memory_mb - needs.memory_mb
         if free_cpu < 0:
@@ -238,7 +247,10 @@ class NodeSearch:
             self.record.exhaust(check.node, reason)
         else:
             packing = binpack(free_cpu, check.cpu, free_memory_mb, check.memory_mb)
-            self.candidates.add(self._scored(key, check, packing))
+            found = self._scored(key, check, packing)
+            self.candidates.add(found)
+            if self._size:
+                check.basis, check.candidate = basis, found
 
     def leave_out(self, key: NodeKey, error: Exception) -> None:
         """Go on without a node that has raised."""
@@ -299,14 +311,15 @@ class NodeSearch:
             return None
         self._context.occupancy.place(best.key, needs.group.name, resources)
         is_system, has_spreads = needs.is_system, needs.conditions.spreads.is_asked
-        scores = [
-            NodeScore(
-                node_id=nodes[one.key].id,
-                scores=one.shown(is_system=is_system, has_spreads=has_spreads),
-                norm_score=one.total,
-            )
-            for one in ranked
-        ]
+        scores = []
+        for one in ranked:
+            if one.listed is None:
+                one.listed = NodeScore(
+                    node_id=nodes[one.key].id,
+                    scores=one.shown(is_system=is_system, has_spreads=has_spreads),
+                    norm_score=one.total,
+                )
+            scores.append(one.listed)
         selected = Selected(best.key, nodes[best.key], best.total, resources)
         return Choice(selected, self.record.metric(nodes_available, scores))
 

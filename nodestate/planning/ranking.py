@@ -129,6 +129,8 @@ class Candidate(msgspec.Struct, gc=False):
     penalty: float = 0.0
     spread: float = 0.0
     devices: float | None = None
+    listed: NodeScore | None = None
+    """The scores in an allocation's metrics, once the node has been among the best."""
 
     def shown(self, *, is_system: bool, has_spreads: bool) -> dict[str, float]:
         """Return the parts by their names, as a metrics object shows them."""
@@ -621,7 +623,8 @@ def _knows_signal(name: str, node: Node) -> bool:
 class NodeCheck(msgspec.Struct, gc=False):
     """What a node's record says about a group: all that does not depend on usage.
 
-    The amounts are the node's allocatable resources.
+    The amounts are the node's allocatable resources. `candidate` is the result of the last
+    visit that found room, and holds while all in `basis` is the same.
     """
 
     node: Node
@@ -632,6 +635,8 @@ class NodeCheck(msgspec.Struct, gc=False):
     memory_mb: int = 0
     disk_mb: int = 0
     offers: Offers = ()
+    basis: Hashable = None
+    candidate: Candidate | None = None
 
 
 class Conditions:
@@ -695,7 +700,8 @@ class Conditions:
             return NodeCheck(node, refusal)
         affinity = yield from self.affinities.score(node)
         values = self.spreads.values_of(node)
-        cpu, memory_mb, disk_mb, _ = totals_of(node)
+        totals = totals_of(node)
+        cpu, memory_mb, disk_mb = totals.cpu, totals.memory_mb, totals.disk_mb
         return NodeCheck(node, None, affinity, values, cpu, memory_mb, disk_mb, offers)
 
 
@@ -787,6 +793,8 @@ class Needs:
     """A group's conditions and resources, under the state's settings.
 
     `cores` has the number of whole cores by task. `cpu` holds where cores are not counted.
+    `size` is all that a node's fit and scores depend on, beside the node's record, usage and
+    allocations of the group; it is `None` if there is more.
     """
 
     __slots__ = (
@@ -800,6 +808,7 @@ class Needs:
         "is_system",
         "memory_mb",
         "networks",
+        "size",
         "static_ports",
         "tallied",
         "without_networks",
@@ -841,6 +850,15 @@ class Needs:
             *self.distinct.tallied,
             *((target, group.name) for target in self.conditions.spreads.targets),
         )
+        is_plain = not (
+            self.cores
+            or self.static_ports
+            or self.distinct.is_asked
+            or self.conditions.devices.requests
+            or self.conditions.spreads.is_asked
+        )
+        size = self.cpu, self.memory_mb, self.disk_mb, group.count, self.is_system
+        self.size = size if is_plain else None
 
     def resources(
         self,

@@ -3,6 +3,7 @@ from functools import reduce
 
 import pytest
 from hypothesis import given, strategies as st
+from msgspec.structs import astuple
 
 from nodestate.fsm.capacity import (
     NO_USAGE,
@@ -138,10 +139,10 @@ def test_the_older_form_counts_where_the_newer_is_missing():
 
     room = Room(node)
 
-    assert totals_of(node)[:3] == (8, 7, 6)
+    assert astuple(totals_of(node))[:3] == (8, 7, 6)
     assert room.free_mbits("eth0") == 900
     assert room.is_port_used(ADDRESS, 22)
-    assert totals_of(Node())[:3] == (0, 0, 0)
+    assert astuple(totals_of(Node()))[:3] == (0, 0, 0)
 
 
 def test_a_network_without_a_device_is_none():

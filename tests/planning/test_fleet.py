@@ -1,6 +1,7 @@
 """What is remembered of the nodes equals what a look at all of them finds."""
 
 from collections import Counter
+from itertools import product
 
 import pytest
 from hypothesis import given, settings, strategies as st
@@ -10,16 +11,32 @@ from nodestate.fsm.state import NODES, State
 from nodestate.model.job import (
     Affinity,
     Job,
+    JobType,
     Spread,
     SpreadTarget,
     Task,
     VolumeRequest,
 )
-from nodestate.model.node import HostVolume, NetworkResource, NodeNetwork, NodeStatus
+from nodestate.model.node import (
+    HostVolume,
+    NetworkResource,
+    NodeNetwork,
+    NodeStatus,
+    Port,
+)
 from nodestate.planning import fleet as module
 from nodestate.planning.fleet import Fleet, is_ready
 from nodestate.planning.ranking import Conditions
-from tests.planning.fleets import constraint, group, job, key, node, state_of
+from tests.planning.fleets import (
+    allocation,
+    constraint,
+    group,
+    job,
+    key,
+    node,
+    selection_of,
+    state_of,
+)
 from tests.steps import finish
 
 RACK = "${meta.rack}"
@@ -214,3 +231,43 @@ def test_the_least_recently_used_survey_goes_first(monkeypatch, limit):
 
     assert (survey("a"), survey("c")) == (first, third)
     assert survey("b") is not second
+
+
+def test_what_one_search_remembers_changes_no_other_search():
+    """Each job differs from the first in one thing that a node's fit or score depends on."""
+    port = NetworkResource(ip="10.0.0.1", reserved_ports=[Port(label="http", value=80)])
+    nodes = [node(number, meta={"rack": f"r{number % 2}"}) for number in (1, 2, 3)]
+    state = state_of(nodes, [allocation(on=1, network=port), allocation("a2", on=2)])
+    jobs = [
+        job(group()),
+        replace(job(group()), id="other"),
+        job(group(), type=JobType.SYSTEM),
+        job(group(count=7)),
+        job(group(ask=(900, 64, 300))),
+        job(group(ask=(100, 900, 300))),
+        job(group(ask=(100, 64, 99_900))),
+        job(group(network=port)),
+        job(group(constraints=(constraint("", "distinct_hosts"),))),
+        job(group(spreads=(Spread(attribute=RACK, weight=50),))),
+    ]
+    searches = [*((one, set()) for one in jobs), (jobs[0], {key(3)})]
+
+    def choices(fleet, wanted, penalised):
+        selector, (only,) = selection_of(state, wanted, fleet=fleet), wanted.task_groups
+        return [finish(selector.choose(only, penalised=penalised)) for _ in range(2)]
+
+    for first, second in product(searches, repeat=2):
+        fleet = Fleet()
+        wanted, penalised = first
+        selector = selection_of(state, wanted, fleet=fleet)
+        finish(selector.choose(wanted.task_groups[0], penalised=penalised))
+        assert choices(fleet, *second) == choices(Fleet(), *second)
+
+
+def test_a_node_that_has_not_changed_is_not_scored_again():
+    state, wanted = state_of([node(1), node(2)]), job(group(count=2))
+    selector = selection_of(state, wanted)
+
+    first, second = (finish(selector.choose(wanted.task_groups[0])) for _ in range(2))
+
+    assert second.metrics.score_meta_data[0] is first.metrics.score_meta_data[1]
