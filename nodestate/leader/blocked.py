@@ -3,7 +3,8 @@
 Evaluations with the same demand stand in one line. When capacity may have been freed, only the
 first of each line is called, and the next as soon as a worker takes that one. The first that finds
 no room closes its line again. So freed capacity costs as many attempts as it takes jobs, and a few
-more for each line, however long the lines are.
+more for each line, however long the lines are. A line stays closed if none of the changed nodes
+can take what it asks for.
 """
 
 from bisect import bisect_left, insort
@@ -11,6 +12,7 @@ from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from msgspec.structs import replace
 from typing_extensions import override
 
 from nodestate.fsm.state import EVALUATIONS, State
@@ -18,7 +20,10 @@ from nodestate.fsm.tables import Change
 from nodestate.leader.broker import Rank, rank_of
 from nodestate.model.evaluation import Evaluation, Trigger
 from nodestate.model.job import JobKey
+from nodestate.planning.demands import Demand
 from nodestate.planning.observers import StateObserver
+from nodestate.planning.plan import key_of_id
+from nodestate.planning.steps import Steps
 from nodestate.planning.vacancies import Vacancies
 
 _Place = tuple[JobKey, str]
@@ -109,6 +114,29 @@ class BlockedEvaluations:
     def waiting(self) -> list[Evaluation]:
         """Return all blocked evaluations, the oldest first."""
         return sorted(self._places.values(), key=_order)
+
+    def pass_over(
+        self, state: State, vacancies: Vacancies, after_index: int, index: int
+    ) -> Steps[bool]:
+        """Count `index` as seen by each closed line that fits none of the vacancies.
+
+        The vacancies have to be all from `after_index` to `index`. Says whether any line did.
+        """
+        has_passed = False
+        for line in list(self._lines.values()):
+            seen_index = line.latest.snapshot_index
+            if line.is_open or not isinstance(line.demand, Demand):
+                continue
+            # A line that was blocked during the search for vacancies may have missed others.
+            if not after_index <= seen_index < vacancies.newest_index:
+                continue
+            found = vacancies.by_node_id.items()
+            keys = (key_of_id(id_) for id_, at in found if at > seen_index)
+            if not (yield from line.demand.may_fit(state, keys)):
+                seen_index = max(index, line.latest.snapshot_index)
+                line.latest = replace(line.latest, snapshot_index=seen_index)
+                has_passed = True
+        return has_passed
 
     def unblock(self, vacancies: Vacancies) -> list[Evaluation]:
         """Call the first of each line for which capacity may have been freed.

@@ -8,6 +8,7 @@ leader rebuilds all this from the state.
 import asyncio
 import math
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import Final
 
 from msgspec.structs import replace
@@ -285,8 +286,14 @@ class Scheduler(LeaderService):
             self._enqueue_all(
                 self._blocked.unblock_kept_off(reason, state.table_index(table))
             )
-        work = find_vacancies(state, self._blocked.seen_index(), self._endings)
+        seen_index = self._blocked.seen_index()
+        work = find_vacancies(state, seen_index, self._endings)
         vacancies = await in_slices(work, self._term.clock)
+        # A node or a job that raises here raises in the search too, where it is set aside.
+        with suppress(Exception):
+            passing = self._blocked.pass_over(state, vacancies, seen_index, index)
+            if await in_slices(passing, self._term.clock):
+                self._is_queue_moving = False
         if called := self._blocked.unblock(vacancies):
             self._is_queue_moving = False
             self._enqueue_all(called)

@@ -1,19 +1,51 @@
 """What a blocked evaluation waits for, so that one failed search can speak for many jobs."""
 
-from collections.abc import Hashable
+from collections.abc import Hashable, Iterable
+from dataclasses import dataclass, field
 from typing import Final
 
+from nodestate.fsm.capacity import Room
 from nodestate.fsm.state import State
 from nodestate.jobspec.agent_support import needs_consul
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.evaluation import Evaluation
-from nodestate.planning.ranking import Needs
+from nodestate.model.job import Job
+from nodestate.model.node import NodeKey
+from nodestate.planning.ranking import MISSING_CONSUL, Needs
+from nodestate.planning.steps import Steps
 
 GROUPS_MAX: Final = 8
 """A job with more groups that wait is compared with no other: that would not be quick."""
 
 
-def demand_of(state: State, blocked: Evaluation) -> Hashable | None:
+@dataclass(frozen=True, slots=True)
+class Demand:
+    """Equal for equal `terms`; `job` and `groups` are those of one evaluation that has them."""
+
+    terms: Hashable
+    job: Job = field(compare=False)
+    groups: list[Needs] = field(compare=False)
+
+    def may_fit(self, state: State, keys: Iterable[NodeKey]) -> Steps[bool]:
+        """Say whether one of these nodes may take a group; only a no is certain."""
+        for key in keys:
+            yield
+            node = state.node(key)
+            if node is None or not self.job.is_for(node):
+                continue
+            room = Room(node, state.usage_of(key))
+            for needs in self.groups:
+                has_cores = any(task.resources.cores for task in needs.group.tasks)
+                cpu = 0 if has_cores else needs.cpu  # their MHz depend on the node
+                if room.shortfall_of(cpu, needs.memory_mb, needs.disk_mb) is None:
+                    check = yield from needs.conditions.check(node)
+                    # Consul is required only while some node has it.
+                    if check.refusal in {None, MISSING_CONSUL}:
+                        return True
+        return False
+
+
+def demand_of(state: State, blocked: Evaluation) -> Demand | None:
     """Return what the groups ask for that found no node; `None` if that is not all that counts.
 
     Where one evaluation has placed nothing, another with an equal demand would place nothing.
@@ -30,7 +62,7 @@ def demand_of(state: State, blocked: Evaluation) -> Hashable | None:
         for one, _ in state.headcount(job.key)
     ):
         return None
-    asked = set()
+    asked, groups = set(), []
     for group in job.task_groups:
         if group.name not in failed:
             continue
@@ -43,4 +75,5 @@ def demand_of(state: State, blocked: Evaluation) -> Hashable | None:
         networks = list(needs.networks.values())
         sizes = MSGPACK.encode([needs.disk_mb, tasks, networks])
         asked.add((needs.conditions.terms, sizes))
-    return job.node_pool, job.datacenters, frozenset(asked)
+        groups.append(needs)
+    return Demand((job.node_pool, job.datacenters, frozenset(asked)), job, groups)

@@ -70,6 +70,39 @@ async def test_an_ending_costs_the_same_however_many_wait(office, count):
     assert office.scheduler.blocked_count() == count - 2
 
 
+@pytest.mark.parametrize(
+    "useless",
+    [
+        roomy(2, cpu=199, node_class="other"),
+        roomy(2, node_class="other", datacenter="far"),
+        roomy(2),
+    ],
+    ids=["small", "far", "infeasible"],
+)
+async def test_a_node_that_cannot_help_costs_no_attempt(office, useless):
+    group = sized(200, constraints=ELSEWHERE)
+    await line_up(office, batch("a", group, datacenters=(roomy(1).datacenter,)))
+    before = attempts(office)
+
+    office.add(useless)
+    await office.run(1)
+    assert attempts(office) == before
+    assert office.scheduler._blocked.seen_index() == office.state.indexes["nodes"]
+
+    office.add(roomy(3, cpu=200, node_class="other"))
+    await office.run(1)
+    assert names(office) == ["a"]
+
+
+async def test_a_node_that_takes_one_group_of_two_is_tried(office):
+    await line_up(office, batch("a", sized(2000), sized(100, name="small")))
+
+    office.add(roomy(1))
+    await office.run(1)
+
+    assert names(office) == ["a"]
+
+
 async def test_priority_comes_first_and_then_age_across_all_sizes(office):
     office.add(roomy(1, cpu=400))
     await line_up(
@@ -166,7 +199,7 @@ async def test_capacity_changes_are_batched_again_once_the_queue_stands_still(of
     await end(office)
     before = attempts(office)
 
-    office.add(roomy(2, cpu=10))
+    office.add(roomy(2, cpu=101))
     await office.run(FOLLOW_REST_S / 5)
     assert attempts(office) == before
     await office.run(FOLLOW_REST_S)

@@ -19,7 +19,7 @@ from nodestate.model.command import (
     UpdateSetting,
 )
 from nodestate.model.evaluation import Evaluation, PlanResult
-from nodestate.model.job import JobKey, JobType
+from nodestate.model.job import Constraint, JobKey, JobType
 from nodestate.model.outcome import Accepted, RefusalCode, Refused
 from nodestate.model.settings import SchedulerSettings
 from nodestate.model.text import Timestamp
@@ -150,7 +150,8 @@ async def test_work_that_waits_for_devices_is_placed_once_the_state_has_them(off
 
 @pytest.mark.row("BL13", "RC52")
 async def test_what_still_finds_no_room_waits_under_its_own_id(office):
-    office.register(job(group(count=1)))
+    one_a_rack = Constraint(l_target="${meta.rack}", operand="distinct_property")
+    office.register(job(group(count=1, constraints=(one_a_rack,))))
     await office.run(1)
     blocked = office.only("blocked")
     office.add(roomy(1, cpu=10))
