@@ -299,12 +299,14 @@ def _suggestion(word: str, names: Collection[str]) -> str:
 
 
 def _durations(owner: Job | TaskGroup | Task) -> Iterator[tuple[str, int | None]]:
-    """Yield the durations that an owner has, by their names in HCL."""
+    """Yield the short durations that an owner has, by their names in HCL."""
     for block_name, names in _DURATIONS.items():
         block = getattr(owner, block_name, None) if block_name else owner
-        start = block_name and f"{block_name.removesuffix('_policy')}."
-        for name in names.split():
-            yield start + name, getattr(block, name, None) or None
+        for name in names.split() if block else ():
+            ns = getattr(block, name, None)
+            if ns and ns < DURATION_NS_MIN:
+                start = block_name and f"{block_name.removesuffix('_policy')}."
+                yield start + name, ns
 
 
 def _template_durations(

@@ -520,8 +520,11 @@ def _read_texts(sent: Any, place: str) -> Any:
 
 def value_at(block: Mapping[str, Any], name: str) -> Any:
     """Return the value of one key of a block that is stored as sent, as `respelled` would."""
-    found = [block[key] for key in block if key.lower() == name.lower()]
-    return next((one for one in reversed(found) if one is not None), None)
+    lower = name.lower()
+    for key in reversed([*block]):
+        if key.lower() == lower and block[key] is not None:
+            return block[key]
+    return None
 
 
 def list_at(block: Any, name: str) -> list[Any]:
