@@ -1,4 +1,4 @@
-"""Part `writes`: the rate and the latency of writes from many clients.
+"""Part `writes`: the rate and the latency of writes from one client and from many.
 
 Its loads are long enough to contain the history's transactions, which the short rounds of
 `loads` may miss.
@@ -15,7 +15,7 @@ from cluster.bench.report import Report, clients_text
 from cluster.bench.rounds import Measured, Round, Rounds, measure_in_rounds
 from cluster.bench.scheduling import memory_at_rest_mib
 
-CLIENTS: Final = (64, 256)
+CLIENTS: Final = (1, 64, 256)
 NODES_PER_LOAD: Final = 1024
 """A multiple of `CLIENTS`: each client then has its own nodes, and each write is a change."""
 LOAD_S: Final = 12.0
