@@ -4,7 +4,7 @@ Evaluations with the same demand stand in one line. When capacity may have been 
 first of each line is called, and the next as soon as a worker takes that one. The first that finds
 no room closes its line again. So freed capacity costs as many attempts as it takes jobs, and a few
 more for each line, however long the lines are. A line stays closed if none of the changed nodes
-can take what it asks for.
+can take what it asks for, until `unblock_passed` has it tried on all nodes.
 """
 
 from bisect import bisect_left, insort
@@ -12,7 +12,6 @@ from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from msgspec.structs import replace
 from typing_extensions import override
 
 from nodestate.fsm.state import EVALUATIONS, State
@@ -40,6 +39,12 @@ class _Line:
     room_index: int = 0
     called_id: str = ""
     """The member that was called, and that no worker has taken yet."""
+    passed_index: int = 0
+    """No vacancy up to this index fits the demand."""
+
+    @property
+    def seen_index(self) -> int:
+        return max(self.latest.snapshot_index, self.passed_index)
 
     @property
     def is_open(self) -> bool:
@@ -73,8 +78,7 @@ class BlockedEvaluations:
 
     def seen_index(self) -> int:
         """Return the lowest index that a line has seen, 0 if nothing is blocked."""
-        lines = self._lines.values()
-        return min((one.latest.snapshot_index for one in lines), default=0)
+        return min((one.seen_index for one in self._lines.values()), default=0)
 
     def block(
         self, evaluation: Evaluation, demand: Hashable | None = None
@@ -124,7 +128,7 @@ class BlockedEvaluations:
         """
         has_passed = False
         for line in list(self._lines.values()):
-            seen_index = line.latest.snapshot_index
+            seen_index = line.seen_index
             if line.is_open or not isinstance(line.demand, Demand):
                 continue
             # A line that was blocked during the search for vacancies may have missed others.
@@ -133,8 +137,7 @@ class BlockedEvaluations:
             found = vacancies.by_node_id.items()
             keys = (key_of_id(id_) for id_, at in found if at > seen_index)
             if not (yield from line.demand.may_fit(state, keys)):
-                seen_index = max(index, line.latest.snapshot_index)
-                line.latest = replace(line.latest, snapshot_index=seen_index)
+                line.passed_index = index
                 has_passed = True
         return has_passed
 
@@ -143,13 +146,26 @@ class BlockedEvaluations:
 
         A system job's evaluation waits for its own node only.
         """
-        return self._open(lambda latest: _index_for(latest, vacancies))
+
+        def room_index(line: _Line) -> int:
+            index = _index_for(line.latest, vacancies)
+            return index if index > line.passed_index else 0
+
+        return self._open(room_index)
+
+    def unblock_passed(self) -> list[Evaluation]:
+        """Call the first of each line that was passed over since its last attempt.
+
+        Room can come without a vacancy: an allocation is lost on a node that is ready again,
+        or a node that raised in the last search does so no more.
+        """
+        return self._open(lambda line: line.passed_index)
 
     def unblock_kept_off(self, reason: str, index: int) -> list[Evaluation]:
         """Call the first of each line that was kept off nodes for `reason` before `index`."""
 
-        def room_index(latest: Evaluation) -> int:
-            metrics = (latest.failed_tg_allocs or {}).values()
+        def room_index(line: _Line) -> int:
+            metrics = (line.latest.failed_tg_allocs or {}).values()
             is_kept_off = any(
                 reason in (one.constraint_filtered or ()) for one in metrics
             )
@@ -179,10 +195,10 @@ class BlockedEvaluations:
         line.called_id = ""
         return self._call(line)
 
-    def _open(self, room_index: Callable[[Evaluation], int]) -> list[Evaluation]:
+    def _open(self, room_index: Callable[[_Line], int]) -> list[Evaluation]:
         called = []
         for line in list(self._lines.values()):
-            line.room_index = max(line.room_index, room_index(line.latest))
+            line.room_index = max(line.room_index, room_index(line))
             if (first := self._call(line)) is not None:
                 called.append(first)
         return sorted(called, key=_order)

@@ -66,6 +66,7 @@ FOLLOW_REST_S: Final = 0.25
 """How long capacity changes are batched before evaluations are unblocked; a tenth of that
 while waiting jobs find room."""
 UNBLOCK_FAILED_S: Final = 60.0
+"""How often jobs are tried that lost their nodes to other plans, or were passed over."""
 CONFLICT_REST_S: Final = 0.5
 CONFLICT_RETRIES_MAX: Final = 3
 """How often in a row a job that lost its nodes to other plans is tried after `CONFLICT_REST_S`;
@@ -272,6 +273,7 @@ class Scheduler(LeaderService):
         if now_s >= self._unblock_at_s:
             self._unblock_at_s = now_s + UNBLOCK_FAILED_S
             self._enqueue_all(self._blocked.unblock_failed())
+            self._enqueue_all(self._blocked.unblock_passed())
         if now_s >= self._retry_at_s:
             self._retry_at_s = math.inf
             self._enqueue_all(self._blocked.unblock_failed(is_early=True))

@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from nodestate.fsm.state import State
+from nodestate.leader.blocked import BlockedEvaluations
 from nodestate.leader.scheduler import FOLLOW_REST_S, UNBLOCK_FAILED_S
 from nodestate.model.allocation import AllocMetric
 from nodestate.model.command import ApplyPlan, RaiseVersion
@@ -15,11 +16,14 @@ from nodestate.model.node import NetworkResource, Port
 from nodestate.model.outcome import Accepted
 from nodestate.model.versions import LATEST_VERSION
 from nodestate.planning.demands import GROUPS_MAX, demand_of
+from nodestate.planning.ranking import MISSING_CONSUL, MISSING_DEVICES
 from nodestate.planning.scheduling import BATCH_ATTEMPTS_MAX, Scheduling
+from nodestate.planning.vacancies import find_vacancies
 from tests.planning import test_agents_that_fit as fit
 from tests.planning.clusters import Cluster, roomy
 from tests.planning.test_scheduling import sized
 from tests.planning.works import job
+from tests.steps import finish
 
 WORKERS = 2
 ON_PORT = [NetworkResource(reserved_ports=[Port(label="http", value=80)])]
@@ -101,6 +105,60 @@ async def test_a_node_that_takes_one_group_of_two_is_tried(office):
     await office.run(1)
 
     assert names(office) == ["a"]
+
+
+async def test_room_that_no_vacancy_announces_is_found_within_a_minute(office):
+    office.add(roomy(1, cpu=100))
+    await line_up(office, batch("first"), batch("a"), batch("b"))
+    (first,) = running(office)
+    office.state.put(State.allocations, replace(first, client_status="lost"))
+
+    office.add(roomy(2, cpu=10))
+    await office.run(1)
+    await office.run(UNBLOCK_FAILED_S)
+    assert names(office) == ["a"]
+
+    before = attempts(office)
+    await office.run(2 * UNBLOCK_FAILED_S)
+    assert attempts(office) == before
+
+
+def passed_over(cluster, blocked, after_index):
+    """Return the waiting evaluations after a pass with the vacancies since `after_index`."""
+    waiting = BlockedEvaluations()
+    waiting.block(blocked, demand_of(cluster.state, blocked))
+    vacancies = finish(find_vacancies(cluster.state, after_index))
+    finish(waiting.pass_over(cluster.state, vacancies, after_index, cluster.index))
+    return waiting
+
+
+def blocked_on(cluster, sent):
+    cluster.register(sent).settle()
+    (blocked,) = cluster.state.open_evaluations_of(sent.key)
+    return blocked
+
+
+@pytest.mark.parametrize("reason", [MISSING_CONSUL, MISSING_DEVICES])
+def test_a_useless_node_does_not_hide_that_other_nodes_have_come_to_fit(reason):
+    """The evaluation was blocked during the search for vacancies."""
+    cluster = Cluster()
+    metrics = {"web": AllocMetric(constraint_filtered={reason: 1})}
+    blocked = blocked_on(cluster, batch("a", sized(100, name="web")))
+    blocked = replace(blocked, failed_tg_allocs=metrics)
+    cluster.add(roomy(1, cpu=10))
+
+    waiting = passed_over(cluster, blocked, 0)
+
+    assert waiting.unblock_kept_off(reason, cluster.index) == [blocked]
+
+
+def test_a_line_is_not_passed_over_with_only_the_later_vacancies():
+    cluster = Cluster()
+    blocked = blocked_on(cluster, batch("a"))
+    after_index = cluster.add(roomy(1)).index
+    cluster.add(roomy(2, cpu=10))
+
+    assert passed_over(cluster, blocked, after_index).seen_index() < after_index
 
 
 async def test_priority_comes_first_and_then_age_across_all_sizes(office):
