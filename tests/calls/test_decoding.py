@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, strategies as st
 
 from nodestate.errors import RequestError
-from nodestate.model.decoding import WHERE_CHARACTERS_MAX, fit
+from nodestate.model.decoding import WHERE_CHARACTERS_MAX, fit, value_at
 from nodestate.model.encoding import encode_json
 from nodestate.model.node import Record
 
@@ -80,3 +80,7 @@ PARTS = st.builds(
 )
 def test_what_is_sent_as_we_write_it_is_what_it_was(whole):
     assert fit(msgspec.json.decode(encode_json(whole)), Whole) == whole
+
+
+def test_the_last_spelling_of_a_key_that_has_a_value_counts():
+    assert value_at({"ID": "a", "id": "b", "Id": None}, "ID") == "b"

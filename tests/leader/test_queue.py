@@ -15,7 +15,7 @@ from nodestate.model.job import Constraint, EphemeralDisk, JobKey, JobType, Life
 from nodestate.model.node import NetworkResource, Port
 from nodestate.model.outcome import Accepted
 from nodestate.model.versions import LATEST_VERSION
-from nodestate.planning.demands import GROUPS_MAX, demand_of
+from nodestate.planning.demands import GROUPS_MAX, Demand, demand_of
 from nodestate.planning.ranking import MISSING_CONSUL, MISSING_DEVICES
 from nodestate.planning.scheduling import BATCH_ATTEMPTS_MAX, Scheduling
 from nodestate.planning.vacancies import find_vacancies
@@ -100,6 +100,37 @@ async def test_a_node_that_cannot_help_costs_no_attempt(office, useless):
 
 async def test_a_node_that_takes_one_group_of_two_is_tried(office):
     await line_up(office, batch("a", sized(2000), sized(100, name="small")))
+
+    office.add(roomy(1))
+    await office.run(1)
+
+    assert names(office) == ["a"]
+
+
+async def test_a_new_node_without_consul_takes_a_job_with_a_service(office):
+    await line_up(office, fit.job({}, **fit.SERVICE))
+
+    office.add(*fit.nodes(fit.NOMAD))
+    await office.run(1)
+
+    assert running(office)
+
+
+async def test_a_slow_core_takes_a_task_that_asks_for_one_core(office):
+    (task,) = sized(100).tasks
+    task = replace(task, resources=replace(task.resources, cores=1))
+    office.accept(RaiseVersion(at_ns=office.now_ns, version=LATEST_VERSION))
+    await line_up(office, batch("a", replace(sized(100), tasks=(task,))))
+
+    office.add(roomy(1, cpu=50, attributes={"cpu.numcores": "1"}))
+    await office.run(1)
+
+    assert names(office) == ["a"]
+
+
+async def test_a_line_whose_check_raises_is_tried(office, monkeypatch):
+    monkeypatch.setattr(Demand, "may_fit", lambda *_: 1 / 0)
+    await line_up(office, batch("a"))
 
     office.add(roomy(1))
     await office.run(1)

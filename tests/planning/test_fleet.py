@@ -24,9 +24,11 @@ from nodestate.model.node import (
     NodeStatus,
     Port,
 )
+from nodestate.model.settings import SPREAD, SchedulerSettings
 from nodestate.planning import fleet as module
 from nodestate.planning.fleet import Fleet, is_ready
 from nodestate.planning.ranking import Conditions
+from tests.planning import test_cores as cores, test_devices as devices
 from tests.planning.fleets import (
     allocation,
     constraint,
@@ -262,6 +264,37 @@ def test_what_one_search_remembers_changes_no_other_search():
         selector = selection_of(state, wanted, fleet=fleet)
         finish(selector.choose(wanted.task_groups[0], penalised=penalised))
         assert choices(fleet, *second) == choices(Fleet(), *second)
+
+
+def chosen(state, wanted, fleet):
+    selector = selection_of(state, wanted, fleet=fleet)
+    return finish(selector.choose(wanted.task_groups[0]))
+
+
+def test_no_score_is_remembered_across_a_change_of_the_algorithm():
+    state, wanted, fleet = state_of([node(1)]), job(group()), Fleet()
+    packed = chosen(state, wanted, fleet)
+
+    state.put(State.settings, SchedulerSettings(scheduler_algorithm=SPREAD))
+
+    assert chosen(state, wanted, fleet) == chosen(state, wanted, Fleet()) != packed
+
+
+@pytest.mark.parametrize(
+    ("machine", "jobs"),
+    [
+        (cores.machine(), [cores.job(cores=(1,)), cores.job(cores=(2,))]),
+        (devices.machine(), [devices.job(), devices.job()]),
+    ],
+    ids=["cores", "devices"],
+)
+def test_cores_and_devices_are_looked_at_in_each_search(machine, jobs):
+    state, fleet = devices.running(nodes=[machine]).state, Fleet()
+
+    for wanted in jobs:
+        choice = chosen(state, wanted, fleet)
+        assert choice.selected
+        assert choice == chosen(state, wanted, Fleet())
 
 
 def test_a_node_that_has_not_changed_is_not_scored_again():
