@@ -342,6 +342,28 @@ async def test_a_plan_that_a_restore_overtakes_is_not_proposed(office, monkeypat
     assert office.statuses() == ["complete"]
 
 
+async def test_a_plan_that_a_restore_undoes_is_made_again(office, monkeypatch):
+    real = office.world.proposer.propose_as_leader
+
+    async def propose(command, **fields):
+        if not isinstance(command, ApplyPlan):
+            return await real(command, **fields)
+        monkeypatch.undo()
+        steps = list(restoring(office.state))
+        outcome = await real(command, **fields)
+        for step in steps:
+            office.accept(step)
+        return outcome
+
+    monkeypatch.setattr(office.world.proposer, "propose_as_leader", propose)
+    office.add(roomy(1)).register(job(group(count=2)))
+    await office.run()
+    await office.run(FIRST_DELAY_S)
+
+    assert len(office.live()) == 2
+    assert office.statuses() == ["complete"]
+
+
 async def test_what_is_for_later_is_looked_at_then(office):
     office.add(roomy(1)).register(job(group(count=1)))
     await office.run()
