@@ -64,9 +64,8 @@ PORT_IN_USE: Final = (
 WORKER_THREADS: Final = 2
 """For gzip, and for what is built once: parsers, the OpenAPI document, the web page."""
 # Young objects of a request die young; a collection every 700 of them costs more than
-# it frees when almost nothing that lives long is in a cycle. A collection of 50,000 would keep
-# reads waiting for 12 to 30 ms. Older objects are walked once in a million.
-GC_THRESHOLDS: Final = (5_000, 200, 50)
+# it frees when almost nothing that lives long is in a cycle.
+GC_THRESHOLDS: Final = (50_000, 20, 50)
 
 
 class TaskSpawner:
