@@ -185,7 +185,8 @@ class NodeSearch:
         self._context = context
         self._usage_of = context.state.usage_of
         self._usages = context.occupancy.usages
-        self._size = needs.size and not penalised and (needs.size, context.is_spread)
+        is_remembered = needs.size is not None and not penalised
+        self._size = (needs.size, context.is_spread) if is_remembered else None
         self._needs = needs
         self._spread_scores = spread_scores
         self._penalised = penalised

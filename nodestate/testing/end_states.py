@@ -73,7 +73,7 @@ class StateReader:
             is_quiet = now_s - changed_s >= (STUCK_S if is_busy else QUIET_S)
             if is_quiet or now_s - began_s > REST_S_MAX:
                 return state
-            time.sleep(POLL_S)
+            time.sleep(POLL_S)  # no blocking query tells that nothing changes
 
     def _look(self) -> tuple[EndState, bool]:
         """Also say whether work is unfinished."""

@@ -60,7 +60,7 @@ class Servers:
                 self._urls[process] = f"http://{process.back}"
                 self._proxies[process] = Proxy(process.files.http, process.back, choose)
         self.client = SyncClient(tuple(self._urls.values()), token=token)
-        self._calls = self.client.asynchronous.nodes._calls  # noqa: SLF001  not for users
+        self._calls = self.client.asynchronous.nodes._calls  # noqa: SLF001  the client has no public raw request
         self._token = token
 
     async def start(self) -> None:

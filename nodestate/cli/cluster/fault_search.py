@@ -65,8 +65,7 @@ _NOT_IN_XML: Final = re.compile("[^\t\n -\ud7ff\ue000-\ufffd\U00010000-\U0010fff
 def _test(session: Session) -> int:
     """Find the bugs of a command: run it on a test cluster with faults."""
     parent_pid = os.getppid()
-    # Imported late: help and completion need no cluster.
-    from nodestate.testing import control, search, testbed  # noqa: PLC0415
+    from nodestate.testing import control, search, testbed  # noqa: PLC0415  keeps help quick
 
     args = session.args
     _check_flags(session, control.NODES_MAX)
