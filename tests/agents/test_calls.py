@@ -222,6 +222,13 @@ async def test_a_command_runs_beside_a_task_and_ends_with_its_caller(site):
     assert await site.nodestate(
         "alloc exec -i=false -job web sh -c", "echo $WORD $NOMAD_TASK_NAME; exit 3"
     ) == (3, "ours web\n")
+
+    async def is_reported():
+        return " running " in (await site.nodestate("job allocs web"))[1]
+
+    await soon(
+        is_reported
+    )  # `job action` takes an allocation that the server knows to run
     for where in "", f"-alloc {site.id} -task web":
         line = f"job action -i=false -job web {where}"
         assert await site.nodestate(line, "say") == (4, "ours\n")
