@@ -80,18 +80,18 @@ nav:
       - reference/scheduling.md
       - reference/drains.md
       - reference/agents.md
-      - reference/docker.md
+      - reference/docker-driver.md
       - reference/names.md
       - reference/server.md
-      - reference/install.md
+      - reference/systemd.md
       - reference/doctor.md
-      - reference/node-health.md
-      - reference/security.md
-      - reference/web-ui.md
+      - reference/node-rules.md
+      - reference/access.md
+      - reference/web-addresses.md
       - reference/http.md
       - API reference: reference/api.md
       - reference/python-api.md
-      - reference/pytest.md
+      - reference/fixtures.md
       - Metrics: reference/metrics.md
       - reference/limits.md
       - reference/compatibility.md

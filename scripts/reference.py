@@ -58,7 +58,7 @@ how to repeat a write, and what errors mean.
   settings and `/v1/system/…`.
 - *reading* stands for {", ".join(f"`{name}`" for name in READING)}. All requests take
   `pretty` and `region`.
-- "Needs" is the permission that is required with ACLs on: see [Security](security.md).
+- "Needs" is the permission that is required with ACLs on: see [Security](access.md).
 """
 _COMMANDS: Final = f"""\
 {_NOTE}
@@ -92,7 +92,7 @@ Each server serves its own metrics at `/v1/metrics?format=prometheus`.
 """
 _RULE_GAUGES: Final = """## Node rules
 
-Only the leader has these gauges of [node rules](node-health.md#how-a-rule-acts).
+Only the leader has these gauges of [node rules](node-rules.md#how-a-rule-acts).
 """
 _SERVICE_GAUGES: Final = f"""## Services
 
