@@ -32,7 +32,13 @@ from nodestate.cli.flags import Flags
 from nodestate.cli.nomad_commands import ABSENT, ALIASES
 from nodestate.cli.session import Command, connection_flags
 from nodestate.client import Client
-from nodestate.config.settings import SETTINGS
+from nodestate.config.settings import (
+    SETTINGS,
+    ServerConfig,
+    allowed,
+    description,
+    environment_name,
+)
 from nodestate.config.sources import dev_config
 from nodestate.local.processes import take_free_ports
 from nodestate.logs import LogFeed
@@ -463,11 +469,32 @@ def _nomads_gauge_rows() -> Iterator[str]:
             )
 
 
+def settings_page() -> str:
+    """Return the page of settings: its handwritten part, and a row for each setting."""
+    headings = ("Setting", "Environment", "Default", "Unit", "Takes", "What for")
+    lines = [_NOTE, "", _row(*headings), _row(*["---"] * len(headings))]
+    for setting in SETTINGS:
+        default = getattr(ServerConfig(), setting)
+        words = setting.split("_")
+        lines.append(
+            _row(
+                f"`{setting}`",
+                f"`{environment_name(setting)}`",
+                f"`{default}`" if default or default == 0 else "none",
+                "seconds" if "s" in words else "bytes" if "bytes" in words else "",
+                allowed(setting),
+                description(setting),
+            )
+        )
+    return _handwritten("settings.md") + "\n".join([*lines, ""])
+
+
 PAGES: Final = {
     "reference/api.md": api_page,
     "reference/cli.md": commands_page,
     "reference/metrics.md": metrics_page,
     "reference/python-api.md": python_page,
+    "reference/settings.md": settings_page,
 }
 
 

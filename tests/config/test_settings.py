@@ -1,20 +1,13 @@
 """What is said of each setting, and the addresses among them."""
 
-from pathlib import Path
-
 import msgspec
 import pytest
 
 from nodestate.config.settings import (
     SETTINGS,
     ServerConfig,
-    allowed,
-    description,
-    environment_name,
     split_address,
 )
-
-DOCS = Path(__file__).parents[2] / "docs"
 
 
 @pytest.mark.parametrize(
@@ -59,26 +52,3 @@ def test_defaults_are_within_their_own_bounds():
         # What is not set has no bounds to be within.
         if default or default == 0:
             msgspec.convert(msgspec.to_builtins(default), field.type)
-
-
-def test_the_page_of_settings_lists_exactly_these():
-    """A setting that nobody can read about does not exist."""
-    lines = (DOCS / "reference/settings.md").read_text().splitlines()
-    rows = [line for line in lines if line.startswith("| `")]
-
-    assert rows == [row_of(setting) for setting in SETTINGS]
-
-
-def row_of(setting):
-    default = getattr(ServerConfig(), setting)
-    words = setting.split("_")
-    unit = "seconds" if "s" in words else "bytes" if "bytes" in words else ""
-    cells = [
-        f"`{setting}`",
-        f"`{environment_name(setting)}`",
-        f"`{default}`" if default or default == 0 else "none",
-        unit,
-        allowed(setting),
-        description(setting),
-    ]
-    return f"| {' | '.join(cells)} |"
