@@ -5,7 +5,7 @@ command that fails. Three kinds of comments steer that:
 
 - `<!-- runs with: three servers, a node, ACLs -->`, or some of these, anywhere on the page. The
   node is `local`, with our agent and `raw_exec`, as `nodestate up -node` has it; it cannot
-  join with ACLs.
+  join with ACLs. With `a management token` after `ACLs`, the shell has that token already.
 - `<!-- not run: the reason -->` on the line before a block. `NOT_RUN` does it for all pages.
 - `# exits with 1` at the end of a command.
 """
@@ -116,6 +116,9 @@ def _whole(lines):
 def script_of(page, replacements):
     """Return the page as one script, which stops at the first command that fails."""
     lines = ["set -o pipefail", "trap 'kill $(jobs -p) 2>/dev/null; wait' EXIT"]
+    if "ACLs, a management token -->" in text_of(page):
+        secret = "$(nodestate acl bootstrap -t '{{.SecretID}}')"
+        lines.append(f"export NODESTATE_TOKEN={secret}")
     for command, is_run in commands_of(page):
         if not is_run:
             continue
@@ -162,7 +165,7 @@ def surroundings_of(page, directory):
     """Start what a page runs with; yield what stands for the page's addresses and folders."""
     said = re.search(r"<!-- runs with: (.+) -->", text_of(page))
     wanted = set(said[1].split(", ")) if said else set()
-    assert wanted <= {"three servers", "a node", "ACLs"}
+    assert wanted <= {"three servers", "a node", "ACLs", "a management token"}
     with ExitStack() as stack:
         cluster = stack.enter_context(
             running_cluster(

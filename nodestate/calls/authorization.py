@@ -90,7 +90,10 @@ async def wait_for_admission(call: Caller) -> None:
 
 
 def _shows_first_token(call: Caller) -> bool:
-    """Say whether the token is that of `acl_bootstrap_sha256`, before any bootstrap."""
+    """Say whether the token is that of `acl_bootstrap_sha256`, before any bootstrap.
+
+    After a bootstrap the setting has no effect, so a server that joins later needs none.
+    """
     wanted = call.services.config.acl_bootstrap_sha256
     if not wanted or call.services.view.state().acl_bootstrap:
         return False

@@ -79,7 +79,10 @@ class AutopilotSent(Handwritten, frozen=True, kw_only=True):
 
 
 class ServerHealth(Record, frozen=True, kw_only=True):
-    """A server's health; `LastContact` is the time since the leader heard from it."""
+    """A server's health; `LastContact` is the time since the leader heard from it.
+
+    `StableSince` is when the current leader last saw the server's health change.
+    """
 
     id: str
     name: str = ""
@@ -104,7 +107,10 @@ class ServiceTrouble(Record, frozen=True, kw_only=True):
 
 
 class ClusterHealth(Record, frozen=True, kw_only=True):
-    """Each server's health, and the failure tolerance."""
+    """Each server's health, and the failure tolerance.
+
+    `FailureTolerance` is how many more voters can fail before the quorum is lost.
+    """
 
     healthy: bool = False
     failure_tolerance: int = 0

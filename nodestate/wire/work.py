@@ -179,7 +179,11 @@ class JobSubmission(SubmissionSent, frozen=True, kw_only=True):
 
 
 class JobSent(Handwritten, frozen=True, kw_only=True):
-    """A job to register."""
+    """A job to register.
+
+    `EvalPriority` is for this request's evaluation only. `Submission` is kept with the job
+    version that the request creates, and is deleted with that version.
+    """
 
     lenient_keys: ClassVar[tuple[str, ...]] = ("PreserveResources",)
 
@@ -231,7 +235,10 @@ class PlanSent(Handwritten, frozen=True, kw_only=True):
 
 
 class EvalOptionsSent(Handwritten, frozen=True, kw_only=True):
-    """Options for evaluating a job."""
+    """Options for evaluating a job.
+
+    `ForceReschedule` replaces the job's failed allocations at once.
+    """
 
     force_reschedule: bool = False
 
