@@ -112,7 +112,12 @@ class VariableVerb(StrEnum):
 
 
 class Part(StrEnum):
-    """What a storm on real servers may have beside nodes and jobs."""
+    """What a storm on real servers may have beside nodes and jobs.
+
+    With `rotations` an operator rotates the root key, and asks to remove keys that are in use.
+    `launches` are periodic jobs. `restore` ends the storm: a snapshot is saved, the variables are
+    deleted, each server is emptied in turn, and the snapshot is restored.
+    """
 
     VARIABLES = "variables"
     ROTATIONS = "rotations"

@@ -1,6 +1,7 @@
 """The flags of `scripts/bench`, and the parts that it can measure."""
 
 import argparse
+import textwrap
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -71,16 +72,50 @@ NO_HISTORY: Final = "no-history"
 STARTS: Final = 6
 ROUNDS: Final = 3
 QUICK_SCALE: Final = 0.1
+WHAT_PARTS_MEASURE: Final = """\
+parts (their modules in cluster/bench have the method):
+  loads       rates of writes and reads, memory, and the time to wake watchers
+  rolling     the longest pause of writes during a rolling restart
+  scale       memory, disk, snapshots and a restart with 100,000 nodes
+  work        placing and draining on 1,000 simulated nodes
+  acls        what ACLs add to reads and writes
+  events      the time until 1,000 consumers and 1,000 watchers see a change
+  agents      what 500 agents cost the servers, over RPC and over HTTP
+  rules       what node rules cost, and the time from a report to its hold
+  page        what the web page costs with 5,000 changing nodes
+  import      time and memory of `operator import`
+  names       DNS beside Consul; needs root and Consul, and runs only if named
+  scheduling  placing, draining, restart and failover
+  agent       one real agent with 100 tasks
+  start       the time to run a command, and to start a server
+  queue       the rate at which 20,000 dispatched jobs pass through 100 places
+  children    the leader's memory after 20,000 collected dispatches
+  metrics     the time of /v1/metrics with 10,000 dead children
+  watchers    what 5,000 templates cost the servers during a rolling update
+  writes      the rate and the p99 of writes from 1, 64 and 256 clients
+  history     the disk that a million changes take, and the time to read them
+  dispatch    what one more child costs a real agent that has run thousands
+  fleet       5,000 connected agents at rest, in a failover, and reconnecting
+"""
 
 
 def add_bench_arguments(command: argparse.ArgumentParser) -> None:
+    command.epilog = WHAT_PARTS_MEASURE
+    command.formatter_class = argparse.RawDescriptionHelpFormatter
     add = command.add_argument
     add("--json", type=Path, metavar="FILE", help="write figures there")
     add("--quick", action="store_true", help="short and coarse")
-    add("--only", action="extend", nargs="+", choices=ALL_PARTS, help="these parts")
+    add(
+        "--only",
+        action="extend",
+        nargs="+",
+        choices=ALL_PARTS,
+        metavar="PART",
+        help="these parts; default: all but names",
+    )
 
     meaning = f"of the parts {', '.join(COMPARABLE)}, turn about; by default of loads"
-    add = command.add_argument_group("comparisons", meaning).add_argument
+    add = command.add_argument_group("comparisons", textwrap.fill(meaning)).add_argument
     add("--against", type=Path, metavar="PATH", help="with another checkout")
     meaning = "with Nomad, or with this checkout without its history"
     add("--versus", choices=[comparisons.NOMAD, NO_HISTORY], help=meaning)

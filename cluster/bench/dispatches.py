@@ -2,6 +2,13 @@
 
 In `queue` they wait for room. In the others they need not, and what is measured is what
 they leave behind: memory, and series in `/v1/metrics`.
+
+`queue` first dispatches and plans all jobs, while no task ends. Its rate runs from the agents'
+first report until all children are dead, or until the time limit. A short queue is played
+and collected before the long one.
+
+`children` forces a garbage collection after each wave, and measures the idle leader before any
+job, after the warm-up and at the end. `metrics` collects nothing, and gives the median read.
 """
 
 import json

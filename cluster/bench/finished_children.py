@@ -1,6 +1,10 @@
 """The part `dispatch`: what one more child costs a real agent that has run many.
 
 Each side's own agent joins its own three servers, and really runs every child.
+
+Bytes are those that the agent's connections receive, with headers and heartbeats. Processor
+time is that of the agent's own process, without its helpers, and that of all servers. Both
+include what is needed at rest meanwhile. The part needs Linux and `ss`.
 """
 
 import json

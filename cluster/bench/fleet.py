@@ -1,6 +1,12 @@
 """Part `fleet`: what connected agents cost at rest, and whether they survive three upsets.
 
 Both systems have their default TTLs, so a server that is too slow marks nodes down.
+
+After each of the `STEPS` the nodes' missed heartbeats are counted; the count after `rest`
+includes `join`. An allocation is lost if the leader no longer lists it as wanted and running.
+Processor time is that of all living servers, and memory their mean at the end of the rest.
+
+The part needs Linux, and two open files for each agent. A round takes over ten minutes a side.
 """
 
 import asyncio

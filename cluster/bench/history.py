@@ -1,6 +1,9 @@
 """Part `history`: reading a history of a million changes, and the disk that it takes.
 
 A comparison has fewer changes, so that it has time for several rounds.
+
+A page's time is the median over nodes that are each read once. Every entry of such a page
+lies in another chunk, which is the worst case.
 """
 
 import json

@@ -1,6 +1,13 @@
 """Part `names`: DNS beside a real Consul, and what nodes that watch names cost the servers.
 
-One real agent offers all services. The part runs only in the box.
+One real agent offers all services. The part runs only in the box, without ACLs and TLS.
+
+Consul is one process in `-dev` mode, which answers from its own memory. One client asks the
+two sides in turns, over UDP and one question at a time; the figure is the median.
+
+Then nodes without tasks run the agent's own heartbeats, query for allocations and catalog. The
+servers' processor time is taken before the nodes ask for any name, and again afterwards. Last,
+one instance is removed, and the queries that this wakes are counted.
 """
 
 import asyncio

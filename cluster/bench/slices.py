@@ -3,6 +3,8 @@
 `python -P slices.py FILE ARGUMENT…` is `python -m nodestate ARGUMENT…`, of whichever checkout
 is on the path, so it imports nothing of this one. A timer runs once in each turn of a busy
 loop. What the thread computes between two timers is one turn, and no slice is longer than that.
+
+The timer itself costs processor time, so leave it out of comparisons.
 """
 
 import asyncio

@@ -2,6 +2,11 @@
 
 Each node has one task and one connection. Its templates call as those of Nomad's agent do:
 `ACL.WhoAmI` and then a stale blocking query, with the task's token, at most ten times a second.
+
+ACLs are off, and the nodes send no heartbeats. The update makes only the agents' calls, so that
+scheduling is no part of the figure. Processor time is that of all servers, from the first write
+until no template has had an answer for `SETTLE_S`. An answer brings nothing new if it equals
+the template's last one, and came before the wait was over.
 """
 
 import asyncio

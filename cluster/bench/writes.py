@@ -2,6 +2,8 @@
 
 Its loads are long enough to contain the history's transactions, which the short rounds of
 `loads` may miss.
+
+With `--versus no-history`, the ratio of the p99 shows what the history costs.
 """
 
 import asyncio

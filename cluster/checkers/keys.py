@@ -2,6 +2,9 @@
 
 Several rules guard each key, so a variable is lost only if all fail. These checks see
 each of them fail alone.
+
+The keys must be on a majority of the disks when a variable or a rotation is acknowledged and
+when a member is removed, and on a learner's disk before its promotion.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping

@@ -3,6 +3,10 @@
 All times are the simulation's true time. A lease begins when the lock is granted. It ends
 two TTLs after the last acknowledged acquisition or renewal was sent, or when the release is
 sent: a holder that uses Nomad's Go package works on far into the second TTL.
+
+The promises hold for any wall clocks. Monotonic clocks that stop or run at different speeds are
+not simulated: `LockDelay` is the margin for those. After healing, a dead holder's lock must come
+free within two TTLs and the delay, which an election starts anew.
 """
 
 from collections import defaultdict

@@ -66,7 +66,12 @@ CATALOGUE: Final = {
     name: FaultKind(number, name, meaning, absent=absent)
     for number, name, meaning, absent in (
         (8, "orphan", "let a child outlive its server", "a server never forks"),
-        (24, "fill_mapped_disk", "fill a mapped file's disk", "a server maps no file"),
+        (
+            24,
+            "fill_mapped_disk",
+            "fill a mapped file's disk",
+            "the lab fails only system calls",
+        ),
         (37, "mix_versions", "run two releases together", "the lab has one checkout"),
     )
 }

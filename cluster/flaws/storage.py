@@ -62,7 +62,11 @@ def overlooks_lost_sectors(patch: Patches) -> None:
 
 @flaw(DURABLE, "links", 200)
 def trusts_one_more_after_a_truncation(patch: Patches) -> None:
-    """The entry that replaces a truncated one counts as durable, as that one was."""
+    """The entry that replaces a truncated one counts as durable, as that one was.
+
+    That lasts for one sync, and the entry is nearly always a new leader's empty one. So only
+    the simulation, which checks each message, finds this flaw.
+    """
     truncate, durable_index = Journal.truncate_from, Journal.durable_index
 
     def truncate_and_remember(self: Any, index: int) -> None:

@@ -5,6 +5,25 @@ one kind cannot always mask another (swarm testing). Real time is too costly for
 storm goes through all kinds in shuffled order. Both stay within what the product
 promises: damage that survives a restart hits a fixed minority of simulated disks, and
 one real disk at a time.
+
+The servers' limits are set low, so that segments fill, snapshots become due and followers fall
+behind within seconds. `SCENARIOS` has the faults of each family. What happens beside them:
+
+- `all`, `calm`, and the families that are named after their faults: clients register, drain,
+  hold and purge a few shared nodes, read them and watch them. After an unknown outcome, some
+  retry on another server with the same idempotency key.
+- `work`: the leader's services run. Operators register, change, break and stop jobs, drain and
+  purge nodes, and restore snapshots. Simulated agents fail tasks, restart, fall silent and die.
+  In the end the jobs are mended and large nodes join, and the cluster must come to rest.
+- `health`: nodes in two racks and two classes fall ill and recover, alone or all at once.
+  Operators change rules and release their holds, and every job needs GPUs.
+- `variables`: clients use variables, and operators rotate keys and restore snapshots. Only here
+  are members replaced and keyrings lost; those two faults never overlap each other.
+- `locks`: contenders acquire and renew locks, and release them, die or stand still. Operators
+  rotate keys and restore snapshots, but revoke no lock. `health-locks` adds them to `health`.
+- `agents`: see `cluster.scenarios.hosts`.
+
+Only the simulation has drains that start first.
 """
 
 import math

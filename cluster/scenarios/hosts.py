@@ -2,6 +2,11 @@
 
 Each seed has a few kinds of incidents. Incidents come in bursts, since most faults of an
 agent need a second event while the first is still being dealt with.
+
+The agents run with and without `-keep-tasks`, ACLs and join tokens. Their jobs have lifecycle
+hooks, sidecars, services, restart policies and time limits. Agents crash around their writes,
+machines reboot and lose power, disks fail, files are damaged, and servers vanish or forget.
+`cluster.checkers.hosts` and `names` judge that. The scheduler is judged in the other families.
 """
 
 import random

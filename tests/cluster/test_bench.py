@@ -17,6 +17,7 @@ from aiohttp.test_utils import RawTestServer
 from cluster.__main__ import main
 from cluster.bench import (
     cluster,
+    command,
     comparisons,
     consul,
     dispatches,
@@ -245,6 +246,14 @@ def test_writes_count_only_with_a_whole_history_or_none(status, body, error):
 def test_a_fleet_is_the_same_each_time_and_every_node_is_another():
     assert make_fleet(range(3)) == make_fleet(range(3))
     assert len({node_id(number) for number in range(1000)}) == 1000
+
+
+def test_the_help_says_what_each_part_measures(capsys):
+    with pytest.raises(SystemExit):
+        main(["bench", "--help"])
+
+    lines = capsys.readouterr().out.partition("\nparts (")[2].splitlines()[1:]
+    assert tuple(line.split()[0] for line in lines) == command.ALL_PARTS
 
 
 def test_a_directory_that_is_no_checkout_is_refused(tmp_path, capsys):
