@@ -217,6 +217,7 @@ def _fill_groups(job: Sent, kind: JobType) -> None:
     with_block = [one for one in groups if update is not None or "Update" in one]
     for group in groups:
         _fill_group(group, for_all, kind)
+    # A block with only default values must not read as no block, which has other rules.
     if any(one.get("Update") == _as_sent(DEFAULT_UPDATE) for one in with_block):
         job["ExplicitUpdate"] = True
     job.pop("Update", None)

@@ -1,7 +1,8 @@
 """Deployments of system jobs: which nodes get the new version in this pass.
 
-Only replacements are paced: a node that runs nothing is served at once. Nodes come and go,
-so each pass counts again how many allocations the deployment needs.
+Only replacements are paced: a node that runs nothing is served at once, but counts towards
+`max_parallel` until it is healthy. Nodes come and go, so each pass counts again how many
+allocations the deployment needs. A version that fits on no node gets no deployment.
 """
 
 from collections import Counter, defaultdict

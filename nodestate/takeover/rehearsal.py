@@ -1,6 +1,7 @@
 """A snapshot as the state of a rehearsal: without its secrets, and for simulated agents.
 
 What jobs say in the clear stays as it is: environments, templates, driver settings, payloads.
+Nodes keep their ids, status and drains, and get a new secret and the attribute `ADOPTED`.
 """
 
 import asyncio

@@ -222,7 +222,10 @@ def _health_record(context: Context, one: Service) -> Record:
 
 
 def _health(context: Context, *queries: bytes) -> Slice:
-    """Consul's `service`. All queries for one name share one dependency."""
+    """Consul's `service`. All queries for one name share one dependency.
+
+    Names and tags ignore case. After the near node, the order is by node name and then id.
+    """
     if not queries or not queries[0]:
         return Slice(f"[]{_HEALTH}")
     parts = _parts(context, "health", context.budget.join(queries, b"|"), b"")

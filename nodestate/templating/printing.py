@@ -1,4 +1,8 @@
-"""Turn values into text as Go's package fmt does."""
+"""Turn values into text as Go's package fmt does.
+
+Unlike in Go, a list of services prints its instances and not their addresses in memory, and
+`%#g` prints six digits unless it is given a precision. There are no complex numbers.
+"""
 
 import math
 import re
