@@ -4,6 +4,7 @@ import contextlib
 import re
 import shlex
 import ssl
+import time
 from pathlib import Path
 
 import pyrage
@@ -12,6 +13,7 @@ import pytest
 from nodestate.cli.main import main
 from nodestate.config.settings import split_address
 from nodestate.config.sources import advice_if_open, load_config, warning_about_agents
+from nodestate.tls import certificates
 from nodestate.tls.contexts import (
     PeerTls,
     http_context,
@@ -46,11 +48,19 @@ def test_a_server_that_is_set_up_by_hand_is_trusted_on_each_port(
 ):
     monkeypatch.chdir(tmp_path)
     page = text_of("reference/server.md").partition("## A cluster by hand")[2]
-    page = page.replace("/etc/nodestate", str(tmp_path)).replace("$n", str(number))
-    for command in re.findall(r"^ *nodestate (tls .*)", page, re.MULTILINE):
-        assert main(shlex.split(command)) == 0
-    for made, installed in re.findall(r"^install .* ~/(\S+) (\S+)", page, re.MULTILINE):
-        Path(made.replace("server1", f"server{number}")).rename(installed)
+    peer, address, agents = re.findall(r"^\| `(.+?)` \|", page, re.MULTILINE)
+    subject = certificates.Subject(
+        name="any",
+        dns_names=[peer.replace("server1", f"server{number}"), agents],
+        ip_addresses=[address.replace(".0.1", f".0.{number}")],
+    )
+    validity = certificates.validity_of(time.time_ns(), 1)
+    authority = certificates.new_authority(validity)
+    pair = authority.issue(subject, validity)
+    Path("ca.pem").write_bytes(authority.pair.certificate_pem)
+    Path("server.pem").write_bytes(pair.certificate_pem)
+    Path("server-key.pem").write_bytes(pair.key_pem)
+    Path("server-key.pem").chmod(0o600)
     (settings,) = re.findall(r"```toml\n(.*?)```", page, re.DOTALL)
     name, rpc, rest = settings.split("\n", 2)
     path = tmp_path / "server.toml"
@@ -63,9 +73,10 @@ def test_a_server_that_is_set_up_by_hand_is_trusted_on_each_port(
     assert_trusted(load_config(path, {}, {}), number)
 
 
-def test_the_servers_of_the_guide_are_trusted_on_each_port(tmp_path, monkeypatch):
+def test_the_servers_of_the_guides_are_trusted_on_each_port(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    page = text_of("operate/production.md")
+    guides = ("production", "add-nodes", "servers")
+    page = "".join(text_of(f"operate/{one}.md") for one in guides)
     key = pyrage.x25519.Identity.generate().to_public()
     page = page.replace("$(age-keygen -y backup.key)", str(key))
     for command in re.findall(r"^nodestate (cluster .*)", page, re.MULTILINE):

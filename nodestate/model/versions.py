@@ -8,6 +8,10 @@ So a new field is declared with the version that brings it:
 
 Until the state has that version, the field has its default in the log and in the state, and
 is left out of snapshots and digests. The default must mean what older entries meant.
+
+Releases and their versions: 0.1.0 has 3 (commit ed888dc) or 4 (commit 1855ed5), 0.2.0 has 5,
+0.3.0 has 6, and 0.4.0 has 7. `/v1/agent/self` shows the cluster's version as `state_version`,
+and the newest that the server knows as `state_version_max`.
 """
 
 from collections.abc import Iterable

@@ -2,7 +2,6 @@
 
 import errno
 import os
-import re
 import shutil
 import stat
 import subprocess
@@ -25,7 +24,6 @@ from nodestate.tls.contexts import Holder, holder_of
 from tests.cli.conftest import run_command
 from tests.waiting import read_until
 
-DOCS = Path(__file__).parents[2] / "docs"
 THREE = "-server a=10.0.0.1 -server b=B.example.org:5000 -server c=[fd00::3]"
 
 
@@ -265,14 +263,11 @@ def test_the_unit_for_nodes_keeps_tasks():
 
 @pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="needs systemd")
-def test_systemd_accepts_the_unit_and_those_of_the_manual():
+def test_systemd_accepts_the_units():
     good("cluster init -out prod -server a=h")
-    manual = "".join(page.read_text(encoding="utf-8") for page in DOCS.rglob("*.md"))
-    blocks = re.findall(r"```ini\n(.*?)```", manual, re.DOTALL)
     texts = [one.read_text() for one in Path("prod").rglob("*.service")]
-    texts += (one for one in blocks if "[Service]" in one)
     units = [Path(f"{number}.service") for number in range(len(texts))]
-    assert len(units) >= 3
+    assert len(units) == 2
     for unit, text in zip(units, texts, strict=True):
         # It wants the program to exist.
         unit.write_text(text.replace("/opt/nodestate/bin/nodestate", "/bin/sh"))

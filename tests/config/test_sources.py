@@ -298,7 +298,7 @@ def test_the_examples_on_the_page_are_good(tmp_path):
         for example in examples
     ]
 
-    assert names == ["server1", "server1"]
+    assert names == ["server1"]
 
 
 @pytest.mark.parametrize(

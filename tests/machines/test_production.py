@@ -1,8 +1,10 @@
-"""The manual's production page, played word for word on machines with a real systemd.
+"""The manual's guides to production, played word for word on machines with a real systemd.
 
-A block runs on the machines that its first line names, or else in the reader's one shell, on a
+These are the setup's blocks, and those of the later guides that say `not run: needs machines`. A
+block runs on the machines that its first line names, or else in the reader's one shell, on a
 machine of its own. Between the blocks the story waits for what the text says to wait for, and looks
-at the cluster. The machines have the program already, and `pip` is the only stand-in.
+at the cluster. The reader puts in only a join token, and the servers' names after a replacement.
+The machines have the program already, and `pip` is the only stand-in.
 """
 
 import json
@@ -20,7 +22,7 @@ from tests.cluster.running import STEADY
 from tests.machines.network import ROOT, private_network
 from tests.waiting import read_until, until
 
-PAGE = ROOT / "docs/operate/production.md"
+GUIDES = ROOT / "docs/operate"
 TOKEN = "nsjoin1.…"
 SETTINGS = {**STEADY, "heartbeat_ttl_s_min": 2.0, "heartbeat_grace_s": 120.0}
 """On a starved machine no leader and no node may be lost; agents soon notice new servers."""
@@ -59,11 +61,12 @@ job "%s" {
 EOF"""
 NODE_FILE = "/var/lib/nodestate-node/node.json"
 _BLOCK = re.compile(r"(?<!-->\n)```sh\n(.*?)```", re.DOTALL)
+_MARKED_BLOCK = re.compile(r"needs machines -->\n```sh\n(.*?)```", re.DOTALL)
 _DONE = "-- done --"
 
 
 @pytest.mark.story
-def test_the_production_page_works_and_only_a_reboot_stops_tasks():
+def test_the_guides_work_and_only_a_reboot_stops_tasks():
     if not all(shutil.which(one, path="/usr/bin") for one in PROGRAMS):
         pytest.skip(f"needs {', '.join(PROGRAMS)} in /usr/bin")
     with private_network() as network:
@@ -84,20 +87,35 @@ def test_the_production_page_works_and_only_a_reboot_stops_tasks():
     assert not any(reader.unplayed.values())
 
 
+def blocks_by_heading():
+    found = {}
+    for page in sorted(GUIDES.glob("*.md")):
+        block = _BLOCK if page.stem == "production" else _MARKED_BLOCK
+        for text in re.split(r"\n##+ ", page.read_text(encoding="utf-8")):
+            if blocks := block.findall(text):
+                heading = text.partition("\n")[0]
+                assert heading not in found
+                found[heading] = blocks
+    return found
+
+
 class Reader:
-    """Types the page's blocks; `unplayed` has those that are left, by heading."""
+    """Types the guides' blocks; `unplayed` has those that are left, by heading."""
 
     def __init__(self, network, shell):
         self.network = network
-        self.unplayed = {
-            text.partition("\n")[0]: _BLOCK.findall(text)
-            for text in PAGE.read_text(encoding="utf-8").split("\n## ")
-        }
+        self.unplayed = blocks_by_heading()
         self._shell = shell
 
     def each(self, kind):
         machines = self.network.machines.values()
         return [one for one in machines if one.name.startswith(kind)]
+
+    def put_in(self, heading, example, own):
+        """Replace an example in the blocks that are left under a heading."""
+        blocks = self.unplayed[heading]
+        assert any(example in one for one in blocks)
+        blocks[:] = (one.replace(example, own) for one in blocks)
 
     def play(self, heading, *, exits=0):
         """Play the next block under a heading, and return what it printed."""
@@ -148,6 +166,9 @@ class Reader:
             ),
         )
 
+    def wait_for_health(self):
+        until(lambda: self.get("operator/autopilot/health")["Healthy"])
+
     def running(self):
         """Return how often the task of each running allocation has restarted."""
         return {
@@ -188,16 +209,21 @@ def start_servers(reader):
     until(lambda: reader.type("nodestate server members || true").count("alive") == 3)
 
 
+def join(reader, heading):
+    """Create a token, and install nodes by the line that comes with it. Return the token."""
+    printed = reader.play(heading)
+    token = re.search(r"nsjoin1\.\S+", printed)[0]
+    reader.put_in(heading, TOKEN, token)
+    (block,) = reader.unplayed[heading]
+    assert " ".join(shlex.split(block.replace("\\\n", ""), comments=True)) in printed
+    reader.play(heading)
+    return token
+
+
 def add_nodes(reader):
     nodes = reader.network.boot(node1="10.0.0.11", node2="10.0.0.12")
-    printed = reader.play("Add nodes")
-    token = re.search(r"nsjoin1\.\S+", printed)[0]
-    blocks = reader.unplayed["Add nodes"]
-    blocks[0] = blocks[0].replace(TOKEN, token)
-    words = shlex.split(blocks[0].replace("\\\n", ""), comments=True)
-    assert " ".join(words) in printed
 
-    reader.play("Add nodes")
+    token = join(reader, "Add nodes")
 
     assert [one["Status"] for one in reader.get("nodes")] == ["ready"] * 2
     secret = token.split(".")[-1]
@@ -205,6 +231,18 @@ def add_nodes(reader):
         places = "/etc /root /run /tmp /var"
         assert not node.run(f"grep -rlsF -e {secret} {places}", exits=None)
         assert secret not in node.run("journalctl -o export")
+
+
+def add_and_uninstall_a_node(reader):
+    (node,) = reader.network.boot(node3="10.0.0.13")
+
+    join(reader, "nodestate's agent")
+
+    assert reader.node("node3")["Status"] == "ready"
+    node.run("nodestate node uninstall")
+    assert node.path(NODE_FILE).exists()
+    reader.type("nodestate node purge -yes node3")
+    reader.network.destroy(node.address)
 
 
 def run_jobs(reader):
@@ -240,16 +278,22 @@ def use_self(reader):
 
 
 def restart_and_upgrade(reader):
-    heading, tasks = "Restart, change or upgrade an agent", reader.tasks(4)
+    tasks = reader.tasks(4)
 
-    reader.play(heading)
+    reader.play("Change or restart an agent")
     assert reader.node("node1")["Meta"]["rack"] == "r1"
     assert reader.tasks(4) == tasks
 
-    for node in reader.each("node"):
-        node.path("/opt/nodestate/bin/pip").write_text(PIP)
-        node.path("/opt/nodestate/bin/pip").chmod(0o755)
-    reader.play(heading)
+    for machine in (reader.each("server")[0], *reader.each("node")):
+        machine.path("/opt/nodestate/bin/pip").write_text(PIP)
+        machine.path("/opt/nodestate/bin/pip").chmod(0o755)
+    reader.wait_for_health()
+    reader.play("Upgrade servers")
+    reader.play("Upgrade servers")
+    until(lambda: NEXT_VERSION in reader.type("nodestate server members || true"))
+    reader.wait_for_health()
+
+    reader.play("Upgrade agents")
     upgraded = reader.node("node1")
     assert upgraded["Attributes"]["nodestate.version"] == NEXT_VERSION
     assert upgraded["Meta"]["rack"] == "r1"
@@ -275,14 +319,25 @@ def reboot_a_node(reader):
     assert ends == {"running", "complete"}
 
 
+def change_settings(reader):
+    reader.type("""sed -i '1i datacenter = "fra1"' prod/server2/server.toml""")
+
+    reader.play("Change a server's settings")
+
+    members = "nodestate server members -address https://10.0.0.2:4646 || true"
+    until(lambda: "fra1" in reader.type(members))
+    reader.wait_for_health()
+
+
 def replace_a_server(reader):
     old, tasks = reader.each("server")[0], reader.tasks(4)
     reader.boot_servers(4)
 
-    reader.play("Replace a server")
+    reader.play("Add a server")
+    reader.play("Add a server")
     reader.wait_for_voters(1, 2, 3, 4)
-    reader.play("Replace a server")
-    reader.play("Replace a server")
+    reader.play("Remove a server")
+    reader.play("Remove a server")
 
     reader.wait_for_voters(2, 3, 4)
     assert not old.run("find /etc /root /var -name server-key.pem")
@@ -290,22 +345,38 @@ def replace_a_server(reader):
     reader.network.destroy(old.address)
 
 
-def recover(reader):
+def back_up_and_restore(reader):
     tasks = reader.tasks(4)
-    server = reader.each("server")[0]
-    backups = server.path("/var/lib/nodestate/backups")
+    backups = reader.each("server")[0].path("/var/lib/nodestate/backups")
     name = until(lambda: list(backups.glob("*.snap")))[0].name
-    reader.type(f"scp {server.address}:/var/lib/nodestate/backups/{name} hourly.snap")
-    reader.type("nodestate operator snapshot verify -identity backup.key hourly.snap")
+    reader.play("Back up")
+    reader.type(
+        f"nodestate operator snapshot verify -identity backup.key backups/{name}"
+    )
     reader.type("nodestate operator root keyring rotate -full")
     reader.play("Back up")
+    reader.type("nodestate var put later key=value")
 
-    reader.boot_servers(2, 3, 4)
-    printed = reader.play("Recover from the loss of all servers")
-    assert "nodestate server install" in printed
+    reader.play("Restore a backup")
+
+    until(lambda: [one["Path"] for one in reader.get("vars")] == ["nomad/jobs/hello"])
+    assert reader.tasks(4) == tasks
+
+
+def recover(reader):
+    """server2 survives, and the backup is imported for the server that was added later."""
+    heading, tasks = "Recover a cluster", reader.tasks(4)
+    reader.put_in(heading, "server1", "server4")
+    reader.put_in(heading, "1 2 3", "2 3 4")
+    reader.network.destroy("10.0.0.3", "10.0.0.4")
+
+    reader.play(heading)
+    reader.boot_servers(3, 4)
+    assert "nodestate server install" in reader.play(heading)
     reader.wait_for_voters(2, 3, 4)
-    reader.play("Recover from the loss of all servers")
+    reader.play(heading)
 
+    assert "hunter2" in reader.type("nodestate var get -item password nomad/jobs/hello")
     # An agent that starts new work has heard from the new servers what it should run.
     reader.type(FLUSHING_JOB % ("after", "system", "node"))
     assert reader.tasks(6) > tasks
@@ -324,8 +395,8 @@ def read_warnings(reader):
 
 
 def uninstall(reader):
-    reader.play("Uninstall")
-    reader.play("Uninstall")
+    reader.play("Uninstall a node")
+    reader.play("Uninstall a server")
 
     assert not reader.processes()
     for node in reader.each("node"):
@@ -339,6 +410,7 @@ def uninstall(reader):
 
 
 CHAPTERS = (
-    *(start_servers, add_nodes, run_jobs, use_self, restart_and_upgrade),
-    *(reboot_a_node, replace_a_server, recover, read_warnings, uninstall),
+    *(start_servers, add_nodes, add_and_uninstall_a_node, run_jobs, use_self),
+    *(restart_and_upgrade, reboot_a_node, change_settings, replace_a_server),
+    *(back_up_and_restore, recover, read_warnings, uninstall),
 )

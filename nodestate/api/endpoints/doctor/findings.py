@@ -1,6 +1,6 @@
 """The rules of `doctor`: a pure function from facts about the servers to findings.
 
-A rule shows whatever it is given. `endpoints/doctor.py` gathers the facts, and leaves out
+A rule shows whatever it is given. `handlers` gathers the facts, and leaves out
 those that the caller may not know. docs/reference/doctor.md lists the checks.
 """
 
