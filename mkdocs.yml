@@ -51,6 +51,7 @@ nav:
       - jobs/run-a-job.md
       - jobs/deployments.md
       - jobs/batch.md
+      - jobs/docker.md
       - jobs/services.md
       - jobs/variables.md
   - Operate:

@@ -68,8 +68,13 @@ PLAYED_ELSEWHERE = (
     "README.md",
     "docs/start/quick-start.md",
     "docs/operate/production.md",
+    "docs/jobs/docker.md",
+    "docs/jobs/services.md",
 )
-"""tests/test_readme.py plays the first two, and tests/machines/test_production.py the third."""
+"""tests/test_readme.py plays the first two, and tests/machines/test_production.py the third.
+
+tests/rpc/test_guides.py plays those of `jobs/`.
+"""
 
 _BLOCK = re.compile(
     r"^(<!-- not run: .+? -->\n)?```(sh|console)\n((?s:.*?))^```", re.MULTILINE

@@ -105,6 +105,7 @@ class KnownServers:
     async def _link(self, cluster: ClusterListed) -> None:
         if self._connect is None or not (self._learns and cluster.id):
             return
+        # The node's secret must never go from HTTPS to HTTP.
         is_secure = any(one.startswith("https:") for one in self.given)
         # On a machine without a server, any task could listen at a loopback address.
         is_beside_server = any(map(_is_local, self.given))

@@ -1,4 +1,12 @@
-"""The current record of an allocation: saves each change, and wakes whoever waits for one."""
+"""The current record of an allocation: saves each change, and wakes whoever waits for one.
+
+A task never runs again once a server or the synced record knows of its end. There are two gaps:
+
+- If the agent ends between recording a restart and sending its signal, the task runs again even
+  if it finishes meanwhile.
+- If the disk refuses every attempt, the next agent has an older record. Until a server answers,
+  that agent may start a task that has ended, or take an exit with 0 after a signal for success.
+"""
 
 import asyncio
 import math

@@ -2,6 +2,7 @@
 
 The servers say in each heartbeat's answer whether the hold is there. So the agent keeps no
 note that a power cut could lose, and also releases a hold that a restore brings back.
+The hold prevents neither a purge nor garbage collection. Agents of 0.3.0 do not release it.
 """
 
 import asyncio

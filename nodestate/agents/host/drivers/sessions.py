@@ -2,7 +2,8 @@
 
 Files get lost and pids are used again, so neither decides alone what is killed. A process
 belongs to a task if it descends from the task's supervisor, or from a process whose
-environment names the task's directory.
+environment names the task's directory. So a process can survive a killed supervisor if it
+has cleared its environment, and has left the session or the task's directory.
 """
 
 import os

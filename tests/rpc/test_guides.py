@@ -1,0 +1,127 @@
+"""The guides that need Docker or Traefik, typed as they stand: a box has every port free."""
+
+import re
+import sys
+from contextlib import chdir, contextmanager
+from pathlib import Path
+
+import pytest
+
+from tests.local.running import running_up
+from tests.rpc.box import play_in_box
+from tests.rpc.docker import IMAGE, Docker, busybox_archive
+from tests.rpc.registry import serve_image
+from tests.rpc.test_real_site import TRAEFIK
+from tests.rpc.test_without_consul import skip_without, start
+from tests.test_documentation import text_of
+from tests.test_readme import Reader
+from tests.waiting import read_until, until
+from tests.warm_command_line import prepared
+
+pytestmark = pytest.mark.story
+
+DOCKER_GUIDE = "docs/jobs/docker.md"
+
+
+@contextmanager
+def reading(page, directory, **environment):
+    """Yield a reader who has typed the page's first command, `nodestate up`."""
+    programs = directory / "bin"
+    programs.mkdir()
+    (programs / "python3").symlink_to(Path(sys.executable).resolve())
+    reader = Reader(page, programs, directory)
+    reader.environment |= environment
+    flags = [*reader.take("nodestate up").split()[2:], "-port=4646"]
+    with (
+        prepared(programs / "nodestate"),
+        running_up(reader.folder, *flags, environment=reader.environment),
+    ):
+        yield reader
+    assert reader.left == []
+
+
+def docker_with_busybox(directory):
+    """No registry can be reached, so the box's own BusyBox gets the public image's name."""
+    docker = Docker(directory)
+    docker.run("tag", IMAGE, "busybox:1.36")
+    return docker
+
+
+def the_docker_guide(directory):
+    docker = docker_with_busybox(directory)
+    with reading(DOCKER_GUIDE, directory, DOCKER_HOST=docker.endpoint) as reader:
+        reader.play("nodestate var put")
+        reader.play("cat > hello.nomad.hcl")
+        assert "successful" in reader.play("nodestate job run")
+        assert reader.play("curl").endswith("Hello\n")
+        logs = reader.take("nodestate alloc logs")
+        until(lambda: "response:200" in reader.run(logs).stdout)
+        shell = reader.take("nodestate alloc exec")
+        assert reader.run(f"echo 'echo $PASSWORD' | {shell}").stdout == "hunter2\n"
+
+        job = reader.run("nodestate job inspect hello").stdout
+        assert "secret.app.password" in job
+        assert "hunter2" not in job
+
+        # The page's further blocks go into its job, for a node that has the volume.
+        reader.play("nodestate var put")
+        login, volume = re.findall(
+            r"```hcl\n(.*?)```", text_of(DOCKER_GUIDE), re.DOTALL
+        )
+        of_group, of_task = volume.split("\n\n")
+        image = serve_image(busybox_archive())
+        login = login.replace("registry.example.com/hello:1", image)
+        path = reader.folder / "hello.nomad.hcl"
+        text = path.read_text().replace('image = "busybox:1.36"', login)
+        task = 'task "server" {'
+        path.write_text(text.replace(task, f"{of_group}\n{task}\n{of_task}"))
+        (directory / "data").mkdir()
+        words = [sys.executable, "-m", "nodestate", "node", "agent", "-docker"]
+        words += [f"-data-dir={directory}/two", f"-host-volume=data={directory}/data"]
+        words += ["-network-interface=lo"]
+        start(directory, "two", *words, env=reader.environment)
+        until(lambda: reader.run("nodestate node status").stdout.count("ready") == 2)
+        # Both nodes share one machine, and so the static port.
+        reader.run("nodestate job stop -purge hello")
+        until(lambda: not docker.running_allocations())
+
+        assert "successful" in reader.run("nodestate job run hello.nomad.hcl").stdout
+        reader.run(f"echo 'echo kept > /data/file' | {shell}")
+        assert (directory / "data/file").read_text() == "kept\n"
+
+
+def test_the_docker_guide(play_with_docker):
+    play_with_docker(the_docker_guide)
+
+
+def the_services_guide(directory):
+    with reading("docs/jobs/services.md", directory) as reader:
+        reader.play("cat > api.nomad.hcl")
+        assert "successful" in reader.play("nodestate job run api")
+        info = reader.take("nodestate service info")
+        until(lambda: reader.run(info).stdout.count("passing") == 2)
+        reader.play("cat > web.nomad.hcl")
+        assert "successful" in reader.play("nodestate job run web")
+        reader.play("cat > traefik.yml")
+        flags = reader.take("traefik").split()[1:-1]
+        with chdir(reader.folder):
+            start(directory, "traefik", TRAEFIK, *flags)
+        curl = reader.take("curl")
+
+        def answers():
+            return set(reader.run(f"{curl} -s;" * 8).stdout.splitlines())
+
+        read_until(answers, {"Hello from api 0", "Hello from api 1"}.__eq__)
+        checks = reader.take("nodestate alloc checks")
+        until(lambda: "success" in reader.run(checks).stdout)
+
+        reader.run("nodestate job scale -detach api 1")
+        (backends,) = reader.temporary.glob("**/local/backends")
+        until(lambda: len(backends.read_text().split()) == 1)
+        read_until(answers, {"Hello from api 0"}.__eq__)
+
+
+def test_the_services_guide(tmp_path_factory):
+    skip_without(TRAEFIK)
+    # A short path: a Unix socket is made below it.
+    play_in_box(the_services_guide, tmp_path_factory.mktemp("s"))
