@@ -27,6 +27,8 @@ from urllib.parse import quote, urlencode, urlsplit
 
 import aiohttp
 import msgspec
+from aiohttp.client_proto import ResponseHandler
+from aiohttp.client_reqrep import ConnectionKey
 from aiohttp.http import HttpProcessingError
 from msgspec.structs import replace
 from typing_extensions import override
@@ -299,6 +301,26 @@ def _new_socket(address: aiohttp.AddrInfoType) -> socket.socket:
     return connection
 
 
+class _Connector(aiohttp.TCPConnector):
+    """Ends a TLS connection that is not kept without waiting for the server's `close_notify`.
+
+    aiohttp forgets such a connection, so a client that is closed during the wait would leak it.
+    """
+
+    @override
+    def _release(
+        self,
+        key: ConnectionKey,
+        protocol: ResponseHandler,
+        *,
+        should_close: bool = False,
+    ) -> None:
+        if key.is_ssl and (should_close or protocol.should_close):
+            protocol.abort()
+            should_close = True
+        super()._release(key, protocol, should_close=should_close)
+
+
 class Connections:
     """A connection pool for any number of servers.
 
@@ -328,7 +350,7 @@ class Connections:
 
     def open(self) -> None:
         """Create the pool without connecting."""
-        connector = aiohttp.TCPConnector(
+        connector = _Connector(
             limit=self.limit, ssl=self._tls or True, socket_factory=_new_socket
         )
         self._session = self._new_session(connector)

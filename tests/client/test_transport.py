@@ -306,6 +306,34 @@ async def test_a_server_is_asked_over_tls_and_must_be_who_it_should(tmp_path):
                 await client.nodes.evaluate(NODE_ID)
 
 
+async def test_a_closed_client_leaves_no_socket_waiting_for_a_servers_tls_shutdown(
+    tmp_path, monkeypatch
+):
+    async def answer_and_freeze(reader, writer):
+        await reader.readuntil(b"\r\n\r\n")
+        writer.transport._ssl_protocol._transport.pause_reading()
+        writer.write(
+            b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 2\r\n\r\n[]"
+        )
+        await asyncio.Event().wait()
+
+    def new_socket(address):
+        sockets.append(socket.socket(*address[:3]))
+        return sockets[-1]
+
+    sockets = []
+    monkeypatch.setattr("nodestate.client.transport._new_socket", new_socket)
+    certificate, key = write_pair(tmp_path, "http", server_pair(make_authority()))
+    context = http_context(ServerConfig(http_tls_cert=certificate, http_tls_key=key))
+    async with raw_server(answer_and_freeze, ssl=context) as address:
+        tls = client_context(skip_verify=True)
+        async with Client(f"https://{address}", tls=tls, retries=ONCE) as client:
+            assert await client.status.peers() == []
+        await asyncio.sleep(0)
+
+        assert [one.fileno() for one in sockets] == [-1]
+
+
 async def test_tls_with_a_server_that_has_none_is_an_error_in_words(scripted):
     address = scripted.address.replace("http", "https")
     async with Client(
