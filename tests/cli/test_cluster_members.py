@@ -94,6 +94,18 @@ def test_added_servers_change_nothing_about_forming_the_cluster_until_an_import(
     assert (config_of("prod/a").join, len(config_of("prod/a").servers)) == (True, 5)
 
 
+@pytest.mark.parametrize("is_on", [True, False])
+def test_an_added_server_lists_the_same_services_as_the_others(is_on):
+    good(INIT)
+    if not is_on:
+        for name in "abc":
+            edit(f"prod/{name}/server.toml", "services_healthy_only = true", "")
+
+    good(f"{ADD} d=hd")
+
+    assert config_of("prod/d").services_healthy_only == is_on
+
+
 def test_a_server_that_is_added_and_removed_again_is_in_no_list():
     good(INIT)
     good(f"{ADD} d=hd")

@@ -251,6 +251,7 @@ def _add_server(session: Session) -> None:
         region=others[0].region,
         servers=(*map(members.entry_of, others), server.entry),
         join=True,
+        services_healthy_only=any(one.services_healthy_only for one in others),
         backup_public_keys=tuple(keys),
     )
     with members.replacing(members.updated_files(before, [*others, cluster])):
