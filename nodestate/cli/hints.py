@@ -35,6 +35,7 @@ NO_LEADER: Final = (
 )
 BAD_TOKEN: Final = "-token or NODESTATE_TOKEN gives the Secret ID of one that is valid"  # noqa: S105  a text
 NEW_JOIN_TOKEN: Final = "'nodestate node join-token create' makes a new join token"  # noqa: S105  a text
+NO_JOIN_TOKEN: Final = f"-join gives the agent a join token; {NEW_JOIN_TOKEN}"
 NO_ACLS: Final = (
     "acl_enabled = true in the settings of every server turns ACLs on; "
     "until then no token is needed"
@@ -104,8 +105,12 @@ def _response_hint(error: ResponseError, command: str) -> str:
         return _unknown_outcome_hint(command)
     if error.status == 403 and "join token" in error.text:
         return NEW_JOIN_TOKEN
+    if error.status == 403 and "token" in error.text:
+        return BAD_TOKEN
     if error.status == 403:
-        return BAD_TOKEN if "token" in error.text else _permission_hint(error.need)
+        return (
+            NO_JOIN_TOKEN if command == "node agent" else _permission_hint(error.need)
+        )
     if error.status == 503 and "leader" in error.text:
         takes_stale = command in DECLARED and DECLARED[command].takes_stale
         return f"{NO_LEADER}; -stale reads without one" if takes_stale else NO_LEADER

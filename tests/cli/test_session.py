@@ -321,6 +321,10 @@ async def test_the_right_that_is_missing_is_named(scripted, run):
     assert ran.hint.startswith("this takes node:read; -token or NODESTATE_TOKEN")
 
 
+def test_an_agent_that_is_not_let_in_is_told_of_join_tokens():
+    assert "-join" in advice(ResponseError(403, "Permission denied"), "node agent")
+
+
 def test_who_gives_a_name_is_told_where_the_ids_are():
     error = ResponseError(400, "alloc lookup failed: UUID must be 36 characters")
 

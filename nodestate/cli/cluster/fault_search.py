@@ -208,7 +208,7 @@ def _lines(
         for text in one.left_behind:
             left.setdefault(text, []).append(one.trial.name)
     if left:
-        yield "\nLeft behind by runs in which the command failed, and said so:"
+        yield "\nLeft behind by runs in which the command exited with an error:"
         yield from (f"  {text} ({', '.join(names)})" for text, names in left.items())
     if search.expected.ignored:
         yield "\nIgnored, since runs without faults differ in it:"
@@ -217,8 +217,9 @@ def _lines(
     untried = trial_count - len(results)
     yield (
         f"\n{counted(verdicts['finding'], 'finding')} in {counted(len(results), 'run')} of "
-        f"{counted(search.write_count, 'write')}; the command failed and said so in "
-        f"{verdicts['failed']}{f'; -runs left {untried} untried' if untried else ''}"
+        f"{counted(search.write_count, 'write')}; the command exited with an error in "
+        f"{counted(verdicts['failed'], 'run')}"
+        f"{f'; -runs left {untried} untried' if untried else ''}"
     )
 
 

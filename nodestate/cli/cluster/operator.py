@@ -299,7 +299,7 @@ def report_update(session: Session, *, is_done: bool) -> int:
 # `operator journal`: the entries of a stopped server, as lines of JSON.
 
 
-@command("operator journal", "/var/lib/nodestate", does="read", asks="nobody")
+@command("operator journal", "/var/lib/nodestate/data", does="read", asks="nobody")
 def _journal(session: Session, directory: Annotated[str, "<data directory>"]) -> None:
     """Write a stopped server's entries as lines of JSON."""
     from nodestate.replication.inspection import FaultFound, read_entries  # noqa: PLC0415  other commands need no storage code
@@ -557,7 +557,7 @@ NO_SNAPSHOT: Final = "does not begin as a snapshot does"
 
 @command(
     "operator snapshot save",
-    "-keyring backup.keyring backup.snap",
+    "-public-key age1… backup.snap",
     does="read",
     asks="server",
     flags=[
@@ -671,7 +671,7 @@ def _unsealed(path: Path, identity: Path) -> bytes:
 
 @command(
     "operator snapshot restore",
-    "-keyring backup.keyring backup.snap",
+    "-identity backup.key backup.snap",
     does="destroy",
     flags=[
         IDENTITY_FLAG,
@@ -788,7 +788,7 @@ def _description(found: "SnapshotFile") -> dict[str, object]:
 
 @command(
     "operator snapshot verify",
-    "-keyring backup.keyring backup.snap",
+    "-identity backup.key backup.snap",
     does="read",
     asks="nobody",
     flags=[
