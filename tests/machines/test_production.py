@@ -329,6 +329,35 @@ def change_settings(reader):
     reader.wait_for_health()
 
 
+def replace_certificates(reader):
+    tasks = reader.tasks(4)
+    old = reader.type("cat prod/nodestate-ca.pem").strip()
+
+    reader.play("Renew a certificate")
+    for _ in range(3):
+        reader.play("Replace the CA")
+        reader.wait_for_health()
+
+    assert old not in reader.type("cat prod/nodestate-ca.pem")
+    until(lambda: "hunter2" in reader.type("nodestate alloc logs -job hello || true"))
+    assert reader.tasks(4) == tasks
+
+
+def keep_an_audit_log(reader):
+    page = (GUIDES / "security.md").read_text(encoding="utf-8")
+    (line,) = re.findall(r"```toml\n(.*)", page)
+    reader.type(f"sed -i '1i {line}' prod/server1/server.toml")
+
+    reader.play("Audit log")
+    reader.wait_for_health()
+
+    reader.type(
+        "nodestate var list -address https://10.0.0.1:4646 -token audited || true"
+    )
+    file = reader.each("server")[0].path(line.split('"')[1])
+    until(lambda: '"who":"unknown"' in file.read_text())
+
+
 def replace_a_server(reader):
     old, tasks = reader.each("server")[0], reader.tasks(4)
     reader.boot_servers(4)
@@ -411,6 +440,7 @@ def uninstall(reader):
 
 CHAPTERS = (
     *(start_servers, add_nodes, add_and_uninstall_a_node, run_jobs, use_self),
-    *(restart_and_upgrade, reboot_a_node, change_settings, replace_a_server),
+    *(restart_and_upgrade, reboot_a_node, change_settings),
+    *(replace_certificates, keep_an_audit_log, replace_a_server),
     *(back_up_and_restore, recover, read_warnings, uninstall),
 )
