@@ -24,7 +24,7 @@ import pytest
 from cluster import __main__ as lab
 from nodestate.cli.catalog import find
 from nodestate.local.node import loopback_interface
-from nodestate.local.processes import take_free_ports, tied_group
+from nodestate.local.processes import tied_group
 from nodestate.testing import running_cluster
 from tests.cluster.running import STEADY
 from tests.local.running import DONE_S
@@ -47,9 +47,7 @@ NOT_RUN = {
     "nodestate operator journal": "of a stopped server: tests/cli/test_operator.py",
     "nodestate operator import": "needs a snapshot: tests/rpc/test_real_takeover.py",
     "nodestate operator hand-back": "the same",
-    "nodestate server members -address https": "TLS: tests/cluster/test_tls.py",
     "curl -N": "a stream has no end: tests/api/test_events.py",
-    "curl --cacert": "TLS: tests/cluster/test_tls.py",
     "nomad ": "needs Nomad: tests/cluster/test_nomad.py",
     "systemctl ": "needs systemd, and root",
     "python3 -m venv /opt/": "needs root",
@@ -60,7 +58,6 @@ NOT_RUN = {
 LEFT_RUNNING = {
     "nodestate simulate-agents": " -speed 20 -every 100ms",
     "nodestate node agent": "",
-    "nodestate node status -watch": "",
 }
 """What a reader has in another terminal, with what is added so that it is quick."""
 
@@ -192,15 +189,11 @@ def surroundings_of(page, directory):
             stack.callback(agent.terminate)
             nodes = cluster.client.nodes
             until(lambda: [one.status for one in nodes.list()] == ["ready"])
-        # A server that is to be added, and is not there: a user's own servers may be.
-        peer, http = take_free_ports(2)
         yield {
             **{
                 f"127.0.0.1:{4 + number}646": servers[number % len(servers)].http
                 for number in range(3)
             },
-            "10.0.0.4:4647": f"127.0.0.1:{peer}",
-            "10.0.0.4:4646": f"127.0.0.1:{http}",
             "/etc/nodestate": str(directory),
             "/var/lib/nodestate/data": str(servers[0].data_dir),
             "/var/lib/nodestate": str(servers[0].data_dir),

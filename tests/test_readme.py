@@ -95,61 +95,59 @@ class Reader:
 
 def test_the_commands_of_the_readme(programs, tmp_path):
     reader = Reader("README.md", programs, tmp_path)
-    reader.take("pip install .")
+    reader.take("pipx install .")
     found = reader.run("python -c 'import nodestate; print(nodestate.__file__)'")
     assert found.stdout.startswith(str(programs.parent))
 
     with reader.up() as up, SyncClient(up.addresses) as client:
-        # The README begins with the first server alone, which is also the default.
+        # The README uses the first server alone, which is also the default.
         first = up.addresses.split(",")[0]
         reader.environment["NODESTATE_ADDR"] = first
         page = re.search(r"the page: (\S+)", up.output())[1]
         assert "<title>" in reader.run(f"curl --compressed {page}").stdout
 
-        # One shell, for their variables.
-        lines = map(reader.take, ("api=", "curl", "index=", "curl", "curl"))
-        script = "\n".join(["set -e", *lines, "wait $!"])
+        # One shell, for their variables. A reader sees the answer before the last line.
+        *lines, last = map(reader.take, ("api=", "curl", "index=", *["curl"] * 3))
+        script = "\n".join(["set -e", *lines, "wait $!", last])
         ran = reader.run(script.replace("http://127.0.0.1:4646", first))
         assert ran.returncode == 0, ran.stdout
         assert '"Name": "local"' in ran.stdout
         assert '"SchedulingEligibility": "ineligible"' in ran.stdout
-        until(lambda: not client.nodes.list()[0].drain)
 
-        reader.play("nodestate node eligibility")
+        reader.play("cat > patch.sh")
+        (finding,) = re.findall(r"```text\n… (.*)", text_of("README.md"))
+        assert finding in reader.play("nodestate test", code=1)
+
         reader.play("nodestate job init")
         reader.play("nodestate job run")
-        until(lambda: _running_on(client, "web") == ["local"] * 3)
-        address = re.search(r"127\.0\.0\.1:\d+", reader.play("nodestate job status"))[0]
-        until(lambda: reader.run(f"curl -s {address}").stdout == "Hello")
-        checks = f"nodestate alloc checks {client.jobs.allocations('web')[0].id}"
-        until(lambda: "success" in reader.run(checks).stdout)
-        reader.play("nodestate var put")
+        address = re.search(
+            r"127\.0\.0\.1:\d+", reader.run("nodestate service info web").stdout
+        )[0]
+        # The job's own comment promises this.
+        reader.run("nodestate var put nomad/jobs/web greeting=Welcome")
         until(lambda: reader.run(f"curl -s {address}").stdout == "Welcome")
-        assert "drain" in reader.play("nodestate node history").lower()
-        reader.take("export NODESTATE_ADDR=")
-        reader.environment["NODESTATE_ADDR"] = ",".join(up.addresses.split(",")[:2])
-        killed = reader.play("nodestate local kill leader").split()[1].rstrip(",")
-        assert "running" in reader.play("nodestate job status")
-        assert f"started {killed}" in reader.play("nodestate local heal")
-        assert _running_on(client, "web") == ["local"] * 3
+        reader.run("nodestate var purge nomad/jobs/web")
+        until(lambda: reader.run(f"curl -s {address}").stdout == "Hello")
+        reader.play("nodestate job scale")
 
-        beginnings = ("nodestate node agent", "nodestate job scale", "visit()")
-        beginnings += ("nodestate node drain", "while", "kill")
-        *lines, last = map(reader.take, beginnings)
+        beginnings = ("nodestate node agent", "visit()", "nodestate node drain")
+        *lines, last = map(reader.take, (*beginnings, "while", "kill"))
         script = "\n".join(
             ["set -e", f"trap '{last}; wait $two' EXIT", *lines, "wait $!"]
         )
         on_loopback = f"-raw-exec -network-interface={loopback_interface()}"
         ran = reader.run(script.replace("-raw-exec", on_loopback))
         assert ran.returncode == 0, ran.stdout
-        assert "Welcome" in ran.stdout
+        assert "Hello" in ran.stdout
         assert "two" in {one.node_name for one in client.jobs.allocations("web")}
     assert reader.left == []
 
 
-def test_the_pytest_example_of_the_readme(programs, tmp_path):
-    reader = Reader("README.md", programs, tmp_path)
-    (example,) = re.findall(r"```python\n(.*?)```", text_of("README.md"), re.DOTALL)
+def test_pytest_finds_the_fixtures_of_an_installed_wheel(programs, tmp_path):
+    page = "docs/reference/fixtures.md"
+    reader = Reader(page, programs, tmp_path)
+    examples = re.findall(r"```python\n(.*?)```", text_of(page), re.DOTALL)
+    (example,) = (one for one in examples if "nodestate_cluster" in one)
     (reader.folder / "test_example.py").write_text(example)
 
     ran = reader.run("python -m pytest -p no:schemathesis -p no:asyncio")
@@ -193,7 +191,8 @@ def test_the_quick_start(programs, tmp_path):
         assert f"started {killed}" in reader.play("nodestate local heal")
         status = reader.take("nodestate local status")
         until(lambda: reader.run(status).returncode == 0)
-        assert reader.left == []
+        # tests/rpc/test_guides.py plays the rest, with Docker.
+        assert reader.left[0] == "nodestate up -node -docker"
 
         # What `up` itself suggests first.
         for command in re.findall(r"^  (nodestate job .*)", up.output(), re.MULTILINE):

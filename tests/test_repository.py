@@ -24,6 +24,7 @@ SCRIPTS = (
     ".ci/manual",
     ".ci/programs",
 )
+MANUAL_WORDS_MAX = 60_000
 SCRIPT_LINES_MAX = 60
 # Built from parts, so that this file is not the one that is found.
 FORBIDDEN_MARKS = ("TO" + "DO", "FIX" + "ME", "X" + "XX")
@@ -171,6 +172,21 @@ def test_the_index_names_every_page():
     linked = set(re.findall(r"\]\(([^)#]+)", pages.pop("README.md")))
 
     assert pages.keys() - linked == set()
+
+
+def test_the_manual_is_short():
+    """To add to the manual, cut something else."""
+    texts = [*manual().values(), (ROOT / "README.md").read_text("utf-8")]
+
+    assert sum(len(text.split()) for text in texts) <= MANUAL_WORDS_MAX
+
+
+def test_no_two_pages_have_the_same_title_or_file_name():
+    pages = [*DOCS.rglob("*.md")]
+
+    titles = {re.search(r"(?m)^# (.+)", x.read_text("utf-8"))[1].lower() for x in pages}
+
+    assert len(titles) == len({page.name for page in pages}) == len(pages)
 
 
 def test_users_meet_state_versions_only_on_the_upgrade_page():

@@ -17,6 +17,7 @@ from nodestate.testing.snapshots import Snapshot
 
 SERVERS: Final = 3
 SPEED: Final = 100.0
+"""How much faster than real ones tasks run; a snapshot's nodes keep the fixtures' speed."""
 SETTINGS: Final = {"election_timeout_s_min": 0.6, "election_timeout_s_max": 1.2}
 """A busy machine must cause no election of its own: that would be a second fault."""
 OUTPUT_BYTES_MAX: Final = 2048

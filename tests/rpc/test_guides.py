@@ -25,12 +25,16 @@ DOCKER_GUIDE = "docs/jobs/docker.md"
 
 @contextmanager
 def reading(page, directory, **environment):
-    """Yield a reader who has typed the page's first command, `nodestate up`."""
+    """Yield a reader who has typed the page's last `nodestate up`."""
     programs = directory / "bin"
     programs.mkdir()
     (programs / "python3").symlink_to(Path(sys.executable).resolve())
     reader = Reader(page, programs, directory)
     reader.environment |= environment
+    *_, last = (
+        n for n, one in enumerate(reader.left) if one.startswith("nodestate up")
+    )
+    del reader.left[:last]
     flags = [*reader.take("nodestate up").split()[2:], "-port=4646"]
     with (
         prepared(programs / "nodestate"),
@@ -92,6 +96,18 @@ def the_docker_guide(directory):
 
 def test_the_docker_guide(play_with_docker):
     play_with_docker(the_docker_guide)
+
+
+def the_container_of_the_quick_start(directory):
+    docker = docker_with_busybox(directory)
+    page = "docs/start/quick-start.md"
+    with reading(page, directory, DOCKER_HOST=docker.endpoint) as reader:
+        reader.play("nodestate job run")
+        assert "UTC" in reader.play("nodestate alloc logs")
+
+
+def test_the_container_of_the_quick_start(play_with_docker):
+    play_with_docker(the_container_of_the_quick_start)
 
 
 def the_services_guide(directory):
