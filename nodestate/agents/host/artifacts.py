@@ -1,7 +1,7 @@
 """Download a task's artifacts over HTTP(S), check them, and put them in place.
 
 A source, its options and its headers may hold credentials. Errors of the HTTP library quote
-them, so none of its texts is passed on.
+them, so none of its texts is passed on. Proxies and `.netrc` are not used.
 """
 
 import asyncio

@@ -5,7 +5,8 @@ A task never runs again once a server or the synced record knows of its end. The
 - If the agent ends between recording a restart and sending its signal, the task runs again even
   if it finishes meanwhile.
 - If the disk refuses every attempt, the next agent has an older record. Until a server answers,
-  that agent may start a task that has ended, or take an exit with 0 after a signal for success.
+  that agent may start a task that has ended. If the record lacks a stop signal, that agent also
+  counts the task's exit code 0 as success.
 """
 
 import asyncio

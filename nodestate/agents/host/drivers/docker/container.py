@@ -182,6 +182,7 @@ class Container:
                         self._start.note(_CUT_SHORT)
                         return Exit(-signal.SIGKILL)
                     at_ns = max(parse_rfc3339(state["FinishedAt"]), 0)
+                    # Docker can miss an OOM kill just as the container starts or ends.
                     return Exit(state["ExitCode"], state["OOMKilled"], at_ns)
             except EngineError as error:
                 if error.is_missing:  # somebody has removed it
