@@ -258,6 +258,23 @@ def test_what_is_not_run_is_spelt_right():
                 parse(shlex.split(line, comments=True))
 
 
+def test_commands_that_stand_in_sentences_have_these_flags():
+    for page in PAGES:
+        prose = re.sub(r"(?s)```.*?```|<!-- Written by scripts/.*", "", text_of(page))
+        for code in re.findall(r"`([^`]+)`", prose):
+            command, rest = find(code.removeprefix("nodestate ").split())
+            assert command or not code.startswith("nodestate "), (page, code)
+            if command:
+                flags = {*re.findall(r" --?(\w[\w-]*)", " ".join(["", *rest]))}
+                assert flags <= command.parser().declared.keys(), (page, code)
+
+
+def test_no_url_has_the_port_of_peers_or_of_rpc():
+    """Tests put their own servers in place of many of these addresses."""
+    for page in PAGES:
+        assert re.findall(r"https?://[^\s/,]+:\d64[78]\b", text_of(page)) == [], page
+
+
 def parse(words):
     if words[0] == "nodestate":
         command, rest = find(words[1:])

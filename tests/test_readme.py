@@ -116,7 +116,9 @@ def test_the_commands_of_the_readme(programs, tmp_path):
 
         reader.play("cat > patch.sh")
         (finding,) = re.findall(r"```text\n… (.*)", text_of("README.md"))
-        assert finding in reader.play("nodestate test", code=1)
+        report = reader.play("nodestate test", code=1)
+        assert finding in report
+        assert "of 2 writes; the command exited with an error in 1 run\n" in report
 
         reader.play("nodestate job init")
         reader.play("nodestate job run")

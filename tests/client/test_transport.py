@@ -306,15 +306,19 @@ async def test_a_server_is_asked_over_tls_and_must_be_who_it_should(tmp_path):
                 await client.nodes.evaluate(NODE_ID)
 
 
+@pytest.mark.parametrize("is_answered", [True, False])
 async def test_a_closed_client_leaves_no_socket_waiting_for_a_servers_tls_shutdown(
-    tmp_path, monkeypatch
+    tmp_path, monkeypatch, is_answered
 ):
     async def answer_and_freeze(reader, writer):
         await reader.readuntil(b"\r\n\r\n")
         writer.transport._ssl_protocol._transport.pause_reading()
-        writer.write(
-            b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 2\r\n\r\n[]"
-        )
+        if is_answered:
+            writer.write(
+                b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 2\r\n\r\n[]"
+            )
+        else:
+            asking.cancel()
         await asyncio.Event().wait()
 
     def new_socket(address):
@@ -328,7 +332,9 @@ async def test_a_closed_client_leaves_no_socket_waiting_for_a_servers_tls_shutdo
     async with raw_server(answer_and_freeze, ssl=context) as address:
         tls = client_context(skip_verify=True)
         async with Client(f"https://{address}", tls=tls, retries=ONCE) as client:
-            assert await client.status.peers() == []
+            asking = asyncio.ensure_future(client.status.peers())
+            await asyncio.wait([asking])
+            assert asking.result() == [] if is_answered else asking.cancelled()
         await asyncio.sleep(0)
 
         assert [one.fileno() for one in sockets] == [-1]
