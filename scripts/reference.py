@@ -64,7 +64,7 @@ how to repeat a write, and what errors mean.
   settings and `/v1/system/…`.
 - *reading* stands for {", ".join(f"`{name}`" for name in READING)}. All requests take
   `pretty` and `region`.
-- "Needs" is the permission that is required with ACLs on: see [Security](access.md).
+- "Needs" is the permission that is required with ACLs on: see [Access control](access.md).
 """
 _COMMANDS: Final = f"""\
 {_NOTE}
