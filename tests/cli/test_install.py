@@ -81,6 +81,12 @@ def test_the_default_drain_can_start_first():
     assert flags("-start-first")["start_first"] is True
 
 
+def test_a_node_without_a_driver_is_warned_of():
+    assert "can run no task" in dry_run("node install").err
+    node.CONFIG.write_text(written(node.CONFIG, "node install -raw-exec"))
+    assert "can run no task" not in dry_run("node install -class big").err
+
+
 def test_text_stays_text():
     table = {"meta": {'a.b"': '"\nraw_exec = true\\ \x7f\x1b %h $A \N{ROCKET}'}}
     assert tomllib.loads(service.toml(table)) == table

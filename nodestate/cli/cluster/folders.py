@@ -443,11 +443,16 @@ def _check_apart(servers: Sequence[tuple[str, Sequence[str]]]) -> None:
     """Refuse names and addresses that two servers share, or that not all could reach."""
     owners: dict[str, str] = {}
     for name, addresses in servers:
+        if name.lower() in owners:
+            raise CommandError(
+                f'The name "{name}" is taken',
+                hint="each server needs a name of its own",
+            )
         for word in (name, *filter(None, addresses)):
             if word.lower() in owners:
                 raise CommandError(
                     f"{owners[word.lower()]} and {name} would both have {word}",
-                    hint="each server needs a name, and three ports in a row, of its own",
+                    hint="each server needs three ports in a row of its own",
                 )
             owners[word.lower()] = name
     if len({is_loopback(split_address(one[1])[0]) for _, one in servers}) > 1:

@@ -99,6 +99,10 @@ def _install(session: Session) -> None:
         settings = {k: v for k, v in settings.items() if not k.startswith("ca_")}
     data = Path(settings["data_dir"])
     files = _files(agent, settings, variables)
+    if not (agent.args.raw_exec or agent.args.docker):
+        session.console.error(
+            "Warning: without -raw-exec or -docker, this node can run no task."
+        )
     if session.args.dry_run:
         service.show(session, files, f"make {data}, and the tasks' user if it is new")
         return
