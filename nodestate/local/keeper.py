@@ -167,8 +167,10 @@ def shown(path: Path) -> str:
 def _program_off_path() -> Path | None:
     """Return our `nodestate` program, unless the shell finds it by that name."""
     program = Path(sys.executable).with_name("nodestate")
-    is_off = program.exists() and shutil.which("nodestate") != str(program)
-    return program if is_off else None
+    found = shutil.which("nodestate")
+    # pipx and uv put a link to the program on the path.
+    is_found = found is not None and Path(found).resolve() == program.resolve()
+    return program if program.exists() and not is_found else None
 
 
 def _greeting(

@@ -104,7 +104,7 @@ async def _newest_child(client: Client, job_id: str) -> str:
     if not children:
         raise CommandError(
             f'Job "{job_id}" has no children, and runs nothing itself',
-            hint="ended children are garbage collected, and their logs with them",
+            hint="none was launched yet, or all have ended and were garbage collected",
         )
     return children[-1].id
 
