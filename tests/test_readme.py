@@ -132,8 +132,10 @@ def test_the_commands_of_the_readme(programs, tmp_path):
         until(lambda: reader.run(f"curl -s {address}").stdout == "Hello")
         reader.play("nodestate job scale")
 
-        beginnings = ("nodestate node agent", "visit()", "nodestate node drain")
-        *lines, last = map(reader.take, (*beginnings, "while", "kill"))
+        beginnings = ("nodestate node agent", "until", "visit", "nodestate node drain")
+        *lines, last = map(
+            reader.take, (*beginnings, "while", "nodestate node", "kill")
+        )
         script = "\n".join(
             ["set -e", f"trap '{last}; wait $two' EXIT", *lines, "wait $!"]
         )
@@ -141,6 +143,7 @@ def test_the_commands_of_the_readme(programs, tmp_path):
         ran = reader.run(script.replace("-raw-exec", on_loopback))
         assert ran.returncode == 0, ran.stdout
         assert "Hello" in ran.stdout
+        assert "Warning" not in ran.stdout
         assert "two" in {one.node_name for one in client.jobs.allocations("web")}
     assert reader.left == []
 

@@ -34,6 +34,8 @@ def reading(page, directory, **environment):
     *_, last = (
         n for n, one in enumerate(reader.left) if one.startswith("nodestate up")
     )
+    exports = re.findall(r"(?m)^export (\w+)=(true)", "\n".join(reader.left[:last]))
+    reader.environment |= dict(exports)
     del reader.left[:last]
     flags = [*reader.take("nodestate up").split()[2:], "-port=4646"]
     with (
@@ -92,6 +94,7 @@ def the_docker_guide(directory):
         assert "successful" in reader.run("nodestate job run hello.nomad.hcl").stdout
         reader.run(f"echo 'echo kept > /data/file' | {shell}")
         assert (directory / "data/file").read_text() == "kept\n"
+        reader.take("nodestate node agent")
 
 
 def test_the_docker_guide(play_with_docker):
