@@ -67,6 +67,18 @@ def test_a_node_keeps_its_address_until_it_has_another(links, tmp_path, interfac
     assert aliases(facts) == {"default": "10.0.0.9"}
 
 
+def test_an_idle_bridge_is_used_only_when_it_is_named(links, tmp_path, monkeypatch):
+    del links["eth0"]
+    links["docker0"] = ["172.17.0.1"]
+    idle = SimpleNamespace(isup=False, flags="up,broadcast,multicast", speed=0)
+    stats = psutil.net_if_stats() | {"docker0": idle}
+    monkeypatch.setattr(psutil, "net_if_stats", lambda: stats)
+    named = Facts(HostSpec(interface="docker0"), tmp_path)
+
+    assert aliases(named) == {"default": "172.17.0.1"}
+    assert aliases(Facts(HostSpec(), tmp_path)) == {"default": "127.0.0.1"}
+
+
 class Disk:
     """Has 100 MiB. Only the allocations' files are real."""
 

@@ -314,10 +314,16 @@ def _interfaces(
 ) -> dict[str, _Interface]:
     """Return the interface of each host network that has an address."""
     links = psutil.net_if_stats()
+    # A bridge such as docker0 has no carrier until its first container runs.
+    up = {
+        name
+        for name, link in links.items()
+        if link.isup or (name == spec.interface and "up" in link.flags.split(","))
+    }
     usable = [
         _Interface(name, address, links[name].speed or ASSUMED_MBITS)
         for name, addresses in psutil.net_if_addrs().items()
-        if name in links and links[name].isup
+        if name in up
         for one in addresses
         if one.family in (socket.AF_INET, socket.AF_INET6)
         and not (address := ipaddress.ip_address(one.address)).is_link_local
