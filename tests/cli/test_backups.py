@@ -358,6 +358,12 @@ async def test_verify_needs_no_keyring_without_variables(new):
     assert verify().code == 0
 
 
+def test_verify_warns_of_a_snapshot_of_an_empty_cluster(tmp_path):
+    (tmp_path / "backup.snap").write_bytes(snapshot_bytes(State()))
+
+    assert "of an empty cluster" in verify().err
+
+
 @pytest.mark.parametrize("line", ["", "-keyring keys", "-json"])
 async def test_verify_fails_and_names_a_variable_without_its_key(old, tmp_path, line):
     await snapshot(old, "save")

@@ -823,6 +823,10 @@ def _verify(session: Session, file: str) -> None:
         console.output(pairs([(name, str(value)) for name, value in rows.items()]))
         console.output("")
         console.output(_verdict(unreadable))
+    if not any(contents[kind] for kind in ("Jobs", "Nodes", "Variables")):
+        console.error(
+            "Warning: the snapshot is of an empty cluster; restoring it stops every task."
+        )
     if unreadable:
         lacks_key = any(one.is_key_missing for one in unreadable)
         flag = "-identity" if sealed and not identity else "-keyring"
