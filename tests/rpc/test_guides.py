@@ -82,19 +82,23 @@ def the_docker_guide(directory):
         task = 'task "server" {'
         path.write_text(text.replace(task, f"{of_group}\n{task}\n{of_task}"))
         (directory / "data").mkdir()
-        words = [sys.executable, "-m", "nodestate", "node", "agent", "-docker"]
-        words += [f"-data-dir={directory}/two", f"-host-volume=data={directory}/data"]
-        words += ["-network-interface=lo"]
-        start(directory, "two", *words, env=reader.environment)
-        until(lambda: reader.run("nodestate node status").stdout.count("ready") == 2)
-        # Both nodes share one machine, and so the static port.
+        # Docker's bridge is idle when the page's own agent starts.
         reader.run("nodestate job stop -purge hello")
         until(lambda: not docker.running_allocations())
+        words = [sys.executable, "-m", *reader.take("nodestate node agent").split()]
+        words += [f"-host-volume=data={directory}/data"]
+        with chdir(reader.folder):
+            start(directory, "two", *words, env=reader.environment)
+        until(lambda: reader.run("nodestate node status").stdout.count("ready") == 2)
 
         assert "successful" in reader.run("nodestate job run hello.nomad.hcl").stdout
         reader.run(f"echo 'echo kept > /data/file' | {shell}")
         assert (directory / "data/file").read_text() == "kept\n"
-        reader.take("nodestate node agent")
+        address = re.search(
+            r"[0-9.]+:8080", reader.run("nodestate service info hello").stdout
+        )[0]
+        call = f"nodestate alloc exec -job hello wget -qO- http://{address}"
+        assert reader.run(call).stdout == "Hello\n"
 
 
 def test_the_docker_guide(play_with_docker):
