@@ -25,6 +25,7 @@ WAIT_S = 60
 RELOADED_EARLY = """
 import os, signal, sys
 from nodestate.__main__ import main
+signal.signal(signal.SIGHUP, signal.SIG_DFL)  # the suite may run under nohup
 def reload(event, arguments):
     if event == "import" and arguments[0] == "nodestate.cli.main":
         os.kill(os.getpid(), signal.SIGHUP)
