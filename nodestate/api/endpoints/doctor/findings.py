@@ -408,7 +408,7 @@ def _disk(server: ServerFacts, _: Facts) -> Iterator[Finding]:
             severity=CRITICAL if is_full else WARNING,
             title=f"The disk of {server.name} {left}",
             advice="A server stops when its journal finds no room. Free some space, but"
-            " keep the journal and the snapshots in its data directory. On its machine:",
+            " delete nothing in its data directory. On its machine:",
             command="df -h DATA_DIR",
         )
 
