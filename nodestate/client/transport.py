@@ -302,9 +302,10 @@ def _new_socket(address: aiohttp.AddrInfoType) -> socket.socket:
 
 
 class _Connector(aiohttp.TCPConnector):
-    """Ends a TLS connection that is not kept without waiting for the server's `close_notify`.
+    """Aborts a TLS connection that does not return to the pool.
 
-    aiohttp forgets such a connection, so a client that is closed during the wait would leak it.
+    A graceful close waits for the server's `close_notify`, and aiohttp does not track the
+    connection meanwhile. A client that is closed during that wait would leak the socket.
     """
 
     @override
@@ -315,9 +316,9 @@ class _Connector(aiohttp.TCPConnector):
         *,
         should_close: bool = False,
     ) -> None:
-        if key.is_ssl and (should_close or protocol.should_close):
+        should_close = should_close or protocol.should_close
+        if key.is_ssl and should_close:
             protocol.abort()
-            should_close = True
         super()._release(key, protocol, should_close=should_close)
 
 

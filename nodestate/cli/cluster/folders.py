@@ -441,20 +441,22 @@ def _check_name(flag: str, name: str) -> None:
 
 def _check_apart(servers: Sequence[tuple[str, Sequence[str]]]) -> None:
     """Refuse names and addresses that two servers share, or that not all could reach."""
+    names: set[str] = set()
     owners: dict[str, str] = {}
     for name, addresses in servers:
-        if name.lower() in owners:
+        if name.lower() in names:
             raise CommandError(
                 f'The name "{name}" is taken',
                 hint="each server needs a name of its own",
             )
-        for word in (name, *filter(None, addresses)):
-            if word.lower() in owners:
+        names.add(name.lower())
+        for address in filter(None, addresses):
+            if address.lower() in owners:
                 raise CommandError(
-                    f"{owners[word.lower()]} and {name} would both have {word}",
+                    f"{owners[address.lower()]} and {name} would both have {address}",
                     hint="each server needs three ports in a row of its own",
                 )
-            owners[word.lower()] = name
+            owners[address.lower()] = name
     if len({is_loopback(split_address(one[1])[0]) for _, one in servers}) > 1:
         raise CommandError(
             "Other machines cannot reach a server on the loopback interface: "
