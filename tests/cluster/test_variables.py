@@ -4,6 +4,7 @@ import re
 import shutil
 from base64 import b64decode
 from contextlib import ExitStack
+from functools import partial
 
 import pytest
 import zstandard
@@ -91,9 +92,9 @@ def test_the_key_reaches_servers_that_join_or_were_wiped(tmp_path):
         key, servers = key_of(tmp_path / "a"), {}
         for name in "bc":
             servers[name] = start(name)
-            client.operator.add_peer(
-                name, address=places[name]["peer"], http=places[name]["http"]
-            )
+            peer, http = places[name]["peer"], places[name]["http"]
+            # Adding c is refused while the leader's promotion of b is not committed.
+            until(partial(client.operator.add_peer, name, address=peer, http=http))
             until(lambda name=name: key_of(tmp_path / name) == key)
 
         servers["c"].kill()
