@@ -9,6 +9,7 @@ import psutil
 import pytest
 
 from nodestate.agents.host.facts import Facts, HostSpec
+from nodestate.errors import ConfigError
 from nodestate.model.node import HostNetwork
 
 MIB = 1 << 20
@@ -77,6 +78,10 @@ def test_an_idle_bridge_is_used_only_when_it_is_named(links, tmp_path, monkeypat
 
     assert aliases(named) == {"default": "172.17.0.1"}
     assert aliases(Facts(HostSpec(), tmp_path)) == {"default": "127.0.0.1"}
+
+    idle.flags = "broadcast,multicast"  # as after `ip link set docker0 down`
+    with pytest.raises(ConfigError, match="is not up"):
+        aliases(Facts(HostSpec(interface="docker0"), tmp_path))
 
 
 class Disk:

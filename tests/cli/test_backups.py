@@ -364,6 +364,17 @@ def test_verify_warns_of_a_snapshot_of_an_empty_cluster(tmp_path):
     assert "of an empty cluster" in verify().err
 
 
+@pytest.mark.parametrize("table", [State.jobs, State.nodes])
+def test_a_snapshot_with_only_a_job_or_a_node_is_not_called_empty(tmp_path, table):
+    state = State()
+    state.put_at(table, *next(iter(getattr(full_state(), table.name).items())))
+    (tmp_path / "backup.snap").write_bytes(snapshot_bytes(state))
+
+    ran = verify()
+
+    assert (ran.code, ran.err) == (0, "")
+
+
 @pytest.mark.parametrize("line", ["", "-keyring keys", "-json"])
 async def test_verify_fails_and_names_a_variable_without_its_key(old, tmp_path, line):
     await snapshot(old, "save")

@@ -83,6 +83,7 @@ def test_the_default_drain_can_start_first():
 
 def test_a_node_without_a_driver_is_warned_of():
     assert "can run no task" in dry_run("node install").err
+    assert "can run no task" not in dry_run("node install -docker").err
     node.CONFIG.write_text(written(node.CONFIG, "node install -raw-exec"))
     assert "can run no task" not in dry_run("node install -class big").err
 

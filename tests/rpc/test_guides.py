@@ -138,6 +138,13 @@ def the_services_guide(directory):
         checks = reader.take("nodestate alloc checks")
         until(lambda: "success" in reader.run(checks).stdout)
 
+        # Traefik reads this route, and must not get an instance whose check fails.
+        sick = """sed 's/"api"/"sick"/; s|"/"|"/missing"|' api.nomad.hcl"""
+        reader.run(f"{sick} | nodestate job run -detach -")
+        read = "curl -s 127.0.0.1:4646/v1/service/sick"
+        until(lambda: "sick" in reader.run(f"{read}?healthy=false").stdout)
+        assert reader.run(read).stdout.strip() == "[]"
+
         reader.run("nodestate job scale -detach api 1")
         (backends,) = reader.temporary.glob("**/local/backends")
         until(lambda: len(backends.read_text().split()) == 1)
