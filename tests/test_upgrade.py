@@ -46,6 +46,7 @@ RELEASES = (
     Release("1855ed5", "0.1.0", 4),
     Release("e2988a8", "0.2.0", 5),
     Release("b7e7e3b", "0.3.0", 6),
+    Release("7e56301", "0.4.0", 7),
 )
 HISTORY_NEWS = {"history begins anew", "history copied"}
 SETTINGS = {

@@ -10,8 +10,8 @@ Until the state has that version, the field has its default in the log and in th
 is left out of snapshots and digests. The default must mean what older entries meant.
 
 Releases and their versions: 0.1.0 has 3 (commit ed888dc) or 4 (commit 1855ed5), 0.2.0 has 5,
-0.3.0 has 6, and 0.4.0 has 7. `/v1/agent/self` shows the cluster's version as `state_version`,
-and the newest that the server knows as `state_version_max`.
+0.3.0 has 6, 0.4.0 has 7, and 0.5.0 has 8. `/v1/agent/self` shows the cluster's version as
+`state_version`, and the newest that the server knows as `state_version_max`.
 """
 
 from collections.abc import Iterable
@@ -122,7 +122,7 @@ LATER_FIELDS_VERSION: Final = 7
 """A job keeps the fields that hold its groups off real agents, such as `Multiregion`."""
 REQUEST_OPTIONS_VERSION: Final = 7
 """Adds a namespace's network modes, `PreserveResources`, and the priority of a dispatch."""
-LATEST_VERSION: Final = 7
+LATEST_VERSION: Final = 8
 """The newest version of the state that this code knows."""
 
 LAYOUT_VERSION_MIN: Final = DEPLOYMENTS_VERSION
