@@ -1,0 +1,63 @@
+"""constraints.txt, and the ranges of pyproject.toml."""
+
+import tomllib
+from pathlib import Path
+
+import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+ROOT = Path(__file__).parent.parent
+SETTINGS = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))
+DEPENDENCIES = [Requirement(one) for one in SETTINGS["project"]["dependencies"]]
+
+
+def pins():
+    lines = (ROOT / "constraints.txt").read_text("utf-8").splitlines()
+    return [Requirement(line) for line in lines if not line.startswith("#")]
+
+
+def test_each_pin_is_a_name_and_one_version():
+    loose = [
+        str(pin) for pin in pins() if [one.operator for one in pin.specifier] != ["=="]
+    ]
+
+    assert loose == []
+
+
+def test_each_dependency_is_pinned_within_its_range():
+    """If this fails, run scripts/pins."""
+    extras = SETTINGS["project"]["optional-dependencies"].values()
+    tools = [*SETTINGS["build-system"]["requires"], *(x for one in extras for x in one)]
+    versions = {pin.name: one.version for pin in pins() for one in pin.specifier}
+
+    unpinned = [
+        str(wanted)
+        for wanted in [*DEPENDENCIES, *map(Requirement, tools)]
+        for version in [versions.get(canonicalize_name(wanted.name))]
+        if version is None or version not in wanted.specifier
+    ]
+
+    assert unpinned == []
+
+
+@pytest.mark.parametrize(
+    ("system", "machine", "release", "capped"),
+    [
+        ("linux", "x86_64", "6.1.0-13-amd64", set()),
+        ("linux", "aarch64", "6.12.25+rpt-rpi-v8", set()),
+        ("darwin", "arm64", "23.6.0", {"google-re2"}),
+        ("darwin", "x86_64", "22.6.0", {"cryptography", "google-re2"}),
+    ],
+)
+def test_only_macs_are_held_to_older_versions(system, machine, release, capped):
+    facts = {
+        "sys_platform": system,
+        "platform_machine": machine,
+        "platform_release": release,
+        "python_version": "3.14",
+    }
+
+    found = {x.name for x in DEPENDENCIES if x.marker and x.marker.evaluate(facts)}
+
+    assert found == capped
