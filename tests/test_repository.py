@@ -19,9 +19,12 @@ SCRIPTS = (
     "scripts/check",
     "scripts/bench",
     "scripts/lab",
+    "scripts/pins",
+    "scripts/install-pinned",
     ".ci/run",
     ".ci/lowest",
     ".ci/manual",
+    ".ci/newest",
     ".ci/programs",
 )
 MANUAL_WORDS_MAX = 60_000
