@@ -38,7 +38,7 @@ from nodestate.leader.drainer import Drainer
 from nodestate.leader.heartbeats import Heartbeats
 from nodestate.leader.term import LeaderTerm
 from nodestate.model import deployment as deployment_records, start_first
-from nodestate.model.command import MissHeartbeats, SetDrain, SetEligibility
+from nodestate.model.command import ApplyPlan, MissHeartbeats, SetDrain, SetEligibility
 from nodestate.model.node import ELIGIBLE, INELIGIBLE
 from nodestate.model.versions import LATEST_VERSION
 from nodestate.planning import drains
@@ -178,7 +178,7 @@ def forgets_drains_of_earlier_leaders(patch: Patches) -> None:
 
 
 @flaw(ONCE, WORK, 0)
-@instead_of(plans, "decide_apply_plan")
+@instead_of(rules.DECIDE, ApplyPlan)
 def carries_out_old_plans(real: Any, state: Any, command: Any, index: int) -> Any:
     """A plan is applied although its evaluation has changed since."""
     evaluation = state.evaluations.get(command.plan.eval_id)

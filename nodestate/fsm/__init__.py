@@ -1,9 +1,10 @@
 """The state machine: applies log entries to the state, deterministically.
 
 `machine.apply` is the only way in. A function marked `@decides(Command)` returns a refusal,
-or events that carry the finished records. A function marked `@evolves(Event)` writes them
-and cannot refuse, so no change is left half done. A change and its evaluations are one
-entry; Nomad writes two, and a crash between them loses the second.
+or events that carry the finished records (in a `Decision`, if the proposer is told more). A
+function marked `@evolves(Event)` writes them and cannot refuse, so no change is left half
+done. A change and its evaluations are one entry; Nomad writes two, and a crash between them
+loses the second.
 
 `state` declares every table and index once, with the means of `tables` and `indexes`.
 Rollouts and drains count a job's allocations by `buckets`, and never read them all.

@@ -11,7 +11,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from nodestate.errors import RequestError
-from nodestate.fsm.rules import decides, evolves
+from nodestate.fsm.rules import Decision, decides, evolves
 from nodestate.fsm.state import ACL_POLICIES, ACL_ROLES, BOOTSTRAP_KEY, State
 from nodestate.model.acl import (
     BOOTSTRAP_NAME,
@@ -62,6 +62,7 @@ from nodestate.model.outcome import (
     ACL_ROLE_NOT_FOUND,
     ACL_SECRET_IN_USE,
     OUTDATED_PERMIT,
+    Accepted,
     RefusalCode,
     Refused,
 )
@@ -74,17 +75,6 @@ from nodestate.model.versions import (
 from nodestate.secret import Secret
 
 _SECRET_IN_USE: Final = Refused(RefusalCode.CONFLICT, ACL_SECRET_IN_USE)
-
-
-def written_ids(events: Iterable[Event]) -> tuple[str, ...]:
-    """Return the accessors of tokens and the ids of roles that were written, in order."""
-    ids: list[str] = []
-    for event in events:
-        if isinstance(event, ACLTokenUpserted):
-            ids.append(event.token.accessor_id)
-        elif isinstance(event, ACLRoleUpserted):
-            ids.append(event.role.id)
-    return tuple(ids)
 
 
 # Policies
@@ -126,7 +116,7 @@ def decide_delete_policies(
 @decides(UpsertTokens)
 def decide_upsert_tokens(
     state: State, command: UpsertTokens, index: int
-) -> list[Event] | Refused:
+) -> Decision | Refused:
     """Write tokens, all or none; each accessor and each secret once."""
     events: list[Event] = []
     accessor_ids: set[str] = set()
@@ -142,7 +132,8 @@ def decide_upsert_tokens(
         if write.secret is not None:
             secrets.add(write.secret)
         events.append(ACLTokenUpserted(token, write.secret))
-    return events
+    ids = tuple(write.token.accessor_id for write in command.tokens)
+    return Decision(events, Accepted(written_ids=ids))
 
 
 def _written_token(state: State, write: TokenWrite, index: int) -> ACLToken | Refused:
@@ -240,7 +231,7 @@ def decide_expire_tokens(state: State, command: ExpireTokens, _: int) -> list[Ev
 @decides(BootstrapACL)
 def decide_bootstrap(
     state: State, command: BootstrapACL, index: int
-) -> list[Event] | Refused:
+) -> Decision | Refused:
     """Create the first management token; of two concurrent requests one is refused."""
     known = state.acl_bootstrap.get(BOOTSTRAP_KEY)
     if known is not None and command.reset_index != known.modify_index:
@@ -258,7 +249,8 @@ def decide_bootstrap(
         create_index=index if known is None else known.create_index,
         modify_index=index,
     )
-    return [ACLTokenUpserted(written, command.secret), ACLBootstrapped(bootstrap)]
+    events = (ACLTokenUpserted(written, command.secret), ACLBootstrapped(bootstrap))
+    return Decision(events, Accepted(written_ids=(written.accessor_id,)))
 
 
 @decides(BootstrapByDigest)
@@ -300,10 +292,10 @@ def _bootstrap_token(command: BootstrapACL | BootstrapByDigest) -> ACLToken:
 @decides(UpsertRoles)
 def decide_upsert_roles(
     state: State, command: UpsertRoles, index: int
-) -> list[Event] | Refused:
+) -> Decision | Refused:
     """Write roles, all or none; each id and each name once."""
     events: list[Event] = []
-    ids: set[str] = set()
+    ids: dict[str, None] = {}
     names: set[str] = set()
     for write in command.roles:
         role = _written_role(state, write, index)
@@ -311,10 +303,10 @@ def decide_upsert_roles(
             return role
         if role.id in ids or role.name in names:
             return _invalid(f"role {role.id}, or its name, is there twice")
-        ids.add(role.id)
+        ids[role.id] = None
         names.add(role.name)
         events.append(ACLRoleUpserted(role))
-    return events
+    return Decision(events, Accepted(written_ids=tuple(ids)))
 
 
 def _written_role(state: State, write: RoleWrite, index: int) -> ACLRole | Refused:

@@ -34,7 +34,7 @@ from nodestate.fsm.jobs import (
 )
 from nodestate.fsm.nodes import refuse_agent
 from nodestate.fsm.requests import decide_expire_keys
-from nodestate.fsm.rules import decides, evolves
+from nodestate.fsm.rules import Decision, decides, evolves
 from nodestate.fsm.sharing import share_placed, share_task_states
 from nodestate.fsm.state import ALLOCATIONS, REMOVED_ALLOCATIONS, State
 from nodestate.model.allocation import (
@@ -84,6 +84,7 @@ from nodestate.model.job import Job, JobKey, JobStatus, TaskGroup, version_key
 from nodestate.model.node import DrainStrategy, NodeStatus
 from nodestate.model.outcome import (
     ALLOCATION_NOT_FOUND,
+    Accepted,
     RefusalCode,
     Refused,
     RefusedReport,
@@ -190,16 +191,22 @@ _ENDED_BY_AGENT: Final = frozenset({COMPLETE, FAILED})
 # Reports
 
 
+@decides(ReportAllocations)
 def decide_report_allocations(
     state: State, command: ReportAllocations, index: int
-) -> tuple[list[Event], tuple[RefusedReport, ...]]:
-    """Record what changed; an agent may report only allocations on its own node."""
+) -> Decision | Refused:
+    """Record what changed; an agent may report only allocations on its own node.
+
+    Each agent's report is refused on its own; if it is the only one, so is the entry.
+    """
     reported: dict[str, Allocation] = {}
     refused: list[RefusedReport] = []
     for number, report in enumerate(command.reports):
         refusal = refuse_agent(state, report.key, report.secret_sha256)
         refusal = refusal or refuse_report(state, report.key)
         if refusal is not None:
+            if len(command.reports) == 1:
+                return refusal
             refused.append(RefusedReport(number, refusal))
             continue
         for sent in report.allocations:
@@ -222,7 +229,8 @@ def decide_report_allocations(
     events: list[Event] = [AllocationReported(item) for item in reported.values()]
     events = with_counters(state, events, index, command.at_ns)
     events += decide_no_longer_unknown(state, reported, index, command.at_ns)
-    return events + _report_evaluations(state, reported, cause), tuple(refused)
+    events += _report_evaluations(state, reported, cause)
+    return Decision(events, Accepted(refused_reports=tuple(refused)))
 
 
 def _reported(

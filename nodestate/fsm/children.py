@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from nodestate.fsm.allocations import is_off_its_node
 from nodestate.fsm.evaluations import Cause, decide_job_evaluation
 from nodestate.fsm.jobs import decide_version
-from nodestate.fsm.rules import decides, evolves
+from nodestate.fsm.rules import Decision, decides, evolves
 from nodestate.fsm.state import State
 from nodestate.model.batch import (
     PAYLOAD_BYTES_MAX,
@@ -26,7 +26,7 @@ from nodestate.model.command import DispatchJob, ForceLaunch, LaunchJobs
 from nodestate.model.evaluation import Trigger
 from nodestate.model.event import Event, LaunchCursorMoved, LaunchCursorRemoved
 from nodestate.model.job import Job, JobKey, job_text
-from nodestate.model.outcome import JOB_NOT_FOUND, RefusalCode, Refused
+from nodestate.model.outcome import JOB_NOT_FOUND, Accepted, RefusalCode, Refused
 from nodestate.model.text import NANOSECONDS
 from nodestate.model.versions import TIMETABLES_VERSION
 
@@ -119,7 +119,7 @@ def _register(state: State, child: Job, trigger: Trigger, cause: Cause) -> list[
 @decides(DispatchJob)
 def decide_dispatch_job(
     state: State, command: DispatchJob, index: int
-) -> list[Event] | Refused:
+) -> Decision | Refused:
     """Make a child with the payload and the meta, unless one has the idempotency token."""
     parent, (namespace, id_) = state.job(command.key), command.key
     if parent is None:
@@ -131,8 +131,10 @@ def decide_dispatch_job(
         return Refused(RefusalCode.CONFLICT, f'Specified job "{id_}" is stopped')
     if fault := next(_dispatch_faults(parent.parameterized_job, command), ""):
         return Refused(RefusalCode.INVALID, fault)
-    if _child_with_token(state, command) is not None:
-        return []
+    if keys := state.children_by_token.group((command.key, command.idempotency_token)):
+        found = state.jobs[min(keys)]
+        told = Accepted(job_modify_index=found.create_index, written_ids=(found.id,))
+        return Decision([], told)
     if (namespace, command.child_id) in state.jobs:
         return Refused(RefusalCode.CONFLICT, f'job "{command.child_id}" already exists')
     child = _child_of(
@@ -145,7 +147,8 @@ def decide_dispatch_job(
         dispatch_idempotency_token=command.idempotency_token,
     )
     cause = Cause(index, command.at_ns, command.seed)
-    return _register(state, child, Trigger.JOB_REGISTER, cause)
+    events = _register(state, child, Trigger.JOB_REGISTER, cause)
+    return Decision(events, Accepted(job_modify_index=index, written_ids=(child.id,)))
 
 
 def _dispatch_faults(block: Parameterized, command: DispatchJob) -> Iterator[str]:
@@ -163,17 +166,6 @@ def _dispatch_faults(block: Parameterized, command: DispatchJob) -> Iterator[str
         yield f"Dispatch request included unpermitted metadata keys: [{' '.join(others)}]"
     if missing := sorted(required - command.meta.keys()):
         yield f"Dispatch did not provide required meta keys: [{' '.join(missing)}]"
-
-
-def _child_with_token(state: State, command: DispatchJob) -> Job | None:
-    keys = state.children_by_token.group((command.key, command.idempotency_token))
-    return state.jobs[min(keys)] if keys else None
-
-
-def dispatched_child(state: State, command: DispatchJob) -> Job:
-    """Return the child that an accepted dispatch has made, or found by its token."""
-    made = JobKey((command.key[0], command.child_id))
-    return _child_with_token(state, command) or state.jobs[made]
 
 
 @evolves(LaunchCursorMoved)

@@ -26,7 +26,7 @@ from nodestate.fsm.jobs import (
     is_same_spec,
     reverted_to,
 )
-from nodestate.fsm.rules import decides, evolves
+from nodestate.fsm.rules import Decision, decides, evolves
 from nodestate.fsm.state import ALLOCATIONS, State
 from nodestate.model.allocation import (
     COMPLETE,
@@ -89,7 +89,7 @@ from nodestate.model.event import (
     Event,
 )
 from nodestate.model.job import Job, JobKey, version_key
-from nodestate.model.outcome import DEPLOYMENT_NOT_FOUND, RefusalCode, Refused
+from nodestate.model.outcome import DEPLOYMENT_NOT_FOUND, Accepted, RefusalCode, Refused
 from nodestate.model.text import Timestamp, listed
 from nodestate.model.versions import DEFAULT_DEPLOYMENTS_VERSION
 
@@ -290,20 +290,34 @@ def is_rolled_out(
     )
 
 
+def _deployment_decision(deployment: Deployment, events: list[Event]) -> Decision:
+    """Tell the deployment's index after the events, and the version that its job reverts to."""
+    reverted = None
+    for event in events:
+        if isinstance(event, DeploymentChanged):
+            deployment = event.deployment
+        if isinstance(event, DeploymentStatusUpdated):
+            reverted = event.reverted_job_version
+    told = Accepted(
+        deployment_modify_index=deployment.modify_index, reverted_job_version=reverted
+    )
+    return Decision(events, told)
+
+
 # Pausing
 
 
 @decides(PauseDeployment)
 def decide_pause(
     state: State, command: PauseDeployment, index: int
-) -> list[Event] | Refused:
+) -> Decision | Refused:
     """Pause or resume; time spent paused does not count towards the progress deadline."""
     found = find_active(state, command.id, "pause" if command.is_paused else "resume")
     if isinstance(found, Refused):
         return found
     status = DEPLOYMENT_PAUSED if command.is_paused else DEPLOYMENT_RUNNING
     if found.status == status:
-        return []
+        return _deployment_decision(found, [])
     at_ns = command.at_ns
     deployment = changed_deployment(
         found,
@@ -318,7 +332,7 @@ def decide_pause(
     events: list[Event] = [DeploymentStatusUpdated(deployment)]
     if not command.is_paused:
         events.append(_evaluation(state, found, Cause(index, at_ns, command.seed)))
-    return events
+    return _deployment_decision(found, events)
 
 
 # Promotion
@@ -327,7 +341,7 @@ def decide_pause(
 @decides(PromoteDeployment)
 def decide_promote(
     state: State, command: PromoteDeployment, index: int
-) -> list[Event] | Refused:
+) -> Decision | Refused:
     """Promote the chosen groups, all or none; unknown names are passed over, as in Nomad."""
     found = find_active(state, command.id, "promote")
     if isinstance(found, Refused):
@@ -335,10 +349,12 @@ def decide_promote(
     chosen = found.task_groups.keys()
     names = sorted(chosen if command.is_all else chosen & set(command.groups))
     if names and all(found.task_groups[name].promoted for name in names):
-        return []
-    return _promote(
-        state, Census(state, found), names, Cause(index, command.at_ns, command.seed)
-    )
+        return _deployment_decision(found, [])
+    cause = Cause(index, command.at_ns, command.seed)
+    promoted = _promote(state, Census(state, found), names, cause)
+    if isinstance(promoted, Refused):
+        return promoted
+    return _deployment_decision(found, promoted)
 
 
 def _promote(
@@ -390,13 +406,14 @@ def _with_status(allocation: Allocation, cause: Cause, **fields: object) -> Allo
 @decides(FailDeployment)
 def decide_fail(
     state: State, command: FailDeployment, index: int
-) -> list[Event] | Refused:
+) -> Decision | Refused:
     """Fail the deployment, and revert its job if any group has `auto_revert`."""
     found = find_active(state, command.id, "fail")
     if isinstance(found, Refused):
         return found
     cause = Cause(index, command.at_ns, command.seed)
-    return _fail(state, found, FAILED_BY_OPERATOR, found.task_groups, cause)
+    events = _fail(state, found, FAILED_BY_OPERATOR, found.task_groups, cause)
+    return _deployment_decision(found, events)
 
 
 def _fail(
@@ -439,7 +456,7 @@ def _fail(
 @decides(SetAllocationHealth)
 def decide_set_health(
     state: State, command: SetAllocationHealth, index: int
-) -> list[Event] | Refused:
+) -> Decision | Refused:
     """Set health on an operator's word; an unhealthy allocation fails the deployment."""
     verdicts = dict.fromkeys(command.healthy_ids, True)
     verdicts |= dict.fromkeys(command.unhealthy_ids, False)
@@ -468,7 +485,8 @@ def decide_set_health(
         )
     elif events:
         events.append(_evaluation(state, found, cause))
-    return with_counters(state, events, index, command.at_ns)
+    events = with_counters(state, events, index, command.at_ns)
+    return _deployment_decision(found, events)
 
 
 # The leader's deployment watcher

@@ -1,6 +1,6 @@
-"""Holds on nodes, and each way in which one ends: a release, its time, or the node's purge.
+"""Holds on nodes, and the two ways in which one ends: a release, or its time.
 
-`model/holds.py` has the rules.
+`model/holds.py` has the rules, and `purges` says when holds prevent a purge.
 """
 
 from collections.abc import Sequence
@@ -30,7 +30,6 @@ from nodestate.fsm.state import State
 from nodestate.model.command import (
     ANONYMOUS,
     EndHolds,
-    PurgeNodes,
     ReleaseHold,
     SetDrain,
     SetHold,
@@ -39,18 +38,14 @@ from nodestate.model.event import (
     Event,
     NodeDrainUpdated,
     NodeEligibilityUpdated,
-    NodePurged,
 )
 from nodestate.model.holds import (
     BUILT_IN_OWNERS,
     ELIGIBILITY,
     HOLDS_MAX,
-    SHUTDOWN,
     hold_of,
-    is_pinned,
     joint_drain,
     placed_holds,
-    refuse_held,
     with_hold,
     with_holds,
 )
@@ -62,11 +57,9 @@ from nodestate.model.node import (
     Node,
     NodeEvent,
     NodeKey,
-    NodeStatus,
 )
 from nodestate.model.outcome import RefusalCode, Refused
 from nodestate.model.text import NANOSECONDS, Timestamp, format_rfc3339
-from nodestate.model.versions import LIVE_BUDGETS_VERSION
 
 PLACED: Final = "Node hold placed"
 CHANGED: Final = "Node hold updated"
@@ -192,7 +185,7 @@ def decide_without_hold(state: State, command: ReleaseHold, index: int) -> list[
     others = [one for one in node.holds or () if one is not hold]
     decided = _decide_holds(command, command.key, node, others, [event])
     cause = Cause(index, command.at_ns, command.seed)
-    stops = _stop_repairs(state, command.key, [hold], cause)
+    stops = decide_stop_repairs(state, command.key, [hold], cause)
     return _with_evaluations(state, decided, cause) + stops
 
 
@@ -216,41 +209,11 @@ def decide_end_holds(state: State, command: EndHolds, index: int) -> list[Event]
         if ended:
             kept = [one for one in node.holds if one not in ended]
             decided += _decide_holds(command, key, node, kept, events)
-            stops += _stop_repairs(state, key, ended, cause)
+            stops += decide_stop_repairs(state, key, ended, cause)
     return _with_evaluations(state, decided, cause) + stops
 
 
-@decides(PurgeNodes)
-def decide_purge(
-    state: State, command: PurgeNodes, index: int
-) -> list[Event] | Refused:
-    """Remove all of the nodes or none; their allocations stay, and are looked at."""
-    cause = Cause(index, command.at_ns, command.seed)
-    decided: list[Event] = []
-    for key in dict.fromkeys(command.keys):
-        node = state.node(key)
-        if node is None:
-            return UNKNOWN_NODE
-        if (refused := refuse_changed(node, command.cas_index)) is not None:
-            return refused
-        holds = [x for x in placed_holds(node.holds or ()) if x.owner != SHUTDOWN]
-        do_holds_yield = (
-            state.version >= LIVE_BUDGETS_VERSION
-            and node.status is NodeStatus.DOWN
-            and all(case_of_hold(state, key, one.owner) for one in holds)
-        )
-        if is_pinned(node, state.version) and not do_holds_yield:
-            # Its agent would register it again, open and without its holds.
-            return refuse_held(node)
-        decided.append(NodePurged(key, node))
-        decided += decide_node_evaluations(
-            state, key, node, cause, node_modify_index=index
-        )
-        decided += _stop_repairs(state, key, holds, cause)
-    return decided
-
-
-def _stop_repairs(
+def decide_stop_repairs(
     state: State, key: NodeKey, ended: Sequence[Hold], cause: Cause
 ) -> list[Event]:
     cases = (case_of_hold(state, key, one.owner) for one in ended)

@@ -16,8 +16,8 @@ from nodestate.fsm.namespaces import (
     has_namespace,
     namespace_fault,
 )
-from nodestate.fsm.nodes import place_in_pool
-from nodestate.fsm.rules import decides, evolves
+from nodestate.fsm.node_pools import place_in_pool
+from nodestate.fsm.rules import Decision, decides, evolves
 from nodestate.fsm.scaling import decide_policies, with_policy_ids, without_policy_ids
 from nodestate.fsm.state import State
 from nodestate.model.allocation import (
@@ -60,6 +60,7 @@ from nodestate.model.event import (
     JobSummaryUpdated,
     LaunchCursorMoved,
     LaunchCursorRemoved,
+    NamespaceUpserted,
     ScalingEventAdded,
 )
 from nodestate.model.job import (
@@ -70,7 +71,7 @@ from nodestate.model.job import (
     TaskGroup,
     version_key,
 )
-from nodestate.model.outcome import JOB_NOT_FOUND, RefusalCode, Refused
+from nodestate.model.outcome import JOB_NOT_FOUND, Accepted, RefusalCode, Refused
 from nodestate.model.text import NANOSECONDS, listed
 from nodestate.model.versions import (
     DEFAULT_DEPLOYMENTS_VERSION,
@@ -108,7 +109,7 @@ def _specification(job: Job) -> bytes:
 @decides(RegisterJob)
 def decide_register_job(
     state: State, command: RegisterJob, index: int
-) -> list[Event] | Refused:
+) -> Decision | Refused:
     """Create an evaluation, and a new version if the specification changed."""
     known = state.job(command.job.key)
     refused = _refuse_registration(known, command)
@@ -139,7 +140,17 @@ def decide_register_job(
         and state.version >= NAMESPACES_VERSION
     ):
         events.append(JobSourceKept(version_key(registered.job), command.source))
-    return events + of_namespace
+    return _job_decision(known, events + of_namespace, index)
+
+
+def _job_decision(known: Job | None, events: list[Event], index: int) -> Decision:
+    """Tell the job's `JobModifyIndex` after the events, and a namespace that they create."""
+    if known is not None and not any(
+        isinstance(one, JobRegistered | JobStopped | JobPurged) for one in events
+    ):
+        index = known.job_modify_index
+    created = tuple(one.record_id for one in events if type(one) is NamespaceUpserted)
+    return Decision(events, Accepted(job_modify_index=index, written_ids=created))
 
 
 def _register(state: State, sent: Job, cause: Cause, priority: int = 0) -> list[Event]:
@@ -307,13 +318,11 @@ def _registered(known: Job | None, sent: Job, index: int, at_ns: int) -> Job:
 
 
 @decides(DeregisterJob)
-def decide_deregister_job(
-    state: State, command: DeregisterJob, index: int
-) -> list[Event]:
+def decide_deregister_job(state: State, command: DeregisterJob, index: int) -> Decision:
     """Stop the job in a new version, or purge it; an unknown job is not an error."""
     known = state.job(command.key)
     if known is None:
-        return []
+        return Decision([])
     events: list[Event] = []
     cause = Cause(index, command.at_ns, command.seed)
     if command.no_shutdown_delay:
@@ -338,7 +347,7 @@ def decide_deregister_job(
         events += decide_policies(state, known, stopped)
         events += _decide_cursor(known, stopped)
     if known.is_parent:
-        return events
+        return _job_decision(known, events, index)
     events += decide_cancel_follow_ups(state, known.key, cause)
     evaluation = decide_job_evaluation(
         known,
@@ -347,7 +356,7 @@ def decide_deregister_job(
         job_modify_index=index,
         priority=command.eval_priority,
     )
-    return [*events, evaluation]
+    return _job_decision(known, [*events, evaluation], index)
 
 
 def decide_skip_shutdown_delay(
@@ -390,7 +399,7 @@ def decide_purge_job(state: State, job: Job) -> list[Event]:
 @decides(RevertJob)
 def decide_revert_job(
     state: State, command: RevertJob, index: int
-) -> list[Event] | Refused:
+) -> Decision | Refused:
     """Register the specification of an earlier version."""
     job = state.job(command.key)
     if job is None:
@@ -412,7 +421,8 @@ def decide_revert_job(
     if fault := namespace_fault(state, sent, may_create=False):
         return Refused(RefusalCode.INVALID, listed([fault]))
     events = _register(state, sent, Cause(index, command.at_ns, command.seed))
-    return events + decide_same_source(state, earlier, events)
+    events += decide_same_source(state, earlier, events)
+    return _job_decision(job, events, index)
 
 
 def reverted_to(state: State, job: Job, earlier: Job) -> Job | Refused:
@@ -479,9 +489,7 @@ def evolve_job_stability(state: State, event: JobStabilityUpdated) -> None:
 
 
 @decides(ScaleJob)
-def decide_scale_job(
-    state: State, command: ScaleJob, index: int
-) -> list[Event] | Refused:
+def decide_scale_job(state: State, command: ScaleJob, index: int) -> Decision | Refused:
     """Record the event; a count makes a version and an evaluation, even the same count."""
     job = state.job(command.key)
     if job is None:
@@ -502,7 +510,9 @@ def decide_scale_job(
         create_index=index,
     )
     if command.count is None:
-        return [ScalingEventAdded(job.key, group.name, event)]
+        return _job_decision(
+            job, [ScalingEventAdded(job.key, group.name, event)], index
+        )
     if fault := next(_scaling_faults(state, job, group, command.count), ""):
         return Refused(RefusalCode.INVALID, fault)
     if not has_namespace(state, job):
@@ -524,7 +534,8 @@ def decide_scale_job(
         )
         events.append(made)
         event = replace(event, eval_id=made.evaluation.id)
-    return [*events, ScalingEventAdded(job.key, group.name, event)]
+    events.append(ScalingEventAdded(job.key, group.name, event))
+    return _job_decision(job, events, index)
 
 
 def _scaling_faults(
@@ -555,7 +566,7 @@ def _scaling_faults(
 @decides(EvaluateJob)
 def decide_evaluate_job(
     state: State, command: EvaluateJob, index: int
-) -> list[Event] | Refused:
+) -> Decision | Refused:
     """Create an evaluation; `force_reschedule` also marks the failed allocations."""
     job = state.job(command.key)
     if job is None:
@@ -574,7 +585,7 @@ def decide_evaluate_job(
     evaluation = decide_job_evaluation(
         job, Trigger.JOB_REGISTER, cause, job_modify_index=job.modify_index
     )
-    return [*events, evaluation]
+    return _job_decision(job, [*events, evaluation], index)
 
 
 def _may_be_forced(job: Job, allocation: Allocation) -> bool:

@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from nodestate.fsm.rules import decides, evolves
+from nodestate.fsm.rules import Decision, decides, evolves
 from nodestate.fsm.state import State
 from nodestate.fsm.variables import (
     NOT_HELD,
@@ -57,9 +57,11 @@ def decide_acquire_lock(
 @decides(RenewLock)
 def decide_renew_lock(
     state: State, command: RenewLock, index: int
-) -> list[Event] | Refused:
+) -> Decision | Refused:
     lease = held_lease(state, command.key, command.lock_sha256)
-    return [LeaseGranted(replace(lease, renew_index=index))] if lease else NOT_HELD
+    if lease is None:
+        return NOT_HELD
+    return Decision([LeaseGranted(replace(lease, renew_index=index))], is_silent=True)
 
 
 @decides(ReleaseLock)

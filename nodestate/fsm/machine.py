@@ -1,70 +1,56 @@
-"""`apply`: the only way in which the state changes."""
+"""`apply`: the only way in which the state changes; and `check`, its dry run.
 
-from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Final
+Both go through `_decide`, which finds a command's rule in `rules.DECIDE`. Only a batch of
+registrations and the steps of a restore have their own ways: they write between decisions.
+"""
+
+from collections.abc import Iterator, Sequence
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
-from nodestate.fsm import (
+# Importing a module enters its functions in `DECIDE` and `EVOLVE`.
+from nodestate.fsm import (  # noqa: F401
     acl,
     allocations,
     children,
-    conditions,  # noqa: F401  it enters its functions in the rules
-    deployments,  # noqa: F401  it enters its functions in the rules
-    drains,  # noqa: F401  it enters its functions in the rules
-    erasures,  # noqa: F401  it enters its functions in the rules
-    foreign_agents,  # noqa: F401  it enters its functions in the rules
-    holds,  # noqa: F401  it enters its functions in the rules
+    conditions,
+    deployments,
+    drains,
+    erasures,
+    foreign_agents,
+    holds,
     locks,
-    node_rules,  # noqa: F401  it enters its functions in the rules
+    node_pools,
+    node_rules,
     nodes,
-    one_time_tokens,  # noqa: F401  it enters its functions in the rules
+    one_time_tokens,
     plans,
+    purges,
     requests,
     restores,
     services,
-    set_aside,  # noqa: F401  it enters its functions in the rules
+    set_aside,
     settings,
-    variables,  # noqa: F401  it enters its functions in the rules
+    variables,
 )
 from nodestate.fsm.evaluations import Cause
 from nodestate.fsm.keys import WatchKey, evaluation_allocations_key, keys_of
-from nodestate.fsm.rules import DECIDE, EVOLVE
-from nodestate.fsm.state import State
+from nodestate.fsm.rules import DECIDE, EVOLVE, Decision
+from nodestate.fsm.state import NODES, State
 from nodestate.fsm.summaries import decide_job_summaries
 from nodestate.model.command import (
-    AbandonRestore,
-    AddRestorePiece,
-    ApplyPlan,
-    BeginRestore,
-    BootstrapACL,
     Command,
-    DeploymentCommand,
-    DeregisterJob,
-    DispatchJob,
-    EvaluateJob,
-    FailDeployment,
     FinishRestore,
-    PauseDeployment,
-    PromoteDeployment,
-    RegisterJob,
     RegisterNodes,
-    RenewLock,
-    ReportAllocations,
+    Registration,
     Restoring,
-    RevertJob,
-    ScaleJob,
-    SetAllocationHealth,
-    UpsertRoles,
-    UpsertTokens,
 )
 from nodestate.model.event import (
     AllocationUpdated,
-    DeploymentStatusUpdated,
     EvaluationCreated,
     Event,
-    NamespaceUpserted,
     NodeChanged,
     StateRestored,
 )
@@ -114,11 +100,81 @@ def apply(
         # Whoever asks it again, with a permit of now, asks for the first time.
         applied = Applied(acl.OUTDATED, (), ())
     elif request.idempotency is None:
-        applied = _APPLY.get(type(command), _apply_decided)(state, index, command)
+        applied = _apply_command(state, index, command)
     else:
         applied = _apply_under_key(state, index, command, request.idempotency)
     requests.evolve_request_answered(state, request, applied.outcome, index)
     return applied
+
+
+def check(state: State, command: Command) -> Refused | None:
+    """Return why a command must not enter the log: some server may not know it yet.
+
+    It is also decided here, without writing: an exception out of that would have stopped
+    every server.
+    """
+    refused = settings.refuse_unknown(state, command)
+    if refused is not None:
+        return refused
+    index = max(state.indexes.values()) + 1
+    if type(command) in DECIDE:
+        _decide(state, index, command)
+    elif isinstance(command, RegisterNodes):
+        list(_decide_registrations(state, index, command))
+    else:
+        assert isinstance(command, Restoring), type(command)
+        restores.decide_step(state, command)
+        return restores.refuse_newer(state, command)
+    return None
+
+
+# Deciding
+
+
+def _decide(state: State, index: int, command: Command) -> Decision | Event | Refused:
+    """Run the command's rule, and add the events that follow from the rule's.
+
+    Most entries change one node and nothing else: their one event comes back bare.
+    """
+    decided = DECIDE[type(command)](state, command, index)
+    if isinstance(decided, Refused):
+        return decided
+    if isinstance(decided, Decision):
+        return replace(decided, events=_with_consequences(state, index, decided.events))
+    if (
+        len(decided) == 1
+        and isinstance(event := decided[0], NodeChanged)
+        and not (state.services and services.is_node_lost(event))
+    ):
+        # Not only a shortcut: by every released rule, the instances on a disconnected
+        # node keep their health when a heartbeat makes the node `initializing`.
+        return event
+    return Decision(_with_consequences(state, index, decided))
+
+
+def _decide_registrations(
+    state: State, index: int, command: RegisterNodes
+) -> Iterator[tuple[Registration, list[Event] | Refused]]:
+    """Decide each registration only when asked for it, so that it sees those written before."""
+    cause = Cause(index, command.at_ns, command.seed)
+    for registration in command.registrations:
+        decided = nodes.decide_register(state, registration, cause)
+        if not isinstance(decided, Refused):
+            decided = _with_consequences(state, index, decided)
+        yield registration, decided
+
+
+def _with_consequences(
+    state: State, index: int, decided: Sequence[Event]
+) -> list[Event]:
+    """Add what follows from events for the summaries of jobs, and for services."""
+    events = [*decided, *decide_job_summaries(state, decided, index)]
+    if state.services:
+        events += services.decide_followed_services(state, events, index)
+    return events
+
+
+# Writing
 
 
 def _apply_under_key(
@@ -136,180 +192,49 @@ def _apply_under_key(
 
 
 def _apply_command(state: State, index: int, command: Command) -> Applied:
-    return _APPLY.get(type(command), _apply_decided)(state, index, command)
-
-
-def _apply_decided(state: State, index: int, command: Command) -> Applied:
-    decided = DECIDE[type(command)](state, command, index)
+    if type(command) not in DECIDE:
+        if isinstance(command, RegisterNodes):
+            return _apply_registrations(state, index, command)
+        assert isinstance(command, Restoring), type(command)
+        return _apply_restoring(state, index, command)
+    decided = _decide(state, index, command)
     if isinstance(decided, Refused):
         return Applied(decided, (), ())
-    if not decided:
-        return Applied(Accepted(node_count=len(state.nodes)), (), ())
-    if (
-        len(decided) == 1
-        and isinstance(event := decided[0], NodeChanged)
-        and not (state.services and services.is_node_lost(event))
-    ):
-        # Most entries. Nothing follows from it for jobs, so there is nothing to gather.
-        state.indexes[event.table] = index
-        EVOLVE[type(event)](state, event)
+    if not isinstance(decided, Decision):
+        state.indexes[NODES] = index
+        EVOLVE[type(decided)](state, decided)
         node_count = len(state.nodes)
         outcome = Accepted(index=index, node_modify_index=index, node_count=node_count)
-        return Applied(outcome, (event,), keys_of(event))
-    return _write(state, decided, index)
-
-
-def _write(state: State, decided: Iterable[Event], index: int, **told: Any) -> Applied:
-    """Write what was decided, and what follows from that for jobs."""
-    changes = _Changes(state, index)
-    changes.write(decided)
-    return changes.applied(**told)
-
-
-def _apply_to_job(
-    state: State,
-    index: int,
-    command: RegisterJob | DeregisterJob | EvaluateJob | ScaleJob | RevertJob,
-) -> Applied:
-    """Add the job's `JobModifyIndex`, and the namespace that it created, to the outcome."""
-    applied = _apply_decided(state, index, command)
-    if isinstance(applied.outcome, Refused):
-        return applied
-    job = state.job(
-        command.job.key if isinstance(command, RegisterJob) else command.key
-    )
-    # A job that is gone went with this entry.
-    job_index = applied.outcome.index if job is None else job.job_modify_index
-    created = tuple(
-        one.record_id for one in applied.events if type(one) is NamespaceUpserted
-    )
-    outcome = replace(applied.outcome, job_modify_index=job_index, written_ids=created)
-    return replace(applied, outcome=outcome)
-
-
-def _apply_dispatch(state: State, index: int, command: DispatchJob) -> Applied:
-    """Add the child's id, and the index of its creation, to the outcome."""
-    applied = _apply_decided(state, index, command)
-    if isinstance(applied.outcome, Refused):
-        return applied
-    child = children.dispatched_child(state, command)
-    outcome = replace(
-        applied.outcome, job_modify_index=child.create_index, written_ids=(child.id,)
-    )
-    return replace(applied, outcome=outcome)
-
-
-def _apply_to_deployment(
-    state: State, index: int, command: DeploymentCommand
-) -> Applied:
-    """Add the deployment's index, and the version that its job reverted to, to the outcome."""
-    decided = DECIDE[type(command)](state, command, index)
-    if isinstance(decided, Refused):
-        return Applied(decided, (), ())
-    changes = _Changes(state, index)
-    changes.write(decided)
-    updates = (one for one in decided if isinstance(one, DeploymentStatusUpdated))
-    return changes.applied(
-        deployment_modify_index=state.deployments[command.id].modify_index,
-        reverted_job_version=next((one.reverted_job_version for one in updates), None),
-    )
-
-
-def _apply_with_ids(
-    state: State, index: int, command: UpsertTokens | BootstrapACL | UpsertRoles
-) -> Applied:
-    """Add the ids of the written tokens or roles to the outcome."""
-    applied = _apply_decided(state, index, command)
-    if isinstance(applied.outcome, Refused):
-        return applied
-    ids = acl.written_ids(applied.events)
-    return replace(applied, outcome=replace(applied.outcome, written_ids=ids))
-
-
-def _apply_reports(state: State, index: int, command: ReportAllocations) -> Applied:
-    """Accept or refuse each agent's report; if it is the only one, refuse the whole entry."""
-    decided, refused = allocations.decide_report_allocations(state, command, index)
-    if refused and len(command.reports) == 1:
-        return Applied(refused[0].refused, (), ())
-    return _write(state, decided, index, refused_reports=refused)
-
-
-def _apply_plan(state: State, index: int, command: ApplyPlan) -> Applied:
-    decided = plans.decide_apply_plan(state, command, index)
-    if isinstance(decided, Refused):
-        return Applied(decided, (), ())
-    events, result = decided
-    return _write(state, events, index, plan=result)
-
-
-def _apply_renewal(state: State, index: int, command: RenewLock) -> Applied:
-    """Renew a lock without a trace: no index moves, and no stream or history is told."""
-    decided = locks.decide_renew_lock(state, command, index)
-    if isinstance(decided, Refused):
-        return Applied(decided, (), ())
-    for event in decided:
-        EVOLVE[type(event)](state, event)
-    return Applied(Accepted(index=index, node_count=len(state.nodes)), (), ())
-
-
-def check(state: State, command: Command) -> Refused | None:
-    """Return why a command must not enter the log: some server may not know it yet.
-
-    It is also decided here, without writing: an exception out of that would have stopped
-    every server.
-    """
-    refused = settings.refuse_unknown(state, command)
-    if refused is not None:
-        return refused
-    index = max(state.indexes.values()) + 1
-    decide = DECIDE.get(type(command))
-    if decide is not None:
-        found = decide(state, command, index)
-        if isinstance(found, Refused) or not found:
-            return None
-        if len(found) > 1 or not isinstance(found[0], NodeChanged):
-            decide_job_summaries(state, found, index)
-    elif isinstance(command, RegisterNodes):
-        cause = Cause(index, command.at_ns, command.seed)
-        for registration in command.registrations:
-            nodes.decide_register(state, registration, cause)
-    elif isinstance(command, Restoring):
-        restores.decide_step(state, command)
-        return restores.refuse_newer(state, command)
-    elif isinstance(command, ReportAllocations):
-        decided, _ = allocations.decide_report_allocations(state, command, index)
-        decide_job_summaries(state, decided, index)
-    else:
-        assert isinstance(command, ApplyPlan), type(command)
-        planned = plans.decide_apply_plan(state, command, index)
-        if not isinstance(planned, Refused):
-            decide_job_summaries(state, planned[0], index)
-    return None
+        return Applied(outcome, (decided,), keys_of(decided))
+    if decided.is_silent:
+        for event in decided.events:
+            EVOLVE[type(event)](state, event)
+        return Applied(Accepted(index=index, node_count=len(state.nodes)), (), ())
+    return _accepted(state, index, decided, _evolve(state, index, decided.events))
 
 
 def _apply_registrations(state: State, index: int, command: RegisterNodes) -> Applied:
     """Accept or refuse each on its own, as if they had come one after the other."""
-    cause = Cause(index, command.at_ns, command.seed)
     results: list[RegistrationResult] = []
-    changes = _Changes(state, index)
-    for registration in command.registrations:
-        decided = nodes.decide_register(state, registration, cause)
+    events: list[Event] = []
+    keys: list[WatchKey] = []
+    for registration, decided in _decide_registrations(state, index, command):
+        node = registration.node
         if isinstance(decided, Refused):
-            results.append(
-                RegistrationResult(node_id=registration.node.id, refused=decided)
-            )
+            results.append(RegistrationResult(node_id=node.id, refused=decided))
             continue
-        evaluations_before = len(changes.eval_ids)
-        changes.write(decided)
+        keys += _evolve(state, index, decided)
+        events += decided
         results.append(
             RegistrationResult(
-                node_id=registration.node.id,
+                node_id=node.id,
                 node_modify_index=index,
-                eval_ids=tuple(changes.eval_ids[evaluations_before:]),
-                is_down=registration.node.status is NodeStatus.DOWN,
+                eval_ids=_eval_ids(decided),
+                is_down=node.status is NodeStatus.DOWN,
             )
         )
-    return changes.applied(registrations=tuple(results))
+    decision = Decision(events, Accepted(registrations=tuple(results)))
+    return _accepted(state, index, decision, keys)
 
 
 def _apply_restoring(state: State, index: int, command: Restoring) -> Applied:
@@ -325,75 +250,38 @@ def _apply_restoring(state: State, index: int, command: Restoring) -> Applied:
     return Applied(outcome, (), ())
 
 
-class _Changes:
-    """What an entry changes, written and gathered event by event."""
-
-    __slots__ = ("eval_ids", "events", "index", "is_node_written", "keys", "state")
-
-    def __init__(self, state: State, index: int) -> None:
-        self.state = state
-        self.index = index
-        self.events: list[Event] = []
-        self.eval_ids: list[str] = []
-        self.is_node_written = False
-        self.keys: dict[WatchKey, None] = {}
-
-    def write(self, decided: Iterable[Event]) -> None:
-        """Write events, and what follows from them for jobs and services."""
-        state, index = self.state, self.index
-        events = list(decided)
-        events += decide_job_summaries(state, events, index)
-        if state.services:
-            events += services.decide_followed_services(state, events, index)
-        self.events += events
-        for event in events:
-            assert not isinstance(event, StateRestored)
-            if isinstance(event, AllocationUpdated):
-                # A later evaluation may take it over: who waits for the earlier one's
-                # allocations has one less.
-                earlier_id = state.allocations[event.allocation.id].eval_id
-                self.keys[evaluation_allocations_key(earlier_id)] = None
-            state.indexes[event.table] = index
-            EVOLVE[type(event)](state, event)
-            self.keys.update(dict.fromkeys(keys_of(event)))
-            if isinstance(event, NodeChanged):
-                self.is_node_written = True
-            elif isinstance(event, EvaluationCreated):
-                self.eval_ids.append(event.evaluation.id)
-
-    def applied(self, **told: Any) -> Applied:
-        """Return what the proposer, the stream and the watchers are told."""
-        outcome = Accepted(
-            index=self.index if self.events else 0,
-            node_modify_index=self.index if self.is_node_written else 0,
-            eval_ids=tuple(self.eval_ids),
-            node_count=len(self.state.nodes),
-            **told,
-        )
-        return Applied(outcome, tuple(self.events), tuple(self.keys))
+def _evolve(state: State, index: int, events: Sequence[Event]) -> list[WatchKey]:
+    """Write the events, and return the watch keys that they touch."""
+    keys: list[WatchKey] = []
+    for event in events:
+        assert not isinstance(event, StateRestored)
+        if isinstance(event, AllocationUpdated):
+            # A later evaluation may take it over: who waits for the earlier one's
+            # allocations has one less.
+            earlier_id = state.allocations[event.allocation.id].eval_id
+            keys.append(evaluation_allocations_key(earlier_id))
+        state.indexes[event.table] = index
+        EVOLVE[type(event)](state, event)
+        keys += keys_of(event)
+    return keys
 
 
-_APPLY: Final[Mapping[type, Callable[[State, int, Any], Applied]]] = {
-    RegisterNodes: _apply_registrations,
-    ReportAllocations: _apply_reports,
-    ApplyPlan: _apply_plan,
-    RenewLock: _apply_renewal,
-    RegisterJob: _apply_to_job,
-    DeregisterJob: _apply_to_job,
-    EvaluateJob: _apply_to_job,
-    ScaleJob: _apply_to_job,
-    RevertJob: _apply_to_job,
-    DispatchJob: _apply_dispatch,
-    PauseDeployment: _apply_to_deployment,
-    FailDeployment: _apply_to_deployment,
-    PromoteDeployment: _apply_to_deployment,
-    SetAllocationHealth: _apply_to_deployment,
-    BeginRestore: _apply_restoring,
-    AddRestorePiece: _apply_restoring,
-    FinishRestore: _apply_restoring,
-    AbandonRestore: _apply_restoring,
-    UpsertTokens: _apply_with_ids,
-    BootstrapACL: _apply_with_ids,
-    UpsertRoles: _apply_with_ids,
-}
-"""Commands with extra fields in their outcome, or with parts that are refused one by one."""
+def _accepted(
+    state: State, index: int, decision: Decision, keys: list[WatchKey]
+) -> Applied:
+    """Return what the proposer, the stream and the watchers are told of written events."""
+    events = tuple(decision.events)
+    outcome = replace(
+        decision.told,
+        index=index if events else 0,
+        node_modify_index=index if (NODES,) in keys else 0,
+        eval_ids=_eval_ids(events),
+        node_count=len(state.nodes),
+    )
+    return Applied(outcome, events, tuple(dict.fromkeys(keys)))
+
+
+def _eval_ids(events: Sequence[Event]) -> tuple[str, ...]:
+    return tuple(
+        [one.evaluation.id for one in events if isinstance(one, EvaluationCreated)]
+    )

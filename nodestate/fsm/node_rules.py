@@ -280,7 +280,8 @@ def _dispatch(
         return OUTDATED
     asked = dispatch_for(state, rule, node, command.at_ns, command.seed)
     case = replace(case, dispatched_job_id=asked.child_id, modify_index=index)
-    return _with(case, decide_dispatch_job(state, asked, index))
+    decided = decide_dispatch_job(state, asked, index)
+    return decided if isinstance(decided, Refused) else _with(case, decided.events)
 
 
 def dispatch_for(

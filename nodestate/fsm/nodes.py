@@ -1,10 +1,9 @@
-"""Nodes: registration, status, history, eligibility, evaluation and purge.
+"""Nodes: registration, status, history, eligibility and evaluation.
 
 `decide_*` reads and says what follows, with the finished records; `evolve_*` writes them.
 """
 
 from hmac import compare_digest
-from sys import intern
 from typing import Final
 
 from msgspec.structs import replace
@@ -13,12 +12,12 @@ from nodestate.fsm.admissions import decide_admit
 from nodestate.fsm.disconnects import decide_register_again, decide_silence
 from nodestate.fsm.evaluations import Cause, decide_node_evaluations
 from nodestate.fsm.join_tokens import decide_join, refuse_join, refuse_other_pool
+from nodestate.fsm.node_form import canonical
+from nodestate.fsm.node_pools import decide_pool_of_node
 from nodestate.fsm.rules import decides, evolves
-from nodestate.fsm.settings import refuse_unknown
 from nodestate.fsm.state import State
 from nodestate.model.command import (
     ANONYMOUS,
-    DeleteNodePools,
     EmitNodeEvents,
     EvaluateNode,
     MissHeartbeats,
@@ -27,7 +26,6 @@ from nodestate.model.command import (
     SetEligibility,
     SetHold,
     UpdateNodeStatus,
-    UpsertNodePools,
 )
 from nodestate.model.event import (
     Availability,
@@ -38,9 +36,6 @@ from nodestate.model.event import (
     NodeDrainUpdated,
     NodeEligibilityUpdated,
     NodeEventsAdded,
-    NodePoolDeleted,
-    NodePoolUpserted,
-    NodePurged,
     NodeRegistered,
     NodeStatusUpdated,
 )
@@ -51,22 +46,14 @@ from nodestate.model.holds import (
     refuse_held,
     with_hold,
 )
-from nodestate.model.job import Job, JobStatus
 from nodestate.model.node import (
-    ALL_POOLS,
-    BUILT_IN_POOLS,
     ELIGIBLE,
     INELIGIBLE,
     NODE_EVENTS_MAX,
-    UNIQUE_PREFIX,
-    DrainStrategy,
-    Driver,
     Hold,
     Node,
     NodeEvent,
     NodeKey,
-    NodePool,
-    NodeResources,
     NodeStatus,
 )
 from nodestate.model.outcome import (
@@ -74,10 +61,6 @@ from nodestate.model.outcome import (
     INVALID_ELIGIBILITY,
     NODE_CHANGED,
     NODE_NOT_FOUND,
-    NODE_POOL_HAS_JOBS,
-    NODE_POOL_HAS_NODES,
-    NODE_POOL_NOT_FOUND,
-    NODE_POOL_OF_JOB_NOT_FOUND,
     NODE_SECRET_MISMATCH,
     PERMISSION_DENIED,
     REGISTER_SECRET_MISMATCH,
@@ -87,177 +70,9 @@ from nodestate.model.outcome import (
 from nodestate.model.text import NANOSECONDS, Timestamp
 from nodestate.model.versions import (
     DEPLOYMENTS_VERSION,
-    NODE_POOLS_VERSION,
     SERVICES_VERSION,
     TRUE_COUNTS_VERSION,
 )
-
-# Every node is stored in one form, however its agent wrote it.
-#
-# Maps that are empty are unset, a drain is closed to placements and has a strategy, and
-# texts that many nodes have in common are kept once: thousands of nodes repeat the same
-# attributes, and those are most of what a node weighs.
-
-FLAG_ONLY_DRAIN: Final = DrainStrategy(deadline=-1_000_000_000)
-"""What a drain flag without a strategy means: forced, as old agents had it."""
-
-
-def canonical(node: Node) -> Node:
-    """Return the node as it is stored; doing so twice changes nothing more."""
-    strategy = node.drain_strategy
-    if strategy is None and node.drain:
-        strategy = FLAG_ONLY_DRAIN
-    eligibility = node.scheduling_eligibility or ELIGIBLE
-    return replace(
-        node,
-        datacenter=intern(node.datacenter),
-        node_class=intern(node.node_class),
-        node_pool=intern(node.node_pool),
-        computed_class=intern(node.computed_class),
-        attributes=shared_texts(node.attributes),
-        meta=shared_texts(node.meta),
-        links=shared_texts(node.links),
-        drivers=shared_drivers(node.drivers),
-        host_volumes=node.host_volumes or None,
-        node_resources=_resources(node.node_resources),
-        events=tuple(shared_event(event) for event in node.events),
-        scheduling_eligibility=eligibility if strategy is None else INELIGIBLE,
-        drain=strategy is not None,
-        drain_strategy=strategy,
-    )
-
-
-def shared_texts(texts: dict[str, str] | None) -> dict[str, str] | None:
-    """Return the map with interned strings, `None` for an empty one."""
-    if not texts:
-        return None
-    return {
-        intern(key): text if key.startswith(UNIQUE_PREFIX) else intern(text)
-        for key, text in texts.items()
-    }
-
-
-def shared_drivers(drivers: dict[str, Driver] | None) -> dict[str, Driver] | None:
-    """Return the drivers with interned strings, `None` if there are none."""
-    if not drivers:
-        return None
-    return {
-        intern(name): replace(
-            driver,
-            attributes=shared_texts(driver.attributes),
-            health_description=intern(driver.health_description),
-        )
-        for name, driver in drivers.items()
-    }
-
-
-def shared_event(event: NodeEvent) -> NodeEvent:
-    """Return the node event with interned strings."""
-    return replace(
-        event, message=intern(event.message), subsystem=intern(event.subsystem)
-    )
-
-
-def _resources(resources: NodeResources | None) -> NodeResources | None:
-    if resources is None or not resources.devices:
-        return resources
-    devices = [
-        replace(device, attributes=device.attributes or None)
-        for device in resources.devices
-    ]
-    return replace(resources, devices=devices)
-
-
-# Node pools: written and removed by operators, or made by the first node in one.
-#
-# Those that are always there are in no table, and nothing is decided about them. There are
-# pools from a version of the state on: before, a node's pool is a word, and all jobs are for
-# all nodes.
-
-
-def has_pools(state: State) -> bool:
-    """Say whether there are node pools by the rules of the state's version."""
-    return state.version >= NODE_POOLS_VERSION
-
-
-@decides(UpsertNodePools)
-def decide_upsert_node_pools(
-    state: State, command: UpsertNodePools, index: int
-) -> list[Event] | Refused:
-    """Create or update pools; the built-in ones cannot be changed."""
-    refused = refuse_unknown(state, command)
-    if refused is not None:
-        return refused
-    for pool in command.pools:
-        if pool.name in BUILT_IN_POOLS:
-            return _invalid(f'modifying node pool "{pool.name}" is not allowed')
-    return [
-        NodePoolUpserted(_written(state.node_pools.get(pool.name), pool, index))
-        for pool in command.pools
-    ]
-
-
-def _written(known: NodePool | None, pool: NodePool, index: int) -> NodePool:
-    return replace(
-        pool,
-        meta=pool.meta or None,
-        create_index=index if known is None else known.create_index,
-        modify_index=index,
-    )
-
-
-@decides(DeleteNodePools)
-def decide_delete_node_pools(
-    state: State, command: DeleteNodePools, _: int
-) -> list[Event] | Refused:
-    """Remove pools, all or none: each must exist and have no node and no live job."""
-    events: list[Event] = []
-    for name in dict.fromkeys(command.names):
-        if name in BUILT_IN_POOLS:
-            return _invalid(f'deleting node pool "{name}" is not allowed')
-        pool = state.node_pools.get(name)
-        if pool is None:
-            return Refused(RefusalCode.NOT_FOUND, NODE_POOL_NOT_FOUND)
-        if any(node.node_pool == name for node in state.nodes.values()):
-            return Refused(RefusalCode.CONFLICT, NODE_POOL_HAS_NODES.format(name))
-        if any(
-            job.node_pool == name and job.status is not JobStatus.DEAD
-            for job in state.jobs.values()
-        ):
-            return Refused(RefusalCode.CONFLICT, NODE_POOL_HAS_JOBS.format(name))
-        events.append(NodePoolDeleted(pool))
-    return events
-
-
-def decide_pool_of_node(state: State, node: Node, index: int) -> list[Event]:
-    """Create the node's pool if it does not exist."""
-    if state.node_pool(node.node_pool) is not None or not has_pools(state):
-        return []
-    return [NodePoolUpserted(_written(None, NodePool(name=node.node_pool), index))]
-
-
-def place_in_pool(state: State, job: Job) -> Job | Refused:
-    """Return the job as it may be registered: in a pool that is there."""
-    if not has_pools(state):
-        return replace(job, node_pool=ALL_POOLS)
-    if state.node_pool(job.node_pool) is None:
-        return _invalid(NODE_POOL_OF_JOB_NOT_FOUND.format(job.id, job.node_pool))
-    return job
-
-
-def _invalid(reason: str) -> Refused:
-    return Refused(RefusalCode.INVALID, reason)
-
-
-@evolves(NodePoolUpserted)
-def evolve_node_pool_upserted(state: State, event: NodePoolUpserted) -> None:
-    state.put(State.node_pools, event.pool)
-
-
-@evolves(NodePoolDeleted)
-def evolve_node_pool_deleted(state: State, event: NodePoolDeleted) -> None:
-    state.remove(State.node_pools, event.pool.name)
-
 
 CLUSTER: Final = "Cluster"
 REGISTERED: Final = "Node registered"
@@ -632,7 +447,7 @@ def decide_set_eligibility(
     return decided
 
 
-# Evaluation and purge
+# Evaluation
 
 
 @decides(EvaluateNode)
@@ -661,11 +476,3 @@ def decide_evaluate(
 )
 def evolve_node_written(state: State, event: NodeChanged) -> None:
     state.put_at(State.nodes, event.key, event.node)
-
-
-@evolves(NodePurged)
-def evolve_node_purged(state: State, event: NodePurged) -> None:
-    """Remove the record, its secret and its admission."""
-    state.remove(State.nodes, event.key)
-    state.remove(State.node_secrets, event.key)
-    state.remove(State.admissions, event.key)

@@ -14,7 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from nodestate.errors import SnapshotError
-from nodestate.fsm.nodes import shared_drivers, shared_event, shared_texts
+from nodestate.fsm.node_form import shared_drivers, shared_event, shared_texts
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
 from nodestate.model.node import (
     UNIQUE_PREFIX,

@@ -29,6 +29,7 @@ from nodestate.fsm.deployments import (
 )
 from nodestate.fsm.disconnects import decide_no_longer_unknown
 from nodestate.fsm.evaluations import created_evaluation
+from nodestate.fsm.rules import Decision, decides
 from nodestate.fsm.state import ALLOCATIONS, NODES, State
 from nodestate.model.allocation import (
     LOST,
@@ -57,7 +58,7 @@ from nodestate.model.event import (
 )
 from nodestate.model.job import Job, version_key
 from nodestate.model.node import ELIGIBLE, Node, NodeKey, NodeStatus
-from nodestate.model.outcome import PLAN_IS_OLD, RefusalCode, Refused
+from nodestate.model.outcome import PLAN_IS_OLD, Accepted, RefusalCode, Refused
 from nodestate.model.versions import (
     DEVICE_IDS_VERSION,
     DEVICES_VERSION,
@@ -74,9 +75,10 @@ Part = Stop | Placement | InPlaceUpdate | Annotation
 P = TypeVar("P", bound=Stop | Placement | InPlaceUpdate | Annotation)
 
 
+@decides(ApplyPlan)
 def decide_apply_plan(
     state: State, command: ApplyPlan, index: int
-) -> tuple[list[Event], PlanResult] | Refused:
+) -> Decision | Refused:
     """Apply what fits; refuse the plan if its evaluation has changed since."""
     plan = command.plan
     evaluation = state.evaluations.get(plan.eval_id)
@@ -90,9 +92,10 @@ def decide_apply_plan(
     if plan.rollout is not None:
         if is_stale(state, plan.rollout):
             check.drop_everything()
-            return [], PlanResult(
+            result = PlanResult(
                 dropped=tuple(sorted(check.dropped)), refresh_index=index
             )
+            return Decision([], Accepted(plan=result))
         check.dropped |= dict.fromkeys(over_budget(state, plan.rollout, check.stops))
     check.settle()
     # After a handover or a cancel, the plan might stop what is left of the pair.
@@ -100,7 +103,8 @@ def decide_apply_plan(
     is_overtaken = not all(one and one.is_outgoing for one in paired)
     if is_overtaken or (plan.is_all_at_once and check.dropped):
         check.drop_everything()
-    return _PlanEvents(state, check, command, index).carry_out(evaluation)
+    events, result = _PlanEvents(state, check, command, index).carry_out(evaluation)
+    return Decision(events, Accepted(plan=result))
 
 
 class _Check:

@@ -48,9 +48,7 @@ def decide_stop_repair(
     for job in repair_jobs(state, case):
         if job.status is not JobStatus.DEAD:
             stop = DeregisterJob(at_ns=cause.at_ns, key=job.key, seed=cause.seed)
-            stopped = decide_deregister_job(state, stop, cause.entry_index)
-            assert isinstance(stopped, list), "a stop is never refused"
-            events += stopped
+            events += decide_deregister_job(state, stop, cause.entry_index).events
             live = (one for one in state.allocations_of(job.key) if not one.is_terminal)
             events += (AllocationUpdated(_stopped(one, cause)) for one in live)
     return events

@@ -3,23 +3,37 @@
 from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeVar
 
+import msgspec
+
 from nodestate.fsm.state import State
 from nodestate.model.event import Event
-from nodestate.model.outcome import Refused
+from nodestate.model.outcome import Accepted, Refused
+
+
+class Decision(msgspec.Struct, frozen=True, gc=False):
+    """What a rule returns in place of bare events, if its proposer is to be told more."""
+
+    events: Sequence[Event]
+    told: Accepted = Accepted()
+    """The command's own fields of the outcome; `machine` fills in those that all have."""
+    is_silent: bool = False
+    """The events are written, but no index moves, and no watcher or history is told."""
+
 
 C = TypeVar("C")
 E = TypeVar("E")
-Decide = Callable[[State, C, int], Sequence[Event] | Refused]
+D = TypeVar("D", bound=Sequence[Event] | Decision | Refused)
+Decide = Callable[[State, C, int], D]
 Evolve = Callable[[State, E], None]
 
-DECIDE: Final[dict[type, Decide[Any]]] = {}
+DECIDE: Final[dict[type, Decide[Any, Sequence[Event] | Decision | Refused]]] = {}
 EVOLVE: Final[dict[type, Evolve[Any]]] = {}
 
 
-def decides(command: type[C]) -> Callable[[Decide[C]], Decide[C]]:
+def decides(command: type[C]) -> Callable[[Decide[C, D]], Decide[C, D]]:
     """Register the function that turns a command into events; it must not write."""
 
-    def enter(decide: Decide[C]) -> Decide[C]:
+    def enter(decide: Decide[C, D]) -> Decide[C, D]:
         DECIDE[command] = decide
         return decide
 

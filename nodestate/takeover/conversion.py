@@ -19,7 +19,7 @@ from msgspec.structs import asdict, replace
 
 from nodestate.calls.keyring import KEY_BYTES, Cipher
 from nodestate.errors import RequestError, SnapshotError
-from nodestate.fsm.nodes import canonical
+from nodestate.fsm.node_form import canonical
 from nodestate.fsm.scaling import policies_of
 from nodestate.fsm.sharing import share_loaded
 from nodestate.fsm.state import State

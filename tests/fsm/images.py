@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 
 from nodestate.errors import SnapshotError
-from nodestate.fsm.nodes import canonical
+from nodestate.fsm.node_form import canonical
 from nodestate.fsm.state import (
     State,
 )

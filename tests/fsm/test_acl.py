@@ -7,7 +7,6 @@ from msgspec.structs import replace
 
 from nodestate.errors import SnapshotError
 from nodestate.fsm import acl, machine
-from nodestate.fsm.acl import written_ids
 from nodestate.fsm.snapshot import encode_pieces
 from nodestate.fsm.state import (
     ACL_POLICIES,
@@ -622,12 +621,6 @@ def test_a_token_without_a_secret_can_be_deleted(log):
     log.accept(delete_tokens(A1))
 
     assert log.state.acl_tokens.keys() == {A2}
-
-
-def test_ids_are_told_of_tokens_and_roles_alone(log):
-    was = log.state.acl_policies["reader"]
-
-    assert written_ids([ACLPolicyUpserted(was)]) == ()
 
 
 # Permits: what was allowed a moment ago may not be so where it is applied

@@ -4,24 +4,14 @@ from typing import get_args
 
 import pytest
 
-from nodestate.fsm import machine
+from nodestate.fsm import machine, services
 from nodestate.fsm.state import State
 from nodestate.model.command import (
-    BootstrapACL,
     Command,
     CompletedDrain,
-    DeploymentCommand,
-    DeregisterJob,
-    DispatchJob,
-    EvaluateJob,
     PurgeNodes,
-    RegisterJob,
     RegisterNodes,
-    RenewLock,
-    RevertJob,
-    ScaleJob,
-    UpsertRoles,
-    UpsertTokens,
+    Restoring,
 )
 from nodestate.model.event import (
     EvaluationCreated,
@@ -192,6 +182,25 @@ def test_checking_finds_what_would_stop_every_server():
             machine.check(broken, command)
 
 
+@pytest.mark.parametrize(
+    "command", [register(), miss(), purge()], ids=["register", "miss", "purge"]
+)
+@pytest.mark.parametrize(
+    ("owner", "name"),
+    [(machine, "decide_job_summaries"), (services, "decide_followed_services")],
+)
+def test_checking_decides_what_follows_from_a_rule_too(
+    command, owner, name, monkeypatch
+):
+    log = Log(register())
+    log.put_allocation()
+    log.state.services["any"] = None
+    monkeypatch.setattr(owner, name, lambda *_: 1 / 0)
+
+    with pytest.raises(ZeroDivisionError):
+        machine.check(log.state, command)
+
+
 def test_registrations_are_decided_one_by_one():
     log = Log(register(registration(N2)))
     log.put_system_job()
@@ -275,21 +284,14 @@ def test_an_empty_purge_changes_nothing():
 
 def test_an_unknown_command_stops_the_server():
     """Passed over on one server and applied on another, it would part their states."""
-    with pytest.raises(KeyError):
+    with pytest.raises(AssertionError):
         machine.apply(State(), 1, object())
 
 
-def test_every_command_has_one_way_in():
-    """Those that are decided and followed, and those with a way of their own."""
-    of_jobs = {RegisterJob, DeregisterJob, EvaluateJob, ScaleJob, RevertJob}
-    of_jobs |= set(DeploymentCommand.__subclasses__())
-    with_ids = {UpsertTokens, BootstrapACL, UpsertRoles, DispatchJob}
-    assert {*machine._APPLY, *machine.DECIDE} == set(get_args(Command))
-    assert machine._APPLY.keys() & machine.DECIDE.keys() == {
-        *of_jobs,
-        *with_ids,
-        RenewLock,
-    }
+def test_every_command_has_a_rule_but_registrations_and_restores():
+    special = {RegisterNodes, *get_args(Restoring)}
+
+    assert machine.DECIDE.keys() == set(get_args(Command)) - special
 
 
 def test_every_event_is_written_to_a_table():

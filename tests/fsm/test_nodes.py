@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from msgspec.structs import replace
 
-from nodestate.fsm.nodes import FLAG_ONLY_DRAIN, canonical
+from nodestate.fsm.node_form import FLAG_ONLY_DRAIN, canonical
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
 from nodestate.model.event import (
     Availability,

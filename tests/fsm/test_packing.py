@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from nodestate.errors import SnapshotError
 from nodestate.fsm import packing
-from nodestate.fsm.nodes import canonical
+from nodestate.fsm.node_form import canonical
 from nodestate.fsm.packing import NodePacker, NodeUnpacker
 from nodestate.model.node import Driver, NetworkResource, Node, NodeEvent, NodeResources
 from nodestate.model.text import Timestamp

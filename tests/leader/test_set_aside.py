@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import NoLeaderError, TextError
-from nodestate.fsm import plans, rules
+from nodestate.fsm import rules
 from nodestate.leader import housekeeping, launcher, statuses
 from nodestate.leader.guard import (
     NO_PROGRESS,
@@ -73,8 +73,11 @@ class Defect:
         return broken
 
     def put(self, owner, name, is_met):
-        broken = self._around(getattr(owner, name), is_met)
-        self.monkeypatch.setattr(owner, name, broken)
+        if isinstance(owner, dict):
+            self.monkeypatch.setitem(owner, name, self._around(owner[name], is_met))
+        else:
+            broken = self._around(getattr(owner, name), is_met)
+            self.monkeypatch.setattr(owner, name, broken)
 
     def in_check(self, kind, is_met):
         """Raise where a command is decided, as the proposer does before it appends."""
@@ -247,8 +250,8 @@ CASES = {
     "scheduler proposes": (
         placements,
         (
-            plans,
-            "decide_apply_plan",
+            rules.DECIDE,
+            commands.ApplyPlan,
             lambda state, sent, _: state.evaluations[sent.plan.eval_id].job_id == "bad",
         ),
     ),

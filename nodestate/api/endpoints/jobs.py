@@ -96,7 +96,7 @@ from nodestate.fsm.keys import (
     job_key,
 )
 from nodestate.fsm.namespaces import has_namespace, namespace_fault
-from nodestate.fsm.nodes import place_in_pool
+from nodestate.fsm.node_pools import place_in_pool
 from nodestate.fsm.state import ALLOCATIONS, DEPLOYMENTS, EVALUATIONS, JOBS, State
 from nodestate.fsm.tables import Table
 from nodestate.jobspec.batch import has_newer_timetable
@@ -886,7 +886,7 @@ def _proposed(state: State, command: RegisterJob, index: int) -> Job:
     decided = decide_register_job(state, command, index)
     if isinstance(decided, Refused):
         raise refused(decided)
-    for event in decided:
+    for event in decided.events:
         if isinstance(event, JobRegistered):
             return event.job
     return state.jobs[command.job.key]

@@ -1,0 +1,91 @@
+"""The one form in which a node is stored, however its agent wrote it.
+
+Maps that are empty are unset, a drain is closed to placements and has a strategy, and texts
+that many nodes have in common are kept once: thousands of nodes repeat the same attributes,
+and those are most of what a node weighs.
+"""
+
+from sys import intern
+from typing import Final
+
+from msgspec.structs import replace
+
+from nodestate.model.node import (
+    ELIGIBLE,
+    INELIGIBLE,
+    UNIQUE_PREFIX,
+    DrainStrategy,
+    Driver,
+    Node,
+    NodeEvent,
+    NodeResources,
+)
+
+FLAG_ONLY_DRAIN: Final = DrainStrategy(deadline=-1_000_000_000)
+"""What a drain flag without a strategy means: forced, as old agents had it."""
+
+
+def canonical(node: Node) -> Node:
+    """Return the node as it is stored; doing so twice changes nothing more."""
+    strategy = node.drain_strategy
+    if strategy is None and node.drain:
+        strategy = FLAG_ONLY_DRAIN
+    eligibility = node.scheduling_eligibility or ELIGIBLE
+    return replace(
+        node,
+        datacenter=intern(node.datacenter),
+        node_class=intern(node.node_class),
+        node_pool=intern(node.node_pool),
+        computed_class=intern(node.computed_class),
+        attributes=shared_texts(node.attributes),
+        meta=shared_texts(node.meta),
+        links=shared_texts(node.links),
+        drivers=shared_drivers(node.drivers),
+        host_volumes=node.host_volumes or None,
+        node_resources=_resources(node.node_resources),
+        events=tuple(shared_event(event) for event in node.events),
+        scheduling_eligibility=eligibility if strategy is None else INELIGIBLE,
+        drain=strategy is not None,
+        drain_strategy=strategy,
+    )
+
+
+def shared_texts(texts: dict[str, str] | None) -> dict[str, str] | None:
+    """Return the map with interned strings, `None` for an empty one."""
+    if not texts:
+        return None
+    return {
+        intern(key): text if key.startswith(UNIQUE_PREFIX) else intern(text)
+        for key, text in texts.items()
+    }
+
+
+def shared_drivers(drivers: dict[str, Driver] | None) -> dict[str, Driver] | None:
+    """Return the drivers with interned strings, `None` if there are none."""
+    if not drivers:
+        return None
+    return {
+        intern(name): replace(
+            driver,
+            attributes=shared_texts(driver.attributes),
+            health_description=intern(driver.health_description),
+        )
+        for name, driver in drivers.items()
+    }
+
+
+def shared_event(event: NodeEvent) -> NodeEvent:
+    """Return the node event with interned strings."""
+    return replace(
+        event, message=intern(event.message), subsystem=intern(event.subsystem)
+    )
+
+
+def _resources(resources: NodeResources | None) -> NodeResources | None:
+    if resources is None or not resources.devices:
+        return resources
+    devices = [
+        replace(device, attributes=device.attributes or None)
+        for device in resources.devices
+    ]
+    return replace(resources, devices=devices)

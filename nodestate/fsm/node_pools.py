@@ -1,0 +1,122 @@
+"""Node pools: written and removed by operators, or made by the first node in one.
+
+The built-in pools are in no table, and nothing is decided about them. Before the state's
+version has pools, a node's pool is only a word, and all jobs are for all nodes.
+"""
+
+from msgspec.structs import replace
+
+from nodestate.fsm.rules import decides, evolves
+from nodestate.fsm.settings import refuse_unknown
+from nodestate.fsm.state import State
+from nodestate.model.command import (
+    DeleteNodePools,
+    UpsertNodePools,
+)
+from nodestate.model.event import (
+    Event,
+    NodePoolDeleted,
+    NodePoolUpserted,
+)
+from nodestate.model.job import Job, JobStatus
+from nodestate.model.node import (
+    ALL_POOLS,
+    BUILT_IN_POOLS,
+    Node,
+    NodePool,
+)
+from nodestate.model.outcome import (
+    NODE_POOL_HAS_JOBS,
+    NODE_POOL_HAS_NODES,
+    NODE_POOL_NOT_FOUND,
+    NODE_POOL_OF_JOB_NOT_FOUND,
+    RefusalCode,
+    Refused,
+)
+from nodestate.model.versions import (
+    NODE_POOLS_VERSION,
+)
+
+
+def has_pools(state: State) -> bool:
+    """Say whether there are node pools by the rules of the state's version."""
+    return state.version >= NODE_POOLS_VERSION
+
+
+@decides(UpsertNodePools)
+def decide_upsert_node_pools(
+    state: State, command: UpsertNodePools, index: int
+) -> list[Event] | Refused:
+    """Create or update pools; the built-in ones cannot be changed."""
+    refused = refuse_unknown(state, command)
+    if refused is not None:
+        return refused
+    for pool in command.pools:
+        if pool.name in BUILT_IN_POOLS:
+            return _invalid(f'modifying node pool "{pool.name}" is not allowed')
+    return [
+        NodePoolUpserted(_written(state.node_pools.get(pool.name), pool, index))
+        for pool in command.pools
+    ]
+
+
+def _written(known: NodePool | None, pool: NodePool, index: int) -> NodePool:
+    return replace(
+        pool,
+        meta=pool.meta or None,
+        create_index=index if known is None else known.create_index,
+        modify_index=index,
+    )
+
+
+@decides(DeleteNodePools)
+def decide_delete_node_pools(
+    state: State, command: DeleteNodePools, _: int
+) -> list[Event] | Refused:
+    """Remove pools, all or none: each must exist and have no node and no live job."""
+    events: list[Event] = []
+    for name in dict.fromkeys(command.names):
+        if name in BUILT_IN_POOLS:
+            return _invalid(f'deleting node pool "{name}" is not allowed')
+        pool = state.node_pools.get(name)
+        if pool is None:
+            return Refused(RefusalCode.NOT_FOUND, NODE_POOL_NOT_FOUND)
+        if any(node.node_pool == name for node in state.nodes.values()):
+            return Refused(RefusalCode.CONFLICT, NODE_POOL_HAS_NODES.format(name))
+        if any(
+            job.node_pool == name and job.status is not JobStatus.DEAD
+            for job in state.jobs.values()
+        ):
+            return Refused(RefusalCode.CONFLICT, NODE_POOL_HAS_JOBS.format(name))
+        events.append(NodePoolDeleted(pool))
+    return events
+
+
+def decide_pool_of_node(state: State, node: Node, index: int) -> list[Event]:
+    """Create the node's pool if it does not exist."""
+    if state.node_pool(node.node_pool) is not None or not has_pools(state):
+        return []
+    return [NodePoolUpserted(_written(None, NodePool(name=node.node_pool), index))]
+
+
+def place_in_pool(state: State, job: Job) -> Job | Refused:
+    """Return the job as it may be registered: in a pool that is there."""
+    if not has_pools(state):
+        return replace(job, node_pool=ALL_POOLS)
+    if state.node_pool(job.node_pool) is None:
+        return _invalid(NODE_POOL_OF_JOB_NOT_FOUND.format(job.id, job.node_pool))
+    return job
+
+
+def _invalid(reason: str) -> Refused:
+    return Refused(RefusalCode.INVALID, reason)
+
+
+@evolves(NodePoolUpserted)
+def evolve_node_pool_upserted(state: State, event: NodePoolUpserted) -> None:
+    state.put(State.node_pools, event.pool)
+
+
+@evolves(NodePoolDeleted)
+def evolve_node_pool_deleted(state: State, event: NodePoolDeleted) -> None:
+    state.remove(State.node_pools, event.pool.name)

@@ -1,0 +1,67 @@
+"""The purge of nodes: when holds prevent it, and what goes with a node."""
+
+from nodestate.fsm.cases import case_of_hold
+from nodestate.fsm.evaluations import Cause, decide_node_evaluations
+from nodestate.fsm.holds import decide_stop_repairs
+from nodestate.fsm.nodes import (
+    UNKNOWN_NODE,
+    refuse_changed,
+)
+from nodestate.fsm.rules import decides, evolves
+from nodestate.fsm.state import State
+from nodestate.model.command import (
+    PurgeNodes,
+)
+from nodestate.model.event import (
+    Event,
+    NodePurged,
+)
+from nodestate.model.holds import (
+    SHUTDOWN,
+    is_pinned,
+    placed_holds,
+    refuse_held,
+)
+from nodestate.model.node import (
+    NodeStatus,
+)
+from nodestate.model.outcome import Refused
+from nodestate.model.versions import LIVE_BUDGETS_VERSION
+
+
+@decides(PurgeNodes)
+def decide_purge(
+    state: State, command: PurgeNodes, index: int
+) -> list[Event] | Refused:
+    """Remove all of the nodes or none; their allocations stay, and are looked at."""
+    cause = Cause(index, command.at_ns, command.seed)
+    decided: list[Event] = []
+    for key in dict.fromkeys(command.keys):
+        node = state.node(key)
+        if node is None:
+            return UNKNOWN_NODE
+        if (refused := refuse_changed(node, command.cas_index)) is not None:
+            return refused
+        holds = [x for x in placed_holds(node.holds or ()) if x.owner != SHUTDOWN]
+        do_holds_yield = (
+            state.version >= LIVE_BUDGETS_VERSION
+            and node.status is NodeStatus.DOWN
+            and all(case_of_hold(state, key, one.owner) for one in holds)
+        )
+        if is_pinned(node, state.version) and not do_holds_yield:
+            # Its agent would register it again, open and without its holds.
+            return refuse_held(node)
+        decided.append(NodePurged(key, node))
+        decided += decide_node_evaluations(
+            state, key, node, cause, node_modify_index=index
+        )
+        decided += decide_stop_repairs(state, key, holds, cause)
+    return decided
+
+
+@evolves(NodePurged)
+def evolve_node_purged(state: State, event: NodePurged) -> None:
+    """Remove the record, its secret and its admission."""
+    state.remove(State.nodes, event.key)
+    state.remove(State.node_secrets, event.key)
+    state.remove(State.admissions, event.key)
