@@ -21,6 +21,7 @@ SCRIPTS = (
     "scripts/lab",
     "scripts/pins",
     "scripts/install-pinned",
+    "scripts/mutants",
     ".ci/run",
     ".ci/lowest",
     ".ci/manual",

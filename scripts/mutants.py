@@ -1,0 +1,447 @@
+"""Plant small bugs in the product, one at a time, and show those that no test catches.
+
+mutmut makes the mutants. Its runner is not used: it skips decorated functions, and starts
+pytest anew with every test that calls the function, which here are often thousands. Instead
+the tests are collected once, and run once to see which statements each test reaches. Then
+each mutant gets a forked process, which swaps the function's code and runs only the tests
+that reach the statement. No file is changed, so a server in another process has no mutant.
+"""
+
+import argparse
+import ast
+import builtins
+import difflib
+import gc
+import itertools
+import json
+import multiprocessing.connection
+import os
+import re
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from functools import partial
+from importlib import import_module
+from inspect import CO_NEWLOCALS
+from pathlib import Path
+from random import Random  # noqa: TID251  seeded
+from types import CodeType, FunctionType
+from typing import Any, Final, NamedTuple
+
+import libcst
+import pytest
+from hypothesis import Phase, settings
+from mutmut.mutation.file_mutation import create_mutations
+
+SURVIVORS: Final = Path(".data/mutants.json")
+HANG_S: Final = 10
+"""A test hangs, and so has caught the mutant, after this time and ten times its usual one."""
+NEAR_SHARE: Final = 10
+"""A test file with the module's name gets this many times the share of a mutant's time."""
+CATCHERS_MAX: Final = 10
+USUAL_S: Final = 10
+"""What a test is taken to need before its first run."""
+
+
+class Mutant(NamedTuple):
+    """A file with one change, in the statement that begins at `line`."""
+
+    path: str
+    line: int
+    source: str
+
+    def diff(self) -> list[str]:
+        before = Path(self.path).read_text().splitlines()
+        lines = difflib.unified_diff(before, self.source.splitlines(), n=0, lineterm="")
+        return [one for one in list(lines)[2:] if not one.startswith("@@")]
+
+
+# Making mutants
+
+
+def git(*arguments: str) -> list[str]:
+    done = subprocess.run(["git", *arguments], stdout=subprocess.PIPE, check=False)
+    if done.returncode:
+        sys.exit(2)
+    return done.stdout.decode().splitlines()
+
+
+def chosen_lines(base: str | None, paths: list[str]) -> dict[str, set[int] | None]:
+    """Return the lines of each file that differ from `base`; `None` stands for all."""
+    whole = ["--others"] if base else ["--others", "--cached"]
+    chosen: dict[str, Any] = dict.fromkeys(
+        git("ls-files", "--exclude-standard", *whole, "--", *paths)
+    )
+    path = ""
+    for line in git("diff", "-U0", "--no-prefix", base, "--", *paths) if base else ():
+        if line.startswith("+++ "):
+            path = line.removeprefix("+++ ")
+        elif hunk := re.match(r"@@ \S+ \+(\d+)(?:,(\d+))?", line):
+            first, count = int(hunk[1]), int(hunk[2] or 1)
+            chosen.setdefault(path, set()).update(range(first, first + count))
+    return {
+        path: lines
+        for path, lines in sorted(chosen.items())
+        if path.endswith(".py") and Path(path).exists()
+    }
+
+
+def mutants_of(path: str, lines: set[int] | None) -> Iterator[Callable[[], Mutant]]:
+    """Yield what builds each mutant of these lines: most are not drawn, and never built."""
+    source = Path(path).read_text()
+    rows = source.splitlines(keepends=True)
+    statements = [
+        one for one in ast.walk(ast.parse(source)) if isinstance(one, ast.stmt)
+    ]
+    bare = rows.copy()
+    for statement in statements:
+        if decorators := getattr(statement, "decorator_list", None):
+            for number in range(decorators[0].lineno, statement.lineno):
+                bare[number - 1] = "\n"
+    module, mutations, *_ = create_mutations(path, "".join(bare), lines)
+
+    def build(mutation: Any, function: ast.stmt, line: int) -> Mutant:
+        changed = mutation.contained_by_top_level_function.deep_replace(
+            mutation.original_node, mutation.mutated_node
+        ).with_changes(leading_lines=[])
+        node = libcst.IndentedBlock([changed]) if function.col_offset else changed
+        text = module.code_for_node(node).lstrip("\n")
+        parts = [*rows[: function.lineno - 1], text, *rows[function.end_lineno :]]
+        return Mutant(path, line, "".join(parts))
+
+    for mutation in mutations:
+        line = mutation.source_span.start_line
+        around = [one for one in statements if one.lineno <= line <= one.end_lineno]
+        functions = [one for one in around if "FunctionDef" in type(one).__name__]
+        # The default of a parameter is no part of the function's code.
+        if (
+            isinstance(mutation.contained_by_top_level_function, libcst.FunctionDef)
+            and around[-1] is not functions[0]
+        ):
+            yield partial(build, mutation, functions[0], around[-1].lineno)
+
+
+def draw(options: argparse.Namespace) -> list[Mutant]:
+    if options.again:
+        return recalled()
+    chosen = chosen_lines(options.base, options.paths)
+    builders = [
+        one for path, lines in chosen.items() for one in mutants_of(path, lines)
+    ]
+    count = min(options.count, len(builders))
+    print(f"{count} of {len(builders)} mutants, by seed {options.seed}", flush=True)
+    drawn = Random(options.seed).sample(builders, count)  # noqa: S311  no secret
+    return sorted(build() for build in drawn)
+
+
+def recalled() -> list[Mutant]:
+    """Return the last run's survivors, except those of files that have changed since."""
+    if not SURVIVORS.exists():
+        sys.exit("mutants: no earlier run has left survivors")
+    saved = json.loads(SURVIVORS.read_text())
+    changed = {
+        path
+        for path, source in saved["sources"].items()
+        if not Path(path).exists() or Path(path).read_text() != source
+    }
+    for path in sorted(changed):
+        print(f"{path} has changed: draw its mutants anew")
+    return [Mutant(*one) for one in saved["mutants"] if one[0] not in changed]
+
+
+# Swapping code
+
+
+class Probing(ast.NodeTransformer):
+    """Has each statement note in `__reached__` that it runs."""
+
+    def __init__(self, path: str) -> None:
+        self.path = path
+
+    def generic_visit(self, node: ast.AST) -> Any:
+        super().generic_visit(node)
+        if not isinstance(node, ast.stmt) or node.col_offset == 0:
+            return node
+        probe = ast.parse(f"__reached__[{self.path!r}, {node.lineno}] = None").body[0]
+        return [ast.increment_lineno(probe, node.lineno - 1), node]
+
+
+def codes_in(source: str | ast.Module, path: str) -> list[CodeType]:
+    """Return the code of a file's functions and methods, in the order of the file."""
+
+    def inside(code: CodeType) -> Iterator[CodeType]:
+        for one in code.co_consts:
+            if isinstance(one, CodeType) and not one.co_name.startswith("<"):
+                yield from [one] if one.co_flags & CO_NEWLOCALS else inside(one)
+
+    return list(inside(compile(source, Path(path).absolute(), "exec")))
+
+
+class Functions:
+    """The loaded functions of some files, wherever a decorator has put them."""
+
+    def __init__(self, paths: Iterable[str]) -> None:
+        self.codes = {path: codes_in(Path(path).read_text(), path) for path in paths}
+        for path in self.codes:
+            import_module(
+                path.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
+            )
+        self.by_place: dict[tuple[str, int, str], FunctionType] = {}
+        gc.unfreeze()
+        for one in gc.get_objects():
+            if type(one) is FunctionType:
+                self.by_place[self._place(one.__code__)] = one
+        gc.freeze()
+
+    @staticmethod
+    def _place(code: CodeType) -> tuple[str, int, str]:
+        return code.co_filename, code.co_firstlineno, code.co_name
+
+    def swap(self, path: str, source: str | ast.Module) -> None:
+        for old, new in zip(self.codes[path], codes_in(source, path), strict=True):
+            if function := self.by_place.get(self._place(old)):
+                function.__code__ = new
+
+
+# Running tests
+
+
+def forked(
+    jobs: Iterable[Any], work: Callable[[Any], Any]
+) -> Iterator[tuple[Any, Any]]:
+    """Do each job in a process of its own; yield it with its result, `None` if that died."""
+    forks, running, jobs = multiprocessing.get_context("fork"), {}, iter(jobs)
+
+    def run(job: Any, connection: Any) -> None:
+        os.setsid()
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        for descriptor in (0, 1, 2):
+            os.dup2(os.open(os.devnull, os.O_RDWR), descriptor)
+        connection.send(work(job))
+
+    def end(process: Any) -> None:
+        with suppress(ProcessLookupError, PermissionError):
+            os.killpg(process.pid, signal.SIGKILL)
+        process.kill()
+        process.join()
+
+    try:
+        while True:
+            for job in itertools.islice(jobs, (os.cpu_count() or 1) - len(running)):
+                ours, theirs = forks.Pipe()
+                process = forks.Process(target=run, args=(job, theirs))
+                process.start()
+                theirs.close()
+                running[ours] = job, process
+            if not running:
+                return
+            for connection in multiprocessing.connection.wait(running):
+                result = None
+                with connection, suppress(EOFError):
+                    result = connection.recv()
+                job, process = running.pop(connection)
+                end(process)
+                yield job, result
+    finally:
+        for _, process in running.values():
+            end(process)
+
+
+class Trial:
+    """A plugin of pytest that runs the collected tests against each mutant."""
+
+    def __init__(self, mutants: list[Mutant], seconds: float) -> None:
+        self.mutants, self.seconds = mutants, seconds
+        self.survivors: list[Mutant] = []
+        self.reaching: dict[tuple[str, int], list[int]] = defaultdict(list)
+        self.cost_s: dict[int, float] = {}
+        self.catchers: dict[str, list[int]] = defaultdict(list)
+        self.has_failed = False
+
+    @pytest.hookimpl(trylast=True)
+    def pytest_configure(self) -> None:
+        """Spare the shrinking of an example that fails."""
+        settings.register_profile(
+            "mutants", settings(), phases=[Phase.explicit, Phase.generate]
+        )
+        settings.load_profile("mutants")
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        self.has_failed |= report.failed
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_runtestloop(self, session: pytest.Session) -> bool | None:
+        if session.testsfailed or not session.items:
+            return None
+        self.session, self.items = session, session.items
+        self.functions = Functions({one.path for one in self.mutants})
+        self.probed = {
+            path: Probing(path).visit(ast.parse(Path(path).read_text()))
+            for path in self.functions.codes
+        }
+        by_file = itertools.groupby(
+            range(len(self.items)), lambda n: self.items[n].path
+        )
+        files = [list(numbers) for _, numbers in by_file]
+        print(f"looking for what each of {len(self.items)} tests reaches", flush=True)
+        for numbers, passed in forked(files, self._reach):
+            if left_out := len(numbers) - len(passed or ()):
+                name = self.items[numbers[0]].location[0]
+                print(f"{name}: {left_out} fail without a mutant, and are left out")
+            for number, cost_s, places in passed or ():
+                self.cost_s[number] = cost_s
+                for place in places:
+                    self.reaching[place].append(number)
+        for mutant, result in forked(self.mutants, self._try):
+            self._judge(mutant, result)
+        return True
+
+    def _run(self, numbers: list[int]) -> Iterator[tuple[int, bool]]:
+        """Run tests, and yield whether each passed. One that hangs ends the process."""
+        config, items = self.session.config, [self.items[one] for one in numbers]
+        config._tmp_path_factory._basetemp = config._tmp_path_factory.mktemp("m")  # noqa: SLF001  as in tests/workers.py
+        for number, item, following in zip(
+            numbers, items, [*items[1:], None], strict=False
+        ):
+            self.has_failed = False
+            usual_s = self.cost_s.get(number, USUAL_S)
+            signal.alarm(HANG_S + int(10 * usual_s))
+            config.hook.pytest_runtest_protocol(item=item, nextitem=following)
+            yield number, not self.has_failed
+
+    def _reach(self, numbers: list[int]) -> list[tuple[int, float, set[Any]]]:
+        """Return the cost of each test that passes, and which mutants' statements it runs."""
+        places = {(one.path, one.line) for one in self.mutants}
+        reached = builtins.__reached__ = {}
+        passed, began_s = [], time.perf_counter()
+        for path, probed in self.probed.items():
+            self.functions.swap(path, probed)
+        for number, has_passed in self._run(numbers):
+            if has_passed:
+                passed.append(
+                    (number, time.perf_counter() - began_s, reached.keys() & places)
+                )
+            reached.clear()
+            began_s = time.perf_counter()
+        return passed
+
+    def _order(self, mutant: Mutant) -> list[int]:
+        """Return the tests that fit into a mutant's time, which all test files share.
+
+        Those that have caught the file's last mutants come first.
+        """
+        reaching = self.reaching[mutant.path, mutant.line]
+        stem = Path(mutant.path).stem.removesuffix("s")
+        spent_s: dict[Path, float] = defaultdict(float)
+        turns = {}
+        # Of a test with many cases, the first case comes before any second one.
+        cases: dict[Any, Iterator[int]] = defaultdict(itertools.count)
+        for number in sorted(
+            reaching, key=lambda n: next(cases[self.items[n].function])
+        ):
+            path = self.items[number].path
+            spent_s[path] += self.cost_s[number]
+            turns[number] = spent_s[path] / (NEAR_SHARE if stem in path.stem else 1)
+        for age, number in enumerate(self.catchers[mutant.path][-CATCHERS_MAX:], 1):
+            if number in turns:
+                turns[number] = -age
+        ordered = sorted(turns, key=turns.__getitem__)
+        before_s = itertools.accumulate(map(self.cost_s.get, ordered), initial=0)
+        return [n for n, s in zip(ordered, before_s, strict=False) if s < self.seconds]
+
+    def _try(self, mutant: Mutant) -> tuple[int, int | None]:
+        """Return how many tests were chosen, and the one that caught the mutant."""
+        numbers = self._order(mutant)
+        self.functions.swap(mutant.path, mutant.source)
+        failed = (number for number, has_passed in self._run(numbers) if not has_passed)
+        catcher = next(failed, None)
+        with suppress(Exception):
+            self.session._setupstate.teardown_exact(None)  # noqa: SLF001  as in tests/workers.py
+        return len(numbers), catcher
+
+    def _judge(self, mutant: Mutant, result: tuple[int, int | None] | None) -> None:
+        if result is None:
+            return  # a test hung, or the process crashed
+        tried, catcher = result
+        if catcher is not None:
+            others = [one for one in self.catchers[mutant.path] if one != catcher]
+            self.catchers[mutant.path] = [*others, catcher]
+            return
+        self.survivors.append(mutant)
+        count = len(self.reaching[mutant.path, mutant.line])
+        verdict = (
+            f"survived {tried} of {count} tests" if count else "no test reaches it"
+        )
+        print(f"\n{mutant.path}:{mutant.line}: {verdict}")
+        print(*mutant.diff(), sep="\n", flush=True)
+
+
+def parsed() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        "scripts/mutants", description=__doc__.splitlines()[0]
+    )
+    add = parser.add_argument
+    add("base", nargs="?", help="mutate the lines that differ from this commit")
+    add(
+        "--in",
+        dest="paths",
+        nargs="+",
+        metavar="PATH",
+        help="only here; without base, all lines",
+    )
+    add("--again", action="store_true", help="try the last run's survivors")
+    add("--count", type=int, default=300, help="draw at most this many (300)")
+    add("--seed", type=int, default=0, help="of the draw (0)")
+    add("--seconds", type=float, default=5, help="of tests for each mutant (5)")
+    add(
+        "--tests", nargs="+", default=["tests"], metavar="PATH", help="only these tests"
+    )
+    options = parser.parse_args()
+    if not (options.base or options.paths or options.again):
+        parser.error("name a commit, paths after --in, or --again")
+    if options.count < 1 or options.seconds <= 0:
+        parser.error("--count and --seconds must be above 0")
+    options.paths = options.paths or ["nodestate"]
+    for path in (*options.paths, *options.tests):
+        if not Path(path).exists():
+            parser.error(f"{path} is not in the checkout")
+    return options
+
+
+def main() -> int:
+    options = parsed()
+    mutants = draw(options)
+    if not mutants:
+        print("there is nothing to mutate")
+        return 0
+    trial = Trial(mutants, options.seconds)
+    # Ends the forked processes too, which a terminal's signals do not reach.
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, signal.default_int_handler)
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
+        quiet = [
+            "-qq",
+            "--capture=no",
+            "--tb=line",
+            "--assert=plain",
+            f"--basetemp={folder}",
+        ]
+        quiet += ["-W", "ignore::pytest.PytestAssertRewriteWarning"]
+        if pytest.main([*quiet, *options.tests], plugins=[trial]):
+            return 2
+    sources = {one.path: Path(one.path).read_text() for one in trial.survivors}
+    SURVIVORS.parent.mkdir(exist_ok=True)
+    SURVIVORS.write_text(json.dumps({"sources": sources, "mutants": trial.survivors}))
+    print(
+        f"{len(mutants) - len(trial.survivors)} caught, {len(trial.survivors)} survived"
+    )
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
