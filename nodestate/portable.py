@@ -1,4 +1,4 @@
-"""System calls that differ between Linux and macOS, and threads that start in time."""
+"""System calls that differ between Linux and macOS, whole files, and threads that start in time."""
 
 import errno
 import fcntl
@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from pathlib import Path
 from threading import Barrier
-from typing import Final
+from typing import BinaryIO, Final
 
 MACOS_OPEN_FILES_MAX: Final = 10_240
 """The highest limit macOS accepts, though it reports the hard limit as infinite."""
@@ -31,6 +31,14 @@ def sync_all(descriptor: int) -> None:
         os.fsync(descriptor)
 
 
+def sync_directory(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        sync_all(descriptor)
+    finally:
+        os.close(descriptor)
+
+
 def _flush_disk(descriptor: int) -> bool:
     """Use F_FULLFSYNC if possible: macOS's `fsync` leaves the disk cache unflushed."""
     flush: int | None = getattr(fcntl, "F_FULLFSYNC", None)
@@ -44,6 +52,33 @@ def _flush_disk(descriptor: int) -> bool:
             raise
         return False
     return True
+
+
+@contextmanager
+def writing_whole(
+    path: Path, mode: int, *, unfinished: Path | None = None, is_synced: bool = True
+) -> Iterator[BinaryIO]:
+    """Yield a new file that replaces `path` when the block ends; an error removes the file.
+
+    The file is created with `mode` as `unfinished`, which must not exist: by default a hidden
+    name beside `path`. With `unfinished=path` nothing is replaced. No symlink is followed.
+    """
+    unfinished = unfinished or path.with_name(f".{path.name}.{os.urandom(4).hex()}")
+    descriptor = os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
+    try:
+        with os.fdopen(descriptor, "wb") as file:
+            yield file
+            file.flush()
+            if is_synced:
+                sync_all(descriptor)
+        if unfinished == path:
+            return
+        unfinished.replace(path)
+    except BaseException:
+        unfinished.unlink(missing_ok=True)
+        raise
+    if is_synced:
+        sync_directory(path.parent)
 
 
 def forget_cached(descriptor: int) -> None:

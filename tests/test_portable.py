@@ -5,6 +5,7 @@ import fcntl
 import os
 import resource
 import socket
+import stat
 import subprocess
 import sys
 import threading
@@ -13,7 +14,8 @@ from pathlib import Path
 import pytest
 
 from nodestate import portable
-from nodestate.portable import started_pool
+from nodestate.agents.host.directory import replace_file
+from nodestate.portable import started_pool, writing_whole
 from tests.real_server import running_server
 from tests.waiting import WORK_DEADLINE_S
 
@@ -184,3 +186,88 @@ def test_a_server_starts_no_thread_to_stop(tmp_path):
     command = [sys.executable, "-c", WITHOUT_NEW_THREADS, tmp_path]
 
     subprocess.run(command, check=True, timeout=WORK_DEADLINE_S)
+
+
+# Whole files
+
+
+def contents(folder):
+    return {path.name: path.read_bytes() for path in folder.iterdir()}
+
+
+def test_a_file_has_its_mode_from_the_start_and_its_name_at_the_end(tmp_path):
+    path = tmp_path / "key"
+    path.write_bytes(b"old")
+
+    with writing_whole(path, 0o600) as file:
+        file.write(b"new")
+        file.flush()
+        assert stat.S_IMODE(os.fstat(file.fileno()).st_mode) == 0o600
+        assert path.read_bytes() == b"old"
+
+    assert contents(tmp_path) == {"key": b"new"}
+
+
+@pytest.mark.parametrize(
+    ("is_synced", "expected"), [(True, [(3, False), ("folder", True)]), (False, [])]
+)
+def test_a_file_is_synced_before_its_rename_and_its_folder_after(
+    tmp_path, monkeypatch, is_synced, expected
+):
+    path, synced = tmp_path / "key", []
+
+    def sync(descriptor):
+        found = os.fstat(descriptor)
+        is_folder = os.path.samestat(found, tmp_path.stat())
+        synced.append(("folder" if is_folder else found.st_size, path.exists()))
+
+    monkeypatch.setattr(portable, "sync_all", sync)
+    with writing_whole(path, 0o600, is_synced=is_synced) as file:
+        file.write(b"new")
+
+    assert synced == expected
+
+
+@pytest.mark.parametrize("error", [OSError(errno.ENOSPC, "full"), KeyboardInterrupt()])
+@pytest.mark.parametrize("is_new", [True, False])
+def test_a_failed_write_leaves_the_folder_as_it_was(
+    tmp_path, monkeypatch, error, is_new
+):
+    def sync(_):
+        raise error
+
+    (tmp_path / "old").write_bytes(b"old")
+    path = tmp_path / ("new" if is_new else "old")
+    monkeypatch.setattr(portable, "sync_all", sync)
+
+    with (
+        pytest.raises(type(error)),
+        writing_whole(path, 0o600, unfinished=path if is_new else None) as file,
+    ):
+        file.write(b"new")
+
+    assert contents(tmp_path) == {"old": b"old"}
+
+
+@pytest.mark.parametrize("name", ["file", "link", "dangling"])
+def test_a_file_that_must_be_new_overwrites_and_removes_nothing(tmp_path, name):
+    (tmp_path / "file").write_bytes(b"old")
+    (tmp_path / "link").symlink_to("file")
+    (tmp_path / "dangling").symlink_to("missing")
+    path = tmp_path / name
+
+    with pytest.raises(FileExistsError), writing_whole(path, 0o600, unfinished=path):
+        pass
+
+    assert {one.name for one in tmp_path.iterdir()} == {"file", "link", "dangling"}
+    assert (tmp_path / "file").read_bytes() == b"old"
+
+
+def test_the_unfinished_file_of_a_killed_agent_passes_on_no_mode(tmp_path):
+    (tmp_path / "node.new").write_bytes(b"left by a kill")
+    (tmp_path / "node.new").chmod(0o644)
+
+    replace_file(tmp_path / "node.json", b"new")
+
+    assert contents(tmp_path) == {"node.json": b"new"}
+    assert stat.S_IMODE((tmp_path / "node.json").stat().st_mode) == 0o600

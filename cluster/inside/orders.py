@@ -6,6 +6,8 @@ from typing import Final
 
 import msgspec
 
+from nodestate.portable import writing_whole
+
 FLAW_VARIABLE: Final = "LAB_FLAW"
 """The environment variable that names a rule to be switched off, see `cluster.flaws`."""
 ORDERS_VARIABLE: Final = "LAB_ORDERS"
@@ -78,9 +80,8 @@ class OrderFile:
 
     def write(self, orders: Orders) -> None:
         """Replace the orders atomically."""
-        unfinished = self._path.with_suffix(".new")
-        unfinished.write_bytes(msgspec.json.encode(orders))
-        unfinished.replace(self._path)
+        with writing_whole(self._path, 0o666, is_synced=False) as file:
+            file.write(msgspec.json.encode(orders))
 
     def read(self) -> Orders:
         """Return the current orders; the file is parsed only when it has changed."""

@@ -4,13 +4,12 @@ import contextlib
 import os
 import re
 import stat
-import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
 from nodestate.errors import TextError
-from nodestate.portable import sync_all
+from nodestate.portable import writing_whole
 from nodestate.texts import ascii_of, key_words
 
 KEYRING_BYTES_MAX: Final = 1 << 20
@@ -71,8 +70,8 @@ def writing(path: Path) -> Iterator[Callable[[bytes], int]]:
     Symlinks are followed. Pipes and devices are written in place.
     """
     if _can_be_replaced(path):
-        with _replacing(Path(os.path.realpath(path))) as write:
-            yield write
+        with writing_whole(Path(os.path.realpath(path)), 0o600) as file:
+            yield file.write
     else:
         with path.open("wb") as file:
             yield file.write
@@ -84,30 +83,3 @@ def _can_be_replaced(path: Path) -> bool:
         return stat.S_ISREG(path.stat().st_mode)
     except FileNotFoundError:
         return True
-
-
-@contextlib.contextmanager
-def _replacing(path: Path) -> Iterator[Callable[[bytes], int]]:
-    unfinished = None
-    try:
-        with tempfile.NamedTemporaryFile(
-            dir=path.parent, prefix=f".{path.name}.", delete=False
-        ) as file:
-            unfinished = Path(file.name)
-            yield file.write
-            file.flush()
-            sync_all(file.fileno())
-        unfinished.replace(path)
-        unfinished = None
-        _sync_directory(path.parent)
-    finally:
-        if unfinished is not None:
-            unfinished.unlink()
-
-
-def _sync_directory(directory: Path) -> None:
-    descriptor = os.open(directory, os.O_RDONLY)
-    try:
-        sync_all(descriptor)
-    finally:
-        os.close(descriptor)

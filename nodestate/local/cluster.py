@@ -40,6 +40,7 @@ from nodestate.local.processes import (
     read_server_files,
     take_free_ports,
 )
+from nodestate.portable import writing_whole
 from nodestate.texts import read_text
 
 LEADER: Final = "leader"
@@ -298,9 +299,8 @@ class LocalCluster:
         return []
 
     def write_cuts(self, cuts: Sequence[tuple[str, str]]) -> None:
-        unfinished = self.cuts_path.with_suffix(".new")
-        unfinished.write_bytes(msgspec.json.encode(cuts))
-        unfinished.replace(self.cuts_path)
+        with writing_whole(self.cuts_path, 0o666, is_synced=False) as file:
+            file.write(msgspec.json.encode(cuts))
 
     def pids(self) -> dict[str, int]:
         """Return the processes that run with these configuration files, by name."""

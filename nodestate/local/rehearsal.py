@@ -25,7 +25,7 @@ from nodestate.local.demo import FILES_SPARE
 from nodestate.local.ending import ClusterError
 from nodestate.local.keeper import WATCH_S, Welcome
 from nodestate.local.probe import until_all_vote
-from nodestate.portable import allow_open_files
+from nodestate.portable import allow_open_files, writing_whole
 from nodestate.secret import Secret
 from nodestate.texts import read_text
 
@@ -49,10 +49,8 @@ def is_rehearsal(directory: Path) -> bool:
 
 
 def write_secret(directory: Path, secret: Secret) -> None:
-    path = directory / SECRET_NAME
-    path.unlink(missing_ok=True)
-    path.touch(0o600)
-    path.write_text(f"{secret.reveal()}\n", encoding="utf-8")
+    with writing_whole(directory / SECRET_NAME, 0o600, is_synced=False) as file:
+        file.write(f"{secret.reveal()}\n".encode())
 
 
 # In the keeper
@@ -172,6 +170,5 @@ def _requests_of(cluster: LocalCluster) -> Path:
 
 
 def _put(path: Path, message: _Request | _Answer) -> None:
-    unfinished = path.with_suffix(".new")
-    unfinished.write_bytes(msgspec.json.encode(message))
-    unfinished.replace(path)
+    with writing_whole(path, 0o666, is_synced=False) as file:
+        file.write(msgspec.json.encode(message))

@@ -18,14 +18,13 @@ from msgspec.structs import replace
 
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import SnapshotError
-from nodestate.portable import forget_cached, sync_all, sync_data
+from nodestate.portable import forget_cached, sync_all, sync_data, sync_directory
 from nodestate.ports import SavedSnapshot
 from nodestate.storage.disk import (
     DIRECTORY_MODE,
     FILE_MODE,
     STAGED_BYTES_UNSYNCED_MAX,
     UNFINISHED_SUFFIX,
-    sync_directory,
 )
 from nodestate.storage.snapshot_format import (
     OPENING_BYTES_MAX,

@@ -20,7 +20,14 @@ from typing import Final, TypeVar
 import structlog
 
 from nodestate.errors import JournalError, system_reason
-from nodestate.portable import boot_id, forget_cached, started_pool, sync_all, sync_data
+from nodestate.portable import (
+    boot_id,
+    forget_cached,
+    started_pool,
+    sync_all,
+    sync_data,
+    sync_directory,
+)
 from nodestate.ports import DiskFile
 from nodestate.storage.writer import WriterThread
 
@@ -536,11 +543,3 @@ def _write_all(descriptor: int, data: bytes, offset: int) -> None:
         written = os.pwrite(descriptor, view, offset)
         view = view[written:]
         offset += written
-
-
-def sync_directory(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        sync_all(descriptor)
-    finally:
-        os.close(descriptor)

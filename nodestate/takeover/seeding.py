@@ -18,6 +18,7 @@ from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import ConfigError, JournalError, system_reason
 from nodestate.metrics import MetricsRegistry
+from nodestate.portable import sync_directory
 from nodestate.raft.members import (
     ClusterImage,
     Configuration,
@@ -33,7 +34,7 @@ from nodestate.replication.formation import (
     first_entry,
 )
 from nodestate.replication.peers import servers_of
-from nodestate.storage.disk import DIRECTORY_MODE, LOCK_NAME, SystemDisk, sync_directory
+from nodestate.storage.disk import DIRECTORY_MODE, LOCK_NAME, SystemDisk
 from nodestate.storage.journal import Journal
 from nodestate.storage.snapshot_format import SnapshotMeta
 from nodestate.storage.snapshots import SnapshotStore

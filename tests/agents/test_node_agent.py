@@ -215,14 +215,13 @@ async def test_a_joining_agent_waits_for_its_servers_until_it_is_stopped(
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(sys.platform != "linux", reason="needs /dev/full")
 async def test_an_agent_that_cannot_keep_the_ca_spends_no_use(tmp_path, capfd):
-    (tmp_path / "ca.new").symlink_to("/dev/full")
+    (tmp_path / "ca.new").mkdir()
     async with serving(tmp_path, OURS, pem_of(OURS)) as (url, heard):
         with agent(tmp_path, "-join", TOKEN, NODESTATE_ADDR=url) as process:
             assert await asyncio.to_thread(process.wait, 30) == 1
 
-    assert "no space left" in capfd.readouterr().err.lower()
+    assert f"{tmp_path}/ca.pem: " in capfd.readouterr().err
     assert not (tmp_path / "ca.pem").exists()
     assert SECRET not in str(heard)
 

@@ -14,7 +14,7 @@ import psutil
 from nodestate.clock import IdSource
 from nodestate.errors import ConfigError, system_reason
 from nodestate.model.node import Record
-from nodestate.portable import sync_all
+from nodestate.portable import writing_whole
 
 
 class _Stored(Record, frozen=True, kw_only=True):
@@ -101,19 +101,11 @@ def make_passable(path: Path) -> None:
 
 def replace_file(path: Path, content: bytes, *, is_synced: bool = False) -> None:
     """Write a file whole or not at all, readable by its owner only."""
+    # With a fixed name, the files of killed agents do not pile up.
     new = path.with_suffix(".new")
-    with open(new, "wb", opener=_private) as file:
+    new.unlink(missing_ok=True)
+    with writing_whole(path, 0o600, unfinished=new, is_synced=is_synced) as file:
         file.write(content)
-        file.flush()
-        if is_synced:
-            sync_all(file.fileno())
-    new.replace(path)
-    if is_synced:
-        parent = os.open(path.parent, os.O_RDONLY)
-        try:
-            sync_all(parent)
-        finally:
-            os.close(parent)
 
 
 def _identity(path: Path, ids: IdSource) -> _Stored:

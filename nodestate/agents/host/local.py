@@ -21,8 +21,7 @@ from nodestate.agents.host.machine import Machine
 from nodestate.agents.host.tree import SHARED, Access, Tree, hand_over
 from nodestate.clock import Clock
 from nodestate.errors import ConfigError
-from nodestate.portable import allow_open_files, sync_data
-from nodestate.storage.disk import sync_directory
+from nodestate.portable import allow_open_files, sync_data, sync_directory
 
 OPEN_FILES: Final = 65_536
 """The limit that tasks inherit, if the hard limit allows it; as in Nomad's systemd unit."""

@@ -26,6 +26,7 @@ from nodestate.config.settings import (
     split_address,
 )
 from nodestate.config.sources import load_config
+from nodestate.portable import sync_directory
 from nodestate.texts import read_text
 
 ADMIN_FILE: Final = "admin.env"
@@ -174,3 +175,6 @@ def replacing(files: Mapping[Path, bytes]) -> Iterator[None]:
         yield
         for path in real:
             staged[path].replace(path)
+    for path in real:
+        with suppress(OSError):  # an error would say that nothing has changed
+            sync_directory(path.parent)

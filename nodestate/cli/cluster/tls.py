@@ -4,9 +4,7 @@ As with `nomad tls`, files go into the current directory. None is overwritten, a
 files are readable by their owner only.
 """
 
-import os
 from collections.abc import Sequence
-from contextlib import ExitStack
 from ipaddress import ip_address
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -15,6 +13,7 @@ from nodestate.cli.flags import Flag, repeated, switch
 from nodestate.cli.session import CommandError, Session, command
 from nodestate.config.settings import PEER_DOMAIN, is_name, peer_dns_name
 from nodestate.errors import ConfigError
+from nodestate.portable import writing_whole
 from nodestate.secret import new_cluster_key
 
 if TYPE_CHECKING:
@@ -171,15 +170,8 @@ def _write_pair(session: Session, pair: "Pair", certificate: str, key: str) -> N
 
 def write_new(name: str, content: bytes, mode: int) -> None:
     """Write a file that must not exist; after an error none is left."""
-    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
     try:
-        descriptor = os.open(name, flags, mode)
-        with ExitStack() as undoing:
-            undoing.callback(Path(name).unlink)
-            with open(descriptor, "wb") as file:  # noqa: PTH123  a descriptor has no path
-                file.write(content)
-                file.flush()
-                os.fsync(descriptor)
-            undoing.pop_all()
+        with writing_whole(Path(name), mode, unfinished=Path(name)) as file:
+            file.write(content)
     except OSError as error:
         raise CommandError(f"{name}: cannot be written: {error.strerror}") from error

@@ -78,6 +78,7 @@ from nodestate.model.job_diff import (
 from nodestate.model.start_first import OLD_SERVERS, wish_of
 from nodestate.model.text import format_duration
 from nodestate.model.versions import START_FIRST_VERSION
+from nodestate.portable import writing_whole
 from nodestate.texts import FILE_BYTES_MAX, decode_json
 from nodestate.wire.deployments import DeploymentProgress
 from nodestate.wire.work import Allocation, JobPlanned, JobWritten, SubmissionSent
@@ -125,8 +126,8 @@ def _init(session: Session, file: str | None = None) -> None:
     if args.short:
         text = text.replace(f'"{JobType.SERVICE}"', f'"{args.type}"')
     try:
-        with Path(path).open("x", encoding="utf-8") as created:
-            created.write(text)
+        with writing_whole(Path(path), 0o666, unfinished=Path(path)) as created:
+            created.write(text.encode())
     except FileExistsError as error:
         raise CommandError(f"{path} is there already, and stays as it is") from error
     except OSError as error:
