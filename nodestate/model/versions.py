@@ -101,8 +101,6 @@ HTTP_ADMISSIONS_VERSION: Final = 7
 """Records which agents joined over HTTP: they are sent no caller's token."""
 PROTECTED_CONDITIONS_VERSION: Final = 7
 """A node's secret changes no condition that a token, an alert or the servers wrote."""
-ALERT_GROUPS_VERSION: Final = 7
-"""A condition keeps the Alertmanager group of each of its alerts."""
 REPAIRS_VERSION: Final = 7
 """The job that a node rule has dispatched ends no later than the rule's hold."""
 LIVE_BUDGETS_VERSION: Final = 7

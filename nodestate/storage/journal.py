@@ -582,10 +582,6 @@ class Journal:
         """Return the index of the entry before the first, 0 while the log is whole."""
         return self._base.index
 
-    def base_term(self) -> int:
-        """Return the term of the entry before the first, 0 while the log is whole."""
-        return self._base.term
-
     def first_index(self) -> int:
         """Return the index of the first entry, or of the next if there is none."""
         return self._base.index + 1
@@ -741,10 +737,6 @@ class Journal:
     def buffered_bytes(self) -> int:
         """Return how many bytes wait to be written."""
         return self._buffered_bytes
-
-    def segment_count(self) -> int:
-        """Return how many files the journal has, with a preallocated one."""
-        return len(self._segments) + (self._ahead_bytes() > 0)
 
     def disk_bytes(self) -> int:
         """Return the size of these files."""

@@ -114,6 +114,10 @@ async def written(disk, *rounds):
     disk.kill()
 
 
+def base_of(journal):
+    return journal.base_index(), journal.term_at(journal.base_index())
+
+
 def segment_names(disk):
     return [name for name in disk.names() if name != DURABLE_FILE]
 

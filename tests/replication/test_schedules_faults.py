@@ -377,7 +377,7 @@ async def test_a_follower_a_little_behind_needs_no_snapshot():
         metrics=FakeMetrics(),
         logger=RecordingLogger(),
     )
-    segment_count = journal.segment_count()
+    disk_bytes = journal.disk_bytes()
 
     assert (await compactor.write_now()).index == LAST_INDEX
     await settle()
@@ -393,7 +393,7 @@ async def test_a_follower_a_little_behind_needs_no_snapshot():
     leader = LeaderState(term=3, commit_index=LAST_INDEX, is_sure=True, now_s=0.0)
     followers.send(leader, is_heartbeat_due=False, is_round=False)
 
-    assert journal.segment_count() < segment_count
+    assert journal.disk_bytes() < disk_bytes
     assert needed == []
     assert [len(message.entries) for message in sent] == [tail - 1]
 

@@ -23,6 +23,7 @@ from tests.replication.journals import (
     SEGMENT_BYTES,
     append,
     append_all,
+    base_of,
     contents,
     entries,
     flush,
@@ -42,8 +43,8 @@ def test_an_empty_disk_is_an_empty_journal(journal):
         0,
         0,
     )
-    assert (journal.base_index(), journal.base_term()) == (0, 0)
-    assert (journal.segment_count(), journal.disk_bytes()) == (0, 0)
+    assert base_of(journal) == (0, 0)
+    assert journal.disk_bytes() == 0
     assert (journal.position(), journal.durable_position()) == (0, 0)
     assert journal.durable_index() == 0
     assert journal.entries_from(1, 100) == ()
@@ -468,7 +469,7 @@ async def test_what_a_snapshot_covers_leaves_memory_at_once_and_the_disk_in_time
         compacting = asyncio.create_task(journal.compact(16))
         await asyncio.sleep(0)
 
-        assert (journal.base_index(), journal.base_term()) == (15, 2)
+        assert base_of(journal) == (15, 2)
         assert (journal.first_index(), journal.last_index()) == (16, 20)
         assert journal.term_at(15) == 2
         assert journal.entries_from(16, 1 << 20) == tuple(
@@ -505,7 +506,7 @@ async def test_a_shortened_journal_is_found_again(disk):
     assert again.position() == again.durable_position() == journal.position()
     # A segment also has entries before those that were to be kept.
     assert 25 < again.base_index() <= 30
-    assert again.base_term() == 1
+    assert again.term_at(again.base_index()) == 1
     assert again.durable_index() == again.last_index() == 40
     assert again.entries_from(31, 1 << 20) == journal.entries_from(31, 1 << 20)
 
@@ -586,7 +587,7 @@ async def test_a_segment_stays_until_a_later_one_is_durable():
         append_all(journal, entries(5, 1, body=b"c" * 400))
         for _ in range(5):
             await asyncio.sleep(0)
-        assert journal.segment_count() == 2
+        assert len(segment_names(disk)) == 2
         compacting = asyncio.create_task(journal.compact(6))
         for _ in range(5):
             await asyncio.sleep(0)
@@ -651,7 +652,7 @@ async def test_an_installed_snapshot_takes_the_place_of_other_entries(disk, jour
         await append(journal, 1, 5, term=1)
         journal.reset_to(LogBase(4, 2))
 
-        assert (journal.base_index(), journal.base_term()) == (4, 2)
+        assert base_of(journal) == (4, 2)
         assert (journal.last_index(), journal.last_term()) == (4, 2)
         assert journal.durable_index() == 4
         assert (journal.position(), journal.durable_position()) == (6, 5)
@@ -673,7 +674,7 @@ async def test_an_installed_snapshot_keeps_what_follows_its_last_entry(disk, jou
         journal.reset_to(LogBase(4, 1))
         journal.reset_to(LogBase(4, 1))
 
-    assert (journal.base_index(), journal.base_term()) == (4, 1)
+    assert base_of(journal) == (4, 1)
     assert journal.entries_from(5, 1 << 20) == tuple(entries(5, 1))
     assert journal.position() == 5
     disk.crash(random.Random(1))
@@ -716,7 +717,7 @@ async def test_a_mark_counts_as_its_index_before_and_after_a_restart(disk):
     assert segment_names(disk)[0] != "journal-00000001.log"
     disk.kill()
     found = open_journal(disk, snapshot=snapshot)
-    assert (found.base_index(), found.base_term(), found.term()) == (1000, 7, 79)
+    assert (*base_of(found), found.term()) == (1000, 7, 79)
 
 
 def test_a_snapshot_older_than_the_log_is_a_defect(journal):
@@ -739,7 +740,6 @@ async def test_the_size_on_disk_is_measured(disk):
         await journal.compact(12)
 
     files = [disk.read_file(name) or b"" for name in segment_names(disk)]
-    assert journal.segment_count() == len(files)
     assert journal.disk_bytes() == sum(map(len, files))
     gauge = metrics.gauges["nodestate_replication_journal_disk_bytes"]
     assert gauge() == journal.disk_bytes()

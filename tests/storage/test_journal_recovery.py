@@ -23,6 +23,7 @@ from tests.replication.journals import (
     SEGMENT_BYTES,
     append,
     append_all,
+    base_of,
     contents,
     encode_entry,
     entries,
@@ -349,7 +350,7 @@ async def test_old_segments_may_be_gone_if_the_snapshot_covers_them():
 
     again = open_journal(with_files(file_contents(disk)), snapshot=LogBase(8, 1))
 
-    assert (again.base_index(), again.base_term(), again.last_index()) == (8, 1, 19)
+    assert (*base_of(again), again.last_index()) == (8, 1, 19)
     assert (again.position(), again.durable_position()) == (19, 19)
     text = refuses(disk, LogBase(7, 1))
     assert text.startswith(
@@ -424,7 +425,7 @@ async def test_a_snapshot_takes_the_place_of_a_log_that_lacks_its_last_entry(
     journal = open_journal(disk, snapshot=snapshot)
 
     assert journal.base_index() == journal.last_index() == snapshot.index
-    assert journal.base_term() == journal.last_term() == snapshot.term
+    assert journal.term_at(journal.base_index()) == journal.last_term() == snapshot.term
     assert journal.position() == journal.durable_position() == 4
     disk.crash(random.Random(1))
     again = open_journal(disk, snapshot=snapshot)
@@ -466,7 +467,7 @@ async def test_a_log_that_was_truncated_into_lost_segments_begins_where_it_can_b
 
     again = open_journal(with_files(files), snapshot=LogBase(8, 2))
 
-    assert (again.base_index(), again.base_term(), again.last_index()) == (6, 2, 17)
+    assert (*base_of(again), again.last_index()) == (6, 2, 17)
     assert again.entry(7) == Entry(b"n" * 400, 7, 2)
     assert again.durable_index() == 17
     assert "up to index 8" in refuses(with_files(files), LogBase(7, 2))
@@ -475,7 +476,7 @@ async def test_a_log_that_was_truncated_into_lost_segments_begins_where_it_can_b
     kept = data[: data.index(b"n" * 400) - 45]
     torn = with_files({THIRD: kept + bytes(len(data) - len(kept))})
     empty = open_journal(torn, snapshot=LogBase(8, 2))
-    assert (empty.base_index(), empty.base_term(), empty.last_index()) == (8, 2, 8)
+    assert (*base_of(empty), empty.last_index()) == (8, 2, 8)
 
 
 async def test_a_snapshot_takes_over_from_a_log_that_ends_in_lost_segments():
@@ -554,7 +555,7 @@ def test_a_journal_may_begin_with_a_segment_of_the_first_version(gone, snapshot,
 
     journal = open_journal(disk, snapshot=snapshot)
 
-    assert (journal.base_index(), journal.base_term()) == base
+    assert base_of(journal) == base
     assert journal.last_index() == max(14, base.index)
     assert (journal.term(), journal.voted_for()) == (3, None)
 
@@ -597,7 +598,7 @@ def test_a_first_version_segment_may_begin_with_a_truncation(first_index, base):
 
     journal = open_journal(disk, snapshot=LogBase(12, 6))
 
-    assert (journal.base_index(), journal.base_term()) == base
+    assert base_of(journal) == base
     assert journal.last_index() == 13
     assert (journal.term(), journal.voted_for()) == (7, "server2")
     assert journal.position() == 65 - first_index
@@ -624,5 +625,5 @@ async def test_a_segment_of_today_tells_where_the_log_was_before_it():
 
     journal = open_journal(disk, snapshot=LogBase(9, 6))
 
-    assert (journal.base_index(), journal.base_term()) == (9, 6)
+    assert base_of(journal) == (9, 6)
     assert journal.position() == 50
