@@ -10,6 +10,7 @@ import pytest
 
 from cluster.__main__ import _parser
 from scripts.reference import DOCS, PAGES
+from scripts.released import public_modules
 
 ROOT = Path(__file__).parent.parent
 KITS = ROOT.parent / "shared" / "releases"
@@ -218,12 +219,6 @@ def test_every_page_that_the_source_names_exists():
 
 
 # Public modules
-
-
-def public_modules():
-    page = Path(DOCS, "reference/python-api.md").read_text(encoding="utf-8")
-    section = page.partition("## Public modules")[2].partition("\n## ")[0]
-    return set(re.findall(r"`(nodestate\.[\w.]+)`", section))
 
 
 def modules_used_in(paths):

@@ -1,0 +1,195 @@
+"""Add this tree's routes, commands, settings, metrics and Python names to tests/released.txt.
+
+Run it as `.venv/bin/python -m scripts.released` when a release is made. It only adds.
+tests/test_released.py checks that everything in that file is still there.
+"""
+
+import dis
+import enum
+import inspect
+import re
+from collections.abc import Iterator
+from functools import cache
+from importlib import import_module
+from pathlib import Path
+from typing import Any, Final, Unpack, get_args, get_origin
+
+from nodestate.api.openapi import describe
+from nodestate.api.routes import ROUTES
+from nodestate.cli.catalog import all_commands
+from nodestate.cli.nomad_commands import ALIASES
+from nodestate.client import Client, SyncClient
+from nodestate.config.settings import SETTINGS, environment_name
+from nodestate.testing.agents import Agents
+from nodestate.testing.cluster import Cluster
+
+ROOT: Final = Path(__file__).parents[1]
+FILE: Final = ROOT / "tests/released.txt"
+CLIENTS: Final = {"client": Client, "sync_client": SyncClient}
+"""`client.nodes` stands for the class of that part of a client."""
+GIVEN: Final = {"test_cluster": Cluster, "test_agents": Agents}
+"""The classes of what tests are given by a fixture, and do not import."""
+
+Names = dict[str, set[str]]
+"""The words that belong to each name; the first word of a name is its kind."""
+
+
+def released() -> Names:
+    lines = FILE.read_text("utf-8").splitlines()
+    rows = (line.partition(":") for line in lines if not line.startswith("#"))
+    return {name: set(words.split()) for name, _, words in rows}
+
+
+def routes() -> Names:
+    document = describe(ROUTES)
+    shared = document["components"]["parameters"]
+    return {
+        f"route {method.upper()} {path}": {
+            one.get("name") or shared[one["$ref"].rpartition("/")[2]]["name"]
+            for one in operation["parameters"]
+        }
+        for path, operations in document["paths"].items()
+        for method, operation in operations.items()
+    }
+
+
+def commands() -> Names:
+    return {
+        f"command {words}": {f"-{name}" for name in command.parser().declared}
+        for words, command in all_commands().items()
+    }
+
+
+def aliases() -> Names:
+    return {f"alias {alias}": set(meant.split()) for alias, meant in ALIASES.items()}
+
+
+def settings() -> Names:
+    return {f"setting {name}": {environment_name(name)} for name in SETTINGS}
+
+
+def metrics() -> Names:
+    """Read the generated page: only a running server declares its metrics."""
+    page = (ROOT / "docs/reference/metrics.md").read_text("utf-8")
+    rows = re.findall(r"(?m)^\| `(\w+)` \| (\w+) \|([^|]*)\|", page)
+    return {
+        f"metric {name}": {kind, *re.findall(r"`(\w+)`", labels)}
+        for name, kind, labels in rows
+    }
+
+
+# Python
+
+
+def public_modules() -> set[str]:
+    page = (ROOT / "docs/reference/python-api.md").read_text("utf-8")
+    section = page.partition("## Public modules")[2].partition("\n## ")[0]
+    return set(re.findall(r"`(nodestate\.[\w.]+)`", section))
+
+
+def python_words(name: str) -> set[str] | None:
+    """Return the arguments and attributes of a name, wherever it is defined; None if it is gone."""
+    try:
+        found = _resolve(name)
+    except (AttributeError, ImportError):
+        return None
+    if not inspect.isclass(found):
+        is_called = inspect.isroutine(found) and ".pytest_plugin." not in name
+        return _arguments(found) if is_called else set()
+    is_imported = name.partition(".")[0] not in {*CLIENTS, *GIVEN}
+    is_built = is_imported and not issubclass(found, enum.Enum)
+    arguments = _arguments(found) if is_built else set()
+    return arguments | {f".{one}" for one in _attributes(found)}
+
+
+@cache
+def _resolve(name: str) -> Any:
+    owner, _, last = name.rpartition(".")
+    if name in CLIENTS:
+        return CLIENTS[name]()
+    if name in GIVEN:
+        return GIVEN[name]
+    if owner in CLIENTS:
+        return type(getattr(_resolve(owner), last))
+    if owner and hasattr(_resolve(owner), last):
+        return getattr(_resolve(owner), last)
+    return import_module(name)
+
+
+def _arguments(function: Any) -> set[str]:
+    """Return `name=` for each argument that can be named, and `1=name` for each position."""
+    try:
+        parameters = inspect.signature(function).parameters.values()
+    except ValueError:  # a class with a constructor in C, such as a plain exception
+        return set()
+    words = set()
+    for place, one in enumerate((x for x in parameters if x.name != "self"), 1):
+        if one.kind in {one.POSITIONAL_ONLY, one.POSITIONAL_OR_KEYWORD}:
+            words.add(f"{place}={one.name}")
+        if one.kind in {one.KEYWORD_ONLY, one.POSITIONAL_OR_KEYWORD}:
+            words.add(f"{one.name}=")
+        elif get_origin(one.annotation) is Unpack:
+            words |= {f"{key}=" for key in get_args(one.annotation)[0].__annotations__}
+        elif one.kind is not one.POSITIONAL_ONLY:
+            words.add("*" if one.kind is one.VAR_POSITIONAL else "**")
+    return words
+
+
+def _attributes(kind: type) -> set[str]:
+    """Return what our classes declare, and what their `__init__` assigns."""
+    names: set[str] = set()
+    for one in kind.__mro__:
+        if one.__module__.startswith("nodestate."):
+            names |= {*vars(one), *getattr(one, "__members__", ())}
+            if inspect.isfunction(init := vars(one).get("__init__")):
+                steps = dis.get_instructions(init)
+                names |= {step.argval for step in steps if step.opname == "STORE_ATTR"}
+    return {name for name in names if not name.startswith("_")}
+
+
+def _python_names() -> Iterator[str]:
+    """Yield what the public modules define, the fixtures, and the parts of the clients."""
+    yield "nodestate.cli.main.main"
+    for name in public_modules() - {"nodestate.cli.main"}:
+        module = import_module(name)
+        defined = re.findall(
+            r"(?m)^(?:class |def |async def |(?=\w+(?::| =) ))([a-zA-Z]\w*)",
+            inspect.getsource(module),
+        )
+        for one in getattr(module, "__all__", defined):
+            if hasattr(module, one):
+                yield f"{name}.{one}"
+    for one in dir(import_module("nodestate.pytest_plugin")):
+        if one.startswith("nodestate_"):
+            yield f"nodestate.pytest_plugin.{one}"
+    yield from GIVEN
+    for client in CLIENTS:
+        for name, part in vars(_resolve(client)).items():
+            if name[0] != "_" and type(part).__module__.startswith("nodestate."):
+                yield f"{client}.{name}"
+
+
+def python() -> Names:
+    found: Names = {}
+    for name in _python_names():
+        words, owner = python_words(name) or set(), _resolve(name)
+        for member in _attributes(owner) if inspect.isclass(owner) else ():
+            if inspect.isroutine(getattr(owner, member, None)):
+                method = f"{name}.{member}"
+                found[f"python {method}"] = python_words(method) or set()
+                words.remove(f".{member}")
+        found[f"python {name}"] = words
+    return found
+
+
+def add(new: Names) -> None:
+    heading = re.findall(r"(?m)^#.*", FILE.read_text("utf-8"))
+    names = released()
+    for name, words in new.items():
+        names.setdefault(name, set()).update(words)
+    lines = [" ".join([f"{name}:", *sorted(names[name])]) for name in sorted(names)]
+    FILE.write_text("\n".join([*heading, *lines, ""]), "utf-8")
+
+
+if __name__ == "__main__":
+    add(routes() | commands() | aliases() | settings() | metrics() | python())

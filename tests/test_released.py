@@ -1,0 +1,47 @@
+"""Nothing that was released has gone: released.txt lists it, and scripts/released.py adds to it."""
+
+import pytest
+
+from scripts import released
+
+
+def gone(kind, words_of):
+    """Return each released name of a kind that is missing, or the words that it has lost."""
+    names = {
+        name: words
+        for name, words in released.released().items()
+        if name.startswith(f"{kind} ")
+    }
+    assert names
+    return [
+        name if now is None else f"{name}: {' '.join(sorted(words - now))}"
+        for name, words in names.items()
+        if (now := words_of(name)) is None or words - now
+    ]
+
+
+@pytest.mark.parametrize(
+    ("kind", "present"),
+    [
+        ("route", released.routes),
+        ("command", released.commands),
+        ("alias", released.aliases),
+        ("setting", released.settings),
+        ("metric", released.metrics),
+    ],
+)
+def test_every_released_name_is_still_there(kind, present):
+    assert gone(kind, present().get) == []
+
+
+def test_every_released_python_name_still_takes_its_arguments():
+    assert gone("python", lambda name: released.python_words(name.split()[1])) == []
+
+
+def test_the_next_release_would_be_listed_with_methods_and_arguments():
+    found = released.python()
+
+    assert {"1=node_id", "node_id="} <= found["python client.nodes.drain"]
+    assert "prefix=" in found["python client.nodes.list"]
+    assert ".status" in found["python nodestate.errors.ResponseError"]
+    assert "python sync_client.nodes.read" in found
