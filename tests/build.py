@@ -1,4 +1,4 @@
-"""Nodes, jobs and allocations for tests: as records, and as the JSON that is sent.
+"""States, nodes, jobs and allocations for tests: as records, and as the JSON that is sent.
 
 Any field can be given by name. Tests that need other defaults use `functools.partial`.
 Amounts come as (MHz, MiB of memory, MiB of disk).
@@ -6,12 +6,15 @@ Amounts come as (MHz, MiB of memory, MiB of disk).
 
 from msgspec.structs import replace
 
+from nodestate.fsm.machine import apply
+from nodestate.fsm.state import State
 from nodestate.model.allocation import (
     AllocatedResources,
     AllocatedShared,
     AllocatedTask,
     Allocation,
 )
+from nodestate.model.command import RaiseVersion
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import (
     EphemeralDisk,
@@ -34,11 +37,33 @@ from nodestate.model.node import (
     ReservedNetworks,
     ReservedResources,
 )
+from nodestate.model.settings import StateVersion
+from nodestate.model.versions import LATEST_VERSION, PERMITS_VERSION
 
+VERSIONS = (
+    *[LATEST_VERSION] * 4,
+    *range(LATEST_VERSION - 1, PERMITS_VERSION - 1, -1),
+)
+"""The released versions to draw from, with the newest most often."""
 SECOND_NS = 1_000_000_000
 NODE_ID = "f7476465-4d6e-c0de-26d0-e383c49be941"
 SECRET_ID = "6f8d9c11-0000-4000-8000-000000000001"
 UNLIMITED = ReschedulePolicy(delay=SECOND_NS, unlimited=True)
+
+
+def new_state(*, version=LATEST_VERSION):
+    """The state of a new cluster, whose first entry has raised the version.
+
+    Version 0 is the empty state that a log is replayed into.
+    """
+    state = State()
+    apply(state, 1, RaiseVersion(at_ns=0, version=version))
+    return state
+
+
+def set_version(state, version):
+    """Switch a state to the rules of another version, and leave its records as they are."""
+    state.put(State.settings, StateVersion(number=version))
 
 
 def key(number):

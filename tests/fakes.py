@@ -13,10 +13,10 @@ from nodestate import __version__
 from nodestate.errors import NoLeaderError, RequestError
 from nodestate.event_buffer import EventBuffer, attribution_of
 from nodestate.fsm import machine
-from nodestate.fsm.state import State
 from nodestate.history.recorder import HISTORY_KEY
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.outcome import Origin, Request
+from nodestate.model.versions import LATEST_VERSION
 from nodestate.ports import (
     LeadershipStatus,
     LogEnds,
@@ -29,6 +29,7 @@ from nodestate.ports import (
     ServerAddress,
 )
 from nodestate.watch import Watch
+from tests.build import new_state
 
 START_NS = 1_700_000_000_000_000_000
 SETTLE_ROUNDS = 20
@@ -213,7 +214,7 @@ class FakeReplica:
     is clear they wait for it. `linearizable_deadlines_s` has an entry for each of them.
     """
 
-    def __init__(self, watch=None, first_index=10):
+    def __init__(self, watch=None, first_index=10, *, version=LATEST_VERSION):
         self.watch = watch or Watch()
         self.event_buffer = EventBuffer(events_max=1000, bytes_max=1 << 20)
         self.history = None
@@ -224,7 +225,7 @@ class FakeReplica:
         self.read_gate = asyncio.Event()
         self.read_gate.set()
         self.linearizable_deadlines_s = []
-        self._state = State()
+        self._state = new_state(version=version)
         self._index = first_index - 1
 
     def state(self):

@@ -73,6 +73,7 @@ from nodestate.model.node_rule import (
 from nodestate.model.settings import AutopilotSettings, SchedulerSettings
 from nodestate.model.text import NO_TIME, Timestamp
 from nodestate.model.versions import LATEST_VERSION
+from tests.build import VERSIONS
 
 HOUR_NS = 3_600 * 10**9
 NOW_NS = 1_700_000_000 * 10**9
@@ -359,6 +360,9 @@ def commands():
         command(DeleteNodePools, names=st.lists(pool_names, max_size=2).map(tuple)),
     )
     return st.one_of(registering, registering, *others, rule_commands)
+
+
+versions = st.sampled_from(VERSIONS)
 
 
 def sequences(*, min_size=6, max_size=25):

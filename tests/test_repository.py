@@ -123,6 +123,14 @@ def test_nothing_of_ours_pickles():
     assert users == set()
 
 
+def test_every_state_of_a_test_comes_from_the_builder():
+    """The product's empty state has version 0, whose rules no cluster runs."""
+    bare = re.compile(r"\bState\(\)|factory\W+State\b")
+    found = [path for path in sources("tests") if bare.search(path.read_text())]
+
+    assert found == [ROOT / "tests" / "build.py"]
+
+
 def test_nothing_is_left_to_do_in_a_comment():
     found = [
         f"{path}: {mark}"

@@ -9,8 +9,8 @@ from nodestate.acl.rules import (
     expired_accessors,
     plan_expiry,
 )
-from nodestate.fsm.state import State
 from nodestate.model.text import NO_TIME, Timestamp
+from tests.build import new_state
 from tests.fsm.acls import A1, A2, A3, token
 
 NOW_NS = 1_700_000_000 * 10**9
@@ -58,7 +58,7 @@ def test_the_bounds_can_be_set():
 
 
 def test_tokens_are_found_once_they_are_over_in_their_order():
-    state = State()
+    state = new_state()
     for number, ends_ns in ((3, NOW_NS), (1, NOW_NS - 1), (2, NOW_NS + 1), (4, 0)):
         record = token(number, expiration_time=Timestamp(ends_ns))
         state.acl_tokens[record.accessor_id] = record

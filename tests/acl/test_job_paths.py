@@ -4,7 +4,6 @@ import pytest
 from msgspec.structs import replace
 
 from nodestate.acl.job_paths import paths_of_others
-from tests.fsm.pooling import raise_version
 from tests.fsm.saving import restoring
 from tests.planning.clusters import Cluster
 from tests.planning.works import job
@@ -16,10 +15,9 @@ PATH = f"nomad/jobs/{YOUNGER.id}"
 
 def restored(*jobs):
     saved, cluster = Cluster(index=5000), Cluster()
-    saved.accept(raise_version())
     for one in jobs:
         saved.register(one)
-    for command in (raise_version(), *restoring(saved.state)):
+    for command in restoring(saved.state):
         cluster.accept(command)
     return cluster
 

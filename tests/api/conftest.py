@@ -18,8 +18,6 @@ from nodestate.calls.checkups import Checkups
 from nodestate.calls.keyring import Keyring, Members
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import NoLeaderError
-from nodestate.fsm.namespaces import all_namespaces
-from nodestate.fsm.state import State
 from nodestate.history.file import HistoryFile
 from nodestate.history.recorder import History
 from nodestate.logs import LogFeed
@@ -41,8 +39,6 @@ from nodestate.model.outcome import (
     TimersAnswer,
     TroublesAnswer,
 )
-from nodestate.model.settings import VERSION, StateVersion
-from nodestate.model.versions import LATEST_VERSION
 from nodestate.ports import ServerAddress
 from nodestate.storage.snapshots import DiskUpload
 from nodestate.testing.simulated.disk import MemoryDisk
@@ -243,9 +239,6 @@ class Api:
 async def running_api(**settings):
     """Serve over the fakes on a free port, as the leader, from an empty state."""
     replica, leadership = FakeReplica(), FakeLeadership()
-    # As of every cluster that is more than a moment old.
-    replica.state().put(State.namespaces, all_namespaces(State())["default"])
-    replica.state().settings[VERSION] = StateVersion(number=LATEST_VERSION)
     proposer, leader_calls = FakeProposer(replica, leadership), FakeLeaderCalls()
     admin, disk = FakeAdmin(replica, leadership), MemoryDisk()
     clock, ids, metrics = CountingClock(), SequentialIds(), MetricsRegistry()

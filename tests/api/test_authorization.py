@@ -54,7 +54,7 @@ from tests.api.restoring import snapshot_of
 from tests.api.test_listener import config, trusting
 from tests.api.working import schedule
 from tests.authorities import make_authority, server_pair, write_authority, write_pair
-from tests.build import job_body
+from tests.build import job_body, new_state
 from tests.fakes import FakeClock
 from tests.fsm.acls import (
     change_token,
@@ -688,7 +688,7 @@ NO_TOKEN = "99999999-2222-3333-4444-555555555555"
 
 def sent_with(secret, *, acl_enabled=True):
     """Return as much of a call as is looked at, where there are a token and a node."""
-    state = State()
+    state = new_state()
     state.acl_tokens[ACCESSOR] = ACLToken(accessor_id=ACCESSOR, type=MANAGEMENT)
     state.put_at(State.acl_secrets, ACCESSOR, Secret(TOKEN))
     key = node_key(NODE_ID)

@@ -21,7 +21,6 @@ from nodestate.api.event_lines import (
 )
 from nodestate.errors import RequestError
 from nodestate.event_buffer import UNTOLD, Recorded, decode_entry, encode_entry
-from nodestate.fsm.state import State
 from nodestate.model.acl import ACLPolicy, ACLRole, ACLToken
 from nodestate.model.allocation import Allocation
 from nodestate.model.deployment import Deployment
@@ -74,6 +73,7 @@ from nodestate.model.node import Node, NodeKey, NodePool
 from nodestate.model.service import ServiceInstance
 from nodestate.model.variable import Variable
 from nodestate.secret import Secret
+from tests.build import new_state
 
 ENTRY = Recorded(
     7,
@@ -253,7 +253,7 @@ KINDS_OF_TOPIC = {topic.name: topic.types for _, topic in streamed()}
 
 
 def test_a_selection_knows_what_it_depends_on():
-    state = State()
+    state = new_state()
     state.indexes |= {"nodes": 5, "jobs": 9}
     nodes, everything = select(("Node:n1",), "default"), select((), "default")
     nothing = select(("CSIVolume",), "default")

@@ -15,7 +15,7 @@ from nodestate.model.job import GroupSummary, Job, JobSummary
 from nodestate.planning.steps import STEP_RECORDS
 from tests.api.guarding import IN_TEAM, KINDS, guard
 from tests.api.working import DRIVERS, ROOM, add_node, report, schedule, submit
-from tests.build import group_body
+from tests.build import group_body, new_state
 from tests.steps import finish
 
 PATH = "/v1/metrics?format=prometheus"
@@ -114,7 +114,7 @@ MANY = 10 * STEP_RECORDS + 1
 
 
 def many_jobs():
-    state = State()
+    state = new_state()
     for number in range(MANY):
         groups = {"g": GroupSummary(complete=number)}
         state.put(State.jobs, Job(id=f"j{number}"))

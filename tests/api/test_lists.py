@@ -34,7 +34,7 @@ from nodestate.model.job import Job, JobSummary
 from tests.api.conftest import READ_HEADERS, UNKNOWN_ID
 from tests.api.guarding import IN_TEAM, KINDS, guard, told
 from tests.api.working import run_job, schedule, submit
-from tests.build import node_body
+from tests.build import new_state, node_body
 from tests.conformance.rows import rows
 from tests.fakes import FakeClock, Uncopied
 from tests.fsm.acls import (
@@ -214,7 +214,7 @@ def id_of(number):
 
 
 def state_of(*numbers, index=5, **fields):
-    state = State()
+    state = new_state()
     for number in numbers:
         state.put(State.evaluations, Evaluation(id=id_of(number), **fields))
     state.indexes[EVALUATIONS] = index
@@ -363,7 +363,7 @@ async def test_a_short_page_copies_no_more_than_it_has():
 
 async def test_a_job_is_encoded_again_if_its_summary_has_changed():
     job = Job(id="web")
-    state, lists = State(), Lists(FakeClock())[views.JOBS]
+    state, lists = new_state(), Lists(FakeClock())[views.JOBS]
     state.put(State.jobs, job)
 
     before = lists.entry(views.JOBS.rows(state)[job.key])
@@ -453,7 +453,7 @@ async def test_a_page_begins_with_its_token_though_that_has_gone():
         id_of(0x11),
         id_of(0x12),
     ]
-    assert await page_of(State(), per_page=1) == ([], "")
+    assert await page_of(new_state(), per_page=1) == ([], "")
 
 
 # Entries
@@ -615,7 +615,7 @@ ALLOCATION = Allocation(id="a", job_id="web", job_create_index=5, job_version=2)
 
 
 def state_with_jobs(*jobs):
-    state = State()
+    state = new_state()
     for job in jobs:
         state.put(State.job_versions, job)
     state.put(State.allocations, ALLOCATION)

@@ -8,14 +8,13 @@ from nodestate.acl.namespace_ages import NamespaceAges
 from nodestate.fsm.state import State
 from nodestate.model.allocation import Allocation
 from nodestate.model.namespace import Namespace
-from nodestate.model.settings import VERSION, StateVersion
 from tests.api.conftest import NODE_ID, OTHER_ID
 from tests.api.guarding import IN_TEAM, KINDS, NEW_NODE
 from tests.api.histories import write_down
 from tests.api.restoring import snapshot_of
 from tests.api.streaming import streaming
 from tests.api.working import schedule
-from tests.build import job as built_job, job_body, node_body
+from tests.build import job as built_job, job_body, new_state, node_body
 from tests.fsm.entries import Log
 from tests.fsm.pooling import raise_version
 from tests.fsm.work import register_job
@@ -158,8 +157,7 @@ async def test_a_dead_job_that_is_registered_again_shows_no_old_value(guarded):
 
 
 def test_a_later_change_does_not_give_an_allocation_to_the_next_owner():
-    state = State()
-    state.settings[VERSION] = StateVersion(number=6)
+    state = new_state()
     state.put(State.namespaces, Namespace(name="team", create_index=20))
 
     assert [
@@ -187,7 +185,7 @@ async def test_a_restore_does_not_make_a_namespace_older(guarded):
 
 
 async def test_work_that_came_with_a_snapshot_of_0_1_0_is_its_namespaces_own(guarded):
-    saved = Log(raise_version(4), register_job(built_job(namespace="team"))).state
+    saved = Log(register_job(built_job(namespace="team")), version=4).state
     await write(guarded, "PUT", "operator/snapshot", snapshot_of(saved))
     state = guarded.api.replica.state()
 

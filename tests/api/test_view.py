@@ -22,7 +22,7 @@ from nodestate.model.command import _Command
 from nodestate.model.event import _Event
 from nodestate.model.settings import StateVersion
 from nodestate.model.versions import LATEST_VERSION, Since, without_newer_fields
-from tests import fakes
+from tests import build
 from tests.api.streaming import streaming
 from tests.fsm.saving import load, pieces_of, restoring
 
@@ -75,7 +75,7 @@ def next_release(monkeypatch):
     served = ((*routes.ROUTES, ROUTE),)
     monkeypatch.setattr(routes.RouteTable.__init__, "__defaults__", served)
     monkeypatch.setattr(middleware, "_routing", middleware._routing.__wrapped__)
-    monkeypatch.setattr(fakes, "State", ToyState)
+    monkeypatch.setattr(build, "State", ToyState)
 
 
 def add(name):

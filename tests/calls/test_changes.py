@@ -10,6 +10,7 @@ from nodestate.calls.feeds import Feed
 from nodestate.fsm.keys import service_names_key
 from nodestate.fsm.state import SERVICES, State
 from nodestate.watch import Watch
+from tests.build import new_state
 from tests.fsm.work import instance
 
 NAMES = Interest(SERVICES, service_names_key("default"))
@@ -27,7 +28,7 @@ def answers(state):
 @pytest.mark.parametrize("seed", range(3))
 def test_an_answer_that_has_changed_has_news(seed, changes_max, monkeypatch):
     monkeypatch.setattr(changes, "CHANGES_MAX", changes_max)
-    random, state, recent = Random(seed), State(), RecentChanges(Watch())
+    random, state, recent = Random(seed), new_state(), RecentChanges(Watch())
     recent.has_news(state, NAMES, None, 0)
     given, spared_count = {}, 0
 

@@ -10,7 +10,7 @@ from nodestate.calls.problems import ProblemError
 from nodestate.errors import JournalError, NoLeaderError, OutcomeUnknownError
 from tests.api.conftest import MemoryDisk, logger_into
 from tests.fakes import FakeClock, FakeReplica, settle
-from tests.fsm.pooling import put_variable, raise_version
+from tests.fsm.pooling import put_variable
 
 ITEMS = {"password": "secret"}
 
@@ -20,7 +20,6 @@ class Servers:
 
     def __init__(self):
         self.replica, self.logs = FakeReplica(), []
-        self.replica.apply(raise_version(5))
         self.keyrings, self.disks, self.down = {}, {}, set()
         self.silent = set()
         self.membership_index = 1

@@ -17,6 +17,7 @@ from nodestate.storage import snapshots
 from nodestate.takeover.keystore import read_keyring
 from tests.api.conftest import running_api
 from tests.api.guarding import KINDS, guard
+from tests.build import new_state
 from tests.cli.conftest import run_command
 from tests.cli.test_snapshots import META, snapshot_bytes
 from tests.fsm.acls import delete_tokens, uuid
@@ -359,14 +360,14 @@ async def test_verify_needs_no_keyring_without_variables(new):
 
 
 def test_verify_warns_of_a_snapshot_of_an_empty_cluster(tmp_path):
-    (tmp_path / "backup.snap").write_bytes(snapshot_bytes(State()))
+    (tmp_path / "backup.snap").write_bytes(snapshot_bytes(new_state()))
 
     assert "of an empty cluster" in verify().err
 
 
 @pytest.mark.parametrize("table", [State.jobs, State.nodes])
 def test_a_snapshot_with_only_a_job_or_a_node_is_not_called_empty(tmp_path, table):
-    state = State()
+    state = new_state()
     state.put_at(table, *next(iter(getattr(full_state(), table.name).items())))
     (tmp_path / "backup.snap").write_bytes(snapshot_bytes(state))
 

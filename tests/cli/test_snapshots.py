@@ -14,7 +14,6 @@ from nodestate.cli.cluster.snapshot_files import read_snapshot_file
 from nodestate.cli.terminal import size
 from nodestate.errors import SnapshotError
 from nodestate.fsm.snapshot import encode_pieces
-from nodestate.fsm.state import State
 from nodestate.raft.members import (
     ClusterImage,
     Configuration,
@@ -24,6 +23,7 @@ from nodestate.raft.members import (
 from nodestate.raft.messages import Formation
 from nodestate.storage.snapshot_format import SnapshotMeta
 from tests.api.restoring import digest_of, file_of
+from tests.build import new_state
 from tests.cli.conftest import run_command
 from tests.fsm.images import encode_state
 from tests.fsm.saving import pieces_of
@@ -73,7 +73,9 @@ def test_what_is_in_a_file_is_counted_and_can_be_had(path):
 
 def test_an_empty_state_is_one_too(tmp_path):
     path = tmp_path / "empty.snap"
-    path.write_bytes(snapshot_bytes(State(), replace(META, configuration=b"")))
+    path.write_bytes(
+        snapshot_bytes(new_state(version=0), replace(META, configuration=b""))
+    )
 
     found = read_snapshot_file(path)
 

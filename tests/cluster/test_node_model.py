@@ -7,10 +7,9 @@ from cluster.history import ABSENT, Answer, Verb
 from cluster.simulation.sender import _ANSWERS, command_of, state_of
 from cluster.workload.clients import WEIGHTS
 from nodestate.fsm.machine import apply
-from nodestate.fsm.state import State
-from nodestate.model.command import CompletedDrain, CompleteDrains, RaiseVersion
+from nodestate.model.command import CompletedDrain, CompleteDrains
 from nodestate.model.outcome import Accepted
-from nodestate.model.versions import LATEST_VERSION
+from tests.build import new_state
 
 VERBS = [*WEIGHTS, Verb.MISS, Verb.END_DRAIN]
 
@@ -32,8 +31,7 @@ def test_it_does_and_answers_what_the_state_machine_does(verbs):
 
 
 def play(verbs):
-    state, expected = State(), ABSENT
-    apply(state, 1, RaiseVersion(at_ns=1, version=LATEST_VERSION))
+    state, expected = new_state(), ABSENT
     for index, verb in enumerate(verbs, 2):
         node = state.node("n1")
         if verb is Verb.END_DRAIN:

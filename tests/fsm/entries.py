@@ -2,7 +2,6 @@
 
 from msgspec.structs import replace
 
-from nodestate.fsm import machine
 from nodestate.fsm.state import State
 from nodestate.model.allocation import Allocation
 from nodestate.model.command import (
@@ -20,12 +19,15 @@ from nodestate.model.command import (
 from nodestate.model.job import Job, JobType
 from nodestate.model.node import DrainStrategy, NodeEvent
 from nodestate.model.outcome import Accepted, Refused
+from nodestate.model.versions import LATEST_VERSION
 from tests.build import (
     SECOND_NS,
     key,
+    new_state,
     node,
 )
 from tests.fsm.images import encode_state
+from tests.fsm.promises import apply_checked
 
 START_NS = 1_700_000_000_123_456_789
 SECRET = b"s" * 32
@@ -106,8 +108,8 @@ def purge(*keys):
 class Log:
     """A state, and the entries applied to it, one index after the other."""
 
-    def __init__(self, *commands, state=None):
-        self.state = state or State()
+    def __init__(self, *commands, state=None, version=LATEST_VERSION):
+        self.state = state or new_state(version=version)
         self.index = FIRST_INDEX - 1
         for command in commands:
             assert isinstance(self.apply(command).outcome, Accepted)
@@ -117,7 +119,7 @@ class Log:
         self.index += 1
         if "seed" in command.__struct_fields__:
             command = replace(command, seed=self.index.to_bytes(16, "big"))
-        return machine.apply(self.state, self.index, command)
+        return apply_checked(self.state, self.index, command)
 
     def accept(self, command):
         outcome = self.apply(command).outcome

@@ -33,6 +33,7 @@ from nodestate.model.outcome import KeptKey, Remembered, Session
 from nodestate.model.settings import Setting
 from nodestate.model.versions import layout_of
 from nodestate.secret import Secret
+from tests.build import new_state
 
 FORMAT_VERSION: Final = 1
 
@@ -148,7 +149,7 @@ def decode_state(content: bytes) -> State:
         raise SnapshotError(
             f"snapshot has format {image.version}, this server reads {FORMAT_VERSION}"
         )
-    state = State()
+    state = new_state(version=0)
     state.indexes.update(image.indexes)
     for key, node in image.nodes:
         state.put_at(State.nodes, key, canonical(node))
@@ -160,7 +161,11 @@ def decode_state(content: bytes) -> State:
     state.settings.update(image.settings)
     for name, raw in image.newer.items():
         table = getattr(State, name)
-        table.load(state, msgpack_decoder(list[tuple[*table.types]]).decode(raw))
+        try:
+            items = msgpack_decoder(list[tuple[*table.types]]).decode(raw)
+        except (msgspec.MsgspecError, ValueError) as error:
+            raise SnapshotError(f"table {name} cannot be read: {error}") from error
+        table.load(state, items)
     for row in image.sessions:
         state.sessions[row.server_id, row.boot_id] = Session(
             row.floor, row.last_index, dict(row.outcomes)

@@ -9,6 +9,8 @@ from nodestate.model.event import EvaluationCreated
 from nodestate.model.job import Job, JobType
 from nodestate.model.node import INELIGIBLE, NODE_EVENTS_MAX, Node, NodeStatus
 from nodestate.model.outcome import Refused
+from nodestate.model.versions import LATEST_VERSION
+from tests.build import new_state
 from tests.fsm.images import encode_state
 from tests.strategies import KEYS, NOW_NS, SECRETS
 
@@ -16,9 +18,9 @@ FIRST_INDEX = 10
 COMMANDS = msgpack_decoder(Command)
 
 
-def worked_state():
+def worked_state(version=LATEST_VERSION):
     """Return a state with three nodes of those that the strategies use, and their work."""
-    state = State()
+    state = new_state(version=version)
     for job in (
         Job(id="sys", type=JobType.SYSTEM, datacenters=("dc1", "dc2")),
         Job(id="sys", namespace="b", type=JobType.SYSTEM, datacenters=("dc2",)),

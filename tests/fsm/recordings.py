@@ -21,12 +21,12 @@ from nodestate.errors import JournalError
 from nodestate.fsm import machine
 from nodestate.fsm.digests import table_digests
 from nodestate.fsm.snapshot import encode_pieces
-from nodestate.fsm.state import State
 from nodestate.model.command import RaiseVersion
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.outcome import Origin, Request
 from nodestate.model.versions import LATEST_VERSION
 from nodestate.raft.entries import decode_body, encode_command
+from tests.build import new_state
 
 FOLDER = Path(__file__).parent / "golden"
 SOURCES = (
@@ -91,7 +91,7 @@ def pieces_of(state):
 
 def record(bodies):
     """Return what this code makes of entries, given by index."""
-    state, entries = State(), []
+    state, entries = new_state(version=0), []
     for index, body in bodies.items():
         outcome = MSGPACK.encode(apply_body(state, index, body))
         entries.append(RecordedEntry(index, body, outcome, short_digests(state)))
@@ -127,7 +127,7 @@ class Collector:
 
 def as_proposed(log, version):
     """Return the entries that a server at that version would append, and what they reach."""
-    state, bodies, reached = State(), {}, set()
+    state, bodies, reached = new_state(version=0), {}, set()
     raising = (1, RaiseVersion(at_ns=0, version=version), NO_REQUEST)
     for index, command, request in (raising, *log):
         try:

@@ -3,7 +3,6 @@
 from nodestate.model.command import (
     CompletedDrain,
     ConditionReport,
-    RaiseVersion,
     ReleaseHold,
     SetConditions,
     UpsertNodeRule,
@@ -38,8 +37,7 @@ class Ruled(Log):
             registration(key(number), meta={"rack": f"r{number % 2}"})
             for number in range(1, count + 1)
         )
-        raised = RaiseVersion(at_ns=START_NS, version=version)
-        super().__init__(raised, register(*nodes))
+        super().__init__(register(*nodes), version=version)
         self.now_ns = START_NS
         self.left_out = set()
         """Keys of the nodes that match no rule's filter."""

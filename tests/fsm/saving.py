@@ -68,6 +68,8 @@ def set_offset(saved, index):
     """Make the changes to records that their restore makes."""
     for key, lease in saved.leases.items():
         saved.leases[key] = replace(lease, id_sha256=b"", renew_index=index)
+    for key, bootstrap in saved.acl_bootstrap.items():
+        saved.acl_bootstrap[key] = replace(bootstrap, modify_index=index)
     if saved.version >= DEPLOYMENTS_VERSION:
         saved.settings[VERSION] = replace(
             saved.settings[VERSION], agent_index_offset=START_NS // 1000

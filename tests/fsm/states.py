@@ -20,7 +20,7 @@ from nodestate.secret import Secret
 from tests.fsm.acls import acl_commands
 from tests.fsm.deploying import deployment_commands
 from tests.fsm.entries import N1, N2, drain, evaluate, register, registration
-from tests.fsm.pooling import pool_commands
+from tests.fsm.pooling import pool_commands, raise_version
 from tests.fsm.ruling import put_rule
 from tests.fsm.test_golden import commands
 from tests.fsm.test_locks import acquire
@@ -29,8 +29,9 @@ from tests.fsm.work import Working, work
 
 def full_state(observer=None):
     """Return a state made by entries alone, but for jobs, allocations and their tokens."""
-    log = Working()
+    log = Working(version=0)
     log.state.observers += [observer] if observer else []
+    log.apply(raise_version())
     log.put_system_job()
     log.put_allocation()
     for made in commands():

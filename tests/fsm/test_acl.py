@@ -14,7 +14,6 @@ from nodestate.fsm.state import (
     ACL_TOKENS,
     BOOTSTRAP_KEY,
     NODES,
-    State,
 )
 from nodestate.model.acl import (
     MANAGEMENT,
@@ -48,7 +47,7 @@ from nodestate.model.outcome import (
 )
 from nodestate.model.text import Timestamp
 from nodestate.secret import Secret
-from tests.build import id_of
+from tests.build import id_of, new_state, set_version
 from tests.conformance.rows import rows
 from tests.fsm.acls import (
     A1,
@@ -82,6 +81,7 @@ from tests.fsm.saving import (
     load,
     pieces_of,
 )
+from tests.strategies import versions
 
 INVALID, CONFLICT = RefusalCode.INVALID, RefusalCode.CONFLICT
 NOT_FOUND = RefusalCode.NOT_FOUND
@@ -480,7 +480,7 @@ def story():
 
 
 def test_every_step_keeps_the_invariants_and_every_replica_has_the_same_bytes():
-    one, other = State(), State()
+    one, other = new_state(), new_state()
     for index, command in enumerate(story(), 1000):
         machine.check(one, command)
         before = Before(one)
@@ -526,16 +526,16 @@ drawn = st.one_of(
 )
 
 
-@given(st.lists(drawn, max_size=25))
-def test_whatever_is_asked_the_tables_fit_each_other(commands):
-    state = State()
+@given(versions, st.lists(drawn, max_size=25))
+def test_whatever_is_asked_the_tables_fit_each_other(version, commands):
+    state = new_state(version=version)
     for index, command in enumerate(commands, 1000):
         before = Before(state)
         check(before, state, index, machine.apply(state, index, command))
 
     loaded = load(pieces_of(state))
     for again in (decode_state(encode_state(state)), loaded):
-        for name in vars(State()):
+        for name in vars(new_state()):
             assert getattr(again, name) == getattr(state, name), name
     assert state.acl_tokens.keys() == state.acl_secrets.keys()
     assert {r.name: r.id for r in state.acl_roles.values()} == state.acl_role_ids
@@ -599,7 +599,7 @@ def test_a_state_without_these_tables_still_loads():
     ],
 )
 def test_records_that_do_not_fit_each_other_are_no_state(table, records, reason):
-    head = next(encode_pieces(State()))
+    head = next(encode_pieces(new_state()))
 
     with pytest.raises(SnapshotError, match=reason):
         load([head, MSGPACK.encode((table, records))])
@@ -634,7 +634,7 @@ class Replica:
     """A state with a node, two tokens and their policy; each entry is a request."""
 
     def __init__(self):
-        self.state = State()
+        self.state = new_state()
         self.index = 10
         self.apply(register())
         self.apply(put_policies(reader=NODE_WRITE))
@@ -711,6 +711,7 @@ def test_an_agent_is_that_of_the_node_that_was_registered_then(replica):
 
 
 def test_agents_have_permits_once_every_server_knows_them(replica):
+    set_version(replica.state, 2)
     assert not acl.knows_permit(replica.state, AGENT)
     assert acl.knows_permit(replica.state, A1)
 
@@ -754,7 +755,7 @@ def test_commands_from_before_permits_are_read_as_without_one():
 
 
 def test_a_node_that_must_be_known_is_not_added():
-    state = State()
+    state = new_state()
     known = replace(registration(), is_known=True)
 
     def result(index, one):

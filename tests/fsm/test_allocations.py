@@ -21,7 +21,6 @@ from nodestate.model.allocation import (
 )
 from nodestate.model.command import (
     AgentReport,
-    RaiseVersion,
     ReportAllocations,
     SeenJob,
     SeenNode,
@@ -36,8 +35,9 @@ from nodestate.model.outcome import (
     RefusalCode,
 )
 from nodestate.model.text import Timestamp
+from nodestate.model.versions import LATEST_VERSION
 from tests import build
-from tests.build import group, job, key
+from tests.build import group, job, key, set_version
 from tests.fsm.entries import (
     N1,
     N2,
@@ -102,9 +102,9 @@ def test_what_is_known_already_writes_nothing(log):
 @pytest.mark.parametrize(
     ("version", "last_event", "is_stopped", "expected"),
     [
-        (7, "Killed", False, "failed"),
-        (7, "Killed", True, "complete"),
-        (7, "Terminated", False, "complete"),
+        (LATEST_VERSION, "Killed", False, "failed"),
+        (LATEST_VERSION, "Killed", True, "complete"),
+        (LATEST_VERSION, "Terminated", False, "complete"),
         (6, "Killed", False, "complete"),
     ],
 )
@@ -112,7 +112,7 @@ def test_killed_batch_work_has_failed_if_a_restore_has_undone_its_stop(
     version, last_event, is_stopped, expected
 ):
     batch = job("web", type=JobType.BATCH)
-    log = WorkLog(RaiseVersion(at_ns=START_NS, version=version), register_job(batch))
+    log = WorkLog(register_job(batch), version=version)
     log.place(placement("a-1"))
     if is_stopped:
         log.accept(evaluate_job())
@@ -129,7 +129,7 @@ def test_killed_batch_work_has_failed_if_a_restore_has_undone_its_stop(
 
 def test_work_that_has_timed_out_is_complete_after_a_restore_too():
     batch = job("web", type=JobType.BATCH)
-    log = WorkLog(RaiseVersion(at_ns=START_NS, version=7), register_job(batch))
+    log = WorkLog(register_job(batch))
     log.place(placement("a-1"))
     for command in restoring(log.state):
         log.accept(command)
@@ -206,17 +206,22 @@ def test_the_newest_lines_of_a_task_are_kept(log):
 @pytest.mark.parametrize(
     ("version", "sent", "times", "wanted"),
     [
-        (4, "pending", ((1,), (1, 2)), "running"),  # overtaken by the stored report
-        (4, "pending", ((1, 2, 3), (1, 2)), "pending"),  # a restart
         (
-            4,
+            LATEST_VERSION,
+            "pending",
+            ((1,), (1, 2)),
+            "running",
+        ),  # overtaken by the stored report
+        (LATEST_VERSION, "pending", ((1, 2, 3), (1, 2)), "pending"),  # a restart
+        (
+            LATEST_VERSION,
             "pending",
             ((1, 2, -9), (1, 2)),
             "pending",
         ),  # after the node's clock went back
-        (4, "pending", ((1,), (1, 2, 3)), "pending"),  # one task has news
-        (4, "pending", ((), ()), "pending"),
-        (4, "failed", ((1,), (1,)), "failed"),
+        (LATEST_VERSION, "pending", ((1,), (1, 2, 3)), "pending"),  # one task has news
+        (LATEST_VERSION, "pending", ((), ()), "pending"),
+        (LATEST_VERSION, "failed", ((1,), (1,)), "failed"),
         (3, "pending", ((1,), (1, 2)), "pending"),
     ],
 )
@@ -227,7 +232,7 @@ def test_a_delayed_report_does_not_undo_a_newer_one(log, version, sent, times, w
             for name, each in zip("ab", times, strict=True)
         }
 
-    log.accept(RaiseVersion(at_ns=START_NS, version=version))
+    set_version(log.state, version)
     log.accept(report(reported("a-1", task_states=tasks((1, 2), (1, 2)))))
 
     log.accept(report(reported("a-1", sent, task_states=tasks(*times))))
@@ -689,10 +694,11 @@ def test_an_evaluation_goes_with_its_allocations():
     log = worked()
     id_ = log.alloc("a-1").eval_id
     end_all(log)
+    others = {one.id for one in log.state.evaluations_of(WEB)} - {id_}
 
     assert removed(log, "a-1", evaluations=(id_,)) == {"a-1"}
     assert removed(log, "a-2", evaluations=(id_, "none")) == {"a-2", id_}
-    assert log.state.evaluations_of(WEB) == []
+    assert log.state.evaluations.keys() == others
 
 
 def test_an_open_evaluation_stays():

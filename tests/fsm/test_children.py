@@ -11,6 +11,7 @@ from nodestate.model.node import NodeStatus
 from nodestate.model.outcome import NOT_YET
 from nodestate.model.versions import LATEST_VERSION
 from nodestate.planning.garbage import plan_garbage
+from tests.build import new_state
 from tests.fsm.pooling import dispatch, force_launch, launch, raise_version
 from tests.fsm.saving import restoring
 from tests.fsm.work import register_job
@@ -29,7 +30,6 @@ HOUR_NS = 3600 * SECOND_NS
 
 class Family(Cluster):
     def begin(self, parent):
-        self.accept(raise_version())
         return self.add(roomy(1)).register(parent)
 
     @property
@@ -75,8 +75,7 @@ def test_the_evaluation_of_a_purged_job_does_not_run_the_parent_of_its_id():
 
 @pytest.mark.parametrize("parent", [CLOCK, PRINT])
 def test_a_cluster_with_older_servers_refuses_a_parent(parent):
-    cluster = Cluster()
-    cluster.accept(raise_version(4))
+    cluster = Cluster(new_state(version=4))
 
     assert check(cluster.state, register_job(parent)).reason == NOT_YET
 
@@ -155,8 +154,7 @@ def test_a_stopped_child_on_a_node_that_is_down_holds_no_launch_back():
 
 
 def test_older_servers_launch_beside_a_child_that_is_stopping():
-    family = Family()
-    family.accept(raise_version(5))
+    family = Family(new_state(version=5))
     family.add(roomy(1)).register(ALONE).launch(60).settle().obey()
     family.deregister(JobKey((JOB[0], "job/periodic-60"))).settle()
 
@@ -249,8 +247,8 @@ def test_a_job_of_both_kinds_dispatches_children_that_launch():
 
 
 def restored_into_younger(family, version=LATEST_VERSION):
-    younger = Family()
-    for command in (raise_version(version), *restoring(family.state)):
+    younger = Family(new_state(version=version))
+    for command in restoring(family.state):
         younger.accept(command)
     return younger
 
@@ -282,8 +280,7 @@ def test_counts_stay_true_where_a_restore_makes_parent_and_child_equally_old():
 
 
 def test_the_upgrade_mends_counts_that_a_restore_has_left_behind():
-    saved = Family(index=5000)
-    saved.accept(raise_version(5))
+    saved = Family(new_state(version=5), index=5000)
     family = restored_into_younger(saved.add(roomy(1)).register(CLOCK), version=5)
     family.launch(60).settle().complete().launch(120).settle()
     assert family.counts() == (2, 0, 0)

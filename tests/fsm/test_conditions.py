@@ -5,7 +5,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from nodestate.fsm.machine import check
-from nodestate.model.command import ExpireConditions, RaiseVersion
+from nodestate.model.command import ExpireConditions
 from nodestate.model.node import CONDITIONS_MAX
 from nodestate.model.outcome import RefusalCode
 from tests.build import SECOND_NS
@@ -101,7 +101,7 @@ def test_an_agent_reports_only_of_its_own_node():
 
 
 def test_a_cluster_with_older_servers_takes_no_condition():
-    log = Log(RaiseVersion(at_ns=START_NS, version=5), register())
+    log = Log(register(), version=5)
 
     assert check(log.state, report()) is not None
 

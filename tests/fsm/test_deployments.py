@@ -11,7 +11,6 @@ from nodestate.model.command import (
     FailDeployment,
     PauseDeployment,
     PromoteDeployment,
-    RaiseVersion,
     RevertJob,
     ScaleJob,
     SetAllocationHealth,
@@ -25,6 +24,7 @@ from nodestate.model.deployment import (
 from nodestate.model.job import Scaling
 from nodestate.model.outcome import NOT_YET, Accepted, RefusalCode, Refused
 from nodestate.planning.garbage import ANY_AGE, plan_garbage
+from tests.build import new_state
 from tests.fsm.images import encode_state
 from tests.fsm.saving import restoring
 from tests.model.test_versions import FIRST_RELEASE
@@ -346,8 +346,7 @@ def test_a_rollout_goes_on_after_a_restore_into_a_younger_cluster():
 
 
 def test_until_the_upgrade_is_complete_nothing_shows_that_old_servers_do_not_know():
-    cluster = Rolling()
-    cluster.ask(RaiseVersion, version=3)
+    cluster = Rolling(new_state(version=3))
     for command in restoring(cluster.state):
         cluster.accept(command)
 
@@ -365,9 +364,7 @@ def test_until_the_upgrade_is_complete_nothing_shows_that_old_servers_do_not_kno
 
 @pytest.mark.parametrize(("version", "is_refused"), [(3, False), (4, True)])
 def test_no_snapshot_is_restored_that_old_servers_would_refuse(version, is_refused):
-    saved, cluster = Rolling(), Rolling()
-    saved.ask(RaiseVersion, version=version)
-    cluster.ask(RaiseVersion, version=3)
+    saved, cluster = Rolling(new_state(version=version)), Rolling(new_state(version=3))
     begin, head, *_ = restoring(saved.state)
     cluster.accept(begin)
 

@@ -15,12 +15,12 @@ from nodestate.fsm.digests import (
 from nodestate.fsm.state import State
 from nodestate.model.job import Job
 from nodestate.model.node import NodePool
-from tests.build import key, node
+from tests.build import key, new_state, node
 from tests.fsm.entries import N1, N2, N3
 from tests.fsm.images import decode_state, encode_state
 from tests.fsm.invariants import FIRST_INDEX, worked_state
 from tests.fsm.states import full_state
-from tests.strategies import sequences
+from tests.strategies import sequences, versions
 
 
 def digest_with(digester, state):
@@ -48,7 +48,7 @@ def test_every_table_has_one_behind_the_form():
 
 
 def test_every_index_is_that_of_a_table():
-    assert State().indexes.keys() <= {table.name for table in State.tables}
+    assert new_state().indexes.keys() <= {table.name for table in State.tables}
 
 
 CHANGES = {
@@ -94,10 +94,10 @@ def test_the_way_to_a_state_does_not_show():
 
 
 @pytest.mark.sweep
-@given(sequences(), st.sets(st.integers(0, 25)))
-def test_what_is_remembered_never_shows(applying, digested_at):
+@given(versions, sequences(), st.sets(st.integers(0, 25)))
+def test_what_is_remembered_never_shows(version, applying, digested_at):
     """Digested now and then while entries come, as by a server that has just started."""
-    state = worked_state()
+    state = worked_state(version)
     digester = Digester()
     for index, command in enumerate(applying, FIRST_INDEX):
         machine.apply(state, index, command)
@@ -181,7 +181,7 @@ def test_what_is_remembered_is_one_generation(monkeypatch):
 
 
 def test_others_have_their_turn():
-    state = State()
+    state = new_state(version=0)
     for number in range(10 * RECORDS_PER_STEP):
         state.put_at(State.nodes, key(number), node(key(number)))
         state.put(State.node_pools, NodePool(name=str(number)))

@@ -28,7 +28,7 @@ from nodestate.model.outcome import (
     RefusalCode,
 )
 from nodestate.model.settings import SchedulerSettings
-from tests.build import allocation, id_of, job, node
+from tests.build import allocation, id_of, job, new_state, node
 from tests.fsm.entries import (
     N1,
     N2,
@@ -40,7 +40,6 @@ from tests.fsm.entries import (
     register,
     registration,
 )
-from tests.fsm.pooling import raise_version
 from tests.fsm.work import (
     WorkLog,
     evaluate_job,
@@ -62,7 +61,7 @@ def change_to(evaluation):
 
 
 def with_allocation(**fields):
-    state = State()
+    state = new_state()
     state.put(State.allocations, allocation(**fields))
     return state
 
@@ -125,7 +124,7 @@ def test_a_finished_allocation_concerns_nobody(kind, desired, client, is_made):
     ],
 )
 def test_a_system_job_is_concerned_where_it_wants_to_run(fields, is_made):
-    state = State()
+    state = new_state()
     state.put(
         State.jobs,
         Job(
@@ -138,7 +137,7 @@ def test_a_system_job_is_concerned_where_it_wants_to_run(fields, is_made):
 
 @pytest.mark.row("EV3")
 def test_each_job_is_asked_for_once_and_in_order():
-    state = State()
+    state = new_state()
     for job_id in ("z", "a"):
         state.put(State.jobs, Job(id=job_id, type=JobType.SYSTEM, datacenters=("dc1",)))
     state.put(
@@ -377,7 +376,7 @@ def test_success_ends_what_the_same_entry_has_made():
 
 
 def test_evaluations_are_deleted_all_or_none_while_the_broker_is_paused():
-    log = WorkLog(raise_version(), register_job())
+    log = WorkLog(register_job())
     id_ = log.evaluation().id
     delete = DeleteEvaluations(at_ns=START_NS, ids=(id_,))
     pause = SchedulerSettings(pause_eval_broker=True)

@@ -9,7 +9,6 @@ from nodestate.fsm.machine import check
 from nodestate.model.command import (
     CompletedDrain,
     EndHolds,
-    RaiseVersion,
     ReleaseHold,
     SeenNode,
     SetForeignIndex,
@@ -58,7 +57,7 @@ def end(at_ns):
 
 
 def log_of(*commands):
-    return Log(RaiseVersion(at_ns=START_NS, version=5), register(), *commands)
+    return Log(register(), *commands)
 
 
 def owners(log):
@@ -270,7 +269,7 @@ def test_bad_holds_are_refused():
     assert "built in" in log.refuse(hold("eligibility")).reason
     assert "future" in log.refuse(hold("owner1", until_ns=START_NS)).reason
     log.accept(hold("owner1", reason="changed"))
-    assert Log(register()).refuse(hold()).reason == NOT_YET
+    assert Log(register(), version=4).refuse(hold()).reason == NOT_YET
 
 
 @pytest.mark.parametrize(
@@ -289,7 +288,7 @@ def test_cas_takes_only_the_index_that_the_node_has(write):
     "write", [eligibility("ineligible"), drain(), purge(), hold(), release()]
 )
 def test_no_hold_and_no_cas_enters_the_log_while_an_old_server_is_left(write):
-    log = Log(RaiseVersion(at_ns=START_NS, version=4), register())
+    log = Log(register(), version=4)
     guarded = replace(write, cas_index=log.node().modify_index)
 
     assert check(log.state, guarded).reason == NOT_YET

@@ -296,7 +296,8 @@ def test_a_job_that_waits_for_room_is_pending(log):
 
 @pytest.mark.row("JB13")
 def test_a_job_with_nothing_left_to_do_is_dead():
-    log = placed()
+    log = WorkLog(register_job(job(type=JobType.BATCH)))
+    log.place(placement("a-1"), placement("a-2", N2))
     log.accept(report(reported("a-1", "complete")))
     assert log.job().status is JobStatus.RUNNING
 

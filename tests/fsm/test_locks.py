@@ -4,7 +4,6 @@ import pytest
 from msgspec.structs import replace
 
 from nodestate.fsm import machine
-from nodestate.fsm.state import State
 from nodestate.model.command import (
     AcquireLock,
     DeleteVariable,
@@ -15,7 +14,7 @@ from nodestate.model.command import (
 )
 from nodestate.model.outcome import Accepted
 from nodestate.model.versions import LOCKS_VERSION
-from tests.build import SECOND_NS
+from tests.build import SECOND_NS, new_state
 from tests.fsm.pooling import put_variable, raise_version
 from tests.fsm.saving import load, pieces_of, restoring
 
@@ -41,9 +40,8 @@ def release(holder=b"a"):
 
 
 class Cluster:
-    def __init__(self, index=0):
-        self.state, self.index = State(), index
-        self.takes(raise_version())
+    def __init__(self, index=1):
+        self.state, self.index = new_state(), index
 
     def apply(self, command):
         self.index += 1
@@ -162,8 +160,7 @@ def test_replicas_agree_on_locks_after_a_restore_of_an_older_version(
     cluster, under_way
 ):
     """One replica starts from a snapshot that was taken before the version is raised again."""
-    older = State()
-    machine.apply(older, 1, replace(raise_version(), version=LOCKS_VERSION - 1))
+    older = new_state(version=LOCKS_VERSION - 1)
     machine.apply(older, 2, put_variable("leader"))
     cluster.takes(acquire())
 

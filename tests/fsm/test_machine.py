@@ -5,7 +5,6 @@ from typing import get_args
 import pytest
 
 from nodestate.fsm import machine, services
-from nodestate.fsm.state import State
 from nodestate.model.command import (
     Command,
     CompletedDrain,
@@ -34,7 +33,7 @@ from nodestate.model.outcome import (
     Refused,
     RegistrationResult,
 )
-from tests.build import id_of
+from tests.build import id_of, new_state
 from tests.fsm.entries import (
     FIRST_INDEX,
     N1,
@@ -167,14 +166,14 @@ def test_checking_a_command_writes_nothing(name):
     before = encode_state(log.state)
 
     machine.check(log.state, COMMANDS[name])
-    machine.check(State(), COMMANDS[name])
+    machine.check(new_state(), COMMANDS[name])
 
     assert encode_state(log.state) == before
 
 
 def test_checking_finds_what_would_stop_every_server():
     """A proposer checks for this alone: better one answer of 500 than no cluster."""
-    broken = State()
+    broken = new_state()
     broken.nodes = None
 
     for command in COMMANDS.values():
@@ -285,7 +284,7 @@ def test_an_empty_purge_changes_nothing():
 def test_an_unknown_command_stops_the_server():
     """Passed over on one server and applied on another, it would part their states."""
     with pytest.raises(AssertionError):
-        machine.apply(State(), 1, object())
+        machine.apply(new_state(), 1, object())
 
 
 def test_every_command_has_a_rule_but_registrations_and_restores():
@@ -297,7 +296,7 @@ def test_every_command_has_a_rule_but_registrations_and_restores():
 def test_every_event_is_written_to_a_table():
     """A restore has no table: it swaps all as one."""
     assert machine.EVOLVE.keys() == {*get_args(Event)} - {StateRestored}
-    assert {event.table for event in machine.EVOLVE} == State().indexes.keys()
+    assert {event.table for event in machine.EVOLVE} == new_state().indexes.keys()
 
 
 def test_a_node_twice_in_a_batch_has_its_jobs_looked_at_once():

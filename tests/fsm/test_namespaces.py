@@ -10,7 +10,8 @@ from nodestate.model.command import RevertJob, ScaleJob
 from nodestate.model.job import JobStatus
 from nodestate.model.namespace import NamespaceCapabilities
 from nodestate.model.outcome import NOT_YET
-from tests.build import job
+from nodestate.model.versions import LATEST_VERSION
+from tests.build import job, new_state
 from tests.fsm.entries import START_NS
 from tests.fsm.pooling import delete_namespace, put_namespace, raise_version
 from tests.fsm.saving import restoring
@@ -18,9 +19,8 @@ from tests.fsm.work import register_job
 
 
 class Cluster:
-    def __init__(self, version=5):
-        self.state, self.index = State(), 10
-        self.apply(raise_version(version))
+    def __init__(self, version=LATEST_VERSION):
+        self.state, self.index = new_state(version=version), 10
 
     def apply(self, *commands):
         for command in commands:
@@ -30,10 +30,10 @@ class Cluster:
 
 
 def test_raising_the_version_gives_a_record_to_each_namespace_that_was_listed():
-    cluster = Cluster(4)
+    cluster = Cluster(version=4)
     cluster.apply(*(register_job(job(id_, namespace="team")) for id_ in "ba"))
     before = all_namespaces(cluster.state)
-    assert (cluster.state.namespaces, before["team"].create_index) == ({}, 12)
+    assert (cluster.state.namespaces, before["team"].create_index) == ({}, 11)
 
     cluster.apply(raise_version(5))
 
@@ -42,7 +42,7 @@ def test_raising_the_version_gives_a_record_to_each_namespace_that_was_listed():
 
 
 def test_an_older_snapshot_gets_its_namespaces_when_the_version_is_raised_again():
-    old, cluster = Cluster(4), Cluster()
+    old, cluster = Cluster(version=4), Cluster()
     old.apply(register_job(job("web", namespace="team")))
     cluster.apply(put_namespace("ops"), *restoring(old.state))
 
@@ -55,7 +55,7 @@ def test_an_older_snapshot_gets_its_namespaces_when_the_version_is_raised_again(
 
 @pytest.mark.parametrize("command", [put_namespace("ops"), delete_namespace("ops")])
 def test_a_write_waits_until_all_servers_are_upgraded(command):
-    assert machine.check(Cluster(4).state, command).reason == NOT_YET
+    assert machine.check(Cluster(version=4).state, command).reason == NOT_YET
 
 
 def test_the_first_job_creates_its_namespace_in_the_same_entry():

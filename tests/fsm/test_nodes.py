@@ -64,7 +64,6 @@ from tests.fsm.entries import (
     registration,
     status,
 )
-from tests.fsm.pooling import raise_version
 from tests.strategies import nodes
 
 INITIALIZING, READY, DOWN = NodeStatus.INITIALIZING, NodeStatus.READY, NodeStatus.DOWN
@@ -461,7 +460,6 @@ def test_many_go_down_in_one_entry_and_others_are_passed_over():
     ("desired", "after"), [("run", "disconnected"), ("stop", "down")]
 )
 def test_only_work_that_is_to_run_keeps_a_silent_node_disconnected(log, desired, after):
-    log.accept(raise_version())
     log.put_allocation(client_status="unknown", desired_status=desired)
 
     log.accept(miss())

@@ -11,7 +11,6 @@ from nodestate.model.allocation import (
     RescheduleEvent,
     RescheduleTracker,
 )
-from nodestate.model.command import RaiseVersion
 from nodestate.model.evaluation import (
     Annotation,
     Evaluation,
@@ -21,7 +20,7 @@ from nodestate.model.evaluation import (
 from nodestate.model.job import version_key
 from nodestate.model.node import NetworkResource, NodeResources, NodeStatus, Port
 from nodestate.model.outcome import PLAN_IS_OLD, RefusalCode
-from tests.build import group, id_of, job, key
+from tests.build import group, id_of, job, key, set_version
 from tests.fsm.entries import (
     N1,
     N2,
@@ -639,8 +638,8 @@ def holding(value=7311, cpu=100):
 
 
 def with_holder(log, version, cpu=100):
-    """Raise the state to this version, and let a-1 hold a port on N1."""
-    log.accept(RaiseVersion(at_ns=START_NS, version=version))
+    """Switch the state to this version, and let a-1 hold a port on N1."""
+    set_version(log.state, version)
     log.place(placement("a-1", resources=holding(cpu=cpu)))
     log.accept(evaluate_job())
 

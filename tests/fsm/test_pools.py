@@ -9,13 +9,13 @@ from nodestate.model.node import ALL_POOLS, BUILT_IN_POOLS, NodePool
 from nodestate.model.outcome import NOT_YET, RefusalCode
 from tests.build import job
 from tests.fsm.entries import N1, N2, Log, purge, register, registration
-from tests.fsm.pooling import delete_pools, put_pools, raise_version
+from tests.fsm.pooling import delete_pools, put_pools
 from tests.fsm.work import WEB, register_job, stop_job
 
 
 @pytest.fixture
 def log():
-    return Log(raise_version())
+    return Log()
 
 
 def pool_names(log):
@@ -128,7 +128,7 @@ def test_a_job_is_in_a_pool_that_is_there(log):
 
 
 def test_before_there_are_pools_a_node_makes_none_and_jobs_are_for_all():
-    log = Log(register(registration(N1, node_pool="gpu")), in_pool("moon"))
+    log = Log(register(registration(N1, node_pool="gpu")), in_pool("moon"), version=0)
 
     refused = log.refuse(put_pools("gpu"))
 

@@ -14,18 +14,19 @@ import pytest
 from hypothesis import HealthCheck, given, settings, strategies as st
 
 from nodestate.fsm import machine
-from nodestate.fsm.state import EVALUATIONS, NODES, State
+from nodestate.fsm.state import EVALUATIONS, NODES
 from nodestate.model.command import RegisterNodes
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.outcome import Accepted
 from nodestate.planning.drains import drain_commands, plan_drains
 from tests import sweeps
+from tests.build import new_state
 from tests.fsm.images import decode_state, encode_state
 from tests.fsm.invariants import FIRST_INDEX, Before, as_stored, check, worked_state
 from tests.fsm.replay import digests
 from tests.fsm.saving import load, pieces_of, restoring, set_offset
 from tests.steps import finish
-from tests.strategies import NOW_NS, registrations, sequences
+from tests.strategies import NOW_NS, registrations, sequences, versions
 from tests.waiting import WORK_DEADLINE_S
 
 pytestmark = pytest.mark.slow
@@ -53,11 +54,11 @@ def planned_drains(state):
 
 
 @pytest.mark.sweep
-@given(sequences(), st.booleans())
+@given(versions, sequences(), st.booleans())
 def test_every_entry_keeps_the_invariants_on_every_replica(
-    applying, is_drainer_running
+    version, applying, is_drainer_running
 ):
-    state, other = worked_state(), worked_state()
+    state, other = worked_state(version), worked_state(version)
     indexes = count(FIRST_INDEX)
     for command in applying:
         following = planned_drains(state) if is_drainer_running else ()
@@ -100,14 +101,14 @@ def changed_keys(before, after):
 
 
 @pytest.mark.sweep
-@given(sequences(), sequences())
-def test_a_saved_state_goes_on_as_it_would_have(applying, following):
+@given(versions, sequences(), sequences())
+def test_a_saved_state_goes_on_as_it_would_have(version, applying, following):
     """Whether it is decoded whole, loaded from pieces, or restored by entries."""
-    state = apply_all(worked_state(), applying)
+    state = apply_all(worked_state(version), applying)
     decoded, loaded = decode_state(encode_state(state)), load(pieces_of(state))
     assert pieces_of(loaded) == pieces_of(state)
-    restored = apply_all(State(), restoring(state), first_index=100)
-    expected = apply_all(worked_state(), applying)
+    restored = apply_all(new_state(version=version), restoring(state), first_index=100)
+    expected = apply_all(worked_state(version), applying)
     expected.indexes = dict(restored.indexes)
     set_offset(expected, max(restored.indexes.values()))
 
@@ -120,9 +121,11 @@ def test_a_saved_state_goes_on_as_it_would_have(applying, following):
 
 
 @pytest.mark.sweep
-@given(sequences(min_size=0, max_size=5), st.lists(registrations(), max_size=5))
-def test_a_batch_does_what_its_registrations_do_one_by_one(applying, batch):
-    state = apply_all(worked_state(), applying)
+@given(
+    versions, sequences(min_size=0, max_size=5), st.lists(registrations(), max_size=5)
+)
+def test_a_batch_does_what_its_registrations_do_one_by_one(version, applying, batch):
+    state = apply_all(worked_state(version), applying)
     other = decode_state(encode_state(state))
     index = FIRST_INDEX + len(applying)
 

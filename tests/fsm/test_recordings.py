@@ -11,11 +11,11 @@ from typing import get_args
 import pytest
 
 from nodestate.fsm.digests import table_digests
-from nodestate.fsm.state import State
 from nodestate.model.command import AskOfMember, Command, RaiseVersion
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
 from nodestate.model.outcome import Accepted, Outcome
 from nodestate.raft.entries import decode_body
+from tests.build import new_state
 from tests.fsm import recordings
 from tests.fsm.recordings import apply_body, pieces_of, short_digests
 from tests.fsm.saving import load
@@ -66,7 +66,7 @@ def test_every_command_has_an_effect_at_the_version_of_the_file(name):
 @pytest.mark.parametrize("name", SAME_BYTES)
 def test_a_replay_gives_the_same_outcomes_digests_and_snapshot(name):
     for source, log in read(name).items():
-        state = State()
+        state = new_state(version=0)
         for entry in log.entries:
             where = f"entry {entry.index} of {source}: {decode_body(entry.body)}"
 
@@ -90,7 +90,7 @@ def test_a_loaded_snapshot_has_the_same_digests_and_bytes(name):
 
 def test_a_replay_of_ed888dc_gives_its_outcomes_and_the_state_of_its_snapshot():
     for source, log in read("ed888dc-v3").items():
-        state = State()
+        state = new_state(version=0)
         for entry in log.entries:
             outcome = apply_body(state, entry.index, entry.body)
 

@@ -6,10 +6,8 @@ from msgspec.structs import replace
 
 from nodestate.fsm import machine, requests
 from nodestate.fsm.machine import Applied
-from nodestate.fsm.state import State
 from nodestate.model.command import (
     CollectGarbage,
-    RaiseVersion,
     RegisterNodes,
 )
 from nodestate.model.outcome import (
@@ -22,6 +20,8 @@ from nodestate.model.outcome import (
     Refused,
     Request,
 )
+from nodestate.model.versions import LATEST_VERSION
+from tests.build import new_state
 from tests.fsm.entries import (
     N1,
     N2,
@@ -36,7 +36,7 @@ from tests.fsm.images import decode_state, encode_state
 from tests.fsm.invariants import FIRST_INDEX, as_stored, worked_state
 from tests.fsm.pooling import raise_version
 from tests.fsm.saving import restoring
-from tests.strategies import sequences
+from tests.strategies import sequences, versions
 
 STALE = Refused(RefusalCode.STALE_REQUEST, STALE_REQUEST)
 REUSED = Refused(RefusalCode.KEY_REUSED, KEY_REUSED)
@@ -59,8 +59,8 @@ def line(*, at_ns=START_NS, asked_by="anonymous"):
 class Replica:
     """A state with a node, to which requests are applied, one index after the other."""
 
-    def __init__(self):
-        self.state = State()
+    def __init__(self, version=LATEST_VERSION):
+        self.state = new_state(version=version)
         self.index = 1
         machine.apply(self.state, 1, register())
 
@@ -296,7 +296,6 @@ def test_a_stale_id_does_not_use_its_key():
 @pytest.mark.parametrize("hours", [25, -25, 100_000])
 def test_no_servers_clock_expires_a_key(hours):
     replica, wrong_ns = Replica(), START_NS + hours * HOUR_NS
-    replica.apply(request(1), RaiseVersion(at_ns=START_NS, version=4))
     replica.key(2, "first", at_ns=wrong_ns)
     replica.key(3)
     replica.key(4, "other", at_ns=wrong_ns + 25 * HOUR_NS)
@@ -307,7 +306,6 @@ def test_no_servers_clock_expires_a_key(hours):
 
 def test_the_leader_expires_keys_by_index_and_a_late_entry_revives_none():
     replica = Replica()
-    replica.apply(request(1), RaiseVersion(at_ns=START_NS, version=4))
     old = replica.key(2, "old").outcome.index
     replica.key(3, "young")
     for sequence, index in ((4, old), (5, old - 1)):
@@ -322,8 +320,6 @@ def test_the_leader_expires_keys_by_index_and_a_late_entry_revives_none():
 
 def test_a_restored_snapshot_of_another_cluster_expires_no_key():
     replica, other = Replica(), Replica()
-    for one in (replica, other):
-        one.apply(None, RaiseVersion(at_ns=START_NS, version=4))
     other.apply(None, CollectGarbage(at_ns=0, expired_keys_index=1000))
     replica.key(1)
 
@@ -334,7 +330,7 @@ def test_a_restored_snapshot_of_another_cluster_expires_no_key():
 
 
 def test_before_version_4_a_key_expires_by_the_times_in_the_log():
-    replica = Replica()
+    replica = Replica(version=3)
     replica.key(1)
 
     at_ns = START_NS + requests.KEY_AGE_NS
@@ -346,7 +342,7 @@ def test_before_version_4_a_key_expires_by_the_times_in_the_log():
 
 
 def test_time_that_goes_back_makes_no_key_young_again():
-    replica = Replica()
+    replica = Replica(version=3)
     replica.key(1, "old")
     replica.key(2, "ahead", at_ns=START_NS + requests.KEY_AGE_NS + 1)
 
@@ -375,7 +371,7 @@ def test_keys_are_bounded_by_number_the_oldest_go_first(monkeypatch):
 
 
 def test_an_agent_that_is_refused_uses_up_no_key():
-    replica = Replica()
+    replica = Replica(version=2)
     wrong = register(registration(N1, secret=OTHER_SECRET))
     replica.apply(request(1), register(registration(N1)))
 
@@ -451,15 +447,17 @@ def apply_all(state, log, first_index=FIRST_INDEX):
 
 
 @pytest.mark.sweep
-@given(entry_lists(), st.lists(st.tuples(st.integers(0, 40), st.integers(0, 40))))
-def test_repeats_anywhere_leave_the_state_as_it_is_without_them(log, repeats):
+@given(
+    versions, entry_lists(), st.lists(st.tuples(st.integers(0, 40), st.integers(0, 40)))
+)
+def test_repeats_anywhere_leave_the_state_as_it_is_without_them(version, log, repeats):
     with_repeats = [(entry, False) for entry in log]
     for what, where in repeats:
         if log:
             first = with_repeats.index((log[what % len(log)], False))
             position = first + 1 + where % (len(with_repeats) - first)
             with_repeats.insert(position, (log[what % len(log)], True))
-    state, other = worked_state(), worked_state()
+    state, other = worked_state(version), worked_state(version)
 
     first_outcomes = {}
     for index, ((asked, command), is_again) in enumerate(with_repeats, FIRST_INDEX):
@@ -475,9 +473,9 @@ def test_repeats_anywhere_leave_the_state_as_it_is_without_them(log, repeats):
 
 
 @pytest.mark.sweep
-@given(entry_lists())
-def test_two_replicas_remember_the_same(log):
-    one, other = worked_state(), worked_state()
+@given(versions, entry_lists())
+def test_two_replicas_remember_the_same(version, log):
+    one, other = worked_state(version), worked_state(version)
     stored = as_stored([command for _, command in log])
 
     applied = apply_all(one, log)
@@ -490,9 +488,9 @@ def test_two_replicas_remember_the_same(log):
 
 
 @pytest.mark.sweep
-@given(entry_lists(), st.integers(0, 20))
-def test_a_restored_state_remembers_what_was_answered(log, cut):
-    state = worked_state()
+@given(versions, entry_lists(), st.integers(0, 20))
+def test_a_restored_state_remembers_what_was_answered(version, log, cut):
+    state = worked_state(version)
     apply_all(state, log[:cut])
 
     restored = decode_state(encode_state(state))
@@ -506,9 +504,9 @@ def test_a_restored_state_remembers_what_was_answered(log, cut):
 
 
 @pytest.mark.sweep
-@given(entry_lists())
-def test_a_key_is_applied_once_for_each_caller(log):
-    state = worked_state()
+@given(versions, entry_lists())
+def test_a_key_is_applied_once_for_each_caller(version, log):
+    state = worked_state(version)
 
     applied = apply_all(state, log)
 

@@ -14,7 +14,7 @@ from nodestate.fsm.state import BOOTSTRAP_KEY, State
 from nodestate.model.acl import ACLBootstrap
 from nodestate.model.event import StateRestored
 from nodestate.model.outcome import Accepted, Origin, RefusalCode, Refused, Request
-from tests.build import key
+from tests.build import key, new_state
 from tests.fsm.entries import N1, N2, Log, drain, register, registration
 from tests.fsm.images import encode_state
 from tests.fsm.invariants import worked_state
@@ -47,8 +47,8 @@ KEPT = {
 class Replica(Log):
     """A state with two nodes, and the index of its last entry."""
 
-    def __init__(self, state=None, index=0):
-        self.state = state or State()
+    def __init__(self, state=None, index=1):
+        self.state = state or new_state()
         self.index = index
 
     def apply(self, *commands):
@@ -301,8 +301,7 @@ def test_a_restore_that_takes_too_long_is_dropped(replica, monkeypatch):
 def test_a_restore_opens_no_bootstrap():
     before, after = ACLBootstrap(modify_index=5), ACLBootstrap(modify_index=9)
     for restored, known in ((before, after), (None, after), (before, None)):
-        saved, replica = State(), Replica()
-        replica.apply(raise_version())
+        saved, replica = new_state(), Replica()
         if restored is not None:
             saved.acl_bootstrap[BOOTSTRAP_KEY] = restored
         if known is not None:
@@ -317,7 +316,7 @@ def test_a_restore_opens_no_bootstrap():
 
 def test_where_nobody_ever_made_a_token_a_restore_leaves_it_so():
     replica = Replica()
-    replica.apply(raise_version(), *restoring(State()))
+    replica.apply(*restoring(new_state()))
 
     assert not replica.state.acl_bootstrap
 
@@ -325,7 +324,6 @@ def test_where_nobody_ever_made_a_token_a_restore_leaves_it_so():
 def test_a_restore_turns_no_two_records_round():
     saved = full_state()
     replica = Replica()
-    replica.accept(raise_version())
 
     replica.accept(*restoring(saved))
 
@@ -339,7 +337,7 @@ def test_a_restore_turns_no_two_records_round():
 
 
 def test_a_namespace_gets_no_index_from_a_job_of_another_cluster():
-    saved = Log(raise_version(4), register_job(job(namespace="team"))).state
+    saved = Log(register_job(job(namespace="team")), version=4).state
     replica = Replica()
     replica.accept(*restoring(saved))
 

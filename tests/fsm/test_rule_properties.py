@@ -12,14 +12,12 @@ from msgspec.structs import replace
 
 from cluster.checkers.node_rules import BUDGET, CAUSE, DUE, PER_RACK, RuleJudge
 from nodestate.fsm import machine
-from nodestate.fsm.state import State
 from nodestate.model.batch import Parameterized
 from nodestate.model.command import (
     CompletedDrain,
     DeleteNodeRule,
     DeregisterJob,
     ExpireConditions,
-    RaiseVersion,
     ReleaseHold,
     SetOverallBudget,
     SetRuleStanding,
@@ -27,10 +25,9 @@ from nodestate.model.command import (
 from nodestate.model.event import StateRestored
 from nodestate.model.node import compute_class
 from nodestate.model.node_rule import Action, Budget, Relapses, Repair, Standing
-from nodestate.model.versions import LATEST_VERSION
 from nodestate.planning.node_rules import standing_command, step_command
 from tests import build, sweeps
-from tests.build import SECOND_NS, key
+from tests.build import SECOND_NS, key, new_state
 from tests.fsm import entries, invariants, work
 from tests.fsm.entries import SEED, START_NS
 from tests.fsm.images import decode_state, encode_state
@@ -57,12 +54,11 @@ class Player:
 
     def __init__(self, seed):
         self.rng = random.Random(seed)
-        self.state, self.now_ns = State(), START_NS
+        self.state, self.now_ns = new_state(), START_NS
         self.commands, self.planned, self.saved = [], [], []
         self.counts = Counter()
         self.judge = RuleJudge(self.counts)
         repair = build.job("repair", parameterized_job=Parameterized())
-        self.apply(RaiseVersion(at_ns=0, version=LATEST_VERSION))
         self.apply(work.register_job(repair))
         for one in NODES:
             self.register(one)
@@ -231,7 +227,7 @@ def play(seed):
     assert player.due() == []
     assert not (violations := list(player.judge.at_rest(player.state))), violations
 
-    again = State()
+    again = new_state()
     for index, command in enumerate(invariants.as_stored(player.commands), 1):
         machine.apply(again, index, command)
     assert encode_state(again) == encode_state(player.state)

@@ -23,7 +23,7 @@ def health(log):
 
 
 def test_only_a_change_of_health_is_written():
-    log = placed(7)
+    log = placed()
 
     assert log.followed(checked("pending")) == ["service.registered"]
     assert health(log) == ("pending", False)
@@ -36,14 +36,14 @@ def test_only_a_change_of_health_is_written():
 
 @pytest.mark.parametrize("before", ["passing", "critical", UNSET])
 def test_an_agent_without_results_changes_no_health(before):
-    log = placed(7)
+    log = placed()
     log.accept(checked(before))
 
     assert log.followed(checked("pending")) == []
 
 
 def test_an_instance_without_a_report_is_healthy_whatever_its_agent_claims():
-    log = placed(7)
+    log = placed()
     log.accept(checked("", health="critical", provider="nomad", meta={}))
 
     assert health(log) == (UNSET, True)
@@ -54,7 +54,7 @@ def test_an_instance_without_a_report_is_healthy_whatever_its_agent_claims():
     ("reported", "after"), [("passing", ("stopping", False)), (UNSET, (UNSET, True))]
 )
 def test_the_entry_that_stops_an_allocation_ends_its_reported_health(reported, after):
-    log = placed(7)
+    log = placed()
     log.accept(checked(reported))
     log.accept(evaluate_job())
 
@@ -67,7 +67,7 @@ def test_the_entry_that_stops_an_allocation_ends_its_reported_health(reported, a
 @pytest.mark.parametrize("back", [status(NodeStatus.READY), register()])
 @pytest.mark.parametrize("reported", ["passing", "critical", UNSET])
 def test_no_instance_is_healthy_while_its_node_is_disconnected(reported, back):
-    log = placed(7, max_client_disconnect=60 * SECOND_NS)
+    log = placed(max_client_disconnect=60 * SECOND_NS)
     log.accept(checked(reported))
 
     log.accept(miss(N1))

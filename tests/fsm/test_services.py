@@ -9,6 +9,7 @@ from nodestate.model.command import DeleteService, SeenNode
 from nodestate.model.node import NodeStatus
 from nodestate.model.outcome import RefusalCode
 from nodestate.model.service import INSTANCES_PER_ALLOCATION_MAX
+from nodestate.model.versions import LATEST_VERSION
 from tests.build import SECOND_NS, group, id_of, job
 from tests.fsm.entries import (
     N1,
@@ -39,9 +40,9 @@ SERVICES = [{"Name": "http", "Provider": "nomad"}]
 FIRST, SECOND = instance("a-1"), instance("a-2")
 
 
-def placed(version=5, services=SERVICES, **fields):
+def placed(version=LATEST_VERSION, services=SERVICES, **fields):
     offering = job("web", group(services=services, **fields))
-    log = WorkLog(raise_version(version), register_job(offering))
+    log = WorkLog(register_job(offering), version=version)
     log.place(placement("a-1", N1), placement("a-2", N2))
     log.accept(report(reported("a-1")))
     return log

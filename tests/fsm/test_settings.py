@@ -21,11 +21,11 @@ from tests.fsm.work import register_job, stop_job
 
 
 def test_a_state_begins_with_the_oldest_rules():
-    assert Log().state.version == 0
+    assert Log(version=0).state.version == 0
 
 
 def test_the_version_is_raised_by_an_entry():
-    log = Log()
+    log = Log(version=0)
 
     accepted = log.accept(raise_version())
 
@@ -37,7 +37,7 @@ def test_the_version_is_raised_by_an_entry():
 
 
 def test_a_version_that_is_there_is_not_raised_again():
-    log = Log(raise_version())
+    log = Log()
 
     assert log.accept(raise_version()).index == 0
 
@@ -49,7 +49,8 @@ def test_with_the_version_come_the_pools_that_nodes_are_in():
             registration(N2, node_pool="arm"),
             registration(N3, node_pool="gpu"),
             registration(key(4)),
-        )
+        ),
+        version=0,
     )
 
     events = log.apply(raise_version()).events
@@ -66,7 +67,7 @@ def test_with_the_version_come_the_pools_that_nodes_are_in():
 )
 def test_what_some_server_may_not_know_must_not_enter_the_log(command):
     """A server of an older release stops when it is to apply what it does not know."""
-    old, new = Log(), Log(raise_version())
+    old, new = Log(version=0), Log()
 
     refused = machine.check(old.state, command)
 
@@ -87,15 +88,15 @@ def test_what_some_server_may_not_know_must_not_enter_the_log(command):
 )
 def test_what_the_first_release_takes_for_something_else_waits_for_all(command):
     """A pattern is a name there, and fields that it does not know say nothing."""
-    refused = machine.check(Log().state, command)
+    refused = machine.check(Log(version=3).state, command)
 
     assert refused == Refused(RefusalCode.CONFLICT, NOT_YET)
-    assert machine.check(Log(raise_version()).state, command) is None
-    assert machine.check(Log().state, register_job()) is None
+    assert machine.check(Log().state, command) is None
+    assert machine.check(Log(version=3).state, register_job()) is None
 
 
 def test_what_nobody_has_set_is_as_in_a_new_cluster():
-    state = Log(raise_version()).state
+    state = Log().state
 
     assert state.autopilot == AutopilotSettings(create_index=1, modify_index=1)
     assert state.scheduler == SchedulerSettings(create_index=1, modify_index=1)
@@ -109,7 +110,7 @@ def test_what_nobody_has_set_is_as_in_a_new_cluster():
     ],
 )
 def test_a_setting_is_written_whole(setting):
-    log = Log(raise_version())
+    log = Log()
     log.accept(update_setting(type(setting)()))
 
     index = log.accept(update_setting(setting)).index
@@ -121,7 +122,7 @@ def test_a_setting_is_written_whole(setting):
 
 
 def test_a_setting_that_has_changed_since_it_was_read_stays():
-    log = Log(raise_version())
+    log = Log()
     first = update_setting(
         SchedulerSettings(scheduler_algorithm="spread"),
         is_index_enforced=True,

@@ -24,7 +24,7 @@ from nodestate.model.node import NodePool, NodeStatus
 from nodestate.model.settings import StateVersion
 from nodestate.model.versions import LATEST_VERSION
 from tests import sweeps
-from tests.build import key, node
+from tests.build import key, new_state, node
 from tests.conformance.rows import rows
 from tests.fsm.entries import (
     N1,
@@ -83,17 +83,19 @@ def test_a_restored_state_is_the_one_that_was_written():
 
     restored = decode_state(encode_state(state))
 
-    for name in vars(State()):
+    for name in vars(new_state()):
         assert getattr(restored, name) == getattr(state, name), name
     assert encode_state(restored) == encode_state(state)
 
 
 def test_an_empty_state_survives():
-    assert encode_state(decode_state(encode_state(State()))) == encode_state(State())
+    assert encode_state(decode_state(encode_state(new_state()))) == encode_state(
+        new_state()
+    )
 
 
 def test_the_way_to_a_state_does_not_show():
-    one, other = State(), State()
+    one, other = new_state(), new_state()
     for node_key in (N1, N2, N3):
         one.put_at(State.nodes, node_key, node(node_key, meta={"a": "1", "b": "2"}))
         one.node_secrets[node_key] = b"s"
@@ -121,7 +123,7 @@ def test_the_digest_is_that_of_the_bytes():
 
 @pytest.mark.parametrize("version", [0, FORMAT_VERSION + 1])
 def test_another_format_is_refused(version):
-    content = msgspec.msgpack.decode(encode_state(State()))
+    content = msgspec.msgpack.decode(encode_state(new_state()))
     content["version"] = version
 
     with pytest.raises(SnapshotError, match=f"format {version}, this server reads 1"):
@@ -156,7 +158,7 @@ def test_a_flipped_byte_is_refused_or_read():
 
 def wide_state():
     """A state whose nodes take three pieces."""
-    state = State()
+    state = new_state()
     for number in range(2 * RECORDS_PER_PIECE + 1):
         state.put_at(State.nodes, key(number), node(key(number)))
     return state
@@ -171,18 +173,19 @@ def test_a_state_comes_back_as_it_was():
 
     restored = load(pieces_of(state))
 
-    for name in vars(State()):
+    for name in vars(new_state()):
         assert getattr(restored, name) == getattr(state, name), name
     assert pieces_of(restored) == pieces_of(state)
 
 
 def test_an_empty_state_is_one_piece():
-    assert len(pieces_of(State())) == 1
-    assert encode_state(load(pieces_of(State()))) == encode_state(State())
+    empty = new_state(version=0)
+    assert len(pieces_of(empty)) == 1
+    assert encode_state(load(pieces_of(empty))) == encode_state(empty)
 
 
 def test_the_way_to_a_state_does_not_show_in_pieces():
-    one, other = State(), State()
+    one, other = new_state(), new_state()
     for number in range(500):
         evaluation = Evaluation(id=f"{number:05d}")
         one.put(State.evaluations, evaluation)
@@ -201,7 +204,7 @@ def test_the_way_to_a_state_does_not_show_in_pieces():
 
 
 def test_no_piece_has_many_records():
-    assert len(pieces_of(wide_state())) == 4
+    assert len(pieces_of(wide_state())) == len(pieces_of(new_state())) + 3
     assert load(pieces_of(wide_state())).nodes == wide_state().nodes
 
 
@@ -231,7 +234,7 @@ def test_what_is_nested_without_end_is_refused():
 
 
 def test_a_piece_may_be_a_pause_without_content():
-    state = State()
+    state = new_state()
     for number in range(5000):
         state.put(State.node_pools, NodePool(name=str(number)))
 
@@ -267,7 +270,7 @@ def test_pieces_in_another_order_are_refused():
 def test_keys_out_of_order_are_refused():
     evaluations = [Evaluation(id="b"), Evaluation(id="a")]
     rows = [(evaluation.id, evaluation) for evaluation in evaluations]
-    head = changed(pieces_of(State())[0], counts={"evaluations": 2})
+    head = changed(pieces_of(new_state(version=0))[0], counts={"evaluations": 2})
 
     with pytest.raises(SnapshotError, match="keys of table evaluations are out of ord"):
         load([head, MSGPACK.encode(("evaluations", rows))])
@@ -317,12 +320,12 @@ def test_nothing_at_all_is_no_state():
 )
 def test_what_a_newer_version_wrote_is_refused(fields, text):
     with pytest.raises(SnapshotError, match=text):
-        load([changed(pieces_of(State())[0], **fields)])
+        load([changed(pieces_of(new_state(version=0))[0], **fields)])
 
 
 def test_a_state_that_goes_by_newer_rules_is_refused():
     """Whoever went on from it by the older ones would make another state than others."""
-    state = State()
+    state = new_state()
     state.settings[StateVersion.kind] = StateVersion(number=LATEST_VERSION)
     assert load(pieces_of(state)).version == LATEST_VERSION
 
@@ -332,7 +335,7 @@ def test_a_state_that_goes_by_newer_rules_is_refused():
 
 
 def test_a_piece_of_a_table_that_nobody_knows_is_refused():
-    head = pieces_of(State())[0]
+    head = pieces_of(new_state(version=0))[0]
 
     with pytest.raises(SnapshotError, match="newer version"):
         load([head, msgspec.msgpack.encode(("volumes", []))])
@@ -340,7 +343,7 @@ def test_a_piece_of_a_table_that_nobody_knows_is_refused():
 
 def test_what_an_older_version_wrote_is_read():
     """It knew fewer tables, and fewer fields of what it knew."""
-    head = pieces_of(State())[0]
+    head = pieces_of(new_state(version=0))[0]
     counts = msgspec.msgpack.decode(head)["counts"]
     del counts["idempotency_keys"]
 

@@ -14,7 +14,7 @@ from nodestate.model.evaluation import (
 )
 from nodestate.model.job import Job, JobKey, JobType, JobVersionKey
 from nodestate.model.node import NetworkResource, NodeKey
-from tests.build import key, node
+from tests.build import key, new_state, node
 from tests.conformance.rows import rows
 from tests.fsm.entries import (
     N1,
@@ -34,14 +34,14 @@ KEYS = [NodeKey(f"{start}{number:028x}") for start in ("11aa", "11ab", "22aa") f
 
 
 def state_with(*keys):
-    state = State()
+    state = new_state()
     for node_key in keys:
         state.put_at(State.nodes, node_key, node(node_key))
     return state
 
 
-def test_a_new_state_is_empty():
-    state = State()
+def test_a_state_is_empty_before_its_first_entry():
+    state = new_state(version=0)
 
     assert set(state.indexes.values()) == {0}
     assert state.node(N1) is None
@@ -76,7 +76,7 @@ def test_a_removed_node_leaves_nothing_behind():
 
 
 def test_allocations_are_found_by_node_in_order():
-    state = State()
+    state = new_state()
     for allocation_id, node_key in (("b", N1), ("a", N1), ("c", N2)):
         state.put(State.allocations, Allocation(id=allocation_id, node_key=node_key))
     state.put(
@@ -90,7 +90,7 @@ def test_allocations_are_found_by_node_in_order():
 
 
 def test_jobs_are_told_apart_by_namespace():
-    state = State()
+    state = new_state()
     jobs = [Job(id="web"), Job(id="web", namespace="apps")]
 
     for job in jobs:
@@ -101,10 +101,10 @@ def test_jobs_are_told_apart_by_namespace():
 
 def test_a_shallow_copy_stays_as_it_was_and_shares_the_records():
     log_state = full_state()
-    before = {name: deepcopy(getattr(log_state, name)) for name in vars(State())}
+    before = {name: deepcopy(getattr(log_state, name)) for name in vars(new_state())}
 
     copy = log_state.shallow_copy()
-    for name in vars(State()):
+    for name in vars(new_state()):
         assert getattr(copy, name) == before[name], name
     assert copy.nodes[N2] is log_state.nodes[N2]
 
@@ -120,13 +120,13 @@ def test_a_shallow_copy_stays_as_it_was_and_shares_the_records():
     log_state.indexes["nodes"] = 0
     log_state.evaluations.clear()
 
-    for name in vars(State()):
+    for name in vars(new_state()):
         assert getattr(copy, name) == before[name], name
 
 
 def test_a_node_knows_what_is_taken_of_it():
     network = NetworkResource(device="eth0")
-    state = State()
+    state = new_state()
     first = Allocation(id="a", node_key=N1, allocated_resources=resources(100))
     state.put(State.allocations, first)
     with_network = resources(50, networks=[network])
@@ -149,7 +149,7 @@ def test_a_node_knows_what_is_taken_of_it():
 
 
 def test_what_is_taken_follows_an_allocation_to_another_node():
-    state = State()
+    state = new_state()
     first = Allocation(id="a", node_key=N1, allocated_resources=resources(100))
     state.put(State.allocations, first)
     taken = state.usage_of(N1)
@@ -160,7 +160,7 @@ def test_what_is_taken_follows_an_allocation_to_another_node():
 
 
 def test_a_periodic_job_knows_its_childrens_allocations_until_they_end():
-    state, parent = State(), JobKey(("default", "tick"))
+    state, parent = new_state(), JobKey(("default", "tick"))
     launched = Allocation(id="a", namespace="default", job_id="tick/periodic-60")
     state.put(State.allocations, launched)
     assert [*state.launched_allocations.group(parent)] == ["a"]
@@ -171,7 +171,7 @@ def test_a_periodic_job_knows_its_childrens_allocations_until_they_end():
 
 
 def test_work_is_counted_by_job():
-    state = State()
+    state = new_state()
     state.put(State.allocations, Allocation(id="a", job_id="web"))
     state.put(State.evaluations, Evaluation(id="e", job_id="web", status="blocked"))
     assert state.work_of(WEB) == Work(1, 1)
@@ -188,7 +188,7 @@ def test_work_is_counted_by_job():
 
 
 def test_an_allocation_moves_between_versions():
-    state = State()
+    state = new_state()
     known = Allocation(id="a", job_id="web", job_create_index=5, eval_id="e")
     state.put(State.allocations, known)
 
@@ -201,7 +201,7 @@ def test_an_allocation_moves_between_versions():
 
 
 def test_system_jobs_are_found_in_order():
-    state = State()
+    state = new_state()
     for id_ in ("b", "a"):
         state.put(State.jobs, Job(id=id_, type=JobType.SYSTEM))
     state.put(State.jobs, Job(id="c"))

@@ -8,11 +8,12 @@ from nodestate.errors import SnapshotError
 from nodestate.fsm.state import State
 from nodestate.fsm.tables import RUN_KEYS, Change, in_order
 from nodestate.model.node import NodePool
+from tests.build import new_state
 from tests.fsm.states import full_state
 
 
 def test_a_table_that_is_put_back_has_the_same_records():
-    state, other = full_state(), State()
+    state, other = full_state(), new_state(version=0)
 
     for table in State.tables:
         items = [item for item in table.items(state) if item is not None]
@@ -24,7 +25,7 @@ def test_a_table_that_is_put_back_has_the_same_records():
 
 
 def test_observers_hear_of_each_record_before_and_after():
-    state, changes = State(), []
+    state, changes = new_state(), []
     state.observers.append(changes.append)
     first, second = NodePool(name="gpu"), NodePool(name="gpu", description="fast")
 

@@ -20,7 +20,7 @@ KEY = ("default", "db")
 
 @pytest.fixture
 def log():
-    return Log(raise_version(), put_variable("db"))
+    return Log(put_variable("db"))
 
 
 def test_an_update_keeps_when_the_variable_was_created(log):
@@ -60,7 +60,7 @@ def test_a_deleted_variable_leaves_the_record_of_its_key(log):
 
 
 def test_the_newest_key_stays_so_when_a_restore_makes_the_indexes_equal():
-    saved, younger = Log(*[raise_version()] * 9), Log(raise_version())
+    saved, younger = Log(*[raise_version()] * 9), Log()
     for number, key_id in enumerate("za"):
         command = put_variable(key_id)
         variable = replace(command.variable, key_id=key_id)
@@ -73,7 +73,7 @@ def test_the_newest_key_stays_so_when_a_restore_makes_the_indexes_equal():
 
 
 def test_a_rotated_key_stays_active_after_a_restore_though_the_clock_went_back():
-    saved, younger = Log(*[raise_version()] * 9), Log(raise_version())
+    saved, younger = Log(*[raise_version()] * 9), Log()
     saved.accept(put_variable("db"))
     saved.accept(RotateRootKey(at_ns=START_NS - 5, key_id="a"))
 
@@ -114,7 +114,7 @@ def test_a_plain_rotation_ends_no_full_one_and_notes_when_an_unused_key_retired(
 
 
 def test_version_5_writes_under_any_key_and_changes_no_record_of_a_key():
-    log, newer = Log(raise_version(5), put_variable("db")), put_variable("other")
+    log, newer = Log(put_variable("db"), version=5), put_variable("other")
     log.accept(replace(newer, variable=replace(newer.variable, key_id="new")))
     keys = dict(log.state.root_keys)
 

@@ -31,12 +31,13 @@ from nodestate.model.job import JobKey, JobStatus, JobType, version_key
 from nodestate.model.node import ELIGIBLE, NodeStatus
 from nodestate.model.outcome import Accepted
 from tests import build
-from tests.build import group, key
+from tests.build import group, key, new_state
 from tests.fsm import entries, work
 from tests.fsm.entries import SECRET
 from tests.fsm.images import decode_state, encode_state
 from tests.fsm.invariants import as_stored
 from tests.fsm.work import ROOM, resources
+from tests.strategies import versions
 
 FIRST_INDEX = 10
 NODES = (key(1), key(2))
@@ -47,8 +48,8 @@ GROUPS = ("g", "h")
 class Player:
     """A state, and steps drawn for it as it is by then."""
 
-    def __init__(self):
-        self.state = State()
+    def __init__(self, version):
+        self.state = new_state(version=version)
         self.index = FIRST_INDEX
         self.commands = []
         self.has_collected = False
@@ -178,7 +179,7 @@ class Seen:
 def check_state(state):
     """Hold a state to itself: indexes, statuses, versions and links."""
     again = decode_state(encode_state(state))
-    for name in vars(State()):
+    for name in vars(new_state()):
         if name != "restore":
             assert getattr(again, name) == getattr(state, name), name
     for table in State.tables:
@@ -405,16 +406,16 @@ STEPS = (
 
 
 @pytest.mark.sweep
-@given(st.data())
-def test_every_entry_keeps_what_must_hold(data):
-    player = Player()
+@given(versions, st.data())
+def test_every_entry_keeps_what_must_hold(version, data):
+    player = Player(version)
 
     for step in data.draw(st.lists(st.sampled_from(STEPS), min_size=8, max_size=25)):
         command = step(player, data.draw)
         if command is not None:
             player.apply(command)
 
-    again = State()
+    again = new_state(version=version)
     for index, command in enumerate(as_stored(player.commands), FIRST_INDEX + 1):
         machine.apply(again, index, command)
     assert encode_state(again) == encode_state(player.state)

@@ -26,6 +26,7 @@ from nodestate.model.evaluation import Placement, Plan, Stop
 from nodestate.model.job import JobKey, ReschedulePolicy, version_key
 from nodestate.model.outcome import Accepted
 from nodestate.model.service import ServiceInstance, id_prefix
+from nodestate.model.versions import LATEST_VERSION
 from tests.build import SECOND_NS, allocated, group, job, key, node_resources
 from tests.fsm.entries import (
     N1,
@@ -189,12 +190,13 @@ class Working(Log):
 class WorkLog(Working):
     """Such a log with two nodes that have room."""
 
-    def __init__(self, *commands):
+    def __init__(self, *commands, version=LATEST_VERSION):
         super().__init__(
             register(
                 registration(N1, node_resources=ROOM),
                 registration(N2, node_resources=ROOM),
-            )
+            ),
+            version=version,
         )
         for command in commands:
             self.accept(command)

@@ -10,14 +10,13 @@ import pytest
 import zstandard
 from msgspec.structs import replace
 
-from nodestate.fsm.state import State
 from nodestate.history import file, recorder
 from nodestate.history.kinds import KINDS
 from nodestate.history.reading import reading
 from nodestate.model.command import EraseJob, RaiseVersion
 from nodestate.model.outcome import Accepted
 from nodestate.model.versions import LATEST_VERSION
-from tests.build import job, job_body
+from tests.build import job, job_body, new_state
 from tests.fsm.entries import START_NS
 from tests.fsm.saving import restoring
 from tests.fsm.work import WEB, register_job, stop_job
@@ -283,7 +282,7 @@ async def test_the_reason_of_an_erased_entry_goes_too(kept):
 async def test_a_restore_does_not_lift_an_erasure(start):
     lagging = start("lagging")
     await leak(lagging)
-    kept = start(snapshot=[*lagging.commands, ERASE, *restoring(State())])
+    kept = start(snapshot=[*lagging.commands, ERASE, *restoring(new_state())])
 
     await Peers(kept, lagging=lagging).rest()
 

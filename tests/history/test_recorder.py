@@ -19,10 +19,10 @@ from nodestate.history.patches import WHOLE_EVERY, Undoing
 from nodestate.history.reading import Wanted, When, reading
 from nodestate.model.command import Rekeyed, RekeyVariables, RotateRootKey
 from nodestate.model.secrets import holds_secrets
-from tests.build import key
+from tests.build import key, new_state
 from tests.fakes import FakeClock, settle
 from tests.fsm.entries import START_NS, drain, eligibility, register, registration
-from tests.fsm.pooling import put_variable, raise_version
+from tests.fsm.pooling import put_variable
 from tests.fsm.saving import restoring
 from tests.fsm.states import full_state
 from tests.history.keeping import SHOWN_TABLES, Kept
@@ -93,7 +93,7 @@ async def test_the_entry_that_formed_the_cluster_is_no_beginning(start, covered)
 
 
 async def test_a_nodes_change_before_a_restore_is_told_from_memory_as_from_disk(kept):
-    kept.apply(register(), drain(), *restoring(State()))
+    kept.apply(register(), drain(), *restoring(new_state()))
 
     in_memory = (await kept.page()).entries
     await kept.history.save(kept.index)
@@ -103,7 +103,7 @@ async def test_a_nodes_change_before_a_restore_is_told_from_memory_as_from_disk(
 
 async def test_a_restore_is_told_and_ends_time_travel(kept):
     await kept.write()
-    kept.apply(*restoring(State()))
+    kept.apply(*restoring(new_state()))
     restored = kept.index
     await kept.write()
 
@@ -119,7 +119,7 @@ async def test_a_restore_is_told_and_ends_time_travel(kept):
 @pytest.mark.parametrize("is_cut", [False, True])
 async def test_a_restore_hides_only_what_no_later_change_has_found(kept, is_cut):
     """Servers cut their chunks at different entries, and have to tell the same."""
-    kept.apply(raise_version(), put_variable("db"))
+    kept.apply(put_variable("db"))
     for key_id in "ab":
         (known,) = kept.replica.state().variables.values()
         new = Rekeyed(known.key, key_id.encode(), sha256(known.ciphertext).digest())
@@ -129,7 +129,7 @@ async def test_a_restore_hides_only_what_no_later_change_has_found(kept, is_cut)
         )
     if is_cut:
         await kept.history.save(kept.index)
-    kept.apply(*restoring(State()))
+    kept.apply(*restoring(new_state()))
     await kept.history.save(kept.index)
 
     entries = (await kept.page()).entries

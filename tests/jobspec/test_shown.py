@@ -13,9 +13,9 @@ from nodestate.jobspec.shown import shown_job
 from nodestate.jobspec.submission import read_submission
 from nodestate.model.encoding import encode_json
 from nodestate.model.job import Job
-from nodestate.model.settings import VERSION, StateVersion
 from nodestate.model.versions import LATEST_VERSION, without_newer_fields
 from nodestate.planning.updates import as_stored, is_destructive
+from tests.build import new_state
 from tests.planning.fleets import node, selection_of, state_of
 from tests.steps import finish
 
@@ -33,8 +33,7 @@ NOMAD_SERVICE = {"Provider": "nomad", "Checks": [{"Type": "tcp"}]}
 
 def stored(sent, known=None, version=LATEST_VERSION):
     """Return what a registration proposes while `known` is registered."""
-    state = State()
-    state.settings[VERSION] = StateVersion(number=version)
+    state = new_state(version=version)
     if known is not None:
         state.put(State.jobs, known)
     return without_newer_fields(as_stored(state, read_submission(sent).job), version)

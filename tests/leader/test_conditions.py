@@ -6,10 +6,8 @@ from nodestate.model.command import (
     ConditionReport,
     ExpireConditions,
     PurgeNodes,
-    RaiseVersion,
     SetConditions,
 )
-from nodestate.model.versions import LATEST_VERSION
 from tests.build import SECOND_NS
 from tests.leader.worlds import Clients, key_of
 
@@ -18,7 +16,6 @@ def report(world, ttl_s, number=1, name="disk"):
     """Report a condition that ends in one and a half times `ttl_s`."""
     if world.replica.state().node(key_of(number)) is None:
         world.register(number)
-        world.replica.apply(RaiseVersion(at_ns=1, version=LATEST_VERSION))
     reports = (ConditionReport(name, healthy=False, ttl=ttl_s * SECOND_NS),)
     at_ns = world.clock.now_ns()
     world.replica.apply(SetConditions(at_ns=at_ns, key=key_of(number), reports=reports))

@@ -25,7 +25,6 @@ def world():
 
 class Led(Clients):
     async def start(self, first):
-        self.upgrade()
         self.add(*map(roomy, range(5))).register(first)
         await self.step(1)
         await self.obey().step(1)

@@ -5,7 +5,7 @@ import pytest
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import OutcomeUnknownError
 from nodestate.leader.holds import IDLE_S_MAX
-from nodestate.model.command import EndHolds, RaiseVersion, SetHold
+from nodestate.model.command import EndHolds, SetHold
 from nodestate.model.node import NodeStatus
 from tests.build import SECOND_NS
 from tests.leader.worlds import Clients, World, key_of
@@ -18,7 +18,6 @@ def world():
 
 def hold_for(world, seconds, status=NodeStatus.READY):
     world.register(1, status=status)
-    world.replica.apply(RaiseVersion(at_ns=1, version=5))
     until_ns = world.clock.now_ns() + seconds * SECOND_NS
     Clients(world).do(SetHold, key=key_of(1), owner="oncall", until_ns=until_ns)
 

@@ -23,6 +23,8 @@ from nodestate.model.command import (
 )
 from nodestate.model.outcome import Accepted, IdempotencyKey
 from nodestate.model.versions import LATEST_VERSION
+from tests.build import set_version
+from tests.fsm.entries import register
 from tests.fsm.states import full_state
 
 SILENCE_S = SILENT_LOOKS_MAX * LOOK_S
@@ -106,12 +108,14 @@ async def test_a_failed_abandonment_is_tried_again(world, services, error):
 
 
 async def test_nothing_is_raised_while_a_member_does_not_know_it(world, services):
+    set_version(world.replica.state(), 3)
     await world.clock.step(LOOK_S_MAX)
 
     assert world.proposed(RaiseVersion) == []
 
 
 async def test_a_write_waits_long_enough_for_a_member_that_came_late(world, services):
+    set_version(world.replica.state(), 3)
     for _ in range(20):
         await world.clock.step(VERSION_S_MAX)
     world.known_version = LATEST_VERSION
@@ -122,6 +126,7 @@ async def test_a_write_waits_long_enough_for_a_member_that_came_late(world, serv
 
 
 async def test_the_version_is_raised_once_all_know_it(world, services):
+    set_version(world.replica.state(), 3)
     world.known_version = LATEST_VERSION + 1  # all others are of a later release
 
     await world.clock.step(LOOK_S_MIN)
@@ -133,6 +138,7 @@ async def test_the_version_is_raised_once_all_know_it(world, services):
 
 
 async def test_a_state_restored_from_an_older_one_is_raised_again(world, services):
+    set_version(world.replica.state(), 3)
     world.known_version = LATEST_VERSION
     await world.clock.step(LOOK_S_MAX)
 
@@ -145,10 +151,11 @@ async def test_a_state_restored_from_an_older_one_is_raised_again(world, service
 
 
 async def test_what_fails_is_tried_again(world, services):
+    set_version(world.replica.state(), 3)
     world.known_version = LATEST_VERSION
     world.proposer.errors.append(NoLeaderError("no leader"))
     await world.clock.step(LOOK_S_MIN)
-    assert world.replica.state().version == 0
+    assert world.replica.state().version == 3
 
     await world.clock.step(2 * LOOK_S_MIN)
 
@@ -158,7 +165,7 @@ async def test_what_fails_is_tried_again(world, services):
 # Idempotency keys
 
 
-UPGRADE = RaiseVersion(at_ns=0, version=4)
+WRITE = register()
 KEY = IdempotencyKey("k", b"")
 
 
@@ -169,20 +176,21 @@ async def pass_hours(world, count):
 
 
 async def test_a_key_lasts_a_day_whatever_the_wall_clock_says(world, services):
-    state, index = world.replica.state(), world.replica.apply(UPGRADE).index
-    requests.evolve_key_used(state, KEY, UPGRADE, Accepted(), index)
+    state, index = world.replica.state(), world.replica.apply(WRITE).index
+    requests.evolve_key_used(state, KEY, WRITE, Accepted(), index)
 
     world.clock.suspend(10 * 86_400)
     await pass_hours(world, 24)
-    assert requests.decide_key(state, KEY, UPGRADE).is_replayed
+    assert requests.decide_key(state, KEY, WRITE).is_replayed
 
     await pass_hours(world, 4)
-    assert requests.decide_key(state, KEY, UPGRADE) is None
+    assert requests.decide_key(state, KEY, WRITE) is None
     assert len(world.proposer.commands) == 1
 
 
 async def test_nothing_is_proposed_before_every_server_is_upgraded(world, services):
-    requests.evolve_key_used(world.replica.state(), KEY, UPGRADE, Accepted(), 1)
+    set_version(world.replica.state(), 3)
+    requests.evolve_key_used(world.replica.state(), KEY, WRITE, Accepted(), 1)
 
     await pass_hours(world, 28)
 

@@ -32,7 +32,6 @@ def world():
 class Clocked(Clients):
     async def start(self):
         """Go to a whole minute, which is second 0 of `launches`."""
-        self.upgrade()
         await self.step(60 - self.now_ns / SECOND_NS % 60)
         self.zero_s = self.now_ns // SECOND_NS
         return self

@@ -13,9 +13,9 @@ from nodestate.config.settings import ServerConfig
 from nodestate.errors import OutcomeUnknownError
 from nodestate.fsm import machine
 from nodestate.fsm.digests import table_digests
-from nodestate.fsm.state import State
 from nodestate.leader import heartbeats, services as leader_services
 from nodestate.leader.scheduler import Scheduler
+from tests.build import new_state
 from tests.fakes import FakeLeadership, FakeProposer, FakeReplica, settle
 from tests.fsm.images import decode_state, encode_state
 from tests.fsm.invariants import as_stored
@@ -56,7 +56,7 @@ class WatchedReplica(FakeReplica):
 
     def __init__(self):
         super().__init__()
-        self.other = State()
+        self.other = new_state()
         self.broken = []
 
     def apply(self, command, request=None):

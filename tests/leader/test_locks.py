@@ -5,16 +5,13 @@ import pytest
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import OutcomeUnknownError
 from nodestate.model.command import ExpireLocks
-from tests.fsm.pooling import raise_version
 from tests.fsm.test_locks import KEY, acquire, renew
 from tests.leader.worlds import World
 
 
 @pytest.fixture
 async def world():
-    world = World(config=ServerConfig())
-    world.replica.apply(raise_version())
-    return world
+    return World(config=ServerConfig())
 
 
 async def expect_end_after(world, seconds):

@@ -40,7 +40,6 @@ class Fleet(Clients):
     """Nodes with conditions, and agents that obey as time passes."""
 
     def start(self, count=10, cpu=1000, **rule):
-        self.upgrade()
         self.add(*(roomy(number, cpu) for number in range(count)))
         self.rule(**rule)
 

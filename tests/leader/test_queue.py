@@ -9,12 +9,11 @@ from nodestate.fsm.state import State
 from nodestate.leader.blocked import BlockedEvaluations
 from nodestate.leader.scheduler import FOLLOW_REST_S, UNBLOCK_FAILED_S
 from nodestate.model.allocation import AllocMetric
-from nodestate.model.command import ApplyPlan, RaiseVersion
+from nodestate.model.command import ApplyPlan
 from nodestate.model.evaluation import PlanResult
 from nodestate.model.job import Constraint, EphemeralDisk, JobKey, JobType, Lifecycle
 from nodestate.model.node import NetworkResource, Port
 from nodestate.model.outcome import Accepted
-from nodestate.model.versions import LATEST_VERSION
 from nodestate.planning.demands import GROUPS_MAX, Demand, demand_of
 from nodestate.planning.ranking import MISSING_CONSUL, MISSING_DEVICES
 from nodestate.planning.scheduling import BATCH_ATTEMPTS_MAX, Scheduling
@@ -119,7 +118,6 @@ async def test_a_new_node_without_consul_takes_a_job_with_a_service(office):
 async def test_a_slow_core_takes_a_task_that_asks_for_one_core(office):
     (task,) = sized(100).tasks
     task = replace(task, resources=replace(task.resources, cores=1))
-    office.accept(RaiseVersion(at_ns=office.now_ns, version=LATEST_VERSION))
     await line_up(office, batch("a", replace(sized(100), tasks=(task,))))
 
     office.add(roomy(1, cpu=50, attributes={"cpu.numcores": "1"}))
@@ -421,7 +419,6 @@ async def test_at_rest_nothing_waits_that_would_fit(office, seed):
 
 def demand(sent, cluster=None):
     cluster = cluster or Cluster()
-    cluster.accept(RaiseVersion(at_ns=cluster.now_ns, version=LATEST_VERSION))
     cluster.register(sent)
     cluster.settle()
     (blocked,) = cluster.state.open_evaluations_of(sent.key)

@@ -26,6 +26,7 @@ from nodestate.model.text import Timestamp
 from nodestate.model.versions import LATEST_VERSION
 from nodestate.planning.plan import compute_plan
 from nodestate.planning.vacancies import find_vacancies
+from tests.build import new_state, set_version
 from tests.fsm.saving import restoring
 from tests.planning import test_agents_that_fit as fit, test_devices as devices
 from tests.planning.clusters import JOB, roomy
@@ -138,6 +139,7 @@ async def test_work_waits_for_consul_only_while_a_node_has_it(office, kind, is_p
 
 
 async def test_work_that_waits_for_devices_is_placed_once_the_state_has_them(office):
+    set_version(office.state, 5)
     office.add(devices.machine()).register(devices.job())
     await office.run(1)
     assert not office.live()
@@ -271,6 +273,8 @@ async def test_what_was_refused_is_tried_again_and_blames_no_job(
 async def test_evaluations_that_could_not_be_canceled_do_not_stay_pending(
     office, monkeypatch
 ):
+    set_version(office.state, 4)
+
     def cancels(command):
         return type(command) is UpdateEvaluations and not command.is_atomic
 
@@ -379,6 +383,7 @@ async def test_what_is_for_later_is_looked_at_then(office):
 
 @pytest.mark.row("BR23")
 async def test_many_requests_for_one_job_are_answered_together(office):
+    set_version(office.state, 4)
     office.world.proposer.gate.clear()
     office.register(job(group(count=1)))
     await office.run()
@@ -473,7 +478,7 @@ async def test_conflicts_are_counted(office, monkeypatch):
 async def test_a_state_from_a_snapshot_is_read_from_the_beginning(office):
     office.add(roomy(1))
     await office.run()
-    other = State()
+    other = new_state()
     other.put(State.evaluations, Evaluation(id="e", job_id="gone", create_index=1))
     office.world.replica._state = office.state = other
     office.evaluate_nothing()
@@ -484,7 +489,6 @@ async def test_a_state_from_a_snapshot_is_read_from_the_beginning(office):
 
 async def test_nothing_is_looked_at_while_operators_have_it_paused(office):
     apply = office.world.replica.apply
-    apply(RaiseVersion(at_ns=1, version=LATEST_VERSION))
     pause = UpdateSetting(at_ns=1, setting=SchedulerSettings(pause_eval_broker=True))
     apply(pause)
     office.add(roomy(1))

@@ -184,7 +184,8 @@ async def test_a_service_that_fails_begins_again_and_ends_no_server(world):
         await world.clock.step(400)
 
     failures = [one["service"] for one in logs if one["event"] == SERVICE_FAILED]
-    assert failures == ["heartbeats", "heartbeats"]
+    # The second error meets the entry that says why the node was set aside.
+    assert failures == ["heartbeats", "statuses"]
     assert not task.done()
     assert service_tasks() == SERVICES
     task.cancel()

@@ -33,6 +33,7 @@ from nodestate.planning import (
 )
 from nodestate.planning.guard import of_job, of_node
 from nodestate.planning.views import JobView
+from tests.build import set_version
 from tests.fakes import settle
 from tests.fsm.acls import new_token, put_tokens, uuid
 from tests.leader.worlds import Clients, World, ask, heartbeat_of
@@ -142,7 +143,6 @@ def defect(monkeypatch):
 def site(world, services):
     site = Site(world)
     site.services = services
-    site.upgrade()
     return site.add(*map(roomy, (1, 2, 3)))
 
 
@@ -565,7 +565,7 @@ async def test_among_older_servers_a_job_is_set_aside_without_a_write(
     world, services, defect
 ):
     site = Site(world)
-    site.accept(commands.RaiseVersion(at_ns=1, version=5))
+    set_version(site.state, 5)
     defect.put(launcher, "next_launch", lambda one, _: one.id == "bad")
     site.register(
         replace(timed("0,5,10,15,20,25,30,35,40,45,50,55, * * * * * *"), id="a")

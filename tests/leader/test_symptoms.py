@@ -17,16 +17,14 @@ from nodestate.model.command import (
 from nodestate.model.node import Driver, NodeStatus
 from nodestate.planning.symptoms import diagnose
 from nodestate.watch import table_key
-from tests.build import allocation, key, node
+from tests.build import allocation, key, node, set_version
 from tests.fsm.ruling import report
 from tests.leader.worlds import SECRET, World
 
 
 @pytest.fixture
 def world():
-    world = World(config=ServerConfig(failover_heartbeat_ttl_s=9000))
-    world.replica.apply(RaiseVersion(at_ns=1, version=6))
-    return world
+    return World(config=ServerConfig(failover_heartbeat_ttl_s=9000))
 
 
 def register(world, *, healthy, number=1):
@@ -89,7 +87,7 @@ async def test_a_fault_that_ends_during_another_write_is_not_written(world, serv
 
 @pytest.mark.parametrize("world", [World()])
 async def test_nothing_is_written_before_the_state_has_conditions(world, services):
-    world.replica.apply(RaiseVersion(at_ns=1, version=5))
+    set_version(world.replica.state(), 5)
     register(world, healthy=False)
     await world.clock.step(2)
     assert world.proposed(SetConditions) == []
@@ -138,7 +136,6 @@ async def test_a_source_that_wins_the_race_keeps_its_condition(world, services):
     "world", [World(ServerConfig(failover_heartbeat_ttl_s=1, heartbeat_grace_s=1))]
 )
 async def test_a_node_that_keeps_missing_heartbeats_flaps(world, services):
-    world.replica.apply(RaiseVersion(at_ns=1, version=6))
     world.register(1)
     for _ in range(3):
         assert status(world, "flapping") is None

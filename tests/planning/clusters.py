@@ -33,7 +33,7 @@ from nodestate.planning.roster import Rosters
 from nodestate.planning.scheduling import Scheduling
 from nodestate.planning.vacancies import find_vacancies
 from nodestate.planning.views import JobViews
-from tests.build import node_resources
+from tests.build import new_state, node_resources
 from tests.planning.works import NOW_NS, SECOND_NS, node
 from tests.steps import finish
 
@@ -53,7 +53,7 @@ def roomy(number, cpu=1000, **fields):
 class Cluster:
     """The state, and all that would be a log, a leader and agents in a real one."""
 
-    state: State = field(default_factory=State)
+    state: State = field(default_factory=new_state)
     index: int = 10
     now_ns: int = NOW_NS
     entries: list[Command] = field(default_factory=list)

@@ -42,7 +42,6 @@ class Flaky(Rolling):
 def running(wanted):
     """The job runs on node 1; node 2 came later."""
     cluster = Flaky()
-    cluster.upgrade()
     cluster.add(roomy(1)).register(wanted).rest().add(roomy(2)).rest()
     return cluster
 

@@ -9,7 +9,7 @@ from nodestate.planning.occupancy import Occupancy
 from nodestate.planning.placement import NodeSelector
 from nodestate.planning.roster import Roster
 from tests import build
-from tests.build import key
+from tests.build import key, new_state
 from tests.steps import finish
 
 SEED = ("4d1ad0c1", 17)
@@ -33,7 +33,7 @@ def constraint(left, operand, right=""):
 
 def state_of(nodes, allocations=()):
     """A state with the nodes under the keys 1, 2, …, in their order."""
-    state = State()
+    state = new_state()
     for number, each in enumerate(nodes, 1):
         state.put_at(State.nodes, key(number), each)
     for placed in allocations:

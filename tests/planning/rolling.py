@@ -118,7 +118,6 @@ def home(allocation):
 def running(wanted, node_count=6, cpu=1000):
     """A cluster on which the job's first version has been rolled out."""
     cluster = Rolling()
-    cluster.upgrade()
     cluster.add(*(roomy(number, cpu) for number in range(node_count)))
     cluster.register(wanted).rest()
     return cluster

@@ -9,6 +9,7 @@ from nodestate.model.job import JobKey
 from nodestate.model.node import REVISION, CpuResources, ReservedResources
 from nodestate.model.settings import SchedulerSettings
 from nodestate.planning.scheduling import Scheduling
+from tests.build import new_state
 from tests.planning.clusters import roomy
 from tests.planning.rolling import STALE_STEPS, Rolling, check_holders, plan_then_apply
 
@@ -42,9 +43,7 @@ def job(id_="job", *, cores=(2,), count=1, command="old", memory_max=0, **fields
 
 
 def running(*jobs, node=None, is_upgraded=True):
-    cluster = Rolling()
-    if is_upgraded:
-        cluster.upgrade()
+    cluster = Rolling() if is_upgraded else Rolling(new_state(version=4))
     cluster.add(node or machine())
     for one in jobs:
         cluster.register(one)

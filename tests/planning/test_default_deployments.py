@@ -3,9 +3,10 @@
 import pytest
 
 from nodestate.jobspec.defaults import complete_job
-from nodestate.model.command import PauseDeployment, RaiseVersion, ScaleJob
+from nodestate.model.command import PauseDeployment, ScaleJob
 from nodestate.model.job import DEFAULT_UPDATE
 from nodestate.model.outcome import Accepted
+from tests.build import new_state
 from tests.planning.clusters import roomy
 from tests.planning.rolling import DEADLINE_S, Rolling, running
 
@@ -24,7 +25,6 @@ def service(user="old", *others, **fields):
 
 def fresh(*nodes):
     cluster = Rolling()
-    cluster.upgrade()
     cluster.add(*(nodes or [roomy(0)]))
     return cluster
 
@@ -53,8 +53,7 @@ def test_a_job_level_block_without_max_parallel_has_the_default(block):
 
 
 def test_a_job_stored_before_the_upgrade_is_deployed_from_its_next_version_on():
-    cluster = Rolling()
-    cluster.ask(RaiseVersion, version=4)
+    cluster = Rolling(new_state(version=4))
     cluster.add(roomy(0)).register(service()).rest().register(service("new")).lead()
     assert cluster.versions() == [1] * 4
     cluster.rest().upgrade()

@@ -11,7 +11,6 @@ from nodestate.agents.devices import parse_device, registered_devices
 from nodestate.fsm.capacity import claim_of
 from nodestate.jobspec.defaults import complete_job
 from nodestate.model.allocation import devices_of
-from nodestate.model.command import RaiseVersion
 from nodestate.model.job import JobKey
 from nodestate.model.node import DeviceAttribute, DeviceInstance, DeviceResource
 from nodestate.model.versions import DEVICES_VERSION, LATEST_VERSION
@@ -19,7 +18,7 @@ from nodestate.planning.devices import DeviceNeeds
 from nodestate.planning.fleet import Fleet
 from nodestate.planning.preview import Fate
 from nodestate.planning.scheduling import Scheduling
-from tests.build import allocated
+from tests.build import allocated, new_state
 from tests.planning.clusters import roomy
 from tests.planning.fleets import selection_of
 from tests.planning.rolling import STALE_STEPS, Rolling, check_holders, plan_then_apply
@@ -70,9 +69,8 @@ def job(*asks, id_="job", count=1, command="old", **fields):
     return complete_job({"ID": id_, "TaskGroups": [group], **fields})
 
 
-def running(*jobs, nodes=(), version=DEVICES_VERSION):
-    cluster = Rolling()
-    cluster.accept(RaiseVersion(at_ns=cluster.now_ns, version=version))
+def running(*jobs, nodes=(), version=LATEST_VERSION):
+    cluster = Rolling(new_state(version=version))
     cluster.add(*nodes or [machine()])
     for one in jobs:
         cluster.register(one).rest()
@@ -405,7 +403,7 @@ def test_an_instance_stays_taken_when_its_device_is_renamed(name, version):
 
 
 def test_a_successor_may_have_a_renamed_instance_at_once():
-    cluster = running(job(), version=LATEST_VERSION).add(machine(A100))
+    cluster = running(job()).add(machine(A100))
 
     [new] = cluster.register(job(command="new")).lead().live()
 
@@ -415,7 +413,7 @@ def test_a_successor_may_have_a_renamed_instance_at_once():
 def test_devices_of_two_types_may_have_the_same_id():
     jobs, node = (job(), job(ask("fpga"), id_="other")), machine(A100, "x/fpga/U250")
 
-    cluster = running(*jobs, nodes=[node], version=LATEST_VERSION)
+    cluster = running(*jobs, nodes=[node])
 
     assert given_ids(cluster) == given_ids(cluster, OTHER) == [[["0"]]]
 

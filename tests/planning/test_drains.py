@@ -18,6 +18,7 @@ from nodestate.planning.drains import (
     plan_drains,
     view_drain,
 )
+from tests.build import new_state
 from tests.conformance.rows import example_of
 from tests.planning.works import (
     MARK,
@@ -41,7 +42,7 @@ class World:
     """Node 1 drains for an hour, unless said otherwise; there is one job of each kind."""
 
     def __init__(self, max_parallel=1, count=10, **strategy):
-        self.state = State()
+        self.state = new_state()
         self._allocation_count = 0
         migrate = MigrateStrategy(max_parallel=max_parallel)
         self.add_job(SERVICE, group(count=count, migrate=migrate))
@@ -393,7 +394,7 @@ def test_a_drain_that_is_only_thought_of():
 
 
 def test_a_drain_of_a_node_that_nobody_knows():
-    assert view_drain(State(), key_of(1), NOW_NS, DrainStrategy()) is None
+    assert view_drain(new_state(), key_of(1), NOW_NS, DrainStrategy()) is None
 
 
 @pytest.mark.row("DR33")

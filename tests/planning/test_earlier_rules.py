@@ -3,10 +3,11 @@
 import pytest
 from msgspec.structs import replace
 
-from nodestate.model.command import EvaluateJob, RaiseVersion
+from nodestate.model.command import EvaluateJob
 from nodestate.model.node import NodeStatus
 from nodestate.model.versions import DEVICES_VERSION
 from nodestate.planning import placement, ranking
+from tests.build import new_state
 from tests.planning import test_cores as cores, test_devices as devices
 from tests.planning.clusters import JOB, roomy
 from tests.planning.rolling import Rolling
@@ -106,8 +107,7 @@ def test_a_running_allocation_stays_with_its_resources(place, kind, is_upgraded)
             for one in cluster.rest().state.allocations.values()
         }
 
-    cluster = Rolling()
-    cluster.accept(RaiseVersion(at_ns=cluster.now_ns, version=DEVICES_VERSION))
+    cluster = Rolling(new_state(version=DEVICES_VERSION))
     with pytest.MonkeyPatch.context() as patch:
         place(cluster, patch, kind)
         before = allocations()

@@ -28,6 +28,7 @@ from nodestate.model.settings import SPREAD, SchedulerSettings
 from nodestate.planning import fleet as module
 from nodestate.planning.fleet import Fleet, is_ready
 from nodestate.planning.ranking import Conditions
+from tests.build import new_state
 from tests.planning import test_cores as cores, test_devices as devices
 from tests.planning.fleets import (
     allocation,
@@ -193,7 +194,7 @@ def assert_is_true_of(state, of, ready, findings):
     st.randoms(use_true_random=True),
 )
 def test_evaluations_at_different_indexes_may_take_turns(writes, rng):
-    state, fleet, waiting = State(), Fleet(), []
+    state, fleet, waiting = new_state(), Fleet(), []
     for number, record in writes:
         write(state, number, record)
         then = state.shallow_copy()

@@ -43,7 +43,6 @@ def log():
     log = WorkLog(register_job())
     log.place(placement("a-1"), placement("a-2", N2))
     log.accept(report(reported("a-1", "complete")))
-    log.accept(evaluate_job())
     log.end()
     return log
 
@@ -57,8 +56,9 @@ def test_what_has_ended_an_hour_ago_goes(log):
 
 
 def test_the_newest_evaluation_of_a_job_stays(log):
-    newest = max(log.state.evaluations.values(), key=lambda item: item.modify_index)
     log.accept(report(reported("a-2", "complete"), node_key=N2))
+    newest = log.evaluation()
+    log.end()
     collected(log, HOUR_NS + MINUTE_NS)
 
     assert planned(log, 1000 * HOUR_NS) is None

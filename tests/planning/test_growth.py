@@ -104,7 +104,6 @@ def web(command, count, **fields):
 
 def measure(node_count):
     cluster, count = Counted(), node_count * PER_NODE
-    cluster.upgrade()
     known = {"nomad.revision": "1"}
     cluster.add(*(roomy(one, 10_000, attributes=known) for one in range(node_count)))
     with cluster.measuring("placing"):
@@ -217,7 +216,6 @@ def test_only_the_first_search_for_vacancies_reads_allocations():
 def drain_cost(node_count, **asked):
     """Return the calls for each allocation that a drain of a tenth of the nodes moves."""
     cluster, migrate = Counted(), MigrateStrategy(max_parallel=10)
-    cluster.upgrade()
     cluster.add(*(roomy(one, 10_000) for one in range(node_count)))
     cluster.register(with_group(web("old", node_count * PER_NODE), migrate=migrate))
     cluster.turn()

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from nodestate.fsm.capacity import claim_of, takes_room
 from nodestate.jobspec.defaults import complete_job
 from nodestate.model.job import JobKey, JobType
+from tests.build import new_state
 from tests.planning.rolling import Rolling
 from tests.planning.test_host_networks import machine
 
@@ -29,9 +30,7 @@ def job(id_="job", name="g", command="old", network=FIXED, cpu=100, **fields):
 
 
 def running(*jobs, is_upgraded=True, node=None):
-    cluster = Rolling()
-    if is_upgraded:
-        cluster.upgrade()
+    cluster = Rolling() if is_upgraded else Rolling(new_state(version=4))
     cluster.add(node or machine())
     for one in jobs:
         cluster.register(one)

@@ -7,9 +7,12 @@ from msgspec.structs import replace
 from nodestate.model.command import MarkAllocations
 from nodestate.model.job import JobKey, JobType, MigrateStrategy
 from nodestate.model.node import NetworkResource, NodeStatus, Port
+from nodestate.model.versions import LATEST_VERSION
+from tests.build import new_state
 from tests.planning.clusters import Cluster, roomy
 from tests.planning.invariants import Before, check_rest
 from tests.planning.works import SECOND_NS, group, job, with_command
+from tests.strategies import versions
 
 NODES = range(1, 5)
 KINDS = {"web": JobType.SERVICE, "bat": JobType.BATCH, "sys": JobType.SYSTEM}
@@ -158,8 +161,8 @@ steps = st.one_of(
 )
 
 
-def fresh():
-    cluster = Watched()
+def fresh(version):
+    cluster = Watched(new_state(version=version))
     cluster.add(*[home(number) for number in NODES])
     for id_, kind in KINDS.items():
         registering(id_, 2, is_changed=False)(cluster)
@@ -169,13 +172,13 @@ def fresh():
 
 @pytest.mark.sweep
 @settings(max_examples=400, deadline=None)
-@example([settling, failing(0), settling, failing(0)], 1)
-@given(st.lists(steps, max_size=25), st.sampled_from([1, 256]))
-def test_whatever_happens(history, placements_max):
+@example(LATEST_VERSION, [settling, failing(0), settling, failing(0)], 1)
+@given(versions, st.lists(steps, max_size=25), st.sampled_from([1, 256]))
+def test_whatever_happens(version, history, placements_max):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("nodestate.planning.plan.PLACEMENTS_MAX", placements_max)
         patch.setattr("nodestate.planning.plan.STOPS_MAX", placements_max)
-        cluster = fresh()
+        cluster = fresh(version)
         for step in history:
             step(cluster)
 
@@ -187,10 +190,10 @@ def test_whatever_happens(history, placements_max):
 @pytest.mark.sweep
 @pytest.mark.row("M18")
 @settings(max_examples=100, deadline=None)
-@given(st.lists(steps, max_size=20))
-def test_at_rest_nothing_is_written(history):
+@given(versions, st.lists(steps, max_size=20))
+def test_at_rest_nothing_is_written(version, history):
     """10: whoever leads, a new leader among them."""
-    cluster = fresh()
+    cluster = fresh(version)
     for step in history:
         step(cluster)
     cluster.rest()
@@ -214,15 +217,16 @@ def look_at_what_waits(cluster):
 @pytest.mark.sweep
 @settings(max_examples=200, deadline=None)
 @given(
+    version=versions,
     history=st.lists(steps, max_size=15),
     drained=st.sets(numbers, min_size=1, max_size=2),
     deadline_s=st.sampled_from([-1, 600, 0]),
 )
 def test_with_room_and_agents_every_drain_ends_and_leaves_nothing(
-    history, drained, deadline_s
+    version, history, drained, deadline_s
 ):
     """9."""
-    cluster = fresh()
+    cluster = fresh(version)
     for step in history:
         step(cluster)
     cluster.add(*[home(number, cpu=10_000) for number in range(10, 14)])

@@ -22,7 +22,6 @@ def job(of_job=None, of_task=None, **of_group):
 
 def run(wanted, *nodes):
     cluster = Rolling()
-    cluster.upgrade()
     cluster.add(*nodes).register(wanted).rest()
     return cluster
 

@@ -6,11 +6,9 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
-from nodestate.fsm.state import State
 from nodestate.model.command import MissHeartbeats
 from nodestate.model.job import Constraint, JobType, MigrateStrategy, Resources
 from nodestate.model.node import DrainStrategy
-from nodestate.model.settings import StateVersion
 from nodestate.planning.placement import SCORE_ALL_NODES_MAX
 from nodestate.planning.preview import Fate, Leaves, Rehearsal, private_copy
 from tests.planning.clusters import Cluster, roomy
@@ -34,7 +32,6 @@ class ByPriority(Cluster):
 
 def cluster_of(*cpus):
     cluster = ByPriority()
-    cluster.state.put(State.settings, StateVersion(number=5))
     return cluster.add(*(roomy(number, cpu) for number, cpu in enumerate(cpus, 1)))
 
 

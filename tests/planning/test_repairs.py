@@ -8,7 +8,6 @@ from nodestate.model.command import (
     DeleteNodeRule,
     EndHolds,
     ForceLaunch,
-    RaiseVersion,
     ReleaseHold,
     SetHold,
 )
@@ -18,7 +17,7 @@ from nodestate.model.node_rule import Action, Budget, Repair, Step
 from nodestate.model.outcome import Refused
 from nodestate.model.versions import CONDITIONS_VERSION, LATEST_VERSION
 from nodestate.planning.node_rules import Finding, step_command
-from tests.build import SECOND_NS
+from tests.build import SECOND_NS, new_state
 from tests.fsm.ruling import plan_rule, put_rule, report
 from tests.planning.clusters import Cluster, roomy
 from tests.planning.works import group, job
@@ -33,8 +32,7 @@ class Workshop(Cluster):
     """Node 0 is unhealthy and held, and its repair was dispatched."""
 
     def __init__(self, node_count, version=LATEST_VERSION, rule=None, **fields):
-        super().__init__()
-        self.accept(RaiseVersion(at_ns=0, version=version))
+        super().__init__(new_state(version=version))
         self.add(*map(roomy, range(node_count)))
         parent = job(
             group(count=1, reschedule_policy=RETRYING),

@@ -4,10 +4,10 @@ import pytest
 
 from nodestate.jobspec.defaults import complete_job
 from nodestate.model.allocation import NOT_NEEDED, TIMED_OUT, TaskEvent, TaskState
-from nodestate.model.command import RaiseVersion
 from nodestate.model.node import NodeStatus
 from nodestate.planning.deployments import view_deployment
 from nodestate.planning.reconcile import COMPLETED_AGAIN_NS
+from tests.build import new_state
 from tests.planning.clusters import roomy
 from tests.planning.flaky import HOUR_NS, Flaky, disconnected, running
 from tests.planning.rolling import home
@@ -273,8 +273,7 @@ def test_a_deployment_says_that_it_waits_for_the_replacement():
 
 def test_before_the_upgrade_a_complete_allocation_makes_no_evaluation():
     """Servers of the earlier releases apply the same report."""
-    cluster = Flaky()
-    cluster.ask(RaiseVersion, version=4)
+    cluster = Flaky(new_state(version=4))
     cluster.add(roomy(1)).register(job()).rest()
 
     assert complete_on(cluster, 1).pending() == []

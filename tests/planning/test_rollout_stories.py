@@ -18,6 +18,8 @@ from nodestate.model.command import (
 )
 from nodestate.model.job import DEFAULT_UPDATE, Constraint, MigrateStrategy, version_key
 from nodestate.model.node import NodeStatus
+from nodestate.model.versions import LATEST_VERSION
+from tests.build import new_state
 from tests.fsm.images import decode_state, encode_state
 from tests.planning.clusters import JOB, roomy
 from tests.planning.rolling import DEADLINE_S, Rolling, service, with_group
@@ -27,11 +29,10 @@ NODE_COUNT = 5
 
 
 class Story(Rolling):
-    def __init__(self, seed):
-        super().__init__()
+    def __init__(self, seed, version=LATEST_VERSION):
+        super().__init__(new_state(version=version))
         self.rng = random.Random(seed)
         self.is_calm = False
-        self.upgrade()
         cpu = self.rng.choice((200, 1000))
         self.add(*(roomy(number, cpu) for number in range(NODE_COUNT)))
         self.change_job()

@@ -8,7 +8,6 @@ from nodestate.model.command import (
     FailDeployment,
     PauseDeployment,
     PromoteDeployment,
-    RaiseVersion,
 )
 from nodestate.model.deployment import NEEDS_AUTO_PROMOTION, NEEDS_PROMOTION, NEWER_JOB
 from nodestate.model.job import Constraint, JobType, UpdateStrategy
@@ -17,6 +16,7 @@ from nodestate.planning import plan
 from nodestate.planning.deployments import plan_deployments
 from nodestate.planning.forecast import dry_run
 from nodestate.planning.scheduling import Scheduling
+from tests.build import new_state
 from tests.planning.clusters import Cluster, roomy
 from tests.planning.rolling import DEADLINE_S, Rolling, home, running, service, updating
 from tests.planning.works import SECOND_NS, changed, group, job, with_command
@@ -52,8 +52,7 @@ def test_with_a_max_parallel_of_0_all_change_at_once():
 
 
 def test_a_job_from_before_the_upgrade_gets_a_deployment_with_its_next_version():
-    cluster = Rolling()
-    cluster.ask(RaiseVersion, version=3)
+    cluster = Rolling(new_state(version=3))
     cluster.add(roomy(0)).register(service()).rest().register(service("new")).lead()
     assert cluster.versions() == [1] * 4
 

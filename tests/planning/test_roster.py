@@ -6,11 +6,11 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
-from nodestate.model.command import EvaluateJob, MarkAllocations, RaiseVersion
+from nodestate.model.command import EvaluateJob, MarkAllocations
 from nodestate.model.job import JobKey, JobType
-from nodestate.model.versions import LATEST_VERSION, PERMITS_VERSION
 from nodestate.planning.views import JobViews
 from tests import sweeps
+from tests.build import VERSIONS
 from tests.fsm.saving import restoring
 from tests.planning.clusters import JOB, roomy
 from tests.planning.rolling import Rolling, running, service, with_group
@@ -28,13 +28,9 @@ class Compared(Story):
 
     def __init__(self, seed, kind):
         self.kind, self.steady_count, self.saved = kind, 0, None
-        self.version = min(LATEST_VERSION, PERMITS_VERSION + seed % 6)
-        super().__init__(seed)
+        super().__init__(seed, version=VERSIONS[seed % len(VERSIONS)])
 
     apply = Rolling.apply
-
-    def upgrade(self):
-        self.accept(RaiseVersion(at_ns=self.now_ns, version=self.version))
 
     def register(self, job):
         kind = self.kind if self.rng.random() < 0.9 else self.rng.choice(list(JobType))

@@ -8,14 +8,13 @@ from hypothesis import given, settings, strategies as st
 from nodestate.fsm.state import ALLOCATIONS, State
 from nodestate.model.job import Affinity, Spread, SpreadTarget
 from nodestate.model.node import NetworkResource, Port
-from nodestate.model.settings import VERSION, StateVersion
-from nodestate.model.versions import LATEST_VERSION
 from nodestate.planning import placement
 from nodestate.planning.fleet import Fleet
 from nodestate.planning.placement import VISITS_MAX, NodeSearch
 from nodestate.planning.randomness import SeededRandom
 from nodestate.planning.ranking import Conditions, SpreadScores
 from nodestate.planning.sampling import shuffled
+from tests.build import new_state
 from tests.planning.fleets import (
     allocation,
     constraint,
@@ -34,8 +33,7 @@ WHOLE_NODE = (4000, 64, 10)
 
 
 def fleet_of(size, placed=()):
-    state = State()
-    state.settings[VERSION] = StateVersion(number=LATEST_VERSION)
+    state = new_state()
     for number in range(1, size + 1):
         meta = {"rack": f"r{number % RACKS}", "zone": f"z{number % 3}"}
         state.put_at(State.nodes, key(number), node(number, meta=meta, cidr="::1/128"))

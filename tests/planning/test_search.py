@@ -8,6 +8,7 @@ from nodestate.model.settings import SPREAD, SchedulerSettings
 from nodestate.planning.placement import assign_networks
 from nodestate.planning.randomness import SeededRandom
 from nodestate.planning.ranking import Needs, SearchRecord
+from tests.build import set_version
 from tests.conformance.rows import example_of
 from tests.planning.fleets import (
     allocation,
@@ -138,7 +139,9 @@ def test_what_was_filtered_and_what_was_full():
         ([{"mbits": 2000}], "bandwidth exceeded"),
     ],
 )
-def test_a_node_that_has_too_much_gets_no_more(networks, dimension):
+def test_before_version_5_a_node_with_a_network_conflict_gets_no_more(
+    networks, dimension
+):
     """The state machine would refuse it, again and again."""
     placed = [
         allocation(
@@ -153,7 +156,11 @@ def test_a_node_that_has_too_much_gets_no_more(networks, dimension):
         for number, fields in enumerate(networks)
     ]
 
-    choice = searched(group(), [node()], placed)
+    state = state_of([node()], placed)
+    assert finish(selection_of(state, job(group())).choose(group())).selected
+    set_version(state, 4)
+
+    choice = finish(selection_of(state, job(group())).choose(group()))
 
     assert choice.metrics.dimension_exhausted == {dimension: 1}
 

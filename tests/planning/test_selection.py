@@ -355,7 +355,8 @@ def test_a_search_through_many_nodes_pauses():
     first = list(selector.choose(wanted))
     again = list(selector.choose(wanted))
 
-    assert len(first) > len(again) >= 1
+    assert first
+    assert not again, "the failure is remembered"
 
 
 @pytest.mark.parametrize("question", ["constraints", "affinities"])

@@ -8,15 +8,15 @@ from msgspec.structs import replace
 from nodestate.model.command import (
     MarkAllocations,
     PromoteDeployment,
-    RaiseVersion,
     ReleaseHold,
     SetHold,
 )
 from nodestate.model.job import DeviceRequest, EphemeralDisk, VolumeRequest
 from nodestate.model.node import DrainStrategy
 from nodestate.model.start_first import META_KEY, starts_first
+from nodestate.model.versions import LATEST_VERSION
 from nodestate.planning.scheduling import Scheduling
-from tests.build import SECOND_NS
+from tests.build import SECOND_NS, new_state
 from tests.planning.clusters import JOB, roomy
 from tests.planning.flaky import Flaky
 from tests.planning.rolling import home, service, with_group
@@ -40,9 +40,8 @@ def configured(**config):
 class Moving(Flaky):
     """All instances began on node 0."""
 
-    def __init__(self, wanted=None, others=3, version=7):
-        super().__init__()
-        self.accept(RaiseVersion(at_ns=self.now_ns, version=version))
+    def __init__(self, wanted=None, others=3, version=LATEST_VERSION):
+        super().__init__(new_state(version=version))
         self.add(roomy(0, 10_000)).register(wanted or web()).rest()
         self.old_id = self.live()[0].id
         for number in range(others):

@@ -4,7 +4,6 @@ import pytest
 from msgspec.structs import replace
 
 from nodestate.model.job import JobStatus
-from tests.fsm.pooling import raise_version
 from tests.planning.clusters import JOB, Cluster, roomy
 from tests.planning.works import ALWAYS, SECOND_NS, group, job
 
@@ -18,7 +17,6 @@ STOPS = {
 
 def waiting(end):
     cluster = Cluster()
-    cluster.accept(raise_version())
     cluster.add(roomy(1)).register(SERVICE).settle()
     while not any(one.is_delayed for one in cluster.state.open_evaluations_of(JOB)):
         if end == "failed":

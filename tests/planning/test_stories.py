@@ -15,7 +15,6 @@ from nodestate.model.job import (
 from nodestate.model.node import NodeStatus
 from nodestate.planning.drains import plan_drains
 from tests.conformance.rows import example_of
-from tests.fsm.pooling import raise_version
 from tests.planning.clusters import JOB, Cluster, roomy
 from tests.planning.works import SECOND_NS, group, job
 from tests.steps import finish
@@ -333,7 +332,6 @@ def test_many_rounds_of_the_same_request_change_nothing():
 
 def test_work_moves_with_its_job_to_another_pool():
     cluster = Cluster()
-    cluster.accept(raise_version())
     cluster.add(roomy(1), roomy(2, node_pool="gpu"))
     wanted = of_kind(SERVICE, 2)
     cluster.register(replace(wanted, node_pool="default")).rest()
@@ -346,7 +344,6 @@ def test_work_moves_with_its_job_to_another_pool():
 
 def test_a_system_job_runs_on_the_nodes_of_its_pool():
     cluster = Cluster()
-    cluster.accept(raise_version())
     cluster.add(roomy(1), roomy(2, node_pool="gpu"))
     cluster.register(replace(of_kind(SYSTEM, 1), node_pool="gpu")).rest()
 

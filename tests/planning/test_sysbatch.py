@@ -7,7 +7,7 @@ from nodestate.fsm.machine import check
 from nodestate.model.command import MarkAllocations, RegisterJob
 from nodestate.model.job import JobStatus, JobType
 from nodestate.model.node import NodeStatus
-from tests.fsm.pooling import raise_version
+from tests.build import new_state
 from tests.planning.clusters import JOB, Cluster, roomy
 from tests.planning.works import SECOND_NS, group, job, with_command
 
@@ -16,7 +16,6 @@ SYSBATCH = job(group(count=1, migrate=None), kind=JobType.SYSBATCH)
 
 def started(wanted=SYSBATCH):
     cluster = Cluster()
-    cluster.accept(raise_version(5))
     return cluster.add(roomy(1), roomy(2), roomy(3)).register(wanted).settle().obey()
 
 
@@ -109,8 +108,7 @@ def test_a_drain_waits_for_it_until_the_deadline():
 
 
 def test_a_cluster_with_older_servers_refuses_it():
-    cluster = Cluster()
-    cluster.accept(raise_version(4))
+    cluster = Cluster(new_state(version=4))
 
     refused = check(cluster.state, RegisterJob(at_ns=1, job=SYSBATCH, seed=b""))
 

@@ -7,11 +7,12 @@ from msgspec.structs import replace
 
 from nodestate.fsm.jobs import reverted_to
 from nodestate.model.allocation import TaskEvent, TaskState
-from nodestate.model.command import FailDeployment, PauseDeployment, RaiseVersion
+from nodestate.model.command import FailDeployment, PauseDeployment
 from nodestate.model.job import DEFAULT_UPDATE, Constraint, JobType
 from nodestate.model.node import NodeStatus
 from nodestate.planning import plan, roster
 from nodestate.planning.scheduling import Scheduling
+from tests.build import new_state
 from tests.planning.clusters import JOB, roomy
 from tests.planning.rolling import DEADLINE_S, Rolling, home, running, with_group
 from tests.planning.works import SECOND_NS, group, job, with_command
@@ -172,8 +173,7 @@ def test_the_servers_do_not_take_a_restarting_task_for_healthy():
 
 
 def test_the_upgrade_changes_no_stored_job():
-    cluster = Rolling().add(roomy(0), roomy(1))
-    cluster.accept(RaiseVersion(at_ns=cluster.now_ns, version=6))
+    cluster = Rolling(new_state(version=6)).add(roomy(0), roomy(1))
     cluster.register(system("older")).rest().register(system("old")).lead()
     assert versions(cluster) == [1, 1]
     before = cluster.report(*cluster.live(), client_status="running").live()

@@ -14,7 +14,6 @@ import pysyncobj
 
 from nodestate.errors import FormationError, JournalError, NodestateError, SnapshotError
 from nodestate.fsm import requests
-from nodestate.fsm.state import State
 from nodestate.raft import entries
 from nodestate.raft.messages import FrameReader
 from nodestate.raft.pysyncobj import SyncObjBase
@@ -30,6 +29,7 @@ from nodestate.storage.journal import Journal, Recovered
 from nodestate.storage.records import LogBase, RecordKind, encode_snapshot_mark
 from nodestate.storage.snapshots import SnapshotStore
 from nodestate.testing.simulated.disk import MemoryFile
+from tests.build import new_state
 from tests.replication import hostile
 
 # Files
@@ -138,7 +138,7 @@ def begin_empty(patch):
         try:
             return load(self, info)
         except SnapshotError:
-            return State()
+            return new_state(version=0)
 
     def newest_or_none(self):
         try:

@@ -4,9 +4,9 @@ import asyncio
 import hashlib
 
 from nodestate.errors import JournalError, SnapshotError
-from nodestate.fsm.state import State
 from nodestate.storage.snapshot_format import SnapshotMeta
 from nodestate.storage.snapshots import SnapshotInfo
+from tests.build import new_state
 
 BYTES_MAX = 1 << 30
 DIGEST_BYTES = 32
@@ -109,7 +109,7 @@ class FakeReceiving:
         if hashlib.sha256(body).digest() != digest:
             raise SnapshotError("checksum differs")
         await self._store.reach("load")
-        state = State()
+        state = new_state()
         state.indexes["nodes"] = self._index
         await self._store.reach("keep")
         info = snapshot(self._index, term=self._term, byte_count=len(self._data))

@@ -4,7 +4,6 @@ import pytest
 
 from nodestate.errors import FormationError, FrameError, JournalError, SnapshotError
 from nodestate.fsm.snapshot import StateLoader
-from nodestate.fsm.state import State
 from nodestate.raft import entries
 from nodestate.raft.members import decode_image
 from nodestate.raft.messages import (
@@ -18,6 +17,7 @@ from nodestate.storage.journal import recover, segment_name
 from nodestate.storage.snapshot_format import SnapshotMeta, snapshot_name
 from nodestate.storage.snapshots import SnapshotStore
 from nodestate.testing.simulated.disk import MemoryDisk
+from tests.build import new_state
 from tests.fakes import FakeClock, SequentialIds
 from tests.replication import hostile
 
@@ -93,6 +93,8 @@ async def test_no_pickle_that_comes_as_a_snapshot_is_run():
     assert hostile.SPRUNG == []
     assert store.newest() is None
     assert isinstance(
-        await store.write(SnapshotMeta(index=5, term=1, configuration=b"m"), State()),
+        await store.write(
+            SnapshotMeta(index=5, term=1, configuration=b"m"), new_state()
+        ),
         SnapshotMeta,
     )

@@ -16,7 +16,6 @@ from nodestate.errors import (
     TooBusyError,
 )
 from nodestate.fsm import machine
-from nodestate.fsm.state import State
 from nodestate.model.allocation import ReportedAllocation
 from nodestate.model.command import (
     AgentReport,
@@ -42,6 +41,7 @@ from nodestate.raft.messages import TOO_MUCH_UNCOMMITTED, ProposalReply
 from nodestate.replication.attempts import NotAppended, PendingProposals, Resolved
 from nodestate.replication.cluster_time import ClusterClock
 from nodestate.replication.proposer import LogProposer
+from tests.build import new_state
 from tests.fakes import START_NS, FakeClock, FakeMetrics, SequentialIds, settle
 from tests.replication.clusters import (
     KEY,
@@ -419,7 +419,7 @@ class ScriptedReplica:
         self.changed = asyncio.Event()
 
     def state(self):
-        return State()
+        return new_state()
 
     def submit(self, attempt, body):
         if self.accepts:

@@ -9,7 +9,6 @@ import random
 import pytest
 
 from nodestate.errors import CorruptRecordError, JournalError, SnapshotError
-from nodestate.fsm.state import State
 from nodestate.model.node import NodeKey
 from nodestate.model.outcome import Accepted
 from nodestate.raft.followers import Followers, LeaderState
@@ -20,6 +19,7 @@ from nodestate.storage.journal import present_segments, recover, segment_name
 from nodestate.storage.records import RECORD_BYTES_MIN, LogBase
 from nodestate.storage.snapshots import SnapshotStore
 from nodestate.testing.simulated.disk import MemoryDisk
+from tests.build import new_state
 from tests.fakes import FakeClock, FakeMetrics, settle
 from tests.replication.clusters import (
     KEY,
@@ -367,7 +367,7 @@ async def test_a_follower_a_little_behind_needs_no_snapshot():
     sent = []
     compactor = Compactor(
         Limits(entries_max=1000, bytes_max=1 << 30, tail_entries=tail),
-        capture=lambda: Capture(meta(LAST_INDEX, 3), State()),
+        capture=lambda: Capture(meta(LAST_INDEX, 3), new_state()),
         oldest_in_use=lambda: None,
         store=SnapshotStore(disk, FakeClock()),
         journal=journal,

@@ -18,7 +18,7 @@ from nodestate.storage.snapshot_format import SnapshotMeta
 from nodestate.storage.snapshots import SnapshotStore
 from nodestate.testing.simulated.disk import MemoryDisk
 from nodestate.testing.simulated.loop import run
-from tests.build import key, node
+from tests.build import key, new_state, node
 from tests.fakes import FakeMetrics
 from tests.fsm.images import digest
 from tests.replication.fakes import RecordingLogger
@@ -33,7 +33,7 @@ OLD, NEW, NEWEST = 100, 200, 300
 
 
 def state_at(index):
-    state = State()
+    state = new_state()
     for number in range(index // 4):
         serial = f"{index}-{number}"
         state.put_at(
@@ -107,7 +107,7 @@ class Follower:
         self.store = SnapshotStore(disk, self.process)
         newest = self.store.newest()
         self.commit_index = newest.index if newest else 10
-        self.state = self.store.load_now(newest) if newest else State()
+        self.state = self.store.load_now(newest) if newest else new_state()
         self.receiver = SnapshotReceiver(
             self.store,
             reply=self._reply,

@@ -6,7 +6,6 @@ from types import SimpleNamespace
 import pytest
 
 from nodestate.errors import JournalError, SnapshotError
-from nodestate.fsm.state import State
 from nodestate.replication.snapshotting import (
     BACKOFF_S_MAX,
     BACKOFF_S_MIN,
@@ -17,6 +16,7 @@ from nodestate.replication.snapshotting import (
     Limits,
     Snapshotting,
 )
+from tests.build import new_state
 from tests.fakes import FakeClock, FakeMetrics, settle
 from tests.replication.fakes import RecordingLogger
 from tests.replication.stores import Interruptible, meta, snapshot
@@ -60,7 +60,7 @@ class Server(Interruptible):
         if not self.is_ready:
             return None
         self.steps.append(f"capture {self.index}")
-        return Capture(meta(self.index), State())
+        return Capture(meta(self.index), new_state())
 
     async def save_events(self, meta):
         self.events_saved.append(meta.index)

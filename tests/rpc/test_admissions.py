@@ -14,6 +14,7 @@ from nodestate.fsm.state import State
 from nodestate.model.acl import MANAGEMENT, secret_digest
 from nodestate.model.command import AdmitAgents, RaiseVersion
 from nodestate.model.settings import VERSION, StateVersion
+from nodestate.model.versions import LATEST_VERSION
 from nodestate.secret import Secret
 from nodestate.tls.contexts import Holder
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
@@ -73,12 +74,12 @@ class Site(Guarded):
         return (await reading).status
 
     def upgrade(self):
-        self.apply(RaiseVersion(at_ns=1, version=6))
+        self.apply(RaiseVersion(at_ns=1, version=LATEST_VERSION))
 
 
 @pytest.fixture
 def site(serve, with_tls):
-    async def start(*, has_tls=True, version=6):
+    async def start(*, has_tls=True, version=LATEST_VERSION):
         return Site(await (with_tls if has_tls else serve)(acl_enabled=True), version)
 
     return start

@@ -9,6 +9,7 @@ import pytest
 from nodestate.api.call import HttpCall
 from nodestate.jobspec.agent_support import ADOPTED
 from nodestate.model.command import RaiseVersion
+from nodestate.model.versions import LATEST_VERSION
 from nodestate.tls.contexts import Holder
 from tests.api.conftest import NODE_ID, SECRET
 from tests.api.test_join_tokens import JOIN, create
@@ -34,7 +35,7 @@ STATS = f"/v1/client/stats?node_id={NODE_ID}"
 
 @pytest.fixture
 def start(site):  # noqa: F811
-    return lambda **more: site(**{"version": 7, "has_tls": False} | more)
+    return lambda **more: site(**{"has_tls": False} | more)
 
 
 @asynccontextmanager
@@ -86,7 +87,7 @@ async def is_sent_token(server, agent):
     return is_sent
 
 
-@pytest.mark.parametrize("version", [5, 6, 7])
+@pytest.mark.parametrize("version", [5, 6, LATEST_VERSION])
 async def test_no_token_goes_down_a_websocket(start, version):
     server = await start(version=version)
     first = await server.connect()

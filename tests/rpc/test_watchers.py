@@ -16,6 +16,7 @@ from nodestate.model.node_id import node_key
 from nodestate.watch import Waiter
 from tests.api.guarding import KINDS, guard
 from tests.api.restoring import restore, snapshot_of
+from tests.build import new_state
 from tests.fsm.work import instance, update_services
 from tests.rpc.test_task_tokens import grant, token_of
 
@@ -425,7 +426,7 @@ async def test_a_replaced_state_is_news_and_is_followed(with_acls, how):
 
     async def install():
         """Put another state in place, with changes of which no observer has heard."""
-        old, new = replica.state(), State()
+        old, new = replica.state(), new_state()
         observers, old.observers = old.observers, []
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(replica.watch, "wake", lambda _: None)

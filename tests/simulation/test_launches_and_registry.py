@@ -27,6 +27,7 @@ from nodestate.model.service import ServiceInstance, id_prefix
 from nodestate.model.text import NANOSECONDS
 from nodestate.model.versions import LATEST_VERSION
 from nodestate.replication.inspection import redacted
+from tests.build import new_state
 from tests.planning.clusters import Cluster, roomy
 
 EVERY_S = 3
@@ -36,7 +37,8 @@ RUN = RunJob(
 
 
 def cluster_with(step: RunJob) -> Cluster:
-    cluster = Cluster(index=0)
+    # The checkers replay the entries, from the first one on.
+    cluster = Cluster(new_state(version=0), index=0)
     cluster.accept(RaiseVersion(at_ns=cluster.now_ns, version=LATEST_VERSION))
     job = complete_job(job_of(step) | {"Datacenters": ["*"]})
     return cluster.add(roomy(1)).register(job)

@@ -34,7 +34,7 @@ from nodestate.storage.snapshots import (
     release,
 )
 from nodestate.testing.simulated.disk import MemoryDisk
-from tests.build import key, node
+from tests.build import key, new_state, node
 from tests.fakes import FakeClock
 from tests.fsm.images import encode_state
 from tests.fsm.states import full_state
@@ -68,7 +68,8 @@ def meta(index=10, term=2):
 
 
 def wide_state(node_count=300):
-    state = State()
+    """A state with no other records than nodes."""
+    state = new_state(version=0)
     for number in range(node_count):
         state.put_at(
             State.nodes, key(number), node(key(number), meta={"serial": str(number)})
@@ -157,7 +158,7 @@ async def test_a_state_of_many_frames_comes_back(disk, monkeypatch):
 async def test_the_newest_is_the_one_that_ends_last(disk):
     store = store_on(disk)
     for index, term in ((9, 1), (100, 10), (100, 9), (20, 11)):
-        await store.write(meta(index, term), State())
+        await store.write(meta(index, term), new_state())
 
     for each in (store, store_on(disk)):
         newest = each.newest()
@@ -169,7 +170,7 @@ async def test_a_snapshot_that_is_there_is_not_written_again(disk):
     first = await store.write(meta(), full_state())
     content = disk.read_file(first.name)
 
-    assert await store.write(meta(), State()) == first
+    assert await store.write(meta(), new_state()) == first
 
     assert disk.read_file(first.name) == content
 
@@ -331,12 +332,12 @@ def test_an_unreadable_header_is_an_error_and_never_no_snapshot(content):
 async def test_a_file_under_the_name_of_another_is_refused():
     disk = MemoryDisk()
     store = store_on(disk)
-    info = await store.write(meta(), State())
+    info = await store.write(meta(), new_state())
     disk.put_file(snapshot_name(11, 2), disk.read_file(info.name) or b"")
 
     with pytest.raises(SnapshotError, match="it is the one of entry 10, term 2"):
         store_on(disk).newest()
-    other = await store.write(meta(12), State())
+    other = await store.write(meta(12), new_state())
     disk.put_file(other.name, disk.read_file(snapshot_name(11, 2)))
     with pytest.raises(SnapshotError, match="it is the one of entry 10, term 2"):
         store.load_now(other)
@@ -346,7 +347,7 @@ async def test_a_file_under_the_name_of_another_is_refused():
 async def test_a_file_that_is_gone_is_an_error(load):
     disk = MemoryDisk()
     store = store_on(disk)
-    info = await store.write(meta(), State())
+    info = await store.write(meta(), new_state())
     disk.remove_file(info.name)
 
     with pytest.raises((SnapshotError, JournalError)):
@@ -420,7 +421,7 @@ async def test_a_crash_anywhere_leaves_whole_snapshots_only():
     for turns in range(60):
         disk = MemoryDisk()
         store = store_on(disk)
-        await store.write(meta(), State())
+        await store.write(meta(), new_state())
         writing = asyncio.ensure_future(store.write(meta(20), state))
         for _ in range(turns):
             await asyncio.sleep(0)
@@ -556,7 +557,7 @@ async def test_a_file_is_read_in_pieces(disk):
 
 async def test_older_snapshots_are_removed_and_the_newest_never(disk):
     store = store_on(disk)
-    infos = [await store.write(meta(index), State()) for index in (1, 2, 3, 4)]
+    infos = [await store.write(meta(index), new_state()) for index in (1, 2, 3, 4)]
     disk.replace_file(SEGMENT, b"")
 
     await store.prune()
@@ -572,7 +573,7 @@ async def test_older_snapshots_are_removed_and_the_newest_never(disk):
 async def test_a_file_that_goes_while_it_is_read_is_an_error():
     disk = MemoryDisk()
     store = store_on(disk)
-    info = await store.write(meta(), State())
+    info = await store.write(meta(), new_state())
     disk.remove_file(info.name)
 
     with pytest.raises(SnapshotError, match="No such file"):

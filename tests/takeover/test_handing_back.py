@@ -10,6 +10,7 @@ from nodestate.fsm.state import State
 from nodestate.model.settings import StateVersion
 from nodestate.takeover.reading import read_snapshot
 from nodestate.takeover.rehearsal import read_rehearsal
+from tests.build import new_state
 from tests.cli.conftest import run_command
 from tests.cli.test_snapshots import META, snapshot_bytes
 from tests.takeover.snapshots import ALLOCATION, RECORDED
@@ -161,7 +162,7 @@ def test_the_snapshot_of_a_rehearsal_is_refused():
     ],
 )
 def test_wrong_files_are_named_and_nothing_is_written(words, error):
-    content = snapshot_bytes(State())
+    content = snapshot_bytes(new_state())
     Path("ours").write_bytes(content)
 
     ran = hand_back(*words)

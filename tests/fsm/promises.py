@@ -1,0 +1,48 @@
+"""The invariants that `nodestate.fsm` lists, cheap enough to check after every entry.
+
+Only what the entry changed is looked at, since tests also put records in by hand.
+"""
+
+from nodestate.fsm import machine
+from nodestate.fsm.state import State
+from nodestate.model.job import version_key
+from nodestate.model.node import INELIGIBLE
+from nodestate.model.outcome import Refused
+
+
+def apply_checked(state, index, command):
+    """Apply an entry, and assert the invariants."""
+    changes, indexes = [], state.indexes.copy()
+    state.observers.append(changes.append)
+    try:
+        applied = machine.apply(state, index, command)
+    finally:
+        state.observers.pop()
+    if isinstance(applied.outcome, Refused):
+        assert (changes, state.indexes) == ([], indexes)
+    for table, was in indexes.items():
+        assert state.indexes[table] in (was, index), table
+    for table, key, _, after in changes:
+        assert state.indexes.get(table, index) == index, table
+        assert getattr(after, "modify_index", 0) <= index, (table, key)
+        _check_record(state, table, key)
+    return applied
+
+
+def _check_record(state, table, key):
+    match table:
+        case State.nodes.name | State.node_secrets.name:
+            node = state.nodes.get(key)
+            assert (node is not None) == (key in state.node_secrets)
+            if node is not None and node.is_draining:
+                assert node.scheduling_eligibility == INELIGIBLE
+        case State.acl_tokens.name | State.acl_secrets.name | State.acl_digests.name:
+            has_secret = key in state.acl_secrets or key in state.acl_digests
+            assert (key in state.acl_tokens) == has_secret
+        case State.jobs.name | State.deployments.name:
+            for one in state.deployments.values():
+                job = state.jobs[one.job_key]
+                assert not one.is_active or one.version_key == version_key(job)
+        case State.allocations.name | State.services.name:
+            for one in state.services.values():
+                assert not state.allocations[one.alloc_id].is_client_terminal
