@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from datetime import timedelta
+from functools import wraps
 from types import TracebackType
 from typing import Any, Final, ParamSpec, Self, TypedDict, TypeVar, Unpack
 from urllib.parse import urlsplit
@@ -29,6 +30,7 @@ def fault_block(
 ) -> Callable[P, AbstractContextManager[T]]:
     """Like `contextmanager`, but warn if the block is never entered."""
 
+    @wraps(steps)
     def make(*args: P.args, **kwargs: P.kwargs) -> AbstractContextManager[T]:
         @contextmanager
         def entered() -> Iterator[T]:
