@@ -61,6 +61,17 @@ class Mutant(NamedTuple):
         return [one for one in list(lines)[2:] if not one.startswith("@@")]
 
 
+class Passed(NamedTuple):
+    """A test without a mutant: its processor time, and the mutants' statements that it runs."""
+
+    number: int
+    cost_s: float
+    wall_s: float
+    places: set[tuple[str, int]]
+    ways: dict[str, int]
+    """For each file, a hash of all its statements that the test runs."""
+
+
 # Making mutants
 
 
@@ -260,6 +271,8 @@ class Trial:
         self.survivors: list[Mutant] = []
         self.reaching: dict[tuple[str, int], list[int]] = defaultdict(list)
         self.cost_s: dict[int, float] = {}
+        self.wall_s: dict[int, float] = {}
+        self.ways: dict[int, dict[str, int]] = {}
         self.catchers: dict[str, list[int]] = defaultdict(list)
         self.has_failed = False
 
@@ -293,8 +306,9 @@ class Trial:
             if left_out := len(numbers) - len(passed or ()):
                 name = self.items[numbers[0]].location[0]
                 print(f"{name}: {left_out} fail without a mutant, and are left out")
-            for number, cost_s, places in passed or ():
-                self.cost_s[number] = cost_s
+            for number, cost_s, wall_s, places, ways in passed or ():
+                self.ways[number] = ways
+                self.cost_s[number], self.wall_s[number] = cost_s, wall_s
                 for place in places:
                     self.reaching[place].append(number)
         for mutant, result in forked(self.mutants, self._try):
@@ -304,53 +318,65 @@ class Trial:
     def _run(self, numbers: list[int]) -> Iterator[tuple[int, bool]]:
         """Run tests, and yield whether each passed. One that hangs ends the process."""
         config, items = self.session.config, [self.items[one] for one in numbers]
-        config._tmp_path_factory._basetemp = config._tmp_path_factory.mktemp("m")  # noqa: SLF001  as in tests/workers.py
-        for number, item, following in zip(
-            numbers, items, [*items[1:], None], strict=False
-        ):
-            self.has_failed = False
-            usual_s = self.cost_s.get(number, USUAL_S)
-            signal.alarm(HANG_S + int(10 * usual_s))
-            config.hook.pytest_runtest_protocol(item=item, nextitem=following)
-            yield number, not self.has_failed
+        factory = config._tmp_path_factory  # noqa: SLF001  as in tests/workers.py
+        with tempfile.TemporaryDirectory(
+            dir=factory.getbasetemp(), ignore_cleanup_errors=True
+        ) as folder:
+            factory._basetemp = Path(folder)  # noqa: SLF001
+            try:
+                for number, (item, following) in zip(
+                    numbers, itertools.pairwise([*items, None]), strict=True
+                ):
+                    self.has_failed = False
+                    signal.alarm(HANG_S + int(10 * self.wall_s.get(number, USUAL_S)))
+                    config.hook.pytest_runtest_protocol(item=item, nextitem=following)
+                    yield number, not self.has_failed
+            finally:
+                self.session._setupstate.teardown_exact(None)  # noqa: SLF001
 
-    def _reach(self, numbers: list[int]) -> list[tuple[int, float, set[Any]]]:
-        """Return the cost of each test that passes, and which mutants' statements it runs."""
+    def _reach(self, numbers: list[int]) -> list[Passed]:
+        """Run tests without a mutant, but with probes in all statements."""
         places = {(one.path, one.line) for one in self.mutants}
         reached = builtins.__reached__ = {}
-        passed, began_s = [], time.perf_counter()
         for path, probed in self.probed.items():
             self.functions.swap(path, probed)
+        passed, began_s, began_at_s = [], time.process_time(), time.perf_counter()
         for number, has_passed in self._run(numbers):
             if has_passed:
+                cost_s = time.process_time() - began_s
+                wall_s = time.perf_counter() - began_at_s
+                ways: dict[str, int] = defaultdict(int)
+                for place in reached:
+                    ways[place[0]] ^= hash(place)
                 passed.append(
-                    (number, time.perf_counter() - began_s, reached.keys() & places)
+                    Passed(number, cost_s, wall_s, reached.keys() & places, ways)
                 )
             reached.clear()
-            began_s = time.perf_counter()
+            began_s, began_at_s = time.process_time(), time.perf_counter()
         return passed
 
     def _order(self, mutant: Mutant) -> list[int]:
-        """Return the tests that fit into a mutant's time, which all test files share.
+        """Return the tests that fit into a mutant's time, the likeliest to catch it first.
 
-        Those that have caught the file's last mutants come first.
+        Those are the tests that have caught the file's last mutants. Then comes one test
+        for each way through the file before any second one, and the test files take turns.
         """
-        reaching = self.reaching[mutant.path, mutant.line]
         stem = Path(mutant.path).stem.removesuffix("s")
         spent_s: dict[Path, float] = defaultdict(float)
         turns = {}
-        # Of a test with many cases, the first case comes before any second one.
-        cases: dict[Any, Iterator[int]] = defaultdict(itertools.count)
-        for number in sorted(
-            reaching, key=lambda n: next(cases[self.items[n].function])
-        ):
+        for number in self.reaching[mutant.path, mutant.line]:
             path = self.items[number].path
             spent_s[path] += self.cost_s[number]
             turns[number] = spent_s[path] / (NEAR_SHARE if stem in path.stem else 1)
+        ways: dict[int, Iterator[int]] = defaultdict(itertools.count)
+        ranks = {
+            number: next(ways[self.ways[number][mutant.path]])
+            for number in sorted(turns, key=turns.__getitem__)
+        }
         for age, number in enumerate(self.catchers[mutant.path][-CATCHERS_MAX:], 1):
-            if number in turns:
-                turns[number] = -age
-        ordered = sorted(turns, key=turns.__getitem__)
+            if number in ranks:
+                ranks[number] = -age
+        ordered = sorted(ranks, key=ranks.__getitem__)
         before_s = itertools.accumulate(map(self.cost_s.get, ordered), initial=0)
         return [n for n, s in zip(ordered, before_s, strict=False) if s < self.seconds]
 
@@ -360,8 +386,6 @@ class Trial:
         self.functions.swap(mutant.path, mutant.source)
         failed = (number for number, has_passed in self._run(numbers) if not has_passed)
         catcher = next(failed, None)
-        with suppress(Exception):
-            self.session._setupstate.teardown_exact(None)  # noqa: SLF001  as in tests/workers.py
         return len(numbers), catcher
 
     def _judge(self, mutant: Mutant, result: tuple[int, int | None] | None) -> None:
@@ -397,7 +421,9 @@ def parsed() -> argparse.Namespace:
     add("--again", action="store_true", help="try the last run's survivors")
     add("--count", type=int, default=300, help="draw at most this many (300)")
     add("--seed", type=int, default=0, help="of the draw (0)")
-    add("--seconds", type=float, default=5, help="of tests for each mutant (5)")
+    add(
+        "--seconds", type=float, default=5, help="of processor time for each mutant (5)"
+    )
     add(
         "--tests", nargs="+", default=["tests"], metavar="PATH", help="only these tests"
     )
