@@ -5,6 +5,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
 from nodestate.clock import Clock, IdSource
 from nodestate.errors import NodestateError
 from nodestate.model.evaluation import EVAL_PENDING, Evaluation, Trigger
@@ -21,6 +23,7 @@ LATER_DELAY_S: Final = 20.0
 
 NOT_FOUND: Final = "Evaluation ID not found"
 TOKEN_MISMATCH: Final = "Token does not match for Evaluation ID"  # noqa: S105  a text
+JOB_CHANGES: Final = Trigger.JOB_REGISTER, Trigger.JOB_DEREGISTER, Trigger.JOB_SCALING
 
 
 class DeliveryError(NodestateError):
@@ -231,32 +234,26 @@ class EvaluationBroker:
         self._handle_due()
         self._held(eval_id, token).due_s = None
 
-    def take_superseded(
-        self, job_key: JobKey, *, is_deployed: bool = False
-    ) -> list[Evaluation]:
-        """Remove and return a job's waiting evaluations, but for the newest.
+    def take_superseded(self, job_key: JobKey) -> list[Evaluation]:
+        """Remove and return a job's waiting evaluations, but for one: their `next_eval`.
 
-        Each evaluation covers the whole job, so the newest is enough. Delayed ones stay,
-        since allocations refer to them. So do registrations and scalings of a job with
-        deployments: their clients learn from them which deployment to follow.
+        Each evaluation covers the whole job, so one is enough: that of the newest change of
+        the job, on which a client waits, or else the newest. Delayed ones stay, since
+        allocations refer to them.
         """
-        staying = {Trigger.ROLLING_UPDATE}
-        if is_deployed:
-            staying |= {Trigger.JOB_REGISTER, Trigger.JOB_SCALING}
         waiting = self._waiting.get(job_key, [])
-        taken = [
-            entry
-            for entry in sorted(waiting)[:-1]
-            if self._evaluations[entry[1]].status == EVAL_PENDING
-            and not self._evaluations[entry[1]].wait_until.ns
-            and self._evaluations[entry[1]].triggered_by not in staying
+        found = [
+            one
+            for one in (self._evaluations[eval_id] for _, eval_id in sorted(waiting))
+            if one.status == EVAL_PENDING
+            and not one.wait_until.ns
+            and one.triggered_by != Trigger.ROLLING_UPDATE
         ]
-        if not taken:
-            return []
-        kept = [entry for entry in waiting if entry not in taken]
-        heapq.heapify(kept)
-        self._waiting[job_key] = kept
-        return [self._evaluations.pop(eval_id) for _, eval_id in taken]
+        found.sort(key=lambda one: one.triggered_by in JOB_CHANGES)
+        for one in found[:-1]:
+            del self._evaluations[one.id]
+        waiting[:] = sorted(entry for entry in waiting if entry[1] in self._evaluations)
+        return [replace(one, next_eval=found[-1].id) for one in found[:-1]]
 
     # Time
 

@@ -21,6 +21,7 @@ from nodestate.leader.blocked import BlockedEvaluations, EndedWaits
 from nodestate.leader.broker import (
     DELIVERIES_MAX,
     FAILED_QUEUE,
+    JOB_CHANGES,
     Delivery,
     DeliveryError,
     EvaluationBroker,
@@ -33,7 +34,6 @@ from nodestate.model.command import (
     EvaluationChange,
     UpdateEvaluations,
 )
-from nodestate.model.deployment import has_deployments
 from nodestate.model.evaluation import (
     EVAL_BLOCKED,
     EVAL_CANCELED,
@@ -79,11 +79,6 @@ CHANGES_PER_COMMAND_MAX: Final = 256
 SUPERSEDED: Final = "canceled after more recent eval was processed"
 RESTORED: Final = "a snapshot was restored while the evaluation was planned"
 EVALUATION_FAILED: Final = "evaluation failed"
-_JOB_CHANGES: Final = (
-    Trigger.JOB_REGISTER,
-    Trigger.JOB_DEREGISTER,
-    Trigger.JOB_SCALING,
-)
 
 
 class SchedulerMetrics:
@@ -207,7 +202,7 @@ class Scheduler(LeaderService):
             subject = of_job(evaluation.job_key)
             if (
                 subject in self._guard.subjects
-                and evaluation.triggered_by in _JOB_CHANGES
+                and evaluation.triggered_by in JOB_CHANGES
             ):
                 self._broker.hurry(evaluation.job_key)
             with self._guard.around(subject):
@@ -414,12 +409,7 @@ class Scheduler(LeaderService):
         status = result.changes[0].evaluation.status if result.changes else EVAL_BLOCKED
         self._metrics.evaluations.add(label=status)
         self._is_queue_moving |= stored.is_blocked and status == EVAL_COMPLETE
-        state = self._term.view.state()
-        job = state.job(stored.job_key)
-        superseded = self._broker.take_superseded(
-            stored.job_key,
-            is_deployed=job is not None and has_deployments(job, state.version),
-        )
+        superseded = self._broker.take_superseded(stored.job_key)
         self._ack(delivery)
         if result.blocked is not None:
             self._block(result.blocked)
@@ -512,8 +502,12 @@ class Scheduler(LeaderService):
         for evaluation in evaluations:
             stored = self._stored(evaluation)
             if stored is not None:
+                # A client follows `next_eval` to the placement failures and the deployment.
                 ended = replace(
-                    stored, status=EVAL_CANCELED, status_description=SUPERSEDED
+                    stored,
+                    status=EVAL_CANCELED,
+                    status_description=SUPERSEDED,
+                    next_eval=evaluation.next_eval,
                 )
                 yield EvaluationChange(ended, stored.modify_index)
 

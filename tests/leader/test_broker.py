@@ -313,13 +313,34 @@ def test_of_those_that_wait_the_newest_is_enough(desk):
 
     taken = desk.broker.take_superseded(JobKey(("default", "job")))
 
-    assert [one.id for one in taken] == ["one", "two"]
+    assert [(one.id, one.next_eval) for one in taken] == [
+        ("one", "newest"),
+        ("two", "newest"),
+    ]
     assert "one" not in desk.broker
     order = []
     while (delivery := desk.broker.dequeue()) is not None:
         order.append(delivery.evaluation.id)
         desk.ack(delivery)
     assert order == ["running", "room", "asked", "newest", "other"]
+
+
+@pytest.mark.parametrize("change", ["job-register", "job-deregister", "job-scaling"])
+def test_the_newest_change_of_the_job_supersedes_the_other_evaluations(desk, change):
+    desk.put("running", "job")
+    desk.put("older", "job", triggered_by="job-register")
+    desk.put("change", "job", triggered_by=change)
+    desk.put("node", "job", triggered_by="node-update")
+    desk.put("step", "job", triggered_by="rolling-update")
+    desk.put("room", "job", triggered_by="job-register", status="blocked")
+
+    taken = desk.broker.take_superseded(JobKey(("default", "job")))
+
+    assert {one.id: one.next_eval for one in taken} == {
+        "older": "change",
+        "node": "change",
+    }
+    assert len(desk.broker) == 4
 
 
 @pytest.mark.parametrize("count", [0, 1])

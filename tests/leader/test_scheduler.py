@@ -273,8 +273,6 @@ async def test_what_was_refused_is_tried_again_and_blames_no_job(
 async def test_evaluations_that_could_not_be_canceled_do_not_stay_pending(
     office, monkeypatch
 ):
-    set_version(office.state, 4)
-
     def cancels(command):
         return type(command) is UpdateEvaluations and not command.is_atomic
 
@@ -383,7 +381,6 @@ async def test_what_is_for_later_is_looked_at_then(office):
 
 @pytest.mark.row("BR23")
 async def test_many_requests_for_one_job_are_answered_together(office):
-    set_version(office.state, 4)
     office.world.proposer.gate.clear()
     office.register(job(group(count=1)))
     await office.run()
