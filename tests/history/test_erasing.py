@@ -13,9 +13,8 @@ from msgspec.structs import replace
 from nodestate.history import file, recorder
 from nodestate.history.kinds import KINDS
 from nodestate.history.reading import reading
-from nodestate.model.command import EraseJob, RaiseVersion
+from nodestate.model.command import EraseJob
 from nodestate.model.outcome import Accepted
-from nodestate.model.versions import LATEST_VERSION
 from tests.build import job, job_body, new_state
 from tests.fsm.entries import START_NS
 from tests.fsm.saving import restoring
@@ -311,7 +310,7 @@ async def test_a_server_that_was_away_erases_too(cluster, follower, absence):
     def content(server):
         return server.services.history.file._connection.serialize()
 
-    await propose(RaiseVersion(at_ns=1, version=LATEST_VERSION), *leaks())
+    await propose(*leaks())
     await write(cluster, range(25))
     await asyncio.sleep(1.0)
     assert has_password(content(follower))

@@ -102,8 +102,8 @@ async def test_a_server_that_is_added_gets_what_the_others_have():
         await cluster.leader().administration.add_server(address, deadline_s=3.0)
 
         told = await told_alike(cluster)
-        assert told[:26] == ["leader.elect", *["node.register"] * 25]
-        assert "member.change" in told[26:]
+        assert told[:27] == ["leader.elect", "version.raise", *["node.register"] * 25]
+        assert "member.change" in told[27:]
         assert all(one.time.ns for one in (await page_of(cluster.leader())).entries)
 
 
@@ -120,7 +120,7 @@ async def test_a_history_that_was_off_for_a_while_is_filled(cluster, follower):
     assert (await told_alike(cluster)).count("node.register") == 30
 
 
-@with_cluster(1, **ON)
+@with_cluster(1, version=0, **ON)
 async def test_a_reason_is_dropped_and_fails_no_write_while_old_servers_may_run(leader):
     for command in (
         replace(registration(key(1)), note="dropped"),

@@ -10,7 +10,9 @@ from msgspec.structs import replace
 from cluster.simulation.sender import registration
 from cluster.simulation.servers import SimulatedCluster
 from cluster.simulation.storm import SETTINGS
+from nodestate.model.command import RaiseVersion
 from nodestate.model.node import NodeKey
+from nodestate.model.versions import LATEST_VERSION
 from nodestate.testing.simulated import loop
 
 KEY = NodeKey("n1")
@@ -21,7 +23,7 @@ def in_virtual_time(test):
     return functools.wraps(test)(lambda **given: loop.run(test(**given)))
 
 
-def with_cluster(count=3, **settings):
+def with_cluster(count=3, *, version=LATEST_VERSION, **settings):
     """Run an async test in virtual time, once all servers know their leader.
 
     Besides fixtures it may ask for `cluster`, `leader` and `follower`.
@@ -33,7 +35,7 @@ def with_cluster(count=3, **settings):
         @in_virtual_time
         @functools.wraps(test)
         async def run(**given):
-            async with running(count, **settings) as cluster:
+            async with running(count, version=version, **settings) as cluster:
                 await until(lambda: all_know_the_leader(cluster))
                 leader = cluster.leader()
                 follower = next((s for s in servers(cluster) if s is not leader), None)
@@ -50,13 +52,23 @@ def with_cluster(count=3, **settings):
 
 
 @asynccontextmanager
-async def running(count=3, *, founders=None, **settings):
-    """Start the first `founders` servers, by default all; they form the cluster."""
+async def running(count=3, *, founders=None, version=LATEST_VERSION, **settings):
+    """Start the first `founders` servers, by default all, and raise the state version.
+
+    With version 0 nothing is proposed, and the servers have yet to form the cluster.
+    """
     cluster = SimulatedCluster(1, count, {**SETTINGS, **settings})
     for name, config in list(cluster.configs.items())[:founders]:
         cluster.configs[name] = replace(config, servers=config.servers[:founders])
         await cluster.start(name)
     try:
+        if version:
+            leader = await leader_of(cluster)
+            raising = RaiseVersion(at_ns=leader.clock.now_ns(), version=version)
+            await leader.proposer.propose(raising, deadline_s=3.0)
+            await until(
+                lambda: all(one.replica.state().version for one in servers(cluster))
+            )
         yield cluster
     finally:
         await cluster.stop()

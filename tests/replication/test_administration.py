@@ -7,11 +7,10 @@ from msgspec.structs import replace
 
 from cluster.simulation.storm import SETTINGS
 from nodestate.errors import NoLeaderError, OutcomeUnknownError, RequestError
-from nodestate.model.command import RaiseVersion, UpdateSetting
+from nodestate.model.command import UpdateSetting
 from nodestate.model.outcome import Accepted
 from nodestate.model.settings import AutopilotSettings
 from nodestate.model.text import NANOSECONDS
-from nodestate.model.versions import LATEST_VERSION
 from nodestate.ports import Member, ServerAddress
 from nodestate.raft.members import VOTERS_MAX
 from nodestate.replication import administration
@@ -51,15 +50,11 @@ def logged(cluster, server_id):
 
 
 async def set_autopilot(cluster, **fields):
-    """Change the settings, which can be once every server knows of them."""
     leader = cluster.leader()
     at_ns = leader.clock.now_ns()
-    for command in (
-        RaiseVersion(at_ns=at_ns, version=LATEST_VERSION),
-        UpdateSetting(at_ns=at_ns, setting=AutopilotSettings(**fields)),
-    ):
-        outcome = await leader.proposer.propose(command, deadline_s=3.0)
-        assert isinstance(outcome, Accepted), outcome
+    command = UpdateSetting(at_ns=at_ns, setting=AutopilotSettings(**fields))
+    outcome = await leader.proposer.propose(command, deadline_s=3.0)
+    assert isinstance(outcome, Accepted), outcome
 
 
 def on_follower(cluster):

@@ -164,6 +164,7 @@ async def test_the_log_decides_between_two_that_start_and_disagree(
 async def test_what_a_starting_server_stamped_wrongly_is_not_proposed(
     cluster, follower, by_s
 ):
+    before_ns = follower.replica.last_stamp_ns()
     cluster.kill(follower.server_id, has_power_loss=False)
     move(cluster, by_s, follower.server_id)
     started = await cluster.start(follower.server_id)
@@ -171,7 +172,7 @@ async def test_what_a_starting_server_stamped_wrongly_is_not_proposed(
     with pytest.raises(NoLeaderError, match=TIME_CORRECTED):
         await write(started)
 
-    assert started.replica.last_stamp_ns() == 0
+    assert started.replica.last_stamp_ns() == before_ns
     assert (await write(started)).index
 
 

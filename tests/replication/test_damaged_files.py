@@ -10,6 +10,7 @@ import random
 
 import pytest
 
+from nodestate.calls import keyring
 from nodestate.calls.keyring import KEYRING_FILE, ciphers_in
 from nodestate.errors import SnapshotError
 from nodestate.model.command import AbandonRestore, BeginRestore
@@ -173,6 +174,7 @@ async def test_a_leader_hands_on_no_flipped_bit_of_any_file(
 
     assert is_sound(await download(leader))
     await replace_disk(cluster, follower.server_id)
+    await asyncio.sleep(keyring.CHECK_S)
 
     for name, server in cluster.servers.items():
         assert server.replica.state().nodes == leader.replica.state().nodes

@@ -74,7 +74,7 @@ async def test_a_follower_is_not_kept_waiting_for_a_heartbeat(follower, monkeypa
     assert follower.clock.monotonic_s() - started_s < 0.3
 
 
-@with_cluster()
+@with_cluster(version=0)
 async def test_what_an_older_server_may_not_know_is_not_appended(leader):
     before = leader.replica.applied_index()
     command = UpsertNodePools(at_ns=START_NS, pools=(NodePool(name="gpu"),))
@@ -85,7 +85,7 @@ async def test_what_an_older_server_may_not_know_is_not_appended(leader):
     assert leader.replica.applied_index() == before
 
 
-@with_cluster()
+@with_cluster(version=4)
 async def test_entries_are_compressed_only_once_every_server_can_read_them(leader):
     said = tuple(
         ReportedAllocation(id=f"a{one}", client_status="running") for one in range(999)
@@ -135,7 +135,7 @@ async def test_without_a_leader_nothing_is_sent_and_the_caller_is_told():
 
 @in_virtual_time
 async def test_a_proposal_waits_for_a_leader():
-    async with running() as cluster:
+    async with running(version=0) as cluster:
         proposals = [
             register(server, server.server_id, deadline_s=10.0)
             for server in servers(cluster)
@@ -315,8 +315,8 @@ async def test_what_is_in_the_log_twice_happens_once(cluster, leader, follower):
     await asyncio.sleep(0)
     follower.replica.proposals.on_disconnected(leader.server_id)
     outcome = await proposing
-    await until(lambda: len(entries_of(leader)) == 3)
-    (_, first, again) = entries_of(leader)
+    await until(lambda: len(entries_of(leader)) == 4)
+    *_, first, again = entries_of(leader)
     assert first == again
     last_index = leader.replica._journal.last_index()
     assert outcome.index < last_index

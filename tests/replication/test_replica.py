@@ -70,7 +70,7 @@ async def test_no_cluster_forms_while_a_server_is_missing():
 
 @in_virtual_time
 async def test_a_single_server_is_ready_at_once():
-    async with running(1) as cluster:
+    async with running(1, version=0) as cluster:
         await asyncio.sleep(0.2)
         assert cluster.leader() is not None
         status = cluster.leader().replica.status()
@@ -318,7 +318,7 @@ async def test_events_are_remembered_over_a_restart_from_a_snapshot(cluster, lea
         await leader.proposer.propose(node, deadline_s=1.0)
     await until(lambda: leader.replica.snapshots.log_ends().snapshot_index)
     told = event_indexes(leader)
-    assert len(told) == 15
+    assert len(told) == 1 + 15  # the first has raised the version
 
     cluster.kill("server1", has_power_loss=True)
     again = await cluster.start("server1")

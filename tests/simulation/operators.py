@@ -9,12 +9,21 @@ from cluster.simulation.servers import SimulatedCluster, SimulatedServer
 from cluster.simulation.storm import SETTINGS
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import NodestateError
+from nodestate.model.command import RaiseVersion
 from nodestate.model.node import NodeKey
+from nodestate.model.versions import LATEST_VERSION
 from nodestate.ports import ServerAddress
 
 Errand = Callable[[SimulatedServer], Awaitable[object]]
 
 PATIENCE_S = 60.0
+
+
+async def raise_version(leader: SimulatedServer) -> None:
+    """Do what the leader's services would, which do not run here."""
+    if leader.replica.state().version < LATEST_VERSION:
+        raising = RaiseVersion(at_ns=leader.clock.now_ns(), version=LATEST_VERSION)
+        await leader.proposer.propose(raising, deadline_s=3)
 
 
 class Operators:
@@ -28,6 +37,7 @@ class Operators:
     async def write(self, servers: list[SimulatedServer]) -> None:
         """Return once these servers know what was written now."""
         key = NodeKey(f"n{len(self.done)}")
+        await self.ask(raise_version)
         await self.ask(
             lambda leader: leader.proposer.propose(registration(key), deadline_s=3)
         )
