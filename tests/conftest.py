@@ -17,7 +17,7 @@ with loading():
 from nodestate.agents.host.folders import unmount_secrets
 from tests import fork_server
 
-pytest_plugins = ["tests.costs", "tests.sweeps", "tests.workers"]
+pytest_plugins = ["tests.sweeps", "tests.costs", "tests.skips", "tests.workers"]
 
 # How fast a machine is, and what else it does, says nothing about the code. Every
 # run draws the same examples.
