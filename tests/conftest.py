@@ -19,6 +19,9 @@ from tests import fork_server
 
 pytest_plugins = ["tests.sweeps", "tests.costs", "tests.skips", "tests.workers"]
 
+WAITING_FOLDERS = ("cluster", "compat", "conformance", "machines", "rpc")
+"""Their tests wait for real servers."""
+
 # How fast a machine is, and what else it does, says nothing about the code. Every
 # run draws the same examples.
 settings.register_profile(
@@ -42,9 +45,12 @@ gc.set_threshold(50_000, 20, 50)
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items):
     """Begin with the files that may take long, so that no worker ends long after the others."""
-    for mark in ("slow", "sweep", "story"):
-        paths = {item.path for item in items if item.get_closest_marker(mark)}
-        items.sort(key=lambda item, paths=paths: item.path not in paths)
+    slow = {item.path for item in items if item.get_closest_marker("slow")}
+    ranks = {
+        path: (path not in slow, path.parent.name not in WAITING_FOLDERS)
+        for path in {item.path for item in items}
+    }
+    items.sort(key=lambda item: ranks[item.path])
 
 
 def pytest_collection_finish() -> None:
@@ -76,8 +82,7 @@ def no_secrets_left(tmp_path_factory):
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item):
     """Tests of the start itself start their processes as users do."""
-    marks = {mark.name for mark in item.iter_markers()}
-    if "unforked" in marks or not marks & {"slow", "story", "sweep"}:
+    if item.get_closest_marker("unforked"):
         return (yield)
     with fork_server.forking():
         return (yield)

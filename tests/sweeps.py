@@ -1,7 +1,8 @@
-"""Sweeps try one rule on many inputs. Without `--all`, every eleventh input is tried.
+"""`--all`, and what a run leaves out without it: slow tests, and many drawn or listed inputs.
 
-The mark `sweep` cuts a test's parameters, or else the examples that hypothesis draws. A test
-that loops over its inputs itself passes them through `sliced`.
+A sweep tries one rule on many inputs, of which every eleventh is tried without `--all`. The
+mark `sweep` cuts a test's parameters, or else the examples that hypothesis draws. A test that
+loops over its inputs itself passes them through `sliced`.
 """
 
 import math
@@ -12,6 +13,8 @@ from hypothesis import settings
 
 STEP = 11
 """A prime: a step of ten would meet only even seeds, or one value of a parameter."""
+EXAMPLES_MAX = 30
+"""What hypothesis draws without `--all` for a test that is no sweep."""
 is_whole = False
 """Only a whole sweep has to come across every rare event."""
 
@@ -21,7 +24,9 @@ def sliced(inputs):
 
 
 def pytest_addoption(parser):
-    parser.addoption("--all", action="store_true", help="with stories and whole sweeps")
+    parser.addoption(
+        "--all", action="store_true", help="with slow tests and all inputs"
+    )
 
 
 def pytest_configure(config):
@@ -30,22 +35,26 @@ def pytest_configure(config):
     is_rerun = config.getoption("lf", False) or any("::" in one for one in config.args)
     is_whole = config.option.all or is_rerun
     if not is_whole and not config.option.markexpr:
-        config.option.markexpr = "not story"
+        config.option.markexpr = "not slow"
 
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config, items):
     """Cut after `-k` has chosen, and keep the first case: a choice is never empty."""
+    if is_whole:
+        return
     counts, left_out = Counter(), set()
     for item in items:
-        if is_whole or not item.get_closest_marker("sweep"):
-            continue
-        if counts[item.function] % STEP:
+        is_sweep = item.get_closest_marker("sweep")
+        if is_sweep and counts[item.function] % STEP:
             left_out.add(item)
         counts[item.function] += 1
-        if hasattr(item.function, "hypothesis") and not hasattr(item, "callspec"):
+        if hasattr(item.function, "hypothesis"):
             whole = item.function._hypothesis_internal_use_settings
-            part = settings(whole, max_examples=math.ceil(whole.max_examples / STEP))
+            count = min(whole.max_examples, EXAMPLES_MAX)
+            if is_sweep and not hasattr(item, "callspec"):
+                count = math.ceil(whole.max_examples / STEP)
+            part = settings(whole, max_examples=count)
             item.function._hypothesis_internal_use_settings = part
     config.hook.pytest_deselected(items=list(left_out))
     items[:] = [item for item in items if item not in left_out]

@@ -79,7 +79,6 @@ def test_the_examples_of_a_page_run(page, printed, capsys):
     assert printed in capsys.readouterr().out
 
 
-@pytest.mark.story
 def test_the_examples_of_the_fixtures_find_the_bug_and_pass_without_it(pytester):
     blocks = [*examples("integrate/pytest.md"), *examples("reference/fixtures.md")]
     buggy, mended = (one for one in blocks if one.startswith("# patching.py"))

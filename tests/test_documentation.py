@@ -201,6 +201,7 @@ def surroundings_of(page, directory):
         }
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize(
     "page",

@@ -22,7 +22,7 @@ from tests.test_documentation import ROOT, commands_of, text_of
 from tests.waiting import until
 
 pytestmark = [
-    pytest.mark.story,
+    pytest.mark.slow,
     pytest.mark.unforked,
     pytest.mark.skipif(not shutil.which("curl"), reason="needs curl on PATH"),
 ]

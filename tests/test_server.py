@@ -80,7 +80,6 @@ def quick_config(tmp_path, **overrides):
     return dev_config(0, str(tmp_path / "data"), environment={}, overrides=settings)
 
 
-@pytest.mark.slow
 async def test_a_server_serves_what_it_was_told_and_again_after_a_restart(tmp_path):
     config = quick_config(tmp_path)
     running = RunningServer(config)
@@ -98,7 +97,6 @@ async def test_a_server_serves_what_it_was_told_and_again_after_a_restart(tmp_pa
     assert after.index == before.index
 
 
-@pytest.mark.slow
 async def test_a_leader_whose_disk_fails_ends(tmp_path, monkeypatch):
     """It has followers, but nothing runs any more that could hand over to them."""
     files = lay_out(tmp_path, settings={**QUICK, **STEADY, "propose_timeout_s": 1.0})
@@ -134,7 +132,6 @@ def fail_writes(monkeypatch, directory):
     monkeypatch.setattr(disk, "_write_all", write)
 
 
-@pytest.mark.slow
 async def test_a_server_that_is_told_to_stop_gives_up_the_snapshot_it_writes(
     tmp_path, monkeypatch
 ):
@@ -165,7 +162,6 @@ async def test_a_server_that_is_told_to_stop_gives_up_the_snapshot_it_writes(
     assert list((tmp_path / "data").glob("*.tmp")) == []
 
 
-@pytest.mark.slow
 async def test_a_reload_that_fails_is_logged_and_the_server_goes_on(
     tmp_path, monkeypatch
 ):
@@ -188,7 +184,6 @@ async def test_a_reload_that_fails_is_logged_and_the_server_goes_on(
     assert [line["error"] for line in failed] == ["MemoryError()"] * 2
 
 
-@pytest.mark.slow
 async def test_what_an_operator_would_miss_is_measured(tmp_path):
     running = RunningServer(quick_config(tmp_path))
     async with Client(await running.url()) as client:
@@ -199,7 +194,6 @@ async def test_what_an_operator_would_miss_is_measured(tmp_path):
     assert [name for name in MEASURED if f"# HELP {name} " not in shown] == []
 
 
-@pytest.mark.slow
 async def test_a_port_in_use_is_named(tmp_path):
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
@@ -213,7 +207,6 @@ async def test_a_port_in_use_is_named(tmp_path):
     assert raised.group_contains(ConfigError, match=address)
 
 
-@pytest.mark.slow
 async def test_a_data_directory_has_one_server(tmp_path):
     running = RunningServer(quick_config(tmp_path))
     await running.url()

@@ -269,7 +269,7 @@ def check_when_upgraded(upgrade):
     upgrade.work()
 
 
-@pytest.mark.story
+@pytest.mark.slow
 def test_a_rolling_upgrade_loses_nothing_and_keeps_the_replicas_equal(upgrade):
     first, second, third = servers = upgrade.cluster.processes
     for process in servers:

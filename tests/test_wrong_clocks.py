@@ -24,6 +24,7 @@ either_role = pytest.mark.parametrize("role", ["leader", "follower"])
 either_way = pytest.mark.parametrize("skew_s", [DAY_S, -DAY_S])
 
 
+@pytest.mark.sweep
 @either_role
 @either_way
 def test_a_drain_gets_the_time_that_was_asked_for(role, skew_s):
@@ -41,6 +42,7 @@ def test_a_drain_gets_the_time_that_was_asked_for(role, skew_s):
         assert [one.desired_status for one in client.allocations.list()] == ["run"] * 4
 
 
+@pytest.mark.sweep
 @either_role
 @either_way
 def test_a_token_expires_on_time(role, skew_s):

@@ -32,6 +32,8 @@ from tests.agents.test_host import IDS, Host
 from tests.cli.conftest import run_command
 from tests.waiting import soon
 
+pytestmark = pytest.mark.slow
+
 NOW_NS = 100 * 10**9
 PORT = {"Label": "http", "Value": 20_001, "To": 80, "HostIP": "127.0.0.1"}
 RESOURCES = {
@@ -614,7 +616,6 @@ async def test_a_kept_container_is_taken_up_with_its_output_and_exit_code(
     assert not engine.containers
 
 
-@pytest.mark.slow
 async def test_stop_tasks_stops_kept_containers_once_the_agent_is_gone(
     idle, engine, monkeypatch
 ):

@@ -260,6 +260,6 @@ def nomads_commands(directory):
             until(lambda: nomad(f"alloc logs {one.id}").count("hello") == 2)
 
 
-@pytest.mark.story
+@pytest.mark.slow
 def test_nomads_commands_look_into_it_over_tls_with_acls(tmp_path):
     box.play_in_box(nomads_commands, tmp_path)

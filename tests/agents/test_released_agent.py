@@ -23,7 +23,7 @@ def job(id_, kind, task):
     return {"ID": id_, "Type": kind, "TaskGroups": [group]}
 
 
-@pytest.mark.story
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="names Linux's loopback interface")
 async def test_an_upgrade_from_0_2_0_and_the_way_back_leave_no_double(
     tmp_path, capfd, monkeypatch

@@ -363,7 +363,6 @@ async def test_all_steps_of_a_restore_say_who_asked(guarded):
 # On a connection that is kept, where what was permitted last is remembered
 
 
-@pytest.mark.slow
 async def test_what_was_asked_before_permits_nothing(guarded):
     secrets = [
         "",

@@ -85,6 +85,7 @@ async def check_gone(api, first, child, allocation_ids):
     } == {"erasure"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["memory", "file", "file of 0.2.0"])
 async def test_a_job_and_its_children_go_and_all_else_stays(api, monkeypatch, place):
     await add_node(api)

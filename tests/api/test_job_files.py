@@ -105,6 +105,7 @@ async def until_taken(api):
     await api.until(lambda: not PARSER._idle)
 
 
+@pytest.mark.slow
 async def test_the_server_answers_others_while_it_parses(api, stuck):
     (slow,) = await parsing(api, text=TOO_MUCH["dynamic in dynamic"])
 
@@ -113,6 +114,7 @@ async def test_the_server_answers_others_while_it_parses(api, stuck):
     assert (await slow).text.endswith("takes more than 500000 steps.")
 
 
+@pytest.mark.slow
 async def test_a_client_with_many_files_delays_only_itself(api, stuck):
     many = await parsing(api, job_files.FILES_OF_CLIENT_MAX)
     await until_taken(api)
@@ -127,6 +129,7 @@ async def test_a_client_with_many_files_delays_only_itself(api, stuck):
     assert {answer.body for answer in await asyncio.gather(*many)} == {of_another}
 
 
+@pytest.mark.slow
 async def test_two_tokens_at_one_address_are_two_clients(acl_api, stuck):
     acls, body = await bootstrapped(acl_api), {"JobHCL": LEAST}
     other = await acls.put("/v1/acl/token", {"Type": "management"})
@@ -152,6 +155,7 @@ async def test_the_clients_that_wait_are_bounded(monkeypatch):
     assert taken == [await PARSER.parse(sent, "c")] * 3
 
 
+@pytest.mark.slow
 async def test_files_whose_callers_have_gone_are_dropped(api, stuck):
     gone = await parsing(api, job_files.FILES_OF_CLIENT_MAX)
     await until_taken(api)
@@ -163,6 +167,7 @@ async def test_files_whose_callers_have_gone_are_dropped(api, stuck):
     assert (await api.put(PATH, {"JobHCL": LEAST})).status == 200
 
 
+@pytest.mark.slow
 async def test_a_server_that_stops_does_not_wait_for_a_parse(api, stuck):
     waiting = await parsing(api, 2)
     await until_taken(api)
@@ -173,6 +178,7 @@ async def test_a_server_that_stops_does_not_wait_for_a_parse(api, stuck):
     assert [answer.status for answer in await asyncio.gather(*waiting)] == [503, 503]
 
 
+@pytest.mark.slow
 async def test_a_worker_that_its_deadline_ends_is_replaced(api, stuck):
     (slow,) = await parsing(api)
     await until_taken(api)
@@ -184,12 +190,14 @@ async def test_a_worker_that_its_deadline_ends_is_replaced(api, stuck):
     assert (await api.put(PATH, {"JobHCL": LEAST})).status == 200
 
 
+@pytest.mark.slow
 def test_the_worker_ends_with_its_input():
     worker = [sys.executable, "-m", "nodestate.api.parse_worker"]
 
     assert subprocess.run(worker, input=b"", check=False).returncode == 0
 
 
+@pytest.mark.slow
 def test_the_worker_ends_when_a_file_has_used_its_time():
     program = "from nodestate.api import parse_worker as w; w.PROCESSOR_S_MAX = 0.01; w.main()"
     sent = json.dumps({"JobHCL": TOO_MUCH["dynamic in dynamic"]}).encode()

@@ -204,6 +204,7 @@ async def rollout_of(site, job):
     return planned.get("Rollout", {}).get("grp")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("canaries", [0, 1, 5])
 @pytest.mark.parametrize("limit", [1, 3])
 @pytest.mark.parametrize(("release", "count"), [("1", 6), ("2", 2), ("2", 4), ("2", 8)])

@@ -100,6 +100,7 @@ async def leaked(guarded):
     return guarded.api.replica.applied_index(), guarded.allocation_of("team-web")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_created_again", [True, False])
 async def test_the_next_owner_of_a_name_reads_nothing_of_the_earlier_one(
     guarded, leaked, is_created_again

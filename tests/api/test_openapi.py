@@ -114,7 +114,6 @@ def test_every_method_of_every_route_is_in_the_document():
     }
 
 
-@pytest.mark.slow
 def test_it_is_an_openapi_document():
     import schemathesis  # noqa: PLC0415  takes a second to load
 

@@ -50,6 +50,7 @@ class Witness:
             assert told(answer) == expected[path], path
 
 
+@pytest.mark.slow
 async def test_every_route_answers_as_it_did_after_every_kind_of_write(
     api, monkeypatch
 ):

@@ -305,7 +305,6 @@ def verdict(answer):
     return answer.text if answer.status == 403 else "let through"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("route", ROUTES, ids=lambda route: route.name)
 async def test_every_route_lets_through_who_may_and_nobody_else(guarded, route):
     allowed = LETS_THROUGH[what_it_takes(route)]

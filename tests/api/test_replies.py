@@ -70,7 +70,6 @@ async def large_list(api):
     return body
 
 
-@pytest.mark.slow
 async def test_a_large_list_arrives_whole_and_leaves_the_connection_usable(api):
     body = await large_list(api)
 

@@ -517,7 +517,6 @@ _JSON_VALUES = st.recursive(
 )
 
 
-@pytest.mark.slow
 @given(st.binary() | _JSON_VALUES.map(lambda value: json.dumps(value).encode()))
 def test_anything_gives_a_value_or_a_refusal(body):
     try:
@@ -578,13 +577,11 @@ RECORDS = (
 )
 
 
-@pytest.mark.slow
 @given(st.one_of(map(values_of, RECORDS)))
 def test_what_we_send_we_take(record):
     assert decode_body(encode_json(record), type(record)) == record
 
 
-@pytest.mark.slow
 @given(values_of(DeviceResource))
 def test_what_we_send_we_take_in_any_case(record):
     def lowered(value):

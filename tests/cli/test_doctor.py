@@ -110,6 +110,7 @@ def test_a_new_cluster_has_only_notes(count, notes):
         assert screen.startswith(f"OK: {name_at(cluster, cluster.leader())} leads")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["kill", "pause", "isolate"])
 @pytest.mark.parametrize("role", ["leader", "follower"])
 def test_a_server_that_is_away_leaves_no_spare(fault, role):

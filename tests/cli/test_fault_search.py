@@ -75,7 +75,7 @@ def search(tmp_path, *words):
     )
 
 
-@pytest.mark.story
+@pytest.mark.slow
 def test_sigkill_leaves_no_process_and_no_folder(tmp_path):
     (folders := tmp_path / "folders").mkdir()
     words = [*TEST, "-setup", "sh -c 'sleep 300 & touch up; wait'", "--", "true"]
@@ -110,7 +110,7 @@ def ask(url, path, body=None, method="POST", **headers):
     return json.loads(text) if answer.status == 200 else answer.status
 
 
-@pytest.mark.story
+@pytest.mark.slow
 def test_a_served_cluster_is_controlled_over_http_and_ends_with_its_parent():
     line = f"{shlex.join(TEST)} -serve -nodes 1 & read _"
     pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
@@ -125,7 +125,7 @@ def test_a_served_cluster_is_controlled_over_http_and_ends_with_its_parent():
     until(lambda: not any(map(is_alive, started)))
 
 
-@pytest.mark.story
+@pytest.mark.slow
 def test_a_cluster_begins_with_a_snapshot_of_nomad_and_hands_out_its_token():
     setup = """sh -c 'curl -fsS "$NOMAD_ADDR/v1/namespace" -H "X-Nomad-Token: $NOMAD_TOKEN" -d "{\\"Name\\": \\"ci\\"}"'"""
     words = [*TEST, "-serve", "-snapshot", OF_NOMAD, "-setup", setup]
@@ -182,7 +182,7 @@ def control(port, url):
         assert ask(port, "/reset", **{header: "example.com"}) == 403
 
 
-@pytest.mark.story
+@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("go"), reason="needs Go 1.24 or later")
 def test_the_manuals_go_test_passes(tmp_path):
     (text,) = re.findall(r"```go\n(.*?)```", PAGE.read_text(), re.DOTALL)

@@ -165,6 +165,7 @@ def test_the_data_of_another_server_is_not_used():
     assert "has the data of b" in dry_run("server install prod/a").err
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="needs systemd")
 def test_the_servers_unit_scores_under_three():
     server.UNIT.write_text(written(server.UNIT, "server install prod/a"))

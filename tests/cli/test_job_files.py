@@ -142,6 +142,7 @@ def with_defaults(sent):
     return replace(job, task_groups=[group]), submission.warnings
 
 
+@pytest.mark.slow
 def test_commands_and_servers_load_no_hcl_2_until_they_read_it():
     code = "import sys, nodestate.cli.job.jobs, nodestate.server; print(*sys.modules)"
 

@@ -212,6 +212,7 @@ def script(tmp_path, monkeypatch):
         script.worker.kill()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize("has_proc", [True, False])
 async def test_a_lost_lock_kills_workers_in_any_group(
@@ -230,6 +231,7 @@ async def test_a_lost_lock_kills_workers_in_any_group(
     assert (has_ended(script.worker), script.errors) == (True, [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("place", "name"),
     [*((one, "SIGTERM") for one in PLACES), ("setpgrp", "SIGHUP"), ("", "SIGUSR1")],

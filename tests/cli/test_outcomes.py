@@ -81,6 +81,7 @@ def test_the_routes_that_tell_of_a_pause_exist():
     assert {one.name for one in ROUTES} >= SCHEDULED_ROUTES
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "line",
     [

@@ -24,6 +24,8 @@ from tests.cli.conftest import cells
 from tests.cli.rolled import ALL, NO_PROGRAM, Fleet
 from tests.fsm.acls import uuid
 
+pytestmark = pytest.mark.slow
+
 THREE = ["web1", "web2", "web3"]
 
 
@@ -58,7 +60,6 @@ async def interrupted(fleet, name, step, *flags):
     return await fleet.play(task)
 
 
-@pytest.mark.story
 async def test_fifty_nodes_with_a_kill_half_way_leave_no_job_below_its_limit(empty):
     fleet, names = empty, [f"web{number:02d}" for number in range(50)]
     await fleet.add(*names)

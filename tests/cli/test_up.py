@@ -112,7 +112,7 @@ def test_without_a_cluster_nothing_is_killed():
     assert f"No cluster of 'nodestate up' runs at 127.0.0.1:{port}" in ran.err
 
 
-@pytest.mark.story
+@pytest.mark.slow
 @pytest.mark.unforked
 def test_a_lone_server_is_healed_and_no_process_outlives_a_killed_up(tmp_path):
     with running_up(tmp_path, "-servers=1", "-node", "-data-dir=kept") as up:
@@ -182,7 +182,7 @@ def test_a_rehearsal_on_a_port_in_use_does_not_bind_the_directory(tmp_path):
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.story
+@pytest.mark.slow
 @pytest.mark.unforked
 def test_a_rehearsal_loses_a_datacenter_is_kept_and_has_no_secret(tmp_path):
     kept, dc1 = tmp_path / "kept", '-filter=Datacenter == "dc1"'

@@ -288,7 +288,7 @@ def measure(monkeypatch, tmp_path):
     return run
 
 
-@pytest.mark.story
+@pytest.mark.slow
 def test_acls_are_measured(measure):
     once = {"ACL_STARTS_QUICK": 1, "ACL_ROUNDS": 1, "ROLES": ["follower"]}
 
@@ -301,7 +301,7 @@ def test_acls_are_measured(measure):
     }
 
 
-@pytest.mark.story
+@pytest.mark.slow
 def test_events_are_measured(measure):
     found = measure("events", requests, EVENT_NODES=8, EVENT_CLIENTS=3, SETTLE_S=0)
 
@@ -309,7 +309,7 @@ def test_events_are_measured(measure):
     assert found["event_watchers_last"] > 0
 
 
-@pytest.mark.story
+@pytest.mark.slow
 def test_a_rolling_restart_is_measured(measure):
     found = measure("rolling", operations, ROLLING_NODES=2, WRITERS=1, CALM_S=0)
 
@@ -318,7 +318,7 @@ def test_a_rolling_restart_is_measured(measure):
     )
 
 
-@pytest.mark.story
+@pytest.mark.slow
 def test_scale_is_measured(measure):
     found = measure("scale", operations, SCALE_NODES=100, REST_S=0, WATCHED_S=0.1)
 
@@ -326,7 +326,7 @@ def test_scale_is_measured(measure):
     assert 0 < found["scale_restart_first"] <= found["scale_restart_level"]
 
 
-@pytest.mark.story
+@pytest.mark.slow
 def test_writes_are_compared_with_and_without_the_history(measure):
     tiny = {"CLIENTS": (2,), "NODES_PER_LOAD": 4, "QUICK_LOAD_S": 0.1}
 
@@ -338,7 +338,7 @@ def test_writes_are_compared_with_and_without_the_history(measure):
     assert found["writes_2_rate_this"] > 0
 
 
-@pytest.mark.story
+@pytest.mark.slow
 def test_the_history_is_measured(measure):
     tiny = history.HistorySizes(nodes=4, changes=20)
 
@@ -371,7 +371,7 @@ def test_rules_are_measured(measure):
     assert found.keys() >= {f"rules_rest_{n}" for n in ("with", "without", "entries")}
 
 
-@pytest.mark.story
+@pytest.mark.slow
 def test_work_is_measured(measure):
     tiny = work.WorkSizes(nodes=10, jobs=2, per_job=10, small_jobs=4, rounds=1)
 
@@ -381,7 +381,7 @@ def test_work_is_measured(measure):
     assert found["work_memory_after"] > 10
 
 
-@pytest.mark.story
+@pytest.mark.slow
 def test_every_step_of_scheduling_is_measured(measure):
     flags = ("--scale=0.01", "--limit=60", "--slices")
 
@@ -445,7 +445,7 @@ def test_rounds_of_scheduling_take_turns_and_give_medians(monkeypatch):
 TINY_DISPATCHES = dispatches.Sizes(12, 25, wave=5, warm_up=5, collected=5, dead=7)
 
 
-@pytest.mark.story
+@pytest.mark.slow
 def test_a_queue_is_measured(measure):
     found = measure("queue", dispatches, QUICK=TINY_DISPATCHES, QUEUE_NODES=1)
 
@@ -455,7 +455,7 @@ def test_a_queue_is_measured(measure):
     ] == pytest.approx(25)
 
 
-@pytest.mark.story
+@pytest.mark.slow
 def test_what_children_leave_behind_is_measured(measure, monkeypatch):
     monkeypatch.setattr(scheduling, "REST_S_MAX", 0)
 
@@ -499,7 +499,7 @@ def test_metrics_without_the_children_give_no_figure():
         dispatches._metrics_figures(deposed, 2)
 
 
-@pytest.mark.story
+@pytest.mark.slow
 def test_watchers_are_measured(measure):
     tiny = {"QUICK_NODES": 6, "INSTANCES": 2, "SETTLE_S": 0.2, "CATCH_UP_S_MAX": 40.0}
 
@@ -509,7 +509,7 @@ def test_watchers_are_measured(measure):
     assert found["watchers_answers_this"] > found["watchers_in_vain_this"]
 
 
-@pytest.mark.story
+@pytest.mark.slow
 def test_a_step_over_its_limit_is_a_bound_and_the_run_goes_on(measure, monkeypatch):
     never = steps.Step("never", lambda _: asyncio.Event().wait(), ("one_job",))
     monkeypatch.setitem(steps.STEPS, "small_jobs", never)
@@ -525,7 +525,7 @@ def test_a_step_over_its_limit_is_a_bound_and_the_run_goes_on(measure, monkeypat
     }
 
 
-@pytest.mark.story
+@pytest.mark.slow
 def test_nomad_does_the_same_work(tmp_path):
     if missing := nomad.missing_for_box():
         pytest.skip(missing)
@@ -555,7 +555,7 @@ def test_another_connection_from_the_same_port_is_not_the_agents(monkeypatch):
     assert finished_children.received_by(agent) == {(40000, 4646): 5000}
 
 
-@pytest.mark.story
+@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("ss"), reason="needs ss")
 def test_a_real_agent_runs_children_and_its_bytes_are_counted(tmp_path):
     path = tmp_path / "figures.json"
@@ -569,7 +569,7 @@ def test_a_real_agent_runs_children_and_its_bytes_are_counted(tmp_path):
     assert "dispatch_bytes_growth_this" in found
 
 
-@pytest.mark.story
+@pytest.mark.slow
 def test_agents_are_counted_with_their_helpers_and_without_their_tasks(tmp_path):
     path, has_nomad = tmp_path / "figures.json", not nomad.missing_for_box()
     flags = (
@@ -588,7 +588,7 @@ def test_agents_are_counted_with_their_helpers_and_without_their_tasks(tmp_path)
     assert ("agent_memory_ratio" in found) == has_nomad
 
 
-@pytest.mark.story
+@pytest.mark.slow
 def test_names_are_measured_beside_consul_and_a_change_wakes_only_watchers(tmp_path):
     if not consul.CONSUL.exists():
         pytest.skip(consul.NEEDS_CONSUL)

@@ -163,7 +163,7 @@ def test_both_systems_get_their_default_ttls(monkeypatch):
     ]
 
 
-@pytest.mark.story
+@pytest.mark.slow
 def test_a_fleet_is_measured(measure, monkeypatch):  # noqa: F811  the fixture
     quick = {"heartbeat_ttl_s_min": 0.2, "heartbeat_grace_s": 600.0}
     monkeypatch.setattr(cluster, "SETTINGS", cluster.SETTINGS | quick)

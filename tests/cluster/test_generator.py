@@ -16,6 +16,8 @@ from cluster.scenarios.generator import (
 from cluster.stage import Engine
 from cluster.workload.operations import Workload, Write
 
+pytestmark = pytest.mark.slow
+
 SEEDS = st.integers(0, 1_000_000)
 
 

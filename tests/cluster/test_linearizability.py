@@ -23,6 +23,8 @@ from cluster.history import (
 from cluster.imagined import Drawn, draw_history
 from tests.cluster.told import told
 
+pytestmark = pytest.mark.slow
+
 seeds = st.integers(0, 1 << 32)
 TINY = Drawn(6, node_count=1, clients_per_node=3, unknown_share=0.2)
 

@@ -32,6 +32,8 @@ from cluster.history import (
 from cluster.imagined import Drawn, draw_history
 from tests.cluster.told import told
 
+pytestmark = pytest.mark.slow
+
 DRAWN = Drawn(OPERATIONS_MIN, node_count=3, drain_end_share=0.3, unknown_share=0)
 seeds = st.integers(0, 1 << 32)
 

@@ -9,6 +9,8 @@ from cluster.flaws.museum import Piece, look_for, read_pieces, show
 from cluster.scenario import Exhibit, Scenario
 from tests.simulation.conftest import quiet_logs  # noqa: F401  a fixture
 
+pytestmark = pytest.mark.slow
+
 PIECES = list(read_pieces())
 
 

@@ -177,7 +177,7 @@ job "web" {
 }
 
 
-@pytest.mark.story
+@pytest.mark.slow
 @pytest.mark.skipif(not NOMAD.exists(), reason=f"needs Nomad 1.6.3: {INSTALL}")
 def test_commands_end_and_say_what_they_do_with_nomad(tmp_path):
     if reason := examine().reason_against(2):

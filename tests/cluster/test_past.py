@@ -79,7 +79,6 @@ async def play(cluster, tokens):
     await run("alice", "operator raft transfer", "tired", on=other, may_fail=True)
 
 
-@pytest.mark.story
 async def test_all_servers_tell_the_story_and_answer_as_they_did(make_cluster):
     cluster = make_cluster(acl_enabled=True, snapshot_entries=10, **QUICK)
     async with cluster:

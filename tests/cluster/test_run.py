@@ -12,6 +12,8 @@ from cluster.scenario import Scenario, Step, encode_scenario, read_scenario
 from cluster.simulation import storm
 from cluster.simulation.storm import Played
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def _here(tmp_path, monkeypatch):
@@ -126,7 +128,6 @@ def test_a_run_stops_at_the_third_failure_and_saves_before_it_shortens(
     assert "stopped after 3 failures" in capsys.readouterr().out
 
 
-@pytest.mark.story
 def test_workers_play_the_same_as_one_process(tmp_path, monkeypatch):
     monkeypatch.setattr(run, "CHUNK_SEEDS", 1)
     arguments = ["run", "--seeds", "7", "--servers", "1,3", "--seconds", "1"]

@@ -15,7 +15,6 @@ pytestmark = pytest.mark.slow
 LEADER_KILLS = 3
 
 
-@pytest.mark.story
 async def test_no_acknowledged_write_is_lost(make_cluster):
     async with make_cluster(**QUICK) as cluster, asking(cluster) as asked:
         for _ in range(LEADER_KILLS):

@@ -77,7 +77,6 @@ def stranger(key):
     return context
 
 
-@pytest.mark.story
 async def test_keys_are_exchanged_while_writes_go_on(make_cluster, tmp_path):
     old, new = new_cluster_key(), new_cluster_key()
     path = tmp_path / "cluster-key"
@@ -100,7 +99,6 @@ async def test_keys_are_exchanged_while_writes_go_on(make_cluster, tmp_path):
             assert await is_let_through(files, stranger(new))
 
 
-@pytest.mark.story
 async def test_keys_are_exchanged_by_restarts_alone(make_cluster):
     old, new = new_cluster_key(), new_cluster_key()
     cluster = make_cluster()
@@ -135,7 +133,6 @@ def certify(files, by, *trusted):
     )
 
 
-@pytest.mark.story
 async def test_certificates_are_exchanged_while_writes_go_on(make_cluster):
     old, new = make_authority(), make_authority()
     cluster = make_cluster()

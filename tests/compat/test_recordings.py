@@ -1,15 +1,11 @@
 """What a real Nomad answered, step for step, against a real server process."""
 
-import pytest
-
 from tests.compat.acl import AclPlayer
 from tests.compat.deviations import DeviationList, load_deviations
 from tests.compat.mapping import IndexMap
 from tests.compat.player import Player, Story, agent_request, read_steps
 from tests.compat.work import WorkPlayer, begin_with_work
 from tests.real_server import running_server
-
-pytestmark = pytest.mark.slow
 
 NODES = (
     Story("01-nodes"),

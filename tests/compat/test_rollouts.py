@@ -18,7 +18,6 @@ async def differences_from(recording):
 @pytest.mark.row("DP30", "DP31", "DP32", "DP33", "DP34", "DP35", "DP36", "DP37")
 @pytest.mark.row("DP38", "DP39", "DP40", "DP42", "DP43", "DP44", "DP45", "DP46")
 @pytest.mark.row("DP47", "DP48", "DP49", "DP50")
-@pytest.mark.slow
 async def test_updates_canaries_and_failures_are_answered_as_recorded():
     assert await differences_from("08-deployments") == []
 
@@ -28,6 +27,5 @@ async def test_updates_canaries_and_failures_are_answered_as_recorded():
 @pytest.mark.row("DP57", "DP58", "DP59", "DP60", "DP61", "DP62", "DP63", "DP64")
 @pytest.mark.row("DP65", "DP67", "DP68", "DP69", "DP70", "DP72", "DP73", "DP74")
 @pytest.mark.row("DP75", "DP77", "DP78")
-@pytest.mark.slow
 async def test_scaling_reverts_and_interruptions_are_answered_as_recorded():
     assert await differences_from("09-scaling") == []

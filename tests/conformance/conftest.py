@@ -5,20 +5,10 @@ What requests mean is tested in process, in `tests/api`. Here is what needs the 
 Tests on the shared one use nodes of their own, with fresh ids, and never count nodes.
 """
 
-from pathlib import Path
-
 import pytest
 
 from nodestate.local.processes import take_free_ports
 from tests.real_server import RealServer, running_server
-
-
-def pytest_collection_modifyitems(items):
-    """Everything in this folder needs a real process, and most of it the same one."""
-    folder = Path(__file__).parent
-    for item in items:
-        if folder in item.path.parents and item.path.name != "test_rows.py":
-            item.add_marker(pytest.mark.slow)
 
 
 @pytest.fixture(scope="session")

@@ -1,5 +1,7 @@
 """Sections 12.9 and 12.10: registration, heartbeats, status and events."""
 
+import pytest
+
 from tests.conformance.agents import Agent, registered
 from tests.conformance.rows import rows
 from tests.real_server import running_server
@@ -24,6 +26,7 @@ def test_registration_and_heartbeat_tell_when_and_whom_to_ask_next(server):
         assert entry["RPCAdvertiseAddr"] == answer.json["LeaderRPCAddr"] != ""
 
 
+@pytest.mark.slow
 @rows("N18", "N19", "NE7")
 def test_a_silent_node_goes_down_and_comes_back(restless_server):
     agent = registered(restless_server)
@@ -38,6 +41,7 @@ def test_a_silent_node_goes_down_and_comes_back(restless_server):
     assert agent.read()["Events"][2]["Message"] == "Node re-registered"
 
 
+@pytest.mark.slow
 @rows("N24")
 def test_a_new_leader_starts_a_timer_for_every_node(tmp_path):
     """A node that never speaks again after a restart goes down all the same."""

@@ -95,6 +95,7 @@ def test_heartbeats_move_no_index_and_write_no_entry(empty_server):
     assert agents[0].set_eligibility("ineligible").index == index + 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_torn", [False, True])
 def test_every_acknowledged_write_survives_a_power_cut(tmp_path, is_torn):
     """C04: also when the log ends in the middle of a record that nobody was told of."""

@@ -40,6 +40,7 @@ def test_without_a_leader_a_stale_read_is_answered_at_once():
             assert headers["x-nomad-lastcontact"] == "9223372036854"
 
 
+@pytest.mark.slow
 def test_a_server_that_never_had_a_leader_does_not_say_that_the_fleet_is_empty(
     leaderless_server,
 ):
@@ -49,6 +50,7 @@ def test_a_server_that_never_had_a_leader_does_not_say_that_the_fleet_is_empty(
     assert "data directory is new" in answer.text
 
 
+@pytest.mark.slow
 @rows("H37")
 @pytest.mark.parametrize("query", ["", "?stale=false", "?consistent"])
 def test_without_a_leader_a_read_is_refused(leaderless_server, query):
@@ -61,6 +63,7 @@ def test_without_a_leader_a_read_is_refused(leaderless_server, query):
     assert answer.elapsed_s < 5
 
 
+@pytest.mark.slow
 @rows("H39")
 def test_without_a_leader_a_write_is_refused_and_not_done(leaderless_server):
     agent = Agent(leaderless_server)

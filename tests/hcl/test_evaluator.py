@@ -150,6 +150,7 @@ for name, text in json.load(sys.stdin).items():
 """
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 def test_too_much_ends_at_a_limit_within_caps_on_memory_and_time():
     tried = dict(sweeps.sliced(list(TOO_MUCH.items())))

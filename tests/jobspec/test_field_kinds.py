@@ -159,7 +159,7 @@ READ_ELSEWHERE = {
 }
 
 
-@pytest.mark.story
+@pytest.mark.slow
 def test_a_key_that_works_is_read():
     command = [sys.executable, Path(__file__).with_name("field_readers.py")]
     read = {

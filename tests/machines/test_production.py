@@ -65,7 +65,7 @@ _MARKED_BLOCK = re.compile(r"needs machines -->\n```sh\n(.*?)```", re.DOTALL)
 _DONE = "-- done --"
 
 
-@pytest.mark.story
+@pytest.mark.slow
 def test_the_guides_work_and_only_a_reboot_stops_tasks():
     if not all(shutil.which(one, path="/usr/bin") for one in PROGRAMS):
         pytest.skip(f"needs {', '.join(PROGRAMS)} in /usr/bin")

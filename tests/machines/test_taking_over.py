@@ -5,7 +5,7 @@ import pytest
 from tests.machines.network import private_network
 from tests.waiting import until
 
-pytestmark = pytest.mark.story
+pytestmark = pytest.mark.slow
 
 SERVER_BY_HAND = """
 nodestate cluster init -out prod -server a=10.0.0.1

@@ -453,6 +453,7 @@ async def test_a_file_that_cannot_be_read_is_not_sent(leader, damage):
     assert leader.logger.lines[-1] == "snapshot not installed by peer"
 
 
+@pytest.mark.slow
 async def test_no_transfer_lasts_for_ever(leader):
     await leader.offer()
     for _ in range(round(SENDING_S_MAX / REPLY_S_MAX) + 10):

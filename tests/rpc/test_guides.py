@@ -18,7 +18,7 @@ from tests.test_readme import Reader
 from tests.waiting import read_until, until
 from tests.warm_command_line import prepared
 
-pytestmark = pytest.mark.story
+pytestmark = pytest.mark.slow
 
 DOCKER_GUIDE = "docs/jobs/docker.md"
 

@@ -392,7 +392,7 @@ def an_agent_with_tls_and_acls_works_and_drains_itself(directory):
             assert "could not check node status" not in agent.log.read_text()
 
 
-@pytest.mark.story
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "story",
     [

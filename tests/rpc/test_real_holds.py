@@ -131,7 +131,7 @@ def nomads_drain_starts_first_where_the_job_asks(site):
     assert process not in processes
 
 
-@pytest.mark.story
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "story",
     [

@@ -163,17 +163,13 @@ def a_changed_system_job_on_closed_and_draining_nodes(directory):
         until(lambda: len(processes(NEW)) == 2 and len(processes(OLD)) == 1)
 
 
-def long(story):
-    return pytest.param(story, marks=pytest.mark.story)
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "story",
     [
-        long(a_broken_version_of_a_service_without_an_update_block),
-        long(work_that_its_agent_stopped_while_the_servers_were_away),
-        long(a_restore_to_an_older_version),
+        a_broken_version_of_a_service_without_an_update_block,
+        work_that_its_agent_stopped_while_the_servers_were_away,
+        a_restore_to_an_older_version,
         a_changed_system_job_on_closed_and_draining_nodes,
     ],
 )

@@ -11,7 +11,6 @@ import re
 from contextlib import AsyncExitStack, suppress
 
 import aiohttp
-import pytest
 
 from nodestate.errors import RpcError
 from nodestate.local.processes import take_free_ports
@@ -183,7 +182,6 @@ async def differences(url, address):
     return player.differences
 
 
-@pytest.mark.slow
 def test_the_stories_differ_only_as_listed():
     address = f"127.0.0.1:{take_free_ports(1)[0]}"
     with running_cluster(settings={"rpc": address}) as cluster:

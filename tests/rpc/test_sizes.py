@@ -157,6 +157,7 @@ async def test_a_part_that_fails_fails_the_report_and_leaves_the_stream_usable(s
     assert await agent.call("Status.Ping") == {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("event", "reason"),
     [

@@ -228,7 +228,7 @@ def jobs_written_for_consul(directory):
         assert "Traceback" not in (directory / f"{name}.log").read_text()
 
 
-@pytest.mark.story
+@pytest.mark.slow
 def test_jobs_written_for_consul_are_updated_without_a_failed_request(play_with_docker):
     skip_without(TRAEFIK)
     play_with_docker(jobs_written_for_consul)
@@ -358,7 +358,7 @@ def beside_a_real_consul(directory):
     assert "Traceback" not in (directory / "node1.log").read_text()
 
 
-@pytest.mark.story
+@pytest.mark.slow
 def test_traefik_and_prometheus_find_the_same_as_in_consul(tmp_path):
     skip_without(CONSUL, TRAEFIK, PROMETHEUS)
     play_in_box(beside_a_real_consul, tmp_path)

@@ -11,6 +11,8 @@ from cluster.scenarios.generator import SETTINGS
 from cluster.stage import FOLLOWER, LEADER, Engine
 from cluster.workload.operations import Workload, Write
 
+pytestmark = pytest.mark.slow
+
 SIMULATED = [
     name
     for name, fault in CATALOGUE.items()

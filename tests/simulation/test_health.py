@@ -8,6 +8,8 @@ from cluster.commands.run import play_seeds
 from cluster.scenarios.generator import HEALTH
 from tests import sweeps
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.sweep
 def test_rules_keep_their_budgets_and_devices_are_given_once():

@@ -167,6 +167,7 @@ def test_tasks_that_ended_after_a_snapshot_run_again_after_its_restore(
     assert verdict.counts["event allocation.placed"] == 4
 
 
+@pytest.mark.slow
 @either_agent
 def test_agents_that_restart_with_many_finished_allocations_take_new_work(is_nomad):
     scenario = small(

@@ -16,6 +16,8 @@ from cluster.commands.run import play_seeds
 from cluster.scenarios.generator import HEALTH_LOCKS, LOCKS
 from tests import sweeps
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.sweep
 def test_a_lock_has_one_holder_at_a_time():

@@ -12,6 +12,8 @@ from nodestate.config.settings import ServerEntry
 from nodestate.testing.simulated import loop
 from tests.simulation.operators import Errand, Operators
 
+pytestmark = pytest.mark.slow
+
 STEPS = 10
 STEP_S = 1.5
 """How long an operator waits between two steps."""

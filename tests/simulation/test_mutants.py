@@ -21,6 +21,8 @@ from tests.fsm.work import WorkLog, register_job
 from tests.replication import test_root_keys as keys, test_schedules_log as by_hand
 from tests.replication.clusters import until, with_cluster
 
+pytestmark = pytest.mark.slow
+
 SHOWN = {piece.exhibit.flaw for piece in read_pieces()}
 DIRECTED = read_directed()
 FIRST_SEEDS = {
@@ -173,7 +175,6 @@ def test_an_entry_that_is_repeated_changes_nothing_as_long_as_requests_are_known
     assert "server1 is not in the state of its log" in both
 
 
-@pytest.mark.slow
 def test_a_clock_that_goes_forward_looks_like_a_standstill(monkeypatch):
     """So even by the wall clock nobody is marked down who beats, unless both rules go."""
     name = "misses_heartbeats_by_the_wall_clock"

@@ -8,6 +8,8 @@ from msgspec.structs import replace
 from nodestate.testing.simulated import loop
 from tests.simulation.operators import Operators
 
+pytestmark = pytest.mark.slow
+
 STEPS = 8
 PAUSES_S = (0, 1, 5)
 

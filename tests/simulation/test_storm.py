@@ -56,6 +56,7 @@ for seed in map(int, sys.argv[1:]):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize(
     "kinds", sorted(set(SCENARIOS) - {"all", AGENTS, WORK, HEALTH, LOCKS, HEALTH_LOCKS})
@@ -93,6 +94,7 @@ def test_promises_are_kept_whatever_happens():
         assert counts[what] > 0 or not sweeps.is_whole, what
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize(("seed", "kinds"), [(5, "all"), (3, WORK), (3, VARIABLES)])
 def test_a_scenario_always_tells_the_same_story(seed, kinds):
@@ -107,6 +109,7 @@ def test_a_scenario_always_tells_the_same_story(seed, kinds):
     assert one == other
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 def test_nothing_hangs_on_the_order_of_hashes():
     """The same seeds in processes that hash differently: every message is the same."""
@@ -192,6 +195,7 @@ def test_a_fault_that_the_lab_fails_to_do_fails_the_scenario(monkeypatch):
     assert broken_promises() == {LAB_WORKS}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "version"), [(4, LATEST_VERSION), (5, 4), (15, 6)])
 def test_each_fifth_seed_stays_at_the_state_version_of_a_release(seed, version):
     played = play(draw_scenario(seed, 3, "crashes"))

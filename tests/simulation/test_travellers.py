@@ -9,6 +9,8 @@ from cluster.commands.run import play_one
 from cluster.flaws.museum import read_directed
 from tests import sweeps
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.sweep
 def test_the_past_stays_the_same_through_snapshot_installs_and_power_losses():

@@ -23,6 +23,8 @@ from nodestate.raft.members import Configuration, MemberEntry
 from nodestate.replication.administration import Administration
 from nodestate.testing.simulated.disk import MemoryDisk
 
+pytestmark = pytest.mark.slow
+
 
 def play(*steps: Step) -> storm.Played:
     put = PutVariable(at_ms=1200, op=1, server="server1", path="p")

@@ -97,6 +97,7 @@ def test_a_test_that_tests_nothing_fails(test, replay, text):
         given_faults(virtual_time=True, servers=1, replay=replay)(test)()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "words", ["Timeout >%ss", "Timeout (>%ss) from pytest-timeout."], ids=["2.3", "2.4"]
 )

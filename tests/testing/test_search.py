@@ -19,7 +19,7 @@ from tests.local.running import is_alive
 from tests.waiting import until
 
 pytestmark = [
-    pytest.mark.story,
+    pytest.mark.slow,
     pytest.mark.skipif(not shutil.which("curl"), reason="needs curl"),
 ]
 NODESTATE = [sys.executable, "-m", "nodestate"]

@@ -518,7 +518,6 @@ def test_nodes_are_read_from_a_server_that_knows_no_conditions(server, page):
 # Failing servers
 
 
-@pytest.mark.story
 def test_a_drain_is_previewed_and_followed_while_the_leader_dies(page):
     with running_cluster(3) as cluster:
         (drained,) = cluster.run_agents(1, speed=100).node_ids

@@ -28,7 +28,7 @@ from tests.web.driving import (
 )
 
 pytestmark = [
-    pytest.mark.story,
+    pytest.mark.slow,
     pytest.mark.skipif(sys.platform != "linux", reason="names Linux's loopback"),
 ]
 

@@ -278,7 +278,6 @@ def test_an_allocations_log_is_cut_to_its_bounds_and_says_so(site, page):
     expect(main(page)).to_contain_text("Nothing was downloaded.Not read, of main[1]")
 
 
-@pytest.mark.story
 def test_of_many_allocations_fifty_are_followed_and_all_are_read(server, page):
     server.run_agents(1, speed=100)
     group = {"Name": "main", "Count": 52, "EphemeralDisk": {"SizeMB": 110}}

@@ -22,6 +22,8 @@ from tests.web.driving import (
     rows,
 )
 
+pytestmark = pytest.mark.slow
+
 READS_NODES = 'node { policy = "read" }'
 LISTS_SHOP = """namespace "*" {
   capabilities = ["read-job"]

@@ -39,7 +39,6 @@ async def play(scenario: Scenario, directory) -> History:
     return history
 
 
-@pytest.mark.story
 async def test_a_short_storm(tmp_path):
     history = await play(decode_scenario(SCENARIO), tmp_path)
 
@@ -86,7 +85,6 @@ async def test_what_cannot_be_done_is_skipped_or_remarked_and_the_rest_goes_on(
     assert any("queries waited" in one.observed for one in history.faults)
 
 
-@pytest.mark.story
 async def test_a_scenario_is_played_to_the_letter(tmp_path):
     steps = (
         Step(at_ms=100, fault="pause", target="server1"),
