@@ -1,4 +1,5 @@
-"""`--costs N`: the processor time of the N costliest files, and of each mark.
+"""`--costs N`: the processor time of the N costliest files, of each mark, and of each test
+that takes over a second and is not marked `slow`.
 
 Wall time hides who pays when workers run side by side. A process that a test starts counts
 once it has been waited for: a server that a file's tests share counts for the last of them.
@@ -9,8 +10,12 @@ from collections import Counter
 
 import pytest
 
-MARKS = ("story", "sweep", "slow")
+from tests import sweeps
+
+MARKS = ("slow", "sweep")
 """A test counts for the first of these marks that it has."""
+QUICK_S_MAX = 1
+"""For all cases of a test together."""
 
 
 def pytest_addoption(parser):
@@ -28,7 +33,7 @@ def processor_s():
 
 class Costs:
     def __init__(self):
-        self.by_file, self.by_mark = Counter(), Counter()
+        self.by_file, self.by_mark, self.by_test = Counter(), Counter(), Counter()
 
     def pytest_collection_finish(self):
         self.by_mark["(collection)"] = processor_s()
@@ -49,9 +54,21 @@ class Costs:
             mark, seconds = report.cost
             self.by_file[report.fspath] += seconds
             self.by_mark[mark] += seconds
+            # With `--all`, the others have more inputs than they have without it.
+            if mark != "slow" and not sweeps.is_whole:
+                self.by_test[report.nodeid.partition("[")[0]] += seconds
 
     def pytest_terminal_summary(self, terminalreporter, config):
-        terminalreporter.section(f"{self.by_mark.total():.0f} s of processor time")
-        costliest = self.by_file.most_common(config.option.costs)
-        for name, seconds in [*costliest, *self.by_mark.most_common()]:
-            terminalreporter.line(f"{seconds:7.1f} s  {name}")
+        def show(title, rows):
+            terminalreporter.section(title)
+            for name, seconds in rows:
+                terminalreporter.line(f"{seconds:7.1f} s  {name}")
+
+        show("the costliest files", self.by_file.most_common(config.option.costs))
+        if over := [row for row in self.by_test.most_common() if row[1] > QUICK_S_MAX]:
+            total_s = sum(seconds for _, seconds in over)
+            show(f"{total_s:.0f} s in tests over {QUICK_S_MAX} s without --all", over)
+        show(
+            f"{self.by_mark.total():.0f} s of processor time",
+            self.by_mark.most_common(),
+        )
