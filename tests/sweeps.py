@@ -2,7 +2,7 @@
 
 A sweep tries one rule on many inputs, of which every eleventh is tried without `--all`. The
 mark `sweep` cuts a test's parameters, or else the examples that hypothesis draws. A test that
-loops over its inputs itself passes them through `sliced`.
+loops over its inputs itself passes them through `sliced`, or counts them with `size`.
 """
 
 import math
@@ -21,6 +21,11 @@ is_whole = False
 
 def sliced(inputs):
     return inputs if is_whole else inputs[::STEP]
+
+
+def size(whole, part):
+    """Return a fleet's size or a count of seeds: `whole` with `--all`, and else `part`."""
+    return whole if is_whole else part
 
 
 def pytest_addoption(parser):

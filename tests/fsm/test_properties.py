@@ -29,8 +29,6 @@ from tests.steps import finish
 from tests.strategies import NOW_NS, registrations, sequences, versions
 from tests.waiting import WORK_DEADLINE_S
 
-pytestmark = pytest.mark.slow
-
 
 def apply_all(state, applying, *, first_index=FIRST_INDEX):
     for index, command in enumerate(applying, first_index):
@@ -176,6 +174,7 @@ def replayed(path, *, hash_seed):
     return result.stdout.split("\n")
 
 
+@pytest.mark.slow
 @pytest.mark.row("M8")
 @pytest.mark.sweep
 def test_every_process_makes_the_same_bytes(tmp_path):

@@ -34,8 +34,6 @@ from tests.fsm.images import decode_state, encode_state
 from tests.fsm.ruling import plan_rule, put_rule, report
 from tests.fsm.saving import load, pieces_of, restoring
 
-pytestmark = pytest.mark.slow
-
 NODES = tuple(map(key, range(1, 7)))
 NAMES = ("disk", "gpu")
 BUDGETS = (

@@ -32,8 +32,6 @@ from tests.planning.test_invariants import (
     registering,
 )
 
-pytestmark = pytest.mark.slow
-
 # Nobody beats here: nodes go down and come back as the history says. What is over goes
 # while the history is still going on.
 CONFIG = ServerConfig(

@@ -7,6 +7,7 @@ import pytest
 from nodestate.config.settings import ServerConfig
 from nodestate.model.command import SetOverallBudget
 from nodestate.model.node_rule import Action, Budget
+from tests import sweeps
 from tests.leader.test_node_rules import DAY_S, Fleet, service
 from tests.leader.worlds import World, started
 
@@ -16,8 +17,6 @@ RULES = {
     "filter": {"budget": Budget(percent=45, per="Datacenter"), "filter": 'Name != ""'},
     "drain": {"budget": Budget(percent=45), "action": Action.DRAIN},
 }
-
-pytestmark = pytest.mark.slow
 
 
 async def call_counts(count, rule):
@@ -57,7 +56,8 @@ async def calls_to_drain_work(count):
 
 
 async def test_drains_of_nodes_with_work_grow_with_that_work():
-    _, few, many = [await calls_to_drain_work(count) for count in (2, 6, 60)]
+    sizes = sweeps.size((2, 6, 60), (2, 4, 40))
+    _, few, many = [await calls_to_drain_work(count) for count in sizes]
 
     assert many / few < 15
 
@@ -65,7 +65,8 @@ async def test_drains_of_nodes_with_work_grow_with_that_work():
 @pytest.mark.parametrize("name", RULES)
 async def test_ten_times_the_nodes_take_about_ten_times_the_work(name):
     await call_counts(2, RULES[name])  # the first filter builds the parser
-    few, many = [await call_counts(count, RULES[name]) for count in (50, 500)]
+    sizes = sweeps.size((50, 500), (6, 60))
+    few, many = [await call_counts(count, RULES[name]) for count in sizes]
 
     growths = [after / before for before, after in zip(few, many, strict=True)]
     assert max(growths) < GROWTH_MAX

@@ -10,6 +10,7 @@ from nodestate.model.job import Constraint, JobType, MigrateStrategy, Reschedule
 from nodestate.planning.drains import view_drain
 from nodestate.planning.moves import missing_work
 from nodestate.planning.preview import preview_in_turns, private_copy
+from tests import sweeps
 from tests.build import SECOND_NS
 from tests.planning.clusters import roomy
 from tests.planning.rolling import home, with_group
@@ -74,10 +75,9 @@ def drawn(seed, advice=""):
     return cluster, strategy, numbers, rng
 
 
-@pytest.mark.slow
 def test_the_verdict_is_what_the_drain_does_and_the_advice_helps():
     seen = set()
-    for seed in range(120):
+    for seed in range(sweeps.size(120, 40)):
         cluster, strategy, numbers, rng = drawn(seed)
         said = verdict(cluster, strategy, numbers)
         promise = said.advice.partition(":")[0]

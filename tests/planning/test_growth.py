@@ -1,4 +1,4 @@
-"""Work is counted in Python calls, for a job and for one four times its size."""
+"""Work is counted in Python calls, for a job and for one several times its size."""
 
 import sys
 from contextlib import contextmanager
@@ -18,14 +18,14 @@ from nodestate.planning.reconcile import in_order, is_stopping
 from nodestate.planning.scheduling import Scheduling
 from nodestate.planning.vacancies import Endings, find_vacancies
 from nodestate.planning.views import JobViews
+from tests import sweeps
 from tests.planning.clusters import JOB, roomy
 from tests.planning.rolling import Rolling, service, with_group
 from tests.planning.works import SECOND_NS, group, job
 
-NODE_COUNTS = (110, 440)
+GROWTH = sweeps.size(4, 2)
+NODE_COUNTS = (110, 110 * GROWTH)
 PER_NODE = 3
-
-pytestmark = pytest.mark.slow
 
 
 class Counted(Rolling):
@@ -181,7 +181,7 @@ def measured():
 def test_moving_a_whole_job_grows_with_the_job_but_no_step_does(measured, name):
     small, large = measured
 
-    assert large.costs[name] < 5 * small.costs[name]
+    assert large.costs[name] < 1.25 * GROWTH * small.costs[name]
     assert large.longest[name] < 1.5 * small.longest[name]
 
 

@@ -18,8 +18,6 @@ NODES = range(1, 5)
 KINDS = {"web": JobType.SERVICE, "bat": JobType.BATCH, "sys": JobType.SYSTEM}
 MAX_PARALLEL = 2
 
-pytestmark = pytest.mark.slow
-
 
 def key(id_):
     return JobKey(("default", id_))

@@ -11,6 +11,7 @@ from nodestate.model.job import Constraint, JobType, MigrateStrategy, Resources
 from nodestate.model.node import DrainStrategy
 from nodestate.planning.placement import SCORE_ALL_NODES_MAX
 from nodestate.planning.preview import Fate, Leaves, Rehearsal, private_copy
+from tests import sweeps
 from tests.planning.clusters import Cluster, roomy
 from tests.planning.flaky import disconnected
 from tests.planning.works import SECOND_NS, group, job
@@ -118,7 +119,7 @@ def check(cluster, rng, numbers, *, has_lots):
 def test_without_lots_every_allocation_goes_where_the_preview_says():
     """No two nodes score alike, and no two jobs have one priority."""
     seen = set()
-    for seed in range(60):
+    for seed in range(sweeps.size(60, 30)):
         rng = random.Random(seed)
         cpus = rng.sample([503, 701, 809, 1009, 1201, 1409, 1601], rng.randint(2, 7))
         cluster = cluster_of(*cpus)

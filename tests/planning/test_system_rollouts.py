@@ -12,6 +12,7 @@ from nodestate.model.job import DEFAULT_UPDATE, Constraint, JobType
 from nodestate.model.node import NodeStatus
 from nodestate.planning import plan, roster
 from nodestate.planning.scheduling import Scheduling
+from tests import sweeps
 from tests.build import new_state
 from tests.planning.clusters import JOB, roomy
 from tests.planning.rolling import DEADLINE_S, Rolling, home, running, with_group
@@ -201,8 +202,7 @@ def test_a_step_does_not_look_at_the_nodes_that_wait(monkeypatch):
     assert finish(kept.to_reconcile()) == ([], {})
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", range(sweeps.size(8, 3)))
 def test_an_update_never_takes_more_than_max_parallel_nodes_down(seed, monkeypatch):
     rng = random.Random(seed)
     monkeypatch.setattr(plan, "PLACEMENTS_MAX", rng.choice((2, 256)))
