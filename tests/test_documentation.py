@@ -241,6 +241,7 @@ def test_every_command_of_a_page_works(programs, tmp_path, page):
     assert ran.returncode == 0, written.read_text(errors="replace")[-4000:]
 
 
+@pytest.mark.slow
 def test_what_is_not_run_is_on_some_page():
     commands = [command for page in PAGES for command, _ in commands_of(page)]
 
@@ -248,6 +249,7 @@ def test_what_is_not_run_is_on_some_page():
         assert any(command.startswith(words) for command in commands), words
 
 
+@pytest.mark.slow
 def test_what_is_not_run_is_spelt_right():
     """A command of ours that is not run parses at least: its words, flags and values."""
     for page in PAGES:

@@ -62,6 +62,7 @@ def test_a_token_expires_on_time(role, skew_s):
                     wrong.acl.create_token(spec)
 
 
+@pytest.mark.slow
 def test_a_server_that_is_elected_with_its_clock_ahead_collects_no_node_early():
     with simulated_cluster(settings={"gc_interval_s": 5.0}) as cluster:
         node = cluster.add_node()

@@ -66,6 +66,7 @@ async def test_a_start_waits_for_an_address_that_comes_late(node):
     assert (node.status(), node.times("start")) == ("running", [0, 21])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "meanwhile", "for_s"),
     [("service", [], 200), ("service", [NEW], 50), ("batch", [NEW], 200)],

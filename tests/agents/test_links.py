@@ -22,6 +22,7 @@ NODE = Identity(number=0, node_id=NODE_ID, secret_id=SECRET, name="alpha", node=
 EVENTS = tuple(TaskEvent(time=number) for number in range(10))
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Sending a large body:ResourceWarning")
 @pytest.mark.parametrize(
     ("body_bytes_max", "task_count"), [(1 << 20, 100), (1 << 20, 257), (2000, 30)]

@@ -85,6 +85,7 @@ async def test_only_changes_are_written_and_at_once(node, site, provider):
     ]
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_flapping_check_recovers_at_a_bounded_rate(node, site):
     site.start(node, allocation(consul()))

@@ -173,6 +173,7 @@ class Counted:
         return super().__iter__()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("path", "count"),
     [

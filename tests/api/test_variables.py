@@ -202,6 +202,7 @@ async def test_events_name_a_variable_without_its_items(api):
     ]
 
 
+@pytest.mark.slow
 async def test_among_10_000_variables_work_is_done_only_for_those_asked_for(
     api, monkeypatch
 ):

@@ -157,6 +157,7 @@ def test_without_a_majority_it_says_how_many_servers_are_needed():
         assert ran.out.count("systemctl restart") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_acls", [False, True])
 def test_without_a_majority_a_save_is_advised_only_if_it_works(has_acls, tmp_path):
     with simulated_cluster(settings={"acl_enabled": has_acls}) as cluster:
@@ -205,6 +206,7 @@ def test_a_follower_whose_disk_hangs_falls_behind():
         assert said["server-behind"]["Server"] == slow.files.name
 
 
+@pytest.mark.slow
 def test_a_removed_server_says_so_and_has_no_vote_when_it_is_added_again():
     with simulated_cluster() as cluster:
         leader = cluster.leader()

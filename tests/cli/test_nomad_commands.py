@@ -100,6 +100,7 @@ def test_the_list_is_that_of_the_binary(tmp_path):
     play_in_box(story, tmp_path)
 
 
+@pytest.mark.slow
 def test_each_command_is_here_or_says_why_not():
     nouns = {name.split()[0] for name in all_commands()}
     for name in NOMADS:

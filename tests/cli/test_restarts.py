@@ -171,6 +171,7 @@ async def test_batches_have_their_size_and_their_pause(agents, flags, times):
     assert agents.now_s == times[-1] + 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flags", ["", "-yes", "-on-error ask", "-on-error fail"])
 async def test_a_check_that_passed_only_before_the_restart_ends_it(agents, flags):
     agents.fates[1] = hangs

@@ -165,6 +165,7 @@ async def test_peers_without_a_history_are_asked_rarely_and_in_silence(start):
     await kept.check_from(1)
 
 
+@pytest.mark.slow
 async def test_copying_ends_where_the_file_is_full(start):
     peer = start("peer")
     await peer.write(30, byte_count=30_000)

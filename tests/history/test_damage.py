@@ -117,6 +117,7 @@ def copy_to(directory, files):
     return directory / max(files)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["stopped", "running", "-wal"])
 async def test_flipped_bits_give_the_truth_or_an_error_and_a_new_copy(
     start, sound, tmp_path, place

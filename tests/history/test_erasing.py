@@ -298,6 +298,7 @@ def test_every_recorded_table_with_a_jobs_records_is_erased():
     assert of_jobs - {"erasures"} == {n for n in KINDS if KINDS[n].job_id_of}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("absence", ["brief", "snapshot", "wiped"])
 @with_cluster(**ON)
 async def test_a_server_that_was_away_erases_too(cluster, follower, absence):

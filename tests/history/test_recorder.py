@@ -387,6 +387,7 @@ async def test_a_snapshot_does_not_wait_for_a_disk_that_hangs(kept):
 # Bounds
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("byte_count", [5_000, 50_000])
 async def test_the_files_stay_within_their_size(start, byte_count):
     kept = start(history_bytes_max=4 * MIB)

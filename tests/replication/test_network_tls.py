@@ -151,6 +151,7 @@ async def test_aborting_is_heard_on_both_sides_once(site):
     assert (site.accepted[0].lost_count, dialled.lost_count) == (1, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
 def test_large_frames_arrive_whole_and_what_waits_is_known(run):
     frame = bytes(range(256)) * (32 << 10)  # 8 MiB

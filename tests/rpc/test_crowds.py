@@ -84,6 +84,7 @@ async def test_allocations_that_were_listed_are_sent_without_a_leader(served):
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("asked", [HEARTBEAT, FIRST_READ, BLOCKING_READ, REGISTRATION])
 async def test_a_crowd_looks_for_a_leader_at_a_bounded_rate(served, monkeypatch, asked):
     agent, clock, pauses_s = await served.join(), served.api.clock, []

@@ -76,6 +76,7 @@ async def test_check_results_are_at_both_of_nomads_paths(site, prefix):
     assert (await site.api.get(f"{prefix}/{site.allocation}/checks")).json == results
 
 
+@pytest.mark.slow
 async def test_a_directory_of_any_size_is_listed(site):
     files = [{"Name": f"{number:0200}"} for number in range(25_000)]
     site.agent.replies["FileSystem.List"] = {"Files": files, "Index": 0}

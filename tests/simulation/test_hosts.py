@@ -66,6 +66,7 @@ def test_a_scenario_with_real_agents_plays_the_same_from_its_file():
     assert play_one(decode_scenario(encode_scenario(scenario))) == play_one(scenario)
 
 
+@pytest.mark.slow
 def test_an_agent_whose_record_is_behind_does_not_report_a_dead_task_as_pending():
     scenario = read_directed()["believes_its_record_before_the_servers"]
     cut_off = Partition(at_ms=2900, node="m1", for_ms=1000)

@@ -146,6 +146,7 @@ def test_a_broken_version_is_rescheduled_until_an_operator_mends_it(is_nomad):
     assert verdict.counts["event allocation.placed"] >= 5
 
 
+@pytest.mark.slow
 @either_agent
 @pytest.mark.parametrize("saved_ms", [2400, 2550])
 def test_tasks_that_ended_after_a_snapshot_run_again_after_its_restore(

@@ -137,6 +137,7 @@ def test_a_scenario_without_faults_is_kept_too():
     assert verdict.counts["writes done"] > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "path", sorted(SCENARIO_FILES.glob("*.toml")), ids=lambda p: p.stem
 )
@@ -189,6 +190,7 @@ def test_a_node_that_differs_in_anything_at_one_index_is_found(monkeypatch):
     assert broken_promises() == {ONE_BODY}
 
 
+@pytest.mark.slow
 def test_a_fault_that_the_lab_fails_to_do_fails_the_scenario(monkeypatch):
     monkeypatch.setattr(SimulatedStage, "kill", None)
 

@@ -193,6 +193,7 @@ class CountingClock(FakeClock):
         await super().sleep(seconds)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("look_s", "count"), [(0.0051, 79), (0.0, 9)])
 async def test_others_have_their_turn_by_time_and_by_count(look_s, count):
     clock = CountingClock(look_s)

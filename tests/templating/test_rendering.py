@@ -199,6 +199,7 @@ BEYOND = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("limit", "text"), BEYOND, ids=[f"{at}-{row[0]}" for at, row in enumerate(BEYOND)]
 )

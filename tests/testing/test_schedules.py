@@ -53,6 +53,7 @@ def test_as_many_schedules_as_asked_for_run_on_empty_clusters():
     assert played[:2] == [(), (At(1, "lose_answers"),)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["kill", "pause", "isolate"])
 def test_a_fault_of_a_server_begins_at_its_request_and_lasts_its_time(kind):
     @given_faults(replay=[At(2, kind, server="server1", seconds=11)], virtual_time=True)

@@ -70,6 +70,7 @@ def test_the_adoption_of_nomads_node_changes_nothing_but_ends_batch_work():
             SyncClient(cluster.url).nodes.list()
 
 
+@pytest.mark.slow
 def test_nodes_stay_as_they_were_and_a_drain_goes_on(ours):
     with simulated_cluster(1, snapshot=ours, settings=OVERDUE) as cluster:
         client = cluster.client
@@ -101,6 +102,7 @@ def test_new_work_becomes_healthy_and_a_drain_moves_old_work(ours):
             assert len(client.services.read(name)) == 2
 
 
+@pytest.mark.slow
 def test_a_datacenter_is_lost_and_comes_back(ours):
     with simulated_cluster(snapshot=ours) as cluster:
         client = cluster.client

@@ -13,6 +13,7 @@ from nodestate.errors import UnreachableError
 from nodestate.testing import simulated_cluster
 
 
+@pytest.mark.slow
 def test_the_same_seed_gives_the_same_run():
     def run(seed):
         with simulated_cluster(seed=seed) as cluster:
@@ -68,6 +69,7 @@ def test_a_server_is_back_when_the_last_of_its_faults_ends():
             pass
 
 
+@pytest.mark.slow
 def test_agents_work_for_an_asynchronous_tool():
     async def deploy(urls):
         group = {"Name": "app", "Count": 2, "Tasks": [{"Name": "a", "Driver": "exec"}]}
