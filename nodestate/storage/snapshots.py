@@ -14,6 +14,8 @@ from functools import partial
 from hashlib import sha256
 from typing import Final
 
+import msgpack
+
 from nodestate.clock import Clock, Pace
 from nodestate.errors import JournalError, RequestError, SnapshotError
 from nodestate.fsm.snapshot import StateLoader, encode_pieces
@@ -396,8 +398,8 @@ def collector_off() -> Iterator[None]:
 UPLOAD_NAME: Final = "restore.snap"
 VERSION_MAX: Final = 1 << 62
 """Restored jobs get higher versions later, which must still fit into 63 bits."""
-STACK_SPARED: Final = 400
-"""Stack frames held back while validating, since applying decodes deeper in the stack."""
+UPLOAD_NESTING_MAX: Final = 512
+"""What every server can decode: Python's own limit depends on its version and on the stack."""
 
 
 class DiskUpload:
@@ -458,7 +460,8 @@ class DiskUpload:
         for piece in pieces:
             self._sha256.update(piece)
             self._piece_bytes += len(piece)
-            _with_less_stack(partial(self._loader.feed, piece))
+            self._loader.feed(piece)
+            _check_nesting(piece)
 
     async def _pieces_in(self, scanner: SnapshotScanner, data: bytes) -> list[bytes]:
         pieces: list[bytes] = []
@@ -479,13 +482,21 @@ def find_misfit(state: State) -> str:
     return ""
 
 
-def _with_less_stack(
-    work: Callable[[], object], frame_count: int = STACK_SPARED
-) -> None:
-    if frame_count:
-        _with_less_stack(work, frame_count - 1)
-    else:
-        work()
+def _check_nesting(piece: bytes) -> None:
+    """Refuse a piece that is nested too deeply; a map counts as two levels."""
+    try:
+        level = [
+            msgpack.unpackb(
+                piece, raw=True, strict_map_key=False, object_pairs_hook=list
+            )
+        ]
+    except ValueError:  # over msgpack's own limit; the loader has checked the format
+        raise SnapshotError("a piece is nested too deeply") from None
+    for _ in range(UPLOAD_NESTING_MAX):
+        level = [x for one in level for x in one if type(x) in (list, tuple)]
+        if not level:
+            return
+    raise SnapshotError("a piece is nested too deeply")
 
 
 @contextmanager

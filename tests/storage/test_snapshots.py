@@ -632,8 +632,8 @@ async def test_a_file_without_its_end_is_none():
             await upload.finish()
 
 
-async def test_what_only_a_server_at_rest_could_read_is_refused():
-    """How deep it may nest hangs on what else is being done, and all have to agree."""
+async def test_what_only_some_servers_could_read_is_refused():
+    """How deep Python lets it nest depends on its version and the stack; all have to agree."""
     head = msgspec.msgpack.decode(PIECES[0])
 
     def nested(depth):
@@ -643,8 +643,9 @@ async def test_what_only_a_server_at_rest_could_read_is_refused():
         )
 
     await (await upload_of(nested(100), MemoryDisk(), 1000)).finish()
-    with pytest.raises(RequestError, match="nested too deeply"):
-        await upload_of(nested(700), MemoryDisk(), 1000)
+    for depth in (700, 3000):
+        with pytest.raises(RequestError, match="nested too deeply"):
+            await upload_of(nested(depth), MemoryDisk(), 1000)
 
 
 def with_job(**fields):
