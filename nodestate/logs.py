@@ -129,7 +129,7 @@ class _Forgiving(io.TextIOBase):
 
     @override
     def flush(self) -> None:
-        with suppress(OSError):
+        with suppress(OSError, ValueError):  # our finalizer may find the stream closed
             self._stream.flush()
 
 

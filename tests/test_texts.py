@@ -60,7 +60,7 @@ def test_a_mistake_in_json_is_found(text, where, found):
     ("text", "reason"),
     [
         ('{"é":\n NaN}', "line 2, column 2: JSON is malformed: invalid character"),
-        ("[" * 100_000, "maximum recursion depth exceeded"),
+        pytest.param("[" * 1_000_000, "(maximum recursion|Stack overflow)", id="deep"),
     ],
 )
 def test_what_only_one_parser_refuses_is_refused(text, reason):

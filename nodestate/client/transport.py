@@ -747,6 +747,8 @@ class Reading(Coroutine[Any, Any, T]):
         val: BaseException | object = None,
         tb: TracebackType | None = None,
     ) -> Any:
+        if val is None and tb is None:  # Python 3.12 deprecates the other form
+            return self._begun().throw(typ)
         return self._begun().throw(typ, val, tb)
 
     @override

@@ -17,6 +17,7 @@ import os
 import shutil
 import sqlite3
 import threading
+import weakref
 from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -382,6 +383,8 @@ class HistoryFile:
                 isolation_level=None,
                 check_same_thread=False,
             )
+            if self._path is None:  # `close` leaves it open
+                weakref.finalize(self, self._connection.close)
         unsynced_bytes = min(self._bounds.transaction_bytes // 2, UNSYNCED_BYTES_MAX)
         self._connection.executescript(
             # Shared use needs a mapped file, whose faults would kill the process with

@@ -468,7 +468,10 @@ def test_of_two_keys_that_differ_in_case_the_exact_one_is_meant():
 
 @pytest.mark.parametrize("opening", [b"[", b'{"a":', b'{"DrainSpec":', b'[{"a":['])
 def test_deep_nesting_is_refused(opening):
-    assert "nested" in refusal(opening * 50_000)
+    text = refusal(opening * 50_000)
+
+    # Python 3.14 goes as deep as its stack allows, which may be to the end.
+    assert "nested" in text or "found the end" in text
 
 
 @pytest.mark.parametrize(

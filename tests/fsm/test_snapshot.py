@@ -226,7 +226,7 @@ def test_no_piece_has_many_bytes(monkeypatch):
 
 
 def test_what_is_nested_without_end_is_refused():
-    nested = b"\x91" * 3000 + b"\xc0"
+    nested = b"\x91" * 1_000_000 + b"\xc0"
     head = b"\x81" + msgspec.msgpack.encode("unknown") + nested
 
     with pytest.raises(SnapshotError, match="nested too deeply"):

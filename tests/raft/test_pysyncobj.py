@@ -41,7 +41,10 @@ def test_every_override_names_the_fault_it_answers():
 
 
 def test_nothing_of_ours_hides_a_name_of_the_base_by_accident():
-    stock = set(vars(pysyncobj.SyncObj)) - {"__init__", "__module__", "__doc__"}
+    class Plain:
+        def __init__(self): ...
+
+    stock = set(vars(pysyncobj.SyncObj)) - set(vars(Plain))
     overrides = {name for name, _ in _overrides()}
 
     assert stock & set(vars(Engine)) == set()
