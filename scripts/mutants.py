@@ -292,6 +292,8 @@ class Trial:
         if session.testsfailed or not session.items:
             return None
         self.session, self.items = session, session.items
+        # The first call empties the folder, so no forked process may be the one to make it.
+        session.config._tmp_path_factory.getbasetemp()  # noqa: SLF001
         self.functions = Functions({one.path for one in self.mutants})
         self.probed = {
             path: Probing(path).visit(ast.parse(Path(path).read_text()))
@@ -376,7 +378,9 @@ class Trial:
         for age, number in enumerate(self.catchers[mutant.path][-CATCHERS_MAX:], 1):
             if number in ranks:
                 ranks[number] = -age
-        ordered = sorted(ranks, key=ranks.__getitem__)
+        # One long test must not take the time of a hundred short ones.
+        long_s = self.seconds / 10
+        ordered = sorted(ranks, key=lambda n: (self.cost_s[n] > long_s, ranks[n]))
         before_s = itertools.accumulate(map(self.cost_s.get, ordered), initial=0)
         return [n for n, s in zip(ordered, before_s, strict=False) if s < self.seconds]
 
