@@ -112,7 +112,7 @@ NO_REAL_AGENTS: Final = (
 )
 NO_EVENTS: Final = "no node events given"
 FORCED_DEADLINE_NS: Final = -1_000_000_000
-"""The deadline of an old agent's drain flag without a strategy: forced at once."""
+"""The deadline of `Drain` without a strategy, and of `?enable=true`: forced at once."""
 TIMERS_S_MAX: Final = 1.0
 """How long a committed registration waits for the leader to give its TTL."""
 NAMES: Final = ("name", "datacenter", "node_class", "http_addr")

@@ -35,7 +35,7 @@ from nodestate.api.route import (
     write_of,
 )
 from nodestate.api.shapes import describe_update, encode, encode_node, encode_stub
-from nodestate.calls.agents import eligibility_of
+from nodestate.calls.agents import FORCED_DEADLINE_NS, eligibility_of
 from nodestate.calls.options import ReadOptions
 from nodestate.calls.permissions import (
     NODE_READ,
@@ -77,8 +77,6 @@ from nodestate.wire.nodes import (
 
 INVALID_ENABLE: Final = "invalid enable value"
 NODE_EVENT_SET: Final = "node event must not be set"
-FORCED_DEADLINE_NS: Final = -1_000_000_000
-"""The deadline of `?enable=true`, the old form of a drain request: at once."""
 
 # Reading one
 
