@@ -2,6 +2,7 @@
 
 import asyncio
 import hashlib
+import json
 
 import msgspec
 import pytest
@@ -13,13 +14,21 @@ from nodestate.model.command import RegisterNodes
 from nodestate.model.decoding import fit
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.node_id import node_key
-from nodestate.model.outcome import Heartbeat, NotAnswered, StartTimers
+from nodestate.model.outcome import (
+    Accepted,
+    Heartbeat,
+    HeartbeatAnswer,
+    NotAnswered,
+    StartTimers,
+    TimersAnswer,
+)
 from nodestate.wire.nodes import NodeSent
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, TTL_NS, UNKNOWN_ID
-from tests.api.guarding import told
+from tests.api.guarding import READER, guard, told
 from tests.api.working import (
     add_node,
     placed,
+    submit,
 )
 from tests.build import node_body
 from tests.conformance.rows import case, rows
@@ -29,35 +38,95 @@ from tests.conformance.rows import case, rows
 OTHER_SECRET = "6f8d9c11-0000-4000-8000-000000000002"
 KEY = node_key(NODE_ID)
 SHORTEST_NS = 10_000_000_000
+WRITTEN = {
+    "EvalCreateIndex": 0,
+    "EvalIDs": None,
+    "Features": 0,
+    "NextToken": "",
+    "SchedulingEligibility": "eligible",
+    "HeartbeatTTL": TTL_NS,
+    "Index": 0,
+    "KnownLeader": False,
+    "LastContact": 0,
+    "LeaderRPCAddr": "127.0.0.1:4647",
+    "NodeModifyIndex": 0,
+    "NumNodes": 1,
+    "Servers": [
+        {
+            "Datacenter": "dc1",
+            "RPCAdvertiseAddr": "127.0.0.1:4647",
+            "RPCMajorVersion": 1,
+            "RPCMinorVersion": 1,
+        }
+    ],
+}
+"""What the only node is told when nothing has changed."""
 
 
 @rows("N1", "N7", "N14")
 async def test_a_registration_is_answered(api):
     answer = await api.register()
 
-    assert answer.json == {
-        "EvalCreateIndex": 0,
-        "EvalIDs": None,
-        "Features": 0,
-        "NextToken": "",
-        "SchedulingEligibility": "eligible",
-        "HeartbeatTTL": TTL_NS,
-        "Index": answer.index,
-        "KnownLeader": False,
-        "LastContact": 0,
-        "LeaderRPCAddr": "127.0.0.1:4647",
-        "NodeModifyIndex": answer.index,
-        "NumNodes": 1,
-        "Servers": [
-            {
-                "Datacenter": "dc1",
-                "RPCAdvertiseAddr": "127.0.0.1:4647",
-                "RPCMajorVersion": 1,
-                "RPCMinorVersion": 1,
-            }
-        ],
-    }
+    indexes = {"Index": answer.index, "NodeModifyIndex": answer.index}
+    assert answer.json == WRITTEN | indexes
     assert api.questions == [StartTimers((KEY,), api.replica.applied_index())]
+
+
+@pytest.mark.parametrize("way", ["alone", "in a batch", "by a heartbeat"])
+async def test_a_node_that_becomes_ready_is_told_its_evaluations(api, way):
+    await submit(api, Type="system")
+    await api.register(Status="initializing")
+
+    if way == "by a heartbeat":
+        body = {"SecretID": SECRET, "Status": "ready"}
+        answer = await api.put(f"{NODE_PATH}/heartbeat", body)
+    elif way == "alone":
+        answer = await api.register()
+    else:
+        answer = await api.put("/v1/nodes", {"Nodes": [node_body()]})
+
+    index = api.replica.applied_index()
+    (made,) = (await api.get(f"/v1/evaluations?filter=CreateIndex=={index}")).json
+    indexes = dict.fromkeys(("EvalCreateIndex", "Index", "NodeModifyIndex"), index)
+    expected = WRITTEN | indexes | {"EvalIDs": [made["ID"]]}
+    if way == "in a batch":
+        own = {"ID": NODE_ID, "Error": "", "SchedulingEligibility": ""}
+        expected = {"Index": index, "Results": [expected | own]}
+    assert (answer.index, answer.json) == (index, expected)
+    assert (made["NodeID"], made["CreateTime"]) == (NODE_ID, api.clock.now_ns())
+
+
+async def test_all_that_an_agent_says_of_its_node_is_kept(api):
+    plain = {
+        "NodeClass": "large",
+        "NodePool": "gpu",
+        "HTTPAddr": "10.0.0.7:4646",
+        "TLSEnabled": True,
+        "Meta": {"rack": "r1"},
+        "Links": {"consul": "dc1.alpha"},
+        "CgroupParent": "nomad.slice",
+        "NodeMaxAllocs": 1,
+        "StatusDescription": "fresh",
+        "SchedulingEligibility": "ineligible",
+    }
+    await api.register(
+        **plain,
+        HostVolumes={"data": {"Path": "/srv"}},
+        HostNetworks={"public": {"CIDR": "10.0.0.0/8"}},
+        Resources={"CPU": 1},
+        Reserved={"CPU": 2},
+        NodeResources={"Cpu": {"CpuShares": 3}},
+        ReservedResources={"Cpu": {"CpuShares": 4}},
+    )
+
+    node = await api.read()
+
+    assert {key: node[key] for key in plain} == plain
+    assert node["HostVolumes"]["data"]["Path"] == "/srv"
+    assert node["HostNetworks"]["public"]["CIDR"] == "10.0.0.0/8"
+    assert (node["Resources"]["CPU"], node["Reserved"]["CPU"]) == (1, 2)
+    assert node["NodeResources"]["Cpu"]["CpuShares"] == 3
+    assert node["ReservedResources"]["Cpu"]["CpuShares"] == 4
 
 
 async def test_only_the_digest_of_the_secret_goes_on(api):
@@ -129,6 +198,8 @@ async def test_status_eligibility_and_pool_have_defaults(api):
     assert node["Status"] == "initializing"
     assert node["SchedulingEligibility"] == "eligible"
     assert node["NodePool"] == "default"
+    assert (node["Drain"], node["DrainStrategy"]) == (False, None)
+    assert api.replica.state().nodes[KEY].node_max_allocs is msgspec.UNSET
 
 
 @rows("N21", "N22")
@@ -158,15 +229,20 @@ async def test_what_is_not_the_agents_to_say_is_not_taken(api):
 
 
 @pytest.mark.parametrize(
-    "fields", [{"Drain": True}, {"DrainStrategy": {"Deadline": 5}}]
+    ("fields", "deadline"),
+    [
+        ({"Drain": True}, -1_000_000_000),
+        ({"DrainStrategy": {"Deadline": 5}}, 5),
+        ({"Drain": True, "DrainStrategy": {"Deadline": 5}}, 5),
+    ],
 )
-async def test_a_node_that_comes_draining_is_closed(api, fields):
+async def test_a_node_that_comes_draining_is_closed(api, fields, deadline):
     await api.register(**fields)
 
     node = await api.read()
 
     assert node["Drain"] is True
-    assert node["DrainStrategy"] is not None
+    assert node["DrainStrategy"]["Deadline"] == deadline
     assert node["SchedulingEligibility"] == "ineligible"
 
 
@@ -183,6 +259,28 @@ async def test_a_registration_without_the_leaders_word_gets_the_shortest_ttl(
     api.leader_calls.errors.append(error)
 
     assert (await api.register()).json["HeartbeatTTL"] == SHORTEST_NS
+
+
+async def test_a_node_that_is_purged_before_its_answer_has_no_eligibility(api):
+    async def answer(_):
+        await api.put(f"{NODE_PATH}/purge")
+        return MSGPACK.encode(TimersAnswer((0,)))
+
+    api.leader_calls.answer_with(answer)
+
+    assert (await api.register()).json["SchedulingEligibility"] == ""
+
+
+async def test_each_node_of_a_batch_gets_its_own_ttl_or_else_the_shortest(api):
+    async def answer(_):
+        return MSGPACK.encode(TimersAnswer((0, TTL_NS)))
+
+    api.leader_calls.answer_with(answer)
+    nodes = [node_body(), node_body(OTHER_ID)]
+
+    results = (await api.put("/v1/nodes", {"Nodes": nodes})).json["Results"]
+
+    assert [one["HeartbeatTTL"] for one in results] == [SHORTEST_NS, TTL_NS]
 
 
 @rows("V6")
@@ -225,6 +323,8 @@ async def test_a_batch_is_accepted_node_by_node(api):
     assert [result["Index"] for result in results] == [answer.index, 0, 0, answer.index]
     assert answer.json["Index"] == answer.index == (await api.read())["CreateIndex"]
     assert len(api.proposer.commands) == 2
+    assert {(one["EvalCreateIndex"], one["EvalIDs"]) for one in results} == {(0, None)}
+    assert api.questions[-1] == StartTimers((node_key(UNKNOWN_ID),), answer.index)
 
 
 async def test_a_batch_of_which_nothing_is_right_writes_nothing(api):
@@ -234,21 +334,46 @@ async def test_a_batch_of_which_nothing_is_right_writes_nothing(api):
     assert api.proposer.commands == []
 
 
-@pytest.mark.parametrize(("count", "status"), [(2, 200), (3, 413)])
-async def test_a_batch_has_a_limit(make_api, count, status):
+async def test_a_batch_has_a_limit(make_api):
     api = await make_api(batch_nodes_max=2)
-    nodes = [node_body(f"{number:08x}{NODE_ID[8:]}") for number in range(count)]
+    nodes = [node_body(f"{number:08x}{NODE_ID[8:]}") for number in range(3)]
 
-    answer = await api.put("/v1/nodes", {"Nodes": nodes})
+    assert (await api.put("/v1/nodes", {"Nodes": nodes[:2]})).status == 200
+    assert told(await api.put("/v1/nodes", {"Nodes": nodes})) == (
+        413,
+        "the number of Nodes is over its limit of 2 (batch_nodes_max)",
+    )
 
-    assert answer.status == status
-    assert ("batch_nodes_max" in answer.text) is (status == 413)
+
+@pytest.mark.parametrize(
+    ("body", "limit", "setting"),
+    [
+        ({"Node": node_body()}, 2000, "body_bytes_max"),
+        ({"Nodes": [node_body()]}, 3000, "batch_body_bytes_max"),
+    ],
+)
+async def test_only_a_batch_may_have_a_longer_body(make_api, body, limit, setting):
+    api = await make_api(body_bytes_max=2000, batch_body_bytes_max=3000)
+
+    within = await api.put("/v1/nodes", json.dumps(body).ljust(limit))
+    beyond = await api.put("/v1/nodes", json.dumps(body).ljust(limit + 1))
+
+    assert within.status == 200
+    assert told(beyond) == (
+        413,
+        f"the length of the body in bytes is over its limit of {limit} ({setting})",
+    )
 
 
-async def test_one_node_or_many_but_not_both(api):
-    answer = await api.put("/v1/nodes", {"Node": node_body(), "Nodes": []})
-
-    assert answer.status == 400
+@pytest.mark.parametrize(
+    ("more", "text"),
+    [
+        ({"Node": node_body()}, "the body has both Node and Nodes"),
+        ({"JoinSecret": "0" * 32}, "JoinSecret is for one Node, not for Nodes"),
+    ],
+)
+async def test_a_batch_has_nothing_that_is_for_one_node(api, more, text):
+    assert told(await api.put("/v1/nodes", {"Nodes": [], **more})) == (400, text)
 
 
 # Heartbeat
@@ -261,15 +386,55 @@ async def test_a_heartbeat_that_changes_nothing_is_at_index_0(api):
 
     answer = await api.put(f"{NODE_PATH}/heartbeat", {"SecretID": SECRET})
 
-    assert answer.index == 0
-    assert answer.json["Index"] == 0
-    assert answer.json["NodeModifyIndex"] == 0
-    assert answer.json["HeartbeatTTL"] == TTL_NS
-    assert answer.json["NumNodes"] == 1
+    assert (answer.index, answer.json) == (0, WRITTEN)
     assert (await api.get("/v1/nodes")).body == before
     asked = api.questions[-1]
     assert isinstance(asked, Heartbeat)
-    assert (asked.key, asked.status) == (KEY, None)
+    assert (asked.key, asked.status, asked.receipt) == (KEY, None, None)
+
+
+async def test_a_heartbeat_whose_entry_left_the_node_as_it_was_is_at_index_0(api):
+    index = (await api.register()).index
+
+    async def answer(_):
+        return MSGPACK.encode(HeartbeatAnswer(Accepted(index=index), TTL_NS))
+
+    api.leader_calls.answer_with(answer)
+
+    assert (
+        await api.put(f"{NODE_PATH}/heartbeat", {"SecretID": SECRET})
+    ).json == WRITTEN
+
+
+async def test_the_leader_has_a_second_for_timers_and_longer_for_a_heartbeat(api):
+    ask_leader, deadlines_s = api.leader_calls.ask_leader, []
+
+    async def ask(question, *, deadline_s):
+        deadlines_s.append(deadline_s)
+        return await ask_leader(question, deadline_s=deadline_s)
+
+    api.leader_calls.ask_leader = ask
+
+    await api.register()
+    await api.put(f"{NODE_PATH}/heartbeat", {"SecretID": SECRET})
+
+    assert deadlines_s == [1.0, 4.0]
+
+
+async def test_a_heartbeat_is_answered_once_its_change_can_be_read_here(api):
+    await api.register()
+    awaited = []
+
+    async def wait_until_applied(index, *, deadline_s):
+        awaited.append((index, deadline_s))
+
+    api.replica.wait_until_applied = wait_until_applied
+    body = {"SecretID": SECRET, "Status": "down"}
+
+    changed = await api.put(f"{NODE_PATH}/heartbeat", body)
+    await api.put(f"{NODE_PATH}/heartbeat", body)
+
+    assert awaited == [(changed.index, 4.0)]
 
 
 @pytest.mark.parametrize(
@@ -306,11 +471,14 @@ async def test_a_heartbeat_waits_for_a_leader_that_is_not_ready_yet(api):
 
 
 @pytest.mark.parametrize(
-    ("may_apply", "status", "outcome"),
-    [case("V5", False, 503, "none"), case("V6", True, 504, "unknown")],
+    ("may_apply", "status", "outcome", "text"),
+    [
+        case("V5", False, 503, "none", "No cluster leader"),
+        case("V6", True, 504, "unknown", "outcome unknown: "),
+    ],
 )
 async def test_a_leader_that_cannot_say_is_not_believed(
-    api, may_apply, status, outcome
+    api, may_apply, status, outcome, text
 ):
     await api.register()
 
@@ -328,6 +496,7 @@ async def test_a_leader_that_cannot_say_is_not_believed(
 
     refused = await asking
     assert (refused.status, refused.outcome) == (status, outcome)
+    assert refused.text.startswith(text)
 
 
 def entries(count):
@@ -442,15 +611,21 @@ async def test_events_that_are_none_are_refused(api, events, text):
     assert told(answer) == (400, text)
 
 
-@pytest.mark.parametrize(("count", "status"), [(1000, 200), (1001, 413)])
-async def test_events_have_a_limit(api, count, status):
+async def test_events_have_a_limit(api):
     await api.register()
 
-    answer = await api.put(
-        f"{NODE_PATH}/events", {"SecretID": SECRET, "NodeEvents": [{}] * count}
-    )
+    within, beyond = [
+        await api.put(
+            f"{NODE_PATH}/events", {"SecretID": SECRET, "NodeEvents": [{}] * count}
+        )
+        for count in (1000, 1001)
+    ]
 
-    assert answer.status == status
+    assert within.status == 200
+    assert told(beyond) == (
+        413,
+        "the number of NodeEvents is over its limit of 1000 (events per call)",
+    )
 
 
 @pytest.mark.parametrize(
@@ -523,7 +698,12 @@ async def test_what_an_agent_says_is_written_and_moves_one_index(working):
 
     answer = await reported(
         working,
-        said(id_, ClientDescription="Tasks are running", TaskStates={"app": state}),
+        said(
+            id_,
+            ClientDescription="Tasks are running",
+            TaskStates={"app": state},
+            NetworkStatus={"Address": "172.26.64.2"},
+        ),
     )
 
     after = await shown(working, id_)
@@ -532,6 +712,7 @@ async def test_what_an_agent_says_is_written_and_moves_one_index(working):
     assert after["AllocModifyIndex"] == before["AllocModifyIndex"]
     assert after["ClientStatus"] == "running"
     assert after["ClientDescription"] == "Tasks are running"
+    assert after["NetworkStatus"]["Address"] == "172.26.64.2"
     assert after["TaskStates"]["app"]["Restarts"] == 2
     assert after["TaskStates"]["app"]["StartedAt"] == "2026-01-02T03:04:05Z"
     assert (await shown(working, other))["ClientStatus"] == "pending"
@@ -651,8 +832,9 @@ async def test_evaluations_are_not_an_agents_to_make(working):
         (None, "missing allocation ID"),
         ({"ID": "x", "ClientStatus": "lost"}, 'invalid client status "lost" of alloc'),
         (
-            {"ID": "x"},
-            'invalid client status "" of allocation "x": expected one of pend',
+            {"ID": "x" * 65},
+            f'invalid client status "" of allocation "{"x" * 64}": expected one of '
+            "pending, running, complete, failed",
         ),
         ({"ID": 1}, "Alloc[1].ID: found a"),
         (
@@ -710,10 +892,15 @@ async def test_the_secret_may_be_the_token(working):
 async def test_a_report_has_a_limit(working, monkeypatch):
     monkeypatch.setattr(agent_calls, "ALLOCATIONS_PER_REPORT_MAX", 1)
 
-    answer = await send(working, *map(said, placed(working)))
+    within = await send(working, said(placed(working)[0]))
+    # Counted before it is decoded: the second is no allocation.
+    beyond = await send(working, said(placed(working)[0]), 1)
 
-    assert answer.status == 413
-    assert answer.text.startswith("the number of Alloc is over its limit of 1")
+    assert within.status == 200
+    assert told(beyond) == (
+        413,
+        "the number of Alloc is over its limit of 1 (allocations per report)",
+    )
 
 
 def in_event(**fields):
@@ -826,19 +1013,45 @@ async def test_a_rehearsal_gives_no_work_to_a_nodes_former_agent(make_api):
 
     former = await api.get(path, {"X-Nomad-Token": OTHER_SECRET})
 
-    assert former.status == 400
-    assert agent_calls.NO_REAL_AGENTS in former.text
+    assert told(former) == (
+        400,
+        f"{agent_calls.NO_REAL_AGENTS}; a tool must send no token",
+    )
     assert (await api.get(path, {"X-Nomad-Token": SECRET})).status == 200
     assert (await api.get(path)).status == 200
 
 
+@pytest.mark.parametrize(
+    ("is_rehearsal", "attributes", "node_id"),
+    [(False, OF_OURS, NODE_ID), (True, OF_NOMAD, NODE_ID), (True, OF_OURS, UNKNOWN_ID)],
+    ids=["no rehearsal", "Nomad's agent", "no node"],
+)
+async def test_otherwise_any_token_reads_a_nodes_work_without_acls(
+    make_api, is_rehearsal, attributes, node_id
+):
+    api = await make_api(real_agents_refused=is_rehearsal)
+    await api.register(Attributes=attributes | IS_ADOPTED)
+    path = f"/v1/node/{node_id}/allocations"
+
+    assert told(await api.get(path, {"X-Nomad-Token": OTHER_SECRET})) == (200, "[]")
+
+
+async def test_a_rehearsal_with_acls_shows_a_nodes_work_to_a_token(make_api):
+    guarded = await guard(await make_api(real_agents_refused=True, acl_enabled=True))
+    node = node_body(Attributes=OF_OURS | IS_ADOPTED)
+    assert (await guarded.put("/v1/nodes", "", {"Node": node})).status == 200
+
+    assert (await guarded.get(f"{NODE_PATH}/allocations", READER)).status == 200
+
+
 async def test_only_a_simulated_node_may_say_that_it_is_disconnected(api):
     body = {"SecretID": SECRET, "Status": "disconnected"}
+    unknown = await api.put(f"{NODE_PATH}/heartbeat", body)
     await api.register(Attributes=OF_NOMAD)
     refused = await api.put(f"{NODE_PATH}/heartbeat", body)
     await api.register(Attributes=OF_NOMAD | IS_ADOPTED)
 
     await api.put(f"{NODE_PATH}/heartbeat", body)
 
-    assert told(refused) == (400, "invalid status for node")
+    assert told(unknown) == told(refused) == (400, "invalid status for node")
     assert api.questions[-1].status == "disconnected"

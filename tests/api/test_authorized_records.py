@@ -183,6 +183,21 @@ async def test_a_stranger_does_not_learn_it_by_registering(guarded):
     assert errors == ["Permission denied"] * 2
 
 
+async def test_a_stranger_still_registers_the_node_whose_secret_it_has(guarded):
+    nodes = [node_body(OTHER_ID, SecretID=WRONG), node_body()]
+
+    answer = await guarded.put("/v1/nodes", "", {"Nodes": nodes})
+
+    assert [one["Error"] for one in answer.json["Results"]] == ["Permission denied", ""]
+
+
+async def test_a_stranger_is_told_an_error_that_says_nothing_of_a_node(guarded):
+    guarded.api.services.writing_count = guarded.api.services.config.proposals_max
+    body = {"SecretID": SECRET, "NodeEvents": [{}]}
+
+    assert (await guarded.put(f"{NODE_PATH}/events", "", body)).status == 429
+
+
 async def test_the_agent_of_a_purged_node_is_told_to_register_again(guarded):
     guarded.apply(PurgeNodes(keys=(KEY,), at_ns=1, seed=b"s" * 16))
 
@@ -589,7 +604,13 @@ async def test_an_agent_whose_node_was_replaced_does_not_drain_the_new_one(guard
         ("/v1/nodes", {"Node": node_body(UNKNOWN_ID)}),
         ("/v1/nodes", {"Nodes": [node_body(UNKNOWN_ID), node_body(SecretID=uuid(9))]}),
         (f"{NODE_PATH}/events", {"SecretID": uuid(9), "NodeEvents": [{}]}),
-        (f"{NODE_PATH}/allocations", {"SecretID": uuid(9), "Alloc": [{"ID": uuid(1)}]}),
+        (
+            f"{NODE_PATH}/allocations",
+            {
+                "SecretID": uuid(9),
+                "Alloc": [{"ID": uuid(1), "ClientStatus": "running"}],
+            },
+        ),
     ],
 )
 async def test_what_strangers_ask_is_not_in_the_log(guarded, path, body):
@@ -600,7 +621,7 @@ async def test_what_strangers_ask_is_not_in_the_log(guarded, path, body):
     errors = (
         [one["Error"] for one in answer.json["Results"]] if answer.status == 200 else []
     )
-    assert answer.status == 403 or all(errors)
+    assert answer.status == 403 or errors == ["Permission denied"] * 2
     assert len(guarded.api.proposer.commands) == proposed
 
 

@@ -9,6 +9,7 @@ from nodestate.fsm.state import State
 from nodestate.model.node import Node, NodeKey
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
 from tests.api.guarding import told
+from tests.api.working import run_job
 from tests.build import node_body
 from tests.conformance.rows import case, rows
 from tests.fakes import Uncopied
@@ -350,6 +351,64 @@ async def test_nothing_to_evaluate_writes_nothing(api, body):
     assert answer.index == 0
 
 
+@pytest.mark.parametrize(
+    ("tail", "body", "changes_node"),
+    [
+        ("evaluate", None, False),
+        ("purge", None, True),
+        ("drain", {"MarkEligible": True}, True),
+        ("eligibility", {"Eligibility": "eligible"}, True),
+    ],
+)
+async def test_a_write_names_the_evaluations_that_it_makes(
+    api, tail, body, changes_node
+):
+    await run_job(api, Type="system")
+    await api.put(f"{NODE_PATH}/eligibility", {"Eligibility": "ineligible"})
+
+    answer = await api.put(f"{NODE_PATH}/{tail}", body)
+
+    index = api.replica.applied_index()
+    (made,) = (await api.get(f"/v1/evaluations?filter=CreateIndex=={index}")).json
+    assert {key: answer.json[key] for key in ZEROS} == {
+        "EvalCreateIndex": index,
+        "EvalIDs": [made["ID"]],
+        "Index": index,
+        "NodeModifyIndex": index if changes_node else 0,
+    }
+    assert (answer.index, made["CreateTime"]) == (index, api.clock.now_ns())
+
+
+@pytest.mark.parametrize("tail", ["drain", "eligibility", "purge"])
+async def test_the_reason_in_a_body_goes_before_the_headers_and_has_a_limit(api, tail):
+    body = {"DrainSpec": {}, "Eligibility": "ineligible"}
+
+    async def write(**reason):
+        await api.register()
+        headers = {"X-Nodestate-Reason": "header"}
+        return await api.ask("PUT", f"{NODE_PATH}/{tail}", body | reason, headers)
+
+    for sent, kept in ({}, "header"), ({"Reason": "r" * 512}, "r" * 512):
+        await write(**sent)
+        assert api.proposer.commands[-1].reason == kept
+    assert told(await write(Reason="r" * 513)) == (
+        400,
+        "request body at Reason: found 513 characters, "
+        "expected at most 512 (REASON_CHARACTERS_MAX)",
+    )
+
+
+async def test_only_the_reason_makes_a_purge_another_request(api):
+    await api.register()
+
+    answers = [
+        (await api.ask("PUT", f"{NODE_PATH}/purge", body, {"Idempotency-Key": "k"}))
+        for body in (None, "garbage", {"Reason": "sold"})
+    ]
+
+    assert [one.status for one in answers] == [200, 200, 422]
+
+
 @rows("P1", "P2", "P5")
 async def test_a_purged_node_is_gone(api):
     await api.register()
@@ -466,16 +525,17 @@ async def test_a_body_for_another_node_is_refused(api, tail, other):
 
     answer = await api.put(f"{NODE_PATH}/{tail}", body)
 
-    assert (answer.status, "NodeID" in answer.text) == (400, True)
+    assert told(answer) == (400, "NodeID in the body is not the node in the path")
     assert (await api.get(NODE_PATH)).body == before
 
 
 @rows("D15")
-async def test_a_body_for_the_same_node_is_fine(api):
+@pytest.mark.parametrize("tail", ["drain", "eligibility"])
+async def test_a_body_for_the_same_node_is_fine(api, tail):
     await api.register()
-    body = {"NodeID": NODE_ID.upper(), "Eligibility": "ineligible"}
+    body = {"NodeID": NODE_ID.upper(), "DrainSpec": {}, "Eligibility": "ineligible"}
 
-    assert (await api.put(f"{NODE_PATH}/eligibility", body)).status == 200
+    assert (await api.put(f"{NODE_PATH}/{tail}", body)).status == 200
 
 
 @pytest.mark.parametrize(

@@ -100,6 +100,18 @@ async def test_no_flag_makes_a_route_read_a_table_that_it_did_not_load(
     await witness.compare()
 
 
+async def test_what_was_allocated_on_a_node_has_a_past(api):
+    paths = ["/v1/nodes?fields=Allocated", "/v1/nodes?fields=Name", NODE_PATH]
+    witness = Witness(api, paths)
+    await run_job(api)
+    await witness.look()
+    report(api, "complete")
+    await witness.look()
+    await api.put(f"{NODE_PATH}/purge")
+
+    await witness.compare()
+
+
 async def test_a_table_that_was_not_loaded_is_not_taken_for_empty(api, monkeypatch):
     async def forget(*_, **__):
         return ()

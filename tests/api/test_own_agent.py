@@ -1,0 +1,223 @@
+"""What only nodestate's own agent is told, and the WebSocket in which servers call it."""
+
+import asyncio
+
+import aiohttp
+import pytest
+
+from nodestate.config.settings import ServerConfig
+from nodestate.model.encoding import MSGPACK
+from nodestate.model.outcome import Accepted, HeartbeatAnswer
+from nodestate.ports import ServerAddress
+from nodestate.wire.agent_proxy import SOCKET_MESSAGE_BYTES_MAX
+from tests.api.conftest import NODE_PATH, QUESTION, SECRET, TTL_NS, UNKNOWN_ID
+from tests.api.guarding import KEY, OTHER_SECRET, READER, told
+from tests.api.working import placed
+
+OF_OURS = {"nomad.version": "1.6.3+nodestate"}
+
+
+async def heartbeat(api, **fields):
+    answer = await api.put(f"{NODE_PATH}/heartbeat", {"SecretID": SECRET, **fields})
+    return answer.json
+
+
+# Registration and heartbeats
+
+
+@pytest.mark.parametrize(
+    ("peer", "http", "urls"),
+    [
+        ("a:1", "b:2", ["http://b:2"]),
+        ("a:1", "[fd00::2]:2", ["http://[fd00::2]:2"]),
+        ("a:1", "0.0.0.0:2", ["http://a:2"]),
+        ("[fd00::1]:1", "[::]:2", ["http://[fd00::1]:2"]),
+        ("[::]:1", "0.0.0.0:2", []),
+        ("a:1", "b:0", []),
+        ("a:1", "", []),
+    ],
+)
+async def test_the_agent_is_told_the_servers_that_it_can_reach(api, peer, http, urls):
+    api.leadership.addresses = (ServerAddress("server1", peer, http),)
+
+    registered = await api.register(Attributes=OF_OURS)
+
+    expected = {"ID": "cluster", "Addresses": urls}
+    assert registered.json["Cluster"] == (await heartbeat(api))["Cluster"] == expected
+
+
+async def test_the_agent_is_told_to_use_tls_where_the_servers_do(api):
+    api.services.config = ServerConfig(http_tls_cert="cert", http_tls_key="key")
+
+    registered = await api.register(Attributes=OF_OURS)
+
+    assert registered.json["Cluster"]["Addresses"] == ["https://127.0.0.1:4646"]
+
+
+async def test_receipts_pass_between_the_agent_and_the_leader(api):
+    await api.register(Attributes=OF_OURS)
+    receipts = []
+
+    async def answer(asked):
+        receipts.append(QUESTION.decode(asked).receipt)
+        return MSGPACK.encode(HeartbeatAnswer(Accepted(), TTL_NS, "new", has_twin=True))
+
+    api.leader_calls.answer_with(answer)
+
+    written = await heartbeat(api, Receipt="r" * 65)
+
+    assert receipts == ["r" * 64]
+    assert (written["Receipt"], written["HasTwin"]) == ("new", True)
+
+
+async def test_the_agent_is_told_of_the_hold_of_its_shutdown_and_of_no_other(api):
+    await api.register(Attributes=OF_OURS)
+    await api.put(f"{NODE_PATH}/hold/oncall", {})
+    assert "HasShutdownHold" not in await heartbeat(api)
+
+    await api.put(f"{NODE_PATH}/shutdown", {"SecretID": SECRET, "Deadline": 1})
+
+    assert (await heartbeat(api))["HasShutdownHold"] is True
+
+
+# The tokens of tasks
+
+
+async def test_the_tokens_of_tasks_need_the_nodes_secret_and_are_not_cached(working):
+    path = f"{NODE_PATH}/task-tokens"
+    body = {"SecretID": SECRET, "AllocID": placed(working)[0]}
+
+    answer = await working.put(path, body)
+    by_header = await working.ask(
+        "PUT", path, body | {"SecretID": ""}, {"X-Nomad-Token": SECRET}
+    )
+    wrong = await working.put(path, body | {"SecretID": OTHER_SECRET})
+    elsewhere = await working.put(f"{path}?region=mars", body)
+
+    assert [*answer.json["Tokens"]] == ["app"]
+    assert by_header.json == answer.json
+    assert answer.headers["cache-control"] == "no-store"
+    assert told(wrong) == (403, "node secret ID does not match")
+    assert told(elsewhere) == (400, "No path to region")
+
+
+@pytest.mark.parametrize(
+    ("token", "path", "expected"),
+    [
+        ("", NODE_PATH, (404, "the node has no such allocation")),
+        ("", f"/v1/node/{UNKNOWN_ID}", (403, "node secret ID does not match")),
+        (READER, f"/v1/node/{UNKNOWN_ID}", (404, "node not found")),
+    ],
+)
+async def test_asking_for_tokens_hides_an_unknown_node_but_no_unknown_allocation(
+    guarded, token, path, expected
+):
+    body = {"SecretID": SECRET, "AllocID": UNKNOWN_ID}
+
+    assert told(await guarded.put(f"{path}/task-tokens", token, body)) == expected
+
+
+# The WebSocket
+
+
+class EchoingRouter:
+    """Sends an agent its messages back, and ends at the first that has no bytes."""
+
+    def __init__(self):
+        self.attached = []
+
+    async def attach(self, key, secret, socket):
+        self.attached.append((key, secret))
+        try:
+            while isinstance(content := (await socket.receive()).data, bytes):
+                if content == b"fail":
+                    raise ArithmeticError
+                await socket.send_bytes(content)
+        finally:
+            self.attached.remove((key, secret))
+
+    def detach_all(self):
+        pass
+
+
+@pytest.fixture
+async def connect(api):
+    """Return how a registered agent opens its WebSocket."""
+    await api.register()
+    api.services.agents = EchoingRouter()
+    url, headers = f"http://127.0.0.1:{api.port}", {"X-Nomad-Token": SECRET}
+    async with aiohttp.ClientSession(url, headers=headers) as session:
+        yield lambda: session.ws_connect(
+            f"{NODE_PATH}/connect", compress=15, max_msg_size=0
+        )
+
+
+async def echo(socket, content=b"hello"):
+    """Return what comes back, `None` if the server closes the socket."""
+    await socket.send_bytes(content)
+    async with asyncio.timeout(5):
+        message = await socket.receive()
+    return message.data if message.type is aiohttp.WSMsgType.BINARY else None
+
+
+def errors(api):
+    return [type(one["exc_info"]) for one in api.logs if one["level"] == "error"]
+
+
+async def test_a_connected_agent_is_attached_until_it_leaves(api, connect):
+    async with connect() as socket:
+        assert await echo(socket) == b"hello"
+        assert api.services.agents.attached == [(KEY, SECRET)]
+        assert not socket.compress
+
+    await api.until(lambda: not api.services.agents.attached)
+    assert errors(api) == []
+
+
+async def test_a_message_over_the_limit_ends_the_connection(connect):
+    async with connect() as socket:
+        assert await echo(socket, bytes(SOCKET_MESSAGE_BYTES_MAX + 1)) is None
+
+
+async def test_a_server_that_is_cut_off_lets_its_agents_go(api, connect, skip):
+    async with connect() as socket:
+        await skip(5)
+        assert await echo(socket) == b"hello"
+
+        api.leadership.last_contact_s = 60.0
+        await skip(5)
+
+        assert api.services.agents.attached == []
+        await skip(1)  # the agent does not confirm the close
+        assert (await socket.receive()).type is aiohttp.WSMsgType.CLOSE
+    assert errors(api) == []
+
+
+async def test_a_connection_that_fails_is_logged_and_closed(api, connect):
+    async with connect() as socket:
+        assert await echo(socket, b"fail") is None
+
+    assert errors(api) == [ArithmeticError]
+
+
+@pytest.mark.parametrize(
+    ("path", "secret", "expected"),
+    [
+        (NODE_PATH, "", (400, "missing node secret ID for client status update")),
+        (NODE_PATH, OTHER_SECRET, (403, "node secret ID does not match")),
+        (f"/v1/node/{UNKNOWN_ID}", SECRET, (404, "node not found")),
+        (NODE_PATH, SECRET, (400, "connect needs a WebSocket: the request asks for none")),
+    ],
+)  # fmt: skip
+@pytest.mark.usefixtures("connect")
+async def test_connecting_needs_the_nodes_secret_and_a_websocket(
+    api, path, secret, expected
+):
+    assert told(await api.get(f"{path}/connect", {"X-Nomad-Token": secret})) == expected
+
+
+async def test_a_server_without_a_router_takes_no_websocket(api, connect):
+    api.services.agents = None
+
+    with pytest.raises(aiohttp.WSServerHandshakeError, match="400"):
+        await connect()
