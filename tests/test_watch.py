@@ -3,11 +3,20 @@
 import asyncio
 from contextlib import ExitStack
 
-from nodestate.watch import Watch, prefix_key, record_key, table_key
+import pytest
+
+from nodestate.watch import Watch, is_prefix_key, prefix_key, record_key, table_key
+from tests.fakes import settle
 
 
 async def wait_briefly(waiter):
     return await waiter.wait(0.0)
+
+
+WAITS = {
+    "with a timeout": lambda waiter: waiter.wait(60.0),
+    "without": lambda waiter: waiter.wait_until_woken(),
+}
 
 
 async def test_a_wake_up_between_registering_and_waiting_is_kept():
@@ -32,10 +41,19 @@ async def test_a_waiter_of_a_prefix_is_woken_by_records_under_it_alone():
     watch = Watch()
 
     with watch.waiter(prefix_key("nodes", "ab")) as waiter:
-        watch.wake([record_key("nodes", "aa00")])
+        others = record_key("nodes", "aa00"), record_key("jobs", "ab00")
+        watch.wake([*others, table_key("nodes")])
         assert not await wait_briefly(waiter)
-        watch.wake([record_key("nodes", "ab00")])
-        assert await wait_briefly(waiter)
+        for id_ in ("ab00", "ab"):
+            waiter.rearm()
+            watch.wake([record_key("nodes", id_)])
+            assert await wait_briefly(waiter)
+
+
+def test_only_the_key_of_a_prefix_is_taken_for_one():
+    keys = table_key("t"), record_key("t", "a"), prefix_key("t", "a")
+
+    assert [is_prefix_key(key) for key in keys] == [False, False, True]
 
 
 async def test_the_empty_prefix_is_every_record():
@@ -57,13 +75,49 @@ async def test_rearming_forgets_what_was_seen():
         assert not await wait_briefly(waiter)
 
 
-async def test_a_sleeping_waiter_is_woken():
+@pytest.mark.parametrize("wait", WAITS.values(), ids=WAITS)
+async def test_a_waiter_sleeps_until_it_is_woken_and_again_once_rearmed(wait):
     watch = Watch()
 
     with watch.waiter(table_key("nodes")) as waiter:
-        asyncio.get_running_loop().call_soon(watch.wake, [table_key("nodes")])
+        for _ in range(2):
+            sleeping = asyncio.create_task(wait(waiter))
+            await settle()
+            assert not sleeping.done()
 
-        assert await waiter.wait(60.0)
+            watch.wake([table_key("nodes")])
+            watch.wake_all()
+
+            await settle()
+            assert sleeping.result() is not False
+            await wait(waiter)
+            waiter.rearm()
+
+
+async def test_the_timeout_of_an_earlier_wait_ends_no_later_one():
+    with Watch().waiter(table_key("nodes")) as waiter:
+        asyncio.get_running_loop().call_soon(waiter.wake)
+        assert await waiter.wait(0.0)
+        waiter.rearm()
+        sleeping = asyncio.create_task(waiter.wait(60.0))
+        await settle()
+
+        assert not sleeping.done()
+        waiter.wake()
+        assert await sleeping
+
+
+async def test_a_readers_check_decides_and_is_not_asked_once_it_is_woken():
+    watch, key, verdicts = Watch(), table_key("nodes"), [False, True, "not asked"]
+    with watch.waiter(key) as waiter:
+        waiter.is_due = lambda: verdicts.pop(0)
+
+        watch.wake([key])
+        assert not await wait_briefly(waiter)
+        watch.wake([key, key])
+        assert await wait_briefly(waiter)
+
+    assert verdicts == ["not asked"]
 
 
 async def test_waking_all_reaches_every_kind_of_key():
@@ -83,8 +137,19 @@ async def test_leaving_leaves_nothing_behind():
     with watch.waiter(*keys), watch.waiter(*keys):
         assert watch.waiter_count() == 2
 
-    assert watch.waiter_count() == 0
-    watch.wake([*keys, record_key("t", "bb")])
+    assert vars(watch) == vars(Watch())
+
+
+@pytest.mark.parametrize("key", [record_key("t", "a"), prefix_key("t", "a")])
+async def test_of_two_waiters_of_a_key_only_the_one_that_stays_is_woken(key):
+    watch = Watch()
+
+    with watch.waiter(key) as staying:
+        with watch.waiter(key) as gone:
+            pass
+        watch.wake([record_key("t", "a")])
+
+        assert [await wait_briefly(one) for one in (staying, gone)] == [True, False]
 
 
 async def test_a_cancelled_wait_leaves_the_books_in_order():

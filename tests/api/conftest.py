@@ -214,7 +214,8 @@ class Api:
     async def read_during(self, path, write, headers=None):
         """Return what a blocking read answers while which a write is made."""
         reading = asyncio.create_task(self.get(path, headers))
-        await self.until_waiting()
+        await self.until(lambda: reading.done() or self.services.waiting_count == 1)
+        assert not reading.done(), f"it does not wait: {reading.result()}"
         if inspect.isawaitable(written := write()):
             await written
         return await reading

@@ -12,6 +12,7 @@ from nodestate.model.command import CollectGarbage, DeregisterJob
 from nodestate.model.job import JobKey
 from nodestate.model.settings import VERSION, StateVersion
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
+from tests.api.restoring import restore, snapshot_of
 from tests.api.working import (
     DRIVERS,
     ROOM,
@@ -32,7 +33,11 @@ NODE_LIST = f"{NODE_PATH}/allocations"
 
 async def test_a_long_list_of_a_node_is_encoded_while_it_is_sent(working, monkeypatch):
     whole = await working.get(NODE_LIST)
-    monkeypatch.setattr(routes, "WHOLE_LIST_BYTES_MAX", 1)
+    entry_bytes = len(whole.body) - len("[,]")
+    monkeypatch.setattr(routes, "WHOLE_LIST_BYTES_MAX", entry_bytes)
+    assert (await working.get(NODE_LIST)).headers == whole.headers
+    monkeypatch.setattr(routes, "WHOLE_LIST_BYTES_MAX", entry_bytes - 1)
+    assert (await working.get(f"{NODE_LIST}?pretty")).body.startswith(b"[\n    {")
 
     async with (
         aiohttp.ClientSession(f"http://127.0.0.1:{working.port}") as session,
@@ -42,9 +47,12 @@ async def test_a_long_list_of_a_node_is_encoded_while_it_is_sent(working, monkey
         assert answer.headers["X-Nomad-Index"] == whole.headers["x-nomad-index"]
 
 
-async def test_an_agent_may_go_without_the_jobs_of_finished_allocations(working):
+@pytest.mark.parametrize("status", ["complete", "failed"])
+async def test_an_agent_may_go_without_the_jobs_of_finished_allocations(
+    working, status
+):
     ended, live = placed(working)
-    sent = {"SecretID": SECRET, "Alloc": [{"ID": ended, "ClientStatus": "complete"}]}
+    sent = {"SecretID": SECRET, "Alloc": [{"ID": ended, "ClientStatus": status}]}
     await working.put(NODE_LIST, sent)
 
     for query, with_job in (("?omit_finished_jobs=true", [live]), ("", [live, ended])):
@@ -216,9 +224,10 @@ def placed_of(api, job_id):
 async def test_the_list_of_a_node_is_empty_and_never_at_index_0(api):
     await api.register()
 
-    answer = await api.get(NODE_LIST)
+    answer = await api.get(NODE_LIST, {"X-Nomad-Token": SECRET})
 
     assert (answer.status, answer.body, answer.index) == (200, b"[]", 1)
+    assert not {"x-nodestate-cursor", "x-nodestate-partial"} & answer.headers.keys()
 
 
 @pytest.mark.row("AL16")
@@ -322,6 +331,23 @@ async def test_that_one_is_gone_ends_the_wait_at_the_tables_index(working):
 
     assert answer.each("ID") == [second]
     assert answer.index == table_index(working) > index
+
+
+async def test_a_restore_moves_the_index_only_of_what_it_brought_back_alive(working):
+    ended, live = placed(working)
+    sent = {"SecretID": SECRET, "Alloc": [{"ID": ended, "ClientStatus": "complete"}]}
+    await working.put(NODE_LIST, sent)
+    before = working.replica.state().allocations[ended].alloc_modify_index
+    restored = await restore(working, snapshot_of(working.replica.state()))
+    await submit(working, "later")
+    schedule(working)
+    (later,) = placed_of(working, "later")
+
+    listed = (await working.get(NODE_LIST, {"X-Nomad-Token": SECRET})).json
+
+    shown = {one["ID"]: one["AllocModifyIndex"] for one in listed}
+    assert (shown[ended], shown[live]) == (before, restored.index)
+    assert shown[later] > restored.index
 
 
 @rows("V18")
@@ -647,6 +673,7 @@ async def test_an_allocation_that_is_read_alone_lists_its_tasks_ports_as_shared(
     (listed,) = (await api.get(f"{NODE_PATH}/allocations")).json
     alone = (await api.get(f"/v1/allocation/{listed['ID']}")).json
 
+    assert alone["Job"] == listed["Job"] is not None
     assert listed["AllocatedResources"]["Shared"]["Ports"] is None
     assert alone["AllocatedResources"]["Shared"]["Ports"] == [
         {"Label": "db", "Value": 5432, "To": 0, "HostIP": "10.0.0.1"}

@@ -80,6 +80,15 @@ async def test_a_read_does_not_wake_on_another_nodes_change(api):
     assert (await reading).index == index
 
 
+async def test_a_read_waits_though_another_node_has_changed_since(api):
+    index = (await api.register()).index
+    await api.register(OTHER_ID)
+
+    answer = await api.read_during(f"{NODE_PATH}?index={index}", lambda: close(api))
+
+    assert answer.json["SchedulingEligibility"] == "ineligible"
+
+
 @rows("B11", "V46", "S10")
 async def test_a_prefix_list_wakes_on_its_own_nodes_alone(api):
     await api.register(OTHER_ID)
@@ -186,7 +195,7 @@ async def test_one_reader_too_many_is_told_so(make_api):
     refused = await api.get(path)
 
     assert (refused.status, refused.headers["retry-after"]) == (429, "1")
-    assert "watchers_max" in refused.text
+    assert refused.text == "too many blocking queries: at most 2 at once (watchers_max)"
     assert (await api.get("/v1/nodes?index=1")).status == 200
     await close(api)
     assert [answer.status for answer in await asyncio.gather(*waiting)] == [200, 200]
@@ -264,7 +273,7 @@ async def test_who_waited_is_refused_if_no_leader_is_heard_again(api):
 
     await api.pass_time(reading, 10)
 
-    assert (await reading).status == 503
+    assert told(await reading) == (503, "No cluster leader")
 
 
 async def test_who_waited_for_what_may_be_stale_gets_it(api):
@@ -394,3 +403,18 @@ async def test_reads_that_do_not_say_are_as_the_setting_says(make_api, query, co
         assert (await api.get(f"{path}{query}")).status == 200
 
     assert len(api.replica.linearizable_deadlines_s) == 3 * count
+
+
+@pytest.mark.parametrize(
+    ("contact_s", "leader_id", "shown"),
+    [
+        (0.0, None, ("false", "0")),
+        (0.0, "server2", KNOWN_NOW),
+        (2.0, None, ("false", "2000")),
+    ],
+)
+async def test_a_read_says_whether_a_leader_is_known(api, contact_s, leader_id, shown):
+    api.leadership.lose(leader_id)
+    api.leadership.last_contact_s = contact_s
+
+    assert contact(await api.get("/v1/nodes?stale")) == shown

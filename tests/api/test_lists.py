@@ -32,7 +32,7 @@ from nodestate.model.allocation import RUNNING, Allocation
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import Job, JobSummary
 from tests.api.conftest import READ_HEADERS, UNKNOWN_ID
-from tests.api.guarding import IN_TEAM, KINDS, guard, told
+from tests.api.guarding import IN_TEAM, KINDS, READS_ALL, guard, told
 from tests.api.working import run_job, schedule, submit
 from tests.build import new_state, node_body
 from tests.conformance.rows import rows
@@ -84,6 +84,75 @@ async def test_a_shared_list_shows_callers_only_what_they_may_see(
     assert await seen(KINDS["read"]) == {"team-web"}
 
 
+async def test_a_shared_list_is_of_one_path_and_one_index(make_api, monkeypatch):
+    monkeypatch.setattr(lists, "WeakValueDictionary", dict)
+    guarded = await guard(await make_api(acl_enabled=True))
+    secret = guarded.may(all=READS_ALL)  # its index is the highest
+
+    async def names(path):
+        return (await guarded.get(path, secret)).each("Name")
+
+    assert await names("/v1/namespaces") == ["default", "team"]
+    assert await names("/v1/node/pools") == ["all", "default"]
+    await guarded.put("/v1/node/pool/gpu", KINDS["management"], {"Name": "gpu"})
+    assert await names("/v1/node/pools") == ["all", "default", "gpu"]
+
+
+@pytest.mark.parametrize(
+    ("query", "turn_count"),
+    [
+        ("", 0),
+        ("per_page=1", 0),
+        ("per_page=500", 1),
+        ("per_page=1&os=true", 1),
+        ("per_page=1&pretty", 1),
+    ],
+)
+async def test_only_a_costly_list_waits_its_turn(api, monkeypatch, query, turn_count):
+    turns = []
+
+    async def take_turn(clock):
+        turns.append(clock)
+
+    monkeypatch.setattr("nodestate.api.call.take_turn", take_turn)
+
+    assert (await api.get(f"/v1/nodes?{query}")).json == []
+    assert turns == [api.clock] * turn_count
+
+
+async def test_a_list_shows_what_may_be_seen_when_its_turn_has_come(
+    guarded, monkeypatch
+):
+    async def take_turn(_):
+        guarded.apply(put_policies(reading='node_pool "default" { policy = "read" }'))
+
+    monkeypatch.setattr("nodestate.api.call.take_turn", take_turn)
+
+    answer = await guarded.get("/v1/node/pools", KINDS["read"])
+
+    assert answer.each("Name") == ["default"]
+
+
+@pytest.mark.parametrize(
+    ("query", "expected"),
+    [
+        ("", ["a.ab", "a.b", "b.aa", "b.ac"]),
+        ("prefix=a", ["a.ab", "b.aa", "b.ac"]),
+        ("prefix=a&per_page=2", ["a.ab", "b.aa"]),
+        ("next_token=a.b", ["a.b", "b.aa", "b.ac"]),
+        ("per_page=1", ["a.ab"]),
+        ("reverse=true", ["b.ac", "b.aa", "a.b", "a.ab"]),
+    ],
+)
+async def test_each_parameter_alone_selects_among_all_namespaces(api, query, expected):
+    for name in ("b.ac", "a.b", "b.aa", "a.ab"):
+        await submit(api, name[2:], Namespace=name[0])
+
+    listed = (await api.get(f"/v1/jobs?namespace=*&{query}")).json
+
+    assert [f"{one['Namespace']}.{one['ID']}" for one in listed] == expected
+
+
 async def test_tokens_with_equal_permissions_share_no_list_of_roles(
     make_api, monkeypatch
 ):
@@ -101,6 +170,25 @@ async def test_tokens_with_equal_permissions_share_no_list_of_roles(
 
     assert await seen("roles", secret_of(901)) == 1
     assert await seen("roles", secret_of(902)) == 0
+
+
+async def test_only_requests_for_the_same_list_share_it(api, monkeypatch):
+    made = {}
+    monkeypatch.setattr(lists, "WeakValueDictionary", lambda: made)
+    monkeypatch.setattr(Caller, "index_of", lambda *_: 9)
+    api.services.renew_caches()
+    await run_job(api)
+    paths = [
+        "/v1/nodes?per_page=1",
+        "/v1/nodes?per_page=1&os=true",
+        "/v1/jobs?per_page=1",
+    ]
+
+    bodies = [(await api.get(path)).body for path in paths]
+    again = await api.get("/v1/nodes?wait=1s&index=1&per_page=1&stale")
+
+    assert len(set(bodies)) == len(made) == len(paths)
+    assert again.body == bodies[0]
 
 
 LISTS = {
@@ -283,6 +371,18 @@ async def test_so_many_lists_are_kept(monkeypatch):
     assert await lists.whole(state, "a") is not one
 
 
+async def test_the_list_that_was_made_longest_ago_goes_first(monkeypatch):
+    monkeypatch.setattr(api_lists, "LISTS_MAX", 2)
+    lists, later = fresh_lists(), state_of(1, index=6)
+    for name in ("a", "b"):
+        await lists.whole(state_of(1), name)
+
+    renewed = await lists.whole(later, "a")
+    await lists.whole(later, "c")
+
+    assert await lists.whole(later, "a") is renewed
+
+
 async def test_a_list_that_fails_is_made_by_another_who_waits():
     is_broken = True
 
@@ -340,16 +440,30 @@ class SlowClock(FakeClock):
 
 async def test_a_list_is_of_one_moment_though_others_have_their_turn():
     lists = fresh_lists(clock=SlowClock())
-    state = state_of(*range(1000))
+    state = state_of(*range(300))
 
-    making = asyncio.create_task(lists.whole(state, "default"))
+    making = asyncio.gather(
+        lists.whole(state, "default"), lists.page(state, Selection(per_page=299))
+    )
     await asyncio.sleep(0)
     state.put(State.evaluations, Evaluation(id=id_of(2000)))
+    state.remove(State.evaluations, id_of(200))
     state.indexes[EVALUATIONS] = 6
-    made = await making
+    made, (index, page) = await making
 
-    assert (made.index, len(ids_in(made.body.plain))) == (5, 1000)
+    ids = [id_of(number) for number in range(300)]
+    assert (made.index, ids_in(made.body.plain)) == (5, ids)
+    assert (index, [one.id for one in (*page.records, page.following)]) == (5, ids)
     assert (await lists.whole(state, "default")).index == 6
+
+
+async def test_a_whole_list_of_evaluations_is_in_the_order_of_creation():
+    state = state_of(2, create_index=3)
+    state.put(State.evaluations, Evaluation(id=id_of(1), create_index=4))
+
+    made = await fresh_lists().whole(state)
+
+    assert ids_in(made.body.plain) == [id_of(2), id_of(1)]
 
 
 async def test_a_short_page_copies_no_more_than_it_has():
@@ -359,6 +473,8 @@ async def test_a_short_page_copies_no_more_than_it_has():
     found = await page_of(state, per_page=100, token=id_of(500))
 
     assert found == ([id_of(number) for number in range(500, 600)], id_of(600))
+    last = await page_of(state, token=id_of(1000 - SLICE_NODES))
+    assert len(last[0]) == SLICE_NODES
 
 
 async def test_a_job_is_encoded_again_if_its_summary_has_changed():
@@ -527,6 +643,17 @@ async def test_a_list_is_made_once_for_all_who_ask_the_same_of_the_same_index():
     assert make.count == 3
 
 
+async def test_who_waited_for_a_shared_list_gets_it_though_the_index_has_moved():
+    lists, make, index = SharedLists(), Made(), 5
+    asking = asyncio.gather(*(lists.at(lambda: index, "a", make) for _ in range(2)))
+    await asyncio.sleep(0)
+
+    index = 6
+    make.gate.set()
+
+    assert [one.plain for one in await asking] == [b"1", b"1"]
+
+
 async def test_a_shared_list_that_nobody_has_any_more_is_forgotten():
     lists, make = SharedLists(), Made()
     make.gate.set()
@@ -597,6 +724,11 @@ def test_the_oldest_go_once_there_is_no_room():
         body(number)
 
     assert encoded == [0, 1, 2, 0]
+    # A new version takes the room of the old one, and no more.
+    records[0] = Job()
+    for number in (0, 2, 3, 0, 2):
+        body(number)
+    assert encoded[4:] == [0, 3, 2]
 
 
 def test_one_that_has_no_room_at_all_is_kept_until_the_next():
@@ -606,6 +738,8 @@ def test_one_that_has_no_room_at_all_is_kept_until_the_next():
     first = cache.body(1, lambda: b"12345", record)
 
     assert cache.body(1, lambda: b"", record) is first
+    cache.body(2, lambda: b"12345", record)
+    assert cache.body(1, lambda: b"", record) is not first
 
 
 # Allocations in full, encoded once per version, with the version of the job they run.
@@ -660,6 +794,19 @@ def test_a_job_is_encoded_once_for_all_its_allocations(monkeypatch):
     assert encoded == [JOB]
 
 
+def test_an_allocation_shows_a_change_of_its_job_within_one_version():
+    kept = AllocationCache()
+
+    bodies = [
+        kept.with_job(ALLOCATION, job) for job in (JOB, replace(JOB, status="dead"))
+    ]
+
+    assert [json.loads(one.plain)["Job"]["Status"] for one in bodies] == [
+        JOB.status,
+        "dead",
+    ]
+
+
 def test_one_whose_job_is_gone_is_shown_all_the_same():
     body = AllocationCache().body(state_with_jobs(), ALLOCATION)
 
@@ -667,7 +814,10 @@ def test_one_whose_job_is_gone_is_shown_all_the_same():
 
 
 def test_only_a_small_page_without_a_filter_is_one_step():
-    assert Selection(per_page=100).is_one_step()
+    assert Selection(per_page=1).is_one_step()
+    assert Selection(per_page=SLICE_NODES - 1).is_one_step()
     assert not Selection().is_one_step()
-    assert not Selection(per_page=1000).is_one_step()
+    assert not Selection(per_page=SLICE_NODES).is_one_step()
+    assert not Selection("default", per_page=1).is_one_step()
+    assert not Selection(per_page=1, sees=bool).is_one_step()
     assert not Selection(per_page=1, is_wanted=bool).is_one_step()

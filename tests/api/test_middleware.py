@@ -59,6 +59,7 @@ async def test_writes_carry_the_index_alone(api):
     ("contact_s", "shown"),
     [
         case("H4", 0.123456, "123"),
+        case("H4", 1.0, "1000"),
         case("H4", 0.0, "0"),
         case("H38", None, "9223372036854"),
     ],
@@ -386,7 +387,7 @@ async def test_a_read_waits_for_a_leader_that_comes(api):
 @pytest.mark.parametrize(
     ("contact_s", "is_caught_up", "status"),
     [
-        case("V27", 4.9, True, 200),
+        case("V27", 5.0, True, 200),
         case("V27", 5.1, True, 503),
         case("V27", 0.0, False, 503),
     ],

@@ -3,6 +3,7 @@
 import asyncio
 
 import pytest
+from msgspec.structs import replace
 
 from nodestate.api.route import READS
 from nodestate.calls.problems import NOT_RECOVERED
@@ -16,6 +17,7 @@ from tests.api.everything import (
     fill,
     requests,
 )
+from tests.api.guarding import told
 
 NOT_OF_THE_STATE = {
     "agent.health",
@@ -84,6 +86,41 @@ async def test_a_stale_read_waits_while_a_leader_brings_the_server_back(api):
     await api.pass_time(reading, 0.1)
 
     assert (await reading).status == 200
+
+
+@pytest.mark.parametrize(
+    ("then", "seconds", "status"),
+    [("recovers", 0.1, 200), ("stops", 0.1, 503), ("stays behind", 4, 503)],
+)
+async def test_a_stale_read_waits_without_a_leader_while_the_log_is_replayed(
+    api, then, seconds, status
+):
+    restart_alone(api)
+    replaying = replace(api.leadership.status(), commit_index=99)
+    api.leadership.status = lambda: replaying
+    reading = asyncio.create_task(api.get("/v1/nodes?stale"))
+    await api.until(lambda: reading.done() or api.services.polling_count)
+    assert not reading.done()
+
+    if then == "recovers":
+        api.replica.recovery_stage = Recovery.DONE
+    api.services.is_stopping = then == "stops"
+    await api.clock.step(seconds)
+
+    assert api.services.polling_count == 0
+    assert (await reading).status == status
+
+
+async def test_a_server_that_stops_waits_for_no_leader(api):
+    api.leadership.lose(None)
+    reading = asyncio.create_task(api.get("/v1/nodes"))
+    await api.until(lambda: reading.done() or api.services.polling_count)
+
+    api.services.is_stopping = True
+    await api.clock.step(0.1)
+
+    assert api.services.polling_count == 0
+    assert told(await reading) == (503, "No cluster leader")
 
 
 async def test_no_route_about_acls_answers_a_stale_read(acl_api):

@@ -13,6 +13,7 @@ from nodestate.errors import RpcError
 from nodestate.fsm.state import VARIABLES, State
 from nodestate.model.acl import secret_digest
 from nodestate.model.node_id import node_key
+from nodestate.model.settings import VERSION
 from nodestate.watch import Waiter
 from tests.api.guarding import KINDS, guard
 from tests.api.restoring import restore, snapshot_of
@@ -87,6 +88,12 @@ class World:
     async def restore(self, content):
         restored = await restore(self.api, content, X_Nomad_Token=MANAGER)
         assert restored.status == 200, restored.text
+
+    def shift_indexes(self, offset):
+        """Show agents higher indexes than the log's, as after a takeover."""
+        state = self.api.replica.state()
+        version = replace(state.settings[VERSION], agent_index_offset=offset)
+        state.put(State.settings, version)
 
     async def ask(self, read, index=0):
         """Return the index and the content of an answer."""
@@ -228,6 +235,19 @@ async def test_a_choice_from_a_part_of_the_instances_misses_no_change(with_acls,
     )
 
 
+async def test_a_choice_wakes_only_if_it_changes_also_after_a_takeover(make_world):
+    world = await make_world("rpc", acl_enabled=False)
+    world.shift_indexes(10**15)
+    best, second, *worse = world.ranked("web")
+    await world.register(second)
+
+    await world.check(
+        service("web", Choose="1|k"),
+        lambda number: world.register(worse[number]),
+        lambda: world.register(best),
+    )
+
+
 async def test_a_choice_from_the_last_page_misses_no_change(with_acls):
     world, choice = with_acls, Choice(1, "k")
     others = [world.instance("web", number) for number in range(30)]
@@ -242,13 +262,19 @@ async def test_a_choice_from_the_last_page_misses_no_change(with_acls):
     )
 
 
-async def test_a_server_that_is_behind_the_client_misses_no_change(with_acls):
-    world = with_acls
+@pytest.mark.parametrize(
+    ("protocol", "offset"), [("http", 0), ("rpc", 0), ("rpc", 10**15)]
+)
+async def test_a_server_that_is_behind_the_client_misses_no_change(
+    make_world, protocol, offset
+):
+    world = await make_world(protocol, acl_enabled=True)
+    world.shift_indexes(offset)
     best, second, third, *_ = world.ranked("web")
     await world.register(best, second, third)
     read = service("web", Choose="1|k")
     # Another server has shown `second`, after the next entry.
-    asking = await world.waiting(read, world.api.replica.applied_index() + 1)
+    asking = await world.waiting(read, world.api.replica.applied_index() + 1 + offset)
 
     await world.register(removed=[best])
     await world.register(removed=[second])
