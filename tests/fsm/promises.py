@@ -23,7 +23,9 @@ def apply_checked(state, index, command):
     for table, was in indexes.items():
         assert state.indexes[table] in (was, index), table
     for table, key, _, after in changes:
-        assert state.indexes.get(table, index) == index, table
+        # An admission goes with its node, and only the index of the nodes moves.
+        if table != State.admissions.name or after is not None:
+            assert state.indexes.get(table, index) == index, table
         assert getattr(after, "modify_index", 0) <= index, (table, key)
         _check_record(state, table, key)
     return applied

@@ -231,14 +231,20 @@ def test_a_drain_that_is_stopped_leaves_the_node_closed():
     log = Log(register(), drain(accessor_id="op", meta={"a": "1"}))
     log.put_system_job()
 
-    outcome = log.accept(stop_drain(at_ns=LATER_NS))
+    applied = log.apply(stop_drain(at_ns=LATER_NS))
 
     after = log.node()
+    previous = Availability(NodeStatus.READY, "ineligible", drain=True)
+    assert applied.events == (NodeDrainUpdated(N1, after, previous=previous),)
     assert not after.is_draining
     assert not after.drain
     assert after.scheduling_eligibility == "ineligible"
-    assert after.events[-1].message == "Node drain disabled"
-    assert after.events[-1].timestamp == Timestamp(LATER_NS)
+    assert after.events[-1] == NodeEvent(
+        message="Node drain disabled",
+        subsystem="Drain",
+        timestamp=Timestamp(LATER_NS),
+        create_index=log.index,
+    )
     assert after.last_drain == LastDrain(
         started_at=whole_seconds(START_NS),
         updated_at=whole_seconds(LATER_NS),
@@ -247,7 +253,6 @@ def test_a_drain_that_is_stopped_leaves_the_node_closed():
         meta={"a": "1"},
     )
     assert after.status_updated_at == LATER_NS // SECOND_NS
-    assert outcome.eval_ids == ()
 
 
 def test_who_stopped_it_is_written_down():
@@ -286,7 +291,8 @@ def test_a_drain_that_is_stopped_can_open_the_node():
     assert log.evaluated_jobs(outcome.eval_ids) == ["logs"]
     assert outcome.eval_create_index == outcome.index == 1002
     (evaluation,) = log.state.evaluations.values()
-    assert evaluation.node_modify_index == 1002
+    assert (evaluation.node_modify_index, evaluation.create_index) == (1002, 1002)
+    assert evaluation.create_time == 9 * SECOND_NS
 
 
 @pytest.mark.row("DR63")
@@ -302,6 +308,49 @@ def test_stopping_what_is_stopped_moves_the_index_alone(mark_eligible):
     assert log.node() == replace(before, modify_index=log.index)
     assert outcome.node_modify_index == log.index
     assert outcome.eval_ids == ()
+
+
+# The reason
+
+
+TICKET = {"ticket": "7"}
+
+
+@pytest.mark.parametrize(
+    ("earlier", "command", "meta"),
+    [
+        ([], drain(), {"message": "disk"}),
+        ([], drain(meta=TICKET), {"message": "disk", **TICKET}),
+        ([drain(meta=TICKET)], drain(), {"message": "disk", **TICKET}),
+        ([drain(meta=TICKET)], drain(meta={"a": "1"}), {"a": "1", "message": "disk"}),
+        ([drain(meta=TICKET)], stop_drain(), {"cancel_message": "disk", **TICKET}),
+        ([drain(meta=TICKET), stop_drain()], drain(), {"message": "disk"}),
+        ([purge(), register(registration(drain=True))], drain(), {"message": "disk"}),
+    ],
+)
+def test_a_reason_joins_the_meta_of_its_own_drain(earlier, command, meta):
+    log = Log(register(), *earlier)
+
+    log.accept(replace(command, reason="disk"))
+
+    assert [*log.node().last_drain.meta.items()] == [*meta.items()]
+    assert log.node().events[-1].details == {"reason": "disk"}
+
+
+@pytest.mark.parametrize(
+    ("reason", "details"),
+    [
+        ("", {"start_first": "true"}),
+        ("disk", {"reason": "disk", "start_first": "true"}),
+    ],
+)
+def test_the_node_event_says_that_a_drain_starts_first(reason, details):
+    command = replace(drain(reason=reason), strategy=DrainStrategy(start_first=True))
+
+    log = Log(register(), command)
+
+    assert log.node().drain_strategy.start_first is True
+    assert log.node().events[-1].details == details
 
 
 # Complete
@@ -548,3 +597,7 @@ def test_a_node_that_is_gone_spoils_no_others_end():
 
     assert not log.node().is_draining
     assert log.messages()[-1] == "Node drain complete"
+
+
+def test_completing_without_a_drain_changes_nothing():
+    assert Log(register()).accept(complete()).index == 0

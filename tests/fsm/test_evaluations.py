@@ -20,15 +20,22 @@ from nodestate.model.command import (
 )
 from nodestate.model.evaluation import (
     Evaluation,
+    Trigger,
 )
-from nodestate.model.job import Job, JobKey, JobType
+from nodestate.model.event import (
+    AllocationUpdated,
+    EvaluationUpdated,
+)
+from nodestate.model.job import Job, JobKey, JobStatus, JobType
 from nodestate.model.node import NodeStatus
 from nodestate.model.outcome import (
     EVALUATION_IS_OLD,
     RefusalCode,
+    Refused,
 )
 from nodestate.model.settings import SchedulerSettings
-from tests.build import allocation, id_of, job, new_state, node
+from nodestate.model.text import Timestamp
+from tests.build import allocation, evaluation, id_of, job, new_state, node
 from tests.fsm.entries import (
     N1,
     N2,
@@ -45,6 +52,7 @@ from tests.fsm.work import (
     evaluate_job,
     placement,
     register_job,
+    stop_job,
 )
 
 CAUSE = Cause(entry_index=77, at_ns=START_NS, seed=SEED)
@@ -186,6 +194,39 @@ def test_another_seed_node_or_job_gives_another_id():
     assert len(made) == 5
 
 
+def test_a_node_twice_in_a_batch_has_its_jobs_looked_at_once():
+    log = Log()
+    log.put_system_job()
+
+    outcome = log.accept(register(registration(name="a"), registration(name="b")))
+
+    assert [len(result.eval_ids) for result in outcome.registrations] == [1, 0]
+    assert len(log.state.evaluations) == 1
+
+
+@pytest.mark.parametrize(("asked", "priority"), [(0, 33), (90, 90)])
+def test_the_evaluation_of_a_job_says_which_job_and_why(asked, priority):
+    sent = job(namespace="apps", type=JobType.BATCH, priority=33)
+
+    log = Log(register_job(sent, eval_priority=asked))
+
+    (made,) = log.state.evaluations.values()
+    assert made == Evaluation(
+        id=made.id,
+        namespace="apps",
+        job_id="web",
+        type=JobType.BATCH,
+        priority=priority,
+        triggered_by="job-register",
+        job_modify_index=log.index,
+        status="pending",
+        create_time=START_NS,
+        modify_time=START_NS,
+        create_index=log.index,
+        modify_index=log.index,
+    )
+
+
 # What becomes of evaluations
 
 
@@ -193,9 +234,13 @@ def test_an_evaluation_ends_with_what_its_scheduler_says():
     log = WorkLog(register_job())
     before = log.evaluation()
 
-    log.end(status_description="done", queued_allocations={"g": 0})
+    # A scheduler's word does not count for when the evaluation was created.
+    applied = log.apply(
+        log.ending(status_description="done", create_time=1, create_index=1)
+    )
 
     after = log.state.evaluations[before.id]
+    assert applied.events[0] == EvaluationUpdated(after)
     assert (after.status, after.status_description) == ("complete", "done")
     assert (after.create_index, after.create_time) == (before.create_index, START_NS)
     assert (after.modify_index, after.modify_time) == (log.index, START_NS + 1)
@@ -237,6 +282,15 @@ def test_a_change_of_what_has_changed_is_passed_over(case):
     refused = log.refuse(replace(command, is_atomic=True))
 
     assert (refused.code, refused.reason) == (RefusalCode.CONFLICT, EVALUATION_IS_OLD)
+
+
+def test_a_change_sees_the_earlier_changes_of_its_entry():
+    log = WorkLog(register_job())
+    first, second = (log.ending(status=word).changes for word in ("complete", "failed"))
+
+    log.accept(UpdateEvaluations(at_ns=START_NS, changes=first + second))
+
+    assert [one.status for one in log.state.evaluations.values()] == ["complete"]
 
 
 @pytest.mark.row("W8")
@@ -363,27 +417,92 @@ def test_success_ends_all_of_the_job_that_wait_and_no_others():
 def test_success_ends_what_the_same_entry_has_made():
     log = WorkLog(register_job())
     made = tuple(
-        EvaluationChange(Evaluation(id=id_, job_id=job_id, status="blocked"))
-        for id_, job_id in (("b1", "web"), ("b2", "other"))
+        EvaluationChange(Evaluation(id=id_, job_id=job_id, status=word))
+        for id_, job_id, word in (
+            ("b1", "web", "blocked"),
+            ("b2", "other", "blocked"),
+            ("p", "web", "pending"),
+        )
     )
     ended = log.evaluation()
     change = EvaluationChange(replace(ended, status="complete"), ended.modify_index)
 
-    log.accept(UpdateEvaluations(at_ns=START_NS, changes=(*made, change)))
+    told = log.accept(UpdateEvaluations(at_ns=START_NS, changes=(*made, change)))
 
-    statuses = {id_: log.state.evaluations[id_].status for id_ in ("b1", "b2")}
-    assert statuses == {"b1": "canceled", "b2": "blocked"}
+    statuses = [(id_, log.state.evaluations[id_].status) for id_ in told.eval_ids]
+    assert statuses == [("b1", "canceled"), ("b2", "blocked"), ("p", "pending")]
+
+
+def test_a_jobs_stop_cancels_the_evaluations_that_wait_to_replace_its_allocations():
+    log = WorkLog(register_job())
+    later = Timestamp(START_NS + 1000)
+    waiting = evaluation("later", triggered_by=Trigger.ALLOC_FAILURE, wait_until=later)
+    log.state.put(State.evaluations, waiting)
+    log.put_allocation("a1", client_status="failed", followup_eval_id="later")
+    log.put_allocation("a2", client_status="failed", followup_eval_id="other")
+    failed = log.alloc("a1")
+
+    events = log.apply(replace(stop_job(), at_ns=START_NS + 5)).events
+
+    canceled = replace(
+        waiting,
+        status="canceled",
+        status_description="canceled because the job is stopped",
+        modify_index=log.index,
+        modify_time=START_NS + 5,
+    )
+    forgetting = replace(failed, followup_eval_id="", modify_index=log.index)
+    updates = [x for x in events if type(x) in (EvaluationUpdated, AllocationUpdated)]
+    assert updates == [EvaluationUpdated(canceled), AllocationUpdated(forgetting)]
+
+
+# Deleting
+
+
+PAUSE = UpdateSetting(at_ns=START_NS, setting=SchedulerSettings(pause_eval_broker=True))
 
 
 def test_evaluations_are_deleted_all_or_none_while_the_broker_is_paused():
     log = WorkLog(register_job())
     id_ = log.evaluation().id
     delete = DeleteEvaluations(at_ns=START_NS, ids=(id_,))
-    pause = SchedulerSettings(pause_eval_broker=True)
 
-    assert log.refuse(delete).code is RefusalCode.CONFLICT
-    log.accept(UpdateSetting(at_ns=START_NS, setting=pause))
-    assert log.refuse(replace(delete, ids=(id_, "none"))).code is RefusalCode.NOT_FOUND
+    assert log.refuse(delete) == Refused(
+        RefusalCode.CONFLICT,
+        "eval broker is enabled; eval broker must be paused to delete evals",
+    )
+    log.accept(PAUSE)
+    refused = log.refuse(replace(delete, ids=(id_, "none")))
+    assert refused == Refused(RefusalCode.NOT_FOUND, "eval not found")
     log.accept(delete)
 
     assert id_ not in log.state.evaluations
+
+
+@pytest.mark.parametrize(
+    ("stored", "placed", "is_safe"),
+    [
+        (job(), {"client_status": "running"}, False),
+        (job(), {"client_status": "unknown"}, False),
+        (job(), {"client_status": "failed"}, False),
+        (job(), {"client_status": "failed", "next_allocation": "a2"}, True),
+        (job(), {"client_status": "complete"}, True),
+        (job(), {"client_status": "running", "eval_id": "other"}, True),
+        (job(stop=True), {"client_status": "running"}, True),
+        (job(status=JobStatus.DEAD), {"client_status": "failed"}, True),
+        (job("other"), {"client_status": "running"}, True),
+    ],
+)
+def test_an_evaluation_is_not_deleted_while_its_job_needs_what_it_placed(
+    stored, placed, is_safe
+):
+    log = Log(PAUSE)
+    log.state.put(State.jobs, stored)
+    log.state.put(State.evaluations, evaluation("e"))
+    log.put_allocation(**{"eval_id": "e", **placed})
+
+    outcome = log.apply(DeleteEvaluations(at_ns=START_NS, ids=("e",))).outcome
+
+    assert ("e" not in log.state.evaluations) is is_safe
+    unsafe = Refused(RefusalCode.CONFLICT, "eval e is not safe to delete")
+    assert is_safe or outcome == unsafe

@@ -14,14 +14,17 @@ from nodestate.model.command import (
     SetForeignIndex,
     SetHold,
 )
+from nodestate.model.event import Availability, NodeDrainUpdated, NodeEligibilityUpdated
 from nodestate.model.holds import HOLDS_MAX
-from nodestate.model.node import DrainStrategy, NodeStatus
-from nodestate.model.outcome import NODE_CHANGED, NOT_YET, RefusalCode
-from tests.build import SECOND_NS
+from nodestate.model.node import DrainStrategy, Hold, NodeEvent, NodeStatus
+from nodestate.model.outcome import NODE_CHANGED, NOT_YET, RefusalCode, Refused
+from nodestate.model.text import Timestamp
+from tests.build import SECOND_NS, id_of
 from tests.fsm.acls import new_token, put_tokens, uuid
 from tests.fsm.entries import (
     N1,
     N2,
+    N3,
     OTHER_SECRET,
     SECRET,
     SEED,
@@ -38,8 +41,13 @@ from tests.fsm.entries import (
     stop_drain,
 )
 from tests.fsm.images import decode_state, encode_state
+from tests.fsm.ruling import Ruled, put_rule
 
 HOUR_NS = 3600 * SECOND_NS
+LATER_NS = START_NS + 100 * SECOND_NS
+END_NS, END = 4102444800 * SECOND_NS, "2100-01-01T00:00:00Z"
+ADA = put_tokens(new_token(1, name="ada"))
+OF_ADA = {"actor": uuid(1), "actor_name": "ada"}
 
 
 def hold(owner="oncall", *, at_ns=START_NS, deadline=None, ignores=False, **fields):
@@ -72,6 +80,89 @@ def finish_drain(log):
     log.accept(complete(CompletedDrain(N1, log.node().modify_index)))
 
 
+def test_a_hold_closes_the_node_and_says_who_why_and_until_when():
+    log = log_of(ADA)
+    before = log.node()
+
+    applied = log.apply(
+        hold(at_ns=LATER_NS, asked_by=uuid(1), reason="disk", until_ns=END_NS)
+    )
+
+    since, until = Timestamp(LATER_NS), Timestamp(END_NS)
+    line = NodeEvent(
+        message="Node hold placed",
+        subsystem="Cluster",
+        details={**OF_ADA, "owner": "oncall", "reason": "disk", "until": END},
+        timestamp=since,
+        create_index=log.index,
+    )
+    held = replace(
+        before,
+        holds=(
+            Hold(owner="oncall", reason="disk", since=since, until=until, **OF_ADA),
+        ),
+        scheduling_eligibility="ineligible",
+        status_updated_at=LATER_NS // SECOND_NS,
+        events=(*before.events, line),
+        modify_index=log.index,
+    )
+    previous = Availability(NodeStatus.READY, "eligible", drain=False)
+    assert applied.events == (NodeEligibilityUpdated(N1, held, previous=previous),)
+
+
+@pytest.mark.parametrize(
+    ("command", "message", "details"),
+    [
+        (hold("disks"), "Node hold placed", {"owner": "disks"}),
+        (hold(), "Node hold updated", {"owner": "oncall"}),
+        (release(), "Node hold released", {"owner": "oncall"}),
+        (
+            replace(release(), asked_by=uuid(1), reason="done"),
+            "Node hold released",
+            {**OF_ADA, "owner": "oncall", "reason": "done"},
+        ),
+        (end(END_NS), "Node hold ended", {"owner": "oncall", "until": END}),
+    ],
+)
+def test_each_change_of_a_hold_is_a_node_event(command, message, details):
+    log = log_of(ADA, hold(until_ns=END_NS))
+
+    log.accept(command)
+
+    assert log.node().events[-1] == NodeEvent(
+        message=message,
+        subsystem="Cluster",
+        details=details,
+        timestamp=Timestamp(command.at_ns),
+        create_index=log.index,
+    )
+
+
+@pytest.mark.parametrize("ending", [release(), end(LATER_NS)])
+def test_the_entry_that_opens_a_held_node_makes_its_evaluations(ending):
+    log = log_of(hold(until_ns=LATER_NS))
+    log.put_system_job()
+
+    log.accept(ending)
+
+    (made,) = log.state.evaluations.values()
+    assert (made.node_id, made.create_time) == (id_of(N1), ending.at_ns)
+    assert made.node_modify_index == made.create_index == log.index
+
+
+def test_the_holds_of_many_nodes_end_in_one_entry():
+    log = Log(register(*map(registration, (N1, N2, N3))))
+    for node_key in N2, N3:
+        log.accept(replace(hold(until_ns=LATER_NS), key=node_key))
+    log.put_system_job()
+
+    outcome = log.accept(replace(end(LATER_NS), keys=(N1, N2, N3)))
+
+    assert not any(one.holds for one in log.state.nodes.values())
+    woken = [log.state.evaluations[id_].node_id for id_ in outcome.eval_ids]
+    assert woken == [id_of(N2), id_of(N3)]
+
+
 def test_the_node_opens_with_the_last_hold_and_wakes_system_jobs():
     log = log_of(hold("oncall"), hold("disks"))
     log.put_system_job()
@@ -90,9 +181,7 @@ def test_the_node_opens_with_the_last_hold_and_wakes_system_jobs():
     "opening", [eligibility("eligible"), stop_drain(mark_eligible=True), purge()]
 )
 def test_whoever_would_open_a_held_node_is_told_who_holds_it(opening):
-    log = log_of(
-        hold(reason="packet loss", until_ns=4102444800 * SECOND_NS), hold("ci")
-    )
+    log = log_of(hold(reason="packet loss", until_ns=END_NS), hold("ci"))
 
     refused = log.refuse(opening)
 
@@ -134,6 +223,34 @@ def test_eligibility_is_one_more_owner(closing, is_first):
     assert is_open(log)
 
 
+@pytest.mark.parametrize("is_first", [True, False])
+@pytest.mark.parametrize("closing", [eligibility("ineligible"), drain(0)])
+@pytest.mark.parametrize(
+    ("asked", "told"),
+    [({}, {}), ({"asked_by": uuid(1), "reason": "disk"}, {"reason": "disk", **OF_ADA})],
+)
+def test_the_hold_of_eligibility_says_who_closed_the_node(
+    closing, is_first, asked, told
+):
+    closing = replace(closing, at_ns=LATER_NS, **asked)
+
+    log = log_of(ADA, *((closing, hold()) if is_first else (hold(), closing)))
+
+    assert log.node().holds[0] == Hold(
+        owner="eligibility",
+        since=Timestamp(LATER_NS),
+        drain=log.node().drain_strategy,
+        **told,
+    )
+    assert log.accept(eligibility("ineligible")).index == 0
+
+
+def test_a_node_that_registered_closed_is_held_by_eligibility_since_no_time():
+    log = Log(register(registration(scheduling_eligibility="ineligible")), hold())
+
+    assert log.node().holds[0] == Hold(owner="eligibility")
+
+
 def test_eligibility_keeps_its_reason_and_can_be_released_under_a_hold():
     log = log_of(replace(eligibility("ineligible"), reason="scale in"), hold())
     assert log.node().holds[0].reason == "scale in"
@@ -152,23 +269,36 @@ def test_eligibility_keeps_its_reason_past_the_drain_of_an_earlier_hold():
     assert log.node().holds[0].reason == "scale in"
 
 
-def test_a_hold_names_the_token_that_asked():
-    write = new_token(1, name="ada")
-
-    log = log_of(put_tokens(write), hold(asked_by=uuid(1)))
-
-    (held,) = log.node().holds
-    assert (held.actor, held.actor_name) == (uuid(1), "ada")
-
-
 def test_a_change_of_meta_alone_moves_the_index_and_adds_no_node_event():
-    log = log_of(hold(deadline=0))
+    log = log_of(hold(deadline=0, meta={"step": "1"}))
     before = log.node()
 
-    log.accept(hold(deadline=0, meta={"step": "2"}, at_ns=START_NS + 1))
+    applied = log.apply(hold(deadline=0, meta={"step": "2"}, at_ns=START_NS + 1))
 
     holds = (replace(before.holds[0], meta={"step": "2"}),)
-    assert log.node() == replace(before, holds=holds, modify_index=log.index)
+    noted = replace(before, holds=holds, modify_index=log.index)
+    previous = Availability(NodeStatus.READY, "ineligible", drain=True)
+    assert applied.events == (NodeEligibilityUpdated(N1, noted, previous=previous),)
+
+
+@pytest.mark.parametrize(
+    ("reason", "ending", "accessor_id", "meta"),
+    [
+        ("", end(LATER_NS), "token:a", None),
+        ("disk", end(LATER_NS), "token:a", {"message": "disk"}),
+        ("disk", replace(release(), asked_by="b", reason="x"), "token:b", {"message": "disk"}),
+        ("disk", hold(asked_by="b", reason="x"), "token:b", {"message": "disk"}),
+    ],
+)  # fmt: skip
+def test_the_drain_of_a_hold_is_the_nodes_last_drain(reason, ending, accessor_id, meta):
+    log = log_of(hold(deadline=0, until_ns=LATER_NS, asked_by="a", reason=reason))
+
+    applied = log.apply(ending)
+
+    previous = Availability(NodeStatus.READY, "ineligible", drain=True)
+    assert applied.events == (NodeDrainUpdated(N1, log.node(), previous=previous),)
+    last = log.node().last_drain
+    assert (last.status, last.accessor_id, last.meta) == ("canceled", accessor_id, meta)
 
 
 def test_the_earliest_deadline_counts_for_as_long_as_its_hold_is_there():
@@ -217,6 +347,32 @@ def test_renewing_a_hold_moves_its_end_but_not_its_start_or_deadline():
     assert "Node hold ended" in log.messages()
 
 
+def test_renewing_a_hold_changes_how_it_drains_but_not_the_deadline():
+    log = log_of(hold(deadline=HOUR_NS))
+    asked = DrainStrategy(deadline=HOUR_NS, ignore_system_jobs=True, start_first=True)
+
+    log.accept(hold(drain=asked, at_ns=LATER_NS))
+
+    assert log.node().drain_strategy == replace(
+        asked,
+        force_deadline=Timestamp(START_NS + HOUR_NS),
+        started_at=Timestamp(START_NS),
+    )
+
+
+def test_a_rules_hold_that_is_released_by_hand_stays_released():
+    log = Ruled(1)
+    log.accept(put_rule())
+    log.tell(1)
+    assert log.act() == [1]
+
+    log.release()
+
+    (case,) = log.state.rule_cases.values()
+    assert (case.is_closed, case.modify_index) == (False, log.index)
+    assert log.act() == []
+
+
 @pytest.mark.parametrize("ending", [finish_drain, lambda log: log.accept(stop_drain())])
 def test_a_hold_outlasts_its_drain_and_does_not_start_it_again(ending):
     log = log_of(hold(deadline=0))
@@ -251,6 +407,7 @@ def test_a_held_node_outlasts_a_reboot_and_its_holds_see_it_return():
     back_index = log.accept(status(NodeStatus.READY)).index
     assert ready_index() == back_index
     log.accept(register())  # a new fingerprint is no return
+    log.accept(hold(reason="renewed"))
     assert ready_index() == back_index
     log.accept(register(replace(registration(), is_restart=True)))
     assert ready_index() == log.index
@@ -265,11 +422,18 @@ def test_holds_are_in_snapshots():
 def test_bad_holds_are_refused():
     log = log_of(*(hold(f"owner{number}") for number in range(HOLDS_MAX)))
 
-    assert "HOLDS_MAX" in log.refuse(hold()).reason
-    assert "built in" in log.refuse(hold("eligibility")).reason
-    assert "future" in log.refuse(hold("owner1", until_ns=START_NS)).reason
+    assert log.refuse(hold()) == Refused(
+        RefusalCode.CONFLICT, "node has 16 holds already (HOLDS_MAX)"
+    )
+    assert log.refuse(hold("eligibility")) == Refused(
+        RefusalCode.INVALID, 'the owner "eligibility" is built in: choose another name'
+    )
+    assert log.refuse(hold("owner1", at_ns=END_NS, until_ns=END_NS)) == Refused(
+        RefusalCode.INVALID, f"Until is not in the future: it is {END} now"
+    )
     log.accept(hold("owner1", reason="changed"))
-    assert Log(register(), version=4).refuse(hold()).reason == NOT_YET
+    for command in hold(), release():
+        assert Log(register(), version=4).refuse(command).reason == NOT_YET
 
 
 @pytest.mark.parametrize(
@@ -280,7 +444,8 @@ def test_cas_takes_only_the_index_that_the_node_has(write):
     index = log.node().modify_index
 
     for wrong in (0, index - 1, index + 1):
-        assert log.refuse(replace(write, cas_index=wrong)).reason == NODE_CHANGED
+        refused = log.refuse(replace(write, cas_index=wrong))
+        assert refused == Refused(RefusalCode.CONFLICT, NODE_CHANGED)
     log.accept(replace(write, cas_index=index))
 
 

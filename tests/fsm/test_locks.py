@@ -15,6 +15,7 @@ from nodestate.model.command import (
 from nodestate.model.outcome import Accepted
 from nodestate.model.versions import LOCKS_VERSION
 from tests.build import SECOND_NS, new_state
+from tests.fsm.entries import register
 from tests.fsm.pooling import put_variable, raise_version
 from tests.fsm.saving import load, pieces_of, restoring
 
@@ -72,12 +73,12 @@ def cluster():
 
 
 def test_a_renewal_moves_no_index_and_tells_nobody(cluster):
-    cluster.takes(acquire())
+    cluster.takes(register(), acquire())
     before = cluster.state.indexes.copy(), cluster.state.variables.copy()
 
     applied = cluster.apply(renew())
 
-    assert (applied.outcome.index, applied.events, applied.keys) == (3, (), ())
+    assert applied == machine.Applied(Accepted(index=4, node_count=1), (), ())
     assert (cluster.state.indexes, cluster.state.variables) == before
 
 

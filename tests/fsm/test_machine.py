@@ -3,8 +3,10 @@
 from typing import get_args
 
 import pytest
+from msgspec.structs import replace
 
-from nodestate.fsm import machine, services
+from nodestate.fsm import acl, machine, services
+from nodestate.fsm.machine import Applied
 from nodestate.model.command import (
     Command,
     CompletedDrain,
@@ -13,6 +15,7 @@ from nodestate.model.command import (
     Restoring,
 )
 from nodestate.model.event import (
+    Availability,
     EvaluationCreated,
     Event,
     NodeDrainUpdated,
@@ -29,11 +32,14 @@ from nodestate.model.node import (
 from nodestate.model.outcome import (
     REGISTER_SECRET_MISMATCH,
     Accepted,
+    Origin,
     RefusalCode,
     Refused,
     RegistrationResult,
+    Request,
 )
 from tests.build import id_of, new_state
+from tests.fsm.acls import A1, delete_tokens, new_token, put_tokens
 from tests.fsm.entries import (
     FIRST_INDEX,
     N1,
@@ -54,6 +60,7 @@ from tests.fsm.entries import (
     stop_drain,
 )
 from tests.fsm.images import encode_state
+from tests.fsm.work import WorkLog, register_job
 
 NODE_EVENTS = (
     NodeRegistered,
@@ -158,6 +165,43 @@ def test_only_tables_that_were_written_move(name):
     assert log.state.indexes == {
         table: log.index if table in moved else index for table, index in before.items()
     }
+
+
+def test_an_entry_that_changes_one_node_tells_all_that_others_do():
+    log = Log(register(registration(N1), registration(N2)))
+
+    applied = log.apply(emit("line"))
+
+    previous = Availability(NodeStatus.READY, "eligible", drain=False)
+    assert applied == Applied(
+        Accepted(index=log.index, node_modify_index=log.index, node_count=2),
+        (NodeEventsAdded(N1, log.node(), previous=previous),),
+        (("nodes",), ("nodes", N1)),
+    )
+
+
+def test_an_entry_that_changes_no_node_tells_no_index_of_a_node():
+    log = WorkLog()
+
+    outcome = log.accept(register_job())
+
+    assert outcome == Accepted(
+        index=log.index,
+        job_modify_index=log.index,
+        eval_ids=(*log.state.evaluations,),
+        node_count=2,
+    )
+
+
+def test_an_outdated_permit_is_refused_and_wakes_nobody():
+    log = Log(register(), put_tokens(new_token(1)))
+    command = replace(drain(), asked_by=A1, permit=acl.permit_of(log.state, A1))
+    log.accept(delete_tokens(A1))
+
+    request = Request(Origin("server1", "boot", 1), 1, None)
+    applied = machine.apply(log.state, 2000, command, request)
+
+    assert applied == Applied(acl.OUTDATED, (), ())
 
 
 @pytest.mark.parametrize("name", COMMANDS)
@@ -297,15 +341,3 @@ def test_every_event_is_written_to_a_table():
     """A restore has no table: it swaps all as one."""
     assert machine.EVOLVE.keys() == {*get_args(Event)} - {StateRestored}
     assert {event.table for event in machine.EVOLVE} == new_state().indexes.keys()
-
-
-def test_a_node_twice_in_a_batch_has_its_jobs_looked_at_once():
-    log = Log()
-    log.put_system_job()
-
-    outcome = log.accept(
-        register(registration(name="a"), registration(name="b", meta={"c": "d"}))
-    )
-
-    assert [len(result.eval_ids) for result in outcome.registrations] == [1, 0]
-    assert len(log.state.evaluations) == 1

@@ -1,36 +1,30 @@
-"""Nodes: registration, status, history, eligibility, evaluation, purge."""
+"""Nodes: registration, status, history, eligibility, evaluation."""
 
 import pytest
-from hypothesis import given
 from msgspec.structs import replace
 
-from nodestate.fsm.node_form import FLAG_ONLY_DRAIN, canonical
-from nodestate.model.encoding import MSGPACK, msgpack_decoder
+from nodestate.model.admission import Admission
+from nodestate.model.command import CreateJoinToken, SetForeignIndex
 from nodestate.model.event import (
     Availability,
-    EvaluationCreated,
     NodeEligibilityUpdated,
     NodeEventsAdded,
-    NodePurged,
     NodeRegistered,
     NodeStatusUpdated,
 )
 from nodestate.model.job import JobType
+from nodestate.model.join_token import JoinToken, join_token_id
 from nodestate.model.node import (
     NODE_EVENTS_MAX,
     CpuResources,
-    DeviceAttribute,
     DeviceResource,
     DrainStrategy,
     Driver,
     HostVolume,
     LastDrain,
-    NetworkResource,
-    Node,
     NodeEvent,
     NodeResources,
     NodeStatus,
-    compute_class,
 )
 from nodestate.model.outcome import (
     ELIGIBLE_WHILE_DRAINING,
@@ -44,6 +38,7 @@ from nodestate.model.outcome import (
 from nodestate.model.text import Timestamp
 from tests.build import SECOND_NS, id_of, key, node
 from tests.conformance.rows import rows
+from tests.fsm.acls import new_token, put_tokens, uuid
 from tests.fsm.entries import (
     FIRST_INDEX,
     N1,
@@ -51,9 +46,9 @@ from tests.fsm.entries import (
     N3,
     OTHER_SECRET,
     SECRET,
+    SEED,
     START_NS,
     Log,
-    complete,
     drain,
     eligibility,
     emit,
@@ -64,7 +59,7 @@ from tests.fsm.entries import (
     registration,
     status,
 )
-from tests.strategies import nodes
+from tests.fsm.ruling import report
 
 INITIALIZING, READY, DOWN = NodeStatus.INITIALIZING, NodeStatus.READY, NodeStatus.DOWN
 LATER_NS = START_NS + 100 * SECOND_NS
@@ -171,6 +166,18 @@ def test_what_operators_set_survives_a_registration():
     assert after.modify_index == log.index
 
 
+def test_conditions_and_the_mark_of_a_foreign_agent_survive_a_registration():
+    foreign = SetForeignIndex(
+        at_ns=START_NS, key=N1, secret_sha256=SECRET, foreign_index=9, seed=SEED
+    )
+    log = Log(register(), report(name="disk"), foreign)
+
+    log.accept(register())
+
+    assert [*log.node().conditions] == ["disk"]
+    assert log.node().foreign_index == 9
+
+
 @rows("N2")
 def test_another_secret_cannot_take_a_node_over(log):
 
@@ -181,6 +188,66 @@ def test_another_secret_cannot_take_a_node_over(log):
     assert outcome.index == 0
     assert log.node().name == "node-1"
     assert log.state.table_index("nodes") == FIRST_INDEX
+
+
+JOIN = b"j" * 32
+JOIN_TOKEN = CreateJoinToken(
+    at_ns=START_NS,
+    token=JoinToken(
+        secret_sha256=JOIN, id=join_token_id(JOIN), expiration_time=Timestamp(LATER_NS)
+    ),
+)
+NEW, KNOWN, STRANGER = (
+    registration(N2),
+    registration(N1),
+    registration(N1, secret=OTHER_SECRET),
+)
+
+
+@pytest.mark.parametrize(
+    ("sent", "join_sha256", "at_ns", "reason"),
+    [
+        (NEW, b"", START_NS, "Permission denied"),
+        (NEW, JOIN, LATER_NS, "the join token has expired"),
+        (STRANGER, JOIN, START_NS, "a join token is for new nodes, and this node exists"),
+        (STRANGER, b"", START_NS, REGISTER_SECRET_MISMATCH),
+        (KNOWN, b"", START_NS, None),
+        (KNOWN, JOIN, START_NS, None),
+        (KNOWN, JOIN, LATER_NS, None),
+    ],
+)  # fmt: skip
+def test_without_permission_a_node_needs_its_own_secret_or_a_valid_join_token(
+    sent, join_sha256, at_ns, reason
+):
+    log = Log(register(), JOIN_TOKEN)
+    sent = replace(sent, is_known=True, join_sha256=join_sha256)
+
+    (result,) = log.accept(register(sent, at_ns=at_ns)).registrations
+
+    assert result.refused == (reason and Refused(RefusalCode.FORBIDDEN, reason))
+    assert log.state.node_keys == [N1]
+    assert [one.used for one in log.state.join_tokens.values()] == [0]
+
+
+@pytest.mark.parametrize(
+    ("shown", "admission"),
+    [
+        ({}, None),
+        ({"is_agent": True}, Admission(is_agent=True)),
+        ({"is_agent": True, "is_over_http": True}, Admission(is_agent=True, is_over_http=True)),
+        ({"is_known": True, "join_sha256": JOIN}, Admission(is_agent=True, is_over_http=True)),
+    ],
+)  # fmt: skip
+def test_an_agent_is_admitted_in_the_entry_that_registers_its_node(shown, admission):
+    log = Log(JOIN_TOKEN)
+
+    log.accept(register(replace(NEW, **shown)))
+
+    assert log.state.node_keys == [N2]
+    assert log.state.admissions.get(N2) == admission
+    (token,) = log.state.join_tokens.values()
+    is_used = "join_sha256" in shown
+    assert (token.used, token.modify_index) == (is_used, FIRST_INDEX + is_used)
 
 
 @rows("N19", "NE7")
@@ -329,9 +396,14 @@ def test_a_down_node_comes_back_by_heartbeat():
 
     previous = Availability(NodeStatus.DOWN, "eligible", drain=False)
     assert applied.events == (NodeStatusUpdated(N1, log.node(), previous=previous),)
-    assert log.messages() == ["Node registered", "Node reregistered by heartbeat"]
-    assert log.node().events[-1].subsystem == "Cluster"
-    assert log.node().events[-1].timestamp == Timestamp(LATER_NS)
+    assert log.node().events[1:] == (
+        NodeEvent(
+            message="Node reregistered by heartbeat",
+            subsystem="Cluster",
+            timestamp=Timestamp(LATER_NS),
+            create_index=log.index,
+        ),
+    )
 
 
 @pytest.mark.row("HB7")
@@ -493,18 +565,20 @@ def test_an_agents_line_moves_the_nodes_index(log):
     assert ("nodes", N1) in applied.keys
 
 
-def test_a_line_is_kept_as_it_was_sent(log):
+@pytest.mark.parametrize("details", [{"driver": "docker"}, {}])
+def test_a_line_is_kept_as_it_was_sent(log, details):
     sent = NodeEvent(
         message="m",
         subsystem="Driver",
-        details={"driver": "docker"},
+        details=details,
         timestamp=Timestamp(5),
         create_index=77,
     )
 
     log.accept(replace(emit("m"), events=(sent,)))
 
-    assert log.node().events[-1] == replace(sent, create_index=log.index)
+    stored = replace(sent, details=details or None, create_index=log.index)
+    assert log.node().events[-1] == stored
 
 
 def test_no_lines_change_nothing():
@@ -541,7 +615,7 @@ def test_many_lines_at_once_stay_in_order(count, log):
 def test_a_node_is_closed_with_a_line_and_no_evaluation(log):
     log.put_system_job()
 
-    applied = log.apply(eligibility("ineligible", at_ns=7 * SECOND_NS))
+    applied = log.apply(eligibility("ineligible", at_ns=7 * SECOND_NS + 1))
 
     previous = Availability(NodeStatus.READY, "eligible", drain=False)
     assert applied.events == (
@@ -550,10 +624,32 @@ def test_a_node_is_closed_with_a_line_and_no_evaluation(log):
     assert log.node().scheduling_eligibility == "ineligible"
     assert log.node().status_updated_at == 7
     assert log.node().modify_index == log.index
-    line = log.node().events[1]
-    assert line.message == "Node marked as ineligible for scheduling"
-    assert line.subsystem == "Cluster"
-    assert line.timestamp == Timestamp(7 * SECOND_NS)
+    assert log.node().events[1] == NodeEvent(
+        message="Node marked as ineligible for scheduling",
+        subsystem="Cluster",
+        timestamp=Timestamp(7 * SECOND_NS + 1),
+        create_index=log.index,
+    )
+
+
+@pytest.mark.parametrize("command", [eligibility("ineligible"), drain()])
+@pytest.mark.parametrize(
+    ("asked_by", "reason", "details"),
+    [
+        ("anonymous", "disk", {"reason": "disk"}),
+        (uuid(2), "disk", {"actor": uuid(2), "reason": "disk"}),
+        (uuid(1), "disk", {"actor": uuid(1), "actor_name": "ada", "reason": "disk"}),
+        (uuid(1), "", {}),
+    ],
+)
+def test_a_reason_is_in_the_node_event_with_who_gave_it(
+    command, asked_by, reason, details
+):
+    log = Log(register(), put_tokens(new_token(1, name="ada")))
+
+    log.accept(replace(command, asked_by=asked_by, reason=reason))
+
+    assert [*(log.node().events[-1].details or {}).items()] == [*details.items()]
 
 
 @pytest.mark.row("EV12", "D12")
@@ -643,71 +739,6 @@ def test_evaluating_wakes_schedulers_and_leaves_the_node(log):
     assert log.state.table_index("evaluations") == log.index
 
 
-# Purge
-
-
-@pytest.mark.row("M15")
-@rows("P1", "P2")
-def test_a_purged_node_leaves_its_allocations_to_the_schedulers(log):
-    log.put_allocation()
-    was = log.node()
-
-    applied = log.apply(purge())
-
-    assert log.state.node(N1) is None
-    assert N1 not in log.state.node_secrets
-    assert log.state.allocations.keys() == {"a1"}
-    assert applied.events[0] == NodePurged(N1, was)
-    assert isinstance(applied.events[1], EvaluationCreated)
-    (evaluation,) = log.state.evaluations.values()
-    assert evaluation.node_id == id_of(N1)
-    assert evaluation.node_modify_index == evaluation.create_index == log.index
-    assert log.state.table_index("nodes") == log.index
-
-
-@rows("P5")
-def test_purging_a_node_without_work_makes_no_evaluation():
-    outcome = Log(register()).accept(purge())
-
-    assert outcome.eval_ids == ()
-    assert outcome.eval_create_index == 0
-
-
-@rows("P6", "S2")
-def test_two_are_purged_in_one_entry():
-    log = Log(register(registration(N1), registration(N2), registration(N3)))
-
-    applied = log.apply(purge(N1, N3, N1))
-
-    assert log.state.node_keys == [N2]
-    assert log.state.table_index("nodes") == log.index
-    assert {("nodes", N1), ("nodes", N3)} < set(applied.keys)
-
-
-@rows("P7")
-def test_one_unknown_node_saves_all(log):
-
-    log.refuse(purge(N1, N2))
-
-    assert log.state.node_keys == [N1]
-
-
-@rows("P9")
-def test_a_purged_node_registers_as_a_new_one():
-    log = Log(register(), eligibility("ineligible"), purge())
-
-    log.accept(register(registration(secret=OTHER_SECRET)))
-
-    assert log.node().create_index == log.index
-    assert log.messages() == ["Node registered"]
-    assert log.node().scheduling_eligibility == "eligible"
-    assert log.state.node_secrets == {N1: OTHER_SECRET}
-
-
-def test_completing_without_a_drain_changes_nothing():
-    assert Log(register()).accept(complete()).index == 0
-
-
 def test_c06_a_node_that_starts_closed_stays_open_once_opened():
     closed = registration(N1, scheduling_eligibility="ineligible")
     log = Log(register(closed))
@@ -732,110 +763,3 @@ def test_c90_two_nodes_may_have_one_name_and_change_it():
     assert (log.node(N1).name, log.node(N2).name) == ("db1", "db2")
     assert log.node(N2).create_index == created
     assert log.evaluated_jobs(outcome.eval_ids) == ["logs"]
-
-
-# The one form in which a node is stored
-
-
-STRATEGY = DrainStrategy(deadline=5)
-DEVICE = DeviceResource(name="m", attributes={"b": DeviceAttribute(bool_=True)})
-
-
-def read_back(sent):
-    return msgpack_decoder(Node).decode(MSGPACK.encode(sent))
-
-
-@pytest.mark.parametrize(
-    ("sent", "stored"),
-    [
-        ({"attributes": {}}, {"attributes": None}),
-        ({"meta": {}}, {"meta": None}),
-        ({"links": {}}, {"links": None}),
-        ({"drivers": {}}, {"drivers": None}),
-        ({"host_volumes": {}}, {"host_volumes": None}),
-        (
-            {"drivers": {"exec": Driver(attributes={}, healthy=True)}},
-            {"drivers": {"exec": Driver(attributes=None, healthy=True)}},
-        ),
-        (
-            {"node_resources": NodeResources(devices=[replace(DEVICE, attributes={})])},
-            {"node_resources": NodeResources(devices=[replace(DEVICE, attributes=None)])},
-        ),
-    ],
-)  # fmt: skip
-def test_an_empty_map_is_unset(sent, stored):
-    assert canonical(node(**sent)) == node(**stored)
-
-
-@pytest.mark.parametrize(
-    "fields",
-    [
-        {"attributes": {"a": "1", "unique.b": ""}, "meta": {"": ""}},
-        {"links": {"consul": "x"}, "datacenter": "", "node_class": "m"},
-        {"drivers": {"exec": Driver(attributes={"a": "1"}, health_description="x")}},
-        {"host_volumes": {"v": HostVolume(path="/v")}},
-        {"node_resources": NodeResources(networks=[NetworkResource(ip="::1")])},
-        {"node_resources": NodeResources(devices=[DEVICE])},
-        {"node_resources": NodeResources(devices=[])},
-        {"events": (NodeEvent(message="m", timestamp=Timestamp(5)),)},
-        {"scheduling_eligibility": "elsewhere"},
-    ],
-)
-def test_what_is_in_the_form_stays(fields):
-    assert canonical(node(**fields)) == node(**fields)
-
-
-@pytest.mark.parametrize(
-    ("drain", "strategy", "eligibility", "expected"),
-    [
-        (False, None, "", (False, None, "eligible")),
-        (False, None, "ineligible", (False, None, "ineligible")),
-        (True, None, "eligible", (True, FLAG_ONLY_DRAIN, "ineligible")),
-        (True, STRATEGY, "", (True, STRATEGY, "ineligible")),
-        (False, STRATEGY, "eligible", (True, STRATEGY, "ineligible")),
-    ],
-)
-def test_a_drain_has_a_strategy_and_closes_the_node(
-    drain, strategy, eligibility, expected
-):
-    """A flag without a strategy forces, as with old agents; a strategy is a drain."""
-    sent = node(
-        drain=drain, drain_strategy=strategy, scheduling_eligibility=eligibility
-    )
-
-    stored = canonical(sent)
-
-    found = stored.drain, stored.drain_strategy, stored.scheduling_eligibility
-    assert found == expected
-
-
-def test_what_nodes_have_in_common_is_kept_once():
-    fields = {
-        "datacenter": "a datacenter",
-        "node_class": "a class",
-        "node_pool": "a pool",
-        "computed_class": "v1:12345",
-        "attributes": {"a kernel": "a linux"},
-        "drivers": {"a driver": Driver(health_description="a health")},
-    }
-
-    one, other = (canonical(read_back(node(**fields))) for _ in range(2))
-
-    for name in ("datacenter", "node_class", "node_pool", "computed_class"):
-        assert getattr(one, name) is getattr(other, name)
-    assert one.attributes is not None
-    assert one.attributes["a kernel"] is other.attributes["a kernel"]
-    assert one.drivers is not None
-    assert other.drivers is not None
-    health = [each["a driver"].health_description for each in (one.drivers, other.drivers)]  # fmt: skip
-    assert health[0] is health[1]
-
-
-@pytest.mark.sweep
-@given(nodes())
-def test_twice_is_as_once_and_in_any_order(sent):
-    stored = canonical(sent)
-
-    assert canonical(stored) == stored
-    assert canonical(read_back(stored)) == stored
-    assert compute_class(stored) == compute_class(sent)

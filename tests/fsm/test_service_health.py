@@ -78,6 +78,24 @@ def test_no_instance_is_healthy_while_its_node_is_disconnected(reported, back):
     assert health(log) == (reported, reported != "critical")
 
 
+@pytest.mark.parametrize(
+    ("back", "after"),
+    [
+        (status(NodeStatus.INITIALIZING), "disconnected"),
+        (register(registration(status=NodeStatus.INITIALIZING)), "passing"),
+    ],
+)
+def test_an_initializing_node_gets_its_health_back_only_by_a_registration(back, after):
+    """Released servers apply these entries so, and all replicas must agree."""
+    log = placed(7, max_client_disconnect=60 * SECOND_NS)
+    log.accept(checked("passing"))
+    log.accept(miss(N1))
+
+    log.accept(back)
+
+    assert log.state.services[FIRST.id].health == after
+
+
 def test_an_older_state_keeps_no_health():
     log = placed(6, max_client_disconnect=60 * SECOND_NS)
     log.accept(update_services(FIRST))

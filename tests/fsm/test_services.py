@@ -185,6 +185,16 @@ def test_a_node_that_is_back_before_its_work_is_lost_registers_again(back, servi
     assert (log.alloc("a-1").alloc_modify_index == index) is bool(services)
 
 
+@pytest.mark.parametrize("word", [NodeStatus.READY, NodeStatus.DOWN])
+def test_a_node_that_registers_with_the_status_that_it_had_is_not_back(word):
+    log = registered()
+    log.accept(status(word))
+
+    tags = log.followed(register(registration(status=word)))
+
+    assert "allocation.updated" not in tags
+
+
 def test_services_that_ran_before_the_upgrade_are_registered_after_it():
     log = placed(version=4)
     log.accept(report(reported("a-2", "failed"), node_key=N2))

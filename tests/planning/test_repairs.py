@@ -187,6 +187,18 @@ def test_a_release_stops_only_the_repair_of_its_own_hold():
     assert (shop.stops(), shop.rest().running()) == ([True] * 3, [])
 
 
+def test_holds_that_end_in_one_entry_stop_each_of_their_repairs():
+    shop = Workshop(5).tell(healthy=False, number=1).act().rest()
+    keys = (shop.key(0), shop.key(1))
+    for key in keys:
+        shop.do(SetHold, key=key, owner="rule:disk", until_ns=shop.now_ns + 1)
+    shop.now_ns += 1
+
+    shop.do(EndHolds, keys=keys)
+
+    assert shop.stops() == [True, True]
+
+
 def test_the_launches_of_a_periodic_repair_are_stopped_too():
     shop = Workshop(1, periodic=Periodic(enabled=True, spec="@daily", spec_type="cron"))
     (child,) = (one for one in shop.state.jobs.values() if one.parent_id)

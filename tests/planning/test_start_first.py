@@ -245,6 +245,15 @@ def test_a_cancelled_drain_keeps_the_old_allocation_alone(cancel, copy):
     assert cluster.add(roomy(5)).begin().rest().live() == [cluster.copy]
 
 
+def test_a_drain_that_another_hold_still_asks_for_keeps_the_pair():
+    cluster = Moving().begin()
+
+    cluster.do(SetHold, key=cluster.key(0), owner="me")
+
+    assert cluster.old.is_outgoing
+    assert not cluster.copy.is_terminal
+
+
 @pytest.mark.parametrize("count", [0, 1, 3])
 def test_scaling_takes_pairs_for_one_instance(count):
     cluster = Moving(web(count=2, at_once=2)).begin()
