@@ -3,14 +3,17 @@
 import asyncio
 
 import pytest
+from msgspec.structs import replace
 
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
+from nodestate.fsm import rules
 from nodestate.fsm.state import State
 from nodestate.leader.drainer import IDLE_S_MAX, REST_S_MIN, Drainer, DrainMetrics
 from nodestate.model.allocation import Allocation, DeploymentStatus
-from nodestate.model.command import CompleteDrains, SetDrain
+from nodestate.model.command import CompleteDrains, MarkAllocations, SetDrain
 from nodestate.model.job import Job, MigrateStrategy, TaskGroup
 from nodestate.model.node import DrainStrategy, NodeStatus
+from nodestate.model.outcome import RefusalCode, Refused
 from nodestate.planning.drains import plan_drains
 from tests.fakes import FakeMetrics, settle
 from tests.leader.worlds import Clients, key_of
@@ -189,7 +192,7 @@ async def test_a_drain_ends_when_the_last_work_is_reported_over(world, drainer):
     world.register(1)
     placed = place(world, 2)
     drain(world, 1)
-    await world.clock.step(REST_S_MIN)
+    await world.clock.step(1)
     assert world.replica.state().observers
 
     Clients(world).report(*placed, client_status="complete")
@@ -200,6 +203,43 @@ async def test_a_drain_ends_when_the_last_work_is_reported_over(world, drainer):
     assert node.events[-1].details is None
     await world.clock.step(REST_S_MIN)
     assert not world.replica.state().observers, "no write pays for an idle drainer"
+
+
+async def test_a_drain_that_waits_goes_on_when_its_job_allows_more(world, drainer):
+    world.register(1)
+    place(world, 3)
+    drain(world, 1)
+    await world.clock.step(1)
+    (job,) = world.replica.state().jobs.values()
+    faster = replace(job.task_groups[0], migrate=MigrateStrategy(max_parallel=2))
+
+    Clients(world).register(replace(job, task_groups=(faster,)))
+    await settle()
+
+    assert marked(world) == ["a0", "a1"]
+
+
+@pytest.mark.parametrize(
+    "failure", [NoLeaderError("gone"), Refused(RefusalCode.CONFLICT, "no"), []]
+)
+async def test_a_forced_drain_does_not_end_before_its_marks_are_written(
+    world, drainer, monkeypatch, failure
+):
+    world.register(1)
+    place(world, 2)
+    await world.clock.step(1)
+    if isinstance(failure, Exception):
+        world.proposer.errors = [failure]
+    else:
+        monkeypatch.setitem(rules.DECIDE, MarkAllocations, lambda *_: failure)
+
+    drain(world, 1, -1)
+    await settle()
+    assert (marked(world), world.node(1).drain) == ([], True)
+
+    monkeypatch.undo()
+    await world.clock.step(1)
+    assert (marked(world), world.node(1).drain) == (["a0", "a1"], False)
 
 
 @pytest.mark.row("DR69")

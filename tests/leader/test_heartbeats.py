@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 from msgspec.structs import replace
+from structlog.testing import capture_logs
 
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
@@ -15,7 +16,7 @@ from nodestate.leader.heartbeats import (
     HeartbeatRules,
     base_ttl_s,
 )
-from nodestate.model.command import MissHeartbeats, UpdateNodeStatus
+from nodestate.model.command import SERVER, MissHeartbeats, UpdateNodeStatus
 from nodestate.model.job import Job, JobType
 from nodestate.model.node import NodeStatus
 from nodestate.model.outcome import (
@@ -25,6 +26,7 @@ from nodestate.model.outcome import (
     RefusalCode,
     Refused,
 )
+from tests.build import id_of, key
 from tests.fakes import settle
 from tests.leader.worlds import World, ask, beat, heartbeat_of, start_timers, started
 
@@ -32,6 +34,8 @@ FAILOVER_S = 310.0  # of ServerConfig: TTL 300, grace 10
 OWN_S = 25.0  # TTL 10, half as much again by jitter, grace 10
 EXPECTED = "nodestate_leader_heartbeats_expected"
 MISSED = "nodestate_leader_heartbeats_missed_total"
+SYSTEM_JOB = Job(id="s", type=JobType.SYSTEM, datacenters=("*",))
+FAILURES = "nodestate_leader_failures_total"
 STANDSTILLS = "nodestate_leader_standstills_total"
 
 
@@ -52,6 +56,19 @@ async def test_a_silent_node_goes_down_not_early_and_soon_after(world, services,
     event = world.node(1).events[-1]
     assert (event.message, event.subsystem) == ("Node heartbeat missed", "Cluster")
     assert world.metrics.count(MISSED) == 1
+
+
+async def test_the_servers_mark_a_node_down_and_log_which(world, services, timer):
+    world.replica.state().put(State.jobs, SYSTEM_JOB)
+
+    with capture_logs() as logs:
+        await world.clock.step(OWN_S)
+
+    (command,) = world.proposed(MissHeartbeats)
+    assert (command.keys, command.asked_by) == ((key(1),), SERVER)
+    (line,) = (one for one in logs if one["log_level"] == "warning")
+    assert (line["first_nodes"], line["node_count"]) == ([id_of(1)], 1)
+    assert line["index"] == world.node(1).modify_index
 
 
 @pytest.mark.row("EV9")
@@ -131,15 +148,16 @@ async def test_a_large_fleet_has_longer_than_the_failover_ttl():
 async def test_silent_nodes_are_marked_down_in_bounded_batches(world):
     count = MISSED_BATCH_MAX + 1
     world.register(*range(1, count + 1))
-    task = asyncio.create_task(world.services().run())
-    await settle()
+    services, task = await started(world)
+    world.ids.jitter_value = 0
+    await start_timers(services, *range(1, count + 1))
 
-    await world.clock.step(FAILOVER_S + TICK_S)
+    await world.clock.step(20.5)
     task.cancel()
 
     assert len(world.down()) == count
     sizes = [len(one.keys) for one in world.proposed(MissHeartbeats)]
-    assert sizes == [MISSED_BATCH_MAX, 1]
+    assert sizes == [MISSED_BATCH_MAX, 1], "the second batch waits for no tick"
 
 
 class TestStandingStill:
@@ -188,9 +206,11 @@ class TestStandingStill:
         await world.clock.step(FAILOVER_S - 2 * TICK_S)
 
         assert world.down() == set()
+        await world.clock.step(4 * TICK_S)
+        assert world.down() == {1}
 
     async def test_a_short_hiccup_changes_nothing(self, world, services, timer):
-        world.clock.pause(STANDSTILL_S_MAX - TICK_S)
+        world.clock.pause(STANDSTILL_S_MAX)
         await world.clock.step(OWN_S)
 
         assert world.down() == {1}
@@ -225,9 +245,9 @@ class TestHeartbeatOf:
     async def test_a_node_that_becomes_ready(self, world, services):
         world.register(1, status=NodeStatus.INITIALIZING)
 
-        answer = await beat(services, 1)
+        answer = await ask(services, replace(heartbeat_of(1), asked_by="client:1"))
 
-        assert isinstance(answer.outcome, Accepted)
+        assert [one.asked_by for one in world.proposer.commands] == ["client:1"]
         assert answer.outcome.index == world.node(1).modify_index
         assert world.node(1).status is NodeStatus.READY
         assert answer.ttl_ns == 15_000_000_000
@@ -296,6 +316,19 @@ class TestHeartbeatOf:
         answer = await ask(services, heartbeat_of(1))
 
         assert answer == NotAnswered(str(error), may_apply=may_apply)
+
+    async def test_a_node_that_is_purged_during_the_write(self, world, services, timer):
+        world.proposer.gate.clear()
+        question = heartbeat_of(1, status=NodeStatus.INITIALIZING)
+        answer = asyncio.create_task(ask(services, question))
+        await settle()
+
+        world.purge(1)
+        world.proposer.gate.set()
+
+        assert await answer == HeartbeatAnswer(
+            Refused(RefusalCode.NOT_FOUND, "node not found"), ttl_ns=0
+        )
 
     async def test_a_node_that_is_just_being_marked_down(self, world, services, timer):
         """The command that marks it down is on its way: ready must follow it."""
@@ -394,6 +427,24 @@ class TestTimersFollowTheNodes:
         assert world.proposer.commands == []
         assert world.metrics.gauges[EXPECTED]() == 0
 
+    @pytest.mark.parametrize("is_proposed", [False, True])
+    async def test_a_node_whose_time_is_up_gets_no_new_timer(
+        self, world, services, timer, is_proposed
+    ):
+        if is_proposed:
+            world.proposer.gate.clear()
+        else:
+            world.proposer.errors = [NoLeaderError("gone")] * 5
+        await world.clock.step(OWN_S)
+
+        world.register(2, status=NodeStatus.DOWN)
+        await world.clock.step(1)
+
+        assert world.metrics.gauges[EXPECTED]() == 0
+        world.proposer.gate.set()
+        await world.clock.step(3)
+        assert world.down() == {1, 2}
+
     async def test_a_node_registered_as_down_or_unknown_has_no_ttl(
         self, world, services
     ):
@@ -406,12 +457,20 @@ class TestTimersFollowTheNodes:
 
 
 @pytest.mark.parametrize("error", [NoLeaderError("gone"), OutcomeUnknownError("lost")])
-async def test_a_failed_proposal_is_made_again(world, services, timer, error):
-    world.proposer.errors = [error, error]
+async def test_a_failed_proposal_is_made_again_and_logged_once(
+    world, services, timer, error
+):
+    world.proposer.errors = [error] * 3
 
-    await world.clock.step(OWN_S + 2)
+    with capture_logs() as first:
+        await world.clock.step(OWN_S)
+    with capture_logs() as later:
+        await world.clock.step(2)
 
     assert world.down() == {1}
+    assert [one["error"] for one in first if "error" in one] == [str(error)]
+    assert not any("error" in one for one in later)
+    assert world.metrics.counters[FAILURES].counts == {}
 
 
 async def test_settings_are_used():
@@ -433,10 +492,7 @@ async def test_settings_are_used():
 @pytest.mark.row("EV8")
 async def test_a_node_that_is_back_asks_for_its_system_jobs(world, services):
     world.register(1, status=NodeStatus.DOWN)
-    anywhere = world.node(1).datacenter
-    world.replica.state().put(
-        State.jobs, Job(id="s", type=JobType.SYSTEM, datacenters=(anywhere,))
-    )
+    world.replica.state().put(State.jobs, SYSTEM_JOB)
 
     answer = await beat(services, 1)
 
@@ -464,9 +520,10 @@ async def test_a_heartbeat_that_says_disconnected_is_a_missed_one(
     await world.clock.step(2 * TICK_S)
     assert world.down() == set()
 
-    await ask(services, heartbeat_of(1, status=NodeStatus.DISCONNECTED))
+    answer = await ask(services, heartbeat_of(1, status=NodeStatus.DISCONNECTED))
     await world.clock.step(2 * TICK_S)
 
+    assert answer == HeartbeatAnswer(Accepted(node_count=1), ttl_ns=0)
     assert world.down() == {1}
     assert world.node(1).events[-1].message == "Node heartbeat missed"
 
@@ -480,11 +537,15 @@ async def test_a_status_is_stamped_by_the_leader(world, services, timer):
 
 
 async def twins_among(services, turns, receipts):
-    """Return the agents that are told of a twin; a capital's answer does not arrive."""
+    """Return the agents that are told of a twin; a capital's answer does not arrive.
+
+    Agent `z` is of node 2, and all others are of node 1.
+    """
     told = set()
     for turn in turns:
         receipt = receipts.get(turn.lower(), "")
-        answer = await ask(services, replace(heartbeat_of(1), receipt=receipt))
+        question = replace(heartbeat_of(2 if turn == "z" else 1), receipt=receipt)
+        answer = await ask(services, question)
         receipts[turn] = answer.receipt
         told |= {turn} if answer.has_twin else set()
     return "".join(sorted(told))
@@ -505,6 +566,25 @@ async def test_two_live_agents_are_told_from_restarts_and_late_heartbeats(
     services, timer, turns, told
 ):
     assert await twins_among(services, turns, {}) == told
+
+
+async def test_the_agents_of_two_nodes_are_no_twins(world, services, timer):
+    world.register(2)
+
+    assert not await twins_among(services, "azazazaz", {})
+    await world.clock.step(2)
+    assert world.metrics.counters[FAILURES].counts == {}
+
+
+async def test_a_receipt_of_an_earlier_term_proves_nothing(world, services, timer):
+    receipts = {}
+    await twins_among(services, "a" * 9, receipts)
+    world.leadership.lose()
+    await world.clock.step(1)
+    world.leadership.gain()
+    await settle()
+
+    assert not await twins_among(services, "AbbAbAb", receipts)
 
 
 @pytest.mark.parametrize("receipt", ["7:1:999", "x", ":" * 9])

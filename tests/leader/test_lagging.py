@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from nodestate.errors import NoLeaderError
+from nodestate.model.encoding import MSGPACK
 from nodestate.model.node import NodeStatus
 from nodestate.model.outcome import (
     Accepted,
@@ -27,6 +28,7 @@ async def lag(world, monkeypatch):
     gate = world.replica.read_gate
 
     async def wait_until_applied(index, *, deadline_s):
+        assert deadline_s == world.config.propose_timeout_s
         await gate.wait()
         return world.replica.applied_index() >= index
 
@@ -52,6 +54,7 @@ async def test_the_first_heartbeat_finds_its_node(world, services, lag):
 
     answer = await beating
     assert (answer.outcome, answer.ttl_ns) == (Accepted(node_count=1), TTL_NS)
+    assert world.proposer.commands == []
 
 
 async def test_a_new_node_gets_its_own_timer(world, services, lag):
@@ -62,6 +65,17 @@ async def test_a_new_node_gets_its_own_timer(world, services, lag):
     assert await starting == TimersAnswer((TTL_NS,))
     await world.clock.step(OWN_S + 1)
     assert world.down() == {1}
+
+
+async def test_nothing_waits_once_the_announced_entry_is_applied(world, services, lag):
+    announced = announcement(world)
+    starting = await begin(services, announced)
+    world.register(1)
+
+    for question in announced, heartbeat_of(1):
+        assert services.answer_at_once(MSGPACK.encode(question)) is not None
+    lag.set()
+    await starting
 
 
 async def test_a_restarted_agent_that_says_ready_is_ready(world, services, lag):

@@ -372,6 +372,8 @@ async def test_a_forced_drain_is_not_complete_while_work_could_not_be_marked(
     await site.step(9)
     assert (done(), [*site.state.draining_keys]) == ([True, False, True], [home])
     assert defect.count < 20, "it is tried with back-off"
+    first, second = site.world.proposed(commands.MarkAllocations)
+    assert first.seed != second.seed
 
     defect.is_mended = True
     await site.step(15)
@@ -627,8 +629,13 @@ async def test_a_heartbeat_that_raises_is_answered_and_blames_its_node(site, def
 
     answer = await ask(site.services, beat_of(2))
 
-    assert isinstance(answer, NotAnswered)
+    text = "node is set aside: ZeroDivisionError"
+    assert answer == NotAnswered(text, may_apply=False)
     assert await site.troubles() == (Trouble("heartbeats", set_aside_count=1),)
+    await site.step(0.25)
+    assert site.said() == {
+        BAD_NODE: "set aside by the leader (heartbeats): ZeroDivisionError"
+    }
 
 
 @pytest.mark.parametrize(

@@ -1,23 +1,50 @@
 """What drains move, when they are over, and what they wait for; ids are of the cases."""
 
+from functools import partial
+
 import pytest
 from hypothesis import given, strategies as st
+from msgspec.structs import replace
 
 from nodestate.fsm.state import State
-from nodestate.model.allocation import Allocation, AllocMetric, DeploymentStatus
-from nodestate.model.command import CompletedDrain, CompleteDrains, MarkAllocations
+from nodestate.model.allocation import (
+    Allocation,
+    AllocMetric,
+    DeploymentStatus,
+    DesiredTransition,
+    RescheduleEvent,
+    RescheduleTracker,
+)
+from nodestate.model.command import (
+    SERVER,
+    CompletedDrain,
+    CompleteDrains,
+    MarkAllocations,
+)
 from nodestate.model.evaluation import Evaluation
-from nodestate.model.job import JobType, MigrateStrategy
+from nodestate.model.job import (
+    DEFAULT_UPDATE,
+    JobKey,
+    JobType,
+    MigrateStrategy,
+    ReschedulePolicy,
+)
 from nodestate.model.node import DrainStrategy
 from nodestate.model.text import Timestamp
 from nodestate.planning.drains import (
+    DRAINS_PER_COMMAND_MAX,
     MARKS_PER_COMMAND_MAX,
     DrainPlan,
+    DrainView,
+    GroupDrain,
+    WaitingDrains,
     Waits,
     drain_commands,
     plan_drains,
     view_drain,
 )
+from nodestate.planning.guard import Guard, of_job, of_node
+from nodestate.planning.moves import Lack, Missing
 from tests.build import new_state
 from tests.conformance.rows import example_of
 from tests.planning.works import (
@@ -55,9 +82,13 @@ class World:
         self.put(3, node(3))
 
     def add_job(self, kind, *groups):
-        made = job(*groups, kind=kind, id=str(kind))
-        self.state.put(State.jobs, made)
-        return made
+        self.state.put(State.jobs, job(*groups, kind=kind, id=str(kind)))
+        return self
+
+    def change(self, id_, **fields):
+        self.state.put(
+            State.allocations, replace(self.state.allocations[id_], **fields)
+        )
 
     def put(self, number, one):
         self.state.put_at(State.nodes, key_of(number), one)
@@ -80,8 +111,8 @@ class World:
             self._allocation_count += 1
         return self
 
-    def plan(self, now_ns=NOW_NS):
-        return finish(plan_drains(self.state, now_ns))
+    def plan(self, now_ns=NOW_NS, **given):
+        return finish(plan_drains(self.state, now_ns, **given))
 
     @property
     def paced(self):
@@ -105,6 +136,12 @@ STOPPING = {"desired_status": "stop"}
 MARKED = {"desired_transition": MARK}
 UNKNOWN = {"deployment_status": None}
 UNHEALTHY = {"deployment_status": DeploymentStatus(healthy=False)}
+OUTGOING = {
+    "desired_transition": DesiredTransition(migrate=True, start_first=True),
+    "next_allocation": "copy",
+}
+ROLLING = group(update=DEFAULT_UPDATE)
+SERVICE_KEY = JobKey(("default", "service"))
 
 
 @pytest.mark.parametrize(
@@ -134,12 +171,10 @@ def test_what_holds_a_drain_up(allocations, is_done):
 @pytest.mark.row("DR36")
 def test_system_work_goes_last():
     """DR36: it is marked once nothing else is left, and then the drain ends."""
-    world = World().add(1, kind=SYSTEM).add(1, **DONE)
+    world = World().add(1, kind=SYSTEM).add(1, **DONE).add(1, 2, SYSTEM)
+    world.put(2, draining(2))
 
-    plan = world.plan()
-
-    assert plan.system_ids == ("a000",)
-    assert plan.completions == ()
+    assert world.plan() == DrainPlan(system_ids=("a000", "a002"))
 
 
 def test_system_work_may_be_left_alone():
@@ -240,6 +275,66 @@ def test_the_oldest_go_first():
     assert world.plan().paced_ids == ("a000", "a001")
 
 
+def test_each_group_of_a_job_moves_by_its_own_limit():
+    world = World().add_job(SERVICE, group("web", 2), group("api", 2))
+
+    world.add(2).add(2, task_group="api")
+
+    assert world.plan().paced_ids == ("a000", "a002")
+
+
+class Skipping(Guard):
+    def __init__(self, subject):
+        self.subject = subject
+
+    def skips(self, subject):
+        return subject == self.subject
+
+
+@pytest.mark.parametrize(
+    ("skipped", "paced_ids"),
+    [(None, ("a000",)), (of_node(key_of(1)), ()), (of_job(SERVICE_KEY), ())],
+)
+def test_what_is_set_aside_is_left_out_and_holds_no_other_drain_up(skipped, paced_ids):
+    world = World().add(1, **OUTGOING).add(1, 3, id="copy")
+    world.put(2, draining(2))
+
+    plan = world.plan(guard=Skipping(skipped))
+
+    assert plan.paced_ids == paced_ids
+    assert plan.completions == (CompletedDrain(key_of(2), 0),)
+
+
+def test_a_pass_looks_again_only_at_the_drains_that_have_changed():
+    world = World().add_job(SERVICE, ROLLING).add(2, **UNHEALTHY)
+    waiting = WaitingDrains()
+    assert world.plan(waiting=waiting).paced_ids == ("a000", "a001")
+
+    world.change("a000", **MARKED)
+    assert world.plan(waiting=waiting).paced_ids == ("a001",)
+    assert waiting.to_survey(world.state, NOW_NS) == []
+
+    world.put(1, node(1))
+    assert world.plan(waiting=waiting) == DrainPlan()
+
+
+def test_a_node_whose_allocations_raise_leaves_none_of_them_waiting():
+    waiting, found = WaitingDrains(), World().add(1).state.allocations_on(key_of(1))
+
+    with pytest.raises(AttributeError):
+        waiting.add(key_of(1), LATER.ns, [*found, None])
+
+    assert (waiting.queues, waiting.deadlines) == ({}, {})
+
+
+@pytest.mark.parametrize(
+    "part", ["forced_ids", "paced_ids", "system_ids", "completions"]
+)
+def test_a_plan_with_any_part_is_not_empty(part):
+    assert DrainPlan(next_deadline_ns=1).is_empty
+    assert not DrainPlan(**{part: ("x",)}).is_empty
+
+
 @given(
     there=st.lists(
         st.tuples(
@@ -281,24 +376,21 @@ def test_marks_come_first_and_only_paced_ones_are_held_to_their_group():
         forced_ids=tuple(f"f{one}" for one in range(MARKS_PER_COMMAND_MAX + 1)),
         paced_ids=("p",),
         system_ids=("s",),
-        completions=(CompletedDrain(key_of(1), 5),),
+        completions=(CompletedDrain(key_of(1), 5),) * (DRAINS_PER_COMMAND_MAX + 1),
     )
     seeds = (bytes([number]) for number in range(9))
 
-    *marks, end = drain_commands(plan, NOW_NS, lambda: next(seeds))
+    commands = list(drain_commands(plan, NOW_NS, lambda: next(seeds)))
 
-    assert isinstance(end, CompleteDrains)
-    assert end.drains == plan.completions
-    shown = [
-        (len(one.ids), one.is_drain, one.is_paced, one.seed)
-        for one in marks
-        if isinstance(one, MarkAllocations)
-    ]
-    assert shown == [
-        (MARKS_PER_COMMAND_MAX, True, False, b"\0"),
-        (1, True, False, b"\1"),
-        (1, True, True, b"\2"),
-        (1, True, False, b"\3"),
+    mark = partial(MarkAllocations, at_ns=NOW_NS, asked_by=SERVER, is_drain=True)
+    end = partial(CompleteDrains, at_ns=NOW_NS, asked_by=SERVER)
+    assert commands == [
+        mark(ids=plan.forced_ids[:-1], seed=b"\0"),
+        mark(ids=plan.forced_ids[-1:], seed=b"\1"),
+        mark(ids=("p",), seed=b"\2", is_paced=True),
+        mark(ids=("s",), seed=b"\3"),
+        end(drains=plan.completions[:-1]),
+        end(drains=plan.completions[-1:]),
     ]
     assert list(drain_commands(DrainPlan(), NOW_NS, bytes)) == []
 
@@ -309,14 +401,80 @@ def test_marks_come_first_and_only_paced_ones_are_held_to_their_group():
 def test_a_drain_says_what_moves_and_what_waits():
     world = World().add(1, **DONE).add(1, **STOPPING).add(1, **MARKED).add(4).add(9, 2)
 
-    found = world.group()
+    assert view_drain(world.state, key_of(1), NOW_NS) == DrainView(
+        is_draining=True,
+        deadline_ns=LATER.ns,
+        ignore_system_jobs=False,
+        groups=(
+            GroupDrain(
+                job_key=SERVICE_KEY,
+                task_group="web",
+                job_type=SERVICE,
+                moving_ids=("a001", "a002"),
+                next_ids=("a003", "a004", "a005", "a006"),
+                waiting_ids=(),
+                waits=Waits.NOTHING,
+                wanted_count=10,
+                max_parallel=1,
+                settled_count=13,
+                finished_count=1,
+                outgoing=(),
+            ),
+        ),
+    )
 
-    assert found.finished_count == 1
-    assert found.moving_ids == ("a001", "a002")
-    assert found.next_ids == ("a003", "a004", "a005", "a006")
-    assert found.waiting_ids == ()
-    assert found.waits is Waits.NOTHING
-    assert (found.wanted_count, found.max_parallel, found.settled_count) == (10, 1, 13)
+
+@pytest.mark.parametrize("gone", [{"task_group": "gone"}, {"job_id": "gone"}])
+def test_a_group_that_is_gone_wants_nothing_and_waits_for_the_deadline(gone):
+    found = World().add(1, **gone).group()
+
+    assert (found.wanted_count, found.max_parallel) == (0, 0)
+    assert (found.waiting_ids, found.waits) == (("a000",), Waits.DEADLINE)
+
+
+@pytest.mark.parametrize(
+    ("ago_ns", "lack"), [(0, Lack.GIVEN_UP), (HOUR_NS, Lack.FAILED)]
+)
+def test_a_drain_says_what_the_copy_of_an_outgoing_allocation_lacks(ago_ns, lack):
+    once = ReschedulePolicy(attempts=1, interval=HOUR_NS)
+    tried = RescheduleTracker(
+        events=(RescheduleEvent(reschedule_time=NOW_NS - ago_ns),)
+    )
+    world = World().add_job(SERVICE, group(reschedule_policy=once)).add(1, **OUTGOING)
+    world.add(1, 2, id="copy", client_status="failed", reschedule_tracker=tried)
+
+    old, copy = world.state.allocations.values()
+    assert world.group().outgoing == (Missing(old, lack, copy),)
+
+
+def copy_that_lacks(lack):
+    return {"moving_ids": ("a",), "outgoing": (Missing(Allocation(), lack),)}
+
+
+@pytest.mark.parametrize(
+    ("fields", "if_draining", "otherwise"),
+    [
+        ({}, False, False),
+        ({"moving_ids": ("a",)}, True, True),
+        ({"next_ids": ("a",)}, True, False),
+        ({"waits": Waits.MAX_PARALLEL}, True, False),
+        ({"waits": Waits.HEALTH}, True, False),
+        ({"waits": Waits.FINISH}, True, False),
+        ({"waits": Waits.ROOM}, False, False),
+        ({"waits": Waits.DEADLINE}, False, False),
+        (copy_that_lacks(Lack.HEALTH), True, True),
+        (copy_that_lacks(Lack.ROOM), False, False),
+        (copy_that_lacks(Lack.UNHEALTHY), False, False),
+        (copy_that_lacks(Lack.GIVEN_UP) | {"waits": Waits.MAX_PARALLEL}, False, False),
+    ],
+)
+def test_a_drain_advances_while_work_can_leave_without_help(
+    fields, if_draining, otherwise
+):
+    groups = (World().add(1, **DONE).group()._replace(**fields),)
+
+    assert DrainView(True, None, False, groups).is_advancing is if_draining
+    assert DrainView(False, None, False, groups).is_advancing is otherwise
 
 
 @pytest.mark.parametrize(
@@ -325,7 +483,11 @@ def test_a_drain_says_what_moves_and_what_waits():
         (World().add(10), Waits.MAX_PARALLEL),
         (World().add(9).add(1, 2, **UNKNOWN), Waits.HEALTH),
         (World(0).add(10), Waits.DEADLINE),
-        (World().add(1, task_group="gone"), Waits.DEADLINE),
+        (World().add(9).add(1, 2, **UNKNOWN, **MARKED), Waits.MAX_PARALLEL),
+        (World().add(9).add(1, 2, **UNKNOWN, task_group="api"), Waits.MAX_PARALLEL),
+        (World().add(9).add(1, 2, **UNHEALTHY), Waits.MAX_PARALLEL),
+        (World().add_job(SERVICE, ROLLING).add(9).add(1, 2, **UNHEALTHY), Waits.HEALTH),
+        (World().add_job(SERVICE, ROLLING).add(10), Waits.MAX_PARALLEL),
     ],
 )
 def test_what_a_group_waits_for(world, waits):
@@ -393,8 +555,9 @@ def test_a_drain_that_is_only_thought_of():
     assert forced.groups[0].next_ids == ("a000", "a001", "a002")
 
 
-def test_a_drain_of_a_node_that_nobody_knows():
-    assert view_drain(new_state(), key_of(1), NOW_NS, DrainStrategy()) is None
+@pytest.mark.parametrize("asked", [DrainStrategy(), None])
+def test_a_drain_of_a_node_that_nobody_knows(asked):
+    assert view_drain(new_state(), key_of(1), NOW_NS, asked) is None
 
 
 @pytest.mark.row("DR33")
@@ -404,10 +567,11 @@ def test_a_drain_is_done_when_only_system_work_is_left():
     assert found.is_done
 
 
-def test_what_is_viewed_is_what_is_planned():
-    world = World(3).add(5).add(6, 2)
+@pytest.mark.parametrize("elsewhere", [0, 6])
+def test_what_is_viewed_is_what_is_planned(elsewhere):
+    world = World(2, 5 + elsewhere).add(5).add(elsewhere, 2)
 
-    assert world.group().next_ids == world.plan().paced_ids
+    assert world.group().next_ids == world.plan().paced_ids == ("a000", "a001")
 
 
 # One pass, row by row
@@ -509,11 +673,15 @@ def test_a_view_is_forced_from_its_deadline_on():
     assert [len(one.groups[0].next_ids) for one in views if one] == [0, 3]
 
 
-@pytest.mark.parametrize(("deadline", "count"), [(0, 0), (1, 0), (-1, 3)])
-def test_a_drain_that_is_thought_of_is_forced_if_it_says_so(deadline, count):
+@pytest.mark.parametrize(
+    ("deadline", "deadline_ns", "count"), [(0, None, 0), (1, NOW_NS + 1, 0), (-1, 0, 3)]
+)
+def test_a_drain_that_is_thought_of_is_forced_if_it_says_so(
+    deadline, deadline_ns, count
+):
     world = World(0).add(3)
     asked = DrainStrategy(deadline=deadline)
 
     view = view_drain(world.state, key_of(1), NOW_NS, asked)
 
-    assert len(view.groups[0].next_ids) == count
+    assert (view.deadline_ns, len(view.groups[0].next_ids)) == (deadline_ns, count)
