@@ -1,0 +1,9 @@
+"""Both sides of a state version, for tests of its guards."""
+
+import pytest
+
+
+def around(first):
+    """Run a test with `version` just before `first` and at it; `is_new` says which."""
+    sides = [(first - 1, False), (first, True)]
+    return pytest.mark.parametrize(("version", "is_new"), sides)
