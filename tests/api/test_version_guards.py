@@ -139,7 +139,7 @@ def catch_up_to(api, monkeypatch, version):
     [(versions.SERVICES_VERSION, "nomad"), (versions.SERVICE_HEALTH_VERSION, "consul")],
 )
 async def test_only_a_server_that_is_behind_catches_up_to_register_a_service(
-    api, monkeypatch, version, provider, is_behind
+    api, impatient, monkeypatch, version, provider, is_behind
 ):
     await run_job(api)
     set_version(api.replica.state(), version - is_behind)
@@ -153,7 +153,7 @@ async def test_only_a_server_that_is_behind_catches_up_to_register_a_service(
 
 @around(versions.ADMISSIONS_VERSION)
 async def test_a_task_gets_no_token_if_an_older_snapshot_is_restored_meanwhile(
-    api, monkeypatch, version, is_new
+    api, impatient, monkeypatch, version, is_new
 ):
     await run_job(api)
     (id_,) = api.replica.state().allocations
