@@ -162,10 +162,13 @@ async def test_silent_nodes_are_marked_down_in_bounded_batches(world):
 
 class TestStandingStill:
     async def test_a_stopped_process_marks_nobody_down(self, world, services, timer):
-        world.clock.pause(3_600)
-        await world.clock.step(FAILOVER_S - 2 * TICK_S)
+        world.clock.pause(3_600.125)
+        with capture_logs() as logs:
+            await world.clock.step(FAILOVER_S - 2 * TICK_S)
         assert world.down() == set()
         assert world.metrics.count(STANDSTILLS) == 1
+        (line,) = (one for one in logs if one["log_level"] == "warning")
+        assert (line["gap_s"], line["timer_count"]) == (3_600.125, 1)
 
         await world.clock.step(3 * TICK_S)
         assert world.down() == {1}
@@ -397,6 +400,17 @@ class TestTimersFollowTheNodes:
         await world.clock.step(FAILOVER_S)
 
         assert world.down() == {1}
+
+    async def test_all_nodes_are_visited_at_most_once_a_second(self, world, services):
+        await world.clock.step(2)
+        world.register(1)
+        await world.clock.step(TICK_S)
+        world.register(2)
+
+        await world.clock.step(1 - TICK_S)
+        assert world.metrics.gauges[EXPECTED]() == 1
+        await world.clock.step(TICK_S)
+        assert world.metrics.gauges[EXPECTED]() == 2
 
     async def test_a_purge_of_which_nobody_told(self, world, services):
         world.register(1, 2)

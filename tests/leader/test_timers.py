@@ -24,19 +24,22 @@ def test_a_timer_fires_once_and_never_early(timers):
     assert len(timers) == 0
 
 
-def test_timers_of_neighbouring_ticks_fire_each_at_its_own(timers):
+def test_timers_of_neighbouring_ticks_fire_each_at_its_own():
+    timers = NodeTimers(now_s=0.0)
     for tick in range(1, 9):
-        timers.start(key_of(tick), 100.0 + tick * TICK_S)
+        timers.start(key_of(tick), tick * TICK_S)
 
     for tick in range(1, 9):
-        assert timers.take_due(100.0 + tick * TICK_S) == [key_of(tick)]
+        assert timers.take_due(tick * TICK_S) == [key_of(tick)]
 
 
 def test_a_timer_for_the_past_fires_with_the_next_tick(timers):
+    timers.start(B, 200.0)
     timers.start(A, 70.0)
     assert timers.take_due(100.0) == []
-    assert timers.take_due(150.0) == [A]
+    assert timers.take_due(100.0 + TICK_S) == [A]
 
+    timers.take_due(150.0)
     timers.start(A, 120.0)
     assert timers.take_due(150.0) == []
     assert timers.take_due(150.0 + TICK_S) == [A]
