@@ -66,8 +66,6 @@ def decide_node_evaluations(
     for job in state.system_jobs():
         if job.is_wanted_on(node):
             wanted.setdefault(job.key, (job.type, job.priority))
-    if not wanted:
-        return []
     ids = {job_key: derived_id(cause.seed, key, job_key) for job_key in wanted}
     return [
         EvaluationCreated(
@@ -239,7 +237,7 @@ class _Updates:
     def _cancel_blocked(self, successful: Evaluation) -> None:
         """Cancel the job's blocked evaluations: nothing is left to place."""
         for evaluation in self._of_job(successful.job_key):
-            if evaluation.is_blocked and evaluation.id != successful.id:
+            if evaluation.is_blocked:
                 canceled = replace(
                     evaluation,
                     status=EVAL_CANCELED,

@@ -424,8 +424,7 @@ def decide_set_eligibility(
     elif node.scheduling_eligibility == wanted:
         return []
     message = MARKED_ELIGIBLE if is_opening else MARKED_INELIGIBLE
-    details = reason_details(state, command) if command.reason else None
-    event = cluster_event(message, command.at_ns, index, details)
+    event = cluster_event(message, command.at_ns, index, reason_details(state, command))
     updated = replace(
         node,
         scheduling_eligibility=wanted,

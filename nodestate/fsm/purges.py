@@ -3,28 +3,13 @@
 from nodestate.fsm.cases import case_of_hold
 from nodestate.fsm.evaluations import Cause, decide_node_evaluations
 from nodestate.fsm.holds import decide_stop_repairs
-from nodestate.fsm.nodes import (
-    UNKNOWN_NODE,
-    refuse_changed,
-)
+from nodestate.fsm.nodes import UNKNOWN_NODE, refuse_changed
 from nodestate.fsm.rules import decides, evolves
 from nodestate.fsm.state import State
-from nodestate.model.command import (
-    PurgeNodes,
-)
-from nodestate.model.event import (
-    Event,
-    NodePurged,
-)
-from nodestate.model.holds import (
-    SHUTDOWN,
-    is_pinned,
-    placed_holds,
-    refuse_held,
-)
-from nodestate.model.node import (
-    NodeStatus,
-)
+from nodestate.model.command import PurgeNodes
+from nodestate.model.event import Event, NodePurged
+from nodestate.model.holds import SHUTDOWN, is_pinned, placed_holds, refuse_held
+from nodestate.model.node import NodeStatus
 from nodestate.model.outcome import Refused
 from nodestate.model.versions import LIVE_BUDGETS_VERSION
 
@@ -61,7 +46,7 @@ def decide_purge(
 
 @evolves(NodePurged)
 def evolve_node_purged(state: State, event: NodePurged) -> None:
-    """Remove the record, its secret and its admission."""
+    """Remove the record, its secret and its admission; only the index of `nodes` moves."""
     state.remove(State.nodes, event.key)
     state.remove(State.node_secrets, event.key)
     state.remove(State.admissions, event.key)
