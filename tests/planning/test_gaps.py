@@ -91,28 +91,112 @@ def test_the_verdict_is_what_the_drain_does_and_the_advice_helps():
     assert seen > {"none", "fewer", "outage", "To avoid it", "To keep some running"}
 
 
+def slow(count, at_once, **fields):
+    migrate = replace(SLOW, max_parallel=at_once)
+    return Moving(with_group(web(count=count, **fields), migrate=migrate))
+
+
+def within(seconds):
+    return replace(HOUR, deadline=seconds * SECOND_NS)
+
+
+START_FIRST = "start replacements first (-start-first)."
+
+
 @pytest.mark.parametrize(
-    ("cluster", "strategy", "words"),
+    ("cluster", "strategy", "before", "least", "advice"),
     [
-        (Moving, HOUR, "To avoid it: start replacements first (-start-first)."),
-        (Moving, LOST, "other nodes"),
+        (Moving, HOUR, 1, 0, f"To avoid it: {START_FIRST}"),
+        (Moving, LOST, 1, 0, "Only instances on other nodes outlast a loss."),
         (
-            lambda: Moving(with_group(web(), migrate=SLOW)),
+            lambda: slow(1, 1),
             replace(FIRST, deadline=SLOW.min_healthy_time),
-            "deadline well over 10s.",
+            1,
+            0,
+            "To avoid it: give a deadline well over 10s.",
         ),
-        (lambda: Moving(web(**STICKY)), FIRST, "it has a sticky disk."),
-        (lambda: Moving(web(wish=False)), HOUR, "its job forbids"),
-        (lambda: Moving(version=6), HOUR, "upgrade"),
-        (lambda: Moving().begin(), FORCED, "deadline"),
-        (lambda: sick(Moving().begin()), FIRST, "healthy"),
+        (
+            lambda: slow(5, 2),
+            within(20),
+            5,
+            2,
+            f"To avoid it: give a deadline well over 30s, and {START_FIRST}",
+        ),
+        (lambda: slow(5, 2), within(31), 5, 3, f"To avoid it: {START_FIRST}"),
+        (
+            lambda: slow(2, 0),
+            within(20),
+            2,
+            0,
+            "To avoid it: set migrate { max_parallel = 1 }, "
+            f"and give a deadline well over 20s, and {START_FIRST}",
+        ),
+        (
+            lambda: slow(2, 2, **STICKY),
+            within(20),
+            2,
+            0,
+            "To keep some running: set migrate { max_parallel = 1 }, "
+            "and give a deadline well over 20s.",
+        ),
+        (
+            lambda: Moving(web(**STICKY)),
+            FIRST,
+            1,
+            0,
+            "No copy starts first: it has a sticky disk.",
+        ),
+        (
+            lambda: Moving(web(count=2, wish=False)),
+            HOUR,
+            2,
+            1,
+            "No copy starts first: a version of its job forbids that.",
+        ),
+        (
+            lambda: Moving(others=0),
+            FIRST,
+            1,
+            0,
+            "To avoid it: provide a node that can take it.",
+        ),
+        (
+            lambda: Moving(replace(web(), constraints=(ONE_A_DATACENTER,))),
+            HOUR,
+            1,
+            0,
+            "To avoid it: see that its distinct_property allows the extra copy, "
+            f"and {START_FIRST}",
+        ),
+        (
+            lambda: Moving(version=6),
+            FIRST,
+            1,
+            0,
+            "To avoid it: finish the upgrade of the servers.",
+        ),
+        (
+            lambda: Moving().begin(),
+            FORCED,
+            1,
+            0,
+            f"To avoid it: give a deadline well over 0s, and {START_FIRST}",
+        ),
+        (
+            lambda: sick(Moving().begin()),
+            FIRST,
+            1,
+            0,
+            "To avoid it: get all its allocations healthy.",
+        ),
     ],
 )
-def test_an_outage_has_its_line(cluster, strategy, words):
+def test_a_gap_has_its_size_and_all_that_would_help(
+    cluster, strategy, before, least, advice
+):
     said = verdict(cluster(), strategy)
 
-    assert said.gap == "outage"
-    assert words in said.advice
+    assert said[1:] == ("fewer" if least else "outage", before, least, advice)
 
 
 def test_a_distinct_property_does_not_make_the_advice_false():
@@ -123,25 +207,34 @@ def test_a_distinct_property_does_not_make_the_advice_false():
     assert ("distinct_property" in advice) == (really(cluster, FIRST)[0] != "none")
 
 
+KEEP_SYSTEM = "To keep it while the node is up: leave system jobs (-ignore-system)."
+
+
 @pytest.mark.parametrize(
-    ("kind", "strategy", "gap"),
+    ("kind", "strategy", "expected"),
     [
-        (JobType.BATCH, FIRST, "interrupted"),
-        (JobType.BATCH, ENDLESS, "none"),
-        (JobType.SYSTEM, FIRST, "fewer"),
-        (JobType.SYSTEM, replace(FORCED, ignore_system_jobs=True), "none"),
+        (
+            JobType.BATCH,
+            FIRST,
+            ("interrupted", 1, 0, "To avoid it: drain without a deadline."),
+        ),
+        (JobType.BATCH, ENDLESS, ("none", 1, 1, "")),
+        (JobType.SYSTEM, FIRST, ("fewer", 2, 1, KEEP_SYSTEM)),
+        (JobType.SYSTEM, replace(FORCED, ignore_system_jobs=True), ("none", 2, 2, "")),
     ],
 )
-def test_only_services_are_advised_to_start_first(kind, strategy, gap):
+def test_only_services_are_advised_to_start_first(kind, strategy, expected):
     cluster = Moving(others=0).register(sized("b", 1, kind=kind, migrate=None)).rest()
 
     said = verdict(cluster.add(roomy(1)).rest(), strategy, job="b")
 
-    assert (said.gap, "first" in said.advice) == (gap, False)
+    assert said[1:] == expected
 
 
 def test_a_preview_that_was_given_up_promises_nothing():
-    assert verdict(Moving(), HOUR, work_max=1).gap == "unknown"
+    said = verdict(Moving(web(count=2)), LOST, work_max=1)
+
+    assert (said.gap, said.advice) == ("unknown", "")
 
 
 @pytest.mark.parametrize("parallel", [1, 2, 3])

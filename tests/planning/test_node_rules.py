@@ -6,12 +6,15 @@ from msgspec.structs import replace
 from nodestate.fsm.state import State
 from nodestate.model.batch import Parameterized
 from nodestate.model.command import (
+    SERVER,
     ExpireConditions,
     MissHeartbeats,
     SetHold,
     SetOverallBudget,
     SetRuleStanding,
+    TakeRuleStep,
 )
+from nodestate.model.holds import HOLDS_MAX
 from nodestate.model.job import JobType
 from nodestate.model.node import NodeStatus
 from nodestate.model.node_rule import (
@@ -23,9 +26,17 @@ from nodestate.model.node_rule import (
     Standing,
     Step,
 )
-from nodestate.planning.node_rules import has_work, judge_rule, pinned
+from nodestate.planning.node_rules import Finding, has_work, judge_rule, pinned
 from tests.build import SECOND_NS, job, key
-from tests.fsm.entries import N1, SEED, purge, register, registration, stop_drain
+from tests.fsm.entries import (
+    N1,
+    SEED,
+    START_NS,
+    purge,
+    register,
+    registration,
+    stop_drain,
+)
 from tests.fsm.ruling import Ruled, put_rule
 from tests.fsm.work import register_job
 from tests.steps import finish
@@ -363,6 +374,215 @@ def test_the_only_node_of_a_rule_is_closed():
     log.tell(1)
 
     assert log.act() == [1]
+
+
+# What a rule's status says of a node
+
+
+def finding(phase, description="", step=None, due_s=None, **fields):
+    due_ns = None if due_s is None else START_NS + due_s * SECOND_NS
+    return Finding(N1, phase, description, step, due_ns, **fields)
+
+
+def suspend(log):
+    log.accept(SetRuleStanding(at_ns=1, name="disk", standing=Standing.SUSPENDED))
+
+
+def fill_holds(log):
+    for number in range(HOLDS_MAX):
+        log.accept(SetHold(at_ns=1, key=N1, owner=f"o{number}", seed=SEED))
+
+
+@pytest.mark.parametrize(
+    ("rule", "change", "expected"),
+    [
+        ({}, None, finding("pending", step="close", matching_count=10)),
+        ({"for_": MINUTE}, None, finding("pending", due_s=60)),
+        ({}, lambda log: lose(log, 1), finding("pending", "the node is down")),
+        ({}, suspend, finding("waiting", "the rule is suspended")),
+        ({}, fill_holds, finding("waiting", f"the node has {HOLDS_MAX} holds")),
+    ],
+)
+def test_an_open_node_says_why_it_is_not_closed_yet(rule, change, expected):
+    log = ruled(**rule)
+    log.tell(1)
+    if change:
+        change(log)
+
+    plan = log.plan()
+
+    assert plan[2:] == (1, 10, [expected], "")
+    assert plan.due_ns == expected.due_ns
+
+
+@pytest.mark.parametrize(
+    ("budget", "overall", "text"),
+    [
+        (Budget(nodes=1), Budget(), "the rule's budget of 1 is used up"),
+        (
+            Budget(nodes=1, per="Meta.rack"),
+            Budget(),
+            'the rule\'s budget of 1 for Meta.rack "r1" is used up',
+        ),
+        (Budget(nodes=2), Budget(nodes=1), "the budget of 1 over all rules is used up"),
+    ],
+)
+def test_a_waiting_node_names_the_budget_that_is_used_up(budget, overall, text):
+    log = ruled(budget=budget)
+    log.accept(SetOverallBudget(at_ns=1, budget=overall))
+    log.tell(1, 3)
+
+    assert log.plan().findings[1] == Finding(key(3), "waiting", text)
+
+
+def recover(log):
+    log.tell(1, healthy=True)
+
+
+def postpone(log):
+    (drain,) = log.due()
+    log.accept(replace(drain, step=Step.POSTPONE, reason="no room"))
+
+
+def forget_condition(log):
+    log.tell(1, ttl=1)
+    log.accept(ExpireConditions(at_ns=log.now_ns + 2, keys=(N1,)))
+
+
+def down_for(seconds):
+    def change(log):
+        lose(log, 1)
+        log.now_ns += seconds * SECOND_NS
+
+    return change
+
+
+DRAINING = {"action": Action.DRAIN}
+GONE_AT_NS = (START_NS // SECOND_NS + DAY_S) * SECOND_NS
+PURGE_IT = "down for over an hour; purge it if it is gone for good"
+
+
+@pytest.mark.parametrize(
+    ("rule", "changes", "expected"),
+    [
+        ({}, [], finding("held")),
+        ({}, [Ruled.release], finding("excused", "opened by hand")),
+        ({}, [recover], finding("recovering", "recovered", "release")),
+        ({}, [recover, Ruled.act], finding(None, due_s=DAY_S)),
+        ({}, [Ruled.release, recover], finding(None, step="forget")),
+        ({"recover_after": MINUTE}, [recover], finding("recovering", due_s=60)),
+        (
+            {"recover_after": MINUTE},
+            [lambda log: log.tell(1, healthy=None)],
+            finding("recovering", "the condition was cleared", "release"),
+        ),
+        (
+            {"release_by_hand": True},
+            [recover],
+            finding("needs_person", "recovered; release it by hand"),
+        ),
+        (
+            {"relapses": Relapses(count=2)},
+            [recover, Ruled.act, lambda log: log.tell(1), Ruled.act, recover],
+            finding("needs_person", "closed 2 times; release it by hand"),
+        ),
+        (
+            {},
+            [lambda log: log.left_out.add(N1)],
+            finding("held", "the rule no longer applies", "release"),
+        ),
+        ({}, [forget_condition], finding("needs_person", "the condition is unknown")),
+        ({}, [down_for(3599)], finding("held")._replace(due_ns=GONE_AT_NS)),
+        (
+            {},
+            [down_for(3600)],
+            finding("needs_person", PURGE_IT)._replace(due_ns=GONE_AT_NS),
+        ),
+        ({}, [down_for(DAY_S)], finding("held", "down for a day", "release")),
+        (
+            {"release_by_hand": True},
+            [down_for(DAY_S)],
+            finding("needs_person", PURGE_IT),
+        ),
+        (DRAINING, [], finding("held", "looking for room for its work", "drain")),
+        (DRAINING, [postpone], finding("needs_room", "no room", "drain")),
+        (DRAINING, [suspend], finding("held", "the rule is suspended")),
+        (DRAINING, [Ruled.act], finding("draining")),
+        (
+            REPAIRING,
+            [Ruled.act, lambda log: log.accept(stop_drain())],
+            finding(
+                "needs_person", "the drain was cancelled, so nothing is dispatched"
+            ),
+        ),
+        (
+            REPAIRING,
+            [Ruled.act, Ruled.end_drain],
+            finding("needs_person", "cannot dispatch: parameterized job not found"),
+        ),
+        (
+            REPAIRING,
+            [put_repair_job, Ruled.act, Ruled.end_drain],
+            finding("held", step="dispatch"),
+        ),
+        (
+            {"dispatch": Repair(job_id="repair")},
+            [put_repair_job, Ruled.act, recover],
+            finding("recovering", "waiting for the end of its repair", due_s=1),
+        ),
+        (
+            {"dispatch": Repair(job_id="repair")},
+            [put_repair_job, Ruled.act, recover, lambda log: log.act(3600)],
+            finding(
+                "needs_person",
+                "its repair has not ended in an hour; a release stops it",
+                due_s=3601,
+            ),
+        ),
+    ],
+)
+def test_a_node_that_was_closed_says_what_it_waits_for(rule, changes, expected):
+    log = ruled(**rule)
+    log.tell(1)
+    log.accept(*log.due())
+
+    for change in changes:
+        change(log)
+
+    assert log.plan().findings == [expected]
+
+
+def test_the_leader_asks_in_its_own_name_and_for_the_rule_that_it_has_judged():
+    log = ruled(budget=Budget(nodes=1, per="Meta.rack"))
+    rule_index = log.index
+    log.tell(1)
+    assert log.due() == [
+        TakeRuleStep(
+            at_ns=START_NS,
+            asked_by=SERVER,
+            rule="disk",
+            rule_index=rule_index,
+            key=N1,
+            step=Step.CLOSE,
+            cause=("unhealthy", START_NS),
+            group="r1",
+            computed_class=log.node().computed_class,
+            seed=SEED,
+        )
+    ]
+
+    log.tell(*range(2, 7))
+    assert log.due() == [
+        SetRuleStanding(
+            at_ns=START_NS,
+            asked_by=SERVER,
+            name="disk",
+            standing=Standing.SUSPENDED,
+            description="6 of 10 nodes were unhealthy",
+            cas_index=rule_index,
+        )
+    ]
+    assert not any(one.step for one in log.plan().findings)
 
 
 # Nodes that are down

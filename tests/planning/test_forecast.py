@@ -1,0 +1,285 @@
+"""The whole rollout that `job plan` foretells: steps, duration, failure and risks."""
+
+import pytest
+from msgspec.structs import replace
+
+from nodestate.model.command import UpdateSetting
+from nodestate.model.job import DEFAULT_UPDATE, Constraint, JobType, UpdateStrategy
+from nodestate.model.settings import SchedulerSettings
+from nodestate.model.versions import LATEST_VERSION
+from nodestate.planning.forecast import dry_run, forecast
+from nodestate.planning.roster import Roster
+from tests.build import SECOND_NS, new_state
+from tests.planning.clusters import roomy
+from tests.planning.rolling import Rolling, running, service, with_group
+from tests.planning.works import group, job, with_command
+from tests.steps import finish
+
+STOPS = "After 10m0s without progress it fails and stops where it is."
+DOWN = "The group is down until the new allocations run. "
+NEEDS_BLOCK = DOWN + "An Update block with MaxParallel above 0 replaces them in steps."
+NEEDS_CANARY = DOWN + "A Canary, or a MaxParallel below its Count, keeps it up."
+MANUAL = "HealthCheck is manual: each step waits for an operator's verdict."
+WAIT = "Wait for an operator to promote 1 allocation (nodestate job promote)"
+CANARY = [
+    ("canary", 1, "Start 1 allocation as canary, beside the old ones"),
+    ("promote", 1, WAIT),
+    ("stop", 1, "Stop 1 allocation made surplus by the canaries"),
+]
+
+
+def foretold(cluster, wanted):
+    """Return by group the steps, the least seconds, what a failure does, and the risks."""
+    state, known = cluster.state, cluster.job
+    proposed = replace(
+        wanted,
+        version=known.version + 1,
+        create_index=known.create_index,
+        job_modify_index=cluster.index + 1,
+    )
+    at = cluster.index, cluster.now_ns, Roster(state, known.key)
+    first = finish(dry_run(state, proposed, *at))
+    return {
+        name: (
+            [(step.action, step.count, step.text) for step in one.steps],
+            one.duration_min / SECOND_NS,
+            one.on_failure,
+            *one.risks,
+        )
+        for name, one in finish(forecast(state, proposed, first, *at)).items()
+    }
+
+
+def replacing(count, at_a_time):
+    pace = f"{at_a_time} at a time as new ones become healthy"
+    return "replace", count, f"Replace {count} allocations, {pace}"
+
+
+def in_place(count):
+    return "in-place", count, f"Update {count} allocations in place, without a restart"
+
+
+def at_once(count):
+    return "replace", count, f"Replace {count} allocations at once"
+
+
+@pytest.fixture(scope="module")
+def four():
+    return running(service("old", 4))
+
+
+@pytest.mark.parametrize(
+    ("wanted", "expected"),
+    [
+        (service("new"), ([replacing(4, 1)], 40, STOPS)),
+        (service("new", max_parallel=3), ([replacing(4, 3)], 20, STOPS)),
+        (service("new", max_parallel=5), ([replacing(4, 4)], 10, STOPS, NEEDS_CANARY)),
+        (service("new", max_parallel=0), ([at_once(4)], 0, "", NEEDS_BLOCK)),
+        (service("new", health_check="manual"), ([replacing(4, 1)], 0, STOPS, MANUAL)),
+        (
+            service("old", 7, max_parallel=2),
+            ([in_place(4), ("place", 3, "Start 3 allocations")], 10, STOPS),
+        ),
+        (
+            service("new", 7, max_parallel=2),
+            ([("place", 3, "Start 3 allocations"), replacing(4, 2)], 30, STOPS),
+        ),
+        (
+            service("old", 3),
+            (
+                [("stop", 1, "Stop 1 allocation no longer needed"), in_place(3)],
+                10,
+                STOPS,
+            ),
+        ),
+        (
+            service("new", 0),
+            ([("stop", 4, "Stop 4 allocations no longer needed")], 0, ""),
+        ),
+        (service("new", canary=1), ([*CANARY, replacing(3, 1)], 40, STOPS)),
+        (
+            service("new", 8, canary=1, max_parallel=2),
+            (
+                [*CANARY, ("place", 4, "Start 4 allocations"), replacing(3, 2)],
+                40,
+                STOPS,
+            ),
+        ),
+        (
+            service("new", canary=6, auto_promote=True),
+            (
+                [
+                    ("canary", 6, "Start 6 allocations as canary, beside the old ones"),
+                    ("promote", 6, "Promote 6 allocations once healthy"),
+                    ("stop", 6, "Stop 6 allocations made surplus by the canaries"),
+                ],
+                10,
+                STOPS,
+            ),
+        ),
+        (
+            service("new", progress_deadline=0, auto_revert=True),
+            (
+                [replacing(4, 1)],
+                40,
+                "If an allocation is unhealthy it fails, "
+                "and the job goes back to version 0.",
+            ),
+        ),
+    ],
+)
+def test_a_service_is_rolled_out_by_its_update_block(four, wanted, expected):
+    assert foretold(four, wanted) == {"web": expected}
+
+
+def test_a_stopped_job_has_no_rollout(four):
+    assert foretold(four, replace(service("new"), stop=True)) == {}
+
+
+def test_allocations_that_never_ran_are_replaced_first_and_nothing_is_stable():
+    def plain(command):
+        return replace(service(command, 5), explicit_update=False)
+
+    cluster = Rolling().add(roomy(1)).register(plain("old")).lead()
+    cluster.judge(*cluster.instances()[:2])
+
+    pending = "replace", 3, "Replace 3 allocations still pending, at once"
+    assert foretold(cluster, plain("new")) == {
+        "web": ([pending, replacing(2, 1)], 30, STOPS)
+    }
+    assert foretold(cluster, service("new", 5, auto_revert=True))["web"][2] == (
+        "After 10m0s without progress it fails, "
+        "and there is no stable version to go back to."
+    )
+
+
+@pytest.mark.parametrize(
+    ("is_automatic", "text"),
+    [(True, "Promote 1 allocation once healthy"), (False, WAIT)],
+)
+def test_canaries_are_promoted_automatically_only_if_all_groups_say_so(
+    is_automatic, text
+):
+    def groups(command):
+        updates = {
+            "a": replace(DEFAULT_UPDATE, canary=1, auto_promote=True),
+            "b": replace(DEFAULT_UPDATE, canary=1, auto_promote=is_automatic),
+            "c": DEFAULT_UPDATE,
+            "d": None,
+        }
+        made = (group(name, 1, update=one) for name, one in updates.items())
+        return with_command(job(*made), command)
+
+    steps, *_ = foretold(running(groups("old"), 1), groups("new"))["a"]
+
+    assert steps[1] == ("promote", 1, text)
+
+
+def test_a_version_that_fits_in_part_or_nowhere_is_a_risk(four):
+    nowhere = (Constraint(l_target="${node.class}", operand="=", r_target="none"),)
+
+    ruled_out = foretold(four, with_group(service("new"), constraints=nowhere))
+    too_many = foretold(running(service(), 1, cpu=500), service("old", 6))
+
+    assert ruled_out["web"][3:] == ("No node fits 4 allocations of the new version.",)
+    assert too_many["web"][3:] == (
+        "There is no room for 1 allocation of the new version.",
+    )
+
+
+@pytest.mark.parametrize(
+    ("job_id", "has_ended", "max_parallel", "is_moved"),
+    [
+        ("job", False, 1, True),
+        ("other", False, 1, False),
+        ("job", True, 1, False),
+        ("job", False, 0, False),
+    ],
+)
+def test_a_drain_is_a_risk_to_a_paced_group_that_it_moves(
+    job_id, has_ended, max_parallel, is_moved
+):
+    cluster = Rolling().add(roomy(1)).register(replace(service(count=1), id=job_id))
+    (drained,) = cluster.rest().on(1)
+    cluster.drain(1).add(roomy(2)).register(service(count=2)).settle()
+    if has_ended:
+        cluster.report(drained, client_status="complete")
+
+    rollout = foretold(cluster, service("new", 2, max_parallel=max_parallel))
+
+    risk = "A drain is moving this group too: the update may wait for it."
+    assert (risk in rollout["web"]) is is_moved
+
+
+def test_a_paused_scheduler_is_a_risk():
+    cluster = running(service())
+    cluster.ask(UpdateSetting, setting=SchedulerSettings(pause_eval_broker=True))
+
+    assert foretold(cluster, service("new"))["web"][3:] == (
+        "The scheduler is paused: nothing happens until it is resumed.",
+    )
+
+
+def system(command, **update):
+    block = replace(DEFAULT_UPDATE, **update)
+    return with_command(job(group(count=1, update=block), kind=JobType.SYSTEM), command)
+
+
+def staggered(command):
+    update = UpdateStrategy(max_parallel=2, stagger=30 * SECOND_NS)
+    made = job(group(count=1), kind=JobType.SYSTEM, update=update)
+    return with_command(made, command)
+
+
+UNHEALTHY = "If an allocation is unhealthy it fails and stops where it is."
+
+
+@pytest.mark.parametrize(
+    ("version", "make", "expected"),
+    [
+        (LATEST_VERSION, system, ([replacing(3, 1)], 30, UNHEALTHY)),
+        (
+            LATEST_VERSION,
+            lambda command: system(command, max_parallel=3),
+            (
+                [replacing(3, 3)],
+                10,
+                UNHEALTHY,
+                "The group is down on all its nodes at once.",
+            ),
+        ),
+        (
+            LATEST_VERSION,
+            staggered,
+            (
+                [("replace", 3, "Replace 3 allocations, 2 every 30s")],
+                30,
+                "It goes on even if new allocations fail: health is not checked.",
+            ),
+        ),
+        (
+            LATEST_VERSION,
+            lambda command: with_command(
+                job(group(count=2), kind=JobType.BATCH), command
+            ),
+            ([at_once(2)], 0, ""),
+        ),
+        (
+            3,
+            service,
+            (
+                [at_once(4)],
+                0,
+                "",
+                NEEDS_BLOCK,
+                "Update blocks are ignored until every server is upgraded.",
+            ),
+        ),
+        (4, service, ([replacing(4, 1)], 40, STOPS)),
+    ],
+)
+def test_each_kind_of_job_has_its_own_pace(version, make, expected):
+    cluster = Rolling(new_state(version=version))
+    cluster.add(*map(roomy, range(3))).register(make("old")).rest()
+
+    assert foretold(cluster, make("new")) == {"web": expected}
