@@ -354,6 +354,13 @@ async def test_a_limit_is_named(alloc, monkeypatch, module, limit, name, page):
     assert f"({limit})" in await alloc.refusal(name, page)
 
 
+async def test_all_headers_of_a_tar_file_count_and_no_content(alloc, monkeypatch):
+    monkeypatch.setattr(unpacking, "HEADER_BYTES_MAX", 50_000)
+
+    assert "(HEADER_BYTES_MAX)" in await alloc.refusal("f.tar", LONG_TAR)
+    assert (await alloc.fetch("g.tar", tar_of(("g", NOISE))))["local/g"] == NOISE
+
+
 def stalled(asked):
     """Send a part, and wait until the agent hangs up."""
     with suppress(ConnectionError):  # it may hang up before it has read the part

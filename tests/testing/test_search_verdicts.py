@@ -1,0 +1,247 @@
+"""How the search judges a program, on a testbed that has no servers and starts no process."""
+
+import asyncio
+
+import pytest
+
+from nodestate.testing import testbed
+from nodestate.testing.proxy import Exchange
+from nodestate.testing.search import FAULTS, Result, Search, Trial
+from nodestate.testing.testbed import CannotJudgeError, Ran
+
+HIT = "request 2, PUT /v1/var/b, answered 503"
+SECOND_REFUSED = Trial("503", 2)
+
+
+class Bed:
+    """Runs Python functions as programs; the cluster's state is `records`."""
+
+    expect_success = staticmethod(testbed.Testbed.expect_success)
+
+    def __init__(self, program, check=None, timeout_s=None, seconds=1.0):
+        self.cluster = self.states = self
+        self.before_request = None
+        self.request_faults, self.faults_met, self.limits_s = [], [], []
+        self.seconds, self.run_count = seconds, 0
+        self.search = Search(self, [program], [check] if check else [], timeout_s)
+
+    def play(self, trial=SECOND_REFUSED):
+        self.search.learn()
+        return self.search.play(trial)
+
+    def reset(self):
+        self.records = {("variable", name): {"N": 0} for name in "abcde"}
+
+    def heal(self):
+        self.request_faults.clear()
+
+    def at_rest(self):
+        return {name: dict(fields) for name, fields in self.records.items()}
+
+    def run(self, words, limit_s, **variables):
+        self.limits_s.append(limit_s)
+        self.run_count += not variables  # only the check gets any
+        return Ran(words[0](self, **variables), "first\nlast", self.seconds)
+
+    def send(self, method, path):
+        """Return the fault that hits the request, if any."""
+        exchange = Exchange("s", method, path, "")
+        asyncio.run(self.before_request(exchange))
+        if not self.request_faults:
+            exchange.status = "200"
+            return None
+        self.faults_met.append(self.request_faults.pop())
+        return self.faults_met[-1]
+
+    def add(self, names, amount=1):
+        """Add to variables with one write, and say whether that was acknowledged."""
+        fault = self.send("PUT", f"/v1/var/{names}")
+        for name in names if fault is None or fault.is_forwarded else "":
+            self.records["variable", name]["N"] += amount
+        return fault is None
+
+
+def gives_up(bed):
+    return 0 if bed.add("a") and bed.add("b") else 3
+
+
+def retries(bed):
+    return 0 if all(bed.add(name) or bed.add(name) for name in "ab") else 3
+
+
+def ignores(bed, names="b"):
+    bed.add("a")
+    bed.add(names)
+    return 0
+
+
+def hangs(bed):
+    return None if gives_up(bed) else 0
+
+
+def test_a_program_that_says_that_it_failed_is_told_what_it_left_half_done():
+    def closes_and_opens(bed):
+        return 0 if bed.add("ac") and bed.add("b") and bed.add("a", -1) else 3
+
+    assert Bed(closes_and_opens).play() == Result(
+        trial=SECOND_REFUSED,
+        verdict="failed",
+        text=f"{HIT}: exit 3",
+        ran=Ran(3, "first\nlast", 1.0),
+        requests=["PUT /v1/var/ac to s: 200", "PUT /v1/var/b to s: no answer"],
+        left_behind=["variable a has N 1 in place of 0"],
+    )
+
+
+@pytest.mark.parametrize(
+    ("program", "trial", "verdict", "text"),
+    [
+        (retries, SECOND_REFUSED, "passed", f"{HIT}: exit 0"),
+        (retries, Trial("503", 3), "unreached", "503@3: exit 0, after only 2 writes"),
+        (hangs, SECOND_REFUSED, "finding", f"{HIT}: no end after 1 s"),
+        (
+            ignores,
+            SECOND_REFUSED,
+            "finding",
+            f"{HIT}: exit 0, but variable b has N 0 in place of 1",
+        ),
+        (
+            retries,
+            Trial("lose_answers", 1),
+            "finding",
+            "request 1, PUT /v1/var/a, answer lost: "
+            "exit 0, but variable a has N 2 in place of 1",
+        ),
+    ],
+)
+def test_a_hang_or_a_success_with_another_state_is_a_finding(
+    program, trial, verdict, text
+):
+    result = Bed(program).play(trial)
+
+    assert (result.verdict, result.text, result.left_behind) == (verdict, text, [])
+
+
+@pytest.mark.parametrize(("names", "end"), [("bcd", ""), ("bcde", "; and 1 more")])
+def test_three_differences_are_told_and_the_others_counted(names, end):
+    result = Bed(lambda bed: ignores(bed, names)).play()
+
+    told = "; ".join(f"variable {name} has N 0 in place of 1" for name in "bcd")
+    assert result.text.partition(", but ")[2] == told + end
+
+
+@pytest.mark.parametrize(
+    ("program", "verdict", "end", "codes"),
+    [
+        (retries, "passed", "exit 0", "000"),
+        (gives_up, "finding", "exit 3, and the check fails (exit 1): last", "0033"),
+        (hangs, "finding", "no end after 1 s", "00"),
+    ],
+)
+def test_the_check_follows_each_run_that_ends_and_gets_its_exit_code(
+    program, verdict, end, codes
+):
+    seen = []
+
+    def check(bed, **variables):
+        seen.append(variables["NODESTATE_TEST_EXIT_CODE"])
+        return 0 if bed.records["variable", "b"]["N"] else 1
+
+    result = Bed(program, check).play()
+
+    assert (result.verdict, result.text) == (verdict, f"{HIT}: {end}")
+    assert "".join(seen) == codes
+
+
+def test_a_finding_that_does_not_come_again_is_unrepeated():
+    result = Bed(lambda bed: hangs(bed) if bed.run_count == 3 else retries(bed)).play()
+
+    assert (result.verdict, result.text) == ("unrepeated", f"{HIT}: no end after 1 s")
+
+
+@pytest.mark.parametrize("changes_in_run", [2, 3])
+def test_what_differs_between_runs_without_faults_is_no_finding(changes_in_run):
+    def program(bed):
+        bed.add("e", int(bed.run_count >= changes_in_run))
+        return retries(bed)
+
+    bed = Bed(program)
+
+    assert bed.play().verdict == "passed"
+    assert bed.search.expected.ignored == ["variable e has N 1 in place of 0"]
+
+
+def test_a_difference_is_checked_against_one_more_clean_run_only_once():
+    bed = Bed(lambda bed: ignores(bed, "b") or ignores(bed, "c"))
+    bed.search.learn()
+
+    for write in 2, 4, 2:
+        assert bed.search.play(Trial("503", write)).verdict == "finding"
+
+    assert bed.run_count == 2 + 3 + 3 + 2
+
+
+def test_each_write_gets_each_fault_and_a_request_that_only_asks_gets_none():
+    def program(bed):
+        bed.send("GET", "/v1/nodes")
+        bed.send("HEAD", "/v1/nodes")
+        bed.send("POST", "/v1/job/web/plan")
+        if bed.run_count == 2:
+            bed.add("e", 0)
+        return 0 if bed.add("a") else 3
+
+    bed = Bed(program)
+    bed.search.learn()
+    texts = [bed.search.play(Trial(name, 1)).text for name in FAULTS]
+
+    names = [one.name for one in bed.search.trials(["kill", "503"])]
+    assert names == ["kill@1", "kill@2", "503@1", "503@2"]
+    assert {text.partition(", PUT")[0] for text in texts} == {"request 4"}
+    assert [
+        (one.times, one.is_forwarded, one.answer[:12], bool(one.before_answer))
+        for one in bed.faults_met
+    ] == [
+        (1, True, b"", False),
+        (1, False, b"", False),
+        (1, False, b"HTTP/1.1 503", False),
+        (1, True, b"HTTP/1.1 504", False),
+        (1, True, b"", True),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("timeout_s", "clean_s", "limits_s"),
+    [
+        (None, 1, [600, 600, 600, 600, 30, 600]),
+        (None, 7, [600, 600, 600, 600, 35, 600]),
+        (9, 7, [9] * 6),
+    ],
+)
+def test_a_run_with_a_fault_gets_five_times_as_long_or_30_s(
+    timeout_s, clean_s, limits_s
+):
+    bed = Bed(retries, lambda _bed, **_: 0, timeout_s, clean_s)
+
+    bed.play()
+
+    assert bed.limits_s == limits_s
+
+
+@pytest.mark.parametrize(
+    ("program", "check", "reason"),
+    [
+        (lambda _: 0, None, "the command sent no request to NOMAD_ADDR"),
+        (lambda bed: bed.send("GET", "/") or 0, None, "the command sent no write to"),
+        (lambda _: 2, None, "the command fails without any fault: exit 2\nfirst\nlast"),
+        (retries, lambda _bed, **_: -9, "the check fails .*: killed by signal 9"),
+    ],
+)
+def test_a_program_that_fails_or_writes_nothing_is_not_run_again(
+    program, check, reason
+):
+    bed = Bed(program, check)
+
+    with pytest.raises(CannotJudgeError, match=f"^{reason}"):
+        bed.search.learn()
+
+    assert bed.run_count == 1
