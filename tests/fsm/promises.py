@@ -4,7 +4,9 @@ Only what the entry changed is looked at, since tests also put records in by han
 """
 
 from nodestate.fsm import machine
+from nodestate.fsm.nodes import availability
 from nodestate.fsm.state import State
+from nodestate.model.event import NodeChanged
 from nodestate.model.job import version_key
 from nodestate.model.node import INELIGIBLE
 from nodestate.model.outcome import Refused
@@ -28,7 +30,17 @@ def apply_checked(state, index, command):
             assert state.indexes.get(table, index) == index, table
         assert getattr(after, "modify_index", 0) <= index, (table, key)
         _check_record(state, table, key)
+    _check_previous(applied.events, changes)
     return applied
+
+
+def _check_previous(events, changes):
+    """The stream and the history tell from an event what the node was before."""
+    written = (one for one in changes if one.table == State.nodes.name)
+    told = (one for one in events if isinstance(one, NodeChanged))
+    for change, event in zip(written, told, strict=False):
+        if change.before and change.after:
+            assert event.previous == availability(change.before), event
 
 
 def _check_record(state, table, key):

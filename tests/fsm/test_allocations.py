@@ -14,6 +14,7 @@ from nodestate.model.allocation import (
     AllocMetric,
     DeploymentStatus,
     DesiredTransition,
+    NetworkStatus,
     RescheduleEvent,
     RescheduleTracker,
     TaskEvent,
@@ -25,7 +26,7 @@ from nodestate.model.command import (
     SeenJob,
     SeenNode,
 )
-from nodestate.model.job import JobKey, JobType, MigrateStrategy
+from nodestate.model.job import JobKey, JobType, Lifecycle, MigrateStrategy
 from nodestate.model.node import DrainStrategy, NodeKey, NodeStatus
 from nodestate.model.outcome import (
     ALLOCATION_NOT_FOUND,
@@ -93,6 +94,18 @@ def test_a_report_moves_the_index_but_not_the_agents(log):
     assert after.create_index == before.create_index
 
 
+def test_an_allocation_remembers_its_network_and_that_its_agent_judges_health(log):
+    network = NetworkStatus(address="10.0.0.1")
+
+    def after(**fields):
+        log.accept(report(reported("a-1", **fields)))
+        return log.alloc("a-1").has_reported_health, log.alloc("a-1").network_status
+
+    assert after(deployment_status=DeploymentStatus()) == (False, None)
+    assert after(deployment_status=HEALTHY, network_status=network) == (True, network)
+    assert after(client_description="up") == (True, network)
+
+
 def test_what_is_known_already_writes_nothing(log):
     log.accept(report(reported("a-1")))
 
@@ -125,6 +138,48 @@ def test_killed_batch_work_has_failed_if_a_restore_has_undone_its_stop(
     for _ in range(2):
         log.accept(report(reported("a-1", "complete", task_states=states)))
         assert log.alloc("a-1").client_status == expected
+
+
+TASK = group().tasks[0]
+SIDECAR = replace(TASK, name="side", lifecycle=Lifecycle(hook="prestart", sidecar=True))
+LEADER = replace(TASK, name="lead", leader=True)
+
+
+@pytest.mark.parametrize(
+    ("tasks", "killed", "failed"),
+    [
+        ((TASK, SIDECAR), {"side"}, set()),
+        ((TASK, SIDECAR), {"t", "side"}, {"t"}),
+        ((TASK, LEADER), {"t"}, set()),
+        ((TASK, LEADER), {"t", "lead"}, {"lead"}),
+    ],
+)
+def test_after_a_restore_only_the_kill_of_a_main_task_fails_batch_work(
+    tasks, killed, failed
+):
+    log = WorkLog(register_job(job("web", group(tasks=tasks), type=JobType.BATCH)))
+    log.place(placement("a-1"))
+    for command in restoring(log.state):
+        log.accept(command)
+    log.accept(evaluate_job())
+    log.place(placement("a-2"))
+    events = TaskEvent(type="Started"), TaskEvent(type="Killed")
+    states = {
+        one.name: TaskState(events=events[: 1 + (one.name in killed)]) for one in tasks
+    }
+
+    log.accept(
+        report(*(reported(x, "complete", task_states=states) for x in ("a-1", "a-2")))
+    )
+
+    restored = log.alloc("a-1")
+    assert {name for name, one in restored.task_states.items() if one.failed} == failed
+    assert (restored.client_status, restored.client_description) == (
+        ("failed", "Tasks were killed before their work was done")
+        if failed
+        else ("complete", "")
+    )
+    assert log.alloc("a-2").client_status == "complete"
 
 
 def test_work_that_has_timed_out_is_complete_after_a_restore_too():
@@ -385,13 +440,34 @@ def test_an_operators_mark_and_its_evaluation_are_one_entry(log):
     assert (evaluation.triggered_by, evaluation.job_modify_index) == ("alloc-stop", 0)
 
 
-def test_an_unset_flag_leaves_the_other_alone(log):
-    log.accept(mark("a-1", transition=DesiredTransition(reschedule=True)))
-    log.accept(mark("a-1"))
+@pytest.mark.parametrize("order", [1, -1])
+def test_an_unset_flag_leaves_the_others_alone(log, order):
+    flags = ["migrate", "reschedule", "force_reschedule", "no_shutdown_delay"]
 
-    assert log.alloc("a-1").desired_transition == DesiredTransition(
-        migrate=True, reschedule=True
+    for flag in flags[::order]:
+        log.accept(mark("a-1", transition=DesiredTransition(**{flag: True})))
+
+    expected = DesiredTransition(**dict.fromkeys(flags, True))
+    assert log.alloc("a-1").desired_transition == expected
+
+
+def test_a_stopping_allocation_is_marked_only_to_skip_its_shutdown_delay(log):
+    log.accept(evaluate_job())
+    log.place(stop("a-1"), stop("a-2"))
+    log.accept(report(reported("a-2", "complete")))
+    before, hurry = log.alloc("a-1"), DesiredTransition(no_shutdown_delay=True)
+    assert log.accept(mark("a-1")).index == 0
+
+    log.accept(mark("a-2", "a-1", "a-3", transition=hurry))
+
+    assert log.alloc("a-1") == replace(
+        before,
+        desired_transition=hurry,
+        modify_index=log.index,
+        alloc_modify_index=log.index,
     )
+    assert log.alloc("a-2").modify_index < log.alloc("a-3").modify_index == log.index
+    assert log.accept(mark("a-1", transition=hurry)).index == 0
 
 
 def test_an_operator_is_told_of_an_unknown_allocation(log):

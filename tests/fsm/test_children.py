@@ -67,6 +67,51 @@ def test_a_parent_is_never_evaluated(parent):
     assert family.deregister(is_purge=True).evaluations() == []
 
 
+def test_a_dispatched_child_is_its_parent_with_what_was_sent():
+    parent = replace(PRINT, meta={"page": "1", "tray": "a"})
+    family = Family().register(parent)
+    sent = {"payload": b"hi", "meta": {"page": "2"}, "priority": 9}
+
+    told = family.accept(dispatch(parent, idempotency_token="t", **sent))
+    again = family.accept(dispatch(parent, "2", idempotency_token="t"))
+
+    id_, index = "job/dispatch-1", told.index
+    assert family.state.jobs["default", id_] == replace(
+        parent,
+        id=id_,
+        name=id_,
+        parent_id="job",
+        dispatched=True,
+        priority=9,
+        payload="aGk=",
+        meta={"page": "2", "tray": "a"},
+        dispatch_idempotency_token="t",
+        submit_time=dispatch().at_ns,
+        create_index=index,
+        modify_index=index,
+        job_modify_index=index,
+    )
+    for one in told, again:
+        assert (one.written_ids, one.job_modify_index) == ((id_,), index)
+    (made,) = family.evaluations()
+    assert (made.triggered_by, made.job_modify_index) == ("job-register", index)
+
+
+def test_a_launch_that_is_passed_over_holds_up_no_other_of_its_entry():
+    family = Family().register(CLOCK)
+    due = launch(family.cursor, NOW_S + 60)
+    gone = launch(replace(family.cursor, job_id="gone"), NOW_S + 60)
+
+    family.accept(replace(due, launches=gone.launches + due.launches))
+
+    assert family.children() == [f"periodic-{NOW_S + 60}"]
+    assert (family.cursor.after_s, family.cursor.create_index) == (
+        NOW_S + 60,
+        family.index,
+    )
+    assert [one.triggered_by for one in family.evaluations()] == ["periodic-job"]
+
+
 def test_the_evaluation_of_a_purged_job_does_not_run_the_parent_of_its_id():
     family = Family().begin(PLAIN).settle().deregister(is_purge=True)
 

@@ -4,12 +4,16 @@ import pytest
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from nodestate.fsm.conditions import PROTECTED
 from nodestate.fsm.machine import check
 from nodestate.model.command import ExpireConditions
-from nodestate.model.node import CONDITIONS_MAX
+from nodestate.model.conditions import ALERTS_MAX, SERVERS_SOURCE, TTL_NS_MAX
+from nodestate.model.node import CONDITIONS_MAX, Condition, NodeEvent
 from nodestate.model.outcome import RefusalCode
+from nodestate.model.text import Timestamp
+from nodestate.model.versions import LATEST_VERSION
 from tests.build import SECOND_NS
-from tests.fsm.entries import N1, OTHER_SECRET, SECRET, START_NS, Log, register
+from tests.fsm.entries import N1, N2, OTHER_SECRET, SECRET, START_NS, Log, register
 from tests.fsm.ruling import Ruled, report
 
 TTL = 100 * SECOND_NS
@@ -27,8 +31,16 @@ def test_since_and_events_follow_the_status_and_not_the_message():
 
     disk = log.node().condition("disk")
     assert (disk.status, disk.message, disk.since.ns) == ("unhealthy", "94 %", at(1))
-    assert log.messages()[1:] == ["Condition disk is unhealthy"]
-    assert log.node().events[-1].details == {"message": "93 %", "source": "df"}
+    assert log.node().events[1:] == (
+        NodeEvent(
+            message="Condition disk is unhealthy",
+            subsystem="Condition",
+            details={"message": "93 %", "source": "df"},
+            timestamp=Timestamp(at(1)),
+            create_index=log.index - 1,
+        ),
+    )
+    assert log.node().modify_index == log.index
     assert list(log.state.unhealthy_keys) == [N1]
 
 
@@ -39,12 +51,22 @@ def test_a_node_whose_last_condition_is_cleared_has_none():
     log.accept(report(healthy=None))
 
     assert (log.node().conditions, log.state.unhealthy_keys) == (UNSET, {})
+    assert [(one.message, one.details) for one in log.node().events[1:]] == [
+        ("Condition disk is unhealthy", None),
+        ("Condition disk is cleared", None),
+    ]
     assert log.accept(report(healthy=None)).index == 0
 
 
 @pytest.mark.parametrize(
     ("ttl", "after_s", "is_written"),
-    [(0, 999, False), (TTL, 50, False), (TTL, 51, True), (TTL, -101, True)],
+    [
+        (0, 999, False),
+        (TTL, 50, False),
+        (TTL, 51, True),
+        (TTL, -100, False),
+        (TTL, -101, True),
+    ],
 )
 def test_a_repeat_is_written_only_to_renew(ttl, after_s, is_written):
     log = Ruled(1)
@@ -67,7 +89,11 @@ def test_a_condition_becomes_unknown_once_and_a_report_ends_that():
     assert (expire(149), expire(150), expire(999)) == (0, log.index - 1, 0)
     statuses = [one.status for one in log.node().conditions.values()]
     assert statuses == ["unknown", "unhealthy"]
-    assert log.node().condition("disk").since.ns == at(150)
+    assert log.node().condition("disk") == Condition(
+        name="disk", status="unknown", since=Timestamp(at(150)), ttl=TTL
+    )
+    assert log.node().events[-1].timestamp.ns == at(150)
+    assert log.state.condition_ends == []
     log.accept(report(ttl=TTL, at_ns=at(999)))
     assert log.node().condition("disk").since.ns == at(999)
 
@@ -106,8 +132,97 @@ def test_a_cluster_with_older_servers_takes_no_condition():
     assert check(log.state, report()) is not None
 
 
-@pytest.mark.parametrize("ttl", [-(2**63), 2**63 - 1])
+@pytest.mark.parametrize("ttl", [-(2**63), -1, TTL_NS_MAX + 1, 2**63 - 1])
 def test_no_life_time_keeps_a_state_from_being_saved(ttl):
     log = Ruled(1)
 
     assert log.refuse(report(ttl=ttl)).code is RefusalCode.INVALID
+    log.accept(report(ttl=TTL_NS_MAX))
+
+
+def test_nodes_are_found_by_the_first_end_of_their_conditions():
+    log = Ruled(2)
+    log.accept(report(name="lasting"))
+    log.accept(report(name="slow", ttl=2 * TTL))
+    log.accept(report(ttl=TTL))
+    log.accept(report(2, ttl=TTL, at_ns=at(-1)))
+    assert log.state.condition_ends == [(at(149), N2), (at(150), N1)]
+
+    log.accept(report(healthy=None))
+
+    assert log.state.condition_ends == [(at(149), N2), (at(300), N1)]
+
+
+@pytest.mark.parametrize(
+    ("fields", "version", "is_protected"),
+    [
+        ({"source": "df"}, LATEST_VERSION, False),
+        ({"is_by_token": True}, LATEST_VERSION, True),
+        ({"source": SERVERS_SOURCE}, LATEST_VERSION, True),
+        ({"alerts": {"a": "full"}}, 7, True),
+        ({"alerts": {"a": "full"}}, 6, False),
+    ],
+)
+def test_a_nodes_secret_changes_only_what_the_node_wrote(fields, version, is_protected):
+    log = Ruled(1, version)
+    log.accept(report(**fields))
+
+    outcome = log.apply(replace(report(healthy=True), secret_sha256=SECRET)).outcome
+
+    assert (outcome == PROTECTED) is is_protected
+    log.accept(report(healthy=True))
+    assert not log.node().is_unhealthy
+
+
+@pytest.mark.parametrize(("source", "is_healthy"), [("df", True), ("other", False)])
+def test_a_report_can_spare_the_condition_of_another_source(source, is_healthy):
+    log = Ruled(1)
+    log.accept(report(source="df"))
+
+    log.accept(replace(report(healthy=True, source=source), spares_other_sources=True))
+
+    assert log.node().condition("disk").healthy is is_healthy
+
+
+def test_a_condition_is_unhealthy_while_any_of_its_alerts_fires():
+    log = Ruled(1)
+
+    def alert(group, **alerts):
+        log.accept(report(alerts=alerts, alert_group=group, at_ns=at(log.index)))
+        disk = log.node().condition("disk")
+        return disk and (disk.status, disk.message, disk.alerts, disk.alert_groups)
+
+    one, two = {"b": "full"}, {"a": "slow", "b": "full"}
+    assert alert("g", b=None) is None
+    assert alert("g", b="full") == ("unhealthy", "full", one, {"b": "g"})
+    since = log.node().condition("disk").since
+    assert since.ns == at(log.index - 1)
+    assert alert("h", b="full") == ("unhealthy", "full", one, {"b": "h"})
+    assert alert("", a="slow") == ("unhealthy", "full (and 1 more)", two, {"b": "h"})
+    assert log.node().condition("disk").since == since
+    assert alert("h", b=None) == ("unhealthy", "slow", {"a": "slow"}, UNSET)
+    assert alert("", a=None) == ("healthy", "", {}, UNSET)
+
+
+def test_the_alerts_that_came_first_stay_at_the_limit():
+    log = Ruled(1)
+    keys = [f"a{number:02}" for number in range(ALERTS_MAX)]
+    log.accept(report(alerts={"z": "first"}))
+
+    log.accept(report(alerts=dict.fromkeys(reversed(keys), "later")))
+
+    assert list(log.node().condition("disk").alerts) == [*keys[:-1], "z"]
+
+
+def test_a_full_node_drops_its_oldest_resolved_alert_but_not_for_its_own_secret():
+    log = Ruled(1)
+    for name, seconds in ("a", 2), ("b", 1):
+        for text in "fires", None:
+            log.accept(report(name=name, alerts={"x": text}, at_ns=at(seconds)))
+    for number in range(CONDITIONS_MAX - 2):
+        log.accept(report(name=f"c{number}", healthy=True))
+
+    log.refuse(replace(report(), secret_sha256=SECRET))
+    log.accept(report())
+
+    assert {"a", "b", "disk"} & log.node().conditions.keys() == {"a", "disk"}

@@ -6,6 +6,8 @@ from msgspec.structs import replace
 
 from nodestate.fsm import machine
 from nodestate.fsm.snapshot import encode_pieces
+from nodestate.fsm.state import State
+from nodestate.model.allocation import DeploymentStatus
 from nodestate.model.command import (
     AdvanceDeployments,
     FailDeployment,
@@ -20,15 +22,18 @@ from nodestate.model.deployment import (
     FAILED_DEADLINE,
     FAILED_UNHEALTHY,
     NEEDS_PROMOTION,
+    ScalingEvent,
+    ScalingHistory,
 )
 from nodestate.model.job import Scaling
 from nodestate.model.outcome import NOT_YET, Accepted, RefusalCode, Refused
+from nodestate.model.text import Timestamp
 from nodestate.planning.garbage import ANY_AGE, plan_garbage
 from tests.build import new_state
 from tests.fsm.images import encode_state
 from tests.fsm.saving import restoring
 from tests.model.test_versions import FIRST_RELEASE
-from tests.planning.clusters import JOB
+from tests.planning.clusters import JOB, roomy
 from tests.planning.rolling import (
     DEADLINE_S,
     Rolling,
@@ -103,6 +108,65 @@ def test_a_failed_deployment_stays_failed_when_all_becomes_healthy():
     ]
 
 
+def judged_by_servers(cluster, allocation):
+    index, now_ns = cluster.index, cluster.now_ns
+    status = DeploymentStatus(
+        healthy=True, timestamp=Timestamp(now_ns), modify_index=index
+    )
+    return replace(
+        allocation, deployment_status=status, modify_index=index, modify_time=now_ns
+    )
+
+
+def test_presumed_health_is_written_like_an_operators_verdict():
+    cluster = Rolling().add(roomy(1))
+    cluster.register(replace(service(count=1), explicit_update=False)).lead()
+    (before,) = cluster.report(*cluster.live(), client_status="running").live()
+    cluster.now_ns += 10 * SECOND_NS
+
+    assert cluster.watch()
+
+    assert cluster.live() == [judged_by_servers(cluster, before)]
+    assert (cluster.progress.healthy_allocs, len(cluster.pending())) == (1, 1)
+    assert cluster.deployment.modify_time == cluster.now_ns
+
+
+def test_a_promotion_writes_the_chosen_groups_and_their_live_canaries():
+    def both(command):
+        web = service(command, 1, canary=1)
+        return replace(
+            web, task_groups=(*web.task_groups, replace(*web.task_groups, name="db"))
+        )
+
+    cluster = running(both("old"), 1).register(both("new")).lead().obey()
+    (db, web), before = cluster.canaries(), cluster.deployment
+    cluster.now_ns += 5
+
+    cluster.ask(PromoteDeployment, groups=("web", "unknown"))
+
+    index, now_ns = cluster.index, cluster.now_ns
+    due = Timestamp(now_ns + DEADLINE_S * SECOND_NS)
+    promoted = replace(
+        before.task_groups["web"], promoted=True, require_progress_by=due
+    )
+    assert cluster.deployment == replace(
+        before,
+        task_groups=before.task_groups | {"web": promoted},
+        modify_index=index,
+        modify_time=now_ns,
+    )
+    assert cluster.canaries() == [db]
+    assert cluster.state.allocations[web.id] == replace(
+        web,
+        deployment_status=replace(
+            web.deployment_status, canary=False, modify_index=index
+        ),
+        modify_index=index,
+        alloc_modify_index=index,
+        modify_time=now_ns,
+    )
+
+
 @pytest.mark.row("W24")
 def test_an_operator_can_overrule_an_unhealthy_verdict():
     cluster = updating(health_check="manual")
@@ -110,8 +174,18 @@ def test_an_operator_can_overrule_an_unhealthy_verdict():
     assert cluster.waits() == "manual_health"
     cluster.judge(new, is_healthy=False)
 
-    cluster.ask(SetAllocationHealth, healthy_ids=(new.id,))
+    cluster.now_ns += 1
+    before = cluster.state.allocations[new.id]
 
+    outcome = cluster.ask(SetAllocationHealth, healthy_ids=(new.id,))
+
+    assert cluster.state.allocations[new.id] == judged_by_servers(cluster, before)
+    assert outcome.deployment_modify_index == cluster.index
+    made = cluster.state.evaluations[outcome.eval_ids[0]]
+    assert (made.triggered_by, made.deployment_id) == (
+        "deployment-watcher",
+        cluster.deployment.id,
+    )
     assert (cluster.progress.healthy_allocs, cluster.progress.unhealthy_allocs) == (
         1,
         0,
@@ -152,7 +226,11 @@ def test_a_rollback_that_fails_is_not_rolled_back():
 
     outcome = cluster.ask(FailDeployment)
     assert isinstance(outcome, Accepted)
-    assert outcome.reverted_job_version == 0
+    assert (outcome.reverted_job_version, cluster.job.stable) == (0, True)
+    assert (cluster.deployment.status, cluster.deployment.status_description) == (
+        "failed",
+        "Deployment marked as failed - rolling back to job version 0",
+    )
     cluster.lead()
     cluster.wait(DEADLINE_S)
 
@@ -255,6 +333,15 @@ def test_a_policy_changes_only_with_its_block_or_a_stop():
     cluster = running(with_group(service(), scaling=Scaling(min=1, max=5)))
     policies = cluster.state.scaling_policies
     (policy,) = policies.values()
+    created = cluster.job.create_index
+    assert policy == Scaling(
+        min=1,
+        max=5,
+        id=policy.id,
+        target={"Group": "web", "Job": "job", "Namespace": "default"},
+        create_index=created,
+        modify_index=created,
+    )
 
     cluster.ask(ScaleJob, group="web", count=5)
     cluster.register(cluster.job)
@@ -267,6 +354,42 @@ def test_a_policy_changes_only_with_its_block_or_a_stop():
 
     cluster.register(service())
     assert not policies
+
+
+@pytest.mark.parametrize(("kind", "is_kept"), [("horizontal", True), ("other", False)])
+def test_a_policy_keeps_the_id_that_nomad_gave_it_while_its_type_stays(kind, is_kept):
+    def scaled(**fields):
+        return with_group(service(), scaling=Scaling(**{"type": "horizontal"} | fields))
+
+    cluster = Rolling().register(scaled(max=5))
+    imported = scaled(max=5, id="nomads").task_groups
+    cluster.state.put(State.jobs, replace(cluster.job, task_groups=imported))
+
+    cluster.register(scaled(max=6, type=kind))
+
+    assert (cluster.job.task_groups[0].scaling.id == "nomads") is is_kept
+
+
+def test_scaling_events_are_kept_whole_and_the_newest_first():
+    cluster = running(service(count=1), 1)
+    note = {"message": "no metrics", "meta": {"load": 1}}
+
+    first = cluster.ask(ScaleJob, group="web", is_error=True, **note)
+    second = cluster.ask(ScaleJob, group="web", count=2)
+
+    assert first.job_modify_index == cluster.job.create_index
+    known = {"time": cluster.now_ns, "previous_count": 1}
+    events = (
+        ScalingEvent(
+            count=2, eval_id=second.eval_ids[0], create_index=second.index, **known
+        ),
+        ScalingEvent(error=True, create_index=first.index, **note, **known),
+    )
+    assert cluster.state.scaling_events == {
+        JOB: ScalingHistory(groups={"web": events}, modify_index=second.index)
+    }
+    (made,) = cluster.pending()
+    assert (made.triggered_by, made.job_modify_index) == ("job-scaling", second.index)
 
 
 @pytest.mark.parametrize(

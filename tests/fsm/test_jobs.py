@@ -14,6 +14,7 @@ from nodestate.model.job import (
     JobType,
     Task,
 )
+from nodestate.model.node import NetworkResource
 from nodestate.model.outcome import JOB_NOT_FOUND, RefusalCode
 from tests.build import group, job
 from tests.fsm.entries import (
@@ -57,6 +58,49 @@ def test_a_new_job_has_the_entrys_index_and_an_evaluation():
     assert (evaluation.priority, evaluation.type) == (70, JobType.SERVICE)
     assert evaluation.job_modify_index == log.index
     assert (evaluation.node_id, evaluation.node_modify_index) == ("", 0)
+
+
+def test_the_servers_fields_of_a_job_are_not_the_senders(log):
+    log.place(placement("a-1"))
+    claimed = {"status": JobStatus.DEAD, "status_description": "x", "stable": True}
+    sent = job(priority=60, version=9, create_index=9, **claimed)
+
+    log.accept(replace(register_job(sent), at_ns=7))
+
+    expected = job(
+        priority=60,
+        status=JobStatus.RUNNING,
+        version=1,
+        submit_time=7,
+        create_index=1001,
+        modify_index=log.index,
+        job_modify_index=log.index,
+    )
+    assert log.job() == log.state.versions_of(WEB)[0] == expected
+
+
+def test_a_registration_can_keep_counts_and_resources_but_for_networks():
+    log = WorkLog(register_job(job("web", group(count=5, ask=(500, 512, 10)))))
+    network = NetworkResource(mbits=1)
+    sent = group(network=network)
+    more = replace(sent.tasks[0], name="more")
+    sent = job("web", replace(sent, tasks=(*sent.tasks, more)), group("new"))
+
+    log.accept(register_job(sent, keeps_counts=True, keeps_resources=True))
+
+    kept = group(count=5, ask=(500, 512, 10), network=network)
+    kept = replace(kept, tasks=(*kept.tasks, more))
+    assert log.job().task_groups == (kept, group("new"))
+
+
+def test_a_registration_tells_of_the_namespace_that_it_creates(log):
+    first, second = (
+        log.accept(register_job(job(name, namespace="new"), eval_priority=9))
+        for name in "ab"
+    )
+
+    assert (first.written_ids, second.written_ids) == (("new",), ())
+    assert log.state.evaluations[first.eval_ids[0]].priority == 9
 
 
 @pytest.mark.row("JB2")

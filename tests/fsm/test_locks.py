@@ -12,7 +12,8 @@ from nodestate.model.command import (
     RenewLock,
     RevokeLock,
 )
-from nodestate.model.outcome import Accepted
+from nodestate.model.outcome import Accepted, Refused
+from nodestate.model.variable import Lease, VariableLock
 from nodestate.model.versions import LOCKS_VERSION
 from tests.build import SECOND_NS, new_state
 from tests.fsm.entries import register
@@ -70,6 +71,62 @@ class Cluster:
 @pytest.fixture
 def cluster():
     return Cluster()
+
+
+@pytest.mark.parametrize(("keeps_items", "items"), [(True, b"\xff"), (False, b"new")])
+def test_a_lock_is_written_on_its_variable_and_in_its_lease(
+    cluster, keeps_items, items
+):
+    cluster.takes(put_variable("leader"))
+    first = cluster.state.variables[KEY]
+    sent = replace(acquire().variable, ciphertext=b"new")
+
+    cluster.takes(replace(acquire(), variable=sent, keeps_items=keeps_items, at_ns=7))
+
+    lock = VariableLock(ttl_ns=10 * SECOND_NS, delay_ns=5 * SECOND_NS, index=3)
+    assert cluster.state.variables[KEY] == replace(
+        first, ciphertext=items, lock=lock, modify_index=3, modify_time=7
+    )
+    assert cluster.state.leases[KEY] == Lease(
+        namespace="default", path="leader", lock=lock, id_sha256=b"a", renew_index=3
+    )
+    assert cluster.takes(replace(put_variable("leader"), lock_sha256=b"a"))
+    assert cluster.lock == lock
+
+
+@pytest.mark.parametrize(
+    ("ending", "is_free"),
+    [
+        (release(), True),
+        (ExpireLocks(at_ns=1, renewals=((("default", "none"), 2), (KEY, 2))), True),
+        (RevokeLock(at_ns=1, key=KEY, lock_index=2, is_forced=True), True),
+        (RevokeLock(at_ns=1, key=KEY), False),
+    ],
+)
+def test_a_lock_that_is_revoked_without_force_runs_out_first(cluster, ending, is_free):
+    cluster.takes(acquire())
+    held, lease = cluster.state.variables[KEY], cluster.state.leases[KEY]
+
+    assert cluster.takes(replace(ending, at_ns=9))
+
+    assert cluster.state.variables[KEY] == replace(
+        held, lock=None if is_free else held.lock, modify_index=3, modify_time=9
+    )
+    assert cluster.state.leases == (
+        {} if is_free else {KEY: replace(lease, id_sha256=b"")}
+    )
+
+
+def test_only_the_lock_that_is_held_can_be_revoked(cluster):
+    revoke = RevokeLock(at_ns=1, key=KEY, lock_index=1)
+    assert cluster.apply(revoke).outcome == Refused(
+        "conflict", "the variable is not locked"
+    )
+
+    cluster.takes(acquire())
+
+    text = "the lock is held with the index 3, not 1"
+    assert cluster.apply(revoke).outcome == Refused("conflict", text)
 
 
 def test_a_renewal_moves_no_index_and_tells_nobody(cluster):

@@ -3,18 +3,33 @@
 import pytest
 from msgspec.structs import replace
 
+from nodestate.fsm import node_rules
+from nodestate.model.batch import Parameterized
 from nodestate.model.command import (
     DeleteNodeRule,
     SetHold,
     SetOverallBudget,
     SetRuleStanding,
 )
+from nodestate.model.job import JobType
 from nodestate.model.node import compute_class
-from nodestate.model.node_rule import Budget, Standing, Step
+from nodestate.model.node_rule import (
+    Action,
+    Budget,
+    Relapses,
+    Repair,
+    RuleCase,
+    RuleDrain,
+    Standing,
+    Step,
+)
+from nodestate.model.text import Timestamp
 from nodestate.model.versions import CONDITIONS_VERSION
-from tests.build import key
-from tests.fsm.entries import SEED, START_NS, miss, purge, register, registration
+from tests.build import job, key
+from tests.fsm.entries import N1, SEED, START_NS, miss, purge, register, registration
 from tests.fsm.ruling import Ruled, put_rule
+from tests.fsm.saving import load, pieces_of
+from tests.fsm.work import register_job
 
 
 def closings(log, *numbers, name="disk"):
@@ -177,12 +192,139 @@ def test_a_deleted_rule_leaves_the_holds_of_others():
 def test_the_same_rule_again_changes_nothing_and_resumes_nothing():
     log = Ruled()
     log.accept(put_rule())
-    log.accept(SetRuleStanding(at_ns=1, name="disk", standing=Standing.SUSPENDED))
+    created = log.index
+    log.accept(standing("suspended", description="why"))
 
     assert log.accept(put_rule()).index == 0
     log.refuse(replace(put_rule(for_=1), cas_index=0))
+    log.accept(replace(put_rule(for_=1), cas_index=created + 1))
+    assert log.state.node_rules["disk"] == replace(
+        put_rule(for_=1).rule,
+        standing="suspended",
+        standing_description="why",
+        create_index=created,
+        modify_index=log.index,
+    )
+
+
+def standing(word, name="disk", **fields):
+    return SetRuleStanding(at_ns=1, name=name, standing=Standing(word), **fields)
+
+
+def test_only_a_suspended_rule_is_resumed_and_a_change_makes_it_active():
+    log = Ruled(1)
+    log.accept(replace(put_rule(), cas_index=0))
+
+    def after(command):
+        is_written = bool(log.accept(command).index)
+        rule = log.state.node_rules["disk"]
+        return is_written, rule.standing, rule.standing_description
+
+    assert after(standing("resumed")) == (False, "active", "")
+    assert after(standing("suspended", description="a")) == (True, "suspended", "a")
+    assert after(standing("suspended", description="b")) == (False, "suspended", "a")
+    assert after(standing("resumed", description="c")) == (True, "resumed", "c")
+    assert after(put_rule(for_=1)) == (True, "active", "")
+
+
+def test_a_rule_is_written_only_under_its_index_and_within_the_limit(monkeypatch):
+    monkeypatch.setattr(node_rules, "NODE_RULES_MAX", 1)
+    log = Ruled(1)
+    index = log.accept(put_rule()).index
+    delete = DeleteNodeRule(at_ns=1, name="disk", seed=SEED)
+
+    assert log.refuse(put_rule("other")) == node_rules.TOO_MANY
+    for command in delete, standing("suspended"):
+        assert log.refuse(replace(command, name="other")) == node_rules.NOT_FOUND
+        assert log.refuse(replace(command, cas_index=index - 1)) == node_rules.CHANGED
+    log.accept(standing("suspended", cas_index=index))
     log.accept(put_rule(for_=1))
-    assert log.state.node_rules["disk"].standing == "suspended"
+    log.accept(replace(delete, cas_index=log.index))
+
+
+def test_the_steps_of_a_rule_write_its_case_its_hold_and_its_repair():
+    log = Ruled(1)
+    names = "condition", "message", "node_id", "node_name", "rule"
+    block = Parameterized(meta_required=names[:2], meta_optional=names[2:])
+    log.accept(register_job(job("fix", type=JobType.BATCH, parameterized_job=block)))
+    log.accept(
+        put_rule(
+            "full",
+            action=Action.DRAIN,
+            drain=RuleDrain(start_first=True),
+            dispatch=Repair(job_id="fix"),
+            budget=Budget(nodes=1, per="Meta.rack"),
+            relapses=Relapses(count=1),
+        )
+    )
+    log.tell(1)
+    case = RuleCase(rule="full", node_key=N1)
+
+    def step(asked=None, **changes):
+        nonlocal case
+        log.accept(replace(*log.due("full"), **asked or {}))
+        case = replace(case, modify_index=log.index, **changes)
+        assert list(log.state.rule_cases.values()) == [case]
+
+    step(
+        condition="disk",
+        is_closed=True,
+        closed_at=(Timestamp(START_NS),),
+        has_relapsed=True,
+        per="Meta.rack",
+        group="r1",
+    )
+    postpone = {"step": Step.POSTPONE, "reason": "no room"}
+    step(postpone, postponed="no room")
+    assert log.accept(replace(*log.due("full"), **postpone)).index == 0
+    step(postponed="", is_drained=True)
+    (hold,) = log.node().holds
+    assert (hold.reason, hold.actor, hold.since.ns) == (
+        "disk is unhealthy",
+        "server",
+        START_NS,
+    )
+    assert log.node().drain_strategy.start_first is True
+    log.end_drain()
+    child_id = f"fix/dispatch-1700000000-{log.index + 1:08x}"
+    step(dispatched_job_id=child_id)
+    values = "disk", "disk is unhealthy", log.node().id, "node-1", "full"
+    assert log.state.jobs["default", child_id].meta == dict(
+        zip(names, values, strict=True)
+    )
+
+
+def test_a_release_says_why_in_the_nodes_events():
+    log = Ruled()
+    log.accept(put_rule(budget=Budget(nodes=2)))
+    log.tell(1, 2)
+    log.act()
+    log.tell(1, healthy=True)
+    log.act(1)
+
+    log.accept(DeleteNodeRule(at_ns=5, asked_by="ann", name="disk", seed=SEED))
+
+    assert [
+        (event.details["reason"], event.details["actor"], event.timestamp.ns)
+        for event in (log.node(key(number)).events[-1] for number in (1, 2))
+    ] == [("recovered", "server", log.now_ns), ("the rule was deleted", "ann", 5)]
+
+
+def test_the_counts_of_budgets_follow_nodes_cases_and_rules():
+    log = Ruled(3)
+    for name in "disk", "other":
+        log.accept(put_rule(name, budget=Budget(nodes=3, per="Meta.rack")))
+    log.tell(1, 2)
+    log.act()
+    log.accept(miss(N1))
+
+    log.accept(put_rule("other", budget=Budget(nodes=3)))
+
+    for counts in log.state.budget_counts, load(pieces_of(log.state)).budget_counts:
+        assert counts.held == {("disk", "r0"): 1, ("disk", "r1"): 1, ("other", ""): 2}
+        assert counts.held_silent == {("disk", "r1"): 1, ("other", ""): 1}
+        assert counts.held_keys == {N1: 2, key(2): 2}
+        assert (counts.held_silent_keys, len(counts.alive)) == ({N1: 2}, 2)
 
 
 @pytest.mark.parametrize(

@@ -202,20 +202,26 @@ def test_what_was_not_begun_is_unknown(replica, command):
 
 
 @pytest.mark.parametrize(
-    "fields",
+    ("fields", "reason"),
     [
-        {"restore_id": ""},
-        {"restore_id": "x" * 65},
-        {"byte_count": 0},
-        {"byte_count": (4 << 30) + 1},
-        {"sha256": b"short"},
+        ({"restore_id": ""}, "an id of 0 characters"),
+        ({"restore_id": "x" * 65}, "an id of 65 characters"),
+        ({"byte_count": 0}, "a state of 0 bytes, at most 4294967296 are taken"),
+        (
+            {"byte_count": (4 << 30) + 1},
+            "a state of 4294967297 bytes, at most 4294967296 are taken",
+        ),
+        ({"sha256": b"short"}, "a SHA-256 of 5 bytes"),
     ],
 )
-def test_what_cannot_end_well_is_not_begun(replica, fields):
+def test_what_cannot_end_well_is_not_begun(replica, fields, reason):
     refused = replica.refuse(begin([b"x"], **fields))
 
-    assert refused.code is RefusalCode.INVALID
+    assert refused == Refused(RefusalCode.INVALID, reason)
     assert not replica.state.is_restoring
+    replica.accept(
+        begin([b"x"]), abandon(), begin([b"x"], "x" * 64, byte_count=4 << 30)
+    )
 
 
 def test_pieces_come_in_order(replica):
@@ -262,7 +268,9 @@ def test_something_else_than_was_announced_is_not_finished(replica):
     pieces = pieces_of(full_state())
     replica.accept(begin(pieces, sha256=bytes(32)), *adding(pieces))
 
-    assert "do not have the SHA-256" in replica.refuse(finish()).reason
+    assert replica.refuse(finish()) == Refused(
+        RefusalCode.INVALID, "the pieces do not have the SHA-256 that was announced"
+    )
 
 
 def test_pieces_that_are_not_a_whole_state_end_the_restore(replica):

@@ -1,16 +1,25 @@
 """Variables as the state machine keeps them: bytes under an index."""
 
+from hashlib import sha256
+
 import pytest
 from msgspec.structs import replace
 
-from nodestate.fsm.variables import newest_root_key
+from nodestate.fsm.variables import (
+    AMID_RESTORE,
+    KEY_IS_ACTIVE,
+    KEY_NOT_FOUND,
+    newest_root_key,
+)
 from nodestate.model.command import (
     DeleteVariable,
+    Rekeyed,
     RekeyVariables,
     RemoveRootKey,
     RotateRootKey,
 )
-from nodestate.model.outcome import CAS_CONFLICT, KEY_NOT_ACTIVE, RefusalCode
+from nodestate.model.outcome import CAS_CONFLICT, KEY_NOT_ACTIVE, RefusalCode, Refused
+from nodestate.model.variable import RootKey
 from tests.fsm.entries import START_NS, Log
 from tests.fsm.pooling import put_variable, raise_version
 from tests.fsm.saving import restoring
@@ -111,6 +120,83 @@ def test_a_plain_rotation_ends_no_full_one_and_notes_when_an_unused_key_retired(
         True,
         START_NS + 2,
     )
+
+
+def under(key_id, path, at_ns):
+    command = put_variable(path)
+    return replace(
+        command, variable=replace(command.variable, key_id=key_id), at_ns=at_ns
+    )
+
+
+def rekey(at_ns, **replaced):
+    variables = tuple(
+        Rekeyed(("default", path), b"new", sha256(text).digest())
+        for path, text in replaced.items()
+    )
+    return RekeyVariables(at_ns=at_ns, key_id="new", variables=variables)
+
+
+@pytest.mark.parametrize(
+    "last",
+    [DeleteVariable(at_ns=50, key=KEY), under("new", "db", 50), rekey(50, db=b"\xff")],
+)
+def test_a_key_is_in_use_until_its_last_variable_leaves_it(last):
+    log = Log(under("k", "db", 10), under("k", "other", 11))
+    keys, first = log.state.root_keys, log.state.root_keys["k"]
+    assert first == RootKey(
+        key_id="k", create_time=10, create_index=1000, modify_index=1000
+    )
+
+    def removal(key_id):
+        return log.refuse(RemoveRootKey(at_ns=1, key_id=key_id))
+
+    in_use = "the root key is in use by 2 of the variables: "
+    index = log.accept(RotateRootKey(at_ns=20, key_id="new")).index
+    assert keys == {
+        "k": replace(first, modify_index=index),
+        "new": RootKey(
+            key_id="new", create_time=20, create_index=index, modify_index=index
+        ),
+    }
+    assert removal("k") == Refused("conflict", in_use + "rotate with -full")
+    index = log.accept(RotateRootKey(at_ns=30, key_id="new", is_full=True)).index
+    assert (keys["new"].create_time, keys["new"].modify_index) == (20, index)
+    assert removal("k") == Refused("conflict", in_use + "wait until it is inactive")
+    assert removal("new") == Refused("conflict", KEY_IS_ACTIVE)
+    assert removal("none") == Refused("not_found", KEY_NOT_FOUND)
+
+    other = log.state.variables["default", "other"]
+    log.accept(rekey(40, db=b"changed since", gone=b"", other=b"\xff"))
+    assert log.state.variables[other.key] == replace(
+        other, key_id="new", ciphertext=b"new"
+    )
+    assert keys["k"] == replace(first, is_rekeying=True, modify_index=index)
+
+    retired = replace(first, used_until_time=50, modify_index=log.accept(last).index)
+    assert keys["k"] == retired
+    log.accept(RotateRootKey(at_ns=60, key_id="newest"))
+    assert keys["k"] == retired
+
+    index = log.accept(RemoveRootKey(at_ns=70, key_id="k")).index
+    assert log.state.removed_root_keys == {"k": replace(retired, modify_index=index)}
+    assert log.accept(RemoveRootKey(at_ns=80, key_id="k")).index == 0
+
+
+@pytest.mark.parametrize(("version", "removed"), [(5, []), (6, ["later"])])
+def test_a_restore_lifts_the_removal_of_only_the_keys_that_it_has(version, removed):
+    steps = restoring(Log(put_variable("db"), version=version).state)
+    log = Log(*(RotateRootKey(at_ns=1, key_id=one) for one in ("k", "later", "new")))
+    for key_id in "k", "later":
+        log.accept(RemoveRootKey(at_ns=1, key_id=key_id))
+
+    log.accept(steps[0])
+    refused = log.refuse(RemoveRootKey(at_ns=1, key_id="k"))
+    for command in steps[1:]:
+        log.accept(command)
+
+    assert refused == Refused("conflict", AMID_RESTORE)
+    assert list(log.state.removed_root_keys) == removed
 
 
 def test_version_5_writes_under_any_key_and_changes_no_record_of_a_key():
