@@ -34,6 +34,7 @@ from nodestate.planning.scheduling import Scheduling
 from nodestate.planning.vacancies import find_vacancies
 from nodestate.planning.views import JobViews
 from tests.build import new_state, node_resources
+from tests.fsm.invariants import as_stored
 from tests.planning.works import NOW_NS, SECOND_NS, node
 from tests.steps import finish
 
@@ -180,6 +181,7 @@ class Cluster:
             return finish(scheduling.plan(view, self.index, self.now_ns, roster))
 
     def propose(self, scheduling, command):
+        assert as_stored([command]) == [command]
         result = self.accept(command).plan
         assert result is not None
         scheduling.take(result)

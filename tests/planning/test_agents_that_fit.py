@@ -48,13 +48,24 @@ def test_our_agent_gets_no_task_that_it_would_fail(task, kind):
     assert homes(cluster) == ["node-2"] * count
 
 
-def test_the_evaluation_says_what_our_agent_lacks():
-    cluster = run(job(of_task=TEMPLATE), *nodes(OWN))
+@pytest.mark.parametrize(
+    ("task", "reason"),
+    [
+        (TEMPLATE, 'task "app" has a template (feature "templates")'),
+        ({"KillSignal": "sigiot"}, 'its system has no signal "SIGIOT"'),
+        (
+            {"User": "www"},
+            'the user "www" needs an agent that runs as root '
+            "and allows the user (-allow-user)",
+        ),
+    ],
+)
+def test_the_evaluation_says_what_our_agent_lacks(task, reason):
+    cluster = run(job(of_task=task), *nodes(OWN | {"nodestate.user": "other"}))
 
     (blocked,) = cluster.state.blocked_evaluations()
     assert blocked.failed_tg_allocs["g"].constraint_filtered == {
-        "unsupported on nodestate's agent: "
-        'task "app" has a template (feature "templates")': 1
+        f"unsupported on nodestate's agent: {reason}": 1
     }
 
 

@@ -34,6 +34,17 @@ def interrupt(cluster, happen):
     return [one.plan for one in cluster.entries if isinstance(one, ApplyPlan)]
 
 
+def test_a_backlog_is_worked_off_before_the_job_is_reconciled_again():
+    cluster = Cluster().add(roomy(1)).register(job(group(count=3)))
+
+    plans = interrupt(
+        cluster, lambda: cluster.report(*cluster.live(), client_status="complete")
+    )
+
+    names = [[one.name[-3:] for one in plan.placements] for plan in plans]
+    assert names == [["[1]"], ["[2]"], ["[0]"]]
+
+
 def test_a_new_version_ends_the_backlog():
     cluster = Cluster().add(roomy(1)).register(job(group(count=6)))
 

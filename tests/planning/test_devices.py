@@ -278,6 +278,21 @@ def test_an_affinity_chooses_the_node(weight, number, score):
     assert best.norm_score == (best.scores["binpack"] + score) / 2
 
 
+def test_the_affinities_of_all_requests_add_up_and_choose_among_a_nodes_devices():
+    def liking(*likes):
+        made = [ask(likes=text, weight=weight) for text, weight in likes]
+        return ask() | {"Affinities": [one["Affinities"][0] for one in made]}
+
+    large, nvidia = "${device.attr.memory} > 20 GiB", "${device.vendor} = nvidia"
+    wanted = job(liking((large, 30), (nvidia, 20)), liking((large, -40), (nvidia, 10)))
+
+    [one] = running(wanted, nodes=[machine(T4, A100)]).live()
+
+    tasks = one.allocated_resources.tasks.values()
+    assert [devices_of(task)[0].name for task in tasks] == ["A100", "T4"]
+    assert one.metrics.score_meta_data[0].scores["devices"] == (30 + 20 + 10) / 100
+
+
 def test_a_preview_knows_how_many_instances_are_free_elsewhere():
     cluster = running(job(count=2)).add(machine(number=2, sick=["0"]), roomy(3)).rest()
 

@@ -9,8 +9,23 @@ from msgspec.structs import replace
 
 from nodestate.jobspec.defaults import complete_job
 from nodestate.model.encoding import encode_json
-from nodestate.model.job import Affinity, Constraint, EphemeralDisk, Job, VolumeRequest
-from nodestate.model.job_diff import DiffType, FieldDiff, JobDiff, ObjectDiff
+from nodestate.model.job import (
+    Affinity,
+    Constraint,
+    EphemeralDisk,
+    Job,
+    RestartPolicy,
+    VolumeRequest,
+)
+from nodestate.model.job_diff import (
+    DiffType,
+    FieldDiff,
+    GroupDiff,
+    JobDiff,
+    ObjectDiff,
+    TaskDiff,
+)
+from nodestate.model.node import NetworkResource, Port
 from nodestate.planning import job_diff
 from nodestate.planning.job_diff import STEP_FIELDS
 from nodestate.planning.reconcile import Changes
@@ -102,6 +117,99 @@ def test_a_task_says_whether_what_runs_is_replaced():
         "command": ("Edited", "/bin/sleep", "x"),
         "args[0]": ("Added", "", "a"),
     }
+
+
+def test_a_whole_group_is_shown_with_its_tasks_by_name():
+    (app,) = group().tasks
+    old = group(count=1, tasks=(app, replace(app, name="same")))
+    tasks = replace(app, user="www"), old.tasks[1]
+    new = replace(old, count=2, tasks=tasks)
+    changes = Changes(
+        ignored=1,
+        placed=2,
+        migrated=3,
+        stopped=4,
+        updated_in_place=5,
+        updated=6,
+        canaries=7,
+    )
+
+    (shown,) = compare_jobs(job(old), job(new), {"web": changes}).task_groups
+
+    count = FieldDiff(
+        type="Edited", name="Count", old="1", new="2", annotations=("forces create",)
+    )
+    user = FieldDiff(type="Added", name="User", new="www")
+    assert shown == GroupDiff(
+        type="Edited",
+        name="web",
+        fields=(count,),
+        tasks=(
+            TaskDiff(
+                type="Edited",
+                name="app",
+                fields=(user,),
+                annotations=("forces create/destroy update",),
+            ),
+            TaskDiff(name="same"),
+        ),
+        updates={
+            "ignore": 1,
+            "create": 2,
+            "migrate": 3,
+            "destroy": 4,
+            "in-place update": 5,
+            "create/destroy update": 6,
+            "canary": 7,
+        },
+    )
+
+
+@pytest.mark.parametrize(
+    ("is_added", "note"), [(True, "forces create"), (False, "forces destroy")]
+)
+def test_a_group_that_comes_or_goes_shows_its_name_and_policy_only_once(is_added, note):
+    policy = RestartPolicy(attempts=1)
+    made = replace(with_task(restart_policy=policy), count=1, restart_policy=policy)
+    jobs = job(group("z")), job(made, group("z"))
+
+    web, _ = compare_jobs(*jobs[:: 1 if is_added else -1], {}).task_groups
+
+    (count,), (task,) = web.fields, web.tasks
+    assert (count.name, count.annotations, task.annotations) == (
+        "Count",
+        (note,),
+        (note,),
+    )
+    assert "Name" not in fields_of(task)
+    assert "RestartPolicy" in [one.name for one in web.objects]
+    assert "RestartPolicy" not in [one.name for one in task.objects]
+
+
+def test_dynamic_ports_are_shown_by_label_and_without_a_number():
+    ports = [
+        Port(label="b", value=7, host_network="a"),
+        Port(label="a", value=9, host_network="b"),
+    ]
+
+    (network,) = only_group(
+        group(), group(networks=[NetworkResource(dynamic_ports=ports)])
+    ).objects
+
+    shown = [fields_of(one) for one in network.objects]
+    assert [(one["Label"][2], "Value" in one) for one in shown] == [
+        ("a", False),
+        ("b", False),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("names", "kind"), [("ab", "Added"), ("", "Deleted"), ("b", "Edited")]
+)
+def test_a_set_of_texts_that_only_grows_or_shrinks_says_so(names, kind):
+    diff = compare_jobs(job(datacenters=("a",)), job(datacenters=tuple(names)), {})
+
+    assert [one.type for one in diff.objects] == [kind]
 
 
 def test_true_is_shown_where_one_was():

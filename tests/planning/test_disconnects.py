@@ -5,14 +5,32 @@ import random
 import pytest
 from msgspec.structs import replace
 
+from nodestate.fsm.disconnects import has_ended_early
 from nodestate.fsm.state import State
 from nodestate.jobspec.defaults import complete_job
+from nodestate.model.allocation import (
+    AllocatedResources,
+    AllocMetric,
+    AllocState,
+    DeploymentStatus,
+    NodeScore,
+    TaskEvent,
+    TaskState,
+)
 from nodestate.model.command import MarkAllocations
+from nodestate.model.job import Disconnect, JobType, Lifecycle
 from nodestate.model.node import NodeStatus
+from nodestate.model.outcome import Refused
+from nodestate.model.text import Timestamp
+from nodestate.planning.disconnects import reconnect_losers, stopped_by_agent_at_ns
 from nodestate.planning.scheduling import Scheduling
-from tests.planning.clusters import JOB, Cluster, roomy
+from tests import build
+from tests.build import allocation, group
+from tests.fsm.promises import apply_checked
+from tests.fsm.work import report, reported
+from tests.planning.clusters import JOB, SECRET, Cluster, roomy
 from tests.planning.flaky import HOUR_NS, RESCHEDULE_DELAY_S, disconnected, running
-from tests.planning.works import SECOND_NS
+from tests.planning.works import MARK, SECOND_NS
 from tests.steps import finish
 
 
@@ -54,6 +72,189 @@ def test_when_its_time_is_up_it_is_lost_and_the_node_is_down(kind):
     cluster.rest()
 
     assert (cluster.status, cluster.statuses()) == ("down", ["lost", "running"])
+
+
+def test_a_missed_heartbeat_and_a_report_write_the_allocation_and_its_timeout():
+    cluster = running(job())
+    before = cluster.original
+    cluster.now_ns += 5
+    at_ns, index = cluster.now_ns, cluster.miss(1).index
+
+    (timeout,) = [one for one in cluster.evaluations() if one.wait_until.ns]
+    assert (
+        timeout.triggered_by,
+        timeout.status_description,
+        timeout.wait_until.ns,
+    ) == (
+        "max-disconnect-timeout",
+        "created for delayed disconnect timeout",
+        at_ns + HOUR_NS,
+    )
+    assert cluster.original == replace(
+        before,
+        client_status="unknown",
+        client_description="alloc is unknown since its node is disconnected",
+        followup_eval_id=timeout.id,
+        alloc_states=(AllocState(value="unknown", time=Timestamp(at_ns)),),
+        modify_index=index,
+        alloc_modify_index=index,
+        modify_time=at_ns,
+    )
+    assert cluster.apply(report_of(before)) == Refused(
+        "conflict",
+        f"node {before.node_id} is not allowed to update allocs while in status disconnected",
+    )
+
+    cluster.now_ns += 5
+    back = cluster.back(1).original
+
+    assert (back.followup_eval_id, back.alloc_modify_index) == ("", cluster.index)
+    assert back.alloc_states[-1] == AllocState(
+        value="running", time=Timestamp(at_ns + 5)
+    )
+    assert cluster.state.evaluations[timeout.id] == replace(
+        timeout,
+        status="canceled",
+        status_description="no allocation is unknown any more",
+        modify_index=cluster.index,
+        modify_time=at_ns + 5,
+    )
+
+
+def report_of(allocation):
+    return report(reported(allocation.id), node_key=allocation.node_key, secret=SECRET)
+
+
+def test_the_node_is_down_by_the_entry_that_loses_its_last_unknown_allocation():
+    cluster = disconnected(job())
+    before = cluster.state.nodes[cluster.key(1)]
+    cluster.now_ns += HOUR_NS
+    (timeout,) = cluster.pending()
+
+    plan = cluster.plan(Scheduling(timeout), timeout)
+    apply_checked(cluster.state, 99, plan)
+
+    assert cluster.state.nodes[cluster.key(1)] == replace(
+        before,
+        status=NodeStatus.DOWN,
+        status_updated_at=cluster.now_ns // SECOND_NS,
+        modify_index=99,
+    )
+
+
+def scored(*scores):
+    listed = tuple(NodeScore(norm_score=one) for one in scores)
+    return {"metrics": AllocMetric(score_meta_data=listed)}
+
+
+def started(*times_ns):
+    return {
+        "task_states": {str(ns): TaskState(started_at=Timestamp(ns)) for ns in times_ns}
+    }
+
+
+WAS_AWAY = (AllocState(value="running"),)
+WELL = {"deployment_status": DeploymentStatus(healthy=True)}
+UNKNOWN = {"client_status": "unknown", "alloc_states": (AllocState(value="unknown"),)}
+
+
+@pytest.mark.parametrize(
+    ("strategy", "original", "replacement", "loser"),
+    [
+        ("keep_original", {"client_status": "pending"}, WELL, "replacement"),
+        ("keep_original", {}, {"client_status": "complete"}, "original"),
+        ("keep_original", {"client_status": "failed"}, {}, "original"),
+        ("keep_original", {"desired_transition": MARK}, {}, "original"),
+        ("keep_original", {"job_version": 1}, {}, "original"),
+        ("keep_replacement", {}, {}, "original"),
+        ("keep_replacement", {}, UNKNOWN, "replacement"),
+        ("best_score", {}, {}, "replacement"),
+        ("best_score", scored(0.4), scored(0.5, 0.1), "original"),
+        ("best_score", {}, scored(0.5), "original"),
+        ("best_score", scored(0.9), scored(0.1) | WELL, "original"),
+        ("best_score", scored(0.9) | {"client_status": "pending"}, {}, "original"),
+        ("longest_running", started(1, 9), started(5), "original"),
+        ("longest_running", started(4), started(5) | scored(1.0), "replacement"),
+        ("longest_running", started(4), started(5) | WELL, "original"),
+    ],
+)
+def test_after_a_reconnect_the_group_says_which_of_two_sound_ones_stays(
+    strategy, original, replacement, loser
+):
+    running = {"client_status": "running", "name": "a"}
+    counted = [
+        allocation(
+            "original", create_index=1, alloc_states=WAS_AWAY, **running | original
+        ),
+        allocation("replacement", create_index=2, **running | replacement),
+        *(allocation(id_, name="never away") for id_ in "xy"),
+    ]
+    block = group(disconnect=Disconnect(reconcile=strategy))
+
+    losers = finish(reconnect_losers(block, counted, lambda one: bool(one.job_version)))
+
+    assert [one.id for one in losers] == [loser]
+
+
+@pytest.mark.parametrize(
+    ("fields", "of_group", "of_task", "expected_s"),
+    [
+        ({}, {}, {}, 1000 + 60 + 5),
+        ({"client_status": "lost"}, {}, {}, 100 + 60 + 5),
+        ({"client_status": "lost", "alloc_states": WAS_AWAY}, {}, {}, 100 + 60 + 5),
+        (
+            {
+                "alloc_states": (
+                    *WAS_AWAY,
+                    *WAS_AWAY,
+                    AllocState(value="unknown", time=Timestamp(10 * SECOND_NS)),
+                )
+            },
+            {},
+            {},
+            10 + 60 + 5,
+        ),
+        (
+            {},
+            {"shutdown_delay": 2 * SECOND_NS},
+            {"shutdown_delay": 3 * SECOND_NS, "kill_timeout": 20 * SECOND_NS},
+            1000 + 60 + 25,
+        ),
+        ({}, {"stop_after_client_disconnect": None}, {}, 0),
+        ({"task_group": "gone"}, {}, {}, 0),
+    ],
+)
+def test_a_silent_agent_has_stopped_its_tasks_after_all_their_delays(
+    fields, of_group, of_task, expected_s
+):
+    made = group(**{"stop_after_client_disconnect": 60 * SECOND_NS} | of_group)
+    made = replace(made, tasks=(replace(made.tasks[0], **of_task),))
+    lost = allocation(modify_time=100 * SECOND_NS, **fields)
+
+    at_ns = stopped_by_agent_at_ns(lost, build.job("web", made), 1000 * SECOND_NS)
+
+    assert at_ns == expected_s * SECOND_NS
+
+
+@pytest.mark.parametrize(
+    ("killed", "is_early"), [("ab", True), ("a", False), ("as", False), ("", False)]
+)
+def test_batch_work_has_ended_early_if_all_its_main_tasks_were_killed(killed, is_early):
+    wanted = build.job("web", group(stop_after_client_disconnect=1))
+    states = {
+        name: TaskState(events=(TaskEvent(type="Killed"),) if name in killed else None)
+        for name in "abs"
+    }
+    ended = allocation(
+        job_type=JobType.BATCH,
+        client_status="complete",
+        task_states=states if killed else None,
+        allocated_resources=AllocatedResources(
+            task_lifecycles={"a": None, "s": Lifecycle()}
+        ),
+    )
+
+    assert has_ended_early(ended, wanted) is is_early
 
 
 def test_other_jobs_on_a_disconnected_node_are_lost_at_once():

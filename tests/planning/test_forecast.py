@@ -1,18 +1,21 @@
-"""The whole rollout that `job plan` foretells: steps, duration, failure and risks."""
+"""All that `job plan` foretells: the first pass's numbers, and the rollout after it."""
 
 import pytest
 from msgspec.structs import replace
 
+from nodestate.model.allocation import UPDATING
 from nodestate.model.command import UpdateSetting
 from nodestate.model.job import DEFAULT_UPDATE, Constraint, JobType, UpdateStrategy
 from nodestate.model.settings import SchedulerSettings
 from nodestate.model.versions import LATEST_VERSION
 from nodestate.planning.forecast import dry_run, forecast
+from nodestate.planning.reconcile import Changes
 from nodestate.planning.roster import Roster
 from tests.build import SECOND_NS, new_state
 from tests.planning.clusters import roomy
-from tests.planning.rolling import Rolling, running, service, with_group
-from tests.planning.works import group, job, with_command
+from tests.planning.flaky import HOUR_NS, Flaky
+from tests.planning.rolling import Rolling, home, running, service, with_group
+from tests.planning.works import group, job, with_command, with_count
 from tests.steps import finish
 
 STOPS = "After 10m0s without progress it fails and stops where it is."
@@ -28,16 +31,22 @@ CANARY = [
 ]
 
 
-def foretold(cluster, wanted):
-    """Return by group the steps, the least seconds, what a failure does, and the risks."""
-    state, known = cluster.state, cluster.job
-    proposed = replace(
+def tried(cluster, wanted=None):
+    """Return the arguments of a dry run of the job's next version, or of the stored one."""
+    known = cluster.job
+    proposed = wanted and replace(
         wanted,
         version=known.version + 1,
         create_index=known.create_index,
         job_modify_index=cluster.index + 1,
     )
-    at = cluster.index, cluster.now_ns, Roster(state, known.key)
+    roster = Roster(cluster.state, known.key)
+    return cluster.state, proposed or known, cluster.index, cluster.now_ns, roster
+
+
+def foretold(cluster, wanted):
+    """Return by group the steps, the least seconds, what a failure does, and the risks."""
+    state, proposed, *at = tried(cluster, wanted)
     first = finish(dry_run(state, proposed, *at))
     return {
         name: (
@@ -283,3 +292,156 @@ def test_each_kind_of_job_has_its_own_pace(version, make, expected):
     cluster.add(*map(roomy, range(3))).register(make("old")).rest()
 
     assert foretold(cluster, make("new")) == {"web": expected}
+
+
+# The numbers of the first pass
+
+
+def each_node(command="old", kind=JobType.SYSTEM, **fields):
+    return with_command(job(group(count=1, **fields), kind=kind), command)
+
+
+def sysbatch(command="old"):
+    return each_node(command, JobType.SYSBATCH)
+
+
+def lose(cluster):
+    cluster.miss(home(cluster.instances()[0]))
+
+
+def drain(cluster, **asked):
+    cluster.drain(home(cluster.instances()[0]), **asked).move()
+
+
+def lose_beside_copy(cluster):
+    drain(cluster, start_first=True)
+    (old,) = (one for one in cluster.settle().live() if one.is_outgoing)
+    cluster.miss(home(old))
+
+
+def fail(cluster):
+    cluster.fail(cluster.instances()[0])
+    cluster.now_ns += 60 * SECOND_NS
+
+
+def complete(cluster):
+    cluster.report(*cluster.live()[:2], client_status="complete")
+
+
+def disconnect(cluster):
+    cluster.miss(home(cluster.instances()[0])).wait(60)
+
+
+def reconnect(cluster):
+    away = home(cluster.instances()[0])
+    disconnect(cluster)
+    cluster.back(away)
+
+
+def begin_canaries(cluster):
+    cluster.register(service("new", 3, canary=2)).lead()
+
+
+PLAIN = with_command(job(group(count=3)), "old")
+BATCH = replace(PLAIN, type=JobType.BATCH)
+PATIENT = with_group(PLAIN, max_client_disconnect=HOUR_NS)
+PACED = service("old", 3)
+NOT_NODE_0 = (
+    Constraint(l_target="${node.unique.name}", operand="!=", r_target="node-0"),
+)
+
+
+@pytest.mark.parametrize(
+    ("stored", "change", "wanted", "expected"),
+    [
+        (PLAIN, lose, None, Changes(ignored=2, stopped=1, placed=1)),
+        (PLAIN, drain, None, Changes(ignored=2, migrated=1)),
+        (PLAIN, lose_beside_copy, None, Changes(ignored=3, stopped=1)),
+        (PLAIN, fail, with_count(PLAIN, 5), Changes(updated_in_place=2, placed=3)),
+        (PLAIN, None, replace(PLAIN, stop=True), Changes(stopped=3)),
+        (
+            PLAIN,
+            None,
+            with_group(PLAIN, constraints=NOT_NODE_0),
+            Changes(updated_in_place=2, updated=1),
+        ),
+        (BATCH, complete, None, Changes(ignored=3)),
+        (PATIENT, reconnect, None, Changes(ignored=3, stopped=1)),
+        (PACED, None, service("new", 3), Changes(updated=1, deferred=2, ignored=2)),
+        (
+            PACED,
+            None,
+            service("new", 5, canary=2),
+            Changes(canaries=2, deferred=3, ignored=3),
+        ),
+        (
+            PACED,
+            begin_canaries,
+            service("newer", 3),
+            Changes(stopped=2, updated=1, deferred=2, ignored=2),
+        ),
+        (each_node(), lose, None, Changes(ignored=2, stopped=1)),
+        (each_node(), drain, None, Changes(ignored=2, migrated=1)),
+        (each_node(), fail, None, Changes(ignored=2, placed=1)),
+        (each_node(), None, each_node(), Changes(updated_in_place=3)),
+        (each_node(), None, each_node("new"), Changes(updated=3)),
+        (
+            each_node(),
+            None,
+            replace(each_node(), datacenters=("dc2",)),
+            Changes(stopped=3),
+        ),
+        (
+            each_node(),
+            None,
+            each_node("new", constraints=NOT_NODE_0),
+            Changes(updated=2, stopped=1),
+        ),
+        (
+            each_node(max_client_disconnect=HOUR_NS),
+            disconnect,
+            None,
+            Changes(ignored=3),
+        ),
+        (system("old"), None, system("new"), Changes(updated=1, deferred=2, ignored=2)),
+        (
+            system("old"),
+            None,
+            with_group(system("new"), constraints=NOT_NODE_0),
+            Changes(updated=1, deferred=2, ignored=2),
+        ),
+        (
+            staggered("old"),
+            None,
+            staggered("new"),
+            Changes(updated=2, deferred=1, ignored=1),
+        ),
+        (sysbatch(), complete, None, Changes(ignored=3)),
+        (sysbatch(), complete, sysbatch("new"), Changes(updated=1, placed=2)),
+    ],
+)
+def test_a_dry_run_counts_each_allocation_by_what_becomes_of_it(
+    stored, change, wanted, expected
+):
+    cluster = Flaky().add(*map(roomy, range(3))).register(stored).rest()
+    if change:
+        change(cluster)
+
+    found = finish(dry_run(*tried(cluster, wanted)))
+
+    assert found.changes == {"web": expected}
+    new_count = expected.placed + expected.updated + expected.canaries
+    new_count += expected.migrated if stored.type is JobType.SERVICE else 0
+    assert (found.queued, len(found.placed)) == ({"web": new_count}, new_count)
+    assert len(found.updated_ids) == expected.updated_in_place
+
+
+def test_a_finished_run_is_marked_as_stopped_when_the_next_version_runs():
+    cluster = running(sysbatch(), 1)
+    (ended,) = cluster.live()
+    complete(cluster)
+
+    found = finish(dry_run(*tried(cluster, sysbatch("new"))))
+
+    assert found.placed == (("job.web[0]", "web", ended.node_key, ended.id),)
+    assert [(one.id, one.description) for one in found.stops] == [(ended.id, UPDATING)]

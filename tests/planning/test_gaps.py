@@ -9,12 +9,20 @@ from msgspec.structs import replace
 from nodestate.model.job import Constraint, JobType, MigrateStrategy, ReschedulePolicy
 from nodestate.planning.drains import view_drain
 from nodestate.planning.moves import missing_work
-from nodestate.planning.preview import preview_in_turns, private_copy
+from nodestate.planning.preview import TURN_WORK_MIN, preview_in_turns, private_copy
 from tests import sweeps
 from tests.build import SECOND_NS
 from tests.planning.clusters import roomy
 from tests.planning.rolling import home, with_group
-from tests.planning.test_preview import ENDLESS, FORCED, HOUR, LOST, preview, sized
+from tests.planning.test_preview import (
+    ENDLESS,
+    FORCED,
+    HOUR,
+    LOST,
+    cluster_of,
+    preview,
+    sized,
+)
 from tests.planning.test_start_first import STICKY, Moving, web
 from tests.steps import finish
 
@@ -247,6 +255,22 @@ def test_nodes_in_turn_open_again_and_wait_for_room(parallel, strategy, gap):
     found = finish(preview_in_turns(*start, keys, strategy, parallel, 100_000))
 
     assert [one.gap for one in found.verdicts] == [gap]
+
+
+@pytest.mark.parametrize(("work_max", "gaps"), [(100_000, "ab"), (TURN_WORK_MIN, "a")])
+def test_a_roll_keeps_the_verdict_and_the_homeless_work_of_each_turn(work_max, gaps):
+    cluster = cluster_of(200).register(sized("a", 1, 200)).rest()
+    cluster.add(roomy(2, 300)).register(sized("b", 1, 300)).rest()
+    start = private_copy(cluster.state), cluster.index, cluster.now_ns
+    keys = [cluster.key(1), cluster.key(2)]
+
+    found = finish(preview_in_turns(*start, keys, HOUR, 1, work_max))
+
+    assert found.is_complete is (gaps == "ab")
+    assert [(one.sample.job_id, one.gap) for one in found.verdicts] == [
+        (name, "outage") for name in gaps
+    ]
+    assert [one.allocation.job_id for one in found.prospects] == [*gaps]
 
 
 def sick(cluster):

@@ -2,16 +2,18 @@
 
 import pytest
 
+from nodestate.model.command import SERVER, CollectGarbage, SetHold
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.job import JobType
 from nodestate.model.node import NodeStatus
 from nodestate.planning.garbage import ANY_AGE, plan_garbage
-from tests.fsm.entries import N2, START_NS, status
+from tests.fsm.entries import N2, SEED, START_NS, status
 from tests.fsm.work import (
     WEB,
     WorkLog,
     evaluate_job,
     job,
+    mark,
     placement,
     register_job,
     report,
@@ -48,11 +50,33 @@ def log():
 
 
 def test_what_has_ended_an_hour_ago_goes(log):
-    assert planned(log, HOUR_NS - MINUTE_NS) is None
-    command = collected(log, HOUR_NS + MINUTE_NS)
+    assert planned(log, HOUR_NS - 1) is None
+    command = collected(log, HOUR_NS)
 
-    assert command.allocation_ids == ("a-1",)
+    assert command == CollectGarbage(
+        at_ns=START_NS + HOUR_NS, asked_by=SERVER, allocation_ids=("a-1",)
+    )
     assert sorted(log.state.allocations) == ["a-2"]
+
+
+@pytest.mark.parametrize(
+    ("is_marked", "is_held", "is_wanted"),
+    [(True, True, True), (False, True, True), (True, False, True), (True, True, False)],
+)
+def test_wanted_work_that_has_left_a_node_stays_while_that_is_held(
+    log, is_marked, is_held, is_wanted
+):
+    if is_marked:
+        log.accept(mark("a-2"))
+    if is_held:
+        log.accept(SetHold(at_ns=START_NS, key=N2, owner="roll", seed=SEED))
+    if not is_wanted:
+        log.accept(stop_job())
+    log.accept(report(reported("a-2", "complete"), node_key=N2))
+
+    is_collected = "a-2" in planned(log, HOUR_NS).allocation_ids
+
+    assert is_collected is not (is_marked and is_held and is_wanted)
 
 
 def test_the_newest_evaluation_of_a_job_stays(log):

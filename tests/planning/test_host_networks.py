@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from nodestate.jobspec.defaults import complete_job
+from nodestate.model.allocation import AllocatedPort
 from nodestate.model.job import Scaling
 from nodestate.model.node import NodeAddress, NodeNetwork
 from nodestate.planning.job_diff import compare_jobs
@@ -64,6 +65,27 @@ def reasons(cluster):
         for metric in (evaluation.failed_tg_allocs or {}).values()
         for reason in metric.dimension_exhausted or metric.constraint_filtered or ()
     }
+
+
+def test_an_allocation_gets_each_port_with_its_label_target_and_address():
+    static, dynamic = PUBLIC | {"Value": 80, "To": 8080}, HTTP | {"To": -1}
+
+    cluster = run(
+        machine(21, 21), ReservedPorts=[static], DynamicPorts=[dynamic], MBits=9
+    )
+
+    shared = cluster.live()[0].allocated_resources.shared
+    assert shared.ports == (
+        AllocatedPort(label="web", value=80, to=8080, host_ip=OUTSIDE),
+        AllocatedPort(label="http", value=21, to=21, host_ip=INSIDE),
+    )
+    (network,) = shared.networks
+    assert (network.ip, network.device, network.cidr, network.mbits) == (
+        OUTSIDE,
+        "",
+        "",
+        0,
+    )
 
 
 def test_dynamic_ports_fill_the_range_of_the_node_except_what_it_reserves():

@@ -1,6 +1,8 @@
 """One scheduling attempt for one job: what its plan is made of."""
 
 import uuid
+from functools import reduce
+from operator import or_
 
 import pytest
 from msgspec.structs import replace
@@ -57,6 +59,9 @@ def test_ids_are_random_uuids_that_follow_from_a_seed():
         assert str(parsed) == one
         assert (parsed.version, parsed.variant) == (4, uuid.RFC_4122)
     assert made[0] == Ids("a", 1).new_id() != Ids("a", 2).new_id()
+    numbers = [uuid.UUID(one).int for one in made]
+    varying = reduce(or_, (one ^ numbers[0] for one in numbers))
+    assert varying.bit_count() == 122
 
 
 def test_another_look_has_other_ids():

@@ -1,5 +1,6 @@
 import pytest
 from hypothesis import given, strategies as st
+from msgspec.structs import replace
 
 from nodestate.fsm.capacity import Claim, Room
 from nodestate.model.node import NetworkResource, Port
@@ -166,3 +167,13 @@ def test_an_assignment_takes_nothing_yet():
     offer = assign(room, ask(static=[80], mbits=1000))
 
     assert offer == assign(room, ask(static=[80], mbits=1000))
+
+
+def test_an_assigned_network_names_its_device_and_address_and_no_range():
+    asked = replace(ask(static=[0, 65535], mbits=1000), cidr="10.0.0.0/8")
+
+    assigned = assign_network(room_with(), asked, SeededRandom())
+
+    assert assigned == replace(
+        asked, device="eth0", cidr="", ip="192.168.0.100", dynamic_ports=None
+    )

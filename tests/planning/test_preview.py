@@ -11,6 +11,7 @@ from nodestate.model.job import Constraint, JobType, MigrateStrategy, Resources
 from nodestate.model.node import DrainStrategy
 from nodestate.planning.placement import SCORE_ALL_NODES_MAX
 from nodestate.planning.preview import Fate, Leaves, Rehearsal, private_copy
+from nodestate.planning.reconcile import in_order
 from tests import sweeps
 from tests.planning.clusters import Cluster, roomy
 from tests.planning.flaky import disconnected
@@ -185,6 +186,30 @@ def test_work_that_outlasts_a_lost_node_is_followed_to_its_replacement(patience)
     cluster.add(roomy(2)).rest()
 
     assert fates(cluster, [1], LOST) == {("web", Fate.MOVES, Leaves.SOON): 2}
+
+
+def test_a_copy_that_has_started_first_is_the_successor():
+    cluster = cluster_of(100).register(sized("web", 1)).rest().add(roomy(2))
+    old, copy = in_order(
+        cluster.drain(1, start_first=True).lead().live(("default", "web"))
+    )
+
+    [prospect] = preview(cluster, [1], replace(HOUR, start_first=True)).prospects
+
+    assert prospect[:3] == (old, Fate.MOVES, Leaves.SOON)
+    assert prospect.successor.id == copy.id
+
+
+def test_work_that_first_waits_for_room_is_followed_by_its_name():
+    cluster = cluster_of(100).register(sized("web", 1)).rest()
+    cluster.add(roomy(2, 100)).register(sized("short", 1)).rest()
+    cluster.deregister(("default", "short")).settle()
+
+    [prospect] = preview(cluster, [1], HOUR).prospects
+
+    successor = prospect.successor
+    assert (prospect.fate, successor.node_key) == (Fate.MOVES, cluster.key(2))
+    assert (successor.name, successor.previous_allocation) == ("web.web[0]", "")
 
 
 def test_work_of_a_disconnected_node_that_was_replaced_is_not_counted():

@@ -4,14 +4,23 @@ import pytest
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from nodestate.fsm.state import State
+from nodestate.model.allocation import DeploymentStatus, TaskState
 from nodestate.model.command import (
     FailDeployment,
     PauseDeployment,
     PromoteDeployment,
 )
-from nodestate.model.deployment import NEEDS_AUTO_PROMOTION, NEEDS_PROMOTION, NEWER_JOB
+from nodestate.model.deployment import (
+    NEEDS_AUTO_PROMOTION,
+    NEEDS_PROMOTION,
+    NEWER_JOB,
+    Deployment,
+    DeploymentGroup,
+)
 from nodestate.model.job import Constraint, JobType, UpdateStrategy
 from nodestate.model.node import NodeStatus
+from nodestate.model.text import Timestamp
 from nodestate.planning import plan
 from nodestate.planning.deployments import plan_deployments
 from nodestate.planning.forecast import dry_run
@@ -38,6 +47,104 @@ def test_each_step_waits_for_the_health_of_the_one_before(max_parallel):
         cluster.obey().lead()
 
     assert (cluster.deployment.status, cluster.job.stable) == ("successful", True)
+
+
+def test_a_deployment_is_written_whole_from_its_job_and_its_evaluation():
+    cluster = running(service())
+    update = {"canary": 1, "auto_promote": True, "auto_revert": True}
+    wanted = service("new", **update)
+    unpaced = group("unpaced", 1)
+    cluster.register(
+        replace(wanted, priority=70, task_groups=(unpaced, *wanted.task_groups))
+    )
+    registered = cluster.index
+
+    cluster.settle()
+
+    assert cluster.evaluations()[-1].deployment_id == cluster.deployment.id
+    assert cluster.deployment == Deployment(
+        id=cluster.deployment.id,
+        job_id="job",
+        job_version=1,
+        job_create_index=cluster.job.create_index,
+        job_modify_index=registered,
+        job_spec_modify_index=registered,
+        eval_priority=70,
+        status_description=NEEDS_AUTO_PROMOTION,
+        task_groups={
+            "web": DeploymentGroup(
+                auto_revert=True,
+                auto_promote=True,
+                progress_deadline=DEADLINE_S * SECOND_NS,
+                require_progress_by=Timestamp(cluster.now_ns + DEADLINE_S * SECOND_NS),
+                desired_total=4,
+                desired_canaries=1,
+                placed_allocs=1,
+                placed_canaries=(cluster.canaries()[0].id,),
+            )
+        },
+        create_index=registered + 1,
+        modify_index=registered + 1,
+        create_time=cluster.now_ns,
+        modify_time=cluster.now_ns,
+    )
+
+
+def put(cluster, allocation, **fields):
+    cluster.state.put(State.allocations, replace(allocation, **fields))
+
+
+UNJUDGED = {"deployment_status": None}
+PENDING = UNJUDGED | {"client_status": "pending"}
+
+
+@pytest.mark.parametrize("kind", [JobType.SERVICE, JobType.SYSTEM])
+def test_what_serves_least_is_replaced_first(kind):
+    def wanted(command):
+        count = 1 if kind is JobType.SYSTEM else 5
+        return replace(service(command, count, max_parallel=5), type=kind)
+
+    cluster = running(wanted("old"), 5)
+    serving, older, younger, pending, broken = cluster.instances()
+    put(cluster, older, create_index=1, **UNJUDGED)
+    put(cluster, younger, create_index=2, **UNJUDGED)
+    put(cluster, pending, create_index=0, **PENDING)
+    put(
+        cluster,
+        broken,
+        create_index=0,
+        deployment_status=DeploymentStatus(healthy=False),
+    )
+
+    (evaluation,) = cluster.register(wanted("new")).pending()
+    placements = cluster.plan(Scheduling(evaluation), evaluation).plan.placements
+
+    assert [one.previous_allocation for one in placements] == [
+        one.id for one in (broken, pending, younger, older, serving)
+    ]
+
+
+@pytest.mark.parametrize(
+    ("fields", "has_own_block", "replaced_count"),
+    [
+        (PENDING, False, 3),
+        (PENDING, True, 1),
+        (UNJUDGED, False, 1),
+        ({"client_status": "pending"}, False, 1),
+        (PENDING | {"was_healthy": True}, False, 1),
+        (PENDING | {"task_states": {"app": TaskState(restarts=1)}}, False, 1),
+    ],
+)
+def test_only_what_never_ran_is_replaced_beyond_the_default_limit(
+    fields, has_own_block, replaced_count
+):
+    cluster = running(service(count=3), 1)
+    for one in cluster.live():
+        put(cluster, one, **fields)
+
+    cluster.register(replace(service("new", 3), explicit_update=has_own_block)).settle()
+
+    assert sum(cluster.versions()) == replaced_count
 
 
 @pytest.mark.row("DP14")

@@ -3,9 +3,11 @@
 import pytest
 from msgspec.structs import replace
 
+from nodestate.model.allocation import AllocMetric
+from nodestate.model.command import ApplyPlan
 from nodestate.model.evaluation import Evaluation, PlanResult
 from nodestate.model.job import Constraint, JobType, ReschedulePolicy, Resources
-from nodestate.model.node import Driver, NodeStatus
+from nodestate.model.node import Driver, LegacyResources, NodeStatus
 from nodestate.planning.forecast import dry_run
 from nodestate.planning.scheduling import NODE_GONE, Scheduling
 from tests.planning.clusters import JOB, Cluster, roomy
@@ -66,6 +68,56 @@ def test_without_nodes_a_job_waits():
     assert len(cluster.entries) == 2, "no plan"
 
 
+def test_an_evaluation_and_its_blocked_one_are_written_whole():
+    wanted = job(sized(600, 3), namespace="team", priority=70)
+    nodes = roomy(1, node_class="big"), roomy(2, node_class="bare", drivers=None)
+    cluster = Cluster().add(*nodes).register(wanted)
+    (first,), seen_index = cluster.evaluations(), cluster.index
+    cluster.now_ns += 5
+
+    complete, blocked = cluster.settle().evaluations()
+
+    metric = AllocMetric(
+        nodes_evaluated=2,
+        nodes_in_pool=2,
+        nodes_available={"dc1": 2},
+        nodes_filtered=1,
+        class_filtered={"bare": 1},
+        constraint_filtered={"missing drivers": 1},
+        nodes_exhausted=1,
+        class_exhausted={"big": 1},
+        dimension_exhausted={"cpu": 1},
+        resources_exhausted={"app": LegacyResources(cpu=1200)},
+        coalesced_failures=1,
+    )
+    written = replace(
+        first,
+        failed_tg_allocs={"web": metric},
+        snapshot_index=seen_index,
+        modify_index=cluster.index,
+        modify_time=cluster.now_ns,
+    )
+    assert complete == replace(
+        written,
+        status="complete",
+        blocked_eval=blocked.id,
+        queued_allocations={"web": 2},
+    )
+    assert blocked == replace(
+        written,
+        id=blocked.id,
+        status="blocked",
+        status_description="created to place remaining allocations",
+        triggered_by="queued-allocs",
+        previous_eval=first.id,
+        escaped_computed_class=True,
+        create_index=cluster.index,
+        create_time=cluster.now_ns,
+    )
+    (proposed,) = [one for one in cluster.entries if isinstance(one, ApplyPlan)]
+    assert (proposed.asked_by, proposed.plan.snapshot_index) == ("server", seen_index)
+
+
 @pytest.mark.row("RC50")
 def test_one_group_does_not_wait_for_another():
     impossible = group("big", 2, constraints=(CONSTRAINT,))
@@ -93,6 +145,9 @@ def test_of_many_groups_that_fail_the_last_have_only_numbers(monkeypatch):
     are_explained = [bool(one.constraint_filtered) for one in failed.values()]
     assert are_explained == sorted(are_explained, reverse=True)
     assert set(are_explained) == {True, False}
+    assert failed["g8"] == AllocMetric(
+        nodes_evaluated=1, nodes_in_pool=1, nodes_filtered=1, coalesced_failures=1
+    )
 
 
 @pytest.mark.row("RC51")
@@ -392,6 +447,27 @@ def test_each_full_node_is_waited_for():
     for one in blocked:
         assert cluster.evaluate(one).blocked is not None
     assert cluster.index == written, "they wait on, and no others do"
+
+
+def test_a_node_that_has_room_at_last_ends_its_wait_though_another_is_full():
+    nodes = [roomy(number, cpu=50) for number in (1, 2)]
+    cluster = Cluster().add(*nodes).register(job(group(count=1), kind=SYSTEM)).settle()
+    first, second = sorted(cluster.evaluations("blocked"), key=lambda one: one.node_id)
+
+    cluster.add(roomy(1)).evaluate(first)
+
+    ended = cluster.state.evaluations[first.id]
+    assert (ended.status, ended.status_description) == ("complete", "")
+    assert cluster.evaluations("blocked") == [second]
+
+
+def test_a_caller_can_ask_for_shorter_plans():
+    cluster = Cluster().add(roomy(1)).register(job(group(count=3)))
+    (evaluation,) = cluster.pending()
+
+    command = cluster.plan(Scheduling(evaluation, placements_max=2), evaluation)
+
+    assert len(command.plan.placements) == 2
 
 
 def test_a_full_node_is_waited_for_once():

@@ -5,6 +5,7 @@ from hypothesis import given, strategies as st
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from nodestate.model.allocation import DRAIN_CANCELLED, DesiredTransition
 from nodestate.model.command import (
     MarkAllocations,
     PromoteDeployment,
@@ -102,6 +103,36 @@ def test_either_version_of_the_job_can_rule_two_copies_out():
         assert not starts_first(other, web(), "web", is_asked=True)
 
 
+def stopped(cluster, allocation, description):
+    """Return the allocation as the last entry would stop it."""
+    return replace(
+        allocation,
+        desired_status="stop",
+        desired_description=description,
+        modify_index=cluster.index,
+        alloc_modify_index=cluster.index,
+        modify_time=cluster.now_ns,
+    )
+
+
+def test_a_cancel_stops_the_copy_unless_that_serves_already():
+    waiting, relieved = Moving().begin(), Moving().begin()
+    old, copy, left = waiting.old, waiting.copy, relieved.judge(relieved.copy).old
+
+    for cluster in waiting, relieved:
+        cluster.now_ns += 1
+        cluster.stop_drain(0)
+
+    assert waiting.state.allocations[copy.id] == stopped(waiting, copy, DRAIN_CANCELLED)
+    assert waiting.old == replace(
+        old,
+        desired_transition=DesiredTransition(),
+        next_allocation="",
+        modify_index=waiting.index,
+    )
+    assert relieved.old == stopped(relieved, left, "alloc is being migrated")
+
+
 @pytest.mark.parametrize(("wish", "asked"), [(True, UNSET), (UNSET, True)])
 def test_the_old_allocation_stops_only_when_its_copy_is_healthy(wish, asked):
     cluster = Moving(web(wish=wish)).drain(0, start_first=asked).lead()
@@ -111,9 +142,12 @@ def test_the_old_allocation_stops_only_when_its_copy_is_healthy(wish, asked):
     assert cluster.state.job_summaries[JOB].summary["web"].running == 2
 
     assert not cluster.old.is_terminal
-    cluster.judge(copy).lead()
+    before = cluster.judge(copy).old
+    cluster.now_ns += 1
+    cluster.move()
 
-    assert cluster.live() == [cluster.copy]
+    assert cluster.old == stopped(cluster, before, "alloc is being migrated")
+    assert cluster.lead().live() == [cluster.copy]
     assert not cluster.rest().state.draining_keys
 
 

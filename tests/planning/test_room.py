@@ -1,0 +1,68 @@
+"""Whether a node rule may begin a drain: all work must find room, beside drains under way."""
+
+import pytest
+
+from nodestate.model.job import Constraint, JobType
+from nodestate.planning import room
+from nodestate.planning.room import GIVEN_UP, TAKEN, Room, find_room
+from tests.planning.clusters import roomy
+from tests.planning.test_preview import ENDLESS, HOUR, cluster_of, sized
+from tests.steps import finish
+
+ON_NODE_1 = (
+    Constraint(l_target="${node.unique.name}", operand="=", r_target="node-1"),
+)
+
+
+def found(cluster, number=1, strategy=HOUR):
+    at = cluster.state, cluster.index, cluster.now_ns
+    return finish(find_room(*at, [cluster.key(number)], strategy))
+
+
+def batch(id_="b"):
+    return sized(id_, 1, kind=JobType.BATCH, migrate=None)
+
+
+@pytest.mark.parametrize(
+    ("wanted", "cpu", "strategy", "lack", "moves"),
+    [
+        (sized("web", 3), 300, HOUR, "", True),
+        (sized("web", 3), 100, HOUR, "no room for 2 of its allocations", False),
+        (
+            sized("web", 1, constraints=ON_NODE_1),
+            300,
+            HOUR,
+            "no node fits 1 of its allocations",
+            False,
+        ),
+        (sized("logs", 1, kind=JobType.SYSTEM), 1, HOUR, "", False),
+        (batch(), 1, ENDLESS, "", False),
+        (batch(), 1, HOUR, "no room for 1 of its allocations", False),
+    ],
+)
+def test_a_drain_needs_room_for_all_that_it_would_move(
+    wanted, cpu, strategy, lack, moves
+):
+    cluster = cluster_of(300).register(wanted).rest().add(roomy(2, cpu)).rest()
+
+    targets = {cluster.key(2)} if moves else set()
+    assert found(cluster, strategy=strategy) == Room(lack, targets)
+
+
+@pytest.mark.parametrize(
+    ("needed", "cpu", "lack"), [(100, 100, TAKEN), (100, 200, ""), (300, 100, "")]
+)
+def test_a_drain_takes_no_room_that_an_earlier_one_would_get(needed, cpu, lack):
+    earlier = sized("b", 1, needed, JobType.BATCH, migrate=None)
+    cluster = cluster_of(needed).register(earlier).rest()
+    cluster.add(roomy(2, 100)).register(sized("web", 1)).rest()
+    cluster.add(roomy(3, cpu)).rest().drain(1).rest()
+
+    assert found(cluster, 2) == Room(lack, set() if lack else {cluster.key(3)})
+
+
+def test_a_rehearsal_that_is_given_up_finds_no_room(monkeypatch):
+    monkeypatch.setattr(room, "WORK_MAX", 1)
+    cluster = cluster_of(100).register(sized("web", 1)).rest().add(roomy(2))
+
+    assert found(cluster) == Room(GIVEN_UP)
