@@ -9,6 +9,8 @@ from cluster.history import Entry, History, Run
 from nodestate.model.command import AdmitAgents, Command, CompletedDrain, CompleteDrains
 from nodestate.model.encoding import encode_json
 from nodestate.replication.inspection import redacted
+from tests.build import new_state
+from tests.fsm.pooling import raise_version
 from tests.planning.clusters import Cluster, roomy
 from tests.planning.works import NOW_NS, group, job
 
@@ -16,7 +18,10 @@ from tests.planning.works import NOW_NS, group, job
 @pytest.fixture
 def cluster():
     """Two of a service, which have left a node that drains for another one."""
-    made = Cluster(index=0).add(roomy(1)).register(job(group(count=2))).rest()
+    # The checkers replay the entries, from the first one on.
+    made = Cluster(new_state(version=0), index=0)
+    made.accept(raise_version())
+    made.add(roomy(1)).register(job(group(count=2))).rest()
     return made.add(roomy(2)).drain(1).rest()
 
 
@@ -68,4 +73,4 @@ def test_an_admission_of_agents_is_replayed_without_its_secrets(cluster):
 
 
 def test_there_is_nothing_to_say_without_jobs(cluster):
-    assert results(cluster.entries[0]) == {}
+    assert results(*cluster.entries[:2]) == {}
