@@ -595,8 +595,6 @@ async def report(caller: Caller, sent: ReportSent) -> AllocationsReported:
     try:
         await refuse_wrong_secret(caller, reported.key, reported.secret_sha256)
         accepted = await caller.propose(command)
-        for refusal in accepted.refused_reports:
-            raise refused(refusal.refused)
     except ProblemError as error:
         raise await hiding_nodes(caller, error) from None
     if cut:
