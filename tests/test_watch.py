@@ -90,11 +90,12 @@ async def test_a_waiter_sleeps_until_it_is_woken_and_again_once_rearmed(wait):
 
             await settle()
             assert sleeping.result() is not False
+            waiter.wake()
             await wait(waiter)
             waiter.rearm()
 
 
-async def test_the_timeout_of_an_earlier_wait_ends_no_later_one():
+async def test_the_timeout_of_an_earlier_wait_ends_no_later_one(caplog):
     with Watch().waiter(table_key("nodes")) as waiter:
         asyncio.get_running_loop().call_soon(waiter.wake)
         assert await waiter.wait(0.0)
@@ -105,6 +106,7 @@ async def test_the_timeout_of_an_earlier_wait_ends_no_later_one():
         assert not sleeping.done()
         waiter.wake()
         assert await sleeping
+    assert not caplog.records
 
 
 async def test_a_readers_check_decides_and_is_not_asked_once_it_is_woken():

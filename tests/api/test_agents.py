@@ -98,6 +98,7 @@ async def test_a_node_that_becomes_ready_is_told_its_evaluations(api, way):
 
 async def test_all_that_an_agent_says_of_its_node_is_kept(api):
     plain = {
+        "Name": "beta",
         "NodeClass": "large",
         "NodePool": "gpu",
         "HTTPAddr": "10.0.0.7:4646",
@@ -244,6 +245,8 @@ async def test_a_node_that_comes_draining_is_closed(api, fields, deadline):
     assert node["Drain"] is True
     assert node["DrainStrategy"]["Deadline"] == deadline
     assert node["SchedulingEligibility"] == "ineligible"
+    logged = api.proposer.commands[-1].registrations[0].node
+    assert (logged.drain, logged.scheduling_eligibility) == (True, "ineligible")
 
 
 @rows("N7")
@@ -586,6 +589,7 @@ async def test_an_event_is_stored_as_sent(api):
     assert answer.json == {"Index": answer.index}
     node = await api.read()
     assert node["Events"][1] == {**event, "CreateIndex": answer.index}
+    assert api.proposer.commands[-1].at_ns == api.clock.now_ns()
     assert node["ModifyIndex"] == answer.index
 
 
@@ -836,10 +840,10 @@ async def test_evaluations_are_not_an_agents_to_make(working):
             f'invalid client status "" of allocation "{"x" * 64}": expected one of '
             "pending, running, complete, failed",
         ),
-        ({"ID": 1}, "Alloc[1].ID: found a"),
+        ({"ID": 1}, "request body at Alloc[1].ID: found a"),
         (
             {"ID": "x", "TaskStates": {"t": {"Events": [{"Time": "x"}]}}},
-            "Alloc[1].TaskStates.t.Events[0].Time: found a text",
+            "request body at Alloc[1].TaskStates.t.Events[0].Time: found a text",
         ),
     ],
 )
@@ -851,7 +855,7 @@ async def test_a_malformed_one_is_refused_and_with_it_the_report(
     answer = await send(working, said(id_), allocation)
 
     assert answer.status == 400
-    assert text in answer.text
+    assert answer.text.startswith(text)
     assert (await shown(working, id_))["ClientStatus"] == "pending"
 
 
@@ -957,7 +961,7 @@ async def test_old_task_events_are_cut_before_any_task(working):
 
 async def test_cutting_keeps_the_task_that_failed(working):
     states = {f"t{number}": {"State": "dead"} for number in range(1000)}
-    states["last"] = {"State": "dead", "Failed": True}
+    states["worst"] = {"State": "dead", "Failed": True}
     id_ = placed(working)[0]
 
     await reported(working, said(id_, "failed", TaskStates=states))

@@ -31,12 +31,16 @@ from tests.conformance.rows import case, rows
 NODE_LIST = f"{NODE_PATH}/allocations"
 
 
-async def test_a_long_list_of_a_node_is_encoded_while_it_is_sent(working, monkeypatch):
+@pytest.mark.parametrize("is_just_over", [False, True])
+async def test_a_long_list_of_a_node_is_encoded_while_it_is_sent(
+    working, monkeypatch, is_just_over
+):
     whole = await working.get(NODE_LIST)
     entry_bytes = len(whole.body) - len("[,]")
     monkeypatch.setattr(routes, "WHOLE_LIST_BYTES_MAX", entry_bytes)
     assert (await working.get(NODE_LIST)).headers == whole.headers
-    monkeypatch.setattr(routes, "WHOLE_LIST_BYTES_MAX", entry_bytes - 1)
+    limit = entry_bytes - 1 if is_just_over else 1
+    monkeypatch.setattr(routes, "WHOLE_LIST_BYTES_MAX", limit)
     assert (await working.get(f"{NODE_LIST}?pretty")).body.startswith(b"[\n    {")
 
     async with (

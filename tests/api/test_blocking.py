@@ -6,7 +6,8 @@ import pytest
 
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET
-from tests.api.guarding import told
+from tests.api.guarding import READER, WRITER, guard, told
+from tests.api.working import report
 from tests.conformance.rows import case, rows
 
 OTHER_PATH = f"/v1/node/{OTHER_ID}"
@@ -89,6 +90,14 @@ async def test_a_read_waits_though_another_node_has_changed_since(api):
     assert answer.json["SchedulingEligibility"] == "ineligible"
 
 
+async def test_a_read_of_a_job_with_its_allocations_wakes_for_those_too(working):
+    path = f"/v1/job/web/scale?index={working.replica.applied_index()}"
+
+    answer = await working.read_during(path, lambda: report(working, "running"))
+
+    assert answer.json["TaskGroups"]["grp"]["Running"] == 2
+
+
 @rows("B11", "V46", "S10")
 async def test_a_prefix_list_wakes_on_its_own_nodes_alone(api):
     await api.register(OTHER_ID)
@@ -135,7 +144,10 @@ async def test_an_index_from_the_future_waits_and_shows_what_is(api):
 
 @pytest.mark.parametrize(
     "query",
-    [case("B14", query) for query in ("index=0&wait=10s", "wait=10s", "index=1")],
+    [
+        case("B14", query)
+        for query in ("index=0&wait=10s", "wait=10s", "index=1", f"index={1:030}")
+    ],
 )
 async def test_without_an_index_to_pass_nothing_waits(api, query):
     await api.register()
@@ -199,6 +211,21 @@ async def test_one_reader_too_many_is_told_so(make_api):
     assert (await api.get("/v1/nodes?index=1")).status == 200
     await close(api)
     assert [answer.status for answer in await asyncio.gather(*waiting)] == [200, 200]
+
+
+async def test_a_client_at_its_limit_keeps_no_other_from_waiting(make_api):
+    guarded = await guard(await make_api(acl_enabled=True, watchers_per_client_max=1))
+    api = guarded.api
+
+    for eligibility in ("ineligible", "eligible"):
+        path = f"{NODE_PATH}?index={api.replica.applied_index()}"
+        waiting = asyncio.gather(*(guarded.get(path, who) for who in (READER, WRITER)))
+        await api.until_waiting(2)
+        await guarded.put(
+            f"{NODE_PATH}/eligibility", WRITER, {"Eligibility": eligibility}
+        )
+
+        assert [one.status for one in await waiting] == [200, 200]
 
 
 async def test_a_reader_that_goes_away_is_forgotten(api):

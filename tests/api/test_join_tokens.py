@@ -84,12 +84,15 @@ async def test_a_retry_or_a_restart_uses_nothing_and_outlasts_the_token(guarded)
     assert await used(guarded) == [1]
 
     await guarded.ask("DELETE", f"/v1/node/join-token/{ID}", ADMIN)
+    guarded.api.replica.linearizable_deadlines_s.clear()
 
     assert (await join(guarded)).status == 200
+    assert guarded.api.replica.linearizable_deadlines_s == []
 
 
+@pytest.mark.parametrize("token", ["", WRITER], ids=["no token", "node:write"])
 async def test_a_server_that_lags_learns_of_the_token_and_its_pool(
-    guarded, monkeypatch
+    guarded, monkeypatch, token
 ):
     await create(guarded, NodePool="gpu")
     view = guarded.api.services.view
@@ -102,8 +105,9 @@ async def test_a_server_that_lags_learns_of_the_token_and_its_pool(
         return await wait(deadline_s=deadline_s)
 
     monkeypatch.setattr(view, "wait_until_linearizable", catch_up)
+    body = {"Node": node_body(NEW_NODE, SecretID=OTHER_SECRET), "JoinSecret": JOIN}
 
-    assert (await join(guarded)).status == 200
+    assert (await guarded.put("/v1/nodes", token, body)).status == 200
     assert guarded.api.replica.state().nodes[node_key(NEW_NODE)].node_pool == "gpu"
 
 

@@ -84,6 +84,20 @@ async def test_a_shared_list_shows_callers_only_what_they_may_see(
     assert await seen(KINDS["read"]) == {"team-web"}
 
 
+async def test_tokens_with_the_same_policies_share_a_list_of_nodes(
+    guarded, monkeypatch
+):
+    made = {}
+    monkeypatch.setattr(lists, "WeakValueDictionary", lambda: made)
+    guarded.api.services.renew_caches()
+    guarded.apply(put_tokens(*(new_token(n, policies=("reading",)) for n in (8, 9))))
+
+    for number in (8, 9):
+        assert (await guarded.get("/v1/nodes?os=1", secret_of(number))).status == 200
+
+    assert len(made) == 1
+
+
 async def test_a_shared_list_is_of_one_path_and_one_index(make_api, monkeypatch):
     monkeypatch.setattr(lists, "WeakValueDictionary", dict)
     guarded = await guard(await make_api(acl_enabled=True))
