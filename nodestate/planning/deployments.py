@@ -147,13 +147,14 @@ def _replaced_later(state: State, job: Job, group: TaskGroup) -> list[str]:
         for one in in_order(state.allocations_of(job.key))
         if one.task_group == group.name
     }
-    return [
-        one.id
+    ended = [
+        one
         for one in newest.values()
-        if one.client_status in (COMPLETE, LOST)
-        and one.desired_description in STILL_WANTED
-        and not one.next_allocation
+        if one.client_status in (COMPLETE, LOST) and not one.next_allocation
     ]
+    wanted = [one.id for one in ended if one.desired_description in STILL_WANTED]
+    # An allocation that was lost while an update stopped it delays its replacement too.
+    return wanted or [one.id for one in ended if one.client_status == LOST]
 
 
 def _awaited(
