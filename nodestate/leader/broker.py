@@ -1,15 +1,13 @@
 """The evaluation broker: which evaluation a worker gets next, and when it gets one again."""
 
 import heapq
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from msgspec.structs import replace
-
 from nodestate.clock import Clock, IdSource
 from nodestate.errors import NodestateError
-from nodestate.model.evaluation import EVAL_PENDING, Evaluation, Trigger
+from nodestate.model.evaluation import EVAL_COMPLETE, EVAL_PENDING, Evaluation, Trigger
 from nodestate.model.job import JobKey, JobType
 from nodestate.model.text import NANOSECONDS
 
@@ -23,7 +21,7 @@ LATER_DELAY_S: Final = 20.0
 
 NOT_FOUND: Final = "Evaluation ID not found"
 TOKEN_MISMATCH: Final = "Token does not match for Evaluation ID"  # noqa: S105  a text
-JOB_CHANGES: Final = Trigger.JOB_REGISTER, Trigger.JOB_DEREGISTER, Trigger.JOB_SCALING
+AWAITED: Final = Trigger.JOB_REGISTER, Trigger.JOB_SCALING
 
 
 class DeliveryError(NodestateError):
@@ -235,25 +233,43 @@ class EvaluationBroker:
         self._held(eval_id, token).due_s = None
 
     def take_superseded(self, job_key: JobKey) -> list[Evaluation]:
-        """Remove and return a job's waiting evaluations, but for one: their `next_eval`.
+        """Remove and return a job's waiting evaluations, but for the newest.
 
-        Each evaluation covers the whole job, so one is enough: that of the newest change of
-        the job, on which a client waits, or else the newest. Delayed ones stay, since
-        allocations refer to them.
+        Each evaluation covers the whole job, so the newest is enough. Registrations and
+        scalings stay: their clients wait for `complete`, and for the deployment to follow.
         """
-        waiting = self._waiting.get(job_key, [])
-        found = [
-            one
-            for one in (self._evaluations[eval_id] for _, eval_id in sorted(waiting))
-            if one.status == EVAL_PENDING
-            and not one.wait_until.ns
-            and one.triggered_by != Trigger.ROLLING_UPDATE
+        older = sorted(self._waiting.get(job_key, ()))[:-1]
+        staying = (Trigger.ROLLING_UPDATE, *AWAITED)
+        return self._take(job_key, older, lambda one: one.triggered_by not in staying)
+
+    def take_answered(self, ended: Evaluation) -> list[Evaluation]:
+        """Remove and return the registrations and scalings that were planned with this one."""
+        if ended.status != EVAL_COMPLETE or ended.triggered_by not in AWAITED:
+            return []
+        return self._take(
+            ended.job_key,
+            sorted(self._waiting.get(ended.job_key, ())),
+            lambda one: (
+                one.triggered_by in AWAITED and one.modify_index <= ended.snapshot_index
+            ),
+        )
+
+    def _take(
+        self,
+        job_key: JobKey,
+        entries: list[tuple[int, str]],
+        is_taken: Callable[[Evaluation], bool],
+    ) -> list[Evaluation]:
+        """Remove waiting evaluations; never a delayed one, since allocations refer to it."""
+        taken = [
+            self._evaluations.pop(one.id)
+            for one in (self._evaluations[eval_id] for _, eval_id in entries)
+            if one.status == EVAL_PENDING and not one.wait_until.ns and is_taken(one)
         ]
-        found.sort(key=lambda one: one.triggered_by in JOB_CHANGES)
-        for one in found[:-1]:
-            del self._evaluations[one.id]
-        waiting[:] = sorted(entry for entry in waiting if entry[1] in self._evaluations)
-        return [replace(one, next_eval=found[-1].id) for one in found[:-1]]
+        waiting = self._waiting.pop(job_key, ())
+        if kept := sorted(one for one in waiting if one[1] in self._evaluations):
+            self._waiting[job_key] = kept
+        return taken
 
     # Time
 

@@ -7,8 +7,9 @@ leader rebuilds all this from the state.
 
 import asyncio
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
@@ -21,7 +22,6 @@ from nodestate.leader.blocked import BlockedEvaluations, EndedWaits
 from nodestate.leader.broker import (
     DELIVERIES_MAX,
     FAILED_QUEUE,
-    JOB_CHANGES,
     Delivery,
     DeliveryError,
     EvaluationBroker,
@@ -52,7 +52,12 @@ from nodestate.planning.guard import of_job
 from nodestate.planning.plan import child_of
 from nodestate.planning.ranking import MISSING_CONSUL, MISSING_DEVICES
 from nodestate.planning.roster import Rosters
-from nodestate.planning.scheduling import EvaluationResult, Scheduling, canceled
+from nodestate.planning.scheduling import (
+    EvaluationResult,
+    Scheduling,
+    canceled,
+    with_result_of,
+)
 from nodestate.planning.vacancies import Endings, find_vacancies
 from nodestate.planning.views import JobViews
 from nodestate.ports import Metrics
@@ -79,6 +84,11 @@ CHANGES_PER_COMMAND_MAX: Final = 256
 SUPERSEDED: Final = "canceled after more recent eval was processed"
 RESTORED: Final = "a snapshot was restored while the evaluation was planned"
 EVALUATION_FAILED: Final = "evaluation failed"
+_JOB_CHANGES: Final = (
+    Trigger.JOB_REGISTER,
+    Trigger.JOB_DEREGISTER,
+    Trigger.JOB_SCALING,
+)
 
 
 class SchedulerMetrics:
@@ -202,7 +212,7 @@ class Scheduler(LeaderService):
             subject = of_job(evaluation.job_key)
             if (
                 subject in self._guard.subjects
-                and evaluation.triggered_by in JOB_CHANGES
+                and evaluation.triggered_by in _JOB_CHANGES
             ):
                 self._broker.hurry(evaluation.job_key)
             with self._guard.around(subject):
@@ -409,12 +419,18 @@ class Scheduler(LeaderService):
         status = result.changes[0].evaluation.status if result.changes else EVAL_BLOCKED
         self._metrics.evaluations.add(label=status)
         self._is_queue_moving |= stored.is_blocked and status == EVAL_COMPLETE
+        if result.changes:
+            # Before the ack: written after the job's next result, these would undo it.
+            ended = result.changes[0].evaluation
+            answered = self._broker.take_answered(ended)
+            await self._end_unplanned(answered, partial(with_result_of, ended))
         superseded = self._broker.take_superseded(stored.job_key)
         self._ack(delivery)
         if result.blocked is not None:
             self._block(result.blocked)
             self.wake()
-        await self._cancel(superseded)
+        cancel = partial(replace, status=EVAL_CANCELED, status_description=SUPERSEDED)
+        await self._end_unplanned(superseded, cancel)
 
     async def _schedule(
         self, stored: Evaluation, delivery: Delivery
@@ -482,34 +498,25 @@ class Scheduler(LeaderService):
         self._metrics.conflicts.add(len(outcome.plan.rejected))
         scheduling.take(outcome.plan)
 
-    async def _cancel(self, superseded: list[Evaluation]) -> None:
-        """Cancel superseded evaluations, in batches."""
-        for batch in in_batches(
-            self._cancellations(superseded), CHANGES_PER_COMMAND_MAX
-        ):
+    async def _end_unplanned(
+        self, evaluations: list[Evaluation], end: Callable[[Evaluation], Evaluation]
+    ) -> None:
+        """End evaluations that need no plan of their own, in batches."""
+        changes = (
+            EvaluationChange(end(stored), stored.modify_index)
+            for stored in map(self._stored, evaluations)
+            if stored is not None
+        )
+        for batch in in_batches(changes, CHANGES_PER_COMMAND_MAX):
             try:
                 await self._write(batch, is_atomic=False)
             except (NoLeaderError, OutcomeUnknownError) as error:
                 # Enqueue them again; workers skip them if the entry is applied after all.
-                self._logger.warning("evaluations not canceled", error=str(error))
+                self._logger.warning("evaluations not ended", error=str(error))
                 self._enqueue_all([one.evaluation for one in batch])
             else:
-                self._metrics.evaluations.add(len(batch), label=EVAL_CANCELED)
-
-    def _cancellations(
-        self, evaluations: list[Evaluation]
-    ) -> Iterator[EvaluationChange]:
-        for evaluation in evaluations:
-            stored = self._stored(evaluation)
-            if stored is not None:
-                # A client follows `next_eval` to the placement failures and the deployment.
-                ended = replace(
-                    stored,
-                    status=EVAL_CANCELED,
-                    status_description=SUPERSEDED,
-                    next_eval=evaluation.next_eval,
-                )
-                yield EvaluationChange(ended, stored.modify_index)
+                status = batch[0].evaluation.status
+                self._metrics.evaluations.add(len(batch), label=status)
 
     # Shared by the feeding task and the workers
 

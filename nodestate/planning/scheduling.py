@@ -337,6 +337,19 @@ def canceled(duplicate: Evaluation) -> Evaluation:
     )
 
 
+def with_result_of(ended: Evaluation, waiting: Evaluation) -> Evaluation:
+    """Return a waiting evaluation as ended by another, whose plan has covered it."""
+    return replace(
+        waiting,
+        status=ended.status,
+        deployment_id=ended.deployment_id,
+        blocked_eval=ended.blocked_eval,
+        failed_tg_allocs=ended.failed_tg_allocs,
+        queued_allocations=ended.queued_allocations,
+        snapshot_index=ended.snapshot_index,
+    )
+
+
 def _failed_counts(evaluation: Evaluation) -> dict[str, int]:
     failed = evaluation.failed_tg_allocs or {}
     return {group: one.coalesced_failures + 1 for group, one in failed.items()}

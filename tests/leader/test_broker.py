@@ -1,6 +1,7 @@
 """Which evaluation is next; ids of cases are the specification's."""
 
 import pytest
+from msgspec.structs import replace
 
 from nodestate.leader.broker import (
     DELIVERIES_MAX,
@@ -313,10 +314,7 @@ def test_of_those_that_wait_the_newest_is_enough(desk):
 
     taken = desk.broker.take_superseded(JobKey(("default", "job")))
 
-    assert [(one.id, one.next_eval) for one in taken] == [
-        ("one", "newest"),
-        ("two", "newest"),
-    ]
+    assert [one.id for one in taken] == ["one", "two"]
     assert "one" not in desk.broker
     order = []
     while (delivery := desk.broker.dequeue()) is not None:
@@ -325,22 +323,29 @@ def test_of_those_that_wait_the_newest_is_enough(desk):
     assert order == ["running", "room", "asked", "newest", "other"]
 
 
-@pytest.mark.parametrize("change", ["job-register", "job-deregister", "job-scaling"])
-def test_the_newest_change_of_the_job_supersedes_the_other_evaluations(desk, change):
-    desk.put("running", "job")
-    desk.put("older", "job", triggered_by="job-register")
-    desk.put("change", "job", triggered_by=change)
-    desk.put("node", "job", triggered_by="node-update")
-    desk.put("step", "job", triggered_by="rolling-update")
-    desk.put("room", "job", triggered_by="job-register", status="blocked")
+@pytest.mark.parametrize(
+    ("trigger", "status", "answered"),
+    [
+        ("job-register", "complete", ["register", "scale"]),
+        ("job-scaling", "complete", ["register", "scale"]),
+        ("job-register", "failed", []),
+        ("node-update", "complete", []),
+    ],
+)
+def test_a_result_answers_the_requests_that_its_plan_has_seen(
+    desk, trigger, status, answered
+):
+    desk.put("running", "job", triggered_by=trigger)
+    desk.put("register", "job", triggered_by="job-register", modify_index=8)
+    desk.put("scale", "job", triggered_by="job-scaling", modify_index=9)
+    desk.put("node", "job", triggered_by="node-update", modify_index=9)
+    desk.put("later", "job", triggered_by="job-register", modify_index=10)
+    running = desk.broker.dequeue().evaluation
 
-    taken = desk.broker.take_superseded(JobKey(("default", "job")))
+    taken = desk.broker.take_answered(replace(running, status=status, snapshot_index=9))
 
-    assert {one.id: one.next_eval for one in taken} == {
-        "older": "change",
-        "node": "change",
-    }
-    assert len(desk.broker) == 4
+    assert [one.id for one in taken] == answered
+    assert len(desk.broker) == 5 - len(answered)
 
 
 @pytest.mark.parametrize("count", [0, 1])

@@ -112,18 +112,15 @@ async def test_a_registration_among_other_evaluations_names_its_deployment(world
     assert cluster.state.evaluations[id_].deployment_id == cluster.deployment.id
 
 
-async def test_each_of_many_registrations_leads_to_the_deployment(world):
+async def test_each_of_many_registrations_is_complete_and_names_the_deployment(world):
     cluster = await Led(world).start(service())
     ids = [cluster.ask(RegisterJob, job=service(one)).eval_ids[0] for one in "abcd"]
     cluster.ask(EvaluateNode, key=cluster.key(home(cluster.live()[0])))
 
     await cluster.step(1)
 
-    first, *superseded, last = (cluster.state.evaluations[id_] for id_ in ids)
-    assert {(one.status, one.next_eval) for one in superseded} == {
-        ("canceled", last.id)
-    }
-    assert {(one.status, one.deployment_id) for one in (first, last)} == {
+    ended = [cluster.state.evaluations[id_] for id_ in ids]
+    assert {(one.status, one.deployment_id) for one in ended} == {
         ("complete", cluster.deployment.id)
     }
 

@@ -270,7 +270,7 @@ async def test_what_was_refused_is_tried_again_and_blames_no_job(
     assert (office.statuses(), len(office.live())) == (["complete"], 1)
 
 
-async def test_evaluations_that_could_not_be_canceled_do_not_stay_pending(
+async def test_evaluations_whose_common_end_was_lost_do_not_stay_pending(
     office, monkeypatch
 ):
     def cancels(command):
@@ -282,7 +282,7 @@ async def test_evaluations_that_could_not_be_canceled_do_not_stay_pending(
         office.ask(EvaluateJob)
     await office.run(1)
 
-    assert {*office.statuses()} == {"complete", "canceled"}
+    assert office.statuses() == ["complete"] * 4
 
 
 async def test_a_defect_ends_one_evaluation_and_not_the_server(office, monkeypatch):
@@ -390,9 +390,17 @@ async def test_many_requests_for_one_job_are_answered_together(office):
     office.world.proposer.gate.set()
     await office.run(1)
 
-    statuses = office.statuses()
-    assert statuses.count("canceled") >= 18
-    assert not {"pending"} & set(statuses)
+    # There is no node: each client learns that, and which evaluation waits for one.
+    asked = [
+        one
+        for one in office.state.evaluations.values()
+        if one.triggered_by == "job-register"
+    ]
+    (blocked,) = (one for one in office.state.evaluations.values() if one.is_blocked)
+    assert [one.status for one in asked] == ["complete"] * 21
+    assert all(one.failed_tg_allocs and one.queued_allocations for one in asked)
+    assert {one.blocked_eval for one in asked[1:]} == {blocked.id}
+    assert len({one.snapshot_index for one in asked}) == 2
     assert len(office.world.proposer.commands) < 10
 
 
