@@ -82,17 +82,6 @@ class Digester:
         return whole.digest()
 
 
-def table_digests(state: State) -> Digests:
-    """Return the digests of all tables without yielding."""
-    steps = Digester().steps(state)
-    while True:
-        try:
-            next(steps)
-        except StopIteration as done:
-            digests: Digests = done.value
-            return digests
-
-
 def _span(
     before: list[Any], keys: list[Any], position: int, *, is_sorted: bool
 ) -> range:

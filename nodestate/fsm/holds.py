@@ -27,18 +27,8 @@ from nodestate.fsm.repairs import decide_stop_repair
 from nodestate.fsm.rules import decides
 from nodestate.fsm.settings import refuse_unknown
 from nodestate.fsm.state import State
-from nodestate.model.command import (
-    ANONYMOUS,
-    EndHolds,
-    ReleaseHold,
-    SetDrain,
-    SetHold,
-)
-from nodestate.model.event import (
-    Event,
-    NodeDrainUpdated,
-    NodeEligibilityUpdated,
-)
+from nodestate.model.command import ANONYMOUS, EndHolds, ReleaseHold, SetDrain, SetHold
+from nodestate.model.event import Event, NodeDrainUpdated, NodeEligibilityUpdated
 from nodestate.model.holds import (
     BUILT_IN_OWNERS,
     ELIGIBILITY,

@@ -9,22 +9,10 @@ from msgspec.structs import replace
 from nodestate.fsm.rules import decides, evolves
 from nodestate.fsm.settings import refuse_unknown
 from nodestate.fsm.state import State
-from nodestate.model.command import (
-    DeleteNodePools,
-    UpsertNodePools,
-)
-from nodestate.model.event import (
-    Event,
-    NodePoolDeleted,
-    NodePoolUpserted,
-)
+from nodestate.model.command import DeleteNodePools, UpsertNodePools
+from nodestate.model.event import Event, NodePoolDeleted, NodePoolUpserted
 from nodestate.model.job import Job, JobStatus
-from nodestate.model.node import (
-    ALL_POOLS,
-    BUILT_IN_POOLS,
-    Node,
-    NodePool,
-)
+from nodestate.model.node import ALL_POOLS, BUILT_IN_POOLS, Node, NodePool
 from nodestate.model.outcome import (
     NODE_POOL_HAS_JOBS,
     NODE_POOL_HAS_NODES,
@@ -33,9 +21,7 @@ from nodestate.model.outcome import (
     RefusalCode,
     Refused,
 )
-from nodestate.model.versions import (
-    NODE_POOLS_VERSION,
-)
+from nodestate.model.versions import NODE_POOLS_VERSION
 
 
 def has_pools(state: State) -> bool:

@@ -13,7 +13,6 @@ from nodestate.api.route import READS, Route, list_of
 from nodestate.api.view import Search, Topic, View
 from nodestate.calls.permissions import ANY_TOKEN
 from nodestate.fsm import digests, machine, restores, rules, snapshot
-from nodestate.fsm.digests import table_digests
 from nodestate.fsm.snapshot import StateLoader
 from nodestate.fsm.state import State
 from nodestate.fsm.tables import Table
@@ -24,6 +23,7 @@ from nodestate.model.settings import StateVersion
 from nodestate.model.versions import LATEST_VERSION, Since, without_newer_fields
 from tests import build
 from tests.api.streaming import streaming
+from tests.fsm.images import table_digests
 from tests.fsm.saving import load, pieces_of, restoring
 
 NEXT = LATEST_VERSION + 1

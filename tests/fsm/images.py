@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 
 from nodestate.errors import SnapshotError
+from nodestate.fsm.digests import Digester
 from nodestate.fsm.node_form import canonical
 from nodestate.fsm.state import (
     State,
@@ -207,3 +208,13 @@ def _put_acl(state: State, image: _Image) -> None:
 def digest(state: State) -> str:
     """Return the SHA-256 of the state's bytes, in hex."""
     return hashlib.sha256(encode_state(state)).hexdigest()
+
+
+def table_digests(state):
+    """Return the digests of all tables without yielding."""
+    steps = Digester().steps(state)
+    while True:
+        try:
+            next(steps)
+        except StopIteration as done:
+            return done.value

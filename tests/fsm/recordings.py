@@ -19,7 +19,6 @@ import pytest
 
 from nodestate.errors import JournalError
 from nodestate.fsm import machine
-from nodestate.fsm.digests import table_digests
 from nodestate.fsm.snapshot import encode_pieces
 from nodestate.model.command import RaiseVersion
 from nodestate.model.encoding import MSGPACK
@@ -27,6 +26,7 @@ from nodestate.model.outcome import Origin, Request
 from nodestate.model.versions import LATEST_VERSION
 from nodestate.raft.entries import decode_body, encode_command
 from tests.build import new_state
+from tests.fsm.images import table_digests
 
 FOLDER = Path(__file__).parent / "golden"
 SOURCES = (

@@ -10,14 +10,13 @@ from nodestate.fsm import machine
 from nodestate.fsm.digests import (
     RECORDS_PER_STEP,
     Digester,
-    table_digests,
 )
 from nodestate.fsm.state import State
 from nodestate.model.job import Job
 from nodestate.model.node import NodePool
 from tests.build import key, new_state, node
 from tests.fsm.entries import N1, N2, N3
-from tests.fsm.images import decode_state, encode_state
+from tests.fsm.images import decode_state, encode_state, table_digests
 from tests.fsm.invariants import FIRST_INDEX, worked_state
 from tests.fsm.states import full_state
 from tests.strategies import sequences, versions

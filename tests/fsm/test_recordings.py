@@ -10,13 +10,13 @@ from typing import get_args
 
 import pytest
 
-from nodestate.fsm.digests import table_digests
 from nodestate.model.command import AskOfMember, Command, RaiseVersion
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
 from nodestate.model.outcome import Accepted, Outcome
 from nodestate.raft.entries import decode_body
 from tests.build import new_state
 from tests.fsm import recordings
+from tests.fsm.images import table_digests
 from tests.fsm.recordings import apply_body, pieces_of, short_digests
 from tests.fsm.saving import load
 

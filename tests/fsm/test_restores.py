@@ -7,7 +7,6 @@ from hypothesis import given, strategies as st
 from msgspec.structs import replace
 
 from nodestate.fsm import machine, restores
-from nodestate.fsm.digests import table_digests
 from nodestate.fsm.machine import EVERYTHING, Applied
 from nodestate.fsm.restores import UNDER_WAY, UNKNOWN
 from nodestate.fsm.state import BOOTSTRAP_KEY, State
@@ -16,7 +15,7 @@ from nodestate.model.event import StateRestored
 from nodestate.model.outcome import Accepted, Origin, RefusalCode, Refused, Request
 from tests.build import key, new_state
 from tests.fsm.entries import N1, N2, Log, drain, register, registration
-from tests.fsm.images import encode_state
+from tests.fsm.images import encode_state, table_digests
 from tests.fsm.invariants import worked_state
 from tests.fsm.pooling import raise_version
 from tests.fsm.saving import (

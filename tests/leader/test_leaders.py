@@ -12,12 +12,11 @@ from hypothesis import given, settings, strategies as st
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import OutcomeUnknownError
 from nodestate.fsm import machine
-from nodestate.fsm.digests import table_digests
 from nodestate.leader import heartbeats, services as leader_services
 from nodestate.leader.scheduler import Scheduler
 from tests.build import new_state
 from tests.fakes import FakeLeadership, FakeProposer, FakeReplica, settle
-from tests.fsm.images import decode_state, encode_state
+from tests.fsm.images import decode_state, encode_state, table_digests
 from tests.fsm.invariants import as_stored
 from tests.leader.test_services import SERVICES, service_tasks
 from tests.leader.worlds import World
