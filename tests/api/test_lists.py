@@ -27,7 +27,7 @@ from nodestate.api.replies import Body
 from nodestate.api.shapes import encode_job_of_allocation
 from nodestate.calls.caller import Caller
 from nodestate.fsm.state import EVALUATIONS, State
-from nodestate.model.acl import RoleLink
+from nodestate.model.acl import MANAGEMENT, RoleLink
 from nodestate.model.allocation import RUNNING, Allocation
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import Job, JobSummary
@@ -84,13 +84,13 @@ async def test_a_shared_list_shows_callers_only_what_they_may_see(
     assert await seen(KINDS["read"]) == {"team-web"}
 
 
-async def test_tokens_with_the_same_policies_share_a_list_of_nodes(
-    guarded, monkeypatch
-):
+async def test_management_tokens_share_a_list_of_nodes(guarded, monkeypatch):
     made = {}
     monkeypatch.setattr(lists, "WeakValueDictionary", lambda: made)
     guarded.api.services.renew_caches()
-    guarded.apply(put_tokens(*(new_token(n, policies=("reading",)) for n in (8, 9))))
+    guarded.apply(
+        put_tokens(*(new_token(n, type=MANAGEMENT, policies=None) for n in (8, 9)))
+    )
 
     for number in (8, 9):
         assert (await guarded.get("/v1/nodes?os=1", secret_of(number))).status == 200
