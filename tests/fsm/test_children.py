@@ -198,6 +198,14 @@ def test_a_stopped_child_on_a_node_that_is_down_holds_no_launch_back():
     assert "periodic-120" in family.children()
 
 
+def test_a_job_that_is_only_named_like_a_child_holds_no_launch_back():
+    family = (
+        Family().begin(ALONE).register(replace(PLAIN, id="job/periodic-1")).settle()
+    )
+
+    assert "periodic-60" in family.obey().launch(60).children()
+
+
 def test_older_servers_launch_beside_a_child_that_is_stopping():
     family = Family(new_state(version=5))
     family.add(roomy(1)).register(ALONE).launch(60).settle().obey()

@@ -311,20 +311,23 @@ def test_a_release_says_why_in_the_nodes_events():
 
 
 def test_the_counts_of_budgets_follow_nodes_cases_and_rules():
-    log = Ruled(3)
-    for name in "disk", "other":
-        log.accept(put_rule(name, budget=Budget(nodes=3, per="Meta.rack")))
+    log = Ruled()
+    for name in "disk", "fan":
+        log.accept(
+            put_rule(name, condition=name, budget=Budget(nodes=3, per="Meta.rack"))
+        )
     log.tell(1, 2)
+    log.tell(1, 3, name="fan")
     log.act()
     log.accept(miss(N1))
 
-    log.accept(put_rule("other", budget=Budget(nodes=3)))
+    log.accept(put_rule("fan", condition="fan", budget=Budget(nodes=3)))
 
     for counts in log.state.budget_counts, load(pieces_of(log.state)).budget_counts:
-        assert counts.held == {("disk", "r0"): 1, ("disk", "r1"): 1, ("other", ""): 2}
-        assert counts.held_silent == {("disk", "r1"): 1, ("other", ""): 1}
-        assert counts.held_keys == {N1: 2, key(2): 2}
-        assert (counts.held_silent_keys, len(counts.alive)) == ({N1: 2}, 2)
+        assert counts.held == {("disk", "r0"): 1, ("disk", "r1"): 1, ("fan", ""): 2}
+        assert counts.held_silent == {("disk", "r1"): 1, ("fan", ""): 1}
+        assert counts.held_keys == {N1: 2, key(2): 1, key(3): 1}
+        assert (counts.held_silent_keys, len(counts.alive)) == ({N1: 2}, 9)
 
 
 @pytest.mark.parametrize(

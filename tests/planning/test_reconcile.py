@@ -68,6 +68,10 @@ def test_all_of_a_name_stop_where_none_is_wanted():
     assert len(found.stopped_ids) == len(set(found.stopped_ids)) == 20
 
 
+def test_scaling_down_stops_one_of_each_name_before_any_second():
+    assert Work(counted(2)).runs([0, 0, 1, 1]).reconcile().stopped == [0, 1]
+
+
 @pytest.mark.row("RC9", "RC10", "RC11", "M9")
 @pytest.mark.parametrize(
     ("count", "stopped", "updated", "placed"),

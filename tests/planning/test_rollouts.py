@@ -275,12 +275,50 @@ def test_after_an_in_place_update_a_step_is_dropped_if_a_failure_overtakes_it():
 
 
 def test_the_watcher_survives_a_purge_between_its_steps():
-    cluster = updating()
+    cluster = updating().register(replace(service(), id="other")).lead()
+    first, second = sorted(cluster.state.active_deployment_ids)
 
     steps = plan_deployments(cluster.state, cluster.now_ns + DEADLINE_S * SECOND_NS)
     next(steps)
-    cluster.deregister(is_purge=True)
-    assert finish(steps).ids == ()
+    cluster.deregister(cluster.state.deployments[first].job_key, is_purge=True)
+    assert finish(steps).ids == (second,)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda one: one.register(service("new")),
+        lambda one: one.deregister(is_purge=True),
+    ],
+)
+def test_a_plan_starts_no_deployment_of_a_version_that_is_gone(change):
+    cluster = Rolling().add(roomy(1)).register(service())
+    (evaluation,) = cluster.pending()
+    plan = cluster.plan(Scheduling(evaluation), evaluation)
+    change(cluster)
+
+    cluster.accept(plan)
+
+    assert cluster.state.deployments == cluster.state.allocations == {}
+
+
+def test_a_version_whose_allocations_are_all_collected_is_not_deployed_again():
+    cluster = running(service(count=1), 1)
+    done, (only,) = cluster.deployment, cluster.live()
+    cluster.state.remove(State.allocations, only.id)
+
+    cluster.register(service(count=1)).settle()
+
+    assert (cluster.deployment, len(cluster.live())) == (done, 1)
+
+
+def test_a_stagger_does_not_pace_a_batch_job():
+    update = UpdateStrategy(max_parallel=1, stagger=SECOND_NS)
+    first = job(group(count=3), kind=JobType.BATCH, update=update)
+
+    assert (
+        running(first, 1).register(with_command(first)).settle().versions() == [1] * 3
+    )
 
 
 # Drains and lost nodes

@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from nodestate.fsm.state import State
 from nodestate.model.allocation import AllocMetric
 from nodestate.model.command import ApplyPlan
 from nodestate.model.evaluation import Evaluation, PlanResult
@@ -72,7 +73,11 @@ def test_an_evaluation_and_its_blocked_one_are_written_whole():
     wanted = job(sized(600, 3), namespace="team", priority=70)
     nodes = roomy(1, node_class="big"), roomy(2, node_class="bare", drivers=None)
     cluster = Cluster().add(*nodes).register(wanted)
-    (first,), seen_index = cluster.evaluations(), cluster.index
+    first, seen_index = (
+        replace(*cluster.pending(), status_description="why"),
+        cluster.index,
+    )
+    cluster.state.put(State.evaluations, first)
     cluster.now_ns += 5
 
     complete, blocked = cluster.settle().evaluations()
@@ -100,6 +105,7 @@ def test_an_evaluation_and_its_blocked_one_are_written_whole():
     assert complete == replace(
         written,
         status="complete",
+        status_description="",
         blocked_eval=blocked.id,
         queued_allocations={"web": 2},
     )

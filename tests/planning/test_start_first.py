@@ -115,6 +115,16 @@ def stopped(cluster, allocation, description):
     )
 
 
+def test_a_copy_that_completes_is_followed_by_one_more_copy():
+    cluster = Moving().begin()
+    ended = cluster.copy
+
+    cluster.report(ended, client_status="complete").lead()
+
+    assert {one.id for one in cluster.live()} == {cluster.old_id, cluster.copy.id}
+    assert cluster.copy.previous_allocation == ended.id
+
+
 def test_a_cancel_stops_the_copy_unless_that_serves_already():
     waiting, relieved = Moving().begin(), Moving().begin()
     old, copy, left = waiting.old, waiting.copy, relieved.judge(relieved.copy).old
