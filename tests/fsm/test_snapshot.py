@@ -17,10 +17,12 @@ from nodestate.fsm.snapshot import (
 )
 from nodestate.fsm.state import State
 from nodestate.model.admission import Admission
+from nodestate.model.batch import LaunchCursor
 from nodestate.model.deployment import Deployment
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.node import NodePool, NodeStatus
+from nodestate.model.node_rule import RuleCase
 from nodestate.model.settings import StateVersion
 from nodestate.model.versions import LATEST_VERSION
 from tests import sweeps
@@ -282,6 +284,16 @@ def test_keys_out_of_order_are_refused():
         (State.nomad_task_tokens, {}, "no allocation gone, but its tokens"),
         (State.admissions, Admission(), "no node gone, but its admission"),
         (State.deployments, Deployment(id="gone"), "job of deployment gone is missing"),
+        (
+            State.rule_cases,
+            RuleCase(rule="gone", node_key=N1),
+            "node rule of case gone is",
+        ),
+        (
+            State.launch_cursors,
+            LaunchCursor(namespace="default", job_id="gone", after_s=0, create_index=1),
+            "job 'gone' has a launch cursor",
+        ),
     ],
 )
 def test_a_record_without_its_owner_is_refused(table, record, text):
