@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
+from nodestate.agents.host.drivers.interface import Fingerprint
 from nodestate.agents.host.facts import Facts, HostSpec
 from nodestate.errors import ConfigError
 from nodestate.model.node import HostNetwork
@@ -160,3 +161,32 @@ def test_the_node_names_its_volume_and_its_limits(disk):
     assert (found["nodestate.user"] == "root") == (os.geteuid() == 0)
     assert found["unique.storage.volume"]
     assert found["cpu.modelname"]
+
+
+def test_only_a_healthy_driver_adds_its_attributes_to_the_node(links, tmp_path):
+    well = Fingerprint(attributes={"driver.a.version": "1"}, network_modes=("bridge",))
+    sick = Fingerprint("no answer", {"driver.b.version": "2"})
+
+    node = Facts(HostSpec(), tmp_path).read({"a": well, "b": sick})
+
+    assert [node["Drivers"][name] for name in "ab"] == [
+        {
+            "Attributes": {"driver.a": "true", "driver.a.version": "1"},
+            "Detected": True,
+            "Healthy": True,
+            "HealthDescription": "Healthy",
+        },
+        {
+            "Attributes": {"driver.b": "true"},
+            "Detected": True,
+            "Healthy": False,
+            "HealthDescription": "no answer",
+        },
+    ]
+    of_drivers = {
+        name: text
+        for name, text in node["Attributes"].items()
+        if name.startswith(("driver.a", "driver.b"))
+    }
+    assert of_drivers == {"driver.a": "1", "driver.a.version": "1"}
+    assert node["NodeResources"]["NodeNetworks"][-1] == {"Mode": "bridge"}

@@ -1,13 +1,16 @@
 """What a drain does or would do, over HTTP."""
 
 import pytest
+from msgspec.structs import replace
 
 from nodestate.api.endpoints.drains import UNRELATED_S
+from nodestate.fsm.state import State
+from nodestate.model.allocation import TaskEvent, TaskState
 from nodestate.model.command import CollectGarbage
 from nodestate.model.node_id import node_key
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET
 from tests.api.guarding import told
-from tests.api.working import add_node, schedule, still_waits, submit
+from tests.api.working import add_node, placed, run_job, schedule, still_waits, submit
 from tests.build import group_body
 from tests.fakes import START_NS
 
@@ -381,3 +384,34 @@ async def test_only_drains_are_previewed_in_turns(working, more):
     answer = await working.put("/v1/nodes/preview", {"NodeIDs": [NODE_ID], **more})
 
     assert answer.status == 400
+
+
+async def test_missing_work_names_its_replacement_and_why_that_failed(api):
+    await run_job(api)
+    await add_node(api, OTHER_ID)
+    (old_id,) = placed(api)
+    await api.put(f"{NODE_PATH}/eligibility", {"Eligibility": "ineligible"})
+    await api.put(f"/v1/allocation/{old_id}/stop", None)
+    schedule(api)
+    state = api.replica.state()
+    (new,) = (one for one in state.allocations.values() if one.id != old_id)
+    event = TaskEvent(type="Driver Failure", display_message="no file", fails_task=True)
+    tasks = {"app": TaskState(failed=True, events=(event,))}
+    state.put(
+        State.allocations, replace(new, client_status="failed", task_states=tasks)
+    )
+
+    shown = await api.get(f"{NODE_PATH}/drain?missing=true")
+
+    assert shown.json["Missing"] == [
+        {
+            "Name": "web.grp[0]",
+            "Namespace": "default",
+            "Lacks": "failed",
+            "ID": new.id,
+            "NodeID": OTHER_ID,
+            "NodeName": "alpha",
+            "Cause": 'task "app": no file',
+            "FromID": old_id,
+        }
+    ]

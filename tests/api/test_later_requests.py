@@ -164,8 +164,8 @@ async def test_each_version_is_compared_with_the_one_that_is_named(api):
         [(one["Old"], one["New"]) for one in diff["Fields"] or ()] for diff in diffs
     ]
     assert changes == [[("10", "30")], [("10", "20")], []]
-    for known in "0", "":
-        assert await warnings_of(api, "GET", path + known) == (200, [])
+    for plain in f"{path}0", "/v1/job/web/versions":
+        assert await warnings_of(api, "GET", plain) == (200, [])
     for unknown in "9", "x":
         status, [warning] = await warnings_of(api, "GET", path + unknown)
         assert (status, "no such version" in warning) == (200, True)

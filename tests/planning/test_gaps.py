@@ -23,7 +23,7 @@ from tests.planning.test_preview import (
     preview,
     sized,
 )
-from tests.planning.test_start_first import STICKY, Moving, web
+from tests.planning.test_start_first import STICKY, Moving, configured, web
 from tests.steps import finish
 
 FIRST = replace(HOUR, start_first=True)
@@ -153,6 +153,13 @@ START_FIRST = "start replacements first (-start-first)."
             1,
             0,
             "No copy starts first: it has a sticky disk.",
+        ),
+        (
+            lambda: Moving(web(**configured(volumes=["/srv/db:/db"]))),
+            FIRST,
+            1,
+            0,
+            "No copy starts first: it has a writable mount.",
         ),
         (
             lambda: Moving(web(count=2, wish=False)),

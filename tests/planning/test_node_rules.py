@@ -748,6 +748,18 @@ def test_a_node_can_be_purged_if_it_is_down_and_only_rules_hold_it():
     assert (log.act(), len(log.state.rule_cases)) == ([2], 1)
 
 
+def test_a_persons_hold_under_the_name_of_a_rule_that_has_released_prevents_a_purge():
+    log = ruled()
+    for healthy in False, True:
+        log.tell(1, healthy=healthy)
+        log.act()
+
+    log.accept(SetHold(at_ns=1, key=N1, owner="rule:disk", seed=SEED))
+    lose(log, 1)
+
+    log.refuse(purge())
+
+
 # Changes under a hold
 
 

@@ -120,6 +120,8 @@ def test_an_evaluation_and_its_blocked_one_are_written_whole():
         create_index=cluster.index,
         create_time=cluster.now_ns,
     )
+    (placed,) = cluster.live(wanted.key)
+    assert [one.node_id for one in placed.metrics.score_meta_data] == [nodes[0].id]
     (proposed,) = [one for one in cluster.entries if isinstance(one, ApplyPlan)]
     assert (proposed.asked_by, proposed.plan.snapshot_index) == ("server", seen_index)
 

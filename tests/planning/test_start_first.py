@@ -14,7 +14,7 @@ from nodestate.model.command import (
 )
 from nodestate.model.job import DeviceRequest, EphemeralDisk, VolumeRequest
 from nodestate.model.node import DrainStrategy
-from nodestate.model.start_first import META_KEY, starts_first
+from nodestate.model.start_first import META_KEY, starts_first, why_stateful
 from nodestate.model.versions import LATEST_VERSION
 from nodestate.planning.scheduling import Scheduling
 from tests.build import SECOND_NS, new_state
@@ -94,6 +94,17 @@ def test_a_group_or_for_a_stateless_one_the_operator_asks(fields, unasked, asked
 
     assert starts_first(job, job, "web", is_asked=False) is unasked
     assert starts_first(job, job, "web", is_asked=True) is asked
+
+
+@pytest.mark.parametrize(
+    ("fields", "kept"),
+    [
+        ({"volumes": {"a": VolumeRequest()}}, "a writable volume"),
+        (configured(devices=[{"host_path": "/dev/a"}]), "a device"),
+    ],
+)
+def test_a_stateful_group_says_what_it_keeps(fields, kept):
+    assert why_stateful(*web(**fields).task_groups) == kept
 
 
 def test_either_version_of_the_job_can_rule_two_copies_out():

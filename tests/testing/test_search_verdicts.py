@@ -1,6 +1,9 @@
 """How the search judges a program, on a testbed that has no servers and starts no process."""
 
 import asyncio
+import json
+from contextlib import nullcontext
+from xml.etree import ElementTree
 
 import pytest
 
@@ -8,6 +11,7 @@ from nodestate.testing import testbed
 from nodestate.testing.proxy import Exchange
 from nodestate.testing.search import FAULTS, Result, Search, Trial
 from nodestate.testing.testbed import CannotJudgeError, Ran
+from tests.cli.conftest import run_command
 
 HIT = "request 2, PUT /v1/var/b, answered 503"
 SECOND_REFUSED = Trial("503", 2)
@@ -29,6 +33,9 @@ class Bed:
         self.search.learn()
         return self.search.play(trial)
 
+    def set_up(self, words):
+        pass
+
     def reset(self):
         self.records = {("variable", name): {"N": 0} for name in "abcde"}
 
@@ -41,7 +48,8 @@ class Bed:
     def run(self, words, limit_s, **variables):
         self.limits_s.append(limit_s)
         self.run_count += not variables  # only the check gets any
-        return Ran(words[0](self, **variables), "first\nlast", self.seconds)
+        program = careless if words[0] == "careless" else words[0]
+        return Ran(program(self, **variables), "first\nlast", self.seconds)
 
     def send(self, method, path):
         """Return the fault that hits the request, if any."""
@@ -73,6 +81,13 @@ def ignores(bed, names="b"):
     bed.add("a")
     bed.add(names)
     return 0
+
+
+def careless(bed):
+    """Ignores a failure of its first write, and stops half done at its second."""
+    bed.add("ac")
+    bed.records["variable", "e"]["N"] = bed.run_count
+    return 0 if bed.add("a", -1) else 3
 
 
 def hangs(bed):
@@ -245,3 +260,83 @@ def test_a_program_that_fails_or_writes_nothing_is_not_run_again(
         bed.search.learn()
 
     assert bed.run_count == 1
+
+
+# The report of `nodestate test`
+
+FOUND = (
+    "request 1, PUT /v1/var/ac, answered 503: exit 0, "
+    "but variable a has N -1 in place of 0; variable c has N 0 in place of 1"
+)
+FAILED = "request 2, PUT /v1/var/a, answered 503: exit 3"
+REPLAY = "nodestate test -replay 503@{} -nodes 1 -- careless 'a b'"
+LEFT = "variable a has N 1 in place of 0"
+IGNORED = "variable e has N 2 in place of 1"
+
+
+@pytest.fixture
+def report(monkeypatch):
+    monkeypatch.setattr(testbed, "running_testbed", lambda *_: nullcontext(Bed(None)))
+    return lambda *flags: run_command(
+        ["test", *flags, "-nodes=1", "--", "careless", "a b"]
+    )
+
+
+def test_the_report_has_findings_with_their_replay_and_what_was_left_or_ignored(report):
+    ran = report("-faults=503,504", "-runs=2")
+
+    assert ran.code == 1
+    assert ran.out.strip().splitlines() == [
+        FOUND,
+        "  output: first",
+        "  output: last",
+        f"  replay: {REPLAY.format(1)}",
+        "",
+        "Left behind by runs in which the command exited with an error:",
+        f"  {LEFT} (503@2)",
+        "",
+        "Ignored, since runs without faults differ in it:",
+        f"  {IGNORED}",
+        "",
+        "1 finding in 2 runs of 2 writes; the command exited with an error in 1 run; "
+        "-runs left 2 untried",
+    ]
+    assert ran.err.splitlines() == [f"1/2 finding: {FOUND}", f"2/2 failed: {FAILED}"]
+
+
+def test_a_replay_shows_the_requests_and_fails_if_it_hits_nothing(report):
+    ran, beyond = report("-replay=503@2"), report("-replay=503@3")
+
+    assert (ran.code, beyond.code) == (0, 2)
+    assert ran.out.strip().splitlines()[:3] == [
+        FAILED,
+        "  request 1: PUT /v1/var/ac to s: 200",
+        "  request 2: PUT /v1/var/a to s: no answer",
+    ]
+    assert "No fault hit a write, so nothing was tested" in beyond.err
+
+
+def test_the_report_as_json_and_as_junit_has_every_run(report, tmp_path):
+    ran = report("-faults=503", "-json", f"-junit={tmp_path / 'out.xml'}")
+
+    runs = [(1, "finding", FOUND, 0, []), (2, "failed", FAILED, 3, [LEFT])]
+    keys = "Write", "Verdict", "Text", "ExitCode", "LeftBehind"
+    assert json.loads(ran.out) == {
+        "Findings": 1,
+        "Writes": 2,
+        "Untried": 0,
+        "Ignored": [IGNORED],
+        "Runs": [
+            dict(zip(keys, one, strict=True))
+            | {"Fault": "503", "Output": "first\nlast", "Replay": REPLAY.format(one[0])}
+            for one in runs
+        ],
+    }
+    name, suite = "careless 'a b'", ElementTree.parse(tmp_path / "out.xml")
+    counts = {"tests": "2", "failures": "1", "errors": "0", "skipped": "0"}
+    assert [(one.tag, one.attrib) for one in suite.iter()] == [
+        ("testsuite", {"name": name, **counts}),
+        ("testcase", {"classname": name, "name": "503@1", "time": "1.000"}),
+        ("failure", {"message": FOUND}),
+        ("testcase", {"classname": name, "name": "503@2", "time": "1.000"}),
+    ]

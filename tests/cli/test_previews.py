@@ -1,0 +1,23 @@
+"""The lines in which a preview of a drain says who would notice it."""
+
+from nodestate.cli.node.previews import gaps
+from nodestate.wire.nodes import PreviewShown, VerdictShown
+
+
+def test_each_kind_of_gap_has_its_words():
+    web = {"job_id": "web", "task_group": "g", "before": 3, "least": 2}
+    groups = (
+        VerdictShown(gap="outage", namespace="team", advice="Do this.", **web),
+        *(
+            VerdictShown(gap=one, **web)
+            for one in ("unknown", "fewer", "interrupted", "none")
+        ),
+    )
+
+    assert list(gaps(PreviewShown(groups=groups))) == [
+        'Outage: job "web@team", group "g". Do this.',
+        'Gap not known: job "web", group "g".',
+        'Fewer instances for a while (2 of 3): job "web", group "g".',
+        'Interrupted unless it has finished: job "web", group "g".',
+        'No gap: job "web", group "g".',
+    ]
