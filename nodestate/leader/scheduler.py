@@ -34,6 +34,7 @@ from nodestate.model.command import (
     EvaluationChange,
     UpdateEvaluations,
 )
+from nodestate.model.encoding import MSGPACK
 from nodestate.model.evaluation import (
     EVAL_BLOCKED,
     EVAL_CANCELED,
@@ -53,6 +54,7 @@ from nodestate.planning.plan import child_of
 from nodestate.planning.ranking import MISSING_CONSUL, MISSING_DEVICES
 from nodestate.planning.roster import Rosters
 from nodestate.planning.scheduling import (
+    FAILED_BYTES_MAX,
     EvaluationResult,
     Scheduling,
     canceled,
@@ -502,12 +504,16 @@ class Scheduler(LeaderService):
         self, evaluations: list[Evaluation], end: Callable[[Evaluation], Evaluation]
     ) -> None:
         """End evaluations that need no plan of their own, in batches."""
+        if not evaluations:
+            return
+        # Each may get a copy of long placement failures, and an entry's size is limited.
+        fit_count = 1 + FAILED_BYTES_MAX // len(MSGPACK.encode(end(evaluations[0])))
         changes = (
             EvaluationChange(end(stored), stored.modify_index)
             for stored in map(self._stored, evaluations)
             if stored is not None
         )
-        for batch in in_batches(changes, CHANGES_PER_COMMAND_MAX):
+        for batch in in_batches(changes, min(fit_count, CHANGES_PER_COMMAND_MAX)):
             try:
                 await self._write(batch, is_atomic=False)
             except (NoLeaderError, OutcomeUnknownError) as error:

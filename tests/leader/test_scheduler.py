@@ -18,6 +18,7 @@ from nodestate.model.command import (
     UpdateEvaluations,
     UpdateSetting,
 )
+from nodestate.model.encoding import MSGPACK
 from nodestate.model.evaluation import Evaluation, PlanResult
 from nodestate.model.job import Constraint, JobKey, JobType
 from nodestate.model.outcome import Accepted, RefusalCode, Refused
@@ -26,6 +27,7 @@ from nodestate.model.text import Timestamp
 from nodestate.model.versions import LATEST_VERSION
 from nodestate.planning.plan import compute_plan
 from nodestate.planning.vacancies import find_vacancies
+from nodestate.raft.entries import BODY_BYTES_MAX
 from tests.build import new_state, set_version
 from tests.fsm.saving import restoring
 from tests.planning import test_agents_that_fit as fit, test_devices as devices
@@ -402,6 +404,32 @@ async def test_many_requests_for_one_job_are_answered_together(office):
     assert {one.blocked_eval for one in asked[1:]} == {blocked.id}
     assert len({one.snapshot_index for one in asked}) == 2
     assert len(office.world.proposer.commands) < 10
+
+
+async def test_copies_of_long_placement_failures_fit_into_entries(office):
+    unmet = Constraint(l_target="${meta.rack}", operand="=", r_target="x" * 900)
+    groups = [group(f"g{n}", count=1) for n in range(100)]
+    office.add(roomy(1)).register(job(*groups, constraints=(unmet,)))
+    for _ in range(100):
+        office.ask(EvaluateJob)
+    await office.run(1)
+
+    commands = office.world.proposer.commands
+    assert office.statuses() == [*["complete"] * 101, "blocked"]
+    assert max(len(MSGPACK.encode(one)) for one in commands) <= BODY_BYTES_MAX
+    assert len(commands) < 10
+
+
+async def test_of_the_changes_of_nodes_only_the_newest_waiting_one_is_planned(office):
+    for number in range(5):
+        office.put(f"e{number}", triggered_by="node-update")
+    await office.run(1)
+
+    assert office.statuses() == ["complete", *["canceled"] * 3, "complete"]
+    assert {one.status_description for one in office.evaluations("canceled")} == {
+        "canceled after more recent eval was processed"
+    }
+    assert office.metrics.evaluations.counts == {"complete": 2, "canceled": 3}
 
 
 @pytest.mark.row("BL2")
