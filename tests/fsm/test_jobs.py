@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from nodestate.fsm.jobs import is_same_spec
 from nodestate.fsm.state import State
 from nodestate.model.allocation import AllocMetric
+from nodestate.model.command import ScaleJob
 from nodestate.model.job import (
     JOB_VERSIONS_MAX,
     GroupSummary,
@@ -125,6 +126,15 @@ def test_the_same_again_only_makes_an_evaluation(log):
     assert told.job_modify_index == created.job_modify_index < log.index
     assert len(told.eval_ids) == 1
     assert told.index == log.index
+
+
+def test_the_answer_has_the_index_of_the_jobs_newest_version(log):
+    registered_index = log.index
+    scaling = ScaleJob(at_ns=1, key=WEB, group=log.job().task_groups[0].name, seed=b"s")
+
+    assert log.accept(evaluate_job()).job_modify_index == registered_index
+    assert log.accept(scaling).job_modify_index == registered_index
+    assert log.accept(replace(scaling, count=7)).job_modify_index == log.index
 
 
 def test_one_and_true_are_not_the_same():

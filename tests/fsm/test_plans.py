@@ -11,10 +11,13 @@ from nodestate.model.allocation import (
     RescheduleEvent,
     RescheduleTracker,
 )
+from nodestate.model.deployment import Deployment
 from nodestate.model.evaluation import (
     Annotation,
+    DeploymentPlan,
     Evaluation,
     InPlaceUpdate,
+    PlanResult,
     RejectedNode,
 )
 from nodestate.model.job import version_key
@@ -484,6 +487,17 @@ def test_a_node_without_resources_takes_what_needs_none(log):
 
 
 # All or nothing, and halves
+
+
+def test_a_plan_for_the_deployment_of_another_version_is_dropped_whole(log):
+    other = Deployment(id="d", job_id=log.job().id, job_version=9)
+
+    result = log.carry_out(
+        placement("a-1"), rollout=DeploymentPlan(deployment=other, is_changed=True)
+    )
+
+    assert result == PlanResult(dropped=("a-1",), refresh_index=log.index)
+    assert not log.state.allocations
 
 
 @pytest.mark.row("PL3")

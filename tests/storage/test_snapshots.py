@@ -14,7 +14,8 @@ from msgspec.structs import replace
 from nodestate.errors import JournalError, RequestError, SnapshotError
 from nodestate.fsm.snapshot import encode_pieces
 from nodestate.fsm.state import State
-from nodestate.model.job import TaskGroup
+from nodestate.model.decoding import NESTING_MAX
+from nodestate.model.job import Task, TaskGroup
 from nodestate.model.node import NodeKey
 from nodestate.ports import UploadedSnapshot
 from nodestate.storage import snapshots
@@ -646,6 +647,18 @@ async def test_what_only_some_servers_could_read_is_refused():
     for depth in (700, 3000):
         with pytest.raises(RequestError, match="nested too deeply"):
             await upload_of(nested(depth), MemoryDisk(), 1000)
+
+
+async def test_the_deepest_config_that_a_job_may_have_can_be_restored():
+    config = {}
+    for _ in range(NESTING_MAX):
+        config = {"inner": config}
+    deep = TaskGroup(name="g", tasks=(Task(name="t", config=config),))
+    file = file_of([one for one in encode_pieces(with_job(task_groups=(deep,))) if one])
+
+    uploaded = await (await upload_of(file, MemoryDisk(), 1000)).finish()
+
+    assert (deep,) in [one.task_groups for one in uploaded.state.jobs.values()]
 
 
 def with_job(**fields):
