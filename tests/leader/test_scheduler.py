@@ -420,16 +420,19 @@ async def test_copies_of_long_placement_failures_fit_into_entries(office):
     assert len(commands) < 10
 
 
-async def test_of_the_changes_of_nodes_only_the_newest_waiting_one_is_planned(office):
-    for number in range(5):
+@pytest.mark.parametrize("count", [1, 3])
+async def test_of_the_changes_of_nodes_only_the_newest_waiting_one_is_planned(
+    office, count
+):
+    for number in range(count + 2):
         office.put(f"e{number}", triggered_by="node-update")
     await office.run(1)
 
-    assert office.statuses() == ["complete", *["canceled"] * 3, "complete"]
+    assert office.statuses() == ["complete", *["canceled"] * count, "complete"]
     assert {one.status_description for one in office.evaluations("canceled")} == {
         "canceled after more recent eval was processed"
     }
-    assert office.metrics.evaluations.counts == {"complete": 2, "canceled": 3}
+    assert office.metrics.evaluations.counts == {"complete": 2, "canceled": count}
 
 
 @pytest.mark.row("BL2")
