@@ -316,9 +316,11 @@ def test_a_stagger_does_not_pace_a_batch_job():
     update = UpdateStrategy(max_parallel=1, stagger=SECOND_NS)
     first = job(group(count=3), kind=JobType.BATCH, update=update)
 
-    assert (
-        running(first, 1).register(with_command(first)).settle().versions() == [1] * 3
-    )
+    cluster = running(first, 1).register(with_command(first))
+
+    cluster.evaluate(*cluster.pending())
+
+    assert cluster.versions() == [1] * 3
 
 
 # Drains and lost nodes
