@@ -107,7 +107,7 @@ def mutants_of(path: str, lines: set[int] | None) -> Iterator[Callable[[], Mutan
     source = Path(path).read_text()
     rows = source.splitlines(keepends=True)
     statements = [
-        one for one in ast.walk(ast.parse(source)) if isinstance(one, ast.stmt)
+        one for one in ast.walk(ast.parse(source, path)) if isinstance(one, ast.stmt)
     ]
     bare = rows.copy()
     for statement in statements:
@@ -275,6 +275,7 @@ class Trial:
         self.ways: dict[int, dict[str, int]] = {}
         self.catchers: dict[str, list[int]] = defaultdict(list)
         self.has_failed = False
+        self.hung_count = 0
 
     @pytest.hookimpl(trylast=True)
     def pytest_configure(self) -> None:
@@ -394,7 +395,8 @@ class Trial:
 
     def _judge(self, mutant: Mutant, result: tuple[int, int | None] | None) -> None:
         if result is None:
-            return  # a test hung, or the process crashed
+            self.hung_count += 1
+            return
         tried, catcher = result
         if catcher is not None:
             others = [one for one in self.catchers[mutant.path] if one != catcher]
@@ -438,14 +440,17 @@ def parsed() -> argparse.Namespace:
         parser.error("--count and --seconds must be above 0")
     options.paths = options.paths or ["nodestate"]
     for path in (*options.paths, *options.tests):
-        if not Path(path).exists():
+        if not Path(path.partition("::")[0]).exists():
             parser.error(f"{path} is not in the checkout")
     return options
 
 
 def main() -> int:
     options = parsed()
-    mutants = draw(options)
+    try:
+        mutants = draw(options)
+    except SyntaxError as error:
+        sys.exit(f"mutants: {error.filename}:{error.lineno}: {error.msg}")
     if not mutants:
         print("there is nothing to mutate")
         return 0
@@ -467,8 +472,9 @@ def main() -> int:
     sources = {one.path: Path(one.path).read_text() for one in trial.survivors}
     SURVIVORS.parent.mkdir(exist_ok=True)
     SURVIVORS.write_text(json.dumps({"sources": sources, "mutants": trial.survivors}))
+    caught = len(mutants) - len(trial.survivors)
     print(
-        f"{len(mutants) - len(trial.survivors)} caught, {len(trial.survivors)} survived"
+        f"\n{caught} caught ({trial.hung_count} by a hang or a crash), {len(trial.survivors)} survived"
     )
     return 0
 
