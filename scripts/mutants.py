@@ -361,8 +361,9 @@ class Trial:
     def _order(self, mutant: Mutant) -> list[int]:
         """Return the tests that fit into a mutant's time, the likeliest to catch it first.
 
-        Those are the tests that have caught the file's last mutants. Then comes one test
-        for each way through the file before any second one, and the test files take turns.
+        Those are the tests that have caught the file's last mutants. Then come the tests
+        in files of the module's name, and one test for each way through the file, before any
+        second one. The test files take turns.
         """
         stem = Path(mutant.path).stem.removesuffix("s")
         spent_s: dict[Path, float] = defaultdict(float)
@@ -376,6 +377,8 @@ class Trial:
             number: next(ways[self.ways[number][mutant.path]])
             for number in sorted(turns, key=turns.__getitem__)
         }
+        # A test that compares a whole record takes the same way as one that does not.
+        ranks |= {n: 0 for n in ranks if stem in self.items[n].path.stem}
         for age, number in enumerate(self.catchers[mutant.path][-CATCHERS_MAX:], 1):
             if number in ranks:
                 ranks[number] = -age
