@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from nodestate.fsm import machine
 from nodestate.fsm.state import NODE_POOLS, SETTINGS
 from nodestate.model.event import NodePoolUpserted, SettingUpdated
+from nodestate.model.node import NodePool
 from nodestate.model.outcome import NOT_YET, RefusalCode, Refused
 from nodestate.model.settings import (
     VERSION,
@@ -56,9 +57,10 @@ def test_with_the_version_come_the_pools_that_nodes_are_in():
     events = log.apply(raise_version()).events
 
     assert isinstance(events[0], SettingUpdated)
-    assert [
-        event.pool.name for event in events if isinstance(event, NodePoolUpserted)
-    ] == ["arm", "gpu"]
+    assert [event.pool for event in events if isinstance(event, NodePoolUpserted)] == [
+        NodePool(name=name, create_index=log.index, modify_index=log.index)
+        for name in ("arm", "gpu")
+    ]
     assert log.state.indexes[NODE_POOLS] == log.index
 
 
