@@ -5,6 +5,7 @@ import json
 import signal
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
@@ -143,16 +144,22 @@ async def test_two_tokens_at_one_address_are_two_clients(acl_api, stuck):
     await slow
 
 
-async def test_the_clients_that_wait_are_bounded(monkeypatch):
+async def test_the_clients_that_wait_are_bounded(monkeypatch, stuck):
     monkeypatch.setattr(job_files, "WAITING_MAX", 2)
-    sent = ParseSent(job_hcl=LEAST)
+    # With one thread, all wait behind the stuck worker: a file that is done is not counted.
+    with ThreadPoolExecutor(1) as threads:
+        monkeypatch.setattr(PARSER, "_threads", threads)
+        sent = ParseSent(job_hcl=LEAST)
+        *taken, refused = (
+            asyncio.create_task(PARSER.parse(sent, one)) for one in "abac"
+        )
 
-    *taken, refused = await asyncio.gather(
-        *(PARSER.parse(sent, client) for client in "abac"), return_exceptions=True
-    )
-
-    assert isinstance(refused, TooBusyError)
-    assert taken == [await PARSER.parse(sent, "c")] * 3
+        try:
+            with pytest.raises(TooBusyError):
+                await asyncio.wait_for(refused, 60)
+        finally:
+            stuck.resume()
+        assert await asyncio.gather(*taken) == [await PARSER.parse(sent, "c")] * 3
 
 
 @pytest.mark.slow
