@@ -63,6 +63,14 @@ async def test_a_damaged_page_is_found_by_readers_and_mended_once(start):
         overwrite(path, middle, b"\xff" * 2 * PAGE_BYTES)
 
     kept = await restarted_after(start, harm)
+    run = kept.history.file._run
+
+    async def run_later(*arguments):
+        """Let the second reader begin, however quickly the thread answers the first."""
+        await asyncio.sleep(0)
+        return await run(*arguments)
+
+    kept.history.file._run = run_later
 
     found = await asyncio.gather(kept.page(), kept.page(), return_exceptions=True)
     await kept.write()

@@ -321,7 +321,8 @@ async def test_a_node_is_stored_whole_in_time_across_chunks(kept, monkeypatch):
     assert sum(one.part("nodes").before(0).before is not None for one in stored) == 2
 
 
-async def test_nothing_is_packed_ahead_for_a_file_that_fails(kept, packed):
+async def test_nothing_is_packed_ahead_for_a_file_that_fails(start, packed):
+    kept = start()
     kept.history.file.check = lambda: 1 / 0
     await kept.rest()
 
