@@ -294,7 +294,7 @@ class Trial:
             return None
         self.session, self.items = session, session.items
         # The first call empties the folder, so no forked process may be the one to make it.
-        session.config._tmp_path_factory.getbasetemp()  # noqa: SLF001
+        session.config._tmp_path_factory.getbasetemp()  # noqa: SLF001  no public way
         self.functions = Functions({one.path for one in self.mutants})
         self.probed = {
             path: Probing(path).visit(ast.parse(Path(path).read_text()))
@@ -325,7 +325,7 @@ class Trial:
         with tempfile.TemporaryDirectory(
             dir=factory.getbasetemp(), ignore_cleanup_errors=True
         ) as folder:
-            factory._basetemp = Path(folder)  # noqa: SLF001
+            factory._basetemp = Path(folder)  # noqa: SLF001  each process its own
             try:
                 for number, (item, following) in zip(
                     numbers, itertools.pairwise([*items, None]), strict=True
@@ -335,7 +335,7 @@ class Trial:
                     config.hook.pytest_runtest_protocol(item=item, nextitem=following)
                     yield number, not self.has_failed
             finally:
-                self.session._setupstate.teardown_exact(None)  # noqa: SLF001
+                self.session._setupstate.teardown_exact(None)  # noqa: SLF001  after an early stop
 
     def _reach(self, numbers: list[int]) -> list[Passed]:
         """Run tests without a mutant, but with probes in all statements."""

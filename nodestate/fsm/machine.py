@@ -10,8 +10,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-# Importing a module enters its functions in `DECIDE` and `EVOLVE`.
-from nodestate.fsm import (  # noqa: F401
+from nodestate.fsm import (  # noqa: F401  importing fills `DECIDE` and `EVOLVE`
     acl,
     allocations,
     children,

@@ -22,6 +22,7 @@ LATER_DELAY_S: Final = 20.0
 NOT_FOUND: Final = "Evaluation ID not found"
 TOKEN_MISMATCH: Final = "Token does not match for Evaluation ID"  # noqa: S105  a text
 AWAITED: Final = Trigger.JOB_REGISTER, Trigger.JOB_SCALING
+"""Triggers of the evaluations whose result a client waits for."""
 
 
 class DeliveryError(NodestateError):
