@@ -1,5 +1,7 @@
 """Evaluations are looked at, by whoever leads; ids of cases are the specification's."""
 
+import asyncio
+
 import pytest
 from msgspec.structs import replace
 
@@ -404,6 +406,35 @@ async def test_many_requests_for_one_job_are_answered_together(office):
     assert {one.blocked_eval for one in asked[1:]} == {blocked.id}
     assert len({one.snapshot_index for one in asked}) == 2
     assert len(office.world.proposer.commands) < 10
+
+
+async def test_a_job_is_not_planned_again_until_the_copies_of_its_result_are_written(
+    office, monkeypatch
+):
+    """A late copy of a success would cancel the blocked evaluation of a newer result."""
+    real, written = office.world.proposer.propose_as_leader, asyncio.Event()
+
+    async def propose(command, **fields):
+        if type(command) is UpdateEvaluations and not command.is_atomic:
+            await written.wait()
+        return await real(command, **fields)
+
+    monkeypatch.setattr(office.world.proposer, "propose_as_leader", propose)
+    office.add(roomy(1)).register(job(group(count=1)))
+    office.ask(EvaluateJob)
+    await office.run(1)
+    office.register(
+        job(
+            group(count=1),
+            constraints=(Constraint(l_target="${meta.rack}", operand="is_set"),),
+            priority=60,
+        )
+    )
+    await office.run(1)
+    written.set()
+    await office.run(1)
+
+    assert office.statuses() == ["complete", "complete", "complete", "blocked"]
 
 
 async def test_copies_of_long_placement_failures_fit_into_entries(office):
