@@ -46,13 +46,13 @@ from nodestate.planning.reconcile import (
     events_of,
     previous_ids,
     reconcile_generic,
-    reconcile_system,
     stop,
     tracker_after,
 )
 from nodestate.planning.rollouts import Rollout, needs_rollout, stagger_limit
 from nodestate.planning.roster import Roster, basis_of
 from nodestate.planning.steps import STEP_RECORDS, Steps, filtered, mapped
+from nodestate.planning.system_reconcile import reconcile_system
 from nodestate.planning.system_rollouts import SystemRollout
 
 PLACEMENTS_MAX: Final = 256

@@ -1,6 +1,7 @@
 """Reconciling: comparing a job with its allocations.
 
 The result lists stops, updates and placements; `placement` then chooses the nodes.
+System and sysbatch jobs are in `system_reconcile`.
 """
 
 import itertools
@@ -20,7 +21,6 @@ from nodestate.model.allocation import (
     LOST,
     MIGRATING,
     NODE_DOWN,
-    NODE_TAINTED,
     NOT_NEEDED,
     RESCHEDULED,
     TIMED_OUT,
@@ -40,7 +40,6 @@ from nodestate.planning.disconnects import (
     reconnect_losers,
     stopped_by_agent_at_ns,
 )
-from nodestate.planning.fleet import is_ready
 from nodestate.planning.steps import STEP_RECORDS, Steps, filtered, mapped, ordered
 from nodestate.planning.updates import is_destructive
 
@@ -289,7 +288,7 @@ def in_order(allocations: Iterable[Allocation]) -> list[Allocation]:
     return sorted(allocations, key=BY_CREATION)
 
 
-def _sweep_lost(
+def sweep_lost(
     inputs: ReconcilerInput, allocations: Sequence[Allocation]
 ) -> Steps[list[Stop]]:
     """Mark allocations as lost that were still stopping when their node went down.
@@ -423,7 +422,7 @@ def due_at_ns(allocation: Allocation, policy: ReschedulePolicy) -> int:
     return failed_at_ns(allocation) + next_delay_ns(allocation, policy)
 
 
-def _completed_due_at_ns(allocation: Allocation, completed_ids: Container[str]) -> int:
+def completed_due_at_ns(allocation: Allocation, completed_ids: Container[str]) -> int:
     """Return when an allocation that is complete but still wanted may be replaced.
 
     At once, unless its predecessor ended so too. No reschedule policy applies, and a task
@@ -561,7 +560,7 @@ class _Classified:
 def reconcile_generic(inputs: ReconcilerInput) -> Steps[Reconciled]:
     """Reconcile a service or batch job."""
     allocations = yield from ordered(inputs.allocations, BY_CREATION)
-    found = Reconciled(stops=(yield from _sweep_lost(inputs, allocations)))
+    found = Reconciled(stops=(yield from sweep_lost(inputs, allocations)))
     job = inputs.job
     if job is None or job.stop:
         yield from stop_all(inputs, allocations, found)
@@ -830,14 +829,14 @@ def _delay_replacements(
     if not (sets.lost or sets.vacated):
         return
     taken = yield from sets.taken()
-    completed_ids = yield from _completed_ids(allocations)
+    completed_ids = yield from ids_of_completed(allocations)
     for count, one in enumerate((*sets.lost, *sets.vacated.values()), 1):
         if count % STEP_RECORDS == 0:
             yield
         if one.next_allocation or one.index in taken or one.index >= group.count:
             continue
         if one.client_status == COMPLETE:
-            due = _completed_due_at_ns(one, completed_ids)
+            due = completed_due_at_ns(one, completed_ids)
         else:
             due = inputs.stopped_at_ns(one)
         if due > inputs.now_ns:
@@ -846,7 +845,7 @@ def _delay_replacements(
             found.retry_by(due)
 
 
-def _completed_ids(allocations: Sequence[Allocation]) -> Steps[set[str]]:
+def ids_of_completed(allocations: Sequence[Allocation]) -> Steps[set[str]]:
     """Return the ids of the allocations that are complete and were not told to stop."""
     completed = yield from filtered(
         lambda one: one.client_status == COMPLETE and not one.is_server_terminal,
@@ -938,172 +937,3 @@ def _follow_ups(later: list[_DelayedReschedule]) -> Steps[list[FollowUp]]:
             windows.append((due, []))
         windows[-1][1].append(allocation)
     return [FollowUp(due, tuple(allocations)) for due, allocations in windows]
-
-
-# System and sysbatch jobs: each ready node has as many allocations as the group counts.
-
-STEP_NODES: Final = 64
-
-_Place = tuple[NodeKey, str]
-"""A node and a name on it."""
-
-
-def system_names(job: Job) -> dict[str, TaskGroup]:
-    """Return the names that each node is to have, with their groups."""
-    return {
-        f"{job.name}.{group.name}[{number}]": group
-        for group in job.task_groups
-        for number in range(group.count)
-    }
-
-
-def reconcile_system(
-    inputs: ReconcilerInput, ready_keys: Iterable[NodeKey]
-) -> Steps[Reconciled]:
-    """Reconcile a system or sysbatch job; `ready_keys` are the ready nodes that it targets."""
-    allocations = yield from ordered(inputs.allocations, BY_CREATION)
-    found = Reconciled(stops=(yield from _sweep_lost(inputs, allocations)))
-    job = inputs.job
-    if job is None or job.stop:
-        yield from stop_all(inputs, allocations, found)
-        return found
-    names = system_names(job)
-    for group in job.task_groups:
-        found.changes_of(group.name)
-    places = yield from _compare(inputs, job, names, allocations, found)
-    may_wait = places.ended and job.type.is_daemon
-    completed_ids = (yield from _completed_ids(allocations)) if may_wait else set()
-    for count, key in enumerate(ready_keys):
-        if count % STEP_NODES == 0:
-            yield
-        for name, group in names.items():
-            if (key, name) in places.taken:
-                continue
-            previous = places.ended.get((key, name))
-            if previous is not None and previous.id in completed_ids:
-                due = _completed_due_at_ns(previous, completed_ids)
-                if due > inputs.now_ns:
-                    found.retry_by(due)
-                    continue
-            # As in Nomad, a finished run is marked as stopped when the next version runs.
-            is_rerun = (
-                job.type.runs_to_completion
-                and previous is not None
-                and previous.is_client_terminal
-                and not previous.is_server_terminal
-            )
-            stop_text = UPDATING if is_rerun else ""
-            found.placements.append(
-                PlacementRequest(name, group, previous, stop_text, node_key=key)
-            )
-            found.changes_of(group.name).placed += 1
-    return found
-
-
-class _Places(NamedTuple):
-    """The places with an allocation that stays, and the last ended one of each place."""
-
-    taken: set[_Place]
-    ended: dict[_Place, Allocation]
-
-
-def _compare(
-    inputs: ReconcilerInput,
-    job: Job,
-    names: dict[str, TaskGroup],
-    allocations: list[Allocation],
-    found: Reconciled,
-) -> Steps[_Places]:
-    places = _Places(set(), {})
-    versions = VersionComparer(job, inputs.view)
-    for count, allocation in enumerate(allocations):
-        if count % STEP_RECORDS == 0:
-            yield
-        place = allocation.node_key, allocation.name
-        group = names.get(allocation.name)
-        if allocation.is_terminal:
-            is_ended = not allocation.next_allocation
-        elif group is None or place in places.taken:
-            yield from stop_all(inputs, (allocation,), found)
-            is_ended = False
-        else:
-            is_ended = not _reconcile_on_node(
-                inputs, job, allocation, group, versions, found
-            )
-            if not is_ended:
-                places.taken.add(place)
-        if is_ended:
-            places.ended[place] = allocation
-    if job.type.runs_to_completion:
-        yield from _keep_finished(places, names, versions, found)
-    return places
-
-
-def _keep_finished(
-    places: _Places,
-    names: dict[str, TaskGroup],
-    versions: VersionComparer,
-    found: Reconciled,
-) -> Steps[None]:
-    """Run a sysbatch job once in each place, however it ended, until its tasks change."""
-    for count, (place, ended) in enumerate(places.ended.items()):
-        if count % STEP_RECORDS == 0:
-            yield
-        is_wanted = ended.name in names and place not in places.taken
-        if is_wanted and not versions.needs_replacement(ended):
-            places.taken.add(place)
-            found.changes_of(ended.task_group).ignored += ended.is_terminal
-
-
-def _reconcile_on_node(
-    inputs: ReconcilerInput,
-    job: Job,
-    allocation: Allocation,
-    group: TaskGroup,
-    versions: VersionComparer,
-    found: Reconciled,
-) -> bool:
-    """Reconcile one live system allocation; say whether its place stays taken."""
-    node = inputs.view.node(allocation.node_key)
-    changes = found.changes_of(group.name)
-    if allocation.is_unknown and inputs.absence(allocation) is not Absence.LOST:
-        changes.ignored += 1
-        return True
-    if node is None or node.is_silent or allocation.is_unknown:
-        found.stops.append(lost_stop(allocation))
-        changes.stopped += 1
-        return False
-    if allocation.is_migrating:
-        found.stops.append(stop(allocation, NODE_TAINTED))
-        changes.migrated += 1
-        return False
-    is_open = is_ready(node)
-    if is_open:
-        stays = job.is_for(node)
-    else:
-        # Nothing could take its place there, so it runs on in the version that it has.
-        # What is left of a purged job of that id would hold a drain up for ever.
-        is_own = allocation.job_create_index == job.create_index
-        stays = is_own and (node.is_draining or job.is_in_pool_of(node))
-    if not stays:
-        found.stops.append(stop(allocation))
-        changes.stopped += 1
-        return False
-    if not is_open or versions.is_current(allocation):
-        changes.ignored += 1
-        return True
-    request = PlacementRequest(
-        allocation.name,
-        group,
-        allocation,
-        stop_text=UPDATING,
-        is_update=True,
-        node_key=allocation.node_key,
-    )
-    if versions.needs_replacement(allocation):
-        found.replacements.append(request)
-        changes.updated += 1
-    else:
-        found.updates.append(InPlace(allocation, group, request))
-        changes.updated_in_place += 1
-    return True

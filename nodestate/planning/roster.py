@@ -29,10 +29,10 @@ from nodestate.planning.reconcile import (
     Steady,
     VersionComparer,
     is_stopping,
-    system_names,
 )
 from nodestate.planning.rollouts import paced_groups
 from nodestate.planning.steps import STEP_RECORDS, Steps, mapped
+from nodestate.planning.system_reconcile import system_names
 
 ROSTER_ALLOCATIONS_MIN: Final = 64
 """A smaller job is reconciled from scratch."""

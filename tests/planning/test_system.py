@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from nodestate.model.job import JobType
 from nodestate.model.node import NodeStatus
 from nodestate.planning.fleet import is_ready
-from nodestate.planning.reconcile import reconcile_system
+from nodestate.planning.system_reconcile import reconcile_system
 from tests.conformance.rows import example_of
 from tests.planning.works import (
     MARK,
