@@ -474,7 +474,7 @@ class NodeAgent:
         self.has_answer.set()
         if is_start:
             for machine in self.machines.values():
-                machine.is_inherited = not machine.is_over
+                machine.registration.is_inherited = not machine.is_over
 
     def _reconcile(self, listing: Listing) -> None:
         """Start new allocations, update known ones, and stop those that are gone."""
@@ -565,15 +565,14 @@ class NodeAgent:
                     self._has_reports.set()
 
     async def _send_services(self, machine: Work) -> None:
-        serving, node = machine.serving(), self.identity
+        serving, node, known = machine.serving(), self.identity, machine.registration
         instances, faults = machine.offered(serving, node.node)
         wanted = {one.id for one in instances}
         # The report of its end removes all that is left of an allocation.
-        ended = [] if machine.is_over else sorted(machine.instance_ids - wanted)
-        is_unsure = machine.is_inherited or (machine.has_served and not machine.is_over)
+        ended = [] if machine.is_over else sorted(known.instance_ids - wanted)
+        is_unsure = known.is_inherited or (known.has_served and not machine.is_over)
         replaced = [machine.assignment.id] if is_unsure else []
-        machine.has_served |= bool(wanted)
-        machine.instance_ids |= wanted  # a call that fails may have been applied
+        known.begin(serving, wanted)
         try:
             if instances or ended or replaced:
                 async with self._servers.reporting:
@@ -584,7 +583,7 @@ class NodeAgent:
                         ),
                         is_urgent=True,
                     )
-            machine.instance_ids = wanted
+            known.instance_ids = wanted
         except ResponseError as error:
             if is_temporary(error):
                 raise

@@ -127,7 +127,7 @@ class TaskMachine(Work):
         if self.client_status != RUNNING or self.is_stopping or group is None:
             return NOT_SERVING
         has_services = group.services or any(task.services for task in group.tasks)
-        if not (has_services or self.has_served):
+        if not (has_services or self.registration.has_served):
             return NOT_SERVING
         running = (name for name, task in self._tasks.items() if task.state == RUNNING)
         return Serving(self.assignment.alloc_modify_index, tuple(running))
@@ -308,8 +308,8 @@ class AdoptedMachine(TaskMachine):
     ) -> None:
         super().__init__(assignment, behaviour, seed, now_ns)
         if instance_ids:
-            self.instance_ids = set(instance_ids)
-            self._registered = self.serving()
+            self.registration.instance_ids = set(instance_ids)
+            self.registration.confirmed = self.serving()
 
     @override
     def _resume(self, now_ns: int) -> None:

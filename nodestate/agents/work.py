@@ -46,6 +46,35 @@ class Serving(NamedTuple):
 NOT_SERVING: Final = Serving(0, ())
 
 
+class Registration:
+    """What the registry has of an allocation, or may have: a failed call may be applied."""
+
+    def __init__(self) -> None:
+        self.confirmed = NOT_SERVING
+        self.instance_ids: set[str] = set()
+        self.owners: set[str] = set()
+        """The tasks, and `GROUP`, to which those instances belong."""
+        self.has_served = False
+        """Whether it has had instances, which a restored snapshot may bring back."""
+        self.is_inherited = False
+        """Whether the registry may also have instances that an earlier agent registered."""
+
+    def differs_from(self, serving: Serving) -> bool:
+        is_same = serving == self.confirmed and self.owners <= {*serving.owners}
+        return self.is_inherited or not is_same
+
+    def begin(self, serving: Serving, instance_ids: set[str]) -> None:
+        """Record instances that are about to be sent."""
+        if instance_ids:
+            self.has_served = True
+            self.instance_ids |= instance_ids
+            self.owners.update(serving.owners)
+
+    def confirm(self, serving: Serving) -> None:
+        self.confirmed, self.is_inherited = serving, False
+        self.owners.intersection_update(serving.owners)
+
+
 class Work(ABC):
     """An allocation on its node. All times are Unix nanoseconds."""
 
@@ -57,14 +86,8 @@ class Work(ABC):
         self._reconnected_index = -1
         self._revision = 0
         self._reported_revision = 0
-        self._registered = NOT_SERVING
         self._service_faults = ""
-        self.instance_ids: set[str] = set()
-        """The service instances that the registry may have."""
-        self.has_served = False
-        """Whether it has had instances, which a restored snapshot may bring back."""
-        self.is_inherited = False
-        """Whether the registry may also have instances that an earlier agent registered."""
+        self.registration = Registration()
 
     @abstractmethod
     def stop(self, now_ns: int) -> None:
@@ -107,7 +130,7 @@ class Work(ABC):
     @property
     def has_service_news(self) -> bool:
         """Say whether the registry has yet to be told something."""
-        return self.is_inherited or self.serving() != self._registered
+        return self.registration.differs_from(self.serving())
 
     @property
     def is_settled(self) -> bool:
@@ -134,9 +157,8 @@ class Work(ABC):
         self, serving: Serving, faults: Sequence[str], now_ns: int
     ) -> None:
         """Record what the registry was told; new faults become a task event."""
-        self._registered, text = serving, "; ".join(faults)
-        self.is_inherited = False
-        if text and text != self._service_faults:
+        self.registration.confirm(serving)
+        if (text := "; ".join(faults)) and text != self._service_faults:
             self._service_faults = text
             self._change_tasks(lambda task: noted(task, now_ns, "Service", text))
             self._revision += 1

@@ -429,14 +429,19 @@ async def test_work_that_was_removed_is_stopped_and_not_reported():
 
 
 @pytest.mark.parametrize(
-    "left",
-    [{"_revision": 1}, {"is_inherited": True}, {"_registered": Serving(1, ("web",))}],
+    "leave",
+    [
+        lambda work: setattr(work, "_revision", 1),
+        lambda work: setattr(work.registration, "is_inherited", True),
+        lambda work: work.registration.confirm(Serving(1, ("web",))),
+        lambda work: work.registration.begin(Serving(1, ("web",)), {"id"}),
+    ],
 )
-def test_work_that_is_over_is_not_settled_while_something_is_left_to_tell(left):
+def test_work_that_is_over_is_not_settled_while_something_is_left_to_tell(leave):
     machine = TaskMachine(assigned("batch", ClientStatus="complete"), STEADY, "", 0)
     assert machine.is_settled
 
-    vars(machine).update(left)
+    leave(machine)
 
     assert not machine.is_settled
 

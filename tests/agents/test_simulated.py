@@ -459,7 +459,8 @@ def test_adopted_services_are_registered_only_if_the_registry_lacks_them():
 
     known = adopted(group=group, instance_ids={"theirs"})
 
-    assert (known.has_service_news, known.instance_ids) == (False, {"theirs"})
+    assert not known.has_service_news
+    assert known.registration.instance_ids == {"theirs"}
     assert adopted(group=group).has_service_news
 
 

@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
 from signal import Signals
-from typing import Any, Final
+from typing import Final
 
 import structlog
 from msgspec.structs import replace
@@ -22,6 +22,7 @@ from nodestate.agents.host.lifecycle.record import (
     StopCause,
     runs_once,
 )
+from nodestate.agents.host.lifecycle.report import progress_of
 from nodestate.agents.host.lifecycle.steps import (
     Surroundings,
     is_ending,
@@ -30,8 +31,8 @@ from nodestate.agents.host.lifecycle.steps import (
 )
 from nodestate.agents.host.recorder import Recorder
 from nodestate.agents.host.task_runner import Site, TaskRunner, defect
-from nodestate.agents.services import GROUP, Offered, is_bridged
-from nodestate.agents.work import NOT_SERVING, Serving, Work, is_judged
+from nodestate.agents.services import GROUP, is_bridged
+from nodestate.agents.work import NOT_SERVING, Serving, Work
 from nodestate.clock import TIMER_GRAIN_S
 from nodestate.errors import RpcError
 from nodestate.model.allocation import TaskState
@@ -75,23 +76,20 @@ class HostAllocation(Work):
         """Whether a server has listed the allocation to this agent."""
         self._has_its_turn = False
         self._serving: Serving | None = None
-        self._listed: set[str] = set()
-        """The tasks, and `GROUP`, whose instances the registry may have."""
-        self._published_version = -1
+        self._saved = self.record
+        self._saved_version = -1
         group = self.record.assignment.group
         if self.record.is_over:
             self._serving = NOT_SERVING
         elif self.record.has_begun and group is not None:
             owners = {GROUP: group.services} | {x.name: x.services for x in group.tasks}
-            self._listed = {name for name, services in owners.items() if services}
-            self.has_served = bool(self._listed)
-        if not (self.is_over and self.record.is_over):
-            self._tasks = {name: one.state for name, one in self.record.tasks.items()}
-            self._health, self.client_status = (
-                self.record.health,
-                self.record.client_status,
-            )
-            self._revision += not self.is_over
+            self.registration.owners = {name for name in owners if owners[name]}
+            self.registration.has_served = bool(self.registration.owners)
+        self._has_nothing_to_tell = self.is_over and self.record.is_over
+        """It had ended before this agent heard of it: the servers' version stands."""
+        self._derive_report()
+        if not self.is_over:
+            self._revision += 1
 
     @property
     def record(self) -> AllocationRecord:
@@ -131,8 +129,7 @@ class HostAllocation(Work):
                     )
             self._serving = NOT_SERVING
             self._site.note_own(id_, {})
-            is_over = all(one.is_dead for one in self.record.tasks.values())
-            recorder.put(replace(self.record, is_over=is_over))
+            recorder.put(inputs.cleared(self.record))
             await self._publish()
             await recorder.until_known()
 
@@ -165,8 +162,8 @@ class HostAllocation(Work):
 
     def _surroundings(self) -> Surroundings:
         is_believed = self._is_assigned or self.record.is_trusted
-        listed, spec = self._listed, self._site.machine.spec
-        told = self._registered.statuses or {}
+        listed, spec = self.registration.owners, self._site.machine.spec
+        told = self.registration.confirmed.statuses or {}
         if GROUP in listed and self.checks.statuses != told:
             # The registry may still call the instance of a restarting task healthy.
             listed = {*listed, *self._runners}
@@ -182,24 +179,27 @@ class HostAllocation(Work):
     async def _publish(self) -> None:
         """Have the record reported once it is saved: the next agent must not know less."""
         record, version = self.record, self.recorder.version
-        if version == self._published_version and record.health == self._health:
+        if record is self._saved and version == self._saved_version:
             return
         await self.recorder.until_saved(SAVE_S_MAX, self._serve_meanwhile)
-        record = inputs.merged(record, self.assignment.task_states or {})
-        states = {name: one.state for name, one in record.tasks.items()}
-        is_current = record.assignment.deployment_id == self.assignment.deployment_id
-        health = record.health if is_current else None
-        if health and health.healthy and self.has_service_news and not record.is_over:
-            health = (
-                self._health
-            )  # the allocation that it replaces would stop too early
-        told = (states, record.client_status, health)
-        self._published_version = version
-        if told != (self._tasks, self.client_status, self._health):
-            self._tasks, self.client_status, self._health = told
+        is_healthy = record.health and record.health.healthy and not record.is_over
+        if is_healthy and self.has_service_news and record.health != self._health:
+            # The allocation that it replaces would stop too early.
+            record = replace(record, health=self._health)
+        self._saved, self._saved_version = record, version
+        if self._derive_report():
             self._revision += 1
             self._on_change()
         self.confirm(self._reported_revision)
+
+    def _derive_report(self) -> bool:
+        """Set what `report` tells, which nothing else does; say whether that has changed."""
+        before = self.client_status, self._tasks, self._health
+        if self._has_nothing_to_tell:
+            return False
+        progress = progress_of(self._saved, self.assignment)
+        self.client_status, self._tasks, self._health = progress
+        return progress != before
 
     # What `NodeAgent` asks
 
@@ -221,50 +221,46 @@ class HostAllocation(Work):
     @override
     def see(self, assignment: Assignment, now_ns: int) -> None:
         record = inputs.assigned(self.record, assignment, self.recorder.now())
-        if not self._is_assigned and is_judged(assignment.deployment_status):
-            record = replace(record, health=assignment.deployment_status)
+        record = inputs.listed(
+            record,
+            assignment,
+            is_first=not self._is_assigned,
+            keeps_tasks=self._site.machine.keeps_tasks,
+        )
         if not self._is_assigned:
             self.recorder.wake()
         self._is_assigned = True
-        keeps_tasks = self._site.machine.keeps_tasks and not record.is_interrupted
-        self.recorder.put(replace(record, is_trusted=keeps_tasks, dropped_s=None))
-        # At once: the next report would take back what only the servers have known.
-        self._tasks = self._tasks | {
-            name: state
-            for name, state in (assignment.task_states or {}).items()
-            if name in record.tasks and record.tasks[name].state is state
-        }
-        # A restore raises the index, and may bring back earlier states of the tasks.
-        if assignment.alloc_modify_index != self.assignment.alloc_modify_index:
-            self._revision += not self.is_over and assignment.task_states != self._tasks
+        self.recorder.put(record)
+        is_changed = assignment.alloc_modify_index != self.assignment.alloc_modify_index
         super().see(assignment, now_ns)
+        # At once: the next report would take back what only the servers have known.
+        self._derive_report()
+        # A restore raises the index, and may bring back earlier states of the tasks.
+        if is_changed and not self.is_over and assignment.task_states != self._tasks:
+            self._revision += 1
 
     @override
     def stop(self, now_ns: int) -> None:
-        self.recorder.put(replace(self.record, is_unwanted=True))
+        self.recorder.put(inputs.unwanted(self.record))
 
     @override
     def drop(self, now_ns: int) -> None:
-        since_s = self.record.dropped_s or self.recorder.now().monotonic_s
-        is_lost = self.record.is_lost or not self.record.is_unwanted
-        self.recorder.put(
-            replace(self.record, is_unwanted=True, is_lost=is_lost, dropped_s=since_s)
-        )
+        self.recorder.put(inputs.dropped(self.record, self.recorder.now()))
 
     def interrupt(self) -> None:
-        """Stop the processes and leave their tasks `pending`: they have not completed."""
-        self.recorder.put(replace(self.record, is_interrupted=True, is_trusted=False))
+        self.recorder.put(inputs.interrupted(self.record))
 
     @override
     def confirm(self, revision: int) -> None:
         super().confirm(revision)
         if not self.is_unreported:
-            self.recorder.note_reported(self._published_version)
+            self.recorder.note_reported(self._saved_version)
 
     @override
     def _change_tasks(self, change: Callable[[TaskState], TaskState]) -> None:
         # At once: a node that has reconnected reports that before it becomes ready.
-        super()._change_tasks(change)
+        self._saved = inputs.changed(self._saved, change)
+        self._derive_report()
         self.recorder.put(inputs.changed(self.record, change))
 
     # Services and checks
@@ -297,13 +293,13 @@ class HostAllocation(Work):
         serving = NOT_SERVING
         # The checks have stopped, and an instance without checks would count as passing.
         owners = () if is_ending(self.record) else to_list(self.record)
-        if owners or (self.has_served and not self.record.stop):
+        if owners or (self.registration.has_served and not self.record.stop):
             index = self.assignment.alloc_modify_index
             serving = Serving(index, owners, variables, self.checks.statuses)
         if serving != self._serving:
             self._serving = serving
             with suppress(Exception):  # it becomes an event when the registry is told
-                own = super().offered(serving, self._site.node).instances
+                own = self.offered(serving, self._site.node).instances
                 statuses = {one.id: one.check_status or "" for one in own}
                 self._site.note_own(self.assignment.id, statuses)
             self._on_change()
@@ -311,30 +307,25 @@ class HostAllocation(Work):
     @property
     @override
     def has_service_news(self) -> bool:
-        if self._serving is None:  # what runs is not known yet
-            return False
-        return super().has_service_news or not self._listed <= {*self._serving.owners}
+        # Until the runs have been sought, it is not known what serves.
+        return self._serving is not None and super().has_service_news
 
     @override
     def serving(self) -> Serving:
         return self._serving or NOT_SERVING
 
     @override
-    def offered(self, serving: Serving, node: Mapping[str, Any]) -> Offered:
-        offered = super().offered(serving, node)
-        self._listed.update(serving.owners if offered.instances else ())
-        return offered
-
-    @override
     def confirm_services(
         self, serving: Serving, faults: Sequence[str], now_ns: int
     ) -> None:
         super().confirm_services(serving, faults, now_ns)
-        self._listed.intersection_update(serving.owners)
         self.recorder.wake()
 
     def _is_group_listed(self) -> bool:
-        return GROUP in self._registered.owners or GROUP not in self.serving().owners
+        return (
+            GROUP in self.registration.confirmed.owners
+            or GROUP not in self.serving().owners
+        )
 
     def _started_s(self, name: str) -> float | None:
         """Return when a task was started, or without a name the last of the group."""
@@ -398,7 +389,7 @@ class HostAllocation(Work):
     async def restart_all(self) -> None:
         """Stop every task, and go through the lifecycle again from the prestart tasks."""
         self._check_restartable()
-        self.recorder.put(replace(self.record, is_restarting=True))
+        self.recorder.put(inputs.restart_of_all_asked(self.record))
         await self.recorder.until(
             lambda: not self.record.is_restarting or is_ending(self.record)
         )

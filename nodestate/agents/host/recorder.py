@@ -17,7 +17,11 @@ from typing import Final
 
 import structlog
 
-from nodestate.agents.host.lifecycle.record import AllocationRecord, Now
+from nodestate.agents.host.lifecycle.record import (
+    AllocationRecord,
+    Now,
+    broken_invariants,
+)
 from nodestate.agents.host.record_file import RecordFile
 from nodestate.clock import Clock
 from nodestate.errors import system_reason
@@ -65,6 +69,10 @@ class Recorder:
                         type=event.type,
                         message=event.display_message,
                     )
+        if (broken := broken_invariants(record)) and not broken_invariants(self.record):
+            log.error(
+                "defect of the agent", allocation=record.assignment.id, record=broken
+            )
         self.record = record
         self.version += 1
         self.wake()

@@ -3,7 +3,8 @@
 - `record`: all that the agent knows of an allocation;
 - `inputs`: how the record changes when the servers, a user or a driver say something;
 - `steps`: what follows from the record: starts, the one sequence of a stop, and the end;
-- `health`: the verdict for deployments and drains.
+- `health`: the verdict for deployments and drains;
+- `report`: what the servers are told.
 
 Nothing here reads a clock, a file or a socket. Spans are measured on the monotonic clock;
 wall time only stamps events.

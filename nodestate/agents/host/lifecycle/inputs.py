@@ -21,6 +21,7 @@ from nodestate.agents.host.lifecycle.record import (
     runs_once,
 )
 from nodestate.agents.tasks import DEAD, Restarts
+from nodestate.agents.work import is_judged
 from nodestate.model.allocation import (
     COMPLETE,
     FAILED,
@@ -83,6 +84,34 @@ def assigned(
     elif assignment.client_status == LOST:
         record = replace(record, is_lost=True)
     return replace(record, is_unwanted=record.is_unwanted or not assignment.is_wanted)
+
+
+def listed(
+    record: AllocationRecord,
+    assignment: Assignment,
+    *,
+    is_first: bool,
+    keeps_tasks: bool,
+) -> AllocationRecord:
+    """Record that a server lists it; `is_first` if none has done so to this agent."""
+    if is_first and is_judged(assignment.deployment_status):
+        record = replace(record, health=assignment.deployment_status)
+    is_trusted = keeps_tasks and not record.is_interrupted
+    return replace(record, is_trusted=is_trusted, dropped_s=None)
+
+
+def unwanted(record: AllocationRecord) -> AllocationRecord:
+    return replace(record, is_unwanted=True)
+
+
+def dropped(record: AllocationRecord, now: Now) -> AllocationRecord:
+    """Record that the servers have forgotten it. Unless they stopped it first, it is lost."""
+    return replace(
+        record,
+        is_unwanted=True,
+        is_lost=record.is_lost or not record.is_unwanted,
+        dropped_s=record.dropped_s or now.monotonic_s,
+    )
 
 
 def merged(
@@ -154,6 +183,19 @@ def rebooted(record: AllocationRecord, saved: Now, now: Now) -> AllocationRecord
     )
 
 
+# The agent itself
+
+
+def interrupted(record: AllocationRecord) -> AllocationRecord:
+    """Stop the processes and leave their tasks `pending`: they have not completed."""
+    return replace(record, is_interrupted=True, is_trusted=False)
+
+
+def cleared(record: AllocationRecord) -> AllocationRecord:
+    """Record that nothing of it is left on the machine; if interrupted, it is not over."""
+    return replace(record, is_over=all(one.is_dead for one in record.tasks.values()))
+
+
 # Users, checks and templates
 
 
@@ -176,6 +218,10 @@ def failing(record: AllocationRecord, reason: str, now: Now) -> AllocationRecord
         record,
         lambda one: tasks.noted(one, now.wall_ns, tasks.KILLING, reason, fails=True),
     )
+
+
+def restart_of_all_asked(record: AllocationRecord) -> AllocationRecord:
+    return replace(record, is_restarting=True)
 
 
 def restart_asked(

@@ -169,6 +169,20 @@ class AllocationRecord(Record, frozen=True, kw_only=True):
         return replace(self, tasks={**self.tasks, name: task})
 
 
+def broken_invariants(record: AllocationRecord) -> list[str]:
+    """Name the combinations of flags and phases in the record that must never occur."""
+    phases = {one.phase for one in record.tasks.values()}
+    has_run = not phases.isdisjoint({RunPhase.STARTING, RunPhase.RUNNING})
+    is_forgotten = record.is_lost or record.dropped_s is not None
+    broken = {
+        "over, with a run": record.is_over and has_run,
+        "not begun, with a run": has_run and not record.has_begun,
+        "lost or dropped, but wanted": is_forgotten and not record.is_unwanted,
+        "interrupted, but trusted": record.is_interrupted and record.is_trusted,
+    }
+    return [text for text, is_broken in broken.items() if is_broken]
+
+
 def hook_of(spec: Task) -> str:
     return spec.lifecycle.hook if spec.lifecycle else ""
 
