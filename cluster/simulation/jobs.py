@@ -153,6 +153,8 @@ class SimulatedJobs(Jobs):
                 await self._sender.remove_key(asked, cipher.key_id)
         elif isinstance(step, ops.ReportCondition):
             await self._report(asked, op, step)
+        elif isinstance(step, ops.StopAllocation):
+            await self._stop_allocation(asked, op, step)
         else:
             if isinstance(step, ops.RunJob) and step.is_broken:
                 self._broken[step.job] = step
@@ -178,6 +180,24 @@ class SimulatedJobs(Jobs):
         indexes = range(first, self._last_index() + 1)
         key = node_key(node_id)
         self.reports.append(Acknowledged(key, step.condition, step.status, indexes))
+
+    async def _stop_allocation(
+        self, server: SimulatedServer, op: str, step: ops.StopAllocation
+    ) -> None:
+        ids = sorted(
+            one.id
+            for one in server.replica.state().allocations.values()
+            if one.job_id == step.job and not one.is_terminal
+        )
+        if not ids:
+            raise ResponseError(404, "the job has no live allocation")
+        command = commands.MarkAllocations(
+            ids=(ids[step.place % len(ids)],),
+            at_ns=server.clock.now_ns(),
+            asked_by=op,
+            seed=step.op.to_bytes(16, "big"),
+        )
+        await self._propose(server, op, command)
 
     def _last_index(self) -> int:
         return max(self._cluster.judge.entries, default=0)
@@ -422,7 +442,9 @@ def _reach(cluster: SimulatedCluster, name: str) -> SimulatedServer:
 
 def _command_of(step: ops.OrderStep, at_ns: int) -> Command:
     """Return a step's command; the same step and time give the same bytes."""
-    assert not isinstance(step, ops.ReportCondition | ops.ForceCollection)
+    assert not isinstance(
+        step, ops.ReportCondition | ops.ForceCollection | ops.StopAllocation
+    )
     assert not isinstance(
         step, ops.SaveState | ops.RestoreState | ops.RotateKey | ops.RemoveKeys
     )

@@ -15,8 +15,9 @@ import random
 import signal
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from contextvars import Context
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, Literal, NamedTuple, Self
 
@@ -44,6 +45,8 @@ from nodestate.wire.agent_proxy import ResourceUsage
 
 WRITE_BACK_S: Final = 30.0
 """After this long a change is on the disk without a sync, as on Linux."""
+ANSWER_S_MAX: Final = 10.0
+"""After this long a driver that hangs says that it does not know, as Docker's does."""
 MISSING: Final = "missing"
 """The command that cannot be started."""
 _FEATURES: Final = (
@@ -99,6 +102,44 @@ class Happening(NamedTuple):
     cause: Cause
 
 
+class Hang:
+    """A part of a machine that may hang for a while, and then catches up."""
+
+    def __init__(self, machine: "SimulatedMachine") -> None:
+        self.over_s = -math.inf
+        """When the latest hang has ended; infinite while it lasts."""
+        self._loop = machine.loop
+        self._is_over = asyncio.Event()
+        self._held: list[Callable[[], None]] = []
+
+    @property
+    def is_on(self) -> bool:
+        return self.over_s == math.inf
+
+    def set(self, *, is_on: bool) -> None:
+        if is_on and not self.is_on:
+            self.over_s, self._is_over = math.inf, asyncio.Event()
+        elif self.is_on and not is_on:
+            self.over_s, held, self._held = self._loop.time(), self._held, []
+            self._is_over.set()
+            for call in held:
+                call()
+
+    def after(self, call: Callable[[], None]) -> None:
+        if self.is_on:
+            self._held.append(call)
+        else:
+            call()
+
+    async def wait(self, limit_s: float | None = None) -> bool:
+        """Return whether the part answers, at the latest after `limit_s`."""
+        if self.is_on:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(limit_s):
+                    await self._is_over.wait()
+        return not self.is_on
+
+
 class SimulatedMachine:
     """`trace` has all that happened to `runs`; `struck` counts the faults that took effect.
 
@@ -112,6 +153,7 @@ class SimulatedMachine:
         seed: float = 0,
         spec: HostSpec | None = None,
         root: Path = Path("/nonexistent/allocations"),
+        cpu_mhz: int = 4000,
     ) -> None:
         loop = asyncio.get_running_loop()
         assert isinstance(loop, VirtualTimeLoop)
@@ -119,7 +161,8 @@ class SimulatedMachine:
         self.name = name
         self.rng = random.Random(f"{name} {seed}")  # noqa: S311  it has to be repeatable
         self.spec = spec or HostSpec(name=name, has_raw_exec=True)
-        (self._identity,) = identities(FleetSpec(node_count=1, seed=name, drivers=()))
+        fleet = FleetSpec(node_count=1, seed=name, drivers=(), cpu_mhz=cpu_mhz)
+        (self._identity,) = identities(fleet)
         self.node_id, self.secret_id = self._identity.node_id, self._identity.secret_id
         self.clock = SimulatedClock()
         self.boot_count = 0
@@ -127,6 +170,8 @@ class SimulatedMachine:
         self.store = MemoryStore(self)
         self.folders = MemoryFolders(self, root)
         self.driver = MemoryDriver(self)
+        self.stops = Hang(self)
+        """While it is on no signal ends a process, as on a network disk that is gone."""
         self.runs: list[SimulatedRun] = []
         self.trace: list[Happening] = []
         self.on_happening: Callable[[Happening], None] = lambda _: None
@@ -334,13 +379,19 @@ class MemoryStore:
 
 
 class MemoryFolders:
-    """`made` has each allocation's tasks with their payloads; `room` counts directories."""
+    """`made` has each allocation's tasks with their payloads; `room` counts directories.
+
+    `written` has the runs whose data a directory holds, and `evicted` those whose data was
+    removed while the disk was short of room.
+    """
 
     def __init__(self, machine: SimulatedMachine, root: Path) -> None:
         self.root = root
         self.room: float = math.inf
         self.made: dict[str, dict[str, Payload | None]] = {}
         self.inherited: dict[str, str] = {}
+        self.written: dict[str, list[SimulatedRun]] = {}
+        self.evicted: set[SimulatedRun] = set()
         self.closed: set[str] = set()
         self.small: set[str] = set()
         self._store = machine.store
@@ -369,6 +420,8 @@ class MemoryFolders:
             self._store.check(id_, needs_room=True)
             self.made[id_] = {}
             self.inherited[id_] = previous_id
+        if previous_id in self.written and not self.written.get(id_):
+            self.written[id_] = self.written.pop(previous_id)
 
     async def close(self, id_: str) -> None:
         await self._store.wait()
@@ -378,6 +431,8 @@ class MemoryFolders:
         await self._store.wait()
         if id_ in self.made:
             self._store.check(id_, needs_room=False)
+            lost = self.written.pop(id_, ())
+            self.evicted.update(lost if self.is_short_of_room() else ())
             del self.made[id_]
 
 
@@ -396,10 +451,13 @@ class SimulatedRun:
         self.exit: Exit | None = None
         self.cause: Cause | None = None
         self.started_s, self.ended_s = machine.loop.time(), math.inf
+        self.seen_s = math.inf
+        """From when the driver could tell of its end."""
         self._machine = machine
         self._behaviour = behaviour
         self.ended = asyncio.Event()
         machine.runs.append(self)
+        machine.folders.written.setdefault(self.allocation_id, []).append(self)
         self._note("start", None, "agent")
         machine.on_finding((*self.key, "process"), is_good=True)
         machine.later(behaviour.run_s, self.end, int(behaviour.code))
@@ -411,6 +469,10 @@ class SimulatedRun:
             self.ended_s = self._machine.loop.time()
             self._note("end", code, self.cause)
             self.ended.set()
+            self._machine.driver.hang.after(self._see_end)
+
+    def _see_end(self) -> None:
+        self.seen_s = self._machine.loop.time()
 
     def wind_down(self, cause: Cause) -> None:
         """Stop as a supervisor does by itself, with the launch's signal and timeout."""
@@ -434,15 +496,34 @@ class SimulatedRun:
             self.cause = self.cause or cause
             code = self._behaviour.stop_code
             code = -number if code is None else int(code)
-            self._machine.later(self._behaviour.stop_s, self.end, code)
+            stop_s = self._behaviour.stop_s
+            self._deliver(cause, partial(self._machine.later, stop_s, self.end, code))
 
     def kill(self, cause: Cause = "agent") -> None:
         if self.exit is None:
             self._note("kill", signal.SIGKILL, cause)
-            self.end(-signal.SIGKILL, cause)
+            self.cause = self.cause or cause
+            self._deliver(cause, partial(self.end, -signal.SIGKILL, cause))
+
+    def _deliver(self, cause: Cause, effect: Callable[[], None]) -> None:
+        """Let a signal take effect. One that waits for the driver ends with its agent."""
+        machine, sender = self._machine, self._machine.process
+        is_held = cause == "agent" and machine.driver.hang.is_on
+        machine.struck["signals held up by a hang"] += is_held or machine.stops.is_on
+
+        def pass_on() -> None:
+            if not sender.is_dead:
+                machine.stops.after(effect)
+
+        if is_held:
+            machine.driver.hang.after(pass_on)
+        else:
+            machine.stops.after(effect)
 
     async def wait(self) -> Exit:
         await self.ended.wait()
+        self._machine.struck["ends hidden by a hang"] += self._machine.driver.hang.is_on
+        await self._machine.driver.hang.wait()
         assert self.exit is not None
         self._machine.on_finding((*self.key, "process"), is_good=False)
         return self.exit
@@ -507,12 +588,14 @@ class _SilentCommand:
 class MemoryDriver:
     """The driver `raw_exec`. It starts whatever it is told to, also a task's double.
 
-    `kept` stands for the files of kept runs, by allocation and task.
+    `kept` stands for the files of kept runs, by allocation and task. While its `hang` is
+    on it behaves as Docker's driver does without its daemon: processes go on, and calls wait.
     """
 
     def __init__(self, machine: SimulatedMachine) -> None:
         self.keeps_tasks = False
         self.fault = ""
+        self.hang = Hang(machine)
         self.refused: set[tuple[str, str]] = set()
         self.kept: dict[tuple[str, str], SimulatedRun] = {}
         self._machine = machine
@@ -521,12 +604,14 @@ class MemoryDriver:
         self._synced_s = -math.inf
 
     async def open(self) -> None:
+        self._machine.struck["agents started in a hang"] += self.hang.is_on
+        await self.hang.wait(ANSWER_S_MAX)
         for run in self._machine.alive():
             if not run.is_kept:
                 await run.ended.wait()
 
     def fingerprint(self) -> Fingerprint | None:
-        return Fingerprint(self.fault)
+        return Fingerprint("it does not answer" if self.hang.is_on else self.fault)
 
     async def watch(self) -> None:
         pass
@@ -538,6 +623,7 @@ class MemoryDriver:
         behaviour = Behaviour.of(words, self._attempts[key])
         self._attempts[key] += 1
         await asyncio.sleep(behaviour.start_s)
+        await self.hang.wait()
         await machine.crash_point()
         if words[0] == MISSING or behaviour.busy:
             self.refused.add(key)
@@ -562,6 +648,7 @@ class MemoryDriver:
     async def taken_up(self, start: Start, /) -> AsyncIterator[Run | None]:
         key = (start.assignment.id, start.task.name)
         await self._machine.store.wait()
+        await self.hang.wait()
         run = self.kept.get(key)
         if run is None or run.cause == "machine":
             await self._clear(lambda one: one.key == key)
@@ -575,10 +662,13 @@ class MemoryDriver:
 
     async def allocation_ids(self) -> set[str] | None:
         await asyncio.sleep(0)
+        if not await self.hang.wait(ANSWER_S_MAX):
+            return None
         runs = (*self.kept.values(), *self._machine.alive())
         return {one.allocation_id for one in runs}
 
     async def release(self, allocation_id: str, /) -> None:
+        await self.hang.wait()
         await self._clear(lambda one: one.allocation_id == allocation_id)
 
     def settle(self, *, has_power_loss: bool) -> None:

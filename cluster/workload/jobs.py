@@ -224,7 +224,7 @@ def identity_of(name: str, cpu: int = 0) -> Identity:
 
 
 def job_with_tasks(step: ops.RunTasks) -> dict[str, Any]:
-    """Return a job for real agents; a failed allocation is rescheduled once."""
+    """Return a job for real agents; a failed allocation is rescheduled once at most."""
 
     def services(name: str, *, has_one: bool) -> list[dict[str, Any]]:
         check = {
@@ -247,7 +247,7 @@ def job_with_tasks(step: ops.RunTasks) -> dict[str, Any]:
             "Driver": "raw_exec",
             "Config": {"command": command, "args": args},
             "Env": {"VERSION": str(step.version)},
-            "Resources": {"CPU": 20, "MemoryMB": 16},
+            "Resources": {"CPU": plan.cpu, "MemoryMB": 16},
             "Lifecycle": lifecycle if plan.hook else None,
             "Leader": plan.is_leader,
             "Services": services(plan.name, has_one=plan.has_service),
@@ -273,6 +273,8 @@ def job_with_tasks(step: ops.RunTasks) -> dict[str, Any]:
     }
     if step.max_run_ms:
         group["MaxRunDuration"] = step.max_run_ms * MS
+    if step.stops_first:
+        group["Meta"] = {"nodestate_start_first": "false"}
     health = {
         "MaxParallel": 1,
         "MinHealthyTime": 1000 * MS,
@@ -282,10 +284,12 @@ def job_with_tasks(step: ops.RunTasks) -> dict[str, Any]:
         group["Migrate"] = health
     if step.kind in ("service", "system"):
         group["Update"] = health if step.has_update else {"MaxParallel": 0}
+    if step.has_canary:
+        group["Update"] = {**health, "Canary": 1, "AutoPromote": True}
     if step.kind != "system":
         group["ReschedulePolicy"] = {
             "Unlimited": False,
-            "Attempts": 1,
+            "Attempts": int(step.may_reschedule),
             "Interval": PROGRESS_DEADLINE_NS,
             "Delay": 5000 * MS,
             "DelayFunction": "constant",

@@ -205,6 +205,13 @@ class StopJob(_Request, frozen=True, kw_only=True, tag="stop_job"):
     is_purge: bool = False
 
 
+class StopAllocation(_Request, frozen=True, kw_only=True, tag="stop_allocation"):
+    """Do `alloc stop` for a job's live allocation number `place`."""
+
+    job: str
+    place: int = 0
+
+
 class DrainNode(_Request, frozen=True, kw_only=True, tag="drain_node"):
     """Drain a node; the deadline is -1 to force it at once, 0 for none."""
 
@@ -333,6 +340,7 @@ class AddMachine(_Operation, frozen=True, kw_only=True, tag="add_machine"):
     asks: tuple[str, ...] = ()
     """The services that are looked up on it."""
     takes_work: bool = True
+    cpu: int = 4000
 
 
 class TaskPlan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -346,6 +354,7 @@ class TaskPlan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     has_service: bool = False
     shutdown_delay_ms: int = 0
     kill_timeout_ms: int = 1000
+    cpu: int = 20
 
 
 class RunTasks(_Request, frozen=True, kw_only=True, tag="run_tasks"):
@@ -360,7 +369,11 @@ class RunTasks(_Request, frozen=True, kw_only=True, tag="run_tasks"):
     has_checks: bool = False
     """Its services are of provider `consul`, each with a script check."""
     has_update: bool = False
+    has_canary: bool = False
     is_sticky: bool = False
+    stops_first: bool = False
+    """The group says `start_first = false`."""
+    may_reschedule: bool = True
     shutdown_delay_ms: int = 0
     restart_attempts: int = 1
     restart_delay_ms: int = 500
@@ -386,6 +399,14 @@ class BreakDisk(_Operation, frozen=True, kw_only=True, tag="break_disk"):
 
     node: str
     how: Literal["full", "failing", "slow"]
+    for_ms: int
+
+
+class Hang(_Operation, frozen=True, kw_only=True, tag="hang"):
+    """Let a machine's driver answer nothing, or let no signal end a process, for a while."""
+
+    node: str
+    how: Literal["driver", "stops"] = "driver"
     for_ms: int
 
 
@@ -443,6 +464,7 @@ class SetChecks(_Operation, frozen=True, kw_only=True, tag="set_checks"):
 MachineStep = (
     EndAgent
     | BreakDisk
+    | Hang
     | DamageFile
     | StepClock
     | Partition
@@ -458,6 +480,7 @@ OrderStep = (
     RunJob
     | RunTasks
     | StopJob
+    | StopAllocation
     | DrainNode
     | UndrainNode
     | OpenNode

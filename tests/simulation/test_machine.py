@@ -76,3 +76,28 @@ def test_a_crash_comes_before_in_or_after_an_overwrite(point, left):
         return machine.store.read("file")
 
     assert set(run(story())) == set(left)
+
+
+def test_a_driver_that_hangs_tells_of_an_end_only_when_it_is_back():
+    async def story():
+        machine = await orphaned(start_of("run_s=2"), keeps_tasks=True)
+        (process,), hang = machine.runs, machine.driver.hang
+        hang.set(is_on=True)
+        machine.later(20, lambda: hang.set(is_on=False))
+        listed = await machine.driver.allocation_ids()
+        await process.wait()
+        return listed, process.ended_s, process.seen_s, machine.loop.time()
+
+    assert run(story()) == (None, 2, 21, 21)
+
+
+def test_no_signal_ends_a_process_while_stops_hang():
+    async def story():
+        machine = await orphaned(start_of(), keeps_tasks=True)
+        (process,) = machine.runs
+        machine.stops.set(is_on=True)
+        machine.later(20, lambda: machine.stops.set(is_on=False))
+        process.kill()
+        return (await process.wait()).code, process.ended_s
+
+    assert run(story()) == (-signal.SIGKILL, 21)
