@@ -249,6 +249,19 @@ async def test_monitoring_changes_nothing(served, run):
     assert served.queries(NODE)[1] == {"index": "50", "stale": "true"}
 
 
+@pytest.mark.parametrize("how", ["-enable", "-monitor"])
+@pytest.mark.parametrize(("status", "code"), [("canceled", 1), ("complete", 0)])
+async def test_only_a_cancelled_drain_fails_the_monitor(served, run, how, status, code):
+    ended = node(LastDrain={"Status": status})
+    served.on(NODE, Answer(DRAINING, index=50), Answer(ended, index=51))
+
+    ran = await run("node drain", how, NODE_ID)
+
+    assert ran.code == code
+    assert ran.err == code * f'{AT}: The drain of node "{NODE_ID}" was cancelled\n'
+    assert ("Drain complete" in ran.out) is not bool(code)
+
+
 async def test_there_may_be_nothing_to_monitor(served, run):
     ran = await run("node drain -monitor", NODE_ID)
 

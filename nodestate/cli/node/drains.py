@@ -200,7 +200,7 @@ async def monitor_only(
 
 
 async def monitor(session: Session, client: Client, node_id: str, index: int) -> None:
-    """Return when the drain is over and the allocations have stopped."""
+    """Return when the drain is over and the allocations have stopped; a cancel raises."""
     try:
         async with asyncio.TaskGroup() as group:
             group.create_task(_watch_node(session, client, node_id, index))
@@ -232,6 +232,9 @@ async def _watch_node(
             raise _monitor_error(session, f"Error monitoring node: {error}") from error
         strategy = found.value.drain_strategy
         if strategy is None:
+            if (ended := found.value.last_drain) and ended.status == "canceled":
+                text = f'The drain of node "{node_id}" was cancelled'
+                raise _monitor_error(session, text)
             say(session, f"Drain complete for node {node_id}")
             return
         if found.value.is_silent:
