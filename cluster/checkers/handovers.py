@@ -175,8 +175,10 @@ def _is_healthy(state: State, one: Allocation) -> bool:
 
 
 def _may_wait(state: State, old: Allocation) -> bool:
-    drains = _is_up(state, old) and drain_of(state, old.node_key) is not None
-    return drains and _is_allowed(state, old, is_asked=True)
+    drain = drain_of(state, old.node_key)
+    if drain is None or not _is_up(state, old):
+        return False
+    return _is_allowed(state, old, is_asked=drain.start_first is True)
 
 
 def _has_surplus(state: State, one: Allocation) -> bool:

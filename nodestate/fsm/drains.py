@@ -5,7 +5,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from nodestate.fsm.evaluations import Cause, decide_node_evaluations
-from nodestate.fsm.handovers import decide_cancelled_moves
+from nodestate.fsm.handovers import decide_cancelled_moves, decide_changed_moves
 from nodestate.fsm.nodes import (
     add_node_events,
     availability,
@@ -81,7 +81,12 @@ def decide_set_drain(
         node = with_hold(node, replace(new_hold(state, command, owner), drain=strategy))
         strategy = joint_drain(node.holds or ()) or strategy
     updated = started(node, strategy, command, index, details)
-    return [NodeDrainUpdated(command.key, updated, previous=availability(node))]
+    cause = Cause(index, command.at_ns, command.seed)
+    if moves := decide_changed_moves(state, command.key, strategy, cause):
+        moves += decide_node_evaluations(
+            state, command.key, updated, cause, node_modify_index=index
+        )
+    return [NodeDrainUpdated(command.key, updated, previous=availability(node)), *moves]
 
 
 def started(

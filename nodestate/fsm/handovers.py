@@ -24,15 +24,19 @@ from nodestate.model.event import AllocationMarked, AllocationUpdated, Event
 from nodestate.model.job import JobKey
 from nodestate.model.node import DrainStrategy, NodeKey
 from nodestate.model.start_first import starts_first
-from nodestate.model.versions import START_FIRST_VERSION
+from nodestate.model.versions import NO_GAP_VERSION, START_FIRST_VERSION
 
 
 def would_start_first(state: State, one: Allocation, strategy: DrainStrategy) -> bool:
     """Say whether this drain, before its deadline, keeps the allocation beside a copy."""
     if state.version < START_FIRST_VERSION or one.client_status != RUNNING:
         return False
+    return not (is_canary(one) or is_broken(one)) and _is_wished(state, one, strategy)
+
+
+def _is_wished(state: State, one: Allocation, strategy: DrainStrategy) -> bool:
     job, running = state.job(one.job_key), state.job_of(one)
-    if job is None or running is None or is_canary(one) or is_broken(one):
+    if job is None or running is None:
         return False
     is_asked = strategy.start_first is True
     return starts_first(job, running, one.task_group, is_asked=is_asked)
@@ -81,6 +85,26 @@ def decide_cancelled_moves(state: State, key: NodeKey, cause: Cause) -> list[Eve
             )
             events.append(AllocationMarked(unmarked))
     return events
+
+
+def decide_changed_moves(
+    state: State, key: NodeKey, strategy: DrainStrategy, cause: Cause
+) -> list[Event]:
+    """Let those stop first for which nobody asks any more; the jobs then need evaluations."""
+    if state.version < NO_GAP_VERSION:
+        return []
+    return [
+        AllocationMarked(
+            replace(
+                one,
+                desired_transition=replace(one.desired_transition, start_first=UNSET),
+                modify_index=cause.entry_index,
+            )
+        )
+        for one in state.allocations_on(key)
+        if one.is_outgoing
+        and not (_is_wished(state, one, strategy) or is_relieved(state, one))
+    ]
 
 
 def _stopped(one: Allocation, description: str, cause: Cause) -> Event:

@@ -12,7 +12,7 @@ from nodestate.fsm import drains
 from nodestate.fsm.cases import case_of_hold, decide_released_by_hand
 from nodestate.fsm.evaluations import Cause, decide_node_evaluations
 from nodestate.fsm.foreign_agents import HELD_OFF
-from nodestate.fsm.handovers import decide_cancelled_moves
+from nodestate.fsm.handovers import decide_cancelled_moves, decide_changed_moves
 from nodestate.fsm.nodes import (
     MARKED_INELIGIBLE,
     UNKNOWN_NODE,
@@ -248,12 +248,15 @@ def _decide_holds(
 
 
 def _with_evaluations(state: State, decided: list[Event], cause: Cause) -> list[Event]:
-    """Add what follows for the nodes that open, or whose drain is cancelled."""
+    """Add what follows for the nodes that open, or whose drain is cancelled or changed."""
     following: list[Event] = []
     for event in decided:
         assert isinstance(event, NodeEligibilityUpdated | NodeDrainUpdated)
         key, node = event.key, event.node
-        moves = [] if node.is_draining else decide_cancelled_moves(state, key, cause)
+        if node.drain_strategy is None:
+            moves = decide_cancelled_moves(state, key, cause)
+        else:
+            moves = decide_changed_moves(state, key, node.drain_strategy, cause)
         if node.scheduling_eligibility == ELIGIBLE or moves:
             following += moves
             following += decide_node_evaluations(

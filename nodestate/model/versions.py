@@ -120,6 +120,9 @@ LATER_FIELDS_VERSION: Final = 7
 """A job keeps the fields that hold its groups off real agents, such as `Multiregion`."""
 REQUEST_OPTIONS_VERSION: Final = 7
 """Adds a namespace's network modes, `PreserveResources`, and the priority of a dispatch."""
+NO_GAP_VERSION: Final = 8
+"""The registry withholds a copy until it is healthy, and a promotion changes tags at once. A
+drain that is sent again without `StartFirst` stops first."""
 LATEST_VERSION: Final = 8
 """The newest version of the state that this code knows."""
 
