@@ -6,7 +6,6 @@ from typing import NamedTuple
 from nodestate.fsm.availability import health_of, is_broken, is_canary
 from nodestate.fsm.buckets import Host, host_of
 from nodestate.fsm.state import State
-from nodestate.jobspec.constraints import DISTINCT_PROPERTY
 from nodestate.model.allocation import Allocation
 from nodestate.model.job import MigrateStrategy, TaskGroup
 from nodestate.model.node import DrainStrategy
@@ -115,13 +114,6 @@ class GroupWatch:
             kept = why_stateful(self._group)
             why = f"it has {kept}" if kept else "a version of its job forbids that"
             return f"No copy starts first: {why}."
-        holders = filter(None, (self._job, self._group, *self._group.tasks))
-        if any(
-            x.operand == DISTINCT_PROPERTY
-            for one in holders
-            for x in one.constraints or ()
-        ):
-            needs.append("see that its distinct_property allows the extra copy")
         if self._state.version < START_FIRST_VERSION:
             needs.append("finish the upgrade of the servers")
         if not self._starts_first(is_asked=drain.start_first is True):

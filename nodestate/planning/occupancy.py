@@ -2,7 +2,9 @@
 
 An allocation takes capacity until it is client-terminal or this plan stops it. Its ports,
 cores and devices it holds until it is client-terminal, against all but its successor. For
-anti-affinity, spreads and distinct constraints it counts until it is terminal.
+anti-affinity, spreads and distinct constraints it counts until it is terminal. An outgoing
+allocation and its copy count once for a value that their nodes share, and else for both
+values: either may be the one that stays.
 """
 
 from collections import Counter
@@ -62,6 +64,7 @@ class Occupancy:
     __slots__ = (
         "_counts",
         "_job_counts",
+        "_pairs",
         "_state",
         "_stopped_ids",
         "_tallies",
@@ -77,6 +80,8 @@ class Occupancy:
         self._counts = {name: by_node.copy() for name, by_node in counts.items()}
         self._job_counts: Counter[NodeKey] | None = None
         self._tallies: dict[tuple[str, str | None], Tally] = {}
+        self._pairs: dict[str, tuple[NodeKey, str, NodeKey]] = {}
+        """By an outgoing allocation's id: its node, its group, and its copy's node."""
         self.usages: dict[NodeKey, Usage] = {}
         """The usage of the nodes that the plan has changed."""
         self.touched: list[NodeKey] = []
@@ -119,7 +124,12 @@ class Occupancy:
         for (value, count), node_count in found.items():
             if value is not None:
                 totals[value] = totals.get(value, 0) + count * node_count
-        self._tallies[target, group_name] = Tally(totals)
+        tally = self._tallies[target, group_name] = Tally(totals)
+        for key, name, copy_key in self._pairs.values():
+            value = values.get(key)
+            is_shared = value == values.get(copy_key)
+            if value is not None and is_shared and group_name in {None, name}:
+                tally.add(value, -1)
 
     @property
     def is_empty(self) -> bool:
@@ -130,9 +140,21 @@ class Occupancy:
         """Return a tally that was started."""
         return self._tallies[target, group_name]
 
+    def pair(self, outgoing: Allocation, copy_key: NodeKey | None) -> None:
+        """Say on which node an outgoing allocation has its copy, `None` if on none."""
+        if known := self._pairs.pop(outgoing.id, None):
+            self._tally(*known, 1)
+        if copy_key is not None and outgoing.id not in self._stopped_ids:
+            pair = outgoing.node_key, outgoing.task_group, copy_key
+            self._pairs[outgoing.id] = pair
+            self._tally(*pair, -1)
+        if known or copy_key:
+            self.touched.append(outgoing.node_key)
+
     def stop(self, allocation: Allocation) -> None:
         """Count an allocation as stopped by the plan; idempotent."""
         if allocation.id not in self._stopped_ids:
+            self.pair(allocation, None)
             self._stopped_ids.add(allocation.id)
             self.stop_count += 1
             self._change(allocation, -1)
@@ -185,9 +207,13 @@ class Occupancy:
         _add(self.counts_of(group_name), key, change)
         if self._job_counts is not None:
             self._job_counts[key] += change
+        self._tally(key, group_name, key, change)
+
+    def _tally(self, key: NodeKey, group_name: str, like: NodeKey, change: int) -> None:
+        """Change the counts of those values of a node that the node `like` has too."""
+        node, other = self._state.nodes.get(key), self._state.nodes.get(like)
         for (target, of_group), tally in self._tallies.items():
-            if of_group is None or of_group == group_name:
-                node = self._state.nodes.get(key)
-                value = None if node is None else target_reader(target)(node)
-                if value is not None:
+            if node and other and of_group in {None, group_name}:
+                read = target_reader(target)
+                if (value := read(node)) is not None and value == read(other):
                     tally.add(value, change)

@@ -519,6 +519,9 @@ class NodeSelector:
         context = self._context
         self._ready = yield from context.fleet.ready(context.state, self._job)
 
+    def pair(self, outgoing: Allocation, copy_key: NodeKey | None) -> None:
+        self._context.occupancy.pair(outgoing, copy_key)
+
     def for_version(self, job: Job) -> Steps["NodeSelector"]:
         """Return a prepared selector for another version of the job, in the same plan."""
         context = self._context

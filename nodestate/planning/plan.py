@@ -277,6 +277,10 @@ class _PlanBuilder:
             attempt.state, job, self._roster.counts, seed=seed, fleet=attempt.fleet
         )
         yield from selector.prepare()
+        for one in self._roster.outgoing.values():
+            copy = attempt.state.allocations.get(one.next_allocation)
+            if copy is not None and not copy.is_terminal:
+                selector.pair(one, copy.node_key)
         return selector
 
     def _free_stopped(self, selector: NodeSelector) -> Steps[None]:
@@ -552,8 +556,12 @@ class _PlanBuilder:
         if request.is_update and previous is not None:
             selector.stop(previous)
         selector = yield from self._selector_of(selector, request.old_job)
+        if outgoing := self._attempt.state.allocations.get(request.beside):
+            selector.pair(outgoing, outgoing.node_key)  # it is not in its copy's way
         with selector.handing_over(previous):
             choice = yield from _choose(selector, request)
+        if outgoing:
+            selector.pair(outgoing, choice.selected.key if choice.selected else None)
         if choice.selected is not None:
             self._add(request, choice.selected, choice.metrics)
             return

@@ -52,6 +52,7 @@ class Roster:
     def __init__(self, state: State, key: JobKey, job: Job | None = None) -> None:
         self.basis = basis_of(state, job)
         self.counts: dict[str, dict[NodeKey, int]] = {}
+        self.outgoing: dict[str, Allocation] = {}
         self.changed_ids: set[str] = set()
         """The allocations that, or whose nodes, changed since `begin`."""
         self.outdated: dict[str, dict[NodeKey, Allocation]] = defaultdict(dict)
@@ -96,8 +97,11 @@ class Roster:
         either = after or before
         if either is None:
             return None
+        self.outgoing.pop(id_, None)
         if after is not None:
             self._known[id_] = after
+            if after.is_outgoing:
+                self.outgoing[id_] = after
         if change := _is_live(after) - _is_live(before):
             counts = self.counts.setdefault(either.task_group, {})
             if count := counts.pop(either.node_key, 0) + change:

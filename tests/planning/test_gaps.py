@@ -180,8 +180,7 @@ START_FIRST = "start replacements first (-start-first)."
             HOUR,
             1,
             0,
-            "To avoid it: see that its distinct_property allows the extra copy, "
-            f"and {START_FIRST}",
+            f"To avoid it: {START_FIRST}",
         ),
         (
             lambda: Moving(version=6),
@@ -217,9 +216,8 @@ def test_a_gap_has_its_size_and_all_that_would_help(
 def test_a_distinct_property_does_not_make_the_advice_false():
     cluster = Moving(web(constraints=(ONE_A_DATACENTER,)))
 
-    advice = verdict(cluster, HOUR).advice
-
-    assert ("distinct_property" in advice) == (really(cluster, FIRST)[0] != "none")
+    assert verdict(cluster, HOUR).advice == f"To avoid it: {START_FIRST}"
+    assert verdict(cluster, FIRST).gap == really(cluster, FIRST)[0] == "none"
 
 
 KEEP_SYSTEM = "To keep it while the node is up: leave system jobs (-ignore-system)."
