@@ -162,10 +162,19 @@ class HttpLink:
         await self._nodes.clear_condition(node.node_id, name, secret_id=node.secret_id)
 
     async def shutdown(
-        self, node: Identity, deadline_ns: int, *, start_first: bool
+        self,
+        node: Identity,
+        deadline_ns: int,
+        *,
+        start_first: bool,
+        wait_ns: int | None,
     ) -> bool:
         return await self._agents.shutdown(
-            node.node_id, node.secret_id, deadline_ns, start_first=start_first
+            node.node_id,
+            node.secret_id,
+            deadline_ns,
+            start_first=start_first,
+            wait_ns=wait_ns,
         )
 
     async def task_tokens(self, node: Identity, allocation_id: str) -> dict[str, str]:

@@ -552,12 +552,14 @@ class Agents(Part):
         deadline_ns: int,
         *,
         start_first: bool = False,
+        wait_ns: int | None = None,
     ) -> bool:
-        """Drain the node and say whether to wait for that; 0 releases the drain's hold."""
+        """Close the node and say whether to wait for its drain; 0 without `wait_ns` opens it."""
         body = {
             "SecretID": secret_id,
             "Deadline": deadline_ns,
             "StartFirst": start_first,
+            "Wait": wait_ns,
         }
         path = path_of("node", node_id, "shutdown")
         return (await self._calls.question(path, body, ShutdownProgress)).should_wait

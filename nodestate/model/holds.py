@@ -26,6 +26,8 @@ AGENT: Final = "agent"
 """The owner of a drain that the node's agent asked for; it goes when the drain is over."""
 SHUTDOWN: Final = "agent:shutdown"
 """The owner of the one hold that a node's secret places and releases."""
+REBOOT_WAIT_S: Final = 600
+"""How long work waits for a node that has shut down, unless its agent says otherwise."""
 BUILT_IN_OWNERS: Final = frozenset({AGENT, ELIGIBILITY})
 OWNER_RULE: Final = (
     "1 to 64 letters, digits, '-', '_', '.', ':' and '@', the first a letter or digit"

@@ -34,6 +34,7 @@ class FakeCluster:
         self.conditions = {}
         self.shutdowns = []
         self.starts_first = False
+        self.wait_ns = None
         self.shutdown_answer = True
         self.join_secret = None
         self.heartbeat_fields = {}
@@ -152,13 +153,16 @@ class FakeClient:
         self._check(node_id, secret_id)
         return dict(self.cluster.conditions)
 
-    async def shutdown(self, node_id, secret_id, deadline_ns, start_first):
+    async def shutdown(
+        self, node_id, secret_id, deadline_ns, start_first, wait_ns=None
+    ):
         self._ask()
         if isinstance(answer := self.cluster.shutdown_answer, Exception):
             raise answer
         self.cluster.shutdowns.append(deadline_ns)
-        self.cluster.starts_first = start_first
-        self.cluster.heartbeat_fields["has_shutdown_hold"] = bool(deadline_ns)
+        self.cluster.starts_first, self.cluster.wait_ns = start_first, wait_ns
+        is_held = bool(deadline_ns) or wait_ns is not None
+        self.cluster.heartbeat_fields["has_shutdown_hold"] = is_held
         return answer
 
     async def report(self, node_id, secret_id, reports):

@@ -7,8 +7,9 @@ from msgspec.structs import replace
 
 from nodestate.agents.host.service import HostAgent
 from nodestate.errors import ResponseError
+from tests.agents.assigned import ALLOCATION_ID, SECOND
 from tests.agents.cluster import unreachable
-from tests.agents.virtual import task, virtual
+from tests.agents.virtual import OTHER_ID, task, virtual
 
 TASKS = (task("stop_s=2"), task("", "proxy", "prestart", sidecar=True))
 
@@ -29,7 +30,89 @@ async def test_a_shutdown_stops_kept_tasks_in_order_and_tells_the_servers(node):
 
     assert (node.times("stop"), node.times("stop", "proxy")) == ([10], [12])
     assert node.cluster.statuses[node.id] == "down"
-    assert node.cluster.shutdowns == []
+
+
+@pytest.mark.parametrize("keeps_tasks", [False, True])
+@virtual
+async def test_without_a_drain_the_node_is_closed_while_its_tasks_stop(
+    node, keeps_tasks
+):
+    await working(node, goes_down=keeps_tasks, keeps_tasks=keeps_tasks, reboot_wait_s=7)
+    await node.at(10.5)
+
+    assert (node.cluster.shutdowns, node.cluster.wait_ns) == ([0], 7 * SECOND)
+
+
+@virtual
+async def test_a_hold_that_no_server_took_is_placed_before_the_node_goes_down(node):
+    node.cluster.shutdown_answer = ResponseError(403, "not yet")
+    await working(node)
+    await node.at(11)
+    node.cluster.shutdown_answer = False
+    await node.running
+
+    assert node.cluster.wait_ns == 600 * SECOND
+
+
+@pytest.mark.parametrize("is_by_command", [False, True])
+@pytest.mark.parametrize(("kind", "stop_s"), [("system", 12), ("sysbatch", 10)])
+@virtual
+async def test_system_jobs_stop_last(node, monkeypatch, is_by_command, kind, stop_s):
+    node.add(kind, task("", "shipper"), id_=OTHER_ID)
+    await working(node, goes_down=not is_by_command)
+    await node.running
+    if is_by_command:
+        monkeypatch.setattr(HostAgent, "run", lambda agent, _: agent.stop_tasks())
+        node.start()
+        await node.running
+
+    assert (node.times("stop"), node.times("stop", "shipper")) == ([10], [stop_s])
+
+
+@virtual
+async def test_a_stop_that_hangs_holds_system_jobs_up_only_for_a_while(node):
+    node.add("system", task("", "shipper"), id_=OTHER_ID)
+    await working(node, kill_timeout_s_max=2)
+    node.work.interrupt = lambda: None
+    await node.at(60)
+
+    assert node.times("stop", "shipper") == [20]
+
+
+@pytest.mark.parametrize("kind", ["service", "batch"])
+@virtual
+async def test_interrupted_work_is_pending_and_starts_again_after_the_boot(node, kind):
+    node.start(is_going_down=lambda: True)
+    node.add(kind, task())
+    await node.at(10)
+    node.told_to_stop.set()
+    await node.running
+    assert node.status() == "pending"
+
+    node.machine.reboot(has_power_loss=False)
+    node.start()
+    await node.at(30)
+    assert (node.status(), len(node.times("start"))) == ("running", 2)
+
+
+@virtual
+async def test_a_sticky_disk_outlasts_a_late_boot_until_its_successor_comes(node):
+    disk = {"EphemeralDisk": {"Sticky": True}}
+    node.start(is_going_down=lambda: True)
+    node.add("service", task(), **disk)
+    await node.at(10)
+    node.told_to_stop.set()
+    await node.running
+    node.update(desired_status="stop", client_status="lost")
+    node.machine.reboot(has_power_loss=False)
+    node.start()
+    await node.at(100)
+
+    fields = {"PreviousAllocation": ALLOCATION_ID}
+    node.add("service", task(), id_=OTHER_ID, fields=fields, **disk)
+    await node.at(110)
+    assert ALLOCATION_ID in node.machine.folders.ids()
+    assert node.machine.folders.inherited == {OTHER_ID: ALLOCATION_ID}
 
 
 @pytest.mark.parametrize("is_asked", [False, True])

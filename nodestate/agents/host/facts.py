@@ -44,6 +44,7 @@ from nodestate.jobspec.features import (
 )
 from nodestate.jobspec.later_fields import LATER_FEATURES
 from nodestate.model.deployment import SYSTEM_HEALTH
+from nodestate.model.holds import REBOOT_WAIT_S
 from nodestate.model.node import DEFAULT_NETWORK, HostNetwork, HostVolume
 from nodestate.model.text import format_duration, host_and_port
 
@@ -108,6 +109,7 @@ class HostSpec(msgspec.Struct, frozen=True, kw_only=True):
     starts_ineligible: bool = False
     drain_deadline_s: float = 0.0
     drain_starts_first: bool = False
+    reboot_wait_s: float = REBOOT_WAIT_S
     has_raw_exec: bool = False
     task_user: str = ""
     allowed_users: tuple[str, ...] = ()

@@ -40,6 +40,7 @@ from nodestate.clock import Clock, IdSource
 from nodestate.errors import NodestateError, ResponseError
 from nodestate.model.allocation import CLIENT_TERMINAL, LOST
 from nodestate.model.conditions import CHECKS_ATTRIBUTE
+from nodestate.model.job import JobType
 from nodestate.model.node import NodeStatus
 from nodestate.wire.nodes import NodeWritten
 
@@ -50,6 +51,8 @@ LOST_WORK_S_MAX: Final = 60.0
 """How long a node that has joined again waits for its lost work to stop."""
 LEAVE_S_MAX: Final = 5.0
 AFTER_DRAIN_S: Final = 100.0
+STOP_KILL_TIMEOUTS_MAX: Final = 5
+"""An allocation's stop: two delays, then its leader, its other tasks and its sidecars."""
 RESUME_S_MAX: Final = 30.0
 HEAD_START_S: Final = 2.0
 """Longest wait for the servers before kept work goes on: it may have been replaced."""
@@ -92,7 +95,7 @@ class HostAgent:
         self._agent = NodeAgent(
             self._identity(), servers, self._start_work, Tally(), clock=clock, ids=ids
         )
-        self._hold = ShutdownHold(links, self._agent.identity, clock, ids)
+        self._hold = ShutdownHold(links, self._agent.identity, machine.spec, clock, ids)
         self._agent.on_answer = self._hear
         self._agent.to_own_cluster = self._known.to_own_cluster
         self._agent.on_removed = self._say_removed
@@ -152,18 +155,20 @@ class HostAgent:
                 is_node = self._registered or self._running
                 if deadline_s and is_node and not keeps_tasks:
                     systemd.extend_timeout(deadline_s + AFTER_DRAIN_S)
-                    start_first = self._machine.spec.drain_starts_first
-                    await self._hold.drain(deadline_s, start_first=start_first)
+                    await self._hold.drain()
+                elif is_node and not keeps_tasks:
+                    closing = self._group.create_task(self._hold.place())
+                    serving.add_done_callback(lambda _: closing.cancel())
                 self._is_ending = True
                 if is_going_down:
                     # Not before the drain: a server may yet claim them, and their exit codes.
                     self._strays.stop(self._group)
-                for id_, task in self._running.items():
-                    if keeps_tasks:
-                        task.cancel()
-                    else:
-                        self.allocations[id_].interrupt()
                 # Heartbeats go on meanwhile, so that nothing is replaced while it runs.
+                if keeps_tasks:
+                    for task in self._running.values():
+                        task.cancel()
+                else:
+                    await self._interrupt_all()
                 await asyncio.gather(*self._running.values(), return_exceptions=True)
                 serving.cancel()
         except* NodestateError as refusal:
@@ -175,12 +180,31 @@ class HostAgent:
         with suppress(TimeoutError):
             await asyncio.wait_for(self._save_refused(), SAVE_S_MAX)
 
+    async def _interrupt_all(self) -> None:
+        """Begin to stop all work; last the system jobs, which may serve the rest."""
+        stop_s = STOP_KILL_TIMEOUTS_MAX * self._machine.spec.kill_timeout_s_max
+        systemd.extend_timeout(2 * stop_s + AFTER_DRAIN_S)
+        first = []
+        for id_, task in self._running.items():
+            work = self.allocations[id_]
+            if not ((job := work.record.assignment.job) and job.type == JobType.SYSTEM):
+                work.interrupt()
+                first.append(task)
+        if first:
+            await asyncio.wait(first, timeout=stop_s)
+        for id_ in self._running:
+            self.allocations[id_].interrupt()
+
     async def _tell_end(self, *, keeps_tasks: bool) -> None:
         if self._registered is None or self._agent.is_removed:
             return
         try:
             async with asyncio.timeout(LEAVE_S_MAX):
-                await (self._agent.step_out() if keeps_tasks else self._agent.leave())
+                if keeps_tasks:
+                    await self._agent.step_out()
+                else:
+                    await self._hold.place()  # without it, all work would be lost
+                    await self._agent.leave()
         except (NodestateError, TimeoutError):
             log.warning("no server was told; the node is down when its TTL is over")
         await self.catalog.flush()  # a full disk may have room by now
@@ -193,9 +217,8 @@ class HostAgent:
                 await driver.open()
             self._resume()
             works = [self.allocations[id_] for id_ in self._running]
-            for work in works:
-                work.interrupt()
             watching = [group.create_task(one.watch()) for one in drivers.values()]
+            await self._interrupt_all()
             await asyncio.gather(*self._running.values())
             await self._strays.look()
             self._strays.stop(group)

@@ -35,6 +35,7 @@ from nodestate.cli.session import CommandError, Session, command, failing
 from nodestate.errors import ConfigError
 from nodestate.jobspec.agent_support import DEFAULT_KILL_TIMEOUT_S_MAX
 from nodestate.logs import configure_logging
+from nodestate.model.holds import REBOOT_WAIT_S
 from nodestate.model.namespace import NAMESPACE_PATTERN
 from nodestate.model.text import parse_duration_ns
 from nodestate.wire.join_tokens import JoinText
@@ -52,6 +53,11 @@ from nodestate.wire.join_tokens import JoinText
         switch("keep-tasks", "leave tasks running when it ends, for the next agent"),
         duration("drain-on-shutdown", "drain this long at most before tasks stop"),
         switch("start-first", "with -drain-on-shutdown: start replacements first"),
+        duration(
+            "reboot-wait",
+            "how long work that has stayed waits for the node to return",
+            default=f"{REBOOT_WAIT_S // 60}m",
+        ),
         Flag(
             "task-user", "<name>", "user of raw_exec tasks that name none", default=""
         ),
@@ -181,6 +187,7 @@ def read_spec(session: Session) -> HostSpec:
         kill_timeout_s_max=_seconds(session, "max-kill-timeout"),
         drain_deadline_s=drain_deadline_s,
         drain_starts_first=args.start_first,
+        reboot_wait_s=_seconds(session, "reboot-wait", may_be_0=True),
         cpu_mhz=args.cpu,
         memory_mb=args.memory,
         allocations_max=args.max_allocs,
