@@ -95,6 +95,11 @@ class EvaluationBroker:
         """Say whether only other ready evaluations stand between this one and a worker."""
         return eval_id in self._ready_ids
 
+    def in_line(self, queue: str) -> list[Evaluation]:
+        """Return the first ready evaluation of a queue, and all outstanding ones."""
+        first = [self._evaluations[id_] for *_, id_ in self._ready.get(queue, [])[:1]]
+        return first + [one.evaluation for one in self._outstanding.values()]
+
     # Enqueueing
 
     def enqueue(self, evaluation: Evaluation, *, token: str = "") -> None:

@@ -7,9 +7,10 @@ leader rebuilds all this from the state.
 
 import asyncio
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import chain, takewhile
 from typing import Final
 
 from msgspec.structs import replace
@@ -22,6 +23,7 @@ from nodestate.leader.blocked import BlockedEvaluations, EndedWaits
 from nodestate.leader.broker import (
     DELIVERIES_MAX,
     FAILED_QUEUE,
+    QUEUES,
     Delivery,
     DeliveryError,
     EvaluationBroker,
@@ -43,7 +45,7 @@ from nodestate.model.evaluation import (
     Evaluation,
     Trigger,
 )
-from nodestate.model.job import JobKey
+from nodestate.model.job import JobKey, JobType
 from nodestate.model.outcome import Accepted, Refused
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.demands import demand_of
@@ -78,6 +80,8 @@ CONFLICT_REST_S: Final = 0.5
 CONFLICT_RETRIES_MAX: Final = 3
 """How often in a row a job that lost its nodes to other plans is tried after `CONFLICT_REST_S`;
 then only every `UNBLOCK_FAILED_S`."""
+SYSTEM_FIRST_S_MAX: Final = 2.0
+"""How long a plan waits for the system jobs of its priority or a higher one."""
 IDLE_S_MAX: Final = 60.0
 FAILED_FOLLOW_UP_S: Final = 60.0
 FAILED_FOLLOW_UP_SPREAD_S: Final = 300.0
@@ -374,37 +378,64 @@ class Scheduler(LeaderService):
     async def work(self) -> None:
         """Process evaluations until cancelled, except while the broker is paused."""
         while True:
-            is_paused = self._term.view.state().scheduler.pause_eval_broker
-            delivery = None if is_paused else self._broker.dequeue()
             self._term.guard(WORKER).note_pass()
-            if delivery is None:
-                self._is_ready.clear()
-                await self._is_ready.wait()
-                continue
-            try:
-                # The broker has the first of every open line, and so chooses among them all.
-                self._enqueue(self._blocked.call_next(delivery.evaluation.id))
-                await self._process(delivery)
-            except (
-                NoLeaderError,
-                OutcomeUnknownError,
-                DeliveryError,
-                _StaleError,
-            ) as error:
-                self._logger.warning(
-                    "evaluation not ended",
-                    eval_id=delivery.evaluation.id,
-                    error=str(error),
-                )
-                self._nack(delivery)
-                await self._term.pause(1)
-            except Exception as error:  # noqa: BLE001  the other jobs must go on
-                subject = of_job(delivery.evaluation.job_key)
-                eval_id = delivery.evaluation.id
-                self._guard.blame(subject, error, EVALUATION_FAILED, eval_id=eval_id)
-                self._nack(delivery)
-            # Yield to the event loop: an evaluation may finish without ever waiting.
-            await self._term.clock.sleep(0)
+            await self._work_once(QUEUES)
+
+    async def _work_once(self, queues: Sequence[str]) -> None:
+        """Process one evaluation, or wait until there may be one."""
+        is_paused = self._term.view.state().scheduler.pause_eval_broker
+        delivery = None if is_paused else self._broker.dequeue(queues)
+        if delivery is None:
+            self._is_ready.clear()
+            await self._is_ready.wait()
+            return
+        try:
+            # The broker has the first of every open line, and so chooses among them all.
+            self._enqueue(self._blocked.call_next(delivery.evaluation.id))
+            await self._process(delivery)
+        except (
+            NoLeaderError,
+            OutcomeUnknownError,
+            DeliveryError,
+            _StaleError,
+        ) as error:
+            self._logger.warning(
+                "evaluation not ended",
+                eval_id=delivery.evaluation.id,
+                error=str(error),
+            )
+            self._nack(delivery)
+            await self._term.pause(1)
+        except Exception as error:  # noqa: BLE001  the other jobs must go on
+            subject = of_job(delivery.evaluation.job_key)
+            eval_id = delivery.evaluation.id
+            self._guard.blame(subject, error, EVALUATION_FAILED, eval_id=eval_id)
+            self._nack(delivery)
+        # Yield to the event loop: an evaluation may finish without ever waiting.
+        await self._term.clock.sleep(0)
+
+    async def _let_system_jobs_pass(self, evaluation: Evaluation) -> None:
+        """Have system jobs planned first: they can use no other node than the one that came.
+
+        The worker takes them on itself, since all the others may be waiting here too.
+        """
+        clock = self._term.clock
+        until_s = clock.monotonic_s() + SYSTEM_FIRST_S_MAX
+        while self._is_behind_system_job(evaluation):
+            if (left_s := until_s - clock.monotonic_s()) <= 0:
+                return
+            timer = clock.call_later(left_s, self._is_ready.set)
+            await self._work_once((JobType.SYSTEM,))
+            timer.cancel()
+
+    def _is_behind_system_job(self, evaluation: Evaluation) -> bool:
+        # A plan sees a new node before the broker has got that node's evaluations.
+        newest = reversed(self._term.view.state().evaluations.values())
+        new = takewhile(lambda one: one.create_index > self._followed_index, newest)
+        return not evaluation.type.is_daemon and any(
+            one.type.is_daemon and one.priority >= evaluation.priority
+            for one in chain(self._broker.in_line(JobType.SYSTEM), new)
+        )
 
     async def _process(self, delivery: Delivery) -> None:
         stored = self._stored(delivery.evaluation)
@@ -443,6 +474,7 @@ class Scheduler(LeaderService):
         while scheduling.is_open:
             # No timeout while planning: a large job would be redelivered for ever.
             self._broker.pause(stored.id, delivery.token)
+            await self._let_system_jobs_pass(stored)
             command = await self._plan(scheduling, stored.job_key)
             if command is not None:
                 await self._propose(scheduling, command, delivery)
