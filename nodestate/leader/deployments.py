@@ -1,6 +1,6 @@
 """The deployment watcher: moves deployments on as health is reported and deadlines pass."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Final
 
@@ -9,9 +9,10 @@ from typing_extensions import override
 from nodestate.clock import in_slices
 from nodestate.fsm.state import ALLOCATIONS, DEPLOYMENTS, EVALUATIONS
 from nodestate.leader.drainer import IDLE_S_MAX, REST_SHARE
-from nodestate.leader.term import LeaderService
+from nodestate.leader.term import LeaderService, LeaderTerm
 from nodestate.model.command import SERVER, AdvanceDeployments
 from nodestate.model.deployment import DEPLOYMENT_FAILED
+from nodestate.model.node import NodeKey
 from nodestate.model.outcome import Accepted
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.deployments import plan_deployments
@@ -32,7 +33,10 @@ class DeploymentWatcher(LeaderService):
 
     name = "deployments"
 
-    _is_idle = True
+    def __init__(self, term: LeaderTerm, heard_at_ns: Mapping[NodeKey, int]) -> None:
+        super().__init__(term)
+        self._heard_at_ns = heard_at_ns
+        self._is_idle = True
 
     @override
     def watched(self) -> tuple[WatchKey, ...]:
@@ -49,7 +53,8 @@ class DeploymentWatcher(LeaderService):
         if self._is_idle:
             return IDLE_S_MAX
         began_s = clock.monotonic_s()
-        work = plan_deployments(state, self.trusted_now_ns(), self._guard)
+        now_ns = self.trusted_now_ns()
+        work = plan_deployments(state, now_ns, self._guard, self._heard_at_ns)
         due = await in_slices(work, clock)
         took_s = clock.monotonic_s() - began_s
         subject_of = partial(of_owner, state, DEPLOYMENTS)

@@ -210,6 +210,8 @@ class Heartbeats(LeaderService):
         self._proposed: dict[NodeKey, None] = {}
         # By node, the index of the last registration that a follower has applied first.
         self._announced: dict[NodeKey, int] = {}
+        self.heard_at_ns: dict[NodeKey, int] = {}
+        """When each node's last heartbeat or registration of this term came."""
         self._receipts = Receipts(str(self._seen_at_ns))
         self._followed_index = -1
         self._followed_s = self._seen_s - FOLLOW_S
@@ -430,6 +432,7 @@ class Heartbeats(LeaderService):
         ttl = ttl_s(len(self._timers), self._rules, jitter=self._term.ids.jitter())
         silence_s = silence_s_max(ttl, self._rules)
         self._timers.start(key, self._term.clock.monotonic_s() + silence_s)
+        self.heard_at_ns[key] = self._seen_at_ns
         return round(ttl * 1e9)
 
     def _fresh_period_s(self) -> float:
@@ -473,6 +476,8 @@ class Heartbeats(LeaderService):
         nodes, timed = state.nodes, self._timers.keys()
         for key in [key for key in timed if key not in nodes]:
             self._timers.stop(key)
+        for key in self.heard_at_ns.keys() - nodes.keys():
+            del self.heard_at_ns[key]
         self._receipts.keep_only(nodes)
         untimed = [key for key in nodes if key not in timed]
         fresh = [

@@ -215,7 +215,7 @@ class LeaderServices:
             RuleKeeper(term, rule_drains),
             rule_drains,
             ConditionExpiry(term),
-            DeploymentWatcher(term),
+            DeploymentWatcher(term, heartbeats.heard_at_ns),
             Launcher(term),
             SymptomWatcher(term),
             collector,

@@ -1,5 +1,6 @@
 """Active deployments: which of them need an entry now, and what each of them waits for."""
 
+from collections.abc import Mapping
 from enum import StrEnum
 from itertools import chain
 from typing import NamedTuple
@@ -11,6 +12,8 @@ from nodestate.fsm.state import State
 from nodestate.model.allocation import COMPLETE, FAILED, LOST, STILL_WANTED, Allocation
 from nodestate.model.deployment import DEPLOYMENT_PAUSED, Deployment
 from nodestate.model.job import Job, TaskGroup
+from nodestate.model.node import NodeKey
+from nodestate.model.text import NANOSECONDS
 from nodestate.planning.guard import UNGUARDED, Guard, of_job
 from nodestate.planning.moves import groups_without_room
 from nodestate.planning.reconcile import BY_CREATION, in_order
@@ -25,9 +28,16 @@ class DueDeployments(NamedTuple):
 
 
 def plan_deployments(
-    state: State, now_ns: int, guard: Guard = UNGUARDED
+    state: State,
+    now_ns: int,
+    guard: Guard = UNGUARDED,
+    heard_at_ns: Mapping[NodeKey, int] | None = None,
 ) -> Steps[DueDeployments]:
-    """Return which deployments an `AdvanceDeployments` entry would change now."""
+    """Return which deployments an `AdvanceDeployments` entry would change now.
+
+    A node seems up for a while after a system job has killed it. So that job's health is
+    presumed only after the node's next heartbeat; without one, the node goes down.
+    """
     ids: list[str] = []
     deadlines: list[int] = []
     for id_ in sorted(state.active_deployment_ids):
@@ -39,11 +49,18 @@ def plan_deployments(
             continue
         with guard.around(subject):
             census = Census(state, deployment)
-            if next_step(state, census, Cause(0, now_ns, b"")):
+            presumed = presumed_healthy(state, census)
+            if heard_at_ns is not None and any(
+                heard_at_ns.get(one.node_key, 0) < due_ns <= now_ns
+                for due_ns, one in presumed
+                if one.job_type.is_daemon and one.was_healthy is not True
+            ):
+                deadlines.append(now_ns + NANOSECONDS)
+            elif next_step(state, census, Cause(0, now_ns, b"")):
                 ids.append(id_)
             else:
-                presumed = [due_ns for due_ns, _ in presumed_healthy(state, census)]
-                deadlines += (*census.deadlines().values(), *presumed)
+                deadlines += census.deadlines().values()
+                deadlines += (due_ns for due_ns, _ in presumed)
     return DueDeployments(tuple(ids), min(deadlines, default=None))
 
 

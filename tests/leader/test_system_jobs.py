@@ -1,0 +1,103 @@
+"""System jobs get their room first, and count as healthy only on nodes that are alive."""
+
+import asyncio
+
+import pytest
+from msgspec.structs import replace
+
+from nodestate.model.command import ApplyPlan
+from nodestate.model.job import JobType
+from tests.leader.test_queue import batch, line_up, names
+from tests.leader.worlds import Clients, ask, heartbeat_of
+from tests.planning.clusters import roomy
+from tests.planning.test_system_rollouts import system, versions
+
+ARRIVALS = {
+    "joins": lambda office: office.add(roomy(2, cpu=200)),
+    "opens": lambda office: office.set_eligibility(1, "eligible"),
+}
+
+
+async def queue_up(office, kind=JobType.BATCH, priority=50):
+    office.add(roomy(1, cpu=200)).set_eligibility(1, "ineligible")
+    daemons = (batch(name, kind=JobType.SYSTEM) for name in "xy")
+    waiting = (batch(name, kind=kind, priority=priority) for name in "abc")
+    await line_up(office, *waiting, *daemons)
+
+
+@pytest.mark.parametrize("how", ARRIVALS)
+@pytest.mark.parametrize("kind", [JobType.BATCH, JobType.SERVICE])
+async def test_system_jobs_get_a_nodes_room_before_queued_work(office, how, kind):
+    office.world.ids.jitter_value = 0.0
+    await queue_up(office, kind)
+    ARRIVALS[how](office)
+    await office.run(1)
+    assert names(office) == ["x", "y"]
+
+
+async def test_work_of_a_higher_priority_does_not_wait(office):
+    await queue_up(office, priority=51)
+    ARRIVALS["opens"](office)
+    await office.run(1)
+    assert names(office) == ["a", "b"]
+
+
+async def test_a_plan_waits_for_system_jobs_that_the_broker_has_yet_to_get(
+    office, monkeypatch
+):
+    await queue_up(office)
+    dequeue = office.scheduler._broker.dequeue
+
+    def open_meanwhile(*queues):
+        if delivery := dequeue(*queues):
+            ARRIVALS["opens"](office)
+        return delivery
+
+    monkeypatch.setattr(office.scheduler._broker, "dequeue", open_meanwhile)
+    office.register(batch("d"))
+    await office.run(1)
+    assert names(office) == ["x", "y"]
+
+
+async def test_a_system_job_that_hangs_holds_other_work_up_only_for_a_while(
+    office, monkeypatch
+):
+    proposer = office.world.proposer
+    propose = proposer.propose_as_leader
+
+    async def hang(command, **options):
+        if isinstance(command, ApplyPlan) and command.plan.job_key[1] == "x":
+            await asyncio.Event().wait()
+        return await propose(command, **options)
+
+    monkeypatch.setattr(proposer, "propose_as_leader", hang)
+    await line_up(office.add(roomy(1)), batch("x", kind=JobType.SYSTEM), batch("a"))
+    assert names(office) == []
+    await office.run(2)
+    assert names(office) == ["a"]
+
+
+async def test_the_servers_presume_health_only_after_another_heartbeat(world, services):
+    cluster = Clients(world).add(roomy(0), roomy(1)).register(system("old"))
+    await cluster.step(1)
+    await cluster.obey().step(1)
+
+    async def beat(number):
+        await ask(services, replace(heartbeat_of(0), key=cluster.key(number)))
+
+    await cluster.register(system("new")).step(1)
+    await beat(0)
+    await cluster.report(*cluster.unjudged(), client_status="running").step(12)
+    assert versions(cluster) == [1, 0]
+
+    await beat(0)
+    await cluster.step(2)
+    assert versions(cluster) == [1, 1]
+
+
+async def test_an_update_in_place_waits_for_no_heartbeat(world, services):
+    cluster = Clients(world).add(roomy(0)).register(system("old"))
+    await cluster.step(1)
+    await cluster.obey().step(1)
+    await cluster.register(replace(system("old"), priority=60)).step(13)
+    assert (cluster.job.version, cluster.job.stable) == (1, True)
