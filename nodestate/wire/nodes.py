@@ -216,11 +216,12 @@ class HoldSent(Handwritten, frozen=True, kw_only=True):
 
 
 class ShutdownSent(Record, frozen=True, kw_only=True):
-    """A shutdown's drain with its `Deadline` in ns; 0 says that the machine is back."""
+    """A shutdown's `Deadline` and `Wait` in ns; without either, the machine is back."""
 
     secret_id: str = ""
     deadline: int = 0
     start_first: bool = False
+    wait: int | None = None
 
 
 class ShutdownProgress(Record, frozen=True, kw_only=True):
@@ -397,6 +398,7 @@ class ProspectShown(Record, frozen=True, kw_only=True):
     `fate` is `moves` (to `to_node_id`), `no_room` (for `reason`), `stops`, `stays`, or
     `unknown` in a preview that is not complete. `leaves` is `soon`, `deadline` or `never`.
     With `ruled_out` more room would not help: no open node meets the group's requirements.
+    `left_behind` is the state that does not move along, such as `a sticky disk`.
     A caller who may not read the job gets only the nodes, `fate`, `ruled_out` and `leaves`.
     """
 
@@ -413,6 +415,7 @@ class ProspectShown(Record, frozen=True, kw_only=True):
     to_node_name: str = ""
     reason: str = ""
     ruled_out: bool = False
+    left_behind: str = ""
 
 
 class VerdictShown(Record, frozen=True, kw_only=True):

@@ -38,6 +38,7 @@ from nodestate.fsm.keys import (
     node_allocations_key,
 )
 from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS, NODES, State
+from nodestate.jobspec.agent_support import is_nomad_agent
 from nodestate.jobspec.drivers import driver_advice
 from nodestate.model.allocation import (
     MISSING_DRIVERS,
@@ -45,10 +46,11 @@ from nodestate.model.allocation import (
     AllocMetric,
     failure_text,
 )
-from nodestate.model.job import JobKey, TaskGroup
+from nodestate.model.job import EphemeralDisk, JobKey, TaskGroup
 from nodestate.model.node import DrainStrategy, Node, NodeKey
 from nodestate.model.node_id import node_key
 from nodestate.model.outcome import NODE_NOT_FOUND
+from nodestate.model.start_first import why_stateful
 from nodestate.model.text import NANOSECONDS, NO_TIME, Timestamp, parse_duration_ns
 from nodestate.model.versions import START_FIRST_VERSION
 from nodestate.planning.drains import GroupDrain, view_drain
@@ -56,6 +58,7 @@ from nodestate.planning.gaps import Verdict
 from nodestate.planning.moves import Missing, missing_work
 from nodestate.planning.preview import (
     Fate,
+    Leaves,
     Prospect,
     Rehearsal,
     preview_in_turns,
@@ -430,7 +433,20 @@ def _prospect(call: HttpCall, state: State, prospect: Prospect) -> ProspectShown
         job_type=one.job_type,
         task_group=one.task_group,
         reason="" if failure is None else _reason(failure, group),
+        left_behind=_left_behind(call, state, prospect),
     )
+
+
+def _left_behind(call: HttpCall, state: State, prospect: Prospect) -> str:
+    one, job = prospect.allocation, state.job_of(prospect.allocation)
+    group = job.group(one.task_group) if job else None
+    if not group or one.job_type.runs_on_every_node or prospect.leaves is Leaves.NEVER:
+        return ""
+    ends = (state.nodes[x.node_key] for x in (one, prospect.successor or one))
+    is_copied = all(map(is_nomad_agent, ends)) and not call.services.config.acl_enabled
+    if group.ephemeral_disk.migrate and is_copied:
+        group = replace(group, ephemeral_disk=EphemeralDisk())
+    return why_stateful(group)
 
 
 REASONS_MAX: Final = 3

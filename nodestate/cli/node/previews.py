@@ -76,7 +76,8 @@ def _fate_text(one: ProspectShown) -> str:
         "stops": stop,
         "stays": stop,
     }
-    return texts.get(one.fate, "(not known)")
+    left = one.left_behind and f", and leave the data of {one.left_behind} behind"
+    return texts.get(one.fate, "(not known)") + left
 
 
 def lacks(preview: PreviewShown) -> Iterator[str]:

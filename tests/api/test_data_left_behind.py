@@ -1,0 +1,53 @@
+"""A preview names the state that a drain would leave on the node."""
+
+import pytest
+
+from nodestate.cli.node.previews import preview_text
+from nodestate.wire.nodes import PreviewShown, ProspectShown
+from tests.api.conftest import NODE_ID, OTHER_ID
+from tests.api.working import DRIVERS, ROOM, schedule, submit
+from tests.build import group_body
+
+STICKY = {"EphemeralDisk": {"Sticky": True}}
+MIGRATING = {"EphemeralDisk": {"Migrate": True}}
+HOUR = {"Deadline": 3_600_000_000_000}
+USABLE = {"NodeResources": ROOM, "Drivers": DRIVERS}
+OURS = {"kernel.name": "linux"}
+NOMADS = {**OURS, "nomad.version": "1.6.3", "nomad.revision": "a"}
+
+
+async def left_behind(api, group, kind="service", spec=HOUR, agents=(OURS, OURS)):
+    await api.register(NODE_ID, Attributes=agents[0], **USABLE)
+    await submit(api, Type=kind, TaskGroups=[group_body(Count=1, **group)])
+    schedule(api)
+    for attributes in agents[1:]:
+        await api.register(OTHER_ID, Attributes=attributes, **USABLE)
+    body = {"NodeIDs": [NODE_ID], "DrainSpec": spec}
+    (one,) = (await api.put("/v1/nodes/preview", body)).json["Allocations"]
+    return one["LeftBehind"]
+
+
+@pytest.mark.parametrize(
+    ("group", "more", "left"),
+    [
+        (STICKY, {}, "a sticky disk"),
+        (STICKY, {"agents": [OURS]}, "a sticky disk"),
+        ({}, {}, ""),
+        (STICKY, {"kind": "system"}, ""),
+        (STICKY, {"kind": "batch", "spec": {}}, ""),
+        (STICKY, {"agents": [NOMADS, NOMADS]}, "a sticky disk"),
+        (MIGRATING, {"agents": [NOMADS, NOMADS]}, ""),
+        (MIGRATING, {"agents": [NOMADS, OURS]}, "a sticky disk"),
+        (MIGRATING, {"agents": [OURS, NOMADS]}, "a sticky disk"),
+    ],
+)
+async def test_a_preview_names_what_does_not_move_along(api, group, more, left):
+    assert await left_behind(api, group, **more) == left
+
+
+def test_the_command_line_names_it_beside_the_move():
+    one = ProspectShown(fate="moves", to_node_name="b", left_behind="a sticky disk")
+
+    text = preview_text(PreviewShown(allocations=(one,), complete=True), {})
+
+    assert "move to b, and leave the data of a sticky disk behind" in text
