@@ -1,17 +1,20 @@
 """Who would notice a drain: what a rehearsal has seen of a group, and what would help."""
 
+from collections.abc import Iterable, Iterator
 from enum import StrEnum
 from typing import NamedTuple
 
 from nodestate.fsm.availability import health_of, is_broken, is_canary
 from nodestate.fsm.buckets import Host, host_of
 from nodestate.fsm.state import State
+from nodestate.jobspec import agent_support as agents
+from nodestate.jobspec.blocks import CONSUL, blocks_of
 from nodestate.model.allocation import Allocation
 from nodestate.model.job import MigrateStrategy, TaskGroup
-from nodestate.model.node import DrainStrategy
+from nodestate.model.node import DrainStrategy, Node
 from nodestate.model.start_first import starts_first, why_stateful
 from nodestate.model.text import format_duration
-from nodestate.model.versions import START_FIRST_VERSION
+from nodestate.model.versions import NO_GAP_VERSION, START_FIRST_VERSION
 
 
 class Gap(StrEnum):
@@ -33,8 +36,8 @@ class Verdict(NamedTuple):
     least: int
     advice: str = ""
 
-    def rank(self) -> tuple[int, int]:
-        return [*Gap].index(self.gap), self.least
+    def rank(self) -> tuple[int, bool, int]:
+        return [*Gap].index(self.gap), not self.advice, self.least
 
 
 class GroupWatch:
@@ -90,7 +93,9 @@ class GroupWatch:
                 least = min(least, elsewhere + rounds * self._migrate.max_parallel)
             advice = self._advice(drain, is_outage=not least)
         if not stops or 0 < least == before:
-            return Verdict(sample, Gap.NONE, before, before)
+            needs = ", and ".join(self._service_needs() if stops else ())
+            advice = needs and f"To avoid failed requests: {needs}."
+            return Verdict(sample, Gap.NONE, before, before, advice)
         gap = Gap.FEWER if least else Gap.OUTAGE
         gap = Gap.INTERRUPTED if kind.runs_to_completion else gap
         return Verdict(sample, gap, before, least, advice)
@@ -114,11 +119,42 @@ class GroupWatch:
             kept = why_stateful(self._group)
             why = f"it has {kept}" if kept else "a version of its job forbids that"
             return f"No copy starts first: {why}."
-        if self._state.version < START_FIRST_VERSION:
-            needs.append("finish the upgrade of the servers")
+        needs += self._service_needs()
         if not self._starts_first(is_asked=drain.start_first is True):
             needs.append("start replacements first (-start-first)")
         return f"To avoid it: {', and '.join(needs)}." if needs else ""
+
+    def _service_needs(self) -> list[str]:
+        """Name what a handover lacks for no request to reach a task that does not listen."""
+        state, group, job = self._state, self._group, self._job
+        services = [*blocks_of(job).services_in(group)] if job else []
+        needs = []
+        if state.version < (NO_GAP_VERSION if services else START_FIRST_VERSION):
+            needs.append("finish the upgrade of the servers")
+        if not services:
+            return needs
+        for one in services:
+            checks = (x for x in one.checks or () if x.on_update != "ignore")
+            if not any(agents.own_agent_runs_check(one, x) for x in checks):
+                needs.append(f'give the service "{one.name}" a check')
+                break
+        if self._migrate.health_check == "task_states":
+            needs.append('set migrate { health_check = "checks" }')
+        olds = [state.allocations[one.id] for one in self.leaving]
+        if not any(x.shutdown_delay for x in (group, *group.tasks)) and (
+            group.shutdown_delay == 0
+            or any(map(_has_no_usual_delay, self._nodes(olds)))
+        ):
+            needs.append("set a shutdown_delay")
+        copies = filter(None, (state.allocations.get(x.next_allocation) for x in olds))
+        if any(one.provider == CONSUL for one in services) and any(
+            map(agents.is_nomad_agent, self._nodes(copies))
+        ):
+            needs.append("see that Consul's readers take only passing instances")
+        return needs
+
+    def _nodes(self, allocations: Iterable[Allocation]) -> Iterator[Node]:
+        return filter(None, (self._state.node(one.node_key) for one in allocations))
 
     def _starts_first(self, *, is_asked: bool) -> bool:
         job, name = self._job, self._sample.task_group
@@ -126,3 +162,8 @@ class GroupWatch:
         return job is not None and all(
             starts_first(job, one or job, name, is_asked=is_asked) for one in versions
         )
+
+
+def _has_no_usual_delay(node: Node) -> bool:
+    version = (node.attributes or {}).get("nodestate.version", "")
+    return agents.is_nomad_agent(node) or version.startswith(("0.2.", "0.3.", "0.4."))

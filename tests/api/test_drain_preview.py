@@ -1,13 +1,16 @@
 """What a drain does or would do, over HTTP."""
 
+from types import SimpleNamespace
+
 import pytest
 from msgspec.structs import replace
 
-from nodestate.api.endpoints.drains import UNRELATED_S
+from nodestate.api.endpoints.drains import UNRELATED_S, _verdict
 from nodestate.fsm.state import State
-from nodestate.model.allocation import TaskEvent, TaskState
+from nodestate.model.allocation import Allocation, TaskEvent, TaskState
 from nodestate.model.command import CollectGarbage
 from nodestate.model.node_id import node_key
+from nodestate.planning.gaps import Gap, Verdict
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET
 from tests.api.guarding import told
 from tests.api.working import add_node, placed, run_job, schedule, still_waits, submit
@@ -415,3 +418,15 @@ async def test_missing_work_names_its_replacement_and_why_that_failed(api):
             "FromID": old_id,
         }
     ]
+
+
+@pytest.mark.parametrize(
+    ("gap", "advice", "shown"),
+    [("none", "A.", "Requests may fail."), ("none", "", ""), ("outage", "A.", "")],
+)
+def test_a_hidden_job_is_not_said_to_have_no_gap_if_requests_may_fail(
+    gap, advice, shown
+):
+    call = SimpleNamespace(may=lambda *_: False)
+
+    assert _verdict(call, Verdict(Allocation(), Gap(gap), 1, 1, advice)).advice == shown

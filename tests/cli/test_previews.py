@@ -12,6 +12,7 @@ def test_each_kind_of_gap_has_its_words():
             VerdictShown(gap=one, **web)
             for one in ("unknown", "fewer", "interrupted", "none")
         ),
+        VerdictShown(gap="none", advice="Do that.", **web),
     )
 
     assert list(gaps(PreviewShown(groups=groups))) == [
@@ -20,4 +21,5 @@ def test_each_kind_of_gap_has_its_words():
         'Fewer instances for a while (2 of 3): job "web", group "g".',
         'Interrupted unless it has finished: job "web", group "g".',
         'No gap: job "web", group "g".',
+        'Gap possible: job "web", group "g". Do that.',
     ]

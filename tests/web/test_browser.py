@@ -166,6 +166,21 @@ def test_several_nodes_are_sorted_selected_and_drained_together(server, page):
     expect(headline(page)).to_have_text("All 4 nodes are ready")
 
 
+def test_a_drain_promises_no_gap_only_to_a_service_with_a_check(server, page):
+    agents = server.run_agents(1, speed=100)
+    wanted = job()
+    wanted["TaskGroups"][0]["Services"] = [{"Name": "http", "Provider": "nomad"}]
+    server.client.jobs.register(wanted)
+    until(lambda: [x for x in server.client.allocations.list() if x.deployment_status])
+    server.client.agents.register_batch(make_fleet([7]))
+    page.goto(f"{server.url}/ui/clients/{agents.node_ids[0]}")
+
+    click(page, "button", "Drain…")
+    click(page, "checkbox", "Start replacements first")
+
+    expect(details(page)).to_contain_text("gap possibleTo avoid failed requests: give")
+
+
 def test_a_drain_says_who_would_notice_and_shows_both_copies(server, page):
     agents = server.run_agents(1, speed=100)
     server.client.jobs.register(job())

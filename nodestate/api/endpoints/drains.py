@@ -54,7 +54,7 @@ from nodestate.model.start_first import why_stateful
 from nodestate.model.text import NANOSECONDS, NO_TIME, Timestamp, parse_duration_ns
 from nodestate.model.versions import START_FIRST_VERSION
 from nodestate.planning.drains import GroupDrain, view_drain
-from nodestate.planning.gaps import Verdict
+from nodestate.planning.gaps import Gap, Verdict
 from nodestate.planning.moves import Missing, missing_work
 from nodestate.planning.preview import (
     Fate,
@@ -403,7 +403,8 @@ def _rehearsed(
 
 def _verdict(call: HttpCall, verdict: Verdict) -> VerdictShown:
     one, gap, before, least, advice = verdict
-    shown = VerdictShown(gap=gap, before=before, least=least)
+    warning = "Requests may fail." if advice and gap is Gap.NONE else ""
+    shown = VerdictShown(gap=gap, before=before, least=least, advice=warning)
     if not call.may(READ_JOB, one.namespace):
         return shown
     shown = replace(shown, namespace=one.namespace, job_id=one.job_id)

@@ -54,7 +54,7 @@ def gaps(preview: PreviewShown) -> Iterator[str]:
             "outage": "Outage",
             "fewer": f"Fewer instances for a while ({one.least} of {one.before})",
             "interrupted": "Interrupted unless it has finished",
-            "none": "No gap",
+            "none": "Gap possible" if one.advice else "No gap",
         }.get(one.gap, "Gap not known")
         whose = f'job "{_qualified(one.job_id, one)}", group "{one.task_group}"'
         yield f"{gap}: {whose if one.job_id else HIDDEN_JOB}. {one.advice}".rstrip()

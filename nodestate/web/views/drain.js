@@ -36,7 +36,7 @@ const GAPS = {
   outage: ["is-down", () => "outage"],
   fewer: ["is-closed", (one) => `${one.Least} of ${one.Before} for a while`],
   interrupted: ["is-closed", () => "interrupted unless finished"],
-  none: ["dim", () => "no gap"],
+  none: ["dim", (one) => (one.Advice ? "gap possible" : "no gap")],
 };
 
 const movingIn = (group) => group.Moving.length + group.Next.length;
