@@ -55,14 +55,24 @@ class Shown(NamedTuple):
 
     only_healthy: bool = False
     is_for_task: bool = False
+    with_withheld: bool = False
+    own_id: str = ""
+    """The reader's allocation: a copy may need its own instance to become healthy."""
 
     def includes(self, one: ServiceInstance) -> bool:
         if self.is_for_task and one.is_consuls:
             return False
+        if one.withheld:
+            return self.with_withheld or one.alloc_id == self.own_id
         return one.is_healthy or not self.only_healthy
 
 
 _ALL: Final = Shown()
+
+
+def has_withheld(state: State, allocation_id: str) -> bool:
+    ids = state.services_by_allocation.group(allocation_id)
+    return any(state.services[id_].withheld for id_ in ids)
 
 
 def instances_of(

@@ -2,22 +2,27 @@
 
 An instance also goes when its node is down or purged. It stays while the node is
 `disconnected`, since its allocation may well be serving, but is not healthy then.
+
+A copy that starts first is withheld from its first registration on, for as long as it is not
+healthy and its original is listed. Once listed, it stays so.
 """
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from nodestate.fsm.nodes import refuse_agent
+from nodestate.fsm.promotions import promoted
 from nodestate.fsm.rules import decides, evolves
 from nodestate.fsm.state import State
 from nodestate.model.allocation import Allocation
 from nodestate.model.command import DeleteService, UpdateServices
 from nodestate.model.event import (
     AllocationChanged,
+    AllocationPromoted,
     AllocationRemoved,
     Event,
     NodeChanged,
@@ -32,12 +37,14 @@ from nodestate.model.outcome import RefusalCode, Refused
 from nodestate.model.service import (
     DISCONNECTED,
     INSTANCES_PER_ALLOCATION_MAX,
+    PASSING,
     PENDING,
     SERVICE_NOT_FOUND,
     STOPPING,
     ServiceInstance,
 )
 from nodestate.model.versions import (
+    NO_GAP_VERSION,
     SERVICE_HEALTH_VERSION,
     SERVICES_VERSION,
     without_newer_fields,
@@ -99,14 +106,29 @@ def decide_update_services(
             check_status=sent.check_status or UNSET,
             meta=dict(sorted(sent.meta.items())) if sent.meta else UNSET,
             provider=sent.provider if sent.is_consuls else UNSET,
+            withheld=UNSET,
         )
         if known is not None and sent.check_status == PENDING:
             # A restarted agent has no results yet, which is no news of the instance.
             instance = replace(instance, check_status=known.check_status)
+        if (known is None or known.withheld) and _is_withheld(state, instance):
+            instance = replace(instance, withheld=True)
         if state.version >= SERVICE_HEALTH_VERSION:
             instance = replace(instance, health=_health(instance, allocation, node))
         events += _decide_write(known, instance, index)
     return events
+
+
+def _is_withheld(state: State, one: ServiceInstance) -> bool:
+    is_ready = one.check_status == PASSING or state.allocations[one.alloc_id].is_healthy
+    if state.version < NO_GAP_VERSION or is_ready:
+        return False
+    outgoing = state.allocations_like(one.job_key, lambda x: x.is_outgoing)
+    ids = (x.id for x in outgoing if x.next_allocation == one.alloc_id)
+    return any(
+        x.service_name == one.service_name and x.health != DISCONNECTED
+        for x in _instances_of(state, ids)
+    )
 
 
 def _health(
@@ -114,6 +136,8 @@ def _health(
 ) -> str | UnsetType:
     if node.status in (NodeStatus.DOWN, NodeStatus.DISCONNECTED):
         return DISCONNECTED
+    if instance.withheld and not instance.check_status:
+        return PENDING
     # Nomad's agent takes its instances back itself, and their readers wake only for that.
     is_stopping = allocation.is_terminal and instance.check_status
     return STOPPING if is_stopping else instance.check_status
@@ -137,7 +161,8 @@ def _decide_write(
     compared = replace(written, modify_index=known.modify_index)
     if compared == known:
         return []
-    if replace(compared, check_status=known.check_status, health=known.health) == known:
+    compared = replace(compared, check_status=known.check_status, health=known.health)
+    if replace(compared, withheld=known.withheld) == known:
         return [ServiceHealthChanged(written)]
     return [ServiceRegistered(written)]
 
@@ -161,9 +186,9 @@ def is_node_lost(event: NodeChanged) -> bool:
 
 
 def decide_followed_services(
-    state: State, events: Iterable[Event], index: int
+    state: State, events: Sequence[Event], index: int
 ) -> list[Event]:
-    """Remove instances, or change their health, as these events change allocations and nodes."""
+    """Remove or change instances, as these events change allocations and nodes."""
     touched_ids: set[str] = set()
     ended_ids: set[str] = set()
     allocations: dict[str, Allocation] = {}
@@ -186,12 +211,44 @@ def decide_followed_services(
     ]
     if state.version < SERVICE_HEALTH_VERSION:
         return decided
+    changed = _released(state, events) if state.version >= NO_GAP_VERSION else {}
+    touched_ids.update(one.alloc_id for one in changed.values())
     for known in _instances_of(state, touched_ids - ended_ids):
         owner = allocations.get(known.alloc_id) or state.allocations[known.alloc_id]
         if node := nodes.get(owner.node_key) or state.nodes.get(owner.node_key):
-            judged = replace(known, health=_health(known, owner, node))
+            judged = changed.get(known.id, known)
+            judged = replace(judged, health=_health(judged, owner, node))
             decided += _decide_write(known, judged, index)
     return decided
+
+
+def _released(state: State, events: Sequence[Event]) -> dict[str, ServiceInstance]:
+    """Return by id the instances of copies and canaries that take over in these events."""
+    copy_ids: set[str] = set()
+    gone_ids: set[str] = set()
+    stopped_ids: set[str] = set()
+    for event in events:
+        if isinstance(event, AllocationChanged):
+            one = event.allocation
+            if one.is_healthy:
+                copy_ids.add(one.id)
+            if not one.is_outgoing:
+                gone_ids.add(one.id)
+            if one.is_terminal:
+                stopped_ids.add(one.id)
+        elif isinstance(event, ServiceDeregistered):
+            gone_ids.add(event.instance.alloc_id)
+        elif isinstance(event, NodeChanged) and (
+            event.node.is_silent or is_node_lost(event)
+        ):
+            gone_ids.update(state.allocations_by_node.group(event.key))
+    gone = filter(None, map(state.allocations.get, gone_ids))
+    copy_ids.update(one.next_allocation for one in gone if one.is_outgoing)
+    found = _instances_of(state, copy_ids - stopped_ids)
+    changed = [replace(one, withheld=UNSET) for one in found if one.withheld]
+    if canaries := [x.allocation for x in events if type(x) is AllocationPromoted]:
+        changed += promoted(state, canaries)
+    return {one.id: one for one in changed}
 
 
 def _instances_of(state: State, allocation_ids: Iterable[str]) -> list[ServiceInstance]:

@@ -28,6 +28,7 @@ class ServiceInstance(Record, frozen=True, kw_only=True):
 
     `CheckStatus` is what the agent reports: `pending`, `passing`, `warning` or `critical`.
     `Health` is the same, or `stopping`, or `disconnected`. Nomad's agents report none.
+    `Withheld` hides a drain's copy from readers until it is healthy, or its original is gone.
     """
 
     address: str = ""
@@ -46,6 +47,7 @@ class ServiceInstance(Record, frozen=True, kw_only=True):
     health: Annotated[str | UnsetType, Since(7, is_optional=True)] = UNSET
     meta: Annotated[dict[str, str] | UnsetType, Since(7, is_optional=True)] = UNSET
     provider: Annotated[str | UnsetType, Since(7, is_optional=True)] = UNSET
+    withheld: Annotated[bool | UnsetType, Since(8, is_optional=True)] = UNSET
 
     @property
     def is_healthy(self) -> bool:

@@ -174,6 +174,13 @@ async def test_parameters_choose_instances(node, asked, ids):
     assert [one["Service"]["ID"] for one in await node.json(HEALTH + asked)] == [*ids]
 
 
+async def test_a_withheld_instance_is_in_no_list(node):
+    node.offer(instance("old"), instance("copy", health=PENDING, withheld=True))
+
+    for path in f"{CATALOG}web", CHECKS:
+        assert [one["ServiceID"] for one in await node.json(path)] == ["old"]
+
+
 async def test_health_has_consuls_three_words_and_a_stopping_instance_is_gone(node):
     healths = ("", PASSING, WARNING, CRITICAL, PENDING, DISCONNECTED, STOPPING)
     node.offer(*(instance(one, health=one) for one in healths))

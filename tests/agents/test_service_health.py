@@ -1,6 +1,7 @@
 """What the agent tells the registry of services and their checks, in simulated time."""
 
 import pytest
+from msgspec import UNSET
 
 from nodestate.agents.host.facts import HostSpec
 from nodestate.agents.host.health import checks
@@ -13,6 +14,7 @@ from nodestate.agents.services import (
     INNER_PORT,
     offered_by,
 )
+from nodestate.model.allocation import DesiredTransition
 from tests.agents.assigned import SECOND, assigned
 from tests.agents.cluster import FakeClient
 from tests.agents.hosts import NODE
@@ -313,6 +315,21 @@ async def test_a_node_that_answers_for_names_gives_readers_time_before_a_signal(
         await node.work.restart("web")
     else:
         node.stop()
+    await node.at(20)
+
+    assert node.times("stop") == [10 + delay_s]
+
+
+@pytest.mark.parametrize(("start_first", "delay_s"), [(True, 3), (UNSET, 0)])
+@virtual
+async def test_an_allocation_that_hands_over_gives_readers_time_on_any_node(
+    node, site, start_first, delay_s
+):
+    site.start(node, allocation(service()))
+    await node.at(10)
+
+    moved = DesiredTransition(migrate=True, start_first=start_first)
+    node.update(desired_status="stop", desired_transition=moved)
     await node.at(20)
 
     assert node.times("stop") == [10 + delay_s]

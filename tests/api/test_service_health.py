@@ -4,8 +4,11 @@ import asyncio
 from unittest.mock import patch
 
 import pytest
+from msgspec.structs import replace
 
+from nodestate.acl.tasks import Claims
 from nodestate.client import Client
+from nodestate.fsm.state import State
 from nodestate.model.settings import VERSION, StateVersion
 from nodestate.wire.services import NAMES_MAX
 from tests.api.conftest import NODE_ID, SECRET
@@ -60,6 +63,33 @@ async def test_the_parameter_or_else_the_setting_hides_unhealthy_instances(
         await offer(api, port, status)
 
     assert sorted((await api.get(f"/v1/service/http?{query}")).each("Port")) == ports
+
+
+@pytest.mark.parametrize(
+    ("query", "reader", "ports"),
+    [
+        ("", None, [0]),
+        ("healthy=maybe", None, [0]),
+        ("healthy=false", None, [0, 1]),
+        ("", "another", [0]),
+        ("", "own", [0, 1]),
+    ],
+)
+async def test_a_withheld_instance_is_shown_to_its_tasks_and_on_request(
+    api, query, reader, ports
+):
+    await offer(api, 0)
+    await offer(api, 1, "pending")
+    state = api.replica.state()
+    copy = next(one for one in state.services.values() if one.port)
+    state.put(State.services, replace(copy, withheld=True))
+    id_ = copy.alloc_id if reader == "own" else reader
+    claims = reader and Claims("default", "job", "g", "t", id_, frozenset())
+
+    with patch("nodestate.api.endpoints.services.claims_of", return_value=claims):
+        found = await api.get(f"/v1/service/http?{query}")
+
+    assert sorted(found.each("Port")) == ports
 
 
 async def test_a_choice_among_healthy_instances_moves_on_from_each_that_fails(api):

@@ -75,6 +75,7 @@ from nodestate.model.command import DeleteService
 from nodestate.model.decoding import list_at
 from nodestate.model.job import JobKey
 from nodestate.model.service import ServiceInstance
+from nodestate.model.text import parse_bool
 from nodestate.model.versions import SERVICES_VERSION
 from nodestate.query.filters import Filter
 from nodestate.query.paging import parse_per_page
@@ -147,14 +148,18 @@ async def read_service(call: HttpCall) -> Reply:
         "healthy", default=by_default
     )
     options = await begin_read(call)
-    is_task = claims_of(backend.view.state(), call.token()) is not None
-    shown = registry.Shown(healthy, is_task)
+    claims = claims_of(backend.view.state(), call.token())
+    is_all = parse_bool(query.get("healthy", "")) is False
+    shown = registry.Shown(healthy, claims is not None, with_withheld=is_all)
     if options.index:
         is_whole = wanted is None and not per_page and not first_id
         interest = registry.interest_in(
             namespace, name, choice if is_whole else None, shown
         )
         await wait_for_news(call, options, interest, registry.table_index)
+    # Only if it matters: all other tasks share one answer.
+    if claims and registry.has_withheld(backend.view.state(), claims.allocation_id):
+        shown = shown._replace(own_id=claims.allocation_id)
 
     def index() -> int:
         return call.index_of(registry.table_index(backend.view.state()))

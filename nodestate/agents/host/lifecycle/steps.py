@@ -299,7 +299,9 @@ class _Turn:
 
     def _usual_delay_ns(self, stopped: Sequence[Task]) -> int:
         group = self.record.assignment.group
-        if group is None or not self._around.answers_names:
+        transition = self.record.assignment.desired_transition
+        hands_over = transition is not None and transition.start_first is True
+        if group is None or not (self._around.answers_names or hands_over):
             return 0
         if group.shutdown_delay is not None or any(
             x.shutdown_delay for x in group.tasks

@@ -160,7 +160,7 @@ class _Question:
 
     def _wants(self, one: FoundInstance) -> bool:
         return (
-            one.health != STOPPING
+            not (one.health == STOPPING or one.withheld)
             and (one.is_healthy or not self.only_passing)
             and self.datacenter in ("", one.datacenter.lower())
             and self.tags.issubset(map(str.lower, one.tags))

@@ -1,0 +1,71 @@
+"""The tags of a canary's service instances, from the entry that promotes it.
+
+The old allocation may leave the registry before the canary's agent has registered the new
+tags. Only that agent can fill in `${…}`; until it has, the old instance's tags stand in.
+"""
+
+from collections.abc import Iterator
+
+import msgspec
+from msgspec.structs import replace
+
+from nodestate.fsm.availability import is_canary
+from nodestate.fsm.state import State
+from nodestate.model.allocation import Allocation
+from nodestate.model.job import JobKey
+from nodestate.model.service import ServiceInstance, id_prefix
+
+
+class _Block(msgspec.Struct):
+    """A `service` block as stored, but with its keys in lower case."""
+
+    name: str | None = None
+    tags: tuple[str, ...] | None = None
+    canarytags: tuple[str, ...] | None = None
+
+    def has_tagged(self, one: ServiceInstance) -> bool:
+        written = (self.name or one.service_name, *(self.canarytags or ()))
+        found = (one.service_name, *one.tags)
+        return len(written) == len(found) > 1 and all(
+            "${" in text or text == filled
+            for text, filled in zip(written, found, strict=True)
+        )
+
+
+def promoted(state: State, canaries: list[Allocation]) -> Iterator[ServiceInstance]:
+    """Yield the canaries' instances that have `canary_tags`, with their new tags."""
+    keys = sorted({one.job_key for one in canaries})
+    ids = (id_ for key in keys for id_ in sorted(state.services_by_job.group(key)))
+    old_tags = {
+        _role(one): one.tags
+        for one in map(state.services.__getitem__, ids)
+        if not is_canary(state.allocations[one.alloc_id])
+    }
+    for canary in canaries:
+        blocks = _blocks(state, canary)
+        for id_ in sorted(state.services_by_allocation.group(canary.id)):
+            one = state.services[id_]
+            if found := {x.tags or () for x in blocks if x.has_tagged(one)}:
+                tags = min(found)
+                if len(found) > 1 or any("${" in tag for tag in tags):
+                    tags = old_tags.get(_role(one), one.tags)
+                yield replace(one, tags=tags)
+
+
+def _role(one: ServiceInstance) -> tuple[JobKey, str]:
+    """Return what the instances of one `service` block have in common."""
+    return one.job_key, one.id.removeprefix(id_prefix(one.alloc_id))
+
+
+def _blocks(state: State, canary: Allocation) -> list[_Block]:
+    job = state.job_of(canary)
+    group = job.group(canary.task_group) if job else None
+    lists = (group.services, *(x.services for x in group.tasks)) if group else ()
+    sent = [x for each in lists if isinstance(each, list) for x in each]
+    lowered = [
+        {k.lower(): x[k] for k in sorted(x)} for x in sent if isinstance(x, dict)
+    ]
+    try:
+        return msgspec.convert(lowered, list[_Block])
+    except msgspec.ValidationError:
+        return []

@@ -1,0 +1,257 @@
+"""What the registry lists during a handover and a promotion, and what a preview adds."""
+
+import pytest
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from nodestate.calls.services import instances_of
+from nodestate.model.command import PromoteDeployment, UpdateServices
+from nodestate.model.node import REVISION, NodeStatus
+from tests.build import SECOND_NS
+from tests.fsm.work import instance
+from tests.planning.clusters import SECRET, roomy
+from tests.planning.test_gaps import FIRST, verdict
+from tests.planning.test_preview import HOUR
+from tests.planning.test_start_first import GROUP, TASK, Moving, web
+
+
+def offer(cluster, one, *, removes=False, **fields):
+    sent = instance(one.id, **fields)
+    change = {"removed_ids": (sent.id,)} if removes else {"instances": (sent,)}
+    cluster.accept(
+        UpdateServices(
+            at_ns=cluster.now_ns, key=one.node_key, secret_sha256=SECRET, **change
+        )
+    )
+    return cluster.state.services.get(sent.id)
+
+
+def listed(cluster, name="http"):
+    return {one.alloc_id for one in instances_of(cluster.state, "default", name)}
+
+
+def moving(status=UNSET, wanted=None, **options):
+    """Both allocations have registered; Nomad's agent reports no status."""
+    cluster = Moving(wanted, **options)
+    offer(cluster, cluster.old)
+    offer(cluster.begin(), cluster.copy, check_status=status)
+    return cluster
+
+
+def test_a_copy_is_listed_once_its_checks_pass_and_then_for_good():
+    cluster = moving("pending")
+    seen = []
+
+    for status in "pending", "critical", "passing", "critical":
+        stored = offer(cluster, cluster.copy, check_status=status)
+        seen.append((cluster.copy.id in listed(cluster), stored.health))
+
+    assert seen == [
+        (False, "pending"),
+        (False, "critical"),
+        (True, "passing"),
+        (True, "critical"),
+    ]
+
+
+def test_a_copy_without_reported_checks_is_not_healthy_before_its_allocation():
+    cluster = moving()
+    assert offer(cluster, cluster.copy).health == "pending"
+
+    cluster.judge(cluster.copy)
+
+    assert listed(cluster) == {cluster.old.id, cluster.copy.id}
+    assert cluster.state.services[instance(cluster.copy.id).id].health is UNSET
+
+
+@pytest.mark.parametrize(
+    "end",
+    [
+        lambda x: x.fail(x.old),
+        lambda x: x.drain(0, -1).lead(),
+        lambda x: x.drain(0),
+        lambda x: x.wait(3601),
+        lambda x: x.set_status(0, NodeStatus.DOWN),
+        lambda x: x.purge(0),
+        lambda x: offer(x, x.old, removes=True),
+    ],
+)
+def test_a_copy_is_listed_by_the_entry_that_takes_its_original_away(end):
+    cluster = moving()
+    copy_id, apply = cluster.copy.id, cluster.apply
+    assert copy_id not in listed(cluster)
+
+    def checking(command):
+        outcome = apply(command)
+        assert listed(cluster)
+        return outcome
+
+    cluster.apply = checking
+    end(cluster)
+
+    assert copy_id in listed(cluster)
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+def test_a_disconnected_original_withholds_nothing(is_late):
+    cluster = moving(wanted=web(max_client_disconnect=60 * SECOND_NS))
+
+    cluster.set_status(0, NodeStatus.DISCONNECTED)
+    if is_late:
+        offer(cluster, cluster.copy, removes=True)
+        offer(cluster, cluster.copy)
+
+    assert cluster.copy.id in listed(cluster)
+
+
+def test_a_cancelled_copy_is_never_listed():
+    cluster = moving()
+
+    assert listed(cluster.stop_drain(0)) == {cluster.old.id}
+
+
+def test_the_copy_of_a_failed_copy_is_withheld_too():
+    cluster = moving()
+    failed = cluster.copy
+    cluster.fail(failed).lead().now_ns += 120 * SECOND_NS
+
+    offer(cluster.lead(), cluster.copy)
+
+    assert cluster.copy.previous_allocation == failed.id
+    assert listed(cluster) == {cluster.old.id}
+
+
+def test_nothing_else_is_withheld_whatever_the_agent_says():
+    cluster = moving()
+    assert not offer(cluster, cluster.copy, name="new", withheld=True).withheld
+
+    offer(cluster.judge(cluster.copy), cluster.copy, removes=True)
+    assert not offer(cluster, cluster.copy).withheld
+
+
+def test_the_upgrade_withholds_no_copy_that_older_servers_have_listed():
+    cluster = moving(version=7)
+    assert cluster.copy.id in listed(cluster)
+
+    cluster.upgrade()
+
+    assert not offer(cluster, cluster.copy).withheld
+
+
+# Promotions
+
+
+def block(name="http", tags=("new",), canary=("canary",)):
+    return {"Name": name, "Tags": [*tags], "CanaryTags": [*canary]}
+
+
+@pytest.mark.parametrize("is_of_task", [False, True])
+@pytest.mark.parametrize(
+    ("version", "blocks", "tags"),
+    [
+        (8, [block()], "new"),
+        (7, [block()], "canary"),
+        (8, [{"name": "http", "tags": ["new"], "canarytags": ["canary"]}], "new"),
+        (8, [block("${NOMAD_JOB_NAME}", canary=["${NOMAD_META_a}"])], "new"),
+        (8, [block("")], "new"),
+        (8, [block("other", ["other"]), block()], "new"),
+        (8, [block(canary=["other"]), block(canary=["canary", "b"])], "canary"),
+        (8, [block(canary=[])], "canary"),
+        (8, [block(tags=["${NOMAD_META_a}"])], "old"),
+        (8, [block(), block(tags=["other"])], "old"),
+        (8, [{"Tags": 1}], "canary"),
+        (8, [1], "canary"),
+    ],
+)
+def test_the_entry_that_promotes_a_canary_changes_its_tags(
+    version, blocks, tags, is_of_task
+):
+    cluster = Moving(version=version)
+    offer(cluster, cluster.old, tags=("old",))
+    tasks = (replace(TASK, env={"new": ""}, services=blocks if is_of_task else None),)
+    services = None if is_of_task else blocks
+    cluster.register(web(update={"canary": 1}, tasks=tasks, services=services)).rest()
+    (canary,) = cluster.canaries()
+    id_ = offer(cluster, canary, tags=("canary",)).id
+
+    cluster.ask(PromoteDeployment, is_all=True)
+
+    assert not cluster.canaries()
+    assert cluster.state.services[id_].tags == (tags,)
+
+
+# Previews
+
+CHECKED = {
+    "Name": "http",
+    "Provider": "nomad",
+    "PortLabel": "http",
+    "Checks": [{"Type": "tcp", "Interval": SECOND_NS, "Timeout": SECOND_NS}],
+}
+OURS = {"nomad.version": "1.6.3+nodestate", "nodestate.version": "0.5.0"}
+OLDER = OURS | {"nodestate.version": "0.4.0"}
+NOMADS = {
+    REVISION: "a",
+    "consul.version": "1.7.3",
+    "nomad.service_discovery": "true",
+    "nomad.version": "1.6.3",
+}
+CHECK = 'give the service "http" a check'
+DELAY = "set a shutdown_delay"
+CONSUL = "see that Consul's readers take only passing instances"
+
+
+def previewed(old=OURS, new=OURS, version=8, strategy=FIRST, service=None, **fields):
+    wanted = web(services=[CHECKED | (service or {})])
+    wanted = replace(wanted, task_groups=(replace(wanted.task_groups[0], **fields),))
+    cluster = Moving(wanted, 0, version).add(roomy(1, 10_000))
+    for number, attributes in enumerate((old, new)):
+        cluster.add(roomy(number, 10_000, attributes=attributes))
+    return verdict(cluster, strategy)
+
+
+@pytest.mark.parametrize(
+    ("options", "need"),
+    [
+        ({}, ""),
+        ({"service": {"Checks": []}}, CHECK),
+        ({"service": {"Checks": [{"Type": "grpc"}]}}, CHECK),
+        ({"service": {"Checks": [{"Type": "tcp", "OnUpdate": "ignore"}]}}, CHECK),
+        (
+            {"migrate": replace(GROUP.migrate, health_check="task_states")},
+            'set migrate { health_check = "checks" }',
+        ),
+        ({"shutdown_delay": 0}, DELAY),
+        ({"old": NOMADS}, DELAY),
+        ({"old": OLDER}, DELAY),
+        ({"new": NOMADS}, ""),
+        ({"old": NOMADS, "shutdown_delay": 1}, ""),
+        ({"old": NOMADS, "tasks": (replace(TASK, shutdown_delay=1),)}, ""),
+        ({"old": NOMADS, "services": None}, ""),
+        ({"service": {"Provider": "consul"}, "old": {}, "new": {}}, ""),
+        ({"service": {"Provider": "consul"}, "old": {}, "new": NOMADS}, CONSUL),
+        ({"version": 7}, "finish the upgrade of the servers"),
+    ],
+)
+def test_a_preview_without_a_gap_says_why_requests_may_fail(options, need):
+    said = previewed(**options)
+
+    assert said.gap == "none"
+    assert said.advice == (need and f"To avoid failed requests: {need}.")
+
+
+def test_the_advice_to_start_first_names_what_else_is_missing():
+    said = previewed(strategy=HOUR, service={"Checks": []})
+
+    assert said.advice == (
+        f"To avoid it: {CHECK}, and start replacements first (-start-first)."
+    )
+
+
+def test_work_that_never_leaves_needs_nothing():
+    migrate = replace(GROUP.migrate, max_parallel=0)
+    endless = replace(FIRST, deadline=0)
+
+    said = previewed(strategy=endless, migrate=migrate, shutdown_delay=0)
+
+    assert (said.gap, said.advice) == ("none", "")
