@@ -274,14 +274,14 @@ def test_checks_tell_which_instances_of_a_service_are_healthy(server, agent, pag
     answer("success")
     page.goto(f"{server.url}/ui/services")
     expect(rows(page)).to_contain_text(
-        ["21 instances: 1 unknown, 20 without", "21 instances: 20 healthy, 1 unknown"]
+        ["21 instances: 1 not asked, 20 with", "21 instances: 20 healthy, 1 not asked"]
     )
     expect(rows(page).last).to_contain_text("1 instance: 1 pending")
 
     answer("failure")
     page.set_viewport_size(PHONE)
     click(page, "link", "shop")
-    expect(main(page)).to_contain_text("20 failing, 1 unknown")
+    expect(main(page)).to_contain_text("20 failing, 1 not asked")
     assert_shown_well(page, f"failingalive: HTTP 503: {MARKUP}")
     expect(rows(page).filter(has_text="alive").first).to_contain_text("…")
 

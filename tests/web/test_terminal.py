@@ -160,7 +160,9 @@ def test_a_job_shows_its_description_and_links_and_runs_an_action(site, own_page
     expect(page.get_by_role("table", name="Actions")).to_contain_text('sh -c "echo')
     assert_accessible(page)
 
-    click(page, "button", "Run")
+    click(page, "button", "Run…")
+    expect(main(page)).to_contain_text("No command runs")
+    click(page, "button", "Start")
 
     expect(screen(page)).to_contain_text("42")
     expect(main(page)).to_contain_text("ended with exit code 3")

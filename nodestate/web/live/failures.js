@@ -45,6 +45,7 @@ export function failureOf(raw) {
   const unhealthy = first(
     (_, events) =>
       raw.DeploymentStatus?.Healthy === false &&
+      !raw.DeploymentStatus.Checks &&
       events.findLast((event) => event.Type === "Alloc Unhealthy"),
   );
   const own = failures.find((one) => one.type !== "Sibling Task Failed");

@@ -170,6 +170,7 @@ export function addressesOf({ Shared, Tasks }) {
 
 export function toAllocation(raw) {
   const tasks = Object.values(raw.AllocatedResources?.Tasks ?? {});
+  const checks = raw.DeploymentStatus?.Checks;
   return {
     id: raw.ID,
     name: raw.Name,
@@ -182,7 +183,8 @@ export function toAllocation(raw) {
     version: raw.JobVersion,
     status: raw.ClientDescription === TIMED_OUT ? "timed out" : raw.ClientStatus,
     isCanary: Boolean(raw.DeploymentStatus?.Canary),
-    isHealthy: raw.DeploymentStatus?.Healthy,
+    isHealthy: checks ? checks === "passing" : raw.DeploymentStatus?.Healthy,
+    checks,
     createdAt: raw.CreateTime / 1e6,
     isWanted: raw.DesiredStatus === "run",
     isOutgoing: raw.DesiredStatus === "run" && Boolean(raw.DesiredTransition?.StartFirst),
@@ -435,7 +437,8 @@ function countWork(job) {
     else if (one.status === "complete") work.complete++;
     else if (isLive(one)) work.starting++;
     if (job.isStopped) continue;
-    if (isLive(one) && (one.failure || one.isHealthy === false)) ailing.push(one);
+    const wasNeverWell = one.isHealthy === false && !one.checks; // checks have their own box
+    if (isLive(one) && (one.failure || wasNeverWell)) ailing.push(one);
     const isFailure = one.status === "failed" || one.status === "timed out";
     if (isFailure && !isNewer(failures.get(slotOf(one)), one)) {
       failures.set(slotOf(one), one);

@@ -102,7 +102,10 @@ export function statusOf(allocation) {
   const isRestarting = allocation.status === "pending" && allocation.failure?.restarts > 0;
   return join([
     isRestarting ? "restarting" : allocation.status,
-    { true: "healthy", false: "unhealthy" }[allocation.isHealthy],
+    allocation.checks === "recovering"
+      ? "recovering"
+      : { true: "healthy", false: "unhealthy" }[allocation.isHealthy],
+    allocation.isOutgoing && "leaving",
   ]);
 }
 

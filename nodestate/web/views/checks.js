@@ -14,7 +14,7 @@ const ASKED_MAX = 20;
 const JOBS_MAX = 5;
 export const CHECKS_REREAD_MS = 5000;
 const REPORTED = ["healthy", "failing", "pending", "stopping", "disconnected"];
-const HEALTHS = [...REPORTED, "unknown", "without checks"];
+const HEALTHS = [...REPORTED, "unknown", "not asked", "without checks"];
 
 function hasChecks(record, allocation) {
   // An earlier version is not at hand, and may have had some.
@@ -60,7 +60,8 @@ export async function withHealth(signal, instances) {
   return instances.map((instance) => {
     const { results } = answers.get(instance.AllocID) ?? {};
     const checks = results?.filter((one) => one.Service === instance.ServiceName);
-    return { ...instance, checks, health: healthOf(checks) };
+    const health = answers.has(instance.AllocID) ? healthOf(checks) : "not asked";
+    return { ...instance, checks, health };
   });
 }
 

@@ -41,12 +41,12 @@ export const actionsOf = (job) =>
 
 const quoted = (word) => (/^[^\s"']+$/.test(word) ? word : JSON.stringify(word));
 
-/** With an `action`, the button runs that in place of a shell. */
+/** With an `action`, the button shows its command and allocation, to be started there. */
 export function ShellButton({ allocation, job, action, look = "button" }) {
   if (!hasShell(allocation, job)) return null;
   function open() {
-    asked.id = allocation.id;
+    asked.id = action ? "" : allocation.id;
     go(address(["allocations", allocation.id, "shell"], { action: action?.name, task: action?.task }));
   }
-  return html`<button class=${look} onClick=${open}>${action ? "Run" : "Shell"}</button>`;
+  return html`<button class=${look} onClick=${open}>${action ? "Run…" : "Shell"}</button>`;
 }
