@@ -528,6 +528,9 @@ class SimulatedRun:
         self._machine.on_finding((*self.key, "process"), is_good=False)
         return self.exit
 
+    async def outwait_silence(self) -> bool:
+        return False
+
     async def network_variables(self) -> dict[str, str]:
         return {}
 

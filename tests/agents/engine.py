@@ -4,6 +4,7 @@ import asyncio
 import json
 import struct
 from base64 import urlsafe_b64decode
+from datetime import UTC, datetime
 from itertools import count
 
 from aiohttp import web
@@ -18,7 +19,7 @@ class FakeContainer:
         self.id, self.name, self.body = id_, name, body
         self.state, self.code, self.is_oom_killed = "created", 0, False
         self.frames, self.signals = [], []
-        self.ended = asyncio.Event()
+        self.ended, self.ended_at = asyncio.Event(), datetime.now(UTC)
         self.image_id, self.start_count, self.network = None, 0, ""
 
     def say(self, text, stream=1):
@@ -28,6 +29,7 @@ class FakeContainer:
     def end(self, code, *, is_oom_killed=False):
         if self.state != "exited":
             self.state, self.code, self.is_oom_killed = "exited", code, is_oom_killed
+            self.ended_at = datetime.now(UTC)
             self.ended.set()
 
     def take(self, signal):
@@ -102,6 +104,9 @@ class FakeEngine:
         self.start_count, self.has_live_restore = 0, False
         self.before = {}
         """For a verb, what is awaited with the container before the call is answered."""
+        self.is_awake = asyncio.Event()
+        """Cleared, the daemon takes connections and answers nothing."""
+        self.is_awake.set()
         self._ids = count()
         self._runner = self._listener = None
 
@@ -140,6 +145,7 @@ class FakeEngine:
         return None
 
     async def _answer(self, request):
+        await self.is_awake.wait()
         query = request.query
         match request.path.split("/")[1:]:
             case ["version"]:
@@ -231,7 +237,8 @@ class FakeEngine:
                 return web.json_response({})
             case "json":
                 state = {"ExitCode": one.code, "OOMKilled": one.is_oom_killed}
-                state["FinishedAt"] = "2020-01-01T00:00:01.5Z"
+                state["FinishedAt"] = one.ended_at.isoformat()
+                state["Status"] = one.state
                 state["Running"] = one.state in ("running", "paused")
                 state["StartedAt"] = str(one.start_count)
                 shown = {"State": state, "Config": one.body}

@@ -705,20 +705,6 @@ async def test_a_container_that_a_stopping_daemon_ends_has_not_completed(
     assert host.events().count("Started") == (1 if has_live_restore else 2)
 
 
-async def test_a_long_absence_fails_the_task_and_its_container_goes_later(
-    host, engine, monkeypatch
-):
-    monkeypatch.setattr(docker, "AWAY_S_MAX", 0)
-    host.add("service", container(), Networks=[{"Mode": "bridge"}])
-    await host.becomes("running")
-
-    await engine.stop()
-    await host.becomes("failed")
-    await engine.start()
-
-    await soon(lambda: not engine.containers)
-
-
 def log_in(path, bytes_max=4):
     (path / "alloc/logs").mkdir(parents=True, exist_ok=True)
     launch = {"directory": str(path / "web"), "logs": str(path / "alloc/logs/web")}

@@ -275,17 +275,6 @@ async def test_a_removal_waits_for_a_long_kill_timeout(node):
     assert limits_s["stop"] > 600
 
 
-async def test_each_absence_of_the_daemon_is_timed_from_its_own_start(node, engine):
-    are_lost = []
-    for step in (engine.stop, engine.start, engine.stop, engine.stop, engine.start):
-        await step()
-        await node.driver._check()
-        are_lost.append(node.driver._lost.is_set())
-        node.clock.pause(docker.AWAY_S_MAX)
-
-    assert are_lost == [False, False, False, True, False]
-
-
 @pytest.mark.parametrize(
     ("start", "expected"),
     [

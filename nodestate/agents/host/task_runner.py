@@ -145,9 +145,17 @@ class TaskRunner:
         return {**self._variables[1], **self.network, **self.secrets.values}
 
     async def run_script(self, script: Script) -> tuple[int | None, str]:
-        """Return a check's exit code and first output, or `None` and the reason."""
-        if (run := self.run) is None:
-            return None, "the task is not running"
+        """Return a check's exit code and first output, or `None` and the reason.
+
+        A silent driver says nothing about the task, so the check waits for the driver.
+        """
+        while run := self.run:
+            code, output = await self._try_script(run, script)
+            if code is not None or not await run.outwait_silence():
+                return code, output
+        return None, "the task is not running"
+
+    async def _try_script(self, run: Run, script: Script) -> tuple[int | None, str]:
         assignment, secrets = self._recorder.record.assignment, self.secrets.values
         of_node = node_variables(assignment, self._site.node, secrets)
         try:
@@ -243,10 +251,14 @@ class TaskRunner:
     async def _follow(self, run: Run, *, has_ended: bool = False) -> None:
         # A run that has ended by itself must not be seen running, and so be "stopped".
         end = await run.wait() if has_ended else None
-        group = self._recorder.record.assignment.group
-        if self._spec().services or (group and group.services):
+        recorder = self._recorder
+        group = recorder.record.assignment.group
+        if self.task.network and run.id == self.task.run_id:
+            self.network = self.task.network
+        elif self._spec().services or (group and group.services):
             self.network = await run.network_variables() or self.network
         self._record(inputs.started, run.id)
+        recorder.put(recorder.record.with_task(self.name, network=self.network))
         self.run = run
         inherited = self.task.stop  # an earlier agent may have sent that stop's signal
         try:

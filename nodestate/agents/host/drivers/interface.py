@@ -29,6 +29,8 @@ class Start(NamedTuple):
     """Returns once the task is told to stop, so that a long start can be given up."""
     fail_run: Callable[[str], None]
     """Has the run stopped in order, with this reason, and counted as a failure."""
+    run_id: str = ""
+    """The run that the record has as running in this boot, if any."""
 
 
 class Exit(NamedTuple):
@@ -39,6 +41,8 @@ class Exit(NamedTuple):
     is_oom_killed: bool = False
     at_ns: int = 0
     """When it ended; 0 for just now."""
+    is_before_signal: bool = False
+    """The run was asked to stop, but had ended before a silent driver took the signal."""
 
 
 class Fingerprint(NamedTuple):
@@ -87,9 +91,13 @@ class Run(Protocol):
         """Send the task's kill signal, or for `None` the driver's default; never kill."""
 
     def kill(self) -> None:
-        """End the run at once, so that `wait` returns."""
+        """End the run, so that `wait` returns."""
 
-    async def wait(self) -> Exit: ...
+    async def wait(self) -> Exit:
+        """Return only an end that was seen, however long the driver is silent."""
+
+    async def outwait_silence(self) -> bool:
+        """Return `False` if the driver answers, or else `True` once it does."""
 
     async def network_variables(self) -> Mapping[str, str]:
         """Return `INNER_ADDRESS` and the like, if the driver gives tasks networks."""

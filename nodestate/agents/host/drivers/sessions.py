@@ -58,6 +58,9 @@ class Supervised(ABC):
     async def network_variables(self) -> dict[str, str]:
         return {}
 
+    async def outwait_silence(self) -> bool:
+        return False
+
     @abstractmethod
     def send_signal(self, number: int) -> None: ...
 

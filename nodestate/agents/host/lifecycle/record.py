@@ -82,6 +82,8 @@ class TaskRecord(Record, frozen=True, kw_only=True):
     state: TaskState
     phase: RunPhase = RunPhase.IDLE
     run_id: str = ""
+    network: Mapping[str, str] = {}
+    """The run's `network_variables`, which a silent driver cannot tell the next agent."""
     ended_run_ids: tuple[str, ...] = ()
     """The latest runs whose exits are counted; a power cut may bring their remains back."""
     started_s: float = 0.0

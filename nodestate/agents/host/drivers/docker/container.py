@@ -5,7 +5,7 @@ import signal
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from nodestate.agents.host.drivers.docker.commands import ContainerCommand, executing
 from nodestate.agents.host.drivers.docker.engine import Engine, EngineError
@@ -23,15 +23,19 @@ RETRY_S: Final = 1.0
 LOG_END_S_MAX: Final = 10.0
 """Longest wait for output after the container exits."""
 STATS_S_MAX: Final = 10.0
+ANSWER_S_MAX: Final = 2.0
+"""If Docker takes longer to show a container, a failed script may be Docker's fault."""
 DAEMON_LABEL: Final = "nodestate.daemon_start"
 
 _CUT_SHORT: Final = (
     "Docker was restarted and may have stopped the task; exit code 0 does not count"
 )
 
+T = TypeVar("T")
+
 
 class Container:
-    """It counts as running while Docker is away, until `until_lost` returns.
+    """It counts as running until Docker tells of its end, however long Docker is silent.
 
     While another task holds `starting`, this container may be paused and must stay so.
     Docker resumes a container that is sent a signal.
@@ -42,7 +46,6 @@ class Container:
         engine: Engine,
         id_: str,
         start: Start,
-        until_lost: Callable[[], Awaitable[object]],
         starting: asyncio.Lock,
         clock: Clock,
     ) -> None:
@@ -51,40 +54,48 @@ class Container:
         self._engine = engine
         self._path = f"/containers/{id_}"
         self._start = start
-        self._until_lost = until_lost
         self._starting = starting
         self._clock = clock
         self._calls: set[asyncio.Task[Any]] = set()
+        self._asking: asyncio.Task[float] | None = None
+        self._signalled_ns = 0
 
     def send_signal(self, number: int) -> None:
         self._spawn(self._signal(number))
 
     def ask_to_stop(self, number: int | None) -> None:
-        self._spawn(self._insist(partial(self._send, number)))
+        self._asking = self._spawn(self._ask_to_stop(number))
 
     def kill(self) -> None:
-        # Not under `starting`: a killed container makes no link.
-        call = partial(self._engine.call, "POST", f"{self._path}/kill")
-        self._spawn(self._insist(call))
+        self._spawn(self._kill())
+
+    def resume(self) -> None:
+        """Undo a pause that an earlier agent may have left."""
+        self._spawn(self._insist(self._resume))
 
     async def wait(self) -> Exit:
         exiting = self._spawn(self._exit())
         copying = self._spawn(self._copy_output(exiting))
         self._spawn(self._end_with_bridge())
-        if await first_of(exiting, self._until_lost()):
-            await asyncio.wait([copying], timeout=LOG_END_S_MAX)
-            ended: Exit = exiting.result()
-            return ended
-        self._start.note("Docker is away; the container is removed when it is back")
-        return Exit(-signal.SIGKILL)
+        ended: Exit = await exiting
+        await asyncio.wait([copying], timeout=LOG_END_S_MAX)
+        is_early = not self._signalled_ns or 0 < ended.at_ns < self._signalled_ns
+        return ended._replace(is_before_signal=is_early and self._asking is not None)
+
+    async def outwait_silence(self) -> bool:
+        show = partial(self._engine.call_if_there, "GET", f"{self._path}/json")
+        with suppress(EngineError, TimeoutError):
+            await asyncio.wait_for(show(), ANSWER_S_MAX)
+            return False
+        await self._insist(show)
+        return True
 
     async def network_variables(self) -> dict[str, str]:
         found: dict[str, str] = {}
         with suppress(LaunchError):  # the node may have withdrawn a consent
             ports = config_of(self._start).port_map
             found = {INNER_PORT.format(x): str(ports[x]) for x in ports}
-        reading = self._spawn(self._insist(partial(self._read_network, self.id, found)))
-        await first_of(reading, self._until_lost())
+        await self._insist(partial(self._read_network, self.id, found))
         return found
 
     async def _read_network(self, id_: str, found: dict[str, str]) -> None:
@@ -129,18 +140,41 @@ class Container:
 
     async def _signal(self, number: int) -> None:
         try:
-            await self._send(number)
+            await self._send(f"{number:d}")
         except EngineError as error:
             self._start.note(f"The signal was not sent: {error}")
 
-    async def _send(self, number: int | None) -> None:
-        if number is None:
-            shown = await self._engine.call("GET", f"{self._path}/json")
-            name = shown["Config"].get("StopSignal") or "SIGTERM"
-        else:
-            name = f"{number:d}"
+    async def _send(self, name: str) -> None:
         async with self._starting:
             await self._engine.call("POST", f"{self._path}/kill", signal=name)
+
+    async def _ask_to_stop(self, number: int | None) -> float:
+        """Return the time at which Docker has taken or refused the signal."""
+
+        async def ask() -> None:
+            shown = await self._engine.call("GET", f"{self._path}/json")
+            name = number or shown["Config"].get("StopSignal") or "SIGTERM"
+            self._signalled_ns = self._signalled_ns or self._clock.now_ns()
+            await self._send(f"{name}")
+
+        with suppress(EngineError):
+            await answered(ask, self._clock)
+        return self._clock.monotonic_s()
+
+    async def _kill(self) -> None:
+        if (
+            self._asking is not None
+        ):  # a signal that Docker has held up gets its time too
+            due_s = await self._asking + self._start.launch["kill_timeout_s"]
+            await self._clock.sleep(due_s - self._clock.monotonic_s())
+        # Not under `starting`: a killed container makes no link.
+        await self._insist(partial(self._engine.call, "POST", f"{self._path}/kill"))
+
+    async def _resume(self) -> None:
+        async with self._starting:
+            shown = await self._engine.call("GET", f"{self._path}/json")
+            if shown["State"]["Status"] == "paused":
+                await self._engine.call("POST", f"{self._path}/unpause")
 
     async def _insist(self, call: Callable[[], Awaitable[object]]) -> None:
         """Repeat a call until Docker has taken it, or the run is closed."""
@@ -216,6 +250,17 @@ class Container:
             if is_last:
                 return
             await asyncio.wait([exiting], timeout=RETRY_S)
+
+
+async def answered(call: Callable[[], Awaitable[T]], clock: Clock) -> T:
+    """Repeat a call until Docker answers or refuses it. A cancelled task tries once."""
+    while True:
+        try:
+            return await call()
+        except EngineError as error:
+            if error.status or ((task := asyncio.current_task()) and task.cancelling()):
+                raise
+        await clock.sleep(RETRY_S)
 
 
 async def first_of(wanted: asyncio.Task[Any], other: Awaitable[object]) -> bool:

@@ -11,6 +11,7 @@ import re
 import stat
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
 from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Final
@@ -23,6 +24,7 @@ from nodestate.agents.host.directory import DataDirectory, boot_id
 from nodestate.agents.host.drivers.docker.container import (
     DAEMON_LABEL,
     Container,
+    answered,
     first_of,
 )
 from nodestate.agents.host.drivers.docker.engine import CALL_S_MAX, Engine, EngineError
@@ -52,8 +54,8 @@ from nodestate.jobspec.features import VOLUMES
 
 CHECK_EVERY_S: Final = 5.0
 CHECK_S_MAX: Final = 10.0
-AWAY_S_MAX: Final = 60.0
-"""How long the daemon may be away before its containers count as killed."""
+START_S_MAX: Final = 300.0
+"""How long a start that has run nothing waits for a silent daemon before it fails."""
 NODE_LABEL: Final = "nodestate.node_id"
 NAME_LABEL: Final = "nodestate.container"
 DIRECTORY_LABEL: Final = "nodestate.data_dir"
@@ -79,8 +81,7 @@ class Docker:
         self._clock = clock
         self._engine = Engine(spec.host)
         self._images = Images(self._engine, directory.path / "images.json", clock)
-        self._away_since_s: float | None = None
-        self._lost = asyncio.Event()
+        self._is_silent = False
         self._unwanted: set[str] = set()
         """Containers that could not be removed."""
         self._unreleased: set[str] = set()
@@ -115,17 +116,13 @@ class Docker:
         try:
             version = await self._engine.version(CHECK_S_MAX)
         except EngineError as error:
-            self._version, now_s = "", self._clock.monotonic_s()
-            if self._away_since_s is None:
-                self._away_since_s = now_s
+            if not self._is_silent:
                 log.warning("driver docker is unhealthy", error=str(error))
-            if now_s - self._away_since_s >= AWAY_S_MAX:
-                self._lost.set()
+            self._version, self._is_silent = "", True
             return
         if not self._version:
             log.info("driver docker is healthy", version=version)
-        self._version, self._away_since_s = version, None
-        self._lost.clear()
+        self._version, self._is_silent = version, False
 
     async def _remove_leftovers(self) -> None:
         if self._version:
@@ -141,37 +138,33 @@ class Docker:
     @asynccontextmanager
     async def running(self, start: Start) -> AsyncIterator[Run]:
         self._unreleased.discard(start.assignment.id)
-        config = config_of(start)
-        network = shared_network(start)
-        holder = "" if network is None else f"nomad_init_{start.assignment.id}"
-        body = plan_container(start, config, holder)
-        try:
-            body["Image"] = await self._image(start, config)
-            if network is not None:
-                image = await self._image(start, DockerConfig(self._spec.infra_image))
-                plan = plan_network(start, network) | {"Image": image}
-                await self._hold_network(start, holder, plan)
-            id_ = await self._start(start, body)
-        except EngineError as error:
-            raise TemporaryLaunchError(f"Failed to start container: {error}") from None
+        until_s, is_noted = self._clock.monotonic_s() + START_S_MAX, False
+        while True:
+            try:
+                id_ = await self._start_with_network(start)
+                break
+            except EngineError as error:
+                failure = TemporaryLaunchError(f"Failed to start container: {error}")
+                if error.status or self._clock.monotonic_s() >= until_s:
+                    raise failure from None
+            if not is_noted:
+                start.note("Waiting for Docker to answer")
+                is_noted = True
+            with suppress(TimeoutError):
+                await asyncio.wait_for(start.until_stopped(), CHECK_EVERY_S)
+                raise failure
         async with self._following(id_, start) as run:
             yield run
 
     @asynccontextmanager
     async def taken_up(self, start: Start, /) -> AsyncIterator[Run | None]:
-        """Wait for a daemon that is away, as a run does: the container may live on."""
         self._unreleased.discard(start.assignment.id)
-        found = None
-        while not self._lost.is_set():
+        while True:
             with suppress(EngineError):
-                found = await self._find(start, _name_of(start))
-                if found is not None and found["State"] == "paused":
-                    await self._engine.call(
-                        "POST", f"/containers/{found['Id']}/unpause"
-                    )
+                found = await self._find_left(start)
                 break
             await self._clock.sleep(CHECK_EVERY_S)
-        if found is None or found["State"] == "created":
+        if found is None:
             yield None
             return
         if found["State"] == "exited" and found["Labels"].get(BOOT_LABEL) != boot_id():
@@ -181,8 +174,22 @@ class Docker:
             yield None
             return
         async with self._following(found["Id"], start) as run:
-            run.has_ended = found["State"] not in _ALIVE
+            run.has_ended = found["State"] not in (*_ALIVE, "created")
+            if found["State"] == "paused":
+                run.resume()
             yield run
+
+    async def _find_left(self, start: Start) -> dict[str, Any] | None:
+        """Return the task's container, if that was ever started."""
+        if start.run_id and self._is_silent:  # it may run, and so needs its checks
+            return {"Id": start.run_id, "State": "paused"}
+        found = await self._find(start, _name_of(start))
+        return found if found and await self._was_started(found["Id"]) else None
+
+    async def _was_started(self, id_: str) -> bool:
+        """Unlike a list, this waits for a start that the daemon is still working on."""
+        shown = await self._engine.call_if_there("GET", f"/containers/{id_}/json")
+        return shown is not None and shown["State"]["Status"] != "created"
 
     async def allocation_ids(self) -> set[str] | None:
         try:
@@ -203,21 +210,28 @@ class Docker:
 
     @asynccontextmanager
     async def _following(self, id_: str, start: Start) -> AsyncIterator[Container]:
-        run = Container(
-            self._engine, id_, start, self._lost.wait, self._lock(start), self._clock
-        )
+        run = Container(self._engine, id_, start, self._lock(start), self._clock)
         is_kept = self._directory.keeps_tasks
         try:
             yield run
             is_kept = False  # it has ended; else the agent is ending
         finally:
             await run.close()
-            if not is_kept and self._lost.is_set():
-                self._unwanted.add(id_)
-            elif not is_kept:
+            if not is_kept:
                 await self._try_to_remove(id_)
 
     # Steps of a start
+
+    async def _start_with_network(self, start: Start) -> str:
+        config, network = config_of(start), shared_network(start)
+        holder = "" if network is None else f"nomad_init_{start.assignment.id}"
+        body = plan_container(start, config, holder)
+        body["Image"] = await self._image(start, config)
+        if network is not None:
+            image = await self._image(start, DockerConfig(self._spec.infra_image))
+            plan = plan_network(start, network) | {"Image": image}
+            await self._hold_network(start, holder, plan)
+        return await self._start(start, body)
 
     async def _image(self, start: Start, config: DockerConfig) -> str:
         getting = asyncio.create_task(self._images.get(start, config))
@@ -249,11 +263,20 @@ class Docker:
             try:
                 async with self._unchanging(start, inside):
                     _refuse_links(inside, allocation)
-                    await self._engine.call("POST", f"/containers/{id_}/start")
+                    await self._start_once(id_)
             except (EngineError, LaunchError):
                 await self._try_to_remove(id_)
                 raise
         return id_
+
+    async def _start_once(self, id_: str) -> None:
+        """Without an answer the task may run, or have finished. Only Docker can tell."""
+        try:
+            await self._engine.call("POST", f"/containers/{id_}/start")
+        except EngineError as error:
+            was_started = partial(self._was_started, id_)
+            if error.status or not await answered(was_started, self._clock):
+                raise
 
     @asynccontextmanager
     async def _unchanging(
@@ -278,15 +301,19 @@ class Docker:
 
     async def _pause(self, start: Start, id_: str) -> None:
         try:
-            await self._engine.call("POST", f"/containers/{id_}/pause")
+            # A pause that was given up could take effect after its `_unpause`.
+            await self._engine.call("POST", f"/containers/{id_}/pause", wait_s_max=None)
         except EngineError:  # no matter if it has just ended
             found = await self._own(start.assignment.id)
             if any(one["Id"] == id_ and one["State"] == "running" for one in found):
                 raise
 
     async def _unpause(self, id_: str) -> None:
+        call = partial(self._engine.call, wait_s_max=CHECK_S_MAX)
         try:
-            await self._engine.call("POST", f"/containers/{id_}/unpause")
+            await answered(
+                lambda: call("POST", f"/containers/{id_}/unpause"), self._clock
+            )
         except EngineError as error:
             log.warning("container not resumed", container=id_, error=str(error))
 
@@ -361,7 +388,9 @@ class Docker:
         """Stop a container in its own way, and remove it with its anonymous volumes."""
         path = f"/containers/{id_}"
         try:
-            shown = await self._engine.call("GET", f"{path}/json")
+            shown = await self._engine.call(
+                "GET", f"{path}/json", wait_s_max=CHECK_S_MAX
+            )
             if shown["State"]["Running"]:
                 wait_s_max = CALL_S_MAX + (shown["Config"].get("StopTimeout") or 0)
                 await self._engine.call("POST", f"{path}/stop", wait_s_max=wait_s_max)

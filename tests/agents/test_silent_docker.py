@@ -1,0 +1,180 @@
+"""The machine's agent while its Docker daemon, which is in memory, hangs or is stopped."""
+
+import asyncio
+import time
+
+import pytest
+
+from nodestate.agents.host import service
+from nodestate.agents.host.drivers.docker import (
+    commands,
+    container as docker_run,
+    driver as docker,
+)
+from nodestate.agents.host.health import checks
+from tests.agents.test_docker import container, engine, idle  # noqa: F401  fixtures
+from tests.waiting import soon
+
+pytestmark = pytest.mark.slow
+
+MS = 1_000_000
+
+
+@pytest.fixture
+def node(idle, monkeypatch):  # noqa: F811  a fixture
+    """A node on which each of the driver's limits is over within moments."""
+    for module, name in (
+        (docker, "CHECK_S_MAX"),
+        (docker_run, "ANSWER_S_MAX"),
+        (commands, "KILL_S_MAX"),
+        (service, "SILENT_DRIVER_S_MAX"),
+    ):
+        monkeypatch.setattr(module, name, 0.2, raising=False)
+    idle.engine.has_live_restore = True
+    return idle
+
+
+@pytest.fixture(params=["hung", "stopped"])
+def silence(request, node):
+    """Return what silences the daemon, and what brings it back."""
+
+    async def hang():
+        node.engine.is_awake.clear()
+
+    async def wake():
+        node.engine.is_awake.set()
+
+    is_hung = request.param == "hung"
+    return (hang, wake) if is_hung else (node.engine.stop, node.engine.start)
+
+
+async def noticed(node):
+    await soon(lambda: node.agent._registered and not node.is_healthy())
+    await asyncio.sleep(0.1)
+
+
+async def running(node, kind, *tasks, **group):
+    node.add(kind, *(tasks or [container()]), **group)
+    await node.becomes("running")
+    return node.engine.running()
+
+
+def exit_codes(node):
+    events = node.stored.task_states["web"].events
+    return [one.exit_code for one in events if one.type == "Terminated"]
+
+
+async def test_an_end_during_the_silence_is_reported_afterwards(node, silence):
+    async with node.running():
+        web = await running(node, "batch")
+        await silence[0]()
+        web.end(0)
+        await noticed(node)
+        assert node.events() == ["Received", "Started"]
+
+        await silence[1]()
+        await node.becomes("complete")
+        await soon(node.is_healthy)
+
+    assert exit_codes(node) == [0]
+
+
+async def test_a_stop_waits_for_docker_and_then_grants_the_kill_timeout(node, silence):
+    async with node.running():
+        web = await running(
+            node, "service", container(fields={"KillTimeout": 200 * MS})
+        )
+        taken, take = [], web.take
+        web.take = lambda one: (
+            taken.append(time.monotonic()) or (one == "9" and take(one))
+        )
+        await silence[0]()
+        node.stop()
+        await asyncio.sleep(0.3)
+        assert node.stored.client_status == "running"
+
+        await silence[1]()
+        await node.becomes("complete")
+
+    assert taken[1] - taken[0] > 0.15
+
+
+async def test_a_start_waits_for_docker_and_uses_up_no_restart(node, silence):
+    async with node.running():
+        await soon(lambda: node.agent._registered)
+        await silence[0]()
+        node.add("batch", container())
+        await noticed(node)
+        await silence[1]()
+        await node.becomes("running")
+
+        assert "Restarting" not in node.events()
+
+
+@pytest.mark.parametrize("end", ["stop", "limit"])
+async def test_a_start_waits_no_longer_than_a_stop_or_its_limit(node, monkeypatch, end):
+    monkeypatch.setattr(docker, "START_S_MAX", 0 if end == "limit" else 99)
+    async with node.running():
+        await soon(lambda: node.agent._registered)
+        await node.engine.stop()
+        node.add("batch", container())
+        if end == "stop":
+            await soon(lambda: node.stored.task_states and "Driver" in node.events())
+            node.stop()
+        await node.becomes("complete" if end == "stop" else "failed")
+
+
+@pytest.mark.parametrize("has_started", [False, True])
+async def test_a_start_whose_answer_is_lost_runs_the_task_once(node, has_started):
+    async def die(one):
+        del node.engine.before["start"]
+        one.state = "running" if has_started else "created"
+        started.set()
+        await asyncio.Event().wait()
+
+    started, node.engine.before["start"] = asyncio.Event(), die
+    async with node.running():
+        node.add("batch", container())
+        await started.wait()
+        await node.engine.stop()
+        await noticed(node)
+        await node.engine.start()
+        await node.becomes("running")
+
+        assert node.engine.calls.count(("start", "web")) == (not has_started)
+        assert "Restarting" not in node.events()
+
+
+async def test_a_sibling_that_was_paused_for_a_start_is_resumed_afterwards(node):
+    async def die(_):
+        del node.engine.before["unpause"]
+        asked.set()
+        await asyncio.Event().wait()
+
+    asked, node.engine.before["unpause"] = asyncio.Event(), die
+    first = {"Lifecycle": {"Hook": "prestart", "Sidecar": True}}
+    async with node.running():
+        node.add("service", container("side", first), container(volumes=["local/a:/a"]))
+        await asked.wait()
+        await node.engine.stop()
+        await noticed(node)
+        await node.engine.start()
+
+        await soon(lambda: node.engine.running("side"))
+
+
+async def test_a_script_check_that_docker_cannot_run_keeps_its_verdict(
+    node, monkeypatch, silence
+):
+    monkeypatch.setattr(checks, "FIRST_RUN_S_MAX", 0.01)
+    check = {"Name": "up", "Type": "script", "Command": "0", "Interval": 1000 * MS}
+    listed = {"Name": "web", "PortLabel": "http", "Checks": [check]}
+    async with node.running(keeps_tasks=True):
+        await running(node, "service", container(fields={"Services": [listed]}))
+        (runner,) = node.agent.allocations[node.stored.id]._runners.values()
+        await silence[0]()
+        checking = asyncio.create_task(runner.run_script(checks.Script(("0",), 0.1)))
+        await asyncio.sleep(0.5)
+        await silence[1]()
+
+        assert await checking == (0, "")
