@@ -757,6 +757,43 @@ async def test_a_template_with_once_is_rendered_once_under_any_agent(node, host)
     await starts_with(host, "first", "first")
 
 
+@pytest.mark.parametrize(
+    ("left", "word"), [("WORD=first", "first"), (None, "second"), ("?", "second")]
+)
+@virtual
+async def test_a_template_with_once_outlasts_a_reboot_if_its_file_does(
+    node, host, left, word
+):
+    host.start(node)
+    run(host, block(Once=True))
+    await starts_with(host, "first")
+    host.client.put(a="second")
+
+    node.machine.reboot()
+    for path in (*host.files.rglob(".templates-*"), host.files / "web/local/env"):
+        path.unlink()
+    if left:
+        (host.files / "web/local/env").write_text(left)
+    host.restart()
+
+    await starts_with(host, "first", word)
+
+
+@virtual
+async def test_a_template_with_once_replaces_a_file_from_before_the_first_start(
+    node, host
+):
+    host.start(node)
+    host.client.words = {}
+    run(host, block(Once=True))
+    await tells(host, "Missing: ")
+    (host.files / "web/local/env").write_text("WORD=inherited")
+    host.restart()
+    host.client.put(a="first")
+
+    await starts_with(host, "first")
+
+
 @virtual
 async def test_a_template_with_once_waits_for_its_input_and_then_reads_no_more(
     node, host

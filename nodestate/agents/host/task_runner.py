@@ -405,6 +405,7 @@ class TaskRunner:
             fail=partial(self.note, tasks.KILLING, fails=True),
             until=recorder.until,
             wake=recorder.wake,
+            has_started=self.task.state.started_at.ns > 0,
         )
         self._templates = TaskTemplates(
             recorder.record.assignment, self._spec(), site.node, control, site.renderer

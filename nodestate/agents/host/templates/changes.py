@@ -31,6 +31,8 @@ class TaskControl(NamedTuple):
     until: Callable[[Callable[[], bool]], Awaitable[None]]
     wake: Callable[[], None]
     """Has `until` look again."""
+    has_started: bool
+    """Whether the task has run in this allocation before."""
 
 
 async def tell_task(

@@ -4,7 +4,7 @@ A fault before the first start fails the task. Later faults are told in events, 
 keeps its last rendering: one bad variable must not stop every instance of a job at once.
 A record says what the task has been told, so that the next agent neither repeats a restart
 nor misses one, and can start the task while no server answers. The record is in memory if the
-task's secrets are, so a task that has lost those waits for a new rendering.
+task's secrets are, so a task that has lost those waits for a new rendering, unless `once`.
 """
 
 import asyncio
@@ -367,8 +367,22 @@ class TaskTemplates:
                 file.block = replace(block, envvars=True)
             if block.once and destination.name in self._record.told:
                 file.keep_earlier()
+            elif block.once and self._control.has_started:  # a reboot took the record
+                with suppress(TemplateFileError, EnvFileError):
+                    self._take_over(file)
             files[destination.name] = file
         return list(files.values())
+
+    def _take_over(self, file: _File) -> None:
+        name, record = file.destination.name, self._record
+        if file.block.envvars:
+            text = file.destination.read(OUTPUT_BYTES_MAX).decode(
+                errors="surrogateescape"
+            )
+            record.environments[name] = parse_env_file(text)
+            record.environment |= record.environments[name]
+        file.keep_earlier()
+        record.told[name] = file.digest
 
     async def _render_what_is_due(self) -> None:
         now_s = self._clock.monotonic_s()
