@@ -156,6 +156,10 @@ class UnreachableError(NodestateError):
     """No server answered, and the request is safe to repeat."""
 
 
+class OtherClusterError(UnreachableError):
+    """A server has answered, but of another cluster than the request has named."""
+
+
 class ConfigError(NodestateError):
     """A setting cannot be used; the text names the setting and the value."""
 

@@ -87,7 +87,10 @@ class Uplink:
         connections: Any = self
         calls = Transport(connections, [address], ONCE, clock=clock, ids=ids)
         client: Any = SimpleNamespace(
-            addresses=[address], agents=Agents(calls), nodes=Nodes(calls)
+            addresses=[address],
+            agents=Agents(calls),
+            nodes=Nodes(calls),
+            stay_with=lambda _: None,
         )
         return HttpLink(client, join_secret)
 

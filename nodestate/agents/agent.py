@@ -166,9 +166,13 @@ class NodeAgent:
         return self._twin_countdown > 0
 
     @property
+    def ttl_end_s(self) -> float:
+        return self._heard_s + self._ttl_s
+
+    @property
     def overdue_s(self) -> float:
         """Return the seconds since the TTL ran out; negative before that."""
-        return self._clock.monotonic_s() - self._heard_s - self._ttl_s
+        return self._clock.monotonic_s() - self.ttl_end_s
 
     async def register(self, status: NodeStatus) -> None:
         """Register the node; raises if the servers refuse it."""
@@ -179,6 +183,18 @@ class NodeAgent:
         self.registered(written)
         self.bound_pool = written.node_pool or ""
         self._is_ready = status is NodeStatus.READY
+
+    async def update(self) -> bool:
+        """Register a ready node anew, and say whether that was done.
+
+        It must not bring back a node that is down, nor a driver whose ends are untold.
+        """
+        await self._wait_for_lost(lambda one: one.assignment.is_batch)
+        if not self._is_ready or self.overdue_s > 0:
+            return False
+        async with asyncio.timeout(LATE_S - self.overdue_s):
+            await self.register(NodeStatus.READY)
+        return True
 
     async def join(self, *, has_joined_before: bool) -> None:
         """Register once a server answers. Raise a refusal, unless the node `is_removed`."""
@@ -322,12 +338,7 @@ class NodeAgent:
             await self._servers.pause(RETRY_S)
         while not await self._pulls(0):
             await self._servers.pause(RETRY_S)
-        until_s = self._clock.monotonic_s() + END_WAIT_S_MAX
-        while self._clock.monotonic_s() < until_s and any(
-            one.assignment.client_status == LOST and one.may_have_ended
-            for one in self._unsettled.values()
-        ):
-            await self._clock.sleep(REPORT_EVERY_S)
+        await self._wait_for_lost(lambda one: one.may_have_ended)
         await self._succeeds(self._send_unreported())
         has_work = any(one.assignment.is_wanted for one in self.machines.values())
         if self.before_work is not None and not has_work:
@@ -340,6 +351,14 @@ class NodeAgent:
         while not await self._heartbeat(NodeStatus.READY):
             await self._servers.pause(RETRY_S)
         self._is_ready, self.was_gone = True, False
+
+    async def _wait_for_lost(self, is_awaited: Callable[[Work], bool]) -> None:
+        until_s = self._clock.monotonic_s() + END_WAIT_S_MAX
+        while self._clock.monotonic_s() < until_s and any(
+            one.assignment.client_status == LOST and is_awaited(one)
+            for one in self._unsettled.values()
+        ):
+            await self._clock.sleep(REPORT_EVERY_S)
 
     async def _send_heartbeats(self, status: NodeStatus) -> None:
         """Send heartbeats; the first is jittered to spread out a fleet."""
@@ -374,6 +393,10 @@ class NodeAgent:
                 return False
             except NodestateError:
                 return False  # counted by whoever asked
+        if self._is_ready and not written.heartbeat_ttl and self._communicating:
+            self._is_ready = False  # the servers have marked the node down
+            self._communicating.cancel()
+            return False
         self._tally.heartbeat_count += 1
         self._receipt = written.receipt or self._receipt
         self._twin_countdown = (
@@ -390,7 +413,8 @@ class NodeAgent:
         return True
 
     def _beat(self, status: NodeStatus) -> Awaitable[NodeWritten]:
-        node = replace(self.identity, receipt=self._receipt)
+        is_ready = self._is_ready and status is NodeStatus.READY
+        node = replace(self.identity, receipt=self._receipt, is_ready=is_ready)
 
         async def beat(link: Link) -> NodeWritten:
             try:

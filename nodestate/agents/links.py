@@ -1,7 +1,8 @@
 """An agent's calls to one server, and their HTTP implementation."""
 
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager
+from functools import partial
 from http import HTTPStatus
 from typing import Final, Protocol
 
@@ -11,8 +12,8 @@ from nodestate.agents.assignments import Assignment, Listing, Report
 from nodestate.agents.identities import Identity
 from nodestate.client import Client, Query
 from nodestate.client.decoding import decode_answer
-from nodestate.client.transport import Reply
-from nodestate.errors import ResponseError
+from nodestate.client.transport import IS_FOR_ANY_CLUSTER, Reply
+from nodestate.errors import OtherClusterError, ResponseError, is_temporary
 from nodestate.model.node import Condition
 from nodestate.model.service import ServiceInstance
 from nodestate.ports import AgentSocket
@@ -62,7 +63,11 @@ class Link(Protocol):
 
 
 class HttpLink:
-    """A `Link` over the HTTP API."""
+    """A `Link` over the HTTP API.
+
+    After `client.stay_with`, any other cluster is unreachable: an empty one would have all
+    work stopped. It may answer only if it knows the node's secret or made its join token.
+    """
 
     address = ""
 
@@ -71,21 +76,30 @@ class HttpLink:
     ) -> None:
         """Take the join secret, or a function that is asked at each registration."""
         self.address = client.addresses[0]
+        self.client = client
         self._agents = client.agents
         self._nodes = client.nodes
         self._join_secret = join_secret
 
     async def register(self, node: Identity, status: str, now_ns: int) -> NodeWritten:
-        secret = self._join_secret
-        return await self._agents.register(
-            node.registration(status, now_ns),
-            join_secret=secret() if callable(secret) else secret,
-        )
+        given, body = self._join_secret, node.registration(status, now_ns)
+        secret = given() if callable(given) else given
+        try:
+            return await self._agents.register(body, join_secret=secret)
+        except OtherClusterError as other:
+            with _asking_all_the_same(other):
+                if not secret:  # without ACLs, any cluster would take the registration
+                    await self._agents.heartbeat(node.node_id, node.secret_id, status)
+                return await self._agents.register(body, join_secret=secret)
 
     async def heartbeat(self, node: Identity, status: str) -> NodeWritten:
-        return await self._agents.heartbeat(
-            node.node_id, node.secret_id, status, node.receipt
-        )
+        said = node.node_id, node.secret_id, status, node.receipt
+        beat = partial(self._agents.heartbeat, *said, if_ready=node.is_ready)
+        try:
+            return await beat()
+        except OtherClusterError as other:
+            with _asking_all_the_same(other):
+                return await beat()
 
     async def pull(
         self, node: Identity, index: int, cursor: str, known: Mapping[str, Assignment]
@@ -215,6 +229,20 @@ class HttpLink:
         except _UNDECODABLE as error:
             raise ResponseError(HTTPStatus.OK, f"unexpected body: {error}") from error
         return Listing(read.index, assignments, read.cursor, read.is_partial)
+
+
+@contextmanager
+def _asking_all_the_same(other: OtherClusterError) -> Iterator[None]:
+    """Let another cluster answer. Its refusal says nothing about the node."""
+    token = IS_FOR_ANY_CLUSTER.set(True)
+    try:
+        yield
+    except ResponseError as error:
+        if is_temporary(error):
+            raise
+        raise OtherClusterError(f"{other} ({error.text})") from None
+    finally:
+        IS_FOR_ANY_CLUSTER.reset(token)
 
 
 def _decoded(entry: bytes) -> Assignment:

@@ -165,6 +165,10 @@ class Client:
     def namespace(self, name: str) -> None:
         self._connections.everywhere["namespace"] = name
 
+    def stay_with(self, cluster_id: str) -> None:
+        """Have servers of any other cluster refuse all further requests."""
+        self._connections.joined_id = cluster_id
+
     def allow_connections(self, count: int) -> None:
         """Raise the connection limit to `count`. Call before opening the client."""
         self._connections.limit = max(self._connections.limit, count)

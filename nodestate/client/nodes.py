@@ -432,12 +432,19 @@ class Agents(Part):
         )
 
     async def heartbeat(
-        self, node_id: str, secret_id: str, status: str = "", receipt: str = ""
+        self,
+        node_id: str,
+        secret_id: str,
+        status: str = "",
+        receipt: str = "",
+        *,
+        if_ready: bool = False,
     ) -> NodeWritten:
         """Send a heartbeat, optionally with a new status and the last answer's receipt."""
         body = written_out(SecretID=secret_id, Status=status, Receipt=receipt)
+        flags = {"IfReady": True} if if_ready else {}
         path = path_of("node", node_id, "heartbeat")
-        return await self._calls.question(path, body, NodeWritten)
+        return await self._calls.question(path, body | flags, NodeWritten)
 
     async def emit_events(
         self,

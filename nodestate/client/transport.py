@@ -41,6 +41,7 @@ from nodestate.clock import Clock, IdSource
 from nodestate.errors import (
     ConfigError,
     NodestateError,
+    OtherClusterError,
     OutcomeUnknownError,
     ResponseError,
     UnreachableError,
@@ -113,6 +114,7 @@ NO_PAST: Final = "this server cannot read the past: it is of an earlier release"
 WARNING_HEADER: Final = "X-Nodestate-Warning"
 REASON_HEADER: Final = "X-Nodestate-Reason"
 _REASON: Final = ContextVar("reason", default="")
+IS_FOR_ANY_CLUSTER: Final = ContextVar("is_for_any_cluster", default=False)
 
 
 @contextlib.contextmanager
@@ -339,6 +341,7 @@ class Connections:
         on_warning: Callable[[str], None] = log_warning,
     ) -> None:
         self.limit = limit
+        self.joined_id = ""
         self.warn_once = functools.lru_cache(WARNINGS_KEPT_MAX)(on_warning)
         self._headers = headers
         self.everywhere = dict(everywhere)
@@ -465,6 +468,8 @@ class Connections:
         headers = request.headers
         if reason := _REASON.get():
             headers = {**headers, REASON_HEADER: quote(reason, errors="replace")}
+        if self.joined_id and not IS_FOR_ANY_CLUSTER.get():
+            headers = {**headers, CLUSTER_HEADER: self.joined_id}
         try:
             response = await session.request(
                 request.method,
@@ -487,6 +492,11 @@ class Connections:
                 raise aiohttp.ServerDisconnectedError from error
             raise
         cluster_id = self._headers.get(CLUSTER_HEADER)
+        if response.status == 421 and (named := cluster_id or self.joined_id):
+            response.close()
+            raise OtherClusterError(
+                f"{url.origin()} is of another cluster than {named}"
+            )
         if cluster_id and response.headers.get(CLUSTER_HEADER) != cluster_id:
             response.close()
             raise UnreachableError(

@@ -88,6 +88,9 @@ class FakeClient:
         self.agents = self
         self.nodes = self
 
+    def stay_with(self, cluster_id):
+        self.joined_id = cluster_id
+
     def allow_connections(self, count):
         self.connection_count = max(self.connection_count, count)
 
@@ -119,9 +122,13 @@ class FakeClient:
             raise ResponseError(403, REGISTER_SECRET_MISMATCH)
         return written
 
-    async def heartbeat(self, node_id, secret_id, status="", receipt=""):
+    async def heartbeat(
+        self, node_id, secret_id, status="", receipt="", if_ready=False
+    ):
         self._ask()
         self._check(node_id, secret_id)
+        if if_ready and self.cluster.statuses.get(node_id, "ready") != "ready":
+            return NodeWritten()
         now_s = self.cluster.clock.monotonic_s()
         self.cluster.heartbeats.append((now_s, node_id, status))
         self.cluster.statuses[node_id] = status or "ready"

@@ -76,8 +76,8 @@ async def test_heartbeats_come_within_the_ttl(world):
 async def test_a_node_registers_again_when_a_heartbeat_says_so(world):
     heartbeat, register, registered = world.client.heartbeat, world.client.register, []
 
-    async def ask_for_it(*arguments):
-        return replace(await heartbeat(*arguments), register_again=not registered)
+    async def ask_for_it(*words, **flags):
+        return replace(await heartbeat(*words, **flags), register_again=not registered)
 
     async def note(node, join_secret=""):
         registered.append(node["Status"])

@@ -604,3 +604,15 @@ async def test_a_receipt_of_an_earlier_term_proves_nothing(world, services, time
 @pytest.mark.parametrize("receipt", ["7:1:999", "x", ":" * 9])
 async def test_a_receipt_of_another_leader_proves_nothing(services, timer, receipt):
     assert not await twins_among(services, "AbbAbAb", {"a": receipt})
+
+
+@pytest.mark.parametrize("is_down", [False, True])
+async def test_a_heartbeat_if_ready_brings_no_node_back(
+    world, services, timer, is_down
+):
+    await world.clock.step(OWN_S + 1 if is_down else 1)
+
+    answer = await ask(services, replace(heartbeat_of(1), if_ready=True))
+
+    assert (answer.ttl_ns == 0, world.down() == {1}) == (is_down, is_down)
+    assert not world.proposed(UpdateNodeStatus)

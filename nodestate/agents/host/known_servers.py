@@ -59,13 +59,16 @@ class KnownServers:
                 self._machine.store.read(FILE) or b"", type=_Kept
             )
             self._joined_id = kept.joined_id
+            is_own = kept.node_id == self._machine.node_id
+            if is_own and set(kept.given) & set(self.given):
+                self._stay()
             # With other given addresses, the node may be meant for another cluster.
             if kept.given == self.given:
                 await self._link(kept.cluster)
                 self._kept, self._cluster = kept, kept.cluster
         except (OSError, ValueError, RecursionError, NodestateError):
             return False
-        return kept.node_id == self._machine.node_id
+        return is_own
 
     def hear(self, written: NodeWritten) -> None:
         """Note the servers of an answer, unless no given port is theirs, as behind a proxy."""
@@ -75,7 +78,12 @@ class KnownServers:
         ):
             self._cluster = cluster
         self._joined_id = cluster.id if cluster else ""
+        self._stay()
         self._heard.set()
+
+    def _stay(self) -> None:
+        for link in self.links[: len(self.given)]:
+            link.client.stay_with(self._joined_id)
 
     async def to_own_cluster(self, link: Link) -> Link:
         """Return a link to the same address on which only the node's cluster can answer."""
