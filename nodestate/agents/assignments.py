@@ -13,6 +13,7 @@ from nodestate.model.allocation import (
     DeploymentStatus,
     DesiredTransition,
     TaskState,
+    Wait,
 )
 from nodestate.model.batch import Parameterized
 from nodestate.model.deployment import system_update
@@ -57,6 +58,7 @@ class Assignment(Record, frozen=True, kw_only=True):
     deployment_id: str = ""
     deployment_status: DeploymentStatus | None = None
     previous_allocation: str = ""
+    waits_for: Wait | None = None
     alloc_modify_index: int = 0
     modify_time: int = 0
     removed: bool = False

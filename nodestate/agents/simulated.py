@@ -7,6 +7,7 @@ steps are the same however often it is polled.
 from collections.abc import Collection
 from enum import StrEnum
 from functools import partial
+from typing import Final
 
 from msgspec.structs import replace
 from typing_extensions import override
@@ -35,6 +36,7 @@ from nodestate.model.allocation import (
     RUNNING,
     UNKNOWN,
     DeploymentStatus,
+    Wait,
 )
 from nodestate.model.job import POSTSTOP, SIMULATED_FAILURE
 from nodestate.model.text import Timestamp
@@ -43,11 +45,15 @@ from nodestate.model.text import Timestamp
 class Phase(StrEnum):
     """Where an allocation is on its node."""
 
+    WAITING = "waiting"
     STARTING = "starting"
     RUNNING = "running"
     RESTARTING = "restarting"
     STOPPING = "stopping"
     OVER = "over"
+
+
+_UNDER_WAY: Final = (Phase.STARTING, Phase.RUNNING, Phase.RESTARTING)
 
 
 class TaskMachine(Work):
@@ -118,6 +124,11 @@ class TaskMachine(Work):
             self._judged_from_ns = self._updated_ns = now_ns
         if assignment.max_run_ns != self.assignment.max_run_ns:
             self._limit_known_ns = now_ns
+        if (
+            self.phase is Phase.WAITING
+            and assignment.waits_for != self.assignment.waits_for
+        ):
+            self._wait(assignment.waits_for, now_ns)
         super().see(assignment, now_ns)
         self._health_ns = self._health_limits_ns()
 
@@ -144,6 +155,10 @@ class TaskMachine(Work):
                 name: received(now_ns) for name in self.assignment.task_names
             }
             self._revision += 1
+        has_run = any(task.started_at.ns for task in self._tasks.values())
+        if self.assignment.waits_for and not has_run:
+            self._wait(self.assignment.waits_for, now_ns)
+            return
         if states == {DEAD} or PENDING in states or not states:
             due_ns = now_ns + self._fate().start_ns
             self._enter(Phase.STARTING, due_ns, self._status_of_all())
@@ -156,8 +171,18 @@ class TaskMachine(Work):
 
     # Steps
 
+    def _wait(self, wait: Wait | None, now_ns: int) -> None:
+        limit_ns = wait.limit if wait else 0
+        scaled_ns = self._behaviour.scaled_ns
+        due_ns = None if limit_ns is None else now_ns + scaled_ns(limit_ns)
+        self._enter(Phase.WAITING, due_ns, PENDING)
+
     def _step(self, at_ns: int) -> None:
         match self.phase:
+            case Phase.WAITING:
+                self._judged_from_ns = self._began_ns = at_ns
+                self._enter(Phase.STARTING, at_ns + self._fate().start_ns)
+                return
             case Phase.STARTING | Phase.RESTARTING:
                 self._start(at_ns)
             case Phase.RUNNING:
@@ -223,7 +248,7 @@ class TaskMachine(Work):
 
     def _health_due_ns(self) -> int | None:
         """Return when health is decided: at the minimum healthy time or the deadline."""
-        if not self._is_health_open() or self.is_stopping or self.is_over:
+        if not self._is_health_open() or self.phase not in _UNDER_WAY:
             return None
         assert self._health_ns is not None
         healthy_ns, deadline_ns = self._health_ns
@@ -276,7 +301,7 @@ class TaskMachine(Work):
 
     def _limit_due_ns(self) -> int | None:
         limit_ns = self.assignment.max_run_ns
-        if limit_ns is None or self.is_stopping or self.is_over:
+        if limit_ns is None or self.phase not in _UNDER_WAY:
             return None
         due_ns = self._began_ns + self._behaviour.scaled_ns(limit_ns)
         return max(due_ns, self._limit_known_ns)

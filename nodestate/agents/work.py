@@ -200,6 +200,8 @@ class Work(ABC):
         description = DESCRIPTIONS[self.client_status]
         if self.client_status == COMPLETE and self.is_timed_out:
             description = TIMED_OUT
+        elif self.client_status == PENDING and (wait := self.assignment.waits_for):
+            description = wait.text
         report = Report(
             id=self.assignment.id,
             node_id=self.assignment.node_id,

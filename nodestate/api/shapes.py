@@ -355,6 +355,7 @@ def encode_allocation(allocation: Allocation, job: msgspec.Raw) -> bytes:
             alloc_modify_index=allocation.alloc_modify_index,
             network_status=allocation.network_status,
             alloc_states=allocation.alloc_states,
+            waits_for=allocation.waits_for or ABSENT,
             create_time=allocation.create_time,
             modify_time=allocation.modify_time,
         )
@@ -397,6 +398,7 @@ def encode_allocation_stub(
             modify_index=allocation.modify_index,
             create_time=allocation.create_time,
             modify_time=allocation.modify_time,
+            waits_for=allocation.waits_for or ABSENT,
             allocated_resources=(
                 _shown_allocated(allocation.allocated_resources)
                 if shows_resources

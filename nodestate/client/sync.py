@@ -514,6 +514,7 @@ class SyncAllocations(_SyncPart):
     watch = _iterating(Allocations.watch)
     read = SyncRead(Allocations.read)
     stop = _blocking(Allocations.stop)
+    start = _blocking(Allocations.start)
 
 
 class SyncTasks(_SyncPart):

@@ -346,6 +346,14 @@ class Allocations(Part):
         )
         return reply.decoded(JobWritten)
 
+    async def start(
+        self, allocation_id: str, *, idempotency_key: str = ""
+    ) -> JobWritten:
+        """Let an allocation start, although its predecessor has not ended."""
+        path = path_of("allocation", allocation_id, "start")
+        reply = await self._calls.change(path, {}, key=idempotency_key)
+        return reply.decoded(JobWritten)
+
 
 class EvaluationListOptions(NamespacedListOptions, total=False):
     """Which evaluations to list: those of a job, or with a status."""

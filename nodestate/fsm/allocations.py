@@ -14,13 +14,13 @@ from nodestate.fsm.buckets import Headcount
 from nodestate.fsm.deployments import with_counters
 from nodestate.fsm.disconnects import (
     after_report,
-    after_undone_stop,
     decide_no_longer_unknown,
     disconnect_of,
     has_ended_early,
     reconnected,
     refuse_report,
 )
+from nodestate.fsm.ends import CUT_SHORT, failed_if_cut_short
 from nodestate.fsm.evaluations import Cause, make_evaluation
 from nodestate.fsm.handovers import (
     copy_ids_of,
@@ -89,7 +89,11 @@ from nodestate.model.outcome import (
     Refused,
     RefusedReport,
 )
-from nodestate.model.versions import DEFAULT_DEPLOYMENTS_VERSION, DEPLOYMENTS_VERSION
+from nodestate.model.versions import (
+    CUT_SHORT_VERSION,
+    DEFAULT_DEPLOYMENTS_VERSION,
+    DEPLOYMENTS_VERSION,
+)
 
 # Drain limits
 #
@@ -213,7 +217,7 @@ def decide_report_allocations(
             stored = reported.get(sent.id) or state.allocations.get(sent.id)
             if stored is None or stored.node_key != report.key:
                 continue
-            news = after_undone_stop(state, stored, sent)
+            news = failed_if_cut_short(state, stored, sent)
             if state.version >= DEPLOYMENTS_VERSION and _is_overtaken(stored, sent):
                 news = replace(
                     sent,
@@ -358,13 +362,15 @@ def _leaves_gap(state: State, ended: Allocation) -> bool:
     """Say whether this report of its end calls for a replacement that no policy covers.
 
     It is complete though still wanted. Or it was lost, and its replacement has been waiting
-    for the agent to stop it.
+    for the agent to stop it. Or it was cut short, and either waits for room or has failed.
     """
     stored = state.allocations[ended.id]
     if state.version < DEFAULT_DEPLOYMENTS_VERSION or ended.next_allocation:
         return False
     if stored.is_unknown or stored.client_status == ended.client_status:
         return False
+    if state.version >= CUT_SHORT_VERSION and ended.client_description == CUT_SHORT:
+        return True
     if stored.client_status == LOST:
         return bool(disconnect_of(ended, state.job_of(ended)).stop_on_client_after)
     return not ended.is_server_terminal and has_ended_early(ended, state.job_of(ended))

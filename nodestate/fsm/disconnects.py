@@ -16,12 +16,11 @@ from nodestate.fsm.state import State
 from nodestate.model.allocation import (
     COMPLETE,
     FAILED,
+    LOST,
     RUNNING,
-    TIMED_OUT,
     UNKNOWN,
     Allocation,
     AllocState,
-    ReportedAllocation,
 )
 from nodestate.model.encoding import TIME_NS_MAX
 from nodestate.model.evaluation import EVAL_CANCELED, Trigger
@@ -38,15 +37,16 @@ from nodestate.model.node import NodeKey, NodeStatus
 from nodestate.model.outcome import RefusalCode, Refused
 from nodestate.model.settings import StateVersion
 from nodestate.model.text import NANOSECONDS, Timestamp
-from nodestate.model.versions import RECONNECTS_VERSION, UNDONE_STOPS_VERSION
+from nodestate.model.versions import RECONNECTS_VERSION
 
 ALLOC_STATES_MAX: Final = 10
 """How many disconnects and reconnects an allocation remembers, the newest ones."""
+KILL_NS_MIN: Final = 5 * NANOSECONDS
+"""The least time that an agent is given to stop an allocation's tasks."""
 
 NODE_DISCONNECTED: Final = "alloc is unknown since its node is disconnected"
 TIMEOUT: Final = "created for delayed disconnect timeout"
 NOTHING_UNKNOWN: Final = "no allocation is unknown any more"
-CUT_SHORT: Final = "Tasks were killed before their work was done"
 TASK_KILLED: Final = "Killed"
 """The type of the task event that follows a kill."""
 
@@ -76,6 +76,27 @@ def has_ended_early(allocation: Allocation, job: Job | None) -> bool:
         if lifecycles.get(name) is None
     ]
     return bool(were_killed) and all(were_killed)
+
+
+def stopped_by_agent_at_ns(allocation: Allocation, job: Job | None, now_ns: int) -> int:
+    """Return by when the agent of a lost allocation has stopped it on its own.
+
+    That is 0 without `stop_after_client_disconnect` in `job`, the version that it runs. An
+    allocation that is not marked as lost yet counts as lost at `now_ns`.
+    """
+    group = None if job is None else job.group(allocation.task_group)
+    if group is None or not (after_ns := group.on_disconnect.stop_on_client_after):
+        return 0
+    silent_since_ns = (
+        allocation.modify_time if allocation.client_status == LOST else now_ns
+    )
+    if allocation.alloc_states and allocation.alloc_states[-1].value == UNKNOWN:
+        silent_since_ns = allocation.alloc_states[-1].time.ns
+    kill_ns = max(
+        (task.shutdown_delay + task.kill_timeout for task in group.tasks), default=0
+    )
+    stop_ns = (group.shutdown_delay or 0) + max(kill_ns, KILL_NS_MIN)
+    return min(silent_since_ns + after_ns + stop_ns, TIME_NS_MAX)
 
 
 def decide_silence(
@@ -175,44 +196,6 @@ def is_unconfirmed(state: State, allocation: Allocation) -> bool:
         allocation.create_index < index
         and not allocation.is_client_terminal
         and allocation.confirmed_restore != index + state.agent_index_offset
-    )
-
-
-def after_undone_stop(
-    state: State, stored: Allocation, sent: ReportedAllocation
-) -> ReportedAllocation:
-    """Return a report, as a failure if batch work was killed for a stop that a restore undid.
-
-    Agents report stopped work as complete, perhaps before they hear of the restore. Without
-    the stop in the state, that would read as success, and the work would never be done.
-    """
-    if (
-        state.version < UNDONE_STOPS_VERSION
-        or sent.client_status != COMPLETE
-        or sent.client_description == TIMED_OUT
-        or stored.client_status == COMPLETE
-        or (stored.is_server_terminal and not stored.is_client_terminal)
-        or not stored.job_type.runs_to_completion
-        or stored.create_index >= restore_index(state)
-    ):
-        return sent
-    job, states = state.job_of(stored), sent.task_states or {}
-    specs = group.tasks if job and (group := job.group(stored.task_group)) else ()
-    needed = [x for x in specs if x.leader] or [x for x in specs if not x.lifecycle]
-    killed = {
-        one.name: replace(task, failed=True)
-        for one in needed
-        if (task := states.get(one.name))
-        and task.events
-        and task.events[-1].type == TASK_KILLED
-    }
-    if not killed:
-        return sent
-    return replace(
-        sent,
-        client_status=FAILED,
-        client_description=CUT_SHORT,
-        task_states=states | killed,
     )
 
 

@@ -39,6 +39,7 @@ from nodestate.fsm.keys import WatchKey, evaluation_allocations_key, keys_of
 from nodestate.fsm.rules import DECIDE, EVOLVE, Decision
 from nodestate.fsm.state import NODES, State
 from nodestate.fsm.summaries import decide_job_summaries
+from nodestate.fsm.waits import with_waits
 from nodestate.model.command import (
     Command,
     FinishRestore,
@@ -139,7 +140,10 @@ def _decide(state: State, index: int, command: Command) -> Decision | Event | Re
     if isinstance(decided, Refused):
         return decided
     if isinstance(decided, Decision):
-        return replace(decided, events=_with_consequences(state, index, decided.events))
+        return replace(
+            decided,
+            events=_with_consequences(state, index, command.at_ns, decided.events),
+        )
     if (
         len(decided) == 1
         and isinstance(event := decided[0], NodeChanged)
@@ -148,7 +152,7 @@ def _decide(state: State, index: int, command: Command) -> Decision | Event | Re
         # Not only a shortcut: by every released rule, the instances on a disconnected
         # node keep their health when a heartbeat makes the node `initializing`.
         return event
-    return Decision(_with_consequences(state, index, decided))
+    return Decision(_with_consequences(state, index, command.at_ns, decided))
 
 
 def _decide_registrations(
@@ -159,14 +163,15 @@ def _decide_registrations(
     for registration in command.registrations:
         decided = nodes.decide_register(state, registration, cause)
         if not isinstance(decided, Refused):
-            decided = _with_consequences(state, index, decided)
+            decided = _with_consequences(state, index, command.at_ns, decided)
         yield registration, decided
 
 
 def _with_consequences(
-    state: State, index: int, decided: Sequence[Event]
+    state: State, index: int, at_ns: int, decided: Sequence[Event]
 ) -> list[Event]:
-    """Add what follows from events for the summaries of jobs, and for services."""
+    """Add what follows from events for waits, for the summaries of jobs, and for services."""
+    decided = with_waits(state, decided, index, at_ns)
     events = [*decided, *decide_job_summaries(state, decided, index)]
     if state.services:
         events += services.decide_followed_services(state, events, index)

@@ -37,7 +37,7 @@ from nodestate.model.acl import (
     secret_digest,
 )
 from nodestate.model.admission import Admission
-from nodestate.model.allocation import Allocation
+from nodestate.model.allocation import LOST, Allocation, InstanceName
 from nodestate.model.batch import PERIODIC_INFIX, LaunchCursor
 from nodestate.model.deployment import Deployment, ScalingHistory
 from nodestate.model.erasure import Erasure
@@ -154,6 +154,12 @@ def _launched_by(allocation: Allocation) -> JobKey | None:
     return JobKey((allocation.namespace, parent_id))
 
 
+def _instance_in_transit(one: Allocation) -> InstanceName | None:
+    """Return the instance of an allocation that waits, or that another may wait for."""
+    is_in_transit = one.waits_for or one.is_stopping or one.client_status == LOST
+    return one.instance if is_in_transit else None
+
+
 class State(Tables):
     """Everything that is replicated.
 
@@ -193,6 +199,7 @@ class State(Tables):
     allocations_by_evaluation = Grouped(allocations, attrgetter("eval_id"))
     live_allocation_counts = UnfinishedByJob(allocations)
     launched_allocations = SomeGrouped(allocations, _launched_by)
+    allocations_in_transit = SomeGrouped(allocations, _instance_in_transit)
     usage_by_node = UsageByNode(allocations)
 
     evaluations = Table[str, Evaluation](lambda one: one.id)

@@ -53,6 +53,7 @@ MIGRATING: Final = "alloc is being migrated"
 UPDATING: Final = "alloc is being updated due to job update"
 NODE_DOWN: Final = "alloc is lost since its node is down"
 NODE_TAINTED: Final = "alloc not needed as node is tainted"
+DONE_MEANWHILE: Final = "alloc not needed as its predecessor has finished the work"
 RESCHEDULED: Final = "alloc was rescheduled because it failed"
 STILL_WANTED: Final = ("", NODE_DOWN, DRAIN_CANCELLED, MIGRATING)
 """Desired descriptions of ended allocations whose instance the job still wants."""
@@ -67,6 +68,8 @@ _ON_PURPOSE: Final = frozenset({"Killing", "Restart Signaled"})
 _NOT_STARTED: Final = frozenset(
     {"Driver Failure", "Setup Failure", "Failed Validation", "Failed Artifact Download"}
 )
+
+InstanceName = tuple[str, str, str, str]
 
 
 # Allocated resources
@@ -353,6 +356,19 @@ class RescheduleTracker(Record, frozen=True, kw_only=True):
     events: tuple[RescheduleEvent, ...] = ()
 
 
+class Wait(Record, frozen=True, kw_only=True):
+    """An earlier allocation of the same instance, whose end the tasks wait for."""
+
+    alloc_id: str = ""
+    node_name: str = ""
+    limit: int | None = None
+    """How long the agent waits at most, in ns from when it reads this; 0 frees the tasks."""
+
+    @property
+    def text(self) -> str:
+        return f"Waiting for allocation {self.alloc_id[:8]} on {self.node_name} to stop"
+
+
 class Allocation(Record, frozen=True, kw_only=True):
     """A task group placed on a node. Times are in ns; ids are lower-case UUIDs.
 
@@ -402,6 +418,7 @@ class Allocation(Record, frozen=True, kw_only=True):
     """Whether its agent has ever judged its health; servers and operators may judge too."""
     confirmed_restore: Annotated[int | msgspec.UnsetType, Since(5)] = msgspec.UNSET
     """The last restore after which its agent has reported, by the index that agents see."""
+    waits_for: Annotated[Wait | msgspec.UnsetType, Since(8)] = msgspec.UNSET
 
     @property
     def job_key(self) -> JobKey:
@@ -426,6 +443,23 @@ class Allocation(Record, frozen=True, kw_only=True):
     @property
     def is_terminal(self) -> bool:
         return self.is_server_terminal or self.is_client_terminal
+
+    @property
+    def is_stopping(self) -> bool:
+        """Say whether it was told to stop, and its end has not been reported."""
+        return self.is_server_terminal and not self.is_client_terminal
+
+    @property
+    def is_unreplaced(self) -> bool:
+        """Say whether it was stopped for a move or lost, and has no successor yet."""
+        is_wanted = self.desired_description in (MIGRATING, NODE_DOWN)
+        return is_wanted and not self.next_allocation
+
+    @property
+    def instance(self) -> InstanceName:
+        """Return what it shares with its predecessors; a system job has one on each node."""
+        node_key = self.node_key if self.job_type.runs_on_every_node else ""
+        return self.namespace, self.job_id, self.name, node_key
 
     @property
     def is_finished(self) -> bool:

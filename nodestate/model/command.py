@@ -50,6 +50,7 @@ from nodestate.model.versions import (
     SET_ASIDE_VERSION,
     SETTINGS_VERSION,
     VARIABLES_VERSION,
+    WAITS_VERSION,
     Since,
     version_of_fields,
 )
@@ -677,6 +678,14 @@ class MarkAllocations(_Command, frozen=True, kw_only=True, tag="allocation.mark"
     is_paced: bool = False
 
 
+class StartAllocation(_Command, frozen=True, kw_only=True, tag="allocation.start"):
+    """Let an allocation start, although the one that it waits for has not ended."""
+
+    since: ClassVar[int] = WAITS_VERSION
+
+    id: str
+
+
 class ApplyPlan(_Command, frozen=True, kw_only=True, tag="plan.apply"):
     """Apply the parts of a plan that still fit, and create its follow-up evaluations."""
 
@@ -1093,6 +1102,7 @@ Command = (
     | EvaluateJob
     | ReportAllocations
     | MarkAllocations
+    | StartAllocation
     | ApplyPlan
     | UpdateEvaluations
     | CollectGarbage

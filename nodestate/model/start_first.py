@@ -28,6 +28,11 @@ def starts_first(job: Job, running: Job, group_name: str, *, is_asked: bool) -> 
     return wish or (is_asked and not (why_stateful(new) or why_stateful(old)))
 
 
+def is_exclusive(job: Job, group: TaskGroup) -> bool:
+    """Say whether two copies must not run even if a stop hangs."""
+    return wish_of(job, group) is False or bool(why_stateful(group))
+
+
 def wish_of(job: Job, group: TaskGroup) -> bool | None:
     """Return what `migrate` and `meta` say, `None` if neither does; a no wins."""
     wishes = []

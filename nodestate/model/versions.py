@@ -123,6 +123,10 @@ REQUEST_OPTIONS_VERSION: Final = 7
 NO_GAP_VERSION: Final = 8
 """The registry withholds a copy until it is healthy, and a promotion changes tags at once. A
 drain that is sent again without `StartFirst` stops first."""
+WAITS_VERSION: Final = 8
+"""A new allocation waits for the end of the earlier ones of its instance."""
+CUT_SHORT_VERSION: Final = 8
+"""Batch work has failed if it was killed for a move, or for the loss of its node."""
 LATEST_VERSION: Final = 8
 """The newest version of the state that this code knows."""
 

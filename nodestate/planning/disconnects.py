@@ -14,12 +14,9 @@ from nodestate.fsm.disconnects import disconnect_of
 from nodestate.model.allocation import (
     COMPLETE,
     FAILED,
-    LOST,
     RUNNING,
-    UNKNOWN,
     Allocation,
 )
-from nodestate.model.encoding import TIME_NS_MAX
 from nodestate.model.job import (
     KEEP_ORIGINAL,
     KEEP_REPLACEMENT,
@@ -28,12 +25,9 @@ from nodestate.model.job import (
     TaskGroup,
 )
 from nodestate.model.node import Node, NodeStatus
-from nodestate.model.text import NANOSECONDS
 from nodestate.planning.steps import STEP_RECORDS, Steps, filtered, mapped
 
 RECONNECTED: Final = "alloc not needed due to disconnected client reconnect"
-KILL_NS_MIN: Final = 5 * NANOSECONDS
-"""The least time that an agent is given to stop an allocation's tasks."""
 
 
 class Absence(Enum):
@@ -66,27 +60,6 @@ def absence_of(
     # An agent that is back reports in a moment: too late to start a replacement.
     is_too_late = not node.is_silent and not allocation.next_allocation
     return Absence.WAIT if is_too_late else Absence.REPLACE
-
-
-def stopped_by_agent_at_ns(allocation: Allocation, job: Job | None, now_ns: int) -> int:
-    """Return by when the agent of a lost allocation has stopped it on its own.
-
-    That is 0 without `stop_after_client_disconnect` in `job`, the version that it runs. An
-    allocation that is not marked as lost yet counts as lost at `now_ns`.
-    """
-    group = None if job is None else job.group(allocation.task_group)
-    if group is None or not (after_ns := group.on_disconnect.stop_on_client_after):
-        return 0
-    silent_since_ns = (
-        allocation.modify_time if allocation.client_status == LOST else now_ns
-    )
-    if allocation.alloc_states and allocation.alloc_states[-1].value == UNKNOWN:
-        silent_since_ns = allocation.alloc_states[-1].time.ns
-    kill_ns = max(
-        (task.shutdown_delay + task.kill_timeout for task in group.tasks), default=0
-    )
-    stop_ns = (group.shutdown_delay or 0) + max(kill_ns, KILL_NS_MIN)
-    return min(silent_since_ns + after_ns + stop_ns, TIME_NS_MAX)
 
 
 def reconnect_losers(

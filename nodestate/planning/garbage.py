@@ -14,6 +14,7 @@ from nodestate.fsm.allocations import (
     is_job_over,
     is_seen_node_gone,
 )
+from nodestate.fsm.disconnects import stopped_by_agent_at_ns
 from nodestate.fsm.state import (
     ALLOCATIONS,
     DEPLOYMENTS,
@@ -29,7 +30,6 @@ from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import NAME_LENGTH_MAX, Job, JobKey
 from nodestate.model.node import Node, NodeKey
 from nodestate.model.text import NANOSECONDS
-from nodestate.planning.disconnects import stopped_by_agent_at_ns
 from nodestate.planning.guard import UNGUARDED, Guard, of_job
 from nodestate.planning.steps import Steps
 
@@ -192,6 +192,7 @@ class _GarbageBatch:
             self._is_old(allocation.modify_time, self._ages.evaluations_ns)
             and is_allocation_spent(self._state, id_, removed_jobs)
             and not self._delays_replacement(allocation)
+            and not self._awaits_room(allocation)
             and not self._has_left_held_node(allocation)
         ):
             self._allocation_ids[id_] = None
@@ -199,10 +200,17 @@ class _GarbageBatch:
 
     def _delays_replacement(self, allocation: Allocation) -> bool:
         """Say whether it is lost and may still run: only its record tells the scheduler."""
-        if allocation.client_status != LOST or allocation.next_allocation:
+        successor = self._state.allocations.get(allocation.next_allocation)
+        if allocation.client_status != LOST or (successor and not successor.waits_for):
             return False
         job = self._state.job_of(allocation)
         return stopped_by_agent_at_ns(allocation, job, self._now_ns) > self._now_ns
+
+    def _awaits_room(self, allocation: Allocation) -> bool:
+        """Say whether its replacement is queued, which inherits a sticky disk by its record."""
+        summary = self._state.job_summaries.get(allocation.job_key)
+        counts = summary.summary.get(allocation.task_group) if summary else None
+        return allocation.is_unreplaced and bool(counts and counts.queued)
 
     def _has_left_held_node(self, allocation: Allocation) -> bool:
         """Say whether only its record tells a roll which work to wait for (`moves`)."""

@@ -323,6 +323,7 @@ class _PlanBuilder:
         if rollout := self._rollout or self._system:
             yield from rollout.pace(found, self._ids.new_id())
         yield from found.tie_to_outgoing()
+        yield from found.link_late_replacements()
         queued = yield from found.queued()
         self._queued = {group.name: queued[group.name] for group in job.task_groups}
         limit = stagger_limit(attempt.state, job, attempt.evaluation)

@@ -282,7 +282,7 @@ class Rehearsal:
             self._has_vacancy |= is_ready(node)
 
     def _note_placed(self, placed: Allocation) -> None:
-        """Find its predecessor by name: one that waited for room is linked to none."""
+        """Find its predecessor by name: not every new allocation is linked to one."""
         instance = _instance_of(placed)
         ids = self._undecided.get(instance, [])
         gone = (id_ for id_ in ids if id_ in self._left)

@@ -13,7 +13,7 @@ from operator import attrgetter
 from types import MappingProxyType
 from typing import Final, NamedTuple, Protocol
 
-from nodestate.fsm.disconnects import has_ended_early
+from nodestate.fsm.disconnects import has_ended_early, stopped_by_agent_at_ns
 from nodestate.model.allocation import (
     COMPLETE,
     DRAIN_CANCELLED,
@@ -38,7 +38,6 @@ from nodestate.planning.disconnects import (
     Absence,
     absence_of,
     reconnect_losers,
-    stopped_by_agent_at_ns,
 )
 from nodestate.planning.steps import STEP_RECORDS, Steps, filtered, mapped, ordered
 from nodestate.planning.updates import is_destructive
@@ -223,6 +222,8 @@ class Reconciled:
     changes: dict[str, Changes] = field(default_factory=dict)
     outgoing_ids: dict[str, str] = field(default_factory=dict)
     """Those that run on, by the id of the allocation whose replacement they would wait for."""
+    unreplaced: dict[str, Allocation] = field(default_factory=dict)
+    """By name, the newest allocation if it was moved or lost, and had no room to go to."""
 
     def tie_to_outgoing(self) -> Steps[None]:
         """Name in each request the outgoing allocation that is to wait for it."""
@@ -234,6 +235,17 @@ class Reconciled:
         if self.outgoing_ids:
             self.replacements = yield from mapped(tied, self.replacements)
             self.placements = yield from mapped(tied, self.placements)
+
+    def link_late_replacements(self) -> Steps[None]:
+        """Call after pacing, which takes a request without a predecessor for a new instance."""
+
+        def linked(one: PlacementRequest) -> PlacementRequest:
+            if one.previous or one.is_canary:
+                return one
+            return one._replace(previous=self.unreplaced.get(one.name))
+
+        if self.unreplaced:
+            self.placements = yield from mapped(linked, self.placements)
 
     def follow_ups(self) -> Steps[list[FollowUp]]:
         """Return the failed allocations to reschedule later, unless updated now."""
@@ -303,13 +315,9 @@ def sweep_lost(
         return lost_stop(one, NOT_NEEDED if is_surplus else NODE_DOWN)
 
     swept = yield from filtered(
-        lambda one: is_stopping(one) and inputs.is_gone(one.node_key), allocations
+        lambda one: one.is_stopping and inputs.is_gone(one.node_key), allocations
     )
     return (yield from mapped(lost, swept))
-
-
-def is_stopping(allocation: Allocation) -> bool:
-    return allocation.is_server_terminal and not allocation.is_client_terminal
 
 
 def stop_all(
@@ -484,7 +492,7 @@ class _Classified:
     """A group's allocations, classified.
 
     `kept` count as instances, including failed ones that are not rescheduled `now`. `ended`
-    are stopped batch allocations that had succeeded. `away` are unknown ones, which are
+    are stopped batch allocations that do not run again. `away` are unknown ones, which are
     replaced without being stopped. `vacated` has, by name, the newest allocation if it
     ended early or was left for its agent to stop. `retries_ns` are when the reschedule
     delays of unknown allocations end. Each of the `outgoing` has had a copy started first,
@@ -591,6 +599,17 @@ def reconcile_generic(inputs: ReconcilerInput) -> Steps[Reconciled]:
         yield from _place(inputs, sets, found, group, job)
         found.later += sets.later
         found.kept[group.name] = sets.kept
+    if found.placements:
+        own = yield from filtered(
+            lambda one: (
+                one.job_create_index == job.create_index
+                and one.desired_description != DRAIN_CANCELLED
+            ),
+            allocations,
+        )
+        newest = dict((yield from mapped(lambda one: (one.name, one), own)))
+        left = yield from filtered(attrgetter("is_unreplaced"), list(newest.values()))
+        found.unreplaced = {one.name: one for one in left}
     return found
 
 
@@ -661,12 +680,23 @@ def _classify_terminal(
         if not allocation.is_server_terminal:
             sets.vacated[allocation.name] = allocation
     elif allocation.is_server_terminal:
-        if is_batch and allocation.is_successful:
+        if is_batch and _is_last_run(group, allocation):
             sets.ended.append(allocation)
     elif allocation.client_status == COMPLETE:
         sets.kept.append(allocation)
     elif allocation.client_status == FAILED:
         _classify_failed(inputs, group, allocation, sets)
+
+
+def _is_last_run(group: TaskGroup, stopped: Allocation) -> bool:
+    """Say whether stopped batch work is done, or may not wait for room to run again."""
+    if stopped.desired_description != MIGRATING:
+        return stopped.is_successful
+    policy = group.reschedule_policy
+    if policy is not None and not (policy.attempts or policy.unlimited):
+        return True
+    # Killed tasks look successful, until the report of the end makes them fail.
+    return stopped.is_successful and stopped.is_client_terminal
 
 
 def _is_lost(inputs: ReconcilerInput, allocation: Allocation) -> bool:

@@ -28,7 +28,6 @@ from nodestate.planning.reconcile import (
     Steadiness,
     Steady,
     VersionComparer,
-    is_stopping,
 )
 from nodestate.planning.rollouts import paced_groups
 from nodestate.planning.steps import STEP_RECORDS, Steps, mapped
@@ -275,7 +274,7 @@ def _is_spent(state: State, allocation: Allocation) -> bool:
     """Say whether it is history, which matters only while its slot has no instance."""
     if not allocation.is_terminal or is_canary(allocation):
         return False
-    if is_stopping(allocation):
+    if allocation.is_stopping:
         return not _is_gone(state, allocation)
     return allocation.is_server_terminal or bool(allocation.next_allocation)
 

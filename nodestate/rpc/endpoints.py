@@ -63,6 +63,7 @@ from nodestate.fsm.keys import (
 )
 from nodestate.fsm.state import ALLOCATIONS, NODES, SERVICES, State
 from nodestate.fsm.variables import keys_under
+from nodestate.fsm.waits import is_waited_out
 from nodestate.jobspec.agent_support import is_nomad_agent
 from nodestate.model.acl import ACLToken
 from nodestate.model.allocation import RUN, UNKNOWN, Allocation
@@ -573,6 +574,8 @@ async def get_alloc(call: RpcCall) -> Message:
         lambda state: state.record_index(ALLOCATIONS, state.allocations.get(id_)),
     )
     found = state.allocations.get(id_)
+    if found is not None and is_waited_out(state, found):
+        found = None
     # Answer nil for a missing allocation: 1.6 agents retry an error for ever.
     whole = None if found is None else for_agent(*_as_listed(state, found))
     return {**reply, "Alloc": whole}
@@ -586,6 +589,8 @@ def _as_listed(state: State, allocation: Allocation) -> tuple[Allocation, Job]:
     if previous is not None and previous.is_outgoing:
         # Nomad's agent starts no allocation until its predecessor has ended.
         allocation = replace(allocation, previous_allocation="")
+    elif (wait := allocation.waits_for) and wait.limit is None:
+        allocation = replace(allocation, previous_allocation=wait.alloc_id)
     index = max(allocation.alloc_modify_index, restore_index(state))
     return replace(allocation, alloc_modify_index=index + state.agent_index_offset), job
 

@@ -13,6 +13,7 @@ from nodestate.model.allocation import (
     NetworkStatus,
     RescheduleTracker,
     TaskState,
+    Wait,
 )
 from nodestate.model.decoding import Handwritten
 from nodestate.model.deployment import GroupRollout
@@ -334,6 +335,7 @@ class AllocationStub(Record, frozen=True, kw_only=True):
     create_time: int
     modify_time: int
     allocated_resources: Annotated[AllocatedResources | None, MAY_BE_ABSENT] = None
+    waits_for: Annotated[Wait | None, MAY_BE_ABSENT] = None
 
 
 class FullAllocation(Record, frozen=True, kw_only=True):
@@ -378,6 +380,7 @@ class FullAllocation(Record, frozen=True, kw_only=True):
     network_status: NetworkStatus | None = None
     alloc_states: tuple[AllocState, ...] | None = None
     signing_key_id: str = ""
+    waits_for: Annotated[Wait | None, MAY_BE_ABSENT] = None
 
 
 class AllocationJob(Record, frozen=True, kw_only=True):
@@ -432,6 +435,7 @@ class Allocation(Record, frozen=True, kw_only=True):
     modify_time: int = 0
     create_index: int = 0
     modify_index: int = 0
+    waits_for: Wait | None = None
 
     @property
     def version(self) -> int:
@@ -440,7 +444,7 @@ class Allocation(Record, frozen=True, kw_only=True):
 
 
 class AllocationStopped(Record, frozen=True, kw_only=True):
-    """The result of stopping an allocation; `EvalID` is empty if it had ended already."""
+    """The result of a stop or a start; `EvalID` is empty if nothing is to be planned."""
 
     eval_id: str
     index: int

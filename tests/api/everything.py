@@ -253,6 +253,7 @@ def particular_requests(state, allocation):
         Asked("job.evaluate", "web", {"JobID": "web"}),
         Asked("job.plan", "web", {"Job": job_body(Priority=70), "Diff": True}),
         Asked("evaluations.list", without=("status",)),
+        Asked("allocation.start", allocation),
         Asked("allocation.stop", allocation),
         Asked("operator.add_peer", query={"id": "a", "address": "a:1", "http": "a:2"}),
         Asked("operator.transfer_leadership", query={"id": "server1"}, without=("address",)),

@@ -394,6 +394,25 @@ async def test_an_allocation_is_marked_and_its_job_looked_at_in_one_entry(workin
     assert successor["DesiredStatus"] == "run"
 
 
+async def test_a_replacement_says_what_it_waits_for_and_can_be_started(working):
+    id_, other = placed(working)
+    await working.put(f"/v1/allocation/{id_}/stop")
+    schedule(working)
+    listed = {one["ID"]: one for one in (await working.get("/v1/allocations")).json}
+    new_id = listed[id_]["NextAllocation"]
+    wait = {"AllocID": id_, "NodeName": listed[id_]["NodeName"], "Limit": 35 * 10**9}
+    assert listed[new_id]["WaitsFor"] == wait
+    assert "WaitsFor" not in listed[other]
+
+    answer = await working.put(f"/v1/allocation/{new_id}/start")
+    needless = await working.put(f"/v1/allocation/{other}/start")
+
+    shown = (await working.get(f"/v1/allocation/{new_id}")).json
+    assert answer.json == {"EvalID": "", "Index": shown["ModifyIndex"]}
+    assert shown["WaitsFor"] == wait | {"Limit": 0}
+    assert needless.json == {"EvalID": "", "Index": 0}
+
+
 async def test_an_allocation_that_is_over_is_left_alone(working):
     id_, _ = placed(working)
     await working.put(f"/v1/allocation/{id_}/stop")

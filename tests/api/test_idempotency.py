@@ -56,6 +56,7 @@ OF_WORK = {
     "deployment.pause": ("/v1/deployment/pause/:id", {"Pause": True}),
     "deployment.promote": ("/v1/deployment/promote/:id", {"All": True}),
     "deployment.allocation_health": ("/v1/deployment/allocation-health/:id", {}),
+    "allocation.start": ("/v1/allocation/:id/start", None),
     "allocation.stop": ("/v1/allocation/:id/stop", None),
     "node.report_allocations": (f"{NODE_PATH}/allocations", None),
 }

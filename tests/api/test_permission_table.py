@@ -113,6 +113,7 @@ EXPECTED = {
     (READ, "/v1/allocation/:id/services"): "read-job or an agent, else empty",
     (READ, "/v1/allocations"): "read-job",
     (READ, "/v1/allocation/:id"): "read-job or an agent, else 404",
+    (WRITE, "/v1/allocation/:id/start"): "alloc-lifecycle",
     (WRITE, "/v1/allocation/:id/stop"): "alloc-lifecycle",
     (READ, "/v1/evaluations"): "read-job",
     (DELETE, "/v1/evaluations"): "management",

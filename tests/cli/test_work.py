@@ -174,6 +174,20 @@ async def test_an_allocation_is_stopped_and_that_followed(placed, run):
     )
 
 
+async def test_an_allocation_shows_what_it_waits_for_and_is_started(placed, run):
+    path, waiting = f"/v1/allocation/{ALLOC_ID}", {"WaitsFor": {"AllocID": EVAL_ID}}
+    placed.on(path, Answer(full_allocation() | waiting))
+    placed.on(f"{path}/start", Answer({"EvalID": "", "Index": 40}))
+
+    shown, ran = await run("alloc status a1b2c3d4"), await run("alloc start a1b2c3d4")
+
+    assert "Waits For Alloc ID = e1b2c3d4" in " ".join(shown.out.split())
+    assert (ran.code, ran.out) == (0, 'Allocation "a1b2c3d4" waits no longer\n')
+    assert placed.bodies(f"{path}/start") == [{}]
+    placed.on(f"{path}/start", Answer({"EvalID": "", "Index": 0}))
+    assert "was not waiting" in (await run("alloc start a1b2c3d4")).out
+
+
 async def test_a_stop_can_skip_the_shutdown_delay(placed, run):
     await run("alloc stop -detach -no-shutdown-delay", ALLOC_ID)
 

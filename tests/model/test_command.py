@@ -79,6 +79,7 @@ COMMANDS = {
         seed=b"s",
     ),
     "allocation.mark": c.MarkAllocations(at_ns=1, ids=("a",), seed=b"s", is_paced=True),
+    "allocation.start": c.StartAllocation(at_ns=1, id="a"),
     "plan.apply": c.ApplyPlan(
         at_ns=1,
         plan=Plan(

@@ -5,7 +5,7 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from nodestate.fsm.disconnects import has_ended_early
+from nodestate.fsm.disconnects import has_ended_early, stopped_by_agent_at_ns
 from nodestate.fsm.state import State
 from nodestate.jobspec.defaults import complete_job
 from nodestate.model.allocation import (
@@ -22,7 +22,7 @@ from nodestate.model.job import Disconnect, JobType, Lifecycle
 from nodestate.model.node import NodeStatus
 from nodestate.model.outcome import Refused
 from nodestate.model.text import Timestamp
-from nodestate.planning.disconnects import reconnect_losers, stopped_by_agent_at_ns
+from nodestate.planning.disconnects import reconnect_losers
 from nodestate.planning.scheduling import Scheduling
 from tests import build
 from tests.build import allocation, group

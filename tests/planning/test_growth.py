@@ -14,7 +14,7 @@ from nodestate.planning.deployments import (
 )
 from nodestate.planning.drains import drain_commands, plan_drains
 from nodestate.planning.fleet import Fleet
-from nodestate.planning.reconcile import in_order, is_stopping
+from nodestate.planning.reconcile import in_order
 from nodestate.planning.scheduling import Scheduling
 from nodestate.planning.vacancies import Endings, find_vacancies
 from nodestate.planning.views import JobViews
@@ -225,7 +225,7 @@ def drain_cost(node_count, **asked):
             cluster.drain(number, **asked)
         while cluster.state.draining_keys:
             cluster.turn()
-            stopping = filter(is_stopping, cluster.state.allocations.values())
+            stopping = (x for x in cluster.state.allocations.values() if x.is_stopping)
             cluster.report(*stopping, client_status="complete")
     return cluster.call_count / (cluster.reported_count - node_count * PER_NODE)
 

@@ -200,8 +200,9 @@ def test_a_copy_that_has_started_first_is_the_successor():
     assert prospect.successor.id == copy.id
 
 
-def test_work_that_first_waits_for_room_is_followed_by_its_name():
+def test_work_that_first_waits_for_room_is_followed():
     cluster = cluster_of(100).register(sized("web", 1)).rest()
+    (old,) = cluster.on(1)
     cluster.add(roomy(2, 100)).register(sized("short", 1)).rest()
     cluster.deregister(("default", "short")).settle()
 
@@ -209,7 +210,7 @@ def test_work_that_first_waits_for_room_is_followed_by_its_name():
 
     successor = prospect.successor
     assert (prospect.fate, successor.node_key) == (Fate.MOVES, cluster.key(2))
-    assert (successor.name, successor.previous_allocation) == ("web.web[0]", "")
+    assert (successor.name, successor.previous_allocation) == ("web.web[0]", old.id)
 
 
 def test_work_of_a_disconnected_node_that_was_replaced_is_not_counted():

@@ -212,7 +212,8 @@ def test_the_wait_ends_when_the_agent_reports_that_it_killed_the_tasks(kind):
 
     cluster.report(cluster.original, client_status="complete", task_states=KILLED)
 
-    assert cluster.rest().statuses() == ["complete", "running"]
+    ended = "failed" if kind == "batch" else "complete"
+    assert cluster.rest().statuses() == [ended, "running"]
 
 
 def test_other_instances_are_placed_while_one_waits():

@@ -131,6 +131,24 @@ async def test_an_agent_waits_only_for_a_predecessor_that_is_stopped(
     assert api.replica.state().allocations[id_].previous_allocation == old_id
 
 
+async def test_an_agent_waits_for_a_single_writer_until_an_operator_frees_it(served):
+    agent, api, single = await served.join(), served.api, {"Meta": {META_KEY: "false"}}
+    old_id = await served.place(**single)
+    await api.ask("DELETE", "/v1/job/web")
+    schedule(api)
+    await submit(api, **single)
+    schedule(api)
+    (id_,) = (await agent.call("Node.GetClientAllocs"))["Allocs"].keys() - {old_id}
+
+    (pulled,) = (await agent.call("Alloc.GetAllocs", AllocIDs=[id_]))["Allocs"]
+    before = await agent.call("Alloc.GetAlloc", AllocID=old_id)
+    await api.put(f"/v1/allocation/{id_}/start")
+    after = await agent.call("Alloc.GetAlloc", AllocID=old_id)
+
+    assert pulled["PreviousAllocation"] == before["Alloc"]["ID"] == old_id
+    assert (after["Alloc"], after["Index"] > before["Index"]) == (None, True)
+
+
 async def test_an_agent_brings_devices_and_is_told_their_ids(served):
     kind = {"Vendor": "nvidia", "Type": "gpu", "Name": "T4"}
     device = kind | {

@@ -1,6 +1,7 @@
 """An allocation on this machine: saves its record, and carries out what `lifecycle` decides."""
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
@@ -35,7 +36,7 @@ from nodestate.agents.services import GROUP, is_bridged
 from nodestate.agents.work import NOT_SERVING, Serving, Work
 from nodestate.clock import TIMER_GRAIN_S
 from nodestate.errors import RpcError
-from nodestate.model.allocation import TaskState
+from nodestate.model.allocation import TaskState, Wait
 from nodestate.model.text import NO_TIME
 from nodestate.wire.agent_proxy import ResourceUsage
 
@@ -134,9 +135,22 @@ class HostAllocation(Work):
             await recorder.until_known()
 
     async def _wait(self, until_its_turn: Callable[[], Awaitable[None]]) -> None:
+        recorder = self.recorder
+        wait: Wait | None = None
+
+        def has_changed() -> bool:
+            return self.record.assignment.waits_for != wait
+
+        # A wait that the servers have changed begins anew; one that stays has run out.
+        while has_changed() and not self.record.has_begun:
+            wait = self.record.assignment.waits_for
+            if wait is not None and wait.limit != 0:
+                recorder.put(inputs.waiting(self.record, wait, recorder.now()))
+                limit_s = math.inf if wait.limit is None else wait.limit / 1e9
+                await recorder.until(has_changed, limit_s)
         await until_its_turn()
         self._has_its_turn = True
-        self.recorder.wake()
+        recorder.wake()
 
     async def _take_steps(self, group: asyncio.TaskGroup) -> None:
         recorder = self.recorder

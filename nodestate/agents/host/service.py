@@ -392,12 +392,14 @@ class HostAgent:
             work.record.assignment,
             self._collector.predecessors(work.record),
         )
+        # A wait of the servers that is still there has run out, or was freed.
+        awaited = set(replaced) - {own.waits_for.alloc_id if own.waits_for else ""}
         if earlier := [
             task
             for id_, task in self._running.items()
             if (other := self.allocations[id_]).is_stopping
             and (
-                id_ in replaced
+                id_ in awaited
                 or exclusive_parts(other.record.assignment) & exclusive_parts(own)
             )
         ]:

@@ -77,7 +77,7 @@ from nodestate.model.allocation import (
     legacy_sum,
     legacy_tasks,
 )
-from nodestate.model.command import DeleteEvaluations, MarkAllocations
+from nodestate.model.command import DeleteEvaluations, MarkAllocations, StartAllocation
 from nodestate.model.encoding import encode_json
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import Job
@@ -266,16 +266,8 @@ async def _in_pieces(entries: Iterable[bytes]) -> AsyncGenerator[bytes, None]:
 
 async def stop_allocation(call: HttpCall) -> Reply:
     """Answer `PUT /v1/allocation/:id/stop`; the body is ignored."""
-    await call.prepare_write()
-    id_ = record_id(call.id_text, ALLOCATION)
-    await permit_change(
-        call,
-        lambda state: state.allocations.get(id_),
-        ALLOC_LIFECYCLE,
-        ALLOCATION_NOT_FOUND,
-    )
     command = MarkAllocations(
-        ids=(id_,),
+        ids=(await _permitted_id(call),),
         transition=DesiredTransition(
             migrate=True, no_shutdown_delay=skips_shutdown_delay(call) or None
         ),
@@ -286,6 +278,27 @@ async def stop_allocation(call: HttpCall) -> Reply:
     eval_id = accepted.eval_ids[0] if accepted.eval_ids else ""
     answer = AllocationStopped(eval_id=eval_id, index=accepted.index)
     return call.json(answer, headers=index_line(accepted.index))
+
+
+async def start_allocation(call: HttpCall) -> Reply:
+    """Answer `PUT /v1/allocation/:id/start`; the body is ignored."""
+    id_ = await _permitted_id(call)
+    command = StartAllocation(id=id_, at_ns=call.services.clock.now_ns())
+    index = (await call.propose(command)).index
+    answer = AllocationStopped(eval_id="", index=index)
+    return call.json(answer, headers=index_line(index))
+
+
+async def _permitted_id(call: HttpCall) -> str:
+    await call.prepare_write()
+    id_ = record_id(call.id_text, ALLOCATION)
+    await permit_change(
+        call,
+        lambda state: state.allocations.get(id_),
+        ALLOC_LIFECYCLE,
+        ALLOCATION_NOT_FOUND,
+    )
+    return id_
 
 
 # Evaluations
@@ -551,6 +564,14 @@ ROUTES: Final = (
         stop_allocation,
         ALLOCATION_LIFECYCLE,
         write_of("Stop an allocation", AllocationStopped, NO_SHUTDOWN_DELAY),
+    ),
+    Route(
+        WRITES,
+        "/v1/allocation/:id/start",
+        "allocation.start",
+        start_allocation,
+        ALLOCATION_LIFECYCLE,
+        write_of("End an allocation's wait for its predecessor", AllocationStopped),
     ),
     Route(
         READS,

@@ -354,7 +354,7 @@ def _say(session: Session, text: str) -> None:
     session.console.output(f"    {text}")
 
 
-# `alloc status` and `alloc stop`: one allocation, or all of them.
+# `alloc status`, `alloc stop` and `alloc start`: one allocation, or all of them.
 
 _READING: Final = "Error querying allocation"
 _LISTING: Final = "Error querying allocations"
@@ -517,6 +517,7 @@ def _rollout_rows(session: Session, allocation: Allocation) -> list[tuple[str, s
         rows.append(("Migrating", "true"))
     for name, id_ in (
         ("Previous Alloc ID", allocation.previous_allocation),
+        ("Waits For Alloc ID", wait.alloc_id if (wait := allocation.waits_for) else ""),
         ("Replacement Alloc ID", allocation.next_allocation),
         ("Followup Eval ID", allocation.followup_eval_id),
     ):
@@ -634,6 +635,15 @@ async def _stop(session: Session, client: Client, allocation: str) -> int:
     else:
         return await follow(session, client, written.eval_id)
     return 0
+
+
+@command("alloc start", "0af996ed", does="destroy", failing="Error starting allocation")
+async def _start(session: Session, client: Client, allocation: str) -> None:
+    """Let an allocation start whose predecessor does not stop; both may then run."""
+    found = await find_allocation(session, client, allocation)
+    written = await client.allocations.start(found.value.id)
+    said = "waits no longer" if written.index else "was not waiting for another"
+    session.console.output(f'Allocation "{found.value.id[:8]}" {said}')
 
 
 # `eval status` and `eval list`

@@ -29,6 +29,7 @@ from nodestate.model.allocation import (
     PENDING,
     RUNNING,
     TaskState,
+    Wait,
 )
 from nodestate.model.text import NO_TIME
 
@@ -98,6 +99,10 @@ def listed(
         record = replace(record, health=assignment.deployment_status)
     is_trusted = keeps_tasks and not record.is_interrupted
     return replace(record, is_trusted=is_trusted, dropped_s=None)
+
+
+def waiting(record: AllocationRecord, wait: Wait, now: Now) -> AllocationRecord:
+    return changed(record, lambda x: tasks.noted(x, now.wall_ns, "Waiting", wait.text))
 
 
 def unwanted(record: AllocationRecord) -> AllocationRecord:

@@ -1,0 +1,106 @@
+"""Stopped is not finished: whether batch work that is reported `complete` has been done.
+
+Agents, Nomad's and ours, report as `complete` whatever they were told to stop. Only the
+events of the tasks tell a stop from an end, so a report without events is believed.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+from msgspec.structs import replace
+
+from nodestate.fsm.disconnects import TASK_KILLED, restore_index
+from nodestate.fsm.state import State
+from nodestate.model.allocation import (
+    COMPLETE,
+    FAILED,
+    MIGRATING,
+    NODE_DOWN,
+    NODE_TAINTED,
+    TIMED_OUT,
+    Allocation,
+    ReportedAllocation,
+    TaskState,
+)
+from nodestate.model.versions import CUT_SHORT_VERSION, UNDONE_STOPS_VERSION
+
+CUT_SHORT: Final = "Tasks were killed before their work was done"
+
+_STILL_WANTED: Final = frozenset({MIGRATING, NODE_DOWN, NODE_TAINTED})
+_OF_RUNS: Final = frozenset({"Started", "Terminated", "Restarting", TASK_KILLED})
+
+
+def failed_if_cut_short(
+    state: State, stored: Allocation, sent: ReportedAllocation
+) -> ReportedAllocation:
+    """Return a report, as a failure if it calls unfinished batch work complete.
+
+    That is work which was stopped for a move or the loss of its node, or for a stop that a
+    restore has undone since. Work that its job does not want any more stays complete.
+    """
+    if (
+        sent.client_status != COMPLETE
+        or sent.client_description == TIMED_OUT
+        or stored.client_status == COMPLETE
+        or not stored.job_type.runs_to_completion
+    ):
+        return sent
+    is_cut: Callable[[TaskState], bool]
+    if state.version >= CUT_SHORT_VERSION and _is_still_wanted(state, stored):
+        is_cut = _is_unfinished
+    elif (
+        state.version >= UNDONE_STOPS_VERSION
+        and stored.create_index < restore_index(state)
+        and not stored.is_stopping
+    ):
+        is_cut = _was_killed
+    else:
+        return sent
+    states = sent.task_states or {}
+    killed = {
+        name: replace(task, failed=True)
+        for name in _needed_tasks(state, stored)
+        if (task := states.get(name)) and is_cut(task)
+    }
+    if not killed:
+        return sent
+    return replace(
+        sent,
+        client_status=FAILED,
+        client_description=CUT_SHORT,
+        task_states=states | killed,
+    )
+
+
+def has_done_its_work(state: State, one: Allocation) -> bool:
+    """Say whether the events of its tasks show that batch work has run to its end."""
+    if not one.job_type.runs_to_completion or one.client_status != COMPLETE:
+        return False
+    tasks = [(one.task_states or {}).get(name) for name in _needed_tasks(state, one)]
+    return all(task and task.events and not _is_unfinished(task) for task in tasks)
+
+
+def _is_still_wanted(state: State, stopped: Allocation) -> bool:
+    job = state.job(stopped.job_key)
+    is_wanted = job is not None and not job.stop
+    return is_wanted and stopped.desired_description in _STILL_WANTED
+
+
+def _needed_tasks(state: State, one: Allocation) -> list[str]:
+    """Return the tasks that do the work: the leader, or else all main tasks."""
+    job = state.job_of(one)
+    specs = group.tasks if job and (group := job.group(one.task_group)) else ()
+    needed = [x for x in specs if x.leader] or [x for x in specs if not x.lifecycle]
+    return [spec.name for spec in needed]
+
+
+def _was_killed(task: TaskState) -> bool:
+    return task.events[-1].type == TASK_KILLED if task.events else False
+
+
+def _is_unfinished(task: TaskState) -> bool:
+    """Say whether its events lack a last run that has ended by itself, with 0."""
+    if not task.events:
+        return False
+    last = next((x for x in reversed(task.events) if x.type in _OF_RUNS), None)
+    return last is None or last.type != "Terminated" or last.exit_code != 0

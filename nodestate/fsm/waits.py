@@ -1,0 +1,198 @@
+"""Told to stop is not stopped: a new allocation waits for the earlier ones of its instance.
+
+The instance is found by name, since a job that is stopped and run again links nothing. The
+wait is part of the allocation, and ends in the entry that ends the allocation waited for.
+Its agent counts down a limit, so no server has a timer, and no two clocks are compared.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from nodestate.fsm.availability import is_canary
+from nodestate.fsm.disconnects import stopped_by_agent_at_ns
+from nodestate.fsm.ends import has_done_its_work
+from nodestate.fsm.rules import decides
+from nodestate.fsm.state import State
+from nodestate.model.allocation import (
+    DONE_MEANWHILE,
+    LOST,
+    RUNNING,
+    STOP,
+    Allocation,
+    InstanceName,
+    Wait,
+)
+from nodestate.model.command import StartAllocation
+from nodestate.model.encoding import TIME_NS_MAX
+from nodestate.model.event import (
+    AllocationChanged,
+    AllocationRemoved,
+    AllocationUpdated,
+    Event,
+)
+from nodestate.model.job import TaskGroup
+from nodestate.model.outcome import ALLOCATION_NOT_FOUND, RefusalCode, Refused
+from nodestate.model.start_first import is_exclusive, starts_first
+from nodestate.model.text import NANOSECONDS
+from nodestate.model.versions import WAITS_VERSION
+
+OVERDUE_NS: Final = 30 * NANOSECONDS
+"""A stop is overdue this long after its delays and timeouts; a silent node is down by then."""
+
+
+def with_waits(
+    state: State, events: Sequence[Event], index: int, at_ns: int
+) -> Sequence[Event]:
+    """Return an entry's events with the waits that begin, change or end in the entry."""
+    if state.version < WAITS_VERSION:
+        return events
+    instances: dict[InstanceName, dict[str, Allocation]] = {}
+    for event in events:
+        if isinstance(event, AllocationChanged):
+            one = event.allocation
+            if (namesakes := instances.get(name := one.instance)) is None:
+                ids = sorted(state.allocations_in_transit.group(name))
+                namesakes = instances[name] = {x: state.allocations[x] for x in ids}
+            namesakes[one.id] = one
+            if isinstance(event, AllocationRemoved):
+                del namesakes[one.id]
+    written = {
+        one.id: replace(one, modify_index=index, modify_time=at_ns)
+        for namesakes in instances.values()
+        for known in namesakes.values()
+        if known.waits_for or known.id not in state.allocations
+        for one in _followed(state, known, namesakes, index, at_ns)
+    }
+    if not written:
+        return events
+    added = dict(written)
+    rewritten: list[Event] = []
+    for event in events:
+        if isinstance(event, AllocationChanged) and event.allocation.id in written:
+            added.pop(id_ := event.allocation.id, None)
+            rewritten.append(replace(event, allocation=written[id_]))
+        else:
+            rewritten.append(event)
+    return [*rewritten, *map(AllocationUpdated, added.values())]
+
+
+def _followed(
+    state: State,
+    one: Allocation,
+    namesakes: Mapping[str, Allocation],
+    index: int,
+    at_ns: int,
+) -> list[Allocation]:
+    """Return what changes for an allocation that is new, or that waits."""
+    if one.is_terminal or one.client_status == RUNNING:
+        return [replace(one, waits_for=UNSET)]
+    if is_canary(one):
+        return []
+    if known := one.waits_for:
+        awaited = namesakes.get(known.alloc_id)
+        was = state.allocations.get(known.alloc_id)
+        if awaited and was and not _has_just_ended(was, awaited):
+            return []
+        if awaited and _is_done_by(state, awaited, one):
+            spared = replace(
+                one,
+                waits_for=UNSET,
+                desired_status=STOP,
+                desired_description=DONE_MEANWHILE,
+                alloc_modify_index=index,
+            )
+            # Without a successor, the scheduler counts the work as done.
+            return [spared, replace(awaited, next_allocation="")]
+        if known.limit == 0:
+            return []
+    waits = (_wait_for(state, other, one, at_ns) for other in namesakes.values())
+    wait = max(filter(None, waits), key=_length_ns, default=UNSET)
+    if wait == known:
+        return []
+    return [replace(one, waits_for=wait, alloc_modify_index=index)]
+
+
+def _has_just_ended(before: Allocation, after: Allocation) -> bool:
+    return after.is_client_terminal and after.client_status != before.client_status
+
+
+def _is_done_by(state: State, ended: Allocation, waiting: Allocation) -> bool:
+    """Say whether batch work has finished before its stop, and so must not run again."""
+    is_same = ended.version_key == waiting.version_key
+    return (
+        is_same
+        and ended.next_allocation == waiting.id
+        and has_done_its_work(state, ended)
+    )
+
+
+def _length_ns(wait: Wait) -> int:
+    return TIME_NS_MAX if wait.limit is None else wait.limit
+
+
+def _wait_for(
+    state: State, old: Allocation, new: Allocation, at_ns: int
+) -> Wait | None:
+    """Return how `new` waits for `old`, `None` if it does not."""
+    if not (old.is_stopping or old.client_status == LOST):
+        return None
+    job, running = state.job_of(new), state.job_of(old)
+    groups = [(x, x.group(old.task_group)) for x in (job, running) if x is not None]
+    if job is None or running is None or (group := groups[-1][1]) is None:
+        return None
+    is_asked = old.desired_transition.start_first is True
+    if starts_first(job, running, old.task_group, is_asked=is_asked):
+        return None
+    is_strict = any(one and is_exclusive(owner, one) for owner, one in groups)
+    wait = Wait(alloc_id=old.id, node_name=old.node_name)
+    node = state.node(old.node_key)
+    if node and not node.is_silent and old.is_stopping:
+        if is_strict:
+            return wait
+        limit_ns = old.modify_time + _overdue_after_ns(group) - at_ns
+        return replace(wait, limit=min(max(limit_ns, 0), TIME_NS_MAX))
+    end_ns = stopped_by_agent_at_ns(old, running, at_ns)
+    if node and not node.is_silent and is_strict and old.node_key != new.node_key:
+        # Its node is back, and stops it. An agent that has forgotten it reports nothing.
+        back_ns = node.status_updated_at * NANOSECONDS
+        end_ns = max(end_ns, min(back_ns + _overdue_after_ns(group), TIME_NS_MAX))
+    return replace(wait, limit=end_ns - at_ns) if end_ns > at_ns else None
+
+
+def _overdue_after_ns(group: TaskGroup) -> int:
+    tasks_ns = sum(one.shutdown_delay + one.kill_timeout for one in group.tasks)
+    unheard_ns = group.on_disconnect.stop_on_client_after or 0
+    return (group.shutdown_delay or 0) + tasks_ns + unheard_ns + OVERDUE_NS
+
+
+def is_waited_out(state: State, old: Allocation) -> bool:
+    """Say whether a successor is free to start before the allocation's end."""
+    ids = state.allocations_in_transit.group(old.instance)
+    waits = (state.allocations[id_].waits_for for id_ in ids)
+    return any(one and (one.alloc_id, one.limit) == (old.id, 0) for one in waits)
+
+
+@decides(StartAllocation)
+def decide_start_allocation(
+    state: State, command: StartAllocation, index: int
+) -> list[Event] | Refused:
+    """End a wait; the allocation waited for is written too, since Nomad's agent watches it."""
+    one = state.allocations.get(command.id)
+    if one is None:
+        return Refused(RefusalCode.NOT_FOUND, ALLOCATION_NOT_FOUND)
+    if not (wait := one.waits_for):
+        return []
+    freed = replace(
+        one,
+        waits_for=replace(wait, limit=0),
+        modify_index=index,
+        alloc_modify_index=index,
+        modify_time=command.at_ns,
+    )
+    events: list[Event] = [AllocationUpdated(freed)]
+    if awaited := state.allocations.get(wait.alloc_id):
+        events.append(AllocationUpdated(replace(awaited, modify_index=index)))
+    return events

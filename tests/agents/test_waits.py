@@ -1,0 +1,97 @@
+"""Agents start no task of an allocation while the servers say that it waits."""
+
+import pytest
+from msgspec.structs import replace
+
+from nodestate.agents.fates import Behaviour, Span
+from nodestate.agents.simulated import TaskMachine
+from nodestate.model.allocation import Wait
+from tests.agents.assigned import ALLOCATION_ID, SECOND, assigned
+from tests.agents.virtual import OTHER_ID, task, virtual
+
+TEXT = "Waiting for allocation 99999999 on db-1 to stop"
+STEADY = Behaviour(start=Span(SECOND, SECOND))
+
+
+def waits(limit_s=None, id_=OTHER_ID):
+    limit = None if limit_s is None else limit_s * SECOND
+    return {"WaitsFor": {"AllocID": id_, "NodeName": "db-1", "Limit": limit}}
+
+
+@pytest.mark.parametrize("freed", [None, Wait(alloc_id=OTHER_ID, limit=0)])
+@virtual
+async def test_tasks_wait_until_the_servers_free_them_and_say_so(node, freed):
+    migrate = {"MinHealthyTime": 2 * SECOND, "HealthyDeadline": 5 * SECOND}
+    tasks = task(), task("run_s=0", "first", "prestart")
+    node.add("service", *tasks, fields=waits(), Migrate=migrate)
+    await node.at(200)
+    node.start()
+    await node.at(400)
+    report = node.cluster.last_report(ALLOCATION_ID)
+    assert (report.client_status, report.client_description) == ("pending", TEXT)
+    assert report.task_states["web"].events[-1].display_message == TEXT
+
+    node.update(waits_for=freed)
+    await node.at(405)
+
+    assert (node.times("start", "first"), node.times("start")) == ([400], [400])
+    assert node.stored.deployment_status.healthy is True
+
+
+@virtual
+async def test_a_limit_counts_from_when_the_agent_reads_it(node):
+    node.add("service", task(), fields=waits(30))
+    await node.at(20)
+    node.update(waits_for=Wait(alloc_id=OTHER_ID, limit=100 * SECOND))
+    await node.at(200)
+
+    assert node.times("start") == [120]
+
+
+@virtual
+async def test_an_allocation_that_is_stopped_as_it_waits_runs_nothing(node):
+    node.add("batch", task(), task("", "last", "poststop"), fields=waits())
+    await node.at(5)
+    node.update(desired_status="stop", waits_for=None)
+    await node.at(10)
+
+    assert (node.status(), node.machine.trace) == ("complete", [])
+
+
+@virtual
+async def test_a_wait_that_a_restore_brings_back_holds_up_no_restart(node):
+    node.add("service", task("run_s=10"))
+    await node.at(5)
+    node.update(waits_for=Wait(alloc_id=OTHER_ID))
+    await node.at(6)
+    node.start()
+    await node.at(15)
+
+    assert node.times("start") == [0, 10]
+
+
+@virtual
+async def test_a_predecessor_on_the_same_node_holds_up_nothing_once_overdue(node):
+    node.add("service", task(), task("", "last", "poststop"))
+    await node.at(5)
+    fields = {"PreviousAllocation": ALLOCATION_ID, **waits(30, ALLOCATION_ID)}
+    node.add("service", task("", "new"), id_=OTHER_ID, fields=fields)
+    node.stop()
+    await node.at(100)
+
+    assert (node.times("end", "last"), node.times("start", "new")) == ([], [35])
+
+
+@pytest.mark.parametrize(("limit_s", "start_s"), [(None, 1001), (400, 401)])
+def test_a_simulated_allocation_waits_too(limit_s, start_s):
+    work = TaskMachine(assigned(**waits(limit_s)), STEADY, "seed", 0)
+    work.advance(399 * SECOND)
+    assert work.report()[0].client_description == TEXT
+
+    work.advance(1000 * SECOND)
+    work.see(replace(work.assignment, waits_for=None), 1000 * SECOND)
+    work.advance(2000 * SECOND)
+
+    report, _ = work.report()
+    assert {x.started_at.ns for x in report.task_states.values()} == {start_s * SECOND}
+    assert report.deployment_status.healthy is True

@@ -1,0 +1,195 @@
+"""Batch work that a drain cuts short is no success, and runs again when there is room."""
+
+import pytest
+from msgspec.structs import replace
+
+from nodestate.fsm.ends import CUT_SHORT
+from nodestate.model.allocation import DONE_MEANWHILE, TIMED_OUT, TaskEvent, TaskState
+from nodestate.model.job import JobType, ReschedulePolicy
+from tests.build import new_state
+from tests.planning.clusters import JOB, roomy
+from tests.planning.instances import Site
+from tests.planning.works import NEVER, SECOND_NS, group, with_command
+
+ONCE = ReschedulePolicy(attempts=1, interval=86_400 * SECOND_NS)
+KILLED = "Started Killing Terminated:137 Killed"
+FINISHED = "Started Terminated:0"
+
+
+def ending(story):
+    """Return a report of a task with these events; a number is an exit code."""
+    words = (word.partition(":") for word in story.split())
+    events = tuple(TaskEvent(type=kind, exit_code=int(x or 0)) for kind, _, x in words)
+    states = {"app": TaskState(state="dead", events=events)}
+    return {"client_status": "complete", "task_states": states}
+
+
+def drained(version=None, *, spare=False, policy=ONCE):
+    site = Site() if version is None else Site(new_state(version=version))
+    site.run(spare=spare, kind=JobType.BATCH, reschedule_policy=policy)
+    return site.drain(1, -1).lead()
+
+
+def counts(site):
+    found = site.state.job_summaries[JOB].summary["web"]
+    return {x: n for x in ("queued", "complete", "failed") if (n := getattr(found, x))}
+
+
+@pytest.mark.parametrize(
+    "story",
+    [
+        KILLED,
+        "Started Killing Terminated:0 Killed",
+        "Received Killing",
+        "Started Terminated:1 Restarting Killing",
+        "Started Terminated:0 Restarting Killing",
+        "Started Terminated:0 Started Killing",
+        "Started Killing Terminated:2",
+    ],
+)
+def test_work_that_a_drain_has_cut_short_fails_and_runs_when_there_is_room(story):
+    site = drained()
+
+    site.report(site.old, **ending(story)).lead()
+
+    assert (site.old.client_status, site.old.client_description) == (
+        "failed",
+        CUT_SHORT,
+    )
+    assert site.old.task_states["app"].failed
+    assert (site.job.status, counts(site)) == ("pending", {"queued": 1, "failed": 1})
+    assert site.set_eligibility(1, "eligible").lead().live() == [site.new]
+
+
+def test_work_that_is_moved_at_once_is_no_success_either():
+    site = drained(spare=True, policy=NEVER)
+
+    site.report(site.old, **ending(KILLED)).lead()
+
+    assert (counts(site), site.live()) == ({"failed": 1}, [site.new])
+
+
+def test_killed_tasks_do_not_end_the_job_before_their_allocation_ends():
+    site = drained()
+
+    site.report(site.old, **ending(KILLED) | {"client_status": "running"})
+
+    assert site.add(roomy(2)).lead().live() == [site.new]
+
+
+def test_lost_work_that_its_agent_kills_on_its_return_runs_again():
+    site = Site().run(spare=False, kind=JobType.BATCH).miss(1).lead()
+
+    site.report(site.old, **ending(KILLED)).back(1).lead()
+
+    assert (site.old.client_status, site.live()) == ("failed", [site.new])
+
+
+def test_work_that_forbids_rescheduling_fails_if_it_has_to_wait_for_room():
+    site = drained(policy=NEVER)
+
+    site.report(site.old, **ending(KILLED)).lead()
+
+    assert (site.job.status, counts(site)) == ("dead", {"failed": 1})
+    assert site.add(roomy(2)).register(site.wanted).lead().live() == []
+
+
+def test_a_sysbatch_job_that_is_cut_short_fails():
+    site = Site().run(spare=False, kind=JobType.SYSBATCH).drain(1, -1).lead()
+
+    site.report(site.old, **ending(KILLED)).lead()
+
+    assert counts(site) == {"failed": 1}
+
+
+@pytest.mark.parametrize(
+    "report",
+    [
+        ending(FINISHED),
+        ending("Started Terminated:1 Restarting Started Terminated:0 Killing"),
+        ending(""),
+        ending(KILLED) | {"client_description": TIMED_OUT},
+    ],
+)
+def test_work_that_has_ended_by_itself_or_by_its_limit_stays_complete(report):
+    site = drained()
+
+    site.report(site.old, **report).add(roomy(2)).lead()
+
+    assert (site.job.status, counts(site)) == ("dead", {"complete": 1})
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda site: site.deregister(),
+        lambda site: site.drain(1, -1).lead().deregister(),
+        lambda site: site.drain(1, -1).lead().deregister(is_purge=True),
+        lambda site: site.register(with_command(site.wanted)),
+    ],
+)
+def test_work_that_its_job_does_not_want_any_more_stays_complete(change):
+    site = Site().run(spare=False, kind=JobType.BATCH)
+
+    change(site).lead().report(site.old, **ending(KILLED))
+
+    assert site.old.client_status == "complete"
+
+
+def test_the_upgrade_starts_no_work_again_that_older_servers_took_for_complete():
+    site = drained(version=7)
+    site.report(site.old, **ending(KILLED)).lead()
+
+    site.upgrade()
+    site.report(site.old, **ending(KILLED)).add(roomy(2)).register(site.wanted).lead()
+
+    assert (site.job.status, counts(site)) == ("dead", {"complete": 1})
+
+
+def test_work_that_finishes_as_it_is_moved_does_not_run_again():
+    site = drained(spare=True)
+
+    site.report(site.old, **ending(FINISHED))
+
+    assert site.new.desired_description == DONE_MEANWHILE
+    assert site.new.alloc_modify_index == site.index
+    assert site.register(site.wanted).lead().live() == []
+    assert site.rest().register(site.wanted).lead().job.status == "dead"
+
+
+@pytest.mark.parametrize("story", ["", KILLED])
+def test_only_events_that_show_the_work_done_spare_its_replacement(story):
+    site = drained(spare=True)
+
+    site.report(site.old, **ending(story))
+
+    assert site.live() == [site.new]
+
+
+def test_a_new_version_runs_although_the_old_one_has_finished_meanwhile():
+    site = Site().run(kind=JobType.BATCH)
+    site.register(with_command(site.wanted)).lead()
+
+    site.report(site.old, **ending(FINISHED))
+
+    assert site.live() == [site.new]
+
+
+def test_a_service_that_exits_with_0_as_it_is_moved_is_replaced():
+    site = Site().run().drain(1).lead()
+
+    site.report(site.old, **ending(FINISHED))
+
+    assert (site.old.client_status, site.live()) == ("complete", [site.new])
+
+
+def test_with_a_leader_only_the_leader_has_work_to_finish():
+    (app,) = group().tasks
+    tasks = (replace(app, leader=True), replace(app, name="logs"))
+    site = Site().run(spare=False, kind=JobType.BATCH, tasks=tasks).drain(1, -1).lead()
+    report = ending(FINISHED)
+    report["task_states"]["logs"] = ending(KILLED)["task_states"]["app"]
+
+    site.report(site.old, **report)
+
+    assert site.old.client_status == "complete"
