@@ -696,8 +696,10 @@ async def get_service(call: RpcCall) -> Message:
         call.text("ServiceName"),
     )
     choice, paging = services.parse_choice(call.text("Choose")), fit(call.body, Paging)
-    is_task = claims_of(call.services.view.state(), call.token()) is not None
-    shown = services.Shown(call.services.config.services_healthy_only, is_task)
+    claims = claims_of(call.services.view.state(), call.token())
+    healthy = call.services.config.services_healthy_only
+    own_id = claims.allocation_id if claims else ""
+    shown = services.Shown(healthy, claims is not None, own_id=own_id)
     interest = services.interest_in(
         namespace, name, choice if paging.is_whole else None, shown
     )

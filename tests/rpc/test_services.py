@@ -167,3 +167,17 @@ async def test_the_setting_hides_unhealthy_instances_from_a_template(serve):
     got = await agent.call(GET, AuthToken=token, ServiceName="http")
 
     assert [one["AllocID"] for one in got["Services"]] == ["passing"]
+
+
+async def test_a_template_gets_no_withheld_instance_but_its_own(serve):
+    served = await serve(acl_enabled=True)
+    guarded = await guard(served.api)
+    agent = await served.connect(*guarded.busy_node())
+    own_id = guarded.allocation_of("web")
+    token = await token_of(agent, own_id)
+    for id_ in own_id, "another":
+        served.api.replica.state().put(State.services, instance(id_, withheld=True))
+
+    got = await agent.call(GET, AuthToken=token, ServiceName="http")
+
+    assert [one["AllocID"] for one in got["Services"]] == [own_id]
