@@ -37,6 +37,7 @@ from nodestate.fsm.requests import decide_expire_keys
 from nodestate.fsm.rules import Decision, decides, evolves
 from nodestate.fsm.sharing import share_placed, share_task_states
 from nodestate.fsm.state import ALLOCATIONS, REMOVED_ALLOCATIONS, State
+from nodestate.fsm.system_failures import failed_deployment
 from nodestate.model.allocation import (
     CLIENT_STATUSES,
     COMPLETE,
@@ -93,6 +94,7 @@ from nodestate.model.versions import (
     CUT_SHORT_VERSION,
     DEFAULT_DEPLOYMENTS_VERSION,
     DEPLOYMENTS_VERSION,
+    SYSTEM_FAILURES_VERSION,
 )
 
 # Drain limits
@@ -257,7 +259,7 @@ def _reported(
         client_status=sent.client_status,
         client_description=sent.client_description,
         task_states=_task_states(stored, sent),
-        deployment_status=_health(stored, sent, index),
+        deployment_status=_health(stored, sent, index, version),
         network_status=sent.network_status or stored.network_status,
     )
     if updated == stored:
@@ -304,7 +306,7 @@ def _bounded(state: TaskState) -> TaskState:
 
 
 def _health(
-    stored: Allocation, sent: ReportedAllocation, index: int
+    stored: Allocation, sent: ReportedAllocation, index: int, version: int
 ) -> DeploymentStatus | None:
     """Return the new deployment status; a report without health keeps the known one."""
     told, known = sent.deployment_status, stored.deployment_status
@@ -316,6 +318,11 @@ def _health(
         return replace(told, canary=canary, modify_index=index)
     if told.healthy is None or told.healthy is known.healthy:
         return known
+    is_final = stored.job_type.is_daemon and version >= SYSTEM_FAILURES_VERSION
+    if is_final and known.healthy is False:
+        return (
+            known  # its node went away: what the agent finds later does not undo that
+        )
     return replace(
         known, healthy=told.healthy, timestamp=told.timestamp, modify_index=index
     )
@@ -620,6 +627,9 @@ def is_allocation_spent(
     job = None if key in removed_jobs else state.job(key)
     if job is None or job.create_index != allocation.job_create_index:
         return True
+    failed = failed_deployment(state, job)
+    if failed is not None and failed.id == allocation.deployment_id:
+        return False  # it tells on which nodes that deployment has failed
     if allocation.job_type.runs_to_completion or _awaits_repair(state, job, allocation):
         return False
     return (

@@ -4,7 +4,8 @@ A plan creates and completes a deployment; a new job version cancels it (`jobs`)
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Set as AbstractSet
+from collections.abc import Callable, Iterable, Sequence, Set as AbstractSet
+from itertools import chain
 from typing import Final
 
 from msgspec.structs import replace
@@ -28,8 +29,10 @@ from nodestate.fsm.jobs import (
 )
 from nodestate.fsm.rules import Decision, decides, evolves
 from nodestate.fsm.state import ALLOCATIONS, State
+from nodestate.fsm.system_failures import is_departure
 from nodestate.model.allocation import (
     COMPLETE,
+    PENDING,
     RUNNING,
     UPDATING,
     Allocation,
@@ -57,6 +60,7 @@ from nodestate.model.deployment import (
     IS_SUCCESSFUL,
     NO_NODE_LEFT,
     NO_STABLE_VERSION,
+    NODE_WENT_AWAY,
     ROLLING_BACK,
     SAME_SPECIFICATION,
     SYSTEM_HEALTH,
@@ -87,11 +91,15 @@ from nodestate.model.event import (
     DeploymentStatusUpdated,
     EvaluationCreated,
     Event,
+    NodeChanged,
 )
 from nodestate.model.job import Job, JobKey, version_key
 from nodestate.model.outcome import DEPLOYMENT_NOT_FOUND, Accepted, RefusalCode, Refused
 from nodestate.model.text import Timestamp, listed
-from nodestate.model.versions import DEFAULT_DEPLOYMENTS_VERSION
+from nodestate.model.versions import (
+    DEFAULT_DEPLOYMENTS_VERSION,
+    SYSTEM_FAILURES_VERSION,
+)
 
 NO_ALLOCATION_NAMED: Final = "must specify at least one healthy/unhealthy allocation ID"
 
@@ -451,6 +459,57 @@ def _fail(
         *reverted,
         _evaluation(state, deployment, cause),
     ]
+
+
+def with_departures(
+    state: State, events: Sequence[Event], index: int, at_ns: int
+) -> Sequence[Event]:
+    """Add the failure of each system job's deployment whose node goes away before its verdict.
+
+    The watcher would be too late: the scheduler gives the node's turn to the next one.
+    """
+    if state.version < SYSTEM_FAILURES_VERSION:
+        return events
+    left = {x.key: x for x in events if isinstance(x, NodeChanged) and is_departure(x)}
+    unjudged: dict[str, list[Allocation]] = defaultdict(list)
+    for one in chain.from_iterable(map(state.allocations_on, left)):
+        if _is_on_trial(state, one):
+            unjudged[one.deployment_id].append(one)
+    if not unjudged:
+        return events
+    cause = Cause(index, at_ns, b"%d %d" % (index, at_ns))
+    kept, added = list(events), list[Event]()
+    written = {x.allocation.id: x for x in events if isinstance(x, AllocationChanged)}
+    for id_, members in unjudged.items():
+        for one in members:
+            # A disconnect writes it too, and an entry has one event for an allocation.
+            if event := written.get(one.id):
+                kept.remove(event)
+            event = event or AllocationHealthSet(one)
+            judged = _with_status(event.allocation, cause, healthy=False)
+            added.append(replace(event, allocation=judged))
+        text = FAILED_UNHEALTHY + NODE_WENT_AWAY.format(members[0].node_name)
+        names = [one.task_group for one in members]
+        added += _fail(state, state.deployments[id_], text, names, cause)
+    return kept + with_counters(state, added, index, at_ns)
+
+
+def _is_on_trial(state: State, one: Allocation) -> bool:
+    """Say whether its tasks are new in a system job's deployment, and not yet healthy."""
+    if (
+        not one.job_type.is_daemon
+        or one.deployment_id not in state.active_deployment_ids
+    ):
+        return False
+    if (
+        one.is_healthy
+        or one.was_healthy is True
+        or one.is_finished
+        or one.next_allocation
+    ):
+        return False
+    # A revert must get past the nodes that are dead, but not yet marked down.
+    return not (one.client_status == PENDING and state.jobs[one.job_key].stable)
 
 
 @decides(SetAllocationHealth)

@@ -20,6 +20,7 @@ from nodestate.fsm.node_pools import place_in_pool
 from nodestate.fsm.rules import Decision, decides, evolves
 from nodestate.fsm.scaling import decide_policies, with_policy_ids, without_policy_ids
 from nodestate.fsm.state import State
+from nodestate.fsm.system_failures import may_try_again
 from nodestate.model.allocation import (
     FAILED,
     Allocation,
@@ -156,7 +157,7 @@ def _job_decision(known: Job | None, events: list[Event], index: int) -> Decisio
 def _register(state: State, sent: Job, cause: Cause, priority: int = 0) -> list[Event]:
     known = state.job(sent.key)
     events: list[Event] = []
-    if known is None or not is_same_spec(known, sent):
+    if known is None or not is_same_spec(known, sent) or may_try_again(state, known):
         events, job_index = decide_version(state, sent, cause), cause.entry_index
     else:
         job_index = known.job_modify_index

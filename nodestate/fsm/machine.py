@@ -144,6 +144,8 @@ def _decide(state: State, index: int, command: Command) -> Decision | Event | Re
             decided,
             events=_with_consequences(state, index, command.at_ns, decided.events),
         )
+    if state.active_deployment_ids:
+        decided = deployments.with_departures(state, decided, index, command.at_ns)
     if (
         len(decided) == 1
         and isinstance(event := decided[0], NodeChanged)

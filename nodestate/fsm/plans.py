@@ -137,11 +137,18 @@ class _Check:
         for placement in plan.placements:
             # A newer version of the job may forbid two copies.
             is_allowed = is_wanted and (is_latest or not placement.beside)
+            if is_allowed and placement.job_version is not None:
+                is_allowed = self.earlier_job(placement) is not None
             if not is_allowed or not self._is_new(placement, known):
                 self.dropped[placement.id] = None
             known |= {placement.id, placement.previous_allocation} - {""}
         if not is_wanted:
             self.dropped.update(dict.fromkeys(part.id for part in self.updates))
+
+    def earlier_job(self, placement: Placement) -> Job | None:
+        assert self.job is not None, "without its job a placement is dropped"
+        key = replace(version_key(self.job), version=placement.job_version)
+        return self._state.job_versions.get(key)
 
     def _is_wanted(self, plan: Plan) -> bool:
         """Say whether the plan's job has been neither stopped nor purged."""
@@ -444,6 +451,8 @@ class _PlanEvents:
             previous = self._state.allocations[placement.previous_allocation]
             job = self._state.job_of(previous) or job
             deployment_id = previous.deployment_id
+        elif placement.job_version is not None:
+            job, deployment_id = self._check.earlier_job(placement) or job, ""
         status = None
         if placement.is_canary:
             status = DeploymentStatus(canary=True, modify_index=self._index)

@@ -43,6 +43,7 @@ NO_NODE_LEFT: Final = "Cancelled because no node is left for the job"
 FAILED_UNHEALTHY: Final = "Failed due to unhealthy allocations"
 FAILED_DEADLINE: Final = "Failed due to progress deadline"
 FAILED_BY_OPERATOR: Final = "Deployment marked as failed"
+NODE_WENT_AWAY: Final = ' - node "{}" went away'
 ROLLING_BACK: Final = " - rolling back to job version {}"
 SAME_SPECIFICATION: Final = (
     " - not rolling back to stable job version {} as current job has same specification"

@@ -138,6 +138,8 @@ class Placement(_Part, frozen=True, kw_only=True):
     keeps_version: Annotated[bool, Since(4)] = False
     beside: Annotated[str, Since(7)] = ""
     """The outgoing allocation that runs until this one is healthy."""
+    job_version: Annotated[int | None, Since(8)] = None
+    """The earlier version that it runs, outside of any deployment."""
 
 
 class InPlaceUpdate(_Part, frozen=True, kw_only=True):

@@ -127,6 +127,9 @@ WAITS_VERSION: Final = 8
 """A new allocation waits for the end of the earlier ones of its instance."""
 CUT_SHORT_VERSION: Final = 8
 """Batch work has failed if it was killed for a move, or for the loss of its node."""
+SYSTEM_FAILURES_VERSION: Final = 8
+"""A node that goes away fails a system job's deployment. After a failure, new nodes get the
+stable version, and the same job is a new version once the failing nodes are closed."""
 LATEST_VERSION: Final = 8
 """The newest version of the state that this code knows."""
 

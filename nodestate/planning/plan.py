@@ -306,11 +306,12 @@ class _PlanBuilder:
         inputs = yield from self.reconciler_input()
         if job.type.runs_on_every_node:
             keys = self._roster.unserved(selector.ready_keys)
-            found = yield from reconcile_system(inputs, keys)
             if has_deployments(job, attempt.state.version):
                 self._system = SystemRollout(
                     attempt.state, job, attempt.evaluation, self._roster
                 )
+            stages = self._system.stages if self._system else {}
+            found = yield from reconcile_system(inputs, keys, stages)
         elif (yield from needs_rollout(attempt.state, job, inputs)):
             self._rollout = Rollout(attempt.state, job, inputs)
             found = yield from self._rollout.reconcile()
@@ -325,7 +326,7 @@ class _PlanBuilder:
         yield from found.tie_to_outgoing()
         yield from found.link_late_replacements()
         queued = yield from found.queued()
-        self._queued = {group.name: queued[group.name] for group in job.task_groups}
+        self._queued = {group.name: 0 for group in job.task_groups} | queued
         limit = stagger_limit(attempt.state, job, attempt.evaluation)
         if limit is not None and not self._is_cut:
             yield from self._stagger(selector, job, found.replacements, limit)
@@ -343,6 +344,8 @@ class _PlanBuilder:
     ) -> Steps[None]:
         """Replace what a system job's deployment allows; a full node uses up no turn."""
         for group in job.task_groups:
+            if self._changes[group.name].deferred and not selector.ready_keys:
+                self._refusals[group.name] = {}  # it fails, as for a constraint
             for request in (yield from rollout.turns(group, selector.ready_keys)):
                 if self._is_full(len(self._placements)):
                     self._cut_off()
@@ -589,7 +592,7 @@ class _PlanBuilder:
     def _filter(self, selector: NodeSelector, request: PlacementRequest) -> None:
         """Skip a node that is infeasible for a system job, and stop its old allocation."""
         self._queued[request.group.name] -= 1
-        changes = self._changes[request.group.name]
+        changes = self._changes.setdefault(request.group.name, Changes())
         if not request.is_update or request.previous is None:
             changes.placed -= 1
         elif self._system is not None and self._system.spares_unfit(request.group.name):
@@ -609,6 +612,8 @@ class _PlanBuilder:
             tracker = tracker_after(
                 previous, request.group.reschedule_policy, attempt.now_ns
             )
+        old = request.old_job
+        is_kept = bool(old and previous and previous.version_key == version_key(old))
         placement = Placement(
             id=self._ids.new_id(),
             name=request.name,
@@ -619,7 +624,8 @@ class _PlanBuilder:
             previous_allocation="" if previous is None else previous.id,
             reschedule_tracker=tracker,
             is_canary=request.is_canary,
-            keeps_version=request.old_job is not None,
+            keeps_version=is_kept,
+            job_version=None if old is None or is_kept else old.version,
             beside=request.beside,
         )
         self._placements.append(placement)

@@ -1,6 +1,7 @@
 """Reconciling system and sysbatch jobs: each ready node runs a group's whole count."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from nodestate.model.allocation import NODE_TAINTED, UPDATING, Allocation
@@ -30,6 +31,14 @@ _Place = tuple[NodeKey, str]
 """A node and a name on it."""
 
 
+class Stage(Enum):
+    """How far the deployment of a group is; a proven version runs well on some node."""
+
+    HALTED = auto()
+    UNPROVEN = auto()
+    PROVEN = auto()
+
+
 def system_names(job: Job) -> dict[str, TaskGroup]:
     """Return the names that each node is to have, with their groups."""
     return {
@@ -39,10 +48,22 @@ def system_names(job: Job) -> dict[str, TaskGroup]:
     }
 
 
+def renames(old: Job, new: Job) -> dict[str, str]:
+    """Pair the names that only `old` has with those that only `new` has, in their order."""
+    before, after = system_names(old), system_names(new)
+    added = (name for name in after if name not in before)
+    return dict(
+        zip((name for name in before if name not in after), added, strict=False)
+    )
+
+
 def reconcile_system(
-    inputs: ReconcilerInput, ready_keys: Iterable[NodeKey]
+    inputs: ReconcilerInput, ready_keys: Iterable[NodeKey], stages: Mapping[str, Stage]
 ) -> Steps[Reconciled]:
-    """Reconcile a system or sysbatch job; `ready_keys` are the ready nodes that it targets."""
+    """Reconcile a system or sysbatch job; `ready_keys` are the ready nodes that it targets.
+
+    `stages` has the groups with deployments.
+    """
     allocations = yield from ordered(inputs.allocations, BY_CREATION)
     found = Reconciled(stops=(yield from sweep_lost(inputs, allocations)))
     job = inputs.job
@@ -52,7 +73,7 @@ def reconcile_system(
     names = system_names(job)
     for group in job.task_groups:
         found.changes_of(group.name)
-    places = yield from _compare(inputs, job, names, allocations, found)
+    places = yield from _compare(inputs, job, stages, allocations, found)
     may_wait = places.ended and job.type.is_daemon
     completed_ids = (yield from ids_of_completed(allocations)) if may_wait else set()
     for count, key in enumerate(ready_keys):
@@ -92,25 +113,30 @@ class _Places(NamedTuple):
 def _compare(
     inputs: ReconcilerInput,
     job: Job,
-    names: dict[str, TaskGroup],
+    stages: Mapping[str, Stage],
     allocations: list[Allocation],
     found: Reconciled,
 ) -> Steps[_Places]:
-    places = _Places(set(), {})
+    places, names = _Places(set(), {}), system_names(job)
     versions = VersionComparer(job, inputs.view)
     for count, allocation in enumerate(allocations):
         if count % STEP_RECORDS == 0:
             yield
-        place = allocation.node_key, allocation.name
-        group = names.get(allocation.name)
+        name = allocation.name
+        if stages and name not in names and (old := inputs.view.job_of(allocation)):
+            name = renames(old, job).get(name, name)
+        place, group = (allocation.node_key, name), names.get(name)
         if allocation.is_terminal:
             is_ended = not allocation.next_allocation
         elif group is None or place in places.taken:
             yield from stop_all(inputs, (allocation,), found)
             is_ended = False
         else:
+            update = PlacementRequest(
+                name, group, allocation, UPDATING, is_update=True, node_key=place[0]
+            )
             is_ended = not _reconcile_on_node(
-                inputs, job, allocation, group, versions, found
+                inputs, job, update, stages.get(group.name), versions, found
             )
             if not is_ended:
                 places.taken.add(place)
@@ -140,12 +166,14 @@ def _keep_finished(
 def _reconcile_on_node(
     inputs: ReconcilerInput,
     job: Job,
-    allocation: Allocation,
-    group: TaskGroup,
+    update: PlacementRequest,
+    stage: Stage | None,
     versions: VersionComparer,
     found: Reconciled,
 ) -> bool:
-    """Reconcile one live system allocation; say whether its place stays taken."""
+    """Reconcile the live allocation that `update` would replace; say whether it stays."""
+    allocation, group = update.previous, update.group
+    assert allocation is not None
     node = inputs.view.node(allocation.node_key)
     changes = found.changes_of(group.name)
     if allocation.is_unknown and inputs.absence(allocation) is not Absence.LOST:
@@ -167,6 +195,13 @@ def _reconcile_on_node(
         # What is left of a purged job of that id would hold a drain up for ever.
         is_own = allocation.job_create_index == job.create_index
         stays = is_own and (node.is_draining or job.is_in_pool_of(node))
+    if not stays and stage in (Stage.HALTED, Stage.UNPROVEN):
+        # A mistyped datacenter or pool must not stop the job on all nodes.
+        old = inputs.view.job_of(allocation)
+        if old and old.create_index == job.create_index and old.is_for(node):
+            changes.updated += 1
+            changes.defer(1)
+            return True
     if not stays:
         found.stops.append(stop(allocation))
         changes.stopped += 1
@@ -174,18 +209,11 @@ def _reconcile_on_node(
     if not is_open or versions.is_current(allocation):
         changes.ignored += 1
         return True
-    request = PlacementRequest(
-        allocation.name,
-        group,
-        allocation,
-        stop_text=UPDATING,
-        is_update=True,
-        node_key=allocation.node_key,
-    )
-    if versions.needs_replacement(allocation):
-        found.replacements.append(request)
+    is_renamed = update.name != allocation.name
+    if is_renamed or stage is Stage.HALTED or versions.needs_replacement(allocation):
+        found.replacements.append(update)
         changes.updated += 1
     else:
-        found.updates.append(InPlace(allocation, group, request))
+        found.updates.append(InPlace(allocation, group, update))
         changes.updated_in_place += 1
     return True

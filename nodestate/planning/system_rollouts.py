@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from nodestate.fsm.availability import is_available, is_broken, is_serving
 from nodestate.fsm.deployments import is_rolled_out, system_members
 from nodestate.fsm.state import State
+from nodestate.fsm.system_failures import failed_deployment
 from nodestate.model.allocation import RUNNING, UPDATING, Allocation
 from nodestate.model.deployment import (
     DEPLOYMENT_CANCELLED,
@@ -27,6 +28,7 @@ from nodestate.planning.reconcile import PlacementRequest, Reconciled, previous_
 from nodestate.planning.rollouts import downgraded, new_deployment, paced_groups
 from nodestate.planning.roster import Roster, runs_well
 from nodestate.planning.steps import Steps, mapped, ordered
+from nodestate.planning.system_reconcile import Stage, renames, system_names
 
 
 class SystemRollout:
@@ -57,6 +59,19 @@ class SystemRollout:
         is_over = status in ("", DEPLOYMENT_SUCCESSFUL, DEPLOYMENT_CANCELLED)
         self._stored = None if is_over else latest
         self._is_halted = not is_over and status != DEPLOYMENT_RUNNING
+        has_failed = failed_deployment(state, job) is not None
+        self._stable = state.stable_version(job) if has_failed else None
+        self._new_names: dict[str, str] = {}
+        self.stages = {name: self._stage_of(name) for name in self._updates}
+
+    def _stage_of(self, group_name: str) -> Stage:
+        if self._is_halted:
+            return Stage.HALTED
+        is_proven = any(
+            one.task_group == group_name and runs_well(self._state, one)
+            for one in self._current
+        )
+        return Stage.PROVEN if is_proven else Stage.UNPROVEN
 
     def pace(self, found: Reconciled, new_id: str) -> Steps[None]:
         """Take the paced replacements out of `found`; `new_id` is for a new deployment."""
@@ -73,25 +88,35 @@ class SystemRollout:
                 found.replacements.append(one)
             else:
                 self._outdated[one.group.name][one.previous.node_key] = one.previous
+                self._new_names[one.previous.id] = one.name
                 found.changes_of(one.group.name).defer(1)
         if self._is_halted:
-            found.placements = yield from mapped(self._repair, found.placements)
+            repairs = yield from mapped(self._repair, found.placements)
+            found.placements = [one for one in repairs if one is not None]
 
-    def _repair(self, request: PlacementRequest) -> PlacementRequest:
-        """Keep a node's version: or a round of reboots would spread one that has failed."""
+    def _repair(self, request: PlacementRequest) -> PlacementRequest | None:
+        """Place the stable version after a failure; else keep the version that the node had.
+
+        Or new nodes and a round of reboots would spread a version that was halted.
+        """
+        job, stable = self._job, self._stable
         if request.group.name not in self._updates:
             return request
-        return downgraded(self._state, self._job, request)
+        if stable is None or stable.version == job.version:
+            return downgraded(self._state, job, request)
+        assert request.node_key is not None
+        name = renames(job, stable).get(request.name, request.name)
+        group = system_names(stable).get(name)
+        if group is None or not stable.is_for(self._state.nodes[request.node_key]):
+            return None
+        return request._replace(name=name, group=group, old_job=stable)
 
     def spares_unfit(self, group_name: str) -> bool:
         """Say whether old allocations stay on the nodes that the new version rules out.
 
         They do until it runs well somewhere: a mistyped constraint must not stop them all.
         """
-        return group_name in self._updates and not any(
-            one.task_group == group_name and runs_well(self._state, one)
-            for one in self._current
-        )
+        return self.stages.get(group_name) is Stage.UNPROVEN
 
     def turns(
         self, group: TaskGroup, ready_keys: Sequence[NodeKey]
@@ -126,8 +151,9 @@ class SystemRollout:
             used = down_count if is_broken(one) else unjudged_count + self.updated[name]
             if used + self.placed[name] >= self._updates[name].max_parallel:
                 return
+            new_name = self._new_names.get(one.id, one.name)
             yield PlacementRequest(
-                one.name, group, one, UPDATING, is_update=True, node_key=one.node_key
+                new_name, group, one, UPDATING, is_update=True, node_key=one.node_key
             )
 
     def plan(self, *, is_cut: bool) -> DeploymentPlan | None:

@@ -40,7 +40,7 @@ def reconcile(work):
         for key, one in work.nodes.items()
         if is_ready(one) and one.datacenter == "dc1"
     )
-    return Found(work, finish(reconcile_system(work.inputs(), keys)))
+    return Found(work, finish(reconcile_system(work.inputs(), keys, {})))
 
 
 def placed_on(found):

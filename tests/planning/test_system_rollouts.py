@@ -89,18 +89,22 @@ def test_a_failure_reverts_only_the_nodes_that_were_updated():
 
 
 @pytest.mark.parametrize(
-    ("kind", "fields"), [(FailDeployment, {}), (PauseDeployment, {"is_paused": True})]
+    ("kind", "fields", "newcomers"),
+    [(FailDeployment, {}, 0), (PauseDeployment, {"is_paused": True}, 1)],
 )
-def test_a_halted_deployment_replaces_nothing_and_keeps_nodes_served(kind, fields):
+def test_a_halted_deployment_replaces_nothing_and_keeps_nodes_served(
+    kind, fields, newcomers
+):
     cluster = updating()
     cluster.ask(kind, **fields)
     cluster.drain(2).set_status(3, NodeStatus.DOWN).rest().collect()
     cluster.set_eligibility(2, "eligible").set_status(3, NodeStatus.READY)
-    assert versions(cluster.add(roomy(4)).rest()) == [1, 0, 0, 0, 1]
+    assert versions(cluster.add(roomy(4)).rest()) == [1, 0, 0, 0, newcomers]
 
 
-@pytest.mark.parametrize("number", [0, 3])
-@pytest.mark.parametrize("how", ["drain", "purge", "set_status"])
+@pytest.mark.parametrize(
+    ("how", "number"), [("drain", 0), ("drain", 3), ("purge", 3), ("set_status", 3)]
+)
 def test_a_node_that_leaves_is_not_waited_for(how, number):
     cluster = updating()
     getattr(cluster, how)(number, *[NodeStatus.DOWN] * (how == "set_status"))
@@ -108,7 +112,7 @@ def test_a_node_that_leaves_is_not_waited_for(how, number):
 
 
 def test_a_version_that_lost_all_its_nodes_is_stable_only_once_it_has_run():
-    cluster = updating().purge(0, 1, 2, 3).rest()
+    cluster = updating().purge(1, 2, 3).drain(0).rest()
     assert (cluster.deployment.status, cluster.job.stable) == ("cancelled", False)
     assert cluster.add(roomy(4)).rest().job.stable
 

@@ -1,0 +1,66 @@
+"""Which nodes count against a system job's deployment, and when it may be tried again.
+
+A node that its agent or a rule has closed may be the new version's victim. One that an
+operator has closed is left out on purpose.
+"""
+
+from nodestate.fsm.availability import health_of, is_broken
+from nodestate.fsm.state import State
+from nodestate.model.command import AGENT_PREFIX
+from nodestate.model.deployment import DEPLOYMENT_FAILED, FAILED_BY_OPERATOR, Deployment
+from nodestate.model.event import NodeChanged, NodePurged
+from nodestate.model.holds import AGENT, SHUTDOWN, hold_of
+from nodestate.model.job import Job, version_key
+from nodestate.model.node import ELIGIBLE, Node
+from nodestate.model.node_rule import OWNER_PREFIX
+from nodestate.model.text import NANOSECONDS
+from nodestate.model.versions import SYSTEM_FAILURES_VERSION
+
+
+def is_departure(event: NodeChanged) -> bool:
+    """Say whether the node is purged, silent, shutting down, or drained by no operator."""
+    node = event.node
+    if isinstance(event, NodePurged) or node.is_silent or hold_of(node, SHUTDOWN):
+        return True
+    return node.is_draining and not _is_closed_by_operator(node, since_ns=0)
+
+
+def _is_closed_by_operator(node: Node | None, since_ns: int) -> bool:
+    if node is None or node.scheduling_eligibility == ELIGIBLE:
+        return False
+    if node.holds:
+        owners = {one.owner for one in node.holds} - {AGENT, SHUTDOWN}
+        return not all(one.startswith(OWNER_PREFIX) for one in owners)
+    # Nomad's agent leaves its node closed when it has drained it for a shutdown.
+    drain = node.last_drain
+    if drain is None or drain.updated_at.ns + NANOSECONDS <= since_ns:
+        return True
+    return not drain.accessor_id.startswith(AGENT_PREFIX)
+
+
+def failed_deployment(state: State, job: Job) -> Deployment | None:
+    """Return the deployment of a system job's current version, if that has failed."""
+    if not job.type.is_daemon or state.version < SYSTEM_FAILURES_VERSION:
+        return None
+    latest = state.latest_deployment(job.key)
+    if latest is None or latest.version_key != version_key(job):
+        return None
+    return latest if latest.status == DEPLOYMENT_FAILED else None
+
+
+def may_try_again(state: State, job: Job) -> bool:
+    """Say whether an operator has closed every node on which the deployment has failed.
+
+    Nothing less will do: a tool that submits the job again and again would give a bad
+    version to one more node each time.
+    """
+    failed = failed_deployment(state, job)
+    if failed is None or failed.status_description.startswith(FAILED_BY_OPERATOR):
+        return False
+    members = state.allocations_in(failed)
+    unjudged = [one for one in members if health_of(one) is None]
+    blamed = [one for one in members if is_broken(one)] or unjudged
+    return bool(blamed) and all(
+        _is_closed_by_operator(state.node(one.node_key), failed.create_time)
+        for one in blamed
+    )
