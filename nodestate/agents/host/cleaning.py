@@ -139,10 +139,14 @@ class Collector:
     def predecessors(self, record: AllocationRecord) -> list[str]:
         """Return the allocations that one replaces, back to the latest that has begun."""
         ids: list[str] = []
-        while (id_ := record.assignment.previous_allocation) and id_ not in ids:
+        assignment = record.assignment
+        while (id_ := assignment.previous_allocation) and id_ not in ids:
             ids.append(id_)
-            if (work := self._allocations.get(id_)) and not work.record.has_begun:
-                record = work.record
+            # One that was lost before it arrived here has no record.
+            own = self._allocations.get(id_)
+            work = own or self._agent.machines.get(id_)
+            if work and not (own and own.record.has_begun):
+                assignment = work.assignment
         return ids
 
     def _finished(self, ids: set[str]) -> list[str]:
