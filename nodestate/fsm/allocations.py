@@ -36,6 +36,7 @@ from nodestate.fsm.nodes import refuse_agent
 from nodestate.fsm.requests import decide_expire_keys
 from nodestate.fsm.rules import Decision, decides, evolves
 from nodestate.fsm.sharing import share_placed, share_task_states
+from nodestate.fsm.shutdowns import stays
 from nodestate.fsm.state import ALLOCATIONS, REMOVED_ALLOCATIONS, State
 from nodestate.fsm.system_failures import failed_deployment
 from nodestate.model.allocation import (
@@ -447,7 +448,7 @@ def _drainable(
     for allocation in allocations:
         node = state.node(allocation.node_key)
         strategy = None if node is None else node.drain_strategy
-        if strategy is None:
+        if strategy is None or stays(state, allocation):
             continue
         is_system = allocation.job_type.is_daemon
         if is_system and strategy.ignore_system_jobs:

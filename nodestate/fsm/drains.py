@@ -14,6 +14,7 @@ from nodestate.fsm.nodes import (
     refuse_changed,
 )
 from nodestate.fsm.rules import decides
+from nodestate.fsm.shutdowns import is_awaited
 from nodestate.fsm.state import State
 from nodestate.model.command import AGENT_PREFIX, CompleteDrains, SetDrain
 from nodestate.model.event import Event, NodeDrainUpdated
@@ -82,7 +83,8 @@ def decide_set_drain(
         strategy = joint_drain(node.holds or ()) or strategy
     updated = started(node, strategy, command, index, details)
     cause = Cause(index, command.at_ns, command.seed)
-    if moves := decide_changed_moves(state, command.key, strategy, cause):
+    moves = decide_changed_moves(state, command.key, strategy, cause)
+    if moves or (is_awaited(state.nodes[command.key]) and not is_awaited(updated)):
         moves += decide_node_evaluations(
             state, command.key, updated, cause, node_modify_index=index
         )

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from nodestate.fsm.availability import is_available, is_broken, is_canary
 from nodestate.fsm.evaluations import Cause
+from nodestate.fsm.shutdowns import is_awaited
 from nodestate.fsm.state import State
 from nodestate.model.allocation import (
     DRAIN_CANCELLED,
@@ -66,10 +67,13 @@ def decide_cancelled_moves(state: State, key: NodeKey, cause: Cause) -> list[Eve
     The old allocation stays, unless its copy serves already or its own node is gone.
     """
     events: list[Event] = []
+    is_shutdown = is_awaited(state.nodes[key])  # whose marked work waits for room
     for one in state.allocations_on(key):
         if is_relieved(state, one):
             events.append(_stopped(one, MIGRATING, cause))
-        elif one.is_outgoing:
+        elif one.is_outgoing or (
+            is_shutdown and one.is_migrating and not one.is_terminal
+        ):
             transition = replace(one.desired_transition, start_first=UNSET)
             next_id = one.next_allocation
             if not state.nodes[key].is_silent:

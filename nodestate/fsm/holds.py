@@ -6,6 +6,7 @@
 from collections.abc import Sequence
 from typing import Final
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from nodestate.fsm import drains
@@ -26,6 +27,7 @@ from nodestate.fsm.nodes import (
 from nodestate.fsm.repairs import decide_stop_repair
 from nodestate.fsm.rules import decides
 from nodestate.fsm.settings import refuse_unknown
+from nodestate.fsm.shutdowns import is_awaited
 from nodestate.fsm.state import State
 from nodestate.model.command import ANONYMOUS, EndHolds, ReleaseHold, SetDrain, SetHold
 from nodestate.model.event import Event, NodeDrainUpdated, NodeEligibilityUpdated
@@ -50,6 +52,7 @@ from nodestate.model.node import (
 )
 from nodestate.model.outcome import RefusalCode, Refused
 from nodestate.model.text import NANOSECONDS, Timestamp, format_rfc3339
+from nodestate.model.versions import REBOOTS_VERSION
 
 PLACED: Final = "Node hold placed"
 CHANGED: Final = "Node hold updated"
@@ -79,6 +82,7 @@ def decide_set_hold(
         until=Timestamp(command.until_ns),
         drain=_drain_of(node, known, command),
         meta=dict(sorted(command.meta.items())) if command.meta else None,
+        wait=command.wait_ns if state.version >= REBOOTS_VERSION else UNSET,
     )
     if known is not None:
         hold = replace(hold, since=known.since, ready_index=known.ready_index)
@@ -257,7 +261,8 @@ def _with_evaluations(state: State, decided: list[Event], cause: Cause) -> list[
             moves = decide_cancelled_moves(state, key, cause)
         else:
             moves = decide_changed_moves(state, key, node.drain_strategy, cause)
-        if node.scheduling_eligibility == ELIGIBLE or moves:
+        is_given_up = is_awaited(state.nodes[key]) and not is_awaited(node)
+        if node.scheduling_eligibility == ELIGIBLE or moves or is_given_up:
             following += moves
             following += decide_node_evaluations(
                 state, key, node, cause, node_modify_index=cause.entry_index

@@ -15,6 +15,7 @@ from nodestate.fsm.join_tokens import decide_join, refuse_join, refuse_other_poo
 from nodestate.fsm.node_form import canonical
 from nodestate.fsm.node_pools import decide_pool_of_node
 from nodestate.fsm.rules import decides, evolves
+from nodestate.fsm.shutdowns import decide_wait
 from nodestate.fsm.state import State
 from nodestate.model.command import (
     ANONYMOUS,
@@ -339,8 +340,12 @@ def _decide_status(
     )
     if node.holds and status is NodeStatus.READY:
         updated = marked_ready(updated, cause.entry_index)
+    waiting: list[Event] = []
+    if updated.is_silent and not node.is_silent:
+        updated, waiting = decide_wait(state, key, updated, cause)
     decided: list[Event] = [
-        NodeStatusUpdated(key, updated, previous=availability(node))
+        NodeStatusUpdated(key, updated, previous=availability(node)),
+        *waiting,
     ]
     if calls_for_evaluations(node.status, status):
         decided += decide_node_evaluations(

@@ -59,6 +59,8 @@ STILL_WANTED: Final = ("", NODE_DOWN, DRAIN_CANCELLED, MIGRATING)
 """Desired descriptions of ended allocations whose instance the job still wants."""
 TIMED_OUT: Final = "allocation exceeded max_run_duration"
 """The client description of work that is `complete` without being done, and its event's text."""
+AWAITS_NODE: Final = "Its node has shut down, and is awaited until"
+"""With a time, the client description of work that would start again in place."""
 
 TASK_EVENTS_MAX: Final = 10
 """How many lines of a task's history are kept, the newest ones."""

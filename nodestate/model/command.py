@@ -268,6 +268,9 @@ class SetHold(_Command, frozen=True, kw_only=True, tag="node.hold"):
     drain: DrainStrategy | None = None
     meta: dict[str, str] | None = None
     cas_index: int | None = None
+    wait_ns: Annotated[int | msgspec.UnsetType, Since(8, is_optional=True)] = (
+        msgspec.UNSET
+    )
 
 
 class ReleaseHold(_Command, frozen=True, kw_only=True, tag="node.release_hold"):

@@ -57,6 +57,10 @@ def is_pinned(node: Node, version: int) -> bool:
 def with_holds(node: Node, holds: Iterable[Hold]) -> Node:
     """Return the node with these holds; of two with one owner the later one counts."""
     by_owner = {one.owner: one for one in holds}
+    others = (one for one in by_owner.values() if one.owner != SHUTDOWN)
+    if SHUTDOWN in by_owner and any(one.drain for one in others):
+        # For good: that drain may be over before the work that it has marked has moved.
+        by_owner[SHUTDOWN] = replace(by_owner[SHUTDOWN], wait=UNSET)
     ordered = tuple(sorted(by_owner.values(), key=attrgetter("owner")))
     return replace(node, holds=ordered if placed_holds(ordered) else UNSET)
 

@@ -321,6 +321,8 @@ class Hold(Record, frozen=True, kw_only=True):
     actor_name: str = ""
     ready_index: int = 0
     meta: dict[str, str] | None = None
+    wait: Annotated[int | msgspec.UnsetType, Since(8)] = msgspec.UNSET
+    """Only of a shutdown: how long, in ns, the node's work waits once the node is down."""
 
 
 class ConditionStatus(StrEnum):

@@ -130,6 +130,8 @@ CUT_SHORT_VERSION: Final = 8
 SYSTEM_FAILURES_VERSION: Final = 8
 """A node that goes away fails a system job's deployment. After a failure, new nodes get the
 stable version, and the same job is a new version once the failing nodes are closed."""
+REBOOTS_VERSION: Final = 8
+"""A shutdown moves only stateless work that has room; the rest waits for the node."""
 LATEST_VERSION: Final = 8
 """The newest version of the state that this code knows."""
 

@@ -22,6 +22,7 @@ from nodestate.fsm.allocations import (
 )
 from nodestate.fsm.availability import is_available
 from nodestate.fsm.handovers import is_relieved
+from nodestate.fsm.shutdowns import stays
 from nodestate.fsm.state import ALLOCATIONS, NODES, State
 from nodestate.fsm.tables import Change
 from nodestate.model.allocation import Allocation
@@ -94,7 +95,7 @@ def plan_drains(
         if node is None or node.drain_strategy is None or guard.skips(of_node(key)):
             continue
         with guard.around(of_node(key)):
-            allocations = state.allocations_on(key)
+            allocations = [x for x in state.allocations_on(key) if not stays(state, x)]
             if survey.take(key, node, allocations):
                 waiting.add(key, deadline_ns(node.drain_strategy), allocations)
     outgoing = list(chain.from_iterable(waiting.outgoing.values()))
@@ -360,20 +361,21 @@ class DrainView(NamedTuple):
         return not any(
             group.moving_ids or group.next_ids or group.waiting_ids
             for group in self.groups
-            if not group.job_type.is_daemon
+            if not (group.job_type.is_daemon or group.waits is Waits.IGNORED)
         )
 
     @property
-    def is_advancing(self) -> bool:
-        """Say whether work can leave before the deadline, without more room elsewhere."""
+    def advancing(self) -> list[GroupDrain]:
+        """Return the groups that can leave by the deadline, unless room is found lacking."""
         passing = (Waits.MAX_PARALLEL, Waits.HEALTH, Waits.FINISH)
         lasting = (Lack.ROOM, Lack.UNHEALTHY, Lack.GIVEN_UP)
-        return any(
-            len(one.moving_ids) > sum(copy.lack in lasting for copy in one.outgoing)
+        return [
+            one
+            for one in self.groups
+            if len(one.moving_ids) > sum(copy.lack in lasting for copy in one.outgoing)
             or (self.is_draining and one.next_ids)
             or (self.is_draining and one.waits in passing and not one.outgoing)
-            for one in self.groups
-        )
+        ]
 
 
 def view_drain(
@@ -433,6 +435,8 @@ class _DrainContext(NamedTuple):
         group = None if job is None else job.group(group_name)
         stay = [one.id for one in allocations if _is_unmarked(one)]
         next_ids, waits = self._next(job, group, allocations[0].job_type, stay)
+        if stays(self.state, allocations[-1]):
+            next_ids, waits = (), Waits.IGNORED
         waiting = tuple(id_ for id_ in stay if id_ not in next_ids)
         return GroupDrain(
             job_key=job_key,

@@ -17,7 +17,13 @@ from msgspec.structs import replace
 from nodestate.fsm.capacity import CPU, MEMORY
 from nodestate.fsm.deployments import is_stale
 from nodestate.fsm.state import SETTINGS, State
-from nodestate.model.allocation import FAILED, UPDATING, Allocation, AllocMetric
+from nodestate.model.allocation import (
+    FAILED,
+    NODE_DOWN,
+    UPDATING,
+    Allocation,
+    AllocMetric,
+)
 from nodestate.model.deployment import has_deployments
 from nodestate.model.encoding import MSGPACK, TIME_NS_MAX
 from nodestate.model.evaluation import (
@@ -634,7 +640,8 @@ class _PlanBuilder:
             self._system.placed[request.group.name] += 1
         if request.stop_text and previous is not None:
             alone = stop(previous, request.stop_text)
-            self.stops.append(replace(alone, only_with=placement.id))
+            is_lost = request.stop_text == NODE_DOWN
+            self.stops.append(replace(alone, only_with=placement.id, is_lost=is_lost))
 
     def add_follow_ups(self, found: Reconciled) -> Steps[None]:
         """Add the follow-up evaluations for delayed reschedules and replacements."""

@@ -11,9 +11,10 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from operator import attrgetter
 from types import MappingProxyType
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple
 
 from nodestate.fsm.disconnects import has_ended_early, stopped_by_agent_at_ns
+from nodestate.fsm.shutdowns import WorkView, is_awaited, stays
 from nodestate.model.allocation import (
     COMPLETE,
     DRAIN_CANCELLED,
@@ -31,7 +32,7 @@ from nodestate.model.allocation import (
 )
 from nodestate.model.evaluation import Evaluation, Stop
 from nodestate.model.job import Job, JobVersionKey, ReschedulePolicy, TaskGroup
-from nodestate.model.node import Node, NodeKey
+from nodestate.model.node import NodeKey
 from nodestate.model.start_first import starts_first
 from nodestate.planning.disconnects import (
     RECONNECTED,
@@ -41,16 +42,6 @@ from nodestate.planning.disconnects import (
 )
 from nodestate.planning.steps import STEP_RECORDS, Steps, filtered, mapped, ordered
 from nodestate.planning.updates import is_destructive
-
-
-class WorkView(Protocol):
-    """What a reconciler reads besides the job's own records."""
-
-    def node(self, key: NodeKey) -> Node | None:
-        """Return the node, `None` if there is none."""
-
-    def job_of(self, allocation: Allocation) -> Job | None:
-        """Return the job as the allocation runs it."""
 
 
 class Steadiness(IntEnum):
@@ -133,6 +124,10 @@ class ReconcilerInput(NamedTuple):
         running = self.view.job_of(marked) or self.job
         return starts_first(self.job, running, marked.task_group, is_asked=True)
 
+    def needs_room_to_move(self, one: Allocation) -> bool:
+        """Say whether only its node's shutdown asks for the move."""
+        return is_awaited(self.view.node(one.node_key)) and not stays(self.view, one)
+
     def has_ended_early(self, allocation: Allocation) -> bool:
         """Say whether it is complete though its work is not done."""
         if allocation.client_description == TIMED_OUT:
@@ -144,7 +139,7 @@ class PlacementRequest(NamedTuple):
     """An allocation to place, on `node_key` if that is given.
 
     It replaces `previous`, which with a `stop_text` is stopped only if the placement
-    succeeds. `is_update` marks a destructive update, and `is_rescheduling` the replacement
+    succeeds. With `is_update` it may take that one's room. `is_rescheduling` marks and `is_rescheduling` the replacement
     of a failed or unknown allocation. With `old_job` it runs that earlier version, to which `group`
     then belongs.
     """
@@ -594,7 +589,7 @@ def reconcile_generic(inputs: ReconcilerInput) -> Steps[Reconciled]:
         yield from _stop_surplus(inputs, sets, found, group)
         yield from stop_all(inputs, (yield from sets.without_copy(group)), found)
         found.outgoing_ids |= {one.next_allocation: one.id for one in sets.outgoing}
-        yield from _update(sets, found, group, versions)
+        yield from _update(inputs, sets, found, group, versions)
         yield from _delay_replacements(inputs, sets, found, group, groups[group.name])
         yield from _place(inputs, sets, found, group, job)
         found.later += sets.later
@@ -633,7 +628,11 @@ def _classify(
             (sets.migrating if allocation.is_migrating else sets.kept).append(
                 allocation
             )
-        elif allocation.is_migrating and not inputs.stopped_at_ns(allocation):
+        elif stays(inputs.view, allocation) and not allocation.is_migrating:
+            sets.kept.append(allocation)
+        elif (
+            allocation.is_migrating or inputs.needs_room_to_move(allocation)
+        ) and not inputs.stopped_at_ns(allocation):
             sets.migrating.append(allocation)
         else:
             sets.lost.append(allocation)
@@ -714,6 +713,8 @@ def _classify_failed(
         sets.now.append(allocation)
         return
     is_blocked = allocation.id in inputs.reschedule_blocked_ids
+    # The node's return evaluates no job for a batch allocation that has ended.
+    is_blocked |= not allocation.is_finished and stays(inputs.view, allocation)
     if is_blocked or policy is None or not may_reschedule(allocation, policy):
         sets.kept.append(allocation)
         return
@@ -823,14 +824,22 @@ def _highest_first(allocations: list[Allocation]) -> Steps[list[Allocation]]:
 
 
 def _update(
-    sets: _Classified, found: Reconciled, group: TaskGroup, versions: VersionComparer
+    inputs: ReconcilerInput,
+    sets: _Classified,
+    found: Reconciled,
+    group: TaskGroup,
+    versions: VersionComparer,
 ) -> Steps[None]:
     """Sort outdated allocations into in-place and destructive updates."""
     changes = found.changes_of(group.name)
     for count, allocation in enumerate(sets.kept):
         if count % STEP_RECORDS == 0:
             yield
-        if versions.is_current(allocation) or allocation.is_unknown:
+        if (
+            versions.is_current(allocation)
+            or allocation.is_unknown
+            or stays(inputs.view, allocation)
+        ):
             changes.ignored += 1
             continue
         request = PlacementRequest(
@@ -918,13 +927,16 @@ def _place(
     for count, marked in enumerate((yield from ordered(sets.migrating, _by_number)), 1):
         if count % STEP_RECORDS == 0:
             yield
-        if inputs.is_gone(marked.node_key):
-            found.stops.append(lost_stop(marked, MIGRATING))
-        elif inputs.runs_beside_copy(marked):
+        request = PlacementRequest(marked.name, group, marked)
+        is_gone = inputs.is_gone(marked.node_key)
+        if inputs.runs_beside_copy(marked):
             found.outgoing_ids[marked.id] = marked.id
+        elif inputs.needs_room_to_move(marked):
+            text = NODE_DOWN if is_gone else MIGRATING
+            request = request._replace(stop_text=text, is_update=True)
         else:
-            found.stops.append(stop(marked, MIGRATING))
-        found.placements.append(PlacementRequest(marked.name, group, marked))
+            found.stops.append((lost_stop if is_gone else stop)(marked, MIGRATING))
+        found.placements.append(request)
     changes.migrated += len(sets.migrating)
 
 

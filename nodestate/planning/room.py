@@ -4,8 +4,11 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from nodestate.fsm.state import State
+from nodestate.model.allocation import Allocation
 from nodestate.model.node import DrainStrategy, NodeKey
+from nodestate.planning.placement import NodeSelector
 from nodestate.planning.preview import Fate, Rehearsal, private_copy
+from nodestate.planning.roster import Roster
 from nodestate.planning.steps import Steps
 
 WORK_MAX: Final = 100_000
@@ -19,6 +22,18 @@ class Room(NamedTuple):
 
     lack: str = ""
     targets: frozenset[NodeKey] = frozenset()
+
+
+def has_room(state: State, one: Allocation, roster: Roster) -> Steps[bool]:
+    """Say whether an open node would take an allocation's replacement now."""
+    job = state.job(one.job_key)
+    if job is None or (group := job.group(one.task_group)) is None:
+        return False
+    yield from roster.catch_up(state)
+    selector = NodeSelector(state, job, roster.counts, seed=(one.id,))
+    yield from selector.prepare()
+    selector.stop(one)
+    return (yield from selector.choose(group)).selected is not None
 
 
 def find_room(

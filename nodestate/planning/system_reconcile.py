@@ -4,6 +4,7 @@ from collections.abc import Iterable, Mapping
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
+from nodestate.fsm.shutdowns import is_awaited
 from nodestate.model.allocation import NODE_TAINTED, UPDATING, Allocation
 from nodestate.model.job import Job, TaskGroup
 from nodestate.model.node import NodeKey
@@ -179,7 +180,8 @@ def _reconcile_on_node(
     if allocation.is_unknown and inputs.absence(allocation) is not Absence.LOST:
         changes.ignored += 1
         return True
-    if node is None or node.is_silent or allocation.is_unknown:
+    is_gone = inputs.is_gone(allocation.node_key) and not is_awaited(node)
+    if node is None or is_gone or allocation.is_unknown:
         found.stops.append(lost_stop(allocation))
         changes.stopped += 1
         return False

@@ -473,8 +473,8 @@ def test_a_drain_advances_while_work_can_leave_without_help(
 ):
     groups = (World().add(1, **DONE).group()._replace(**fields),)
 
-    assert DrainView(True, None, False, groups).is_advancing is if_draining
-    assert DrainView(False, None, False, groups).is_advancing is otherwise
+    assert bool(DrainView(True, None, False, groups).advancing) is if_draining
+    assert bool(DrainView(False, None, False, groups).advancing) is otherwise
 
 
 @pytest.mark.parametrize(

@@ -314,5 +314,5 @@ def test_an_outgoing_allocation_waits_and_is_not_missing(
 
     assert finish(missing_work(*at)) == []
     assert [one.lack for one in view_drain(*at).groups[0].outgoing] == [lack]
-    assert view_drain(*at).is_advancing is is_advancing
+    assert bool(view_drain(*at).advancing) is is_advancing
     assert preview(cluster, [0], FIRST).prospects[0][1:3] == prospect

@@ -2,6 +2,8 @@
 
 from typing import Final
 
+from msgspec.structs import replace
+
 from nodestate.api.call import HttpCall, index_line
 from nodestate.api.endpoints.nodes import (
     last_segment,
@@ -18,16 +20,28 @@ from nodestate.calls.agents import hiding_nodes, proof
 from nodestate.calls.authorization import make_fresh
 from nodestate.calls.permissions import NODE_SECRET, NODE_WRITE
 from nodestate.calls.problems import refused
+from nodestate.clock import in_slices
 from nodestate.errors import RequestError
 from nodestate.fsm.nodes import refuse_agent
+from nodestate.fsm.shutdowns import is_awaited
 from nodestate.model.command import ReleaseHold, SetHold
 from nodestate.model.decoding import misfit_text
-from nodestate.model.holds import OWNER_RULE, SHUTDOWN, hold_of, is_owner_name
+from nodestate.model.holds import (
+    OWNER_RULE,
+    REBOOT_WAIT_S,
+    SHUTDOWN,
+    hold_of,
+    is_owner_name,
+)
+from nodestate.model.node import DrainStrategy
 from nodestate.model.node_rule import OWNER_PREFIX
 from nodestate.model.outcome import RefusalCode, Refused
-from nodestate.model.text import excerpt
+from nodestate.model.text import NANOSECONDS, excerpt
 from nodestate.model.versions import SHUTDOWNS_VERSION
 from nodestate.planning.drains import view_drain
+from nodestate.planning.room import has_room
+from nodestate.planning.roster import Roster
+from nodestate.planning.views import JobViews
 from nodestate.wire.nodes import (
     DrainSpec,
     HoldSent,
@@ -89,25 +103,49 @@ async def release_hold(call: HttpCall) -> Reply:
 async def follow_shutdown(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node/:id/shutdown`; a repeat writes nothing."""
     sent = await call.decoded(ShutdownSent)
+    if (sent.wait or 0) < 0:
+        raise RequestError("Wait cannot be negative")
     await call.prepare_write()
     await make_fresh(call)
     services, key = call.services, call.node_key()
     state, now_ns = services.view.state, services.clock.now_ns()
     if refusal := refuse_agent(state(), key, proof(call, sent.secret_id)):
         raise await hiding_nodes(call, refused(refusal))
-    is_held = hold_of(state().nodes[key], SHUTDOWN) is not None
-    drain = DrainSpec(deadline=sent.deadline, start_first=sent.start_first).strategy()
-    seed = services.ids.new_seed()
-    if sent.deadline and not is_held:
-        await call.require_version(SHUTDOWNS_VERSION)
-        hold = SetHold(key=key, owner=SHUTDOWN, drain=drain, at_ns=now_ns, seed=seed)
-        await call.propose_without_key(hold)
-    elif is_held and not sent.deadline:
+    known = hold_of(state().nodes[key], SHUTDOWN)
+    spec = DrainSpec(deadline=sent.deadline, start_first=sent.start_first)
+    drain, seed = spec.strategy() if sent.deadline else None, services.ids.new_seed()
+    is_back = drain is None and sent.wait is None
+    if is_back and known:
         release = ReleaseHold(key=key, owner=SHUTDOWN, at_ns=now_ns, seed=seed)
         await call.propose_without_key(release)
-    view = view_drain(state(), key, now_ns, drain)
-    progress = ShutdownProgress(should_wait=bool(view and view.is_advancing))
+    elif not is_back and (known is None or known.until.ns):  # of an earlier shutdown
+        await call.require_version(SHUTDOWNS_VERSION)
+        hold = SetHold(key=key, owner=SHUTDOWN, drain=drain, at_ns=now_ns, seed=seed)
+        wait_ns = REBOOT_WAIT_S * NANOSECONDS if sent.wait is None else sent.wait
+        await call.propose_without_key(replace(hold, wait_ns=wait_ns))
+    should_wait = drain is not None and await _gains_by_waiting(call, now_ns, drain)
+    progress = ShutdownProgress(should_wait=should_wait)
     return call.json(progress, headers=index_line(services.view.applied_index()))
+
+
+async def _gains_by_waiting(call: HttpCall, now_ns: int, drain: DrainStrategy) -> bool:
+    """Say whether work is leaving the node, or has somewhere to go when its turn comes."""
+    state, key = call.services.view.state(), call.node_key()
+    view = view_drain(state, key, now_ns, drain)
+    groups = view.advancing if view else []
+    if not is_awaited(state.node(key)):
+        return bool(groups)
+    ids = (id_ for x in groups for id_ in (*x.moving_ids, *x.next_ids, *x.waiting_ids))
+    left = [state.allocations[id_] for id_ in ids]
+    if any(one.is_server_terminal or one.next_allocation for one in left):
+        return True
+    views = JobViews()
+    for one in {(one.job_key, one.task_group): one for one in left}.values():
+        roster = Roster(state, one.job_key)
+        with views.open(state, one.job_key) as of_job:
+            if await in_slices(has_room(of_job, one, roster), call.services.clock):
+                return True
+    return False
 
 
 def _owner(call: HttpCall) -> str:

@@ -16,6 +16,7 @@ from nodestate.cli.terminal import columns, short_id
 from nodestate.client import Client
 from nodestate.errors import NodestateError
 from nodestate.model.allocation import (
+    AWAITS_NODE,
     COMPLETE,
     FAILED,
     RUN,
@@ -59,6 +60,8 @@ def _failure_of(one: Allocation) -> _Failure | None:
     is_up = one.desired_status == RUN and one.client_status in {"pending", RUNNING}
     if not (is_down or is_up):
         return None
+    if is_up and one.client_description.startswith(AWAITS_NODE):
+        return _Failure(one, one.client_description, "")
     if found := failing_task(one.task_states):
         task, event = found
         return _Failure(

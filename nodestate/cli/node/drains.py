@@ -146,7 +146,7 @@ def reason(group: GroupShown) -> str:
         "finish": "the work's own end: batch jobs are let finish",
         "last": "all other jobs: system jobs are stopped last",
         "deadline": "the deadline: the group lets none move before",
-        "ignored": "nothing: system jobs are left alone",
+        "ignored": "nothing: this drain leaves them alone",
     }
     return texts.get(group.waits_for, group.waits_for)
 

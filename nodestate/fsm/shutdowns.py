@@ -1,0 +1,75 @@
+"""A node's own shutdown: what stays on the node, and waits for its return.
+
+The wait is the shutdown's hold, which gets its end when the node goes down. Until the hold
+ends, no allocation is lost, and a stateless one moves only if it finds room. The wait also ends
+with anybody else's drain (`with_holds`).
+"""
+
+from typing import Protocol
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from nodestate.fsm.evaluations import Cause
+from nodestate.fsm.state import State
+from nodestate.model.allocation import AWAITS_NODE, PENDING, Allocation
+from nodestate.model.encoding import TIME_NS_MAX
+from nodestate.model.event import AllocationUpdated, Event
+from nodestate.model.holds import SHUTDOWN, hold_of, with_hold
+from nodestate.model.job import Job
+from nodestate.model.node import Node, NodeKey, NodeStatus
+from nodestate.model.start_first import why_stateful
+from nodestate.model.text import NANOSECONDS, Timestamp, format_rfc3339
+
+
+class WorkView(Protocol):
+    """What is read of the state besides an allocation's own record."""
+
+    def node(self, key: NodeKey) -> Node | None:
+        """Return the node, `None` if there is none."""
+
+    def job_of(self, allocation: Allocation) -> Job | None:
+        """Return the job as the allocation runs it."""
+
+
+def is_awaited(node: Node | None) -> bool:
+    """Say whether it shuts down or has done so, and its work waits for it."""
+    if node is None or (hold := hold_of(node, SHUTDOWN)) is None or hold.wait is UNSET:
+        return False
+    # A hold that was placed on a silent node has no end.
+    return bool(hold.until.ns) or not node.is_silent
+
+
+def stays(view: WorkView, one: Allocation) -> bool:
+    """Say whether it waits for its node, even if another has room."""
+    if not is_awaited(view.node(one.node_key)):
+        return False
+    job = view.job_of(one)
+    group = job.group(one.task_group) if job else None
+    return one.job_type.runs_on_every_node or bool(group and why_stateful(group))
+
+
+def decide_wait(
+    state: State, key: NodeKey, silent: Node, cause: Cause
+) -> tuple[Node, list[Event]]:
+    """Begin the wait for a node that has just fallen silent, if it was shutting down."""
+    hold = hold_of(silent, SHUTDOWN)
+    if hold is None or hold.wait is UNSET:
+        return silent, []
+    until_ns = min(cause.at_ns + hold.wait, TIME_NS_MAX)
+    text = f"{AWAITS_NODE} {format_rfc3339(until_ns // NANOSECONDS * NANOSECONDS)}"
+    waiting: list[Event] = [
+        AllocationUpdated(
+            replace(
+                one,
+                client_status=PENDING,
+                client_description=text,
+                modify_index=cause.entry_index,
+                modify_time=cause.at_ns,
+            )
+        )
+        for one in state.allocations_on(key)
+        # On a disconnected node, the same entry makes some of them unknown.
+        if silent.status is NodeStatus.DOWN and not (one.is_terminal or one.is_unknown)
+    ]
+    return with_hold(silent, replace(hold, until=Timestamp(until_ns))), waiting

@@ -1,0 +1,244 @@
+"""A node's own shutdown: what moves, what waits for the node, and what ends the wait."""
+
+import pytest
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from nodestate.model.command import EndHolds, MissHeartbeats, ReleaseHold, SetHold
+from nodestate.model.holds import SHUTDOWN, hold_of
+from nodestate.model.job import Constraint, Disconnect, EphemeralDisk, JobType
+from nodestate.model.node import DrainStrategy, NodeStatus
+from nodestate.model.versions import LATEST_VERSION
+from tests.build import SECOND_NS, group, job, new_state
+from tests.planning.clusters import Cluster, roomy
+
+DEADLINE_NS, WAIT_NS = 60 * SECOND_NS, 600 * SECOND_NS
+DRAIN = DrainStrategy(deadline=DEADLINE_NS)
+STICKY = {"ephemeral_disk": EphemeralDisk(sticky=True, size_mb=10)}
+SERVICE, BATCH = JobType.SERVICE, JobType.BATCH
+STAYING = [
+    (SERVICE, STICKY),
+    (BATCH, STICKY),
+    (JobType.SYSTEM, {}),
+    (JobType.SYSBATCH, {}),
+]
+
+
+def work(kind=SERVICE, count=1, **fields):
+    if kind is not SERVICE:
+        fields["migrate"] = None
+    return job("job", group(count=count, **fields), type=kind)
+
+
+class Rebooting(Cluster):
+    """All instances began on node 0; node 1, if `has_spare`, has room for them."""
+
+    def __init__(self, wanted, *, has_spare, version=LATEST_VERSION):
+        super().__init__(new_state(version=version))
+        self.add(roomy(0)).register(wanted).rest()
+        self.ids = [one.id for one in self.on(0)]
+        if has_spare:
+            self.add(roomy(1)).rest()
+
+    @property
+    def node(self):
+        return self.state.nodes[self.key(0)]
+
+    @property
+    def old(self):
+        return self.state.allocations[self.ids[0]]
+
+    def kept_ids(self):
+        return [one.id for one in self.on(0) if not one.is_terminal]
+
+    def shut_down(self, drain=DRAIN):
+        fields = {"owner": SHUTDOWN, "drain": drain, "wait_ns": WAIT_NS}
+        return self.do(SetHold, key=self.key(0), **fields).rest()
+
+    def go_down(self):
+        return self.set_status(0, NodeStatus.DOWN).rest()
+
+    def boot(self):
+        self.set_status(0, NodeStatus.INITIALIZING)
+        self.do(ReleaseHold, key=self.key(0), owner=SHUTDOWN)
+        return self.set_status(0, NodeStatus.READY).rest()
+
+    def after(self, span_ns):
+        self.now_ns += span_ns
+        return self.do(EndHolds, keys=(self.key(0),)).rest()
+
+
+@pytest.mark.parametrize("drain", [DRAIN, None])
+@pytest.mark.parametrize(
+    ("kind", "fields", "has_spare"),
+    [*((*one, True) for one in STAYING), (SERVICE, {}, False), (BATCH, {}, False)],
+)
+def test_what_gains_nothing_by_moving_starts_again_in_place(
+    kind, fields, has_spare, drain
+):
+    cluster = Rebooting(work(kind, 2, **fields), has_spare=has_spare)
+
+    cluster.shut_down(drain).after(DEADLINE_NS)
+    assert not cluster.node.is_draining
+    cluster.go_down().after(WAIT_NS - 1).boot()
+
+    assert cluster.kept_ids() == cluster.ids
+    assert [one.id for one in cluster.on(0)] == cluster.ids
+    assert kind.runs_on_every_node or not cluster.on(1)
+    assert (cluster.old.client_status, cluster.old.is_migrating) == ("running", False)
+    assert not cluster.evaluations("blocked")
+
+
+@pytest.mark.parametrize("start_first", [UNSET, True])
+def test_a_boot_before_the_deadline_takes_back_a_move_without_room(start_first):
+    cluster = Rebooting(work(), has_spare=False)
+
+    cluster.shut_down(replace(DRAIN, start_first=start_first)).go_down().boot()
+
+    assert [one.id for one in cluster.live()] == cluster.ids
+
+
+def test_a_service_moves_at_once_if_it_has_room_and_the_rest_runs_on():
+    cluster = Rebooting(work(count=3, ask=(300, 64, 10)), has_spare=False)
+
+    cluster.add(roomy(1, cpu=300)).shut_down().after(DEADLINE_NS)
+
+    assert (len(cluster.kept_ids()), len(cluster.on(1))) == (2, 1)
+
+
+def test_batch_work_with_room_may_finish_until_the_deadline_and_then_moves():
+    cluster = Rebooting(work(BATCH), has_spare=True).shut_down()
+    assert cluster.kept_ids() == cluster.ids
+
+    cluster.after(DEADLINE_NS)
+    assert [one.previous_allocation for one in cluster.on(1)] == cluster.ids
+
+
+def test_an_allocation_is_not_in_the_way_of_its_own_move():
+    apart = Constraint(operand="distinct_property", l_target="${node.datacenter}")
+    cluster = Rebooting(work(constraints=(apart,)), has_spare=True).shut_down()
+
+    assert not cluster.kept_ids()
+
+
+@pytest.mark.parametrize("drain", [DRAIN, None])
+@pytest.mark.parametrize("kind", [SERVICE, BATCH])
+def test_stateless_work_takes_room_that_comes_while_its_node_is_away(kind, drain):
+    cluster = Rebooting(work(kind), has_spare=False).shut_down(drain).go_down()
+
+    cluster.add(roomy(1)).rest()
+
+    assert cluster.old.client_status == "lost"
+    assert [one.previous_allocation for one in cluster.boot().live()] == cluster.ids
+
+
+def test_a_replacement_still_waits_for_stop_on_client_after():
+    stopping = Disconnect(stop_on_client_after=DEADLINE_NS)
+    cluster = Rebooting(work(disconnect=stopping), has_spare=True).shut_down(None)
+
+    cluster.do(MissHeartbeats, keys=(cluster.key(0),)).rest()
+
+    assert not cluster.on(1)
+
+
+@pytest.mark.parametrize("is_orderly", [False, True])
+def test_the_wait_counts_from_when_the_node_went_down(is_orderly):
+    cluster = Rebooting(work(**STICKY), has_spare=True).shut_down().after(WAIT_NS)
+    if is_orderly:
+        cluster.go_down()
+    else:
+        cluster.do(MissHeartbeats, keys=(cluster.key(0),))
+
+    cluster.after(WAIT_NS - 1).go_down()
+    assert cluster.old.client_status == "pending"
+    assert cluster.old.client_description.startswith("Its node has shut down")
+
+    cluster.after(1)
+    assert (cluster.old.client_status, len(cluster.on(1))) == ("lost", 1)
+
+
+def hold(cluster, **fields):
+    return cluster.do(SetHold, key=cluster.key(0), owner="oncall", **fields)
+
+
+ENDS = {
+    "time": lambda cluster: cluster.after(WAIT_NS),
+    "time under another hold": lambda cluster: hold(cluster).after(WAIT_NS),
+    "purge": lambda cluster: cluster.purge(0),
+    "drain": lambda cluster: cluster.drain(0),
+    "hold with a drain": lambda cluster: hold(cluster, drain=DrainStrategy()),
+    "release": lambda x: x.do(ReleaseHold, key=x.key(0), owner=SHUTDOWN),
+}
+
+
+@pytest.mark.parametrize("end", ENDS)
+@pytest.mark.parametrize(("kind", "fields"), STAYING[:3])
+def test_work_is_lost_when_the_wait_ends(kind, fields, end):
+    cluster = Rebooting(work(kind, **fields), has_spare=True).shut_down().go_down()
+
+    ENDS[end](cluster).rest()
+
+    assert cluster.old.client_status == "lost"
+    assert [one.node_key for one in cluster.live()] == [cluster.key(1)]
+
+
+def test_a_hold_without_a_drain_does_not_end_the_wait():
+    cluster = Rebooting(work(**STICKY), has_spare=True).shut_down().go_down()
+
+    assert hold(cluster).rest().kept_ids() == cluster.ids
+
+
+@pytest.mark.parametrize("is_before", [False, True])
+@pytest.mark.parametrize("fields", [{}, STICKY])
+def test_an_operators_drain_beside_the_shutdown_moves_everything(fields, is_before):
+    cluster = Rebooting(work(**fields), has_spare=False)
+    if is_before:
+        cluster.drain(0).shut_down()
+    else:
+        cluster.shut_down().drain(0, deadline_s=-1).rest()
+
+    assert not cluster.kept_ids()
+
+
+def test_nothing_waits_for_a_node_that_was_down_before_its_shutdown():
+    cluster = Rebooting(work(**STICKY), has_spare=True)
+
+    cluster.set_status(0, NodeStatus.DOWN).shut_down(None)
+
+    assert cluster.old.client_status == "lost"
+
+
+def test_a_new_version_of_work_with_state_waits_for_its_node():
+    cluster = Rebooting(work(**STICKY), has_spare=True).shut_down().go_down()
+
+    cluster.register(work(task="other", **STICKY)).rest()
+    assert not cluster.on(1)
+
+    (updated,) = cluster.boot().live()
+    assert (updated.node_key, updated.job_version) == (cluster.key(0), 1)
+
+
+@pytest.mark.parametrize(("kind", "waits"), [(SERVICE, True), (BATCH, False)])
+def test_a_failed_service_with_state_is_rescheduled_after_the_boot(kind, waits):
+    cluster = Rebooting(work(kind, **STICKY), has_spare=True)
+
+    cluster.fail(cluster.old).shut_down().go_down().after(WAIT_NS - 1).boot()
+
+    assert [one.node_key for one in cluster.live()] == [cluster.key(0 if waits else 1)]
+
+
+def test_a_mark_from_a_stale_plan_moves_no_state():
+    cluster = Rebooting(work(**STICKY), has_spare=True)
+    cluster.do(SetHold, key=cluster.key(0), owner=SHUTDOWN, drain=DRAIN, wait_ns=0)
+
+    assert not cluster.mark(cluster.old).old.is_migrating
+
+
+@pytest.mark.parametrize(("version", "stays"), [(7, False), (8, True)])
+def test_before_state_version_8_a_shutdown_moves_everything(version, stays):
+    cluster = Rebooting(work(**STICKY), has_spare=True, version=version)
+
+    cluster.shut_down().go_down()
+
+    assert bool(cluster.kept_ids()) is stays
+    assert bool(hold_of(cluster.node, SHUTDOWN).until.ns) is stays
