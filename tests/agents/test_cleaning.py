@@ -115,6 +115,20 @@ async def test_a_sticky_disk_reaches_the_next_that_runs_though_room_is_short(
 
 
 @virtual
+async def test_a_sticky_disk_passes_a_successor_that_was_lost_before_it_arrived(node):
+    node.add("service", task(), **STICKY)
+    await node.at(2)
+    node.update(desired_status="stop")
+    lost = {"PreviousAllocation": ALLOCATION_ID, "ClientStatus": "lost"}
+    node.add("service", task(), id_=IDS[0], fields=lost, **STICKY)
+    last = {"PreviousAllocation": IDS[0]}
+    node.add("service", task(), id_=OTHER_ID, fields=last, **STICKY)
+    await node.at(5)
+
+    assert node.machine.folders.inherited == {OTHER_ID: ALLOCATION_ID}
+
+
+@virtual
 async def test_an_end_that_the_servers_have_yet_to_date_is_the_latest(
     node, monkeypatch
 ):
