@@ -114,6 +114,8 @@ class NodeAgent:
         """Gives a link for which a cluster that the node has not joined is unreachable."""
         self.before_work: Callable[[], Awaitable[None]] | None = None
         """A node without work becomes ready only after this."""
+        self.is_twins: Callable[[Assignment], bool] = lambda _: False
+        """Says which allocations to leave to a second agent of the node, for now."""
         self.was_gone = False
         """Whether the servers have lacked the node since it was last ready."""
         self._is_removed = False
@@ -514,6 +516,9 @@ class NodeAgent:
             gone = [id_ for id_ in self.machines if id_ not in listed]
         for id_, assignment in listed.items():
             machine = self.machines.get(id_)
+            if machine is None and self.is_twins(assignment):
+                self._cursor = ""  # so that the next listing has it again
+                continue
             # Work that was lost when first seen has never begun; a restore may bring it back.
             if machine is None or (
                 machine.client_status == LOST and assignment.client_status != LOST

@@ -242,6 +242,7 @@ class FakeEngine:
                 state["Running"] = one.state in ("running", "paused")
                 state["StartedAt"] = str(one.start_count)
                 shown = {"State": state, "Config": one.body}
+                shown["NetworkSettings"] = {"Networks": {"none": {"IPAddress": ""}}}
                 return web.json_response(
                     shown | {"HostConfig": {"NetworkMode": one.network}}
                 )

@@ -3,6 +3,7 @@
 import pytest
 
 from tests.agents.assigned import ALLOCATION_ID
+from tests.agents.test_membership import conditions_of
 from tests.agents.virtual import OTHER_ID, task, virtual
 
 OLD, NEW = "10.77.0.5", "10.77.0.9"
@@ -120,3 +121,30 @@ async def test_the_facts_know_the_booked_disk_from_an_agents_first_registration(
     node.stop()
     await node.at(30)
     assert network.booked_mb == {}
+
+
+@pytest.mark.parametrize("has_twin", [False, True])
+@virtual
+async def test_a_copy_of_a_node_fails_no_work_at_the_originals_address(node, has_twin):
+    node.start(has_address=lambda _: False)
+    conditions_of(node)
+    fields = {"AllocatedResources": {"Shared": SHARED}, "ClientStatus": "running"}
+    node.add("service", task(), fields=fields)
+    await node.at(40)
+    node.cluster.heartbeat_fields["has_twin"] = has_twin
+    await node.at(200)
+
+    assert node.status() == ("running" if has_twin else "failed")
+    assert bool(node.cluster.reports) != has_twin
+
+
+@virtual
+async def test_a_copy_of_a_node_does_not_mark_the_original_down(node):
+    node.start(keeps_tasks=False)
+    conditions_of(node)
+    node.cluster.heartbeat_fields["has_twin"] = True
+    await node.at(10)
+    node.told_to_stop.set()
+    await node.running
+
+    assert node.cluster.statuses[node.id] == "ready"

@@ -1,7 +1,11 @@
-"""The real agent and servers that have marked its node down."""
+"""The real agent and servers that it cannot reach for a while."""
 
 import pytest
+from structlog.testing import capture_logs
 
+from nodestate.errors import OtherClusterError
+from tests.agents.assigned import SECOND
+from tests.agents.cluster import TTL_S
 from tests.agents.virtual import task, virtual
 
 
@@ -49,3 +53,56 @@ async def test_an_overdue_node_that_is_still_ready_changes_no_status(node):
     await node.at(80)
 
     assert {status for *_, status in node.cluster.heartbeats} == {"ready"}
+
+
+@virtual
+async def test_a_change_of_the_node_during_a_partition_does_not_make_it_ready(node):
+    node.add("batch", task("run_s=20"))
+    await node.at(2)
+    node.cut_off()
+    await node.agent._metadata.apply({"rack": "r1"})
+    await node.at(30)
+    node.cluster.statuses[node.id] = "down"
+    node.client.heartbeat = node.client.report = lambda *_, **__: node.at(999)
+    node.reconnect()
+    await node.at(80)
+
+    assert node.cluster.statuses[node.id] == "down"
+
+
+@pytest.mark.parametrize("restart_s", [35, 70])
+@virtual
+async def test_a_restart_does_not_begin_stop_on_client_after_anew(node, restart_s):
+    node.add("service", task(), StopAfterClientDisconnect=30 * SECOND)
+    await node.at(20)
+    heard_s = node.cluster.heartbeats[-1][0]
+    node.cut_off()
+    node.machine.kill_agent()
+    await node.at(restart_s)
+    node.start()
+    await node.at(200)
+
+    assert node.times("stop") == [int(max(heard_s + TTL_S + 30, restart_s + 3))]
+
+
+@virtual
+async def test_a_new_agent_that_reaches_a_server_stops_nothing_for_its_absence(node):
+    node.add("service", task(), StopAfterClientDisconnect=30 * SECOND)
+    await node.at(5)
+    node.machine.kill_agent()
+    await node.at(100)
+    node.start()
+    await node.at(200)
+
+    assert not node.times("stop")
+
+
+@virtual
+async def test_the_log_and_the_status_say_how_to_join_another_cluster(node):
+    await node.at(2)
+    node.client.error = OtherClusterError("it is of another cluster")
+    with capture_logs() as logs:
+        await node.at(30)
+
+    assert "remove servers.json" in node.agent.status()
+    assert "remove servers.json" in str(logs)

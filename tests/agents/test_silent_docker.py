@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from nodestate.agents.host import service
+from nodestate.agents.host import local, service
 from nodestate.agents.host.drivers.docker import (
     commands,
     container as docker_run,
@@ -99,6 +99,20 @@ async def test_a_stop_waits_for_docker_and_then_grants_the_kill_timeout(node, si
     assert taken[1] - taken[0] > 0.15
 
 
+async def test_an_end_before_a_held_up_signal_is_the_tasks_own(node, silence):
+    async with node.running():
+        web = await running(node, "batch")
+        await silence[0]()
+        node.stop()
+        await soon(lambda: "Killing" in node.events())
+        await asyncio.sleep(0.05)
+        web.end(0)
+        await silence[1]()
+        await node.becomes("complete")
+
+    assert node.events()[-1] == "Terminated"
+
+
 async def test_a_start_waits_for_docker_and_uses_up_no_restart(node, silence):
     async with node.running():
         await soon(lambda: node.agent._registered)
@@ -163,6 +177,53 @@ async def test_a_sibling_that_was_paused_for_a_start_is_resumed_afterwards(node)
         await soon(lambda: node.engine.running("side"))
 
 
+async def test_the_next_agent_checks_and_lists_a_container_without_docker(
+    node, silence
+):
+    listener = await asyncio.start_server(lambda _, to: to.close(), "127.0.0.1")
+    port = str(listener.sockets[0].getsockname()[1])
+    check = {"Name": "up", "Type": "tcp", "PortLabel": port, "Interval": 1000 * MS}
+    listed = {
+        "Name": "web",
+        "Provider": "nomad",
+        "PortLabel": "http",
+        "Checks": [check],
+    }
+
+    def statuses():
+        return [one.check_status for one in node.cluster.instances.values()]
+
+    async with listener:
+        async with node.running(keeps_tasks=True):
+            await running(node, "service", container(fields={"Services": [listed]}))
+        await silence[0]()
+        node.cluster.instances.clear()
+
+        async with node.running(keeps_tasks=True):
+            await soon(lambda: statuses() == ["passing"])
+
+    assert node.events() == ["Received", "Started"]
+
+
+@pytest.mark.parametrize("has_rebooted", [False, True])
+async def test_the_next_agent_goes_by_its_record_only_in_the_same_boot(
+    node, monkeypatch, has_rebooted
+):
+    async with node.running(keeps_tasks=True):
+        web = await running(node, "batch")
+    await node.engine.stop()
+    web.end(0)
+    for module in (docker, local) if has_rebooted else ():
+        monkeypatch.setattr(module, "boot_id", lambda: "another")
+
+    async with node.running(keeps_tasks=True):
+        await noticed(node)
+        await node.engine.start()
+        await soon(lambda: node.events()[2:])
+
+    assert node.events()[2] == ("Interrupted" if has_rebooted else "Terminated")
+
+
 async def test_a_script_check_that_docker_cannot_run_keeps_its_verdict(
     node, monkeypatch, silence
 ):
@@ -178,3 +239,12 @@ async def test_a_script_check_that_docker_cannot_run_keeps_its_verdict(
         await silence[1]()
 
         assert await checking == (0, "")
+
+
+async def test_an_agent_ends_without_docker_and_reports_no_end(node, silence):
+    async with asyncio.timeout(5), node.running():
+        web = await running(node, "service")
+        await silence[0]()
+
+    assert web.state == "running"
+    assert not exit_codes(node)

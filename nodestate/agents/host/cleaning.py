@@ -26,9 +26,10 @@ class Strays:
     """Runs that the machine has, and that belong to no allocation under way."""
 
     def __init__(self, machine: Machine, is_claimed: Callable[[str], bool]) -> None:
-        self._drivers = machine.drivers
         self._is_claimed = is_claimed
-        self._found: dict[Driver, set[str] | None] = {}
+        self._found: dict[Driver, set[str] | None] = dict.fromkeys(
+            machine.drivers.values()
+        )
         self._stopping: dict[tuple[Driver, str], asyncio.Task[None]] = {}
 
     @property
@@ -42,13 +43,12 @@ class Strays:
         for ids in filter(None, self._found.values()):
             ids.discard(id_)
 
-    async def look(self) -> None:
-        for driver in self._drivers.values():
-            try:
-                self._found[driver] = await driver.allocation_ids()
-            except Exception as error:  # noqa: BLE001  healthy work goes on
-                self._found[driver] = None
-                log.warning("runs not listed", error=repr(error))
+    async def look(self, driver: Driver) -> None:
+        try:
+            self._found[driver] = await driver.allocation_ids()
+        except Exception as error:  # noqa: BLE001  healthy work goes on
+            self._found[driver] = None
+            log.warning("runs not listed", error=repr(error))
 
     def stop(self, group: asyncio.TaskGroup) -> None:
         """Begin to stop those found; only once the servers have said what they want."""

@@ -27,7 +27,7 @@ class Metadata:
         self._store = store
         self._static = static
         self._writing = asyncio.Lock()
-        self._changed = asyncio.Event()
+        self.changed = asyncio.Event()
         try:
             kept = store.read(FILE)
             self.current = self._merged(
@@ -53,8 +53,8 @@ class Metadata:
     async def wait_for_change(self, wait_s_max: float) -> None:
         with suppress(TimeoutError):
             async with asyncio.timeout(wait_s_max):
-                await self._changed.wait()
-        self._changed.clear()
+                await self.changed.wait()
+        self.changed.clear()
 
     async def _apply(self, changes: Mapping[str, str | None]) -> NodeMetadata:
         async with self._writing:
@@ -72,7 +72,7 @@ class Metadata:
             except OSError as error:
                 raise RpcError(f"metadata not saved: {system_reason(error)}") from None
             self.current = new
-            self._changed.set()
+            self.changed.set()
             return new
 
     def _merged(self, changes: _Changes) -> NodeMetadata:

@@ -1,6 +1,7 @@
 """The agent of this machine: its start, its periodic upkeep and its shutdown."""
 
 import asyncio
+import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -12,11 +13,12 @@ from msgspec.structs import replace
 from nodestate import systemd
 from nodestate.agents.agent import NodeAgent, Tally
 from nodestate.agents.assignments import Assignment
-from nodestate.agents.environment import exclusive_parts
+from nodestate.agents.environment import addresses_of, exclusive_parts
 from nodestate.agents.host.addresses import Addresses
 from nodestate.agents.host.allocation import SAVE_S_MAX, HostAllocation
 from nodestate.agents.host.calls import Calls
 from nodestate.agents.host.cleaning import Collector, Strays
+from nodestate.agents.host.drivers.interface import Driver, Fingerprint
 from nodestate.agents.host.health.conditions import Conditions
 from nodestate.agents.host.health.node_checks import (
     DUPLICATE_AGENT,
@@ -37,11 +39,10 @@ from nodestate.agents.identities import Identity
 from nodestate.agents.links import HttpLink, Link
 from nodestate.agents.servers import Servers
 from nodestate.clock import Clock, IdSource
-from nodestate.errors import NodestateError, ResponseError
-from nodestate.model.allocation import CLIENT_TERMINAL, LOST
+from nodestate.errors import NodestateError, OtherClusterError, ResponseError
+from nodestate.model.allocation import CLIENT_TERMINAL, LOST, RUNNING
 from nodestate.model.conditions import CHECKS_ATTRIBUTE
 from nodestate.model.job import JobType
-from nodestate.model.node import NodeStatus
 from nodestate.wire.nodes import NodeWritten
 
 UPKEEP_EVERY_S: Final = 15.0
@@ -56,6 +57,16 @@ STOP_KILL_TIMEOUTS_MAX: Final = 5
 RESUME_S_MAX: Final = 30.0
 HEAD_START_S: Final = 2.0
 """Longest wait for the servers before kept work goes on: it may have been replaced."""
+DRIVERS_S_MAX: Final = 1.0
+"""Longest wait for the drivers before the node joins."""
+SILENT_DRIVER_S_MAX: Final = 20.0
+"""After this long an agent that ends leaves the tasks of a silent driver as they are."""
+TWIN_S_MAX: Final = 60.0
+"""How long the leader may take to notice a second agent of the node."""
+_OTHER_CLUSTER: Final = (
+    "tasks keep running until the node's cluster is back or restored; to join this one "
+    "and lose them, stop the agent, remove servers.json from its data directory, start it"
+)
 
 log = structlog.get_logger()
 
@@ -86,10 +97,14 @@ class HostAgent:
         self._is_ending = False
         self._has_resumed = asyncio.Event()
         self._may_work = asyncio.Event()
+        self._is_open = {name: asyncio.Event() for name in machine.drivers}
+        self._fingerprinted: Mapping[str, Fingerprint] = {}
+        self._started_s = clock.monotonic_s()
+        self._last_error = "waiting for a server"
         self._known = KnownServers(links, connect, machine, learns=learns_servers)
         self.links = links = self._known.links
         self._metadata = Metadata(machine.spec.meta, machine.store)
-        self._servers = servers = Servers[Link](
+        servers = Servers[Link](
             links, clock=clock, ids=ids, on_error=self._note_failure
         )
         self._agent = NodeAgent(
@@ -100,6 +115,7 @@ class HostAgent:
         self._agent.to_own_cluster = self._known.to_own_cluster
         self._agent.on_removed = self._say_removed
         self._agent.before_work = self._before_work
+        self._agent.is_twins = self._is_twins
         self._strays = Strays(machine, self._running.__contains__)
         self._collector = Collector(
             machine, self._agent, self.allocations, self._running
@@ -169,7 +185,7 @@ class HostAgent:
                         task.cancel()
                 else:
                     await self._interrupt_all()
-                await asyncio.gather(*self._running.values(), return_exceptions=True)
+                await self._until_ended([*self._running.values()])
                 serving.cancel()
         except* NodestateError as refusal:
             first: BaseException = refusal
@@ -190,13 +206,26 @@ class HostAgent:
             if not ((job := work.record.assignment.job) and job.type == JobType.SYSTEM):
                 work.interrupt()
                 first.append(task)
-        if first:
-            await asyncio.wait(first, timeout=stop_s)
+        await self._until_ended(first, stop_s)
         for id_ in self._running:
             self.allocations[id_].interrupt()
 
+    async def _until_ended(
+        self, tasks: Sequence[asyncio.Task[None]], wait_s_max: float = math.inf
+    ) -> None:
+        until_s = self._clock.monotonic_s() + wait_s_max
+        while not all(x.done() for x in tasks) and self._clock.monotonic_s() < until_s:
+            await asyncio.wait(tasks, timeout=min(wait_s_max, SILENT_DRIVER_S_MAX))
+            silent = {name for name, one in self._fingerprints().items() if one.fault}
+            silent |= {name for name, one in self._is_open.items() if not one.is_set()}
+            for id_, task in self._running.items():
+                if any(x.driver in silent for x in self.allocations[id_].record.specs):
+                    log.warning("tasks left to a silent driver", allocation=id_)
+                    task.cancel()
+
     async def _tell_end(self, *, keeps_tasks: bool) -> None:
-        if self._registered is None or self._agent.is_removed:
+        agent = self._agent  # the node of a twin lives on
+        if self._registered is None or agent.is_removed or agent.is_suspected_twin:
             return
         try:
             async with asyncio.timeout(LEAVE_S_MAX):
@@ -213,14 +242,15 @@ class HostAgent:
         """Stop kept tasks, in place of `run` and without servers; say whether all are gone."""
         drivers = self._machine.drivers
         async with self._group as group:
-            for driver in drivers.values():
+            for name, driver in drivers.items():
                 await driver.open()
+                self._is_open[name].set()
             self._resume()
             works = [self.allocations[id_] for id_ in self._running]
             watching = [group.create_task(one.watch()) for one in drivers.values()]
             await self._interrupt_all()
-            await asyncio.gather(*self._running.values())
-            await self._strays.look()
+            await self._until_ended([*self._running.values()])
+            await asyncio.gather(*map(self._strays.look, drivers.values()))
             self._strays.stop(group)
             for task in watching:
                 task.cancel()
@@ -229,20 +259,18 @@ class HostAgent:
         return all(ids == set() for ids in left)
 
     async def _serve(self) -> None:
-        for driver in self._machine.drivers.values():
-            await driver.open()
-        self._agent.identity = self._identity()
-        await self._strays.look()
-        self._resume()
-        self._has_resumed.set()
         has_joined = await self._known.load()
-        with suppress(OSError):  # agents of 0.3.0 kept no list of servers
-            has_joined |= bool(self.allocations or self._machine.folders.ids())
-        self._agent.identity = self._identity()  # with the disk that the records book
         async with asyncio.TaskGroup() as group:
-            for driver in self._machine.drivers.values():
-                group.create_task(driver.watch())
-            group.create_task(self._stop_strays(group))
+            opening = [group.create_task(self._open(x, group)) for x in self._is_open]
+            await asyncio.wait(opening, timeout=DRIVERS_S_MAX)
+            self._agent.identity = self._identity()
+            self._resume()
+            self._has_resumed.set()
+            with suppress(OSError):  # agents of 0.3.0 kept no list of servers
+                has_joined |= bool(self.allocations or self._machine.folders.ids())
+            self._agent.identity = self._identity()  # with the disk that records book
+            group.create_task(self._give_head_start())
+            group.create_task(self._watch_fingerprints())
             group.create_task(self._clean())
             group.create_task(self._keep_saving())
             group.create_task(self._known.run())
@@ -258,8 +286,16 @@ class HostAgent:
             group.create_task(self._keep_up())
             group.create_task(self._conditions.run())
 
+    async def _open(self, name: str, group: asyncio.TaskGroup) -> None:
+        driver = self._machine.drivers[name]
+        await driver.open()
+        group.create_task(driver.watch())
+        await self._strays.look(driver)
+        group.create_task(self._stop_strays(driver, group))
+        self._is_open[name].set()
+
     def status(self) -> str:
-        agent, error = self._agent, self._servers.last_error or "waiting for a server"
+        agent, error = self._agent, self._last_error
         if agent.is_removed:
             return f"{systemd.REMOVED}: this node needs a new join token"
         if self._registered is None and not agent.has_read:
@@ -268,11 +304,13 @@ class HostAgent:
             return f"{systemd.NO_CONTACT}: {error}"
         return f"{systemd.JOINED}: {agent.identity.name} ({agent.node_id})"
 
+    def _fingerprints(self) -> dict[str, Fingerprint]:
+        drivers = self._machine.drivers.items()
+        return {name: found for name, one in drivers if (found := one.fingerprint())}
+
     def _identity(self) -> Identity:
-        node_id, drivers = self._machine.node_id, self._machine.drivers
-        enabled = {
-            name: found for name, one in drivers.items() if (found := one.fingerprint())
-        }
+        node_id = self._machine.node_id
+        self._fingerprinted = enabled = self._fingerprints()
         booked_mb = {
             id_: resources.shared.disk_mb
             for id_, one in self.allocations.copy().items()  # this may run on a thread
@@ -293,11 +331,15 @@ class HostAgent:
         )
 
     def _note_failure(self, error: NodestateError) -> None:
-        log.warning("request failed", server=error.address, error=str(error))
+        is_other = isinstance(error, OtherClusterError)
+        self._last_error = f"{error}: {_OTHER_CLUSTER}" if is_other else str(error)
+        log.warning("request failed", server=error.address, error=self._last_error)
         self.catalog.note_failure(error)
 
     def _hear(self, written: NodeWritten) -> None:
         self._known.hear(written)
+        for work in (self.allocations[id_] for id_ in self._running):
+            work.recorder.put(inputs.heard(work.record, self._agent.ttl_end_s))
         if written.has_shutdown_hold:
             self._hold.is_seen.set()
 
@@ -335,6 +377,16 @@ class HostAgent:
                 self._left[id_] = Recorder(record, file, self._clock)
         self._agent.resume([one.record.assignment for one in self._left.values()])
 
+    def _is_twins(self, assignment: Assignment) -> bool:
+        """Say whether it may run on the machine of which this one is a copy."""
+        addresses = addresses_of(assignment).values()
+        is_own = assignment.id in self._left or self._strays.include(assignment.id)
+        if is_own or all(map(self._machine.has_address, addresses)):
+            return False
+        is_early = self._clock.monotonic_s() < self._started_s + TWIN_S_MAX
+        is_running = assignment.client_status == RUNNING
+        return self._agent.is_suspected_twin or (is_early and is_running)
+
     def _start_work(
         self, assignment: Assignment, on_change: Callable[[], None]
     ) -> HostAllocation:
@@ -348,7 +400,7 @@ class HostAgent:
                 {**node, "NodePool": agent.bound_pool or node["NodePool"]},
                 clock,
                 self._renderer,
-                lambda: clock.monotonic_s() - agent.overdue_s,
+                lambda: agent.ttl_end_s,
                 self.catalog.note_own,
             )
             recorder = left or self._new_recorder(assignment, site.node["NodePool"])
@@ -378,6 +430,8 @@ class HostAgent:
     async def _run_work(self, work: HostAllocation) -> None:
         id_ = work.assignment.id
         structlog.contextvars.bind_contextvars(**work.assignment.job_in_logs)
+        for name in self._is_open.keys() & {x.driver for x in work.record.specs}:
+            await self._is_open[name].wait()
         await self._strays.until_stopped(id_)
         await work.run(partial(self._until_its_turn, work))
         self._strays.forget(id_)
@@ -414,20 +468,29 @@ class HostAgent:
 
     # Upkeep
 
-    async def _stop_strays(self, group: asyncio.TaskGroup) -> None:
-        """Silence stops nothing: the servers may want a task whose record is lost."""
+    async def _give_head_start(self) -> None:
         head_start = self._clock.call_later(HEAD_START_S, self._may_work.set)
         try:
             await self._agent.has_answer.wait()
         finally:
             head_start.cancel()
         self._may_work.set()
+
+    async def _stop_strays(self, driver: Driver, group: asyncio.TaskGroup) -> None:
+        """Silence stops nothing: the servers may want a task whose record is lost."""
+        await self._agent.has_answer.wait()
         while not self._is_ending:
             self._strays.stop(group)
             await self._clock.sleep(
                 STRAYS_EVERY_S if self._strays.are_known else CLEAN_EVERY_S
             )
-            await self._strays.look()
+            await self._strays.look(driver)
+
+    async def _watch_fingerprints(self) -> None:
+        while True:
+            await self._clock.sleep(RETRY_S)
+            if self._fingerprints() != self._fingerprinted:
+                self._metadata.changed.set()
 
     async def _clean(self) -> None:
         while True:
@@ -460,8 +523,8 @@ class HostAgent:
                 self._agent.identity = await asyncio.to_thread(self._identity)
                 node = self._agent.identity.node
                 node["Attributes"] |= addresses.follow(self.allocations.values(), node)
-                if self._agent.identity != self._registered:
-                    await self._agent.register(NodeStatus.READY)
+                is_changed = self._agent.identity != self._registered
+                if is_changed and await self._agent.update():
                     self._note_registered()
             except (NodestateError, OSError) as error:
-                log.warning("node not updated", error=str(error))
+                log.warning("node not updated", error=str(error) or "out of time")

@@ -268,7 +268,7 @@ class TaskRunner:
         if self._recorder.record.stop is not None:
             self.close_templates()
         if inherited is None or inherited.is_waiting:
-            self._recorder.put(inputs.not_signalled(self._recorder.record, self.name))
+            recorder.put(inputs.not_signalled(recorder.record, self.name, end))
         self._record(inputs.exited, end)
         # The driver then removes the run, which is all that has had the exit code so far.
         await self._recorder.until_known()
@@ -314,6 +314,7 @@ class TaskRunner:
             partial(self.note, "Driver"),
             partial(self._recorder.until, self._is_called_off),
             partial(self.restart, cause=StopCause.CHECK),
+            self.task.run_id,
         )
 
     async def _wait_for_addresses(self) -> None:

@@ -119,7 +119,7 @@ class Driver(Protocol):
     """
 
     async def open(self) -> None:
-        """Take a first look at the machine; nothing else is called before this returns."""
+        """Take a first look at the machine; only `fingerprint` is called before this returns."""
 
     def fingerprint(self) -> Fingerprint | None:
         """Return `None` if the driver is not enabled, and only clears away old runs."""

@@ -105,6 +105,12 @@ def waiting(record: AllocationRecord, wait: Wait, now: Now) -> AllocationRecord:
     return changed(record, lambda x: tasks.noted(x, now.wall_ns, "Waiting", wait.text))
 
 
+def heard(record: AllocationRecord, ttl_end_s: float) -> AllocationRecord:
+    group = record.assignment.group
+    is_timed = group and group.on_disconnect.stop_on_client_after
+    return replace(record, ttl_end_s=ttl_end_s if is_timed else None)
+
+
 def unwanted(record: AllocationRecord) -> AllocationRecord:
     return replace(record, is_unwanted=True)
 
@@ -175,6 +181,7 @@ def rebooted(record: AllocationRecord, saved: Now, now: Now) -> AllocationRecord
         tasks={
             name: replace(
                 task,
+                run_id="",
                 started_s=now_s,
                 stop=task.stop and replace(task.stop, since_s=now_s),
                 not_before_s=now_s,
@@ -183,6 +190,7 @@ def rebooted(record: AllocationRecord, saved: Now, now: Now) -> AllocationRecord
             for name, task in record.tasks.items()
         },
         is_trusted=False,
+        ttl_end_s=None,
         dropped_s=None if record.dropped_s is None else now_s,
         stop=None,
     )
@@ -274,10 +282,10 @@ def signalled(record: AllocationRecord, name: str, now: Now) -> AllocationRecord
     return record.with_task(name, stop=stop)
 
 
-def not_signalled(record: AllocationRecord, name: str) -> AllocationRecord:
-    """Take back a signal that was still being saved when its run ended."""
+def not_signalled(record: AllocationRecord, name: str, end: Exit) -> AllocationRecord:
+    """Take back a signal that was still being saved, or held up, when its run ended."""
     stop = record.tasks[name].stop
-    if stop is None or stop.stage is not StopStage.SIGNALLING:
+    if stop is None or not (stop.stage is StopStage.SIGNALLING or end.is_before_signal):
         return record
     return record.with_task(name, stop=replace(stop, stage=StopStage.DELAYING))
 

@@ -121,6 +121,8 @@ class AllocationRecord(Record, frozen=True, kw_only=True):
     is_lost: bool = False
     dropped_s: float | None = None
     """When the servers were found to have forgotten the allocation."""
+    ttl_end_s: float | None = None
+    """Only with `stop_on_client_after`, which counts from here under every agent."""
     is_interrupted: bool = False
     """The agent is ending without keeping its tasks, which stay `pending`."""
     is_restarting: bool = False

@@ -38,6 +38,8 @@ USUAL_DELAY_NS: Final = 3_000_000_000
 """For services without a `shutdown_delay`: proxies take a moment to drop an instance."""
 DROPPED_S_MAX: Final = 60.0
 """How long poststop tasks may run once the servers have forgotten their allocation."""
+CONTACT_S_MAX: Final = 3.0
+"""How long a new agent may try the servers when `stop_on_client_after` has run out."""
 
 _BEGUN: Final = frozenset({"Task Setup", tasks.STARTED})
 _CUT_OFF: Final = "No server was reached for stop_after_client_disconnect"
@@ -177,7 +179,10 @@ class _Turn:
         after_ns = group.on_disconnect.stop_on_client_after if group else None
         if not after_ns or is_ending(self.record):
             return
-        if self._has_come(self._around.ttl_end_s + after_ns / 1e9):
+        own_s, after_s = self._around.ttl_end_s, after_ns / 1e9
+        if (end_s := self.record.ttl_end_s) is None:
+            self.record, end_s = inputs.heard(self.record, own_s), own_s
+        if self._has_come(max(end_s + after_s, own_s + min(after_s, CONTACT_S_MAX))):
             self.record = inputs.failing(self.record, _CUT_OFF, self._now)
 
     # Stops

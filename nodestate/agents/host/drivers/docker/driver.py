@@ -192,6 +192,8 @@ class Docker:
         return shown is not None and shown["State"]["Status"] != "created"
 
     async def allocation_ids(self) -> set[str] | None:
+        if self._is_silent:
+            return None
         try:
             found = await self._own()
         except EngineError:
