@@ -191,9 +191,13 @@ class Work(ABC):
         """
         if (self.client_status, assignment.client_status) == (COMPLETE, FAILED):
             return False  # a restore has undone the stop that cut the work short
-        return assignment.client_status != self.client_status or (
-            is_judged(self._health) and not is_judged(assignment.deployment_status)
-        )
+        if assignment.client_status != self.client_status:
+            return True
+        own, known = self._health, assignment.deployment_status or DeploymentStatus()
+        if own is None or not is_judged(own):
+            return False
+        # Older servers keep no `checks`, and what is over has to come to rest.
+        return not is_judged(known) or (own.checks != known.checks and not self.is_over)
 
     def advance(self, now_ns: int) -> None:  # noqa: B027  real work has its own timers
         """Take the steps that are due by now."""

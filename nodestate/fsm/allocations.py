@@ -1,13 +1,16 @@
 """Allocations: agents' reports, marks to move or replace them, and garbage collection."""
 
+from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from nodestate.fsm.availability import (
+    is_ailing,
     is_available,
-    is_broken,
     is_canary,
+    is_hopeless,
     unavailable_count,
 )
 from nodestate.fsm.buckets import Headcount
@@ -54,6 +57,7 @@ from nodestate.model.allocation import (
     DeploymentStatus,
     DesiredTransition,
     ReportedAllocation,
+    Standing,
     TaskState,
     has_attempts_left,
 )
@@ -95,6 +99,7 @@ from nodestate.model.versions import (
     CUT_SHORT_VERSION,
     DEFAULT_DEPLOYMENTS_VERSION,
     DEPLOYMENTS_VERSION,
+    PRESENT_HEALTH_VERSION,
     SYSTEM_FAILURES_VERSION,
 )
 
@@ -132,7 +137,7 @@ def group_budget(group: TaskGroup, headcount: Headcount) -> int:
     """
     if group.migrate is None:
         return NO_BUDGET
-    settled = settled_count(group.name, headcount)
+    settled = settled_count(group.name, [x for x in headcount if not is_ailing(x[0])])
     return max(NO_BUDGET, settled - (group.count - group.migrate.max_parallel))
 
 
@@ -141,11 +146,13 @@ class MoveLimit(NamedTuple):
 
     budget: int
     frees_expendable: bool = False
+    harmless_budget: int = 0
+    """How many may move in all, if those beyond `budget` take no healthy instance down."""
 
 
 def is_expendable(allocation: Allocation) -> bool:
     """Say whether a group with rolling updates does not rely on it."""
-    return is_canary(allocation) or is_broken(allocation)
+    return is_canary(allocation) or is_hopeless(allocation)
 
 
 def move_limit(state: State, job: Job, group: TaskGroup) -> MoveLimit:
@@ -161,6 +168,13 @@ def move_limit(state: State, job: Job, group: TaskGroup) -> MoveLimit:
         budget = limit - unavailable_count(state, group, headcount)
     else:
         budget = group_budget(group, headcount)
+    # Sick allocations must not hold each other up. They are paced all the same, by the
+    # verdicts on their replacements: checks may fail everywhere for a moment.
+    harmless = NO_BUDGET
+    if any(one.task_group == group.name and is_ailing(one) for one, _ in headcount):
+        harmless = limit - unavailable_count(
+            state, group, headcount, lambda _, one: is_settled(one)
+        )
     # An allocation whose copy has started first is one too many until it has ended.
     if extra_count := sum(
         count
@@ -169,8 +183,22 @@ def move_limit(state: State, job: Job, group: TaskGroup) -> MoveLimit:
         and one.desired_transition.start_first
         and not one.is_client_terminal
     ):
-        budget = min(budget, limit - extra_count)
-    return MoveLimit(max(NO_BUDGET, budget), is_rolling and bool(limit))
+        budget, harmless = (min(x, limit - extra_count) for x in (budget, harmless))
+    return MoveLimit(max(NO_BUDGET, budget), is_rolling and bool(limit), harmless)
+
+
+def within_limit(
+    state: State, limit: MoveLimit, in_turn: Iterable[Allocation]
+) -> Iterator[Allocation]:
+    """Yield which of the allocations on draining nodes may move now."""
+    budget = limit.budget
+    for _, one in zip(range(max(budget, limit.harmless_budget)), in_turn, strict=False):
+        drain = state.nodes[one.node_key].drain_strategy
+        if one.checks == Standing.FAILING:  # it has used up budget already
+            yield one
+        elif budget > 0 or (drain and would_start_first(state, one, drain)):
+            budget -= 1
+            yield one
 
 
 def deadline_ns(strategy: DrainStrategy) -> int | None:
@@ -313,11 +341,17 @@ def _health(
     told, known = sent.deployment_status, stored.deployment_status
     if told is None:
         return known
+    has_checks = told.healthy is not None and told.checks in tuple(Standing)
+    checks = told.checks if has_checks and version >= PRESENT_HEALTH_VERSION else UNSET
     if known is None:
         # Only the servers say which allocations of a deployment are canaries.
         canary = told.canary and not stored.deployment_id
-        return replace(told, canary=canary, modify_index=index)
-    if told.healthy is None or told.healthy is known.healthy:
+        return replace(told, canary=canary, modify_index=index, checks=checks)
+    if told.healthy is None:
+        return known
+    known = replace(known, checks=checks)
+    # News of checks repeats the agent's verdict, which an operator may have overruled.
+    if told.healthy is known.healthy or (checks and known.healthy is not None):
         return known
     is_final = stored.job_type.is_daemon and version >= SYSTEM_FAILURES_VERSION
     if is_final and known.healthy is False:
@@ -485,14 +519,14 @@ def _paced(state: State, allocations: list[Allocation]) -> list[Allocation]:
     for (key, name), members in candidates.items():
         job = state.job(key)
         if job is not None and (group := job.group(name)) is not None:
-            budget, frees_expendable = move_limit(state, job, group)
+            limit = move_limit(state, job, group)
             free = {
                 one.id: one
                 for one in members
-                if frees_expendable and is_expendable(one)
+                if limit.frees_expendable and is_expendable(one)
             }
             kept += free.values()
-            kept += [one for one in members if one.id not in free][:budget]
+            kept += within_limit(state, limit, (x for x in members if x.id not in free))
     return kept
 
 

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from nodestate.fsm.buckets import Headcount
-from nodestate.model.allocation import FAILED, RUNNING, Allocation
+from nodestate.model.allocation import FAILED, RUNNING, Allocation, Standing
 from nodestate.model.job import TaskGroup
 from nodestate.model.node import Node, NodeKey, NodeStatus
 
@@ -32,25 +32,51 @@ def is_canary(allocation: Allocation) -> bool:
 
 
 def health_of(allocation: Allocation | None) -> bool | None:
-    """Return whether it was found healthy, `None` while that is not known."""
+    """Return its first verdict, by which deployments are judged; `None` without one."""
     if allocation is None or allocation.deployment_status is None:
         return None
     return allocation.deployment_status.healthy
 
 
+def health_now(allocation: Allocation) -> bool | None:
+    """Return whether it is healthy now, `None` before its first verdict."""
+    checks = allocation.checks
+    return checks == Standing.PASSING if checks else health_of(allocation)
+
+
+def is_ailing(allocation: Allocation) -> bool:
+    """Say whether its checks have passed once, and fail now or have only just recovered."""
+    return allocation.checks in (Standing.FAILING, Standing.RECOVERING)
+
+
 def is_broken(allocation: Allocation) -> bool:
-    """Say whether it has failed, or was found unhealthy."""
+    """Say whether it has failed, or its first verdict was unhealthy."""
     return allocation.client_status == FAILED or health_of(allocation) is False
+
+
+def is_hopeless(allocation: Allocation) -> bool:
+    """Say whether it has failed, or was found unhealthy and has never passed since."""
+    return is_broken(allocation) and not allocation.checks
+
+
+def is_sick(allocation: Allocation) -> bool:
+    """Say whether it is known not to work now. Unless hopeless, it may in a moment."""
+    return is_hopeless(allocation) or allocation.checks == Standing.FAILING
+
+
+def is_deployed(view: NodeView, allocation: Allocation) -> bool:
+    """Say whether it is available by its first verdict."""
+    return allocation.is_healthy and _keeps_running(view, allocation)
 
 
 def is_available(view: NodeView, allocation: Allocation) -> bool:
     """Say whether it is healthy, runs on a node that is up, and is not to stop or move."""
-    return allocation.is_healthy and _keeps_running(view, allocation)
+    return health_now(allocation) is True and _keeps_running(view, allocation)
 
 
 def is_serving(view: NodeView, allocation: Allocation) -> bool:
     """Say whether it is available, or would be had an in-place update not reset its health."""
-    health = health_of(allocation)
+    health = health_now(allocation)
     is_healthy = allocation.was_healthy is True if health is None else health
     return is_healthy and _keeps_running(view, allocation)
 

@@ -61,6 +61,7 @@ def _likeness(one: Allocation, hosts: dict[NodeKey, Host]) -> _Likeness:
         one.was_healthy,
         not one.next_allocation,
         status and status.healthy,
+        status and status.checks,
         status and status.canary,
         hosts.get(one.node_key),
     )

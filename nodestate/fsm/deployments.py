@@ -15,6 +15,7 @@ from nodestate.fsm.availability import (
     is_available,
     is_broken,
     is_canary,
+    is_deployed,
     is_serving,
     unavailable_count,
 )
@@ -225,7 +226,7 @@ class Census:
         for one, count in state.headcount(deployment.job_key):
             if _is_awaited(deployment, one):
                 self.done[one.task_group] += count * is_done(one)
-                self.available[one.task_group] += count * is_available(state, one)
+                self.available[one.task_group] += count * is_deployed(state, one)
 
     def awaited(self, is_wanted: Callable[[Allocation], bool]) -> list[Allocation]:
         """Return some of those that the deployment counts on, judging them by samples."""
@@ -237,7 +238,7 @@ class Census:
     def changed_index(self) -> int:
         """Return the last index at which an allocation became available or complete.
 
-        Either gives the scheduler something to do.
+        That, or news of its checks, gives the scheduler something to do.
         """
         state, deployment = self._state, self.deployment
         # A paused deployment's gaps get their evaluation from the agent's report.
@@ -250,7 +251,8 @@ class Census:
             is_gap = (
                 is_running and one.client_status == COMPLETE and not one.next_allocation
             )
-            if (is_gap or is_available(state, one)) and bucket.modify_index:
+            is_news = is_gap or is_deployed(state, one) or one.checks
+            if is_news and bucket.modify_index:
                 # Not the record's own index: a restore makes those incomparable.
                 index = max(index, state.record_index(ALLOCATIONS, bucket))
         return index
@@ -290,7 +292,7 @@ def is_rolled_out(
     """Say whether every group is promoted and fully available, without `stopped_ids`."""
     counts: Counter[str] = Counter()
     for one, count in _staying(state, deployment.job_key, stopped_ids):
-        if _is_awaited(deployment, one) and is_available(state, one):
+        if _is_awaited(deployment, one) and is_deployed(state, one):
             counts[one.task_group] += count
     return all(
         not group.is_canarying and counts[name] >= group.desired_total

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from nodestate.fsm.availability import is_available, is_broken, is_canary
+from nodestate.fsm.availability import is_available, is_canary, is_hopeless
 from nodestate.fsm.evaluations import Cause
 from nodestate.fsm.shutdowns import is_awaited
 from nodestate.fsm.state import State
@@ -32,7 +32,7 @@ def would_start_first(state: State, one: Allocation, strategy: DrainStrategy) ->
     """Say whether this drain, before its deadline, keeps the allocation beside a copy."""
     if state.version < START_FIRST_VERSION or one.client_status != RUNNING:
         return False
-    return not (is_canary(one) or is_broken(one)) and _is_wished(state, one, strategy)
+    return not (is_canary(one) or is_hopeless(one)) and _is_wished(state, one, strategy)
 
 
 def _is_wished(state: State, one: Allocation, strategy: DrainStrategy) -> bool:

@@ -10,7 +10,7 @@ from typing import Final, TypeVar, assert_never
 
 from msgspec.structs import replace
 
-from nodestate.fsm.availability import health_of
+from nodestate.fsm.availability import health_now
 from nodestate.fsm.capacity import (
     ALLOCATION_COUNT,
     Claim,
@@ -428,7 +428,7 @@ class _PlanEvents:
         deployment_id = self._deployment_id(stored.task_group)
         if deployment_id and deployment_id != stored.deployment_id:
             # Its agent judges its health anew.
-            health = health_of(stored)
+            health = health_now(stored)
             stored = replace(
                 stored,
                 deployment_id=deployment_id,

@@ -5,6 +5,7 @@ the state keeps that version as long as the allocation exists (`State.job_of`).
 """
 
 from collections.abc import Callable, Iterable
+from enum import StrEnum
 from typing import Annotated, Final
 
 import msgspec
@@ -303,13 +304,24 @@ def failure_text(states: dict[str, TaskState] | None) -> str:
     return f'task "{found[0]}": {found[1].cause}' if found else ""
 
 
+class Standing(StrEnum):
+    """How checks stand; `RECOVERING` ones pass, but not yet for `min_healthy_time`."""
+
+    FAILING = "failing"
+    RECOVERING = "recovering"
+    PASSING = "passing"
+
+
 class DeploymentStatus(Record, frozen=True, kw_only=True):
-    """Whether the agent has found the allocation healthy; `None` is not yet known."""
+    """The first verdict on health, and how `Checks` stand once they have said otherwise."""
 
     healthy: bool | None = None
     timestamp: Timestamp = NO_TIME
     canary: bool = False
     modify_index: int = 0
+    checks: Annotated[str | msgspec.UnsetType, Since(8, is_optional=True)] = (
+        msgspec.UNSET
+    )
 
 
 class NetworkStatus(Record, frozen=True, kw_only=True):
@@ -488,6 +500,12 @@ class Allocation(Record, frozen=True, kw_only=True):
     def is_outgoing(self) -> bool:
         """Say whether a drain keeps it running until its replacement is healthy."""
         return self.desired_transition.start_first is True and not self.is_terminal
+
+    @property
+    def checks(self) -> str:
+        """Return its `Standing`, or `""` if its first verdict or its failure says it all."""
+        status = None if self.client_status == FAILED else self.deployment_status
+        return (status.checks or "") if status else ""
 
     @property
     def is_healthy(self) -> bool:

@@ -132,6 +132,8 @@ SYSTEM_FAILURES_VERSION: Final = 8
 stable version, and the same job is a new version once the failing nodes are closed."""
 REBOOTS_VERSION: Final = 8
 """A shutdown moves only stateless work that has room; the rest waits for the node."""
+PRESENT_HEALTH_VERSION: Final = 8
+"""Adds how an allocation's checks stand after its first verdict; drains and updates go by it."""
 LATEST_VERSION: Final = 8
 """The newest version of the state that this code knows."""
 

@@ -197,7 +197,7 @@ def _awaited(
             and not (
                 one.job_type.is_daemon and (one.is_unknown or not one.deployment_id)
             )
-            and not is_available(state, one)
+            and (is_broken(one) or not is_available(state, one))
         )
 
     down = [one for one in state.buckets_of(deployment.job_key) if is_down(one.sample)]

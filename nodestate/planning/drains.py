@@ -19,13 +19,14 @@ from nodestate.fsm.allocations import (
     is_unfinished,
     move_limit,
     settled_count,
+    within_limit,
 )
-from nodestate.fsm.availability import is_available
+from nodestate.fsm.availability import is_ailing, is_available
 from nodestate.fsm.handovers import is_relieved
 from nodestate.fsm.shutdowns import stays
 from nodestate.fsm.state import ALLOCATIONS, NODES, State
 from nodestate.fsm.tables import Change
-from nodestate.model.allocation import Allocation
+from nodestate.model.allocation import Allocation, Standing
 from nodestate.model.command import (
     SERVER,
     CompletedDrain,
@@ -218,10 +219,12 @@ def _is_paced(allocation: Allocation) -> bool:
 
 
 class _Queue:
-    """A group's allocations that wait for its `migrate` limit, the oldest first."""
+    """A group's allocations that wait for its `migrate` limit: the sick, then the oldest."""
 
     def __init__(self) -> None:
-        self._all = SortedKeyList(key=BY_CREATION)
+        self._all = SortedKeyList(
+            key=lambda one: (one.checks != Standing.FAILING, BY_CREATION(one))
+        )
         self._expendable = SortedKeyList(key=BY_CREATION)
 
     def __bool__(self) -> bool:
@@ -238,11 +241,11 @@ class _Queue:
 
     def movable(self, state: State, job: Job, group: TaskGroup) -> Iterator[Allocation]:
         """Yield those that may move now."""
-        budget, frees_expendable = move_limit(state, job, group)
-        if not frees_expendable:
-            return islice(self._all, min(budget, len(self._all)))
+        limit = move_limit(state, job, group)
+        if not limit.frees_expendable:
+            return within_limit(state, limit, self._all)
         others = filterfalse(is_expendable, self._all)
-        return chain(self._expendable, islice(others, min(budget, len(self._all))))
+        return chain(self._expendable, within_limit(state, limit, others))
 
 
 class WaitingDrains(StateObserver):
@@ -514,7 +517,7 @@ class _DrainContext(NamedTuple):
         is_judged = all(
             is_available(self.state, one)
             if update_of(job, group, self.state.version)
-            else is_settled(one)
+            else is_settled(one) and not is_ailing(one)
             for one, _ in self.state.headcount(job.key)
             if one.task_group == group.name and _is_unmarked(one)
         )

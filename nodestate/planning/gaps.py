@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator
 from enum import StrEnum
 from typing import NamedTuple
 
-from nodestate.fsm.availability import health_of, is_broken, is_canary
+from nodestate.fsm.availability import health_of, is_canary, is_sick
 from nodestate.fsm.buckets import Host, host_of
 from nodestate.fsm.state import State
 from nodestate.jobspec import agent_support as agents
@@ -61,9 +61,9 @@ class GroupWatch:
             count
             for one, count in self._state.headcount(self._sample.job_key)
             if one.task_group == self._sample.task_group
-            and not (one.is_terminal or is_canary(one) or is_broken(one))
+            and not (one.is_terminal or is_canary(one) or is_sick(one))
             and host_of(self._state.node(one.node_key)) is not Host.GONE
-            and (with_unjudged or health_of(one) or one.was_healthy is True)
+            and (with_unjudged or health_of(one) is not None or one.was_healthy is True)
         )
 
     def note_stop(self) -> None:
@@ -75,7 +75,7 @@ class GroupWatch:
         """Judge a drain, or with `None` the loss of the nodes."""
         sample, before, least = self._sample, self._before, self._least
         kind, stops = sample.job_type, self._has_stopped
-        elsewhere = max(0, before - len(self.leaving))
+        elsewhere = max(0, before - sum(not is_sick(one) for one in self.leaving))
         if drain is None:
             least, advice = elsewhere, "Only instances on other nodes outlast a loss."
         elif kind.is_daemon:

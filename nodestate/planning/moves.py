@@ -9,9 +9,11 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from nodestate.fsm.availability import (
+    health_now,
     health_of,
     is_canary,
     is_serving,
+    is_sick,
     unavailable_count,
 )
 from nodestate.fsm.buckets import Host, host_of
@@ -158,14 +160,14 @@ class _Judge:
             # Only a service is sure to be replaced: a system job may no longer fit the node.
             is_over = self._is_planned and self._job.type is not JobType.SERVICE
             return None if is_over else Missing(moved, Lack.SCHEDULER)
-        if health_of(newest) is False:
+        if is_sick(newest):
             return Missing(moved, Lack.UNHEALTHY, newest)
         is_pending = newest.client_status == PENDING
         return Missing(moved, Lack.START if is_pending else Lack.HEALTH, newest)
 
     def _serves(self, one: Allocation) -> bool:
         state = self._state
-        if is_serving(state, one) or (one.is_outgoing and one.is_healthy):
+        if is_serving(state, one) or (one.is_outgoing and health_now(one)):
             return True
         if one.is_migrating or one.is_server_terminal:
             return False

@@ -2,8 +2,8 @@
 
 A rehearsal plays the leader and the agents on a private copy of the state: the drainer, the
 scheduler and the deployment watcher plan as they do on the leader, and the state machine
-applies their commands. Its agents obey at once, report every service healthy, and finish no
-batch work. Its clock stands still until nothing is left to do but to wait.
+applies their commands. Its agents obey at once, report every service healthy unless its
+checks fail, and finish no batch work. Its clock stands still until nothing is left but to wait.
 """
 
 from collections.abc import Iterator, Sequence
@@ -27,6 +27,7 @@ from nodestate.model.allocation import (
     AllocMetric,
     DeploymentStatus,
     ReportedAllocation,
+    Standing,
 )
 from nodestate.model.command import (
     AdvanceDeployments,
@@ -465,6 +466,9 @@ class Rehearsal:
         running = ReportedAllocation(id=one.id, client_status=RUNNING)
         if one.job_type is JobType.SERVICE and health_of(one) is None:
             health = DeploymentStatus(healthy=True, timestamp=Timestamp(self._now_ns))
+            return replace(running, deployment_status=health)
+        if one.checks == Standing.RECOVERING:
+            health = DeploymentStatus(healthy=health_of(one), checks=Standing.PASSING)
             return replace(running, deployment_status=health)
         return running if one.client_status == PENDING else None
 

@@ -19,7 +19,9 @@ from nodestate.fsm.availability import (
     is_available,
     is_broken,
     is_canary,
+    is_deployed,
     is_serving,
+    is_sick,
 )
 from nodestate.fsm.deployments import is_rolled_out
 from nodestate.fsm.state import State
@@ -30,6 +32,7 @@ from nodestate.model.allocation import (
     STILL_WANTED,
     UPDATING,
     Allocation,
+    Standing,
 )
 from nodestate.model.deployment import (
     DEPLOYMENT_FAILED,
@@ -225,7 +228,7 @@ class Rollout:
                 yield
             canary = canaries.get(one.name, one)
             if canary is not one:
-                takes_over = one.is_terminal or is_available(self._state, canary)
+                takes_over = one.is_terminal or is_deployed(self._state, canary)
                 loser = one if takes_over else canary
                 superseded[loser.id] = loser
         return superseded
@@ -378,7 +381,7 @@ class Rollout:
         return replacements, placements
 
     def _is_done(self, kept: Allocation) -> bool:
-        return self._versions.is_current(kept) and is_available(self._state, kept)
+        return self._versions.is_current(kept) and is_deployed(self._state, kept)
 
     def _is_upgrade(self, request: PlacementRequest) -> bool:
         """Say whether a placement would run other tasks than the allocation it replaces."""
@@ -453,17 +456,21 @@ class Rollout:
             kept,
         )
         new_down = yield from filtered(is_current, down)
-        if (yield from filtered(is_broken, new_down)):
+        if (yield from filtered(lambda one: is_current(one) and is_broken(one), kept)):
             return []
         in_turn = yield from ordered(list(candidates.values()), self._replacement_order)
-        broken = yield from filtered(is_broken, in_turn[: max(0, limit)])
-        # Broken ones are first, and need not wait for the health of those updated in place.
-        count = min(len(broken), limit - len(new_down))
-        return in_turn[: max(0, count, limit - len(down))]
+        sick = yield from filtered(is_sick, in_turn[: max(0, limit)])
+        # Sick ones are first, and need not wait for the health of those updated in place.
+        count = max(0, min(len(sick), limit - len(new_down)), limit - len(down))
+        # One that has only just begun to pass is no reason to stop another that may serve.
+        chosen, left = in_turn[:count], in_turn[count:]
+        if (yield from filtered(lambda one: one.checks == Standing.RECOVERING, left)):
+            return (yield from filtered(is_sick, chosen))
+        return chosen
 
     def _replacement_order(self, allocation: Allocation) -> tuple[int, int, int]:
-        """Order: broken, not running, not judged (the youngest first), serving; by number."""
-        if is_broken(allocation):
+        """Order: sick, not running, not yet healthy (the youngest first), serving; by number."""
+        if is_sick(allocation):
             return 0, 0, allocation.index
         if allocation.client_status != RUNNING:
             return 1, 0, allocation.index

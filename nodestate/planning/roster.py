@@ -292,13 +292,14 @@ def _steadiness_of(state: State, current: Allocation) -> Steadiness:
     if current.client_status == COMPLETE:
         is_early = has_ended_early(current, state.job_of(current))
         return Steadiness.OPEN if is_early else Steadiness.FINISHED
-    if is_available(state, current):
+    if is_available(state, current) and current.is_healthy:
         return Steadiness.AVAILABLE
     needs_look = (
         current.is_terminal
         or current.is_unknown
         or current.is_migrating
         or is_broken(current)
+        or current.is_healthy  # by its first verdict, but not now
         or _is_gone(state, current)
     )
     return Steadiness.OPEN if needs_look else Steadiness.STARTING

@@ -11,7 +11,7 @@ from itertools import chain
 
 from msgspec.structs import replace
 
-from nodestate.fsm.availability import is_available, is_broken, is_serving
+from nodestate.fsm.availability import is_available, is_broken, is_serving, is_sick
 from nodestate.fsm.deployments import is_rolled_out, system_members
 from nodestate.fsm.state import State
 from nodestate.fsm.system_failures import failed_deployment
@@ -147,8 +147,8 @@ class SystemRollout:
         down_count = sum(n for one, n in members if not is_serving(state, one))
         unjudged_count = sum(n for one, n in members if not is_available(state, one))
         for one in outdated:
-            # A broken one need not wait for the health of those updated in place.
-            used = down_count if is_broken(one) else unjudged_count + self.updated[name]
+            # A sick one need not wait for the health of those updated in place.
+            used = down_count if is_sick(one) else unjudged_count + self.updated[name]
             if used + self.placed[name] >= self._updates[name].max_parallel:
                 return
             new_name = self._new_names.get(one.id, one.name)
@@ -180,5 +180,5 @@ class SystemRollout:
 
 
 def _replacement_order(one: Allocation) -> tuple[bool, bool, int, str]:
-    """Order: broken, not running, not judged; of each the youngest first."""
-    return not is_broken(one), one.client_status == RUNNING, -one.create_index, one.id
+    """Order: sick, not running, not judged; of each the youngest first."""
+    return not is_sick(one), one.client_status == RUNNING, -one.create_index, one.id

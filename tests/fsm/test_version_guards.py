@@ -230,7 +230,7 @@ def test_a_drain_takes_turns_with_an_update(version, is_new):
     web = group(update=DEFAULT_UPDATE, migrate=MigrateStrategy(max_parallel=1))
     rolling = job("web", web, explicit_update=True)
 
-    _, is_rolling = move_limit(new_state(version=version), rolling, web)
+    is_rolling = move_limit(new_state(version=version), rolling, web).frees_expendable
 
     assert is_rolling is is_new
 

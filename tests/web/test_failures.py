@@ -11,6 +11,7 @@ from cluster.workload.fleet import make_fleet, node_id, secret_id
 from nodestate.agents import tasks
 from nodestate.model.allocation import TIMED_OUT, TaskEvent, TaskState, failure_text
 from nodestate.model.encoding import encode_json
+from nodestate.wire.nodes import DrainSpec
 from tests.build import instance_body
 from tests.rpc.scripted import scripted_agent
 from tests.waiting import until
@@ -299,6 +300,27 @@ def test_checks_tell_which_instances_of_a_service_are_healthy(server, agent, pag
     page.go_back()
     why(page).get_by_role("link", name=last.name).click()
     expect(details(page)).to_contain_text(f"alive of shop failsHTTP 503: {MARKUP}")
+
+
+def test_an_allocation_shows_its_present_health_and_that_it_leaves(server, agent, page):
+    server.client.jobs.register(job())
+    allocations = placed(server, 1)
+    late = tasks.unhealthy(UP, AT_NS, (1, 2), ["alive"])
+    page.goto(f"{server.url}/ui/jobs/web")
+    status = page.get_by_role("table", name="Allocations").locator(".status")
+
+    for first, checks, word in (
+        (True, "failing", "unhealthy"),
+        (False, "recovering", "recovering"),
+        (False, "passing", "healthy"),
+    ):
+        for told in ({"Healthy": first}, {"Healthy": first, "Checks": checks}):
+            report(server, allocations, "running", late, DeploymentStatus=told)
+        expect(status).to_have_text(f"running, {word}")
+        expect(why(page)).to_be_hidden()
+
+    server.client.nodes.drain(node_id(0), DrainSpec(start_first=True))
+    expect(status).to_have_text("running, healthy, leaving")
 
 
 def test_reported_health_shows_in_jobs_services_and_history(server, agent, page):

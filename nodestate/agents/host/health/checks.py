@@ -91,6 +91,8 @@ class _Watched:
     """Successes in a row, or below zero failures."""
     has_passed: bool = False
     passing_since_s: float | None = None
+    hurry_s: float | None = None
+    """A shorter pause before the next run, as a task that may answer has ended or started."""
     runner: asyncio.Task[None] | None = None
 
 
@@ -141,6 +143,11 @@ class Checks:
             if runs_once(x) and not record.tasks[x.name].is_up
         }
         watched = [x for x in self._watched.values() if x.check.task not in idle]
+        failures = [
+            one.status != PENDING and one.passing_since_s is None
+            for one in watched
+            if one.check.names.mode != "readiness"
+        ]
         return CheckSummary(
             [
                 one.check.names.check
@@ -149,6 +156,7 @@ class Checks:
                 or one.check.instance_id in self._held_ids
             ],
             max((one.passing_since_s or 0.0 for one in watched), default=0.0),
+            any(failures) if failures else None,
         )
 
     def results(self) -> dict[str, CheckResult]:
@@ -203,13 +211,22 @@ class Checks:
         has_run = any(one.state.started_at.ns > 0 for one in record.tasks.values())
         for one in self._watched.values():
             behind = runs_behind(record, one.check.task)
+            has_new_run = before is not None and behind - before
+            # With `check_restart`, an early run would restart a task that starts slowly.
+            may_hurry = one.check.is_consuls or one.check.block.check_restart is None
+            if not one.runs <= up and one.runs & behind:
+                # The task that answers may be among those that are left: ask.
+                one.runs, one.hurry_s = one.runs & behind, 0.0
+                self._recorder.wake()
+            elif one.status == CRITICAL and has_new_run and may_hurry:
+                one.hurry_s = min(one.check.interval_s / 2, FIRST_RUN_S_MAX)
+                self._recorder.wake()
             # For `PENDING` the servers would keep what they have.
             if not one.runs <= up or (has_run and not (one.runs or behind)):
                 one.status, one.runs, one.streak = CRITICAL, frozenset(), 0
                 one.passing_since_s, one.has_passed = None, False
             initial = one.check.block.initial_status if one.check.is_consuls else ""
-            is_new = before is not None and behind - before and not one.runs
-            if is_new and initial in (PASSING, WARNING, CRITICAL):
+            if has_new_run and not one.runs and initial in (PASSING, WARNING, CRITICAL):
                 one.status, one.runs = initial, behind
 
     def _follow_statuses(self) -> None:
@@ -271,10 +288,19 @@ class Checks:
     async def _until_due(self, watched: _Watched, pause_s: float) -> None:
         """Pause; but the check of a Consul service begins anew with each run."""
         check, recorder = watched.check, self._recorder
-        await recorder.until(lambda: check.is_consuls and not watched.streak, pause_s)
-        if check.is_consuls and not watched.streak:
+
+        def begins_anew() -> bool:
+            return check.is_consuls and not watched.streak
+
+        await recorder.until(
+            lambda: begins_anew() or watched.hurry_s is not None, pause_s
+        )
+        if begins_anew():
             await recorder.until(lambda: bool(runs_behind(recorder.record, check.task)))
             await self._clock.sleep(min(check.interval_s / 2, FIRST_RUN_S_MAX))
+        elif watched.hurry_s:
+            await self._clock.sleep(watched.hurry_s)
+        watched.hurry_s = None
 
     async def _run(self, check: Check) -> tuple[str, Finding]:
         """Return the status in the meaning of the provider, and what users are shown."""

@@ -1,9 +1,10 @@
-"""The verdict on an allocation's health. The first verdict of a deployment stays."""
+"""An allocation's health: its first verdict, which stays, and how its checks stand since."""
 
 import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from nodestate.agents import tasks
@@ -16,7 +17,7 @@ from nodestate.agents.host.lifecycle.record import (
     runs_once,
 )
 from nodestate.agents.work import is_judged
-from nodestate.model.allocation import DeploymentStatus
+from nodestate.model.allocation import DeploymentStatus, Standing
 from nodestate.model.job import POSTSTOP
 from nodestate.model.text import Timestamp
 
@@ -29,6 +30,8 @@ class CheckSummary(NamedTuple):
 
     not_passing: Sequence[str] = ()
     passing_since_s: float = 0.0
+    is_failing: bool | None = None
+    """Whether a check that counts for health has failed; `None` if no check counts."""
 
 
 def runs_up(record: AllocationRecord) -> Runs:
@@ -58,12 +61,19 @@ def judged(
     is_stopped = record.is_unwanted or record.is_interrupted
     # The wait for the allocation that it replaces does not count towards the deadline.
     has_begun = record.has_begun or record.failed_name
-    if limits_ns is None or is_judged(record.health) or is_stopped or not has_begun:
+    if limits_ns is None or is_stopped or not has_begun:
         return record, math.inf
-    if (from_s := record.judged_from_s) is None:
-        record = replace(record, judged_from_s=(from_s := now.monotonic_s))
     if not record.assignment.heeds_checks:
         checks = CheckSummary()
+    if record.health is not None and is_judged(record.health):
+        steady_s = checks.passing_since_s + limits_ns[0] / 1e9
+        is_steady = now.monotonic_s >= steady_s
+        standing = _standing(record, record.health, checks, is_steady=is_steady)
+        if standing != record.health.checks:
+            record = replace(record, health=replace(record.health, checks=standing))
+        return record, math.inf if is_steady else steady_s
+    if (from_s := record.judged_from_s) is None:
+        record = replace(record, judged_from_s=(from_s := now.monotonic_s))
     healthy_s = max(_up_since_s(record, checks), from_s) + limits_ns[0] / 1e9
     deadline_s = from_s if record.failed_name else from_s + limits_ns[1] / 1e9
     if now.monotonic_s < min(healthy_s, deadline_s):
@@ -79,6 +89,28 @@ def judged(
                 record = record.with_task(spec.name, state=state)
     verdict = DeploymentStatus(healthy=is_healthy, timestamp=Timestamp(now.wall_ns))
     return replace(record, health=verdict), math.inf
+
+
+def _standing(
+    record: AllocationRecord,
+    known: DeploymentStatus,
+    checks: CheckSummary,
+    *,
+    is_steady: bool,
+) -> str | UnsetType:
+    """Return how the checks stand, or nothing while the first verdict is still true."""
+    has_been_up = (
+        known.healthy or known.checks or _up_since_s(record, checks) < math.inf
+    )
+    if checks.is_failing is None or not has_been_up:
+        return UNSET
+    if checks.is_failing:
+        return Standing.FAILING
+    # A new agent has no results at first, and then does not know since when they hold.
+    was_healthy = known.checks == Standing.PASSING if known.checks else known.healthy
+    if checks.not_passing or was_healthy:
+        return known.checks
+    return Standing.PASSING if is_steady else Standing.RECOVERING
 
 
 def _up_since_s(record: AllocationRecord, checks: CheckSummary) -> float:

@@ -1,0 +1,139 @@
+"""What the agent reports of an allocation's checks after its first verdict."""
+
+import pytest
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from tests.agents.assigned import SECOND, assigned
+from tests.agents.test_checks import PORTS, UPDATE, allocation, service
+from tests.agents.test_service_health import PROVIDERS, site
+from tests.agents.virtual import task, virtual
+
+__all__ = ["site"]
+
+SOON = UPDATE | {"MinHealthyTime": 4 * SECOND, "HealthyDeadline": 8 * SECOND}
+
+
+def told(node):
+    status = node.stored.deployment_status
+    return status.healthy, status.checks
+
+
+@PROVIDERS
+@virtual
+async def test_checks_pass_again_only_after_the_healthy_time(node, site, provider):
+    site.start(node, allocation(service(provider=provider), update=SOON))
+    seen = []
+
+    for second, code in (8, 200), (10, 500), (14, 200), (16, 200), (18, 500):
+        await site.until(second, code)
+        seen.append(told(node))
+
+    checks = [UNSET, "failing", "recovering", "passing", "failing"]
+    assert seen == [(True, one) for one in checks]
+    assert site.verdict == (True, 5)
+
+
+@virtual
+async def test_a_late_allocation_is_reported_once_it_passes(node, site):
+    site.start(node, allocation(of_task=[service()], update=SOON))
+    seen = []
+
+    for second, code in (10, 500), (14, 200), (16, 200), (18, 500):
+        await site.until(second, code)
+        seen.append(told(node))
+
+    assert seen == [(False, one) for one in (UNSET, "recovering", "passing", "failing")]
+
+
+@virtual
+async def test_checks_do_not_speak_for_a_task_that_never_started(node, site):
+    site.start(node, allocation(service(), other="start_s=60", update=SOON))
+    await site.until(16, 200)
+    assert told(node) == (False, UNSET)
+
+
+@pytest.mark.parametrize(
+    "assignment",
+    [
+        allocation(service(), update=SOON | {"HealthCheck": "task_states"}),
+        allocation(service(OnUpdate="ignore"), update=SOON),
+        allocation(update=SOON),
+    ],
+)
+@virtual
+async def test_without_a_check_that_counts_the_verdict_stays(node, site, assignment):
+    site.start(node, assignment)
+    await site.until(6, 200)
+    await node.work.restart("other")
+    await site.until(10, 500)
+    assert told(node) == (True, UNSET)
+
+
+@virtual
+async def test_an_update_that_removes_the_checks_ends_their_failure(node, site):
+    site.start(node, allocation(service(), update=SOON))
+    await site.until(6, 200)
+    await site.until(8, 500)
+    node.update_in_place(task("stop_code=0"), task("", "other"), Update=SOON)
+    await node.at(9)
+    assert told(node) == (True, UNSET)
+
+
+@pytest.mark.parametrize(("code", "checks"), [(200, UNSET), (500, "failing")])
+@virtual
+async def test_a_new_agent_has_no_news_before_its_first_result(
+    node, site, code, checks
+):
+    site.start(node, allocation(service(), update=SOON))
+    await site.until(6, 200)
+    await site.until(8, code)
+    node.start()
+    for second in (8.7, 11):
+        await node.at(second)
+        assert told(node) == (True, checks)
+
+
+@virtual
+async def test_servers_that_have_lost_the_checks_are_told_again(node, site):
+    site.start(node, allocation(service(), update=SOON))
+    await site.until(6, 200)
+    await site.until(8, 500)
+    node.update(deployment_status=replace(node.stored.deployment_status, checks=UNSET))
+    await node.at(10)
+    assert told(node) == (True, "failing")
+
+
+# A group's check that names no task
+
+
+def two_tasks(provider, **fields):
+    """One task ends after 10 s, and starts again 2 s later. The check runs every 8 s."""
+    group = {
+        "Services": [service(provider=provider, Interval=8 * SECOND)],
+        "Tasks": [task(), task("run_s=10", "other")],
+        "RestartPolicy": {"Attempts": 9, "Interval": 600 * SECOND, "Delay": 2 * SECOND},
+    }
+    return assigned(group=group | fields, AllocatedResources=PORTS)
+
+
+@PROVIDERS
+@virtual
+async def test_an_instance_stays_while_it_answers_after_a_task_has_ended(
+    node, site, provider
+):
+    site.start(node, two_tasks(provider))
+    await site.until(25, 200)
+    assert site.told == ["pending", "passing"]
+
+
+@PROVIDERS
+@virtual
+async def test_a_check_runs_when_a_task_ends_and_soon_after_its_start(
+    node, site, provider
+):
+    site.start(node, two_tasks(provider))
+    await site.until(9.8, 200)
+    await site.until(11, 500)
+    await site.until(16, 200)
+    assert site.writes[2:] == [(10, "critical"), (14, "passing")]
