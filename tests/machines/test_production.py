@@ -59,6 +59,26 @@ job "%s" {
   }
 }
 EOF"""
+COUNTING_JOB = """nodestate job run -detach - <<'EOF'
+job "%s" {
+  type = "%s"
+  group "count" {
+    ephemeral_disk { sticky = %s }
+    task "count" {
+      driver = "raw_exec"
+      config {
+        command = "/bin/sh"
+        args    = ["-c", <<-END
+          echo start >> $NOMAD_ALLOC_DIR/data/n
+          trap 'exit 0' INT
+          until [ -e ~/finish ]; do sleep 1; done
+          END
+        ]
+      }
+    }
+  }
+}
+EOF"""
 NODE_FILE = "/var/lib/nodestate-node/node.json"
 _BLOCK = re.compile(r"(?<!-->\n)```sh\n(.*?)```", re.DOTALL)
 _MARKED_BLOCK = re.compile(r"needs machines -->\n```sh\n(.*?)```", re.DOTALL)
@@ -305,18 +325,56 @@ def restart_and_upgrade(reader):
         assert "left-over process" not in node.run("journalctl -u nodestate-node")
 
 
-def reboot_a_node(reader):
-    node, _ = reader.each("node")
-
+def reboot(reader, node):
     reader.play("Reboot a node", exits=None)  # the connection may be cut
     node.wait_for_boot()
-
-    assert node.run("sort ~nodestate-task/flushed") == "everywhere\npinned\n"
     until(lambda: reader.node("node1")["SchedulingEligibility"] == "eligible")
-    assert reader.node("node1")["LastDrain"]["Status"] == "complete"
+
+
+def starts(reader, job):
+    """Return how often a counting job has started in the directory that it has now."""
+    said = reader.type(f"nodestate alloc exec -job {job} cat ../alloc/data/n || true")
+    return said.split().count("start")
+
+
+def reboot_without_a_spare_node(reader):
+    node, _ = reader.each("node")
+    reader.unplayed["Reboot a node"] *= 2
+    reader.type("nodestate node eligibility -disable node2")
+    reader.type(COUNTING_JOB % ("ledger", "service", "true"))
+    reader.type(COUNTING_JOB % ("report", "batch", "false"))
+    running = read_until(reader.running, lambda found: len(found) == 6)
+    until(lambda: starts(reader, "ledger") == starts(reader, "report") == 1)
+
+    reboot(reader, node)
+
+    assert node.run("cat ~nodestate-task/flushed") == "pinned\neverywhere\n"
+    until(lambda: starts(reader, "ledger") == starts(reader, "report") == 2)
+    read_until(reader.running, lambda found: found.keys() == running.keys())
+    assert {one["ID"] for one in reader.get("allocations")} == running.keys()
+
+
+def reboot_beside_a_spare_node(reader):
+    node, spare = reader.each("node")
+    reader.type("nodestate node eligibility -enable node2")
+    node.run("nodestate node install -drain-on-shutdown 3s -reboot-wait 30m")
+
+    reboot(reader, node)
+
+    until(lambda: starts(reader, "ledger") == 3)
+    (ledger,) = reader.get("job/ledger/allocations")
+    assert ledger["NodeName"] == "node1"
+    spare.run("touch ~nodestate-task/finish")
+    until(lambda: reader.get("job/report")["Status"] == "dead")
+    ends = {
+        one["NodeName"]: one["ClientStatus"]
+        for one in reader.get("job/report/allocations")
+    }
+    assert ends["node1"] != ends["node2"] == "complete"
+    reader.type(
+        "for job in ledger report; do nodestate job stop -detach -purge $job; done"
+    )
     reader.tasks(4)
-    ends = {one["ClientStatus"] for one in reader.get("allocations")}
-    assert ends == {"running", "complete"}
 
 
 def change_settings(reader):
@@ -440,7 +498,7 @@ def uninstall(reader):
 
 CHAPTERS = (
     *(start_servers, add_nodes, add_and_uninstall_a_node, run_jobs, use_self),
-    *(restart_and_upgrade, reboot_a_node, change_settings),
-    *(replace_certificates, keep_an_audit_log, replace_a_server),
+    *(restart_and_upgrade, reboot_without_a_spare_node, reboot_beside_a_spare_node),
+    *(change_settings, replace_certificates, keep_an_audit_log, replace_a_server),
     *(back_up_and_restore, recover, read_warnings, uninstall),
 )
