@@ -141,7 +141,12 @@ class GroupWatch:
         if self._migrate.health_check == "task_states":
             needs.append('set migrate { health_check = "checks" }')
         olds = [state.allocations[one.id] for one in self.leaving]
-        if not any(x.shutdown_delay for x in (group, *group.tasks)) and (
+        has_delay = group.shutdown_delay or any(x.shutdown_delay for x in group.tasks)
+        # Nomad's agent removes a task's instances only after the group's delay.
+        is_late = any(x.services and not x.shutdown_delay for x in group.tasks)
+        if is_late and any(map(agents.is_nomad_agent, self._nodes(olds))):
+            needs.append("set a shutdown_delay in its tasks")
+        elif not has_delay and (
             group.shutdown_delay == 0
             or any(map(_has_no_usual_delay, self._nodes(olds)))
         ):

@@ -201,6 +201,10 @@ DELAY = "set a shutdown_delay"
 CONSUL = "see that Consul's readers take only passing instances"
 
 
+def of_task(**fields):
+    return {"tasks": (replace(TASK, services=[CHECKED], **fields),)}
+
+
 def previewed(old=OURS, new=OURS, version=8, strategy=FIRST, service=None, **fields):
     wanted = web(services=[CHECKED | (service or {})])
     wanted = replace(wanted, task_groups=(replace(wanted.task_groups[0], **fields),))
@@ -228,6 +232,9 @@ def previewed(old=OURS, new=OURS, version=8, strategy=FIRST, service=None, **fie
         ({"old": NOMADS, "shutdown_delay": 1}, ""),
         ({"old": NOMADS, "tasks": (replace(TASK, shutdown_delay=1),)}, ""),
         ({"old": NOMADS, "services": None}, ""),
+        ({"old": NOMADS, "shutdown_delay": 1, **of_task()}, f"{DELAY} in its tasks"),
+        ({"old": NOMADS, **of_task(shutdown_delay=1)}, ""),
+        ({"shutdown_delay": 1, **of_task()}, ""),
         ({"service": {"Provider": "consul"}, "old": {}, "new": {}}, ""),
         ({"service": {"Provider": "consul"}, "old": {}, "new": NOMADS}, CONSUL),
         ({"version": 7}, "finish the upgrade of the servers"),
