@@ -100,6 +100,7 @@ def _followed(
             spared = replace(
                 one,
                 waits_for=UNSET,
+                previous_allocation="",
                 desired_status=STOP,
                 desired_description=DONE_MEANWHILE,
                 alloc_modify_index=index,

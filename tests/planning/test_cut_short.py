@@ -153,6 +153,7 @@ def test_work_that_finishes_as_it_is_moved_does_not_run_again():
 
     assert site.new.desired_description == DONE_MEANWHILE
     assert site.new.alloc_modify_index == site.index
+    assert site.old.next_allocation == site.new.previous_allocation == ""
     assert site.register(site.wanted).lead().live() == []
     assert site.rest().register(site.wanted).lead().job.status == "dead"
 
