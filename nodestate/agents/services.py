@@ -16,13 +16,7 @@ from nodestate.agents.environment import (
 from nodestate.jobspec.blocks import CONSUL, NOMAD, JobBlocks, JobService
 from nodestate.jobspec.drivers import traits_of
 from nodestate.model.job import Job, Task
-from nodestate.model.service import (
-    PASSING,
-    PENDING,
-    ServiceInstance,
-    id_prefix,
-    instance_fault,
-)
+from nodestate.model.service import PASSING, ServiceInstance, id_prefix, instance_fault
 
 GROUP: Final = ""
 """Stands for the group among the names of tasks."""
@@ -46,8 +40,6 @@ def offered_by(
     node: Mapping[str, Any],
     variables: Mapping[str, Mapping[str, str]],
     statuses: Mapping[str, str] | None = None,
-    *,
-    has_run: bool = True,
 ) -> Offered:
     """Return what an allocation offers while these of its tasks run.
 
@@ -62,7 +54,6 @@ def offered_by(
         blocks = view.of(group, task)
         if fault := blocks.faults.get("services"):
             offered.faults.append(f"Services are not registered: {fault}")
-        unchecked = PASSING if task or has_run else PENDING
         for service in blocks.services:
             if service.provider not in providers:
                 continue
@@ -72,7 +63,7 @@ def offered_by(
                 offered.faults.append(fault)
             elif instance is not None:
                 status = (
-                    UNSET if statuses is None else statuses.get(instance.id, unchecked)
+                    UNSET if statuses is None else statuses.get(instance.id, PASSING)
                 )
                 offered.instances.append(replace(instance, check_status=status))
     return offered

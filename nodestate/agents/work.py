@@ -41,8 +41,6 @@ class Serving(NamedTuple):
     """By task, its environment with what templates have rendered."""
     statuses: Mapping[str, str] | None = None
     """By id, the status of each instance that has checks; `None` on a simulated node."""
-    has_run: bool = True
-    """Whether a main task or a sidecar has ever started."""
 
 
 NOT_SERVING: Final = Serving(0, ())
@@ -151,9 +149,8 @@ class Work(ABC):
         """
 
     def offered(self, serving: Serving, node: Mapping[str, Any]) -> Offered:
-        _, owners, variables, statuses, has_run = serving
         return offered_by(
-            self.assignment, owners, node, variables, statuses, has_run=has_run
+            self.assignment, serving.owners, node, serving.variables, serving.statuses
         )
 
     def confirm_services(

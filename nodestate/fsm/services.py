@@ -120,8 +120,8 @@ def decide_update_services(
 
 
 def _is_withheld(state: State, one: ServiceInstance) -> bool:
-    is_ready = one.check_status == PASSING or state.allocations[one.alloc_id].is_healthy
-    if state.version < NO_GAP_VERSION or is_ready:
+    # Not by its `check_status`: a service without a check passes before its task starts.
+    if state.version < NO_GAP_VERSION or state.allocations[one.alloc_id].is_healthy:
         return False
     outgoing = state.allocations_like(one.job_key, lambda x: x.is_outgoing)
     ids = (x.id for x in outgoing if x.next_allocation == one.alloc_id)
@@ -136,7 +136,7 @@ def _health(
 ) -> str | UnsetType:
     if node.status in (NodeStatus.DOWN, NodeStatus.DISCONNECTED):
         return DISCONNECTED
-    if instance.withheld and not instance.check_status:
+    if instance.withheld and instance.check_status in (UNSET, PASSING):
         return PENDING
     # Nomad's agent takes its instances back itself, and their readers wake only for that.
     is_stopping = allocation.is_terminal and instance.check_status

@@ -139,9 +139,9 @@ class PlacementRequest(NamedTuple):
     """An allocation to place, on `node_key` if that is given.
 
     It replaces `previous`, which with a `stop_text` is stopped only if the placement
-    succeeds. With `is_update` it may take that one's room. `is_rescheduling` marks and `is_rescheduling` the replacement
-    of a failed or unknown allocation. With `old_job` it runs that earlier version, to which `group`
-    then belongs.
+    succeeds. With `is_update` it may take that one's room. `is_rescheduling` marks the
+    replacement of a failed or unknown allocation. With `old_job` it runs that earlier version,
+    to which `group` then belongs.
     """
 
     name: str
@@ -713,7 +713,8 @@ def _classify_failed(
         sets.now.append(allocation)
         return
     is_blocked = allocation.id in inputs.reschedule_blocked_ids
-    # The node's return evaluates no job for a batch allocation that has ended.
+    # Work with state waits for its node. Failed batch work does not: the node's return
+    # would not evaluate its job.
     is_blocked |= not allocation.is_finished and stays(inputs.view, allocation)
     if is_blocked or policy is None or not may_reschedule(allocation, policy):
         sets.kept.append(allocation)

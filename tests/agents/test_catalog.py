@@ -37,8 +37,10 @@ class Registry:
         self.running = asyncio.create_task(self.catalog.run())
         return self
 
-    def put(self, key, health="passing", services=(), node_id="here"):
-        one = FoundInstance(id=key, alloc_id="a", node_id=node_id, health=health)
+    def put(self, key, health="passing", services=(), node_id="here", **fields):
+        one = FoundInstance(
+            id=key, alloc_id="a", node_id=node_id, health=health, **fields
+        )
         self.index += 1
         self.names[key] = self.index, FoundName(instances=(one,), services=services)
         self.changed.set()
@@ -195,6 +197,17 @@ async def test_the_node_knows_its_own_instances_better_unless_they_are_stopped(n
     await node.at(2)
 
     assert await registry.health() == ["stopping"]
+
+
+@virtual
+async def test_its_own_node_does_not_answer_with_a_copy_that_is_withheld(node):
+    registry = await knowing_db(node)
+    registry.put("default.db", "pending", withheld=True)
+    await node.at(2)
+
+    registry.catalog.note_own("a", {"default.db": "passing"})
+
+    assert await registry.health() == ["pending"]
 
 
 @virtual

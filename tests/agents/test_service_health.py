@@ -335,30 +335,6 @@ async def test_an_allocation_that_hands_over_gives_readers_time_on_any_node(
     assert node.times("stop") == [10 + delay_s]
 
 
-UNCHECKED = {"Services": [{"Name": "web", "PortLabel": "http"}]}
-
-
-@pytest.mark.parametrize(
-    ("first", "of_group", "writes"),
-    [
-        ({}, UNCHECKED, [(0, "pending"), (10, "passing")]),
-        ({"sidecar": True}, UNCHECKED, [(0, "pending"), (0, "passing")]),
-        (UNCHECKED, {}, [(0, "passing")]),
-    ],
-)
-@virtual
-async def test_a_groups_service_without_a_check_passes_once_a_task_may_answer(
-    node, site, first, of_group, writes
-):
-    before = task("run_s=10", "first", "prestart", **first)
-    group = {"Tasks": [before, task()], **of_group}
-    site.start(node, assigned(group=group, AllocatedResources=PORTS))
-    await node.at(11)
-
-    assert site.writes[-1:] == writes[-1:]
-    assert set(site.writes) <= set(writes)
-
-
 INNER = {INNER_ADDRESS: "172.17.0.9"}
 PUBLISHED = ("127.0.0.2", 2000)
 

@@ -38,20 +38,18 @@ def moving(status=UNSET, wanted=None, **options):
     return cluster
 
 
-def test_a_copy_is_listed_once_its_checks_pass_and_then_for_good():
+def test_a_copy_is_listed_once_it_is_healthy_and_then_for_good():
     cluster = moving("pending")
-    seen = []
 
-    for status in "pending", "critical", "passing", "critical":
+    def seen(status):
         stored = offer(cluster, cluster.copy, check_status=status)
-        seen.append((cluster.copy.id in listed(cluster), stored.health))
+        return cluster.copy.id in listed(cluster), stored.health
 
-    assert seen == [
-        (False, "pending"),
-        (False, "critical"),
-        (True, "passing"),
-        (True, "critical"),
-    ]
+    assert seen("critical") == (False, "critical")
+    assert seen("passing") == (False, "pending")
+    cluster.judge(cluster.copy)
+    assert seen("passing") == (True, "passing")
+    assert seen("critical") == (True, "critical")
 
 
 def test_a_copy_without_reported_checks_is_not_healthy_before_its_allocation():

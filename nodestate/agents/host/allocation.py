@@ -309,9 +309,7 @@ class HostAllocation(Work):
         owners = () if is_ending(self.record) else to_list(self.record)
         if owners or (self.registration.has_served and not self.record.stop):
             index = self.assignment.alloc_modify_index
-            lasting = (x.name for x in self.record.specs if not runs_once(x))
-            has_run = any(self.record.tasks[x].state.started_at.ns > 0 for x in lasting)
-            serving = Serving(index, owners, variables, self.checks.statuses, has_run)
+            serving = Serving(index, owners, variables, self.checks.statuses)
         if serving != self._serving:
             self._serving = serving
             with suppress(Exception):  # it becomes an event when the registry is told

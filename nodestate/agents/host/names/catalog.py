@@ -214,7 +214,7 @@ class Catalog:
         if status == PENDING:
             status = self._failed.get(one.id, PENDING)
         is_cut_off = one.health == DISCONNECTED and status not in _WITHDRAWN
-        if status == PENDING or one.health == STOPPING or is_cut_off:
+        if status == PENDING or one.health == STOPPING or is_cut_off or one.withheld:
             return one
         return replace(one, health=status)
 
