@@ -117,6 +117,17 @@ async def test_a_task_that_runs_again_has_no_failure(status):
     assert await status(placed(1, "running", EXITED, state="running")) == []
 
 
+@pytest.mark.parametrize(
+    ("client_status", "is_said"), [("pending", True), ("failed", False)]
+)
+async def test_a_job_says_that_it_waits_for_its_node(status, client_status, is_said):
+    text = "Its node has shut down, and is awaited until 2026-12-29T12:10:00Z"
+
+    shown = await status(placed(1, client_status, EXITED, ClientDescription=text))
+
+    assert shown[2].endswith(text) is is_said
+
+
 async def test_an_unhealthy_allocation_says_why(status):
     event = {"Type": "Alloc Unhealthy", "DisplayMessage": "checks not passing: alive"}
     unhealthy = {"state": "running", "DeploymentStatus": {"Healthy": False}}

@@ -10,7 +10,8 @@ from nodestate.model.job import Constraint, Disconnect, EphemeralDisk, JobType
 from nodestate.model.node import DrainStrategy, NodeStatus
 from nodestate.model.versions import LATEST_VERSION
 from tests.build import SECOND_NS, group, job, new_state
-from tests.planning.clusters import Cluster, roomy
+from tests.planning.clusters import roomy
+from tests.planning.rolling import Rolling, service
 
 DEADLINE_NS, WAIT_NS = 60 * SECOND_NS, 600 * SECOND_NS
 DRAIN = DrainStrategy(deadline=DEADLINE_NS)
@@ -30,7 +31,7 @@ def work(kind=SERVICE, count=1, **fields):
     return job("job", group(count=count, **fields), type=kind)
 
 
-class Rebooting(Cluster):
+class Rebooting(Rolling):
     """All instances began on node 0; node 1, if `has_spare`, has room for them."""
 
     def __init__(self, wanted, *, has_spare, version=LATEST_VERSION):
@@ -155,6 +156,28 @@ def test_the_wait_counts_from_when_the_node_went_down(is_orderly):
 
     cluster.after(1)
     assert (cluster.old.client_status, len(cluster.on(1))) == ("lost", 1)
+
+
+def test_a_disconnect_block_still_counts_if_the_agent_falls_silent():
+    outlasting = Disconnect(lost_after=2 * WAIT_NS, replace=False)
+    cluster = Rebooting(work(disconnect=outlasting), has_spare=True).shut_down(None)
+
+    cluster.do(MissHeartbeats, keys=(cluster.key(0),)).after(WAIT_NS)
+
+    assert (cluster.old.client_status, cluster.on(1)) == ("unknown", [])
+
+
+def test_a_system_job_is_updated_elsewhere_and_then_on_the_node_that_was_away():
+    def system(command):
+        return replace(service(command, count=1), type=JobType.SYSTEM)
+
+    cluster = Rebooting(system("old"), has_spare=True).shut_down().go_down()
+
+    cluster.register(system("new")).rest()
+    assert cluster.deployment.status == "successful"
+    assert cluster.kept_ids() == cluster.ids
+
+    assert [one.job_version for one in cluster.boot().live()] == [1, 1]
 
 
 def hold(cluster, **fields):
