@@ -6,7 +6,7 @@ at the agent's end must hold under the next agent.
 
 import math
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextvars import Context
 from typing import Final
 
@@ -22,7 +22,6 @@ from nodestate.fsm.state import State
 from nodestate.model.allocation import (
     COMPLETE,
     FAILED,
-    LOST,
     RUNNING,
     TASK_EVENTS_MAX,
     TIMED_OUT,
@@ -42,7 +41,6 @@ HEALTHY: Final = "healthy is said only when every task that must run does"
 ASSIGNED: Final = "once faults end, a node runs exactly what it is assigned"
 NO_DEFECT: Final = "no exception ends an agent or is logged as a defect"
 CAUSED: Final = "no task is stopped without a cause"
-DONE: Final = "batch work counts as done only if it was done"
 LIMITED: Final = "work ends at its max_run_duration, not before, and for good"
 ORDERLY: Final = "a shutdown leaves no task running, and its drain no node closed"
 
@@ -67,12 +65,18 @@ Key = tuple[str, str]
 class HostJudge:
     """The promises about one machine. Each exception to a promise is named at its check."""
 
+    cut_off_s = -math.inf
+    """When the servers were last out of reach."""
+    shutdown_s = math.inf
+    """When the machine began to go down in order; infinite again under the next agent."""
+
     def __init__(self, machine: SimulatedMachine, judge: Judge) -> None:
-        self._machine = machine
+        self.machine = machine
         self._judge = judge
         self._now_s = machine.loop.time
         self._key = node_key(machine.node_id)
         machine.on_happening = self._on_happening
+        self.on_start: Callable[[SimulatedRun], None] = lambda _: None
         # The servers
         self._state = State()
         self._restore_index = 0
@@ -82,7 +86,6 @@ class HostJudge:
         self._unwanted_s: dict[str, float] = {}
         self._ever_unwanted: set[str] = set()
         self._removed: set[str] = set()
-        self._stopped: set[str] = set()
         self._settled: set[str] = set()
         """The allocations whose end a server has acknowledged, or that were removed."""
         self._listed: set[Key] = set()
@@ -126,12 +129,12 @@ class HostJudge:
     def blame(self, promise: str, text: str) -> None:
         self.note(f"VIOLATED: {text}")
         self._judge.blame(
-            promise, f"{self._machine.name} at {self._now_s():.3f} s: {text}"
+            promise, f"{self.machine.name} at {self._now_s():.3f} s: {text}"
         )
 
     def note(self, text: str) -> None:
         if self._judge.trace is not None:
-            self._judge.trace.append((self._now_s(), self._machine.name, text))
+            self._judge.trace.append((self._now_s(), self.machine.name, text))
 
     def node(self) -> Node | None:
         return self._state.node(self._key)
@@ -162,7 +165,6 @@ class HostJudge:
             if one is not (old := before.get(id_)):
                 self._see_allocation(one)
                 if not is_restored and old and old.client_status != one.client_status:
-                    self._check_success(one)
                     self._check_timed_out(one)
                 if _is_healthy(one) and not (is_restored or _is_healthy(old)):
                     self._check_health(one)
@@ -174,7 +176,7 @@ class HostJudge:
         listed = {
             (one.alloc_id, one.service_name)
             for one in state.services.values()
-            if one.node_id == self._machine.node_id
+            if one.node_id == self.machine.node_id
         }
         if listed != self._listed:
             self.note(f"servers: listed are {sorted(map(_named, listed))}")
@@ -198,10 +200,6 @@ class HostJudge:
             self.blame(LIMITED, f"{one.id[:8]} is replaced after its limit")
         if one.client_status in (COMPLETE, FAILED):
             self._settled.add(one.id)
-        elif one.is_server_terminal and one.client_status != LOST:
-            self._stopped.add(one.id)
-        elif not one.is_terminal:  # a restore may have undone the stop
-            self._stopped.discard(one.id)
 
     def _told(self, key: Key) -> TaskState | None:
         allocation = self._allocations.get(key[0])
@@ -217,25 +215,27 @@ class HostJudge:
             False,
         )
         self.is_going_down = self.has_list = False
+        self.shutdown_s = math.inf
 
     def on_told_to_stop(self, *, is_going_down: bool) -> None:
         """Only the first signal counts: an agent that steps out sees no later shutdown."""
         if not self._is_told_to_stop:
             self._is_told_to_stop, self.is_going_down = True, is_going_down
+            self.shutdown_s = self._now_s() if is_going_down else math.inf
 
     def check_shutdown(self) -> None:
-        """Check what an agent leaves to a machine that goes down."""
-        if self.is_going_down:
+        """Check what an agent leaves to a machine that goes down, unless a stop has hung."""
+        if self.is_going_down and self.unhung_for_s() > self._now_s() - self.shutdown_s:
             self._judge.count("shutdowns judged")
-            for run in self._machine.alive():
+            for run in self.machine.alive():
                 self.blame(ORDERLY, f"{_named(run.key)} runs as the machine goes down")
 
-    def on_agent_end(self, *, has_power_loss: bool) -> None:
+    def on_agent_end(self, *, has_power_loss: bool, is_killed: bool) -> None:
         """Forget an end that the agent had no time or no disk for, and no supervisor keeps."""
         assert self._given is not None
         since_s = max(self._up_since_s, self._disk_sound_since_s)
         if self._now_s() - since_s < RETRY_S_MAX:
-            paths = (one.partition("/") for one in self._machine.store.behind)
+            paths = (one.partition("/") for one in self.machine.store.behind)
             refused = {id_ for folder, _, id_ in paths if folder == FOLDER}
             self._behind |= refused
             self._uncounted |= refused
@@ -247,7 +247,7 @@ class HostJudge:
         is_leaving |= self.is_going_down
         for key, run in list(self._ended.items()):
             file = RecordFile(self._given, run.allocation_id)
-            record = Context().run(file.load, now_on(self._machine.clock))
+            record = Context().run(file.load, now_on(self.machine.clock))
             if record and run.id in record.tasks[run.task].ended_run_ids:
                 self._saved.add(run)
                 if record.tasks[run.task].is_dead:
@@ -264,16 +264,31 @@ class HostJudge:
         # The next agent cannot know whether the signal of a restart has left.
         self._may_repeat |= self._restarted - self._saved
         self._up_since_s = math.inf
+        if is_killed or self._now_s() - self.cut_off_s < BACK_OFF_S_MAX:
+            self.shutdown_s = math.inf
 
     def on_cut_off(self) -> None:
-        self._reached_for_s = 0.0
+        self._reached_for_s, self.cut_off_s = 0.0, self._now_s()
+
+    def in_contact_for_s(self) -> float:
+        """Return for how long one agent has run, not told to stop and with servers in reach."""
+        since_s = max(self._up_since_s, self.cut_off_s + BACK_OFF_S_MAX)
+        return -math.inf if self._is_told_to_stop else self._now_s() - since_s
+
+    def unhung_for_s(self) -> float:
+        machine = self.machine
+        return self._now_s() - max(machine.driver.hang.over_s, machine.stops.over_s)
+
+    def may_run_again(self, key: Key) -> bool:
+        """Say whether a task that is known to be dead may have a new process by now."""
+        return key[0] in self._behind or any(x.key == key for x in self._may_repeat)
 
     def on_disk(self, *, is_sound: bool) -> None:
         since_s = min(self._disk_sound_since_s, self._now_s())
         self._disk_sound_since_s = since_s if is_sound else math.inf
 
     def on_clock_step(self) -> None:
-        self._offsets_ns.append((self._now_s(), self._machine.clock.offset_ns))
+        self._offsets_ns.append((self._now_s(), self.machine.clock.offset_ns))
 
     def on_damage(self, name: str) -> None:
         self.note(f"{name} is damaged")
@@ -288,12 +303,12 @@ class HostJudge:
     def on_restart_asked(self, id_: str, task: str) -> None:
         """Note a user's restart of a task, or without a name of all, also the finished."""
         self._restarted.update(
-            x for x in self._runs(id_) if not x.exit and task in ("", x.task)
+            x for x in self.runs(id_) if not x.exit and task in ("", x.task)
         )
         if not task:
-            self._may_repeat.update(self._runs(id_))
+            self._may_repeat.update(self.runs(id_))
             keys = {(id_, one.name) for one in self._groups[id_][-1].tasks}
-            self._starting |= keys - {one.key for one in self._machine.alive()}
+            self._starting |= keys - {one.key for one in self.machine.alive()}
 
     def has_saved_since(self, at_s: float) -> bool:
         since_s = max(at_s, self._up_since_s, self._disk_sound_since_s)
@@ -313,15 +328,16 @@ class HostJudge:
         self._saved.update(
             one
             for one in self._ended.values()
-            if one.started_s >= self._up_since_s and self.has_saved_since(one.ended_s)
+            if one.started_s >= self._up_since_s and self.has_saved_since(one.seen_s)
         )
-        for run in self._machine.alive():
+        for run in self.machine.alive():
             id_ = run.allocation_id
             self._check_limit(run)
             since_s = max(
                 self._unwanted_s.get(id_, math.inf), self._up_since_s, run.started_s
             )
             for_s = min(self._now_s() - since_s, self._reached_for_s - BACK_OFF_S_MAX)
+            for_s = min(for_s, self.unhung_for_s())
             is_late = for_s > 0 and for_s > NOTICE_S_MAX + self._stop_s(id_)
             if is_late and _hook(self._versions(run)[-1]) != POSTSTOP:
                 self.blame(
@@ -339,13 +355,13 @@ class HostJudge:
             limits_s, known_s = limits_s[-1:], changed_s + BACK_OFF_S_MAX
         if run in self._signalled_s or max(limits_s) == math.inf:
             return
-        began_s = self._runs(id_)[0].started_s
+        began_s = self.runs(id_)[0].started_s
         if id_ in self._uncounted or self._is_clock_in_doubt(id_):
             began_s = max(began_s, self._up_since_s)
         due_s = max(began_s + max(limits_s), self._up_since_s, run.started_s, known_s)
         is_served = any(one[0] == id_ for one in self._listed | self._unlisted_s.keys())
         wait_s = LIMIT_S_MAX + REGISTRY_S_MAX * is_served + self._stop_s(id_)
-        if now_s > due_s + wait_s:
+        if min(now_s - due_s, self.unhung_for_s()) > wait_s:
             self.blame(
                 LIMITED, f"{_named(run.key)} runs {now_s - due_s:.1f} s too long"
             )
@@ -356,7 +372,7 @@ class HostJudge:
     def _is_clock_in_doubt(self, id_: str) -> bool:
         """Say whether an agent may have had to count by a wall clock that has jumped."""
         placed_s = self._versions_s[id_][0]
-        is_lost = id_ in self._uncounted or self._machine.boot_count > 0
+        is_lost = id_ in self._uncounted or self.machine.boot_count > 0
         return is_lost and self._offsets_ns[-1][0] > placed_s
 
     def _may_time_out(self, id_: str) -> bool:
@@ -393,10 +409,11 @@ class HostJudge:
         )
         if kind == "start":
             self._check_start(run)
+            self.on_start(run)
         elif kind == "end" and cause == "task":
             if (
                 self._up_since_s < math.inf
-                or self._machine.driver.kept.get(run.key) is run
+                or self.machine.driver.kept.get(run.key) is run
             ):
                 self._ended[run.key] = run
         elif kind in ("stop", "kill") and cause != "supervisor":
@@ -419,10 +436,10 @@ class HostJudge:
     def _check_start(self, run: SimulatedRun) -> None:
         key, name = run.key, _named(run.key)
         self._judge.count("starts judged")
-        if sum(one.key == key for one in self._machine.alive()) > 1:
+        if sum(one.key == key for one in self.machine.alive()) > 1:
             self.blame(ONE_PROCESS, f"{name} has two processes")
         last, told = self._ended.pop(key, None), self._told(key)
-        earlier = [x for x in self._machine.runs if x.key == key and x is not run]
+        earlier = [x for x in self.machine.runs if x.key == key and x is not run]
         if key in self._starting:
             self._starting.remove(key)
             self._may_repeat.add(run)
@@ -461,8 +478,8 @@ class HostJudge:
                     )
 
     def _has_cause(self, run: SimulatedRun) -> bool:
-        id_, driver = run.allocation_id, self._machine.driver
-        group, runs = self._groups[id_][-1], self._runs(id_)
+        id_, driver = run.allocation_id, self.machine.driver
+        group, runs = self._groups[id_][-1], self.runs(id_)
         if (
             id_ in self._ever_unwanted
             or run in self._restarted | self._without_files
@@ -486,7 +503,7 @@ class HostJudge:
             ):
                 return True
             # A start may have failed, which it also does without a disk.
-            if (id_, spec.name) in driver.refused or id_ in self._machine.store.refused:
+            if (id_, spec.name) in driver.refused or id_ in self.machine.store.refused:
                 return True
         return _is_sidecar(self._versions(run)[-1]) and all(
             one.name in latest and self._is_done(latest[one.name])
@@ -494,23 +511,15 @@ class HostJudge:
             if not _hook(one)
         )
 
-    def _check_success(self, allocation: Allocation) -> None:
-        """Except for work that servers have stopped: that is `complete`, as in Nomad."""
-        is_complete = (
-            allocation.client_status == COMPLETE
-            and allocation.id not in self._stopped
-            and allocation.client_description != TIMED_OUT
-        )
-        if not (is_complete and allocation.job_type.runs_to_completion):
-            return
-        specs = self._groups[allocation.id][-1].tasks
+    def has_finished(self, id_: str) -> bool:
+        """Say whether the tasks of batch work have run to their ends."""
+        specs, runs = self._groups[id_][-1].tasks, self.runs(id_)
         needed = [x for x in specs if x.leader] or [x for x in specs if not _hook(x)]
-        done = {one.task for one in self._runs(allocation.id) if self._is_done(one)}
+        done = {one.task for one in runs if self._is_done(one)}
         # Nothing tells an exit with 0 after an unrecorded signal from a success.
-        unrecorded = self._unrecorded.intersection(self._runs(allocation.id))
+        unrecorded = self._unrecorded.intersection(runs)
         done |= {one.task for one in unrecorded if one.exit and not one.exit.code}
-        if any(one.name not in done for one in needed):
-            self.blame(DONE, f"{allocation.id[:8]} is complete, and was cut short")
+        return all(one.name in done for one in needed)
 
     def _check_health(self, allocation: Allocation) -> None:
         """Check the moment of the verdict: a report may arrive much later."""
@@ -518,12 +527,12 @@ class HostJudge:
         assert status is not None
         block = group.migrate or group.update
         assert block is not None
-        runs, healthy_s = self._runs(allocation.id), block.min_healthy_time / 1e9
+        runs, healthy_s = self.runs(allocation.id), block.min_healthy_time / 1e9
 
         def is_up(spec: Task, at_s: float) -> bool:
             return _hook(spec) == POSTSTOP or any(
                 one.started_s <= at_s - healthy_s + GRAIN_S
-                and (one.ended_s >= at_s - GRAIN_S or self._is_done(one))
+                and (one.seen_s >= at_s - GRAIN_S or self._is_done(one))
                 for one in runs
                 if one.task == spec.name
             )
@@ -542,7 +551,7 @@ class HostJudge:
 
     def unfinished(self) -> Iterator[Violation]:
         """Yield what must not stay as it is, now that the faults are over."""
-        name = self._machine.name
+        name = self.machine.name
         for text in self._differences():
             yield Violation(ASSIGNED, f"{name}: {text}")
         if (node := self.node()) and hold_of(node, SHUTDOWN):
@@ -554,7 +563,7 @@ class HostJudge:
                 )
 
     def _differences(self) -> Iterator[str]:
-        node, machine = self.node(), self._machine
+        node, machine = self.node(), self.machine
         if self._up_since_s == math.inf or self._is_told_to_stop:
             yield "no agent runs"
         if node is None or node.status is not NodeStatus.READY:
@@ -591,8 +600,8 @@ class HostJudge:
 
     # Tasks and their runs
 
-    def _runs(self, id_: str) -> list[SimulatedRun]:
-        return [one for one in self._machine.runs if one.allocation_id == id_]
+    def runs(self, id_: str) -> list[SimulatedRun]:
+        return [one for one in self.machine.runs if one.allocation_id == id_]
 
     def _versions(self, run: SimulatedRun) -> list[Task]:
         groups = self._groups[run.allocation_id]

@@ -1,12 +1,13 @@
-"""Flaws of the real agent."""
+"""Flaws of the real agent, and of the servers' part in moving its work."""
 
+import asyncio
 import json
-from typing import Any
+import signal
+from typing import Any, Final
 
 from cluster.checkers.hosts import (
     ASSIGNED,
     CAUSED,
-    DONE,
     ENDED,
     HEALTHY,
     LIMITED,
@@ -15,11 +16,14 @@ from cluster.checkers.hosts import (
     ORDERLY,
     UNLISTED,
 )
+from cluster.checkers.instances import ALONE, DONE, SEEN, STICKY
 from cluster.checkers.names import UNANSWERED
 from cluster.flaws.catalogue import Patches, flaw, instead_of
 from cluster.scenarios.generator import AGENTS
+from nodestate.agents.host import service
 from nodestate.agents.host.allocation import HostAllocation
 from nodestate.agents.host.cleaning import Strays
+from nodestate.agents.host.drivers.interface import Exit
 from nodestate.agents.host.known_servers import FILE, KnownServers
 from nodestate.agents.host.lifecycle import health, inputs, steps
 from nodestate.agents.host.lifecycle.record import Now
@@ -27,7 +31,12 @@ from nodestate.agents.host.names.catalog import Catalog
 from nodestate.agents.host.recorder import Recorder
 from nodestate.agents.host.service import HostAgent
 from nodestate.agents.host.shutdown import ShutdownHold
+from nodestate.agents.host.task_runner import TaskRunner
 from nodestate.calls import lookups
+from nodestate.fsm import allocations, shutdowns, waits
+from nodestate.planning import reconcile
+
+SILENCE_S: Final = 60
 
 
 @flaw(ONE_PROCESS, AGENTS, 0)
@@ -63,6 +72,7 @@ async def drops_an_exit_before_it_is_saved(*_: Any) -> None:
 def completes_what_a_purge_has_cut_short(patch: Patches) -> None:
     """The batch work of a removed node ends as if an operator had stopped it."""
     patch.put(HostAllocation, "drop", HostAllocation.stop)
+    completes_what_a_drain_has_cut_short(patch)  # the servers would correct the agent
 
 
 @flaw(LIMITED, AGENTS, 0)
@@ -146,3 +156,68 @@ async def looks_names_up_while_it_lags(*_: Any, **__: Any) -> None:
 @instead_of(Catalog, "flush")
 async def saves_no_names_at_its_end(*_: Any) -> None:
     """An agent that is told to stop loses its latest news of services."""
+
+
+# Instances, through all their allocations
+
+
+@flaw(ALONE, AGENTS, 0)
+@instead_of(waits, "_wait_for")
+def starts_beside_its_predecessor(*_: Any) -> None:
+    """An allocation that was told to stop counts as stopped."""
+
+
+@flaw(ALONE, AGENTS, 0)
+def trusts_a_silent_node_to_have_stopped(patch: Patches) -> None:
+    """A node that goes down frees a waiting replacement before stop_on_client_after."""
+    patch.put(waits, "stopped_by_agent_at_ns", lambda *_: 0)
+
+
+@flaw(DONE, AGENTS, 0)
+def completes_what_a_drain_has_cut_short(patch: Patches) -> None:
+    """The servers believe that batch work is complete if its tasks were killed."""
+    patch.put(allocations, "failed_if_cut_short", lambda _state, _stored, sent: sent)
+
+
+@flaw(DONE, AGENTS, 0)
+def drops_work_that_had_to_wait_for_room(patch: Patches) -> None:
+    """Batch work that a drain has stopped runs again only if it finds room at once."""
+    patch.put(reconcile, "_is_last_run", lambda *_: True)
+
+
+@flaw(STICKY, AGENTS, 0)
+@instead_of(reconcile.Reconciled, "link_late_replacements")
+def forgets_whom_a_late_replacement_follows(*_: Any) -> Any:
+    """A replacement that had to wait for room has no predecessor."""
+    yield
+
+
+@flaw(STICKY, AGENTS, 0)
+def moves_state_at_a_shutdown(patch: Patches) -> None:
+    """A shutdown moves work with a sticky disk to a node that has room."""
+    patch.put(shutdowns, "why_stateful", lambda _: "")
+
+
+@flaw(SEEN, AGENTS, 0)
+@instead_of(TaskRunner, "_follow")
+def gives_up_the_tasks_of_a_silent_driver(
+    real: Any, runner: Any, run: Any, **more: Any
+) -> Any:
+    """After a minute without an answer of its driver, a task counts as killed."""
+    wait, driver = run.wait, runner._site.machine.drivers["raw_exec"]
+
+    async def wait_or_give_up() -> Any:
+        waiting, silent_s = asyncio.create_task(wait()), 0
+        while silent_s < SILENCE_S and not waiting.done():
+            await asyncio.wait([waiting], timeout=1)
+            silent_s = silent_s + 1 if driver.fingerprint().fault else 0
+        return Exit(-signal.SIGKILL) if waiting.cancel() else waiting.result()
+
+    run.wait = wait_or_give_up
+    return real(runner, run, **more)
+
+
+@flaw(SEEN, AGENTS, 0)
+def sends_no_heartbeat_before_its_drivers_answer(patch: Patches) -> None:
+    """A node whose agent starts while a driver hangs goes down, and its work is lost."""
+    patch.put(service, "DRIVERS_S_MAX", None)

@@ -6,7 +6,9 @@ agent need a second event while the first is still being dealt with.
 The agents run with and without `-keep-tasks`, ACLs and join tokens. Their jobs have lifecycle
 hooks, sidecars, services, restart policies and time limits. Agents crash around their writes,
 machines reboot and lose power, disks fail, files are damaged, and servers vanish or forget.
-`cluster.checkers.hosts` and `names` judge that. The scheduler is judged in the other families.
+Half of the seeds are about moves instead: work that is slow to stop, or has state, meets drains,
+reboots and hangs, often without spare room. `cluster.checkers.hosts`, `instances` and `names`
+judge that. The scheduler is judged in the other families.
 """
 
 import random
@@ -15,6 +17,7 @@ from itertools import count
 from typing import Any, Final
 
 from msgspec.structs import replace
+from typing_extensions import override
 
 from cluster.scenario import Environment, Scenario, Step
 from cluster.stage import LEADER, names_of
@@ -36,6 +39,8 @@ SETTINGS: Final = {
 """Few and slow servers leave most of a seed's processor time to the agents."""
 GAPS_MS: Final = (0, 5, 50, 250, 600, 1500, 3000)
 LASTS_MS: Final = (100, 1000, 3000, 9000)
+HANGS_MS: Final = (1000, 3000, 9000, 15_000) * 5 + (75_000, 130_000)
+"""A scenario lasts as long as its hangs, so the long ones are few."""
 
 _Choices = Mapping[str, Sequence[Any]]
 _EITHER: Final = (False, True)
@@ -115,6 +120,7 @@ MACHINE_FAULTS: Final[Mapping[str, tuple[type[ops.MachineStep], _Choices]]] = {
         ops.Partition,
         {"how": ("silent", "refused", "unanswered"), "for_ms": (1000, 4000, 12_000)},
     ),
+    "hang": (ops.Hang, {"how": ("driver", "driver", "stops"), "for_ms": HANGS_MS}),
     "restart": (ops.RestartTask, {"place": _PLACES, "all_tasks": _EITHER}),
     "exit": (ops.EndProcess, {"place": _PLACES, "code": (0, 0, 7)}),
 }
@@ -132,6 +138,34 @@ FAULTS: Final = (
     "stop|replace|restart end|end|reboot|damage|restore",
 )
 """Several words follow each other closely; of those joined by `|`, one is drawn."""
+MOVES: Final = (
+    *(
+        "evacuate",
+        "evacuate",
+        "shutdown",
+        "shutdown",
+        "move",
+        "scale",
+        "rerun",
+        "replace",
+    ),
+    "evacuate|move|replace move|replace|scale|rerun",
+    "move|replace move|replace move|evacuate",
+    "evacuate|move|replace shutdown|end|reboot|partition|purge",
+    "shutdown evacuate|move|replace|collect",
+    "hang evacuate|move|replace|rerun|shutdown",
+    "hang exit|end|end|reboot",
+    "hang end move|exit|evacuate",
+)
+SLOW_STOPS: Final = (
+    "stop_s=2",
+    "stop_s=5",
+    "stop_s=3 stop_code=0",
+    "stop_s=1 stop_code=1",
+)
+SLOW_KILL_TIMEOUT_MS: Final = 6000
+MAIN_CPU: Final = 1000
+"""So much more than its companions need that a machine's room is counted in main tasks."""
 NAMES: Final = (GROUP_SERVICE, "main", "second", "proxy", "notify", "shipper")
 ONLOOKER: Final = "m0"
 """A machine that has no tasks, and so hears of instances only from the servers."""
@@ -145,19 +179,21 @@ NAME_FAULTS: Final = (
 def draw_hosts(seed: int, server_count: int | None) -> Scenario:
     rng = random.Random(f"hosts {seed}")  # noqa: S311  it has to be repeatable
     drawn_count = rng.choice(SERVER_COUNTS)
-    draw = _Draw(rng, names_of(server_count or drawn_count))
+    kind = _DrawMoves if seed % 2 else _Draw
+    draw = kind(rng, names_of(server_count or drawn_count))
     drawn, has_acls = list(draw.everything()), rng.choice(_EITHER)
     environment = Environment(delay_ms_max=rng.choice((1.0, 4.0, 30.0)))
-    if rng.choice(_EITHER):
+    if rng.choice(_SELDOM if kind is _DrawMoves else _EITHER):
         drawn = list(draw.with_names(drawn))
     if rng.choice(_EITHER):
         drawn = [_with_limit(one, rng) for one in drawn]
     drawn.sort(key=lambda one: one.at_ms)
+    hangs = (one for one in drawn if isinstance(one, ops.Hang))
     return Scenario(
         name=f"agents {seed}",
         seed=seed,
         servers=len(draw.servers),
-        duration_ms=DURATION_MS,
+        duration_ms=max([DURATION_MS, *(x.at_ms + x.for_ms for x in hangs)]),
         has_jobs=True,
         settings={**SETTINGS, "acl_enabled": has_acls},
         environment=environment,
@@ -341,3 +377,91 @@ class _Draw:
 
     def _request(self, at_ms: int) -> dict[str, Any]:
         return {"at_ms": at_ms, "op": next(self._ops), "server": LEADER}
+
+
+class _DrawMoves(_Draw):
+    """Fewer tasks and faults of one machine, and more that takes an instance to another."""
+
+    @override
+    def everything(self) -> Iterator[Step | ops.Operation]:
+        rng = self._rng
+        self._nodes = ("m1", "m2", "m3")[: rng.choice((1, 2, 2, 2, 2, 3))]
+        kinds = rng.sample(
+            ("service", "batch") * 3 + ("system",), rng.choice((1, 1, 2))
+        )
+        for number, kind in enumerate(kinds):
+            self._jobs[f"{kind}{number}"] = self._job(f"{kind}{number}", kind)
+        yield from self._jobs.values()
+        yield from self._machines(is_full=rng.choice(_EITHER))
+        incidents = rng.sample(MOVES, 4) + rng.sample(FAULTS, rng.choice((0, 1, 2)))
+        first_ms = max(one.at_ms for one in self._jobs.values()) + rng.choice(
+            GAPS_MS[3:]
+        )
+        later = rng.sample(range(first_ms, DURATION_MS - 8000), rng.randint(1, 2))
+        for moment_ms in (first_ms, *sorted(later)):
+            at_ms = moment_ms
+            for name in rng.choices(incidents, k=rng.randint(1, 2)):
+                yield from self._incident(name, rng.choice(self._nodes), at_ms)
+                at_ms += rng.choice(GAPS_MS)
+
+    def _machines(self, *, is_full: bool) -> Iterator[ops.AddMachine]:
+        """Yield the machines; those of a full cluster have room for its jobs and no more."""
+        jobs = self._jobs.values()
+        everywhere = sum(one.kind == "system" for one in jobs)
+        total = sum(one.count for one in jobs) - everywhere
+        for number, node in enumerate(self._nodes):
+            share = everywhere + len(range(number, total, len(self._nodes)))
+            cpu = MAIN_CPU * (share if is_full else 8) + MAIN_CPU // 2
+            fields = self._fields({**MACHINE, "room": (2, 100, 100, 100)})
+            yield ops.AddMachine(at_ms=0, node=node, cpu=cpu, **fields)
+
+    @override
+    def _incident(
+        self, name: str, node: str, at_ms: int
+    ) -> Iterator[Step | ops.Operation]:
+        rng, request = self._rng, self._request(at_ms)
+        job = rng.choice(list(self._jobs.values()))
+        soon = self._request(at_ms + rng.choice(GAPS_MS[2:]))
+        match name:
+            case "evacuate":
+                yield ops.DrainNode(
+                    **request,
+                    node=node,
+                    deadline_ms=rng.choice((-1, 500, 2000, 0)),
+                    start_first=rng.choice(_SELDOM),
+                )
+                later = self._request(at_ms + rng.choice((3000, 5000, 7000)))
+                yield ops.UndrainNode(**later, node=node, mark_eligible=True)
+            case "move":
+                yield ops.StopAllocation(
+                    **request, job=job.job, place=rng.choice(_PLACES)
+                )
+            case "scale" if job.kind != "system":
+                yield replace(job, **request, count=job.count - 1)
+                yield replace(job, **soon)
+            case "rerun" | "scale":
+                yield ops.StopJob(**request, job=job.job, is_purge=rng.choice(_EITHER))
+                yield replace(job, **soon)
+            case _:
+                yield from super()._incident(name, node, at_ms)
+
+    @override
+    def _job(self, name: str, kind: str) -> ops.RunTasks:
+        rng, job = self._rng, super()._job(name, kind)
+        life = rng.choice(("run_s=4", "run_s=8", "run_s=8", "run_s=12"))
+        words = ("task", life * (kind == "batch"), rng.choice(SLOW_STOPS + STOPS[1:]))
+        main = replace(
+            job.tasks[0],
+            command=" ".join(filter(None, words)),
+            kill_timeout_ms=SLOW_KILL_TIMEOUT_MS,
+            cpu=MAIN_CPU,
+        )
+        return replace(
+            job,
+            tasks=(main, *job.tasks[1 : rng.choice((1, 2))]),
+            count=1 if kind == "system" else rng.choice((1, 2)),
+            is_sticky=rng.choice(_EITHER),
+            stops_first=rng.choice(_EITHER),
+            has_canary=kind == "service" and job.has_update and rng.choice(_SELDOM),
+            may_reschedule=not rng.choice(_SELDOM),
+        )

@@ -12,6 +12,7 @@ import structlog
 from typing_extensions import override
 
 from cluster.checkers.hosts import ASSIGNED, NO_DEFECT, SAVE_S_MAX, HostJudge
+from cluster.checkers.instances import InstanceJudge
 from cluster.checkers.names import NameJudge
 from cluster.checkers.raft import Violation
 from cluster.scenario import Scenario
@@ -56,6 +57,7 @@ class SimulatedHosts(SimulatedJobs):
         self._history = stage.history
         self._hosts: dict[str, Host] = {}
         self._new_host = partial(Host, stage, HttpPorts(stage.cluster))
+        self._instances = InstanceJudge(stage.cluster.judge)
         self._state_index = 0
         self._looking = stage.begin(self._look())
         stage.moves_servers = True
@@ -64,8 +66,10 @@ class SimulatedHosts(SimulatedJobs):
     @override
     def take(self, step: ops.WorkStep) -> None:
         if isinstance(step, ops.AddMachine):
-            self._hosts[step.node] = self._new_host(step, self._scenario.seed)
+            self._hosts[step.node] = host = self._new_host(step, self._scenario.seed)
+            self._instances.add(host.judge)
         elif not isinstance(step, ops.MachineStep):
+            self._instances.on_order(step)
             super().take(step)
         elif step.node in self._hosts:
             self._hosts[step.node].take(step)
@@ -76,6 +80,7 @@ class SimulatedHosts(SimulatedJobs):
             for host in self._hosts.values():
                 host.judge.see(state)
                 host.names.see(index, state)
+            self._instances.see(state)
 
     async def _look(self) -> None:
         while True:
@@ -102,6 +107,7 @@ class SimulatedHosts(SimulatedJobs):
             for host in hosts:
                 await host.let_in()
             left = [one for host in hosts for one in host.unfinished()]
+            left += self._instances.unfinished()
             rested = 0 if left else rested + 1
             if self._cluster.loop.time() > give_up_at_s:
                 judge.violations += left
@@ -127,7 +133,8 @@ class Host:
             has_raw_exec=True,
             drain_deadline_s=step.drain_ms / 1000,
         )
-        self.machine = machine = SimulatedMachine(step.node, seed=seed, spec=spec)
+        machine = SimulatedMachine(step.node, seed=seed, spec=spec, cpu_mhz=step.cpu)
+        self.machine = machine
         self.judge = HostJudge(machine, stage.cluster.judge)
         self.names = NameJudge(machine, self.judge, step.asks)
         self._stage = stage
@@ -145,11 +152,12 @@ class Host:
         self._keeps_tasks = step.keeps_tasks
         self._join_secret = ""
         self._disk_faults: list[str] = []
+        self._hangs: list[str] = []
         self._agent: HostAgent | None = None
         self._told_to_stop = asyncio.Event()
         self._down_s = START_AGAIN_S
         machine.folders.room = step.room
-        self._set_disk()
+        self._set_faults()
         self._living = stage.begin(self._live())
 
     # The agent's lives
@@ -207,7 +215,11 @@ class Host:
         machine, process = self.machine, self.machine.process
 
         def check_ended() -> None:
-            if not process.is_dead:
+            if process.is_dead:
+                return
+            if self.judge.unhung_for_s() < STOP_S_MAX:  # systemd waits no longer
+                self._crash("reboot" if self.judge.is_going_down else "kill")
+            else:
                 self.judge.blame(ASSIGNED, "the agent does not end when it is told to")
 
         self._down_s = step.for_ms / 1000
@@ -230,7 +242,7 @@ class Host:
         else:
             self.machine.kill_agent()
         self._uplink.hang_up()
-        self.judge.on_agent_end(has_power_loss=how == "power_cut")
+        self.judge.on_agent_end(has_power_loss=how == "power_cut", is_killed=is_killed)
         self.names.on_agent_end(is_killed=is_killed)
 
     def unfinished(self) -> Iterator[Violation]:
@@ -257,6 +269,8 @@ class Host:
                     machine.crash_at(step.at_write, partial(self._end, step))
             case ops.BreakDisk():
                 self._hold(self._disk_faults, step)
+            case ops.Hang():
+                self._hold(self._hangs, step)
             case ops.Partition():
                 self._hold(self._uplink.partitions, step)
                 self.judge.on_cut_off()
@@ -279,23 +293,27 @@ class Host:
                         self._restart(id_, "" if step.all_tasks else task)
                     )
 
-    def _hold(self, active: list[str], step: ops.BreakDisk | ops.Partition) -> None:
+    def _hold(
+        self, active: list[str], step: ops.BreakDisk | ops.Hang | ops.Partition
+    ) -> None:
         def end() -> None:
             if step.how in active:
                 active.remove(step.how)
-                self._set_disk()
+                self._set_faults()
 
         active.append(step.how)
-        self._set_disk()
+        self._set_faults()
         self.machine.later(step.for_ms / 1000, end)
 
-    def _set_disk(self) -> None:
+    def _set_faults(self) -> None:
         store, faults = self.machine.store, self._disk_faults
         store.is_full, store.is_failing = "full" in faults, "failing" in faults
         store.delay_s_max = (
             SLOW_SYNC_S if "slow" in faults else self._step.sync_ms / 1000
         )
         self.judge.on_disk(is_sound=not faults)
+        self.machine.driver.hang.set(is_on="driver" in self._hangs)
+        self.machine.stops.set(is_on="stops" in self._hangs)
 
     def _damage(self, step: ops.DamageFile) -> None:
         machine = self.machine
@@ -356,7 +374,8 @@ class Host:
         self.machine.crash_at(None)
         self._uplink.partitions.clear()
         self._disk_faults.clear()
-        self._set_disk()
+        self._hangs.clear()
+        self._set_faults()
 
     async def let_in(self) -> None:
         """Give what an agent cannot get by itself: an address, or a new join token."""

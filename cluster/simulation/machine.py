@@ -46,7 +46,7 @@ from nodestate.wire.agent_proxy import ResourceUsage
 WRITE_BACK_S: Final = 30.0
 """After this long a change is on the disk without a sync, as on Linux."""
 ANSWER_S_MAX: Final = 10.0
-"""After this long a driver that hangs says that it does not know, as Docker's does."""
+"""How long a driver that hangs takes to open, as Docker's does."""
 MISSING: Final = "missing"
 """The command that cannot be started."""
 _FEATURES: Final = (
@@ -131,13 +131,11 @@ class Hang:
         else:
             call()
 
-    async def wait(self, limit_s: float | None = None) -> bool:
-        """Return whether the part answers, at the latest after `limit_s`."""
+    async def wait(self, limit_s: float | None = None) -> None:
         if self.is_on:
             with suppress(TimeoutError):
                 async with asyncio.timeout(limit_s):
                     await self._is_over.wait()
-        return not self.is_on
 
 
 class SimulatedMachine:
@@ -447,7 +445,7 @@ class SimulatedRun:
         self.allocation_id, self.task = start.assignment.id, start.task.name
         self.key = (self.allocation_id, self.task)
         self.is_kept = machine.driver.keeps_tasks
-        self.is_stopping = self.has_ended = False
+        self.is_stopping = self.has_ended = self._is_asked = False
         self.exit: Exit | None = None
         self.cause: Cause | None = None
         self.started_s, self.ended_s = machine.loop.time(), math.inf
@@ -488,12 +486,12 @@ class SimulatedRun:
             self._note("signal", number, "agent")
 
     def ask_to_stop(self, number: int | None, cause: Cause = "agent") -> None:
+        self._is_asked = True
         if self.exit is None:
             number = number or signal.SIGINT
             self._note("stop", number, cause)
             if cause == "agent":
                 self._machine.on_finding((*self.key, "process"), is_good=False)
-            self.cause = self.cause or cause
             code = self._behaviour.stop_code
             code = -number if code is None else int(code)
             stop_s = self._behaviour.stop_s
@@ -502,34 +500,40 @@ class SimulatedRun:
     def kill(self, cause: Cause = "agent") -> None:
         if self.exit is None:
             self._note("kill", signal.SIGKILL, cause)
-            self.cause = self.cause or cause
             self._deliver(cause, partial(self.end, -signal.SIGKILL, cause))
 
     def _deliver(self, cause: Cause, effect: Callable[[], None]) -> None:
         """Let a signal take effect. One that waits for the driver ends with its agent."""
         machine, sender = self._machine, self._machine.process
-        is_held = cause == "agent" and machine.driver.hang.is_on
+        is_held = (
+            machine.driver.hang.is_on and not self.is_stopping
+        )  # by its supervisor
         machine.struck["signals held up by a hang"] += is_held or machine.stops.is_on
 
         def pass_on() -> None:
-            if not sender.is_dead:
+            if self.exit is None and not (is_held and sender.is_dead):
+                self.cause = self.cause or cause
                 machine.stops.after(effect)
 
         if is_held:
             machine.driver.hang.after(pass_on)
         else:
-            machine.stops.after(effect)
+            pass_on()
 
     async def wait(self) -> Exit:
+        machine = self._machine
         await self.ended.wait()
-        self._machine.struck["ends hidden by a hang"] += self._machine.driver.hang.is_on
-        await self._machine.driver.hang.wait()
+        machine.struck["ends hidden by a hang"] += machine.driver.hang.is_on
+        await machine.driver.hang.wait()
         assert self.exit is not None
-        self._machine.on_finding((*self.key, "process"), is_good=False)
-        return self.exit
+        machine.on_finding((*self.key, "process"), is_good=False)
+        is_early = self._is_asked and self.cause == "task"
+        return self.exit._replace(is_before_signal=is_early)
 
     async def outwait_silence(self) -> bool:
-        return False
+        is_silent = self._machine.driver.hang.is_on
+        await self._machine.driver.hang.wait()
+        return is_silent
 
     async def network_variables(self) -> dict[str, str]:
         return {}
@@ -543,6 +547,7 @@ class SimulatedRun:
         self, words: Sequence[str], _: Launch, /, *, has_tty: bool
     ) -> AsyncIterator[Command]:
         del has_tty
+        await self._machine.driver.hang.wait()
         if words[0] == CHECK:
             code = self._machine.check_codes.get(self.allocation_id, 0)
             yield _SilentCommand(self._machine, Behaviour(run_s=0.05, code=code))
@@ -651,21 +656,25 @@ class MemoryDriver:
     async def taken_up(self, start: Start, /) -> AsyncIterator[Run | None]:
         key = (start.assignment.id, start.task.name)
         await self._machine.store.wait()
-        await self.hang.wait()
         run = self.kept.get(key)
+        # A silent driver goes by the record: the run may go on, and then needs its checks.
+        is_presumed = self.hang.is_on and run is not None and run.id == start.run_id
+        if not is_presumed:
+            await self.hang.wait()
+            run = self.kept.get(key)
         if run is None or run.cause == "machine":
             await self._clear(lambda one: one.key == key)
             self._machine.on_finding((*key, "process"), is_good=False)
             yield None
         else:
-            run.has_ended = run.exit is not None
+            run.has_ended = run.exit is not None and not is_presumed
             self._machine.struck["runs taken up"] += 1
             yield run
             await self._remove_if_ended(run)
 
     async def allocation_ids(self) -> set[str] | None:
         await asyncio.sleep(0)
-        if not await self.hang.wait(ANSWER_S_MAX):
+        if self.hang.is_on:
             return None
         runs = (*self.kept.values(), *self._machine.alive())
         return {one.allocation_id for one in runs}

@@ -1,0 +1,342 @@
+"""Judges instances, such as `web[0]`, through all their allocations and on all machines.
+
+What ran, and what a disk holds, is taken from the machines. The servers' state says what
+users are told, and why an allocation was stopped. Each exception is named at its check.
+"""
+
+import math
+from collections import defaultdict
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from typing_extensions import override
+
+from cluster.checkers.hosts import GRAIN_S, HostJudge
+from cluster.checkers.raft import Judge, Violation
+from cluster.simulation.machine import SimulatedRun
+from cluster.workload import operations as ops
+from cluster.workload.jobs import DATACENTER
+from nodestate.agents.tasks import DEAD, TERMINATED
+from nodestate.fsm.disconnects import restore_index
+from nodestate.fsm.state import State
+from nodestate.model.allocation import (
+    COMPLETE,
+    DONE_MEANWHILE,
+    FAILED,
+    LOST,
+    MIGRATING,
+    NOT_NEEDED,
+    TIMED_OUT,
+    UPDATING,
+    Allocation,
+    total_cpu,
+)
+from nodestate.model.job import JobType, TaskGroup
+from nodestate.model.node import ELIGIBLE, NodeStatus
+from nodestate.model.start_first import META_KEY
+
+ALONE: Final = "an instance with state or start_first = false never runs twice while its nodes answer"
+DONE: Final = "batch work is a success only if it ran to its end, and else runs again"
+STICKY: Final = "a sticky disk survives each replacement on its node, and a reboot"
+SEEN: Final = "no end is reported that did not happen"
+
+FIRST_BEAT_S_MAX: Final = 3.0
+"""How long an agent that starts may take to be heard, with a slow disk too."""
+_AWAY: Final = (NodeStatus.DOWN, NodeStatus.DISCONNECTED)
+
+
+@dataclass(eq=False)
+class _Life:
+    """An allocation, remembered also when the servers have forgotten it."""
+
+    record: Allocation
+    group: TaskGroup
+    host: HostJudge
+    placed_s: float
+    is_canary: bool
+    away_since_s: float = math.inf
+    away_until_s: float = -math.inf
+    """When its node was last down, disconnected or purged; infinite while that lasts."""
+    is_undone: bool = False
+    """A restore has removed it, or has brought it back from its end."""
+    is_collected: bool = False
+    is_given_up: bool = False
+    """Its job was stopped or scaled down while it was the instance's latest allocation."""
+    is_shut_down: bool = False
+
+    @override
+    def __str__(self) -> str:
+        return f"{self.record.id[:8]} on {self.host.machine.name}"
+
+
+class InstanceJudge:
+    """The promises about instances. Call `see` after the judges of the machines."""
+
+    def __init__(self, judge: Judge) -> None:
+        self._judge = judge
+        self._hosts: dict[str, HostJudge] = {}
+        self._state = State()
+        self._restore_index = 0
+        self._lives: dict[str, _Life] = {}
+        self._instances: dict[tuple[str, str], list[_Life]] = defaultdict(list)
+        """By name, and for a system job by node too; in the order of their placement."""
+        self._last_run: dict[tuple[str, str], SimulatedRun] = {}
+        self._ordered: set[tuple[type, str]] = set()
+        """What operators have asked for, each with its node or job."""
+
+    def add(self, host: HostJudge) -> None:
+        self._hosts[host.machine.node_id] = host
+        host.on_start = partial(self._on_start, host)
+
+    def on_order(self, step: ops.WorkStep) -> None:
+        if isinstance(step, ops.DrainNode | ops.PurgeNode):
+            self._ordered.add((type(step), step.node))
+        elif isinstance(step, ops.StopJob | ops.StopAllocation):
+            self._ordered.add((type(step), step.job))
+
+    # What the servers say
+
+    def see(self, state: State) -> None:
+        self._state = state
+        is_restored = restore_index(state) != self._restore_index
+        self._restore_index = restore_index(state)
+        for id_, one in state.allocations.items():
+            if id_ not in self._lives:
+                self._add_life(one)
+        for id_, life in self._lives.items():
+            old, new = life.record, state.allocations.get(id_)
+            life.record = new or old
+            if is_restored:
+                life.is_undone |= not new or (old.is_terminal and not new.is_terminal)
+                life.is_undone |= (
+                    old.is_client_terminal != life.record.is_client_terminal
+                )
+            elif new is None:
+                life.is_collected = True
+            elif new is not old:
+                self._check_ends(life)
+                self._check_loss(life, old)
+                self._check_reboot(life, old)
+                if old.client_status != COMPLETE == new.client_status:
+                    self._check_success(life)
+            self._follow_node(life)
+        for *_, latest in self._instances.values():
+            latest.is_given_up |= not self._is_wanted(latest)
+
+    def _add_life(self, one: Allocation) -> None:
+        job, host = self._state.job_of(one), self._hosts[one.node_id]
+        group = job.group(one.task_group) if job else None
+        assert group is not None
+        is_canary = bool(one.deployment_status and one.deployment_status.canary)
+        life = _Life(one, group, host, host.machine.loop.time(), is_canary)
+        self._lives[one.id] = life
+        self._instances[_instance_of(one)].append(life)
+
+    def _follow_node(self, life: _Life) -> None:
+        node, now_s = life.host.node(), life.host.machine.loop.time()
+        if node is None or node.status in _AWAY or life.record.client_status == LOST:
+            if life.away_until_s < math.inf:
+                life.away_since_s, life.away_until_s = now_s, math.inf
+        else:
+            life.away_until_s = min(life.away_until_s, now_s)
+
+    def _is_wanted(self, life: _Life) -> bool:
+        one = life.record
+        job = self._state.job(one.job_key)
+        if job is None or job.stop or job.create_index != one.job_create_index:
+            return False
+        return one.index < job.task_groups[0].count
+
+    def _check_ends(self, life: _Life) -> None:
+        one, host = life.record, life.host
+        runs = host.runs(one.id)
+        if one.client_status in (COMPLETE, FAILED):
+            self._judge.count("reported ends judged")
+            if any(x.exit is None for x in runs):
+                host.blame(SEEN, f"{life} is {one.client_status}, and runs")
+        for name, state in (one.task_states or {}).items():
+            own = [x for x in runs if x.task == name]
+            exits = {(x.exit.at_ns, _shell_code(x.exit.code)) for x in own if x.exit}
+            for event in state.events or ():
+                if (
+                    event.type == TERMINATED
+                    and (event.time, event.exit_code) not in exits
+                ):
+                    host.blame(SEEN, f"{name} of {life} has no exit {event.exit_code}")
+            # The servers hear late of a task that a user has restarted after its end.
+            is_alive = any(x.exit is None for x in own)
+            if (
+                state.state == DEAD
+                and is_alive
+                and not host.may_run_again((one.id, name))
+            ):
+                host.blame(SEEN, f"{name} of {life} is dead, and runs")
+
+    def _check_loss(self, life: _Life, old: Allocation) -> None:
+        """Check that work is lost only with a node that was silent, or was purged."""
+        node = life.host.node()
+        if (
+            old.client_status != LOST == life.record.client_status
+            and node is not None
+            and node.status in _AWAY
+            and life.host.in_contact_for_s() > FIRST_BEAT_S_MAX
+        ):
+            life.host.blame(SEEN, f"{life} is lost, and its agent could be heard")
+
+    def _check_reboot(self, life: _Life, old: Allocation) -> None:
+        """Check that a sticky disk waits for its node. No drawn reboot outlasts that wait."""
+        one, host = life.record, life.host
+        if host.shutdown_s == math.inf or old.is_terminal or old.is_migrating:
+            return
+        life.is_shut_down = True
+        # Operators may move it, and a node that was away before could tell nobody.
+        name = host.machine.name
+        moves = (
+            (ops.DrainNode, name),
+            (ops.PurgeNode, name),
+            (ops.StopAllocation, one.job_id),
+        )
+        if not self._ordered.isdisjoint(moves) or host.cut_off_s > host.shutdown_s:
+            return
+        has_data = life.group.ephemeral_disk.sticky and host.runs(one.id)
+        if has_data and one.job_type is not JobType.SYSTEM:
+            self._judge.count("sticky disks judged at a shutdown")
+            if one.is_migrating or one.client_status == LOST:
+                host.blame(STICKY, f"{life} does not wait for its node's reboot")
+
+    def _check_success(self, life: _Life) -> None:
+        one = life.record
+        if not one.job_type.runs_to_completion:
+            return
+        self._judge.count("successes judged")
+        # As in Nomad: its job was stopped, updated or scaled down, or its time was up.
+        is_called_off = one.desired_description in (NOT_NEEDED, UPDATING)
+        job = self._state.job(one.job_key)
+        if is_called_off or not job or job.stop or one.client_description == TIMED_OUT:
+            return
+        # It has never begun, because its predecessor has finished while it waited.
+        if one.desired_description == DONE_MEANWHILE and not life.host.runs(one.id):
+            lives = self._instances[_instance_of(one)]
+            if any(map(self._is_over, lives)):
+                return
+        if not life.host.has_finished(one.id):
+            life.host.blame(DONE, f"{life} is complete, and was cut short")
+
+    # What the machines do
+
+    def _on_start(self, host: HostJudge, run: SimulatedRun) -> None:
+        life = self._lives[run.allocation_id]
+        instance = _instance_of(life.record)
+        for other in self._instances[instance]:
+            runs = other.host.runs(other.record.id)
+            if other is not life and any(one.exit is None for one in runs):
+                self._check_alone(life, other, run.started_s)
+        last, self._last_run[instance] = self._last_run.get(instance), run
+        if last is not None and life.group.ephemeral_disk.sticky:
+            self._check_disk(life, last)
+        self._judge.counts["starts after a move judged"] += (
+            last is not None and self._lives[last.allocation_id].host is not host
+        )
+
+    def _check_alone(self, life: _Life, other: _Life, now_s: float) -> None:
+        """Judge a start beside a process of another allocation of the same instance."""
+        older, newer = sorted((life, other), key=lambda one: one.placed_s)
+        if not (_runs_alone(older.group) or _runs_alone(newer.group)):
+            return
+        # Canaries wait for nothing, and other versions go on beside them.
+        is_other_version = older.record.version_key != newer.record.version_key
+        if newer.is_canary or (older.is_canary and is_other_version):
+            return
+        # Servers that were restored do not know what runs.
+        if older.is_undone or newer.is_undone:
+            return
+        # A node that was down, disconnected or purged frees the replacement.
+        text = f"{life.record.name} starts as {life}, and runs as {other}"
+        after_s = (older.group.on_disconnect.stop_on_client_after or 0) / 1e9
+        if older.away_until_s < newer.placed_s:
+            life.host.blame(ALONE, text)
+        elif now_s < older.away_since_s + after_s - GRAIN_S and life is newer:
+            life.host.blame(ALONE, f"{text}, before stop_on_client_after")
+
+    def _check_disk(self, life: _Life, last: SimulatedRun) -> None:
+        """Check that a run finds what the instance's run before it has written."""
+        before, folders = self._lives[last.allocation_id], life.host.machine.folders
+        lives = self._instances[_instance_of(life.record)]
+        first, end = sorted((lives.index(before), lives.index(life)))
+        chain = lives[first : end + 1]
+        # No data moves between nodes, or to a canary, which runs beside the old version.
+        if any(one.host is not life.host for one in chain):
+            return
+        if life is not before and any(one.is_canary for one in chain):
+            return
+        # What follows a job's stop, a scale-down or finished work replaces nothing.
+        if any(one.is_given_up or self._is_over(one) for one in chain[:-1]):
+            return
+        # The agent removes what the servers have forgotten, and what a full disk has no room for.
+        if any(x.is_undone or x.is_collected for x in chain) or last in folders.evicted:
+            return
+        self._judge.counts["sticky disks judged after a replacement"] += (
+            life is not before
+        )
+        if last not in folders.written[life.record.id]:
+            life.host.blame(STICKY, f"{life} lacks the data of {before}")
+
+    def _is_over(self, life: _Life) -> bool:
+        """Say whether batch work has run to its end, or to its `max_run_duration`."""
+        one = life.record
+        return one.job_type.runs_to_completion and (
+            one.client_description == TIMED_OUT or life.host.has_finished(one.id)
+        )
+
+    # At rest
+
+    def unfinished(self) -> Iterator[Violation]:
+        """Yield the batch work that a drain or a shutdown has cut short for good."""
+        for lives in self._instances.values():
+            life = lives[-1]
+            one, policy = life.record, life.group.reschedule_policy
+            is_stopped = one.desired_description == MIGRATING
+            is_cut_short = is_stopped or (
+                life.is_shut_down and one.client_status == LOST
+            )
+            if one.job_type is not JobType.BATCH or not is_cut_short:
+                continue
+            if life.is_undone or any(map(self._is_over, lives)):
+                continue
+            # A job that only the garbage collector has removed was still wanted.
+            is_collected = self._state.job(one.job_key) is None and (
+                (ops.StopJob, one.job_id) not in self._ordered
+            )
+            may_reschedule = policy is not None and policy.attempts > 0
+            if (
+                (is_collected or self._is_wanted(life))
+                and may_reschedule
+                and self._has_room(one)
+            ):
+                yield Violation(DONE, f"{life} was cut short, and does not run again")
+
+    def _has_room(self, allocation: Allocation) -> bool:
+        for key, node in self._state.nodes.items():
+            used = (x for x in self._state.allocations_on(key) if not x.is_terminal)
+            needed = sum(total_cpu(x.allocated_resources) for x in (allocation, *used))
+            if (
+                (node.datacenter, node.scheduling_eligibility) == (DATACENTER, ELIGIBLE)
+                and node.node_resources is not None
+                and needed <= node.node_resources.cpu.cpu_shares
+            ):
+                return True
+        return False
+
+
+def _instance_of(one: Allocation) -> tuple[str, str]:
+    return one.name, one.node_id if one.job_type.runs_on_every_node else ""
+
+
+def _runs_alone(group: TaskGroup) -> bool:
+    return group.ephemeral_disk.sticky or (group.meta or {}).get(META_KEY) == "false"
+
+
+def _shell_code(code: int) -> int:
+    return 128 - code if code < 0 else code
