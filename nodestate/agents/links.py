@@ -240,7 +240,9 @@ def _asking_all_the_same(other: OtherClusterError) -> Iterator[None]:
     except ResponseError as error:
         if is_temporary(error):
             raise
-        raise OtherClusterError(f"{other} ({error.text})") from None
+        refusal = OtherClusterError(f"{other} ({error.text})")
+        refusal.address = other.address
+        raise refusal from None
     finally:
         IS_FOR_ANY_CLUSTER.reset(token)
 

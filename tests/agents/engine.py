@@ -227,8 +227,8 @@ class FakeEngine:
         raise AssertionError(request.path)
 
     async def _about(self, one, verb, query):
-        if verb in self.before:
-            await self.before[verb](one)
+        if verb in self.before and (refusal := await self.before[verb](one)):
+            return web.json_response({"message": refusal}, status=500)
         match verb:
             case "logs":
                 return web.Response(body=b"".join(one.frames))

@@ -18,6 +18,7 @@ from tests.waiting import soon
 pytestmark = pytest.mark.slow
 
 MS = 1_000_000
+TAKEN = "Bind for 127.0.0.1:20001 failed: port is already allocated"
 
 
 @pytest.fixture
@@ -29,7 +30,7 @@ def node(idle, monkeypatch):  # noqa: F811  a fixture
         (commands, "KILL_S_MAX"),
         (service, "SILENT_DRIVER_S_MAX"),
     ):
-        monkeypatch.setattr(module, name, 0.2, raising=False)
+        monkeypatch.setattr(module, name, 0.2)
     idle.engine.has_live_restore = True
     return idle
 
@@ -157,6 +158,30 @@ async def test_a_start_whose_answer_is_lost_runs_the_task_once(node, has_started
 
         assert node.engine.calls.count(("start", "web")) == (not has_started)
         assert "Restarting" not in node.events()
+
+
+@pytest.mark.parametrize(
+    ("has_died", "refusal", "is_retried"),
+    [(True, TAKEN, False), (False, TAKEN, True), (True, "no room", True)],
+)
+async def test_a_port_that_a_dying_daemon_has_leaked_is_not_tried_again(
+    node, has_died, refusal, is_retried
+):
+    async def refuse(_):
+        return refusal
+
+    node.engine.before["start"] = refuse
+    async with node.running():
+        await soon(lambda: node.agent._registered)
+        if has_died:
+            await node.engine.stop()
+        node.add("service", container())
+        if has_died:
+            await noticed(node)
+            await node.engine.start()
+        await node.becomes("failed")
+
+    assert ("Restarting" in node.events()) == is_retried
 
 
 async def test_a_sibling_that_was_paused_for_a_start_is_resumed_afterwards(node):

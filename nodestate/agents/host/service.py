@@ -219,9 +219,9 @@ class HostAgent:
             silent = {name for name, one in self._fingerprints().items() if one.fault}
             silent |= {name for name, one in self._is_open.items() if not one.is_set()}
             for id_, task in self._running.items():
-                if any(x.driver in silent for x in self.allocations[id_].record.specs):
+                used = {x.driver for x in self.allocations[id_].record.specs}
+                if used & silent and task.cancel():
                     log.warning("tasks left to a silent driver", allocation=id_)
-                    task.cancel()
 
     async def _tell_end(self, *, keeps_tasks: bool) -> None:
         agent = self._agent  # the node of a twin lives on

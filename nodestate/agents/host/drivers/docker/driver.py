@@ -138,18 +138,21 @@ class Docker:
     @asynccontextmanager
     async def running(self, start: Start) -> AsyncIterator[Run]:
         self._unreleased.discard(start.assignment.id)
-        until_s, is_noted = self._clock.monotonic_s() + START_S_MAX, False
+        until_s, has_waited = self._clock.monotonic_s() + START_S_MAX, False
         while True:
             try:
                 id_ = await self._start_with_network(start)
                 break
             except EngineError as error:
                 failure = TemporaryLaunchError(f"Failed to start container: {error}")
+                if has_waited and "port is already allocated" in str(error):
+                    # A daemon that dies in a start never frees the port. Get another.
+                    raise LaunchError(str(failure)) from None
                 if error.status or self._clock.monotonic_s() >= until_s:
                     raise failure from None
-            if not is_noted:
+            if not has_waited:
                 start.note("Waiting for Docker to answer")
-                is_noted = True
+                has_waited = True
             with suppress(TimeoutError):
                 await asyncio.wait_for(start.until_stopped(), CHECK_EVERY_S)
                 raise failure
