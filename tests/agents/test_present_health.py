@@ -107,14 +107,14 @@ async def test_servers_that_have_lost_the_checks_are_told_again(node, site):
 # A group's check that names no task
 
 
-def two_tasks(provider, **fields):
+def two_tasks(provider, **check):
     """One task ends after 10 s, and starts again 2 s later. The check runs every 8 s."""
     group = {
-        "Services": [service(provider=provider, Interval=8 * SECOND)],
+        "Services": [service(provider=provider, Interval=8 * SECOND, **check)],
         "Tasks": [task(), task("run_s=10", "other")],
         "RestartPolicy": {"Attempts": 9, "Interval": 600 * SECOND, "Delay": 2 * SECOND},
     }
-    return assigned(group=group | fields, AllocatedResources=PORTS)
+    return assigned(group=group, AllocatedResources=PORTS)
 
 
 @PROVIDERS
@@ -127,12 +127,14 @@ async def test_an_instance_stays_while_it_answers_after_a_task_has_ended(
     assert site.told == ["pending", "passing"]
 
 
-@PROVIDERS
+@pytest.mark.parametrize(
+    ("provider", "check"), [("nomad", {}), ("consul", {"CheckRestart": {"Limit": 9}})]
+)
 @virtual
 async def test_a_check_runs_when_a_task_ends_and_soon_after_its_start(
-    node, site, provider
+    node, site, provider, check
 ):
-    site.start(node, two_tasks(provider))
+    site.start(node, two_tasks(provider, **check))
     await site.until(9.8, 200)
     await site.until(11, 500)
     await site.until(16, 200)
