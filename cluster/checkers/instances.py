@@ -27,6 +27,7 @@ from nodestate.model.allocation import (
     FAILED,
     LOST,
     MIGRATING,
+    NODE_DOWN,
     NOT_NEEDED,
     TIMED_OUT,
     UPDATING,
@@ -39,11 +40,13 @@ from nodestate.model.start_first import META_KEY
 
 ALONE: Final = "an instance with state or start_first = false never runs twice while its nodes answer"
 DONE: Final = "batch work is a success only if it ran to its end, and else runs again"
+ONCE: Final = "batch work that is known to be done does not run again"
 STICKY: Final = "a sticky disk survives each replacement on its node, and a reboot"
 SEEN: Final = "no end is reported that did not happen"
 
 FIRST_BEAT_S_MAX: Final = 3.0
 """How long an agent that starts may take to be heard, with a slow disk too."""
+_MOVED: Final = (MIGRATING, NODE_DOWN)
 _AWAY: Final = (NodeStatus.DOWN, NodeStatus.DISCONNECTED)
 
 
@@ -201,7 +204,7 @@ class InstanceJudge:
         if not self._ordered.isdisjoint(moves) or host.cut_off_s > host.shutdown_s:
             return
         has_data = life.group.ephemeral_disk.sticky and host.runs(one.id)
-        if has_data and one.job_type is not JobType.SYSTEM:
+        if has_data and one.job_type is not JobType.SYSTEM and self._is_wanted(life):
             self._judge.count("sticky disks judged at a shutdown")
             if one.is_migrating or one.client_status == LOST:
                 host.blame(STICKY, f"{life} does not wait for its node's reboot")
@@ -233,6 +236,8 @@ class InstanceJudge:
             runs = other.host.runs(other.record.id)
             if other is not life and any(one.exit is None for one in runs):
                 self._check_alone(life, other, run.started_s)
+            if other is not life and life.host.runs(life.record.id) == [run]:
+                self._check_once(life, other)
         last, self._last_run[instance] = self._last_run.get(instance), run
         if last is not None and life.group.ephemeral_disk.sticky:
             self._check_disk(life, last)
@@ -259,6 +264,20 @@ class InstanceJudge:
             life.host.blame(ALONE, text)
         elif now_s < older.away_since_s + after_s - GRAIN_S and life is newer:
             life.host.blame(ALONE, f"{text}, before stop_on_client_after")
+
+    def _check_once(self, life: _Life, other: _Life) -> None:
+        """Judge an allocation's first start against another of the same job version."""
+        one, done = life.record, other.record
+        if (
+            one.job_type.runs_to_completion
+            and one.version_key == done.version_key
+            and done.client_status == COMPLETE
+            and other.host.has_finished(done.id)
+            # Servers forget by a restore, and replace work on a node that is away.
+            and not (other.is_undone or life.is_undone)
+            and other.away_until_s < life.placed_s
+        ):
+            life.host.blame(ONCE, f"{life} starts, and {other} has done the work")
 
     def _check_disk(self, life: _Life, last: SimulatedRun) -> None:
         """Check that a run finds what the instance's run before it has written."""
@@ -297,7 +316,7 @@ class InstanceJudge:
         for lives in self._instances.values():
             life = lives[-1]
             one, policy = life.record, life.group.reschedule_policy
-            is_stopped = one.desired_description == MIGRATING
+            is_stopped = one.is_migrating and one.desired_description in _MOVED
             is_cut_short = is_stopped or (
                 life.is_shut_down and one.client_status == LOST
             )
