@@ -361,6 +361,8 @@ class NodeAgent:
             for one in self._unsettled.values()
         ):
             await self._clock.sleep(REPORT_EVERY_S)
+            if not self._is_ready and self.overdue_s > -REPORT_EVERY_S:  # a short TTL
+                await self._heartbeat(NodeStatus.INITIALIZING)
 
     async def _send_heartbeats(self, status: NodeStatus) -> None:
         """Send heartbeats; the first is jittered to spread out a fleet."""
