@@ -16,7 +16,7 @@ from cluster.checkers.hosts import (
     ORDERLY,
     UNLISTED,
 )
-from cluster.checkers.instances import ALONE, DONE, SEEN, STICKY
+from cluster.checkers.instances import ALONE, DONE, ONCE, SEEN, STICKY
 from cluster.checkers.names import UNANSWERED
 from cluster.flaws.catalogue import Patches, flaw, instead_of
 from cluster.scenarios.generator import AGENTS
@@ -183,6 +183,12 @@ def completes_what_a_drain_has_cut_short(patch: Patches) -> None:
 def drops_work_that_had_to_wait_for_room(patch: Patches) -> None:
     """Batch work that a drain has stopped runs again only if it finds room at once."""
     patch.put(reconcile, "_is_last_run", lambda *_: True)
+
+
+@flaw(ONCE, AGENTS, 0)
+def repeats_work_that_finished_as_it_was_moved(patch: Patches) -> None:
+    """A waiting replacement starts although its predecessor has done the work."""
+    patch.put(waits, "_spared", lambda *_: [])
 
 
 @flaw(STICKY, AGENTS, 0)

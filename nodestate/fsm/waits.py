@@ -59,13 +59,16 @@ def with_waits(
             namesakes[one.id] = one
             if isinstance(event, AllocationRemoved):
                 del namesakes[one.id]
-    written = {
-        one.id: replace(one, modify_index=index, modify_time=at_ns)
-        for namesakes in instances.values()
-        for known in namesakes.values()
-        if known.waits_for or known.id not in state.allocations
-        for one in _followed(state, known, namesakes, index, at_ns)
-    }
+    changed: list[Allocation] = []
+    for namesakes in instances.values():
+        for one in namesakes.values():
+            if one.waits_for or one.id not in state.allocations:
+                changed += _followed(state, one, namesakes, index, at_ns)
+        for (
+            one
+        ) in namesakes.values():  # last, since the later change of a record counts
+            changed += _spared(state, one, namesakes, index)
+    written = {x.id: replace(x, modify_index=index, modify_time=at_ns) for x in changed}
     if not written:
         return events
     added = dict(written)
@@ -96,17 +99,6 @@ def _followed(
         was = state.allocations.get(known.alloc_id)
         if awaited and was and not _has_just_ended(was, awaited):
             return []
-        if awaited and _is_done_by(state, awaited, one):
-            spared = replace(
-                one,
-                waits_for=UNSET,
-                previous_allocation="",
-                desired_status=STOP,
-                desired_description=DONE_MEANWHILE,
-                alloc_modify_index=index,
-            )
-            # Without a successor, the scheduler counts the work as done.
-            return [spared, replace(awaited, next_allocation="")]
         if known.limit == 0:
             return []
     waits = (_wait_for(state, other, one, at_ns) for other in namesakes.values())
@@ -120,14 +112,29 @@ def _has_just_ended(before: Allocation, after: Allocation) -> bool:
     return after.is_client_terminal and after.client_status != before.client_status
 
 
-def _is_done_by(state: State, ended: Allocation, waiting: Allocation) -> bool:
-    """Say whether batch work has finished before its stop, and so must not run again."""
-    is_same = ended.version_key == waiting.version_key
-    return (
-        is_same
-        and ended.next_allocation == waiting.id
-        and has_done_its_work(state, ended)
-    )
+def _spared(
+    state: State, ended: Allocation, namesakes: Mapping[str, Allocation], index: int
+) -> list[Allocation]:
+    """Return what changes if batch work has finished before its stop: it runs no more."""
+    was = state.allocations.get(ended.id)
+    if not (was and ended.next_allocation and _has_just_ended(was, ended)):
+        return []
+    successors: dict[str, Allocation] = {}
+    last = ended
+    while (id_ := last.next_allocation) in state.allocations and id_ not in successors:
+        last = successors[id_] = namesakes.get(id_) or state.allocations[id_]
+    if last.version_key != ended.version_key or not has_done_its_work(state, ended):
+        return []
+    if last.waits_for and not (last.is_terminal or last.client_status == RUNNING):
+        stopped = replace(last, desired_status=STOP, desired_description=DONE_MEANWHILE)
+        successors[last.id] = replace(
+            stopped, waits_for=UNSET, alloc_modify_index=index
+        )
+    elif not last.is_unreplaced:
+        return []
+    # Without a successor, the scheduler counts the work as done.
+    first = replace(successors[ended.next_allocation], previous_allocation="")
+    return [successors[last.id], first, replace(ended, next_allocation="")]
 
 
 def _length_ns(wait: Wait) -> int:

@@ -158,6 +158,34 @@ def test_work_that_finishes_as_it_is_moved_does_not_run_again():
     assert site.rest().register(site.wanted).lead().job.status == "dead"
 
 
+def test_finished_work_spares_the_last_of_a_chain_of_replacements():
+    site = drained(spare=True)
+    site.add(roomy(3)).drain(2, -1).lead()
+
+    site.report(site.old, **ending(FINISHED))
+
+    assert site.new.desired_description == DONE_MEANWHILE
+    assert site.old.next_allocation == site.all()[1].previous_allocation == ""
+    assert site.rest().register(site.wanted).lead().job.status == "dead"
+
+
+def test_finished_work_does_not_run_again_for_a_replacement_that_was_lost():
+    site = drained(spare=True).set_status(2, "down").lead()
+
+    site.report(site.old, **ending(FINISHED))
+
+    assert site.add(roomy(3)).lead().live() == []
+
+
+def test_finished_work_leaves_a_replacement_alone_that_has_started():
+    site = drained(spare=True)
+    site.report(site.new, client_status="running")
+
+    site.report(site.old, **ending(FINISHED))
+
+    assert [one.previous_allocation for one in site.live()] == [site.old.id]
+
+
 @pytest.mark.parametrize("story", ["", KILLED])
 def test_only_events_that_show_the_work_done_spare_its_replacement(story):
     site = drained(spare=True)
