@@ -1,6 +1,6 @@
 """The deployment watcher: moves deployments on as health is reported and deadlines pass."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
@@ -9,10 +9,10 @@ from typing_extensions import override
 from nodestate.clock import in_slices
 from nodestate.fsm.state import ALLOCATIONS, DEPLOYMENTS, EVALUATIONS
 from nodestate.leader.drainer import IDLE_S_MAX, REST_SHARE
+from nodestate.leader.heartbeats import Heartbeats
 from nodestate.leader.term import LeaderService, LeaderTerm
 from nodestate.model.command import SERVER, AdvanceDeployments
 from nodestate.model.deployment import DEPLOYMENT_FAILED
-from nodestate.model.node import NodeKey
 from nodestate.model.outcome import Accepted
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.deployments import plan_deployments
@@ -33,9 +33,9 @@ class DeploymentWatcher(LeaderService):
 
     name = "deployments"
 
-    def __init__(self, term: LeaderTerm, heard_at_ns: Mapping[NodeKey, int]) -> None:
+    def __init__(self, term: LeaderTerm, heartbeats: Heartbeats) -> None:
         super().__init__(term)
-        self._heard_at_ns = heard_at_ns
+        self._is_in_doubt = heartbeats.is_in_doubt
         self._is_idle = True
 
     @override
@@ -54,7 +54,7 @@ class DeploymentWatcher(LeaderService):
             return IDLE_S_MAX
         began_s = clock.monotonic_s()
         now_ns = self.trusted_now_ns()
-        work = plan_deployments(state, now_ns, self._guard, self._heard_at_ns)
+        work = plan_deployments(state, now_ns, self._guard, self._is_in_doubt)
         due = await in_slices(work, clock)
         took_s = clock.monotonic_s() - began_s
         subject_of = partial(of_owner, state, DEPLOYMENTS)

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 from typing_extensions import override
 
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
+from nodestate.fsm.buckets import Host, host_of
 from nodestate.fsm.state import NODES, State
 from nodestate.leader.term import LeaderService, LeaderTerm
 from nodestate.leader.twins import Receipts
@@ -74,6 +75,8 @@ def first_silence_s_max(rules: HeartbeatRules) -> float:
     return rules.failover_ttl_s + rules.grace_s
 
 
+DOUBT_S_MAX: Final = 60.0
+"""If the settings let a node be silent for longer, no deployment waits for its heartbeat."""
 TICK_S: Final = 0.25
 """A timer fires up to this much late, and never early."""
 
@@ -210,8 +213,7 @@ class Heartbeats(LeaderService):
         self._proposed: dict[NodeKey, None] = {}
         # By node, the index of the last registration that a follower has applied first.
         self._announced: dict[NodeKey, int] = {}
-        self.heard_at_ns: dict[NodeKey, int] = {}
-        """When each node's last heartbeat or registration of this term came."""
+        self._renewed_at_ns: dict[NodeKey, int] = {}
         self._receipts = Receipts(str(self._seen_at_ns))
         self._followed_index = -1
         self._followed_s = self._seen_s - FOLLOW_S
@@ -220,6 +222,18 @@ class Heartbeats(LeaderService):
     def timer_count(self) -> int:
         """Return the number of nodes with a timer."""
         return len(self._timers)
+
+    def is_in_doubt(self, key: NodeKey, since_ns: int) -> bool:
+        """Say whether the node may have been dead since then, and that will soon be known.
+
+        A script that plays a node may never send a heartbeat.
+        """
+        silence_s = silence_s_max(ttl_s(0, self._rules, jitter=1.0), self._rules)
+        if silence_s > DOUBT_S_MAX:
+            return False
+        if key in self._renewed_at_ns:
+            return self._renewed_at_ns[key] < since_ns
+        return host_of(self._term.view.state().node(key)) is Host.KNOWN_AGENT
 
     async def watch_timers(self) -> None:
         """Collect the expired timers on every tick, until cancelled."""
@@ -277,6 +291,7 @@ class Heartbeats(LeaderService):
         self._metrics.received.add()
         accepted = Accepted(node_count=len(state.nodes))
         ttl_ns = self._restart(question.key)
+        self._renewed_at_ns[question.key] = self._seen_at_ns
         if question.receipt is None:
             return HeartbeatAnswer(accepted, ttl_ns)
         receipt, has_twin = self._receipts.renew(question.key, question.receipt)
@@ -435,7 +450,6 @@ class Heartbeats(LeaderService):
         ttl = ttl_s(len(self._timers), self._rules, jitter=self._term.ids.jitter())
         silence_s = silence_s_max(ttl, self._rules)
         self._timers.start(key, self._term.clock.monotonic_s() + silence_s)
-        self.heard_at_ns[key] = self._seen_at_ns
         return round(ttl * 1e9)
 
     def _fresh_period_s(self) -> float:
@@ -479,8 +493,8 @@ class Heartbeats(LeaderService):
         nodes, timed = state.nodes, self._timers.keys()
         for key in [key for key in timed if key not in nodes]:
             self._timers.stop(key)
-        for key in self.heard_at_ns.keys() - nodes.keys():
-            del self.heard_at_ns[key]
+        for key in self._renewed_at_ns.keys() - nodes.keys():
+            del self._renewed_at_ns[key]
         self._receipts.keep_only(nodes)
         untimed = [key for key in nodes if key not in timed]
         fresh = [

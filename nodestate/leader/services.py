@@ -215,7 +215,7 @@ class LeaderServices:
             RuleKeeper(term, rule_drains),
             rule_drains,
             ConditionExpiry(term),
-            DeploymentWatcher(term, heartbeats.heard_at_ns),
+            DeploymentWatcher(term, heartbeats),
             Launcher(term),
             SymptomWatcher(term),
             collector,

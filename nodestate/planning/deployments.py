@@ -1,6 +1,6 @@
 """Active deployments: which of them need an entry now, and what each of them waits for."""
 
-from collections.abc import Mapping
+from collections.abc import Callable
 from enum import StrEnum
 from itertools import chain
 from typing import NamedTuple
@@ -31,7 +31,7 @@ def plan_deployments(
     state: State,
     now_ns: int,
     guard: Guard = UNGUARDED,
-    heard_at_ns: Mapping[NodeKey, int] | None = None,
+    is_in_doubt: Callable[[NodeKey, int], bool] = lambda _key, _since_ns: False,
 ) -> Steps[DueDeployments]:
     """Return which deployments an `AdvanceDeployments` entry would change now.
 
@@ -50,8 +50,8 @@ def plan_deployments(
         with guard.around(subject):
             census = Census(state, deployment)
             presumed = presumed_healthy(state, census)
-            if heard_at_ns is not None and any(
-                heard_at_ns.get(one.node_key, 0) < due_ns <= now_ns
+            if any(
+                due_ns <= now_ns and is_in_doubt(one.node_key, due_ns)
                 for due_ns, one in presumed
                 if one.job_type.is_daemon and one.was_healthy is not True
             ):

@@ -5,10 +5,11 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
+from nodestate.config.settings import ServerConfig
 from nodestate.model.command import ApplyPlan
 from nodestate.model.job import JobType
 from tests.leader.test_queue import batch, line_up, names
-from tests.leader.worlds import Clients, ask, heartbeat_of
+from tests.leader.worlds import Clients, World, ask, heartbeat_of
 from tests.planning.clusters import roomy
 from tests.planning.test_system_rollouts import system, versions
 
@@ -77,27 +78,63 @@ async def test_a_system_job_that_hangs_holds_other_work_up_only_for_a_while(
     assert names(office) == ["a"]
 
 
-async def test_the_servers_presume_health_only_after_another_heartbeat(world, services):
-    cluster = Clients(world).add(roomy(0), roomy(1)).register(system("old"))
+NOMAD_AGENT = {"nomad.revision": "1"}
+
+
+async def beat(services, cluster):
+    await ask(services, replace(heartbeat_of(0), key=cluster.key(0)))
+
+
+async def deployed(world, attributes):
+    nodes = (roomy(number, attributes=attributes) for number in (0, 1))
+    cluster = Clients(world).add(*nodes).register(system("old"))
     await cluster.step(1)
     await cluster.obey().step(1)
+    return cluster
 
-    async def beat(number):
-        await ask(services, replace(heartbeat_of(0), key=cluster.key(number)))
 
+async def run_new_version(cluster):
+    """Have it run on the first node for `min_healthy_time`, without a verdict."""
     await cluster.register(system("new")).step(1)
-    await beat(0)
     await cluster.report(*cluster.unjudged(), client_status="running").step(12)
+
+
+@pytest.mark.parametrize("has_beaten", [False, True], ids=["Nomad's", "third party"])
+async def test_the_servers_presume_health_only_after_another_heartbeat(
+    world, services, has_beaten
+):
+    cluster = await deployed(world, {} if has_beaten else NOMAD_AGENT)
+    if has_beaten:
+        await beat(services, cluster)
+    await run_new_version(cluster)
     assert versions(cluster) == [1, 0]
 
-    await beat(0)
+    await beat(services, cluster)
     await cluster.step(2)
     assert versions(cluster) == [1, 1]
 
 
+async def test_no_heartbeat_is_awaited_of_a_script_that_never_sent_one(world, services):
+    cluster = await deployed(world, {})
+    await run_new_version(cluster)
+    assert versions(cluster) == [1, 1]
+
+
+@pytest.mark.parametrize(
+    "world",
+    [
+        World(ServerConfig(heartbeat_grace_s=41)),
+        World(ServerConfig(heartbeat_ttl_s_min=26)),
+    ],
+    ids=["grace", "TTL"],
+)
+async def test_no_heartbeat_is_awaited_if_nodes_may_be_silent_for_long(world, services):
+    cluster = await deployed(world, NOMAD_AGENT)
+    await run_new_version(cluster)
+    assert versions(cluster) == [1, 1]
+
+
 async def test_an_update_in_place_waits_for_no_heartbeat(world, services):
-    cluster = Clients(world).add(roomy(0)).register(system("old"))
-    await cluster.step(1)
-    await cluster.obey().step(1)
+    cluster = await deployed(world, NOMAD_AGENT)
     await cluster.register(replace(system("old"), priority=60)).step(13)
     assert (cluster.job.version, cluster.job.stable) == (1, True)
