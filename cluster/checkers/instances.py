@@ -293,6 +293,15 @@ class InstanceJudge:
         # What follows a job's stop, a scale-down or finished work replaces nothing.
         if any(one.is_given_up or self._is_over(one) for one in chain[:-1]):
             return
+        # Nor does a new version of batch work that has failed by itself.
+        old, new = before.record, life.record
+        has_failed = old.client_status == FAILED and not old.is_server_terminal
+        if (
+            has_failed
+            and old.job_type is JobType.BATCH
+            and old.job_version < new.job_version
+        ):
+            return
         # The agent removes what the servers have forgotten, and what a full disk has no room for.
         if any(x.is_undone or x.is_collected for x in chain) or last in folders.evicted:
             return

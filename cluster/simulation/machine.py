@@ -505,9 +505,8 @@ class SimulatedRun:
     def _deliver(self, cause: Cause, effect: Callable[[], None]) -> None:
         """Let a signal take effect. One that waits for the driver ends with its agent."""
         machine, sender = self._machine, self._machine.process
-        is_held = (
-            machine.driver.hang.is_on and not self.is_stopping
-        )  # by its supervisor
+        # A supervisor needs no driver.
+        is_held = machine.driver.hang.is_on and not self.is_stopping
         machine.struck["signals held up by a hang"] += is_held or machine.stops.is_on
 
         def pass_on() -> None:
@@ -648,7 +647,7 @@ class MemoryDriver:
             yield run
         finally:
             if not run.is_kept:
-                run.wind_down("agent")
+                run.wind_down("supervisor" if self.hang.is_on else "agent")
                 await run.ended.wait()
         await self._remove_if_ended(run)
 
