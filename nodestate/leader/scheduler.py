@@ -81,7 +81,8 @@ CONFLICT_RETRIES_MAX: Final = 3
 """How often in a row a job that lost its nodes to other plans is tried after `CONFLICT_REST_S`;
 then only every `UNBLOCK_FAILED_S`."""
 SYSTEM_FIRST_S_MAX: Final = 2.0
-"""How long a plan waits for the system jobs of its priority or a higher one."""
+"""How long a plan waits for the system jobs of its priority or a higher one; and if that was
+not enough, for how long no plan waits. While a fleet joins, their evaluations never run out."""
 IDLE_S_MAX: Final = 60.0
 FAILED_FOLLOW_UP_S: Final = 60.0
 FAILED_FOLLOW_UP_SPREAD_S: Final = 300.0
@@ -137,6 +138,7 @@ class Scheduler(LeaderService):
         self._is_queue_moving = False
         self._unblock_at_s = term.clock.monotonic_s() + UNBLOCK_FAILED_S
         self._retry_at_s = math.inf
+        self._system_first_from_s = -math.inf
         self._views = JobViews(self._guard)
         self._rosters = Rosters(self._guard)
         self._endings = Endings(self._guard)
@@ -421,10 +423,13 @@ class Scheduler(LeaderService):
         """
         clock = self._term.clock
         until_s = clock.monotonic_s() + SYSTEM_FIRST_S_MAX
-        while self._is_behind_system_job(evaluation):
-            if (left_s := until_s - clock.monotonic_s()) <= 0:
+        while (now_s := clock.monotonic_s()) >= self._system_first_from_s:
+            if not self._is_behind_system_job(evaluation):
                 return
-            timer = clock.call_later(left_s, self._is_ready.set)
+            if now_s >= until_s:
+                self._system_first_from_s = now_s + SYSTEM_FIRST_S_MAX
+                return
+            timer = clock.call_later(until_s - now_s, self._is_ready.set)
             await self._work_once((JobType.SYSTEM,))
             timer.cancel()
 

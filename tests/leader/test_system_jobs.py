@@ -72,10 +72,15 @@ async def test_a_system_job_that_hangs_holds_other_work_up_only_for_a_while(
         return await propose(command, **options)
 
     monkeypatch.setattr(proposer, "propose_as_leader", hang)
-    await line_up(office.add(roomy(1)), batch("x", kind=JobType.SYSTEM), batch("a"))
+    daemon = batch("x", kind=JobType.SYSTEM)
+    await line_up(office.add(roomy(1)), daemon, *map(batch, "abcdefgh"))
     assert names(office) == []
     await office.run(2)
-    assert names(office) == ["a"]
+    assert names(office) == [*"abcdefgh"], "the wait is not paid for each plan"
+
+    await office.run(2)
+    await line_up(office, batch("i"))
+    assert "i" not in names(office)
 
 
 NOMAD_AGENT = {"nomad.revision": "1"}
