@@ -10,6 +10,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from nodestate.fsm.disconnects import TASK_KILLED, restore_index
+from nodestate.fsm.shutdowns import WorkView
 from nodestate.fsm.state import State
 from nodestate.model.allocation import (
     COMPLETE,
@@ -72,11 +73,11 @@ def failed_if_cut_short(
     )
 
 
-def has_done_its_work(state: State, one: Allocation) -> bool:
+def has_done_its_work(view: WorkView, one: Allocation) -> bool:
     """Say whether the events of its tasks show that batch work has run to its end."""
     if not one.job_type.runs_to_completion or one.client_status != COMPLETE:
         return False
-    tasks = [(one.task_states or {}).get(name) for name in _needed_tasks(state, one)]
+    tasks = [(one.task_states or {}).get(name) for name in _needed_tasks(view, one)]
     return all(task and task.events and not _is_unfinished(task) for task in tasks)
 
 
@@ -86,9 +87,9 @@ def _is_still_wanted(state: State, stopped: Allocation) -> bool:
     return is_wanted and stopped.desired_description in _STILL_WANTED
 
 
-def _needed_tasks(state: State, one: Allocation) -> list[str]:
+def _needed_tasks(view: WorkView, one: Allocation) -> list[str]:
     """Return the tasks that do the work: the leader, or else all main tasks."""
-    job = state.job_of(one)
+    job = view.job_of(one)
     specs = group.tasks if job and (group := job.group(one.task_group)) else ()
     needed = [x for x in specs if x.leader] or [x for x in specs if not x.lifecycle]
     return [spec.name for spec in needed]

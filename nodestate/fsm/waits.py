@@ -2,7 +2,7 @@
 
 The instance is found by name, since a job that is stopped and run again links nothing. The
 wait is part of the allocation, and ends in the entry that ends the allocation waited for.
-Its agent counts down a limit, so no server has a timer, and no two clocks are compared.
+A wait may have a limit, which the agent counts down: no server has a timer for it.
 """
 
 from collections.abc import Mapping, Sequence
@@ -59,16 +59,13 @@ def with_waits(
             namesakes[one.id] = one
             if isinstance(event, AllocationRemoved):
                 del namesakes[one.id]
-    changed: list[Allocation] = []
-    for namesakes in instances.values():
-        for one in namesakes.values():
-            if one.waits_for or one.id not in state.allocations:
-                changed += _followed(state, one, namesakes, index, at_ns)
-        for (
-            one
-        ) in namesakes.values():  # last, since the later change of a record counts
-            changed += _spared(state, one, namesakes, index)
-    written = {x.id: replace(x, modify_index=index, modify_time=at_ns) for x in changed}
+    written = {
+        one.id: replace(changed, modify_index=index, modify_time=at_ns)
+        for namesakes in instances.values()
+        for one in namesakes.values()
+        if one.waits_for or one.id not in state.allocations
+        if (changed := _followed(state, one, namesakes, index, at_ns))
+    }
     if not written:
         return events
     added = dict(written)
@@ -88,53 +85,36 @@ def _followed(
     namesakes: Mapping[str, Allocation],
     index: int,
     at_ns: int,
-) -> list[Allocation]:
-    """Return what changes for an allocation that is new, or that waits."""
+) -> Allocation | None:
+    """Return an allocation that is new or waits as it is to be written, `None` if unchanged.
+
+    `namesakes` has those of its instance that the entry writes, or that wait, stop or are lost.
+    """
     if one.is_terminal or one.client_status == RUNNING:
-        return [replace(one, waits_for=UNSET)]
+        return replace(one, waits_for=UNSET)
     if is_canary(one):
-        return []
+        return None
+    if any(
+        other.version_key == one.version_key and has_done_its_work(state, other)
+        for other in namesakes.values()
+    ):
+        spared = replace(one, desired_status=STOP, desired_description=DONE_MEANWHILE)
+        return replace(spared, waits_for=UNSET, alloc_modify_index=index)
     if known := one.waits_for:
-        awaited = namesakes.get(known.alloc_id)
-        was = state.allocations.get(known.alloc_id)
-        if awaited and was and not _has_just_ended(was, awaited):
-            return []
-        if known.limit == 0:
-            return []
+        awaited, is_freed = namesakes.get(known.alloc_id), known.limit == 0
+        if is_freed or (awaited and not _ends_now(state, awaited)):
+            return None
     waits = (_wait_for(state, other, one, at_ns) for other in namesakes.values())
     wait = max(filter(None, waits), key=_length_ns, default=UNSET)
     if wait == known:
-        return []
-    return [replace(one, waits_for=wait, alloc_modify_index=index)]
+        return None
+    return replace(one, waits_for=wait, alloc_modify_index=index)
 
 
-def _has_just_ended(before: Allocation, after: Allocation) -> bool:
-    return after.is_client_terminal and after.client_status != before.client_status
-
-
-def _spared(
-    state: State, ended: Allocation, namesakes: Mapping[str, Allocation], index: int
-) -> list[Allocation]:
-    """Return what changes if batch work has finished before its stop: it runs no more."""
-    was = state.allocations.get(ended.id)
-    if not (was and ended.next_allocation and _has_just_ended(was, ended)):
-        return []
-    successors: dict[str, Allocation] = {}
-    last = ended
-    while (id_ := last.next_allocation) in state.allocations and id_ not in successors:
-        last = successors[id_] = namesakes.get(id_) or state.allocations[id_]
-    if last.version_key != ended.version_key or not has_done_its_work(state, ended):
-        return []
-    if last.waits_for and not (last.is_terminal or last.client_status == RUNNING):
-        stopped = replace(last, desired_status=STOP, desired_description=DONE_MEANWHILE)
-        successors[last.id] = replace(
-            stopped, waits_for=UNSET, alloc_modify_index=index
-        )
-    elif not last.is_unreplaced:
-        return []
-    # Without a successor, the scheduler counts the work as done.
-    first = replace(successors[ended.next_allocation], previous_allocation="")
-    return [successors[last.id], first, replace(ended, next_allocation="")]
+def _ends_now(state: State, written: Allocation) -> bool:
+    """Say whether the entry reports its end, or marks it as lost."""
+    before = state.allocations[written.id].client_status
+    return written.is_client_terminal and written.client_status != before
 
 
 def _length_ns(wait: Wait) -> int:
@@ -176,11 +156,15 @@ def _overdue_after_ns(group: TaskGroup) -> int:
     return (group.shutdown_delay or 0) + tasks_ns + unheard_ns + OVERDUE_NS
 
 
-def is_waited_out(state: State, old: Allocation) -> bool:
-    """Say whether a successor is free to start before the allocation's end."""
-    ids = state.allocations_in_transit.group(old.instance)
-    waits = (state.allocations[id_].waits_for for id_ in ids)
-    return any(one and (one.alloc_id, one.limit) == (old.id, 0) for one in waits)
+def wait_end_ns(state: State, awaited_id: str) -> int | None:
+    """Return when the limit of a wait for the allocation runs out, `None` without a limit."""
+    old = state.allocations.get(awaited_id)
+    for id_ in sorted(state.allocations_in_transit.group(old.instance)) if old else ():
+        one = state.allocations[id_]
+        wait = one.waits_for
+        if wait and wait.alloc_id == awaited_id and wait.limit is not None:
+            return one.modify_time + wait.limit if wait.limit else 0
+    return None
 
 
 @decides(StartAllocation)

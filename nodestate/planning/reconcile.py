@@ -14,6 +14,7 @@ from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from nodestate.fsm.disconnects import has_ended_early, stopped_by_agent_at_ns
+from nodestate.fsm.ends import has_done_its_work
 from nodestate.fsm.shutdowns import WorkView, is_awaited, stays
 from nodestate.model.allocation import (
     COMPLETE,
@@ -645,7 +646,10 @@ def _classify_unknown(
     inputs: ReconcilerInput, group: TaskGroup, allocation: Allocation, sets: _Classified
 ) -> None:
     absence, policy = inputs.absence(allocation), group.reschedule_policy
-    if absence is Absence.WAIT:
+    is_awaited_in_place = stays(inputs.view, allocation) and not (
+        allocation.next_allocation or allocation.is_migrating
+    )
+    if absence is Absence.WAIT or is_awaited_in_place:
         sets.kept.append(allocation)
     elif absence is Absence.LOST or allocation.index >= group.count:
         sets.lost.append(allocation)
@@ -669,9 +673,13 @@ def _classify_terminal(
 ) -> None:
     """Keep terminal allocations that still count: finished batch work, and failures."""
     is_batch = job.type.runs_to_completion
-    if allocation.next_allocation or allocation.job_create_index != job.create_index:
+    if allocation.job_create_index != job.create_index:
         return
-    if _is_lost(inputs, allocation) and inputs.stopped_at_ns(allocation):
+    if allocation.next_allocation:
+        is_current = allocation.job_version == job.version
+        if is_current and has_done_its_work(inputs.view, allocation):
+            sets.ended.append(allocation)  # it has finished before its stop
+    elif _is_lost(inputs, allocation) and inputs.stopped_at_ns(allocation):
         sets.vacated[allocation.name] = allocation
     elif is_batch and allocation.job_version < job.version:
         return

@@ -63,10 +63,10 @@ from nodestate.fsm.keys import (
 )
 from nodestate.fsm.state import ALLOCATIONS, NODES, SERVICES, State
 from nodestate.fsm.variables import keys_under
-from nodestate.fsm.waits import is_waited_out
+from nodestate.fsm.waits import wait_end_ns
 from nodestate.jobspec.agent_support import is_nomad_agent
 from nodestate.model.acl import ACLToken
-from nodestate.model.allocation import RUN, UNKNOWN, Allocation
+from nodestate.model.allocation import RUN, RUNNING, UNKNOWN, Allocation
 from nodestate.model.command import (
     AGENT_PREFIX,
     SetDrain,
@@ -119,6 +119,10 @@ FOREIGN_AGENT: Final = (
 NO_AGENT_CERTIFICATE: Final = (
     "Permission denied: a new node needs a certificate for client.{}.nomad"
 )
+
+
+LIMITED_READ_NS_MAX: Final = 60 * NANOSECONDS
+"""The longest read of a predecessor whose wait has a limit; agents give up after 5 minutes."""
 
 
 class Arguments(Record, frozen=True, kw_only=True):
@@ -560,22 +564,27 @@ def _as_reconnect(allocation: Allocation) -> Allocation:
 async def get_alloc(call: RpcCall) -> Message:
     """Read an allocation of any node: an agent waits until a predecessor has ended.
 
-    It comes without its tasks' tokens, which are for its own node alone.
+    It comes without its tasks' tokens, which are for its own node alone. Nomad's agent knows
+    no limit of a wait, so it is told that the predecessor runs until then, and is gone after.
     """
     id_ = call.text("AllocID")
     await call.authenticate()
     if call.connection.is_crowded and call.body.get("MinQueryIndex"):
         # Each wait takes a stream. The agent asks again in half a minute.
         raise TooBusyError(TOO_MANY_STREAMS)
+    sent, now_ns = fit(call.body, Arguments), call.services.clock.now_ns
+    if (end_ns := wait_end_ns(call.services.view.state(), id_)) is not None:
+        left_ns = max(end_ns - now_ns(), 1)
+        sent = replace(sent, max_query_time=min(left_ns, LIMITED_READ_NS_MAX))
     state, reply = await _read(
         call,
-        fit(call.body, Arguments),
+        sent,
         record_key(ALLOCATIONS, id_),
         lambda state: state.record_index(ALLOCATIONS, state.allocations.get(id_)),
     )
     found = state.allocations.get(id_)
-    if found is not None and is_waited_out(state, found):
-        found = None
+    if found is not None and (end_ns := wait_end_ns(state, id_)) is not None:
+        found = replace(found, client_status=RUNNING) if now_ns() < end_ns else None
     # Answer nil for a missing allocation: 1.6 agents retry an error for ever.
     whole = None if found is None else for_agent(*_as_listed(state, found))
     return {**reply, "Alloc": whole}

@@ -9,6 +9,7 @@ from nodestate.model.job import JobType, ReschedulePolicy
 from tests.build import new_state
 from tests.planning.clusters import JOB, roomy
 from tests.planning.instances import Site
+from tests.planning.rolling import plan_then_apply
 from tests.planning.works import NEVER, SECOND_NS, group, with_command
 
 ONCE = ReschedulePolicy(attempts=1, interval=86_400 * SECOND_NS)
@@ -153,7 +154,6 @@ def test_work_that_finishes_as_it_is_moved_does_not_run_again():
 
     assert site.new.desired_description == DONE_MEANWHILE
     assert site.new.alloc_modify_index == site.index
-    assert site.old.next_allocation == site.new.previous_allocation == ""
     assert site.register(site.wanted).lead().live() == []
     assert site.rest().register(site.wanted).lead().job.status == "dead"
 
@@ -165,7 +165,6 @@ def test_finished_work_spares_the_last_of_a_chain_of_replacements():
     site.report(site.old, **ending(FINISHED))
 
     assert site.new.desired_description == DONE_MEANWHILE
-    assert site.old.next_allocation == site.all()[1].previous_allocation == ""
     assert site.rest().register(site.wanted).lead().job.status == "dead"
 
 
@@ -184,6 +183,22 @@ def test_finished_work_leaves_a_replacement_alone_that_has_started():
     site.report(site.old, **ending(FINISHED))
 
     assert [one.previous_allocation for one in site.live()] == [site.old.id]
+
+
+@pytest.mark.parametrize(
+    ("version", "story", "runs_again"),
+    [(8, FINISHED, False), (8, KILLED, True), (7, FINISHED, True)],
+)
+def test_work_that_finishes_while_its_move_is_planned_does_not_run_again(
+    version, story, runs_again
+):
+    site = Site(new_state(version=version)).run(kind=JobType.BATCH).drain(1, -1)
+    site.move()
+    (plan,) = plan_then_apply(site, [])
+
+    site.report(site.old, **ending(story)).accept(plan)
+
+    assert bool(site.lead().live()) is runs_again
 
 
 @pytest.mark.parametrize("story", ["", KILLED])
@@ -222,3 +237,12 @@ def test_with_a_leader_only_the_leader_has_work_to_finish():
     site.report(site.old, **report)
 
     assert site.old.client_status == "complete"
+
+
+def test_a_new_version_runs_although_finished_work_had_spared_its_replacement():
+    site = drained(spare=True)
+    site.report(site.old, **ending(FINISHED)).rest()
+
+    site.register(with_command(site.wanted)).lead()
+
+    assert [one.job_version for one in site.live()] == [1]

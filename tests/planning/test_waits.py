@@ -4,7 +4,7 @@ import pytest
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from nodestate.fsm.waits import is_waited_out
+from nodestate.fsm.waits import wait_end_ns
 from nodestate.model.command import MarkAllocations, StartAllocation
 from nodestate.model.job import DEFAULT_UPDATE, EphemeralDisk, JobType
 from nodestate.model.node import NodeStatus
@@ -231,13 +231,13 @@ def start(site, id_):
 
 def test_an_operator_frees_the_replacement_of_a_stop_that_hangs():
     site = drained(**SINGLE, **CUT_OFF)
-    assert not is_waited_out(site.state, site.old)
+    assert wait_end_ns(site.state, site.old.id) is None
 
     start(site, site.new.id)
 
     assert site.new.waits_for == site.wait_of(0)
     assert site.new.alloc_modify_index == site.old.modify_index == site.index
-    assert is_waited_out(site.state, site.old)
+    assert wait_end_ns(site.state, site.old.id) == 0
     assert site.miss(1).lead().new.waits_for == site.wait_of(0)
 
 

@@ -19,7 +19,7 @@ from nodestate.testing import running_cluster
 from tests.api.conftest import NODE_ID, OTHER_ID, SECRET, TTL_NS, UNKNOWN_ID, node_body
 from tests.api.guarding import KINDS, OTHER_SECRET, guard
 from tests.api.working import ROOM, report, schedule, submit
-from tests.build import group_body
+from tests.build import SECOND_NS, group_body
 from tests.fsm.pooling import raise_version
 from tests.fsm.test_restores import restoring
 from tests.planning import test_devices as devices
@@ -147,6 +147,34 @@ async def test_an_agent_waits_for_a_single_writer_until_an_operator_frees_it(ser
 
     assert pulled["PreviousAllocation"] == before["Alloc"]["ID"] == old_id
     assert (after["Alloc"], after["Index"] > before["Index"]) == (None, True)
+
+
+@pytest.mark.parametrize(("is_cut_off", "limit_s"), [(False, 135), (True, 105)])
+async def test_an_agent_waits_for_its_predecessor_until_the_limit(
+    served, is_cut_off, limit_s
+):
+    api = served.api
+    await served.join()
+    group = group_body(StopAfterClientDisconnect=100 * SECOND_NS)
+    old_id = await served.place(TaskGroups=[group])
+    agent = await served.join(OTHER_ID, OTHER_SECRET)
+    await api.put(f"/v1/node/{NODE_ID}/eligibility", {"Eligibility": "ineligible"})
+    await api.put(f"/v1/allocation/{old_id}/stop")
+    schedule(api)
+    if is_cut_off:
+        await api.put(f"/v1/node/{NODE_ID}/purge")
+        schedule(api)
+
+    await api.clock.step(limit_s - 2)
+    before = await agent.call("Alloc.GetAlloc", AllocID=old_id)
+    assert before["Alloc"]["ClientStatus"] == "running"
+    waiting = asyncio.create_task(
+        agent.call("Alloc.GetAlloc", AllocID=old_id, MinQueryIndex=before["Index"])
+    )
+    await api.until_waiting()
+    await api.clock.step(3)
+
+    assert (await asyncio.wait_for(waiting, 5))["Alloc"] is None
 
 
 async def test_an_agent_brings_devices_and_is_told_their_ids(served):
