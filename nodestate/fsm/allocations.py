@@ -13,7 +13,7 @@ from nodestate.fsm.availability import (
     is_hopeless,
     unavailable_count,
 )
-from nodestate.fsm.buckets import Headcount
+from nodestate.fsm.buckets import Headcount, Host, host_of
 from nodestate.fsm.deployments import with_counters
 from nodestate.fsm.disconnects import (
     after_report,
@@ -100,6 +100,7 @@ from nodestate.model.versions import (
     DEFAULT_DEPLOYMENTS_VERSION,
     DEPLOYMENTS_VERSION,
     PRESENT_HEALTH_VERSION,
+    REBOOTS_VERSION,
     SYSTEM_FAILURES_VERSION,
 )
 
@@ -166,6 +167,10 @@ def move_limit(state: State, job: Job, group: TaskGroup) -> MoveLimit:
     )
     if is_rolling:
         budget = limit - unavailable_count(state, group, headcount)
+    elif state.version >= REBOOTS_VERSION:
+        # Allocations that wait for their node are not lost, and keep their verdict.
+        up = [x for x in headcount if host_of(state.node(x[0].node_key)) != Host.GONE]
+        budget = group_budget(group, up)
     else:
         budget = group_budget(group, headcount)
     # Sick allocations must not hold each other up. They are paced all the same, by the

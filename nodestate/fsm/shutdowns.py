@@ -33,15 +33,15 @@ class WorkView(Protocol):
 
 
 def is_awaited(node: Node | None) -> bool:
-    """Say whether it shuts down or has done so, and its work waits for it."""
+    """Say whether the node is shutting down or has shut down, and keeps its work."""
     if node is None or (hold := hold_of(node, SHUTDOWN)) is None or hold.wait is UNSET:
         return False
-    # A hold that was placed on a silent node has no end.
+    # A hold that was placed on a silent node never gets an end, so nothing may wait for it.
     return bool(hold.until.ns) or not node.is_silent
 
 
 def stays(view: WorkView, one: Allocation) -> bool:
-    """Say whether it waits for its node, even if another has room."""
+    """Say whether the allocation waits for its node, even if another node has room."""
     if not is_awaited(view.node(one.node_key)):
         return False
     job = view.job_of(one)

@@ -7,9 +7,9 @@ from typing import Final
 from typing_extensions import override
 
 from nodestate.fsm.state import NODES
-from nodestate.leader.term import LeaderService
+from nodestate.leader.term import LeaderService, LeaderTerm
 from nodestate.model.command import SERVER, EndHolds
-from nodestate.model.node import NodeKey
+from nodestate.model.node import Hold, NodeKey
 from nodestate.model.outcome import Accepted
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.guard import of_node
@@ -26,6 +26,10 @@ class HoldExpiry(LeaderService):
 
     name = "holds"
 
+    def __init__(self, term: LeaderTerm) -> None:
+        super().__init__(term)
+        self._began_ns = term.clock.now_ns()
+
     @override
     def watched(self) -> tuple[WatchKey, ...]:
         return (table_key(NODES),)
@@ -38,7 +42,7 @@ class HoldExpiry(LeaderService):
         for key, node in term.view.state().nodes.items():
             if node.holds and not self._guard.skips(of_node(key)):
                 with self._guard.around(of_node(key)):
-                    ends += [(one.until.ns, key) for one in node.holds if one.until.ns]
+                    ends += [(self._end_ns(x), key) for x in node.holds if x.until.ns]
         ends.sort()
         due = tuple(dict.fromkeys(key for until_ns, key in ends if until_ns <= now_ns))
         if due:
@@ -48,6 +52,12 @@ class HoldExpiry(LeaderService):
         left_s = (ends[0][0] - now_ns) / NANOSECONDS if ends else IDLE_S_MAX
         await term.clock.sleep(min(REST_S, left_s))
         return max(0.0, min(IDLE_S_MAX, left_s) - REST_S)
+
+    def _end_ns(self, hold: Hold) -> int:
+        """Give a node that has shut down time to boot: the servers may have been off too."""
+        grace_ns = round(self._term.config.failover_heartbeat_ttl_s * NANOSECONDS)
+        earliest_ns = self._began_ns + min(hold.wait, grace_ns) if hold.wait else 0
+        return max(hold.until.ns, earliest_ns)
 
     async def _end(self, now_ns: int, keys: Sequence[NodeKey]) -> bool:
         seed = self._term.ids.new_seed()

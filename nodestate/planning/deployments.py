@@ -6,6 +6,7 @@ from itertools import chain
 from typing import NamedTuple
 
 from nodestate.fsm.availability import health_of, is_available, is_broken, is_canary
+from nodestate.fsm.buckets import Host, host_of
 from nodestate.fsm.deployments import Census, next_step, presumed_healthy
 from nodestate.fsm.evaluations import Cause
 from nodestate.fsm.state import State
@@ -188,15 +189,14 @@ def _awaited(
 
     def is_down(one: Allocation) -> bool:
         is_open = one.client_status == FAILED or not one.is_client_terminal
+        is_away = one.is_unknown or host_of(state.node(one.node_key)) is Host.GONE
         return (
             one.task_group == group.name
             and is_open
             and not (one.is_server_terminal or one.next_allocation)
-            # An old allocation on a disconnected node cannot be updated until it is back.
-            and (is_needed(one) or one.is_unknown)
-            and not (
-                one.job_type.is_daemon and (one.is_unknown or not one.deployment_id)
-            )
+            # An old allocation cannot be updated until its node is back.
+            and (is_needed(one) or is_away)
+            and not (one.job_type.is_daemon and (is_away or not one.deployment_id))
             and (is_broken(one) or not is_available(state, one))
         )
 

@@ -100,6 +100,16 @@ async def test_a_shutdown_right_after_the_boot_begins_anew(api):
     assert not (await api.read())["Holds"][0]["Until"]
 
 
+async def test_a_shutdown_of_a_node_that_is_still_down_keeps_the_wait(api):
+    await shut_down(api)
+    await set_status(api, "down")
+    waiting = await api.read()
+
+    await shut_down(api)
+
+    assert (await api.read())["Holds"] == waiting["Holds"]
+
+
 async def work(api, kind, *, spare, **group):
     await add_node(api)
     await submit(api, Type=kind, TaskGroups=[group_body(**group)])

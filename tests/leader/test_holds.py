@@ -6,6 +6,7 @@ from nodestate.config.settings import ServerConfig
 from nodestate.errors import OutcomeUnknownError
 from nodestate.leader.holds import IDLE_S_MAX
 from nodestate.model.command import EndHolds, SetHold
+from nodestate.model.holds import SHUTDOWN
 from nodestate.model.node import NodeStatus
 from tests.build import SECOND_NS
 from tests.leader.worlds import Clients, World, key_of
@@ -55,6 +56,27 @@ async def test_the_next_leader_ends_what_came_due_without_one(world, services):
     await world.clock.step(0.1)
 
     assert world.node(1).scheduling_eligibility == "eligible"
+
+
+@pytest.mark.parametrize(("wait_s", "grace_s"), [(600, 300), (20, 20)])
+async def test_a_new_leader_gives_a_node_that_has_shut_down_time_to_return(
+    world, services, wait_s, grace_s
+):
+    world.register(1)
+    wait_ns = wait_s * SECOND_NS
+    until_ns = world.clock.now_ns() + wait_ns
+    Clients(world).do(
+        SetHold, key=key_of(1), owner=SHUTDOWN, until_ns=until_ns, wait_ns=wait_ns
+    )
+    world.leadership.lose(None)
+    await world.clock.step(3600)
+
+    world.leadership.gain()
+    await world.clock.step(grace_s - 1)
+    assert world.node(1).holds
+
+    await world.clock.step(2)
+    assert not world.node(1).holds
 
 
 async def test_an_end_that_was_lost_is_proposed_again(world, services):

@@ -9,9 +9,10 @@ from nodestate.model.holds import SHUTDOWN, hold_of
 from nodestate.model.job import Constraint, Disconnect, EphemeralDisk, JobType
 from nodestate.model.node import DrainStrategy, NodeStatus
 from nodestate.model.versions import LATEST_VERSION
+from nodestate.planning.deployments import view_deployment
 from tests.build import SECOND_NS, group, job, new_state
 from tests.planning.clusters import roomy
-from tests.planning.rolling import Rolling, service
+from tests.planning.rolling import Rolling, service, with_group
 
 DEADLINE_NS, WAIT_NS = 60 * SECOND_NS, 600 * SECOND_NS
 DRAIN = DrainStrategy(deadline=DEADLINE_NS)
@@ -165,6 +166,67 @@ def test_a_disconnect_block_still_counts_if_the_agent_falls_silent():
     cluster.do(MissHeartbeats, keys=(cluster.key(0),)).after(WAIT_NS)
 
     assert (cluster.old.client_status, cluster.on(1)) == ("unknown", [])
+
+
+def test_work_with_state_waits_for_its_node_although_it_is_unknown():
+    replaced = Disconnect(lost_after=WAIT_NS // 2)
+    cluster = Rebooting(work(disconnect=replaced, **STICKY), has_spare=True)
+
+    cluster.shut_down(None).do(MissHeartbeats, keys=(cluster.key(0),))
+    cluster.after(WAIT_NS - 1)
+    assert (cluster.old.client_status, cluster.on(1)) == ("unknown", [])
+
+    cluster.after(1)
+    assert (cluster.old.client_status, len(cluster.on(1))) == ("lost", 1)
+
+
+def test_unknown_work_that_was_replaced_before_the_shutdown_is_no_instance():
+    replaced = Disconnect(lost_after=2 * WAIT_NS)
+    cluster = Rebooting(work(disconnect=replaced, **STICKY), has_spare=True)
+    cluster.do(MissHeartbeats, keys=(cluster.key(0),)).rest().after(DEADLINE_NS)
+    (replacement,) = cluster.on(1)
+
+    cluster.set_status(0, NodeStatus.INITIALIZING).shut_down(None)
+    cluster.do(MissHeartbeats, keys=(cluster.key(0),)).rest()
+
+    assert replacement.id in [one.id for one in cluster.live()]
+    assert cluster.kept_ids() == cluster.ids
+
+
+def sticky_service(command="old", count=1, **update):
+    return with_group(service(command, count, **update), **STICKY)
+
+
+@pytest.mark.parametrize("max_parallel", [0, 1])
+def test_a_drain_does_not_count_on_an_instance_that_waits_for_its_node(max_parallel):
+    cluster = Rebooting(sticky_service(max_parallel=max_parallel), has_spare=True)
+    cluster.shut_down().register(sticky_service(count=2, max_parallel=max_parallel))
+    cluster.rest().go_down().add(roomy(2))
+
+    cluster.drain(1).rest()
+    assert not cluster.on(2)
+
+    assert cluster.boot().on(1)[0].is_terminal
+
+
+def test_before_state_version_8_a_drain_counts_on_an_instance_until_it_is_lost():
+    cluster = Rebooting(sticky_service(max_parallel=0), has_spare=True, version=7)
+    cluster.set_eligibility(0, "ineligible")
+    cluster.register(sticky_service(count=2, max_parallel=0)).rest()
+
+    cluster.set_status(0, NodeStatus.DOWN).drain(1).mark(*cluster.on(1))
+
+    assert cluster.on(1)[0].is_migrating
+
+
+def test_a_deployment_names_the_instance_that_waits_for_its_node():
+    cluster = Rebooting(sticky_service(), has_spare=True).shut_down().go_down()
+
+    cluster.register(sticky_service("new")).rest()
+
+    (progress,) = view_deployment(cluster.state, cluster.deployment)
+    assert (progress.waits, list(progress.allocation_ids)) == ("health", cluster.ids)
+    assert cluster.boot().deployment.status == "successful"
 
 
 def test_a_system_job_is_updated_elsewhere_and_then_on_the_node_that_was_away():

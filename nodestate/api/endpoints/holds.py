@@ -111,14 +111,15 @@ async def follow_shutdown(call: HttpCall) -> Reply:
     state, now_ns = services.view.state, services.clock.now_ns()
     if refusal := refuse_agent(state(), key, proof(call, sent.secret_id)):
         raise await hiding_nodes(call, refused(refusal))
-    known = hold_of(state().nodes[key], SHUTDOWN)
+    known = hold_of(node := state().nodes[key], SHUTDOWN)
+    is_of_last_boot = known and known.until.ns and not node.is_silent
     spec = DrainSpec(deadline=sent.deadline, start_first=sent.start_first)
     drain, seed = spec.strategy() if sent.deadline else None, services.ids.new_seed()
     is_back = drain is None and sent.wait is None
     if is_back and known:
         release = ReleaseHold(key=key, owner=SHUTDOWN, at_ns=now_ns, seed=seed)
         await call.propose_without_key(release)
-    elif not is_back and (known is None or known.until.ns):  # of an earlier shutdown
+    elif not is_back and (known is None or is_of_last_boot):
         await call.require_version(SHUTDOWNS_VERSION)
         hold = SetHold(key=key, owner=SHUTDOWN, drain=drain, at_ns=now_ns, seed=seed)
         wait_ns = REBOOT_WAIT_S * NANOSECONDS if sent.wait is None else sent.wait
