@@ -4,6 +4,7 @@ from collections.abc import Iterable, Mapping
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
+from nodestate.fsm.availability import is_hopeless
 from nodestate.fsm.shutdowns import is_awaited
 from nodestate.model.allocation import NODE_TAINTED, UPDATING, Allocation
 from nodestate.model.job import Job, TaskGroup
@@ -185,7 +186,8 @@ def _reconcile_on_node(
         found.stops.append(lost_stop(allocation))
         changes.stopped += 1
         return False
-    if allocation.is_migrating:
+    # The version may be what shuts the node down, and would do so again at each boot.
+    if allocation.is_migrating or (is_awaited(node) and is_hopeless(allocation)):
         found.stops.append(stop(allocation, NODE_TAINTED))
         changes.migrated += 1
         return False

@@ -8,6 +8,7 @@ from nodestate.model.command import (
     FailDeployment,
     MissHeartbeats,
     PauseDeployment,
+    ReleaseHold,
     SetDrain,
     SetHold,
     SetJobStability,
@@ -257,6 +258,18 @@ def test_new_and_returning_nodes_get_the_stable_version():
     cluster.set_status(0, NodeStatus.READY).add(roomy(3)).rest()
     assert versions(cluster) == [0, 0, 0, 0]
     assert versions(cluster.register(system("newer")).rest()) == [2, 2, 2, 2]
+
+
+@pytest.mark.usefixtures("_rosters")
+@pytest.mark.parametrize("goes_down", [False, True])
+def test_a_version_that_shuts_its_node_down_does_not_start_again_there(goes_down):
+    cluster = updating()
+    cluster.report(*cluster.unjudged(), client_status="running")
+    shutdown = {"key": cluster.key(0), "owner": SHUTDOWN}
+    cluster.do(SetHold, **shutdown, wait_ns=600 * SECOND_NS).lead()
+    if goes_down:
+        silence(cluster).lead().set_status(0, NodeStatus.READY)
+    assert versions(cluster.do(ReleaseHold, **shutdown).rest()) == [0, 0, 0]
 
 
 def test_a_new_node_is_not_updated_in_place_to_the_failed_version():
