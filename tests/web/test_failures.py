@@ -251,6 +251,21 @@ def test_work_that_has_timed_out_is_not_shown_as_complete(server, page):
     expect(main(page)).not_to_contain_text("complete")
 
 
+def test_work_that_a_drain_has_cut_short_is_shown_as_failed(server, page):
+    server.client.agents.register_batch(make_fleet([0]))
+    once = {"ReschedulePolicy": {"Attempts": 0, "Unlimited": False}}
+    server.client.jobs.register(job("cut", **once) | {"Type": "batch"})
+    report(server, placed(server, 1), "running", UP)
+    server.client.nodes.drain(node_id(0), DrainSpec(deadline=-1))
+    until(lambda: placed(server, 1)[0].desired_status == "stop")
+    report(server, placed(server, 1), "complete", tasks.killed(UP, AT_NS))
+
+    page.goto(f"{server.url}/ui/jobs")
+    expect(main(page)).to_contain_text("1 failed")
+    page.locator(".rows > a").click()
+    expect(why(page)).to_contain_text("It was stopped before its work was done.")
+
+
 def test_checks_tell_which_instances_of_a_service_are_healthy(server, agent, page):
     check = {"Name": "alive", "Type": "tcp", "Interval": 10**9, "Timeout": 10**9}
     service = {"Name": "shop", "Provider": "nomad", "PortLabel": "p", "Checks": [check]}

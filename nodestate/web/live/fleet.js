@@ -149,6 +149,8 @@ export const ALLOCATION_FIELDS =
   "ClientDescription";
 /** Such an allocation is `complete` for the servers. The page calls it "timed out". */
 const TIMED_OUT = "allocation exceeded max_run_duration";
+/** Such batch work has failed, although a drain had told it to stop. */
+const CUT_SHORT = "Tasks were killed before their work was done";
 
 export const isLive = ({ status }) => status !== "complete" && !hasFailed({ status });
 export const hasFailed = ({ status }) => ["failed", "lost", "timed out"].includes(status);
@@ -187,6 +189,7 @@ export function toAllocation(raw) {
     checks,
     createdAt: raw.CreateTime / 1e6,
     isWanted: raw.DesiredStatus === "run",
+    isCutShort: raw.ClientDescription === CUT_SHORT,
     isOutgoing: raw.DesiredStatus === "run" && Boolean(raw.DesiredTransition?.StartFirst),
     createIndex: raw.CreateIndex,
     index: raw.ModifyIndex,
@@ -432,7 +435,7 @@ function countWork(job) {
   const failures = new Map();
   const ailing = [];
   for (const one of allocations) {
-    if (!one.isWanted) continue;
+    if (!one.isWanted && !one.isCutShort) continue;
     if (one.status === "running") work.running++;
     else if (one.status === "complete") work.complete++;
     else if (isLive(one)) work.starting++;

@@ -24,8 +24,9 @@ const LINE_END = /\r*\n|\r/;
 const AFTER_RUNNING = ["Terminated", "Restart Signaled", "Alloc Unhealthy"];
 
 /** As `job status` says it; "" if nothing fails, or the tasks are not read yet. */
-export function causeOf({ failure, status, isWanted }) {
+export function causeOf({ failure, status, isWanted, isCutShort }) {
   if (status === "timed out") return "It ran over its max_run_duration.";
+  if (isCutShort) return "It was stopped before its work was done.";
   // What is stopped while it waits for a restart has not failed.
   if (!failure || !(status === "failed" || (isWanted && status !== "lost"))) return "";
   return `Task "${failure.task}": ${failure.text}`;
