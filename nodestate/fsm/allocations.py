@@ -156,6 +156,12 @@ def is_expendable(allocation: Allocation) -> bool:
     return is_canary(allocation) or is_hopeless(allocation)
 
 
+def _awaits_node(state: State, one: Allocation) -> bool:
+    """Say whether it is to start when its node is back; it keeps its verdict meanwhile."""
+    is_away = host_of(state.node(one.node_key)) is Host.GONE
+    return state.version >= REBOOTS_VERSION and is_away and one.client_status == PENDING
+
+
 def move_limit(state: State, job: Job, group: TaskGroup) -> MoveLimit:
     """In a group with rolling updates, whatever does not serve uses up the budget."""
     if group.migrate is None:
@@ -167,12 +173,9 @@ def move_limit(state: State, job: Job, group: TaskGroup) -> MoveLimit:
     )
     if is_rolling:
         budget = limit - unavailable_count(state, group, headcount)
-    elif state.version >= REBOOTS_VERSION:
-        # Allocations that wait for their node are not lost, and keep their verdict.
-        up = [x for x in headcount if host_of(state.node(x[0].node_key)) != Host.GONE]
-        budget = group_budget(group, up)
     else:
-        budget = group_budget(group, headcount)
+        present = [x for x in headcount if not _awaits_node(state, x[0])]
+        budget = group_budget(group, present)
     # Sick allocations must not hold each other up. They are paced all the same, by the
     # verdicts on their replacements: checks may fail everywhere for a moment.
     harmless = NO_BUDGET

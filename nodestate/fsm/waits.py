@@ -128,13 +128,13 @@ def _wait_for(
     if not (old.is_stopping or old.client_status == LOST):
         return None
     job, running = state.job_of(new), state.job_of(old)
-    groups = [(x, x.group(old.task_group)) for x in (job, running) if x is not None]
-    if job is None or running is None or (group := groups[-1][1]) is None:
+    if not (job and running and (group := running.group(old.task_group))):
         return None
     is_asked = old.desired_transition.start_first is True
     if starts_first(job, running, old.task_group, is_asked=is_asked):
         return None
-    is_strict = any(one and is_exclusive(owner, one) for owner, one in groups)
+    new_group = job.group(new.task_group) or group
+    is_strict = is_exclusive(running, group) or is_exclusive(job, new_group)
     wait = Wait(alloc_id=old.id, node_name=old.node_name)
     node = state.node(old.node_key)
     if node and not node.is_silent and old.is_stopping:
@@ -144,7 +144,8 @@ def _wait_for(
         return replace(wait, limit=min(max(limit_ns, 0), TIME_NS_MAX))
     end_ns = stopped_by_agent_at_ns(old, running, at_ns)
     if node and not node.is_silent and is_strict and old.node_key != new.node_key:
-        # Its node is back, and stops it. An agent that has forgotten it reports nothing.
+        # The node is back, and stops the lost allocation. This wait needs a limit: an agent
+        # that has no record of the allocation reports no end.
         back_ns = node.status_updated_at * NANOSECONDS
         end_ns = max(end_ns, min(back_ns + _overdue_after_ns(group), TIME_NS_MAX))
     return replace(wait, limit=end_ns - at_ns) if end_ns > at_ns else None

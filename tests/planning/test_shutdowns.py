@@ -4,7 +4,13 @@ import pytest
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from nodestate.model.command import EndHolds, MissHeartbeats, ReleaseHold, SetHold
+from nodestate.model.command import (
+    EndHolds,
+    MarkAllocations,
+    MissHeartbeats,
+    ReleaseHold,
+    SetHold,
+)
 from nodestate.model.holds import SHUTDOWN, hold_of
 from nodestate.model.job import Constraint, Disconnect, EphemeralDisk, JobType
 from nodestate.model.node import DrainStrategy, NodeStatus
@@ -180,6 +186,16 @@ def test_work_with_state_waits_for_its_node_although_it_is_unknown():
     assert (cluster.old.client_status, len(cluster.on(1))) == ("lost", 1)
 
 
+def test_an_operator_can_move_unknown_work_that_waits_for_its_node():
+    replaced = Disconnect(lost_after=2 * WAIT_NS)
+    cluster = Rebooting(work(disconnect=replaced, **STICKY), has_spare=True)
+    cluster.shut_down(None).do(MissHeartbeats, keys=(cluster.key(0),)).rest()
+
+    cluster.do(MarkAllocations, ids=tuple(cluster.ids)).rest()
+
+    assert (cluster.old.client_status, len(cluster.on(1))) == ("lost", 1)
+
+
 def test_unknown_work_that_was_replaced_before_the_shutdown_is_no_instance():
     replaced = Disconnect(lost_after=2 * WAIT_NS)
     cluster = Rebooting(work(disconnect=replaced, **STICKY), has_spare=True)
@@ -209,12 +225,16 @@ def test_a_drain_does_not_count_on_an_instance_that_waits_for_its_node(max_paral
     assert cluster.boot().on(1)[0].is_terminal
 
 
-def test_before_state_version_8_a_drain_counts_on_an_instance_until_it_is_lost():
-    cluster = Rebooting(sticky_service(max_parallel=0), has_spare=True, version=7)
+@pytest.mark.parametrize(
+    ("version", "status"), [(7, NodeStatus.DOWN), (8, NodeStatus.READY)]
+)
+def test_any_other_pending_instance_counts_for_a_drain_by_its_verdict(version, status):
+    cluster = Rebooting(sticky_service(max_parallel=0), has_spare=True, version=version)
     cluster.set_eligibility(0, "ineligible")
     cluster.register(sticky_service(count=2, max_parallel=0)).rest()
+    cluster.report(cluster.old, client_status="pending")
 
-    cluster.set_status(0, NodeStatus.DOWN).drain(1).mark(*cluster.on(1))
+    cluster.set_status(0, status).drain(1).mark(*cluster.on(1))
 
     assert cluster.on(1)[0].is_migrating
 
