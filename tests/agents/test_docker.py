@@ -441,6 +441,22 @@ async def test_a_sibling_that_could_swap_a_bound_path_is_paused_for_the_start(
     assert engine.calls[1:] == (around if is_paused else [("start", "web")])
 
 
+async def test_the_next_agent_resumes_a_container_that_was_left_paused(
+    tmp_path, engine
+):
+    host = DockerHost(tmp_path, engine)
+    async with host.running(keeps_tasks=True):
+        host.add("service", container())
+        left = await soon(engine.running)
+        await host.becomes("running")
+    left.state = "paused"
+
+    async with host.running(keeps_tasks=True):
+        await soon(lambda: left.state == "running")
+
+    assert engine.calls.count(("start", "web")) == 1
+
+
 async def test_a_sibling_whose_bound_folder_was_renamed_is_paused_too(host, engine):
     side = container("side", SIDECAR, volumes=["../web/local/old:/x"])
     host.add("service", side, container(volumes=["local/new/below:/x"]))

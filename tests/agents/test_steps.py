@@ -178,6 +178,16 @@ def test_a_record_that_cannot_be_is_named(phase, flags, broken):
     assert broken_invariants(record) == broken
 
 
+@pytest.mark.parametrize(("is_first", "is_healthy"), [(True, True), (False, False)])
+def test_a_new_agent_takes_the_verdict_that_the_servers_have(is_first, is_healthy):
+    record = replace(first_record(), health=DeploymentStatus(healthy=False))
+    known = replace(record.assignment, deployment_status=DeploymentStatus(healthy=True))
+
+    listed = inputs.listed(record, known, is_first=is_first, keeps_tasks=True)
+
+    assert listed.health.healthy is is_healthy
+
+
 def test_a_report_takes_nothing_back_that_the_servers_know():
     saved = first_record()
     further = {"web": TaskState(state="pending", restarts=2)}

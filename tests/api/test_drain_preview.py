@@ -429,4 +429,6 @@ def test_a_hidden_job_is_not_said_to_have_no_gap_if_requests_may_fail(
 ):
     call = SimpleNamespace(may=lambda *_: False)
 
-    assert _verdict(call, Verdict(Allocation(), Gap(gap), 1, 1, advice)).advice == shown
+    told = _verdict(call, Verdict(Allocation(), Gap(gap), 2, 1, advice))
+
+    assert (told.gap, told.before, told.least, told.advice) == (gap, 2, 1, shown)

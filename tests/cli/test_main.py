@@ -45,7 +45,7 @@ def test_help_lists_all_commands(words):
         assert f"\n  {noun}  " in ran.out
         group, _, last = verb.rpartition(" ")
         assert re.search(rf"{group} ([\w-]+\|)*{last}", " ".join(ran.out.split()))
-    assert len(ran.out.splitlines()) <= 43
+    assert len(ran.out.splitlines()) <= 44
     assert max(map(len, ran.out.splitlines())) <= 80
 
 

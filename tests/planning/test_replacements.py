@@ -1,6 +1,7 @@
 """When work that has ended or gone silent is replaced, and when it must not be yet."""
 
 import pytest
+from msgspec.structs import replace
 
 from nodestate.jobspec.defaults import complete_job
 from nodestate.model.allocation import NOT_NEEDED, TIMED_OUT, TaskEvent, TaskState
@@ -55,6 +56,19 @@ def test_a_replacement_that_completes_too_is_replaced_after_a_delay(kind):
 
     cluster.wait(COMPLETED_AGAIN_NS // SECOND_NS)
     assert len(cluster.live()) == 1
+
+
+def test_a_system_allocation_that_keeps_completing_holds_up_no_other_on_its_node():
+    cluster = running(job("system")).purge(2).rest()
+    complete_on(cluster, 1).rest()
+    complete_on(cluster, 1).rest()
+    wanted = cluster.job
+    (first,) = wanted.task_groups
+
+    groups = first, replace(first, name="other")
+    cluster.register(replace(wanted, task_groups=groups)).rest()
+
+    assert [one.task_group for one in cluster.live()] == ["other"]
 
 
 @pytest.mark.parametrize("is_new", [False, True])

@@ -115,6 +115,37 @@ def test_a_group_that_starts_first_waits_for_nothing():
     assert site.new.waits_for is UNSET
 
 
+def test_nothing_waits_for_an_allocation_that_a_drain_has_let_run_beside_its_copy():
+    site = Site().run().drain(1, start_first=True).lead().obey().lead()
+    copy = site.new
+    site.report(copy, client_status="complete").lead()
+
+    assert site.old.is_stopping
+    assert (site.new.previous_allocation, site.new.waits_for) == (copy.id, UNSET)
+
+
+def test_a_stop_is_overdue_by_the_timeouts_of_the_version_that_stops():
+    (task,) = group().tasks
+    site = Site().run(tasks=(replace(task, kill_timeout=20 * SECOND_NS),))
+
+    site.register(with_command(job(group(count=1)))).lead()
+
+    assert site.new.waits_for == site.wait_of(50)
+
+
+def test_news_of_a_stop_under_way_does_not_begin_the_wait_anew():
+    site = drained()
+    before = site.new
+    site.now_ns += 10 * SECOND_NS
+
+    site.report(site.old, client_status="running", client_description="stopping")
+    site.now_ns += 10 * SECOND_NS
+    site.report(site.new, client_status="pending", client_description="waiting")
+
+    assert site.new.waits_for == before.waits_for
+    assert site.new.alloc_modify_index == before.alloc_modify_index
+
+
 def test_a_canary_waits_for_nothing():
     site = Site().run(update=replace(DEFAULT_UPDATE, canary=1), **SINGLE)
     site.drain(1).lead()
