@@ -1,6 +1,7 @@
 """The machine's agent while its Docker daemon, which is in memory, hangs or is stopped."""
 
 import asyncio
+import signal
 import time
 
 import pytest
@@ -98,6 +99,24 @@ async def test_a_stop_waits_for_docker_and_then_grants_the_kill_timeout(node, si
         await node.becomes("complete")
 
     assert taken[1] - taken[0] > 0.15
+
+
+async def test_the_next_agent_sends_a_held_up_signal_before_it_kills(node):
+    fields = {"KillTimeout": 300 * MS, "KillSignal": "SIGUSR1"}
+    async with node.running(keeps_tasks=True):
+        web = await running(node, "service", container(fields=fields))
+        taken, take = [], web.take
+        web.take = lambda one: taken.append(one) or (one == "9" and take(one))
+        await node.engine.stop()
+        node.stop()
+        await soon(lambda: "Killing" in node.events())
+
+    async with node.running(keeps_tasks=True):
+        await asyncio.sleep(0.5)
+        await node.engine.start()
+        await node.becomes("complete")
+
+    assert taken == [f"{signal.SIGUSR1:d}", "9"]
 
 
 async def test_an_end_before_a_held_up_signal_is_the_tasks_own(node, silence):

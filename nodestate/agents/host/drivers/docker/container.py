@@ -162,9 +162,12 @@ class Container:
         return self._clock.monotonic_s()
 
     async def _kill(self) -> None:
-        if (
-            self._asking is not None
-        ):  # a signal that Docker has held up gets its time too
+        if self._asking is None and await self.outwait_silence():
+            # An earlier agent has begun the stop, and its signal may never have arrived.
+            name = self._start.task.kill_signal.upper()
+            self.ask_to_stop(signal.Signals.__members__.get(name))
+        if self._asking is not None:
+            # The kill timeout counts from when Docker has taken the signal.
             due_s = await self._asking + self._start.launch["kill_timeout_s"]
             await self._clock.sleep(due_s - self._clock.monotonic_s())
         # Not under `starting`: a killed container makes no link.

@@ -184,7 +184,9 @@ class Docker:
 
     async def _find_left(self, start: Start) -> dict[str, Any] | None:
         """Return the task's container, if that was ever started."""
-        if start.run_id and self._is_silent:  # it may run, and so needs its checks
+        if start.run_id and self._is_silent:
+            # Its checks must not wait for Docker. "paused" is the safe guess: it is alive
+            # until Docker says otherwise, and is resumed only if it is really paused.
             return {"Id": start.run_id, "State": "paused"}
         found = await self._find(start, _name_of(start))
         return found if found and await self._was_started(found["Id"]) else None
