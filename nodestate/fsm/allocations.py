@@ -176,10 +176,11 @@ def move_limit(state: State, job: Job, group: TaskGroup) -> MoveLimit:
     else:
         present = [x for x in headcount if not _awaits_node(state, x[0])]
         budget = group_budget(group, present)
-    # Sick allocations must not hold each other up. They are paced all the same, by the
-    # verdicts on their replacements: checks may fail everywhere for a moment.
+    # To move an allocation whose checks fail, or to start a copy first, takes no healthy
+    # instance down. Such moves wait only for the verdicts on earlier replacements: without
+    # that, a check that fails everywhere for a moment would stop the whole group.
     harmless = NO_BUDGET
-    if any(one.task_group == group.name and is_ailing(one) for one, _ in headcount):
+    if state.version >= PRESENT_HEALTH_VERSION:
         harmless = limit - unavailable_count(
             state, group, headcount, lambda _, one: is_settled(one)
         )
@@ -363,9 +364,8 @@ def _health(
         return known
     is_final = stored.job_type.is_daemon and version >= SYSTEM_FAILURES_VERSION
     if is_final and known.healthy is False:
-        return (
-            known  # its node went away: what the agent finds later does not undo that
-        )
+        # Its node went away: what the agent finds later does not undo that.
+        return known
     return replace(
         known, healthy=told.healthy, timestamp=told.timestamp, modify_index=index
     )

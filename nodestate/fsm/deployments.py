@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from nodestate.fsm.availability import (
     health_of,
+    is_ailing,
     is_available,
     is_broken,
     is_canary,
@@ -223,10 +224,13 @@ class Census:
         self.deployment = deployment
         self.done: Counter[str] = Counter()
         self.available: Counter[str] = Counter()
+        """Healthy both by the first verdict and now: a promotion stops the old ones."""
         for one, count in state.headcount(deployment.job_key):
             if _is_awaited(deployment, one):
                 self.done[one.task_group] += count * is_done(one)
-                self.available[one.task_group] += count * is_deployed(state, one)
+                self.available[one.task_group] += count * (
+                    is_deployed(state, one) and not is_ailing(one)
+                )
 
     def awaited(self, is_wanted: Callable[[Allocation], bool]) -> list[Allocation]:
         """Return some of those that the deployment counts on, judging them by samples."""

@@ -113,6 +113,23 @@ async def test_short_shows_the_last_event_of_each_task(placed, run):
     )
 
 
+@pytest.mark.parametrize(
+    ("first", "checks", "shown"),
+    [
+        (True, "failing", "unhealthy"),
+        (True, "recovering", "recovering"),
+        (False, "passing", "healthy"),
+    ],
+)
+async def test_its_present_health_is_shown(placed, run, first, checks, shown):
+    one = full_allocation(DeploymentStatus={"Healthy": first, "Checks": checks})
+    placed.on(f"/v1/allocation/{ALLOC_ID}", Answer(one))
+
+    ran = await run("alloc status", ALLOC_ID)
+
+    assert f"Health              = {shown}" in ran.out.splitlines()
+
+
 async def test_its_way_is_shown(placed, run):
     moved = full_allocation(
         DeploymentStatus={"Healthy": False},

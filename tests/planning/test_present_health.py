@@ -243,6 +243,17 @@ def test_a_sick_instance_holds_up_no_drain_that_starts_first():
     assert cluster.rest().stopped() == [0, 1]
 
 
+@pytest.mark.parametrize(
+    ("version", "copies"),
+    [(PRESENT_HEALTH_VERSION - 1, 0), (PRESENT_HEALTH_VERSION, 1)],
+)
+def test_an_instance_that_never_passed_holds_up_no_copy(version, copies):
+    cluster = Checked(web(count=2), here=1, version=version)
+    cluster.judge(cluster.first[1], is_healthy=False)
+
+    assert len(cluster.drain(0, start_first=True).lead().unjudged()) == copies
+
+
 @pytest.mark.parametrize("is_first", [False, True])
 def test_moved_work_is_missing_while_its_checks_fail(is_first):
     cluster = Checked(web()).drain(0, start_first=is_first)
@@ -345,6 +356,17 @@ def test_a_deployment_ends_by_the_first_verdicts(three, first, checks, status):
     three.judge(new, is_healthy=first).tell(checks, new).lead()
 
     assert three.deployment.status == status
+
+
+@pytest.mark.parametrize("checks", [FAILING, RECOVERING])
+def test_a_canary_is_promoted_only_while_its_checks_pass(checks):
+    cluster = Checked(web())
+    update = {"canary": 1, "auto_promote": True}
+    (canary,) = cluster.register(web("new", update=update)).lead().unjudged()
+
+    assert cluster.judge(canary).tell(checks, canary).stopped() == []
+    assert cluster.waits() == "health"
+    assert cluster.tell(PASSING, canary).stopped() == [0]
 
 
 def test_a_system_update_replaces_the_sick_instance_first():

@@ -356,6 +356,11 @@ def _say(session: Session, text: str) -> None:
 
 # `alloc status`, `alloc stop` and `alloc start`: one allocation, or all of them.
 
+_HEALTH_BY_CHECKS: Final = {
+    "failing": "unhealthy",
+    "recovering": "recovering",
+    "passing": "healthy",
+}
 _READING: Final = "Error querying allocation"
 _LISTING: Final = "Error querying allocations"
 _MIB: Final = 1 << 20
@@ -512,7 +517,8 @@ def _rollout_rows(session: Session, allocation: Allocation) -> list[tuple[str, s
     if status is not None and status.canary:
         rows.append(("Canary", "true"))
     if status is not None and status.healthy is not None:
-        rows.append(("Health", "healthy" if status.healthy else "unhealthy"))
+        first = "healthy" if status.healthy else "unhealthy"
+        rows.append(("Health", _HEALTH_BY_CHECKS.get(status.checks or "", first)))
     if transition is not None and transition.migrate:
         rows.append(("Migrating", "true"))
     for name, id_ in (
