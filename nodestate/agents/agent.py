@@ -28,7 +28,7 @@ from nodestate.model.outcome import (
     NODE_SECRET_MISMATCH,
     REGISTER_SECRET_MISMATCH,
 )
-from nodestate.wire.nodes import NodeWritten
+from nodestate.wire.nodes import ClusterListed, NodeWritten
 
 WATCH_PAUSE_S: Final = 0.2
 """Least time between reads of the assignments, since changes come in bursts."""
@@ -110,18 +110,16 @@ class NodeAgent:
         self.on_answer: Callable[[NodeWritten], None] = lambda _: None
         self.on_removed: Callable[[ResponseError], None] = servers.note
         """Is told each new reason for which the removed node may not join again."""
-        self.to_own_cluster: Callable[[Link], Awaitable[Link]] | None = None
-        """Gives a link for which a cluster that the node has not joined is unreachable."""
         self.before_work: Callable[[], Awaitable[None]] | None = None
         """A node without work becomes ready only after this."""
-        self.is_twins: Callable[[Assignment], bool] = lambda _: False
+        self.is_left_to_twin: Callable[[Assignment], bool] = lambda _: False
         """Says which allocations to leave to a second agent of the node, for now."""
         self.was_gone = False
         """Whether the servers have lacked the node since it was last ready."""
         self._is_removed = False
         self._refusal = ""
         self._receipt = ""
-        self._members: set[str] = set()
+        self._cluster = ClusterListed()
         self._twin_countdown = 0
         self._beating = asyncio.Lock()
         self._listing_services = asyncio.Lock()
@@ -189,7 +187,8 @@ class NodeAgent:
     async def update(self) -> bool:
         """Register a ready node anew, and say whether that was done.
 
-        It must not bring back a node that is down, nor a driver whose ends are untold.
+        A registration says `ready`, and may say that a driver is back. Either brings new work,
+        so it must not overtake the reports of batch work that has ended meanwhile.
         """
         await self._wait_for_lost(lambda one: one.assignment.is_batch)
         if not self._is_ready or self.overdue_s > 0:
@@ -397,7 +396,11 @@ class NodeAgent:
                 return False
             except NodestateError:
                 return False  # counted by whoever asked
-        if self._is_ready and not written.heartbeat_ttl and self._communicating:
+        if (
+            status is NodeStatus.READY
+            and not written.heartbeat_ttl
+            and self._communicating
+        ):
             self._is_ready = False  # the servers have marked the node down
             self._communicating.cancel()
             return False
@@ -407,30 +410,23 @@ class NodeAgent:
             TWIN_HEARTBEATS if written.has_twin else self._twin_countdown - 1
         )
         self.registered(written)
-        if written.cluster:
-            before, self._members = self._members, set(written.cluster.addresses)
-            if before - self._members and self._communicating:
-                # A blocking query at the removed server would miss new work for a minute.
+        if cluster := written.cluster:
+            before, self._cluster = self._cluster, cluster
+            is_other = before.id not in ("", cluster.id)
+            if is_other:  # restored from a backup, so its index may be lower
+                self._index = 0
+                self._servers.end_backoffs()
+            has_lost_server = set(before.addresses) - set(cluster.addresses)
+            if (is_other or has_lost_server) and self._communicating:
+                # The blocking query that is under way would miss new work for a minute.
                 self._communicating.cancel()
         if written.register_again and status is NodeStatus.READY:
             await self._succeeds(self.register(status))
         return True
 
     def _beat(self, status: NodeStatus) -> Awaitable[NodeWritten]:
-        is_ready = self._is_ready and status is NodeStatus.READY
-        node = replace(self.identity, receipt=self._receipt, is_ready=is_ready)
-
-        async def beat(link: Link) -> NodeWritten:
-            try:
-                return await link.heartbeat(node, status)
-            except ResponseError as error:
-                is_refusal = error.status == 403 and _says_gone(error)
-                if not (is_refusal and self.to_own_cluster):
-                    raise
-            # An empty cluster that waits for its restore refuses every node. That is silence.
-            return await (await self.to_own_cluster(link)).heartbeat(node, status)
-
-        return self._ask(beat)
+        node = replace(self.identity, receipt=self._receipt)
+        return self._ask(lambda link: link.heartbeat(node, status))
 
     async def _join_again(self, gone: NodestateError) -> bool:
         """Register a node that is gone, or else drop its work; return whether either was done."""
@@ -518,7 +514,7 @@ class NodeAgent:
             gone = [id_ for id_ in self.machines if id_ not in listed]
         for id_, assignment in listed.items():
             machine = self.machines.get(id_)
-            if machine is None and self.is_twins(assignment):
+            if machine is None and self.is_left_to_twin(assignment):
                 self._cursor = ""  # so that the next listing has it again
                 continue
             # Work that was lost when first seen has never begun; a restore may bring it back.

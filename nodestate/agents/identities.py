@@ -63,8 +63,6 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     """Set for a node that is registered already, and whose record is to stay as it is."""
     receipt: str = ""
     """Only in a heartbeat: the leader's receipt for the heartbeat before."""
-    is_ready: bool = False
-    """Only in a heartbeat: the agent takes the node for ready, and asks for no change."""
 
     def registration(self, status: str, now_ns: int = 0) -> dict[str, Any]:
         """Return the registration body, with `now_ns` as the drivers' update time."""

@@ -14,7 +14,7 @@ from nodestate.client import Client, Query
 from nodestate.client.decoding import decode_answer
 from nodestate.client.transport import IS_FOR_ANY_CLUSTER, Reply
 from nodestate.errors import OtherClusterError, ResponseError, is_temporary
-from nodestate.model.node import Condition
+from nodestate.model.node import Condition, NodeStatus
 from nodestate.model.service import ServiceInstance
 from nodestate.ports import AgentSocket
 from nodestate.wire.nodes import NodeWritten
@@ -63,11 +63,7 @@ class Link(Protocol):
 
 
 class HttpLink:
-    """A `Link` over the HTTP API.
-
-    After `client.stay_with`, any other cluster is unreachable: an empty one would have all
-    work stopped. It may answer only if it knows the node's secret or made its join token.
-    """
+    """A `Link` over the HTTP API."""
 
     address = ""
 
@@ -76,10 +72,20 @@ class HttpLink:
     ) -> None:
         """Take the join secret, or a function that is asked at each registration."""
         self.address = client.addresses[0]
-        self.client = client
+        self._client = client
         self._agents = client.agents
         self._nodes = client.nodes
         self._join_secret = join_secret
+        self._is_new_address = False
+
+    def stay_with(self, cluster_id: str, *, is_new_address: bool = False) -> None:
+        """Take any other cluster for unreachable: an empty one would have all work stopped.
+
+        Another cluster may still accept the node by its secret or by a join token. At an
+        address that the operator has changed, it may accept the node without either.
+        """
+        self._client.stay_with(cluster_id)
+        self._is_new_address = is_new_address
 
     async def register(self, node: Identity, status: str, now_ns: int) -> NodeWritten:
         given, body = self._join_secret, node.registration(status, now_ns)
@@ -87,18 +93,21 @@ class HttpLink:
         try:
             return await self._agents.register(body, join_secret=secret)
         except OtherClusterError as other:
-            with _asking_all_the_same(other):
-                if not secret:  # without ACLs, any cluster would take the registration
+            with _asking_any_cluster(other):
+                if not (secret or self._is_new_address):
+                    # Without ACLs any cluster takes a registration, but not a heartbeat.
                     await self._agents.heartbeat(node.node_id, node.secret_id, status)
                 return await self._agents.register(body, join_secret=secret)
 
     async def heartbeat(self, node: Identity, status: str) -> NodeWritten:
         said = node.node_id, node.secret_id, status, node.receipt
-        beat = partial(self._agents.heartbeat, *said, if_ready=node.is_ready)
+        beat = partial(
+            self._agents.heartbeat, *said, unless_down=status == NodeStatus.READY
+        )
         try:
             return await beat()
         except OtherClusterError as other:
-            with _asking_all_the_same(other):
+            with _asking_any_cluster(other):
                 return await beat()
 
     async def pull(
@@ -232,7 +241,7 @@ class HttpLink:
 
 
 @contextmanager
-def _asking_all_the_same(other: OtherClusterError) -> Iterator[None]:
+def _asking_any_cluster(other: OtherClusterError) -> Iterator[None]:
     """Let another cluster answer. Its refusal says nothing about the node."""
     token = IS_FOR_ANY_CLUSTER.set(True)
     try:

@@ -118,6 +118,11 @@ class Servers(Generic[C]):
         if self._on_error is not None:
             self._on_error(error)
 
+    def end_backoffs(self) -> None:
+        """Forget earlier failures, whose pause could outlast a short TTL."""
+        for one in self._servers:
+            one.backoff.reset()
+
     async def pause(self, seconds: float) -> None:
         """Sleep with jitter, so that nodes do not retry in step."""
         await self._clock.sleep(seconds * (0.5 + self._ids.jitter()))

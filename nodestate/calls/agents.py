@@ -449,7 +449,7 @@ async def heartbeat(caller: Caller, sent: HeartbeatSent) -> NodeWritten:
         asked_by=ANONYMOUS,
         seed=services.ids.new_seed(),
         receipt=sent.receipt[:RECEIPT_CHARACTERS_MAX] if is_own else None,
-        if_ready=is_own and sent.if_ready,
+        unless_down=is_own and sent.unless_down,
     )
     answer = await _ask_until_answered(caller, question)
     if isinstance(answer.outcome, Refused):

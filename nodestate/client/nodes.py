@@ -438,11 +438,11 @@ class Agents(Part):
         status: str = "",
         receipt: str = "",
         *,
-        if_ready: bool = False,
+        unless_down: bool = False,
     ) -> NodeWritten:
         """Send a heartbeat, optionally with a new status and the last answer's receipt."""
         body = written_out(SecretID=secret_id, Status=status, Receipt=receipt)
-        flags = {"IfReady": True} if if_ready else {}
+        flags = {"UnlessDown": True} if unless_down else {}
         path = path_of("node", node_id, "heartbeat")
         return await self._calls.question(path, body | flags, NodeWritten)
 

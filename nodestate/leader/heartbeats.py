@@ -320,7 +320,7 @@ class Heartbeats(LeaderService):
             # A simulated agent falls silent, and nobody is to wait for its TTL.
             self._timers.start(question.key, self._term.clock.monotonic_s())
             return HeartbeatAnswer(Accepted(node_count=len(state.nodes)), ttl_ns=0)
-        if question.if_ready:
+        if question.unless_down and (node.is_silent or question.key in self._proposed):
             # Its agent must first report what has ended, or that work would run again.
             return HeartbeatAnswer(Accepted(node_count=len(state.nodes)), ttl_ns=0)
         return await self._write_status(question, _wanted_status(node, question.status))

@@ -227,7 +227,7 @@ class Heartbeat(msgspec.Struct, frozen=True, gc=False, kw_only=True, tag="heartb
     seed: bytes
     receipt: str | None = None
     """As in `leader.twins`; `None` for an agent that keeps no receipts."""
-    if_ready: bool = False
+    unless_down: bool = False
 
 
 class StartTimers(msgspec.Struct, frozen=True, gc=False, tag="start_timers"):

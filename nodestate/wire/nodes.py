@@ -261,14 +261,14 @@ class EligibilitySent(Handwritten, frozen=True, kw_only=True):
 class HeartbeatSent(Handwritten, frozen=True, kw_only=True):
     """An agent's heartbeat, optionally with a new status for its node.
 
-    With `IfReady`, a node that is not ready stays as it is, and gets a TTL of 0.
+    With `UnlessDown`, a node that is down or disconnected stays so, and gets a TTL of 0.
     """
 
     node_id: str = ""
     secret_id: str = ""
     status: str = ""
     receipt: str = ""
-    if_ready: bool = False
+    unless_down: bool = False
 
 
 class TaskTokensAsked(Record, frozen=True, kw_only=True):

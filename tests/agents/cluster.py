@@ -123,11 +123,14 @@ class FakeClient:
         return written
 
     async def heartbeat(
-        self, node_id, secret_id, status="", receipt="", if_ready=False
+        self, node_id, secret_id, status="", receipt="", unless_down=False
     ):
         self._ask()
         self._check(node_id, secret_id)
-        if if_ready and self.cluster.statuses.get(node_id, "ready") != "ready":
+        if unless_down and self.cluster.statuses.get(node_id) in (
+            "down",
+            "disconnected",
+        ):
             return NodeWritten()
         now_s = self.cluster.clock.monotonic_s()
         self.cluster.heartbeats.append((now_s, node_id, status))

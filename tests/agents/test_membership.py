@@ -10,11 +10,12 @@ from nodestate.agents.host.health.conditions import FIRST_RESULTS_S_MAX
 from nodestate.agents.host.health.node_checks import HEALTHY, Verdict, command_check
 from nodestate.agents.host.known_servers import FILE
 from nodestate.agents.links import HttpLink
-from nodestate.errors import ResponseError
+from nodestate.client.transport import IS_FOR_ANY_CLUSTER
+from nodestate.errors import OtherClusterError, ResponseError
 from nodestate.model.outcome import NODE_SECRET_MISMATCH
 from nodestate.wire.nodes import ClusterListed
 from tests.agents.assigned import ALLOCATION_ID, SECOND
-from tests.agents.cluster import FakeClient, FakeCluster, unreachable
+from tests.agents.cluster import FakeClient, FakeCluster
 from tests.agents.virtual import task, virtual
 
 
@@ -174,22 +175,50 @@ async def test_a_blocking_query_at_a_removed_server_is_not_waited_for(node):
     assert node.status() == "running"
 
 
+@virtual
+async def test_a_cluster_restored_with_a_lower_index_is_read_at_once(node):
+    node.cluster.heartbeat_fields["cluster"] = ClusterListed(id="ours")
+    node.cluster.index = 1_000
+    await node.at(12)
+    node.cluster.heartbeat_fields["cluster"] = ClusterListed(id="restored")
+    node.cluster.index = 10
+    node.add("service", task())
+    await node.at(25)
+
+    assert node.status() == "running"
+
+
+@virtual
+async def test_refusals_before_a_restore_delay_no_call_after_it(node):
+    node.cluster.heartbeat_fields["cluster"] = ClusterListed(id="ours")
+    await node.at(12)
+    heartbeat, servers = node.client.heartbeat, node.agent._agent._servers
+
+    async def after_a_refused_read(*sent, **options):
+        node.client.heartbeat = heartbeat
+        servers._servers[0].backoff.due_s = node.cluster.clock.monotonic_s() + 99
+        node.cluster.heartbeat_fields["cluster"] = ClusterListed(id="restored")
+        node.cluster.heartbeats.clear()
+        return await heartbeat(*sent, **options)
+
+    node.client.heartbeat = after_a_refused_read
+    await node.at(32)
+
+    assert len(node.cluster.heartbeats) > 1
+
+
 @pytest.mark.parametrize("is_restarted", [False, True])
 @pytest.mark.parametrize("refuser", ["ours", "empty"])
 @virtual
 async def test_only_the_cluster_that_a_node_has_joined_removes_it(
     node, refuser, is_restarted
 ):
-    async def connect(address, cluster_id):
-        client = FakeClient(node.cluster, address)
-        client.error = None if cluster_id == refuser else unreachable()
-        return HttpLink(client)
-
     def refuse(*_):
+        if node.client.joined_id not in ("", refuser) and not IS_FOR_ANY_CLUSTER.get():
+            raise OtherClusterError("another cluster")
         raise ResponseError(403, NODE_SECRET_MISMATCH)
 
     node.cluster.heartbeat_fields["cluster"] = ClusterListed(id="ours")
-    node.options["connect"] = connect
     node.start()
     node.add("service", task())
     await node.at(2)

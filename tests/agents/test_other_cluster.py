@@ -1,5 +1,6 @@
 """A node's calls to its servers' address, when another cluster answers there."""
 
+import json
 from types import SimpleNamespace
 
 import pytest
@@ -8,10 +9,9 @@ from nodestate.agents.host.known_servers import KnownServers
 from nodestate.agents.identities import Identity
 from nodestate.agents.links import HttpLink
 from nodestate.client import ONCE, Client
-from nodestate.errors import UnreachableError
+from nodestate.errors import ResponseError, UnreachableError
 from nodestate.jobspec.agent_support import OWN_BUILD
 from nodestate.wire.nodes import ClusterListed, NodeWritten
-from tests.agents.cluster import FakeClient
 from tests.api.conftest import NODE_ID, SECRET
 from tests.api.leading import leading_api
 from tests.build import node_body
@@ -82,18 +82,31 @@ async def test_only_its_own_join_token_takes_a_node_into_another_cluster():
     assert written.cluster.id == "other"
 
 
-@pytest.mark.parametrize(
-    ("node_id", "given", "is_bound"),
-    [(NODE_ID, "old", True), (NODE_ID, "new", False), ("new", "old", False)],
-)
-async def test_the_next_agent_of_the_node_stays_with_its_cluster_at_the_old_address(
-    node_id, given, is_bound
+@pytest.mark.parametrize("has_acls", [False, True])
+@pytest.mark.parametrize("changed", ["", "node", "address"])
+async def test_the_next_agent_joins_an_open_cluster_only_as_a_new_node_or_at_a_new_address(
+    changed, has_acls
 ):
-    kept = b'{"node_id": "%s", "given": ["old", "older"], "cluster": {}, "joined_id": "ours"}'
-    store = SimpleNamespace(read=lambda _: kept % NODE_ID.encode())
-    client = FakeClient(None, given)
-    machine = SimpleNamespace(store=store, node_id=node_id)
+    async with (
+        leading_api(acl_enabled=has_acls) as api,
+        Client(f"127.0.0.1:{api.port}", retries=ONCE) as client,
+    ):
+        api.admin.cluster_id = "other"
+        link = HttpLink(client)
+        kept = {
+            "node_id": "old" if changed == "node" else NODE_ID,
+            "given": ["old" if changed == "address" else link.address, "older"],
+            "cluster": {},
+            "joined_id": "ours",
+        }
+        store = SimpleNamespace(read=lambda _: json.dumps(kept).encode())
+        machine = SimpleNamespace(store=store, node_id=NODE_ID)
+        await KnownServers([link], None, machine, learns=False).load()
 
-    await KnownServers([HttpLink(client)], None, machine, learns=False).load()
-
-    assert getattr(client, "joined_id", "") == ("ours" if is_bound else "")
+        if changed and not has_acls:
+            assert (await CALLS["register"](link)).cluster.id == "other"
+        else:
+            with pytest.raises(
+                ResponseError if changed == "node" else UnreachableError
+            ):
+                await CALLS["register"](link)

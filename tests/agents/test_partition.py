@@ -43,6 +43,33 @@ async def test_a_node_is_ready_again_only_after_it_has_told_what_ended(node, bac
 
 
 @virtual
+async def test_a_second_partition_does_not_let_ready_overtake_the_report(node):
+    node.add("batch", task("run_s=20"))
+    await node.at(2)
+    statuses, report = statuses_at_the_report(node), node.client.report
+
+    def cut_off_at_the_report(*sent):
+        node.client.report = report
+        node.cut_off()
+        return report(*sent)
+
+    node.cut_off()
+    await node.at(30)
+    node.cluster.statuses[node.id] = "down"
+    node.update(client_status="lost", desired_status="stop")
+    node.client.report = cut_off_at_the_report
+    node.reconnect()
+    await node.at(200)
+    assert not statuses
+    node.cluster.statuses[node.id] = "down"
+    node.reconnect()
+    await node.at(240)
+
+    assert statuses[0] == "initializing"
+    assert node.cluster.statuses[node.id] == "ready"
+
+
+@virtual
 async def test_an_overdue_node_that_is_still_ready_changes_no_status(node):
     node.add("batch", task())
     await node.at(2)

@@ -607,12 +607,26 @@ async def test_a_receipt_of_another_leader_proves_nothing(services, timer, recei
 
 
 @pytest.mark.parametrize("is_down", [False, True])
-async def test_a_heartbeat_if_ready_brings_no_node_back(
+async def test_a_heartbeat_unless_down_brings_no_node_back(
     world, services, timer, is_down
 ):
     await world.clock.step(OWN_S + 1 if is_down else 1)
 
-    answer = await ask(services, replace(heartbeat_of(1), if_ready=True))
+    answer = await ask(services, replace(heartbeat_of(1), unless_down=True))
 
     assert (answer.ttl_ns == 0, world.down() == {1}) == (is_down, is_down)
     assert not world.proposed(UpdateNodeStatus)
+
+
+@pytest.mark.parametrize("is_marked", [False, True])
+async def test_unless_down_makes_a_node_ready_that_is_not_being_marked_down(
+    world, services, timer, is_marked
+):
+    await ask(services, heartbeat_of(1, status=NodeStatus.INITIALIZING))
+    if is_marked:
+        services._heartbeats._proposed[key(1)] = None
+
+    answer = await ask(services, replace(heartbeat_of(1), unless_down=True))
+
+    assert (answer.ttl_ns == 0) == is_marked
+    assert (world.node(1).status is NodeStatus.READY) != is_marked

@@ -9,7 +9,7 @@ import msgspec
 import structlog
 
 from nodestate.agents.host.machine import Machine
-from nodestate.agents.links import HttpLink, Link
+from nodestate.agents.links import HttpLink
 from nodestate.config.settings import is_loopback
 from nodestate.errors import NodestateError
 from nodestate.wire.nodes import ClusterListed, NodeWritten
@@ -60,8 +60,8 @@ class KnownServers:
             )
             self._joined_id = kept.joined_id
             is_own = kept.node_id == self._machine.node_id
-            if is_own and set(kept.given) & set(self.given):
-                self._stay()
+            if is_own:
+                self._stay(is_new_address=set(kept.given).isdisjoint(self.given))
             # With other given addresses, the node may be meant for another cluster.
             if kept.given == self.given:
                 await self._link(kept.cluster)
@@ -81,15 +81,9 @@ class KnownServers:
         self._stay()
         self._heard.set()
 
-    def _stay(self) -> None:
+    def _stay(self, *, is_new_address: bool = False) -> None:
         for link in self.links[: len(self.given)]:
-            link.client.stay_with(self._joined_id)
-
-    async def to_own_cluster(self, link: Link) -> Link:
-        """Return a link to the same address on which only the node's cluster can answer."""
-        if self._connect and self._joined_id and isinstance(link, HttpLink):
-            return await self._connect(link.address, self._joined_id)
-        return link
+            link.stay_with(self._joined_id, is_new_address=is_new_address)
 
     async def run(self) -> None:
         """Follow the answers until cancelled; a failure is tried again with the next answer."""

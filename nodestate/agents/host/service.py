@@ -112,10 +112,9 @@ class HostAgent:
         )
         self._hold = ShutdownHold(links, self._agent.identity, machine.spec, clock, ids)
         self._agent.on_answer = self._hear
-        self._agent.to_own_cluster = self._known.to_own_cluster
         self._agent.on_removed = self._say_removed
         self._agent.before_work = self._before_work
-        self._agent.is_twins = self._is_twins
+        self._agent.is_left_to_twin = self._is_left_to_twin
         self._strays = Strays(machine, self._running.__contains__)
         self._collector = Collector(
             machine, self._agent, self.allocations, self._running
@@ -213,6 +212,7 @@ class HostAgent:
     async def _until_ended(
         self, tasks: Sequence[asyncio.Task[None]], wait_s_max: float = math.inf
     ) -> None:
+        """Wait for the tasks of allocations, and cancel those that need a silent driver."""
         until_s = self._clock.monotonic_s() + wait_s_max
         while not all(x.done() for x in tasks) and self._clock.monotonic_s() < until_s:
             await asyncio.wait(tasks, timeout=min(wait_s_max, SILENT_DRIVER_S_MAX))
@@ -224,7 +224,8 @@ class HostAgent:
                     log.warning("tasks left to a silent driver", allocation=id_)
 
     async def _tell_end(self, *, keeps_tasks: bool) -> None:
-        agent = self._agent  # the node of a twin lives on
+        agent = self._agent
+        # A second agent of the node may go on, and must not find the node marked down.
         if self._registered is None or agent.is_removed or agent.is_suspected_twin:
             return
         try:
@@ -377,8 +378,8 @@ class HostAgent:
                 self._left[id_] = Recorder(record, file, self._clock)
         self._agent.resume([one.record.assignment for one in self._left.values()])
 
-    def _is_twins(self, assignment: Assignment) -> bool:
-        """Say whether it may run on the machine of which this one is a copy."""
+    def _is_left_to_twin(self, assignment: Assignment) -> bool:
+        """Say whether the allocation's ports may be on another machine with this node's id."""
         addresses = addresses_of(assignment).values()
         is_own = assignment.id in self._left or self._strays.include(assignment.id)
         if is_own or all(map(self._machine.has_address, addresses)):
