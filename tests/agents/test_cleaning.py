@@ -1,5 +1,7 @@
 """Which directories and records of finished allocations go, and which stay."""
 
+import asyncio
+
 import pytest
 
 from nodestate.agents.host import cleaning
@@ -138,6 +140,18 @@ async def test_an_end_that_the_servers_have_yet_to_date_is_the_latest(
     await node.at(11)
 
     assert node.machine.folders.ids() == [ALLOCATION_ID, IDS[2]]
+
+
+@virtual
+async def test_nothing_makes_room_that_another_removal_has_made_meanwhile(node):
+    add_finishing(node)
+    await node.at(6)
+    node.machine.folders.room, node.machine.store.delay_s_max = len(IDS) - 1, 0.1
+
+    collector = node.agent._collector
+    await asyncio.gather(collector.remove(IDS[0]), collector.make_room())
+
+    assert node.machine.folders.ids() == IDS[1:]
 
 
 @virtual

@@ -111,14 +111,13 @@ class Collector:
 
     async def make_room(self, needed_mb: int = 0, *, is_forced: bool = False) -> None:
         folders = self._machine.folders
-        if not (is_forced or folders.is_short_of_room(needed_mb)):
-            return
-        for id_ in self._finished(set(folders.ids())):
-            if is_forced or (
-                folders.is_short_of_room(needed_mb)
-                and await folders.is_worth_removing(id_)
-            ):
-                await self._remove(id_)
+
+        def is_due() -> bool:
+            return is_forced or folders.is_short_of_room(needed_mb)
+
+        for id_ in self._finished(set(folders.ids())) if is_due() else ():
+            if is_forced or (is_due() and await folders.is_worth_removing(id_)):
+                await self._remove(id_, is_due)
 
     async def remove(self, id_: str) -> None:
         """Remove one directory on request; `RpcError` says why not."""
@@ -176,9 +175,16 @@ class Collector:
             for one in records
         )
 
-    async def _remove(self, id_: str, *, has_record: bool = False) -> None:
+    async def _remove(
+        self,
+        id_: str,
+        is_due: Callable[[], bool] = lambda: True,
+        *,
+        has_record: bool = False,
+    ) -> None:
         async with self._one_removal:
-            if not self._is_finished(id_):  # a restore has brought it back
+            # A restore may have brought it back, or another removal may have made room.
+            if not (self._is_finished(id_) and is_due()):
                 return
             work, self._removed_id = self._agent.machines.get(id_), id_
             try:
