@@ -69,6 +69,8 @@ class HostJudge:
     """When the servers were last out of reach."""
     shutdown_s = math.inf
     """When the machine began to go down in order; infinite again under the next agent."""
+    _interrupted: frozenset[SimulatedRun] = frozenset()
+    """The runs that an agent was about to stop at its end; the next may go on with that."""
 
     def __init__(self, machine: SimulatedMachine, judge: Judge) -> None:
         self.machine = machine
@@ -110,7 +112,7 @@ class HostJudge:
         self._behind: set[str] = set()
         """The allocations whose records a disk has refused until their agent's end."""
         self._unrecorded: set[SimulatedRun] = set()
-        """The runs whose signal may be in no record, for that reason."""
+        """The runs whose signal may be in no record, for that reason or for damage."""
         self._final: set[SimulatedRun] = set()
         """The runs after which a synced record has their task as dead."""
         self._may_repeat: set[SimulatedRun] = set()
@@ -245,6 +247,7 @@ class HostJudge:
         # An agent that ends its tasks, or whose node is gone, waits for no failing disk.
         is_leaving = self._is_told_to_stop and not self._given.keeps_tasks
         is_leaving |= self.is_going_down
+        self._interrupted |= set(self.machine.alive() if is_leaving else ())
         for key, run in list(self._ended.items()):
             file = RecordFile(self._given, run.allocation_id)
             record = Context().run(file.load, now_on(self.machine.clock))
@@ -294,6 +297,7 @@ class HostJudge:
         self.note(f"{name} is damaged")
         self._forget_ends(id_ := name.removeprefix(f"{FOLDER}/"))
         self._uncounted.add(id_)
+        self._unrecorded.update(x for x in self._signalled_s if x.key[0] == id_)
 
     def on_run_lost(self, run: SimulatedRun) -> None:
         self._without_files.add(run)
@@ -482,7 +486,7 @@ class HostJudge:
         group, runs = self._groups[id_][-1], self.runs(id_)
         if (
             id_ in self._ever_unwanted
-            or run in self._restarted | self._without_files
+            or run in self._restarted | self._without_files | self._interrupted
             or run in self._may_repeat
             or self._may_time_out(id_)
         ):
