@@ -188,7 +188,8 @@ def drops_work_that_had_to_wait_for_room(patch: Patches) -> None:
 @flaw(ONCE, AGENTS, 0)
 def repeats_work_that_finished_as_it_was_moved(patch: Patches) -> None:
     """A waiting replacement starts although its predecessor has done the work."""
-    patch.put(waits, "_spared", lambda *_: [])
+    for module in (waits, reconcile):
+        patch.put(module, "has_done_its_work", lambda *_: False)
 
 
 @flaw(STICKY, AGENTS, 0)
