@@ -224,13 +224,10 @@ class Census:
         self.deployment = deployment
         self.done: Counter[str] = Counter()
         self.available: Counter[str] = Counter()
-        """Healthy both by the first verdict and now: a promotion stops the old ones."""
         for one, count in state.headcount(deployment.job_key):
             if _is_awaited(deployment, one):
                 self.done[one.task_group] += count * is_done(one)
-                self.available[one.task_group] += count * (
-                    is_deployed(state, one) and not is_ailing(one)
-                )
+                self.available[one.task_group] += count * is_deployed(state, one)
 
     def awaited(self, is_wanted: Callable[[Allocation], bool]) -> list[Allocation]:
         """Return some of those that the deployment counts on, judging them by samples."""
@@ -593,7 +590,9 @@ def next_step(state: State, census: Census, cause: Cause) -> list[Event]:
     deadlines = census.deadlines()
     if any(due_ns <= cause.at_ns for due_ns in deadlines.values()):
         return _fail(state, deployment, FAILED_DEADLINE, deadlines, cause)
-    if deployment.status == DEPLOYMENT_RUNNING and deployment.is_auto_promoted:
+    is_due = deployment.status == DEPLOYMENT_RUNNING and deployment.is_auto_promoted
+    # A promotion stops the old allocations. Only an operator may do that for a sick canary.
+    if is_due and not census.awaited(lambda one: is_canary(one) and is_ailing(one)):
         promoted = _promote(state, census, sorted(deployment.task_groups), cause)
         if not isinstance(promoted, Refused):
             return promoted

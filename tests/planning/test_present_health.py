@@ -6,7 +6,11 @@ from msgspec.structs import replace
 
 from nodestate.fsm.availability import health_now, health_of
 from nodestate.model.allocation import DeploymentStatus, Standing
-from nodestate.model.command import MarkAllocations, SetAllocationHealth
+from nodestate.model.command import (
+    MarkAllocations,
+    PromoteDeployment,
+    SetAllocationHealth,
+)
 from nodestate.model.job import JobType
 from nodestate.model.versions import LATEST_VERSION, PRESENT_HEALTH_VERSION
 from nodestate.planning import roster
@@ -365,8 +369,17 @@ def test_a_canary_is_promoted_only_while_its_checks_pass(checks):
     (canary,) = cluster.register(web("new", update=update)).lead().unjudged()
 
     assert cluster.judge(canary).tell(checks, canary).stopped() == []
-    assert cluster.waits() == "health"
+    assert cluster.waits() == "promotion"
     assert cluster.tell(PASSING, canary).stopped() == [0]
+
+
+def test_an_operator_can_promote_a_canary_whose_checks_fail():
+    cluster = Checked(web())
+    (canary,) = cluster.register(web("new", update={"canary": 1})).lead().unjudged()
+
+    cluster.judge(canary).tell(FAILING, canary).ask(PromoteDeployment, is_all=True)
+
+    assert cluster.progress.promoted
 
 
 def test_a_system_update_replaces_the_sick_instance_first():
