@@ -3,6 +3,9 @@
 The instance is found by name, since a job that is stopped and run again links nothing. The
 wait is part of the allocation, and ends in the entry that ends the allocation waited for.
 A wait may have a limit, which the agent counts down: no server has a timer for it.
+
+A change of the wait must not raise `alloc_modify_index`. Nomad's agent would fetch the
+allocation again just as its tasks start, miss that start, and never report it healthy.
 """
 
 from collections.abc import Mapping, Sequence
@@ -63,7 +66,7 @@ def with_waits(
         one.id: replace(changed, modify_index=index, modify_time=at_ns)
         for namesakes in instances.values()
         for one in namesakes.values()
-        if one.waits_for or one.id not in state.allocations
+        if one.waits_for or (len(namesakes) > 1 and one.id not in state.allocations)
         if (changed := _followed(state, one, namesakes, index, at_ns))
     }
     if not written:
@@ -106,9 +109,7 @@ def _followed(
             return None
     waits = (_wait_for(state, other, one, at_ns) for other in namesakes.values())
     wait = max(filter(None, waits), key=_length_ns, default=UNSET)
-    if wait == known:
-        return None
-    return replace(one, waits_for=wait, alloc_modify_index=index)
+    return None if wait == known else replace(one, waits_for=wait)
 
 
 def _ends_now(state: State, written: Allocation) -> bool:
@@ -182,7 +183,6 @@ def decide_start_allocation(
         one,
         waits_for=replace(wait, limit=0),
         modify_index=index,
-        alloc_modify_index=index,
         modify_time=command.at_ns,
     )
     events: list[Event] = [AllocationUpdated(freed)]

@@ -37,7 +37,7 @@ JOBS_KEPT_MAX: Final = 64
 
 _NOT_IN_NOMAD: Final = (
     "JobType", "JobPriority", "NodeKey", "JobCreateIndex", "JobVersion", "JobModifyIndex",
-    "ConfirmedRestore",
+    "ConfirmedRestore", "WaitsFor",
 )  # fmt: skip
 
 

@@ -64,7 +64,8 @@ def test_a_single_writer_waits_until_its_predecessor_has_ended(replace_it, field
     assert site.new.waits_for == site.wait_of(None)
 
     site.report(site.old, client_status="complete")
-    assert (site.new.waits_for, site.new.alloc_modify_index) == (UNSET, site.index)
+    assert (site.new.waits_for, site.new.modify_index) == (UNSET, site.index)
+    assert site.new.alloc_modify_index == site.new.create_index
 
 
 def test_older_servers_let_nothing_wait():
@@ -143,7 +144,6 @@ def test_news_of_a_stop_under_way_does_not_begin_the_wait_anew():
     site.report(site.new, client_status="pending", client_description="waiting")
 
     assert site.new.waits_for == before.waits_for
-    assert site.new.alloc_modify_index == before.alloc_modify_index
 
 
 def test_a_canary_waits_for_nothing():
@@ -267,7 +267,8 @@ def test_an_operator_frees_the_replacement_of_a_stop_that_hangs():
     start(site, site.new.id)
 
     assert site.new.waits_for == site.wait_of(0)
-    assert site.new.alloc_modify_index == site.old.modify_index == site.index
+    assert site.new.modify_index == site.old.modify_index == site.index
+    assert site.new.alloc_modify_index == site.new.create_index
     assert wait_end_ns(site.state, site.old.id) == 0
     assert site.miss(1).lead().new.waits_for == site.wait_of(0)
 

@@ -145,6 +145,7 @@ async def test_an_agent_waits_for_a_single_writer_until_an_operator_frees_it(ser
     await api.put(f"/v1/allocation/{id_}/start")
     after = await agent.call("Alloc.GetAlloc", AllocID=old_id)
 
+    assert "WaitsFor" not in pulled  # no news of it would follow
     assert pulled["PreviousAllocation"] == before["Alloc"]["ID"] == old_id
     assert (after["Alloc"], after["Index"] > before["Index"]) == (None, True)
 
