@@ -7,6 +7,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from nodestate.fsm.availability import (
+    NodeView,
     is_ailing,
     is_available,
     is_canary,
@@ -162,6 +163,10 @@ def _awaits_node(state: State, one: Allocation) -> bool:
     return state.version >= REBOOTS_VERSION and is_away and one.client_status == PENDING
 
 
+def _is_judged_and_up(view: NodeView, one: Allocation) -> bool:
+    return is_settled(one) and host_of(view.node(one.node_key)) is not Host.GONE
+
+
 def move_limit(state: State, job: Job, group: TaskGroup) -> MoveLimit:
     """In a group with rolling updates, whatever does not serve uses up the budget."""
     if group.migrate is None:
@@ -180,10 +185,9 @@ def move_limit(state: State, job: Job, group: TaskGroup) -> MoveLimit:
     # instance down. Such moves wait only for the verdicts on earlier replacements: without
     # that, a check that fails everywhere for a moment would stop the whole group.
     harmless = NO_BUDGET
-    if state.version >= PRESENT_HEALTH_VERSION:
-        harmless = limit - unavailable_count(
-            state, group, headcount, lambda _, one: is_settled(one)
-        )
+    members = (one for one, _ in headcount if one.task_group == group.name)
+    if any(is_ailing(one) and not one.is_terminal for one in members):
+        harmless = limit - unavailable_count(state, group, headcount, _is_judged_and_up)
     # An allocation whose copy has started first is one too many until it has ended.
     if extra_count := sum(
         count

@@ -247,15 +247,14 @@ def test_a_sick_instance_holds_up_no_drain_that_starts_first():
     assert cluster.rest().stopped() == [0, 1]
 
 
-@pytest.mark.parametrize(
-    ("version", "copies"),
-    [(PRESENT_HEALTH_VERSION - 1, 0), (PRESENT_HEALTH_VERSION, 1)],
-)
-def test_an_instance_that_never_passed_holds_up_no_copy(version, copies):
-    cluster = Checked(web(count=2), here=1, version=version)
-    cluster.judge(cluster.first[1], is_healthy=False)
+@pytest.mark.parametrize("is_any_ailing", [False, True])
+def test_instances_on_a_node_that_is_gone_hold_up_a_copy(is_any_ailing):
+    cluster = Checked(web(count=3), here=2)
+    if is_any_ailing:
+        cluster.tell(RECOVERING, cluster.first[0])
+    cluster.purge(home(cluster.first[2])).drain(0, start_first=True).move()
 
-    assert len(cluster.drain(0, start_first=True).lead().unjudged()) == copies
+    assert [one for one in cluster.live() if one.is_migrating] == []
 
 
 @pytest.mark.parametrize("is_first", [False, True])
