@@ -117,13 +117,15 @@ class ReconcilerInput(NamedTuple):
         return stopped_by_agent_at_ns(lost, self.view.job_of(lost), self.now_ns)
 
     def runs_beside_copy(self, marked: Allocation) -> bool:
-        """Say whether it is outgoing, its node is up, and the job still allows two copies."""
+        """Say whether it is outgoing, its node is up, and a copy is still asked for."""
         node = self.view.node(marked.node_key) if marked.is_outgoing else None
         # A node that was purged comes back without its drain.
-        if self.job is None or node is None or node.is_silent or not node.is_draining:
+        drain = None if node is None or node.is_silent else node.drain_strategy
+        if self.job is None or drain is None:
             return False
         running = self.view.job_of(marked) or self.job
-        return starts_first(self.job, running, marked.task_group, is_asked=True)
+        is_asked = drain.start_first is True
+        return starts_first(self.job, running, marked.task_group, is_asked=is_asked)
 
     def needs_room_to_move(self, one: Allocation) -> bool:
         """Say whether only its node's shutdown asks for the move."""

@@ -41,6 +41,15 @@ def test_a_drain_sent_again_without_start_first_stops_first(
     assert len(cluster.unjudged()) == others
 
 
+@pytest.mark.parametrize(("is_asked", "waits"), [(UNSET, False), (True, True)])
+def test_a_job_that_no_longer_asks_to_start_first_stops_first(is_asked, waits):
+    cluster = Moving(web(wish=True)).drain(0, start_first=is_asked).lead()
+
+    cluster.register(web()).lead()
+
+    assert (cluster.old.is_outgoing, cluster.old.is_terminal) == (waits, not waits)
+
+
 def test_a_hold_sent_again_without_start_first_stops_first():
     cluster = hold(Moving(others=0), FIRST)
 
