@@ -59,10 +59,12 @@ from nodestate.model.event import (
 from nodestate.model.job import Job, version_key
 from nodestate.model.node import ELIGIBLE, Node, NodeKey, NodeStatus
 from nodestate.model.outcome import PLAN_IS_OLD, Accepted, RefusalCode, Refused
+from nodestate.model.settings import VERSION
 from nodestate.model.versions import (
     DEVICE_IDS_VERSION,
     DEVICES_VERSION,
     HELD_PORTS_VERSION,
+    RAISED_PLANS_VERSION,
 )
 
 NO_NODE: Final = "node does not exist"
@@ -89,13 +91,11 @@ def decide_apply_plan(
     ):
         return Refused(RefusalCode.CONFLICT, PLAN_IS_OLD)
     check = _Check(state, plan)
+    if _is_outdated(state, plan, index):
+        check.drop_everything()
+        result = PlanResult(dropped=tuple(sorted(check.dropped)), refresh_index=index)
+        return Decision([], Accepted(plan=result))
     if plan.rollout is not None:
-        if is_stale(state, plan.rollout):
-            check.drop_everything()
-            result = PlanResult(
-                dropped=tuple(sorted(check.dropped)), refresh_index=index
-            )
-            return Decision([], Accepted(plan=result))
         check.dropped |= dict.fromkeys(over_budget(state, plan.rollout, check.stops))
     check.settle()
     # After a handover or a cancel, the plan might stop what is left of the pair.
@@ -105,6 +105,15 @@ def decide_apply_plan(
         check.drop_everything()
     events, result = _PlanEvents(state, check, command, index).carry_out(evaluation)
     return Decision(events, Accepted(plan=result))
+
+
+def _is_outdated(state: State, plan: Plan, index: int) -> bool:
+    if plan.rollout is not None:
+        return is_stale(state, plan.rollout)
+    if state.version < RAISED_PLANS_VERSION or not plan.stops:
+        return False
+    # A new cluster begins without deployments, and would update a whole group at once.
+    return 0 < plan.snapshot_index < state.settings[VERSION].modify_index < index
 
 
 class _Check:

@@ -134,6 +134,8 @@ REBOOTS_VERSION: Final = 8
 """A shutdown moves only stateless work that has room; the rest waits for the node."""
 PRESENT_HEALTH_VERSION: Final = 8
 """Adds how an allocation's checks stand after its first verdict; drains and updates go by it."""
+RAISED_PLANS_VERSION: Final = 8
+"""A plan with stops is made again if the state's version was raised since."""
 LATEST_VERSION: Final = 8
 """The newest version of the state that this code knows."""
 

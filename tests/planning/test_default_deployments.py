@@ -3,9 +3,10 @@
 import pytest
 
 from nodestate.jobspec.defaults import complete_job
-from nodestate.model.command import PauseDeployment, ScaleJob
+from nodestate.model.command import PauseDeployment, RaiseVersion, ScaleJob
 from nodestate.model.job import DEFAULT_UPDATE
 from nodestate.model.outcome import Accepted
+from nodestate.planning.scheduling import Scheduling
 from tests.build import new_state
 from tests.planning.clusters import roomy
 from tests.planning.rolling import DEADLINE_S, Rolling, running
@@ -174,3 +175,19 @@ def test_a_deployment_that_nobody_asked_for_does_not_block_scaling(block, is_acc
     outcome = cluster.ask(ScaleJob, group="web", count=6)
 
     assert isinstance(outcome, Accepted) is is_accepted
+
+
+@pytest.mark.parametrize(("version", "stopped_count"), [(7, 4), (8, 1)])
+def test_an_update_that_was_planned_before_there_were_deployments_is_paced(
+    version, stopped_count
+):
+    cluster = Rolling(new_state(version=0)).add(roomy(1))
+    cluster.register(service()).rest().register(service("new"))
+    (evaluation,) = cluster.pending()
+    early = cluster.plan(Scheduling(evaluation), evaluation)
+    cluster.accept(RaiseVersion(at_ns=cluster.now_ns, version=version))
+
+    cluster.accept(early)
+    cluster.settle()
+
+    assert sum(one.is_stopping for one in cluster.on(1)) == stopped_count
