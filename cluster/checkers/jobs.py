@@ -364,7 +364,7 @@ def unfinished(
         # A system job may stay blocked on full nodes; all other jobs have room.
         if not (one.is_terminal or (one.is_blocked and one.type.runs_on_every_node)):
             yield f"evaluation {one.id} of {one.job_id} is {one.status}"
-    yield from unfinished_deployments(state)
+    yield from unfinished_deployments(state, _crowded_out(state, nodes))
     for allocation in state.allocations.values():
         if allocation.node_key in served and _is_under_way(state, allocation):
             yield f"{allocation.name} on {allocation.node_name} is under way"
@@ -431,6 +431,19 @@ def _missing(
             case JobType.SYSBATCH:
                 if live:
                     yield f"{job.id} has {len(live)} that have not ended"
+
+
+def _crowded_out(state: State, nodes: Iterable[NodeKey]) -> set[JobKey]:
+    """Return the system jobs for which the other jobs leave too little of an open node."""
+    found = set()
+    for key in (one for one in nodes if not _why_not(state.nodes[one])):
+        live = [one for one in state.allocations_on(key) if not one.is_client_terminal]
+        for job in state.system_jobs():
+            used = _cpu(one for one in live if one.job_key != job.key)
+            wanted = sum(x.resources.cpu for one in job.task_groups for x in one.tasks)
+            if used + wanted > _room(state.nodes[key]):
+                found.add(job.key)
+    return found
 
 
 def _fits(state: State, key: NodeKey, group: TaskGroup) -> bool:

@@ -41,14 +41,21 @@ def unexplained_gaps(state: State, events: Iterable[Event]) -> Iterator[str]:
         if not all(one.is_terminal for one in state.evaluations_of(key)):
             continue  # pending, waiting for its time, or blocked for lack of room
         for group in job.task_groups:
-            for one in _unreplaced(state, job, group):
-                if not _has_reason(state, job, group, one):
-                    where = f"{one.name} on {one.node_name}"
-                    yield f"{where} is {one.client_status}, and nothing will replace it"
+            ended, missing_count = _unreplaced(state, job, group)
+            gaps = [one for one in ended if not _has_reason(state, job, group, one)]
+            # After scaling down, one with a higher number may fill an empty place.
+            for one in gaps[: max(0, missing_count - (len(ended) - len(gaps)))]:
+                where = f"{one.name} on {one.node_name}"
+                yield f"{where} is {one.client_status}, and nothing will replace it"
 
 
-def _unreplaced(state: State, job: Job, group: TaskGroup) -> list[Allocation]:
-    """Return the last allocation of each empty place, if it ended while it was wanted."""
+def _unreplaced(
+    state: State, job: Job, group: TaskGroup
+) -> tuple[list[Allocation], int]:
+    """Return the last allocation of each empty place, if it ended while it was wanted.
+
+    Also return how many allocations the group lacks.
+    """
     members = [
         one
         for one in state.allocations_of(job.key)
@@ -70,7 +77,7 @@ def _unreplaced(state: State, job: Job, group: TaskGroup) -> list[Allocation]:
         beyond = [one for one in members if one.index >= group.count and _waits(one)]
         members = [one for one in members if one.index < group.count]
     else:
-        return []
+        return [], 0
     members.sort(key=attrgetter("create_index", "create_time"))
     newest, filled = {place(one): one for one in members}, set(map(place, filling))
     ended = [one for one in newest.values() if place(one) not in filled and _waits(one)]
@@ -81,7 +88,9 @@ def _unreplaced(state: State, job: Job, group: TaskGroup) -> list[Allocation]:
         if later is not None:
             beyond.remove(later)
             ended[position] = later
-    return ended
+    if job.type.runs_on_every_node:
+        return ended, len(ended)
+    return ended, group.count - len({one.index for one in filling})
 
 
 def _waits(one: Allocation) -> bool:

@@ -1,6 +1,6 @@
 """Checks of rolling updates, entry by entry. They share no counting with the scheduler."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from typing import Final
 
 from nodestate.fsm.state import State
@@ -117,13 +117,19 @@ def _check_success(state: State, event: DeploymentPlanned) -> Iterator[str]:
             yield f"{deployment.job_id}.{name} succeeded with {up_count} of {group.desired_total}"
 
 
-def unfinished_deployments(state: State) -> Iterator[str]:
-    """Yield the active deployments, except those that say they wait for an operator."""
+def unfinished_deployments(
+    state: State, crowded_out: Container[JobKey] = ()
+) -> Iterator[str]:
+    """Yield the active deployments, except those that say they wait for an operator.
+
+    A system job that is `crowded_out` of a node waits for room until its progress deadline.
+    """
     for id_ in sorted(state.active_deployment_ids):
         deployment = state.deployments[id_]
         waits = {one.waits for one in view_deployment(state, deployment)}
         is_manual = (
             DeploymentWaits.PROMOTION in waits and not deployment.is_auto_promoted
         )
-        if not (is_manual or DeploymentWaits.RESUME in waits):
+        is_full = waits == {DeploymentWaits.ROOM} and deployment.job_key in crowded_out
+        if not (is_manual or is_full or DeploymentWaits.RESUME in waits):
             yield f"the deployment of {deployment.job_id} waits for: {', '.join(sorted(waits))}"
