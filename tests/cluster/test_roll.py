@@ -78,7 +78,7 @@ async def test_a_roll_outlasts_its_own_death_and_the_leaders(servers):
         ids=SystemIdSource(),
     )
     agents = {one.identity.name: one for one in fleet.agents}
-    judge, rebooted = Judge(), []
+    judge, rebooted, reboots = Judge(), [], []
 
     async def roll(group, count_max):
         """Run the roll until it ends, or kill it at so many reboots; return its exit code."""
@@ -92,7 +92,7 @@ async def test_a_roll_outlasts_its_own_death_and_the_leaders(servers):
             async for line in process.stdout:
                 if name := line.decode().strip().partition("| reboot ")[2]:
                     rebooted.append(name)
-                    group.create_task(reboot(agents[name]))
+                    reboots.append(group.create_task(reboot(agents[name])))
                     if len(rebooted) == NODE_COUNT // 5:
                         leader = await servers.wait_for_leader()
                         servers.processes[leader.name].kill()
@@ -113,6 +113,8 @@ async def test_a_roll_outlasts_its_own_death_and_the_leaders(servers):
         await judge.is_whole.wait()
 
         assert await roll(group, NODE_COUNT // 2) is None
+        # A roll stops rather than repeat its command on a node that is still starting.
+        await asyncio.gather(*reboots)
         assert await roll(group, 0) == 0
 
         nodes = await client.nodes.list()
