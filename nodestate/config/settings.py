@@ -341,6 +341,24 @@ class ServerConfig(
         float,
         _number("TTL that a new leader starts every node with", ge=0.1, le=86_400),
     ] = 300.0
+    short_heartbeat_ttls: Annotated[
+        bool,
+        _switch(
+            "agents that give signs of life get the TTL of a small fleet, also after an "
+            "election; off if one of the two settings for longer TTLs is written"
+        ),
+    ] = True
+    network_doubt_s: Annotated[
+        float,
+        _number(
+            "how long work is waited for when most nodes fall silent together; 0 for never",
+            ge=0,
+            le=604_800,
+        ),
+    ] = 600.0
+    network_doubt_nomad_agents: Annotated[
+        bool, _switch("also wait for the work of Nomad's agents then")
+    ] = False
     # garbage collection
     gc_interval_s: Annotated[
         float,

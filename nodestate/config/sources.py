@@ -380,6 +380,8 @@ def load_config(
         if entry.name == own_name:
             values.setdefault("peer", entry.peer)
             values.setdefault("http", entry.http)
+    if values.keys() & {"heartbeats_per_second_max", "failover_heartbeat_ttl_s"}:
+        values.setdefault("short_heartbeat_ttls", False)
     config = ServerConfig(**values)
     check_config(config, sources=sources, file_name=file_name)
     return config

@@ -14,7 +14,13 @@ from nodestate.fsm.nodes import (
 from nodestate.fsm.rules import decides
 from nodestate.fsm.state import State
 from nodestate.model.command import ConditionReport, ExpireConditions, SetConditions
-from nodestate.model.conditions import ALERTS_MAX, SERVERS_SOURCE, SUBSYSTEM, TTL_NS_MAX
+from nodestate.model.conditions import (
+    ALERTS_MAX,
+    SERVERS_SOURCE,
+    SUBSYSTEM,
+    TTL_NS_MAX,
+    UNREACHABLE,
+)
 from nodestate.model.event import Event, NodeConditionsUpdated
 from nodestate.model.node import (
     CONDITIONS_MAX,
@@ -26,7 +32,11 @@ from nodestate.model.node import (
 )
 from nodestate.model.outcome import RefusalCode, Refused
 from nodestate.model.text import Timestamp
-from nodestate.model.versions import PROTECTED_CONDITIONS_VERSION, without_newer_fields
+from nodestate.model.versions import (
+    LIVENESS_VERSION,
+    PROTECTED_CONDITIONS_VERSION,
+    without_newer_fields,
+)
 
 TOO_MANY: Final = Refused(
     RefusalCode.CONFLICT, f"node has {CONDITIONS_MAX} conditions (CONDITIONS_MAX)"
@@ -67,13 +77,16 @@ def decide_set_conditions(
                 conditions[report.name] = alerted
         elif report.healthy is not None:
             conditions[report.name] = _reported(known, report, command.at_ns)
-    while len(conditions) > CONDITIONS_MAX:
+    # The servers' verdict `unreachable` is written even if there is no room.
+    is_beyond = state.version >= LIVENESS_VERSION and UNREACHABLE in conditions
+    is_beyond = is_beyond and conditions[UNREACHABLE].source == SERVERS_SOURCE
+    while len(conditions) > CONDITIONS_MAX + is_beyond:
         # Nobody clears what alerts leave behind, and it must not keep a new trouble out.
         resolved = [(c.since.ns, c.name) for c in conditions.values() if c.alerts == {}]
         if spares_protected or not resolved:
             return TOO_MANY
         del conditions[min(resolved)[1]]
-    return _decide_written(command.key, node, conditions, command.at_ns, index)
+    return decide_written(command.key, node, conditions, command.at_ns, index)
 
 
 def _is_protected(one: Condition) -> bool:
@@ -153,11 +166,11 @@ def decide_expire_conditions(
         node = state.node(key)
         if node is not None and node.conditions:
             conditions = {name: aged(one) for name, one in node.conditions.items()}
-            decided += _decide_written(key, node, conditions, command.at_ns, index)
+            decided += decide_written(key, node, conditions, command.at_ns, index)
     return decided
 
 
-def _decide_written(
+def decide_written(
     key: NodeKey, node: Node, conditions: dict[str, Condition], at_ns: int, index: int
 ) -> list[Event]:
     known = node.conditions or {}

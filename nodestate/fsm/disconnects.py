@@ -99,8 +99,14 @@ def stopped_by_agent_at_ns(allocation: Allocation, job: Job | None, now_ns: int)
     return min(silent_since_ns + after_ns + stop_ns, TIME_NS_MAX)
 
 
+def is_left_to_doubt(allocation: Allocation, job: Job | None) -> bool:
+    """Say whether a doubt about the network covers it: a group's own block wins."""
+    group = None if job is None else job.group(allocation.task_group)
+    return group is not None and not group.has_disconnect
+
+
 def decide_silence(
-    state: State, key: NodeKey, cause: Cause
+    state: State, key: NodeKey, cause: Cause, *, is_doubted: bool = False
 ) -> tuple[NodeStatus, list[Event]]:
     """Return the status of a node that missed its heartbeat, and what follows on it."""
     status = NodeStatus.DOWN
@@ -112,9 +118,10 @@ def decide_silence(
         if allocation.is_unknown:  # since an earlier disconnect, whose time runs on
             status = NodeStatus.DISCONNECTED
             continue
-        block = disconnect_of(allocation, state.job_of(allocation))
+        job = state.job_of(allocation)
+        block = disconnect_of(allocation, job)
         timeout_id = ""
-        if block.replace:
+        if block.replace and not (is_doubted and is_left_to_doubt(allocation, job)):
             if not block.lost_after or allocation.client_status != RUNNING:
                 continue
             timeout = _timeout(allocation, block.lost_after, cause)

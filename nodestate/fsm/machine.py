@@ -20,6 +20,7 @@ from nodestate.fsm import (  # noqa: F401  importing fills `DECIDE` and `EVOLVE`
     erasures,
     foreign_agents,
     holds,
+    liveness,
     locks,
     node_pools,
     node_rules,

@@ -6,6 +6,7 @@
 from hmac import compare_digest
 from typing import Final
 
+from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from nodestate.fsm.admissions import decide_admit
@@ -28,6 +29,7 @@ from nodestate.model.command import (
     SetHold,
     UpdateNodeStatus,
 )
+from nodestate.model.encoding import TIME_NS_MAX
 from nodestate.model.event import (
     Availability,
     EvaluationCreated,
@@ -71,6 +73,7 @@ from nodestate.model.outcome import (
 from nodestate.model.text import NANOSECONDS, Timestamp
 from nodestate.model.versions import (
     DEPLOYMENTS_VERSION,
+    LIVENESS_VERSION,
     SERVICES_VERSION,
     TRUE_COUNTS_VERSION,
 )
@@ -174,7 +177,9 @@ def decide_register(
         node = _first_registered(sent, cause)
         is_of_interest = calls_for_evaluations(NodeStatus.INITIALIZING, node.status)
     else:
-        node = _registered_again(known, sent, cause)
+        node = _after_silence(
+            state, known, _registered_again(known, sent, cause), cause
+        )
         is_back = registration.is_restart or known.status is not NodeStatus.READY
         if is_back and node.holds and node.status is NodeStatus.READY:
             node = marked_ready(node, cause.entry_index)
@@ -257,10 +262,20 @@ def _registered_again(known: Node, sent: Node, cause: Cause) -> Node:
         foreign_index=known.foreign_index,
         holds=known.holds,
         conditions=known.conditions,
+        doubted_until=known.doubted_until,
         events=events,
         create_index=known.create_index,
         modify_index=cause.entry_index,
     )
+
+
+def _after_silence(state: State, known: Node, node: Node, cause: Cause) -> Node:
+    """Return the node as its agent has written it: reached again, or down for certain."""
+    if node.is_silent:
+        return replace(node, doubted_until=UNSET)
+    if known.is_silent and node.is_unreachable and state.version >= LIVENESS_VERSION:
+        return replace(node, conditions=node.conditions_with(False, cause.at_ns))
+    return node
 
 
 def _matches_differently(known: Node, node: Node) -> bool:
@@ -321,7 +336,12 @@ def decide_update_status(
 
 
 def _decide_status(
-    state: State, key: NodeKey, status: NodeStatus, cause: Cause, *events: NodeEvent
+    state: State,
+    key: NodeKey,
+    status: NodeStatus,
+    cause: Cause,
+    *events: NodeEvent,
+    doubted_until: Timestamp | UnsetType = UNSET,
 ) -> list[Event]:
     node = state.nodes[key]
     if node.status is status:
@@ -338,6 +358,9 @@ def _decide_status(
         events=add_node_events(node, *events),
         modify_index=cause.entry_index,
     )
+    updated = _after_silence(state, node, updated, cause)
+    if doubted_until is not UNSET:
+        updated = replace(updated, doubted_until=doubted_until)
     if node.holds and status is NodeStatus.READY:
         updated = marked_ready(updated, cause.entry_index)
     waiting: list[Event] = []
@@ -363,12 +386,18 @@ def decide_miss_heartbeats(
     """Mark nodes down or disconnected; one that is gone or silent already is passed over."""
     missed = cluster_event(HEARTBEAT_MISSED, command.at_ns, index)
     cause = Cause(index, command.at_ns, command.seed)
+    is_doubted = command.doubt_ns > 0 and state.version >= LIVENESS_VERSION
+    until_ns = min(command.at_ns + command.doubt_ns, TIME_NS_MAX)
+    until = Timestamp(until_ns) if is_doubted else UNSET
     decided: list[Event] = []
     for key in dict.fromkeys(command.keys):
         node = state.node(key)
         if node is not None and not node.is_silent:
-            status, on_node = decide_silence(state, key, cause)
-            decided += _decide_status(state, key, status, cause, missed) + on_node
+            status, on_node = decide_silence(state, key, cause, is_doubted=is_doubted)
+            decided += _decide_status(
+                state, key, status, cause, missed, doubted_until=until
+            )
+            decided += on_node
     return decided
 
 

@@ -172,6 +172,8 @@ class State(Tables):
     node_keys = Sorted(nodes)
     draining_keys = Subset(nodes, attrgetter("drain_strategy"))
     unhealthy_keys = Subset(nodes, lambda one: one.conditions and one.is_unhealthy)
+    doubted_keys = Subset(nodes, attrgetter("doubted_until"))
+    returned_keys = Subset(nodes, lambda one: one.doubted_until and not one.is_silent)
     condition_ends = ByEnd(nodes, _first_condition_end)
 
     node_secrets = Table[NodeKey, SecretBytes](has_index=False, order=node_keys)

@@ -41,6 +41,7 @@ from nodestate.model.versions import (
     JOB_KINDS_VERSION,
     JOIN_TOKENS_VERSION,
     LATEST_VERSION,
+    LIVENESS_VERSION,
     LOCKS_VERSION,
     NAMESPACES_VERSION,
     NODE_POOLS_VERSION,
@@ -178,6 +179,27 @@ class UpdateNodeStatus(_Command, frozen=True, kw_only=True, tag="node.status"):
 
 class MissHeartbeats(_Command, frozen=True, kw_only=True, tag="node.miss_heartbeat"):
     """Mark nodes down whose heartbeat is overdue; unknown and down nodes are skipped."""
+
+    keys: tuple[NodeKey, ...]
+    seed: bytes
+    doubt_ns: Annotated[int, Since(8, is_optional=True)] = 0
+    """If most nodes have fallen silent together: for how long their work is waited for."""
+
+
+class SuspectNodes(_Command, frozen=True, kw_only=True, tag="node.suspect"):
+    """Mark the nodes of `keys` as unreachable, and those that were `heard` as reached."""
+
+    since: ClassVar[int] = LIVENESS_VERSION
+
+    keys: tuple[NodeKey, ...]
+    heard: tuple[NodeKey, ...] = ()
+    seed: bytes
+
+
+class EndDoubt(_Command, frozen=True, kw_only=True, tag="node.end_doubt"):
+    """Wait no longer for these nodes; those that are not in doubt are skipped."""
+
+    since: ClassVar[int] = LIVENESS_VERSION
 
     keys: tuple[NodeKey, ...]
     seed: bytes
@@ -1079,6 +1101,8 @@ Command = (
     | DeleteJoinToken
     | UpdateNodeStatus
     | MissHeartbeats
+    | SuspectNodes
+    | EndDoubt
     | EmitNodeEvents
     | SetForeignIndex
     | SetDrain

@@ -8,6 +8,8 @@ from nodestate.model.text import NANOSECONDS
 SUBSYSTEM: Final = "Condition"
 """That of the node events about conditions."""
 SERVERS_SOURCE: Final = "nodestate-servers"
+UNREACHABLE: Final = "unreachable"
+NOT_HEARD: Final = "no server hears the node's agent"
 CHECKS_ATTRIBUTE: Final = "nodestate.checks"
 """The names of an agent's checks, with commas between them."""
 NAME_CHARACTERS_MAX: Final = 64

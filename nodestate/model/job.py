@@ -397,6 +397,12 @@ class TaskGroup(Record, frozen=True, kw_only=True):
     max_run_duration: Annotated[int | msgspec.UnsetType, Since(7)] = msgspec.UNSET
 
     @property
+    def has_disconnect(self) -> bool:
+        """Say whether it says, in either spelling, what happens when its node is silent."""
+        older = self.max_client_disconnect, self.stop_after_client_disconnect
+        return self.disconnect is not None or older != (None, None)
+
+    @property
     def on_disconnect(self) -> Disconnect:
         """Return the `disconnect` block, or what the two fields of Nomad 1.6 amount to."""
         return self.disconnect or Disconnect(

@@ -13,6 +13,7 @@ from typing import Annotated, Final, Literal, NewType
 
 import msgspec
 
+from nodestate.model.conditions import NOT_HEARD, SERVERS_SOURCE, UNREACHABLE
 from nodestate.model.text import NO_TIME, Timestamp, nomad_name
 from nodestate.model.versions import Since
 
@@ -401,9 +402,44 @@ class Node(Record, frozen=True, kw_only=True):
     """By name, and sorted; unset without any."""
     node_max_allocs: Annotated[int | msgspec.UnsetType, Since(7)] = msgspec.UNSET
     """The most allocations that may take room on the node; unset for no limit."""
+    shows_life: Annotated[bool | msgspec.UnsetType, Since(8, is_optional=True)] = (
+        msgspec.UNSET
+    )
+    """Only if its agent gives signs of life, and has been told a TTL that rests on them."""
+    doubted_until: Annotated[Timestamp | msgspec.UnsetType, Since(8)] = msgspec.UNSET
+    """Only if it fell silent with most other nodes: until when its work is waited for."""
 
     def condition(self, name: str) -> Condition | None:
         return self.conditions.get(name) if self.conditions else None
+
+    @property
+    def is_unreachable(self) -> bool:
+        """Say whether the servers have suspected it, and have not heard it since."""
+        known = self.conditions.get(UNREACHABLE) if self.conditions else None
+        return (
+            known is not None
+            and known.source == SERVERS_SOURCE
+            and known.status is ConditionStatus.UNHEALTHY
+        )
+
+    def conditions_with(
+        self, is_unreachable: bool, at_ns: int
+    ) -> dict[str, Condition] | msgspec.UnsetType:
+        """Return its conditions after the servers' verdict, unless another source has the name."""
+        known = self.condition(UNREACHABLE)
+        if known is not None and known.source != SERVERS_SOURCE:
+            return self.conditions
+        verdict = Condition(
+            name=UNREACHABLE,
+            healthy=not is_unreachable,
+            status=ConditionStatus.UNHEALTHY
+            if is_unreachable
+            else ConditionStatus.HEALTHY,
+            message=NOT_HEARD if is_unreachable else "",
+            source=SERVERS_SOURCE,
+            since=Timestamp(at_ns),
+        )
+        return dict(sorted({**(self.conditions or {}), UNREACHABLE: verdict}.items()))
 
     @property
     def is_unhealthy(self) -> bool:

@@ -136,6 +136,8 @@ PRESENT_HEALTH_VERSION: Final = 8
 """Adds how an allocation's checks stand after its first verdict; drains and updates go by it."""
 RAISED_PLANS_VERSION: Final = 8
 """A plan with stops is made again if the state's version was raised since."""
+LIVENESS_VERSION: Final = 8
+"""Adds the servers' condition `unreachable`, the doubt about the network, and short TTLs."""
 LATEST_VERSION: Final = 8
 """The newest version of the state that this code knows."""
 

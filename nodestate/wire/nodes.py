@@ -109,6 +109,7 @@ class NodeWritten(Record, frozen=True, kw_only=True):
     has `RegisterAgain` if the node lists the feature `identity`, but would get no tokens.
     nodestate's own agent also gets `Cluster`, a `Receipt` to send with its next heartbeat,
     `HasShutdownHold`, and `HasTwin` if the receipts prove that the node has a second agent.
+    With `CheckInTTL`, signs of life can stand in for heartbeats for that long.
     """
 
     eval_create_index: int = 0
@@ -130,6 +131,7 @@ class NodeWritten(Record, frozen=True, kw_only=True):
     receipt: str | msgspec.UnsetType = msgspec.UNSET
     has_shutdown_hold: bool | msgspec.UnsetType = msgspec.UNSET
     has_twin: bool | msgspec.UnsetType = msgspec.UNSET
+    check_in_ttl: int | msgspec.UnsetType = msgspec.UNSET
 
 
 class NodeRegistered(NodeWritten, frozen=True, kw_only=True):
@@ -262,6 +264,7 @@ class HeartbeatSent(Handwritten, frozen=True, kw_only=True):
     """An agent's heartbeat, optionally with a new status for its node.
 
     With `UnlessDown`, a node that is down or disconnected stays so, and gets a TTL of 0.
+    `HasSocket` promises signs of life, and `Restarts` announces a silence.
     """
 
     node_id: str = ""
@@ -269,6 +272,8 @@ class HeartbeatSent(Handwritten, frozen=True, kw_only=True):
     status: str = ""
     receipt: str = ""
     unless_down: bool = False
+    has_socket: bool = False
+    restarts: bool = False
 
 
 class TaskTokensAsked(Record, frozen=True, kw_only=True):

@@ -135,6 +135,8 @@ def test_every_setting_can_be_set_by_the_environment(setting):
         "audit_enforced": "true",
         "join": "true",
         "history_enabled": "false",
+        "short_heartbeat_ttls": "false",
+        "network_doubt_nomad_agents": "true",
         "backup_public_keys": "age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p",
     }
     default = getattr(ServerConfig(), setting)
@@ -151,9 +153,18 @@ def test_every_setting_can_be_set_by_the_environment(setting):
     if setting not in {"servers", "http"}:
         others = {name: getattr(config, name) for name in SETTINGS if name != setting}
         defaults = {name: getattr(ServerConfig(), name) for name in others}
+        if setting in {"heartbeats_per_second_max", "failover_heartbeat_ttl_s"}:
+            defaults["short_heartbeat_ttls"] = False
         assert others == defaults | {
             name: text == "true" or text for name, text in beside.items()
         }
+
+
+@pytest.mark.parametrize("written", [{}, {"short_heartbeat_ttls": "true"}])
+def test_a_ttl_that_is_written_with_its_default_value_keeps_its_meaning(written):
+    config = load_config(None, {}, {"failover_heartbeat_ttl_s": "300", **written})
+
+    assert config.short_heartbeat_ttls == bool(written)
 
 
 @pytest.mark.parametrize("setting", SETTINGS)

@@ -166,6 +166,8 @@ COMMANDS = {
     "node.conditions": c.SetConditions(
         at_ns=1, key=KEY, reports=(c.ConditionReport("disk"),), secret_sha256=b"s"
     ),
+    "node.suspect": c.SuspectNodes(at_ns=1, keys=(KEY,), seed=b"s" * 16),
+    "node.end_doubt": c.EndDoubt(at_ns=1, keys=(KEY,), seed=b"s" * 16),
     "node.expire_conditions": c.ExpireConditions(at_ns=1, keys=(KEY,)),
     "node_rule.upsert": c.UpsertNodeRule(at_ns=1, rule=NodeRule(name="r")),
     "node_rule.delete": c.DeleteNodeRule(at_ns=1, name="r", seed=b""),

@@ -1,0 +1,68 @@
+"""Suspicion of single nodes, and the end of a doubt about the network.
+
+A doubt begins in `nodes.decide_miss_heartbeats`, and is the mark `doubted_until` on its nodes.
+The work on them is waited for as long as they have the mark. A node that has returned keeps
+the mark for a while, so that it is not given the work of those that are still away.
+"""
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from nodestate.fsm.conditions import decide_written
+from nodestate.fsm.evaluations import Cause, decide_node_evaluations
+from nodestate.fsm.nodes import availability
+from nodestate.fsm.rules import decides
+from nodestate.fsm.state import State
+from nodestate.model.command import EndDoubt, SuspectNodes
+from nodestate.model.conditions import UNREACHABLE
+from nodestate.model.event import EvaluationCreated, Event, NodeConditionsUpdated
+from nodestate.model.job import JobKey
+from nodestate.model.node import NodeKey, NodeStatus
+
+
+@decides(SuspectNodes)
+def decide_suspect(state: State, command: SuspectNodes, index: int) -> list[Event]:
+    """Write the condition `unreachable`; a node that is gone or silent is passed over."""
+    cause = Cause(index, command.at_ns, command.seed)
+    wanted = dict.fromkeys(command.keys, True) | dict.fromkeys(command.heard, False)
+    decided: list[Event] = []
+    for key, is_unreachable in wanted.items():
+        node = state.node(key)
+        if node is None or node.is_silent or node.is_unreachable == is_unreachable:
+            continue
+        conditions = node.conditions_with(is_unreachable, command.at_ns) or {}
+        if is_unreachable:
+            # Only the last suspicion stays among the ten events, which also count flapping.
+            earlier = f"Condition {UNREACHABLE} is "
+            kept = (x for x in node.events if not x.message.startswith(earlier))
+            node = replace(node, events=tuple(kept))
+        decided += decide_written(key, node, conditions, command.at_ns, index)
+        if not is_unreachable:
+            decided += _evaluations(state, key, cause)
+    return decided
+
+
+@decides(EndDoubt)
+def decide_end_doubt(state: State, command: EndDoubt, index: int) -> list[Event]:
+    """Take the marks off; the scheduler then finds lost what is still unknown."""
+    cause = Cause(index, command.at_ns, command.seed)
+    keys = [key for key in dict.fromkeys(command.keys) if key in state.doubted_keys]
+    decided: list[Event] = []
+    for key in keys:
+        node = state.nodes[key]
+        updated = replace(node, doubted_until=UNSET, modify_index=index)
+        decided.append(NodeConditionsUpdated(key, updated, previous=availability(node)))
+    if state.returned_keys and state.returned_keys.keys() <= set(keys):
+        keys = list(state.doubted_keys)  # their work may move again
+    evaluations: dict[JobKey, EvaluationCreated] = {}
+    for key in sorted(keys):
+        if state.nodes[key].status is NodeStatus.DISCONNECTED:
+            for one in _evaluations(state, key, cause):
+                evaluations.setdefault(one.evaluation.job_key, one)
+    return [*decided, *evaluations.values()]
+
+
+def _evaluations(state: State, key: NodeKey, cause: Cause) -> list[EvaluationCreated]:
+    return decide_node_evaluations(
+        state, key, state.nodes[key], cause, node_modify_index=cause.entry_index
+    )
