@@ -46,6 +46,10 @@ class Session:
 
     def __init__(self, *, is_client: bool) -> None:
         self.streams: dict[int, Stream] = {}
+        self.on_ping: Callable[[int], None] = lambda _: None
+        """Called with the value of a ping, once its answer is in the output."""
+        self.on_pong: Callable[[int], None] = lambda _: None
+        """Called with the value of an answer; the other side may send one unasked."""
         self._next_id = 1 if is_client else 2
         self._input = bytearray()
         self._output = bytearray()
@@ -78,6 +82,9 @@ class Session:
             if kind == PING:
                 if flags & SYN:
                     self._send(PING, ACK, 0, length)
+                    self.on_ping(length)
+                elif flags & ACK:
+                    self.on_pong(length)
             elif kind == GO_AWAY:
                 # GO_AWAY with code 0 only announces that new streams will be reset.
                 if length:
@@ -159,8 +166,8 @@ class Session:
         stream.unread.clear()
         stream.reset()
 
-    def ping(self) -> None:
-        self._send(PING, SYN, 0, 0)
+    def ping(self, value: int = 0) -> None:
+        self._send(PING, SYN, 0, value)
 
     def _send(self, kind: int, flags: int, stream_id: int, length: int) -> None:
         self._output += HEADER.pack(0, kind, flags, stream_id, length)
