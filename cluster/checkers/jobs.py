@@ -434,16 +434,18 @@ def _missing(
 
 
 def _crowded_out(state: State, nodes: Iterable[NodeKey]) -> set[JobKey]:
-    """Return the system jobs for which the other jobs leave too little of an open node."""
-    found = set()
+    """Return the system jobs that are up to date on all open nodes but full ones."""
+    lacking: dict[JobKey, list[bool]] = defaultdict(list)
     for key in (one for one in nodes if not _why_not(state.nodes[one])):
         live = [one for one in state.allocations_on(key) if not one.is_client_terminal]
         for job in state.system_jobs():
-            used = _cpu(one for one in live if one.job_key != job.key)
-            wanted = sum(x.resources.cpu for one in job.task_groups for x in one.tasks)
-            if used + wanted > _room(state.nodes[key]):
-                found.add(job.key)
-    return found
+            own = (x for x in live if x.job_key == job.key and not x.is_terminal)
+            updated = {x.task_group for x in own if x.job_version == job.version}
+            if len(updated) < len(job.task_groups):
+                used = _cpu(one for one in live if one.job_key != job.key)
+                wanted = sum(x.resources.cpu for y in job.task_groups for x in y.tasks)
+                lacking[job.key].append(used + wanted > _room(state.nodes[key]))
+    return {key for key, are_full in lacking.items() if all(are_full)}
 
 
 def _fits(state: State, key: NodeKey, group: TaskGroup) -> bool:

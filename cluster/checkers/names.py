@@ -132,8 +132,6 @@ class NameJudge:
                 return f"its {what} is bad since {since_s:.3f} s"
         # The node that runs a check knows of a recovery before the servers do.
         is_checked_here = (*key, "check") in self._bad_since_s
-        # Without a check, it is the first to know that a group's task has started.
-        is_checked_here |= self._is_own(one) and not one.is_consuls
         ends = self._left_index if is_checked_here else self._failed_index
         heard = max((index for _, index in self._heard[key[1]]), default=0)
         if (end := ends.get(one.id, 0)) <= heard:

@@ -122,7 +122,8 @@ def unfinished_deployments(
 ) -> Iterator[str]:
     """Yield the active deployments, except those that say they wait for an operator.
 
-    A system job that is `crowded_out` of a node waits for room until its progress deadline.
+    A system job that is `crowded_out` lacks only full nodes, and waits for room there until
+    its progress deadline.
     """
     for id_ in sorted(state.active_deployment_ids):
         deployment = state.deployments[id_]

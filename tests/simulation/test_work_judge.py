@@ -13,6 +13,7 @@ from cluster.checkers.jobs import (
     RECORDS,
     Replayed,
     WorkJudge,
+    _crowded_out,
     left_behind,
 )
 from nodestate.fsm import machine
@@ -213,3 +214,15 @@ def test_a_node_that_drains_and_is_open_is_found(cluster):
     judge.observe(Replayed(cluster.index, NOTHING, state, state, events))
 
     assert promises(judge) == {RECORDS}
+
+
+@pytest.mark.parametrize(
+    ("later_cpu", "is_excused"), [(50, True), (1000, False)], ids=["full", "roomy"]
+)
+def test_a_full_node_excuses_a_system_job_on_no_other_node(later_cpu, is_excused):
+    system = job(group(count=1), kind=JobType.SYSTEM)
+    made = Cluster().add(roomy(1), roomy(2, cpu=50)).register(system).settle().obey()
+
+    made.add(roomy(3, cpu=later_cpu))
+
+    assert bool(_crowded_out(made.state, made.state.nodes)) is is_excused
