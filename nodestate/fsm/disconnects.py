@@ -12,6 +12,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from nodestate.fsm.evaluations import Cause, derived_id, make_evaluation
+from nodestate.fsm.shutdowns import WorkView
 from nodestate.fsm.state import State
 from nodestate.model.allocation import (
     COMPLETE,
@@ -105,6 +106,14 @@ def is_left_to_doubt(allocation: Allocation, job: Job | None) -> bool:
     return group is not None and not group.has_disconnect
 
 
+def is_in_doubt(view: WorkView, allocation: Allocation) -> bool:
+    """Say whether it may well run though its node is silent, and so must not be lost yet."""
+    node = view.node(allocation.node_key)
+    if node is None or not node.doubted_until:
+        return False
+    return is_left_to_doubt(allocation, view.job_of(allocation))
+
+
 def decide_silence(
     state: State, key: NodeKey, cause: Cause, *, is_doubted: bool = False
 ) -> tuple[NodeStatus, list[Event]]:
@@ -113,15 +122,16 @@ def decide_silence(
     events: list[Event] = []
     timeouts: dict[str, EvaluationCreated] = {}
     for allocation in state.allocations_on(key):
-        if allocation.is_terminal or allocation.is_migrating:
+        job = state.job_of(allocation)
+        is_covered = is_doubted and is_left_to_doubt(allocation, job)
+        if allocation.is_terminal or (allocation.is_migrating and not is_covered):
             continue
         if allocation.is_unknown:  # since an earlier disconnect, whose time runs on
             status = NodeStatus.DISCONNECTED
             continue
-        job = state.job_of(allocation)
         block = disconnect_of(allocation, job)
         timeout_id = ""
-        if block.replace and not (is_doubted and is_left_to_doubt(allocation, job)):
+        if block.replace and not is_covered:
             if not block.lost_after or allocation.client_status != RUNNING:
                 continue
             timeout = _timeout(allocation, block.lost_after, cause)
@@ -176,8 +186,10 @@ def reconnected(reported: Allocation, at_ns: int) -> Allocation:
     """Return an allocation that was unknown until this report.
 
     Unless it has failed it competes with its replacement, so it has no successor any more.
+    An outgoing one, which only a doubt makes unknown, still waits for its copy.
     """
     is_replaced = reported.client_status == FAILED or reported.is_server_terminal
+    is_replaced = is_replaced or reported.is_outgoing
     return replace(
         _with_state(reported, at_ns),
         followup_eval_id="",

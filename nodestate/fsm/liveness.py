@@ -17,7 +17,7 @@ from nodestate.model.command import EndDoubt, SuspectNodes
 from nodestate.model.conditions import UNREACHABLE
 from nodestate.model.event import EvaluationCreated, Event, NodeConditionsUpdated
 from nodestate.model.job import JobKey
-from nodestate.model.node import NodeKey, NodeStatus
+from nodestate.model.node import NodeKey
 
 
 @decides(SuspectNodes)
@@ -56,7 +56,7 @@ def decide_end_doubt(state: State, command: EndDoubt, index: int) -> list[Event]
         keys = list(state.doubted_keys)  # their work may move again
     evaluations: dict[JobKey, EvaluationCreated] = {}
     for key in sorted(keys):
-        if state.nodes[key].status is NodeStatus.DISCONNECTED:
+        if state.nodes[key].is_silent:
             for one in _evaluations(state, key, cause):
                 evaluations.setdefault(one.evaluation.job_key, one)
     return [*decided, *evaluations.values()]

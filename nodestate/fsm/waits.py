@@ -15,7 +15,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from nodestate.fsm.availability import is_canary
-from nodestate.fsm.disconnects import stopped_by_agent_at_ns
+from nodestate.fsm.disconnects import is_in_doubt, stopped_by_agent_at_ns
 from nodestate.fsm.ends import has_done_its_work
 from nodestate.fsm.rules import decides
 from nodestate.fsm.state import State
@@ -143,6 +143,9 @@ def _wait_for(
             return wait
         limit_ns = old.modify_time + _overdue_after_ns(group) - at_ns
         return replace(wait, limit=min(max(limit_ns, 0), TIME_NS_MAX))
+    is_single = is_strict or old.job_type.runs_to_completion
+    if is_single and old.is_stopping and is_in_doubt(state, old):
+        return wait  # at the latest until the doubt ends, and `old` is lost
     end_ns = stopped_by_agent_at_ns(old, running, at_ns)
     if node and not node.is_silent and is_strict and old.node_key != new.node_key:
         # The node is back, and stops the lost allocation. This wait needs a limit: an agent

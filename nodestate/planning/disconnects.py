@@ -10,7 +10,7 @@ from enum import Enum, auto
 from operator import attrgetter
 from typing import Final
 
-from nodestate.fsm.disconnects import disconnect_of
+from nodestate.fsm.disconnects import disconnect_of, is_left_to_doubt
 from nodestate.model.allocation import (
     COMPLETE,
     FAILED,
@@ -37,7 +37,7 @@ class Absence(Enum):
     REPLACE = auto()
     """It is not stopped, and is replaced as its group's reschedule policy allows."""
     WAIT = auto()
-    """It counts as if it ran."""
+    """It counts as if it ran; in a doubt, unless `reconcile` finds it stateless."""
 
 
 def absence_of(
@@ -50,6 +50,9 @@ def absence_of(
     """Judge an unknown allocation; `job` is the version that it runs."""
     if node is None or node.status is NodeStatus.DOWN or allocation.is_migrating:
         return Absence.LOST
+    if is_left_to_doubt(allocation, job):
+        is_given_up = node.is_silent and not node.doubted_until
+        return Absence.LOST if is_given_up else Absence.WAIT
     block = disconnect_of(allocation, job)
     if not block.replace:
         return Absence.WAIT

@@ -124,6 +124,8 @@ class Backlog:
             node = state.node(request.node_key)
             if node is None or node.modify_index > self.snapshot_index:
                 return False
+        if state.returned_keys and request.previous and request.previous.is_unknown:
+            return False
         return request.previous is None or self.is_unchanged(state, request.previous.id)
 
 
@@ -273,6 +275,7 @@ class _PlanBuilder:
             view=attempt.state,
             now_ns=attempt.now_ns,
             steady=steady,
+            are_nodes_returning=bool(attempt.state.returned_keys),
         )
 
     def _selector(self, job: Job) -> Steps[NodeSelector]:

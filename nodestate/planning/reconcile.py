@@ -13,7 +13,12 @@ from operator import attrgetter
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
-from nodestate.fsm.disconnects import has_ended_early, stopped_by_agent_at_ns
+from nodestate.fsm.disconnects import (
+    has_ended_early,
+    is_in_doubt,
+    is_left_to_doubt,
+    stopped_by_agent_at_ns,
+)
 from nodestate.fsm.ends import has_done_its_work
 from nodestate.fsm.shutdowns import WorkView, is_awaited, stays
 from nodestate.model.allocation import (
@@ -32,9 +37,9 @@ from nodestate.model.allocation import (
     RescheduleTracker,
 )
 from nodestate.model.evaluation import Evaluation, Stop
-from nodestate.model.job import Job, JobVersionKey, ReschedulePolicy, TaskGroup
+from nodestate.model.job import Job, JobType, JobVersionKey, ReschedulePolicy, TaskGroup
 from nodestate.model.node import NodeKey
-from nodestate.model.start_first import starts_first
+from nodestate.model.start_first import is_exclusive, starts_first
 from nodestate.planning.disconnects import (
     RECONNECTED,
     Absence,
@@ -93,6 +98,7 @@ class ReconcilerInput(NamedTuple):
     now_ns: int
     reschedule_blocked_ids: frozenset[str] = frozenset()
     steady: Mapping[str, Steady] = MappingProxyType({})
+    are_nodes_returning: bool = False
 
     def steady_in(self, group: TaskGroup) -> Steady:
         return self.steady.get(group.name) or Steady()
@@ -102,10 +108,26 @@ class ReconcilerInput(NamedTuple):
         """Say whether the job is stopped or purged."""
         return self.job is None or self.job.stop
 
-    def is_gone(self, key: NodeKey) -> bool:
-        """Say whether the node is down, disconnected or purged."""
-        node = self.view.node(key)
-        return node is None or node.is_silent
+    def is_gone(self, one: Allocation) -> bool:
+        """Say whether its node is down, disconnected or purged, and no doubt covers it."""
+        node = self.view.node(one.node_key)
+        return node is None or (node.is_silent and not is_in_doubt(self.view, one))
+
+    def is_replaced_in_doubt(self, unknown: Allocation) -> bool:
+        """Say whether it is a stateless service, in both versions, whose node stays away.
+
+        Nothing moves while nodes return: the first one would get everybody's work.
+        """
+        node = self.view.node(unknown.node_key)
+        if self.are_nodes_returning or node is None or not node.is_silent:
+            return False
+        return all(
+            job is not None
+            and job.type is JobType.SERVICE
+            and (group := job.group(unknown.task_group)) is not None
+            and not is_exclusive(job, group)
+            for job in (self.job, self.view.job_of(unknown))
+        )
 
     def absence(self, unknown: Allocation) -> Absence:
         """Return what to do about an unknown allocation."""
@@ -120,7 +142,7 @@ class ReconcilerInput(NamedTuple):
         """Say whether it is outgoing, its node is up, and a copy is still asked for."""
         node = self.view.node(marked.node_key) if marked.is_outgoing else None
         # A node that was purged comes back without its drain.
-        drain = None if node is None or node.is_silent else node.drain_strategy
+        drain = None if node is None or self.is_gone(marked) else node.drain_strategy
         if self.job is None or drain is None:
             return False
         running = self.view.job_of(marked) or self.job
@@ -313,7 +335,7 @@ def sweep_lost(
         return lost_stop(one, NOT_NEEDED if is_surplus else NODE_DOWN)
 
     swept = yield from filtered(
-        lambda one: one.is_stopping and inputs.is_gone(one.node_key), allocations
+        lambda one: one.is_stopping and inputs.is_gone(one), allocations
     )
     return (yield from mapped(lost, swept))
 
@@ -525,11 +547,14 @@ class _Classified:
     def counted(self) -> list[Allocation]:
         return [*self.kept, *self.migrating, *self.now]
 
-    def without_copy(self, group: TaskGroup) -> Steps[list[Allocation]]:
+    def without_copy(self, view: WorkView, group: TaskGroup) -> Steps[list[Allocation]]:
         """Take out the `outgoing` whose copy neither runs nor has a successor to come."""
         if not self.outgoing:
             return []
-        copies = yield from filtered(lambda one: not one.is_unknown, self.counted())
+        copies = yield from filtered(
+            lambda one: not one.is_unknown or is_in_doubt(view, one),
+            self.counted() + self.away,
+        )
         copies += (
             one
             for one in self.vacated.values()
@@ -590,7 +615,9 @@ def reconcile_generic(inputs: ReconcilerInput) -> Steps[Reconciled]:
         found.changes_of(group.name).stopped += len(sets.lost)
         yield from _stop_reconnect_losers(inputs, sets, found, group, versions)
         yield from _stop_surplus(inputs, sets, found, group)
-        yield from stop_all(inputs, (yield from sets.without_copy(group)), found)
+        yield from stop_all(
+            inputs, (yield from sets.without_copy(inputs.view, group)), found
+        )
         found.outgoing_ids |= {one.next_allocation: one.id for one in sets.outgoing}
         yield from _update(inputs, sets, found, group, versions)
         yield from _delay_replacements(inputs, sets, found, group, groups[group.name])
@@ -623,11 +650,13 @@ def _classify(
             sets.vacated.pop(allocation.name, None)
         if allocation.is_terminal:
             _classify_terminal(inputs, job, group, allocation, sets)
-        elif allocation.is_unknown:
+        elif allocation.is_unknown and not (
+            allocation.is_migrating and is_in_doubt(inputs.view, allocation)
+        ):
             _classify_unknown(inputs, group, allocation, sets)
         elif allocation.next_allocation and allocation.is_migrating:
             sets.outgoing.append(allocation)
-        elif not inputs.is_gone(allocation.node_key):
+        elif not inputs.is_gone(allocation):
             (sets.migrating if allocation.is_migrating else sets.kept).append(
                 allocation
             )
@@ -648,10 +677,17 @@ def _classify_unknown(
     inputs: ReconcilerInput, group: TaskGroup, allocation: Allocation, sets: _Classified
 ) -> None:
     absence, policy = inputs.absence(allocation), group.reschedule_policy
+    running = inputs.view.job_of(allocation)
     is_awaited_in_place = stays(inputs.view, allocation) and not (
         allocation.next_allocation or allocation.is_migrating
     )
-    if absence is Absence.WAIT or is_awaited_in_place:
+    if absence is Absence.WAIT and is_left_to_doubt(allocation, running):
+        is_due = allocation.index < group.count and inputs.is_replaced_in_doubt(
+            allocation
+        )
+        is_away = is_due or allocation.next_allocation
+        (sets.away if is_away else sets.kept).append(allocation)
+    elif absence is Absence.WAIT or is_awaited_in_place:
         sets.kept.append(allocation)
     elif absence is Absence.LOST or allocation.index >= group.count:
         sets.lost.append(allocation)
@@ -712,7 +748,7 @@ def _is_lost(inputs: ReconcilerInput, allocation: Allocation) -> bool:
     """Say whether it is lost, or is marked so in this pass."""
     if allocation.is_client_terminal:
         return allocation.client_status == LOST
-    return inputs.is_gone(allocation.node_key)
+    return inputs.is_gone(allocation)
 
 
 def _classify_failed(
@@ -753,7 +789,7 @@ def _follow_copies(
         else:
             found.stops.append(_stop_or_lose(inputs, one, MIGRATING))
             found.changes_of(group.name).stopped += 1
-    if alone := (yield from sets.without_copy(group)):
+    if alone := (yield from sets.without_copy(inputs.view, group)):
         sets.migrating += alone
         # A disconnected copy would be one too many when its node returns.
         ids = {one.next_allocation for one in alone}
@@ -816,7 +852,7 @@ def _stop_or_lose(
     inputs: ReconcilerInput, allocation: Allocation, text: str = NOT_NEEDED
 ) -> Stop:
     """Return a stop without replacement; as lost if the node is gone."""
-    is_lost = not allocation.is_terminal and inputs.is_gone(allocation.node_key)
+    is_lost = not allocation.is_terminal and inputs.is_gone(allocation)
     return lost_stop(allocation) if is_lost else stop(allocation, text)
 
 
@@ -925,7 +961,7 @@ def _place(
     if missing:
         taken = yield from sets.taken()
         taken.update((yield from mapped(attrgetter("index"), waiting)))
-        requests = yield from _successors(sets, group, taken, missing)
+        requests = yield from _successors(inputs.view, sets, group, taken, missing)
         free = (number for number in steady.other_numbers() if number not in taken)
         while count := min(missing - len(requests), STEP_RECORDS):
             yield
@@ -939,7 +975,7 @@ def _place(
         if count % STEP_RECORDS == 0:
             yield
         request = PlacementRequest(marked.name, group, marked)
-        is_gone = inputs.is_gone(marked.node_key)
+        is_gone = inputs.is_gone(marked)
         if inputs.runs_beside_copy(marked):
             found.outgoing_ids[marked.id] = marked.id
         elif inputs.needs_room_to_move(marked):
@@ -952,10 +988,10 @@ def _place(
 
 
 def _successors(
-    sets: _Classified, group: TaskGroup, taken: set[int], count_max: int
+    view: WorkView, sets: _Classified, group: TaskGroup, taken: set[int], count_max: int
 ) -> Steps[list[PlacementRequest]]:
     """Return replacements of lost and ended allocations, and add their numbers to `taken`."""
-    away_ids = {one.id for one in sets.away}
+    away_ids = {one.id for one in sets.away if not is_in_doubt(view, one)}
     requests: list[PlacementRequest] = []
     gone = [*sets.lost, *sets.away, *sets.vacated.values()]
     # Copies go first: an outgoing allocation would wait for ever if another took the place.

@@ -181,7 +181,7 @@ def _reconcile_on_node(
     if allocation.is_unknown and inputs.absence(allocation) is not Absence.LOST:
         changes.ignored += 1
         return True
-    is_gone = inputs.is_gone(allocation.node_key) and not is_awaited(node)
+    is_gone = inputs.is_gone(allocation) and not is_awaited(node)
     if node is None or is_gone or allocation.is_unknown:
         found.stops.append(lost_stop(allocation))
         changes.stopped += 1

@@ -27,6 +27,7 @@ class _Nodes(NamedTuple):
     records: dict[NodeKey, Node]
     keys: list[NodeKey]
     draining_keys: dict[NodeKey, None]
+    returned_keys: dict[NodeKey, None]
 
 
 class JobView(State):
@@ -39,7 +40,7 @@ class JobView(State):
     def __init__(self, state: State, key: JobKey, nodes: _Nodes) -> None:
         self.indexes = state.indexes.copy()
         self.observers = []
-        _, self.nodes, self.node_keys, self.draining_keys = nodes
+        _, self.nodes, self.node_keys, self.draining_keys, self.returned_keys = nodes
         self.settings = state.settings.copy()
         self.node_pools = state.node_pools.copy()
         job = state.job(key)
@@ -119,7 +120,8 @@ class JobViews:
         index = state.table_index(NODES)
         if self._nodes is None or self._nodes.modify_index != index:
             keys, draining = list(state.node_keys), state.draining_keys.copy()
-            self._nodes = _Nodes(index, state.nodes.copy(), keys, draining)
+            returned = state.returned_keys.copy()
+            self._nodes = _Nodes(index, state.nodes.copy(), keys, draining, returned)
         view = JobView(state, key, self._nodes)
 
         def observe(change: Change) -> None:

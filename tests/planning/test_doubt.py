@@ -1,0 +1,248 @@
+"""Most nodes fall silent together, and their work is waited for."""
+
+import pytest
+from msgspec.structs import replace
+
+from nodestate.jobspec.defaults import complete_job
+from nodestate.model.command import EndDoubt, MissHeartbeats, SuspectNodes
+from nodestate.model.node import NodeStatus
+from nodestate.planning.scheduling import Scheduling
+from tests.planning.clusters import roomy
+from tests.planning.flaky import HOUR_NS, Flaky
+
+STATELESS = {}
+STICKY = {"EphemeralDisk": {"Sticky": True}}
+NEVER_TWO = {"Migrate": {"StartFirst": False}}
+BATCH = {"kind": "batch"}
+SYSTEM = {"kind": "system"}
+AWAITED = [STICKY, NEVER_TWO, BATCH]
+
+
+def job(kind="service", user="", **fields):
+    task = {"Name": "app", "Driver": "exec", "User": user}
+    group = {"Name": "g", "Count": 1, "Tasks": [task], **fields}
+    return complete_job({"ID": "job", "Type": kind, "TaskGroups": [group]})
+
+
+class Doubting(Flaky):
+    """A cluster whose network fails."""
+
+    def keys(self, numbers):
+        return tuple(map(self.key, numbers))
+
+    def suspect(self, *numbers):
+        return self.do(SuspectNodes, keys=self.keys(numbers))
+
+    def cut(self, *numbers):
+        self.suspect(*numbers)
+        return self.do(MissHeartbeats, keys=self.keys(numbers), doubt_ns=HOUR_NS)
+
+    def end_doubt(self, *numbers):
+        return self.do(EndDoubt, keys=self.keys(numbers))
+
+    def stopped(self):
+        return [x for x in self.state.allocations.values() if x.is_server_terminal]
+
+    def started(self):
+        """Return what an agent that hears the servers would run."""
+        return [one for one in self.live() if not one.waits_for]
+
+
+def running(wanted, node_count=3):
+    """The job runs on node 1; the others came later."""
+    cluster = Doubting().add(roomy(1, 9000)).register(wanted).rest()
+    return cluster.add(*map(roomy, range(2, node_count + 1))).rest()
+
+
+@pytest.mark.parametrize("policy", [None, {"Attempts": 0, "Unlimited": False}])
+def test_a_stateless_service_is_replaced_at_once_and_uses_no_attempt(policy):
+    cluster = running(job(ReschedulePolicy=policy)).cut(1, 2).rest()
+
+    assert cluster.statuses() == ["unknown", "running"]
+    (replacement,) = cluster.on(3)
+    assert replacement.previous_allocation == cluster.original.id
+    assert replacement.reschedule_tracker is None
+    assert not cluster.stopped()
+
+
+@pytest.mark.parametrize("node_status", ["away", "back"])
+def test_of_an_original_and_its_replacement_one_stays(node_status):
+    cluster = running(job()).cut(1, 2).rest()
+    if node_status == "back":
+        cluster.back(2).register(job(Meta={"a": "b"})).rest()
+    assert not cluster.original.is_terminal
+
+    cluster.back(1).rest()
+
+    assert [one.client_status for one in cluster.live()] == ["running"]
+
+
+@pytest.mark.parametrize("fields", AWAITED)
+def test_work_that_must_not_run_twice_is_not_replaced(fields):
+    cluster = running(job(**fields)).cut(1, 2).rest()
+    cluster.wait(1800)
+    assert cluster.statuses() == ["unknown"]
+
+    assert cluster.back(1).rest().statuses() == ["running"]
+    assert not cluster.stopped()
+
+
+@pytest.mark.parametrize("order", [(1, 2, 3), (3, 2, 1)])
+@pytest.mark.parametrize("fields", [STATELESS, SYSTEM, *AWAITED])
+def test_a_cut_of_all_nodes_stops_and_places_nothing(fields, order):
+    cluster = running(job(**fields))
+    ids = set(cluster.state.allocations)
+    cluster.cut(1, 2, 3).rest().wait(120)
+
+    for number in order:
+        cluster.set_status(number, NodeStatus.READY).lead().back(number).rest()
+    cluster.end_doubt(1, 2, 3).rest()
+
+    assert set(cluster.state.allocations) == ids
+    assert set(cluster.statuses()) == {"running"}
+    assert not cluster.stopped()
+    assert not cluster.evaluations("blocked")
+
+
+def test_a_pending_allocation_is_taken_back():
+    cluster = Doubting().add(roomy(1), roomy(2)).register(job()).lead()
+
+    cluster.cut(1, 2).lead().back(1, "pending").back(2, "pending").rest()
+
+    assert cluster.statuses() == ["running"]
+
+
+def test_a_node_that_has_returned_gets_the_work_once_its_mark_is_off():
+    cluster = running(job()).cut(1, 2, 3).rest().back(2).rest()
+    assert cluster.statuses() == ["unknown"]
+
+    assert cluster.end_doubt(2).rest().statuses() == ["unknown", "running"]
+
+
+def test_the_rest_of_a_long_plan_does_not_go_to_the_first_node_that_returns():
+    cluster = running(job(Count=3)).cut(1, 2)
+    (evaluation,) = cluster.pending()
+    scheduling = Scheduling(evaluation, placements_max=1)
+    cluster.propose(scheduling, cluster.plan(scheduling, evaluation))
+
+    cluster.back(2)
+    while scheduling.is_open:
+        assert cluster.plan(scheduling, evaluation) is None
+
+
+@pytest.mark.parametrize("fields", [STATELESS, *AWAITED])
+def test_without_the_mark_the_work_is_lost_and_replaced_and_the_node_is_down(fields):
+    cluster = running(job(**fields)).cut(1, 2, 3).rest().back(3).rest()
+
+    cluster.end_doubt(1, 2).rest()
+
+    assert (cluster.status, cluster.statuses()) == ("down", ["lost", "running"])
+
+
+def test_a_node_that_returns_as_its_mark_ends_keeps_its_work():
+    cluster = running(job()).cut(1, 2, 3).rest().set_status(1, NodeStatus.READY)
+
+    cluster.end_doubt(1, 2, 3).lead().back(1).rest()
+
+    assert cluster.statuses() == ["running"]
+
+
+def test_a_node_that_returns_and_dies_alone_loses_its_work():
+    cluster = running(job(**STICKY)).cut(1, 2).rest().set_status(1, NodeStatus.READY)
+
+    assert cluster.miss(1).rest().statuses() == ["lost", "running"]
+
+
+@pytest.mark.parametrize(
+    ("block", "at_once", "later"),
+    [
+        ({"MaxClientDisconnect": HOUR_NS}, ["unknown"], ["unknown", "running"]),
+        ({"Disconnect": {"LostAfter": 1000}}, ["unknown"], ["lost", "running"]),
+        ({"Disconnect": {"Replace": False}}, ["unknown"], ["unknown"]),
+        ({"Disconnect": {"Replace": True}}, ["lost", "running"], ["lost", "running"]),
+        ({"StopAfterClientDisconnect": 1000}, ["lost"], ["lost", "running"]),
+    ],
+)
+def test_a_groups_own_block_wins(block, at_once, later):
+    cluster = running(job(**STICKY, **block)).cut(1, 2).rest()
+    assert cluster.statuses() == at_once
+
+    cluster.wait(60)
+
+    assert cluster.rest().statuses() == later
+
+
+@pytest.mark.parametrize(
+    ("old", "new"), [(STICKY, STATELESS), (STATELESS, STICKY), (BATCH, BATCH)]
+)
+def test_an_update_starts_no_second_copy(old, new):
+    cluster = running(job(**old)).cut(1, 2, 3).rest()
+
+    cluster.register(job(user="new", **new)).add(roomy(4)).rest()
+    assert cluster.statuses() == ["unknown"]
+
+    cluster.back(1).rest()
+    assert [one.job_version for one in cluster.live()] == [1]
+
+
+def stop_and_run(cluster):
+    wanted = cluster.job
+    cluster.deregister().lead().register(wanted)
+
+
+def scale_down_and_up(cluster):
+    wanted = cluster.job
+    none = replace(wanted.task_groups[0], count=0)
+    cluster.register(replace(wanted, task_groups=(none,))).lead().register(wanted)
+
+
+def force_a_drain(cluster):
+    cluster.drain(1, deadline_s=-1)
+
+
+@pytest.mark.parametrize("end", [Doubting.back, Doubting.end_doubt])
+@pytest.mark.parametrize("change", [stop_and_run, scale_down_and_up, force_a_drain])
+@pytest.mark.parametrize("fields", [STICKY, BATCH])
+def test_the_successor_of_what_is_stopped_during_a_doubt_waits(fields, change, end):
+    cluster = running(job(**fields)).cut(1, 2).rest()
+
+    change(cluster)
+    (successor,) = cluster.lead().live()
+    assert (successor.waits_for.alloc_id, successor.waits_for.limit) == (
+        cluster.original.id,
+        None,
+    )
+
+    end(cluster, 1).lead().report(cluster.original, client_status="complete")
+    assert len(cluster.lead().started()) == 1
+
+
+def test_the_successor_of_a_stateless_service_does_not_wait():
+    cluster = running(job()).cut(1, 2, 3).rest()
+
+    stop_and_run(cluster)
+    cluster.add(roomy(4))
+
+    assert len(cluster.lead().started()) == 1
+
+
+def test_a_stop_that_was_under_way_at_the_cut_is_waited_for_until_the_doubt_ends():
+    cluster = running(job(**STICKY)).drain(1).lead().cut(1).lead()
+    assert (cluster.status, cluster.started()) == ("down", [])
+
+    cluster.end_doubt(1).lead()
+
+    assert cluster.statuses() == ["lost", "pending"]
+    assert len(cluster.started()) == 1
+
+
+@pytest.mark.parametrize("order", [(1, 2, 3), (3, 2, 1)])
+def test_a_drain_that_starts_first_goes_on_after_a_cut_of_all_nodes(order):
+    cluster = running(job()).drain(1, start_first=True).lead().cut(1, 2, 3).lead()
+    assert cluster.statuses() == ["unknown", "unknown"]
+
+    for number in order:
+        cluster.back(number, "running" if number == 1 else "pending").lead()
+
+    assert (cluster.statuses(), cluster.stopped()) == (["running", "pending"], [])
+    assert cluster.rest().statuses() == ["complete", "running"]
