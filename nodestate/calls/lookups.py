@@ -11,7 +11,7 @@ from nodestate.calls.caller import Backend, Caller
 from nodestate.calls.changes import FIRST_INDEX, Interest
 from nodestate.calls.options import ReadOptions
 from nodestate.calls.problems import Problem, ProblemError
-from nodestate.calls.services import services_in, table_index
+from nodestate.calls.services import as_served, services_in, table_index
 from nodestate.calls.waiting import (
     wait_until_fresh,
     wait_until_linearizable,
@@ -94,9 +94,10 @@ async def encoded_names(backend: Backend, names: Sequence[str]) -> dict[str, Raw
         namespace, _, name = key.partition(".")
         if name:
             ids = sorted(state.services_by_lower_name.group((namespace, name.lower())))
+            service = [state.services[id_] for id_ in ids]
             taken[key] = [
                 (one, state.node(state.allocations[one.alloc_id].node_key))
-                for one in map(state.services.__getitem__, ids)
+                for one in as_served(service, service)
             ]
         else:
             listed = services_in(state, namespace, namespace.__eq__)

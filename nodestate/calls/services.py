@@ -7,12 +7,14 @@ instances of other services.
 import re
 from bisect import bisect_left, bisect_right
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from hashlib import md5
 from heapq import nsmallest
 from itertools import groupby, islice
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
+
+from msgspec.structs import replace
 
 from nodestate.calls import agents
 from nodestate.calls.authorization import make_fresh
@@ -25,6 +27,7 @@ from nodestate.errors import RequestError
 from nodestate.fsm.keys import service_key
 from nodestate.fsm.state import SERVICES, State
 from nodestate.model.command import UpdateServices
+from nodestate.model.conditions import UNREACHABLE
 from nodestate.model.service import FAILING, ServiceInstance, instance_fault
 from nodestate.model.versions import SERVICE_HEALTH_VERSION, SERVICES_VERSION
 from nodestate.wire.services import FailingService, NamespaceServices, ServiceStub
@@ -75,6 +78,21 @@ def has_withheld(state: State, allocation_id: str) -> bool:
     return any(state.services[id_].withheld for id_ in ids)
 
 
+def as_served(
+    instances: Iterable[ServiceInstance], service: Iterable[ServiceInstance]
+) -> Iterator[ServiceInstance]:
+    """Yield the instances, the unreachable ones as healthy if the service has none that is.
+
+    `service` is all that this reader is shown of it, and is read only if that matters.
+    """
+    keeps = None
+    for one in instances:
+        is_unreachable = one.health == UNREACHABLE
+        if is_unreachable and keeps is None:
+            keeps = not any(other.is_healthy for other in service)
+        yield replace(one, health=one.check_status) if is_unreachable and keeps else one
+
+
 def instances_of(
     state: State,
     namespace: str,
@@ -86,9 +104,13 @@ def instances_of(
 ) -> list[ServiceInstance]:
     """Return a service's instances by id, from `first_id` on; a `count` of 0 is all."""
     rows = state.services_by_name
-    first = bisect_left(rows, (namespace, name, first_id))
     end = _end_of(rows, (namespace, name))
-    found = (state.services[rows[at][-1]] for at in range(first, end))
+
+    def starting_at(id_: str) -> Iterator[ServiceInstance]:
+        for at in range(bisect_left(rows, (namespace, name, id_)), end):
+            yield state.services[rows[at][-1]]
+
+    found = as_served(starting_at(first_id), filter(shown.includes, starting_at("")))
     return list(islice(filter(shown.includes, found), count or None))
 
 
@@ -179,7 +201,9 @@ def interest_in(
 
     def concern_in(state: State) -> Concern:
         best = chosen(instances_of(state, namespace, name, shown=shown), choice)
-        if len(best) < choice.number:
+        # Whether an unreachable instance is kept depends on all others.
+        healths = (state.services[one.id].health for one in best)
+        if len(best) < choice.number or UNREACHABLE in healths:
             return lambda _: True
         worst_rank = choice.rank(best[-1]) if best else b""
         return lambda changed: choice.rank(changed) <= worst_rank

@@ -150,7 +150,7 @@ def _decide(state: State, index: int, command: Command) -> Decision | Event | Re
     if (
         len(decided) == 1
         and isinstance(event := decided[0], NodeChanged)
-        and not (state.services and services.is_node_lost(event))
+        and not (state.services and services.is_affected(state, event))
     ):
         # Not only a shortcut: by every released rule, the instances on a disconnected
         # node keep their health when a heartbeat makes the node `initializing`.

@@ -1,7 +1,8 @@
 """The service registry: agents register instances, which never outlive their allocation.
 
 An instance also goes when its node is down or purged. It stays while the node is
-`disconnected`, since its allocation may well be serving, but is not healthy then.
+`disconnected`, since its allocation may well be serving, but is not healthy then. Nor is
+it while the node is suspected or waited for in a doubt, but readers may keep it (`as_served`).
 
 A copy that starts first is withheld from its first registration on, for as long as it is not
 healthy and its original is listed. Once listed, it stays so.
@@ -20,6 +21,7 @@ from nodestate.fsm.rules import decides, evolves
 from nodestate.fsm.state import State
 from nodestate.model.allocation import Allocation
 from nodestate.model.command import DeleteService, UpdateServices
+from nodestate.model.conditions import UNREACHABLE
 from nodestate.model.event import (
     AllocationChanged,
     AllocationPromoted,
@@ -44,6 +46,7 @@ from nodestate.model.service import (
     ServiceInstance,
 )
 from nodestate.model.versions import (
+    LIVENESS_VERSION,
     NO_GAP_VERSION,
     SERVICE_HEALTH_VERSION,
     SERVICES_VERSION,
@@ -114,7 +117,8 @@ def decide_update_services(
         if (known is None or known.withheld) and _is_withheld(state, instance):
             instance = replace(instance, withheld=True)
         if state.version >= SERVICE_HEALTH_VERSION:
-            instance = replace(instance, health=_health(instance, allocation, node))
+            health = _health(state, instance, allocation, node)
+            instance = replace(instance, health=health)
         events += _decide_write(known, instance, index)
     return events
 
@@ -132,15 +136,24 @@ def _is_withheld(state: State, one: ServiceInstance) -> bool:
 
 
 def _health(
-    instance: ServiceInstance, allocation: Allocation, node: Node
+    state: State, instance: ServiceInstance, allocation: Allocation, node: Node
 ) -> str | UnsetType:
-    if node.status in (NodeStatus.DOWN, NodeStatus.DISCONNECTED):
-        return DISCONNECTED
-    if instance.withheld and instance.check_status in (UNSET, PASSING):
-        return PENDING
-    # Nomad's agent takes its instances back itself, and their readers wake only for that.
-    is_stopping = allocation.is_terminal and instance.check_status
-    return STOPPING if is_stopping else instance.check_status
+    health = instance.check_status
+    if instance.withheld and health in (UNSET, PASSING):
+        health = PENDING
+    elif allocation.is_terminal and health:
+        # Nomad's agent takes its instances back itself, and their readers wake only for that.
+        health = STOPPING
+    if health in (UNSET, PASSING) and _may_serve_unheard(state, node):
+        return UNREACHABLE
+    return DISCONNECTED if node.is_silent else health
+
+
+def _may_serve_unheard(state: State, node: Node) -> bool:
+    """Say whether the node is only suspected, or is waited for in a doubt."""
+    if node.is_silent:
+        return bool(node.doubted_until)
+    return node.is_unreachable and state.version >= LIVENESS_VERSION
 
 
 def _is_elsewhere(state: State, instance: ServiceInstance, key: NodeKey) -> bool:
@@ -185,6 +198,12 @@ def is_node_lost(event: NodeChanged) -> bool:
     return event.node.status is NodeStatus.DOWN and not was_down
 
 
+def is_affected(state: State, event: NodeChanged) -> bool:
+    """Say whether the event loses a node, or begins or ends its instances' `unreachable`."""
+    was = _may_serve_unheard(state, state.nodes.get(event.key, event.node))
+    return is_node_lost(event) or was != _may_serve_unheard(state, event.node)
+
+
 def decide_followed_services(
     state: State, events: Sequence[Event], index: int
 ) -> list[Event]:
@@ -204,7 +223,9 @@ def decide_followed_services(
             nodes[event.key] = event.node
             if is_node_lost(event):
                 ended_ids.update(state.allocations_by_node.group(event.key))
-            elif event.previous and event.previous.status is not event.node.status:
+            elif is_affected(state, event) or (
+                event.previous and event.previous.status is not event.node.status
+            ):
                 touched_ids.update(state.allocations_by_node.group(event.key))
     decided: list[Event] = [
         ServiceDeregistered(one) for one in _instances_of(state, ended_ids)
@@ -217,7 +238,7 @@ def decide_followed_services(
         owner = allocations.get(known.alloc_id) or state.allocations[known.alloc_id]
         if node := nodes.get(owner.node_key) or state.nodes.get(owner.node_key):
             judged = changed.get(known.id, known)
-            judged = replace(judged, health=_health(judged, owner, node))
+            judged = replace(judged, health=_health(state, judged, owner, node))
             decided += _decide_write(known, judged, index)
     return decided
 
@@ -239,7 +260,8 @@ def _released(state: State, events: Sequence[Event]) -> dict[str, ServiceInstanc
         elif isinstance(event, ServiceDeregistered):
             gone_ids.add(event.instance.alloc_id)
         elif isinstance(event, NodeChanged) and (
-            event.node.is_silent or is_node_lost(event)
+            (event.node.is_silent and not event.node.doubted_until)
+            or is_node_lost(event)
         ):
             gone_ids.update(state.allocations_by_node.group(event.key))
     gone = filter(None, map(state.allocations.get, gone_ids))

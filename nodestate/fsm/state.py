@@ -68,6 +68,7 @@ from nodestate.model.settings import (
     StateVersion,
 )
 from nodestate.model.variable import Lease, RootKey, Variable, VariableKey
+from nodestate.model.versions import LIVENESS_VERSION
 from nodestate.secret import Secret
 
 REMOVED_ALLOCATIONS: Final = "removed_allocations"
@@ -358,6 +359,13 @@ class State(Tables):
     def node(self, key: NodeKey) -> Node | None:
         """Return the node, `None` if there is none."""
         return self.nodes.get(key)
+
+    def is_suspected(self, key: NodeKey) -> bool:
+        """Say whether a node is unreachable, but not yet down or disconnected."""
+        node = self.nodes.get(key)
+        if node is None or not node.is_unreachable or node.is_silent:
+            return False
+        return self.version >= LIVENESS_VERSION  # before, only a user can have said so
 
     def nodes_with_secret(self, secret_sha256: bytes) -> list[NodeKey]:
         """Return the nodes whose secret has this digest, sorted by key; mostly one."""

@@ -4,6 +4,7 @@ from typing import Annotated, Final
 
 from msgspec import UNSET, UnsetType
 
+from nodestate.model.conditions import UNREACHABLE
 from nodestate.model.job import DEFAULT_NAMESPACE, JobKey
 from nodestate.model.node import PORT_MAX, Record
 from nodestate.model.versions import Since
@@ -18,7 +19,7 @@ CRITICAL: Final = "critical"
 CHECK_STATUSES: Final = (PENDING, PASSING, WARNING, CRITICAL)
 STOPPING: Final = "stopping"
 DISCONNECTED: Final = "disconnected"
-FAILING: Final = (WARNING, CRITICAL, DISCONNECTED)
+FAILING: Final = (WARNING, CRITICAL, DISCONNECTED, UNREACHABLE)
 
 _ANY_ADDRESS: Final = frozenset({"0.0.0.0", "::", "[::]"})  # noqa: S104  nothing is bound
 
@@ -27,7 +28,7 @@ class ServiceInstance(Record, frozen=True, kw_only=True):
     """A registration. Its job, namespace, node and datacenter are its allocation's.
 
     `CheckStatus` is what the agent reports: `pending`, `passing`, `warning` or `critical`.
-    `Health` is the same, or `stopping`, or `disconnected`. Nomad's agents report none.
+    `Health` is the same, or `stopping`, `unreachable` or `disconnected`. Nomad's agents report none.
     `Withheld` hides a drain's copy from readers until it is healthy, or its original is gone.
     """
 

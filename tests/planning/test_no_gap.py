@@ -5,7 +5,13 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from nodestate.calls.services import instances_of
-from nodestate.model.command import PromoteDeployment, UpdateServices
+from nodestate.model.command import (
+    EndDoubt,
+    MissHeartbeats,
+    PromoteDeployment,
+    SuspectNodes,
+    UpdateServices,
+)
 from nodestate.model.node import REVISION, NodeStatus
 from tests.build import SECOND_NS
 from tests.fsm.work import instance
@@ -99,6 +105,19 @@ def test_a_disconnected_original_withholds_nothing(is_late):
         offer(cluster, cluster.copy, removes=True)
         offer(cluster, cluster.copy)
 
+    assert cluster.copy.id in listed(cluster)
+
+
+def test_a_copy_stays_withheld_while_its_original_is_suspected_or_waited_for():
+    cluster = moving()
+    keys = (cluster.key(0),)
+
+    cluster.do(SuspectNodes, keys=keys)
+    assert offer(cluster, cluster.copy, port=1).withheld
+    cluster.do(MissHeartbeats, keys=keys, doubt_ns=600 * SECOND_NS)
+    assert listed(cluster) == {cluster.old.id}
+
+    cluster.do(EndDoubt, keys=keys)
     assert cluster.copy.id in listed(cluster)
 
 

@@ -13,7 +13,7 @@ const ASKED_MAX = 20;
 /** Of a service's jobs, so many are read to see whether they have checks. */
 const JOBS_MAX = 5;
 export const CHECKS_REREAD_MS = 5000;
-const REPORTED = ["healthy", "failing", "pending", "stopping", "disconnected"];
+const REPORTED = ["healthy", "failing", "pending", "stopping", "disconnected", "unreachable"];
 const HEALTHS = [...REPORTED, "unknown", "not asked", "without checks"];
 
 function hasChecks(record, allocation) {

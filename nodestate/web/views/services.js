@@ -174,7 +174,7 @@ function Instances({ instances, isOfJob, empty }) {
       return html`<p class="dim">${said.slice(0, OUTPUT_CHARACTERS_MAX)}${isCut && "…"}</p>`;
     }
     return html`
-      <span class="status ${/failing|disconnected/.test(word) ? "is-down" : "dim"}">${word}</span>
+      <span class="status ${/failing|disconnected|unreachable/.test(word) ? "is-down" : "dim"}">${word}</span>
       ${checks.filter((one) => one.Status === "failure").map(output)}
     `;
   }
