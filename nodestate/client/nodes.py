@@ -31,6 +31,7 @@ from nodestate.model.text import NANOSECONDS, NO_TIME
 from nodestate.wire.nodes import (
     DrainShown,
     DrainSpec,
+    GivenUp,
     NodesRegistered,
     NodeStub,
     NodeWritten,
@@ -302,6 +303,12 @@ class Nodes(Part):
         """Create evaluations for the jobs that concern a node."""
         path = await self._path(node_id, "evaluate")
         return await self._calls.write(path, {}, NodeWritten, idempotency_key)
+
+    async def give_up(self, node_ids: Sequence[str] | None = None) -> GivenUp:
+        """Stop waiting for the nodes with these whole ids, or for all that are in doubt."""
+        path, body = "/v1/nodes/give-up", {"NodeIDs": node_ids}
+        reply = await self._calls.change(path, body, repeat=Repeat.HARMLESS)
+        return reply.decoded(GivenUp)
 
     async def purge(
         self,

@@ -436,6 +436,7 @@ class SyncNodes(_SyncPart):
     set_condition = _blocking(Nodes.set_condition)
     clear_condition = _blocking(Nodes.clear_condition)
     evaluate = _blocking(Nodes.evaluate)
+    give_up = _blocking(Nodes.give_up)
     purge = _blocking(Nodes.purge)
 
 

@@ -247,6 +247,21 @@ class PurgeSent(Record, frozen=True, kw_only=True):
     reason: str = ""
 
 
+class GiveUpSent(Handwritten, frozen=True, kw_only=True):
+    """The nodes to wait for no longer; without `NodeIDs`, all that are in doubt."""
+
+    decisive_key: ClassVar[str] = "NodeIDs"
+
+    node_ids: tuple[str, ...] | None = None
+
+
+class GivenUp(Record, frozen=True, kw_only=True):
+    """The nodes that were in doubt until this request; `Index` is 0 without any."""
+
+    node_ids: tuple[str, ...] = ()
+    index: int = 0
+
+
 class AnythingSent(Record, frozen=True, kw_only=True):
     """An object whose content is ignored; only its presence is checked."""
 

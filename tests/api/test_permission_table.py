@@ -68,6 +68,7 @@ EXPECTED = {
     (WRITE, "/v1/node/:id/evaluate"): "node write",
     (WRITE, "/v1/nodes/preview"): "node read",
     (WRITE, "/v1/nodes/alertmanager"): "node write",
+    (WRITE, "/v1/nodes/give-up"): "node write",
     (READ, "/v1/node/:id/drain"): "node read",
     (WRITE, "/v1/node/:id/drain"): "node write, or the node's secret",
     (WRITE, "/v1/node/:id/purge"): "node write",

@@ -36,6 +36,7 @@ from nodestate.api.route import (
 )
 from nodestate.api.shapes import describe_update, encode, encode_node, encode_stub
 from nodestate.calls.agents import FORCED_DEADLINE_NS, eligibility_of
+from nodestate.calls.authorization import make_fresh
 from nodestate.calls.options import ReadOptions
 from nodestate.calls.permissions import (
     NODE_READ,
@@ -49,6 +50,7 @@ from nodestate.errors import PermissionDeniedError, RequestError
 from nodestate.fsm.state import NODES, State
 from nodestate.model.command import (
     AGENT_PREFIX,
+    EndDoubt,
     EvaluateNode,
     PurgeNodes,
     ReleaseHold,
@@ -61,6 +63,7 @@ from nodestate.model.node import ELIGIBLE, INELIGIBLE, DrainStrategy, Node, Node
 from nodestate.model.node_id import node_key, node_key_prefix
 from nodestate.model.outcome import NODE_CHANGED, NODE_NOT_FOUND
 from nodestate.model.text import SHOWN_MAX, parse_bool, quoted
+from nodestate.planning.drains import in_batches
 from nodestate.query.paging import parse_token
 from nodestate.watch import record_key
 from nodestate.wire.nodes import (
@@ -69,6 +72,8 @@ from nodestate.wire.nodes import (
     DrainSpec,
     EligibilitySent,
     FullNode,
+    GivenUp,
+    GiveUpSent,
     NodeStub,
     NodeUpdated,
     NodeWritten,
@@ -77,6 +82,7 @@ from nodestate.wire.nodes import (
 
 INVALID_ENABLE: Final = "invalid enable value"
 NODE_EVENT_SET: Final = "node event must not be set"
+GIVEN_UP_PER_COMMAND_MAX: Final = 512
 
 # Reading one
 
@@ -184,6 +190,27 @@ async def evaluate_node(call: HttpCall) -> Reply:
         servers=services.servers_listed(),
     )
     return call.json(written, headers=index_line(accepted.index))
+
+
+async def give_up_nodes(call: HttpCall) -> Reply:
+    """Answer `PUT /v1/nodes/give-up`; a repeat finds nothing to do, so no key is kept."""
+    services, body = call.services, await call.body()
+    named = call.parsed(body, GiveUpSent).node_ids if body else None
+    await call.prepare_write()
+    await make_fresh(call)
+    state = services.view.state()
+    keys = state.doubted_keys.keys() if named is None else set(map(node_key, named))
+    if not keys <= state.nodes.keys():
+        return text_reply(404, NODE_NOT_FOUND)
+    nodes = {key: state.nodes[key] for key in sorted(keys)}
+    ids = {key: x.id for key, x in nodes.items() if x.doubted_until and x.is_silent}
+    index = 0
+    for batch in in_batches(ids, GIVEN_UP_PER_COMMAND_MAX):
+        at_ns, seed = services.clock.now_ns(), services.ids.new_seed()
+        command = EndDoubt(keys=batch, at_ns=at_ns, seed=seed)
+        index = max(index, (await call.propose_without_key(command)).index)
+    answer = GivenUp(node_ids=tuple(ids.values()), index=index)
+    return call.json(answer, headers=index_line(index))
 
 
 async def purge_node(call: HttpCall) -> Reply:
@@ -387,6 +414,16 @@ ROUTES: Final = (
         evaluate_node,
         NODE_WRITE,
         write_of("Create evaluations for a node's jobs", NodeWritten),
+    ),
+    Route(
+        WRITES,
+        "/v1/nodes/give-up",
+        "nodes.give_up",
+        give_up_nodes,
+        NODE_WRITE,
+        write_of(
+            "Stop waiting for nodes", GivenUp, body=GiveUpSent, is_body_required=False
+        ),
     ),
     Route(
         WRITES,

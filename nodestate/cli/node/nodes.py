@@ -590,6 +590,17 @@ async def _evaluate(session: Session, client: Client, node: str) -> None:
     _report(session, written, "\n".join(lines))
 
 
+@command("node give-up", "f7476465", does="destroy", failing="Error giving up nodes")
+async def _give_up(session: Session, client: Client, *nodes: NodeName) -> None:
+    """Declare dead the nodes that fell silent together, or some; their work is replaced."""
+    found = [await find_node(client, one, prefers_living=False) for one in nodes]
+    named = [one.value.id for one in found]
+    given_up = (await client.nodes.give_up(named or None)).node_ids
+    lines = [f'Node "{one}" given up' for one in given_up]
+    lines += [f'Node "{one}" is not in doubt' for one in named if one not in given_up]
+    session.console.output("\n".join(lines) or "No node is in doubt")
+
+
 @command(
     "node purge",
     "-yes f7476465",
