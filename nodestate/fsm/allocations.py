@@ -179,7 +179,11 @@ def move_limit(state: State, job: Job, group: TaskGroup) -> MoveLimit:
     if is_rolling:
         budget = limit - unavailable_count(state, group, headcount)
     else:
-        present = [x for x in headcount if not _awaits_node(state, x[0])]
+        present = [
+            (x, n)
+            for x, n in headcount
+            if not (_awaits_node(state, x) or state.is_suspected(x.node_key))
+        ]
         budget = group_budget(group, present)
     # To move an allocation whose checks fail, or to start a copy first, takes no healthy
     # instance down. Such moves wait only for the verdicts on earlier replacements: without

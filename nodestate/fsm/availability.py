@@ -24,6 +24,9 @@ class NodeView(Protocol):
     def node(self, key: NodeKey) -> Node | None:
         """Return the node, `None` if there is none."""
 
+    def is_suspected(self, key: NodeKey) -> bool:
+        """Say whether the node is unreachable, but not yet down or disconnected."""
+
 
 def is_canary(allocation: Allocation) -> bool:
     """Say whether it was placed as a canary and has not been promoted."""
@@ -65,20 +68,24 @@ def is_sick(allocation: Allocation) -> bool:
 
 
 def is_deployed(view: NodeView, allocation: Allocation) -> bool:
-    """Say whether it is available by its first verdict."""
+    """Say whether it is available by its first verdict, which no suspicion takes back."""
     return allocation.is_healthy and _keeps_running(view, allocation)
 
 
 def is_available(view: NodeView, allocation: Allocation) -> bool:
     """Say whether it is healthy, runs on a node that is up, and is not to stop or move."""
-    return health_now(allocation) is True and _keeps_running(view, allocation)
+    return health_now(allocation) is True and _is_relied_on(view, allocation)
 
 
 def is_serving(view: NodeView, allocation: Allocation) -> bool:
     """Say whether it is available, or would be had an in-place update not reset its health."""
     health = health_now(allocation)
     is_healthy = allocation.was_healthy is True if health is None else health
-    return is_healthy and _keeps_running(view, allocation)
+    return is_healthy and _is_relied_on(view, allocation)
+
+
+def _is_relied_on(view: NodeView, one: Allocation) -> bool:
+    return _keeps_running(view, one) and not view.is_suspected(one.node_key)
 
 
 def _keeps_running(view: NodeView, allocation: Allocation) -> bool:

@@ -3,8 +3,8 @@
 A rule judges one allocation of a bucket for all. So counting what is available costs the same
 for a job of 50,000 as for a job of five.
 
-Alike means equal in all that `_likeness` reads, and on nodes of the same `Host`. A rule that
-is applied to a sample must read nothing else.
+Alike means equal in all that `_likeness` reads, and on nodes of the same `Host` that are all
+suspected or all not. A rule that is applied to a sample must read nothing else.
 """
 
 from collections.abc import Iterable, Mapping
@@ -47,7 +47,7 @@ def host_of(node: Node | None) -> Host:
     return Host.THIRD_PARTY_AGENT
 
 
-def _likeness(one: Allocation, hosts: dict[NodeKey, Host]) -> _Likeness:
+def _likeness(one: Allocation, hosts: dict[NodeKey, tuple[Host, bool]]) -> _Likeness:
     status = one.deployment_status
     return (
         one.job_create_index,
@@ -88,7 +88,8 @@ class JobBuckets:
     def __init__(self) -> None:
         self._by_job: dict[JobKey, dict[_Likeness, dict[str, int]]] = {}
         self._owned: set[JobKey] = set()
-        self._hosts: dict[NodeKey, Host] = {}  # without the nodes that are gone
+        self._hosts: dict[NodeKey, tuple[Host, bool]] = {}
+        """With whether it is unreachable; without the nodes that are gone."""
 
     def attach(
         self, allocations: Mapping[str, Allocation], by_node: GroupIndex[NodeKey, str]
@@ -147,13 +148,15 @@ class JobBuckets:
             del self._by_job[key]
             self._owned.remove(key)
 
-    def set_host(self, key: NodeKey, host: Host) -> None:
-        if host is self._hosts.get(key, Host.GONE):
+    def set_host(self, key: NodeKey, node: Node | None) -> None:
+        kind = host_of(node)
+        host = (kind, node.is_unreachable) if node and kind is not Host.GONE else None
+        if host == self._hosts.get(key):
             return
         moved = [self._allocations[id_] for id_ in self._by_node.group(key)]
         for one in moved:
             self.remove(one)
-        if host is Host.GONE:
+        if host is None:
             del self._hosts[key]
         else:
             self._hosts[key] = host
@@ -198,5 +201,6 @@ class InBuckets(Index[JobBuckets]):
             or after is None
             or before.status is not after.status
             or before.attributes is not after.attributes
+            or before.conditions is not after.conditions
         ):
-            value.set_host(key, host_of(after))
+            value.set_host(key, after)

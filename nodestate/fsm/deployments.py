@@ -592,7 +592,11 @@ def next_step(state: State, census: Census, cause: Cause) -> list[Event]:
         return _fail(state, deployment, FAILED_DEADLINE, deadlines, cause)
     is_due = deployment.status == DEPLOYMENT_RUNNING and deployment.is_auto_promoted
     # A promotion stops the old allocations. Only an operator may do that for a sick canary.
-    if is_due and not census.awaited(lambda one: is_canary(one) and is_ailing(one)):
+    if is_due and not census.awaited(
+        lambda one: (
+            is_canary(one) and (is_ailing(one) or state.is_suspected(one.node_key))
+        )
+    ):
         promoted = _promote(state, census, sorted(deployment.task_groups), cause)
         if not isinstance(promoted, Refused):
             return promoted
@@ -635,6 +639,7 @@ def presumed_healthy(state: State, census: Census) -> list[tuple[int, Allocation
             and one.client_status == RUNNING
             and health_of(one) is None
             and host_of(state.node(one.node_key)) is Host.THIRD_PARTY_AGENT
+            and not state.is_suspected(one.node_key)
         )
     )
     judging = {
@@ -750,7 +755,10 @@ def over_budget(state: State, rollout: DeploymentPlan, stops: list[Stop]) -> lis
     updated: defaultdict[str, list[Allocation]] = defaultdict(list)
     for stop in stops:
         allocation = state.allocations[stop.id]
-        if stop.description == UPDATING and is_serving(state, allocation):
+        is_unheard = state.is_suspected(stop.node_key) and not allocation.is_terminal
+        if stop.description == UPDATING and (
+            is_unheard or is_serving(state, allocation)
+        ):
             updated[allocation.task_group].append(allocation)
     if not updated:
         return []
@@ -762,6 +770,7 @@ def over_budget(state: State, rollout: DeploymentPlan, stops: list[Stop]) -> lis
             group.name in updated
             and (update := update_of(job, group, state.version)) is not None
         ):
+            ids += [x.id for x in updated[group.name] if state.is_suspected(x.node_key)]
             # After an in-place update, allocations serve without being available. They may
             # be replaced, but do not make up for an available one that is.
             for is_up in (is_available, is_serving):

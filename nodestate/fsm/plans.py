@@ -39,6 +39,7 @@ from nodestate.model.allocation import (
     DeploymentStatus,
 )
 from nodestate.model.command import ApplyPlan
+from nodestate.model.conditions import NODE_UNREACHABLE
 from nodestate.model.evaluation import (
     Annotation,
     Evaluation,
@@ -259,8 +260,8 @@ class _Check:
             return NO_NODE
         if is_placed_on:
             reason = _refuse_placements(node)
-            if reason:
-                return reason
+            if reason or self._state.is_suspected(key):
+                return reason or NODE_UNREACHABLE
         shortfall = self._shortfall(node, key, parts)
         if not shortfall or not self._holds_ports:
             return shortfall

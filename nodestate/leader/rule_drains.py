@@ -159,7 +159,7 @@ class RuleDrains(LeaderService):
         term = self._term
         case = term.view.state().rule_cases.get(key)
         targets = map(term.view.state().node, room.targets)
-        is_stale = not all(one is not None and is_ready(one) for one in targets)
+        is_stale = not all(x and is_ready(x) and not x.is_unreachable for x in targets)
         if case and not is_stale and (not room.lack or room.lack != case.postponed):
             command = replace(
                 command,

@@ -10,6 +10,8 @@ SUBSYSTEM: Final = "Condition"
 SERVERS_SOURCE: Final = "nodestate-servers"
 UNREACHABLE: Final = "unreachable"
 NOT_HEARD: Final = "no server hears the node's agent"
+NODE_UNREACHABLE: Final = "node is unreachable"
+"""Why no work is placed on such a node."""
 CHECKS_ATTRIBUTE: Final = "nodestate.checks"
 """The names of an agent's checks, with commas between them."""
 NAME_CHARACTERS_MAX: Final = 64

@@ -11,6 +11,7 @@ from nodestate.model.encoding import MSGPACK
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import Job
 from nodestate.model.node import NodeKey
+from nodestate.planning.placement import is_kept_waiting
 from nodestate.planning.ranking import MISSING_CONSUL, Needs
 from nodestate.planning.steps import Steps
 
@@ -66,6 +67,9 @@ def demand_of(state: State, blocked: Evaluation) -> Demand | None:
     for group in job.task_groups:
         if group.name not in failed:
             continue
+        disk = group.ephemeral_disk
+        if (disk.sticky or disk.migrate) and is_kept_waiting(failed[group.name]):
+            return None  # it may have looked at no node but that of its disk
         # The state's settings are left out: they are the same for all jobs.
         needs = Needs(job, group, requires_consul=needs_consul(job, group))
         if needs.distinct.tallied:

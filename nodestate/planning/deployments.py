@@ -190,6 +190,7 @@ def _awaited(
     def is_down(one: Allocation) -> bool:
         is_open = one.client_status == FAILED or not one.is_client_terminal
         is_away = one.is_unknown or host_of(state.node(one.node_key)) is Host.GONE
+        is_away |= state.is_suspected(one.node_key)
         return (
             one.task_group == group.name
             and is_open

@@ -37,6 +37,7 @@ from nodestate.model.allocation import (
     held_instances,
     total_cpu,
 )
+from nodestate.model.conditions import NODE_UNREACHABLE
 from nodestate.model.job import Job, JobType, TaskGroup
 from nodestate.model.node import CpuResources, Node, NodeKey
 from nodestate.model.settings import SPREAD
@@ -101,6 +102,11 @@ class Choice(NamedTuple):
     def is_filtered(self) -> bool:
         """Say whether the search failed on feasibility alone, with no node exhausted."""
         return self.selected is None and not self.metrics.nodes_exhausted
+
+
+def is_kept_waiting(metrics: AllocMetric) -> bool:
+    """Say whether a search has passed over a node that is only suspected."""
+    return NODE_UNREACHABLE in (metrics.constraint_filtered or ())
 
 
 class PlacementContext(NamedTuple):
@@ -573,11 +579,11 @@ class NodeSelector:
         """Choose a node for one allocation of the group, and take its resources.
 
         `penalised` are nodes where it failed before. `preferred` wins if it is ready and
-        fits.
+        fits, and is waited for while it is unreachable: it has the data.
         """
         if preferred is not None and self._may_place_on(preferred):
             choice = yield from self.choose_on(group, preferred)
-            if choice.selected is not None:
+            if choice.selected is not None or is_kept_waiting(choice.metrics):
                 return choice
         if self._searches is None or self._searches.needs.group is not group:
             needs = yield from self._needs_of(group)

@@ -40,7 +40,7 @@ from nodestate.model.job import Job, TaskGroup, version_key
 from nodestate.model.node import LegacyResources, NodeKey
 from nodestate.model.text import Timestamp
 from nodestate.planning.fleet import Fleet
-from nodestate.planning.placement import Choice, NodeSelector, Selected
+from nodestate.planning.placement import Choice, NodeSelector, Selected, is_kept_waiting
 from nodestate.planning.randomness import SeededRandom
 from nodestate.planning.ranking import SearchRecord, spares_running
 from nodestate.planning.reconcile import (
@@ -580,6 +580,7 @@ class _PlanBuilder:
             return
         reasons = choice.metrics.constraint_filtered or ()
         is_spared = request.is_update and any(map(spares_running, reasons))
+        is_spared |= is_kept_waiting(choice.metrics)
         if request.node_key is not None and choice.is_filtered and not is_spared:
             self._refusals[request.group.name][request.node_key] = min(reasons)
             self._filter(selector, request)

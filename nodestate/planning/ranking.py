@@ -52,6 +52,7 @@ from nodestate.model.allocation import (
     total_cpu,
     total_memory_mb,
 )
+from nodestate.model.conditions import NODE_UNREACHABLE
 from nodestate.model.job import Constraint, Job, Spread, TaskGroup, VolumeRequest
 from nodestate.model.node import (
     DEFAULT_NETWORK,
@@ -414,7 +415,9 @@ MISSING_CONSUL: Final = "missing Consul, which other nodes of the job have"
 
 def spares_running(reason: str) -> bool:
     """Say whether a refusal keeps only new allocations off a node; such checks come last."""
-    return reason.startswith((NOT_ON_THIS_AGENT, NOT_ON_OWN_AGENT, MISSING_CONSUL))
+    return reason.startswith(
+        (NOT_ON_THIS_AGENT, NOT_ON_OWN_AGENT, MISSING_CONSUL, NODE_UNREACHABLE)
+    )
 
 
 def requirements_of(
@@ -696,8 +699,8 @@ class Conditions:
             offers = yield from self.devices.offers_of(node)
         if offers is None:
             return NodeCheck(node, MISSING_DEVICES)
-        if refusal is not None:
-            return NodeCheck(node, refusal)
+        if refusal is not None or node.is_unreachable:
+            return NodeCheck(node, refusal or NODE_UNREACHABLE)
         affinity = yield from self.affinities.score(node)
         values = self.spreads.values_of(node)
         totals = totals_of(node)

@@ -341,14 +341,18 @@ class Rollout:
         if is_running and not progress.is_canarying:
             missing_count = len(placements) + len(found.waiting[group.name])
             down_count = missing_count + steady.count(Steadiness.STARTING)
+            # One on a suspected node counts as down, but may well serve: it waits.
+            reached = yield from filtered(
+                lambda one: not self._state.is_suspected(one.node_key), outdated
+            )
             chosen = yield from self._to_replace(
-                update.max_parallel - down_count, kept, outdated
+                update.max_parallel - down_count, kept, reached
             )
             if group.name in self._default_groups:
                 # These come first in the order of replacement, so they use up the limit.
                 ids = {one.id for one in chosen}
                 chosen += yield from filtered(
-                    lambda one: _never_ran(one) and one.id not in ids, outdated
+                    lambda one: _never_ran(one) and one.id not in ids, reached
                 )
         else:
             repairs = yield from self._only_repairs(

@@ -307,7 +307,13 @@ def _steadiness_of(state: State, current: Allocation) -> Steadiness:
 
 def _facts_of(node: Node | None) -> object:
     """Return all that a roster reads of a node."""
-    return node and (node.status, is_ready(node), node.datacenter, node.node_pool)
+    return node and (
+        node.status,
+        is_ready(node),
+        node.is_unreachable,
+        node.datacenter,
+        node.node_pool,
+    )
 
 
 class Rosters(StateObserver):

@@ -72,6 +72,8 @@ def find_vacancies(
         if node is None:
             continue
         index = max(node.modify_index, endings.indexes.get(key, 0))
-        if index > after_index and is_ready(node):
+        # What has waited for a suspected node must learn that it is not coming back.
+        is_given_up = node.is_silent and node.is_unreachable and not node.doubted_until
+        if index > after_index and (is_ready(node) or is_given_up):
             by_node_id[node.id] = index
     return Vacancies(max(by_node_id.values(), default=0), by_node_id)
