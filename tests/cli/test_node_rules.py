@@ -240,7 +240,12 @@ async def test_doctor_names_nodes_only_to_who_may_read_them():
 
 @pytest.mark.parametrize(
     ("name", "is_warned", "is_reported"),
-    [("riad", True, False), ("raid", False, True), ("inodes", False, False)],
+    [
+        ("riad", True, False),
+        ("raid", False, True),
+        ("inodes", False, False),
+        ("unreachable", False, False),
+    ],
 )
 async def test_a_rule_for_a_condition_that_no_node_reports_says_so(
     api, name, is_warned, is_reported

@@ -15,7 +15,7 @@ from nodestate.cli.roll.rolling import TELL_S
 from nodestate.errors import OutcomeUnknownError, ResponseError
 from nodestate.fsm.state import State
 from nodestate.model.allocation import DeploymentStatus
-from nodestate.model.command import ReleaseHold, SetHold
+from nodestate.model.command import ReleaseHold, SetHold, SuspectNodes
 from nodestate.wire.nodes import MissingShown
 from tests.api.leading import leading_api
 from tests.api.working import DRIVERS, ROOM, submit
@@ -641,6 +641,27 @@ async def test_a_cluster_too_large_for_a_preview_needs_the_flag(fleet, monkeypat
 
     assert "-ignore-room" in (await fleet.roll("web1")).err
     assert (await fleet.roll("web1", "-ignore-room")).code == 0
+
+
+@pytest.mark.parametrize("returns", [True, False])
+async def test_the_roll_waits_a_while_for_the_room_on_a_suspected_node(
+    empty, returns, monkeypatch
+):
+    monkeypatch.setattr("nodestate.cli.roll.rolling.SUSPICION_S_MAX", 20.0)
+    await empty.add("web1")
+    await empty.run_job("db", 1)
+    await empty.add("web2")
+    keys = (empty.node("web2").id.replace("-", ""),)
+    empty._do(SuspectNodes, keys=keys)
+    out = io.StringIO()
+
+    task = empty.start("web1", out=out)
+    await empty.until(lambda: task.done() or "web1: waits" in out.getvalue())
+    if returns:
+        empty._do(SuspectNodes, keys=(), heard=keys)
+
+    ran = await empty.play(task)
+    assert (ran.code, empty.rebooted) == ((0, ["web1"]) if returns else (1, []))
 
 
 async def test_the_roll_stops_before_a_node_whose_work_finds_no_room(fleet):

@@ -12,6 +12,7 @@ from nodestate.model.command import (
     SetHold,
     SetOverallBudget,
     SetRuleStanding,
+    SuspectNodes,
     TakeRuleStep,
 )
 from nodestate.model.holds import HOLDS_MAX
@@ -367,6 +368,31 @@ def test_nodes_that_went_down_unhealthy_do_not_suspend_a_rule():
     lose(log, 1, 2, 3)
 
     assert (log.act(), log.plan().standing) == ([], "active")
+
+
+def suspect(log, *numbers):
+    keys = tuple(map(key, numbers))
+    log.accept(SuspectNodes(at_ns=log.now_ns, keys=keys, seed=SEED))
+
+
+def test_a_rule_about_another_condition_takes_no_notice_of_suspicions():
+    log = ruled(5)
+    suspect(log, 2, 3, 4, 5)
+
+    log.tell(1)
+
+    assert (log.act(), log.plan().standing) == ([1], "active")
+
+
+@pytest.mark.parametrize("is_down", [False, True])
+def test_a_rule_that_names_unreachable_repairs_such_a_node(is_down):
+    log = ruled(condition="unreachable", for_=MINUTE, dispatch=Repair(job_id="repair"))
+    put_repair_job(log)
+    suspect(log, 1)
+    if is_down:
+        lose(log, 1)
+
+    assert (log.act(59), log.act(1), len(children(log))) == ([], [1], 1)
 
 
 def test_the_only_node_of_a_rule_is_closed():

@@ -30,6 +30,7 @@ from nodestate.cli.session import Session
 from nodestate.cli.terminal import bar, counted, short_id
 from nodestate.client import Client, NodeChangedError, Query, Read
 from nodestate.errors import NodestateError, ResponseError, is_temporary, system_reason
+from nodestate.model.conditions import NODE_UNREACHABLE
 from nodestate.model.holds import AGENT, hold_of, hold_text
 from nodestate.model.node import ELIGIBLE, INELIGIBLE, Hold, Node, NodeStatus
 from nodestate.model.outcome import NODE_NOT_FOUND
@@ -43,6 +44,8 @@ LOOK_S: Final = 2.0
 RETRY_S: Final = 1.0
 SERVERS_S_MAX: Final = 300.0
 """How long the servers may be without an answer: the program may restart one of them."""
+SUSPICION_S_MAX: Final = 60.0
+"""How long a roll waits for an unreachable node that may have the room that it needs."""
 LAST_NOTE_S_MAX: Final = 5.0
 """How long a roll that has stopped, perhaps for lack of servers, tries to note that."""
 TELL_S: Final = 30.0
@@ -321,7 +324,14 @@ class Roll:
         elif unusual is not None and unusual.status != NodeStatus.READY:
             raise StopError(f"{target.label} is {unusual.status}")
         else:
+            began_s = self._clock.monotonic_s()
             obstacle = await self._lack_of_room(target, fleet)
+            while NODE_UNREACHABLE in obstacle and not self._is_over(
+                began_s, SUSPICION_S_MAX
+            ):
+                self._say(target, f"waits for an unreachable node. {obstacle}")
+                await self._clock.sleep(LOOK_S)
+                obstacle = await self._lack_of_room(target, await self._check_fleet())
         if not obstacle:
             return not self.failures and await self._note(target, Step.DRAIN)
         if not is_alone:

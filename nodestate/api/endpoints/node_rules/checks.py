@@ -38,7 +38,7 @@ RELAPSES_MAX: Final = 100
 """A case keeps the time of as many closings."""
 BUILT_IN_CONDITIONS: Final = frozenset(
     {"disk", "inodes", "memory", "read-only", "duplicate-agent"}
-    | {DEVICE, DRIVER, FAILING_STARTS, FLAPPING}
+    | {DEVICE, DRIVER, FAILING_STARTS, FLAPPING, conditions.UNREACHABLE}
 )
 """The agent's and the servers' conditions, which no node has until its first fault."""
 CHECKS_CHARACTERS_MAX: Final = 2048
