@@ -213,6 +213,7 @@ class Server:
             checkups=self._checkups,
             logger=self._logger,
         )
+        spawner.spawn(router.signs.run(services), name="signs of life")
         self._http = api_server.build_server(services)
         self._rpc = RpcListener(RpcServer(services, router), services, spawner)
         self._listener = HttpListener(self._http, config)

@@ -48,6 +48,7 @@ from nodestate.fsm.nodes import (
 )
 from nodestate.fsm.state import State
 from nodestate.jobspec.agent_support import is_own_agent, is_simulated, runs_real_tasks
+from nodestate.jobspec.features import features_of
 from nodestate.model.acl import secret_digest
 from nodestate.model.allocation import (
     CLIENT_STATUSES,
@@ -66,6 +67,7 @@ from nodestate.model.command import (
     ReportAllocations,
 )
 from nodestate.model.holds import SHUTDOWN, hold_of
+from nodestate.model.liveness import SIGNS_OF_LIFE
 from nodestate.model.node import (
     ALL_POOLS,
     DEFAULT_POOL,
@@ -91,6 +93,7 @@ from nodestate.model.outcome import (
     TimersAnswer,
 )
 from nodestate.model.text import NANOSECONDS, SHOWN_MAX, quoted
+from nodestate.model.versions import LIVENESS_VERSION
 from nodestate.wire.nodes import (
     ClusterListed,
     EventsEmitted,
@@ -410,6 +413,7 @@ def _node(sent: NodeSent, status: NodeStatus) -> Node:
         reserved=sent.reserved,
         node_resources=sent.node_resources,
         reserved_resources=sent.reserved_resources,
+        shows_life=_gives_signs(sent.attributes) or UNSET,
         status=status,
         status_description=sent.status_description,
         # A draining node is ineligible, also when its agent reports the drain.
@@ -441,6 +445,7 @@ async def heartbeat(caller: Caller, sent: HeartbeatSent) -> NodeWritten:
         status = _status(sent.status) if sent.status else None
     node = services.view.state().node(caller.node_key())
     is_own = node is not None and is_own_agent(node)
+    gives_signs = node is not None and _gives_signs(node.attributes)
     question = Heartbeat(
         key=caller.node_key(),
         status=status,
@@ -449,7 +454,9 @@ async def heartbeat(caller: Caller, sent: HeartbeatSent) -> NodeWritten:
         asked_by=ANONYMOUS,
         seed=services.ids.new_seed(),
         receipt=sent.receipt[:RECEIPT_CHARACTERS_MAX] if is_own else None,
-        unless_down=is_own and sent.unless_down,
+        unless_down=(is_own or gives_signs) and sent.unless_down,
+        has_socket=sent.has_socket,
+        restarts=sent.restarts,
     )
     answer = await _ask_until_answered(caller, question)
     if isinstance(answer.outcome, Refused):
@@ -461,6 +468,12 @@ async def heartbeat(caller: Caller, sent: HeartbeatSent) -> NodeWritten:
             accepted.index, deadline_s=caller.remaining_s()
         )
     state = services.view.state()
+    # One that registered before state 8 was told a long TTL, on which its agent may rely.
+    is_unmarked = (
+        gives_signs
+        and state.version >= LIVENESS_VERSION
+        and not (node and node.shows_life)
+    )
     return NodeWritten(
         eval_create_index=accepted.eval_create_index,
         eval_ids=accepted.eval_ids or None,
@@ -471,12 +484,17 @@ async def heartbeat(caller: Caller, sent: HeartbeatSent) -> NodeWritten:
         num_nodes=len(state.nodes),
         scheduling_eligibility=eligibility_of(state, question.key),
         servers=services.servers_listed(),
-        register_again=has_false_identity(state, question.key) or UNSET,
+        register_again=is_unmarked or has_false_identity(state, question.key) or UNSET,
         cluster=_cluster(services) if is_own else UNSET,
         receipt=answer.receipt or UNSET,
         has_shutdown_hold=bool(node and hold_of(node, SHUTDOWN)) or UNSET,
         has_twin=answer.has_twin or UNSET,
+        check_in_ttl=answer.check_in_ns or UNSET,
     )
+
+
+def _gives_signs(attributes: dict[str, str] | None) -> bool:
+    return SIGNS_OF_LIFE in features_of(attributes)
 
 
 def _is_simulated(caller: Caller) -> bool:

@@ -1,7 +1,8 @@
 """The services that run only on the leader; their decisions are made in `planning`.
 
 `services` starts them as tasks when this server is ready to lead, and cancels them when the
-term ends. `heartbeats` marks silent nodes down. `drainer` migrates allocations and
+term ends. `suspicion` marks silent nodes unreachable, and `heartbeats` marks them down, unless
+`doubts` finds that most are silent. `drainer` migrates allocations and
 completes drains. `deployments` advances or fails deployments. `launcher` makes the children
 of periodic jobs. `scheduler` processes evaluations, with several workers: they wait for one in
 `broker`, and for capacity in `blocked`. `housekeeping` collects garbage, expires tokens,

@@ -2,26 +2,32 @@
 
 The timers exist only in the leader's memory. After an election, or a pause of this process,
 every node that is up gets a full grace period: neither says anything about nodes.
+Signs of life count as heartbeats. `suspicion` and `doubts` learn from here who was heard.
 """
 
 import hmac
-from collections.abc import Collection, Iterable, KeysView, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from itertools import islice
-from math import ceil, floor
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
 from typing_extensions import override
 
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.fsm.buckets import Host, host_of
 from nodestate.fsm.state import NODES, State
+from nodestate.jobspec.agent_support import runs_real_tasks
+from nodestate.leader.doubts import Doubts, Verdict
+from nodestate.leader.suspicion import MOVE_S, Suspicion
 from nodestate.leader.term import LeaderService, LeaderTerm
+from nodestate.leader.timers import TICK_S, NodeTimers
 from nodestate.leader.twins import Receipts
 from nodestate.model.command import (
     SERVER,
     MissHeartbeats,
     UpdateNodeStatus,
 )
+from nodestate.model.liveness import WITHOUT_SOCKET_S, ping_interval_s
 from nodestate.model.node import Node, NodeKey, NodeStatus
 from nodestate.model.node_id import hyphenated
 from nodestate.model.outcome import (
@@ -33,6 +39,8 @@ from nodestate.model.outcome import (
     NotAnswered,
     RefusalCode,
     Refused,
+    SignsAnswer,
+    SignsOfLife,
     StartTimers,
     TimersAnswer,
 )
@@ -77,90 +85,6 @@ def first_silence_s_max(rules: HeartbeatRules) -> float:
 
 DOUBT_S_MAX: Final = 60.0
 """If the settings let a node be silent for longer, no deployment waits for its heartbeat."""
-TICK_S: Final = 0.25
-"""A timer fires up to this much late, and never early."""
-
-
-class NodeTimers:
-    """A timer wheel on the monotonic clock, with one timer per node.
-
-    Starting and stopping take constant time: timers are restarted far more often than they
-    fire.
-    """
-
-    def __init__(self, now_s: float) -> None:
-        self._due_ticks: dict[NodeKey, int] = {}
-        self._buckets: dict[int, dict[NodeKey, None]] = {}
-        self._taken_tick = floor(now_s / TICK_S)
-
-    def __len__(self) -> int:
-        return len(self._due_ticks)
-
-    def __contains__(self, key: NodeKey) -> bool:
-        return key in self._due_ticks
-
-    def keys(self) -> KeysView[NodeKey]:
-        """Return the nodes that have a timer."""
-        return self._due_ticks.keys()
-
-    def start(self, key: NodeKey, due_s: float) -> None:
-        """Start a timer, or move the one that runs."""
-        self.stop(key)
-        tick = self._tick_of(due_s)
-        self._due_ticks[key] = tick
-        self._buckets.setdefault(tick, {})[key] = None
-
-    def start_many(self, keys: Collection[NodeKey], due_s: float) -> None:
-        """Start timers at once for nodes that have none."""
-        if not keys:
-            return
-        tick = self._tick_of(due_s)
-        self._due_ticks.update(dict.fromkeys(keys, tick))
-        self._buckets.setdefault(tick, {}).update(dict.fromkeys(keys))
-
-    def stop(self, key: NodeKey) -> None:
-        tick = self._due_ticks.pop(key, None)
-        if tick is None:
-            return
-        bucket = self._buckets[tick]
-        del bucket[key]
-        if not bucket:
-            del self._buckets[tick]
-
-    def put_off(self, due_s: float) -> None:
-        """Move every timer that would fire before `due_s` to then."""
-        tick = self._tick_of(due_s)
-        later = self._buckets.setdefault(tick, {})
-        for earlier in [known for known in self._buckets if known < tick]:
-            bucket = self._buckets.pop(earlier)
-            later.update(bucket)
-            self._due_ticks.update(dict.fromkeys(bucket, tick))
-        if not later:
-            del self._buckets[tick]
-
-    def take_due(self, now_s: float) -> list[NodeKey]:
-        """Take out the timers whose time is up, the earliest first."""
-        tick = floor(now_s / TICK_S)
-        due: list[NodeKey] = []
-        for passed in self._passed(tick):
-            due += self._buckets.pop(passed)
-        self._taken_tick = max(tick, self._taken_tick)
-        for key in due:
-            del self._due_ticks[key]
-        return due
-
-    def _tick_of(self, due_s: float) -> int:
-        # A tick that has been taken does not come again.
-        return max(ceil(due_s / TICK_S), self._taken_tick + 1)
-
-    def _passed(self, tick: int) -> Iterable[int]:
-        """Return the buckets up to a tick, by whichever way is shorter."""
-        ticks: Collection[int] = range(self._taken_tick + 1, tick + 1)
-        if len(ticks) < len(self._buckets):
-            return [passed for passed in ticks if passed in self._buckets]
-        return sorted(passed for passed in self._buckets if passed <= tick)
-
-
 TIMERS: Final = "timers"
 """The name of `watch_timers` among the leader's services."""
 STANDSTILL_S_MAX: Final = 1.0
@@ -171,6 +95,12 @@ IDLE_S_MAX: Final = 60.0
 MISSED_BATCH_MAX: Final = 512
 """Nodes marked down by one entry of the log."""
 LOGGED_KEYS_MAX: Final = 10
+LATE_S: Final = 2.5
+"""How late a heartbeat or sign may be: Nomad's agent sends one only when its TTL is over."""
+SHORT_FRESH_S: Final = 25.0
+"""The least that a new leader gives a node with a short TTL, which may have to find it."""
+PLAYED_S: Final = 600.0
+"""A node that may be silent for this long, and was never heard, may be a script's."""
 
 
 class HeartbeatMetrics:
@@ -215,6 +145,9 @@ class Heartbeats(LeaderService):
         self._announced: dict[NodeKey, int] = {}
         self._renewed_at_ns: dict[NodeKey, int] = {}
         self._receipts = Receipts(str(self._seen_at_ns))
+        self._silenced: set[NodeKey] = set()  # on purpose, by a test
+        self.suspicion = Suspicion(term)
+        self.doubts = Doubts(term, self.suspicion)
         self._followed_index = -1
         self._followed_s = self._seen_s - FOLLOW_S
         self._sync_timers()
@@ -244,6 +177,8 @@ class Heartbeats(LeaderService):
             self._announced = {
                 key: index for key, index in self._announced.items() if self._lags(key)
             }
+            if self.suspicion.tick(self._seen_s):
+                self.doubts.take_census(self._seen_s, self._longest_ttl_s())
             for key in self._timers.take_due(self._seen_s):
                 self._overdue[key] = None
             if self._overdue:
@@ -259,7 +194,7 @@ class Heartbeats(LeaderService):
         batch = self._take_batch()
         if batch:
             try:
-                await self._guard.each(batch, of_node, self._propose_batch)
+                await self._guard.each(batch, of_node, self._propose_verdicts)
             except Exception as error:  # whatever it is, these nodes are still overdue
                 self._overdue.update(dict.fromkeys(batch))
                 if not isinstance(error, NoLeaderError | OutcomeUnknownError):
@@ -290,12 +225,31 @@ class Heartbeats(LeaderService):
         self._detect_pause()
         self._metrics.received.add()
         accepted = Accepted(node_count=len(state.nodes))
-        ttl_ns = self._restart(question.key)
+        answer = self._answer(question, accepted)
         self._renewed_at_ns[question.key] = self._seen_at_ns
         if question.receipt is None:
-            return HeartbeatAnswer(accepted, ttl_ns)
+            return answer
         receipt, has_twin = self._receipts.renew(question.key, question.receipt)
-        return HeartbeatAnswer(accepted, ttl_ns, receipt, has_twin)
+        return replace(answer, receipt=receipt, has_twin=has_twin)
+
+    def count_signs(self, question: SignsOfLife) -> SignsAnswer:
+        """Hear the nodes that are up, and begin a new TTL for those that have a short one."""
+        self._detect_pause()
+        now_s, nodes = self._seen_s, self._term.view.state().nodes
+        self.suspicion.note_report(question.server_id, now_s)
+        within_s, counted = self._signs_within_s(), []
+        due_s = now_s + silence_s_max(self._short_ttl_s(), self._rules)
+        for key in question.keys:
+            node = nodes.get(key)
+            is_going = key in self._proposed or key in self._silenced
+            if node is None or node.is_silent or is_going:
+                continue
+            self.suspicion.hear_sign(key, node, now_s, within_s, question.server_id)
+            if self._has_short_ttl(node):
+                self._timers.start(key, due_s)
+                self._renewed_at_ns[key] = self._seen_at_ns
+                counted.append(key)
+        return SignsAnswer(tuple(counted))
 
     async def heartbeat(self, question: Heartbeat) -> HeartbeatAnswer | NotAnswered:
         """Restart a node's timer; write only what changes its status."""
@@ -319,6 +273,8 @@ class Heartbeats(LeaderService):
         if question.status is NodeStatus.DISCONNECTED:
             # A simulated agent falls silent, and nobody is to wait for its TTL.
             self._timers.start(question.key, self._term.clock.monotonic_s())
+            self.suspicion.timers.stop(question.key)
+            self._silenced.add(question.key)
             return HeartbeatAnswer(Accepted(node_count=len(state.nodes)), ttl_ns=0)
         if question.unless_down and (node.is_silent or question.key in self._proposed):
             # Its agent must first report what has ended, or that work would run again.
@@ -350,7 +306,7 @@ class Heartbeats(LeaderService):
 
     def _restart_all(self, keys: Iterable[NodeKey]) -> TimersAnswer:
         self._detect_pause()
-        return TimersAnswer(tuple(self._restart_if_up(key) for key in keys))
+        return TimersAnswer(tuple(self._restart_if_up(key)[0] for key in keys))
 
     async def _write_status(
         self, question: Heartbeat, status: NodeStatus
@@ -381,18 +337,46 @@ class Heartbeats(LeaderService):
             return HeartbeatAnswer(outcome, ttl_ns=0)
         # An earlier proposal to mark it down precedes this entry in the log.
         self._proposed.pop(question.key, None)
-        return HeartbeatAnswer(outcome, self._restart_if_up(question.key))
+        return self._answer(question, outcome)
 
-    async def _propose_batch(self, keys: Sequence[NodeKey]) -> bool:
+    def _answer(self, question: Heartbeat, accepted: Accepted) -> HeartbeatAnswer:
+        ttl_ns, check_in_ns = self._restart_if_up(question.key, question)
+        return HeartbeatAnswer(accepted, ttl_ns, check_in_ns=check_in_ns)
+
+    async def _propose_verdicts(self, keys: Sequence[NodeKey]) -> bool:
+        nodes, now_s = self._term.view.state().nodes, self._term.clock.monotonic_s()
+        verdicts = dict.fromkeys(keys, Verdict.DOWN)
+        if covered := [
+            key
+            for key in keys
+            if key in nodes
+            and not (key in self._timers or key in self._silenced)
+            and self.doubts.covers(nodes[key])
+        ]:
+            verdicts |= self.doubts.judge(covered, now_s, self._longest_ttl_s())
+        down, doubted, waiting = (
+            [key for key in keys if verdicts[key] is one] for one in Verdict
+        )
+        self._timers.put_off(waiting, now_s + TICK_S)
+        await self._propose_batch(down, 0)
+        await self._propose_batch(
+            doubted, round(self._term.config.network_doubt_s * 1e9)
+        )
+        if doubted:
+            self.doubts.wake()
+        return True
+
+    async def _propose_batch(self, keys: Sequence[NodeKey], doubt_ns: int) -> None:
         # One may have been heard while another part of its batch was written.
         batch = [key for key in keys if key not in self._timers]
         if not batch:
-            return True
+            return
         command = MissHeartbeats(
             at_ns=self._term.clock.now_ns(),
             asked_by=SERVER,
             keys=tuple(batch),
             seed=self._term.ids.new_seed(),
+            doubt_ns=doubt_ns,
         )
         self._proposed.update(dict.fromkeys(batch))
         try:
@@ -405,15 +389,15 @@ class Heartbeats(LeaderService):
         self._forget_proposed(batch)
         if isinstance(outcome, Refused):
             self._logger.error("missed heartbeats refused", reason=outcome.reason)
-            return True
+            return
         self._metrics.missed.add(len(batch))
         self._logger.warning(
             "heartbeats missed",
             index=outcome.index,
             node_count=len(batch),
             first_nodes=[hyphenated(key) for key in batch[:LOGGED_KEYS_MAX]],
+            is_network_in_doubt=bool(doubt_ns),
         )
-        return True
 
     def _forget_proposed(self, batch: list[NodeKey]) -> None:
         for key in batch:
@@ -439,24 +423,60 @@ class Heartbeats(LeaderService):
         node = self._term.view.state().node(key)
         return node is not None and not node.is_silent
 
-    def _restart_if_up(self, key: NodeKey) -> int:
-        """Return the TTL of a node in ns: 0, and no timer, if it is down or gone."""
-        if self._is_up(key):
-            return self._restart(key)
-        self._timers.stop(key)
-        return 0
+    def _restart_if_up(
+        self, key: NodeKey, beat: Heartbeat | None = None
+    ) -> tuple[int, int]:
+        """Return a node's TTL and check-in time in ns: 0, and no timer, if it is down or gone."""
+        node, now_s = self._term.view.state().node(key), self._term.clock.monotonic_s()
+        if node is None or node.is_silent:
+            self._timers.stop(key)
+            return 0, 0
+        long_s = ttl_s(len(self._timers), self._rules, jitter=self._term.ids.jitter())
+        ttl = self._short_ttl_s() if self._has_short_ttl(node) else long_s
+        self._timers.start(key, now_s + silence_s_max(ttl, self._rules))
+        self._silenced.discard(key)
+        if beat and beat.restarts:
+            self.suspicion.note_restart(key, node, now_s)
+        elif node.shows_life:
+            has_socket = beat and beat.has_socket
+            within_s = (
+                self._signs_within_s() if has_socket else WITHOUT_SOCKET_S + LATE_S
+            )
+            self.suspicion.hear(key, node, now_s, within_s)
+        else:
+            is_played = beat is None and self._rules.grace_s >= PLAYED_S
+            self.suspicion.hear(
+                key, node, now_s, None if is_played else self._overdue_s(ttl)
+            )
+        return round(ttl * 1e9), round(long_s * 1e9) if node.shows_life else 0
 
-    def _restart(self, key: NodeKey) -> int:
-        ttl = ttl_s(len(self._timers), self._rules, jitter=self._term.ids.jitter())
-        silence_s = silence_s_max(ttl, self._rules)
-        self._timers.start(key, self._term.clock.monotonic_s() + silence_s)
-        return round(ttl * 1e9)
+    def _has_short_ttl(self, node: Node) -> bool:
+        return node.shows_life is True and self._term.config.short_heartbeat_ttls
+
+    def _short_ttl_s(self) -> float:
+        return ttl_s(0, self._rules, jitter=0.5)
+
+    def _longest_ttl_s(self) -> float:
+        return ttl_s(len(self._term.view.state().nodes), self._rules, jitter=1.0)
+
+    def _signs_within_s(self) -> float:
+        return 2 * ping_interval_s(len(self._term.view.state().nodes)) + LATE_S
+
+    def _overdue_s(self, ttl: float) -> float:
+        return ttl + min(LATE_S, self._rules.grace_s / 2)
 
     def _fresh_period_s(self) -> float:
         """Return the grace period: at least the longest TTL that a leader may have given."""
-        node_count = len(self._term.view.state().nodes)
-        longest = silence_s_max(ttl_s(node_count, self._rules, jitter=1.0), self._rules)
+        longest = silence_s_max(self._longest_ttl_s(), self._rules)
         return max(first_silence_s_max(self._rules), longest)
+
+    def _give_fresh_period(self, keys: Collection[NodeKey]) -> None:
+        nodes, now_s = self._term.view.state().nodes, self._seen_s
+        fresh_s, short_s = self._fresh_period_s(), self._short_ttl_s()
+        short_s = max(silence_s_max(short_s, self._rules), min(fresh_s, SHORT_FRESH_S))
+        short = {x: None for x in keys if x in nodes and self._has_short_ttl(nodes[x])}
+        self._timers.put_off(short, now_s + short_s)
+        self._timers.put_off([x for x in keys if x not in short], now_s + fresh_s)
 
     def _detect_pause(self) -> None:
         """Give every node a grace period if this process was paused; call before using timers.
@@ -469,12 +489,10 @@ class Heartbeats(LeaderService):
         self._seen_s, self._seen_at_ns = now_s, now_ns
         if gap_s <= STANDSTILL_S_MAX:
             return
-        due_s = now_s + self._fresh_period_s()
         waiting = {**self._overdue, **{key: None for _, key in self._guard.subjects}}
-        overdue = [key for key in waiting if key not in self._timers]
-        self._timers.start_many(overdue, due_s)
+        self._give_fresh_period([*self._timers.keys(), *waiting])
         self._overdue.clear()
-        self._timers.put_off(due_s)
+        self.suspicion.timers.put_off(self.suspicion.timers.keys(), now_s + MOVE_S)
         self._metrics.standstills.add()
         self._logger.warning(
             "process stood still, every node has a fresh period",
@@ -496,6 +514,8 @@ class Heartbeats(LeaderService):
         for key in self._renewed_at_ns.keys() - nodes.keys():
             del self._renewed_at_ns[key]
         self._receipts.keep_only(nodes)
+        self.suspicion.keep_only(nodes)
+        self._silenced = {key for key in self._silenced if key in nodes}
         untimed = [key for key in nodes if key not in timed]
         fresh = [
             key
@@ -505,7 +525,14 @@ class Heartbeats(LeaderService):
             and key not in self._proposed
             and of_node(key) not in self._guard.subjects
         ]
-        self._timers.start_many(fresh, self._seen_s + self._fresh_period_s())
+        self._give_fresh_period(fresh)
+        overdue_s = self._overdue_s(self._longest_ttl_s())
+        may_be_played = self._fresh_period_s() >= overdue_s + PLAYED_S
+        for key in fresh:
+            if nodes[key].shows_life:
+                self.suspicion.timers.start(key, self._seen_s + MOVE_S)
+            elif not may_be_played or runs_real_tasks(nodes[key]):
+                self.suspicion.timers.start(key, self._seen_s + overdue_s)
 
 
 def _has_secret(state: State, question: Heartbeat) -> bool:

@@ -46,6 +46,7 @@ from nodestate.model.outcome import (
     Question,
     ReadResetFile,
     ReadTroubles,
+    SignsOfLife,
     StartTimers,
     Trouble,
     TroublesAnswer,
@@ -163,6 +164,8 @@ class LeaderServices:
             answer = heartbeats.renew(asked)
         elif isinstance(asked, StartTimers):
             answer = heartbeats.start_timers(asked)
+        elif isinstance(asked, SignsOfLife):
+            answer = heartbeats.count_signs(asked)
         return None if answer is None else MSGPACK.encode(answer)
 
     async def answer(self, question: bytes) -> bytes:
@@ -182,6 +185,8 @@ class LeaderServices:
                 return await heartbeats.heartbeat(asked)
             case StartTimers():
                 return await heartbeats.start_timers_later(asked)
+            case SignsOfLife():
+                return heartbeats.count_signs(asked)
             case CollectNow():
                 return await collector.collect_now(asked)
             case ReadResetFile():
@@ -210,6 +215,8 @@ class LeaderServices:
         rule_drains = RuleDrains(term)
         services = (
             heartbeats,
+            heartbeats.suspicion,
+            heartbeats.doubts,
             Drainer(term, self._drain_metrics),
             HoldExpiry(term),
             RuleKeeper(term, rule_drains),

@@ -10,6 +10,14 @@ SIGNS_OF_LIFE: Final = "signs_of_life"
 """The feature of an agent that keeps a socket for those pings, and moves it off a silent server."""
 WITHOUT_SOCKET_S: Final = 7.5
 """How often such an agent sends a heartbeat while it has no socket."""
+PINGS_PER_SECOND: Final = 2000
+"""Of all servers together: the interval grows with the fleet, between its two limits."""
+PING_S_MIN: Final = 1.0
+PING_S_MAX: Final = 2.5
+
+
+def ping_interval_s(node_count: int) -> float:
+    return min(max(node_count / PINGS_PER_SECOND, PING_S_MIN), PING_S_MAX)
 
 
 class Ping(NamedTuple):

@@ -228,6 +228,15 @@ class Heartbeat(msgspec.Struct, frozen=True, gc=False, kw_only=True, tag="heartb
     receipt: str | None = None
     """As in `leader.twins`; `None` for an agent that keeps no receipts."""
     unless_down: bool = False
+    has_socket: bool = False
+    restarts: bool = False
+
+
+class SignsOfLife(msgspec.Struct, frozen=True, gc=False, tag="signs_of_life"):
+    """The nodes that have answered a server's pings since its last report."""
+
+    server_id: str
+    keys: tuple[NodeKey, ...]
 
 
 class StartTimers(msgspec.Struct, frozen=True, gc=False, tag="start_timers"):
@@ -253,7 +262,9 @@ class ReadTroubles(msgspec.Struct, frozen=True, gc=False, tag="read_troubles"):
     """Say which of the leader's services fail, or have set records aside."""
 
 
-Question = Heartbeat | StartTimers | CollectNow | ReadResetFile | ReadTroubles
+Question = (
+    Heartbeat | SignsOfLife | StartTimers | CollectNow | ReadResetFile | ReadTroubles
+)
 
 
 class HeartbeatAnswer(msgspec.Struct, frozen=True, gc=False, tag="heartbeat"):
@@ -263,6 +274,13 @@ class HeartbeatAnswer(msgspec.Struct, frozen=True, gc=False, tag="heartbeat"):
     ttl_ns: int
     receipt: str = ""
     has_twin: bool = False
+    check_in_ns: int = 0
+
+
+class SignsAnswer(msgspec.Struct, frozen=True, gc=False, tag="signs_of_life"):
+    """The nodes whose sign of life has begun a new TTL."""
+
+    counted: tuple[NodeKey, ...]
 
 
 class TimersAnswer(msgspec.Struct, frozen=True, gc=False, tag="timers"):
@@ -306,6 +324,7 @@ class NotAnswered(msgspec.Struct, frozen=True, gc=False, tag="not_answered"):
 
 Answer = (
     HeartbeatAnswer
+    | SignsAnswer
     | TimersAnswer
     | CollectedAnswer
     | NotAnswered

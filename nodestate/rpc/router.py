@@ -12,6 +12,7 @@ from nodestate.model.node import NodeKey
 from nodestate.ports import AgentSocket, Leadership, StateView
 from nodestate.rpc.codec import CALLS, STREAMING, Message, MessageStream
 from nodestate.rpc.connection import Connection, MemoryBudget, Stream
+from nodestate.rpc.signs import Signs
 from nodestate.rpc.tunnels import Tunnels
 from nodestate.rpc.values import ByteStream
 from nodestate.rpc.websocket import carry
@@ -36,6 +37,7 @@ class Router:
         budget: MemoryBudget,
     ) -> None:
         self.budget = budget
+        self.signs = Signs()
         self._attached: set[Connection] = set()
         self._view = view
         self._leadership = leadership
@@ -82,6 +84,7 @@ class Router:
         connection = Connection(Stream.close, self.budget)
         self._attached.add(connection)
         self.remember(connection, key, secret)
+        self.signs.add(key, secret_digest(secret), connection)
         try:
             await carry(socket, connection)
         finally:

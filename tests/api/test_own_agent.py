@@ -179,20 +179,6 @@ async def test_a_message_over_the_limit_ends_the_connection(connect):
         assert await echo(socket, bytes(SOCKET_MESSAGE_BYTES_MAX + 1)) is None
 
 
-async def test_a_server_that_is_cut_off_lets_its_agents_go(api, connect, skip):
-    async with connect() as socket:
-        await skip(5)
-        assert await echo(socket) == b"hello"
-
-        api.leadership.last_contact_s = 60.0
-        await skip(5)
-
-        assert api.services.agents.attached == []
-        await skip(1)  # the agent does not confirm the close
-        assert (await socket.receive()).type is aiohttp.WSMsgType.CLOSE
-    assert errors(api) == []
-
-
 async def test_a_connection_that_fails_is_logged_and_closed(api, connect):
     async with connect() as socket:
         assert await echo(socket, b"fail") is None

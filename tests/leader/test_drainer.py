@@ -43,7 +43,7 @@ async def test_a_drain_with_nothing_to_move_is_over_at_once(
     assert node.scheduling_eligibility == "ineligible"
     assert node.modify_index == world.replica.applied_index()
     await world.clock.step(2 * IDLE_S_MAX)
-    assert world.metrics.count(COMPLETED) == len(world.proposer.commands) == 1
+    assert world.metrics.count(COMPLETED) == len(world.proposed(CompleteDrains)) == 1
 
 
 async def test_many_drains_end_in_one_entry(world, services):

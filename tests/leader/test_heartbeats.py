@@ -16,6 +16,7 @@ from nodestate.leader.heartbeats import (
     HeartbeatRules,
     base_ttl_s,
 )
+from nodestate.leader.suspicion import Suspicion
 from nodestate.model.command import SERVER, MissHeartbeats, UpdateNodeStatus
 from nodestate.model.job import Job, JobType
 from nodestate.model.node import NodeStatus
@@ -37,6 +38,12 @@ MISSED = "nodestate_leader_heartbeats_missed_total"
 SYSTEM_JOB = Job(id="s", type=JobType.SYSTEM, datacenters=("*",))
 FAILURES = "nodestate_leader_failures_total"
 STANDSTILLS = "nodestate_leader_standstills_total"
+
+
+@pytest.fixture(autouse=True)
+def no_suspicions(monkeypatch):
+    """Their entries would take the errors meant for others; `test_suspicion.py` has them."""
+    monkeypatch.setattr(Suspicion, "_differing", lambda *_: [])
 
 
 @pytest.fixture

@@ -185,7 +185,7 @@ async def test_a_service_that_fails_begins_again_and_ends_no_server(world):
 
     failures = [one["service"] for one in logs if one["event"] == SERVICE_FAILED]
     # The second error meets the entry that says why the node was set aside.
-    assert failures == ["heartbeats", "statuses"]
+    assert failures == ["suspicion", "statuses"]
     assert not task.done()
     assert service_tasks() == SERVICES
     task.cancel()

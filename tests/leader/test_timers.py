@@ -3,7 +3,7 @@
 import pytest
 from hypothesis import given, strategies
 
-from nodestate.leader.heartbeats import TICK_S, NodeTimers
+from nodestate.leader.timers import TICK_S, NodeTimers
 from tests.leader.worlds import key_of
 
 A, B, C = key_of(1), key_of(2), key_of(3)
@@ -58,7 +58,7 @@ def test_putting_off_moves_only_what_would_fire_before(timers):
     timers.start(B, 105.0)
     timers.start(C, 120.0)
 
-    timers.put_off(110.0)
+    timers.put_off(timers.keys(), 110.0)
 
     assert timers.take_due(109.9) == []
     assert timers.take_due(110.0) == [A, B]
@@ -66,17 +66,17 @@ def test_putting_off_moves_only_what_would_fire_before(timers):
 
 
 def test_putting_off_nothing_leaves_nothing_behind(timers):
-    timers.put_off(110.0)
+    timers.put_off(timers.keys(), 110.0)
     timers.start(A, 120.0)
-    timers.put_off(110.0)
+    timers.put_off(timers.keys(), 110.0)
 
     assert timers.take_due(120.0) == [A]
     assert timers._buckets == {}
 
 
 def test_many_timers_start_at_once(timers):
-    timers.start_many([], 105.0)
-    timers.start_many([A, B], 110.0)
+    timers.put_off([], 105.0)
+    timers.put_off([A, B], 110.0)
     timers.start(B, 120.0)
 
     assert timers.take_due(110.0) == [A]
@@ -114,7 +114,7 @@ def test_the_wheel_does_what_a_plain_dictionary_does(steps):
             timers.stop(key)
             plain.pop(key, None)
         elif what == "put_off":
-            timers.put_off(due_s)
+            timers.put_off(timers.keys(), due_s)
             plain = {known: max(due, due_s) for known, due in plain.items()}
         else:
             now_s = due_s

@@ -25,7 +25,6 @@ from nodestate.calls.admissions import task_tokens
 from nodestate.calls.audit import Audit
 from nodestate.calls.permissions import NODE_SECRET, OWN_AGENT
 from nodestate.calls.problems import ProblemError, refused, too_large
-from nodestate.calls.waiting import is_fresh
 from nodestate.errors import RequestError
 from nodestate.fsm.nodes import refuse_agent
 from nodestate.model.decoding import list_at
@@ -43,7 +42,6 @@ from nodestate.wire.nodes import (
 )
 from nodestate.wire.work import AllocationsReported, ReportSent
 
-FRESHNESS_INTERVAL_S: Final = 5.0
 CLOSE_S_MAX: Final = 0.5
 EVENTS_PER_CALL_MAX: Final = 1000
 
@@ -149,16 +147,10 @@ async def connect_agent(call: HttpCall) -> Reply:
         await socket.prepare(call.request)
         if services.is_stopping:
             return
-        attached = asyncio.create_task(router.attach(key, call.token(), socket))
         try:
-            # The other servers cannot reach an agent through one that is cut off.
-            while not attached.done() and is_fresh(services):
-                await asyncio.wait([attached], timeout=FRESHNESS_INTERVAL_S)
-        finally:
-            attached.cancel()
-            await asyncio.wait([attached])
-        if not attached.cancelled() and (error := attached.exception()):
-            services.logger.error("agent connection failed", exc_info=error)
+            await router.attach(key, call.token(), socket)
+        except Exception as error:  # one agent's connection harms no other
+            services.logger.exception("agent connection failed", exc_info=error)
         with suppress(TimeoutError):
             async with asyncio.timeout(CLOSE_S_MAX):
                 await socket.close()

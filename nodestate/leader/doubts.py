@@ -1,0 +1,136 @@
+"""Doubts the network, and not the machines, when most nodes fall silent together."""
+
+from collections.abc import Collection, Sequence
+from enum import Enum, auto
+from typing import Final
+
+from typing_extensions import override
+
+from nodestate.fsm.state import State
+from nodestate.jobspec.agent_support import is_own_agent, runs_real_tasks
+from nodestate.leader.suspicion import IDLE_S_MAX, NODES_PER_COMMAND_MAX, Suspicion
+from nodestate.leader.term import LeaderService, LeaderTerm
+from nodestate.model.command import SERVER, EndDoubt
+from nodestate.model.holds import SHUTDOWN, hold_of
+from nodestate.model.node import Node, NodeKey, NodeStatus
+from nodestate.model.outcome import Accepted
+from nodestate.model.text import NANOSECONDS
+from nodestate.model.versions import LIVENESS_VERSION
+from nodestate.planning.guard import of_node
+
+SETTLE_S: Final = 30.0
+"""How long the others get to follow a node that has returned, or a new leader."""
+LOOK_S: Final = 1.0
+
+
+class Verdict(Enum):
+    """What becomes of a node whose heartbeat is missed."""
+
+    DOWN = auto()
+    DOUBTED = auto()
+    OPEN = auto()
+    """Too few of the others have been heard since to tell."""
+
+
+class Doubts(LeaderService):
+    """Judges missed heartbeats, and ends the doubts in the state."""
+
+    name = "doubts"
+
+    def __init__(self, term: LeaderTerm, suspicion: Suspicion) -> None:
+        super().__init__(term)
+        self._silent_s, self._heard_s = suspicion.silent_s, suspicion.heard_s
+        # A straggler is still one of those that fell silent together, when most are back.
+        self._together_s: dict[NodeKey, float] = {}
+
+    def covers(self, node: Node) -> bool:
+        """Say whether the node's work is waited for in a doubt."""
+        config = self._term.config
+        is_old = self._term.view.state().version < LIVENESS_VERSION
+        if is_old or not config.network_doubt_s or hold_of(node, SHUTDOWN):
+            return False
+        is_extended = config.network_doubt_nomad_agents or is_own_agent(node)
+        return bool(node.shows_life) or (is_extended and runs_real_tasks(node))
+
+    def take_census(self, now_s: float, window_s: float) -> None:
+        """Note whether most nodes have fallen silent in the window; those in doubt count too."""
+        state = self._term.view.state()
+        up = _up(state)
+        recent = {
+            key: since_s
+            for key, since_s in self._silent_s.items()
+            if key in up and since_s >= now_s - window_s
+        }
+        silent_count = len(recent) + _away_count(state)
+        if _is_most(silent_count, len(up - self._silent_s.keys())):
+            kept = {key: one for key, one in self._together_s.items() if key in up}
+            self._together_s = kept | recent
+
+    def judge(
+        self, keys: Collection[NodeKey], now_s: float, window_s: float
+    ) -> dict[NodeKey, Verdict]:
+        """Judge nodes that a doubt covers; `window_s` is the longest TTL of any node."""
+        since_s = max(self._silent_s.setdefault(key, now_s) for key in keys)
+        self.take_census(now_s, window_s)
+        up = _up(self._term.view.state())
+        silent_count = len(up & self._silent_s.keys())
+        heard_count = sum(self._heard_s.get(key, -1.0) >= since_s for key in up)
+        # Agents without signs of life miss their heartbeats one by one.
+        is_open = heard_count <= 2 * silent_count and _is_most(
+            len(up) - heard_count, heard_count
+        )
+        open_s = now_s - window_s - self._term.config.heartbeat_grace_s
+
+        def verdict(key: NodeKey) -> Verdict:
+            if self._together_s.get(key) == self._silent_s[key]:
+                return Verdict.DOUBTED
+            is_early = self._silent_s[key] > open_s
+            return Verdict.OPEN if is_open and is_early else Verdict.DOWN
+
+        return {key: verdict(key) for key in keys}
+
+    @override
+    def first_look_s(self) -> float:
+        return SETTLE_S
+
+    @override
+    async def look(self) -> float | None:
+        state, now_ns = self._term.view.state(), self.trusted_now_ns()
+        if not state.doubted_keys:
+            return IDLE_S_MAX
+        are_most_up = len(_up(state)) > _away_count(state)
+
+        def is_over(node: Node) -> bool:
+            is_due = bool(node.doubted_until and node.doubted_until.ns <= now_ns)
+            if node.is_silent:
+                return is_due
+            is_settled = now_ns / NANOSECONDS - node.status_updated_at >= SETTLE_S
+            is_ready = node.status is NodeStatus.READY
+            return is_settled and (is_due or (is_ready and are_most_up))
+
+        over = [
+            key
+            for key in sorted(state.doubted_keys)
+            if is_over(state.nodes[key]) and not self._guard.skips(of_node(key))
+        ][:NODES_PER_COMMAND_MAX]
+        if over and not await self._guard.each(over, of_node, self._end):
+            return None
+        return LOOK_S
+
+    async def _end(self, keys: Sequence[NodeKey]) -> bool:
+        now_ns, seed = self._term.clock.now_ns(), self._term.ids.new_seed()
+        command = EndDoubt(at_ns=now_ns, asked_by=SERVER, keys=tuple(keys), seed=seed)
+        outcome = await self.try_to_propose(command, "doubt not ended")
+        return isinstance(outcome, Accepted)
+
+
+def _up(state: State) -> set[NodeKey]:
+    return {key for key, node in state.nodes.items() if not node.is_silent}
+
+
+def _away_count(state: State) -> int:
+    return len(state.doubted_keys) - len(state.returned_keys)
+
+
+def _is_most(count: int, other_count: int) -> bool:
+    return count >= 2 and count > other_count

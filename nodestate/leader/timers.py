@@ -1,0 +1,77 @@
+"""A timer for each node."""
+
+from collections.abc import Collection, Iterable, KeysView
+from math import ceil, floor
+from typing import Final
+
+from nodestate.model.node import NodeKey
+
+TICK_S: Final = 0.25
+"""A timer fires up to this much late, and never early."""
+
+
+class NodeTimers:
+    """A timer wheel on the monotonic clock, with one timer per node.
+
+    Starting and stopping take constant time: timers are restarted far more often than they
+    fire.
+    """
+
+    def __init__(self, now_s: float) -> None:
+        self._due_ticks: dict[NodeKey, int] = {}
+        self._buckets: dict[int, dict[NodeKey, None]] = {}
+        self._taken_tick = floor(now_s / TICK_S)
+
+    def __len__(self) -> int:
+        return len(self._due_ticks)
+
+    def __contains__(self, key: NodeKey) -> bool:
+        return key in self._due_ticks
+
+    def keys(self) -> KeysView[NodeKey]:
+        """Return the nodes that have a timer."""
+        return self._due_ticks.keys()
+
+    def start(self, key: NodeKey, due_s: float) -> None:
+        """Start a timer, or move the one that runs."""
+        self.stop(key)
+        tick = self._tick_of(due_s)
+        self._due_ticks[key] = tick
+        self._buckets.setdefault(tick, {})[key] = None
+
+    def stop(self, key: NodeKey) -> None:
+        tick = self._due_ticks.pop(key, None)
+        if tick is None:
+            return
+        bucket = self._buckets[tick]
+        del bucket[key]
+        if not bucket:
+            del self._buckets[tick]
+
+    def put_off(self, keys: Iterable[NodeKey], due_s: float) -> None:
+        """Have the timers of these nodes run, at least until `due_s`."""
+        tick = self._tick_of(due_s)
+        for key in [key for key in keys if self._due_ticks.get(key, 0) < tick]:
+            self.start(key, due_s)
+
+    def take_due(self, now_s: float) -> list[NodeKey]:
+        """Take out the timers whose time is up, the earliest first."""
+        tick = floor(now_s / TICK_S)
+        due: list[NodeKey] = []
+        for passed in self._passed(tick):
+            due += self._buckets.pop(passed)
+        self._taken_tick = max(tick, self._taken_tick)
+        for key in due:
+            del self._due_ticks[key]
+        return due
+
+    def _tick_of(self, due_s: float) -> int:
+        # A tick that has been taken does not come again.
+        return max(ceil(due_s / TICK_S), self._taken_tick + 1)
+
+    def _passed(self, tick: int) -> Iterable[int]:
+        """Return the buckets up to a tick, by whichever way is shorter."""
+        ticks: Collection[int] = range(self._taken_tick + 1, tick + 1)
+        if len(ticks) < len(self._buckets):
+            return [passed for passed in ticks if passed in self._buckets]
+        return sorted(passed for passed in self._buckets if passed <= tick)

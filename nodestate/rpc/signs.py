@@ -1,0 +1,114 @@
+"""Pings the sockets of agents that give signs of life, and tells the leader who has answered.
+
+The server asks, and the agent answers: so the answers arrive in bursts, which cost far less
+than as many single wake-ups.
+"""
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from nodestate.calls.caller import Backend, ask_leader
+from nodestate.calls.waiting import is_fresh
+from nodestate.errors import NodestateError
+from nodestate.model.liveness import Ping, ping_interval_s
+from nodestate.model.node import NodeKey
+from nodestate.model.outcome import SignsAnswer, SignsOfLife
+from nodestate.rpc.connection import Connection
+
+TICK_S: Final = 0.25
+REPORT_S_MAX: Final = 1.0
+ANSWER_S_MAX: Final = 5.0
+"""A later answer may have waited here while this process was frozen."""
+LINGER_S: Final = 15.0
+"""Reports go on after the last socket, or the leader would blame this server for its silence."""
+
+
+@dataclass(slots=True, eq=False)
+class _Socket:
+    key: NodeKey
+    secret_sha256: bytes
+    connection: Connection
+    asked_s: float = 0.0
+    is_answered: bool = True
+    is_counted: bool = False
+
+
+class Signs:
+    """The signs of life that one server receives."""
+
+    def __init__(self) -> None:
+        self._new: list[tuple[NodeKey, bytes, Connection]] = []
+        self._has_new = asyncio.Event()
+        self._turns: deque[tuple[float, _Socket]] = deque()
+        self._answered: list[tuple[_Socket, float]] = []
+
+    def add(self, key: NodeKey, secret_sha256: bytes, connection: Connection) -> None:
+        """Ping an agent's connection until that is closed."""
+        self._new.append((key, secret_sha256, connection))
+        self._has_new.set()
+
+    async def run(self, backend: Backend) -> None:
+        """Run until cancelled; without sockets, nothing is sent and nothing wakes."""
+        while await self._has_new.wait():
+            async with asyncio.TaskGroup() as group:
+                reporting = group.create_task(self._report(backend))
+                until_s = 0.0
+                while self._new or self._turns or backend.clock.monotonic_s() < until_s:
+                    self._ping_due(backend)
+                    if self._turns:
+                        until_s = self._turns[-1][0] + LINGER_S
+                    await backend.clock.sleep(TICK_S)
+                self._has_new.clear()
+                reporting.cancel()
+
+    def _ping_due(self, backend: Backend) -> None:
+        state, now_s = backend.view.state(), backend.clock.monotonic_s()
+        due, self._new = [_Socket(*one) for one in self._new], []
+        for one in due:
+            hear = partial(self._hear, one, backend.clock.monotonic_s)
+            one.connection.session.on_pong = hear
+        # The other servers cannot reach an agent through one that is cut off.
+        is_cut_off = not is_fresh(backend)
+        while self._turns and (is_cut_off or self._turns[0][0] <= now_s + TICK_S / 2):
+            due.append(self._turns.popleft()[1])
+        interval_s = ping_interval_s(len(state.nodes))
+        values = [Ping(interval_s, is_counted).value for is_counted in (False, True)]
+        for one in due:
+            connection, node = one.connection, state.nodes.get(one.key)
+            if is_cut_off:
+                connection.abort()
+            if connection.closed.is_set():
+                continue
+            self._turns.append((now_s + interval_s, one))
+            # A purged node's id may be another machine's by now, with another secret.
+            is_own = state.node_secrets.get(one.key) == one.secret_sha256
+            if one.is_answered and is_own and node is not None and node.shows_life:
+                connection.session.ping(values[one.is_counted])
+                connection.flush()
+                one.asked_s, one.is_answered, one.is_counted = now_s, False, False
+
+    def _hear(self, one: _Socket, monotonic_s: Callable[[], float], value: int) -> None:
+        if not value or one.is_answered:  # 0 answers the connection's own keep-alive
+            return
+        one.is_answered = True
+        if monotonic_s() - one.asked_s <= ANSWER_S_MAX:
+            self._answered.append((one, one.asked_s))
+
+    async def _report(self, backend: Backend) -> None:
+        """Tell the leader; signs that do not reach it are dropped, since new ones follow."""
+        while True:
+            await backend.clock.sleep(TICK_S)
+            answered, self._answered = self._answered, []
+            keys = tuple(one.key for one, _ in answered)
+            question = SignsOfLife(backend.config.name, keys)
+            with suppress(NodestateError):
+                answer = await ask_leader(backend, question, deadline_s=REPORT_S_MAX)
+                counted = set(answer.counted if isinstance(answer, SignsAnswer) else ())
+                for one, asked_s in answered:
+                    # After a newer ping, the agent would take it for news of the newer answer.
+                    one.is_counted = one.asked_s == asked_s and one.key in counted

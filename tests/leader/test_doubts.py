@@ -1,0 +1,247 @@
+"""When the leader doubts the network, and when that ends."""
+
+import pytest
+from msgspec.structs import replace
+
+from nodestate.fsm.state import State
+from nodestate.leader.doubts import SETTLE_S
+from nodestate.model.command import MissHeartbeats
+from nodestate.model.holds import SHUTDOWN
+from nodestate.model.node import Hold, NodeStatus
+from tests.build import key
+from tests.leader.living import living
+
+DOWN_S = 25.0
+
+
+@pytest.mark.parametrize(
+    ("count", "silent_count", "is_doubted"),
+    [(1, 1, False), (2, 1, False), (2, 2, True), (3, 2, True), (4, 2, False), (4, 3, True)],
+)  # fmt: skip
+async def test_more_than_half_of_the_nodes_and_at_least_two_raise_a_doubt(
+    count, silent_count, is_doubted
+):
+    silent = set(range(1, silent_count + 1))
+    async with living() as fleet:
+        await fleet.join(*range(1, count + 1))
+        fleet.freeze(*silent)
+
+        await fleet.run(DOWN_S)
+
+        assert fleet.down == silent
+        (command,) = fleet.world.proposed(MissHeartbeats)
+        assert command.doubt_ns == (600 * 10**9 if is_doubted else 0)
+
+
+@pytest.mark.parametrize(
+    ("kind", "settings", "is_doubted"),
+    [
+        ("own", {}, True),
+        ("own", {"network_doubt_s": 0.0}, False),
+        ("nomad", {}, False),
+        ("nomad", {"network_doubt_nomad_agents": True}, True),
+        ("simulated", {"network_doubt_nomad_agents": True}, False),
+        ("script", {"network_doubt_nomad_agents": True}, False),
+    ],
+)
+async def test_a_doubt_covers_our_agent_and_nomads_on_request(
+    kind, settings, is_doubted
+):
+    async with living(**settings) as fleet:
+        await fleet.join(1, 2, kind=kind)
+
+        await fleet.run(DOWN_S)
+
+        assert fleet.down == {1, 2}
+        assert fleet.doubted == ({1, 2} if is_doubted else set())
+
+
+async def test_nodes_that_are_silenced_on_purpose_or_shut_down_are_not_waited_for():
+    async with living() as fleet:
+        await fleet.join(1, 2, 3, 4)
+        held = replace(fleet.world.node(2), holds=(Hold(owner=SHUTDOWN),))
+        fleet.world.replica.state().put_at(State.nodes, key(2), held)
+        fleet.freeze(1, 2, 3, 4)
+        await fleet.run(DOWN_S - 1)
+
+        await fleet.beat(1, status=NodeStatus.DISCONNECTED)
+        await fleet.run(1)
+
+        assert (fleet.down, fleet.doubted) == ({1, 2, 3, 4}, {3, 4})
+
+
+async def test_nodes_that_die_one_after_the_other_raise_no_doubt():
+    async with living() as fleet:
+        await fleet.join(1, 2, 3)
+        for number in 1, 2, 3:
+            fleet.freeze(number)
+            await fleet.run(DOWN_S)
+
+        assert (fleet.down, fleet.doubted) == ({1, 2, 3}, set())
+
+
+async def test_a_long_grace_does_not_make_the_window_longer():
+    async with living(heartbeat_grace_s=40.0) as fleet:
+        await fleet.join(1, 2, 3)
+        await fleet.run(1)
+        fleet.freeze(1)
+        await fleet.run(25)
+        fleet.freeze(2)
+
+        await fleet.run(55)
+
+        assert (fleet.down, fleet.doubted) == ({1, 2}, set())
+
+
+async def test_a_straggler_is_waited_for_when_the_others_are_back():
+    async with living() as fleet:
+        await fleet.join(1, 2, 3)
+        fleet.freeze(1, 2, 3)
+        await fleet.run(DOWN_S - 1)
+        await fleet.revive(2, 3)
+
+        await fleet.run(1)
+
+        assert fleet.doubted == {1}
+
+
+async def test_a_node_that_was_heard_after_the_cut_dies_alone():
+    async with living() as fleet:
+        await fleet.join(1, 2, 3)
+        fleet.freeze(1, 2, 3)
+        await fleet.run(11)
+        await fleet.revive(1, 2, 3)
+        fleet.freeze(1)
+
+        await fleet.run(DOWN_S)
+
+        assert (fleet.down, fleet.doubted) == ({1}, set())
+
+
+async def test_the_first_missed_heartbeat_of_a_cut_waits_for_the_others():
+    async with living() as fleet:
+        await fleet.join(1, 2, 3, kind="own")
+        await fleet.run(12)
+        await fleet.beat(2)
+        await fleet.beat(3)
+
+        await fleet.run(DOWN_S - 12 + 4)
+        assert fleet.down == set()
+        await fleet.run(1)
+
+        assert fleet.doubted == {1}
+
+
+async def test_a_missed_heartbeat_waits_only_until_another_node_is_heard():
+    async with living() as fleet:
+        await fleet.join(1, 2, kind="own")
+        await fleet.run(12)
+        await fleet.beat(2)
+        await fleet.run(DOWN_S - 12 + 1)
+        assert fleet.down == set()
+
+        await fleet.beat(2)
+        await fleet.run(0.5)
+
+        assert (fleet.down, fleet.doubted) == ({1}, set())
+
+
+async def test_in_a_large_fleet_a_few_heartbeats_show_that_the_network_works():
+    async with living() as fleet:
+        await fleet.join(1)
+        await fleet.join(*range(2, 12), kind="script", is_announced=False)
+        fleet.freeze(1)
+        fleet.world.ids.jitter_value = 0.99
+        await fleet.run(9)
+        for number in range(2, 12):
+            await fleet.beat(number)
+        fleet.beating = {2, 3, 4}
+
+        await fleet.run(DOWN_S - 9)
+
+        assert fleet.down == {1}
+
+
+async def test_the_wait_for_other_nodes_has_a_limit():
+    async with living() as fleet:
+        await fleet.join(1, 2)
+        fleet.freeze(1, 2)
+        for _ in range(4):
+            await fleet.beat(2, restarts=True)
+            await fleet.run(1)
+        fleet.services._heartbeats._timers.start(key(2), 1000)
+
+        await fleet.run(35)
+        assert fleet.down == set()
+        await fleet.run(1.5)
+
+        assert (fleet.down, fleet.doubted) == ({1}, set())
+
+
+async def test_a_new_leader_adds_the_last_nodes_to_the_doubt():
+    async with living() as fleet:
+        await fleet.join(1, 2, 3)
+        fleet.freeze(1, 2)
+        await fleet.run(DOWN_S)
+        fleet.freeze(3)
+        await fleet.elect()
+
+        await fleet.run(DOWN_S)
+
+        assert fleet.doubted == {1, 2, 3}
+
+
+async def test_a_doubt_ends_when_its_time_is_over():
+    async with living(network_doubt_s=20.0) as fleet:
+        await fleet.join(1, 2)
+        fleet.freeze(1, 2)
+
+        await fleet.run(DOWN_S + 19)
+        assert fleet.doubted == {1, 2}
+        await fleet.run(2)
+
+        assert fleet.doubted == set()
+
+
+async def test_a_new_leader_gives_nodes_time_to_return_before_it_ends_a_doubt():
+    async with living(network_doubt_s=5.0) as fleet:
+        await fleet.join(1, 2)
+        fleet.freeze(1, 2)
+        await fleet.run(DOWN_S)
+        await fleet.elect()
+
+        await fleet.run(SETTLE_S - 1)
+
+        assert fleet.doubted == {1, 2}
+
+
+async def test_nodes_that_have_returned_keep_their_mark_until_most_have_settled():
+    async with living() as fleet:
+        await fleet.join(1, 2, 3, 4)
+        fleet.freeze(1, 2, 3, 4)
+        await fleet.run(DOWN_S)
+        await fleet.revive(1, 2)
+        await fleet.run(SETTLE_S + 1)
+        assert fleet.doubted == {1, 2, 3, 4}
+
+        await fleet.revive(3)
+        await fleet.run(SETTLE_S - 2)
+        assert fleet.doubted == {3, 4}
+        await fleet.run(3)
+
+        assert fleet.doubted == {4}
+
+
+async def test_a_node_that_is_not_ready_again_keeps_its_mark_until_the_end():
+    async with living(network_doubt_s=40.0) as fleet:
+        await fleet.join(1, 2)
+        fleet.freeze(1, 2)
+        await fleet.run(DOWN_S)
+        await fleet.revive(1, 2)
+        await fleet.beat(1, status=NodeStatus.INITIALIZING)
+
+        await fleet.run(SETTLE_S + 2)
+        assert fleet.doubted == {1}
+        await fleet.run(10)
+
+        assert fleet.doubted == set()

@@ -1,0 +1,295 @@
+"""When a node is suspected, and when signs of life stand in for heartbeats."""
+
+import pytest
+
+from nodestate.errors import NoLeaderError, OutcomeUnknownError
+from nodestate.leader.suspicion import MOVE_S, NODES_PER_COMMAND_MAX
+from nodestate.leader.timers import TICK_S
+from nodestate.model.command import ConditionReport, SetConditions, SuspectNodes
+from nodestate.model.node import NodeStatus
+from tests.build import key
+from tests.fakes import FakeReplica
+from tests.leader.living import living
+from tests.leader.worlds import World
+
+SIGNS_S = 4.5
+DOWN_S = 25.0
+SECOND_NS = 10**9
+
+
+@pytest.fixture
+async def fleet():
+    """Three nodes give signs of life through the server `a`."""
+    async with living() as fleet:
+        await fleet.join(1, 2, 3)
+        await fleet.run(1)
+        yield fleet
+
+
+async def after(fleet, seconds, what="suspected"):
+    """Return the nodes that are so at that time, and were not a tick earlier."""
+    await fleet.run(seconds - TICK_S)
+    before = getattr(fleet, what)
+    await fleet.run(TICK_S)
+    return getattr(fleet, what) - before
+
+
+async def test_signs_of_life_keep_nodes_up_and_write_nothing(fleet):
+    await fleet.run(2 * DOWN_S)
+
+    assert fleet.world.proposer.commands == []
+    assert (await fleet.report("a", 1, 9)).counted == (key(1),)
+
+
+async def test_a_frozen_node_is_suspected_in_seconds_and_down_after_its_ttl(fleet):
+    answer = await fleet.beat(1, has_socket=True)
+    fleet.freeze(1)
+
+    assert await after(fleet, SIGNS_S) == {1}
+    assert fleet.world.node(1).status is NodeStatus.READY
+    assert await after(fleet, DOWN_S - SIGNS_S, "down") == {1}
+    assert answer.ttl_ns == (DOWN_S - 10) * SECOND_NS
+    assert (fleet.suspected, fleet.doubted) == ({1}, set())
+
+
+async def test_the_sign_of_a_node_that_is_down_does_not_count(fleet):
+    fleet.freeze(1)
+    await fleet.run(DOWN_S)
+
+    assert (await fleet.report("a", 1)).counted == ()
+    assert fleet.down == fleet.suspected == {1}
+
+
+async def test_the_sign_of_a_node_that_is_being_marked_down_does_not_count(fleet):
+    fleet.freeze(1)
+    await fleet.run(DOWN_S - 1)
+    fleet.world.proposer.gate.clear()
+    await fleet.run(2)
+
+    assert (await fleet.report("a", 1, 2)).counted == (key(2),)
+
+
+@pytest.mark.parametrize("is_by_sign", [True, False])
+async def test_the_first_sign_of_life_ends_a_suspicion(fleet, is_by_sign):
+    fleet.freeze(1)
+    await fleet.run(SIGNS_S)
+
+    await (fleet.report("b", 1) if is_by_sign else fleet.beat(1))
+    await fleet.run(TICK_S)
+
+    assert fleet.suspected == set()
+
+
+async def test_a_new_leader_ends_the_suspicion_of_an_earlier_one(fleet):
+    fleet.freeze(1)
+    await fleet.run(SIGNS_S)
+    await fleet.elect()
+    await fleet.run(1)
+    assert fleet.suspected == {1}
+
+    await fleet.report("a", 1)
+    await fleet.run(TICK_S)
+
+    assert fleet.suspected == set()
+
+
+async def test_a_node_that_is_heard_during_the_write_is_cleared_after_it(fleet):
+    fleet.world.proposer.gate.clear()
+    fleet.freeze(1)
+    await fleet.run(SIGNS_S)
+    await fleet.report("a", 1)
+
+    fleet.world.proposer.gate.set()
+    await fleet.run(2 * TICK_S)
+
+    written = fleet.world.proposed(SuspectNodes)
+    assert [(x.keys, x.heard) for x in written] == [((key(1),), ()), ((), (key(1),))]
+
+
+@pytest.mark.parametrize("error", [NoLeaderError("gone"), OutcomeUnknownError("lost")])
+async def test_a_suspicion_that_was_not_written_is_written_again(fleet, error):
+    fleet.world.proposer.errors = [error]
+    fleet.freeze(1)
+
+    await fleet.run(SIGNS_S + 1)
+
+    assert fleet.suspected == {1}
+
+
+async def test_the_nodes_of_a_silent_server_get_time_to_move(fleet):
+    fleet.servers.remove("a")
+    await fleet.run(MOVE_S - 1)
+    fleet.through |= {2: "b", 3: "b"}
+
+    assert await after(fleet, 1) == {1}
+    assert fleet.suspected == {1}
+
+
+async def test_a_server_that_stalled_has_nobody_suspected_for_it(fleet):
+    fleet.servers.remove("a")
+    await fleet.run(SIGNS_S - 0.5)
+    fleet.servers.append("a")
+    fleet.freeze(1)
+
+    assert await after(fleet, MOVE_S - SIGNS_S + 0.5) == {1}
+
+
+async def test_an_earlier_stall_of_its_server_delays_no_suspicion(fleet):
+    fleet.servers.remove("a")
+    await fleet.run(2)
+    fleet.servers.append("a")
+    await fleet.run(1)
+    fleet.freeze(1)
+
+    assert await after(fleet, SIGNS_S) == {1}
+
+
+async def test_a_leader_that_stalled_suspects_nobody_and_begins_anew(fleet):
+    await fleet.join(4, kind="nomad")
+    fleet.freeze(1)
+    fleet.world.clock.pause(60)
+    await fleet.report("a")
+
+    assert await after(fleet, MOVE_S) == {1, 4}
+    assert await after(fleet, DOWN_S - MOVE_S, "down") == {1}
+    assert fleet.down == {1}
+
+
+async def test_an_announced_restart_is_no_reason_for_suspicion(fleet):
+    fleet.freeze(1)
+    await fleet.beat(1, restarts=True)
+    await fleet.report("a", 1)  # it was under way
+
+    await fleet.run(DOWN_S + TICK_S)
+
+    assert (fleet.down, fleet.suspected) == ({1}, set())
+
+
+async def test_the_signs_of_the_next_agent_end_an_announced_restart(fleet):
+    await fleet.beat(1, restarts=True)
+    await fleet.run(3)
+    fleet.freeze(1)
+
+    assert await after(fleet, SIGNS_S) == {1}
+
+
+async def test_an_agent_without_its_socket_is_expected_at_its_next_heartbeat(fleet):
+    fleet.freeze(1)
+    await fleet.beat(1)
+
+    assert await after(fleet, 10) == {1}
+
+
+async def test_after_an_election_a_node_is_down_as_soon_as_before(fleet):
+    await fleet.join(4, kind="nomad")
+    fleet.freeze(1)
+    await fleet.elect()
+
+    assert await after(fleet, MOVE_S) == {1}
+    assert await after(fleet, 22.5 - MOVE_S) == {4}
+    assert await after(fleet, DOWN_S - 22.5, "down") == {1}
+    assert fleet.down == {1}
+
+
+@pytest.mark.parametrize(
+    ("settings", "down_s"),
+    [
+        ({"heartbeat_ttl_s_min": 1.0, "heartbeat_grace_s": 1.0}, 25),
+        ({"heartbeat_ttl_s_min": 20.0}, 40),
+        ({"failover_heartbeat_ttl_s": 1.0, "heartbeat_ttl_s_min": 2.0}, 14),
+        ({"failover_heartbeat_ttl_s": 30.0, "short_heartbeat_ttls": False}, 40),
+    ],
+)
+async def test_a_new_leader_keeps_to_the_ttl_and_gives_time_to_find_it(
+    settings, down_s
+):
+    async with living(**settings) as fleet:
+        await fleet.join(1)
+        fleet.freeze(1)
+        await fleet.elect()
+
+        assert await after(fleet, down_s, "down") == {1}
+
+
+@pytest.mark.parametrize("is_short", [True, False])
+async def test_only_a_node_with_signs_has_a_short_ttl_in_a_large_fleet(is_short):
+    settings = {"heartbeats_per_second_max": 0.02, "short_heartbeat_ttls": is_short}
+    async with living(**settings) as fleet:
+        await fleet.join(1)
+        await fleet.join(2, kind="own")
+
+        answers = [await fleet.beat(1), await fleet.beat(2)]
+
+        told = [(x.ttl_ns // SECOND_NS, x.check_in_ns // SECOND_NS) for x in answers]
+        assert told == [(15 if is_short else 150, 150), (150, 0)]
+        assert (await fleet.report("a", 1, 2)).counted == (key(1),) * is_short
+        fleet.freeze(1)
+        assert 1 in await after(fleet, SIGNS_S)
+
+
+@pytest.mark.parametrize(("grace_s", "overdue_s"), [(10.0, 17.5), (2.0, 16.0)])
+async def test_another_agent_is_suspected_when_its_heartbeat_is_overdue(
+    grace_s, overdue_s
+):
+    async with living(heartbeat_grace_s=grace_s) as fleet:
+        await fleet.join(1, kind="script")
+
+        assert await after(fleet, overdue_s) == {1}
+
+
+async def test_with_a_very_long_grace_a_script_need_not_send_heartbeats():
+    async with living(heartbeat_grace_s=3600.0) as fleet:
+        await fleet.join(1, 2, kind="script")
+        await fleet.join(3, kind="nomad")
+        await fleet.beat(2)
+        await fleet.run(18)
+        assert fleet.suspected == {2}
+
+        await fleet.elect()
+        await fleet.run(23)
+
+        assert fleet.suspected == {2, 3}
+
+
+async def test_a_node_that_is_silenced_on_purpose_goes_down_unsuspected(fleet):
+    await fleet.beat(1, status=NodeStatus.DISCONNECTED)
+    assert (await fleet.report("a", 1)).counted == ()
+
+    await fleet.run(1)
+
+    assert (fleet.down, fleet.suspected) == ({1}, set())
+    await fleet.beat(1)
+    assert (await fleet.report("a", 1)).counted == (key(1),)
+
+
+async def test_suspicions_reach_the_log_in_batches_at_a_bounded_rate():
+    async with living(heartbeats_per_second_max=1000.0) as fleet:
+        await fleet.join(*range(1, NODES_PER_COMMAND_MAX + 11), kind="script")
+        fleet.servers = []
+
+        await fleet.run(20)
+
+        first, second = fleet.world.proposed(SuspectNodes)
+        assert (len(first.keys), len(second.keys)) == (NODES_PER_COMMAND_MAX, 10)
+        assert second.at_ns - first.at_ns == TICK_S * SECOND_NS
+
+
+async def test_a_condition_of_that_name_from_another_source_is_left_alone(fleet):
+    report = ConditionReport("unreachable", True, "", "probe")
+    fleet.world.replica.apply(SetConditions(at_ns=1, key=key(1), reports=(report,)))
+    fleet.freeze(1)
+
+    await fleet.run(SIGNS_S + 1)
+
+    assert fleet.world.proposer.commands == []
+
+
+async def test_nobody_is_suspected_until_all_servers_are_upgraded():
+    world = World(replica=FakeReplica(version=7))
+    async with living(world) as fleet:
+        await fleet.join(1, 2, kind="own")
+
+        await fleet.run(DOWN_S)
+
+        assert (fleet.down, fleet.doubted) == ({1, 2}, set())
+        assert world.proposed(SuspectNodes) == []
