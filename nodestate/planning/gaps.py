@@ -48,21 +48,23 @@ class GroupWatch:
         self._job = state.job(sample.job_key)
         self._group = (self._job and self._job.group(sample.task_group)) or TaskGroup()
         self._migrate = self._group.migrate or MigrateStrategy()
-        self._before = self._count(with_unjudged=True)
+        self._before = self._count(with_unjudged=True, with_suspected=True)
         if not sample.job_type.runs_on_every_node:
             self._before = min(self._before, self._group.count)
         self._least = self._before
+        self._heard_count = self._count(with_unjudged=True)
         self._has_stopped = False
         self.leaving: list[Allocation] = []
         self.lacks_room = self.is_late = False
 
-    def _count(self, *, with_unjudged: bool) -> int:
+    def _count(self, *, with_unjudged: bool, with_suspected: bool = False) -> int:
         return sum(
             count
             for one, count in self._state.headcount(self._sample.job_key)
             if one.task_group == self._sample.task_group
             and not (one.is_terminal or is_canary(one) or is_sick(one))
             and host_of(self._state.node(one.node_key)) is not Host.GONE
+            and (with_suspected or not self._state.is_suspected(one.node_key))
             and (with_unjudged or health_of(one) is not None or one.was_healthy is True)
         )
 
@@ -75,7 +77,10 @@ class GroupWatch:
         """Judge a drain, or with `None` the loss of the nodes."""
         sample, before, least = self._sample, self._before, self._least
         kind, stops = sample.job_type, self._has_stopped
-        elsewhere = max(0, before - sum(not is_sick(one) for one in self.leaving))
+        well = [one for one in self.leaving if not is_sick(one)]
+        nodes = (self._state.node(one.node_key) for one in well)
+        heard = [one for one in nodes if not (one and one.is_unreachable)]
+        elsewhere = max(0, min(before - len(well), self._heard_count - len(heard)))
         if drain is None:
             least, advice = elsewhere, "Only instances on other nodes outlast a loss."
         elif kind.is_daemon:

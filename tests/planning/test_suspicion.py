@@ -20,8 +20,10 @@ from nodestate.planning.scheduling import Scheduling
 from tests.build import SECOND_NS, new_state
 from tests.planning.clusters import roomy
 from tests.planning.rolling import Rolling, home, running, service, with_group
+from tests.planning.test_default_deployments import service as without_block
+from tests.planning.test_gaps import verdict
 from tests.planning.test_present_health import WITH_AND_WITHOUT_UPDATES, Checked
-from tests.planning.test_preview import HOUR
+from tests.planning.test_preview import HOUR, LOST
 from tests.planning.test_start_first import STICKY, Moving, web
 from tests.planning.test_system_rollouts import outcome, system
 from tests.steps import finish
@@ -237,3 +239,23 @@ def test_an_original_runs_on_while_its_healthy_copy_is_suspected():
     assert not cluster.old.is_server_terminal
 
     assert hear(cluster, number).lead().old.is_server_terminal
+
+
+@pytest.mark.parametrize("strategy", [LOST, replace(HOUR, deadline=-1)])
+@pytest.mark.parametrize(("number", "least"), [(0, 1), (1, 0)])
+def test_a_preview_does_not_count_on_a_suspected_instance(strategy, number, least):
+    cluster = suspect(Checked(web(count=2), here=1).add(roomy(2)), number)
+
+    found = verdict(cluster, strategy)
+
+    assert (found.before, found.least) == (2, least)
+
+
+def test_no_health_is_presumed_on_a_suspected_node():
+    cluster = fleet(1).register(without_block(Count=1)).lead()
+    cluster.report(*cluster.live(), client_status="running")
+
+    suspect(cluster, 0).wait(60)
+    assert cluster.unjudged()
+
+    assert not hear(cluster, 0).lead().unjudged()
