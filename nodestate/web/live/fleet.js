@@ -87,6 +87,8 @@ export const conditionOf = (raw) => ({
   ailments: Object.values(raw.Conditions ?? {})
     .filter((one) => one.Status === "unhealthy")
     .map((one) => one.Name),
+  /** 0 unless it fell silent with most other nodes, and has work. */
+  waitedUntil: (raw.Status === "disconnected" && Date.parse(raw.DoubtedUntil)) || 0,
   index: raw.ModifyIndex,
 });
 

@@ -14,8 +14,12 @@ const RULES = {
   node: [
     [/^created/, "joined", "ready"],
     [/^removed/, "purged", "closed"],
+    [/^DoubtedUntil:null/, "fell silent", "waited"],
     [/^Status:.*>(down|disconnected)/, "went down", "down"],
     [/^Status:(down|disconnected)/, "came back", "ready"],
+    [/^node\.end_doubt/, "no longer awaited", "closed"],
+    [/^Conditions\.unreachable\.Status:unhealthy/, "heard again", "ready"],
+    [/^node\.suspect/, "became unreachable", "unhealthy"],
     [/^node\.hold|^Holds\[rule:[^\]]*]:null/, "held", "closed"],
     [/^node\.(release_hold|end_holds)|^Holds\[rule:[^\]]*]:.*>null/, "released", "ready"],
     [/^Drain:false/, "began to drain", "draining"],
@@ -177,7 +181,7 @@ function describe(raw, { Operation: operation, Reason: reason, formerLeader }) {
     /** What several records of one line have in common: a task group, a parent job. */
     group: /^(.*)(\[\d+]$|\/(periodic|dispatch)-)/.exec(name)?.[1] ?? "",
   };
-  if (operation === "node.miss_heartbeat") change.why = "no heartbeat in time";
+  if (operation === "node.miss_heartbeat") change.why ||= "no heartbeat in time";
   if (operation === "node.end_holds") change.why = "the hold's time was over";
   if (verb === "changed") {
     const words = conditionWords(fields) || nodeWords(raw.Fields, operation);

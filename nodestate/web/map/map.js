@@ -1,6 +1,6 @@
 // The fleet as one picture. Tiles are on a canvas; labels, rings and the tooltip are
 // elements above it, so that they move without a repaint.
-import { number, percent, plural, some } from "../format.js";
+import { number, percent, plural, some, when } from "../format.js";
 import { html, useLayoutEffect, useMemo, useRef, useState } from "../html.js";
 import { shareUsed } from "../live/fleet.js";
 import { past, RECENT_MAX } from "../live/past.js";
@@ -155,6 +155,7 @@ function Tip({ tile, look, canvas, isPast }) {
     <div class="tip" style=${style}>
       <p class="cut"><strong>${node.name}</strong></p>
       <p class="is-${state}">${state}${owners.length > 0 && `, held by ${some(owners)}`}</p>
+      ${look.isWaitedFor && html`<p class="is-down">waited for until ${when(node.waitedUntil)}</p>`}
       ${look.isUnhealthy && html`<p class="is-unhealthy cut">unhealthy: ${some(node.ailments)}</p>`}
       ${!isPast && html`<p class="dim">${used("cpu")} of CPU, ${used("memory")} of memory reserved</p>`}
     </div>

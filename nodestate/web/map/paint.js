@@ -9,6 +9,7 @@ export const SIGNS = {
   ready: "M6 6h.01",
   starting: "M2 6h.01M6 6h.01M10 6h.01",
   unhealthy: "M6 1.5v5M6 10.5h.01",
+  waited: "M2.5 1.5h7l-7 9h7z",
   job: "M2 2h8v8H2z",
   go: "M4 2l4 4-4 4",
 };
@@ -58,7 +59,7 @@ export class Painter {
     this.pen.font = `500 12px ${getComputedStyle(canvas).fontFamily}`;
   }
 
-  /** `lookOf(node)` returns `{state, share, isDimmed, isUnhealthy}`; a past `share` is null. */
+  /** `lookOf(node)` returns `{state, share}` and three flags; a past `share` is null. */
   paint(lookOf) {
     for (const tile of this.layout.tiles.values()) {
       const look = lookOf(tile.node);
@@ -67,6 +68,7 @@ export class Painter {
         old?.state === look.state &&
         old.share === look.share &&
         old.isDimmed === look.isDimmed &&
+        old.isWaitedFor === look.isWaitedFor &&
         old.isUnhealthy === look.isUnhealthy
       )
         continue;
@@ -137,7 +139,7 @@ export class Painter {
     pen.scale(size / 12, size / 12);
     pen.lineWidth = 1.9;
     pen.strokeStyle = this.#colour(style.sign);
-    pen.stroke(new Path2D(SIGNS[look.state]));
+    pen.stroke(new Path2D(SIGNS[look.isWaitedFor ? "waited" : look.state]));
     pen.restore();
   }
 

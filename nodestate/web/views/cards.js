@@ -53,7 +53,7 @@ function Card({ node, look, isSelected, isPast }) {
         <${State} of=${look.state} />
       </a>
       ${!isPast && html`<p class="dim cut">${node.agent}</p>`}
-      ${look.isUnhealthy && html`<${Ailments} node=${node} />`}
+      ${(look.isUnhealthy || look.isWaitedFor) && html`<${Ailments} node=${node} />`}
       ${!isPast && html`<${Work} node=${node} />`}
     </div>
   `;

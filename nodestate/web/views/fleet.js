@@ -121,6 +121,7 @@ function Stage({ pinnedAt }) {
     return {
       state,
       isUnhealthy: isUnhealthy(node),
+      isWaitedFor: !then && node.waitedUntil > 0,
       isDimmed: !found.has(node) || !isWanted,
       share: then ? null : shareUsed(node, resource),
     };

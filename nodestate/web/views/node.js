@@ -76,6 +76,7 @@ export function NodePanel({ id, at }) {
       <section>
         ${at > 0 && html`<strong>As it was at ${moment(at)}</strong>`}
         ${node ? html`<${Condition} node=${node} cause=${cause} isPast=${at > 0} />` : missing}
+        ${node?.waitedUntil > 0 && html`<p>Most nodes fell silent together, so its work is waited for until ${when(node.waitedUntil)}. If the machines are dead, run <code>nodestate node give-up</code>.</p>`}
         ${!at && node?.state === "draining" && html`<${DrainProgress} node=${node} />`}
         ${node && mayChange && html`<${Actions} actions=${ACTIONS[node.state]} node=${node} />`}
       </section>
@@ -100,7 +101,9 @@ function Condition({ node, cause, isPast }) {
   const held = holds.length ? ` Held ${heldBy(holds)}.` : "";
   const closed = held ? ` ${heldBy(holds)}` : `${by} until somebody opens it${why}`;
   const rest = {
-    ready: ". Takes new work.",
+    ready: node.ailments.includes("unreachable")
+      ? ", but no server hears its agent. New work avoids it."
+      : ". Takes new work.",
     starting: ". Its agent has registered and is not ready yet.",
     down: ` since ${when(node.statusAt)}. Its agent sends no heartbeats.${held}`,
     draining: `${held ? "" : by + why}. What runs here is moved.${held}`,

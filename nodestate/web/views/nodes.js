@@ -1,5 +1,5 @@
 // The fleet as a table, in which several nodes are selected and changed together.
-import { byName, capitalize, join, number, percent, plural, some } from "../format.js";
+import { byName, capitalize, join, number, percent, plural, some, when } from "../format.js";
 import { html, useRef, useState } from "../html.js";
 import { GROUPINGS, liveCountOn, shareUsed } from "../live/fleet.js";
 import { may } from "../live/session.js";
@@ -80,7 +80,7 @@ export function NodeList({ groups, lookOf, selectedId, isPast }) {
       value: (node) => STATES.indexOf(lookOf(node).state),
       cell: (node) => html`
         <${State} of=${lookOf(node).state} />
-        ${lookOf(node).isUnhealthy && html`<${Ailments} node=${node} />`}
+        ${(lookOf(node).isUnhealthy || lookOf(node).isWaitedFor) && html`<${Ailments} node=${node} />`}
       `,
     },
     ...GROUPINGS.filter((key) => key === "datacenter" || differs(key)).map(place),
@@ -122,7 +122,7 @@ export const State = ({ of }) => html`
 `;
 
 export const Ailments = ({ node }) => html`
-  <p class="is-unhealthy prose">unhealthy: ${some(node.ailments)}</p>
+  <p class="is-unhealthy prose">${node.waitedUntil ? `waited for until ${when(node.waitedUntil)}` : `unhealthy: ${some(node.ailments)}`}</p>
 `;
 
 // It stays mounted without nodes: under a filter by state, the first write of an open form
