@@ -19,6 +19,8 @@ from nodestate import metrics, server
 from nodestate.api.endpoints.metrics.gauges import (
     CONDITIONS_DESCRIPTION,
     CONDITIONS_GAUGE,
+    MISSING_GAUGES,
+    NODE_GAUGES,
     PREFIX,
     RULE_GAUGES,
     SERVICE_GAUGES,
@@ -102,9 +104,15 @@ Only the leader has these gauges of [node rules](node-rules.md#how-a-rule-acts).
 """
 _SERVICE_GAUGES: Final = f"""## Services
 
-Only the leader has these gauges. An instance that is pending or stopping counts in neither, and a
-service without instances has no series. Beyond {SERVICES_MAX:,} services, those with the fewest failing
-instances are summed as `(others)`.
+Only the leader has these gauges. An instance that is pending or stopping counts in neither. A
+service without instances is at 0 while its group wants allocations and runs none, unless only an
+agent can fill in its name. Beyond {SERVICES_MAX:,} services, those in the least trouble are summed as
+`(others)`.
+"""
+_MISSING_GAUGES: Final = """## Work that does not run
+
+Only the leader has this gauge, and only for groups that lack allocations. A service wants its
+`count`, other jobs want what waits for room, and a system job wants at least one allocation.
 """
 _NOMADS_GAUGES: Final = """\
 ## Nomad's gauges
@@ -378,16 +386,18 @@ def metrics_page() -> str:
     row = _row(
         f"`{CONDITIONS_GAUGE}`", "gauge", labels, CONDITIONS_DESCRIPTION, "`node:read`"
     )
-    parts.append(
-        "\n".join(
-            [
-                "## Conditions of nodes\n\nOnly the leader serves this gauge.\n",
-                head,
-                row,
-                "",
-            ]
-        )
-    )
+    rows = [
+        _row(f"`{name}`", "gauge", "`status`", description, "")
+        for name, description in NODE_GAUGES.items()
+    ]
+    heading = "## Nodes and their conditions\n\nOnly the leader serves these gauges.\n"
+    parts.append("\n".join([heading, head, *rows, row, ""]))
+    labels = "`job`, `namespace`, `task_group`"
+    rows = [
+        _row(f"`{name}`", "gauge", labels, description, "`list-jobs`")
+        for name, description in MISSING_GAUGES.items()
+    ]
+    parts.append("\n".join([_MISSING_GAUGES, head, *rows, ""]))
     rows = [
         _row(f"`{name}`", "gauge", "`rule`", description, "`node:read`")
         for name, description in RULE_GAUGES.items()

@@ -103,6 +103,7 @@ def node_stub(
         reserved_resources=_shown_reserved(node) if shows_resources else ABSENT,
         holds=node.holds or ABSENT,
         conditions=node.conditions or ABSENT,
+        doubted_until=node.doubted_until or ABSENT,
     )
 
 

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from nodestate.fsm.conditions import decide_written
 from nodestate.fsm.evaluations import Cause, decide_node_evaluations
-from nodestate.fsm.nodes import availability
+from nodestate.fsm.nodes import add_node_events, availability, cluster_event
 from nodestate.fsm.rules import decides
 from nodestate.fsm.state import State
 from nodestate.model.command import EndDoubt, SuspectNodes
@@ -47,10 +47,13 @@ def decide_end_doubt(state: State, command: EndDoubt, index: int) -> list[Event]
     """Take the marks off; the scheduler then finds lost what is still unknown."""
     cause = Cause(index, command.at_ns, command.seed)
     keys = [key for key in dict.fromkeys(command.keys) if key in state.doubted_keys]
+    why = {"reason": command.note or "given up by an operator"}
+    ended = cluster_event("Node is no longer waited for", command.at_ns, index, why)
     decided: list[Event] = []
     for key in keys:
         node = state.nodes[key]
-        updated = replace(node, doubted_until=UNSET, modify_index=index)
+        events = add_node_events(node, ended)
+        updated = replace(node, doubted_until=UNSET, events=events, modify_index=index)
         decided.append(NodeConditionsUpdated(key, updated, previous=availability(node)))
     if state.returned_keys and state.returned_keys.keys() <= set(keys):
         keys = list(state.doubted_keys)  # their work may move again

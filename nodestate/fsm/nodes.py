@@ -83,6 +83,7 @@ REGISTERED: Final = "Node registered"
 REREGISTERED: Final = "Node re-registered"
 BACK_BY_HEARTBEAT: Final = "Node reregistered by heartbeat"
 HEARTBEAT_MISSED: Final = "Node heartbeat missed"
+IN_DOUBT: Final = "most nodes fell silent together, so their work is waited for"
 MARKED_ELIGIBLE: Final = "Node marked as eligible for scheduling"
 MARKED_INELIGIBLE: Final = "Node marked as ineligible for scheduling"
 
@@ -384,11 +385,12 @@ def decide_miss_heartbeats(
     state: State, command: MissHeartbeats, index: int
 ) -> list[Event]:
     """Mark nodes down or disconnected; one that is gone or silent already is passed over."""
-    missed = cluster_event(HEARTBEAT_MISSED, command.at_ns, index)
     cause = Cause(index, command.at_ns, command.seed)
     is_doubted = command.doubt_ns > 0 and state.version >= LIVENESS_VERSION
     until_ns = min(command.at_ns + command.doubt_ns, TIME_NS_MAX)
     until = Timestamp(until_ns) if is_doubted else UNSET
+    why = {"reason": IN_DOUBT} if is_doubted else None
+    missed = cluster_event(HEARTBEAT_MISSED, command.at_ns, index, why)
     decided: list[Event] = []
     for key in dict.fromkeys(command.keys):
         node = state.node(key)

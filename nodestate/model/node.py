@@ -435,7 +435,7 @@ class Node(Record, frozen=True, kw_only=True):
             status=ConditionStatus.UNHEALTHY
             if is_unreachable
             else ConditionStatus.HEALTHY,
-            message=NOT_HEARD if is_unreachable else "",
+            message=NOT_HEARD if is_unreachable else "the node's agent is heard again",
             source=SERVERS_SOURCE,
             since=Timestamp(at_ns),
         )

@@ -10,16 +10,17 @@ WARNING: Final = "warning"
 UNKNOWN: Final = "unknown"
 """Something could not be checked."""
 NOTE: Final = "note"
-"""A choice that may well be meant; no alarm."""
+"""A choice that may well be meant, or trouble outside the servers; no alarm."""
 SEVERITIES: Final = (CRITICAL, WARNING, UNKNOWN, NOTE)
 """The worst first."""
 CHECKS: Final = frozenset({
     "address", "agents-without-tls", "audit-log", "backup-failing", "backup-old",
     "backups-off", "backups-unsealed", "ca-expiry", "certificate-expiry",
-    "certificate-names", "clock", "digests", "disk", "history", "leader-service",
-    "no-leader", "no-member", "no-spare", "no-vote", "open-access", "releases", "root-keys",
-    "rule-budget", "rule-person", "rule-room", "rule-suspended", "scheduler-paused",
-    "server-away", "server-behind", "set-aside", "token", "unchecked", "unhealthy-nodes",
+    "certificate-names", "clock", "dead-nodes", "digests", "disk", "history", "jobs-short",
+    "leader-service", "no-leader", "no-member", "no-spare", "no-vote", "open-access",
+    "releases", "root-keys", "rule-budget", "rule-person", "rule-room", "rule-suspended",
+    "scheduler-paused", "server-away", "server-behind", "set-aside", "token", "unchecked",
+    "unhealthy-nodes",
 })  # fmt: skip
 """The values of `Finding.check` in this release."""
 

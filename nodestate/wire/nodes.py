@@ -62,6 +62,7 @@ class NodeStub(Record, frozen=True, kw_only=True):
     reserved_resources: Annotated[ReservedResources | None, MAY_BE_ABSENT] = None
     holds: Annotated[tuple[Hold, ...], MAY_BE_ABSENT] = ()
     conditions: Annotated[dict[str, Condition] | None, MAY_BE_ABSENT] = None
+    doubted_until: Annotated[Timestamp | None, MAY_BE_ABSENT] = None
 
 
 class FullNode(Node, frozen=True, kw_only=True):

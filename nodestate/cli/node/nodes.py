@@ -42,6 +42,7 @@ from nodestate.model.node import (
     Node,
     NodeEvent,
     NodeResources,
+    NodeStatus,
     ReservedResources,
 )
 from nodestate.model.text import format_duration
@@ -54,6 +55,7 @@ from nodestate.wire.work import Allocation
 RUNNING = "running"
 _LISTING = "Error querying node status"
 _ALLOCATIONS = "Error querying node allocations"
+_GIVE_UP = "if the machines are dead, run 'nodestate node give-up'"
 _MIB = 1 << 20
 
 
@@ -120,6 +122,8 @@ async def _list_nodes(session: Session, client: Client) -> int:
         console.output("\n".join(stub.id for stub in stubs))
     else:
         console.output(columns(await _rows(session, client, stubs)))
+        if any(map(_waited_until, stubs)):
+            console.error(f"Most nodes fell silent together; {_GIVE_UP}")
     if listed.next_token:
         console.output(_next_page(session, listed))
     return 0
@@ -138,6 +142,8 @@ async def _rows(
     header += ["Held By"] if is_any_held else []
     is_any_unhealthy = any(map(troubles_of, stubs))
     header += ["Unhealthy"] if is_any_unhealthy else []
+    is_any_doubted = any(map(_waited_until, stubs))
+    header += ["Waited For Until"] if is_any_doubted else []
     rows = [header]
     for stub in stubs:
         row = [short_id(stub.id, verbose=args.verbose), stub.node_pool]
@@ -151,8 +157,14 @@ async def _rows(
             row.append(str(len(_running(allocations))))
         row += [",".join(one.owner for one in stub.holds)] if is_any_held else []
         row += [troubles_of(stub)] if is_any_unhealthy else []
+        row += [_waited_until(stub)] if is_any_doubted else []
         rows.append(row)
     return rows
+
+
+def _waited_until(node: Node | NodeStub) -> str:
+    until = node.status == NodeStatus.DISCONNECTED and node.doubted_until
+    return point_in_time(until.ns) if until else ""
 
 
 def _next_page(session: Session, listed: Read[list[NodeStub]]) -> str:
@@ -229,6 +241,8 @@ def _basics(session: Session, node: Node) -> list[tuple[str, str]]:
     ]
     if node.status_description:
         rows.append(("Status Description", node.status_description))
+    if until := _waited_until(node):
+        rows.append(("Waited For Until", f"{until}; {_GIVE_UP}"))
     if session.args.short:
         rows.append(("Host Volumes", ",".join(sorted(node.host_volumes or {}))))
         rows.append(("Drivers", ",".join(_detected_by_attribute(node))))

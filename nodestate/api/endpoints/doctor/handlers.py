@@ -21,13 +21,14 @@ from nodestate.api.endpoints.doctor.rule_findings import (
     RULES_NEED_TOKEN,
     RULES_TOO_SLOW,
     find_about_nodes,
+    find_notes,
 )
 from nodestate.api.replies import Body, Reply
 from nodestate.api.request import check_region
 from nodestate.api.route import PRETTY, READS, REGION, Route, ask
 from nodestate.calls.authorization import authorize
 from nodestate.calls.checkups import Checkup
-from nodestate.calls.permissions import AGENT_READ, NODE_READ, OPEN, Need
+from nodestate.calls.permissions import AGENT_READ, ANY_TOKEN, NODE_READ, OPEN, Need
 from nodestate.calls.problems import ProblemError
 from nodestate.calls.waiting import is_fresh
 from nodestate.clock import in_slices
@@ -67,7 +68,11 @@ async def read_diagnosis(call: HttpCall) -> Reply:
             replace(one, release=UNKNOWN_RELEASE, checkup=None) for one in servers
         )
     facts = _facts(services, servers, is_permitted=is_permitted)
-    return call.json(diagnose(replace(facts, about_nodes=await _about_nodes(call))))
+    found, view, clock = await _about_nodes(call), services.view, services.clock
+    if view.is_caught_up() and await _is_permitted(call, ANY_TOKEN, may_wait=False):
+        notes = find_notes(view.state(), call.identity().permissions, clock.now_ns())
+        found += tuple(await in_slices(notes, clock))
+    return call.json(diagnose(replace(facts, about_nodes=found)))
 
 
 async def _about_nodes(call: HttpCall) -> tuple[Finding, ...]:

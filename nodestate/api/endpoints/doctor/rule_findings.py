@@ -1,23 +1,30 @@
-"""The findings of `doctor` about unhealthy nodes and node rules.
+"""The findings of `doctor` about nodes, node rules, and work that does not run.
 
-They are for anybody with `node:read`, so they quote no description that may name a job.
+Those about nodes are for anybody with `node:read`, so they quote nothing that may name a job.
 """
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from functools import partial
 from heapq import nsmallest
 from typing import Final
 
+from nodestate.acl.permissions import Permissions
+from nodestate.api.endpoints.metrics.gauges import missing_gauges
 from nodestate.calls.rule_filters import RuleFilter, current_plan
 from nodestate.fsm.state import State
-from nodestate.model.node import ConditionStatus, NodeKey
+from nodestate.model.conditions import UNREACHABLE
+from nodestate.model.node import INELIGIBLE, ConditionStatus, NodeKey
 from nodestate.model.node_rule import Standing
+from nodestate.model.text import NANOSECONDS
 from nodestate.planning.node_rules import Phase, RulePlan, has_work
 from nodestate.planning.steps import Steps
 from nodestate.wire.doctor import NOTE, UNKNOWN, WARNING, Finding
 
 NAMED_MAX: Final = 3
 """Nodes, or conditions, that a finding names."""
+CLOSED_S_MAX: Final = 3600
+"""How long a silent node is noted if it is closed, as after a drain or a shutdown."""
 RULES_NEED_TOKEN: Final = Finding(
     check="token",
     severity=UNKNOWN,
@@ -50,6 +57,7 @@ def find_about_nodes(state: State, now_ns: int) -> Steps[list[Finding]]:
         node = state.nodes[key]
         for name, condition in (node.conditions or {}).items():
             is_ill = condition.status is ConditionStatus.UNHEALTHY
+            is_ill &= not (name == UNREACHABLE and node.is_unreachable)  # only a note
             if is_ill and not any(one.matches(node) for one in filters[name]):
                 keys.add(key)
                 names.add(name)
@@ -68,6 +76,29 @@ def find_about_nodes(state: State, now_ns: int) -> Steps[list[Finding]]:
             )
         )
     return findings
+
+
+def find_notes(state: State, allowed: Permissions, now_ns: int) -> Steps[list[Finding]]:
+    """Leave out in silence what the token may not read: notes change no exit code."""
+    dead, notes = defaultdict[str, list[str]](list), []
+    for node in state.nodes.values() if allowed.allows_node_read else ():
+        is_old = now_ns // NANOSECONDS - node.status_updated_at > CLOSED_S_MAX
+        is_meant = is_old and node.scheduling_eligibility == INELIGIBLE
+        if node.is_silent and not is_meant:
+            dead["in doubt" if node.doubted_until else node.status].append(node.name)
+        elif node.is_unreachable and not node.is_silent:
+            dead[UNREACHABLE].append(node.name)
+    note = partial(Finding, severity=NOTE, advice="To see more:")
+    for how, names in sorted(dead.items()):
+        title = f"Nodes that are {how}: {_named(names)}"
+        command = "nodestate node status"
+        notes.append(note(check="dead-nodes", title=title, command=command))
+    missing, _ = yield from missing_gauges(state, allowed)
+    if jobs := {one["job"] for one in missing.labels}:
+        title = f"Jobs that run fewer allocations than they want: {_named([*jobs])}"
+        command = "nodestate job status -namespace '*' JOB"
+        notes.append(note(check="jobs-short", title=title, command=command))
+    return notes
 
 
 def _of_rule(state: State, plan: RulePlan) -> Iterator[Finding]:

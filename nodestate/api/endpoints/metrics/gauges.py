@@ -1,4 +1,4 @@
-"""Gauges of jobs, conditions, services and node rules, and their two encodings.
+"""Gauges of jobs, nodes, services and node rules, and their two encodings.
 
 They are read from the state at each scrape. Only the leader shows them, as in Nomad, so a sum
 over all servers counts each job once. There are seven series for each job, so a table's labels
@@ -22,11 +22,12 @@ from nodestate.calls.rule_filters import RuleFilter
 from nodestate.errors import RequestError
 from nodestate.fsm.cases import ailment_of, cases_of, is_held, is_left_for_dead
 from nodestate.fsm.state import State
+from nodestate.jobspec.blocks import blocks_of
 from nodestate.metrics import prometheus_labels
 from nodestate.model.allocation import AllocMetric
 from nodestate.model.evaluation import Evaluation
-from nodestate.model.job import GroupSummary, JobKey, JobStatus
-from nodestate.model.node import ConditionStatus, NodeKey
+from nodestate.model.job import GroupSummary, JobKey, JobStatus, JobType
+from nodestate.model.node import INELIGIBLE, ConditionStatus, NodeKey, NodeStatus
 from nodestate.model.node_rule import Action, NodeRule, Standing, case_key
 from nodestate.model.service import FAILING, PASSING
 from nodestate.planning.node_rules import pinned
@@ -102,7 +103,7 @@ def describe_gauge(name: str) -> str:
     """Return the text of a gauge's `HELP` line."""
     if not name.startswith(PREFIX):
         own = {CONDITIONS_GAUGE: CONDITIONS_DESCRIPTION} | SERVICE_GAUGES | RULE_GAUGES
-        return own[name]
+        return (own | NODE_GAUGES | MISSING_GAUGES)[name]
     name = name.removeprefix(PREFIX)
     family, _, member = name.rpartition(".")
     return _DESCRIPTIONS.get(name) or _DESCRIPTIONS[family].format(member)
@@ -190,8 +191,47 @@ def _lacking(failures: list[AllocMetric]) -> dict[str, int]:
     }
 
 
-# Conditions of nodes, by name.
+MISSING_GAUGES: Final = {
+    "nodestate_job_allocations_missing": "Allocations that a group wants, and that do not run."
+}
 
+
+def missing_gauges(
+    state: State, permissions: Permissions
+) -> Steps[tuple[GaugeTable, set[tuple[str, str]]]]:
+    """Return the groups that lack allocations, and the services of those that run none."""
+    table, unserved = gauge_table(*MISSING_GAUGES), set[tuple[str, str]]()
+    for key, summary in state.job_summaries.copy().items():
+        yield
+        job = state.jobs.get(key)
+        if not job or not permissions.allows_namespace(job.namespace, LIST_JOBS):
+            continue
+        is_done = job.type.runs_to_completion and job.status is JobStatus.DEAD
+        for group in () if job.stop or job.is_parent or is_done else job.task_groups:
+            counts = summary.summary.get(group.name, GroupSummary())
+            # Of a system job without a ready node, nothing is queued.
+            wanted = max(
+                counts.running + counts.queued, job.type.is_daemon * group.count
+            )
+            wanted = group.count if job.type is JobType.SERVICE else wanted
+            if counts.running < wanted:
+                labels = {"job": job.id, "namespace": job.namespace}
+                table.add([wanted - counts.running], **labels, task_group=group.name)
+            # What runs may have its services in a real Consul. Only agents fill in `${…}`.
+            if wanted and not counts.running and not blocks_of(job).are_too_many:
+                names = (one.name for one in blocks_of(job).services_in(group))
+                unserved |= {(job.namespace, x) for x in names if "${" not in x}
+    return table, unserved
+
+
+# Nodes by status, and their conditions by name.
+
+NODE_GAUGES: Final = {
+    "nodestate_nodes": "Nodes with this status.",
+    "nodestate_nodes_unreachable": "Nodes with this status that no server hears.",
+    "nodestate_nodes_in_doubt": "Nodes with this status that fell silent with most others.",
+    "nodestate_nodes_ineligible": "Nodes with this status that are closed to new work.",
+}
 CONDITIONS_GAUGE: Final = "nodestate_node_conditions"
 NAMES_MAX: Final = 64
 """Whoever reports chooses a condition's name, and each name makes three series."""
@@ -201,6 +241,17 @@ CONDITIONS_DESCRIPTION: Final = (
     f"those with the fewest unhealthy nodes are summed as {OTHERS}."
 )
 STEP_NODES: Final = 256
+
+
+def node_gauges(state: State) -> GaugeTable:
+    table = gauge_table(*NODE_GAUGES)
+    for status in NodeStatus:
+        nodes = [one for one in state.nodes.values() if one.status is status]
+        unreachable = sum(one.is_unreachable for one in nodes)
+        doubted = sum(bool(one.doubted_until) for one in nodes)
+        closed = sum(one.scheduling_eligibility == INELIGIBLE for one in nodes)
+        table.add([len(nodes), unreachable, doubted, closed], status=status.value)
+    return table
 
 
 def condition_gauges(state: State) -> Steps[GaugeTable]:
@@ -232,21 +283,21 @@ SERVICE_GAUGES: Final = {
 }
 
 
-def service_gauges(state: State, permissions: Permissions) -> Steps[GaugeTable]:
-    """Return the series; the services with the fewest failing instances share the last."""
-    healthy: Counter[tuple[str, str]] = Counter()
-    failing: Counter[tuple[str, str]] = Counter()
-    is_seen, counts = (
-        cache(permissions.allows_services),
-        state.services_by_health.counts(),
-    )
+def service_gauges(
+    state: State, unserved: set[tuple[str, str]], permissions: Permissions
+) -> Steps[GaugeTable]:
+    """Return the series; the services in the least trouble share the last."""
+    is_seen = cache(permissions.allows_services)
+    healthy = Counter({key: 0 for key in unserved if is_seen(key[0])})
+    failing, counts = healthy.copy(), state.services_by_health.counts()
     for step, ((namespace, _, name, health), count) in enumerate(counts.items(), 1):
         if is_seen(namespace):
             healthy[namespace, name] += count * (not health or health == PASSING)
             failing[namespace, name] += count * (health in FAILING)
         if step % STEP_RECORDS == 0:
             yield
-    for key in sorted(failing, key=lambda key: (-failing[key], key))[SERVICES_MAX:]:
+    ranked = sorted(healthy, key=lambda key: (healthy[key] > 0, -failing[key], key))
+    for key in ranked[SERVICES_MAX:]:
         healthy[OTHERS, OTHERS] += healthy.pop(key)
         failing[OTHERS, OTHERS] += failing.pop(key)
     table = gauge_table(*SERVICE_GAUGES)

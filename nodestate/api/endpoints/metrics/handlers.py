@@ -17,6 +17,8 @@ from nodestate.api.endpoints.metrics.gauges import (
     condition_gauges,
     job_gauges,
     json_parts,
+    missing_gauges,
+    node_gauges,
     prometheus_parts,
     rule_gauges,
     service_gauges,
@@ -77,7 +79,9 @@ async def _state_gauges(call: HttpCall) -> list[GaugeTable]:
     has_dead_children = services.config.metrics_of_dead_children
     of_jobs = job_gauges(state, permissions, has_dead_children=has_dead_children)
     gauges = await in_slices(of_jobs, services.clock)
-    gauges.append(await in_slices(service_gauges(state, permissions), services.clock))
+    lack, unserved = await in_slices(missing_gauges(state, permissions), services.clock)
+    of_services = service_gauges(state, unserved, permissions)
+    gauges += [lack, node_gauges(state), await in_slices(of_services, services.clock)]
     if permissions.allows_node_read:
         gauges.append(await in_slices(condition_gauges(state), services.clock))
         work = rule_gauges(services.view.state(), services.clock.now_ns())
