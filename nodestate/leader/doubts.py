@@ -119,7 +119,11 @@ class Doubts(LeaderService):
 
     async def _end(self, keys: Sequence[NodeKey]) -> bool:
         now_ns, seed = self._term.clock.now_ns(), self._term.ids.new_seed()
-        command = EndDoubt(at_ns=now_ns, asked_by=SERVER, keys=tuple(keys), seed=seed)
+        is_back = self._term.view.state().returned_keys.keys() >= set(keys)
+        note = "the node is back" if is_back else "the doubt's time is over"
+        command = EndDoubt(
+            at_ns=now_ns, asked_by=SERVER, keys=tuple(keys), seed=seed, note=note
+        )
         outcome = await self.try_to_propose(command, "doubt not ended")
         return isinstance(outcome, Accepted)
 

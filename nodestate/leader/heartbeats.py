@@ -15,6 +15,7 @@ from typing_extensions import override
 
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.fsm.buckets import Host, host_of
+from nodestate.fsm.nodes import IN_DOUBT
 from nodestate.fsm.state import NODES, State
 from nodestate.jobspec.agent_support import runs_real_tasks
 from nodestate.leader.doubts import Doubts, Verdict
@@ -377,6 +378,7 @@ class Heartbeats(LeaderService):
             keys=tuple(batch),
             seed=self._term.ids.new_seed(),
             doubt_ns=doubt_ns,
+            note=IN_DOUBT if doubt_ns else "",
         )
         self._proposed.update(dict.fromkeys(batch))
         try:

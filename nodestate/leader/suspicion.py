@@ -13,6 +13,7 @@ from typing_extensions import override
 from nodestate.leader.term import LeaderService, LeaderTerm
 from nodestate.leader.timers import TICK_S, NodeTimers
 from nodestate.model.command import SERVER, SuspectNodes
+from nodestate.model.conditions import NOT_HEARD
 from nodestate.model.node import Node, NodeKey
 from nodestate.model.outcome import Accepted
 from nodestate.model.versions import LIVENESS_VERSION
@@ -127,9 +128,11 @@ class Suspicion(LeaderService):
         ]
 
     async def _write(self, keys: Sequence[NodeKey]) -> bool:
+        notes = {NOT_HEARD if key in self.silent_s else "heard again" for key in keys}
         command = SuspectNodes(
             at_ns=self._term.clock.now_ns(),
             asked_by=SERVER,
+            note=", or ".join(sorted(notes)),
             keys=tuple(key for key in keys if key in self.silent_s),
             heard=tuple(key for key in keys if key not in self.silent_s),
             seed=self._term.ids.new_seed(),

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from nodestate.fsm.state import State
 from nodestate.leader.doubts import SETTLE_S
-from nodestate.model.command import MissHeartbeats
+from nodestate.model.command import EndDoubt, MissHeartbeats
 from nodestate.model.holds import SHUTDOWN
 from nodestate.model.node import Hold, NodeStatus
 from tests.build import key
@@ -201,6 +201,8 @@ async def test_a_doubt_ends_when_its_time_is_over():
         await fleet.run(2)
 
         assert fleet.doubted == set()
+        assert fleet.world.proposed(EndDoubt)[0].note == "the doubt's time is over"
+        assert "most nodes" in fleet.world.proposed(MissHeartbeats)[0].note
 
 
 async def test_a_new_leader_gives_nodes_time_to_return_before_it_ends_a_doubt():
@@ -230,6 +232,7 @@ async def test_nodes_that_have_returned_keep_their_mark_until_most_have_settled(
         await fleet.run(3)
 
         assert fleet.doubted == {4}
+        assert fleet.world.proposed(EndDoubt)[-1].note == "the node is back"
 
 
 async def test_a_node_that_is_not_ready_again_keeps_its_mark_until_the_end():

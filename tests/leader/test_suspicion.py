@@ -78,6 +78,11 @@ async def test_the_first_sign_of_life_ends_a_suspicion(fleet, is_by_sign):
     await fleet.run(TICK_S)
 
     assert fleet.suspected == set()
+    notes = [one.note for one in fleet.world.proposed(SuspectNodes)]
+    assert notes == [
+        "no server hears the node's agent",
+        "heard again",
+    ]
 
 
 async def test_a_new_leader_ends_the_suspicion_of_an_earlier_one(fleet):
