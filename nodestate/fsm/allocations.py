@@ -21,6 +21,7 @@ from nodestate.fsm.disconnects import (
     decide_no_longer_unknown,
     disconnect_of,
     has_ended_early,
+    is_in_doubt,
     reconnected,
     refuse_report,
 )
@@ -713,7 +714,8 @@ def is_off_its_node(state: State, allocation: Allocation) -> bool:
         return True
     node = state.node(allocation.node_key)
     is_silent = node is None or node.status is NodeStatus.DOWN
-    return allocation.is_server_terminal and is_silent
+    is_stopped = allocation.is_server_terminal and not is_in_doubt(state, allocation)
+    return is_stopped and is_silent
 
 
 def is_evaluation_spent(
@@ -748,12 +750,12 @@ def is_deployment_spent(state: State, id_: str) -> bool:
 
 
 def is_seen_node_gone(state: State, seen: SeenNode) -> bool:
-    """Say whether the node is unchanged, down, not held, and without live allocations."""
+    """Say whether the node is unchanged, down, not held or doubted, and without work."""
     node = state.node(seen.key)
     return (
         node is not None
         and node.modify_index == seen.modify_index
         and node.status is NodeStatus.DOWN
-        and not is_pinned(node, state.version)
+        and not (node.doubted_until or is_pinned(node, state.version))
         and all(item.is_terminal for item in state.allocations_on(seen.key))
     )

@@ -63,6 +63,8 @@ def is_left_for_dead(rule: NodeRule, node: Node, case: RuleCase | None) -> bool:
 
     A repair may revive the node, so a rule with a job closes it once for each fault.
     """
+    if node.is_silent and node.doubted_until:
+        return True  # it is waited for, and a drain would stop what still runs there
     condition = node.condition(rule.condition)
     if node.status is not NodeStatus.DOWN or condition is None:
         return False

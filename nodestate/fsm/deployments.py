@@ -4,7 +4,7 @@ A plan creates and completes a deployment; a new job version cancels it (`jobs`)
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Sequence, Set as AbstractSet
+from collections.abc import Callable, Iterable, Iterator, Sequence, Set as AbstractSet
 from itertools import chain
 from typing import Final
 
@@ -21,6 +21,7 @@ from nodestate.fsm.availability import (
     unavailable_count,
 )
 from nodestate.fsm.buckets import Headcount, Host, host_of
+from nodestate.fsm.disconnects import is_left_to_doubt
 from nodestate.fsm.evaluations import Cause, make_evaluation
 from nodestate.fsm.jobs import (
     decide_same_source,
@@ -260,13 +261,21 @@ class Census:
 
     def deadlines(self) -> dict[str, int]:
         """Return when the deployment fails, in ns, by group that lacks healthy allocations."""
-        if self.deployment.status != DEPLOYMENT_RUNNING:
+        if self.deployment.status != DEPLOYMENT_RUNNING or self._state.doubted_keys:
             return {}
         return {
             name: group.require_progress_by.ns
             for name, group in self.deployment.task_groups.items()
             if group.require_progress_by.ns and self.done[name] < group.needed_count
         }
+
+
+def decide_rested(state: State, index: int, at_ns: int) -> Iterator[Event]:
+    """Restart the deadlines that a doubt holds: a revert would stop work for a cut."""
+    for one in map(state.deployments.__getitem__, sorted(state.active_deployment_ids)):
+        fresh = {name: _extended(x, at_ns) for name, x in one.task_groups.items()}
+        rested = changed_deployment(one, index, at_ns, task_groups=fresh)
+        yield DeploymentCounted(rested)
 
 
 def _staying(state: State, key: JobKey, stopped_ids: AbstractSet[str]) -> Headcount:
@@ -281,6 +290,8 @@ def system_members(
     members: dict[str, Headcount] = defaultdict(list)
     for one, count in _staying(state, deployment.job_key, leaving_ids):
         is_gone = host_of(state.node(one.node_key)) is Host.GONE
+        # What a doubt waits for keeps its turn: the version may have killed the node.
+        is_gone &= not (one.is_unknown and is_left_to_doubt(one, state.job_of(one)))
         has_left = is_gone or one.next_allocation or one.is_migrating
         if _is_awaited(deployment, one) and (is_broken(one) or not has_left):
             members[one.task_group].append((one, count))
@@ -482,8 +493,11 @@ def with_departures(
         return events
     cause = Cause(index, at_ns, b"%d %d" % (index, at_ns))
     kept, added = list(events), list[Event]()
+    rested = {x.deployment.id: x for x in events if isinstance(x, DeploymentCounted)}
     written = {x.allocation.id: x for x in events if isinstance(x, AllocationChanged)}
     for id_, members in unjudged.items():
+        if id_ in rested:  # by the end of a doubt; an entry has one event for it
+            kept.remove(rested[id_])
         for one in members:
             # A disconnect writes it too, and an entry has one event for an allocation.
             if event := written.get(one.id):

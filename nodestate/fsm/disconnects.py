@@ -38,7 +38,7 @@ from nodestate.model.node import NodeKey, NodeStatus
 from nodestate.model.outcome import RefusalCode, Refused
 from nodestate.model.settings import StateVersion
 from nodestate.model.text import NANOSECONDS, Timestamp
-from nodestate.model.versions import RECONNECTS_VERSION
+from nodestate.model.versions import LIVENESS_VERSION, RECONNECTS_VERSION
 
 ALLOC_STATES_MAX: Final = 10
 """How many disconnects and reconnects an allocation remembers, the newest ones."""
@@ -46,6 +46,7 @@ KILL_NS_MIN: Final = 5 * NANOSECONDS
 """The least time that an agent is given to stop an allocation's tasks."""
 
 NODE_DISCONNECTED: Final = "alloc is unknown since its node is disconnected"
+IN_DOUBT: Final = "alloc is unknown since most nodes fell silent together"
 TIMEOUT: Final = "created for delayed disconnect timeout"
 NOTHING_UNKNOWN: Final = "no allocation is unknown any more"
 TASK_KILLED: Final = "Killed"
@@ -141,7 +142,7 @@ def decide_silence(
         unknown = replace(
             allocation,
             client_status=UNKNOWN,
-            client_description=NODE_DISCONNECTED,
+            client_description=IN_DOUBT if is_covered else NODE_DISCONNECTED,
             followup_eval_id=timeout_id,
             modify_index=cause.entry_index,
             # Its agent fetches it again for that, sees `unknown`, and reports.
@@ -269,7 +270,9 @@ def decide_no_longer_unknown(
     keys = {
         one.node_key
         for id_, one in changed.items()
-        if one.alloc_states and state.allocations[id_].is_unknown
+        if one.alloc_states and state.allocations[id_].client_status == UNKNOWN
+        # A handover stops an unknown allocation, and leaves its node disconnected.
+        if state.allocations[id_].is_unknown or state.version >= LIVENESS_VERSION
     }
     events: list[Event] = []
     for key in sorted(keys):

@@ -11,6 +11,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from nodestate.fsm.availability import is_available, is_canary, is_hopeless
+from nodestate.fsm.disconnects import is_in_doubt
 from nodestate.fsm.evaluations import Cause
 from nodestate.fsm.shutdowns import is_awaited
 from nodestate.fsm.state import State
@@ -76,7 +77,7 @@ def decide_cancelled_moves(state: State, key: NodeKey, cause: Cause) -> list[Eve
         ):
             transition = replace(one.desired_transition, start_first=UNSET)
             next_id = one.next_allocation
-            if not state.nodes[key].is_silent:
+            if not state.nodes[key].is_silent or is_in_doubt(state, one):
                 copy = state.allocations.get(next_id)
                 if copy is not None and not copy.is_server_terminal:
                     events.append(_stopped(copy, DRAIN_CANCELLED, cause))

@@ -9,6 +9,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from nodestate.fsm.conditions import decide_written
+from nodestate.fsm.deployments import decide_rested
 from nodestate.fsm.evaluations import Cause, decide_node_evaluations
 from nodestate.fsm.nodes import add_node_events, availability, cluster_event
 from nodestate.fsm.rules import decides
@@ -18,6 +19,7 @@ from nodestate.model.conditions import UNREACHABLE
 from nodestate.model.event import EvaluationCreated, Event, NodeConditionsUpdated
 from nodestate.model.job import JobKey
 from nodestate.model.node import NodeKey
+from nodestate.model.text import NANOSECONDS
 
 
 @decides(SuspectNodes)
@@ -25,17 +27,22 @@ def decide_suspect(state: State, command: SuspectNodes, index: int) -> list[Even
     """Write the condition `unreachable`; a node that is gone or silent is passed over."""
     cause = Cause(index, command.at_ns, command.seed)
     wanted = dict.fromkeys(command.keys, True) | dict.fromkeys(command.heard, False)
+    cut = state.nodes[min(state.doubted_keys)] if state.doubted_keys else None
     decided: list[Event] = []
     for key, is_unreachable in wanted.items():
         node = state.node(key)
         if node is None or node.is_silent or node.is_unreachable == is_unreachable:
             continue
         conditions = node.conditions_with(is_unreachable, command.at_ns) or {}
+        was = node.condition(UNREACHABLE)
         if is_unreachable:
             # Only the last suspicion stays among the ten events, which also count flapping.
             earlier = f"Condition {UNREACHABLE} is "
             kept = (x for x in node.events if not x.message.startswith(earlier))
             node = replace(node, events=tuple(kept))
+        elif cut and was and was.since.ns // NANOSECONDS <= cut.status_updated_at:
+            # Cut off with the others, and back before its TTL ran out: it has returned.
+            node = replace(node, doubted_until=cut.doubted_until)
         decided += decide_written(key, node, conditions, command.at_ns, index)
         if not is_unreachable:
             decided += _evaluations(state, key, cause)
@@ -55,6 +62,7 @@ def decide_end_doubt(state: State, command: EndDoubt, index: int) -> list[Event]
         events = add_node_events(node, ended)
         updated = replace(node, doubted_until=UNSET, events=events, modify_index=index)
         decided.append(NodeConditionsUpdated(key, updated, previous=availability(node)))
+    decided += decide_rested(state, index, command.at_ns) if keys else ()
     if state.returned_keys and state.returned_keys.keys() <= set(keys):
         keys = list(state.doubted_keys)  # their work may move again
     evaluations: dict[JobKey, EvaluationCreated] = {}

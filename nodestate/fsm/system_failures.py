@@ -18,9 +18,10 @@ from nodestate.model.versions import SYSTEM_FAILURES_VERSION
 
 
 def is_departure(event: NodeChanged) -> bool:
-    """Say whether the node is purged, silent, shutting down, or drained by no operator."""
+    """Say whether the node is purged, dead, shutting down, or drained by no operator."""
     node = event.node
-    if isinstance(event, NodePurged) or node.is_silent or hold_of(node, SHUTDOWN):
+    is_dead = node.is_silent and not node.doubted_until
+    if isinstance(event, NodePurged) or is_dead or hold_of(node, SHUTDOWN):
         return True
     return node.is_draining and not _is_closed_by_operator(node, since_ns=0)
 

@@ -16,7 +16,6 @@ from typing import Final, NamedTuple
 from nodestate.fsm.disconnects import (
     has_ended_early,
     is_in_doubt,
-    is_left_to_doubt,
     stopped_by_agent_at_ns,
 )
 from nodestate.fsm.ends import has_done_its_work
@@ -615,9 +614,8 @@ def reconcile_generic(inputs: ReconcilerInput) -> Steps[Reconciled]:
         found.changes_of(group.name).stopped += len(sets.lost)
         yield from _stop_reconnect_losers(inputs, sets, found, group, versions)
         yield from _stop_surplus(inputs, sets, found, group)
-        yield from stop_all(
-            inputs, (yield from sets.without_copy(inputs.view, group)), found
-        )
+        alone = yield from sets.without_copy(inputs.view, group)
+        yield from stop_all(inputs, alone, found)
         found.outgoing_ids |= {one.next_allocation: one.id for one in sets.outgoing}
         yield from _update(inputs, sets, found, group, versions)
         yield from _delay_replacements(inputs, sets, found, group, groups[group.name])
@@ -677,15 +675,13 @@ def _classify_unknown(
     inputs: ReconcilerInput, group: TaskGroup, allocation: Allocation, sets: _Classified
 ) -> None:
     absence, policy = inputs.absence(allocation), group.reschedule_policy
-    running = inputs.view.job_of(allocation)
     is_awaited_in_place = stays(inputs.view, allocation) and not (
         allocation.next_allocation or allocation.is_migrating
     )
-    if absence is Absence.WAIT and is_left_to_doubt(allocation, running):
-        is_due = allocation.index < group.count and inputs.is_replaced_in_doubt(
-            allocation
+    if absence is Absence.WAIT and is_in_doubt(inputs.view, allocation):
+        is_away = allocation.next_allocation or (
+            allocation.index < group.count and inputs.is_replaced_in_doubt(allocation)
         )
-        is_away = is_due or allocation.next_allocation
         (sets.away if is_away else sets.kept).append(allocation)
     elif absence is Absence.WAIT or is_awaited_in_place:
         sets.kept.append(allocation)

@@ -5,10 +5,17 @@ from msgspec.structs import replace
 
 from nodestate.jobspec.defaults import complete_job
 from nodestate.model.command import EndDoubt, MissHeartbeats, SuspectNodes
+from nodestate.model.event import DeploymentChanged
 from nodestate.model.node import NodeStatus
+from nodestate.planning.garbage import ANY_AGE, plan_garbage
 from nodestate.planning.scheduling import Scheduling
+from tests.fsm.entries import SEED
+from tests.fsm.promises import apply_checked
 from tests.planning.clusters import roomy
 from tests.planning.flaky import HOUR_NS, Flaky
+from tests.planning.rolling import DEADLINE_S, home
+from tests.planning.works import SECOND_NS
+from tests.steps import finish
 
 STATELESS = {}
 STICKY = {"EphemeralDisk": {"Sticky": True}}
@@ -246,3 +253,104 @@ def test_a_drain_that_starts_first_goes_on_after_a_cut_of_all_nodes(order):
 
     assert (cluster.statuses(), cluster.stopped()) == (["running", "pending"], [])
     assert cluster.rest().statuses() == ["complete", "running"]
+
+
+def test_a_drain_that_is_cancelled_during_a_doubt_keeps_the_original():
+    cluster = running(job()).drain(1, start_first=True).lead().cut(1, 2, 3).lead()
+
+    cluster.stop_drain(1).lead().back(1).back(2).back(3).rest()
+
+    assert cluster.statuses() == ["running", "complete"]
+
+
+def test_a_node_whose_last_work_was_handed_over_is_down_after_the_doubt():
+    cluster = running(job(), 2).drain(1, start_first=True).lead().cut(1).rest()
+    assert cluster.original.is_stopping
+
+    cluster.end_doubt(1).rest()
+
+    assert (cluster.status, cluster.statuses()) == ("down", ["lost", "running"])
+
+
+def test_a_node_that_is_heard_before_it_is_down_does_not_get_everybodys_work():
+    cluster = running(job()).suspect(3).cut(1, 2).rest()
+
+    cluster.do(SuspectNodes, keys=(), heard=cluster.keys([3])).rest()
+
+    assert cluster.statuses() == ["unknown"]
+    assert cluster.end_doubt(3).rest().statuses() == ["unknown", "running"]
+
+
+def test_a_node_that_is_suspected_only_after_the_cut_gets_work_when_it_is_heard():
+    cluster = running(job()).cut(1, 2)
+    cluster.now_ns += SECOND_NS
+
+    cluster.suspect(3).rest().do(SuspectNodes, keys=(), heard=cluster.keys([3]))
+
+    assert cluster.rest().statuses() == ["unknown", "running"]
+
+
+def test_a_second_doubt_soon_after_the_first_stops_nothing():
+    cluster = running(job()).cut(1, 2, 3).rest().back(1).back(2).rest()
+
+    cluster.cut(1, 2).rest().back(2).rest().back(1).back(3).rest()
+
+    assert cluster.end_doubt(1, 2, 3).rest().statuses() == ["running"]
+
+
+def test_garbage_collection_leaves_a_node_in_doubt_and_what_may_still_run_there():
+    cluster = running(job(**BATCH)).deregister().lead().cut(1, 2).lead()
+
+    def garbage():
+        command = finish(plan_garbage(cluster.state, cluster.now_ns, ANY_AGE))
+        return (len(command.nodes), len(command.allocation_ids)) if command else (0, 0)
+
+    assert garbage() == (0, 0)
+    cluster.end_doubt(1, 2).lead()
+    assert garbage() == (2, 1)
+
+
+def updating(kind="service"):
+    """One of three allocations has been replaced, and is not healthy yet."""
+    update = {"MaxParallel": 1, "AutoRevert": True}
+    fields = {"kind": kind, "Update": update, "Count": 1 if kind == "system" else 3}
+    cluster = Doubting().add(*map(roomy, (1, 2, 3))).register(job(**fields)).rest()
+    cluster.register(job(user="new", **fields)).lead()
+    return cluster.report(*cluster.stopped(), client_status="complete").lead()
+
+
+@pytest.mark.parametrize("kind", ["service", "system"])
+def test_a_deployment_outlasts_a_cut_that_is_longer_than_its_deadline(kind):
+    cluster = updating(kind).cut(1, 2, 3).lead()
+    cluster.wait(2 * DEADLINE_S)
+    for number in (1, 2, 3):
+        cluster.back(number).lead()
+
+    cluster.end_doubt(1, 2, 3).wait(DEADLINE_S - 1)
+
+    assert cluster.deployment.status == "running"
+    assert cluster.rest().deployment.status == "successful"
+    assert cluster.versions() == [1, 1, 1]
+
+
+def test_the_deadline_of_a_deployment_begins_again_after_the_doubt_but_only_once():
+    cluster = updating().cut(1, 2, 3).back(1).back(2).back(3).lead()
+    deployment_id = cluster.deployment.id
+    cluster.end_doubt(1, 2, 3).wait(1)
+
+    cluster.end_doubt(1, 2, 3).wait(DEADLINE_S - 1)
+
+    assert cluster.state.deployments[deployment_id].status == "failed"
+
+
+def test_a_system_jobs_trial_keeps_its_turn_in_doubt_and_fails_with_its_node():
+    cluster = updating("system")
+    (trial,) = cluster.unjudged()
+    cluster.cut(home(trial)).lead()
+    assert (cluster.deployment.status, sum(cluster.versions())) == ("running", 1)
+
+    command = EndDoubt(at_ns=cluster.now_ns + 1, keys=(trial.node_key,), seed=SEED)
+    events = apply_checked(cluster.state, cluster.index + 1, command).events
+
+    written = [x.deployment for x in events if isinstance(x, DeploymentChanged)]
+    assert [one.status for one in written] == ["failed"]

@@ -1,0 +1,274 @@
+"""Suspicion of nodes, and the marks of a doubt about the network."""
+
+import pytest
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from nodestate.fsm import machine
+from nodestate.fsm.cases import is_left_for_dead
+from nodestate.fsm.disconnects import IN_DOUBT
+from nodestate.fsm.state import State
+from nodestate.model.command import (
+    ConditionReport,
+    EndDoubt,
+    SetConditions,
+    SuspectNodes,
+)
+from nodestate.model.conditions import SERVERS_SOURCE, UNREACHABLE
+from nodestate.model.encoding import TIME_NS_MAX
+from nodestate.model.node import CONDITIONS_MAX, NodeStatus
+from nodestate.model.node_rule import NodeRule
+from nodestate.model.outcome import Refused
+from nodestate.model.versions import LATEST_VERSION, LIVENESS_VERSION
+from tests.build import SECOND_NS, set_version
+from tests.fsm.entries import (
+    N1,
+    N2,
+    N3,
+    SEED,
+    START_NS,
+    Log,
+    emit,
+    miss,
+    purge,
+    register,
+    registration,
+    status,
+)
+from tests.fsm.images import encode_state
+from tests.fsm.saving import load, pieces_of, restoring
+from tests.fsm.versions import around
+from tests.planning import test_doubt
+
+DOUBT_NS = 600 * SECOND_NS
+
+
+def two_nodes(version=LATEST_VERSION):
+    ready = (registration(key, status=NodeStatus.READY) for key in (N1, N2))
+    return Log(register(*ready), version=version)
+
+
+def suspect(*keys, heard=()):
+    return SuspectNodes(at_ns=START_NS, keys=keys, heard=heard, seed=SEED)
+
+
+def cut(*keys, doubt_ns=DOUBT_NS):
+    return replace(miss(*keys), doubt_ns=doubt_ns)
+
+
+def end_doubt(*keys):
+    return EndDoubt(at_ns=START_NS, keys=keys, seed=SEED)
+
+
+def report(*names, source=""):
+    reports = tuple(ConditionReport(x, healthy=False, source=source) for x in names)
+    return SetConditions(at_ns=START_NS, key=N1, reports=reports)
+
+
+def marks(state):
+    return sorted(state.doubted_keys), sorted(state.returned_keys)
+
+
+@around(LIVENESS_VERSION)
+@pytest.mark.parametrize("command", [suspect(N1), end_doubt(N1)])
+def test_the_new_commands_wait_for_their_version(command, version, is_new):
+    assert (machine.check(two_nodes(version).state, command) is None) == is_new
+
+
+# Suspicion
+
+
+def test_a_suspected_node_keeps_its_status_and_is_reached_again_when_heard():
+    log = two_nodes()
+
+    log.accept(suspect(N1, N1, N3))
+    assert (log.node().is_unreachable, log.node().status) == (True, "ready")
+    assert not log.node(N2).is_unreachable
+
+    log.accept(suspect(heard=(N1,)))
+    assert log.node().condition(UNREACHABLE).healthy
+
+
+@pytest.mark.parametrize(
+    ("before", "command"),
+    [
+        ([suspect(N1)], suspect(N1)),
+        ([], suspect(heard=(N1,))),
+        ([], suspect(N1, heard=(N1,))),
+        ([miss(N1)], suspect(N1)),
+        ([suspect(N1), miss(N1)], suspect(heard=(N1,))),
+        ([report(UNREACHABLE, source="ping")], suspect(N1)),
+        ([report(UNREACHABLE, source="ping")], suspect(heard=(N1,))),
+        ([], end_doubt(N1, N3)),
+    ],
+)
+def test_what_is_repeated_late_or_anothers_changes_nothing(before, command):
+    log = two_nodes()
+    for one in before:
+        log.accept(one)
+
+    assert log.accept(command).index == 0
+
+
+def test_a_node_that_flaps_keeps_its_other_events():
+    log = two_nodes()
+    log.accept(emit("disk replaced"))
+
+    for _ in range(10):
+        log.accept(suspect(N1))
+        log.accept(suspect(heard=(N1,)))
+
+    assert [one.message for one in log.node().events[-3:]] == [
+        "disk replaced",
+        "Condition unreachable is unhealthy",
+        "Condition unreachable is healthy",
+    ]
+
+
+def test_only_the_end_of_a_suspicion_makes_evaluations():
+    cluster = test_doubt.running(test_doubt.job())
+
+    assert not cluster.suspect(1).pending()
+    assert cluster.do(SuspectNodes, keys=(), heard=cluster.keys([1])).pending()
+
+
+@around(LIVENESS_VERSION)
+@pytest.mark.parametrize(
+    "back", [status(NodeStatus.READY), register(registration(status=NodeStatus.READY))]
+)
+def test_a_node_that_returns_from_down_is_reached_again(back, version, is_new):
+    log = two_nodes(version)
+    log.accept(report(UNREACHABLE, source=SERVERS_SOURCE))
+    log.accept(miss(N1))
+    assert log.node().is_unreachable
+
+    log.accept(back)
+
+    assert log.node().is_unreachable != is_new
+
+
+@around(LIVENESS_VERSION)
+@pytest.mark.parametrize("source", [SERVERS_SOURCE, "ping"])
+def test_the_servers_verdict_takes_no_room_from_other_conditions(
+    source, version, is_new
+):
+    log = two_nodes(version)
+    log.accept(report(UNREACHABLE, source=source))
+
+    outcome = log.apply(report(*(f"c{n}" for n in range(CONDITIONS_MAX)))).outcome
+
+    assert isinstance(outcome, Refused) != (is_new and source == SERVERS_SOURCE)
+
+
+# Doubt
+
+
+@around(LIVENESS_VERSION)
+def test_a_doubt_marks_nodes_from_its_version_on(version, is_new):
+    log = two_nodes(version)
+
+    log.accept(cut(N1))
+
+    assert marks(log.state) == ([N1] if is_new else [], [])
+    assert log.node().status == "down"
+
+
+@pytest.mark.parametrize(
+    ("doubt_ns", "until_ns"),
+    [(0, None), (DOUBT_NS, START_NS + DOUBT_NS), (TIME_NS_MAX, TIME_NS_MAX)],
+)
+def test_the_mark_says_until_when(doubt_ns, until_ns):
+    log = two_nodes()
+
+    log.accept(cut(N1, doubt_ns=doubt_ns))
+
+    until = log.node().doubted_until
+    assert (None if until is UNSET else until.ns) == until_ns
+
+
+def test_a_node_that_is_down_already_is_not_doubted():
+    log = two_nodes()
+    log.accept(miss(N1))
+
+    log.accept(cut(N1, N2))
+
+    assert marks(log.state) == ([N2], [])
+
+
+@pytest.mark.parametrize(
+    ("commands", "expected"),
+    [
+        ([status(NodeStatus.READY)], ([N1], [N1])),
+        ([register()], ([N1], [N1])),
+        ([register(), cut(N1)], ([N1], [])),
+        ([register(), miss(N1)], ([], [])),
+        ([register(), status(NodeStatus.DOWN)], ([], [])),
+        ([register(), end_doubt(N1)], ([], [])),
+        ([end_doubt(N1, N1)], ([], [])),
+        ([purge(N1)], ([], [])),
+    ],
+)
+def test_a_mark_outlasts_the_return_but_no_certain_end(commands, expected):
+    log = two_nodes()
+    log.accept(cut(N1))
+
+    for one in commands:
+        log.accept(one)
+
+    assert marks(log.state) == expected
+
+
+def test_an_allocation_says_that_it_is_unknown_for_a_doubt():
+    cluster = test_doubt.running(test_doubt.job()).cut(1, 2)
+
+    assert cluster.original.client_description == IN_DOUBT
+    assert not cluster.original.followup_eval_id
+
+
+def test_the_end_of_a_doubt_makes_one_evaluation_for_each_job():
+    cluster = test_doubt.running(test_doubt.job("system")).cut(1, 2, 3).rest()
+
+    assert len(cluster.end_doubt(1, 2, 3).pending()) == 1
+
+
+def test_work_moves_again_only_when_the_last_returned_node_loses_its_mark():
+    cluster = test_doubt.running(test_doubt.job()).cut(1, 2, 3).back(2).back(3).rest()
+
+    assert not cluster.end_doubt(2).pending()
+    assert cluster.end_doubt(3).pending()
+
+
+@around(LIVENESS_VERSION)
+def test_a_node_is_down_once_what_was_stopped_while_unknown_is_lost(version, is_new):
+    wanted = test_doubt.job(Disconnect={"Replace": False})
+    cluster = test_doubt.running(wanted).miss(1).rest()
+    set_version(cluster.state, version)
+    stopped = replace(cluster.original, desired_status="stop")
+    cluster.state.put(State.allocations, stopped)
+
+    cluster.register(wanted).lead()
+
+    assert cluster.statuses()[0] == "lost"
+    assert cluster.status == ("down" if is_new else "disconnected")
+
+
+def test_no_rule_closes_a_node_while_it_is_waited_for():
+    cluster = test_doubt.running(test_doubt.job()).cut(1, 2)
+    rule, key = NodeRule(name="r", condition=UNREACHABLE), cluster.key(1)
+
+    assert is_left_for_dead(rule, cluster.state.nodes[key], None)
+    assert not is_left_for_dead(rule, cluster.back(1).state.nodes[key], None)
+
+
+def test_snapshots_and_restores_keep_marks_and_suspicions():
+    log = two_nodes()
+    for one in (suspect(N1, N2), cut(N1, N2), status(NodeStatus.READY)):
+        log.accept(one)
+
+    loaded = load(pieces_of(log.state))
+    restored = Log(*restoring(log.state)).state
+
+    assert encode_state(loaded) == encode_state(log.state)
+    for state in (loaded, restored):
+        assert marks(state) == ([N1, N2], [N1])
+        assert [state.nodes[key].is_unreachable for key in (N1, N2)] == [False, True]
