@@ -40,7 +40,7 @@ from nodestate.agents.agent import NodeAgent, Tally
 from nodestate.agents.host.local import LocalStore
 from nodestate.agents.host.names.catalog import Catalog
 from nodestate.agents.identities import FleetSpec, Identity, identities
-from nodestate.agents.links import HttpLink, Link
+from nodestate.agents.links import HttpLink
 from nodestate.agents.servers import Servers
 from nodestate.client import Client
 from nodestate.client.transport import ONCE
@@ -187,10 +187,10 @@ class _Node:
         first = node.number * NAMES_PER_NODE
         self.names = [names[(first + at) % len(names)] for at in range(NAMES_PER_NODE)]
         self.link = _CountingLink(client)
-        servers = Servers[Link]([self.link], clock=clock, ids=ids)
+        servers = Servers([self.link], clock=clock, ids=ids)
         self.agent = NodeAgent(node, servers, start_work, Tally(), clock=clock, ids=ids)
         store = LocalStore(Path(tempfile.mkdtemp(dir=directory)))
-        self.catalog = Catalog([self.link], node, store, clock=clock, ids=ids)
+        self.catalog = Catalog(servers, node, store, clock=clock)
 
     async def until_known(self, names: Sequence[str], count: int) -> None:
         async with asyncio.timeout(WAIT_S_MAX):

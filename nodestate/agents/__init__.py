@@ -7,6 +7,7 @@ process (`simulate-agents`). Real work is processes on this machine (`node agent
 - `environment`, `services`: a task's variables, and the instances to register;
 - `agent`: one node, with its loops for heartbeats, assignments, work and reports;
 - `links`, `rpc`: one server, over HTTP or Nomad's RPC; `servers` fails over between them;
+- `sockets`: the WebSocket for the servers' calls and for signs of life;
 - `fates`, `simulated`, `identities`, `fleet`: simulated work and nodes;
 - `adoption`: a snapshot's nodes, which a fleet takes over without a write;
 - `host`: this machine as a node.

@@ -5,8 +5,9 @@ the leader says that the node is gone, and the node may not join again.
 """
 
 import asyncio
+import math
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
 from functools import partial
 from http import HTTPStatus
 from typing import Final, TypeVar
@@ -19,9 +20,10 @@ from nodestate.agents.identities import Identity
 from nodestate.agents.links import BAD_BODY, Link
 from nodestate.agents.servers import Servers
 from nodestate.agents.work import StartWork, Work
-from nodestate.clock import Clock, IdSource
+from nodestate.clock import TIMER_GRAIN_S, Clock, IdSource
 from nodestate.errors import NodestateError, ResponseError, is_temporary
 from nodestate.model.allocation import LOST
+from nodestate.model.liveness import WITHOUT_SOCKET_S
 from nodestate.model.node import NodeStatus
 from nodestate.model.outcome import (
     NODE_NOT_FOUND,
@@ -41,6 +43,8 @@ DROPPED_KEPT_MAX: Final = 64
 END_WAIT_S_MAX: Final = 5.0
 """Longest wait for the end of lost work, which a node that is ready would be sent again."""
 LATE_S: Final = 2.0
+NEW_SOCKET_S: Final = 2.0
+"""How long a socket may take to open before a heartbeat has to stand in."""
 RETRY_S: Final = 5.0
 TTL_S_MIN: Final = 0.1
 ADOPTED_TTL_S: Final = 10.0
@@ -88,7 +92,7 @@ class _Assignments(Mapping[str, Assignment]):
 class NodeAgent:
     """The agent of one node. It has to register or adopt the node before it is run."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0915  one line for each attribute
         self,
         identity: Identity,
         servers: Servers[Link],
@@ -108,6 +112,10 @@ class NodeAgent:
         self.has_answer = asyncio.Event()
         """Set once the servers have listed the node's work, or have removed the node."""
         self.on_answer: Callable[[NodeWritten], None] = lambda _: None
+        self.on_ttl: Callable[[], None] = lambda: None
+        """Is called when `ttl_end_s` may have moved: at the pace of heartbeats, not of pings."""
+        self.companions: list[Callable[[], Coroutine[object, object, None]]] = []
+        """Run unless the node is silent, and go on when it rejoins."""
         self.on_removed: Callable[[ResponseError], None] = servers.note
         """Is told each new reason for which the removed node may not join again."""
         self.before_work: Callable[[], Awaitable[None]] | None = None
@@ -135,7 +143,13 @@ class NodeAgent:
         self._unsettled: dict[str, Work] = {}
         """The machines to look after. Finished ones stay for hours, and may be thousands."""
         self._ttl_s = TTL_S_MIN
-        self._heard_s = clock.monotonic_s()
+        self._heard_s = self._answered_s = clock.monotonic_s()
+        self._check_in_s = 0.0
+        """For how long after an answer signs of life can stand in; 0 if the servers take none."""
+        self._socketless_due_s = 0.0
+        """When a heartbeat is due for want of a socket; infinite while there is one."""
+        self._socket_changed = asyncio.Event()
+        self._companions: list[asyncio.Task[None]] = []
         self._work_changed = asyncio.Event()
         self._has_reports = asyncio.Event()
         self._connected = asyncio.Event()
@@ -243,9 +257,8 @@ class NodeAgent:
     async def step_out(self) -> None:
         """Report what is left and begin a new TTL, in which the next agent can take over."""
         if self._is_ready and self.overdue_s < 0:
-            await self._ask(
-                lambda link: link.heartbeat(self.identity, NodeStatus.READY)
-            )
+            node = replace(self.identity, restarts=self._check_in_s > 0)
+            await self._ask(lambda link: link.heartbeat(node, NodeStatus.READY))
         await self._send_unreported()
 
     def resume(self, assignments: list[Assignment]) -> None:
@@ -255,9 +268,19 @@ class NodeAgent:
     def registered(self, written: NodeWritten) -> None:
         """Record the TTL from a registration or heartbeat."""
         self._ttl_s = max(written.heartbeat_ttl / 1e9, TTL_S_MIN)
-        self._heard_s = self._clock.monotonic_s()
+        self._heard_s = self._answered_s = self._clock.monotonic_s()
         self._is_removed, self._refusal = False, ""
         self.on_answer(written)
+        self.on_ttl()
+
+    def note_counted(self, answered_s: float) -> None:
+        """Begin the TTL at the answer to a ping, which the leader has taken for a heartbeat."""
+        self._heard_s = max(self._heard_s, answered_s)
+
+    def note_socket(self, *, is_open: bool) -> None:
+        due_s = min(self._socketless_due_s, self._clock.monotonic_s() + NEW_SOCKET_S)
+        self._socketless_due_s = math.inf if is_open else due_s
+        self._socket_changed.set()
 
     async def run(self) -> None:
         """Run until cancelled."""
@@ -265,6 +288,9 @@ class NodeAgent:
             group.create_task(self._work())
             while True:
                 await self._connected.wait()
+                if not self._companions:
+                    self._socketless_due_s = self._clock.monotonic_s() + NEW_SOCKET_S
+                    self._companions = [group.create_task(x()) for x in self.companions]
                 self._communicating = group.create_task(self._communicate())
                 # Returns when it is cancelled; an error ends the task group.
                 await asyncio.wait([self._communicating])
@@ -273,6 +299,8 @@ class NodeAgent:
         """Stop all communication; tasks keep running."""
         self.is_silent = True
         self._connected.clear()
+        while self._companions:
+            self._companions.pop().cancel()
         if self._communicating is not None:
             self._communicating.cancel()
 
@@ -307,9 +335,12 @@ class NodeAgent:
             await self._work_changed.wait()
             return
         wait_s = min((due_ns - self._clock.now_ns()) / 1e9, SLEEP_S_MAX)
-        timer = self._clock.call_later(max(wait_s, 0.0), self._work_changed.set)
+        await self._wait_for(self._work_changed, wait_s)
+
+    async def _wait_for(self, event: asyncio.Event, wait_s: float) -> None:
+        timer = self._clock.call_later(max(wait_s, 0.0), event.set)
         try:
-            await self._work_changed.wait()
+            await event.wait()
         finally:
             timer.cancel()
 
@@ -370,7 +401,7 @@ class NodeAgent:
             + self._heartbeat_interval_s() * self._ids.jitter()
         )
         while True:
-            await self._clock.sleep(due_s - self._clock.monotonic_s())
+            due_s = await self._until_due(due_s)
             # Said every time: an `initializing` that timed out may still have been applied.
             if not await self._heartbeat(status):
                 await self._servers.pause(min(RETRY_S, self._ttl_s / 2))
@@ -378,6 +409,23 @@ class NodeAgent:
             now_s = self._clock.monotonic_s()
             self._tally.late_heartbeat_count += now_s - due_s > LATE_S
             due_s = now_s + self._heartbeat_interval_s()
+
+    async def _until_due(self, due_s: float) -> float:
+        """Wait until a heartbeat is due, and return when that was.
+
+        Counted signs of life put it off until the check-in; a lost socket brings it forward.
+        """
+        while True:
+            now_s = self._clock.monotonic_s()
+            if self._heard_s > self._answered_s:
+                check_in_s = max(due_s, self._answered_s + self._check_in_s)
+                due_s = min(self._heard_s + self._heartbeat_interval_s(), check_in_s)
+                self.on_ttl()
+            until_s = min(due_s, self._socketless_due_s) if self._check_in_s else due_s
+            if until_s <= now_s + TIMER_GRAIN_S:
+                return until_s
+            self._socket_changed.clear()
+            await self._wait_for(self._socket_changed, until_s - now_s)
 
     def _heartbeat_interval_s(self) -> float:
         return self._ttl_s * BEAT_PART
@@ -405,6 +453,7 @@ class NodeAgent:
             self._communicating.cancel()
             return False
         self._tally.heartbeat_count += 1
+        self._check_in_s = (written.check_in_ttl or 0) / 1e9 * BEAT_PART
         self._receipt = written.receipt or self._receipt
         self._twin_countdown = (
             TWIN_HEARTBEATS if written.has_twin else self._twin_countdown - 1
@@ -422,11 +471,21 @@ class NodeAgent:
                 self._communicating.cancel()
         if written.register_again and status is NodeStatus.READY:
             await self._succeeds(self.register(status))
+            # Signs of life may be expected from now on, which only a heartbeat's answer says.
+            self._check_in_s = self._check_in_s or TTL_S_MIN
         return True
 
     def _beat(self, status: NodeStatus) -> Awaitable[NodeWritten]:
-        node = replace(self.identity, receipt=self._receipt)
-        return self._ask(lambda link: link.heartbeat(node, status))
+        def beat(link: Link) -> Awaitable[NodeWritten]:
+            # Anew for each server that is tried: the socket may have gone meanwhile.
+            has_socket = self._socketless_due_s == math.inf
+            if not has_socket:
+                self._socketless_due_s = self._clock.monotonic_s() + WITHOUT_SOCKET_S
+            has_socket &= self._check_in_s > 0  # older servers would warn of the key
+            node = replace(self.identity, receipt=self._receipt, has_socket=has_socket)
+            return link.heartbeat(node, status)
+
+        return self._ask(beat)
 
     async def _join_again(self, gone: NodestateError) -> bool:
         """Register a node that is gone, or else drop its work; return whether either was done."""

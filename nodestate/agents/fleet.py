@@ -25,11 +25,12 @@ from nodestate.agents.fates import Behaviour, draw
 from nodestate.agents.identities import FleetSpec, Identity, identities
 from nodestate.agents.links import HttpLink, Link
 from nodestate.agents.rpc import RpcLink
-from nodestate.agents.servers import Servers
+from nodestate.agents.servers import Servers, View
 from nodestate.agents.simulated import AdoptedMachine, TaskMachine
+from nodestate.agents.sockets import keep_socket
 from nodestate.client import Client, Query
 from nodestate.clock import Clock, IdSource
-from nodestate.errors import NodestateError, ResponseError, is_temporary
+from nodestate.errors import ConfigError, NodestateError, ResponseError, is_temporary
 from nodestate.model.allocation import COMPLETE, FAILED, LOST, PENDING, RUNNING
 from nodestate.model.node import NodeStatus, Record
 from nodestate.wire.nodes import NodeRegistered
@@ -55,7 +56,7 @@ _DEFAULT_BEHAVIOUR: Final = Behaviour()
 
 def connections_needed(spec: FleetSpec) -> int:
     """Return how many connections a client has open at most."""
-    return spec.node_count + CONNECTIONS_SPARE
+    return spec.node_count * (2 if spec.shows_life else 1) + CONNECTIONS_SPARE
 
 
 async def in_turns(items: Iterable[T], call: Callable[[T], Awaitable[R]]) -> list[R]:
@@ -107,7 +108,10 @@ class AgentFleet:
         self._clock = clock
         self._rpc = rpc
         self._is_one_by_one = bool(rpc) or not is_batched  # RPC has no batches
-        links: Sequence[Link] = rpc or [HttpLink(client) for client in clients]
+        if rpc and spec.shows_life:
+            raise ConfigError("nodes that use Nomad's RPC cannot show life")
+        http = [HttpLink(client) for client in clients]
+        links: Sequence[Link] = rpc or http
         self._servers = Servers(links, clock=clock, ids=ids, latency_s=latency_s)
         # For batch registration and purging.
         self._api = Servers(
@@ -133,6 +137,14 @@ class AgentFleet:
             )
             for identity in identities(spec)
         )
+        for agent in self.agents if spec.shows_life else ():
+            node = agent.identity
+            view = View(
+                http, node.number, partial(HttpLink.probe, node=node), clock, ids
+            )
+            self._servers.views[node.number] = view
+            socket = partial(keep_socket, agent, view, None, clock, ids)
+            agent.companions = [view.run, socket]
 
     def _start_work(
         self, node: Identity, assignment: Assignment, _: object

@@ -9,6 +9,7 @@ import msgspec
 from nodestate import __version__
 from nodestate.agents.devices import DeviceSpec, registered_devices
 from nodestate.model.deployment import SYSTEM_HEALTH
+from nodestate.model.liveness import SIGNS_OF_LIFE
 from nodestate.model.node import NodeStatus
 from nodestate.model.text import format_rfc3339
 
@@ -39,6 +40,8 @@ class FleetSpec(msgspec.Struct, frozen=True, kw_only=True):
     attributes: dict[str, str] = msgspec.field(default_factory=dict)
     meta: dict[str, str] = msgspec.field(default_factory=dict)
     devices: tuple[DeviceSpec, ...] = ()
+    shows_life: bool = False
+    """Whether each node keeps a socket for signs of life, as a real agent does."""
     nodes: tuple["Identity", ...] = ()
     """For a fleet of unlike nodes: all `node_count` of them, in place of derived ones."""
 
@@ -62,7 +65,9 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     adoption: Adoption | None = None
     """Set for a node that is registered already, and whose record is to stay as it is."""
     receipt: str = ""
-    """Only in a heartbeat: the leader's receipt for the heartbeat before."""
+    """Only in a heartbeat, as the next two: the leader's receipt for the heartbeat before."""
+    has_socket: bool = False
+    restarts: bool = False
 
     def registration(self, status: str, now_ns: int = 0) -> dict[str, Any]:
         """Return the registration body, with `now_ns` as the drivers' update time."""
@@ -124,6 +129,7 @@ def _identity(spec: FleetSpec, number: int) -> Identity:
 
 
 def _attributes(spec: FleetSpec, name: str, address: str) -> dict[str, str]:
+    features = [SIGNS_OF_LIFE, SYSTEM_HEALTH] if spec.shows_life else [SYSTEM_HEALTH]
     return {
         "kernel.name": "linux",
         "kernel.arch": "x86_64",
@@ -131,7 +137,7 @@ def _attributes(spec: FleetSpec, name: str, address: str) -> dict[str, str]:
         "os.name": "debian",
         "os.version": "12.11",
         "os.signals": "SIGHUP,SIGINT,SIGKILL,SIGQUIT,SIGTERM,SIGUSR1,SIGUSR2",
-        "nodestate.features": SYSTEM_HEALTH,
+        "nodestate.features": ",".join(features),
         "nodestate.version": __version__,
         "nomad.version": NOMAD_VERSION,
         "nomad.service_discovery": "true",

@@ -21,7 +21,7 @@ from nodestate.wire.nodes import NodeWritten
 from nodestate.wire.services import NamesFound
 
 WATCH_S: Final = 60.0
-"""Duration of a blocking query, and so the time it takes to notice a hung server."""
+"""Duration of a blocking query; without a socket, the time it takes to notice a hung server."""
 BAD_BODY: Final = (HTTPStatus.BAD_REQUEST, HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
 
 _CONSISTENT: Final = Query(consistent=True)
@@ -102,7 +102,11 @@ class HttpLink:
     async def heartbeat(self, node: Identity, status: str) -> NodeWritten:
         said = node.node_id, node.secret_id, status, node.receipt
         beat = partial(
-            self._agents.heartbeat, *said, unless_down=status == NodeStatus.READY
+            self._agents.heartbeat,
+            *said,
+            unless_down=status == NodeStatus.READY,
+            has_socket=node.has_socket,
+            restarts=node.restarts,
         )
         try:
             return await beat()
@@ -168,6 +172,10 @@ class HttpLink:
 
     async def conditions(self, node: Identity) -> dict[str, Condition]:
         return await self._agents.conditions(node.node_id, node.secret_id, _CONSISTENT)
+
+    async def probe(self, node: Identity) -> None:
+        """Make a small read that needs contact with a majority, but waits for no election."""
+        await self._agents.conditions(node.node_id, node.secret_id, Query())
 
     async def set_condition(
         self, node: Identity, name: str, message: str, source: str, *, healthy: bool

@@ -5,8 +5,12 @@ fleet backs off from that server, so other nodes need not discover it again.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
-from typing import Final, Generic, TypeVar
+import math
+from collections import defaultdict
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager, nullcontext
+from functools import partial
+from typing import Any, Final, Generic, TypeVar
 
 from nodestate.clock import Backoff, Clock, IdSource
 from nodestate.errors import (
@@ -27,26 +31,27 @@ ADOPTIONS_AT_ONCE_MAX: Final = 4
 """Concurrent first reads of adopted nodes; a whole fleet's would starve the servers."""
 ATTEMPTS_S_MAX: Final = 60.0
 """How long one call is retried across servers."""
+PROBE_S_MAX: Final = 2.0
+STAGGER_S: Final = 0.5
+"""A search probes one more server after this long, so a hung one costs no time-out."""
+SEARCH_PAUSE_S_MAX: Final = 5.0
+RETURN_EVERY_S: Final = 30.0
+"""How often silent servers are probed; with jitter, so their nodes return one by one."""
+ASIDE_S_MAX: Final = 12.0
+"""Longest wait away from home, where no socket shows a silence; above a call's time-out."""
 
 T = TypeVar("T")
 C = TypeVar("C")
+C_co = TypeVar("C_co", covariant=True)
 """The client or link for one server."""
 
 
-class _Server(Generic[C]):
-    """A server and its back-off."""
+class View(Generic[C]):
+    """One agent's view of its servers, shared by all its readers and its socket.
 
-    def __init__(self, client: C) -> None:
-        self.client = client
-        self.backoff = Backoff(BACKOFF_S_MIN, BACKOFF_S_MAX)
-        self.has_answered = False
-
-
-class Servers(Generic[C]):
-    """A cluster's servers, as a fleet sees them.
-
-    `error_count` and `last_error` record failed calls. `latency_s` simulates a slow
-    network. The `reporting` semaphore limits reports only, never heartbeats.
+    Calls go to one server, the home. A silent server gets none until it answers a probe. Calls
+    that wait there move only once another server has answered quickly: if all are slow, or the
+    fault is the agent's own, new connections would make things worse.
 
     What the owner of `clients` appends later is a learnt server, which may be removed again.
     """
@@ -54,6 +59,125 @@ class Servers(Generic[C]):
     def __init__(
         self,
         clients: Sequence[C],
+        number: int,
+        probe: Callable[[C], Awaitable[object]],
+        clock: Clock,
+        ids: IdSource,
+    ) -> None:
+        self.home = self._preferred = clients[number % len(clients)]
+        self.silent: dict[C, float] = {}
+        """When each server was left."""
+        self.is_doubted = asyncio.Event()
+        """Set it to have the home probed, and left unless it answers."""
+        self._clients, self._given = clients, list(clients)
+        self._ranks: defaultdict[C, float] = defaultdict(ids.jitter)
+        self._calls: dict[asyncio.Timeout, C] = {}
+        self._probe, self._clock, self._ids = probe, clock, ids
+
+    @property
+    def has_home(self) -> bool:
+        return self.home not in self.silent
+
+    def good(self) -> list[C]:
+        """Return the servers to call, the best first; all of them if none is good."""
+        turns = sorted(self._clients, key=self._turn)
+        return [one for one in turns if one not in self.silent] or turns
+
+    def _turn(self, one: C) -> tuple[float, bool, bool, float]:
+        left_s = self.silent.get(one, -math.inf)
+        return left_s, one is not self.home, one not in self._given, self._ranks[one]
+
+    def leave(self, client: C) -> None:
+        self.silent[client] = self._clock.monotonic_s()
+        self.is_doubted.set()
+
+    def settle(self, home: C) -> None:
+        """Make a server that has just answered the home, and move all calls there."""
+        self.home = home
+        self.silent.pop(home, None)
+        for limit, called in self._calls.items():
+            if called is not home and not limit.expired():
+                limit.reschedule(0)
+
+    @asynccontextmanager
+    async def calling(self, client: C) -> AsyncIterator[None]:
+        """End the block without an error if its call is to be made again elsewhere."""
+        limit = asyncio.timeout(None if client is self.good()[0] else ASIDE_S_MAX)
+        self._calls[limit] = client
+        try:
+            async with limit:
+                yield
+        except TimeoutError:
+            if not limit.expired():
+                raise
+        finally:
+            del self._calls[limit]
+
+    async def run(self) -> None:
+        """Probe until cancelled."""
+        backoff = Backoff(STAGGER_S, SEARCH_PAUSE_S_MAX)
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._take_back())
+            while await self.is_doubted.wait():
+                home = self.home
+                if home not in self.silent and not await self._answers(home):
+                    self.leave(home)
+                if not self.has_home:
+                    await self._search(sorted(self._clients, key=self._turn))
+                if self.has_home:
+                    self.is_doubted.clear()
+                    backoff.reset()
+                await self._pause(backoff.next_pause_s())
+
+    async def _search(self, turns: Sequence[C]) -> None:
+        """Settle at the first server that answers, unless the home is good by then."""
+
+        async def probe(turn: int, client: C) -> None:
+            await self._clock.sleep(turn * STAGGER_S)
+            if await self._answers(client) and not self.has_home:
+                for slower in turns[:turn]:
+                    self.leave(slower)
+                self.settle(client)
+            if self.has_home:
+                for task in tasks:
+                    task.cancel()
+
+        async with asyncio.TaskGroup() as group:
+            tasks = [group.create_task(probe(*one)) for one in enumerate(turns)]
+
+    async def _take_back(self) -> None:
+        while True:
+            await self._pause(RETURN_EVERY_S)
+            for client in [one for one in self._clients if one in self.silent]:
+                if await self._answers(client):
+                    self.silent.pop(client, None)
+                    if client in (self._preferred, self.home):
+                        self.settle(client)
+
+    async def _answers(self, client: C) -> bool:
+        try:
+            async with asyncio.timeout(PROBE_S_MAX):
+                await self._probe(client)
+        except (TimeoutError, NodestateError) as error:
+            return not (isinstance(error, TimeoutError) or is_temporary(error))
+        return True
+
+    async def _pause(self, seconds: float) -> None:
+        await self._clock.sleep(seconds * (0.5 + self._ids.jitter()))
+
+
+class Servers(Generic[C_co]):
+    """A cluster's servers, as a fleet sees them.
+
+    `error_count` and `last_error` record failed calls. `latency_s` simulates a slow
+    network. The `reporting` semaphore limits reports only, never heartbeats.
+
+    A node whose number is in `views` calls only the servers that are good in its view.
+    """
+
+    def __init__(
+        self,
+        clients: Sequence[C_co],
         *,
         clock: Clock,
         ids: IdSource,
@@ -61,9 +185,10 @@ class Servers(Generic[C]):
         on_error: Callable[[NodestateError], None] | None = None,
     ) -> None:
         assert clients, "a fleet needs a server to talk to"
-        self._servers = [_Server(client) for client in clients]
         self._clients = clients
-        self._learnt: list[_Server[C]] = []
+        self._backoffs = defaultdict[C_co, Backoff](
+            partial(Backoff, BACKOFF_S_MIN, BACKOFF_S_MAX)
+        )
         self._clock = clock
         self._ids = ids
         self._on_error = on_error
@@ -72,11 +197,18 @@ class Servers(Generic[C]):
         self.latency_s = latency_s
         self.error_count = 0
         self.last_error = ""
+        self.views: dict[int, View[Any]] = {}
+
+    def apart(self) -> "Servers[C_co]":
+        """Return them with the same views, for a reader whose refusals are to delay no other."""
+        other = Servers(self._clients, clock=self._clock, ids=self._ids)
+        other.views = self.views
+        return other
 
     async def ask(
         self,
         number: int,
-        question: Callable[[C], Awaitable[T]],
+        question: Callable[[C_co], Awaitable[T]],
         *,
         is_urgent: bool = False,
     ) -> T:
@@ -86,30 +218,42 @@ class Servers(Generic[C]):
         permanent `ResponseError` at once, and the last failure after `ATTEMPTS_S_MAX`.
         """
         deadline_s = self._clock.monotonic_s() + ATTEMPTS_S_MAX
-        server = None
+        view = self.views.get(number)
         while True:
             if self.latency_s > 0:
                 await self.pause(self.latency_s)
-            server = self._next_server(number, server, is_urgent=is_urgent)
-            remaining_s = server.backoff.due_s - self._clock.monotonic_s()
+            now_s = self._clock.monotonic_s()
+            turns = view.good() if view else self._turns(number)
+            dues_s = [max(self._backoffs[one].due_s, now_s) for one in turns]
+            client = turns[dues_s.index(min(dues_s))]
+            backoff = self._backoffs[client]
+            remaining_s = backoff.due_s - now_s
             if is_urgent:
                 remaining_s = min(remaining_s, URGENT_WAIT_S_MAX)
             if remaining_s > 0:
                 await self._clock.sleep(
                     remaining_s + BACKOFF_S_MIN * self._ids.jitter()
                 )
+                if view and client not in view.good():
+                    continue
             try:
-                answer = await question(server.client)
+                async with view.calling(client) if view else nullcontext():
+                    answer = await question(client)
+                    backoff.pause_s = 0.0  # a pause that others began goes on
+                    return answer
             except (UnreachableError, OutcomeUnknownError, ResponseError) as error:
                 if not is_temporary(error):
                     raise
-                self._back_off(server, error)
-                if self._clock.monotonic_s() >= deadline_s:
+                self.note(error)
+                now_s = self._clock.monotonic_s()
+                if backoff.due_s <= now_s:  # else others were just told the same
+                    backoff.next_pause_s(now_s)
+                if view and isinstance(error, ResponseError):
+                    view.is_doubted.set()
+                elif view:
+                    view.leave(client)
+                if now_s >= deadline_s:
                     raise
-            else:
-                server.backoff.pause_s = 0.0  # a pause that others began goes on
-                server.has_answered = True
-                return answer
 
     def note(self, error: NodestateError) -> None:
         """Count an error."""
@@ -120,51 +264,15 @@ class Servers(Generic[C]):
 
     def end_backoffs(self) -> None:
         """Forget earlier failures, whose pause could outlast a short TTL."""
-        for one in self._servers:
-            one.backoff.reset()
+        self._backoffs.clear()
 
     async def pause(self, seconds: float) -> None:
         """Sleep with jitter, so that nodes do not retry in step."""
         await self._clock.sleep(seconds * (0.5 + self._ids.jitter()))
 
-    def _next_server(
-        self, number: int, failed: _Server[C] | None, *, is_urgent: bool
-    ) -> _Server[C]:
-        """Return a given server, or a learnt server once each given one has failed."""
-        known = {one.client: one for one in self._learnt}
-        self._learnt = [
-            known.get(one) or _Server(one)
-            for one in self._clients[len(self._servers) :]
-        ]
-        given = self._server_for(number)
-        if not (given.backoff.pause_s and (self._learnt or is_urgent)):
-            return given
-        if failed in self._learnt and not failed.has_answered:
-            return given  # behind NAT, each learnt address would cost a timeout
-        is_any_sound = not all(one.backoff.pause_s for one in self._servers)
-        if is_any_sound and not (failed or is_urgent):
-            return given  # it may be back, and nodes are to spread again
-        first = number % max(len(self._learnt), 1)
-        turns = [*self._servers, *self._learnt[first:], *self._learnt[:first]]
-        sound = (one for one in turns if not one.backoff.pause_s)
-        return next(sound, min(turns, key=lambda one: one.backoff.due_s))
-
-    def _server_for(self, number: int) -> _Server[C]:
-        """Return the node's preferred server, or another during its back-off.
-
-        A failed server's nodes are spread over all the others.
-        """
-        now_s = self._clock.monotonic_s()
-        round_number, own = divmod(number, len(self._servers))
-        if self._servers[own].backoff.due_s <= now_s:
-            return self._servers[own]
-        others = self._servers[own + 1 :] + self._servers[:own]
+    def _turns(self, number: int) -> list[C_co]:
+        """Return the node's preferred server first; the others' order spreads its nodes."""
+        round_number, own = divmod(number, len(self._clients))
+        others = [*self._clients[own + 1 :], *self._clients[:own]]
         first = round_number % max(len(others), 1)
-        turns = [*others[first:], *others[:first], self._servers[own]]
-        return min(turns, key=lambda one: max(one.backoff.due_s, now_s))
-
-    def _back_off(self, server: _Server[C], error: NodestateError) -> None:
-        self.note(error)
-        now_s = self._clock.monotonic_s()
-        if server.backoff.due_s <= now_s:  # else others were just told the same
-            server.backoff.next_pause_s(now_s)
+        return [self._clients[own], *others[first:], *others[:first]]

@@ -446,10 +446,17 @@ class Agents(Part):
         receipt: str = "",
         *,
         unless_down: bool = False,
+        has_socket: bool = False,
+        restarts: bool = False,
     ) -> NodeWritten:
         """Send a heartbeat, optionally with a new status and the last answer's receipt."""
         body = written_out(SecretID=secret_id, Status=status, Receipt=receipt)
-        flags = {"UnlessDown": True} if unless_down else {}
+        said = (
+            ("UnlessDown", unless_down),
+            ("HasSocket", has_socket),
+            ("Restarts", restarts),
+        )
+        flags = {name: True for name, is_set in said if is_set}
         path = path_of("node", node_id, "heartbeat")
         return await self._calls.question(path, body | flags, NodeWritten)
 

@@ -123,7 +123,7 @@ class FakeClient:
         return written
 
     async def heartbeat(
-        self, node_id, secret_id, status="", receipt="", unless_down=False
+        self, node_id, secret_id, status="", receipt="", unless_down=False, **_
     ):
         self._ask()
         self._check(node_id, secret_id)

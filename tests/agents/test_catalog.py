@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from nodestate.agents.host.names import catalog
+from nodestate.agents.servers import Servers
 from nodestate.errors import UnreachableError
 from nodestate.wire.services import FoundInstance, FoundName, NamesFound, ServiceStub
 from tests.agents.virtual import virtual
@@ -31,9 +32,8 @@ class Registry:
             self.running.cancel()
             await asyncio.wait([self.running])
         own = SimpleNamespace(number=0, node_id="here")
-        self.catalog = catalog.Catalog(
-            [self], own, self, namespaces, clock=self.clock, ids=SequentialIds()
-        )
+        servers = Servers([self], clock=self.clock, ids=SequentialIds())
+        self.catalog = catalog.Catalog(servers, own, self, namespaces, clock=self.clock)
         self.running = asyncio.create_task(self.catalog.run())
         return self
 
@@ -291,19 +291,12 @@ async def test_an_instance_withdrawn_here_stays_so_until_the_next_agent_checks_i
 
 
 @virtual
-async def test_a_large_fleet_asks_seldom_but_at_once_when_its_server_fails(node):
+async def test_a_large_fleet_asks_seldom(node):
     registry = await Registry(node).start()
     registry.node_count = 1000
     await registry.health()
     await node.at(110)
     assert len(registry.asked) == 4
-
-    error = UnreachableError("no answer")
-    for error.address, count in ("http://other", 4), (registry.address, 6):
-        registry.catalog.note_failure(error)
-        await asyncio.sleep(1)
-        assert len(registry.asked) == count
-    assert registry.asked[-2] == {"default.db": 0}
 
 
 @virtual

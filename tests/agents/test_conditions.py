@@ -16,6 +16,7 @@ from nodestate.agents.host.health.node_checks import (
     NodeCheck,
     Verdict,
 )
+from nodestate.agents.servers import Servers
 from nodestate.errors import ResponseError
 from nodestate.model.node import Condition, ConditionStatus
 from tests.fakes import FakeClock, SequentialIds
@@ -43,7 +44,8 @@ class Site:
     async def running(self, names=("disk",), run=None, **fields):
         check = NodeCheck(run or self.look, 1, 5, **{"flip_count": 1, **fields})
         checks, node = dict.fromkeys(names, check), SimpleNamespace(number=0)
-        agent = Conditions(checks, [self], node, clock=self.clock, ids=SequentialIds())
+        servers = Servers([self], clock=self.clock, ids=SequentialIds())
+        agent = Conditions(checks, servers, node, clock=self.clock)
         task = asyncio.create_task(agent.run())
         await self.clock.step(0.5)
         try:

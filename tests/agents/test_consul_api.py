@@ -19,6 +19,7 @@ from nodestate.agents.host.names.consul_api import (
     SERVICES,
     ConsulApi,
 )
+from nodestate.agents.servers import Servers
 from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.errors import ConfigError
 from nodestate.model.service import (
@@ -126,7 +127,8 @@ class Node:
 async def serving():
     node, clock = Node(), SystemClock()
     identity = SimpleNamespace(number=0, node_id="here")
-    known = catalog.Catalog([node], identity, node, clock=clock, ids=SystemIdSource())
+    servers = Servers([node], clock=clock, ids=SystemIdSource())
+    known = catalog.Catalog(servers, identity, node, clock=clock)
     node.api = ConsulApi(known, "dc1", clock)
     running = asyncio.create_task(known.run())
     try:

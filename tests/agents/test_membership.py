@@ -196,7 +196,9 @@ async def test_refusals_before_a_restore_delay_no_call_after_it(node):
 
     async def after_a_refused_read(*sent, **options):
         node.client.heartbeat = heartbeat
-        servers._servers[0].backoff.due_s = node.cluster.clock.monotonic_s() + 99
+        servers._backoffs[node.agent.links[0]].due_s = (
+            node.cluster.clock.monotonic_s() + 99
+        )
         node.cluster.heartbeat_fields["cluster"] = ClusterListed(id="restored")
         node.cluster.heartbeats.clear()
         return await heartbeat(*sent, **options)

@@ -127,31 +127,3 @@ async def test_a_slow_network_holds_up_every_question():
     await world.clock.step(0.2)
 
     assert asked.done()
-
-
-async def test_a_learnt_server_is_asked_once_all_given_servers_have_failed():
-    world = World()
-    for _ in range(2):
-        world.clients[3:] = [FakeClient(world.clients[0].cluster)]
-        for client in world.clients[:3]:
-            client.error = unreachable()
-        for _ in range(2):
-            world.ask()
-            await world.clock.step(20)
-
-        assert world.asked() == [1, 1, 1, 2]
-
-
-async def test_learnt_servers_that_never_answered_take_turns_with_given_servers():
-    world = World()
-    world.clients += [FakeClient(world.clients[0].cluster) for _ in range(3)]
-    await world.ask()
-    for client in world.clients:
-        client.error = unreachable()
-    asking = world.ask()
-    await world.clock.step(0.1)
-    world.clients[0].error = None
-    await world.clock.step(1)
-
-    assert asking.done()
-    assert world.asked()[3:] == [1, 1, 0]

@@ -7,10 +7,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from nodestate.agents.host import calls
+from nodestate.agents import sockets
 from nodestate.agents.host.templates import reads as template_reads
 from nodestate.agents.host.templates.rendering import _File
-from nodestate.agents.servers import Servers
+from nodestate.agents.servers import Servers, View
 from nodestate.errors import ResponseError
 from nodestate.jobspec.blocks import Template, TemplateWait
 from nodestate.templating import Dependency
@@ -32,6 +32,8 @@ class Flaky:
         if len(self._asked_s) != 4:
             raise self._error
         return SimpleNamespace(index=lambda: 1, status=404)
+
+    read_as_task = answer
 
     @asynccontextmanager
     async def connect(self, _):
@@ -59,10 +61,8 @@ async def test_an_answer_resets_the_back_off_from_a_server():
 
 async def test_a_read_resets_the_back_off_of_a_refused_template():
     server = Flaky(ResponseError(403, "Permission denied"))
-    link = SimpleNamespace(read_as_task=server.answer)
-    reads = template_reads.TemplateReads(
-        [link], NODE, clock=server.clock, ids=SequentialIds()
-    )
+    servers = Servers([server], clock=server.clock, ids=SequentialIds())
+    reads = template_reads.TemplateReads(servers, NODE)
 
     async def watch():
         async for _ in reads.watch("token", "default", Dependency("variable", "a")):
@@ -72,13 +72,13 @@ async def test_a_read_resets_the_back_off_of_a_refused_template():
 
 
 async def test_a_connection_resets_the_back_off_of_calls(monkeypatch):
-    monkeypatch.setattr(calls, "carry", lambda *_: asyncio.sleep(0))
-    server, agent = Flaky(unreachable()), SimpleNamespace(identity=NODE)
-    answering = calls.Calls(
-        agent, None, None, None, clock=server.clock, ids=SequentialIds()
-    )
+    monkeypatch.setattr(sockets, "carry", lambda *_: asyncio.sleep(0))
+    server, ids = Flaky(unreachable()), SequentialIds()
+    agent = SimpleNamespace(identity=NODE, note_socket=lambda is_open: None)
+    view = View([server], 0, Flaky.answer, server.clock, ids)
+    keeping = sockets.keep_socket(agent, view, None, server.clock, ids)
 
-    assert await server.pauses_of(answering.run([server])) == [0.5, 1, 2, 0.25, 0.5, 1]
+    assert await server.pauses_of(keeping) == [0.5, 1, 2, 0.25, 0.5, 1]
 
 
 @pytest.mark.parametrize(("wait_max", "latest_s"), [(25 * SECOND, 25), (None, 40)])

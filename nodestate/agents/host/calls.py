@@ -1,14 +1,13 @@
 """Answers the servers' calls: logs, files, stats, restart, signal and exec.
 
-The agent keeps a WebSocket to one server, and speaks in it what Nomad's agents speak on their
-RPC connection. The server has checked the caller's permissions. A file is read one frame at
-a time, when the stream has room, so a slow reader costs one frame.
+In its WebSocket the agent speaks what Nomad's agents speak on their RPC connection. The server
+has checked the caller's permissions. A file is read one frame at a time, when the stream has
+room, so a slow reader costs one frame.
 """
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing, closing, suppress
-from itertools import count
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -22,13 +21,11 @@ from nodestate.agents.host.drivers.commands import relay_command
 from nodestate.agents.host.files import LOGS, AllocationFiles, MissingFileError
 from nodestate.agents.host.metadata import Metadata
 from nodestate.agents.host.usage import measure_host
-from nodestate.agents.links import HttpLink
-from nodestate.clock import Clock, IdSource
-from nodestate.errors import NOT_OFFERED, NodestateError, RpcError
+from nodestate.clock import Clock
+from nodestate.errors import NOT_OFFERED, RpcError
 from nodestate.model.node import Record
 from nodestate.rpc.codec import CALLS, STREAMING, Message, MessageStream
-from nodestate.rpc.connection import Connection, MemoryBudget, Stream
-from nodestate.rpc.websocket import carry
+from nodestate.rpc.connection import Stream
 from nodestate.wire.agent_proxy import (
     HEARTBEAT_S,
     AllocationStats,
@@ -43,9 +40,6 @@ STREAMS_MAX: Final = 128
 """Files, logs and commands that are served at once."""
 READS_AT_ONCE_MAX: Final = 2
 """Leaves the other threads to the heartbeats, which resolve names on them."""
-BUFFERED_BYTES_MAX: Final = 256 << 20
-RECONNECT_S_MIN: Final = 0.25
-RECONNECT_S_MAX: Final = 10.0
 
 _Frames = AsyncGenerator[Frame, None]
 T = TypeVar("T")
@@ -74,7 +68,7 @@ class _Asked(Record, frozen=True, kw_only=True):
 
 
 class Calls:
-    """The connection on which servers call this agent, and the answers."""
+    """The answers to the servers' calls."""
 
     def __init__(
         self,
@@ -82,50 +76,17 @@ class Calls:
         root: Path,
         metadata: Metadata,
         collector: Collector,
-        *,
         clock: Clock,
-        ids: IdSource,
     ) -> None:
         self._agent = agent
         self._root = root
         self._collector = collector
         self._metadata = metadata
         self._clock = clock
-        self._ids = ids
         self._reading = asyncio.Semaphore(READS_AT_ONCE_MAX)
         self._stream_count = 0
 
-    async def run(self, links: Sequence[HttpLink], first: int = 0) -> None:
-        """Stay connected to any one server, beginning with the `first`, until cancelled.
-
-        A refusal is no reason to avoid a server for heartbeats, and none to give up: servers
-        of earlier releases answer 404 until they are upgraded.
-        """
-        node, pause_s, reported = self._agent.identity, RECONNECT_S_MIN, False
-        for turn in count():
-            link = links[(first + turn) % len(links)]  # learnt servers come and go
-            try:
-                async with link.connect(node) as socket:
-                    log.info("connected for logs, files and stats")
-                    pause_s, reported = RECONNECT_S_MIN, False
-                    async with asyncio.TaskGroup() as group:
-                        await carry(socket, self._new_connection(group))
-            except NodestateError as error:
-                pause_s = min(pause_s * 2, RECONNECT_S_MAX)
-                if pause_s == RECONNECT_S_MAX and not (
-                    reported or self._agent.is_removed
-                ):
-                    log.warning("logs cannot be read through servers", error=str(error))
-                    reported = True
-            await self._clock.sleep(pause_s * (0.5 + self._ids.jitter()) / len(links))
-
-    def _new_connection(self, group: asyncio.TaskGroup) -> Connection:
-        def on_stream(stream: Stream) -> None:
-            group.create_task(self._serve(stream))
-
-        return Connection(on_stream, MemoryBudget(BUFFERED_BYTES_MAX), is_client=True)
-
-    async def _serve(self, stream: Stream) -> None:
+    async def serve(self, stream: Stream) -> None:
         """Answer one call. No failure may leave this task: it would end the agent."""
         task, messages = asyncio.current_task(), MessageStream(stream)
         assert task is not None

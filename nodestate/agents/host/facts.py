@@ -45,6 +45,7 @@ from nodestate.jobspec.features import (
 from nodestate.jobspec.later_fields import LATER_FEATURES
 from nodestate.model.deployment import SYSTEM_HEALTH
 from nodestate.model.holds import REBOOT_WAIT_S
+from nodestate.model.liveness import SIGNS_OF_LIFE
 from nodestate.model.node import DEFAULT_NETWORK, HostNetwork, HostVolume
 from nodestate.model.text import format_duration, host_and_port
 
@@ -64,6 +65,7 @@ _FEATURES: Final = frozenset(
         DEVICES,
         IDENTITY,
         SELINUX_LABEL,
+        SIGNS_OF_LIFE,
         STICKY_DISK,
         SYSTEM_HEALTH,
         TEMPLATES,

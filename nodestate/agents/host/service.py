@@ -36,8 +36,9 @@ from nodestate.agents.host.shutdown import ShutdownHold
 from nodestate.agents.host.task_runner import Site
 from nodestate.agents.host.templates.rendering import Renderer
 from nodestate.agents.identities import Identity
-from nodestate.agents.links import HttpLink, Link
-from nodestate.agents.servers import Servers
+from nodestate.agents.links import HttpLink
+from nodestate.agents.servers import Servers, View
+from nodestate.agents.sockets import keep_socket
 from nodestate.clock import Clock, IdSource
 from nodestate.errors import NodestateError, OtherClusterError, ResponseError
 from nodestate.model.allocation import CLIENT_TERMINAL, LOST, RUNNING
@@ -104,13 +105,15 @@ class HostAgent:
         self._known = KnownServers(links, connect, machine, learns=learns_servers)
         self.links = links = self._known.links
         self._metadata = Metadata(machine.spec.meta, machine.store)
-        servers = Servers[Link](
-            links, clock=clock, ids=ids, on_error=self._note_failure
-        )
+        servers = Servers(links, clock=clock, ids=ids, on_error=self._note_failure)
         self._agent = NodeAgent(
             self._identity(), servers, self._start_work, Tally(), clock=clock, ids=ids
         )
-        self._hold = ShutdownHold(links, self._agent.identity, machine.spec, clock, ids)
+        node = self._agent.identity
+        view = View(links, node.number, lambda link: link.probe(node), clock, ids)
+        servers.views[node.number] = self._view = view
+        self._hold = ShutdownHold(servers, node, machine.spec, clock)
+        self._agent.on_ttl = self._record_ttl
         self._agent.on_answer = self._hear
         self._agent.on_removed = self._say_removed
         self._agent.before_work = self._before_work
@@ -119,32 +122,15 @@ class HostAgent:
         self._collector = Collector(
             machine, self._agent, self.allocations, self._running
         )
-        self._calls = Calls(
-            self._agent,
-            machine.folders.root,
-            self._metadata,
-            self._collector,
-            clock=clock,
-            ids=ids,
-        )
-        self.catalog = Catalog(
-            links,
-            self._agent.identity,
-            machine.store,
-            machine.spec.service_namespaces,
-            clock=clock,
-            ids=ids,
-        )
-        self._renderer = Renderer(
-            links, self._agent.identity, self.catalog, clock=clock, ids=ids
-        )
+        root, namespaces = machine.folders.root, machine.spec.service_namespaces
+        calls = Calls(self._agent, root, self._metadata, self._collector, clock)
+        socket = partial(keep_socket, self._agent, view, calls.serve, clock, ids)
+        self._agent.companions = [socket]
+        self.catalog = Catalog(servers, node, machine.store, namespaces, clock=clock)
+        self._renderer = Renderer(servers, node, self.catalog, clock, ids)
         twin = twin_check(lambda: self._agent.is_suspected_twin)
         self._conditions = Conditions(
-            {DUPLICATE_AGENT: twin, **(checks or {})},
-            links,
-            self._agent.identity,
-            clock=clock,
-            ids=ids,
+            {DUPLICATE_AGENT: twin, **(checks or {})}, servers, node, clock=clock
         )
 
     async def run(self, told_to_stop: asyncio.Event) -> None:
@@ -275,6 +261,8 @@ class HostAgent:
             group.create_task(self._clean())
             group.create_task(self._keep_saving())
             group.create_task(self._known.run())
+            group.create_task(self._view.run())
+            self._view.is_doubted.set()  # there is no socket yet to show a hung server
             group.create_task(self.catalog.run())
             group.create_task(self._hold.keep_released())
             systemd.ready(self.status)
@@ -282,8 +270,6 @@ class HostAgent:
             if not self._agent.is_removed:
                 self._note_registered()
             group.create_task(self._agent.run())
-            first = self._agent.identity.number % len(self._known.given)
-            group.create_task(self._calls.run(self._known.links, first))
             group.create_task(self._keep_up())
             group.create_task(self._conditions.run())
 
@@ -335,14 +321,15 @@ class HostAgent:
         is_other = isinstance(error, OtherClusterError)
         self._last_error = f"{error}: {_OTHER_CLUSTER}" if is_other else str(error)
         log.warning("request failed", server=error.address, error=self._last_error)
-        self.catalog.note_failure(error)
 
     def _hear(self, written: NodeWritten) -> None:
         self._known.hear(written)
-        for work in (self.allocations[id_] for id_ in self._running):
-            work.recorder.put(inputs.heard(work.record, self._agent.ttl_end_s))
         if written.has_shutdown_hold:
             self._hold.is_seen.set()
+
+    def _record_ttl(self) -> None:
+        for work in (self.allocations[id_] for id_ in self._running):
+            work.recorder.put(inputs.heard(work.record, self._agent.ttl_end_s))
 
     def _note_registered(self) -> None:
         self._registered = node = self._agent.identity

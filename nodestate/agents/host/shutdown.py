@@ -6,7 +6,6 @@ The hold prevents neither a purge nor garbage collection. Agents of 0.3.0 do not
 """
 
 import asyncio
-from collections.abc import Sequence
 from typing import Final
 
 import structlog
@@ -15,7 +14,7 @@ from nodestate.agents.host.facts import HostSpec
 from nodestate.agents.identities import Identity
 from nodestate.agents.links import HttpLink
 from nodestate.agents.servers import Servers
-from nodestate.clock import Clock, IdSource
+from nodestate.clock import Clock
 from nodestate.errors import NodestateError
 
 ANSWER_S_MAX: Final = 10.0
@@ -29,15 +28,10 @@ class ShutdownHold:
     """The node's own hold; set `is_seen` to have `keep_released` release the hold."""
 
     def __init__(
-        self,
-        links: Sequence[HttpLink],
-        node: Identity,
-        spec: HostSpec,
-        clock: Clock,
-        ids: IdSource,
+        self, servers: Servers[HttpLink], node: Identity, spec: HostSpec, clock: Clock
     ) -> None:
         self.is_seen = asyncio.Event()
-        self._servers = Servers(links, clock=clock, ids=ids)
+        self._servers = servers.apart()
         self._node = node
         self._spec = spec
         self._clock = clock

@@ -93,6 +93,7 @@ def _span_flag(name: str, span: Span, text: str) -> Flag:
             "speak Nomad's RPC to these ports: host:port,host:port",
         ),
         switch("rpc-tls", "use TLS, with -ca-cert, -client-cert and -client-key"),
+        switch("show-life", "keep a socket for signs of life, as a real agent does"),
         Flag("name-prefix", "<text>", "prefix of their names", default="simulated"),
         Flag("datacenter", "<names>", "datacenters, in turn: dc1,dc2", default="dc1"),
         Flag("class", "<names>", "classes, in turn", default=""),
@@ -352,6 +353,7 @@ def _spec(session: Session) -> FleetSpec:
         attributes=dict(args.attribute),
         meta=dict(args.meta),
         devices=read_devices(session),
+        shows_life=args.show_life,
     )
 
 

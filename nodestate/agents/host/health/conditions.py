@@ -4,7 +4,7 @@ Nothing is kept on disk, which may be what is broken: the servers say what they 
 """
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final
 
@@ -14,7 +14,7 @@ from nodestate.agents.host.health.node_checks import UNDECIDED, NodeCheck, Verdi
 from nodestate.agents.identities import Identity
 from nodestate.agents.links import HttpLink
 from nodestate.agents.servers import Servers
-from nodestate.clock import Clock, IdSource
+from nodestate.clock import Clock
 from nodestate.errors import NodestateError, ResponseError, is_temporary
 from nodestate.model.node import Condition, ConditionStatus
 
@@ -37,17 +37,16 @@ class Conditions:
     def __init__(
         self,
         checks: Mapping[str, NodeCheck],
-        links: Sequence[HttpLink],
+        servers: Servers[HttpLink],
         node: Identity,
         *,
         clock: Clock,
-        ids: IdSource,
     ) -> None:
         self._checks = checks
         self._node = node
         self._clock = clock
         # Its own back-off: a refused report is no reason to avoid a server for heartbeats.
-        self._servers = Servers(links, clock=clock, ids=ids)
+        self._servers = servers.apart()
         self._verdicts: dict[str, Verdict] = {}
         self._latest: dict[str, Verdict] = {}
         self._warnings: dict[str, str] = {}

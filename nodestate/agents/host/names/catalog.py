@@ -19,8 +19,8 @@ from nodestate.agents.host.machine import Store
 from nodestate.agents.identities import Identity
 from nodestate.agents.links import HttpLink
 from nodestate.agents.servers import Servers
-from nodestate.clock import Backoff, Clock, IdSource
-from nodestate.errors import NodestateError, UnreachableError, is_temporary
+from nodestate.clock import Backoff, Clock
+from nodestate.errors import NodestateError, UnreachableError
 from nodestate.model.job import DEFAULT_NAMESPACE
 from nodestate.model.service import CRITICAL, DISCONNECTED, PENDING, STOPPING, WARNING
 from nodestate.wire.services import (
@@ -36,7 +36,7 @@ SAVED_NAME: Final = "services"
 ANSWER_S_MAX: Final = 2.0
 """How long a reader waits for the servers. Resolvers ask again after 5 s."""
 WATCH_S: Final = 15.0
-"""Short, since a server that hangs is noticed only when its answer is overdue."""
+"""Short, since without a socket a hung server is noticed only when an answer is overdue."""
 WATCH_S_MAX: Final = 120.0
 FLEET_QUERIES_PER_S: Final = 20
 """In a large fleet a query waits longer, so that the servers' cost at rest stays small."""
@@ -83,17 +83,16 @@ class Catalog:
 
     def __init__(
         self,
-        links: Sequence[HttpLink],
+        servers: Servers[HttpLink],
         node: Identity,
         store: Store,
         namespaces: Sequence[str] = (),
         *,
         clock: Clock,
-        ids: IdSource,
     ) -> None:
         self.named_namespaces = tuple(dict.fromkeys(namespaces))
         self.namespaces = self.named_namespaces or (DEFAULT_NAMESPACE,)
-        self._servers = Servers(links, clock=clock, ids=ids)
+        self._servers = servers.apart()
         self._node = node
         self._store = store
         self._clock = clock
@@ -104,7 +103,6 @@ class Catalog:
         self._index = clock.now_ns() // 1_000_000  # above that of the agent before
         self._fault = ""
         self._watch_s = WATCH_S
-        self._watched_address = ""
         self._changed = asyncio.Event()
         self._to_fetch = asyncio.Event()
         self._to_watch = asyncio.Event()
@@ -237,13 +235,6 @@ class Catalog:
         finally:
             await self.flush()
 
-    def note_failure(self, error: NodestateError) -> None:
-        """Ask anew if the watched server has failed another call: it may hang."""
-        if is_temporary(error) and error.address == self._watched_address != "":
-            for entry in self._entries.values():
-                entry.server_index = 0
-            self._to_watch.set()
-
     async def _fetch(self) -> None:
         while True:
             await self._to_fetch.wait()
@@ -303,8 +294,6 @@ class Catalog:
         }
         indexes = {key: one.server_index for key, one in asked.items()}
         wait_s = self._watch_s if all(indexes.values()) else WATCH_S_MIN
-        if not are_new:
-            self._watched_address = link.address if all(indexes.values()) else ""
         try:
             answer = await link.look_up(self._node, indexes, wait_s)
         except NodestateError:

@@ -1,7 +1,7 @@
 """What templates ask the servers for: a task's token, and with it variables and services."""
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator
 from http import HTTPStatus
 from typing import Final
 
@@ -13,7 +13,6 @@ from nodestate.agents.links import WATCH_S, HttpLink
 from nodestate.agents.servers import Servers
 from nodestate.client import Query
 from nodestate.client.transport import CONNECTIONS_MAX, Reply, path_of, written_out
-from nodestate.clock import Clock, IdSource
 from nodestate.errors import NodestateError, ResponseError, is_temporary
 from nodestate.model.service import (
     CRITICAL,
@@ -58,10 +57,8 @@ class UnreadableError(NodestateError):
 class TemplateReads:
     """The reads of all tasks of an agent. Their failures cause no back-off for heartbeats."""
 
-    def __init__(
-        self, links: Sequence[HttpLink], node: Identity, *, clock: Clock, ids: IdSource
-    ) -> None:
-        self._servers = Servers(links, clock=clock, ids=ids)
+    def __init__(self, servers: Servers[HttpLink], node: Identity) -> None:
+        self._servers = servers.apart()
         self._node = node
         self._reading = asyncio.Semaphore(READS_AT_ONCE_MAX)
         self._blocking = asyncio.Semaphore(BLOCKING_MAX)

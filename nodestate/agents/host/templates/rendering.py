@@ -10,7 +10,7 @@ task's secrets are, so a task that has lost those waits for a new rendering, unl
 import asyncio
 import os
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -49,6 +49,7 @@ from nodestate.agents.host.templates.reads import (
 from nodestate.agents.host.tree import SECRETS, Access, Tree
 from nodestate.agents.identities import Identity
 from nodestate.agents.links import HttpLink
+from nodestate.agents.servers import Servers
 from nodestate.clock import Clock, IdSource
 from nodestate.errors import NodestateError, ResponseError, is_temporary
 from nodestate.jobspec.blocks import Template, templates_of
@@ -83,14 +84,13 @@ class Renderer:
 
     def __init__(
         self,
-        links: Sequence[HttpLink],
+        servers: Servers[HttpLink],
         node: Identity,
         catalog: Catalog,
-        *,
         clock: Clock,
         ids: IdSource,
     ) -> None:
-        self.reads = TemplateReads(links, node, clock=clock, ids=ids)
+        self.reads = TemplateReads(servers, node)
         self.catalog = catalog
         self.threads = asyncio.Semaphore(RENDERINGS_AT_ONCE_MAX)
         self.clock = clock

@@ -1,0 +1,130 @@
+"""The WebSocket that an agent keeps to one server: for its calls, and for signs of life."""
+
+import asyncio
+import math
+from collections.abc import Callable, Coroutine
+from typing import Final
+
+import structlog
+from typing_extensions import override
+
+from nodestate.agents.agent import NodeAgent
+from nodestate.agents.links import HttpLink
+from nodestate.agents.servers import PROBE_S_MAX, View
+from nodestate.clock import Clock, IdSource
+from nodestate.errors import NodestateError, is_temporary
+from nodestate.model.liveness import Ping
+from nodestate.rpc.connection import Connection, MemoryBudget, Stream
+from nodestate.rpc.websocket import carry
+
+BUFFERED_BYTES_MAX: Final = 256 << 20
+RECONNECT_S_MIN: Final = 0.25
+RECONNECT_S_MAX: Final = 10.0
+PING_EVERY_S: Final = 1.0
+"""Assumed of a server that names no interval, as those of 0.4.0."""
+STEP_S: Final = 0.5
+SILENT_STEPS: Final = 3
+"""The wait for the answer to the agent's ping. A stall of the agent uses up only one step."""
+
+Serve = Callable[[Stream], Coroutine[object, object, None]]
+
+log = structlog.get_logger()
+
+
+class _Socket(Connection):
+    """A connection to the view's home. It pings a server whose own ping is overdue."""
+
+    def __init__(
+        self, agent: NodeAgent, view: View[HttpLink], serve: Serve | None, clock: Clock
+    ) -> None:
+        def on_stream(stream: Stream) -> None:
+            if serve:
+                self.calls.create_task(serve(stream))
+            else:
+                stream.close()
+
+        super().__init__(on_stream, MemoryBudget(BUFFERED_BYTES_MAX), is_client=True)
+        self.calls = asyncio.TaskGroup()
+        self.session.on_ping = self._note_ping
+        self._agent, self._view, self._link, self._clock = agent, view, view.home, clock
+        self._interval_s, self._answered_s = PING_EVERY_S, -math.inf
+        self._step_count = 0
+        self.step = clock.call_later(PING_EVERY_S + STEP_S, self._miss)
+
+    @override
+    def data_received(self, data: bytes) -> None:
+        super().data_received(data)
+        if self._step_count > SILENT_STEPS:
+            self._view.silent.pop(self._link, None)
+            self._agent.note_socket(is_open=True)
+        self.step.cancel()
+        self.step = self._clock.call_later(self._interval_s + STEP_S, self._miss)
+        self._step_count = 0
+        if self._view.home is not self._link and not self.session.streams:
+            self.abort()
+
+    def _note_ping(self, value: int) -> None:
+        ping = Ping.of(value)
+        if ping.is_counted:
+            self._agent.note_counted(self._answered_s)
+        self._interval_s = ping.interval_s or self._interval_s
+        self._answered_s = self._clock.monotonic_s()
+
+    def _miss(self) -> None:
+        self._step_count += 1
+        self.step = self._clock.call_later(STEP_S, self._miss)
+        if self._step_count == 1:
+            self.session.ping()
+            self.flush()
+        elif self._step_count == SILENT_STEPS + 1:
+            self._view.leave(self._link)
+            self._agent.note_socket(is_open=False)
+        elif self._step_count > SILENT_STEPS and self._view.has_home:
+            self.abort()
+
+
+async def keep_socket(
+    agent: NodeAgent,
+    view: View[HttpLink],
+    serve: Serve | None,
+    clock: Clock,
+    ids: IdSource,
+) -> None:
+    """Stay connected until cancelled; without `serve`, the servers' calls are hung up on.
+
+    A refusal is no reason to avoid a server for heartbeats, and none to give up: a proxy may
+    pass no WebSocket, and servers of earlier releases answer 404 until they are upgraded.
+    """
+    pause_s, failure_count, is_reported = RECONNECT_S_MIN, 0, False
+    while True:
+        good = view.good()
+        link = good[failure_count // 2 % len(good)]  # one failure moves no node
+        limit = asyncio.timeout(PROBE_S_MAX + pause_s)  # grows, in case all are slow
+        try:
+            async with limit, link.connect(agent.identity) as socket:
+                limit.reschedule(None)
+                pause_s, failure_count, is_reported = RECONNECT_S_MIN, 0, False
+                if serve:
+                    log.info("connected for logs, files and stats", server=link.address)
+                view.settle(link)
+                agent.note_socket(is_open=True)
+                connection = _Socket(agent, view, serve, clock)
+                try:
+                    async with connection.calls:
+                        await carry(socket, connection)
+                finally:
+                    connection.step.cancel()
+                    agent.note_socket(is_open=False)
+        except (NodestateError, TimeoutError) as error:
+            if is_temporary(error) or limit.expired():
+                view.is_doubted.set()
+            failure_count += 1
+            pause_s = min(pause_s * 2, RECONNECT_S_MAX)
+            if (
+                pause_s == RECONNECT_S_MAX
+                and serve
+                and not (is_reported or agent.is_removed)
+            ):
+                log.warning("logs cannot be read through servers", error=repr(error))
+                is_reported = True
+        await clock.sleep(pause_s * (0.5 + ids.jitter()) / len(good))
