@@ -24,7 +24,7 @@ class NamespaceServices(Record, frozen=True, kw_only=True):
 
 
 class FailingService(Record, frozen=True, kw_only=True):
-    """How many of a job's instances of a service are `warning`, `critical` or `disconnected`."""
+    """How many of a job's instances of a service fail a check, or are on a node that is not heard."""
 
     namespace: str = ""
     job_id: str = ""

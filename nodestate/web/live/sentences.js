@@ -67,6 +67,7 @@ const RULES = {
     [/^Health:.*>(critical|warning)/, "became unhealthy", "down"],
     [/^Health:.*>passing/, "became healthy"],
     [/^Health:.*>disconnected/, "disconnected", "down"],
+    [/^Health:.*>unreachable/, "became unreachable", "down"],
     [/^Health:.*>stopping/, "told to stop"],
   ],
   leader: [[/^/, "became the leader", "go"]],

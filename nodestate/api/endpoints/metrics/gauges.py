@@ -279,7 +279,7 @@ def condition_gauges(state: State) -> Steps[GaugeTable]:
 SERVICES_MAX: Final = 1_000
 SERVICE_GAUGES: Final = {
     "nodestate_service_instances_healthy": "Instances that pass, or whose health nobody reports.",
-    "nodestate_service_instances_failing": "Instances that fail a check, or are disconnected.",
+    "nodestate_service_instances_failing": "Instances that fail a check, or whose node is not heard.",
 }
 
 
