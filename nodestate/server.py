@@ -215,7 +215,9 @@ class Server:
         )
         spawner.spawn(router.signs.run(services), name="signs of life")
         self._http = api_server.build_server(services)
-        self._rpc = RpcListener(RpcServer(services, router), services, spawner)
+        rpc = RpcServer(services, router)
+        spawner.spawn(rpc.watch_freshness(), name="freshness")
+        self._rpc = RpcListener(rpc, services, spawner)
         self._listener = HttpListener(self._http, config)
         services.http_authority = self._listener.authority
         metrics.gauge(

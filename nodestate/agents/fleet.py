@@ -139,9 +139,8 @@ class AgentFleet:
         )
         for agent in self.agents if spec.shows_life else ():
             node = agent.identity
-            view = View(
-                http, node.number, partial(HttpLink.probe, node=node), clock, ids
-            )
+            probe = partial(HttpLink.probe, node=node)
+            view = View(http, node.number, probe, clock, ids)
             self._servers.views[node.number] = view
             socket = partial(keep_socket, agent, view, None, clock, ids)
             agent.companions = [view.run, socket]

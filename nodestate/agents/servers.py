@@ -13,13 +13,7 @@ from functools import partial
 from typing import Any, Final, Generic, TypeVar
 
 from nodestate.clock import Backoff, Clock, IdSource
-from nodestate.errors import (
-    NodestateError,
-    OutcomeUnknownError,
-    ResponseError,
-    UnreachableError,
-    is_temporary,
-)
+from nodestate.errors import NodestateError, ResponseError, is_temporary
 
 BACKOFF_S_MIN: Final = 0.5
 BACKOFF_S_MAX: Final = 10.0
@@ -102,7 +96,7 @@ class View(Generic[C]):
     @asynccontextmanager
     async def calling(self, client: C) -> AsyncIterator[None]:
         """End the block without an error if its call is to be made again elsewhere."""
-        limit = asyncio.timeout(None if client is self.good()[0] else ASIDE_S_MAX)
+        limit = asyncio.timeout(None if client is self.home else ASIDE_S_MAX)
         self._calls[limit] = client
         try:
             async with limit:
@@ -186,9 +180,8 @@ class Servers(Generic[C_co]):
     ) -> None:
         assert clients, "a fleet needs a server to talk to"
         self._clients = clients
-        self._backoffs = defaultdict[C_co, Backoff](
-            partial(Backoff, BACKOFF_S_MIN, BACKOFF_S_MAX)
-        )
+        new_backoff = partial(Backoff, BACKOFF_S_MIN, BACKOFF_S_MAX)
+        self._backoffs: defaultdict[C_co, Backoff] = defaultdict(new_backoff)
         self._clock = clock
         self._ids = ids
         self._on_error = on_error
@@ -224,8 +217,7 @@ class Servers(Generic[C_co]):
                 await self.pause(self.latency_s)
             now_s = self._clock.monotonic_s()
             turns = view.good() if view else self._turns(number)
-            dues_s = [max(self._backoffs[one].due_s, now_s) for one in turns]
-            client = turns[dues_s.index(min(dues_s))]
+            client = min(turns, key=lambda one: max(self._backoffs[one].due_s, now_s))
             backoff = self._backoffs[client]
             remaining_s = backoff.due_s - now_s
             if is_urgent:
@@ -241,7 +233,7 @@ class Servers(Generic[C_co]):
                     answer = await question(client)
                     backoff.pause_s = 0.0  # a pause that others began goes on
                     return answer
-            except (UnreachableError, OutcomeUnknownError, ResponseError) as error:
+            except NodestateError as error:
                 if not is_temporary(error):
                     raise
                 self.note(error)

@@ -66,6 +66,7 @@ from nodestate.query.filters import Filter, compile_filter
 from nodestate.query.paging import parse_per_page
 from nodestate.tls.contexts import Holder, holder_of
 from nodestate.watch import WatchKey
+from nodestate.wire.nodes import REQUIRE_LEADER_HEADER
 
 _READS: Final = frozenset({"GET", "HEAD"})
 _WHEN: Final = frozenset({"index", "wait", "stale", "consistent"})
@@ -302,6 +303,10 @@ class HttpCall(Caller):
     @override
     def is_reading(self) -> bool:
         return self.request.method in _READS
+
+    @override
+    def requires_leader(self) -> bool:
+        return self.request.headers.get(REQUIRE_LEADER_HEADER) == "true"
 
     @override
     def has_agent_certificate(self) -> bool:

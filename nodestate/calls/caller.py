@@ -285,6 +285,10 @@ class Caller(ABC):
     def call_when_gone(self, callback: Callable[[], None] | None) -> None:
         """Set the callback for a disconnect; `None` removes it."""
 
+    def requires_leader(self) -> bool:
+        """Say whether a wait is to end once this server has lost its majority."""
+        return False
+
     def idempotency(self) -> IdempotencyKey | None:
         """Return the idempotency key, if the request has one."""
         return None

@@ -208,6 +208,8 @@ async def _block(
                     return
                 if call.is_gone():
                     raise ConnectionResetError("the client has gone")
+                if call.requires_leader() and not is_fresh(services):
+                    raise NoLeaderError(NO_LEADER)
                 await waiter.wait_until_woken()
         finally:
             call.call_when_gone(None)

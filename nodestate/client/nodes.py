@@ -29,6 +29,7 @@ from nodestate.model.node_id import ID_LENGTH, typed_digits
 from nodestate.model.start_first import OLD_SERVERS
 from nodestate.model.text import NANOSECONDS, NO_TIME
 from nodestate.wire.nodes import (
+    REQUIRE_LEADER_HEADER,
     DrainShown,
     DrainSpec,
     GivenUp,
@@ -408,6 +409,10 @@ async def require_order(nodes: Nodes, node_id: str, spec: DrainSpec | None) -> N
 # Agents' calls, authenticated by the node's SecretID.
 
 
+def _waiting_as(token: str) -> dict[str, str]:
+    return {"X-Nomad-Token": token, REQUIRE_LEADER_HEADER: "true"}
+
+
 class Agents(Part):
     """The calls that a node's agent makes."""
 
@@ -489,7 +494,7 @@ class Agents(Part):
         Not compressed: the answer is small, frequent, and has only one reader.
         """
         path = path_of("node", node_id, "allocations")
-        headers = {"X-Nomad-Token": secret_id, "Accept-Encoding": "identity"}
+        headers = _waiting_as(secret_id) | {"Accept-Encoding": "identity"}
         parameters = {"omit_finished_jobs": "true"} if omit_finished_jobs else {}
         if since:
             parameters["since"] = since
@@ -552,7 +557,7 @@ class Agents(Part):
             path_of("node", node_id, "service-lookup"),
             {"Names": names},
             parameters={"wait": f"{wait_s:.3f}s"},
-            headers={"X-Nomad-Token": secret_id},
+            headers=_waiting_as(secret_id),
             repeat=Repeat.HARMLESS,
             timeout_s=wait_s * 1.1 + LOOKUP_S_MAX,
         )
@@ -592,7 +597,7 @@ class Agents(Part):
         return await self._calls.ask(
             path,
             {**query.parameters(), **parameters},
-            headers={"X-Nomad-Token": token},
+            headers=_waiting_as(token),
             answers=frozenset({200, 404}),
             wait_s=query.longest_wait_s(),
         )

@@ -76,7 +76,6 @@ class RpcListener:
             ) from error
         listening.setblocking(False)
         self._spawner.spawn(self._accept(listening), name="rpc listener")
-        self._spawner.spawn(self._server.watch_freshness(), name="rpc freshness")
         admitting = admit_connected(self._backend, self._server.router)
         self._spawner.spawn(admitting, name="rpc admissions")
         return f"{address.rpartition(':')[0]}:{listening.getsockname()[1]}"

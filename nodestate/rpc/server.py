@@ -64,7 +64,6 @@ class RpcServer:
         self._backend = backend
         self._reports = ReportBatcher()
         self._turn = asyncio.Semaphore(CALLS_PER_TURN_MAX)
-        self._streams: dict[Stream, None] = {}
         self._latency = backend.metrics.timing(
             "nodestate_rpc_call_seconds",
             "Time from an agent's call to its answer, including the wait of a blocking query.",
@@ -77,21 +76,20 @@ class RpcServer:
         )
 
     async def watch_freshness(self) -> None:
-        """Wake blocking calls when this server loses the leader, so that they fail.
+        """Wake all waiting reads, also over HTTP, when this server loses its majority.
 
-        Otherwise their agents would hear of no new work for minutes, although their
-        heartbeats already go to another server.
+        Those of agents then fail. Otherwise the agents would hear of no new work for minutes,
+        although their heartbeats already go to another server.
         """
+        is_now_fresh = True
         while True:
             await self._backend.clock.sleep(FRESHNESS_INTERVAL_S)
-            if not is_fresh(self._backend):
-                for stream in self._streams:
-                    if stream.on_end is not None:
-                        stream.on_end()
+            was_fresh, is_now_fresh = is_now_fresh, is_fresh(self._backend)
+            if was_fresh and not is_now_fresh:
+                self._backend.watch.wake_all()
 
     async def serve(self, stream: Stream) -> None:
         messages = MessageStream(stream)
-        self._streams[stream] = None
         try:
             kind = await stream.read(1)
             if kind == CALLS:
@@ -113,7 +111,6 @@ class RpcServer:
             self._backend.logger.exception("agent stream failed")
             stream.connection.abort()
         finally:
-            del self._streams[stream]
             stream.close()
 
     async def _serve_call(self, stream: Stream, messages: MessageStream) -> None:

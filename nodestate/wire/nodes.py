@@ -28,6 +28,7 @@ RPC_VERSION: Final = 1  # what servers of Nomad 0.10.9 say
 REASON_CHARACTERS_MAX: Final = 512
 CLUSTER_HEADER: Final = "X-Nodestate-Cluster"
 """Names the only cluster that may answer a request; its servers repeat it in the answer."""
+REQUIRE_LEADER_HEADER: Final = "X-Nodestate-Require-Leader"
 
 
 class Amounts(Record, frozen=True, kw_only=True):

@@ -461,6 +461,22 @@ async def test_a_read_that_was_refused_once_comes_back_to_the_socket(node):
     assert (home.waiting, other.waiting) == (["pull"], [])
 
 
+@virtual
+async def test_a_read_that_began_in_a_stall_comes_back_to_the_socket(node):
+    home, other = start(node, 2)
+    await node.at(5)
+    home.runs.clear()
+    other.runs.clear()
+    await node.at(8.2)
+    await asyncio.wait([asyncio.create_task(node.agent.catalog.services())], timeout=1)
+    home.runs.set()
+    await node.at(9.5)
+    other.runs.set()
+    await node.at(23)
+
+    assert (sorted(home.waiting), other.waiting) == (["names", "pull"], [])
+
+
 @pytest.mark.parametrize("refusal", [400, 502, None])
 @virtual
 async def test_proxies_that_pass_no_socket_move_no_call(node, refusal):

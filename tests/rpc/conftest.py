@@ -95,7 +95,9 @@ async def start_serving(stack, **settings):
     router = api.services.agents = Router(
         api.replica, api.leadership, here, addresses, budget
     )
-    listener = RpcListener(RpcServer(api.services, router), api.services, spawner)
+    rpc = RpcServer(api.services, router)
+    spawner.spawn(rpc.watch_freshness(), name="freshness")
+    listener = RpcListener(rpc, api.services, spawner)
     address = addresses["server1"] = listener.start()
     return Served(
         api,

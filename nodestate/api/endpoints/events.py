@@ -131,7 +131,8 @@ class Consumer:
         if self._is_left_behind():
             return TOO_SLOW
         is_due = self._services.clock.monotonic_s() >= self._beat_at_s
-        if is_due and not self._is_stale and not is_fresh(self._services):
+        needs_leader = (is_due and not self._is_stale) or self._call.requires_leader()
+        if needs_leader and not is_fresh(self._services):
             return CUT_OFF
         return ""
 
