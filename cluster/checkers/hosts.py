@@ -75,10 +75,10 @@ class HostJudge:
     def __init__(self, machine: SimulatedMachine, judge: Judge) -> None:
         self.machine = machine
         self._judge = judge
-        self._now_s = machine.loop.time
-        self._key = node_key(machine.node_id)
+        self._now_s, self._key = machine.loop.time, node_key(machine.node_id)
         machine.on_happening = self._on_happening
-        self.on_start: Callable[[SimulatedRun], None] = lambda _: None
+        self.on_start: list[Callable[[SimulatedRun], None]] = []
+        self.on_signal: list[Callable[[SimulatedRun], None]] = []
         # The servers
         self._state = State()
         self._restore_index = 0
@@ -273,10 +273,14 @@ class HostJudge:
     def on_cut_off(self) -> None:
         self._reached_for_s, self.cut_off_s = 0.0, self._now_s()
 
+    def serving_for_s(self) -> float:
+        """Return for how long one agent has run, and was not told to stop."""
+        return -math.inf if self._is_told_to_stop else self._now_s() - self._up_since_s
+
     def in_contact_for_s(self) -> float:
-        """Return for how long one agent has run, not told to stop and with servers in reach."""
-        since_s = max(self._up_since_s, self.cut_off_s + BACK_OFF_S_MAX)
-        return -math.inf if self._is_told_to_stop else self._now_s() - since_s
+        """Return for how much of that time the servers have been in reach."""
+        reached_for_s = self._now_s() - self.cut_off_s - BACK_OFF_S_MAX
+        return min(self.serving_for_s(), reached_for_s)
 
     def unhung_for_s(self) -> float:
         machine = self.machine
@@ -413,7 +417,8 @@ class HostJudge:
         )
         if kind == "start":
             self._check_start(run)
-            self.on_start(run)
+            for tell in self.on_start:
+                tell(run)
         elif kind == "end" and cause == "task":
             if (
                 self._up_since_s < math.inf
@@ -423,6 +428,8 @@ class HostJudge:
         elif kind in ("stop", "kill") and cause != "supervisor":
             if run not in self._signalled_s:
                 self._signalled_s[run] = self._now_s()
+                for tell in self.on_signal:
+                    tell(run)
                 if not self._has_cause(run):
                     self.blame(CAUSED, f"{_named(run.key)} is stopped by the {cause}")
                 # The driver alone stops a process whose files or whose job are gone.
@@ -447,14 +454,14 @@ class HostJudge:
         if key in self._starting:
             self._starting.remove(key)
             self._may_repeat.add(run)
-        if last is not None and (self._is_done(last) or last in self._final):
+        if last is not None and (self.is_done(last) or last in self._final):
             if last not in self._may_repeat:
                 self.blame(ENDED, f"{name} runs again after its end")
         elif told is not None and told.state == DEAD:
             # The disk is as if the last agent had died before the task's end, and silence
             # must not keep a task down.
             is_blind = key[0] in self._behind and not self.has_list
-            if is_blind and not any(map(self._is_done, earlier)):
+            if is_blind and not any(map(self.is_done, earlier)):
                 self._judge.count("starts from a record that is behind")
                 return
             # The servers may not have heard yet of a user's restart of all tasks.
@@ -503,14 +510,14 @@ class HostJudge:
             if (
                 last
                 and last.cause == "task"
-                and (spec.leader or not self._is_done(last))
+                and (spec.leader or not self.is_done(last))
             ):
                 return True
             # A start may have failed, which it also does without a disk.
             if (id_, spec.name) in driver.refused or id_ in self.machine.store.refused:
                 return True
         return _is_sidecar(self._versions(run)[-1]) and all(
-            one.name in latest and self._is_done(latest[one.name])
+            one.name in latest and self.is_done(latest[one.name])
             for one in group.tasks
             if not _hook(one)
         )
@@ -519,7 +526,7 @@ class HostJudge:
         """Say whether the tasks of batch work have run to their ends."""
         specs, runs = self._groups[id_][-1].tasks, self.runs(id_)
         needed = [x for x in specs if x.leader] or [x for x in specs if not _hook(x)]
-        done = {one.task for one in runs if self._is_done(one)}
+        done = {one.task for one in runs if self.is_done(one)}
         # Nothing tells an exit with 0 after an unrecorded signal from a success.
         unrecorded = self._unrecorded.intersection(runs)
         done |= {one.task for one in unrecorded if one.exit and not one.exit.code}
@@ -536,7 +543,7 @@ class HostJudge:
         def is_up(spec: Task, at_s: float) -> bool:
             return _hook(spec) == POSTSTOP or any(
                 one.started_s <= at_s - healthy_s + GRAIN_S
-                and (one.seen_s >= at_s - GRAIN_S or self._is_done(one))
+                and (one.seen_s >= at_s - GRAIN_S or self.is_done(one))
                 for one in runs
                 if one.task == spec.name
             )
@@ -611,7 +618,7 @@ class HostJudge:
         groups = self._groups[run.allocation_id]
         return [one for group in groups for one in group.tasks if one.name == run.task]
 
-    def _is_done(self, run: SimulatedRun) -> bool:
+    def is_done(self, run: SimulatedRun) -> bool:
         """Say whether a run has done the work of a task that is meant to end."""
         spec = self._versions(run)[-1]
         may_end = bool(_hook(spec) or run.assignment.is_batch) and not _is_sidecar(spec)

@@ -91,7 +91,7 @@ class InstanceJudge:
 
     def add(self, host: HostJudge) -> None:
         self._hosts[host.machine.node_id] = host
-        host.on_start = partial(self._on_start, host)
+        host.on_start.append(partial(self._on_start, host))
 
     def on_order(self, step: ops.WorkStep) -> None:
         if isinstance(step, ops.DrainNode | ops.PurgeNode):
@@ -135,7 +135,7 @@ class InstanceJudge:
         is_canary = bool(one.deployment_status and one.deployment_status.canary)
         life = _Life(one, group, host, host.machine.loop.time(), is_canary)
         self._lives[one.id] = life
-        self._instances[_instance_of(one)].append(life)
+        self._instances[instance_of(one)].append(life)
 
     def _follow_node(self, life: _Life) -> None:
         node, now_s = life.host.node(), life.host.machine.loop.time()
@@ -221,7 +221,7 @@ class InstanceJudge:
             return
         # It has never begun, because its predecessor has finished while it waited.
         if one.desired_description == DONE_MEANWHILE and not life.host.runs(one.id):
-            lives = self._instances[_instance_of(one)]
+            lives = self._instances[instance_of(one)]
             if any(map(self._is_over, lives)):
                 return
         if not life.host.has_finished(one.id):
@@ -231,7 +231,7 @@ class InstanceJudge:
 
     def _on_start(self, host: HostJudge, run: SimulatedRun) -> None:
         life = self._lives[run.allocation_id]
-        instance = _instance_of(life.record)
+        instance = instance_of(life.record)
         for other in self._instances[instance]:
             runs = other.host.runs(other.record.id)
             if other is not life and any(one.exit is None for one in runs):
@@ -248,7 +248,7 @@ class InstanceJudge:
     def _check_alone(self, life: _Life, other: _Life, now_s: float) -> None:
         """Judge a start beside a process of another allocation of the same instance."""
         older, newer = sorted((life, other), key=lambda one: one.placed_s)
-        if not (_runs_alone(older.group) or _runs_alone(newer.group)):
+        if not (runs_alone(older.group) or runs_alone(newer.group)):
             return
         # Canaries wait for nothing, and other versions go on beside them.
         is_other_version = older.record.version_key != newer.record.version_key
@@ -282,7 +282,7 @@ class InstanceJudge:
     def _check_disk(self, life: _Life, last: SimulatedRun) -> None:
         """Check that a run finds what the instance's run before it has written."""
         before, folders = self._lives[last.allocation_id], life.host.machine.folders
-        lives = self._instances[_instance_of(life.record)]
+        lives = self._instances[instance_of(life.record)]
         first, end = sorted((lives.index(before), lives.index(life)))
         chain = lives[first : end + 1]
         # No data moves between nodes, or to a canary, which runs beside the old version.
@@ -358,11 +358,11 @@ class InstanceJudge:
         return False
 
 
-def _instance_of(one: Allocation) -> tuple[str, str]:
+def instance_of(one: Allocation) -> tuple[str, str]:
     return one.name, one.node_id if one.job_type.runs_on_every_node else ""
 
 
-def _runs_alone(group: TaskGroup) -> bool:
+def runs_alone(group: TaskGroup) -> bool:
     return group.ephemeral_disk.sticky or (group.meta or {}).get(META_KEY) == "false"
 
 

@@ -17,7 +17,6 @@ from cluster.simulation.machine import SimulatedMachine
 from nodestate.agents.host.names.catalog import Catalog
 from nodestate.client.transport import Reply, Request
 from nodestate.fsm.state import State
-from nodestate.model.node import NodeStatus
 from nodestate.model.service import CRITICAL, PASSING, WARNING, ServiceInstance
 
 UNANSWERED: Final = (
@@ -63,11 +62,23 @@ class NameJudge:
         self._state = state
         for ends in (self._left_index, self._failed_index):
             ends.update({id_: min(end, index) for id_, end in ends.items()})
-        for one in state.services.values():
-            allocation = state.allocations[one.alloc_id]
-            node = state.node(allocation.node_key)
-            is_up = node and node.status in (NodeStatus.READY, NodeStatus.INITIALIZING)
-            if is_up and not allocation.is_terminal:
+        live = [
+            (one, node)
+            for one in state.services.values()
+            if not (allocation := state.allocations[one.alloc_id]).is_terminal
+            and (node := state.node(allocation.node_key))
+        ]
+        served = {
+            one.service_name
+            for one, node in live
+            if one.check_status == PASSING
+            and not (one.withheld or node.is_silent or node.is_unreachable)
+        }
+        for one, node in live:
+            # A service that has no others keeps the instances that a doubt waits for, and
+            # their own node has no doubt about them.
+            is_kept = one.service_name not in served or self._is_own(one)
+            if not node.is_silent or (node.doubted_until and is_kept):
                 self._left_index[one.id] = math.inf
                 if one.check_status == PASSING:
                     self._failed_index[one.id] = math.inf

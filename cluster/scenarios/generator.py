@@ -39,6 +39,7 @@ from cluster.faults.catalogue import CATALOGUE, Value
 from cluster.history import ALL_NODES, Part, Verb
 from cluster.scenario import Environment, Scenario, Step
 from cluster.scenarios.hosts import draw_hosts
+from cluster.scenarios.silence import draw_silence
 from cluster.stage import FOLLOWER, LEADER, names_of
 from cluster.workload import operations as ops
 from cluster.workload.operations import Operation, Workload
@@ -53,6 +54,7 @@ HEALTH: Final = "health"
 LOCKS: Final = "locks"
 HEALTH_LOCKS: Final = "health-locks"
 AGENTS: Final = "agents"
+SILENCE: Final = "silence"
 VERBS: Final = (
     "register",
     "down",
@@ -204,6 +206,7 @@ SCENARIOS: Final = {
     "members": f"{_MEMBERS} kill|power_loss kill_leading kill_snapshotting isolate",
     "calm": "",
     AGENTS: "",  # `cluster.scenarios.hosts` draws these
+    SILENCE: "",  # and `cluster.scenarios.silence` these
     WORK: f"{_KILLS} pause cut isolate break|refuse slow slow_disk transfer save_snapshot",
     HEALTH: f"{_KILLS} pause cut isolate slow slow_disk transfer save_snapshot",
     VARIABLES: f"{_KILLS} {_RESTARTS} pause cut isolate break|refuse slow slow_disk"
@@ -384,6 +387,8 @@ def draw_scenario(
     """
     if kinds == AGENTS:
         return draw_hosts(seed, server_count)
+    if kinds == SILENCE:
+        return draw_silence(seed, server_count)
     rng = random.Random(f"schedule {seed}")  # noqa: S311  it has to be repeatable
     drawn_count = rng.choice(SERVER_COUNTS)
     count = server_count or drawn_count

@@ -37,6 +37,8 @@ SETTINGS: Final = {
     "propose_timeout_s": 3.0,
 }
 """Few and slow servers leave most of a seed's processor time to the agents."""
+DOUBTS_S: Final = (0.0, 0.0, 3.0, 600.0)
+"""Mostly none or short: a doubt covers many of these small fleets, and work must get lost."""
 GAPS_MS: Final = (0, 5, 50, 250, 600, 1500, 3000)
 LASTS_MS: Final = (100, 1000, 3000, 9000)
 HANGS_MS: Final = (1000, 3000, 9000, 15_000) * 5 + (75_000, 130_000)
@@ -195,7 +197,11 @@ def draw_hosts(seed: int, server_count: int | None) -> Scenario:
         servers=len(draw.servers),
         duration_ms=max([DURATION_MS, *(x.at_ms + x.for_ms for x in hangs)]),
         has_jobs=True,
-        settings={**SETTINGS, "acl_enabled": has_acls},
+        settings={
+            **SETTINGS,
+            "acl_enabled": has_acls,
+            "network_doubt_s": rng.choice(DOUBTS_S),
+        },
         environment=environment,
         steps=tuple(one for one in drawn if isinstance(one, Step)),
         operations=tuple(one for one in drawn if not isinstance(one, Step)),

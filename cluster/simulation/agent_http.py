@@ -1,10 +1,13 @@
-"""HTTP between real agents and simulated servers: the real client and routes, no sockets."""
+"""HTTP between real agents and simulated servers: the real client and routes, in memory."""
 
 import asyncio
 import random
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from contextvars import Context
+from functools import partial
+from http import HTTPStatus
 from types import SimpleNamespace
 from typing import Any, Final
 from urllib.parse import urlencode
@@ -12,15 +15,18 @@ from urllib.parse import urlencode
 from multidict import CIMultiDict
 
 from cluster.checkers.raft import NO_SURPRISE
+from cluster.simulation.agent_rpc import new_router
+from cluster.simulation.agent_socket import AgentEnd, End, Message, carry
 from cluster.simulation.sender import DirectCall, ask_blocking
 from cluster.simulation.servers import SimulatedCluster, SimulatedServer
+from cluster.workload.operations import Partition
 from nodestate.agents.links import HttpLink
 from nodestate.api.middleware import Middleware
-from nodestate.api.replies import StreamReply
+from nodestate.api.replies import StreamReply, UpgradeReply
 from nodestate.client.nodes import Agents, Nodes
 from nodestate.client.transport import ONCE, Repeat, Reply, Request, Transport
 from nodestate.clock import Clock, IdSource
-from nodestate.errors import OutcomeUnknownError, UnreachableError
+from nodestate.errors import OutcomeUnknownError, ResponseError, UnreachableError
 
 RETRANSMIT_S: Final = 0.5
 
@@ -41,6 +47,26 @@ class HttpPorts:
         }
 
     async def answer(self, server: SimulatedServer, request: Request) -> Reply:
+        reply = await self._handle(server, request)
+        body = reply.body.plain
+        if isinstance(reply, StreamReply):
+            body = b"".join([piece async for piece in reply.pieces])
+        lines = (line.partition(": ") for line in reply.headers.decode().splitlines())
+        return Reply(reply.status, CIMultiDict([line[::2] for line in lines]), body)
+
+    async def upgrade(
+        self, server: SimulatedServer, request: Request, end: End
+    ) -> None:
+        """Serve a WebSocket until it ends, or send the status of the refusal."""
+        reply = await self._handle(server, request, socket=end)
+        if isinstance(reply, UpgradeReply):
+            await reply.run()
+        else:
+            end.leaving.put_nowait(Message(reply.status))
+
+    async def _handle(
+        self, server: SimulatedServer, request: Request, **more: End
+    ) -> Any:
         middleware = self._middleware.get(server) or self._open(server)
         query, body = urlencode(request.parameters, doseq=True), request.body or b""
         assert isinstance(body, bytes)
@@ -50,31 +76,35 @@ class HttpPorts:
         )
         call.request.headers = CIMultiDict(request.headers)
         route = place.resource.by_method[request.method]
-        reply = await middleware._answer(call, route)  # noqa: SLF001  as above
-        body = reply.body.plain
-        if isinstance(reply, StreamReply):
-            body = b"".join([piece async for piece in reply.pieces])
-        lines = (line.partition(": ") for line in reply.headers.decode().splitlines())
-        return Reply(reply.status, CIMultiDict([line[::2] for line in lines]), body)
+        vars(call.request).update(more)
+        return await middleware._answer(call, route)  # noqa: SLF001  as above
 
     def _open(self, server: SimulatedServer) -> Any:
         def blame(_: object, route: Any, error: Exception) -> None:
             self.cluster.judge.blame(NO_SURPRISE, f"{route.name} raised {error!r}")
 
+        server.services.agents = router = new_router(server)
+        server.spawner.spawn(router.signs.run(server.services), name="signs of life")
         self._middleware[server] = Middleware(server.services)
         self._middleware[server]._log_defect = blame  # noqa: SLF001  as above
         return self._middleware[server]
 
 
 class Uplink:
-    """A machine's connections to the servers; `partitions` has the kinds that are active."""
+    """A machine's connections to the servers; `partitions` has those that are active.
+
+    `on_reply` is also told when the request was sent, and `on_counted` when a ping was
+    answered that has begun a new TTL.
+    """
 
     def __init__(
         self, ports: HttpPorts, rng: random.Random, struck: Counter[str]
     ) -> None:
-        self.partitions: list[str] = []
+        self.partitions: list[Partition] = []
         self.everywhere: dict[str, str] = {}
-        self.on_reply: Callable[[str, Request, Reply], None] = lambda *_: None
+        self.on_reply: Callable[[str, Request, Reply, float], None] = lambda *_: None
+        self.on_counted: Callable[[float], None] = lambda _: None
+        self._sockets: list[End] = []
         self._under_way: dict[asyncio.Task[Reply], bool] = {}
         """Says of each request whether it is a blocking query."""
         self._ports = ports
@@ -95,6 +125,7 @@ class Uplink:
         return HttpLink(client, join_secret)
 
     async def send(self, address: str, request: Request) -> Reply:
+        sent_s = self._ports.cluster.loop.time()
         # A request that has left still arrives when its agent has given up or ended.
         asking = asyncio.create_task(self._ask(address, request), context=Context())
         self._under_way[asking] = bool(request.wait_s) or "wait" in request.parameters
@@ -106,35 +137,74 @@ class Uplink:
             is_open = request.repeat is not Repeat.HARMLESS
             failure = OutcomeUnknownError if is_open else UnreachableError
             raise failure(f"no answer from {address}") from None
-        self.on_reply(address, request, reply)
+        self.on_reply(address, request, reply, sent_s)
         return reply
 
     async def _ask(self, address: str, request: Request) -> Reply:
-        await self._travel("refused")
+        server = await self._reach(address)
+        reply = await ask_blocking(server, self._ports.answer(server, request))
+        await self._travel(server.server_id, "refused", "unanswered")
+        return reply
+
+    async def _reach(self, address: str) -> SimulatedServer:
+        await self._travel(self._ports.addresses().get(address, ""), "refused")
         server = self._ports.cluster.running(self._ports.addresses().get(address, ""))
         if server is None:
             raise UnreachableError(f"no connection to {address}")
-        reply = await ask_blocking(server, self._ports.answer(server, request))
-        await self._travel("refused", "unanswered")
-        return reply
+        return server
 
-    def hang_up(self) -> None:
-        """End the blocking queries of an agent that has ended."""
+    def hang_up(self, *, has_power_loss: bool = False) -> None:
+        """End the blocking queries of an agent that has ended; a power loss closes no socket."""
         for asking, is_blocking in self._under_way.items():
             if is_blocking:
                 asking.cancel()
+        for end in () if has_power_loss else self._sockets:
+            end.hang_up()
+        self._sockets = []
 
-    async def socket(self, *_: object) -> None:
-        """Never connect: the lab calls an agent's allocations directly."""
-        await asyncio.Event().wait()
+    async def socket(self, address: str, request: Request) -> End:
+        """Open a WebSocket. It carries pings: the lab calls an agent's allocations directly."""
+        near, far, status = AgentEnd(self.on_counted), End(), None
+        name = self._ports.addresses().get(address, "")
 
-    async def _travel(self, *breaking: str) -> None:
+        async def serve() -> None:
+            with suppress(ConnectionError, OutcomeUnknownError, UnreachableError):
+                server = await self._reach(address)
+                await ask_blocking(server, self._ports.upgrade(server, request, far))
+            far.hang_up()
+
+        self._sockets = [near, *(one for one in self._sockets if not one.is_closed)]
+        carry(near, far, partial(self._travel, name, "refused"))
+        carry(far, near, partial(self._travel, name, "refused", "unanswered"))
+        self._ports.cluster.loop.create_task(serve(), context=Context())
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(request.timeout_s):
+                    status = (await near.receive()).data
+        finally:
+            if status != HTTPStatus.SWITCHING_PROTOCOLS:
+                near.hang_up()
+        if status == HTTPStatus.SWITCHING_PROTOCOLS:
+            self._struck["sockets opened"] += 1
+            return near
+        if isinstance(status, int):
+            raise ResponseError(status, f"no WebSocket at {address}")
+        raise UnreachableError(f"no answer from {address}")
+
+    def faults(self, server: str) -> list[str]:
+        """Return the kinds of partition that keep the machine from a server."""
+        return [x.how for x in self.partitions if not x.servers or server in x.servers]
+
+    async def _travel(self, server: str, *breaking: str) -> None:
         await asyncio.sleep(
             self._rng.random() * self._ports.cluster.network.delay_s_max
         )
-        self._struck["messages held up by a partition"] += "silent" in self.partitions
-        while "silent" in self.partitions:  # noqa: ASYNC110  as TCP does
+        if "silent" in self.faults(server):
+            is_whole = any(not one.servers for one in self.partitions)
+            whom = "a partition" if is_whole else "one server's link"
+            self._struck[f"messages held up by {whom}"] += 1
+        while "silent" in self.faults(server):  # noqa: ASYNC110  as TCP does
             await asyncio.sleep(RETRANSMIT_S)
-        if any(one in self.partitions for one in breaking):
+        if any(one in breaking for one in self.faults(server)):
             self._struck["messages lost in a partition"] += 1
             raise ConnectionResetError

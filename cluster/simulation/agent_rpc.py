@@ -50,13 +50,16 @@ class RpcPorts:
         return RpcClient(near)
 
 
-def _open_port(server: SimulatedServer) -> tuple[RpcServer, MemoryBudget]:
+def new_router(server: SimulatedServer) -> Router:
     async def ask(*_: object) -> bytes:
         raise AssertionError("the lab makes no call to an agent")
 
     tunnels = Tunnels(ask, clock=server.clock, ids=server.ids, spawner=server.spawner)
-    router = Router(server.replica, server.replica, tunnels, {}, MemoryBudget(1 << 30))
-    rpc = RpcServer(server.services, router)
+    return Router(server.replica, server.replica, tunnels, {}, MemoryBudget(1 << 30))
+
+
+def _open_port(server: SimulatedServer) -> tuple[RpcServer, MemoryBudget]:
+    rpc = RpcServer(server.services, new_router(server))
     server.spawner.spawn(rpc.watch_freshness(), name="rpc freshness")
     return rpc, MemoryBudget(server.config.rpc_buffered_bytes_max)
 

@@ -1,7 +1,7 @@
 """Real agents on machines in memory: their operator, and the faults that strike them."""
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
@@ -13,6 +13,7 @@ from typing_extensions import override
 
 from cluster.checkers.hosts import ASSIGNED, NO_DEFECT, SAVE_S_MAX, HostJudge
 from cluster.checkers.instances import InstanceJudge
+from cluster.checkers.liveness import LivenessJudge, Presence
 from cluster.checkers.names import NameJudge
 from cluster.checkers.raft import Violation
 from cluster.scenario import Scenario
@@ -34,6 +35,7 @@ from nodestate.model.acl import secret_digest
 from nodestate.model.command import CreateJoinToken
 from nodestate.model.join_token import JoinToken, join_token_id
 from nodestate.model.outcome import Accepted
+from nodestate.model.service import ServiceInstance
 from nodestate.model.text import Timestamp
 from nodestate.testing.simulated.loop import START_NS
 from nodestate.testing.simulated.ports import SeededIds
@@ -56,7 +58,11 @@ class SimulatedHosts(SimulatedJobs):
         self._scenario = scenario
         self._history = stage.history
         self._hosts: dict[str, Host] = {}
-        self._new_host = partial(Host, stage, HttpPorts(stage.cluster))
+        config, *_ = stage.cluster.configs.values()
+        self._liveness = LivenessJudge(
+            stage.cluster.judge, config, stage.cluster.loop.time
+        )
+        self._new_host = partial(Host, stage, HttpPorts(stage.cluster), self._liveness)
         self._instances = InstanceJudge(stage.cluster.judge)
         self._state_index = 0
         self._looking = stage.begin(self._look())
@@ -65,6 +71,7 @@ class SimulatedHosts(SimulatedJobs):
 
     @override
     def take(self, step: ops.WorkStep) -> None:
+        self._liveness.on_step(step)
         if isinstance(step, ops.AddMachine):
             self._hosts[step.node] = host = self._new_host(step, self._scenario.seed)
             self._instances.add(host.judge)
@@ -81,18 +88,34 @@ class SimulatedHosts(SimulatedJobs):
                 host.judge.see(state)
                 host.names.see(index, state)
             self._instances.see(state)
+            self._liveness.see(index, state)
 
     async def _look(self) -> None:
         while True:
             await asyncio.sleep(LOOK_S)
             soon_ms = (self._cluster.loop.time() + LOOK_S) * 1000
             begun_count = sum(one.at_ms <= soon_ms for one in self._scenario.steps)
-            has_fault = begun_count > len(self._history.faults)
-            lacks_leader = self._state_index > 0 and self._cluster.leader() is None
+            fault_count = begun_count - len(self._history.faults)
+            leader = self._cluster.leader()
+            lacks_leader = self._state_index > 0 and leader is None
             for host in self._hosts.values():
-                if has_fault or lacks_leader or host.is_cut_off():
+                if fault_count > 0 or lacks_leader or host.is_cut_off():
                     host.judge.on_cut_off()
                 host.judge.look(LOOK_S)
+            name = leader.server_id if leader else ""
+            self._liveness.look(self._sound_servers(), name, fault_count)
+
+    def _sound_servers(self) -> list[str]:
+        """Return the servers that work, and have lacked a leader for an election at most."""
+        return [
+            one.server_id
+            for one in self._cluster.running_servers()
+            if not (
+                one.process.is_paused or self._cluster.apply_delays_ms[one.server_id]
+            )
+            and (age_s := one.replica.status().last_contact_s) is not None
+            and age_s <= 2 * one.config.election_timeout_s_max
+        ]
 
     @override
     async def demand_rest(self, quiet_s: float) -> None:
@@ -107,7 +130,7 @@ class SimulatedHosts(SimulatedJobs):
             for host in hosts:
                 await host.let_in()
             left = [one for host in hosts for one in host.unfinished()]
-            left += self._instances.unfinished()
+            left += [*self._instances.unfinished(), *self._liveness.unfinished()]
             rested = 0 if left else rested + 1
             if self._cluster.loop.time() > give_up_at_s:
                 judge.violations += left
@@ -125,7 +148,12 @@ class Host:
     """A machine whose agent is started again after each end, as by systemd."""
 
     def __init__(
-        self, stage: SimulatedStage, ports: HttpPorts, step: ops.AddMachine, seed: int
+        self,
+        stage: SimulatedStage,
+        ports: HttpPorts,
+        liveness: LivenessJudge,
+        step: ops.AddMachine,
+        seed: int,
     ) -> None:
         spec = HostSpec(
             name=step.node,
@@ -137,12 +165,18 @@ class Host:
         self.machine = machine
         self.judge = HostJudge(machine, stage.cluster.judge)
         self.names = NameJudge(machine, self.judge, step.asks)
+        self._presence = Presence(
+            self.judge, step.takes_work, self._in_reach, self._answers
+        )
+        self._liveness = liveness
+        liveness.add(self._presence)
         self._stage = stage
         self._ports = ports
         self._step = step
         self._ids = SeededIds(machine.rng)
         self._uplink = Uplink(ports, machine.rng, machine.struck)
         self._uplink.on_reply = self._on_reply
+        self._uplink.on_counted = self._presence.on_ttl
         self._given = list(ports.addresses())[: 1 if step.knows_one_server else None]
         self._heard: list[str] = []
         """The addresses of servers that the running agent must know."""
@@ -151,8 +185,8 @@ class Host:
         self._is_list_damaged = False
         self._keeps_tasks = step.keeps_tasks
         self._join_secret = ""
-        self._disk_faults: list[str] = []
-        self._hangs: list[str] = []
+        self._disk_faults: list[ops.BreakDisk] = []
+        self._hangs: list[ops.Hang] = []
         self._agent: HostAgent | None = None
         self._told_to_stop = asyncio.Event()
         self._down_s = START_AGAIN_S
@@ -186,6 +220,7 @@ class Host:
                 self._agent = HostAgent(
                     links, given, clock=machine.clock, ids=self._ids, connect=connect
                 )
+                self._tell_reach()
                 if self._step.asks:
                     machine.process.spawn(self._ask_for_names(self._agent))
                 await self._agent.run(self._told_to_stop)
@@ -210,6 +245,12 @@ class Host:
         while True:
             self.names.look(agent.catalog)
             await agent.catalog.until_changed(ASK_EVERY_S)
+
+    def _answers(self) -> list[Sequence[ServiceInstance]]:
+        if self._agent is None:
+            return []
+        known = map(self._agent.catalog.known_instances, self._step.asks)
+        return [one.value for one in known if one]
 
     def _end(self, step: ops.EndAgent) -> None:
         machine, process = self.machine, self.machine.process
@@ -241,7 +282,8 @@ class Host:
             self.machine.reboot(has_power_loss=how == "power_cut")
         else:
             self.machine.kill_agent()
-        self._uplink.hang_up()
+        self._uplink.hang_up(has_power_loss=how == "power_cut")
+        self._tell_reach()
         self.judge.on_agent_end(has_power_loss=how == "power_cut", is_killed=is_killed)
         self.names.on_agent_end(is_killed=is_killed)
 
@@ -294,26 +336,28 @@ class Host:
                     )
 
     def _hold(
-        self, active: list[str], step: ops.BreakDisk | ops.Hang | ops.Partition
+        self, active: list[Any], step: ops.BreakDisk | ops.Hang | ops.Partition
     ) -> None:
         def end() -> None:
-            if step.how in active:
-                active.remove(step.how)
+            if step in active:
+                active.remove(step)
                 self._set_faults()
 
-        active.append(step.how)
+        active.append(step)
         self._set_faults()
         self.machine.later(step.for_ms / 1000, end)
 
     def _set_faults(self) -> None:
-        store, faults = self.machine.store, self._disk_faults
+        store, faults = self.machine.store, [one.how for one in self._disk_faults]
+        hangs = [one.how for one in self._hangs]
         store.is_full, store.is_failing = "full" in faults, "failing" in faults
         store.delay_s_max = (
             SLOW_SYNC_S if "slow" in faults else self._step.sync_ms / 1000
         )
         self.judge.on_disk(is_sound=not faults)
-        self.machine.driver.hang.set(is_on="driver" in self._hangs)
-        self.machine.stops.set(is_on="stops" in self._hangs)
+        self.machine.driver.hang.set(is_on="driver" in hangs)
+        self.machine.stops.set(is_on="stops" in hangs)
+        self._tell_reach()
 
     def _damage(self, step: ops.DamageFile) -> None:
         machine = self.machine
@@ -344,10 +388,28 @@ class Host:
     def is_cut_off(self) -> bool:
         return bool(self._uplink.partitions) or not self._knows_a_server()
 
+    def _in_reach(self) -> list[str]:
+        known, uplink = self._given + self._heard, self._uplink
+        addresses = self._ports.addresses().items()
+        return [
+            name for at, name in addresses if at in known and not uplink.faults(name)
+        ]
+
+    def _tell_reach(self) -> None:
+        faults = map(self._uplink.faults, self._stage.names)
+        is_cut = all("silent" in one or "refused" in one for one in faults)
+        self._liveness.on_reach(
+            self._presence,
+            is_absent=is_cut or self._agent is None,
+            is_hindered=bool(self._uplink.partitions),
+        )
+
     def _knows_a_server(self) -> bool:
         return not self._ports.addresses().keys().isdisjoint(self._given + self._heard)
 
-    def _on_reply(self, address: str, request: Request, reply: Reply) -> None:
+    def _on_reply(
+        self, address: str, request: Request, reply: Reply, sent_s: float
+    ) -> None:
         def keep(addresses: list[str]) -> None:
             if self.judge.has_saved_since(now_s) and not self._is_list_damaged:
                 self._kept = addresses
@@ -361,6 +423,8 @@ class Host:
         if b'"HeartbeatTTL"' not in reply.body:
             return
         written, now_s = msgspec.json.decode(reply.body), self.machine.loop.time()
+        if written["HeartbeatTTL"]:
+            self._presence.on_ttl(sent_s, written["HeartbeatTTL"] / 1e9)
         if written.get("HasTwin"):
             self.judge.blame(NO_DEFECT, "the only agent is taken for one of two")
         if cluster := written.get("Cluster"):

@@ -39,6 +39,7 @@ from nodestate.clock import Clock
 from nodestate.jobspec import features
 from nodestate.jobspec.agent_support import OWN_BUILD
 from nodestate.model.deployment import SYSTEM_HEALTH
+from nodestate.model.liveness import SIGNS_OF_LIFE
 from nodestate.testing.simulated.loop import Process, VirtualTimeLoop
 from nodestate.testing.simulated.ports import SimulatedClock
 from nodestate.wire.agent_proxy import ResourceUsage
@@ -51,6 +52,7 @@ MISSING: Final = "missing"
 """The command that cannot be started."""
 _FEATURES: Final = (
     *features.later_features(),
+    SIGNS_OF_LIFE,
     SYSTEM_HEALTH,
     features.ARTIFACTS,
     features.CHECKS,

@@ -33,6 +33,7 @@ from cluster.history import Answer, History, Run, Verb
 from cluster.play import Player
 from cluster.scenario import Scenario
 from cluster.scenarios.generator import moves_time_far, operations_of
+from cluster.simulation import agent_socket
 from cluster.simulation.consumers import Consumers
 from cluster.simulation.contenders import Contenders
 from cluster.simulation.hosts import SimulatedHosts, watched_logs
@@ -48,6 +49,7 @@ from cluster.simulation.travellers import Traveller
 from cluster.stage import Engine
 from cluster.workload.clients import UNANSWERED, Request
 from cluster.workload.operations import AddMachine, RunTasks
+from nodestate.api.endpoints import agents as agent_routes
 from nodestate.calls import agents
 from nodestate.errors import NodestateError
 from nodestate.fsm.snapshot import encode_pieces
@@ -105,6 +107,7 @@ def play(
         mock.patch.object(snapshot_transfer, "CHUNK_BYTES_MAX", chunk_bytes),
         mock.patch.object(agents, "ALLOCATIONS_PER_REPORT_MAX", REPORT_ALLOCATIONS_MAX),
         mock.patch.object(rpc_server, "CALL_BYTES_MAX", REPORT_PART_BYTES_MAX),
+        mock.patch.object(agent_routes, "web", agent_socket),
         # At each start PySyncObj scans all attributes for replicated methods; we have
         # none.
         mock.patch.object(core.Engine, "__dir__", list),

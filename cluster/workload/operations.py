@@ -431,6 +431,8 @@ class Partition(_Operation, frozen=True, kw_only=True, tag="partition"):
     node: str
     how: Literal["silent", "refused", "unanswered"] = "refused"
     for_ms: int
+    servers: tuple[str, ...] = ()
+    """Those that it is cut off from; without any, all."""
 
 
 class RestartTask(_Operation, frozen=True, kw_only=True, tag="restart_task"):

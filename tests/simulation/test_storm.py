@@ -28,6 +28,7 @@ from cluster.scenarios.generator import (
     HEALTH_LOCKS,
     LOCKS,
     SCENARIOS,
+    SILENCE,
     VARIABLES,
     WORK,
     draw_scenario,
@@ -59,7 +60,10 @@ for seed in map(int, sys.argv[1:]):
 @pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize(
-    "kinds", sorted(set(SCENARIOS) - {"all", AGENTS, WORK, HEALTH, LOCKS, HEALTH_LOCKS})
+    "kinds",
+    sorted(
+        set(SCENARIOS) - {"all", AGENTS, SILENCE, WORK, HEALTH, LOCKS, HEALTH_LOCKS}
+    ),
 )
 def test_each_kind_of_fault_alone(kinds):
     verdicts = play_seeds(range(500, 505), 3, kinds=kinds)
