@@ -95,7 +95,8 @@ function findingConcern(finding) {
 function downConcern(nodes) {
   const [first] = nodes;
   const earliest = nodes.reduce((at, node) => Math.min(at, node.statusAt), Date.now());
-  const since = `since ${when(earliest)}`;
+  const waited = nodes.some((node) => node.waitedUntil) ? "; work is waited for" : "";
+  const since = `since ${when(earliest)}${waited}`;
   if (nodes.length === 1) {
     return {
       sign: "down",
