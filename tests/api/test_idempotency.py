@@ -81,6 +81,7 @@ NOT_LOGGED = {
     "namespace.write",
     "node.heartbeat",
     "nodes.alerts",
+    "nodes.give_up",
     "node_rule.test",
     "nodes.preview",
     "operator.add_peer",
