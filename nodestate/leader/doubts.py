@@ -11,6 +11,7 @@ from nodestate.jobspec.agent_support import is_own_agent, runs_real_tasks
 from nodestate.leader.suspicion import IDLE_S_MAX, NODES_PER_COMMAND_MAX, Suspicion
 from nodestate.leader.term import LeaderService, LeaderTerm
 from nodestate.model.command import SERVER, EndDoubt
+from nodestate.model.conditions import UNREACHABLE
 from nodestate.model.holds import SHUTDOWN, hold_of
 from nodestate.model.node import Node, NodeKey, NodeStatus
 from nodestate.model.outcome import Accepted
@@ -41,7 +42,9 @@ class Doubts(LeaderService):
         super().__init__(term)
         self._silent_s, self._heard_s = suspicion.silent_s, suspicion.heard_s
         # A straggler is still one of those that fell silent together, when most are back.
-        self._together_s: dict[NodeKey, float] = {}
+        stragglers = _suspected_with_most(term.view.state())
+        self._together_s = dict.fromkeys(stragglers, term.clock.monotonic_s())
+        self._silent_s.update(self._together_s)
 
     def covers(self, node: Node) -> bool:
         """Say whether the node's work is waited for in a doubt."""
@@ -126,6 +129,17 @@ class Doubts(LeaderService):
         )
         outcome = await self.try_to_propose(command, "doubt not ended")
         return isinstance(outcome, Accepted)
+
+
+def _suspected_with_most(state: State) -> list[NodeKey]:
+    """Return whom earlier leaders suspect, if most nodes were suspected since the first."""
+    up = _up(state)
+    known = ((key, state.nodes[key].condition(UNREACHABLE)) for key in up)
+    changed_ns = {key: one.since.ns for key, one in known if one}
+    keys = sorted(filter(state.is_suspected, changed_ns))
+    first_ns = min(map(changed_ns.__getitem__, keys), default=0)
+    count = sum(at_ns >= first_ns for at_ns in changed_ns.values())
+    return keys if _is_most(count, len(up) - count) else []
 
 
 def _up(state: State) -> set[NodeKey]:

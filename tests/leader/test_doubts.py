@@ -105,6 +105,38 @@ async def test_a_straggler_is_waited_for_when_the_others_are_back():
         assert fleet.doubted == {1}
 
 
+@pytest.mark.parametrize("are_back_first", [False, True])
+async def test_a_straggler_is_waited_for_under_a_new_leader(are_back_first):
+    async with living() as fleet:
+        await fleet.join(1, 2, 3)
+        fleet.freeze(1, 2, 3)
+        await fleet.run(11)
+        if are_back_first:
+            await fleet.revive(2, 3)
+            await fleet.run(1)
+        await fleet.elect()
+        await fleet.revive(2, 3)
+
+        await fleet.run(DOWN_S + 1)
+
+        assert fleet.doubted == {1}
+
+
+async def test_a_new_leader_counts_no_suspicion_that_was_over_before():
+    async with living() as fleet:
+        await fleet.join(1, 2, 3)
+        fleet.freeze(2, 3)
+        await fleet.run(11)
+        await fleet.revive(2, 3)
+        fleet.freeze(1)
+        await fleet.run(11)
+        await fleet.elect()
+
+        await fleet.run(DOWN_S + 1)
+
+        assert (fleet.down, fleet.doubted) == ({1}, set())
+
+
 async def test_a_node_that_was_heard_after_the_cut_dies_alone():
     async with living() as fleet:
         await fleet.join(1, 2, 3)
