@@ -38,7 +38,7 @@ SETTLE_S: Final = 30.0
 """For how long a node that has returned gets no work of those that are still away."""
 
 
-@dataclass
+@dataclass(eq=False)
 class _Absence:
     """A time in which no server could hear a node; `up_count` nodes were up before it."""
 
@@ -46,6 +46,8 @@ class _Absence:
     up_count: int
     was_heard: bool
     ended_s: float = math.inf
+    is_one_of_most: bool = False
+    """The servers have suspected its node together with most others."""
 
 
 @dataclass(eq=False)
@@ -139,9 +141,10 @@ class LivenessJudge:
     def look(self, sound: Collection[str], leader: str, fault_count: int) -> None:
         """Take the servers that work and are of the majority, and judge what takes time."""
         now_s, servers = self._now_s(), (sorted(sound), leader, fault_count)
-        if self._nodes and servers != self._servers and self._state.nodes:
+        if self._servers not in (None, servers):
             self._changed_s = self._troubled_s = now_s
-        self._servers = servers
+        if self._servers or self._state.nodes:  # the first election is no fault
+            self._servers = servers
         if fault_count:
             self._troubled_s = now_s
         for node in self._nodes.values():
@@ -183,6 +186,14 @@ class LivenessJudge:
                 self._on_silent(node, is_missed=type(command) is MissHeartbeats)
             elif was_silent and not node.is_silent:
                 node.returned_s = self._now_s()
+        suspected = [
+            one.absence
+            for one in self._nodes.values()
+            if one.absence and one.absence.ended_s == math.inf
+            if (record := one.host.node()) and record.is_unreachable
+        ]
+        for absence in suspected:
+            absence.is_one_of_most |= _are_most(absence, suspected)
         for work in self._works.values():
             record = work.node.host.node()
             if record and record.is_unreachable and not work.promise:
@@ -217,20 +228,18 @@ class LivenessJudge:
                     host.blame(REACHED, f"the node is down, and {name} is in reach")
 
     def _is_one_of_most(self, node: Presence) -> bool:
-        """Say whether the leader must have seen most nodes fall silent with this one."""
-        own, now_s = node.absence, self._now_s()
-        if own is None or not own.was_heard or now_s > own.ended_s + BACK_OFF_S_MAX:
+        """Say whether the servers have seen most nodes fall silent with this one, or could."""
+        own = node.absence
+        if own is None or self._now_s() > own.ended_s + BACK_OFF_S_MAX:
             return False
-
-        def is_seen(one: _Absence) -> bool:
-            # One that is back may have been too quick, or have left under another leader.
-            for_s = one.ended_s - max(one.began_s, self._changed_s)
-            is_together = abs(one.began_s - own.began_s) <= TOGETHER_S_MAX
-            return one.was_heard and is_together and for_s > NOTICE_AMID_FAULTS_S_MAX
-
-        absences = filter(None, (one.absence for one in self._nodes.values()))
-        count = sum(map(is_seen, absences))
-        return is_seen(own) and count >= 2 and 2 * count > own.up_count
+        # One that is back may have been too quick for a leader.
+        seen = [
+            one
+            for one in filter(None, (x.absence for x in self._nodes.values()))
+            if one.ended_s - max(one.began_s, self._changed_s)
+            > NOTICE_AMID_FAULTS_S_MAX
+        ]
+        return own.is_one_of_most or (own in seen and _are_most(own, seen))
 
     def _follow_doubts(self) -> None:
         """Excuse the work whose doubt is over, and stateless services with room elsewhere."""
@@ -332,3 +341,12 @@ class LivenessJudge:
             if one.is_unreachable or one.doubted_until:
                 what = "suspected" if one.is_unreachable else "in doubt"
                 yield Violation(CLEARED, f"{one.name} is {what}")
+
+
+def _are_most(own: _Absence, absences: Collection[_Absence]) -> bool:
+    """Say whether those that began together with `own` are of most nodes, and of two."""
+    count = sum(
+        one.was_heard and abs(one.began_s - own.began_s) <= TOGETHER_S_MAX
+        for one in absences
+    )
+    return own.was_heard and count >= 2 and 2 * count > own.up_count

@@ -5,7 +5,17 @@ the kinds of faults that expose it. Some flaws re-create public bugs, which the 
 Every flaw must be caught by some scenario or test.
 """
 
-from cluster.flaws import agents, answers, health, keys, locks, raft, storage, work  # noqa: F401  they fill FLAWS
+from cluster.flaws import (  # noqa: F401  they fill FLAWS
+    agents,
+    answers,
+    health,
+    keys,
+    liveness,
+    locks,
+    raft,
+    storage,
+    work,
+)
 from cluster.flaws.catalogue import FLAWS, broken, find, is_shown, play_broken
 
 __all__ = ["FLAWS", "broken", "find", "is_shown", "play_broken"]

@@ -131,11 +131,15 @@ class _Draw:
             )
 
     def cut(self, at_ms: int) -> _Drawn:
-        rng, for_ms = self._rng, self._rng.choice(LONG_MS)
+        rng, for_ms = self._rng, self._rng.choice(LONG_MS + BRIEF_MS[1:])
         count = len(self._nodes) - (len(self._nodes) > 2 and rng.random() < 0.3)
-        for node in rng.sample(self._nodes, count):
+        for turn, node in enumerate(rng.sample(self._nodes, count)):
             later_ms = at_ms + rng.choice(GAPS_MS[:5])
-            yield self._partition(node, later_ms, for_ms + rng.choice(STAGGERS_MS))
+            own_ms = for_ms + rng.choice(STAGGERS_MS)
+            # At least one stays away until it would be down.
+            yield self._partition(
+                node, later_ms, own_ms if turn else max(own_ms, LONG_MS[2])
+            )
         if rng.random() < 0.5:
             yield self._election(at_ms + rng.randrange(-2000, for_ms + 8000))
 

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from cluster.commands.run import play_one, play_seeds
 from cluster.flaws.museum import read_directed
 from cluster.scenario import decode_scenario, encode_scenario
-from cluster.scenarios.generator import AGENTS, draw_scenario
+from cluster.scenarios.generator import AGENTS, SILENCE, draw_scenario
 from cluster.workload.operations import (
     BreakDisk,
     EndAgent,
@@ -67,9 +67,32 @@ def test_real_agents_keep_their_promises_and_each_fault_strikes():
         assert EFFECTS - {name.partition(":")[0] for name in counts} == set()
 
 
+SILENCE_SEEDS = range(1, 13)
+SILENCE_EFFECTS = {
+    "answers judged after a death",
+    "instances withheld as unreachable",
+    "messages held up by one server's link",
+    "missed heartbeats judged",
+    "observed pause",
+    "sockets opened",
+    "suspected work judged",
+    "work judged in a cut",
+}
+
+
 @pytest.mark.slow
-def test_a_scenario_with_real_agents_plays_the_same_from_its_file():
-    scenario = draw_scenario(2, 1, AGENTS)
+def test_silence_harms_nothing_and_each_promise_about_it_is_tried():
+    verdicts = play_seeds(SILENCE_SEEDS, 0, SILENCE)
+    counts = sum((Counter(one.counts) for one in verdicts), Counter())
+
+    assert [(one.seed, one.violations) for one in verdicts if one.violations] == []
+    assert SILENCE_EFFECTS - counts.keys() == set()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("family", [AGENTS, SILENCE])
+def test_a_scenario_with_real_agents_plays_the_same_from_its_file(family):
+    scenario = draw_scenario(2, 1, family)
 
     assert play_one(decode_scenario(encode_scenario(scenario))) == play_one(scenario)
 

@@ -1,0 +1,91 @@
+"""Flaws in what servers and agents make of silence."""
+
+from typing import Any
+
+from cluster.checkers.liveness import (
+    CLEARED,
+    HARMLESS,
+    NOTICED,
+    REACHED,
+    TOLD,
+    WAITED_FOR,
+)
+from cluster.flaws.catalogue import Patches, flaw, instead_of
+from cluster.scenarios.generator import SILENCE
+from nodestate.agents.servers import View
+from nodestate.leader import doubts, heartbeats
+from nodestate.leader.doubts import Doubts
+from nodestate.leader.suspicion import Suspicion
+from nodestate.model.command import SERVER, MarkAllocations
+
+
+@flaw(HARMLESS, SILENCE, 0)
+@instead_of(Suspicion, "_write")
+async def moves_the_work_of_suspected_nodes(
+    real: Any, suspicion: Any, keys: Any
+) -> Any:
+    """A suspicion has a node's allocations replaced, as a drain would."""
+    is_written, term = await real(suspicion, keys), suspicion._term
+    state = term.view.state()
+    ids = tuple(
+        one.id
+        for key in filter(state.is_suspected, keys)
+        for one in state.allocations_on(key)
+    )
+    at_ns, seed = term.clock.now_ns(), term.ids.new_seed()
+    await term.propose(
+        MarkAllocations(ids=ids, at_ns=at_ns, asked_by=SERVER, seed=seed)
+    )
+    return is_written
+
+
+@flaw(CLEARED, SILENCE, 0)
+@instead_of(Suspicion, "_write")
+async def keeps_a_suspicion(real: Any, suspicion: Any, keys: Any) -> Any:
+    """A sign of life does not undo a suspicion."""
+    return await real(suspicion, [key for key in keys if key in suspicion.silent_s])
+
+
+@flaw(NOTICED, SILENCE, 0)
+def suspects_nobody(patch: Patches) -> None:
+    """A dead machine is in the healthy answers until it is down."""
+    patch.put(Suspicion, "tick", lambda *_: False)
+
+
+@flaw(REACHED, SILENCE, 0)
+def stays_with_silent_servers(patch: Patches) -> None:
+    """An agent calls its first server, also if that is frozen or its link swallows all bytes."""
+    patch.put(View, "good", lambda view: [view._preferred])
+
+
+@flaw(TOLD, SILENCE, 0)
+def leaves_out_the_grace(patch: Patches) -> None:
+    """A node is down as soon as its TTL is over."""
+    patch.put(heartbeats, "silence_s_max", lambda ttl, _: ttl)
+
+
+@flaw(WAITED_FOR, SILENCE, 0)
+def never_doubts_the_network(patch: Patches) -> None:
+    """Nodes that fall silent together are down, each by itself."""
+    patch.put(Doubts, "covers", lambda *_: False)
+
+
+@flaw(WAITED_FOR, SILENCE, 0)
+def gives_the_first_node_all_work(patch: Patches) -> None:
+    """The doubt about a node ends as it returns, so it has room for everybody's services."""
+    patch.put(doubts, "SETTLE_S", 0.0)
+    patch.put(doubts, "_away_count", lambda _: 0)
+
+
+@flaw(WAITED_FOR, SILENCE, 0)
+@instead_of(Doubts, "judge")
+def gives_a_straggler_up(real: Any, judging: Any, *more: Any) -> Any:
+    """Only the nodes that are still silent count as having fallen silent together."""
+    judging._together_s.clear()
+    return real(judging, *more)
+
+
+@flaw(WAITED_FOR, SILENCE, 0)
+def forgets_a_cut_at_an_election(patch: Patches) -> None:
+    """A new leader takes the last node that is still away for one that has died alone."""
+    patch.put(doubts, "_suspected_with_most", lambda _: [])
