@@ -6,8 +6,8 @@ import { allocationsOn, isLive, listedJobs } from "../live/fleet.js";
 import { may } from "../live/session.js";
 import { allocationLink, jobLink, nodeLink } from "../route.js";
 import { FirstJob, JobRows, noJobs } from "./jobs.js";
-import { Ailments, State } from "./nodes.js";
-import { Paged } from "./parts.js";
+import { State } from "./nodes.js";
+import { Ailments, Paged } from "./parts.js";
 import { Resources } from "./resources.js";
 
 export const CARDS_MAX = 5;

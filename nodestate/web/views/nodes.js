@@ -1,12 +1,12 @@
 // The fleet as a table, in which several nodes are selected and changed together.
-import { byName, capitalize, join, number, percent, plural, some, when } from "../format.js";
+import { byName, capitalize, join, number, percent, plural, some } from "../format.js";
 import { html, useRef, useState } from "../html.js";
 import { GROUPINGS, liveCountOn, shareUsed } from "../live/fleet.js";
 import { may } from "../live/session.js";
 import { nodeLink } from "../route.js";
 import { ActionForm, Actions, useNodeChange } from "./actions.js";
 import { Gaps, PREVIEW_REREAD_MS, Room, useDrainSpec } from "./drain.js";
-import { Sign, timeIn, useRecord, useTicks } from "./parts.js";
+import { Ailments, Sign, timeIn, useRecord, useTicks } from "./parts.js";
 import { nameColumn, Table } from "./table.js";
 
 const WRITES_AT_ONCE = 3;
@@ -119,10 +119,6 @@ export const State = ({ of }) => html`
     <${Sign} of=${of} />
     ${of}
   </span>
-`;
-
-export const Ailments = ({ node }) => html`
-  <p class="is-unhealthy prose">${node.waitedUntil ? `waited for until ${when(node.waitedUntil)}` : `unhealthy: ${some(node.ailments)}`}</p>
 `;
 
 // It stays mounted without nodes: under a filter by state, the first write of an open form

@@ -1,5 +1,5 @@
 // Small components and hooks that several views use.
-import { number, when } from "../format.js";
+import { number, some, when } from "../format.js";
 import { html, useEffect, useLayoutEffect, useRef, useState } from "../html.js";
 import { readUntil, sleep } from "../live/api.js";
 import {
@@ -83,6 +83,10 @@ export function Unread({ what, error }) {
   if (error?.status === 403) text = `Your token may not read ${what}.`;
   return html`<p class="dim">${text}</p>`;
 }
+
+export const Ailments = ({ node }) => html`
+  <p class="is-unhealthy prose">${node.waitedUntil ? `waited for until ${when(node.waitedUntil)}` : `unhealthy: ${some(node.ailments)}`}</p>
+`;
 
 export function Sign({ of }) {
   return html`
