@@ -1,11 +1,11 @@
 """Doubts the network, and not the machines, when most nodes fall silent together."""
 
 from collections.abc import Collection, Sequence
-from enum import Enum, auto
 from typing import Final
 
 from typing_extensions import override
 
+from nodestate.fsm.disconnects import restore_index
 from nodestate.fsm.state import State
 from nodestate.jobspec.agent_support import is_own_agent, runs_real_tasks
 from nodestate.leader.suspicion import IDLE_S_MAX, NODES_PER_COMMAND_MAX, Suspicion
@@ -20,17 +20,8 @@ from nodestate.model.versions import LIVENESS_VERSION
 from nodestate.planning.guard import of_node
 
 SETTLE_S: Final = 30.0
-"""How long the others get to follow a node that has returned, or a new leader."""
+"""How long the others get to follow a node that has returned, a new leader or a restore."""
 LOOK_S: Final = 1.0
-
-
-class Verdict(Enum):
-    """What becomes of a node whose heartbeat is missed."""
-
-    DOWN = auto()
-    DOUBTED = auto()
-    OPEN = auto()
-    """Too few of the others have been heard since to tell."""
 
 
 class Doubts(LeaderService):
@@ -45,6 +36,7 @@ class Doubts(LeaderService):
         stragglers = _suspected_with_most(term.view.state())
         self._together_s = dict.fromkeys(stragglers, term.clock.monotonic_s())
         self._silent_s.update(self._together_s)
+        self._restore_index = -1
 
     def covers(self, node: Node) -> bool:
         """Say whether the node's work is waited for in a doubt."""
@@ -71,8 +63,13 @@ class Doubts(LeaderService):
 
     def judge(
         self, keys: Collection[NodeKey], now_s: float, window_s: float
-    ) -> dict[NodeKey, Verdict]:
-        """Judge nodes that a doubt covers; `window_s` is the longest TTL of any node."""
+    ) -> tuple[list[NodeKey], list[NodeKey]]:
+        """Return the nodes to doubt, and those for which too few others were heard to tell.
+
+        The rest are down. `window_s` is the longest TTL of any node.
+        """
+        if not keys:
+            return [], []
         since_s = max(self._silent_s.setdefault(key, now_s) for key in keys)
         self.take_census(now_s, window_s)
         up = _up(self._term.view.state())
@@ -83,22 +80,17 @@ class Doubts(LeaderService):
             len(up) - heard_count, heard_count
         )
         open_s = now_s - window_s - self._term.config.heartbeat_grace_s
-
-        def verdict(key: NodeKey) -> Verdict:
-            if self._together_s.get(key) == self._silent_s[key]:
-                return Verdict.DOUBTED
-            is_early = self._silent_s[key] > open_s
-            return Verdict.OPEN if is_open and is_early else Verdict.DOWN
-
-        return {key: verdict(key) for key in keys}
-
-    @override
-    def first_look_s(self) -> float:
-        return SETTLE_S
+        doubted = [x for x in keys if self._together_s.get(x) == self._silent_s[x]]
+        undecided = [x for x in keys if is_open and self._silent_s[x] > open_s]
+        return doubted, [key for key in undecided if key not in doubted]
 
     @override
     async def look(self) -> float | None:
         state, now_ns = self._term.view.state(), self.trusted_now_ns()
+        if self._restore_index != restore_index(state):
+            self._restore_index = restore_index(state)
+            await self._term.clock.sleep(SETTLE_S)
+            return 0.0
         if not state.doubted_keys:
             return IDLE_S_MAX
         are_most_up = len(_up(state)) > _away_count(state)

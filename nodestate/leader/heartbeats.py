@@ -18,7 +18,7 @@ from nodestate.fsm.buckets import Host, host_of
 from nodestate.fsm.nodes import IN_DOUBT
 from nodestate.fsm.state import NODES, State
 from nodestate.jobspec.agent_support import runs_real_tasks
-from nodestate.leader.doubts import Doubts, Verdict
+from nodestate.leader.doubts import Doubts
 from nodestate.leader.suspicion import MOVE_S, Suspicion
 from nodestate.leader.term import LeaderService, LeaderTerm
 from nodestate.leader.timers import TICK_S, NodeTimers
@@ -346,23 +346,18 @@ class Heartbeats(LeaderService):
 
     async def _propose_verdicts(self, keys: Sequence[NodeKey]) -> bool:
         nodes, now_s = self._term.view.state().nodes, self._term.clock.monotonic_s()
-        verdicts = dict.fromkeys(keys, Verdict.DOWN)
-        if covered := [
+        covered = [
             key
             for key in keys
             if key in nodes
             and not (key in self._timers or key in self._silenced)
             and self.doubts.covers(nodes[key])
-        ]:
-            verdicts |= self.doubts.judge(covered, now_s, self._longest_ttl_s())
-        down, doubted, waiting = (
-            [key for key in keys if verdicts[key] is one] for one in Verdict
-        )
-        self._timers.put_off(waiting, now_s + TICK_S)
-        await self._propose_batch(down, 0)
-        await self._propose_batch(
-            doubted, round(self._term.config.network_doubt_s * 1e9)
-        )
+        ]
+        window_s, doubt_s = self._longest_ttl_s(), self._term.config.network_doubt_s
+        doubted, undecided = self.doubts.judge(covered, now_s, window_s)
+        self._timers.put_off(undecided, now_s + TICK_S)
+        await self._propose_batch([key for key in keys if key not in doubted], 0)
+        await self._propose_batch(doubted, round(doubt_s * 1e9))
         if doubted:
             self.doubts.wake()
         return True

@@ -24,8 +24,6 @@ TICK_S: Final = 0.25
 REPORT_S_MAX: Final = 1.0
 ANSWER_S_MAX: Final = 5.0
 """A later answer may have waited here while this process was frozen."""
-LINGER_S: Final = 15.0
-"""Reports go on after the last socket, or the leader would blame this server for its silence."""
 
 
 @dataclass(slots=True, eq=False)
@@ -53,18 +51,13 @@ class Signs:
         self._has_new.set()
 
     async def run(self, backend: Backend) -> None:
-        """Run until cancelled; without sockets, nothing is sent and nothing wakes."""
-        while await self._has_new.wait():
-            async with asyncio.TaskGroup() as group:
-                reporting = group.create_task(self._report(backend))
-                until_s = 0.0
-                while self._new or self._turns or backend.clock.monotonic_s() < until_s:
-                    self._ping_due(backend)
-                    if self._turns:
-                        until_s = self._turns[-1][0] + LINGER_S
-                    await backend.clock.sleep(TICK_S)
-                self._has_new.clear()
-                reporting.cancel()
+        """Run from the first socket until cancelled; a report without signs shows no stall."""
+        await self._has_new.wait()
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._report(backend))
+            while True:
+                self._ping_due(backend)
+                await backend.clock.sleep(TICK_S)
 
     def _ping_due(self, backend: Backend) -> None:
         state, now_s = backend.view.state(), backend.clock.monotonic_s()

@@ -13,10 +13,14 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
+from msgspec import UNSET
+from msgspec.structs import replace
+
 from nodestate.calls.keyring import KEYRING_FILE
 from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import ConfigError, JournalError, system_reason
+from nodestate.fsm.state import State
 from nodestate.metrics import MetricsRegistry
 from nodestate.portable import sync_directory
 from nodestate.raft.members import (
@@ -164,6 +168,9 @@ async def _write(disk: SystemDisk, config: ServerConfig, imported: Imported) -> 
         configuration_index=imported.index,
         cluster_id=own.cluster_id,
     )
+    # Agents may have to be told the new addresses, so the first leader gives them minutes.
+    for key, node in list(imported.state.nodes.items()):
+        imported.state.put_at(State.nodes, key, replace(node, shows_life=UNSET))
     await SnapshotStore(disk, clock).write(meta, imported.state)
     if imported.root_keys:
         disk.replace_file(

@@ -8,6 +8,7 @@ from nodestate.leader.doubts import SETTLE_S
 from nodestate.model.command import EndDoubt, MissHeartbeats
 from nodestate.model.holds import SHUTDOWN
 from nodestate.model.node import Hold, NodeStatus
+from nodestate.model.settings import StateVersion
 from tests.build import key
 from tests.leader.living import living
 
@@ -278,5 +279,21 @@ async def test_a_node_that_is_not_ready_again_keeps_its_mark_until_the_end():
         await fleet.run(SETTLE_S + 2)
         assert fleet.doubted == {1}
         await fleet.run(10)
+
+        assert fleet.doubted == set()
+
+
+async def test_the_nodes_of_a_restored_doubt_get_time_to_return():
+    async with living(network_doubt_s=10.0) as fleet:
+        await fleet.join(1, 2)
+        fleet.freeze(1, 2)
+        await fleet.run(DOWN_S + 8)
+        state = fleet.world.replica.state()
+        version = replace(state.settings[StateVersion.kind], restore_index=5)
+        state.put(State.settings, version)
+
+        await fleet.run(SETTLE_S - 1)
+        assert fleet.doubted == {1, 2}
+        await fleet.run(3)
 
         assert fleet.doubted == set()

@@ -13,7 +13,7 @@ from nodestate.model.liveness import Ping, ping_interval_s
 from nodestate.model.outcome import NotAnswered, SignsAnswer, SignsOfLife
 from nodestate.rpc import yamux
 from nodestate.rpc.connection import Connection, MemoryBudget, Stream
-from nodestate.rpc.signs import ANSWER_S_MAX, LINGER_S, TICK_S, Signs
+from nodestate.rpc.signs import ANSWER_S_MAX, TICK_S, Signs
 from tests.build import key
 from tests.fakes import FakeLeaderCalls
 from tests.leader.worlds import SECRET, World
@@ -172,21 +172,16 @@ async def test_only_the_present_agent_of_a_node_that_shows_life_is_pinged(server
     assert old.pings == other.pings == purged.pings == []
 
 
-async def test_reports_go_on_for_a_while_after_the_last_socket(server):
+async def test_reports_begin_with_the_first_socket_and_outlast_the_last(server):
     await server.step(1)
     assert server.reports == []
     agent = server.connect()
     await server.step(0)
     agent.connection.abort()
 
-    await server.step(LINGER_S + 2)
-    count = len(server.reports)
     await server.step(2)
 
-    assert LINGER_S / TICK_S <= count == len(server.reports)
-    again = server.connect()
-    await server.step(0)
-    assert again.pings
+    assert server.reports == [()] * 8
 
 
 async def test_a_server_that_is_cut_off_lets_its_agents_go(server):

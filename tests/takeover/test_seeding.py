@@ -8,10 +8,12 @@ import tempfile
 from contextlib import closing
 
 import pytest
+from msgspec.structs import replace
 
 from nodestate.config.settings import ServerConfig
 from nodestate.config.sources import load_config
 from nodestate.errors import ConfigError, JournalError
+from nodestate.fsm.state import State
 from nodestate.local.processes import ServerProcess, lay_out, stop_all
 from nodestate.raft.members import decode_image
 from nodestate.storage import disk
@@ -50,6 +52,16 @@ async def test_only_the_owner_may_read_it(tmp_path, imported, is_there):
     modes = {stat.S_IMODE(one.stat().st_mode) for one in directory.iterdir()}
     assert (stat.S_IMODE(directory.stat().st_mode), modes) == (0o700, {0o600})
     assert list(directory.parent.iterdir()) == [directory]
+
+
+async def test_no_node_of_a_new_cluster_has_a_short_ttl(tmp_path):
+    imported = recorded()
+    key, node = next(iter(imported.state.nodes.items()))
+    imported.state.put_at(State.nodes, key, replace(node, shows_life=True))
+
+    await seed_directory(config_for(tmp_path), imported)
+
+    assert imported.state.nodes[key] == node
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
