@@ -13,13 +13,11 @@ from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any, Final
 
-import msgspec
 import psutil
 
 from cluster.bench import slices
 from cluster.bench.load import Load, LoadPlan, Request
 from cluster.workload.fleet import make_fleet, node_id
-from nodestate.config.settings import ServerConfig
 from nodestate.local.probe import open_session, wait_for_leader
 from nodestate.local.processes import (
     STOP_S,
@@ -31,6 +29,7 @@ from nodestate.local.processes import (
 )
 
 THIS: Final = "this"
+AGAINST: Final = "against"
 BATCH_NODES: Final = 500
 SERVING_S: Final = 60.0
 ROLES: Final = ("leader", "follower")
@@ -54,7 +53,6 @@ class BenchCluster:
         """The addresses for agents by server name, after `open_rpc`."""
         self.turn_paths: dict[str, Path] = {}
         """Where each server notes the long turns of its event loop, after `note_turns`."""
-        self._environment: dict[str, str] = {}
 
     @property
     def followers(self) -> list[ServerProcess]:
@@ -82,20 +80,28 @@ class BenchCluster:
         }
 
     def use_default_ttls(self) -> None:
-        """Let the servers expect heartbeats, from their next start on."""
-        self._environment = {
-            f"NODESTATE_{one.name.upper()}": str(one.default)
-            for one in msgspec.structs.fields(ServerConfig)
-            if one.name in TTLS
-        }
+        """Let the servers expect heartbeats, from their next start on.
+
+        The settings are taken out: written ones, even at their defaults, keep the long TTLs.
+        """
+        for path in (one.config_path for one in self.servers):
+            lines = path.read_text("utf-8").splitlines(keepends=True)
+            path.write_text(
+                "".join(x for x in lines if not x.startswith(TTLS)), "utf-8"
+            )
+
+    def use_patient_raft(self) -> None:
+        """Only Nomad needs it, to keep its leader while a large fleet joins with work."""
 
     def start_processes(self) -> None:
         for process in self.processes:
-            rpc = self.rpc.get(process.files.name)
-            path = self.turn_paths.get(process.files.name)
-            command = slices.command_of(path, process.files.command) if path else ()
-            listening = {"NODESTATE_RPC": rpc} if rpc else {}
-            process.start(self._environment | listening, command=command)
+            self.start_process(process)
+
+    def start_process(self, process: ServerProcess) -> None:
+        rpc = self.rpc.get(process.files.name)
+        path = self.turn_paths.get(process.files.name)
+        command = slices.command_of(path, process.files.command) if path else ()
+        process.start({"NODESTATE_RPC": rpc} if rpc else {}, command=command)
 
     def lose_leader(self) -> None:
         """Kill the leader, and go on with the other servers."""

@@ -16,6 +16,7 @@ from cluster.bench import (
     history,
     idle_tasks,
     importing,
+    liveness,
     names,
     nomad,
     operations,
@@ -27,7 +28,7 @@ from cluster.bench import (
     work,
     writes,
 )
-from cluster.bench.cluster import THIS, Sides, laid_out_cluster
+from cluster.bench.cluster import AGAINST, THIS, Sides, laid_out_cluster
 from cluster.bench.report import Report
 from cluster.bench.rounds import Rounds
 from cluster.bench.steps import STEPS
@@ -64,10 +65,10 @@ PARTS_IN_ROUNDS: Final[dict[str, Callable[[Report, Rounds], None]]] = {
     "dispatch": finished_children.measure_dispatch,
     "fleet": fleet.measure_fleet,
 }
-ALL_PARTS: Final = (*PARTS, "scheduling", "agent", *PARTS_IN_ROUNDS)
+ALL_PARTS: Final = (*PARTS, "scheduling", "agent", "liveness", *PARTS_IN_ROUNDS)
 DEFAULT_PARTS: Final = tuple(one for one in ALL_PARTS if one != "names")
 """The parts that need no box, and so no root."""
-COMPARABLE: Final = ("loads", "scheduling", "agent", *PARTS_IN_ROUNDS)
+COMPARABLE: Final = ("loads", "scheduling", "agent", "liveness", *PARTS_IN_ROUNDS)
 NO_HISTORY: Final = "no-history"
 STARTS: Final = 6
 ROUNDS: Final = 3
@@ -87,6 +88,7 @@ parts (their modules in cluster/bench have the method):
   names       DNS beside Consul; needs root and Consul, and runs only if named
   scheduling  placing, draining, restart and failover
   agent       one real agent with 100 tasks
+  liveness    how soon frozen machines are known, and whether living ones are spared
   start       the time to run a command, and to start a server
   queue       the rate at which 20,000 dispatched jobs pass through 100 places
   children    the leader's memory after 20,000 collected dispatches
@@ -119,7 +121,7 @@ def add_bench_arguments(command: argparse.ArgumentParser) -> None:
     add("--against", type=Path, metavar="PATH", help="with another checkout")
     meaning = "with Nomad, or with this checkout without its history"
     add("--versus", choices=[comparisons.NOMAD, NO_HISTORY], help=meaning)
-    meaning = f"rounds of loads (default: {STARTS}), scheduling (1), others ({ROUNDS})"
+    meaning = f"rounds of loads (default: {STARTS}), scheduling and liveness (1), others ({ROUNDS})"
     add("--starts", type=count, metavar="N", help=meaning)
     add(
         "--limit",
@@ -128,19 +130,35 @@ def add_bench_arguments(command: argparse.ArgumentParser) -> None:
         metavar="SECONDS",
         help="for each step of a part; default: %(default)g",
     )
+    add(
+        "--steps",
+        nargs="+",
+        choices=[*STEPS, *liveness.STEPS],
+        default=(),
+        metavar="STEP",
+        help=f"of scheduling: {', '.join(STEPS)}, and those they need (default: all but "
+        f"the last two); of liveness: {', '.join(liveness.STEPS)} (default: all)",
+    )
 
     add = command.add_argument_group("the part scheduling").add_argument
     meaning = f"sizes of the fleet, in units of {scheduling.NODES:,} nodes; default: 1"
     add("--scale", type=above_zero, nargs="+", help=meaning)
-    add(
-        "--steps",
-        nargs="+",
-        choices=STEPS,
-        default=scheduling.DEFAULT_STEPS,
-        metavar="STEP",
-        help=f"of {', '.join(STEPS)}, and those they need; default: all but the last two",
-    )
     add("--slices", action="store_true", help="also time the event loops' turns")
+
+    add, full = (
+        command.add_argument_group("the part liveness").add_argument,
+        liveness.FULL,
+    )
+    meaning = f"sizes of the fleet; default: {' '.join(map(str, full.nodes))}"
+    add("--nodes", type=count, nargs="+", metavar="N", help=meaning)
+    meaning = f"time at rest; default: {full.rest_s:g}"
+    add("--rest-for", dest="rest_s", type=above_zero, metavar="SECONDS", help=meaning)
+    meaning = f"time of the step busy, in whole minutes; default: {full.busy_s:g}"
+    add("--busy-for", dest="busy_s", type=above_zero, metavar="SECONDS", help=meaning)
+    meaning = f"size of its fleet; default: {full.busy_nodes}"
+    add("--busy-nodes", type=count, metavar="N", help=meaning)
+    meaning = f"its busy loops; default: {full.busy_loops}"
+    add("--busy-loops", type=count, metavar="N", help=meaning)
 
 
 def run_bench(options: argparse.Namespace) -> int:
@@ -180,7 +198,7 @@ def _sides(options: argparse.Namespace) -> Sides:
     if (path := options.against) is not None:
         if not (path / "nodestate" / "__main__.py").is_file():
             raise ClusterError(f"{path} is no checkout of nodestate")
-        sides["against"] = partial(laid_out_cluster, PYTHONPATH=str(path.resolve()))
+        sides[AGAINST] = partial(laid_out_cluster, PYTHONPATH=str(path.resolve()))
     if options.versus == NO_HISTORY:
         sides[NO_HISTORY] = partial(laid_out_cluster, NODESTATE_HISTORY_ENABLED="false")
     elif options.versus:
@@ -193,10 +211,13 @@ def _measure(
 ) -> None:
     if part == "scheduling":
         scales = options.scale or [QUICK_SCALE if options.quick else 1]
+        steps = STEPS.keys() & options.steps or scheduling.DEFAULT_STEPS
         plan = scheduling.Plan(
-            scales, options.steps, options.limit, options.starts or 1, options.slices
+            scales, steps, options.limit, options.starts or 1, options.slices
         )
         scheduling.measure_scheduling(report, sides, plan)
+    elif part == "liveness":
+        liveness.measure_liveness(report, sides, _liveness_plan(options))
     elif part in PARTS_IN_ROUNDS:
         starts = options.starts or (1 if options.quick else ROUNDS)
         rounds = Rounds(sides, starts, options.limit, options.quick)
@@ -210,3 +231,12 @@ def _measure(
         comparisons.compare_loads(report, sides, starts=starts)
     else:
         PARTS[part](report, is_quick=options.quick)
+
+
+def _liveness_plan(options: argparse.Namespace) -> liveness.Plan:
+    sizes = liveness.QUICK if options.quick else liveness.FULL
+    given = {name: x for name in sizes._fields if (x := vars(options).get(name))}
+    steps = liveness.STEPS.keys() & options.steps or liveness.STEPS.keys()
+    return liveness.Plan(
+        steps, sizes._replace(**given), options.limit, options.starts or 1
+    )

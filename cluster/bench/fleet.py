@@ -94,6 +94,7 @@ def measure_fleet(report: Report, rounds: Rounds) -> None:
 def _play(sizes: FleetSizes, limit_s: float, cluster: BenchCluster) -> Round:
     cluster.open_rpc()
     cluster.use_default_ttls()
+    cluster.use_patient_raft()
     cluster.start()
     fleet = Fleet(cluster, sizes, limit_s)
     uvloop.run(fleet.play())

@@ -201,9 +201,15 @@ class NomadCluster(BenchCluster):
 
     @override
     def use_default_ttls(self) -> None:
+        self._reconfigure(LONG_TTLS, "")
+
+    @override
+    def use_patient_raft(self) -> None:
+        self._reconfigure("server {", f"server {{\n  {PATIENT_RAFT}")
+
+    def _reconfigure(self, old: str, new: str) -> None:
         for path in (one.config_path for one in self.servers):
-            text = path.read_text("utf-8").replace(LONG_TTLS, PATIENT_RAFT)
-            path.write_text(text, "utf-8")
+            path.write_text(path.read_text("utf-8").replace(old, new), "utf-8")
 
     @override
     def register(self, numbers: range) -> float:

@@ -11,7 +11,7 @@ from cluster.bench.fleet import Fleet, FleetSizes, Harm, find_harm
 from cluster.bench.fleet_agents import FleetAgent
 from cluster.bench.steps import job
 from cluster.workload.fleet import node_id
-from nodestate.local.processes import ServerProcess, take_free_ports
+from nodestate.local.processes import take_free_ports
 from nodestate.model.command import SERVER, MissHeartbeats
 from nodestate.model.node_id import node_key
 from nodestate.rpc.client import RpcClient
@@ -139,28 +139,27 @@ async def test_harm_is_counted_when_the_limit_cuts_the_registering_short(two_age
     assert not two.errors
 
 
-def test_both_systems_get_their_default_ttls(monkeypatch):
-    started = []
-    monkeypatch.setattr(
-        ServerProcess, "start", lambda _, env, **__: started.append(env)
-    )
-    with cluster.laid_out_cluster(1) as ours, nomad.laid_out_nomad() as theirs:
-        assert "heartbeat_ttl" in theirs.servers[0].config_path.read_text()
-        ours.use_default_ttls()
-        theirs.use_default_ttls()
-        ours.start_processes()
+@pytest.mark.parametrize("lay_out", [cluster.laid_out_cluster, nomad.laid_out_nomad])
+def test_both_systems_get_their_default_ttls(lay_out):
+    with lay_out() as laid_out:
+        paths = [one.config_path for one in laid_out.servers]
+        assert all("heartbeat_ttl" in path.read_text() for path in paths)
 
-        assert not any(
-            "ttl" in one.config_path.read_text().split("server {")[1]
-            for one in theirs.servers
-        )
-        assert "raft_multiplier = 5" in theirs.servers[0].config_path.read_text()
-    assert started == [
-        {
-            "NODESTATE_HEARTBEAT_TTL_S_MIN": "10.0",
-            "NODESTATE_FAILOVER_HEARTBEAT_TTL_S": "300.0",
-        }
-    ]
+        laid_out.use_default_ttls()
+
+        for text in (path.read_text() for path in paths):
+            assert "heartbeat_ttl" not in text
+            assert "raft_multiplier" not in text
+            assert "data_dir" in text
+
+
+def test_nomad_can_be_given_a_patient_raft():
+    with nomad.laid_out_nomad() as theirs:
+        theirs.use_patient_raft()
+
+        text = theirs.servers[0].config_path.read_text()
+    assert text.count("raft_multiplier") == 1
+    assert "server {\n  raft_multiplier = 5" in text
 
 
 @pytest.mark.slow

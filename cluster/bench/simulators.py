@@ -1,0 +1,250 @@
+"""Simulated agents in processes of their own, and what the servers say of their nodes.
+
+Against nodestate they show life as the real agent does, if the checkout's simulator can. Against
+Nomad they speak its RPC, and send a heartbeat after three quarters of their TTL.
+"""
+
+import asyncio
+import subprocess
+import sys
+import time
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from contextlib import asynccontextmanager, closing
+from datetime import datetime
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import aiohttp
+import msgspec
+import psutil
+
+from cluster.bench.cluster import BenchCluster, cpu_s_of
+from cluster.bench.fleet import HEARTBEAT_MISSED
+from cluster.bench.load import Connections, Request, in_parallel
+from cluster.bench.nomad import NomadCluster
+from cluster.bench.steps import CLIENTS
+from nodestate.agents.identities import FleetSpec, identities
+from nodestate.config.settings import split_address
+from nodestate.local.ending import ClusterError
+from nodestate.local.processes import ServerProcess
+from nodestate.model.conditions import UNREACHABLE
+
+SIMULATE: Final = (sys.executable, "-m", "nodestate", "simulate-agents")
+SHOW_LIFE: Final = "-show-life"
+INSTANT: Final = ("-healthy-after=0s", "-start-time=0s", "-kill-time=0s")
+HOLD_SOCKETS: Final = (
+    *(sys.executable, "-P"),
+    str(Path(__file__).with_name("idle_sockets.py")),
+)
+NODES_PER_PROCESS_MAX: Final = 250
+"""With more, a turn of the event loop can outlast the agents' probes, and all of them reconnect."""
+SUSPECTED: Final = f"Condition {UNREACHABLE} is unhealthy"
+POLL_S: Final = 0.25
+RETRY_S: Final = 0.1
+WAIT_S: Final = 20
+
+
+class Simulator(NamedTuple):
+    """One process, and its nodes."""
+
+    process: ServerProcess
+    node_ids: list[str]
+
+
+class Simulators:
+    """The simulated agents of one cluster."""
+
+    def __init__(self, cluster: BenchCluster) -> None:
+        self._cluster = cluster
+        self._is_nomad = isinstance(cluster, NomadCluster)
+        # With `--against`, this names the other checkout.
+        self._environment = cluster.leader.environment
+        self._processes: list[ServerProcess] = []
+        self._started_count = 0
+        self.shows_life = not self._is_nomad and SHOW_LIFE in subprocess.check_output(
+            [*SIMULATE, "-help"],
+            cwd=cluster.leader.files.directory,
+            env=self._environment,
+            stderr=subprocess.STDOUT,
+            text=True,
+        )
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """Fail the block if a process ends by itself, and kill all of them after it."""
+
+        async def check() -> None:
+            while not (ended := [x for x in self._processes if not x.is_running]):  # noqa: ASYNC110  they are no children of the loop
+                await asyncio.sleep(POLL_S)
+            raise ClusterError(f"{ended[0].files.name} ended: {ended[0].log_tail()}")
+
+        try:
+            async with asyncio.TaskGroup() as group:
+                checking = group.create_task(check())
+                yield
+                checking.cancel()
+        finally:
+            for process in self._processes:
+                process.kill()
+
+    def end(self, simulator: Simulator) -> None:
+        self._processes.remove(simulator.process)
+        simulator.process.kill()
+
+    def cpu_s(self) -> float:
+        return sum(cpu_s_of(process.pid) for process in self._processes)
+
+    def start(self, count: int, datacenter: str, first_server: int = 0) -> Simulator:
+        """Start a process whose first node asks that server first."""
+        servers = self._cluster.servers
+        servers = [*servers[first_server:], *servers[:first_server]]
+        seed = f"simulator{self._started_count}"
+        self._started_count += 1
+        flags = [f"-nodes={count}", f"-seed={seed}", f"-name-prefix={seed}"]
+        flags += [f"-datacenter={datacenter}", *INSTANT]
+        if self._is_nomad:
+            flags.append(f"-rpc={','.join(one.peer for one in servers)}")
+        else:
+            flags.append(f"-address={','.join(one.url for one in servers)}")
+        if self.shows_life:
+            flags.append(SHOW_LIFE)
+        nodes = identities(FleetSpec(node_count=count, seed=seed))
+        process = self._run(seed, [*SIMULATE, *flags])
+        return Simulator(process, [one.node_id for one in nodes])
+
+    async def join(self, count: int, datacenter: str, limit_s: float) -> list[str]:
+        """Start a fleet, process by process; return its nodes once they are connected."""
+        node_ids = []
+        for first in range(0, count, NODES_PER_PROCESS_MAX):
+            size = min(NODES_PER_PROCESS_MAX, count - first)
+            process, started_ids = self.start(size, datacenter)
+            node_ids += started_ids
+            async with within(limit_s, f"the start of {process.files.name}"):
+                await _until_connected(process, size * (1 + self.shows_life))
+                while await self._status_of(node_ids[-1]) != "ready":  # noqa: ASYNC110  it may not exist yet
+                    await asyncio.sleep(POLL_S)
+                if not (self.shows_life or self._is_nomad):
+                    seed = process.files.name
+                    urls = ",".join(one.url for one in self._cluster.servers)
+                    command = [*HOLD_SOCKETS, seed, str(size), urls]
+                    await _until_connected(self._run(f"{seed}-sockets", command), size)
+        return node_ids
+
+    def servers_of(self, process: ServerProcess) -> list[ServerProcess]:
+        """Return the server at the other end of each of a process's connections."""
+        by_port = {
+            split_address(one.files.peer if self._is_nomad else one.files.http)[1]: one
+            for one in self._cluster.processes
+        }
+        return [
+            by_port[one.raddr.port]
+            for one in psutil.Process(process.pid).net_connections("tcp4")
+            if one.raddr
+            and one.status == psutil.CONN_ESTABLISHED
+            and one.raddr.port in by_port
+        ]
+
+    def _run(self, name: str, command: Sequence[str]) -> ServerProcess:
+        files = self._cluster.leader.files
+        files = msgspec.structs.replace(
+            files, name=name, log_path=files.directory / f"{name}.log"
+        )
+        process = ServerProcess(files, self._environment)
+        process.start(command=command)
+        self._processes.append(process)
+        return process
+
+    async def _status_of(self, node_id: str) -> str:
+        with closing(Connections(self._cluster.address())) as server:
+            try:
+                body = await server.send(Request("GET", f"/v1/node/{node_id}?stale"))
+            except OSError:
+                return ""
+        return str(msgspec.json.decode(body)["Status"])
+
+
+@asynccontextmanager
+async def within(limit_s: float, what: str) -> AsyncIterator[None]:
+    try:
+        async with asyncio.timeout(limit_s):
+            yield
+    except TimeoutError:
+        raise ClusterError(f"{what} took over {limit_s:g} s") from None
+
+
+async def _until_connected(process: ServerProcess, count: int) -> None:
+    while psutil.Process(process.pid).num_fds() <= count:  # noqa: ASYNC110  no event tells it
+        await asyncio.sleep(POLL_S)
+
+
+async def answers(
+    session: aiohttp.ClientSession, url: str, **query: str
+) -> AsyncIterator[Any]:
+    """Yield each answer of a blocking query, which outlasts the server's stop or restart.
+
+    It is `stale`, as those of DNS and templates are: one server is asked, and no other.
+    """
+    index, timeout = "0", aiohttp.ClientTimeout(total=2 * WAIT_S)
+    while True:
+        asked = query | {"stale": "true", "index": index, "wait": f"{WAIT_S}s"}
+        try:
+            async with session.get(url, params=asked, timeout=timeout) as answer:
+                answer.raise_for_status()
+                found, index = await answer.json(), answer.headers["X-Nomad-Index"]
+        except (aiohttp.ClientError, TimeoutError):
+            await asyncio.sleep(RETRY_S)
+        else:
+            yield found
+
+
+async def when_all_say(
+    session: aiohttp.ClientSession,
+    servers: Sequence[ServerProcess],
+    path: str,
+    is_so: Callable[[Any], bool],
+    **query: str,
+) -> float:
+    """Return the monotonic time at which the last of the servers first gave such an answer."""
+
+    async def wait(server: ServerProcess) -> None:
+        async for found in answers(session, server.files.url + path, **query):
+            if is_so(found):
+                return
+
+    await asyncio.gather(*map(wait, servers))
+    return time.monotonic()
+
+
+class Verdicts(NamedTuple):
+    """How many nodes were suspected, and how many were down, at least once."""
+
+    suspected: int
+    down: int
+
+
+class _NodeEvent(msgspec.Struct, rename="pascal"):
+    message: str
+    timestamp: datetime
+
+
+class _Node(msgspec.Struct, rename="pascal"):
+    events: list[_NodeEvent]
+
+
+async def find_verdicts(
+    address: str, node_ids: Collection[str], since: datetime
+) -> Verdicts:
+    """Read the nodes' events afterwards: that costs nothing meanwhile, and misses no moment."""
+    said: list[set[str]] = []
+
+    async def read(node_id: str) -> None:
+        body = await server.send(Request("GET", f"/v1/node/{node_id}?stale"))
+        events = msgspec.json.decode(body, type=_Node).events
+        said.append({one.message for one in events if one.timestamp >= since})
+
+    with closing(Connections(address)) as server:
+        await in_parallel(map(read, node_ids), CLIENTS)
+    return Verdicts(
+        suspected=sum(SUSPECTED in one for one in said),
+        down=sum(HEARTBEAT_MISSED in one for one in said),
+    )
