@@ -29,7 +29,7 @@ from nodestate.agents.servers import Servers, View
 from nodestate.agents.simulated import AdoptedMachine, TaskMachine
 from nodestate.agents.sockets import keep_socket
 from nodestate.client import Client, Query
-from nodestate.clock import Clock, IdSource
+from nodestate.clock import Clock, IdSource, Pace
 from nodestate.errors import ConfigError, NodestateError, ResponseError, is_temporary
 from nodestate.model.allocation import COMPLETE, FAILED, LOST, PENDING, RUNNING
 from nodestate.model.node import NodeStatus, Record
@@ -175,11 +175,15 @@ class AgentFleet:
                 accepted = await self._register(NodeStatus.READY)
             # Entered last, or it would wrap a registration error in an exception group.
             self._tasks = await self._opened.enter_async_context(asyncio.TaskGroup())
+            pace = Pace(self._clock, steps_max=CALLS_AT_ONCE_MAX)
+            for agent in accepted:
+                self._running[agent.node_id] = self._tasks.create_task(agent.run())
+                if self.spec.shows_life:  # each has only seconds to open its socket
+                    await pace.pause_if_due()
         except BaseException:
+            self._stop()
             await self._opened.aclose()
             raise
-        for agent in accepted:
-            self._running[agent.node_id] = self._tasks.create_task(agent.run())
         return self
 
     async def __aexit__(

@@ -1,5 +1,6 @@
 """An agent's calls to one server, and their HTTP implementation."""
 
+import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
@@ -22,6 +23,9 @@ from nodestate.wire.services import NamesFound
 
 WATCH_S: Final = 60.0
 """Duration of a blocking query; without a socket, the time it takes to notice a hung server."""
+PROBE_S_MAX: Final = 2.0
+OPENINGS_AT_ONCE_MAX: Final = 16
+"""Probes and new sockets. A whole fleet's would slow the process until all ran out of time."""
 BAD_BODY: Final = (HTTPStatus.BAD_REQUEST, HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
 
 _CONSISTENT: Final = Query(consistent=True)
@@ -65,8 +69,6 @@ class Link(Protocol):
 class HttpLink:
     """A `Link` over the HTTP API."""
 
-    address = ""
-
     def __init__(
         self, client: Client, join_secret: str | Callable[[], str] = ""
     ) -> None:
@@ -77,6 +79,7 @@ class HttpLink:
         self._nodes = client.nodes
         self._join_secret = join_secret
         self._is_new_address = False
+        self._opening = asyncio.Semaphore(OPENINGS_AT_ONCE_MAX)
 
     def stay_with(self, cluster_id: str, *, is_new_address: bool = False) -> None:
         """Take any other cluster for unreachable: an empty one would have all work stopped.
@@ -175,7 +178,8 @@ class HttpLink:
 
     async def probe(self, node: Identity) -> None:
         """Make a small read that needs contact with a majority, but waits for no election."""
-        await self._agents.conditions(node.node_id, node.secret_id, Query())
+        async with self._opening, asyncio.timeout(PROBE_S_MAX):
+            await self._agents.conditions(node.node_id, node.secret_id, Query())
 
     async def set_condition(
         self, node: Identity, name: str, message: str, source: str, *, healthy: bool
@@ -220,9 +224,13 @@ class HttpLink:
         return await self._agents.read_as_task(token, path, parameters, query)
 
     @asynccontextmanager
-    async def connect(self, node: Identity) -> AsyncIterator[AgentSocket]:
-        """Open the WebSocket in which servers call the agent."""
-        async with await self._agents.connect(node.node_id, node.secret_id) as socket:
+    async def connect(
+        self, node: Identity, wait_s: float
+    ) -> AsyncIterator[AgentSocket]:
+        """Open the WebSocket in which servers call the agent, or raise `TimeoutError`."""
+        async with self._opening, asyncio.timeout(wait_s):
+            socket = await self._agents.connect(node.node_id, node.secret_id)
+        async with socket:
             yield socket
 
     async def _send(self, node: Identity, reports: Sequence[Report]) -> None:

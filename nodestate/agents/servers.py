@@ -25,7 +25,6 @@ ADOPTIONS_AT_ONCE_MAX: Final = 4
 """Concurrent first reads of adopted nodes; a whole fleet's would starve the servers."""
 ATTEMPTS_S_MAX: Final = 60.0
 """How long one call is retried across servers."""
-PROBE_S_MAX: Final = 2.0
 STAGGER_S: Final = 0.5
 """A search probes one more server after this long, so a hung one costs no time-out."""
 SEARCH_PAUSE_S_MAX: Final = 5.0
@@ -46,8 +45,6 @@ class View(Generic[C]):
     Calls go to one server, the home. A silent server gets none until it answers a probe. Calls
     that wait there move only once another server has answered quickly: if all are slow, or the
     fault is the agent's own, new connections would make things worse.
-
-    What the owner of `clients` appends later is a learnt server, which may be removed again.
     """
 
     def __init__(
@@ -63,7 +60,7 @@ class View(Generic[C]):
         """When each server was left."""
         self.is_doubted = asyncio.Event()
         """Set it to have the home probed, and left unless it answers."""
-        self._clients, self._given = clients, list(clients)
+        self._clients, self._given = clients, list(clients)  # learnt ones come and go
         self._ranks: defaultdict[C, float] = defaultdict(ids.jitter)
         self._calls: dict[asyncio.Timeout, C] = {}
         self._probe, self._clock, self._ids = probe, clock, ids
@@ -121,7 +118,8 @@ class View(Generic[C]):
                 if self.has_home:
                     self.is_doubted.clear()
                     backoff.reset()
-                await self._pause(backoff.next_pause_s())
+                pause_s = backoff.next_pause_s() * (0.5 + self._ids.jitter())
+                await self._clock.sleep(pause_s)
 
     async def _search(self, turns: Sequence[C]) -> None:
         """Settle at the first server that answers, unless the home is good by then."""
@@ -141,7 +139,7 @@ class View(Generic[C]):
 
     async def _take_back(self) -> None:
         while True:
-            await self._pause(RETURN_EVERY_S)
+            await self._clock.sleep(RETURN_EVERY_S * (0.5 + self._ids.jitter()))
             for client in [one for one in self._clients if one in self.silent]:
                 if await self._answers(client):
                     self.silent.pop(client, None)
@@ -150,14 +148,10 @@ class View(Generic[C]):
 
     async def _answers(self, client: C) -> bool:
         try:
-            async with asyncio.timeout(PROBE_S_MAX):
-                await self._probe(client)
+            await self._probe(client)
         except (TimeoutError, NodestateError) as error:
             return not (isinstance(error, TimeoutError) or is_temporary(error))
         return True
-
-    async def _pause(self, seconds: float) -> None:
-        await self._clock.sleep(seconds * (0.5 + self._ids.jitter()))
 
 
 class Servers(Generic[C_co]):

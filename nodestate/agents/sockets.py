@@ -9,8 +9,8 @@ import structlog
 from typing_extensions import override
 
 from nodestate.agents.agent import NodeAgent
-from nodestate.agents.links import HttpLink
-from nodestate.agents.servers import PROBE_S_MAX, View
+from nodestate.agents.links import PROBE_S_MAX, HttpLink
+from nodestate.agents.servers import View
 from nodestate.clock import Clock, IdSource
 from nodestate.errors import NodestateError, is_temporary
 from nodestate.model.liveness import Ping
@@ -99,10 +99,9 @@ async def keep_socket(
     while True:
         good = view.good()
         link = good[failure_count // 2 % len(good)]  # one failure moves no node
-        limit = asyncio.timeout(PROBE_S_MAX + pause_s)  # grows, in case all are slow
         try:
-            async with limit, link.connect(agent.identity) as socket:
-                limit.reschedule(None)
+            # The limit grows with the pause, in case all servers are slow.
+            async with link.connect(agent.identity, PROBE_S_MAX + pause_s) as socket:
                 pause_s, failure_count, is_reported = RECONNECT_S_MIN, 0, False
                 if serve:
                     log.info("connected for logs, files and stats", server=link.address)
@@ -116,7 +115,7 @@ async def keep_socket(
                     connection.step.cancel()
                     agent.note_socket(is_open=False)
         except (NodestateError, TimeoutError) as error:
-            if is_temporary(error) or limit.expired():
+            if is_temporary(error) or isinstance(error, TimeoutError):
                 view.is_doubted.set()
             failure_count += 1
             pause_s = min(pause_s * 2, RECONNECT_S_MAX)

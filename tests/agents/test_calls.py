@@ -162,7 +162,7 @@ async def site(cluster, tmp_path):
                 log = task.parent / "alloc/logs/web.stderr.0"
                 await soon(lambda: log.exists() and log.read_text())
                 # A task can write before the agent has heard of its start.
-                work = agent._calls._agent.machines[task.parent.name]
+                work = agent._agent.machines[task.parent.name]
                 await soon(lambda: work.record.tasks["web"].state.state == "running")
                 yield SimpleNamespace(
                     client=client,
@@ -170,7 +170,7 @@ async def site(cluster, tmp_path):
                     id=task.parent.name,
                     path=task.parent,
                     node=directory,
-                    calls=agent._calls,
+                    calls=agent._agent.companions[0].args[2].__self__,
                     nodestate=partial(nodestate, cluster),
                 )
                 await client.jobs.stop("web", purge=True)

@@ -1,6 +1,7 @@
 """The real agent among servers that hang, and its signs of life, in virtual time."""
 
 import asyncio
+from collections import Counter
 from contextvars import Context
 from itertools import pairwise
 from types import SimpleNamespace
@@ -11,7 +12,7 @@ from nodestate.agents.fleet import AgentFleet
 from nodestate.agents.host import facts
 from nodestate.agents.host.service import HostAgent
 from nodestate.agents.identities import FleetSpec
-from nodestate.agents.links import HttpLink
+from nodestate.agents.links import OPENINGS_AT_ONCE_MAX, HttpLink
 from nodestate.agents.servers import RETURN_EVERY_S
 from nodestate.client import NOW, Reading
 from nodestate.errors import ConfigError, ResponseError, UnreachableError
@@ -574,3 +575,25 @@ def test_nodes_that_use_rpc_cannot_show_life():
     spec = FleetSpec(node_count=1, shows_life=True)
     with pytest.raises(ConfigError, match="cannot show life"):
         AgentFleet([], spec, clock=None, ids=None, rpc=[object()])
+
+
+@virtual
+async def test_a_fleet_opens_sockets_and_probes_in_turns(node):
+    """All at once, they would make the simulator so slow that each ran into its limit."""
+    servers = [Server(node.cluster, n) for n in range(2)]
+    spec, most = FleetSpec(node_count=100, shows_life=True), Counter()
+
+    async def count(kind, answer, wait_s=0, call=servers[1]._call):
+        most[kind] = max(most[kind], servers[1].waiting.count(kind))
+        return await call(kind, answer, wait_s)
+
+    servers[1]._call, servers[1].delay_s = count, 0.01
+    async with AgentFleet(servers, spec, clock=node.cluster.clock, ids=SequentialIds()):
+        await node.at(1)
+        servers[0].error = unreachable()
+        for one in servers[0].sockets:
+            one.close()
+        await node.at(3)
+
+    assert len(servers[1].sockets) == 100
+    assert max(most["connect"], most["probe"]) < OPENINGS_AT_ONCE_MAX

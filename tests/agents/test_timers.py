@@ -36,7 +36,7 @@ class Flaky:
     read_as_task = answer
 
     @asynccontextmanager
-    async def connect(self, _):
+    async def connect(self, *_):
         yield await self.answer()
 
     async def pauses_of(self, work):
