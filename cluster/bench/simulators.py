@@ -32,10 +32,14 @@ from nodestate.model.conditions import UNREACHABLE
 SIMULATE: Final = (sys.executable, "-m", "nodestate", "simulate-agents")
 SHOW_LIFE: Final = "-show-life"
 INSTANT: Final = ("-healthy-after=0s", "-start-time=0s", "-kill-time=0s")
-HOLD_SOCKETS: Final = (
-    *(sys.executable, "-P"),
-    str(Path(__file__).with_name("idle_sockets.py")),
+HERE: Final = Path(__file__).parent
+SIMULATE_FOR_NOMAD: Final = (
+    sys.executable,
+    "-P",
+    f"{HERE}/nomad_agents.py",
+    SIMULATE[-1],
 )
+HOLD_SOCKETS: Final = (sys.executable, "-P", f"{HERE}/idle_sockets.py")
 NODES_PER_PROCESS_MAX: Final = 250
 """With more, a turn of the event loop can outlast the agents' probes, and all of them reconnect."""
 SUSPECTED: Final = f"Condition {UNREACHABLE} is unhealthy"
@@ -109,7 +113,8 @@ class Simulators:
         if self.shows_life:
             flags.append(SHOW_LIFE)
         nodes = identities(FleetSpec(node_count=count, seed=seed))
-        process = self._run(seed, [*SIMULATE, *flags])
+        command = SIMULATE_FOR_NOMAD if self._is_nomad else SIMULATE
+        process = self._run(seed, [*command, *flags])
         return Simulator(process, [one.node_id for one in nodes])
 
     async def join(self, count: int, datacenter: str, limit_s: float) -> list[str]:
@@ -139,9 +144,7 @@ class Simulators:
         return [
             by_port[one.raddr.port]
             for one in psutil.Process(process.pid).net_connections("tcp4")
-            if one.raddr
-            and one.status == psutil.CONN_ESTABLISHED
-            and one.raddr.port in by_port
+            if one.status == psutil.CONN_ESTABLISHED and one.raddr.port in by_port
         ]
 
     def _run(self, name: str, command: Sequence[str]) -> ServerProcess:

@@ -1,0 +1,36 @@
+"""`nodestate simulate-agents` for Nomad's servers; it is run by its path.
+
+Nomad refuses a service instance that names no node or job. nodestate's servers take both from the
+allocation, so the simulated agents leave them out.
+"""
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+from typing_extensions import override
+
+from nodestate.__main__ import main
+from nodestate.agents import rpc
+from nodestate.agents.identities import Identity
+from nodestate.model.service import ServiceInstance
+
+
+class _NomadLink(rpc.RpcLink):
+    @override
+    async def update_services(
+        self,
+        node: Identity,
+        instances: Sequence[ServiceInstance],
+        ended_ids: Sequence[str],
+        replaced_ids: Sequence[str],
+    ) -> None:
+        whole = [
+            replace(one, node_id=node.node_id, job_id=one.service_name)
+            for one in instances
+        ]
+        await super().update_services(node, whole, ended_ids, replaced_ids)
+
+
+if __name__ == "__main__":
+    rpc.RpcLink = _NomadLink  # type: ignore[misc]  # before the command imports it
+    raise SystemExit(main())
