@@ -148,7 +148,7 @@ class NodeAgent:
         """For how long after an answer signs of life can stand in; 0 if the servers take none."""
         self._socketless_due_s = 0.0
         """When a heartbeat is due for want of a socket; infinite while there is one."""
-        self._socket_changed = asyncio.Event()
+        self._due_changed = asyncio.Event()
         self._companions: list[asyncio.Task[None]] = []
         self._work_changed = asyncio.Event()
         self._has_reports = asyncio.Event()
@@ -270,6 +270,7 @@ class NodeAgent:
         self._ttl_s = max(written.heartbeat_ttl / 1e9, TTL_S_MIN)
         self._heard_s = self._answered_s = self._clock.monotonic_s()
         self._is_removed, self._refusal = False, ""
+        self._due_changed.set()
         self.on_answer(written)
         self.on_ttl()
 
@@ -280,7 +281,7 @@ class NodeAgent:
     def note_socket(self, *, is_open: bool) -> None:
         due_s = min(self._socketless_due_s, self._clock.monotonic_s() + NEW_SOCKET_S)
         self._socketless_due_s = math.inf if is_open else due_s
-        self._socket_changed.set()
+        self._due_changed.set()
 
     async def run(self) -> None:
         """Run until cancelled."""
@@ -415,8 +416,11 @@ class NodeAgent:
 
         Counted signs of life put it off until the check-in; a lost socket brings it forward.
         """
+        began_s = self._answered_s
         while True:
             now_s = self._clock.monotonic_s()
+            if self._answered_s > began_s:  # a registration may have told a shorter TTL
+                due_s = min(due_s, self._answered_s + self._heartbeat_interval_s())
             if self._heard_s > self._answered_s:
                 check_in_s = max(due_s, self._answered_s + self._check_in_s)
                 due_s = min(self._heard_s + self._heartbeat_interval_s(), check_in_s)
@@ -424,8 +428,8 @@ class NodeAgent:
             until_s = min(due_s, self._socketless_due_s) if self._check_in_s else due_s
             if until_s <= now_s + TIMER_GRAIN_S:
                 return until_s
-            self._socket_changed.clear()
-            await self._wait_for(self._socket_changed, until_s - now_s)
+            self._due_changed.clear()
+            await self._wait_for(self._due_changed, until_s - now_s)
 
     def _heartbeat_interval_s(self) -> float:
         return self._ttl_s * BEAT_PART

@@ -432,6 +432,8 @@ class Heartbeats(LeaderService):
         ttl = self._short_ttl_s() if self._has_short_ttl(node) else long_s
         self._timers.start(key, now_s + silence_s_max(ttl, self._rules))
         self._silenced.discard(key)
+        if beat:  # after a registration, Nomad's agent keeps to its earlier TTL
+            self.suspicion.timers.stop(key)
         if beat and beat.restarts:
             self.suspicion.note_restart(key, node, now_s)
         elif node.shows_life:

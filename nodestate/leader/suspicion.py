@@ -53,7 +53,7 @@ class Suspicion(LeaderService):
     def hear(
         self, key: NodeKey, node: Node, now_s: float, within_s: float | None
     ) -> None:
-        """End a suspicion, and expect the node again in time, or else not at all."""
+        """End a suspicion, and expect the node in time, unless it has longer; or not at all."""
         self.heard_s[key] = now_s
         if self.silent_s.pop(key, None) is not None or node.is_unreachable:
             self._changed[key] = None
@@ -61,13 +61,14 @@ class Suspicion(LeaderService):
         if within_s is None:
             self.timers.stop(key)
         else:
-            self.timers.start(key, now_s + within_s)
+            self.timers.put_off([key], now_s + within_s)
 
     def hear_sign(
         self, key: NodeKey, node: Node, now_s: float, within_s: float, server_id: str
     ) -> None:
         if key not in self._restart_s or now_s > self._restart_s[key] + IN_FLIGHT_S_MAX:
             self._through[key] = server_id
+            self.timers.stop(key)
             self.hear(key, node, now_s, within_s)
 
     def note_restart(self, key: NodeKey, node: Node, now_s: float) -> None:

@@ -241,6 +241,21 @@ async def test_a_node_that_registers_again_minds_its_lack_of_a_socket_at_once(no
 
 
 @virtual
+async def test_a_registration_that_shortens_the_ttl_brings_the_heartbeat_forward(node):
+    (server,) = start(node, 1, interval_s=0)
+    await node.at(1)
+    agent = node.agent._agent
+    agent.on_answer = lambda _: setattr(agent, "_ttl_s", 200)
+    await node.at(20)
+    agent.on_answer = lambda _: None
+    server.beats.clear()
+    assert await agent.update()
+    await node.at(20 + TTL_S)
+
+    assert [x.at_s for x in server.beats] == [27.5]
+
+
+@virtual
 async def test_a_socket_that_is_replaced_at_once_costs_no_heartbeat(node):
     (server,) = start(node, 1)
     await node.at(20)

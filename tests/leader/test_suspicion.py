@@ -242,6 +242,17 @@ async def test_another_agent_is_suspected_when_its_heartbeat_is_overdue(
         assert await after(fleet, overdue_s) == {1}
 
 
+@pytest.mark.parametrize(("is_beat", "overdue_s"), [(False, 17.5), (True, 12.5)])
+async def test_only_a_heartbeat_brings_the_next_one_forward(is_beat, overdue_s):
+    """Nomad's agent registers anew for any change of its facts, and keeps its pace."""
+    async with living() as fleet:
+        await fleet.join(1, kind="nomad")
+        fleet.world.ids.jitter_value = 0.0
+        await (fleet.beat(1) if is_beat else fleet.join(1, kind="nomad"))
+
+        assert await after(fleet, overdue_s) == {1}
+
+
 async def test_with_a_very_long_grace_a_script_need_not_send_heartbeats():
     async with living(heartbeat_grace_s=3600.0) as fleet:
         await fleet.join(1, 2, kind="script")
