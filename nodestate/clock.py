@@ -73,6 +73,18 @@ class SystemClock:
         return asyncio.get_running_loop().call_later(seconds, callback)
 
 
+async def wait_or_set(
+    event: asyncio.Event, clock: Clock, after_s: float | None
+) -> None:
+    """Wait for the event, and set it if that takes `after_s`; `None` is no limit."""
+    timer = None if after_s is None else clock.call_later(max(after_s, 0.0), event.set)
+    try:
+        await event.wait()
+    finally:
+        if timer is not None:
+            timer.cancel()
+
+
 class Wakeup:
     """An `asyncio.Event` for a single waiter, for loops that wake up with every write."""
 

@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from nodestate.clock import in_slices
+from nodestate.clock import in_slices, wait_or_set
 from nodestate.errors import DamagedChunkError, HistoryError, NodestateError
 from nodestate.history.chunks import Packed, Stored
 from nodestate.history.recorder import History
@@ -73,14 +73,7 @@ async def fill_gaps(
     history.peer_ids = peer_ids
     backoff_s, left = BACKOFF_S_MIN, list[tuple[int, int]]()
     while True:
-        timer = (
-            history.clock.call_later(backoff_s, history.gap_found.set) if left else None
-        )
-        try:
-            await history.gap_found.wait()
-        finally:
-            if timer is not None:
-                timer.cancel()
+        await wait_or_set(history.gap_found, history.clock, backoff_s if left else None)
         history.gap_found.clear()
         revision = history.revision
         for peer_id in peer_ids():

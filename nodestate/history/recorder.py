@@ -14,7 +14,7 @@ from zlib import crc32
 
 from structlog.typing import FilteringBoundLogger
 
-from nodestate.clock import Clock, Pace, Wakeup, in_slices
+from nodestate.clock import Clock, Pace, Wakeup, in_slices, wait_or_set
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import (
     DamagedChunkError,
@@ -233,11 +233,9 @@ class History:
         done = asyncio.Event()
         self._saves.append(done)
         self._woken.set()
-        timer = self.clock.call_later(SAVE_S_MAX, done.set)
         try:
-            await done.wait()
+            await wait_or_set(done, self.clock, SAVE_S_MAX)
         finally:
-            timer.cancel()
             self._saves.remove(done)
 
     def _open_batch(self, last: int) -> Batch:

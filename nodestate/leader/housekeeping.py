@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from typing_extensions import override
 
 from nodestate.acl.rules import EXPIRED_PER_ENTRY_MAX, NO_JOB, expired_accessors
-from nodestate.clock import Backoff, in_slices
+from nodestate.clock import Backoff, in_slices, wait_or_set
 from nodestate.errors import JournalError, NoLeaderError, OutcomeUnknownError
 from nodestate.fsm.requests import KEY_AGE_NS, expired_keys_index, latest_key
 from nodestate.fsm.restores import StagedRestore
@@ -153,12 +153,7 @@ class GarbageCollector(LeaderService):
         demand = _ForcedCollection(question)
         self._demands.append(demand)
         self.wake()
-        clock = self._term.clock
-        timer = clock.call_later(ANSWER_S_MAX, demand.is_answered.set)
-        try:
-            await demand.is_answered.wait()
-        finally:
-            timer.cancel()
+        await wait_or_set(demand.is_answered, self._term.clock, ANSWER_S_MAX)
         return demand.answer
 
     async def _serve(self) -> None:

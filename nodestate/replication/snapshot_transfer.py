@@ -12,7 +12,7 @@ from typing import Final
 
 import structlog
 
-from nodestate.clock import Backoff, Clock, Timer
+from nodestate.clock import Backoff, Clock, Timer, wait_or_set
 from nodestate.errors import JournalError, NodestateError, SnapshotError
 from nodestate.fsm.state import State
 from nodestate.ports import Metrics, Spawner
@@ -238,11 +238,7 @@ class SnapshotSender:
         if seconds <= 0 or sending.reply is not None or sending.is_over:
             return
         sending.woken.clear()
-        timer = self._clock.call_later(seconds, sending.woken.set)
-        try:
-            await sending.woken.wait()
-        finally:
-            timer.cancel()
+        await wait_or_set(sending.woken, self._clock, seconds)
 
     def _post(self, sending: _Sending, data: bytes) -> None:
         self._sequence += 1

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 import msgspec
 import structlog
 
-from nodestate.clock import Backoff, Clock
+from nodestate.clock import Backoff, Clock, wait_or_set
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import JournalError, SnapshotError
 from nodestate.fsm.state import State
@@ -400,11 +400,7 @@ class Snapshotting:
             newest = self._store.newest()
             byte_count = 0 if newest is None else newest.byte_count
             wait_s = max(CHECK_S_MIN, byte_count / CHECK_BYTES_PER_S_MAX)
-            timer = self._clock.call_later(wait_s, self._check_due.set)
-            try:
-                await self._check_due.wait()
-            finally:
-                timer.cancel()
+            await wait_or_set(self._check_due, self._clock, wait_s)
             self._check_due.clear()
             await self._check()
             while self._store.is_newest_damaged():

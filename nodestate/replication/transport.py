@@ -12,7 +12,7 @@ from typing import Final, Protocol
 
 import structlog
 
-from nodestate.clock import Backoff, Clock, IdSource, Timer
+from nodestate.clock import Backoff, Clock, IdSource, Timer, wait_or_set
 from nodestate.config.settings import split_address
 from nodestate.errors import FrameError, PeerRefusedError
 from nodestate.ports import (
@@ -542,11 +542,7 @@ class PeerTransport:
     async def _back_off(self, peer: "_DialledPeer") -> None:
         """Wait for the back-off with jitter, or until `peer.wake` is set."""
         pause_s = peer.backoff.next_pause_s() * (0.5 + self._ids.jitter() / 2)
-        timer = self._clock.call_later(pause_s, peer.wake.set)
-        try:
-            await peer.wake.wait()
-        finally:
-            timer.cancel()
+        await wait_or_set(peer.wake, self._clock, pause_s)
 
     def _note_failure(self, peer: "_DialledPeer", reason: str) -> None:
         """Log the first of a row of failures."""

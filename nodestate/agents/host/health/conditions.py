@@ -14,7 +14,7 @@ from nodestate.agents.host.health.node_checks import UNDECIDED, NodeCheck, Verdi
 from nodestate.agents.identities import Identity
 from nodestate.agents.links import HttpLink
 from nodestate.agents.servers import Servers
-from nodestate.clock import Clock
+from nodestate.clock import Clock, wait_or_set
 from nodestate.errors import NodestateError, ResponseError, is_temporary
 from nodestate.model.node import Condition, ConditionStatus
 
@@ -149,11 +149,7 @@ class Conditions:
             if failure and failure != last_failure:
                 log.warning("conditions not reported", error=failure)
             last_failure = failure
-            timer = self._clock.call_later(COMPARE_EVERY_S, self._changed.set)
-            try:
-                await self._changed.wait()
-            finally:
-                timer.cancel()
+            await wait_or_set(self._changed, self._clock, COMPARE_EVERY_S)
 
     async def _bring_up_to_date(self, link: HttpLink) -> None:
         """Write each difference; the refusal of one is raised after the others are written."""

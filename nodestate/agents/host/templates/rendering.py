@@ -50,7 +50,7 @@ from nodestate.agents.host.tree import SECRETS, Access, Tree
 from nodestate.agents.identities import Identity
 from nodestate.agents.links import HttpLink
 from nodestate.agents.servers import Servers
-from nodestate.clock import Clock, IdSource
+from nodestate.clock import Clock, IdSource, wait_or_set
 from nodestate.errors import NodestateError, ResponseError, is_temporary
 from nodestate.jobspec.blocks import Template, templates_of
 from nodestate.jobspec.drivers import traits_of
@@ -472,15 +472,8 @@ class TaskTemplates:
     async def _until_due(self) -> None:
         times = (self._missing_due_s, *(one.due_s for one in self._files))
         due_s = min((one for one in times if one is not None), default=None)
-        if due_s is None:
-            await self._news.wait()
-            return
-        wait_s = max(due_s - self._clock.monotonic_s(), 0.0)
-        timer = self._clock.call_later(wait_s, self._news.set)
-        try:
-            await self._news.wait()
-        finally:
-            timer.cancel()
+        wait_s = None if due_s is None else due_s - self._clock.monotonic_s()
+        await wait_or_set(self._news, self._clock, wait_s)
 
     # Variables and services
 
