@@ -11,6 +11,8 @@ from collections.abc import Callable, Iterable
 from types import TracebackType
 from typing import Self
 
+from nodestate.clock import Clock
+
 WatchKey = tuple[str, ...]
 
 
@@ -70,19 +72,13 @@ class Waiter:
         if self._future is not None and not self._future.done():
             self._future.set_result(None)
 
-    async def wait(self, timeout_s: float) -> bool:
-        """Return whether a key was touched since `rearm`, within `timeout_s` seconds."""
-        if self._is_woken:
-            return True
-        loop = asyncio.get_running_loop()
-        self._future = loop.create_future()
-        timer = loop.call_later(timeout_s, self._expire)
+    async def wait(self, clock: Clock, after_s: float) -> None:
+        """Return once woken since `rearm`, which happens at the latest `after_s` from now."""
+        timer = clock.call_later(after_s, self.wake)
         try:
-            await self._future
+            await self.wait_until_woken()
         finally:
             timer.cancel()
-            self._future = None
-        return self._is_woken
 
     async def wait_until_woken(self) -> None:
         """Return once woken since `rearm`; the caller's own timer may call `wake`."""
@@ -93,10 +89,6 @@ class Waiter:
             await self._future
         finally:
             self._future = None
-
-    def _expire(self) -> None:
-        if self._future is not None and not self._future.done():
-            self._future.set_result(None)
 
 
 class Watch:

@@ -5,16 +5,19 @@ from contextlib import ExitStack
 
 import pytest
 
+from nodestate.clock import SystemClock
 from nodestate.watch import Watch, is_prefix_key, prefix_key, record_key, table_key
 from tests.fakes import settle
 
 
 async def wait_briefly(waiter):
-    return await waiter.wait(0.0)
+    waiting = asyncio.create_task(waiter.wait_until_woken())
+    await settle()
+    return not waiting.cancel()
 
 
 WAITS = {
-    "with a timeout": lambda waiter: waiter.wait(60.0),
+    "with a timeout": lambda waiter: waiter.wait(SystemClock(), 60.0),
     "without": lambda waiter: waiter.wait_until_woken(),
 }
 
@@ -25,7 +28,7 @@ async def test_a_wake_up_between_registering_and_waiting_is_kept():
     with watch.waiter(table_key("nodes")) as waiter:
         watch.wake([table_key("nodes")])
 
-        assert await waiter.wait(60.0)
+        assert await wait_briefly(waiter)
 
 
 async def test_a_waiter_of_a_record_is_not_woken_by_its_neighbour():
@@ -89,23 +92,26 @@ async def test_a_waiter_sleeps_until_it_is_woken_and_again_once_rearmed(wait):
             watch.wake_all()
 
             await settle()
-            assert sleeping.result() is not False
+            assert sleeping.done()
             waiter.wake()
             await wait(waiter)
             waiter.rearm()
 
 
+async def test_a_wait_ends_at_its_limit():
+    with Watch().waiter(table_key("nodes")) as waiter:
+        await waiter.wait(SystemClock(), 0.0)
+
+        assert await wait_briefly(waiter)
+
+
 async def test_the_timeout_of_an_earlier_wait_ends_no_later_one(caplog):
     with Watch().waiter(table_key("nodes")) as waiter:
-        asyncio.get_running_loop().call_soon(waiter.wake)
-        assert await waiter.wait(0.0)
-        waiter.rearm()
-        sleeping = asyncio.create_task(waiter.wait(60.0))
-        await settle()
-
-        assert not sleeping.done()
         waiter.wake()
-        assert await sleeping
+        await waiter.wait(SystemClock(), 0.0)
+        waiter.rearm()
+
+        assert not await wait_briefly(waiter)
     assert not caplog.records
 
 
@@ -159,7 +165,7 @@ async def test_a_cancelled_wait_leaves_the_books_in_order():
 
     async def read():
         with watch.waiter(table_key("t")) as waiter:
-            await waiter.wait(60.0)
+            await waiter.wait(SystemClock(), 60.0)
 
     task = asyncio.create_task(read())
     await asyncio.sleep(0)
@@ -177,7 +183,7 @@ async def test_the_key_of_everything_wakes_everyone():
     with ExitStack() as stack:
         waiters = [stack.enter_context(watch.waiter(key)) for key in keys]
         watch.wake([()])
-        assert [await waiter.wait(0.0) for waiter in waiters] == [True] * 3
+        assert [await wait_briefly(waiter) for waiter in waiters] == [True] * 3
 
 
 async def test_an_error_of_a_readers_check_wakes_the_reader_and_stops_no_other():
@@ -187,5 +193,5 @@ async def test_an_error_of_a_readers_check_wakes_the_reader_and_stops_no_other()
 
         watch.wake([key])
 
-        assert await failing.wait(0)
-        assert await other.wait(0)
+        assert await wait_briefly(failing)
+        assert await wait_briefly(other)

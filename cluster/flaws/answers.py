@@ -128,7 +128,7 @@ def watches_before_registering(patch: Patches) -> None:
             return
         await asyncio.sleep(0.01)
         with services.watch.waiter(key) as waiter:
-            await waiter.wait(options.wait_s)
+            await waiter.wait(services.clock, options.wait_s)
 
     patch.put(waiting, "wait_until_past", mutant)
 

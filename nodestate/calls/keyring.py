@@ -379,7 +379,7 @@ class Keyring:
                     self._logger.warning("root keys are missing", key_ids=missing)
                 reported = missing
                 if self._ciphers or self._view.state().root_keys:
-                    await waiter.wait(CHECK_S)
+                    await waiter.wait(self._clock, CHECK_S)
                 else:
                     await waiter.wait_until_woken()
 

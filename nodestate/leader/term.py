@@ -160,11 +160,7 @@ class LeaderService:
     async def rest(self, rest_s: float) -> None:
         """Wait until woken, at most `rest_s`."""
         assert self._waiter is not None
-        timer = self._term.clock.call_later(rest_s, self.wake)
-        try:
-            await self._waiter.wait_until_woken()
-        finally:
-            timer.cancel()
+        await self._waiter.wait(self._term.clock, rest_s)
 
     def wake(self) -> None:
         """Start the next pass now."""

@@ -94,7 +94,7 @@ async def test_whoever_waits_for_the_record_is_woken(server):
     with server.watch.waiter(record_key("nodes", KEY)) as waiter:
         await server.proposer.propose(eligibility(INELIGIBLE), deadline_s=DEADLINE_S)
 
-        assert await waiter.wait(DEADLINE_S)
+        await asyncio.wait_for(waiter.wait_until_woken(), DEADLINE_S)
 
 
 @on_both

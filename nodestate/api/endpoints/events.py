@@ -232,11 +232,7 @@ class Consumer:
         expires_at_ns = self._call.identity().token.expiration_time.ns
         if expires_at_ns:
             wait_s = min(wait_s, (expires_at_ns - clock.now_ns()) / 1e9)
-        timer = clock.call_later(max(wait_s, 0.0) + TIMER_GRAIN_S, waiter.wake)
-        try:
-            await waiter.wait_until_woken()
-        finally:
-            timer.cancel()
+        await waiter.wait(clock, max(wait_s, 0.0) + TIMER_GRAIN_S)
 
 
 # The route

@@ -556,11 +556,7 @@ class Monitor:
                         yield piece
                     if self._is_over or services.is_stopping:
                         return
-                    timer = self._call.services.clock.call_later(FLUSH_S, waiter.wake)
-                    try:
-                        await waiter.wait_until_woken()
-                    finally:
-                        timer.cancel()
+                    await waiter.wait(self._call.services.clock, FLUSH_S)
             finally:
                 connection.on_lost = None
 
