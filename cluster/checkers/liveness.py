@@ -36,6 +36,8 @@ NOTICE_AMID_FAULTS_S_MAX: Final = 15.0
 TOGETHER_S_MAX: Final = 1.0
 SETTLE_S: Final = 30.0
 """For how long a node that has returned gets no work of those that are still away."""
+ROUNDING_S: Final = 1.0
+"""The servers keep the time of a node's status in whole seconds."""
 
 
 @dataclass(eq=False)
@@ -68,7 +70,10 @@ class Presence:
     ttl_began_s: float = -math.inf
     ttl_s: float = 0.0
     is_silent: bool = False
-    returned_s: float = -math.inf
+    waited_until_s: float = -math.inf
+    """When the doubt ends in which it must have been when it was last silent."""
+    settled_s: float = -math.inf
+    """From when it may get the work of others, after its return from a doubt."""
 
     def on_ttl(self, began_s: float, ttl_s: float | None = None) -> None:
         """Note a TTL that the agent has heard of; without `ttl_s`, the last one again."""
@@ -86,7 +91,6 @@ class _Work:
     node: Presence
     promise: str = ""
     is_excused: bool = False
-    waited_until_s: float = math.inf
 
 
 class LivenessJudge:
@@ -171,7 +175,7 @@ class LivenessJudge:
     # What the servers say
 
     def see(self, index: int, state: State) -> None:
-        self._state = state
+        self._state, now_s = state, self._now_s()
         command = getattr(self._judge.body_at(index), "command", None)
         for id_ in state.allocations.keys() - self._instances.keys():
             one = state.allocations[id_]
@@ -184,8 +188,8 @@ class LivenessJudge:
             node.is_silent = record is None or record.is_silent
             if node.is_silent and not was_silent:
                 self._on_silent(node, is_missed=type(command) is MissHeartbeats)
-            elif was_silent and not node.is_silent:
-                node.returned_s = self._now_s()
+            elif was_silent and not node.is_silent and now_s < node.waited_until_s:
+                node.settled_s = now_s + SETTLE_S - ROUNDING_S
         suspected = [
             one.absence
             for one in self._nodes.values()
@@ -206,11 +210,12 @@ class LivenessJudge:
         if is_missed:
             self._check_down(node)
         is_doubted = is_missed and self._is_one_of_most(node)
+        until_s = self._now_s() + self._config.network_doubt_s - ROUNDING_S
+        node.waited_until_s = until_s if is_doubted else -math.inf
         for work in (one for one in self._works.values() if one.node is node):
             # A group's own block wins.
             work.is_excused |= not is_doubted or work.group.has_disconnect
             work.promise = WAITED_FOR
-            work.waited_until_s = self._now_s() + self._config.network_doubt_s
             self._judge.counts["work judged in a cut"] += self._is_protected(work)
 
     def _check_down(self, node: Presence) -> None:
@@ -242,13 +247,16 @@ class LivenessJudge:
         return own.is_one_of_most or (own in seen and _are_most(own, seen))
 
     def _follow_doubts(self) -> None:
-        """Excuse the work whose doubt is over, and stateless services with room elsewhere."""
+        """Excuse the work whose doubt is over, and stateless services with room elsewhere.
+
+        A node that was down before the cut has room as soon as it is up, as a new one has.
+        """
         now_s = self._now_s()
         has_room = any(
             one.takes_work
             and not one.is_silent
             and (one.absence is None or one.absence.ended_s < math.inf)
-            and not self._is_settling(one)
+            and now_s >= one.settled_s
             for one in self._nodes.values()
         )
         for work in self._works.values():
@@ -259,12 +267,7 @@ class LivenessJudge:
                 work.is_excused |= (
                     has_room and is_stateless and not runs_alone(work.group)
                 )
-                work.is_excused |= now_s >= work.waited_until_s - 1
-
-    def _is_settling(self, node: Presence) -> bool:
-        """Say whether a node has just returned from a silence; the servers count whole seconds."""
-        was_away = node.absence is not None and node.returned_s > node.absence.began_s
-        return was_away and self._now_s() < node.returned_s + SETTLE_S - 1
+                work.is_excused |= now_s >= work.node.waited_until_s
 
     # What the machines do
 

@@ -6,6 +6,8 @@ from contextvars import Context
 from http import HTTPStatus
 from typing import Any, NamedTuple, Self
 
+from typing_extensions import override
+
 from nodestate.model.liveness import Ping
 from nodestate.rpc import yamux
 
@@ -56,6 +58,7 @@ class AgentEnd(End):
         self._on_counted = on_counted
         self._pinged_s: float | None = None
 
+    @override
     async def receive(self) -> Message:
         message = await super().receive()
         # Nobody calls an agent here, so all frames are bare headers.
