@@ -5,49 +5,24 @@ supposing that every new allocation becomes healthy.
 """
 
 from collections.abc import Iterator
-from dataclasses import dataclass, field
-from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from nodestate.fsm.state import State
-from nodestate.model.allocation import AllocMetric
 from nodestate.model.deployment import (
     GroupRollout,
     RolloutAction,
     RolloutStep,
     update_of,
 )
-from nodestate.model.evaluation import Evaluation, Stop, Trigger
+from nodestate.model.evaluation import Evaluation, Trigger
 from nodestate.model.job import Job, TaskGroup, UpdateStrategy
-from nodestate.model.node import NodeKey
 from nodestate.model.text import format_duration
 from nodestate.model.versions import DEPLOYMENTS_VERSION
-from nodestate.planning.plan import SchedulingAttempt, compute_plan
+from nodestate.planning.plan import ComputedPlan, SchedulingAttempt, compute_plan
 from nodestate.planning.reconcile import Changes
 from nodestate.planning.roster import Roster
-from nodestate.planning.steps import Steps, mapped
-
-
-class Placed(NamedTuple):
-    """An allocation that would be placed; `previous_id` is the one it replaces, or `""`."""
-
-    name: str
-    task_group: str
-    node_key: NodeKey
-    previous_id: str
-
-
-@dataclass(kw_only=True, slots=True)
-class DryRun:
-    """What registering a job would do."""
-
-    changes: dict[str, Changes] = field(default_factory=dict)
-    failed: dict[str, AllocMetric] = field(default_factory=dict)
-    queued: dict[str, int] = field(default_factory=dict)
-    placed: tuple[Placed, ...] = ()
-    stops: tuple[Stop, ...] = ()
-    updated_ids: tuple[str, ...] = ()
+from nodestate.planning.steps import Steps
 
 
 def dry_run(
@@ -56,7 +31,7 @@ def dry_run(
     snapshot_index: int,
     now_ns: int,
     roster: Roster | None = None,
-) -> Steps[DryRun]:
+) -> Steps[ComputedPlan]:
     """Return what registering the job would do now; nothing is changed.
 
     The job's version and indexes have to differ from the stored one's if its text does.
@@ -71,31 +46,16 @@ def dry_run(
         triggered_by=Trigger.JOB_REGISTER,
         annotate_plan=True,
     )
-    computed = yield from compute_plan(
-        SchedulingAttempt(
-            state, snapshot_index, evaluation, job, now_ns, is_whole=True, roster=roster
-        )
+    attempt = SchedulingAttempt(
+        state, snapshot_index, evaluation, job, now_ns, is_whole=True, roster=roster
     )
-    placed = yield from mapped(
-        lambda one: Placed(
-            one.name, one.task_group, one.node_key, one.previous_allocation
-        ),
-        computed.plan.placements,
-    )
-    return DryRun(
-        changes=computed.changes,
-        failed=computed.failed,
-        queued=computed.queued,
-        placed=tuple(placed),
-        stops=computed.plan.stops,
-        updated_ids=tuple(one.id for one in computed.plan.updates),
-    )
+    return (yield from compute_plan(attempt))
 
 
 def forecast(
     state: State,
     job: Job,
-    first: DryRun,
+    first: ComputedPlan,
     snapshot_index: int,
     now_ns: int,
     roster: Roster,

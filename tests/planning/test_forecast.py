@@ -432,8 +432,8 @@ def test_a_dry_run_counts_each_allocation_by_what_becomes_of_it(
     assert found.changes == {"web": expected}
     new_count = expected.placed + expected.updated + expected.canaries
     new_count += expected.migrated if stored.type is JobType.SERVICE else 0
-    assert (found.queued, len(found.placed)) == ({"web": new_count}, new_count)
-    assert len(found.updated_ids) == expected.updated_in_place
+    assert (found.queued, len(found.plan.placements)) == ({"web": new_count}, new_count)
+    assert len(found.plan.updates) == expected.updated_in_place
 
 
 def test_a_finished_run_is_marked_as_stopped_when_the_next_version_runs():
@@ -443,5 +443,9 @@ def test_a_finished_run_is_marked_as_stopped_when_the_next_version_runs():
 
     found = finish(dry_run(*tried(cluster, sysbatch("new"))))
 
-    assert found.placed == (("job.web[0]", "web", ended.node_key, ended.id),)
-    assert [(one.id, one.description) for one in found.stops] == [(ended.id, UPDATING)]
+    (new,) = found.plan.placements
+    assert (new.name, new.task_group) == ("job.web[0]", "web")
+    assert (new.node_key, new.previous_allocation) == (ended.node_key, ended.id)
+    assert [(one.id, one.description) for one in found.plan.stops] == [
+        (ended.id, UPDATING)
+    ]

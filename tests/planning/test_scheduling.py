@@ -559,10 +559,10 @@ def test_a_dry_run_says_what_would_be_and_changes_nothing():
 
     changes = found.changes["web"]
     assert (changes.updated, changes.placed) == (3, 6)
-    assert len(found.placed) == 5
-    assert sum(bool(one.previous_id) for one in found.placed) == 3
+    assert len(found.plan.placements) == 5
+    assert sum(bool(one.previous_allocation) for one in found.plan.placements) == 3
     assert found.failed["web"].coalesced_failures == 3
-    assert len(found.stops) == 3
+    assert len(found.plan.stops) == 3
     assert cluster.state.allocations == before.allocations
     assert cluster.state.jobs == before.jobs
 
@@ -572,7 +572,7 @@ def test_a_dry_run_of_a_new_job():
 
     found = finish(dry_run(cluster.state, job(group(count=2)), 1, cluster.now_ns))
 
-    assert [one.name for one in found.placed] == ["job.web[0]", "job.web[1]"]
+    assert [one.name for one in found.plan.placements] == ["job.web[0]", "job.web[1]"]
     assert cluster.state.job(JOB) is None
 
 
@@ -587,7 +587,7 @@ def test_a_dry_run_replaces_what_failed_no_sooner_than_a_registration():
     found = finish(dry_run(cluster.state, wanted, cluster.index, cluster.now_ns))
     cluster.register(wanted).settle()
 
-    assert found.placed == ()
+    assert found.plan.placements == ()
     assert cluster.live() == []
 
 

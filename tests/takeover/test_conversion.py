@@ -72,8 +72,8 @@ def test_state_keeps_the_invariants_and_needs_no_change(folder):
     check(state)
     now_ns = max(one.modify_time for one in state.evaluations.values())
     for job in (one for one in state.jobs.values() if not one.is_parent):
-        plan = finish(dry_run(state, job, imported.index, now_ns))
-        assert (plan.stops, plan.placed, plan.updated_ids) == ((), (), ()), job.id
+        plan = finish(dry_run(state, job, imported.index, now_ns)).plan
+        assert (plan.stops, plan.placements, plan.updates) == ((), (), ()), job.id
 
 
 def test_log_begins_far_above_every_index_of_nomads(edited):
@@ -281,8 +281,8 @@ def test_group_that_nomad_left_out_of_a_deployment_is_still_scheduled(edited, st
 
     state = imported.state
     check(state)
-    plan = finish(dry_run(state, state.jobs[WEB], imported.index, 0))
-    assert (plan.stops, plan.placed) == ((), ())
+    plan = finish(dry_run(state, state.jobs[WEB], imported.index, 0)).plan
+    assert (plan.stops, plan.placements) == ((), ())
     assert state.deployments[deployment["ID"]].task_groups["g"].auto_revert
 
 
