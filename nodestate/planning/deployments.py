@@ -80,20 +80,11 @@ class DeploymentWaits(StrEnum):
 
 
 class GroupProgress(NamedTuple):
-    """How far a group is; `allocation_ids` are those that it waits for, in no fixed order.
-
-    `available_count` of `needed_count` serve: canaries until they are promoted, then all
-    instances. `outdated_count` run an earlier version. At `deadline_ns` the deployment fails
-    unless another allocation has become healthy.
-    """
+    """What a group waits for; `allocation_ids` are in no fixed order."""
 
     task_group: str
     waits: DeploymentWaits
     allocation_ids: tuple[str, ...]
-    available_count: int
-    needed_count: int
-    outdated_count: int
-    deadline_ns: int | None
 
 
 def view_deployment(state: State, deployment: Deployment) -> tuple[GroupProgress, ...]:
@@ -105,10 +96,8 @@ def view_deployment(state: State, deployment: Deployment) -> tuple[GroupProgress
     if not deployment.is_active:
         return ()
     job = state.jobs[deployment.job_key]
-    census = Census(state, deployment)
-    counts, deadlines = census.available, census.deadlines()
+    counts = Census(state, deployment).available
     without_room = groups_without_room(state, job.key)
-    headcount = state.headcount(job.key)
     found: list[GroupProgress] = []
     for group in job.task_groups:
         name = group.name
@@ -136,23 +125,7 @@ def view_deployment(state: State, deployment: Deployment) -> tuple[GroupProgress
                 waits = DeploymentWaits.RESCHEDULE
             elif not awaited and name in without_room:
                 waits = DeploymentWaits.ROOM
-        found.append(
-            GroupProgress(
-                task_group=name,
-                waits=waits,
-                allocation_ids=tuple(awaited),
-                available_count=counts[name],
-                needed_count=0 if progress is None else progress.needed_count,
-                outdated_count=sum(
-                    count
-                    for one, count in headcount
-                    if one.task_group == name
-                    and not (one.is_terminal or one.next_allocation)
-                    and one.version_key != deployment.version_key
-                ),
-                deadline_ns=deadlines.get(name),
-            )
-        )
+        found.append(GroupProgress(name, waits, tuple(awaited)))
     return tuple(found)
 
 

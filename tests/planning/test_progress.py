@@ -3,13 +3,10 @@
 import pytest
 from msgspec.structs import replace
 
+from nodestate.fsm.deployments import Census
 from nodestate.model.command import FailDeployment, PauseDeployment
 from nodestate.model.job import DEFAULT_UPDATE, Constraint, JobType
-from nodestate.planning.deployments import (
-    GroupProgress,
-    plan_deployments,
-    view_deployment,
-)
+from nodestate.planning.deployments import plan_deployments, view_deployment
 from tests.planning.clusters import roomy
 from tests.planning.flaky import HOUR_NS, Flaky
 from tests.planning.rolling import home, running, service, updating, with_group
@@ -21,13 +18,18 @@ NOWHERE = (Constraint(l_target="${node.class}", operand="=", r_target="none"),)
 
 
 def view(cluster):
-    found = view_deployment(cluster.state, cluster.deployment)
-    return [one._replace(allocation_ids=sorted(one.allocation_ids)) for one in found]
+    """Return what each group waits for, with the counts and the deadline behind that."""
+    state, deployment = cluster.state, cluster.deployment
+    census, found = Census(state, deployment), []
+    for name, waits, ids in view_deployment(state, deployment):
+        paced = deployment.task_groups.get(name)
+        counts = census.available[name], paced.needed_count if paced else 0
+        found.append((name, waits, sorted(ids), *counts, census.deadlines().get(name)))
+    return found
 
 
-def progress(waits, awaited, available, needed, outdated, due_ns=DUE_NS, name="web"):
-    ids = sorted(one.id for one in awaited)
-    return GroupProgress(name, waits, ids, available, needed, outdated, due_ns)
+def progress(waits, awaited, available, needed, due_ns=DUE_NS, name="web"):
+    return name, waits, sorted(one.id for one in awaited), available, needed, due_ns
 
 
 @pytest.mark.parametrize(
@@ -36,16 +38,16 @@ def progress(waits, awaited, available, needed, outdated, due_ns=DUE_NS, name="w
 def test_a_group_waits_for_the_gravest_of_its_troubles(check, waits):
     cluster = updating(5, max_parallel=4, health_check=check)
     well, sick, failing, new = cluster.unjudged()
-    assert view(cluster) == [progress(waits, [well, sick, failing, new], 0, 5, 1)]
+    assert view(cluster) == [progress(waits, [well, sick, failing, new], 0, 5)]
 
     cluster.judge(well).judge(sick, is_healthy=False)
-    assert view(cluster) == [progress("unhealthy", [sick], 1, 5, 1)]
+    assert view(cluster) == [progress("unhealthy", [sick], 1, 5)]
 
     cluster.fail(failing)
-    assert view(cluster) == [progress("reschedule", [failing], 1, 5, 1)]
+    assert view(cluster) == [progress("reschedule", [failing], 1, 5)]
 
     cluster.ask(PauseDeployment, is_paused=True)
-    assert view(cluster) == [progress("resume", [], 1, 5, 1, None)]
+    assert view(cluster) == [progress("resume", [], 1, 5, None)]
 
     cluster.ask(FailDeployment)
     assert view(cluster) == []
@@ -54,7 +56,7 @@ def test_a_group_waits_for_the_gravest_of_its_troubles(check, waits):
 def test_a_group_whose_step_is_healthy_waits_for_the_scheduler():
     cluster = updating().obey()
 
-    assert view(cluster) == [progress("scheduler", [], 1, 4, 3)]
+    assert view(cluster) == [progress("scheduler", [], 1, 4)]
 
 
 def test_canaries_alone_are_counted_until_their_promotion():
@@ -62,9 +64,9 @@ def test_canaries_alone_are_counted_until_their_promotion():
     first, second = cluster.canaries()
 
     cluster.judge(first).judge(cluster.instances()[0], is_healthy=False)
-    assert view(cluster) == [progress("health", [second], 1, 2, 4)]
+    assert view(cluster) == [progress("health", [second], 1, 2)]
     cluster.judge(second)
-    assert view(cluster) == [progress("promotion", [], 2, 2, 4, None)]
+    assert view(cluster) == [progress("promotion", [], 2, 2, None)]
 
 
 def test_each_group_is_told_apart_and_an_unpaced_one_only_without_room():
@@ -81,10 +83,10 @@ def test_each_group_is_told_apart_and_an_unpaced_one_only_without_room():
     slow = [one for one in cluster.live() if one.task_group == "slow"]
 
     assert view(cluster) == [
-        progress("room", [], 0, 0, 0, None, "stuck"),
-        progress("", [], 1, 1, 0, None, "done"),
-        progress("health", slow, 0, 2, 0, name="slow"),
-        progress("room", [], 0, 3, 0, None, "full"),
+        progress("room", [], 0, 0, None, "stuck"),
+        progress("", [], 1, 1, None, "done"),
+        progress("health", slow, 0, 2, name="slow"),
+        progress("room", [], 0, 3, None, "full"),
     ]
 
 
@@ -99,7 +101,7 @@ def test_an_old_allocation_on_a_disconnected_node_is_waited_for():
 
     cluster.miss(home(away))
 
-    assert view(cluster) == [progress("health", [away], 1, 2, 1)]
+    assert view(cluster) == [progress("health", [away], 1, 2)]
 
 
 def test_only_the_newest_complete_allocation_of_a_name_waits_for_its_delay():
@@ -108,10 +110,10 @@ def test_only_the_newest_complete_allocation_of_a_name_waits_for_its_delay():
     for _ in range(2):
         ended = cluster.instances()[1]
         cluster.report(ended, client_status="complete")
-        assert view(cluster) == [progress("scheduler", [], 1, 2, 0)]
+        assert view(cluster) == [progress("scheduler", [], 1, 2)]
         cluster.lead()
 
-    assert view(cluster) == [progress("reschedule", [ended], 1, 2, 0)]
+    assert view(cluster) == [progress("reschedule", [ended], 1, 2)]
 
 
 def system(command):
@@ -124,10 +126,10 @@ def system(command):
 def test_a_system_job_reschedules_nothing_and_waits_for_a_full_node_last():
     cluster = running(system("old"), 2).add(roomy(9, cpu=1))
     first, second = cluster.register(system("new")).lead().unjudged()
-    assert view(cluster) == [progress("health", [first, second], 0, 2, 0)]
+    assert view(cluster) == [progress("health", [first, second], 0, 2)]
 
     cluster.fail(first)
-    assert view(cluster) == [progress("unhealthy", [first], 0, 2, 0)]
+    assert view(cluster) == [progress("unhealthy", [first], 0, 2)]
 
 
 def test_the_watcher_wakes_for_the_first_deadline_of_all_deployments():
