@@ -43,7 +43,6 @@ class _Outstanding:
     evaluation: Evaluation
     token: str
     due_s: float | None
-    requeued: Evaluation | None = None
 
 
 Rank = tuple[int, int, str]
@@ -87,10 +86,6 @@ class EvaluationBroker:
     def __contains__(self, eval_id: str) -> bool:
         return eval_id in self._evaluations
 
-    def ready_count(self) -> int:
-        """Return how many could be dequeued now."""
-        return len(self._ready_ids)
-
     def is_ready(self, eval_id: str) -> bool:
         """Say whether only other ready evaluations stand between this one and a worker."""
         return eval_id in self._ready_ids
@@ -102,15 +97,9 @@ class EvaluationBroker:
 
     # Enqueueing
 
-    def enqueue(self, evaluation: Evaluation, *, token: str = "") -> None:
-        """Add an evaluation, unless it is known already.
-
-        With the `token` of its outstanding delivery, it is enqueued again after the `ack`.
-        """
-        known = self._outstanding.get(evaluation.id)
+    def enqueue(self, evaluation: Evaluation) -> None:
+        """Add an evaluation, unless it is known already."""
         if evaluation.id in self._evaluations:
-            if token and known is not None and known.token == token:
-                known.requeued = evaluation
             return
         if evaluation.wait > 0:
             self._park(evaluation, evaluation.wait / NANOSECONDS)
@@ -179,10 +168,7 @@ class EvaluationBroker:
 
         Raises `DeliveryError` if it is not outstanding under this token.
         """
-        outstanding = self._end_delivery(eval_id, token)
-        self._forget(outstanding.evaluation)
-        if outstanding.requeued is not None:
-            self.enqueue(outstanding.requeued)
+        self._forget(self._end_delivery(eval_id, token).evaluation)
 
     def _forget(self, evaluation: Evaluation) -> None:
         del self._evaluations[evaluation.id]
