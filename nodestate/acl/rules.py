@@ -24,7 +24,7 @@ from nodestate.model.acl import (
 )
 from nodestate.model.decoding import list_at
 from nodestate.model.node import Record
-from nodestate.model.text import NO_TIME, Timestamp, excerpt, format_duration
+from nodestate.model.text import NO_TIME, Timestamp, excerpt, format_duration, listed
 from nodestate.secret import Secret
 
 # Validation, before a write is proposed
@@ -152,16 +152,9 @@ def invalid_name(name: str) -> str:
     return f"invalid name '{shown}'"
 
 
-def multi_error(problems: Sequence[str]) -> str:
-    """Return problems as Nomad lists them."""
-    noun = "error" if len(problems) == 1 else "errors"
-    lines = "".join(f"\t* {problem}\n" for problem in problems)
-    return f"{len(problems)} {noun} occurred:\n{lines}\n"
-
-
 def _raise(noun: str, problems: Sequence[str]) -> None:
     if problems:
-        raise RequestError(f"{noun} 0 invalid: {multi_error(problems)}")
+        raise RequestError(f"{noun} 0 invalid: {listed(problems)}")
 
 
 def _description_problems(description: str) -> list[str]:
