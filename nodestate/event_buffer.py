@@ -186,10 +186,6 @@ class EventBuffer:
     def __len__(self) -> int:
         return len(self._entries)
 
-    @property
-    def event_count(self) -> int:
-        return self._event_count
-
     def add(
         self,
         index: int,

@@ -3,7 +3,6 @@
 from collections.abc import (
     AsyncGenerator,
     AsyncIterator,
-    Awaitable,
     Callable,
     Coroutine,
     Sequence,
@@ -259,13 +258,6 @@ class Proposer(Protocol):
         reach its successor.
         """
 
-    async def barrier(self, *, deadline_s: float) -> int:
-        """Commit an entry that changes nothing, and return its index once applied here.
-
-        A read that follows sees every write acknowledged before the call. Errors as for
-        `propose`.
-        """
-
 
 class Recovery(Enum):
     """Whether a server that has started may answer stale reads, or else why not."""
@@ -319,9 +311,6 @@ class LeaderCalls(Protocol):
         Raises `NoLeaderError` if there is none or it did not take the question, and
         `OutcomeUnknownError` if the answer was lost.
         """
-
-    def answer_with(self, answer: Callable[[bytes], Awaitable[bytes]]) -> None:
-        """Use `answer` for questions that reach this server while it leads."""
 
     async def ask_metrics(self, peer_id: str, *, deadline_s: float) -> bytes:
         """Return the JSON of a peer's metrics, leader or not; raises as `ask_leader`."""

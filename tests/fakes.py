@@ -309,13 +309,6 @@ class FakeProposer:
             raise NoLeaderError("this server no longer leads")
         return await self.propose(command, deadline_s=deadline_s)
 
-    async def barrier(self, *, deadline_s):
-        if self.errors:
-            raise self.errors.pop(0)
-        if self.leadership.leader_id is None:
-            raise NoLeaderError("No cluster leader")
-        return self.replica.applied_index()
-
 
 class FakeLeaderCalls:
     """Questions to a leader that is this very process."""

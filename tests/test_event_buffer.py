@@ -66,7 +66,7 @@ def test_the_oldest_are_let_go_of_and_that_is_known():
     history.add(8, (PURGED, PURGED), 100)
 
     assert indexes_from(history, 0) == [6, 8]
-    assert (history.missing_index, history.event_count) == (5, 3)
+    assert (history.missing_index, history._event_count) == (5, 3)
 
 
 def test_it_is_bounded_in_bytes_too():
@@ -194,7 +194,7 @@ def test_what_cannot_be_read_is_forgotten_and_what_follows_is_not():
 
     assert indexes_from(history, 0) == [8]
     assert history.missing_index == history.skipped_index == 5
-    assert history.event_count == 1
+    assert history._event_count == 1
 
 
 def test_an_entry_comes_back_from_the_disk_as_it_was_but_without_secrets():

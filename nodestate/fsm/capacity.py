@@ -334,14 +334,6 @@ class Room:
         if node.reserved_resources is None and node.reserved and node.reserved.networks:
             self.add(Claim(networks=tuple(node.reserved.networks)))
 
-    @property
-    def free_cpu(self) -> int:
-        return self.totals.cpu - self._usage.cpu
-
-    @property
-    def free_memory_mb(self) -> int:
-        return self.totals.memory_mb - self._usage.memory_mb
-
     def free_mbits(self, device: str) -> int:
         total = sum(one.mbits for one in self.totals.networks if one.device == device)
         return total - dict(self._usage.mbits).get(device, 0)

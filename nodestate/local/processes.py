@@ -63,12 +63,6 @@ class ServerFiles(msgspec.Struct, frozen=True):
         config = os.path.relpath(self.config_path, self.directory)
         return [sys.executable, "-m", "nodestate", "agent", "--config", config]
 
-    def shown(self, path: Path) -> str:
-        """Return a path relative to `directory`, where possible."""
-        if path.is_relative_to(self.directory):
-            return str(path.relative_to(self.directory))
-        return str(path)
-
 
 def read_server_files(config_path: Path, *, directory: Path) -> ServerFiles:
     """Read what a configuration file says; its paths are relative to `directory`."""

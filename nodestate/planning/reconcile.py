@@ -102,11 +102,6 @@ class ReconcilerInput(NamedTuple):
     def steady_in(self, group: TaskGroup) -> Steady:
         return self.steady.get(group.name) or Steady()
 
-    @property
-    def is_stopped(self) -> bool:
-        """Say whether the job is stopped or purged."""
-        return self.job is None or self.job.stop
-
     def is_gone(self, one: Allocation) -> bool:
         """Say whether its node is down, disconnected or purged, and no doubt covers it."""
         node = self.view.node(one.node_key)

@@ -246,7 +246,6 @@ class Replica:
         self._config = config
         self._history = history
         self._disk = disk
-        self._network = network
         self._clock = clock
         self._ids = ids
         self._spawner = spawner

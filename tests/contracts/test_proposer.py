@@ -123,18 +123,6 @@ async def test_the_leader_of_the_term_proposes(server):
 
 
 @on_both
-async def test_a_barrier_is_past_every_write_before_it(server):
-    outcome = await server.proposer.propose(
-        eligibility(INELIGIBLE), deadline_s=DEADLINE_S
-    )
-
-    index = await server.proposer.barrier(deadline_s=DEADLINE_S)
-
-    assert isinstance(outcome, Accepted)
-    assert outcome.index <= index <= server.view.applied_index()
-
-
-@on_both
 async def test_what_is_applied_need_not_be_waited_for(server):
     index = server.view.applied_index()
 

@@ -83,7 +83,8 @@ def test_room_of_a_node(allocations, shortfall):
 def test_what_is_left_is_what_was_there_without_what_is_kept_and_taken():
     room = room_left(SMALL, [allocation_with(300, 24, 1000)])
 
-    assert (room.free_cpu, room.free_memory_mb) == (700, 1000)
+    assert room.shortfall_of(701, 1000, 4000)
+    assert room.shortfall_of(700, 1001, 4000)
     assert room.shortfall_of(700, 1000, 4000) is None
     assert room.shortfall_of(701, 1000, 4000) == "cpu"
     assert room.shortfall_of(700, 1001, 4000) == "memory"

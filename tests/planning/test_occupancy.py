@@ -10,6 +10,11 @@ from tests.planning.fleets import allocation, key, node, occupancy_with, state_o
 RACK = "${meta.rack}"
 
 
+def cpu_left(occupancy):
+    room = occupancy.room(key(1))
+    return room.totals.cpu - room._usage.cpu
+
+
 def occupancy_of(*placed):
     nodes = [node(1, meta={"rack": "a"}), node(2, meta={"rack": "b"}), node(3)]
     return occupancy_with(state_of(nodes, placed), (RACK, None), (RACK, "g"))
@@ -31,7 +36,7 @@ ONE = allocation("a1", takes=(1000, 100, 10))
 def test_what_takes_room_and_what_is_to_stay(fields, free_cpu, count):
     occupancy = occupancy_of(allocation("a1", takes=(1000, 100, 10), **fields))
 
-    assert occupancy.room(key(1)).free_cpu == free_cpu
+    assert cpu_left(occupancy) == free_cpu
     assert occupancy.count_on(key(1)) == count
     assert occupancy.count_on(key(1), "g") == count
     assert occupancy.count_on(key(1), "other") == 0
@@ -47,7 +52,7 @@ def test_a_planned_stop_frees_room_once_and_can_be_undone(then, left):
     occupancy.stop(ONE)
     then(occupancy, ONE)
 
-    assert (occupancy.room(key(1)).free_cpu, occupancy.count_on(key(1))) == left
+    assert (cpu_left(occupancy), occupancy.count_on(key(1))) == left
 
 
 def test_stopping_what_is_over_frees_nothing():
@@ -56,7 +61,7 @@ def test_stopping_what_is_over_frees_nothing():
 
     occupancy.stop(over)
 
-    assert occupancy.room(key(1)).free_cpu == 4000
+    assert cpu_left(occupancy) == 4000
     assert occupancy.count_on(key(1)) == 0
 
 
