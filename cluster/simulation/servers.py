@@ -17,6 +17,7 @@ from cluster.checkers.keys import KeyJudge
 from cluster.checkers.leaders import AnswerJudge
 from cluster.checkers.raft import STATE_MACHINE_SAFETY, Judge, Seen
 from cluster.inside.applying import ApplyDelay
+from cluster.simulation.quiet import QuietLogger, UnreadMetrics
 from cluster.stage import names_of
 from nodestate.api.call import Services
 from nodestate.config.settings import ServerConfig, ServerEntry
@@ -45,11 +46,9 @@ from nodestate.testing.simulated.loop import Process, VirtualTimeLoop
 from nodestate.testing.simulated.network import SimulatedNetwork
 from nodestate.testing.simulated.ports import (
     Delay,
-    QuietLogger,
     SeededIds,
     SimulatedClock,
     SimulatedSpawner,
-    UnreadMetrics,
 )
 from nodestate.watch import Watch
 

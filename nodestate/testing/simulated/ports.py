@@ -1,13 +1,11 @@
-"""A simulated server's clock, ids, task spawner, disk delay, logger and metrics."""
+"""A simulated server's clock, ids, task spawner and disk delay."""
 
 import asyncio
 import random  # noqa: TID251  seeded
-import sys
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
 from nodestate.clock import Timer
-from nodestate.leader.guard import SERVICE_FAILED
 from nodestate.testing.simulated.loop import START_NS, Process
 
 SYNC_S_MAX: Final = 0.003
@@ -107,47 +105,3 @@ class Delay:
         until_s = asyncio.get_running_loop().time() + delay_s
         self.busy_until_s = max(self.busy_until_s, until_s)
         await asyncio.sleep(delay_s)
-
-
-class QuietLogger:
-    """A logger that writes nothing, but makes a failure of a leader service fatal."""
-
-    def info(self, event: str, **_: object) -> None:
-        """Do nothing."""
-
-    def bind(self, **_: object) -> "QuietLogger":
-        return self
-
-    debug = warning = error = critical = info
-
-    def exception(self, event: str, **_: object) -> None:
-        """Stop the server when a leader service logs an exception."""
-        error = sys.exception()
-        if event == SERVICE_FAILED and error is not None:
-            raise error
-
-
-class _NoMeasure:
-    def add(self, amount: float = 1.0, label: str = "") -> None:
-        pass
-
-    def observe(self, seconds: float, label: str = "") -> None:
-        pass
-
-
-_NO_MEASURE: Final = _NoMeasure()
-
-
-class UnreadMetrics:
-    """Metrics that discard every measurement."""
-
-    def counter(self, name: str, description: str, label: str = "") -> _NoMeasure:
-        del name, description, label
-        return _NO_MEASURE
-
-    def timing(self, name: str, description: str, label: str = "") -> _NoMeasure:
-        del name, description, label
-        return _NO_MEASURE
-
-    def gauge(self, name: str, description: str, read: Callable[[], float]) -> None:
-        """Do nothing."""

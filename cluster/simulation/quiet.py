@@ -1,0 +1,51 @@
+"""A logger and metrics that cost a simulated server nothing."""
+
+import sys
+from collections.abc import Callable
+from typing import Final
+
+from nodestate.leader.guard import SERVICE_FAILED
+
+
+class QuietLogger:
+    """A logger that writes nothing, but makes a failure of a leader service fatal."""
+
+    def info(self, event: str, **_: object) -> None:
+        """Do nothing."""
+
+    def bind(self, **_: object) -> "QuietLogger":
+        return self
+
+    debug = warning = error = critical = info
+
+    def exception(self, event: str, **_: object) -> None:
+        """Stop the server when a leader service logs an exception."""
+        error = sys.exception()
+        if event == SERVICE_FAILED and error is not None:
+            raise error
+
+
+class _NoMeasure:
+    def add(self, amount: float = 1.0, label: str = "") -> None:
+        pass
+
+    def observe(self, seconds: float, label: str = "") -> None:
+        pass
+
+
+_NO_MEASURE: Final = _NoMeasure()
+
+
+class UnreadMetrics:
+    """Metrics that discard every measurement."""
+
+    def counter(self, name: str, description: str, label: str = "") -> _NoMeasure:
+        del name, description, label
+        return _NO_MEASURE
+
+    def timing(self, name: str, description: str, label: str = "") -> _NoMeasure:
+        del name, description, label
+        return _NO_MEASURE
+
+    def gauge(self, name: str, description: str, read: Callable[[], float]) -> None:
+        """Do nothing."""
