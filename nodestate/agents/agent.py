@@ -20,7 +20,7 @@ from nodestate.agents.identities import Identity
 from nodestate.agents.links import BAD_BODY, Link
 from nodestate.agents.servers import Servers
 from nodestate.agents.work import StartWork, Work
-from nodestate.clock import TIMER_GRAIN_S, Clock, IdSource
+from nodestate.clock import TIMER_GRAIN_S, Clock, IdSource, wait_or_set
 from nodestate.errors import NodestateError, ResponseError, is_temporary
 from nodestate.model.allocation import LOST
 from nodestate.model.liveness import WITHOUT_SOCKET_S
@@ -336,14 +336,7 @@ class NodeAgent:
             await self._work_changed.wait()
             return
         wait_s = min((due_ns - self._clock.now_ns()) / 1e9, SLEEP_S_MAX)
-        await self._wait_for(self._work_changed, wait_s)
-
-    async def _wait_for(self, event: asyncio.Event, wait_s: float) -> None:
-        timer = self._clock.call_later(max(wait_s, 0.0), event.set)
-        try:
-            await event.wait()
-        finally:
-            timer.cancel()
+        await wait_or_set(self._work_changed, self._clock, wait_s)
 
     # Communication with the servers
 
@@ -429,7 +422,7 @@ class NodeAgent:
             if until_s <= now_s + TIMER_GRAIN_S:
                 return until_s
             self._due_changed.clear()
-            await self._wait_for(self._due_changed, until_s - now_s)
+            await wait_or_set(self._due_changed, self._clock, until_s - now_s)
 
     def _heartbeat_interval_s(self) -> float:
         return self._ttl_s * BEAT_PART
@@ -608,9 +601,7 @@ class NodeAgent:
             has_news.clear()
             if not await self._succeeds(send()):
                 pause_s = RETRY_S * (0.5 + self._ids.jitter())
-                retry = self._clock.call_later(pause_s, has_news.set)
-                await has_news.wait()
-                retry.cancel()
+                await wait_or_set(has_news, self._clock, pause_s)
 
     async def _send_unreported(self) -> None:
         if not self.has_read:
