@@ -1,7 +1,7 @@
 """The event stream, resumed across server failures."""
 
 from collections.abc import AsyncGenerator
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
 import aiohttp
 import msgspec
@@ -22,8 +22,6 @@ SILENCE_S_MAX: Final = 75.0
 """Servers send a heartbeat every 30 seconds."""
 LINE_BYTES_MAX: Final = 256 << 20
 _STREAM: Final = path_of("event", "stream")
-
-T = TypeVar("T")
 
 
 class Events(Part):

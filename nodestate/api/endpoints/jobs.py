@@ -156,8 +156,6 @@ from nodestate.wire.work import (
     ValidationSent,
 )
 
-FIRST_INDEX: Final = 1
-"""The index at which the cluster, and its `default` namespace, was created."""
 NO_DEVICES_YET: Final = (
     "A task with a device is not placed until every server of the cluster is upgraded"
 )
