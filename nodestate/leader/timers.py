@@ -1,6 +1,6 @@
 """A timer for each node."""
 
-from collections.abc import Collection, Iterable, KeysView
+from collections.abc import Iterable, KeysView
 from math import ceil, floor
 from typing import Final
 
@@ -58,7 +58,7 @@ class NodeTimers:
         """Take out the timers whose time is up, the earliest first."""
         tick = floor(now_s / TICK_S)
         due: list[NodeKey] = []
-        for passed in self._passed(tick):
+        for passed in sorted(one for one in self._buckets if one <= tick):
             due += self._buckets.pop(passed)
         self._taken_tick = max(tick, self._taken_tick)
         for key in due:
@@ -68,10 +68,3 @@ class NodeTimers:
     def _tick_of(self, due_s: float) -> int:
         # A tick that has been taken does not come again.
         return max(ceil(due_s / TICK_S), self._taken_tick + 1)
-
-    def _passed(self, tick: int) -> Iterable[int]:
-        """Return the buckets up to a tick, by whichever way is shorter."""
-        ticks: Collection[int] = range(self._taken_tick + 1, tick + 1)
-        if len(ticks) < len(self._buckets):
-            return [passed for passed in ticks if passed in self._buckets]
-        return sorted(passed for passed in self._buckets if passed <= tick)
