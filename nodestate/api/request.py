@@ -92,27 +92,17 @@ def read_flag(query: Query, name: str) -> bool:
     return value
 
 
-def read_field_flag(query: Query, name: str) -> bool:
-    """Return a flag of the node list, such as `resources`; empty means false."""
+NO_BOOL: Final = 'Failed to parse value of "{name}" ({text}) as a bool'
+
+
+def read_word_flag(
+    query: Query, name: str, refusal: str = f"{NO_BOOL}: expected true or false"
+) -> bool:
+    """Return a flag for which empty means false; the default refusal is that for jobs."""
     text = query.get(name, "")
     value = parse_bool(text) if text else False
     if value is None:
-        raise RequestError(
-            f'Failed to parse node list fields: Failed to parse value of "{name}" '
-            f"({text[:SHOWN_MAX]}) as a bool"
-        )
-    return value
-
-
-def read_word_flag(query: Query, name: str) -> bool:
-    """Return a flag of the job endpoints; empty means false."""
-    text = query.get(name, "")
-    value = parse_bool(text) if text else False
-    if value is None:
-        raise RequestError(
-            f'Failed to parse value of "{name}" ({text[:SHOWN_MAX]}) as a bool: '
-            "expected true or false"
-        )
+        raise RequestError(refusal.format(name=name, text=text[:SHOWN_MAX]))
     return value
 
 

@@ -80,6 +80,7 @@ from nodestate.wire.nodes import (
     PurgeSent,
 )
 
+INVALID_FIELDS: Final = f"Failed to parse node list fields: {request.NO_BOOL}"
 INVALID_ENABLE: Final = "invalid enable value"
 NODE_EVENT_SET: Final = "node event must not be set"
 GIVEN_UP_PER_COMMAND_MAX: Final = 512
@@ -123,8 +124,8 @@ async def list_nodes(call: HttpCall) -> Reply:
         token=parse_token(query.get("next_token", "")),
         is_wanted=None if wanted is None else wanted.matches,
     )
-    shows_resources = request.read_field_flag(query, "resources")
-    shows_os = request.read_field_flag(query, "os")
+    shows_resources = request.read_word_flag(query, "resources", INVALID_FIELDS)
+    shows_os = request.read_word_flag(query, "os", INVALID_FIELDS)
     if query.get("fields", ""):
         return await _list_fields(call, options, selection, NodeFields(query["fields"]))
     encode = None

@@ -16,7 +16,7 @@ from nodestate.api.call import HttpCall, Services
 from nodestate.api.endpoints.agent_proxy.handlers import SHOWN_MAX, stream_agent_log
 from nodestate.api.problems import INVALID_METHOD
 from nodestate.api.replies import JSON_TYPE, TEXT_TYPE, Body, EndlessReply, Reply
-from nodestate.api.request import check_region
+from nodestate.api.request import check_region, read_word_flag
 from nodestate.api.route import (
     NOTHING,
     PRETTY,
@@ -35,7 +35,6 @@ from nodestate.api.route import (
 )
 from nodestate.api.shapes import encode
 from nodestate.calls.caller import ask_leader
-from nodestate.calls.options import Query
 from nodestate.calls.permissions import AGENT_READ, AGENT_WRITE, NODE_READ, OPEN
 from nodestate.calls.problems import Problem, ProblemError, too_many
 from nodestate.calls.waiting import is_fresh
@@ -45,7 +44,7 @@ from nodestate.fsm.state import ACL_TOKENS
 from nodestate.logs import LISTENERS_MAX, Listener
 from nodestate.model.node import Record
 from nodestate.model.outcome import ReadTroubles, Trouble, TroublesAnswer
-from nodestate.model.text import NANOSECONDS, format_duration, parse_bool
+from nodestate.model.text import NANOSECONDS, format_duration
 from nodestate.model.versions import LATEST_VERSION
 from nodestate.ports import (
     UNKNOWN_RELEASE,
@@ -487,8 +486,8 @@ async def stream_log(call: HttpCall) -> Reply:
     level = LOG_LEVELS.get(named.lower())
     if level is None:
         raise RequestError(f"Unknown log level: {named[:MONITOR_NAME_MAX]}")
-    is_json = _read_option(query, "log_json", "log json")
-    is_plain = _read_option(query, "plain", "plain")
+    is_json = read_word_flag(query, "log_json", "Unknown option for log json: {text}")
+    is_plain = read_word_flag(query, "plain", "Unknown option for plain: {text}")
     request.check_region(query, call.services.config)
     if query.get("node_id", ""):
         if query.get("server_id", ""):
@@ -505,14 +504,6 @@ async def stream_log(call: HttpCall) -> Reply:
         last_words=lambda: monitor.framed(TOO_SLOW),
         release=lambda: logs.remove(monitor.listener),
     )
-
-
-def _read_option(query: Query, name: str, title: str) -> bool:
-    text = query.get(name, "")
-    value = parse_bool(text) if text else False
-    if value is None:
-        raise RequestError(f"Unknown option for {title}: {text[:MONITOR_NAME_MAX]}")
-    return value
 
 
 def _check_target(call: HttpCall) -> None:
