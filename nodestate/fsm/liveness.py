@@ -27,20 +27,20 @@ def decide_suspect(state: State, command: SuspectNodes, index: int) -> list[Even
     """Write the condition `unreachable`; a node that is gone or silent is passed over."""
     cause = Cause(index, command.at_ns, command.seed)
     wanted = dict.fromkeys(command.keys, True) | dict.fromkeys(command.heard, False)
-    cut = state.nodes[min(state.doubted_keys)] if state.doubted_keys else None
+    away = (state.nodes[x] for x in state.doubted_keys if x not in state.returned_keys)
+    cut = max(away, key=lambda one: (one.status_updated_at, one.id), default=None)
     decided: list[Event] = []
     for key, is_unreachable in wanted.items():
         node = state.node(key)
         if node is None or node.is_silent or node.is_unreachable == is_unreachable:
             continue
         conditions = node.conditions_with(is_unreachable, command.at_ns) or {}
-        was = node.condition(UNREACHABLE)
         if is_unreachable:
             # Only the last suspicion stays among the ten events, which also count flapping.
             earlier = f"Condition {UNREACHABLE} is "
             kept = (x for x in node.events if not x.message.startswith(earlier))
             node = replace(node, events=tuple(kept))
-        elif cut and was and was.since.ns // NANOSECONDS <= cut.status_updated_at:
+        elif cut and node.verdict_ns // NANOSECONDS <= cut.status_updated_at:
             # Cut off with the others, and back before its TTL ran out: it has returned.
             node = replace(node, doubted_until=cut.doubted_until)
         decided += decide_written(key, node, conditions, command.at_ns, index)

@@ -400,7 +400,24 @@ def decide_miss_heartbeats(
                 state, key, status, cause, missed, doubted_until=until
             )
             decided += on_node
+    if is_doubted and (back := _last_returned(state, set(command.keys))):
+        node = state.nodes[back]
+        marked = replace(node, doubted_until=until, modify_index=index)
+        decided.append(NodeConditionsUpdated(back, marked, previous=availability(node)))
     return decided
+
+
+def _last_returned(state: State, cut: set[NodeKey]) -> NodeKey | None:
+    """Return the last node that shared the cut, but was heard before its TTL ran out."""
+    suspected_ns = (state.nodes[x].verdict_ns for x in cut if state.is_suspected(x))
+    cut_ns = min(suspected_ns, default=TIME_NS_MAX)
+    heard = [
+        (node.verdict_ns, key)
+        for key, node in state.nodes.items()
+        if node.verdict_ns >= cut_ns
+        and not (key in cut or node.is_silent or node.is_unreachable)
+    ]
+    return max(heard)[1] if heard else None
 
 
 # History

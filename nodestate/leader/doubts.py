@@ -11,7 +11,6 @@ from nodestate.jobspec.agent_support import is_own_agent, runs_real_tasks
 from nodestate.leader.suspicion import IDLE_S_MAX, NODES_PER_COMMAND_MAX, Suspicion
 from nodestate.leader.term import LeaderService, LeaderTerm
 from nodestate.model.command import SERVER, EndDoubt
-from nodestate.model.conditions import UNREACHABLE
 from nodestate.model.holds import SHUTDOWN, hold_of
 from nodestate.model.node import Node, NodeKey, NodeStatus
 from nodestate.model.outcome import Accepted
@@ -99,7 +98,8 @@ class Doubts(LeaderService):
             is_due = bool(node.doubted_until and node.doubted_until.ns <= now_ns)
             if node.is_silent:
                 return is_due
-            is_settled = now_ns / NANOSECONDS - node.status_updated_at >= SETTLE_S
+            back_s = max(node.status_updated_at, node.verdict_ns // NANOSECONDS)
+            is_settled = now_ns / NANOSECONDS - back_s >= SETTLE_S
             is_ready = node.status is NodeStatus.READY
             return is_settled and (is_due or (is_ready and are_most_up))
 
@@ -126,8 +126,7 @@ class Doubts(LeaderService):
 def _suspected_with_most(state: State) -> list[NodeKey]:
     """Return whom earlier leaders suspect, if most nodes were suspected since the first."""
     up = _up(state)
-    known = ((key, state.nodes[key].condition(UNREACHABLE)) for key in up)
-    changed_ns = {key: one.since.ns for key, one in known if one}
+    changed_ns = {key: at_ns for key in up if (at_ns := state.nodes[key].verdict_ns)}
     keys = sorted(filter(state.is_suspected, changed_ns))
     first_ns = min(map(changed_ns.__getitem__, keys), default=0)
     count = sum(at_ns >= first_ns for at_ns in changed_ns.values())

@@ -422,6 +422,12 @@ class Node(Record, frozen=True, kw_only=True):
             and known.status is ConditionStatus.UNHEALTHY
         )
 
+    @property
+    def verdict_ns(self) -> int:
+        """Return when it last became unreachable or was heard again, 0 if never."""
+        known = self.condition(UNREACHABLE)
+        return known.since.ns if known and known.source == SERVERS_SOURCE else 0
+
     def conditions_with(
         self, is_unreachable: bool, at_ns: int
     ) -> dict[str, Condition] | msgspec.UnsetType:

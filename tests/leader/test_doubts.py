@@ -103,7 +103,7 @@ async def test_a_straggler_is_waited_for_when_the_others_are_back():
 
         await fleet.run(1)
 
-        assert fleet.doubted == {1}
+        assert fleet.doubted & fleet.down == {1}
 
 
 @pytest.mark.parametrize("are_back_first", [False, True])
@@ -120,7 +120,7 @@ async def test_a_straggler_is_waited_for_under_a_new_leader(are_back_first):
 
         await fleet.run(DOWN_S + 1)
 
-        assert fleet.doubted == {1}
+        assert fleet.doubted & fleet.down == {1}
 
 
 async def test_a_new_leader_counts_no_suspicion_that_was_over_before():
@@ -266,6 +266,20 @@ async def test_nodes_that_have_returned_keep_their_mark_until_most_have_settled(
 
         assert fleet.doubted == {4}
         assert fleet.world.proposed(EndDoubt)[-1].note == "the node is back"
+
+
+async def test_a_straggler_gets_time_to_follow_nodes_that_were_heard_before_the_doubt():
+    async with living() as fleet:
+        await fleet.join(1, 2, 3, 4)
+        fleet.freeze(1, 2, 3, 4)
+        await fleet.run(DOWN_S - 1)
+        await fleet.revive(1, 2, 3)
+
+        await fleet.run(SETTLE_S - 2)
+        assert fleet.doubted == {3, 4}
+        await fleet.run(4)
+
+        assert fleet.doubted == {4}
 
 
 async def test_a_node_that_is_not_ready_again_keeps_its_mark_until_the_end():

@@ -281,6 +281,42 @@ def test_a_node_that_is_heard_before_it_is_down_does_not_get_everybodys_work():
     assert cluster.end_doubt(3).rest().statuses() == ["unknown", "running"]
 
 
+@pytest.mark.parametrize(
+    ("is_heard_first", "statuses"),
+    [(False, ["unknown"]), (True, ["unknown", "running"])],
+)
+def test_a_node_that_is_back_before_the_doubt_gets_work_unless_it_shared_the_cut(
+    is_heard_first, statuses
+):
+    cluster = running(job()).suspect(*[3] if is_heard_first else [1, 2, 3])
+    cluster.do(SuspectNodes, keys=(), heard=cluster.keys([3]))
+    cluster.now_ns += SECOND_NS
+
+    assert cluster.cut(1, 2).rest().statuses() == statuses
+
+
+def test_a_doubt_marks_no_node_as_returned_that_is_unheard_or_silent_itself():
+    cluster = running(job(), 4).suspect(1, 2, 3, 4).miss(4)
+    cluster.do(SuspectNodes, keys=(), heard=cluster.keys([2]))
+
+    cluster.do(MissHeartbeats, keys=cluster.keys([1, 2]), doubt_ns=HOUR_NS)
+
+    assert sorted(cluster.state.doubted_keys) == sorted(cluster.keys([1, 2]))
+    assert not cluster.state.returned_keys
+
+
+@pytest.mark.parametrize(("first", "second"), [(1, 2), (2, 1)])
+def test_a_node_that_is_heard_goes_by_the_latest_cut(first, second):
+    cluster = running(job(), 4).cut(first)
+    cluster.now_ns += 60 * SECOND_NS
+    cluster.suspect(4).cut(3, second)
+
+    cluster.do(SuspectNodes, keys=(), heard=cluster.keys([4]))
+
+    marks = {cluster.state.nodes[key].doubted_until for key in cluster.keys([3, 4])}
+    assert len(marks) == 1
+
+
 def test_a_node_that_is_suspected_only_after_the_cut_gets_work_when_it_is_heard():
     cluster = running(job()).cut(1, 2)
     cluster.now_ns += SECOND_NS
