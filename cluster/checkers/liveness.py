@@ -14,6 +14,7 @@ from cluster.checkers.instances import FIRST_BEAT_S_MAX, instance_of, runs_alone
 from cluster.checkers.raft import Judge, Violation
 from cluster.simulation.machine import SimulatedRun
 from cluster.workload import operations as ops
+from nodestate.agents.host.names.catalog import FOLLOW_S
 from nodestate.config.settings import ServerConfig
 from nodestate.fsm.state import State
 from nodestate.model.allocation import Allocation
@@ -314,7 +315,7 @@ class LivenessJudge:
                     continue
                 self._avoidable.update((asker, one.id) for one in answer)
                 for one in answer:
-                    late_s = self._overdue_s(self._nodes[one.node_id])
+                    late_s = self._overdue_s(self._nodes[one.node_id], asker)
                     self._judge.counts["answers judged after a death"] += late_s > 0
                     if late_s > 0 and one.is_healthy and (asker, one.id) in avoidable:
                         text = (
@@ -328,9 +329,13 @@ class LivenessJudge:
             self._nodes[one.node_id]
         )
 
-    def _overdue_s(self, node: Presence) -> float:
+    def _overdue_s(self, node: Presence, asker: Presence) -> float:
         gone = node.absence
         if gone is None or gone.ended_s < math.inf or not gone.was_heard:
+            return -math.inf
+        # A node that was cut off at the time gives the other one time to follow.
+        back_s = asker.hindered_until_s + BACK_OFF_S_MAX
+        if gone.began_s < back_s and self._now_s() < back_s + FOLLOW_S:
             return -math.inf
         if self._troubled_s < gone.began_s - NOTICE_AMID_FAULTS_S_MAX:
             return self._now_s() - gone.began_s - NOTICE_S_MAX

@@ -14,7 +14,7 @@ import msgspec
 from cluster.checkers.hosts import GRAIN_S, HostJudge
 from cluster.checkers.raft import Violation
 from cluster.simulation.machine import SimulatedMachine
-from nodestate.agents.host.names.catalog import Catalog
+from nodestate.agents.host.names.catalog import FOLLOW_S, Catalog
 from nodestate.client.transport import Reply, Request
 from nodestate.fsm.state import State
 from nodestate.model.service import CRITICAL, PASSING, WARNING, ServiceInstance
@@ -76,8 +76,9 @@ class NameJudge:
         }
         for one, node in live:
             # A service that has no others keeps the instances that a doubt waits for, and
-            # their own node has no doubt about them.
+            # their own node has no doubt about them. One that was cut off gives them time.
             is_kept = one.service_name not in served or self._is_own(one)
+            is_kept |= self._host.in_contact_for_s() < FOLLOW_S
             if not node.is_silent or (node.doubted_until and is_kept):
                 self._left_index[one.id] = math.inf
                 if one.check_status == PASSING:

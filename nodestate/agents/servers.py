@@ -58,6 +58,7 @@ class View(Generic[C]):
         self.home = self._preferred = clients[number % len(clients)]
         self.silent: dict[C, float] = {}
         """When each server was left."""
+        self.leave_count = 0
         self.is_doubted = asyncio.Event()
         """Set it to have the home probed, and left unless it answers."""
         self._clients, self._given = clients, list(clients)  # learnt ones come and go
@@ -80,6 +81,7 @@ class View(Generic[C]):
 
     def leave(self, client: C) -> None:
         self.silent[client] = self._clock.monotonic_s()
+        self.leave_count += 1
         self.is_doubted.set()
 
     def settle(self, home: C) -> None:

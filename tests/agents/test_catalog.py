@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from nodestate.agents.host.names import catalog
-from nodestate.agents.servers import Servers
+from nodestate.agents.servers import Servers, View
 from nodestate.errors import UnreachableError
 from nodestate.wire.services import FoundInstance, FoundName, NamesFound, ServiceStub
 from tests.agents.virtual import virtual
@@ -33,6 +33,8 @@ class Registry:
             await asyncio.wait([self.running])
         own = SimpleNamespace(number=0, node_id="here")
         servers = Servers([self], clock=self.clock, ids=SequentialIds())
+        self.view = View([self], 0, None, self.clock, SequentialIds())
+        servers.views[0] = self.view
         self.catalog = catalog.Catalog(servers, own, self, namespaces, clock=self.clock)
         self.running = asyncio.create_task(self.catalog.run())
         return self
@@ -128,6 +130,76 @@ async def test_the_last_answers_outlast_the_servers_and_the_agent(node):
     registry.put("default.db")
     await node.at(305)
     assert (await registry.health(), registry.catalog.has_heard) == (["passing"], True)
+
+
+def suspect(registry, served="unreachable", at=None):
+    """Mark the instance of `db`, which is on another node, in the entry `at` or a new one."""
+    fields = {"check_status": "passing", "modify_index": at or registry.index + 1}
+    registry.put("default.db", served, node_id="there", **fields)
+    return fields["modify_index"]
+
+
+@pytest.mark.parametrize("is_kept_at_first", [False, True])
+@pytest.mark.parametrize("is_refused", [False, True])
+@virtual
+async def test_a_node_that_was_cut_off_gives_the_others_time_to_return(
+    node, is_refused, is_kept_at_first
+):
+    registry = await knowing_db(node)
+    registry.node_count = 5000
+    await node.at(20)
+    registry.view.leave(registry)
+    registry.is_down = is_refused
+    at = suspect(registry, "passing" if is_kept_at_first else "unreachable")
+    await node.at(22)
+    registry.is_down = False
+    await node.at(30)
+    suspect(registry, at=at)
+
+    await node.at(19 + catalog.FOLLOW_S)
+    assert await registry.health() == ["passing"]
+    await node.at(30 + catalog.FOLLOW_S)
+    assert await registry.health() == ["unreachable"]
+
+
+@pytest.mark.parametrize(("suspected_s", "left_s"), [(2, 5), (7, 5)])
+@virtual
+async def test_a_suspicion_from_before_or_after_the_nodes_own_cut_counts_at_once(
+    node, suspected_s, left_s
+):
+    registry = await knowing_db(node)
+    for second in range(10):
+        if second == suspected_s:
+            suspect(registry)
+        if second == left_s:
+            registry.view.leave(registry)
+            registry.changed.set()  # as when the call moves to another server
+        await node.at(second + 1)
+
+    assert await registry.health() == ["unreachable"]
+
+
+@virtual
+async def test_a_name_that_is_new_after_a_cut_has_no_unreachable_instance(node):
+    registry = await Registry(node).start()
+    registry.view.leave(registry)
+    suspect(registry)
+
+    assert await registry.health() == ["unreachable"]
+
+
+@virtual
+async def test_a_second_cut_prolongs_the_time_that_the_others_get(node):
+    registry = await knowing_db(node)
+    await node.at(5)
+    registry.view.leave(registry)
+    suspect(registry)
+    await node.at(25)
+
+    registry.view.leave(registry)
+
+    await node.at(20 + catalog.FOLLOW_S)
+    assert await registry.health() == ["passing"]
 
 
 @pytest.mark.parametrize("saved", [None, b"{", b"[]", b'{"\xff": {}}'])

@@ -34,6 +34,7 @@ NODES = ("client1", "client2", "client3")
 CUT_S = 120
 ALONE_S = 5
 """How long the first node that returns is the only one."""
+LIST = '{{ range service "web" }}{{ .Port }} {{ end }}'
 SERVE = (
     f'echo $NODE >index.html; exec {sys.executable} -Sm http.server "$NOMAD_PORT_http"'
 )
@@ -157,8 +158,11 @@ def all_nodes_are_cut_off(directory):
             client.jobs.register(job(kind, sleep, kind=kind))
         client.jobs.register(job("db", sleep, EphemeralDisk={"Sticky": True}))
         request = run_web(client, web(directory, Count=3), dns_ports)
-        until(lambda: list(allocations().values()) == [("run", "running")] * 8)
-        until(lambda: len(tasks()) == 8)
+        listing = {"EmbeddedTmpl": LIST, "DestPath": "local/web", "Splay": 0}
+        reader = noted(directory, "exec sleep 999", Templates=[listing])
+        client.jobs.register(job("reader", reader, kind="system"))
+        until(lambda: list(allocations().values()) == [("run", "running")] * 11)
+        until(lambda: len(tasks()) == 11)
         before = allocations(), starts(), tasks()
 
         with requesting(request) as answers:

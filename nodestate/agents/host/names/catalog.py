@@ -21,6 +21,7 @@ from nodestate.agents.links import HttpLink
 from nodestate.agents.servers import Servers
 from nodestate.clock import Backoff, Clock
 from nodestate.errors import NodestateError, UnreachableError
+from nodestate.model.conditions import UNREACHABLE
 from nodestate.model.job import DEFAULT_NAMESPACE
 from nodestate.model.service import CRITICAL, DISCONNECTED, PENDING, STOPPING, WARNING
 from nodestate.wire.services import (
@@ -45,6 +46,8 @@ WATCH_S_MIN: Final = 0.5
 PAUSE_S: Final = 0.1
 FETCH_PAUSE_S: Final = 0.01
 REFUSED_S_MAX: Final = 10.0
+FOLLOW_S: Final = 30.0
+"""How long a node that was cut off ignores the suspicions of that time: others may follow."""
 SAVE_EVERY_S: Final = 1.0
 RENEW_S: Final = 60.0
 UNASKED_S_MAX: Final = 86_400.0
@@ -103,6 +106,7 @@ class Catalog:
         self._index = clock.now_ns() // 1_000_000  # above that of the agent before
         self._fault = ""
         self._watch_s = WATCH_S
+        self._leave_count, self._back_index, self._spared_until_s = 0, 0, 0.0
         self._changed = asyncio.Event()
         self._to_fetch = asyncio.Event()
         self._to_watch = asyncio.Event()
@@ -195,7 +199,9 @@ class Catalog:
                 self._wake_readers()  # some may wait out the head start
 
     def _put(self, entry: _Entry, found: FoundName) -> None:
-        shown = replace(found, instances=tuple(map(self._as_seen, found.instances)))
+        served_ids = {one.id for one in entry.shown.instances if one.is_healthy}
+        instances = (self._as_seen(one, served_ids) for one in found.instances)
+        shown = replace(found, instances=tuple(instances))
         if entry.found is None or shown != entry.shown:
             self._index += 1
             entry.shown, entry.index = shown, self._index
@@ -206,7 +212,10 @@ class Catalog:
             one.alloc_id for one in found.instances if one.node_id == self._node.node_id
         )
 
-    def _as_seen(self, one: FoundInstance) -> FoundInstance:
+    def _as_seen(self, one: FoundInstance, served_ids: set[str]) -> FoundInstance:
+        may_follow = one.id in served_ids and one.modify_index <= self._back_index
+        if one.health == UNREACHABLE and may_follow:
+            one = replace(one, health=one.check_status)
         own = self._own.get(one.alloc_id)
         status = PENDING if own is None else own.get(one.id, STOPPING)
         if status == PENDING:
@@ -293,7 +302,13 @@ class Catalog:
             if (one.found is None) == are_new
         }
         indexes = {key: one.server_index for key, one in asked.items()}
-        wait_s = self._watch_s if all(indexes.values()) else WATCH_S_MIN
+        views = self._servers.views.values()
+        leave_count = sum(one.leave_count for one in views)
+        is_steady = all(indexes.values()) and leave_count == self._leave_count
+        wait_s = self._watch_s if is_steady else WATCH_S_MIN
+        if self._back_index:
+            left_s = self._spared_until_s - self._clock.monotonic_s()
+            wait_s = min(wait_s, max(left_s, WATCH_S_MIN))
         try:
             answer = await link.look_up(self._node, indexes, wait_s)
         except NodestateError:
@@ -302,8 +317,14 @@ class Catalog:
             raise
         share_s = answer.node_count / FLEET_QUERIES_PER_S
         self._watch_s = min(max(WATCH_S, share_s), WATCH_S_MAX)
+        now_s, is_over = self._clock.monotonic_s(), False
+        if sum(one.leave_count for one in views) != self._leave_count:
+            self._back_index, self._spared_until_s = answer.index, now_s + FOLLOW_S
+        elif self._back_index and now_s >= self._spared_until_s and not are_new:
+            self._back_index, is_over = 0, True
+        self._leave_count = leave_count
         for key, entry in asked.items():
-            entry.server_index = answer.index
+            entry.server_index = 0 if is_over else answer.index
             if key in answer.names:
                 self._put(entry, answer.names[key])
         if not (are_new or self.has_heard):
