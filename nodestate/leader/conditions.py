@@ -8,7 +8,7 @@ from typing import Final
 from typing_extensions import override
 
 from nodestate.fsm.state import NODES
-from nodestate.leader.term import LeaderService
+from nodestate.leader.term import IDLE_S_MAX, LeaderService
 from nodestate.model.command import SERVER, ExpireConditions
 from nodestate.model.node import NodeKey
 from nodestate.model.outcome import Accepted
@@ -19,7 +19,6 @@ from nodestate.watch import WatchKey, table_key
 NODES_PER_COMMAND_MAX: Final = 256
 REST_S: Final = 0.5
 """The pause after a pass, so that not every write of a node wakes the service."""
-IDLE_S_MAX: Final = 60.0
 
 
 class ConditionExpiry(LeaderService):

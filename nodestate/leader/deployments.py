@@ -8,9 +8,9 @@ from typing_extensions import override
 
 from nodestate.clock import in_slices
 from nodestate.fsm.state import ALLOCATIONS, DEPLOYMENTS, EVALUATIONS
-from nodestate.leader.drainer import IDLE_S_MAX, REST_SHARE
+from nodestate.leader.drainer import REST_SHARE
 from nodestate.leader.heartbeats import Heartbeats
-from nodestate.leader.term import LeaderService, LeaderTerm
+from nodestate.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 from nodestate.model.command import SERVER, AdvanceDeployments
 from nodestate.model.deployment import DEPLOYMENT_FAILED
 from nodestate.model.outcome import Accepted

@@ -8,8 +8,8 @@ from typing_extensions import override
 from nodestate.fsm.disconnects import restore_index
 from nodestate.fsm.state import State
 from nodestate.jobspec.agent_support import is_own_agent, runs_real_tasks
-from nodestate.leader.suspicion import IDLE_S_MAX, NODES_PER_COMMAND_MAX, Suspicion
-from nodestate.leader.term import LeaderService, LeaderTerm
+from nodestate.leader.suspicion import NODES_PER_COMMAND_MAX, Suspicion
+from nodestate.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 from nodestate.model.command import SERVER, EndDoubt
 from nodestate.model.holds import SHUTDOWN, hold_of
 from nodestate.model.node import Node, NodeKey, NodeStatus

@@ -9,7 +9,7 @@ from typing_extensions import override
 
 from nodestate.clock import in_slices
 from nodestate.fsm.state import ALLOCATIONS, JOBS, NODES
-from nodestate.leader.term import LeaderService, LeaderTerm
+from nodestate.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 from nodestate.model.command import CompleteDrains, MarkAllocations
 from nodestate.model.outcome import Refused
 from nodestate.planning.drains import (
@@ -27,8 +27,6 @@ REST_SHARE: Final = 20
 """The pause after a pass, as a multiple of its duration: short passes take 5 % of the time."""
 REST_S_MAX: Final = 0.5
 """A pass may be long only because it waited for its turns, behind the scheduler."""
-IDLE_S_MAX: Final = 60.0
-"""A pass is made at least this often, whatever happens."""
 
 
 class DrainMetrics:

@@ -20,7 +20,7 @@ from nodestate.fsm.state import NODES, State
 from nodestate.jobspec.agent_support import runs_real_tasks
 from nodestate.leader.doubts import Doubts
 from nodestate.leader.suspicion import MOVE_S, Suspicion
-from nodestate.leader.term import LeaderService, LeaderTerm
+from nodestate.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 from nodestate.leader.timers import TICK_S, NodeTimers
 from nodestate.leader.twins import Receipts
 from nodestate.model.command import (
@@ -92,7 +92,6 @@ STANDSTILL_S_MAX: Final = 1.0
 """A longer gap between two ticks means that the process was paused."""
 FOLLOW_S: Final = 1.0
 """The minimum interval between two comparisons of the timers with the node table."""
-IDLE_S_MAX: Final = 60.0
 MISSED_BATCH_MAX: Final = 512
 """Nodes marked down by one entry of the log."""
 LOGGED_KEYS_MAX: Final = 10

@@ -7,7 +7,7 @@ from typing import Final
 from typing_extensions import override
 
 from nodestate.fsm.state import NODES
-from nodestate.leader.term import LeaderService, LeaderTerm
+from nodestate.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 from nodestate.model.command import SERVER, EndHolds
 from nodestate.model.node import Hold, NodeKey
 from nodestate.model.outcome import Accepted
@@ -18,7 +18,6 @@ from nodestate.watch import WatchKey, table_key
 NODES_PER_COMMAND_MAX: Final = 256
 REST_S: Final = 0.5
 """The pause after a pass. Each reads all nodes: an index would cost every write of a node."""
-IDLE_S_MAX: Final = 60.0
 
 
 class HoldExpiry(LeaderService):

@@ -15,8 +15,7 @@ from typing_extensions import override
 from nodestate.clock import in_slices
 from nodestate.errors import TextError
 from nodestate.fsm.state import JOBS, LAUNCH_CURSORS, State
-from nodestate.leader.drainer import IDLE_S_MAX
-from nodestate.leader.term import LeaderService, LeaderTerm
+from nodestate.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 from nodestate.model.batch import LaunchCursor
 from nodestate.model.command import SERVER, Launch, LaunchJobs
 from nodestate.model.job import JobKey, job_text

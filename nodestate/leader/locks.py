@@ -6,7 +6,7 @@ from typing import Final
 from typing_extensions import override
 
 from nodestate.fsm.state import LEASES, VARIABLES
-from nodestate.leader.term import LeaderService, LeaderTerm
+from nodestate.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 from nodestate.model.command import SERVER, ExpireLocks
 from nodestate.model.outcome import Accepted
 from nodestate.model.text import NANOSECONDS
@@ -18,7 +18,6 @@ TTLS_KEPT: Final = 2
 LOCKS_PER_COMMAND_MAX: Final = 256
 REST_S: Final = 0.25
 """The pause between passes while any lock is held: a renewal wakes nobody."""
-IDLE_S_MAX: Final = 60.0
 
 _Renewal = tuple[VariableKey, int]
 

@@ -12,7 +12,7 @@ from nodestate.clock import in_slices
 from nodestate.fsm.state import JOBS, NODES, State
 from nodestate.fsm.tables import Change
 from nodestate.leader.rule_drains import RuleDrains
-from nodestate.leader.term import LeaderService, LeaderTerm
+from nodestate.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 from nodestate.model.command import SetRuleStanding, TakeRuleStep
 from nodestate.model.node import Condition, NodeKey
 from nodestate.model.node_id import hyphenated
@@ -45,7 +45,6 @@ REST_S_MIN: Final = 0.05
 REST_S_MAX: Final = 0.25
 REST_SHARE: Final = 20
 """The pause after a pass that wrote nothing, as a multiple of its duration."""
-IDLE_S_MAX: Final = 60.0
 SKEW_NS_MAX: Final = 2 * NANOSECONDS
 """How far a condition's `since` may be from the leader's time, and still be believed."""
 

@@ -11,7 +11,7 @@ from nodestate.calls.keyring import KEY_MISSING, Cipher, Keyring
 from nodestate.calls.problems import ProblemError
 from nodestate.errors import NodestateError, NoLeaderError
 from nodestate.fsm.state import VARIABLES, State
-from nodestate.leader.term import LeaderService, LeaderTerm
+from nodestate.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 from nodestate.model.command import SERVER, Rekeyed, RekeyVariables
 from nodestate.model.outcome import Accepted
 from nodestate.model.variable import Variable
@@ -20,7 +20,6 @@ from nodestate.watch import WatchKey, table_key
 VARIABLES_PER_COMMAND_MAX: Final = 128
 BYTES_PER_COMMAND_MAX: Final = 256 << 10
 """A command takes no more variables once it has so many bytes of ciphertext."""
-IDLE_S_MAX: Final = 60.0
 NOT_REKEYED: Final = "variables not encrypted again"
 
 _ROOT_KEYS: Final = State.root_keys.name

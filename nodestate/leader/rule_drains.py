@@ -15,7 +15,7 @@ from nodestate.clock import Backoff, in_slices
 from nodestate.fsm.cases import is_held
 from nodestate.fsm.node_rules import strategy_of
 from nodestate.fsm.state import ALLOCATIONS, JOBS, NODES, SETTINGS, State
-from nodestate.leader.term import LeaderService, LeaderTerm
+from nodestate.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 from nodestate.model.command import TakeRuleStep
 from nodestate.model.node_id import hyphenated
 from nodestate.model.node_rule import Step, case_key
@@ -28,7 +28,6 @@ RETRY_S_MIN: Final = 1.0
 RETRY_S_MAX: Final = 60.0
 REST_SHARE: Final = 3
 """The pause after a preview, as a multiple of its duration."""
-IDLE_S_MAX: Final = 60.0
 _ROOM_TABLES: Final = (NODES, ALLOCATIONS, JOBS, SETTINGS)
 
 

@@ -29,7 +29,7 @@ from nodestate.leader.broker import (
     EvaluationBroker,
 )
 from nodestate.leader.suspects import SuspectNodes
-from nodestate.leader.term import LeaderService, LeaderTerm
+from nodestate.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 from nodestate.model.command import (
     SERVER,
     ApplyPlan,
@@ -83,7 +83,6 @@ then only every `UNBLOCK_FAILED_S`."""
 SYSTEM_FIRST_S_MAX: Final = 2.0
 """How long a plan waits for the system jobs of its priority or a higher one; and if that was
 not enough, for how long no plan waits. While a fleet joins, their evaluations never run out."""
-IDLE_S_MAX: Final = 60.0
 FAILED_FOLLOW_UP_S: Final = 60.0
 FAILED_FOLLOW_UP_SPREAD_S: Final = 300.0
 CHANGES_PER_COMMAND_MAX: Final = 256

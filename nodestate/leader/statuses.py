@@ -7,7 +7,7 @@ from typing_extensions import override
 from nodestate.clock import Pace, in_slices
 from nodestate.fsm.state import JOBS, NODES, SETTINGS
 from nodestate.leader.guard import ServiceGuard
-from nodestate.leader.term import STATUSES, LeaderService, LeaderTerm
+from nodestate.leader.term import IDLE_S_MAX, STATUSES, LeaderService, LeaderTerm
 from nodestate.model.command import SERVER, ExplainStatus
 from nodestate.model.outcome import Accepted
 from nodestate.model.set_aside import SET_ASIDE, described, reasons_in
@@ -18,7 +18,6 @@ from nodestate.watch import WatchKey, table_key
 
 REST_S: Final = 0.5
 """The pause after a pass, while anything is set aside."""
-IDLE_S_MAX: Final = 60.0
 WRITES_PER_PASS_MAX: Final = 64
 
 

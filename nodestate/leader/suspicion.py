@@ -10,7 +10,7 @@ from typing import Final
 
 from typing_extensions import override
 
-from nodestate.leader.term import LeaderService, LeaderTerm
+from nodestate.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 from nodestate.leader.timers import TICK_S, NodeTimers
 from nodestate.model.command import SERVER, SuspectNodes
 from nodestate.model.conditions import NOT_HEARD
@@ -26,7 +26,6 @@ REPORT_GAP_S_MAX: Final = 1.0
 IN_FLIGHT_S_MAX: Final = 2.0
 """For so long after an announced restart, a sign of life may be from before it."""
 NODES_PER_COMMAND_MAX: Final = 512
-IDLE_S_MAX: Final = 60.0
 
 
 class Suspicion(LeaderService):

@@ -6,8 +6,8 @@ from typing_extensions import override
 
 from nodestate.clock import in_slices
 from nodestate.fsm.state import ALLOCATIONS, NODES, SETTINGS
-from nodestate.leader.drainer import IDLE_S_MAX, REST_SHARE
-from nodestate.leader.term import LeaderService, LeaderTerm
+from nodestate.leader.drainer import REST_SHARE
+from nodestate.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 from nodestate.model.command import SERVER, ConditionReport, SetConditions
 from nodestate.model.node import NodeKey
 from nodestate.model.versions import CONDITIONS_VERSION

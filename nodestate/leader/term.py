@@ -17,6 +17,8 @@ from nodestate.planning.guard import Subject
 from nodestate.ports import Counter, Proposer, StateView
 from nodestate.watch import Waiter, Watch, WatchKey
 
+IDLE_S_MAX: Final = 60.0
+"""The rest of a service that has nothing to do, unless it is woken."""
 PAUSE_S_MIN: Final = 0.1
 PAUSE_S_MAX: Final = 5.0
 CLOCK_JUMP_NS_MIN: Final = 60 * NANOSECONDS

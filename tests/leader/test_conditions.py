@@ -1,7 +1,8 @@
 """The leader marks a condition as unknown when its life time is over, and else rests."""
 
 from nodestate.errors import OutcomeUnknownError
-from nodestate.leader.conditions import IDLE_S_MAX, NODES_PER_COMMAND_MAX, REST_S
+from nodestate.leader.conditions import NODES_PER_COMMAND_MAX, REST_S
+from nodestate.leader.term import IDLE_S_MAX
 from nodestate.model.command import (
     ConditionReport,
     ExpireConditions,

@@ -3,7 +3,7 @@
 import pytest
 
 from nodestate.config.settings import ServerConfig
-from nodestate.leader.drainer import IDLE_S_MAX
+from nodestate.leader.term import IDLE_S_MAX
 from nodestate.model.command import EvaluateNode, RegisterJob
 from nodestate.model.deployment import FAILED_DEADLINE
 from tests.fakes import settle

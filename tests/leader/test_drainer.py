@@ -8,7 +8,8 @@ from msgspec.structs import replace
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.fsm import rules
 from nodestate.fsm.state import State
-from nodestate.leader.drainer import IDLE_S_MAX, REST_S_MIN, Drainer, DrainMetrics
+from nodestate.leader.drainer import REST_S_MIN, Drainer, DrainMetrics
+from nodestate.leader.term import IDLE_S_MAX
 from nodestate.model.allocation import Allocation, DeploymentStatus
 from nodestate.model.command import CompleteDrains, MarkAllocations, SetDrain
 from nodestate.model.job import Job, MigrateStrategy, TaskGroup

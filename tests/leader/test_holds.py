@@ -4,7 +4,7 @@ import pytest
 
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import OutcomeUnknownError
-from nodestate.leader.holds import IDLE_S_MAX
+from nodestate.leader.term import IDLE_S_MAX
 from nodestate.model.command import EndHolds, SetHold
 from nodestate.model.holds import SHUTDOWN
 from nodestate.model.node import NodeStatus

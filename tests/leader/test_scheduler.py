@@ -10,9 +10,9 @@ from nodestate.fsm.state import State
 from nodestate.leader.broker import FIRST_DELAY_S, LATER_DELAY_S, NACK_TIMEOUT_S
 from nodestate.leader.scheduler import (
     FOLLOW_REST_S,
-    IDLE_S_MAX,
     UNBLOCK_FAILED_S,
 )
+from nodestate.leader.term import IDLE_S_MAX
 from nodestate.model.command import (
     ApplyPlan,
     EvaluateJob,
