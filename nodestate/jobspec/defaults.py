@@ -194,9 +194,7 @@ def _converted(job: Sent) -> Job:
 
 def _filled(sent: Any, default: Record) -> Any:
     """Return the block with defaults for the fields that are absent."""
-    if sent is not None and not isinstance(sent, dict):
-        return sent
-    return {**_as_sent(default), **(sent or {})}
+    return _merged(_as_sent(default), sent)
 
 
 @cache
