@@ -338,15 +338,19 @@ class Trial:
 
     async def freeze(self, step: str) -> None:
         """Freeze the victims, and with them the leader if the step says so."""
-        await asyncio.sleep(
-            self._victims_started_s + self.mixing_s() - time.monotonic()
-        )
-        await self.cluster.find_leader()
-        leader, with_leader = self.cluster.leader, step == "frozen_leader"
-        servers = self.cluster.followers if with_leader else self.cluster.processes
-        is_on_leader = [
-            leader in self.simulators.servers_of(one.process) for one in self.victims
+        with_leader = step == "frozen_leader"
+        # Before the pause: among ten thousand sockets, this takes a core for seconds.
+        connected = [
+            self.simulators.servers_of(one.process)
+            for one in self.victims
+            if with_leader
         ]
+        mixing_s = self._victims_started_s + self.mixing_s() - time.monotonic()
+        await asyncio.sleep(max(mixing_s, self.sizes.settle_s if with_leader else 0))
+        await self.cluster.find_leader()
+        leader = self.cluster.leader
+        servers = self.cluster.followers if with_leader else self.cluster.processes
+        is_on_leader = [leader in one for one in connected]
         pause_s = 0 if with_leader else PHASES_S / len(self.victims)
         if with_leader:
             leader.freeze()

@@ -5,6 +5,7 @@ Nomad they speak its RPC, and send a heartbeat after three quarters of their TTL
 """
 
 import asyncio
+import math
 import subprocess
 import sys
 import time
@@ -42,6 +43,11 @@ SIMULATE_FOR_NOMAD: Final = (
 HOLD_SOCKETS: Final = (sys.executable, "-P", f"{HERE}/idle_sockets.py")
 NODES_PER_PROCESS_MAX: Final = 250
 """With more, a turn of the event loop can outlast the agents' probes, and all of them reconnect."""
+WEIGHT_MAX: Final = 4
+"""A fleet gets at most the processor time of this many processes, if the machine is full. Real
+agents have machines of their own, and cannot starve the servers into an election."""
+NICE_STEP: Final = 1.25
+"""The factor by which one step of `nice` lowers a process's weight on Linux."""
 SUSPECTED: Final = f"Condition {UNREACHABLE} is unhealthy"
 POLL_S: Final = 0.25
 RETRY_S: Final = 0.1
@@ -119,10 +125,12 @@ class Simulators:
 
     async def join(self, count: int, datacenter: str, limit_s: float) -> list[str]:
         """Start a fleet, process by process; return its nodes once they are connected."""
-        node_ids = []
+        node_ids, weight = [], count / NODES_PER_PROCESS_MAX / WEIGHT_MAX
+        nice = psutil.Process().nice() + round(math.log(max(1, weight), NICE_STEP))
         for first in range(0, count, NODES_PER_PROCESS_MAX):
             size = min(NODES_PER_PROCESS_MAX, count - first)
             process, started_ids = self.start(size, datacenter)
+            psutil.Process(process.pid).nice(nice)
             node_ids += started_ids
             async with within(limit_s, f"the start of {process.files.name}"):
                 await _until_connected(process, size * (1 + self.shows_life))
@@ -176,7 +184,9 @@ async def within(limit_s: float, what: str) -> AsyncIterator[None]:
 
 
 async def _until_connected(process: ServerProcess, count: int) -> None:
-    while psutil.Process(process.pid).num_fds() <= count:  # noqa: ASYNC110  no event tells it
+    """Wait until it has that many connections, and time to spare."""
+    known = psutil.Process(process.pid)
+    while known.num_fds() <= count or known.status() != psutil.STATUS_SLEEPING:  # noqa: ASYNC110  no event tells it
         await asyncio.sleep(POLL_S)
 
 
