@@ -12,6 +12,7 @@ from nodestate.leader.suspicion import NODES_PER_COMMAND_MAX, Suspicion
 from nodestate.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 from nodestate.model.command import SERVER, EndDoubt
 from nodestate.model.holds import SHUTDOWN, hold_of
+from nodestate.model.liveness import PING_S_MIN
 from nodestate.model.node import Node, NodeKey, NodeStatus
 from nodestate.model.outcome import Accepted
 from nodestate.model.text import NANOSECONDS
@@ -67,6 +68,10 @@ class Doubts(LeaderService):
 
         The rest are down. `window_s` is the longest TTL of any node.
         """
+        grace_s = self._term.config.heartbeat_grace_s
+        # One that gives signs but no heartbeats is not silent, and would be undecided for ever.
+        late_s = now_s - min(grace_s, PING_S_MIN)
+        keys = [key for key in keys if self._heard_s.get(key, late_s) <= late_s]
         if not keys:
             return [], []
         since_s = max(self._silent_s.setdefault(key, now_s) for key in keys)
@@ -78,7 +83,7 @@ class Doubts(LeaderService):
         is_open = heard_count <= 2 * silent_count and _is_most(
             len(up) - heard_count, heard_count
         )
-        open_s = now_s - window_s - self._term.config.heartbeat_grace_s
+        open_s = now_s - window_s - grace_s
         doubted = [x for x in keys if self._together_s.get(x) == self._silent_s[x]]
         undecided = [x for x in keys if is_open and self._silent_s[x] > open_s]
         return doubted, [key for key in undecided if key not in doubted]

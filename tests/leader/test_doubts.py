@@ -195,6 +195,37 @@ async def test_in_a_large_fleet_a_few_heartbeats_show_that_the_network_works():
         assert fleet.down == {1}
 
 
+async def test_signs_that_count_for_no_heartbeat_put_off_no_verdict():
+    async with living(short_heartbeat_ttls=False) as fleet:
+        await fleet.join(1, 2, 3)
+        fleet.beating = {2, 3}
+
+        await fleet.run(DOWN_S + 0.5)
+
+        assert (fleet.down, fleet.doubted) == ({1}, set())
+
+
+async def test_a_cut_just_before_the_end_of_a_long_ttl_raises_a_doubt():
+    async with living(short_heartbeat_ttls=False) as fleet:
+        await fleet.join(1, 2, 3)
+        await fleet.run(DOWN_S - 2)
+        fleet.freeze(1, 2, 3)
+
+        await fleet.run(5)
+
+        assert fleet.doubted == {1, 2, 3}
+
+
+async def test_a_ttl_shorter_than_a_ping_raises_a_doubt_too():
+    async with living(heartbeat_ttl_s_min=0.2, heartbeat_grace_s=0.2) as fleet:
+        await fleet.join(1, 2)
+        fleet.freeze(1, 2)
+
+        await fleet.run(2)
+
+        assert fleet.doubted == {1, 2}
+
+
 async def test_the_wait_for_other_nodes_has_a_limit():
     async with living() as fleet:
         await fleet.join(1, 2)
