@@ -17,6 +17,9 @@ from typing import BinaryIO, Final
 
 MACOS_OPEN_FILES_MAX: Final = 10_240
 """The highest limit macOS accepts, though it reports the hard limit as infinite."""
+# Young objects of a request die young; a collection every 700 of them costs more than
+# it frees when almost nothing that lives long is in a cycle.
+GC_THRESHOLDS: Final = (50_000, 20, 50)
 
 
 def sync_data(descriptor: int) -> None:

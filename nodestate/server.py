@@ -34,7 +34,7 @@ from nodestate.history.recorder import History
 from nodestate.leader.services import LeaderServices
 from nodestate.logs import LogFeed, configure_logging
 from nodestate.model.encoding import encode_json
-from nodestate.portable import allow_open_files, started_pool
+from nodestate.portable import GC_THRESHOLDS, allow_open_files, started_pool
 from nodestate.replication.administration import Administration
 from nodestate.replication.backups import Backups
 from nodestate.replication.cluster_time import ClusterClock, Timekeeper
@@ -63,9 +63,6 @@ PORT_IN_USE: Final = (
 )
 WORKER_THREADS: Final = 2
 """For gzip, and for what is built once: parsers, the OpenAPI document, the web page."""
-# Young objects of a request die young; a collection every 700 of them costs more than
-# it frees when almost nothing that lives long is in a cycle.
-GC_THRESHOLDS: Final = (50_000, 20, 50)
 
 
 class TaskSpawner:

@@ -429,7 +429,8 @@ class NodeAgent:
 
     async def _heartbeat(self, status: NodeStatus) -> bool:
         """Send a heartbeat and return whether it succeeded; a node that is gone joins again."""
-        async with self._beating:  # each shows the receipt for the heartbeat before
+        # Each shows the receipt for the heartbeat before.
+        async with self._beating, self._servers.beating:
             try:
                 written = await self._beat(status)
             except ResponseError as error:
@@ -478,7 +479,8 @@ class NodeAgent:
             has_socket = self._socketless_due_s == math.inf
             if not has_socket:
                 self._socketless_due_s = self._clock.monotonic_s() + WITHOUT_SOCKET_S
-            has_socket &= self._check_in_s > 0  # older servers would warn of the key
+            # Older servers would warn of the key; they neither count signs nor ask for them.
+            has_socket &= self._check_in_s > 0 or self._heard_s > self._answered_s
             node = replace(self.identity, receipt=self._receipt, has_socket=has_socket)
             return link.heartbeat(node, status)
 

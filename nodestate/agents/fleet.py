@@ -29,7 +29,7 @@ from nodestate.agents.servers import Servers, View
 from nodestate.agents.simulated import AdoptedMachine, TaskMachine
 from nodestate.agents.sockets import keep_socket
 from nodestate.client import Client, Query
-from nodestate.clock import Clock, IdSource, Pace
+from nodestate.clock import Clock, IdSource
 from nodestate.errors import ConfigError, NodestateError, ResponseError, is_temporary
 from nodestate.model.allocation import COMPLETE, FAILED, LOST, PENDING, RUNNING
 from nodestate.model.node import NodeStatus, Record
@@ -137,6 +137,8 @@ class AgentFleet:
             )
             for identity in identities(spec)
         )
+        if spec.shows_life:  # after a failure, all at once would each run out of time
+            self._servers.beating = asyncio.Semaphore(CONNECTIONS_SPARE)
         for agent in self.agents if spec.shows_life else ():
             node = agent.identity
             probe = partial(HttpLink.probe, node=node)
@@ -165,26 +167,25 @@ class AgentFleet:
                 await self._opened.enter_async_context(client)
             for link in self._rpc:
                 self._opened.push_async_callback(link.close)
-            if self.is_adopted:
-                accepted = self._adopt()
-            elif self._is_one_by_one:
-                accepted = await self._for_each(
-                    lambda one: one.register(NodeStatus.READY)
-                )
-            else:
-                accepted = await self._register(NodeStatus.READY)
-            # Entered last, or it would wrap a registration error in an exception group.
             self._tasks = await self._opened.enter_async_context(asyncio.TaskGroup())
-            pace = Pace(self._clock, steps_max=CALLS_AT_ONCE_MAX)
-            for agent in accepted:
-                self._running[agent.node_id] = self._tasks.create_task(agent.run())
-                if self.spec.shows_life:  # each has only seconds to open its socket
-                    await pace.pause_if_due()
+            if self.is_adopted:
+                self._start(self._adopt())
+            elif self._is_one_by_one:
+                ready = NodeStatus.READY
+                self._start(await self._for_each(lambda one: one.register(ready)))
+            else:
+                self._start(await self._register(NodeStatus.READY))
         except BaseException:
             self._stop()
             await self._opened.aclose()
             raise
         return self
+
+    def _start(self, agents: Sequence[NodeAgent]) -> None:
+        assert self._tasks is not None
+        for agent in agents:
+            if agent.node_id not in self._running:
+                self._running[agent.node_id] = self._tasks.create_task(agent.run())
 
     async def __aexit__(
         self,
@@ -290,8 +291,8 @@ class AgentFleet:
         await agent.register(NodeStatus.READY)
 
     async def until_read(self) -> None:
-        """Wait until each node that is not silent has read its allocations."""
-        for agent in self.agents:
+        """Wait until each node that runs and is not silent has read its allocations."""
+        for agent in self._among(self._running):
             async with asyncio.timeout(SETTLED_S_MAX):
                 while not (agent.is_silent or agent.has_read):
                     await self._clock.sleep(READ_POLL_S)
@@ -390,6 +391,10 @@ class AgentFleet:
                 else:
                     agent.registered(result)
                     accepted.append(agent)
+            if self.spec.shows_life and status is NodeStatus.READY:
+                # They have seconds to open their sockets, which a large fleet cannot at once.
+                self._start(accepted)
+                await self.until_read()
         self._refused_count = len(self.agents) - len(accepted)
         if refusal is not None and not accepted:
             raise refusal

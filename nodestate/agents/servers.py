@@ -8,7 +8,7 @@ import asyncio
 import math
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from functools import partial
 from typing import Any, Final, Generic, TypeVar
 
@@ -160,7 +160,7 @@ class Servers(Generic[C_co]):
     """A cluster's servers, as a fleet sees them.
 
     `error_count` and `last_error` record failed calls. `latency_s` simulates a slow
-    network. The `reporting` semaphore limits reports only, never heartbeats.
+    network. The `reporting` semaphore limits reports only; `beating` may limit heartbeats.
 
     A node whose number is in `views` calls only the servers that are good in its view.
     """
@@ -187,6 +187,7 @@ class Servers(Generic[C_co]):
         self.error_count = 0
         self.last_error = ""
         self.views: dict[int, View[Any]] = {}
+        self.beating: AbstractAsyncContextManager[None] = nullcontext()
 
     def apart(self) -> "Servers[C_co]":
         """Return them with the same views, for a reader whose refusals are to delay no other."""

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from nodestate.agents import fleet
 from nodestate.agents.fleet import AgentFleet
 from nodestate.agents.host import facts
 from nodestate.agents.host.service import HostAgent
@@ -612,3 +613,42 @@ async def test_a_fleet_opens_sockets_and_probes_in_turns(node):
 
     assert len(servers[1].sockets) == 100
     assert max(most["connect"], most["probe"]) < OPENINGS_AT_ONCE_MAX
+
+
+@virtual
+async def test_a_fleet_that_shows_life_starts_and_beats_in_turns(node, monkeypatch):
+    """A simulator that lags behind its own nodes has them suspected, and never catches up."""
+    monkeypatch.setattr(fleet, "REGISTRATIONS_PER_CALL_MAX", 50)
+    server, spec = Server(node.cluster, 0), FleetSpec(node_count=150, shows_life=True)
+    register, opened, most = server.register_batch, [], Counter()
+
+    def note_sockets(*sent):
+        opened.append(len(server.sockets))
+        return register(*sent)
+
+    async def count(kind, answer, wait_s=0, call=server._call):
+        most[kind] = max(most[kind], server.waiting.count(kind))
+        return await call(kind, answer, wait_s)
+
+    server.register_batch, server._call = note_sockets, count
+    async with AgentFleet(
+        [server], spec, clock=node.cluster.clock, ids=SequentialIds()
+    ):
+        server.delay_s = 1
+        await node.at(10)
+
+    assert opened == [0, 50, 100]
+    assert most["heartbeat"] == fleet.CONNECTIONS_SPARE - 1
+
+
+@virtual
+async def test_a_first_heartbeat_after_counted_pings_tells_of_the_socket(node):
+    """Else a machine that freezes just then is suspected five seconds late."""
+    server, spec = Server(node.cluster, 0), FleetSpec(node_count=1, shows_life=True)
+
+    async with AgentFleet(
+        [server], spec, clock=node.cluster.clock, ids=SequentialIds()
+    ):
+        await node.at(TTL_S)
+
+    assert server.beats[0].has_socket

@@ -3,6 +3,7 @@
 import argparse
 import asyncio
 import contextlib
+import gc
 import signal
 import sys
 from collections.abc import AsyncIterator, Coroutine
@@ -33,7 +34,7 @@ from nodestate.jobspec.agent_support import ADOPTED, is_simulated
 from nodestate.model.encoding import encode_json
 from nodestate.model.node import DEFAULT_POOL, Node, NodeStatus
 from nodestate.model.text import NANOSECONDS, format_duration, parse_duration_ns
-from nodestate.portable import allow_open_files
+from nodestate.portable import GC_THRESHOLDS, allow_open_files
 
 LINE_EVERY_NS: Final = 1 * NANOSECONDS
 LINE_EVERY_NS_ELSEWHERE: Final = 10 * NANOSECONDS
@@ -151,6 +152,7 @@ def _simulate(session: Session) -> int:
         rpc=rpc,
     )
     allow_open_files(connections_needed(fleet.spec) * max(len(rpc), 1) + FILES_SPARE)
+    gc.set_threshold(*GC_THRESHOLDS)
     return uvloop.run(_run(session, fleet))
 
 
