@@ -384,3 +384,17 @@ async def test_a_failure_on_a_disconnected_node_outlasts_the_agent(node):
     registry.put("default.db")
 
     assert await registry.health() == ["critical"]
+
+
+@virtual
+async def test_an_instance_that_was_kept_before_the_nodes_own_cut_is_not_spared(node):
+    registry = await knowing_db(node)
+    at = suspect(registry, "passing")
+    await node.at(5)
+    registry.view.leave(registry)
+    await node.at(20)
+
+    suspect(registry, at=at)
+    await node.at(21)
+
+    assert await registry.health() == ["unreachable"]

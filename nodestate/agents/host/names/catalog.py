@@ -106,7 +106,9 @@ class Catalog:
         self._index = clock.now_ns() // 1_000_000  # above that of the agent before
         self._fault = ""
         self._watch_s = WATCH_S
-        self._leave_count, self._back_index, self._spared_until_s = 0, 0, 0.0
+        self._leave_count, self._spared_until_s = 0, 0.0
+        self._left_index = self._back_index = 0
+        """The indexes of the answers before and after the node's own cut."""
         self._changed = asyncio.Event()
         self._to_fetch = asyncio.Event()
         self._to_watch = asyncio.Event()
@@ -213,8 +215,8 @@ class Catalog:
         )
 
     def _as_seen(self, one: FoundInstance, served_ids: set[str]) -> FoundInstance:
-        may_follow = one.id in served_ids and one.modify_index <= self._back_index
-        if one.health == UNREACHABLE and may_follow:
+        may_follow = self._left_index < one.modify_index <= self._back_index
+        if one.health == UNREACHABLE and may_follow and one.id in served_ids:
             one = replace(one, health=one.check_status)
         own = self._own.get(one.alloc_id)
         status = PENDING if own is None else own.get(one.id, STOPPING)
@@ -323,6 +325,8 @@ class Catalog:
         elif self._back_index and now_s >= self._spared_until_s and not are_new:
             self._back_index, is_over = 0, True
         self._leave_count = leave_count
+        if not self._back_index:
+            self._left_index = answer.index
         for key, entry in asked.items():
             entry.server_index = 0 if is_over else answer.index
             if key in answer.names:
