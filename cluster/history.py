@@ -57,8 +57,8 @@ class Verb(StrEnum):
     `READY` and `DOWN` are heartbeats with that status. `OPEN` and `CLOSE` make a node
     eligible and ineligible. `UNDRAIN` ends a drain and makes the node eligible,
     `CANCEL_DRAIN` leaves it ineligible. `HOLD` and `RELEASE` are those of `OWNER`, without
-    a drain or an end. The servers themselves propose the last three: missed heartbeats,
-    completed drains, and everything else.
+    a drain or an end. The servers themselves propose the last four: suspicions and their ends,
+    missed heartbeats, completed drains, and everything else.
     """
 
     READ = "read"
@@ -77,6 +77,7 @@ class Verb(StrEnum):
     RELEASE = "release"
     WRITE = "write"  # this and the next are for a foreign system's registers
     SWAP = "swap"
+    SUSPECT = "suspect"
     MISS = "miss"
     END_DRAIN = "end drain"
     OTHER = "other"

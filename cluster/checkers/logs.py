@@ -183,6 +183,10 @@ def changes_of(command: Mapping[str, Any]) -> list[Change]:
             return [_change(_STATUS_VERBS.get(status, Verb.OTHER), key)]
         case {"type": "node.miss_heartbeat", "keys": keys}:
             return [_change(Verb.MISS, key) for key in keys]
+        case {"type": "node.suspect", "keys": keys}:
+            return [
+                _change(Verb.SUSPECT, x) for x in (*keys, *command.get("heard", ()))
+            ]
         case {"type": "node.events", "key": key}:
             return [_change(Verb.EVENT, key)]
         case {"type": "node.drain", "key": key, "strategy": None}:
@@ -199,10 +203,8 @@ def changes_of(command: Mapping[str, Any]) -> list[Change]:
             return [_change(Verb.OPEN if eligibility == ELIGIBLE else Verb.CLOSE, key)]
         case {"type": "node.purge", "keys": keys}:
             return [_change(Verb.PURGE, key) for key in keys]
-        case {"type": "node.hold", "key": key}:
-            return [_change(Verb.HOLD, key)]
-        case {"type": "node.release_hold", "key": key}:
-            return [_change(Verb.RELEASE, key)]
+        case {"type": "node.hold" | "node.release_hold" as kind, "key": key}:
+            return [_change(Verb.HOLD if kind == "node.hold" else Verb.RELEASE, key)]
         case _:
             return []
 
