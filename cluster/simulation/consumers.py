@@ -29,6 +29,7 @@ TOPICS: Final = ((), ("Node",))
 LOOK_S: Final = 0.05
 STAY_S: Final = (0.2, 3.0)
 CATCH_UP_S: Final = 0.4
+CATCH_UPS_MAX: Final = 10
 _HEARTBEAT: Final = b"{}"
 
 
@@ -138,6 +139,7 @@ class Consumers:
         self._consumers = [
             Consumer(cluster, topics, rng) for topics in TOPICS if not is_idle
         ]
+        self._judge, self._last_index = cluster.judge, 0
         self._tasks = [asyncio.create_task(one.follow()) for one in self._consumers]
 
     async def finish(self) -> None:
@@ -145,7 +147,12 @@ class Consumers:
         for consumer in self._consumers:
             consumer.is_calm = True
             consumer.leave()
-        await asyncio.sleep(CATCH_UP_S)
+        # The agents have ended, so the leader goes on to suspect their nodes.
+        for _ in range(CATCH_UPS_MAX):
+            self._last_index = self._judge.commit_index
+            await asyncio.sleep(CATCH_UP_S)
+            if self._last_index == self._judge.commit_index:
+                break
         for consumer in self._consumers:
             consumer.is_over = True
             consumer.leave()
@@ -156,8 +163,9 @@ class Consumers:
         self, happened: Mapping[int, Sequence[Event]]
     ) -> Iterator[Violation]:
         """Compare each consumer's lines with the events of the replayed log."""
+        in_time = {at: one for at, one in happened.items() if at <= self._last_index}
         for number, consumer in enumerate(self._consumers):
-            expected = expected_lines(happened, consumer.topics)
+            expected = expected_lines(in_time, consumer.topics)
             for text in judge_told(consumer.told, expected):
                 yield Violation(EVENTS, f"consumer {number} {text}")
 
