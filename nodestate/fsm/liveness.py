@@ -11,11 +11,15 @@ from msgspec.structs import replace
 from nodestate.fsm.conditions import decide_written
 from nodestate.fsm.deployments import decide_rested
 from nodestate.fsm.evaluations import Cause, decide_node_evaluations
-from nodestate.fsm.nodes import add_node_events, availability, cluster_event
+from nodestate.fsm.nodes import (
+    add_node_events,
+    availability,
+    cluster_event,
+    without_suspicions,
+)
 from nodestate.fsm.rules import decides
 from nodestate.fsm.state import State
 from nodestate.model.command import EndDoubt, SuspectNodes
-from nodestate.model.conditions import UNREACHABLE
 from nodestate.model.event import EvaluationCreated, Event, NodeConditionsUpdated
 from nodestate.model.job import JobKey
 from nodestate.model.node import NodeKey
@@ -36,10 +40,7 @@ def decide_suspect(state: State, command: SuspectNodes, index: int) -> list[Even
             continue
         conditions = node.conditions_with(is_unreachable, command.at_ns) or {}
         if is_unreachable:
-            # Only the last suspicion stays among the ten events, which also count flapping.
-            earlier = f"Condition {UNREACHABLE} is "
-            kept = (x for x in node.events if not x.message.startswith(earlier))
-            node = replace(node, events=tuple(kept))
+            node = without_suspicions(node)
         elif cut and node.verdict_ns // NANOSECONDS <= cut.status_updated_at:
             # Cut off with the others, and back before its TTL ran out: it has returned.
             node = replace(node, doubted_until=cut.doubted_until)

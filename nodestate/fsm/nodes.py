@@ -29,6 +29,7 @@ from nodestate.model.command import (
     SetHold,
     UpdateNodeStatus,
 )
+from nodestate.model.conditions import UNREACHABLE
 from nodestate.model.encoding import TIME_NS_MAX
 from nodestate.model.event import (
     Availability,
@@ -96,6 +97,13 @@ SECRET_MISMATCH: Final = Refused(RefusalCode.FORBIDDEN, REGISTER_SECRET_MISMATCH
 def add_node_events(node: Node, *events: NodeEvent) -> tuple[NodeEvent, ...]:
     """Return the node's events with more appended, the oldest dropped beyond the limit."""
     return (*node.events, *events)[-NODE_EVENTS_MAX:]
+
+
+def without_suspicions(node: Node) -> Node:
+    """Drop the events of a suspicion that is outdated: the ten events also count flapping."""
+    earlier = f"Condition {UNREACHABLE} is "
+    kept = (one for one in node.events if not one.message.startswith(earlier))
+    return replace(node, events=tuple(kept))
 
 
 def availability(node: Node) -> Availability:
@@ -349,6 +357,8 @@ def _decide_status(
         if status is not NodeStatus.DOWN:
             return []
         return [*decide_node_evaluations(state, key, node, cause, node_modify_index=0)]
+    if events and state.is_suspected(key):  # the missed heartbeat says it all
+        node = without_suspicions(node)
     if node.is_silent and status is not NodeStatus.DOWN:
         back = cluster_event(BACK_BY_HEARTBEAT, cause.at_ns, cause.entry_index)
         events = events or (back,)

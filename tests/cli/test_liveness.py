@@ -141,8 +141,8 @@ async def test_a_nodes_events_tell_a_doubt_and_its_end(api):
 
     shown = await run(api, f"node status -json {NODE_ID}")
 
-    *_, suspected, missed, ended = json.loads(shown.out)["Events"]
-    assert suspected["Details"]["message"] == "no server hears the node's agent"
+    *earlier, missed, ended = json.loads(shown.out)["Events"]
+    assert [one["Message"] for one in earlier] == ["Node registered"]
     assert missed["Message"] == "Node heartbeat missed"
     assert "most nodes fell silent" in missed["Details"]["reason"]
     assert ended["Message"] == "Node is no longer waited for"

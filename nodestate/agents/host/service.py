@@ -123,8 +123,8 @@ class HostAgent:
             machine, self._agent, self.allocations, self._running
         )
         root, namespaces = machine.folders.root, machine.spec.service_namespaces
-        calls = Calls(self._agent, root, self._metadata, self._collector, clock)
-        socket = partial(keep_socket, self._agent, view, calls.serve, clock, ids)
+        self._calls = Calls(self._agent, root, self._metadata, self._collector, clock)
+        socket = partial(keep_socket, self._agent, view, self._calls.serve, clock, ids)
         self._agent.companions = [socket]
         self.catalog = Catalog(servers, node, machine.store, namespaces, clock=clock)
         self._renderer = Renderer(servers, node, self.catalog, clock, ids)
