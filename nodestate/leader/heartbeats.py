@@ -79,11 +79,6 @@ def silence_s_max(ttl: float, rules: HeartbeatRules) -> float:
     return ttl + rules.grace_s
 
 
-def first_silence_s_max(rules: HeartbeatRules) -> float:
-    """Return the same for a node that a new leader has not heard of yet."""
-    return rules.failover_ttl_s + rules.grace_s
-
-
 DOUBT_S_MAX: Final = 60.0
 """If the settings let a node be silent for longer, no deployment waits for its heartbeat."""
 TIMERS: Final = "timers"
@@ -465,8 +460,8 @@ class Heartbeats(LeaderService):
 
     def _fresh_period_s(self) -> float:
         """Return the grace period: at least the longest TTL that a leader may have given."""
-        longest = silence_s_max(self._longest_ttl_s(), self._rules)
-        return max(first_silence_s_max(self._rules), longest)
+        ttl = max(self._rules.failover_ttl_s, self._longest_ttl_s())
+        return silence_s_max(ttl, self._rules)
 
     def _give_fresh_period(self, keys: Collection[NodeKey]) -> None:
         nodes, now_s = self._term.view.state().nodes, self._seen_s
