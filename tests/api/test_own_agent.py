@@ -6,13 +6,16 @@ import aiohttp
 import pytest
 
 from nodestate.config.settings import ServerConfig
+from nodestate.fsm.state import State
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.outcome import Accepted, HeartbeatAnswer
+from nodestate.model.versions import LIVENESS_VERSION, without_newer_fields
 from nodestate.ports import ServerAddress
 from nodestate.wire.agent_proxy import SOCKET_MESSAGE_BYTES_MAX
 from tests.api.conftest import NODE_PATH, QUESTION, SECRET, TTL_NS, UNKNOWN_ID
 from tests.api.guarding import KEY, OTHER_SECRET, READER, told
 from tests.api.working import placed
+from tests.build import set_version
 
 OF_OURS = {"nomad.version": "1.6.3+nodestate"}
 
@@ -78,6 +81,49 @@ async def test_the_agent_is_told_of_the_hold_of_its_shutdown_and_of_no_other(api
     await api.put(f"{NODE_PATH}/shutdown", {"SecretID": SECRET, "Deadline": 1})
 
     assert (await heartbeat(api))["HasShutdownHold"] is True
+
+
+@pytest.mark.parametrize("gives_signs", [True, False])
+async def test_a_node_that_gives_signs_registers_again_once_after_the_upgrade(
+    api, gives_signs
+):
+    features = {"nodestate.features": "signs_of_life" if gives_signs else "other"}
+    set_version(api.replica.state(), LIVENESS_VERSION - 1)
+    await api.register(Attributes=features)
+    state = api.replica.state()  # the real proposer drops the fields of newer versions
+    state.put_at(
+        State.nodes, KEY, without_newer_fields(state.nodes[KEY], state.version)
+    )
+    assert "RegisterAgain" not in await heartbeat(api)
+
+    set_version(api.replica.state(), LIVENESS_VERSION)
+    assert ("RegisterAgain" in await heartbeat(api)) == gives_signs
+    await api.register(Attributes=features)
+
+    assert "RegisterAgain" not in await heartbeat(api)
+    assert bool(api.replica.state().nodes[KEY].shows_life) == gives_signs
+
+
+@pytest.mark.parametrize("is_sent", [True, False])
+@pytest.mark.parametrize("gives_signs", [True, False])
+async def test_what_a_heartbeat_says_of_signs_reaches_the_leader(
+    api, gives_signs, is_sent
+):
+    features = {"nodestate.features": "signs_of_life" if gives_signs else "other"}
+    await api.register(Attributes=features)
+    questions = []
+
+    async def answer(asked):
+        questions.append(QUESTION.decode(asked))
+        return MSGPACK.encode(HeartbeatAnswer(Accepted(), TTL_NS, check_in_ns=7))
+
+    api.leader_calls.answer_with(answer)
+
+    said = dict.fromkeys(("UnlessDown", "HasSocket", "Restarts"), is_sent)
+    assert (await heartbeat(api, **said))["CheckInTTL"] == 7
+    (asked,) = questions
+    assert asked.has_socket == asked.restarts == is_sent
+    assert asked.unless_down == (is_sent and gives_signs)
 
 
 # The tokens of tasks

@@ -1,10 +1,13 @@
 """What people see of unreachable nodes, of a doubt, and of work that does not run."""
 
 import json
+from types import SimpleNamespace
 
 import pytest
 
 from nodestate.api.endpoints.metrics import gauges
+from nodestate.api.endpoints.metrics.gauges import missing_gauges
+from nodestate.clock import in_slices
 from nodestate.model.command import SERVER, EndDoubt, MissHeartbeats, SuspectNodes
 from nodestate.model.node_id import node_key
 from nodestate.model.text import format_rfc3339
@@ -282,6 +285,16 @@ async def test_a_job_has_a_gauge_of_what_does_not_run(api):
     report(api, "running")
 
     assert await series(api, name) == []
+
+
+async def test_a_job_that_the_token_may_not_list_hides_no_other(api):
+    await run_job(api, ID="first", Namespace="other")
+    await run_job(api)
+    allowed = SimpleNamespace(allows_namespace=lambda name, _: name == "default")
+
+    table, _ = await in_slices(missing_gauges(api.replica.state(), allowed), api.clock)
+
+    assert [one["job"] for one in table.labels] == ["web"]
 
 
 def serving(*names):

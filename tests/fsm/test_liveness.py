@@ -226,9 +226,12 @@ def test_an_allocation_says_that_it_is_unknown_for_a_doubt():
 
 
 def test_the_end_of_a_doubt_makes_one_evaluation_for_each_job():
-    cluster = test_doubt.running(test_doubt.job("system")).cut(1, 2, 3).rest()
+    wanted = test_doubt.job("system")
+    cluster = test_doubt.running(wanted).register(replace(wanted, id="other")).rest()
+    cluster.cut(1, 2, 3).rest().end_doubt(1, 2, 3)
 
-    assert len(cluster.end_doubt(1, 2, 3).pending()) == 1
+    assert sorted(one.job_id for one in cluster.pending()) == ["job", "other"]
+    assert {one.doubted_until for one in cluster.state.nodes.values()} == {UNSET}
 
 
 def test_work_moves_again_only_when_the_last_returned_node_loses_its_mark():

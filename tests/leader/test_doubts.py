@@ -1,8 +1,12 @@
 """When the leader doubts the network, and when that ends."""
 
+import asyncio
+
 import pytest
 from msgspec.structs import replace
 
+from nodestate.config.settings import ServerConfig
+from nodestate.fsm import rules
 from nodestate.fsm.state import State
 from nodestate.leader.doubts import SETTLE_S
 from nodestate.model.command import EndDoubt, MissHeartbeats
@@ -10,7 +14,8 @@ from nodestate.model.holds import SHUTDOWN
 from nodestate.model.node import Hold, NodeStatus
 from nodestate.model.settings import StateVersion
 from tests.build import key
-from tests.leader.living import living
+from tests.leader.living import Living, living
+from tests.leader.worlds import World, started
 
 DOWN_S = 25.0
 
@@ -342,3 +347,27 @@ async def test_the_nodes_of_a_restored_doubt_get_time_to_return():
         await fleet.run(3)
 
         assert fleet.doubted == set()
+
+
+async def test_a_node_that_raises_holds_up_the_end_of_no_other_doubt(monkeypatch):
+    real, tries = rules.DECIDE[EndDoubt], []
+
+    def decide(state, command, index):
+        if key(1) in command.keys:
+            tries.append(command.keys)
+            raise ZeroDivisionError
+        return real(state, command, index)
+
+    monkeypatch.setitem(rules.DECIDE, EndDoubt, decide)
+    world = World(config=ServerConfig(network_doubt_s=10.0))
+    services, task = await started(world)
+    fleet = Living(world, services)
+    await fleet.join(1, 2)
+    fleet.freeze(1, 2)
+
+    await fleet.run(DOWN_S + 20)
+
+    assert fleet.doubted == {1}
+    assert len(tries) < 8, "it is set aside, and not tried at each pass"
+    task.cancel()
+    await asyncio.gather(task, return_exceptions=True)

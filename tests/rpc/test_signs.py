@@ -184,6 +184,19 @@ async def test_reports_begin_with_the_first_socket_and_outlast_the_last(server):
     assert server.reports == [()] * 8
 
 
+async def test_a_socket_that_has_closed_delays_no_ping_of_another(server):
+    closed, agent = server.connect(1), server.connect(2)
+    await server.step(0)
+    closed.connection.abort()
+    agent.answer()
+
+    await server.step(1 - TICK_S)
+    assert len(agent.pings) == 1
+    await server.step(TICK_S)
+
+    assert len(agent.pings) == 2
+
+
 async def test_a_server_that_is_cut_off_lets_its_agents_go(server):
     agent = server.connect(shows_life=False)
     await server.step(1)
