@@ -275,3 +275,17 @@ def test_snapshots_and_restores_keep_marks_and_suspicions():
     for state in (loaded, restored):
         assert marks(state) == ([N1, N2], [N1])
         assert [state.nodes[key].is_unreachable for key in (N1, N2)] == [False, True]
+
+
+def test_a_suspected_nodes_allocations_are_counted_apart_from_their_like():
+    cluster = test_doubt.running(test_doubt.job("system"))
+    (key,) = cluster.state.jobs
+
+    def counts():
+        return sorted(count for _, count in cluster.state.headcount(key))
+
+    assert counts() == [3]
+    cluster.suspect(2)
+    assert counts() == [1, 2]
+    cluster.do(SuspectNodes, keys=(), heard=cluster.keys([2]))
+    assert counts() == [3]
