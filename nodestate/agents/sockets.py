@@ -56,6 +56,7 @@ class _Socket(Connection):
         super().data_received(data)
         if self._step_count > SILENT_STEPS:
             self._view.silent.pop(self._link, None)
+            self._view.back_s = self._clock.monotonic_s()
             self._agent.note_socket(is_open=True)
         self.step.cancel()
         self.step = self._clock.call_later(self._interval_s + STEP_S, self._miss)

@@ -456,7 +456,7 @@ class Agents(Part):
     ) -> NodeWritten:
         """Send a heartbeat, optionally with a new status and the last answer's receipt."""
         body = written_out(SecretID=secret_id, Status=status, Receipt=receipt)
-        said = dict(UnlessDown=unless_down, HasSocket=has_socket, Restarts=restarts)  # noqa: C408  as above
+        said = dict(UnlessDown=unless_down, HasSocket=has_socket, Restarts=restarts)  # noqa: C408  fits one line
         flags = {name: True for name, is_set in said.items() if is_set}
         path = path_of("node", node_id, "heartbeat")
         return await self._calls.question(path, body | flags, NodeWritten)

@@ -398,3 +398,18 @@ async def test_an_instance_that_was_kept_before_the_nodes_own_cut_is_not_spared(
     await node.at(21)
 
     assert await registry.health() == ["unreachable"]
+
+
+@virtual
+async def test_news_long_after_a_short_stall_of_the_server_is_not_spared(node):
+    registry = await knowing_db(node)
+    await node.at(2)
+    registry.view.leave(registry)
+    await node.at(3)
+    registry.view.settle(registry)
+    await node.at(14)
+
+    suspect(registry)
+    await node.at(15)
+
+    assert await registry.health() == ["unreachable"]

@@ -46,6 +46,7 @@ WATCH_S_MIN: Final = 0.5
 PAUSE_S: Final = 0.1
 FETCH_PAUSE_S: Final = 0.01
 REFUSED_S_MAX: Final = 10.0
+BACK_S_MAX: Final = 10.0
 FOLLOW_S: Final = 30.0
 """How long a node that was cut off ignores the suspicions of that time: others may follow."""
 SAVE_EVERY_S: Final = 1.0
@@ -320,7 +321,9 @@ class Catalog:
         share_s = answer.node_count / FLEET_QUERIES_PER_S
         self._watch_s = min(max(WATCH_S, share_s), WATCH_S_MAX)
         now_s, is_over = self._clock.monotonic_s(), False
-        if sum(one.leave_count for one in views) != self._leave_count:
+        # A query that has outlasted a short cut may bring news from long after it.
+        is_recent = any(not x.has_home or now_s - x.back_s < BACK_S_MAX for x in views)
+        if is_recent and sum(one.leave_count for one in views) != self._leave_count:
             self._back_index, self._spared_until_s = answer.index, now_s + FOLLOW_S
         elif self._back_index and now_s >= self._spared_until_s and not are_new:
             self._back_index, is_over = 0, True
