@@ -1,4 +1,20 @@
-"""Registers as keys of etcd 3.4 or later, through its JSON gateway."""
+"""Registers as keys of etcd 3.4 or later, through its JSON gateway.
+
+Every adapter is a class `Adapter(http, address, **options)`. The lab makes one instance for each
+server, with an aiohttp session, the server's `${client}` and the `--option` flags. Its coroutines:
+
+- `read(key)` returns the value as a string, or `None`;
+- `write(key, value)` returns nothing;
+- `swap(key, old, new)`, optional, says whether the key had `old`, and so was set to `new`;
+- `role()`, optional, returns "leader" or "follower", and the term. It is used to aim faults.
+
+An `OSError`, an `aiohttp.ClientError` or a second without an answer means that the outcome is
+unknown. Any other exception stops the run.
+
+Never retry a write in an adapter: the write could be applied twice, which looks like a violation.
+aiohttp repeats a `PUT` or `DELETE` by itself when a kept connection breaks, so send those with
+`Connection: close`.
+"""
 
 from base64 import b64decode, b64encode
 from typing import Any

@@ -1,4 +1,4 @@
-"""Another system as its TOML file describes it, and its adapter: see docs/internals/lab.md."""
+"""Another system as its TOML file describes it, and its adapter: see `etcd.toml` and `etcd.py`."""
 
 import runpy
 import shutil
