@@ -238,28 +238,37 @@ NOTHING: Final = b""
 
 _Key = tuple[int, Selection, Permissions | None, int | None]
 
+# Nomad's Go package hands out each line that has an index, and its users take the last event
+# of each. So a line without events ends with one of these keys, which other clients ignore.
+# Headers cannot tell the clients apart: programs and proxies set what they like.
+_SKIPPED_IN_GO: Final = b'"index":0'
+"""Go matches keys in any case and takes the last, so it sees a heartbeat."""
+_ERROR_IN_GO: Final = b'"Err":"events may be missing"'
+"""Go cannot decode a text into its field `Err`, so it hands out an error."""
 
-def gap_line(gap: Gap) -> bytes:
-    """Return a gap notice; Nomad's clients read it as an entry without events."""
+
+def gap_line(gap: Gap, *, is_first: bool = False) -> bytes:
+    """Return a gap notice. As with Nomad, Go gets an error only in the middle of a stream.
+
+    An error in the first line would meet every attempt to resume at the same index.
+    """
     shown = GapShown(wanted_index=gap.wanted_index, next_index=gap.next_index)
-    return _line(
-        EventsStreamed(
-            index=gap.next_index - 1, events=(), gap=shown, error=ABSENT, details=ABSENT
-        )
+    line = EventsStreamed(
+        index=gap.next_index - 1, events=(), gap=shown, error=ABSENT, details=ABSENT
     )
+    return _line(line, _SKIPPED_IN_GO if is_first else _ERROR_IN_GO)
 
 
 def error_line(next_index: int, text: str) -> bytes:
-    """Return the last line of a stream that the server ends."""
-    return _line(
-        EventsStreamed(
-            index=next_index - 1, events=(), gap=ABSENT, error=text, details=ABSENT
-        )
+    """Return the last line of a stream that the server ends; Go's error is the `EOF`."""
+    line = EventsStreamed(
+        index=next_index - 1, events=(), gap=ABSENT, error=text, details=ABSENT
     )
+    return _line(line, _SKIPPED_IN_GO)
 
 
-def _line(line: EventsStreamed) -> bytes:
-    return encode(line) + b"\n"
+def _line(line: EventsStreamed, last_key: bytes) -> bytes:
+    return b"%b,%b}\n" % (encode(line).removesuffix(b"}"), last_key)
 
 
 class EventLines:

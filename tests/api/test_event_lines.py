@@ -147,7 +147,7 @@ def test_lines_are_kept_up_to_a_limit(monkeypatch, limit):
 def test_the_last_line_says_why_and_up_to_where_all_was_sent():
     line = json.loads(error_line(12, "why"))
 
-    assert line == {"Index": 11, "Events": [], "Error": "why"}
+    assert line == {"Index": 11, "Events": [], "Error": "why", "index": 0}
 
 
 # What consumers ask for, and what each topic takes.

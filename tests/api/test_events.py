@@ -23,7 +23,7 @@ from nodestate.model.settings import VERSION, StateVersion
 from nodestate.model.text import Timestamp, format_rfc3339
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, UNKNOWN_ID
 from tests.api.guarding import DRAIN, KINDS, READER, told
-from tests.api.streaming import PATH, streaming
+from tests.api.streaming import PATH, in_go, streaming
 from tests.api.working import run_job
 from tests.build import node_body
 from tests.fsm.acls import (
@@ -105,6 +105,7 @@ async def test_who_comes_too_late_is_told_and_goes_on_with_what_there_is(api):
         gap = await stream.line()
         assert gap["Gap"] == {"WantedIndex": indexes[0], "NextIndex": indexes[2]}
         assert (gap["Index"], gap["Events"]) == (indexes[1], [])
+        assert in_go(gap) == "skipped"  # an error would meet each attempt to resume
         assert (await stream.events())[0]["Index"] == indexes[2]
 
 
@@ -114,6 +115,7 @@ async def test_an_index_that_never_was_is_told_and_what_comes_next_is_sent(api):
     async with streaming(api, f"{TOPIC}&index={index + 1000}") as stream:
         gap = await stream.line()
         assert gap["Gap"] == {"WantedIndex": index + 1000, "NextIndex": index + 1}
+        assert in_go(gap) == "skipped"
         await api.register()
         assert (await stream.events())[0]["Index"] == index + 1
 
@@ -244,6 +246,7 @@ async def last_line(stream):
         pass
     assert line["Events"] == []
     assert line["Error"].startswith(f"{ENDED}: ")
+    assert in_go(line) == "skipped"  # the end of the stream is Go's error
     assert await stream.is_over()
     return line
 
@@ -278,6 +281,7 @@ async def test_a_restored_state_is_a_gap_and_the_stream_goes_on(api):
 
         gap = await stream.line()
         assert gap["Gap"] == {"WantedIndex": index + 1, "NextIndex": index + 6}
+        assert (gap["Index"], in_go(gap)) == (index + 5, "error")
 
 
 async def test_it_is_none_where_nothing_that_is_wanted_has_changed(api):
@@ -339,6 +343,7 @@ async def test_a_reader_that_sleeps_costs_one_piece_and_is_cut_off(api, monkeypa
 
 
 async def test_a_server_that_stops_says_so(api):
+    await api.register()
     async with streaming(api, TOPIC) as stream:
         stopping = asyncio.create_task(api.server.shutdown(timeout=1))
         line = await last_line(stream)
@@ -376,6 +381,7 @@ async def test_what_another_version_wrote_down_is_a_gap(api):
         assert await stream.raw_line() == b"{}"
         gap = await stream.line()
         assert gap["Gap"] == {"WantedIndex": index - 1, "NextIndex": index}
+        assert in_go(gap) == "error"
         assert (await stream.events())[0]["Index"] == index
 
 

@@ -81,7 +81,7 @@ class Consumer:
             kinds=self._kinds,
             changed_index=selection.changed_index(state),
         )
-        self._first_line = HEARTBEAT if gap is None else gap_line(gap)
+        self._first_line = HEARTBEAT if gap is None else gap_line(gap, is_first=True)
         self._beat_at_s = services.clock.monotonic_s() + HEARTBEAT_S
         self._has_acls = services.config.acl_enabled
         self._acl_indexes = self._current_acl_indexes()
