@@ -19,17 +19,6 @@ def in_go(line):
     return "entry" if fields.get("index") or fields.get("events") else "skipped"
 
 
-def in_go(line):
-    """Return what Nomad's Go package makes of a line: `skipped`, `error` or `entry`.
-
-    Go matches keys in any case, and the last one wins. No value but `null` fits `Err`.
-    """
-    fields = {key.lower(): value for key, value in line.items()}
-    if fields.get("err") is not None:
-        return "error"
-    return "entry" if fields.get("index") or fields.get("events") else "skipped"
-
-
 class Stream:
     """The lines of one stream; `status` and `headers` are those of the answer."""
 
