@@ -8,8 +8,8 @@
         print(client.status.leader())
 
 `nodes`, `work` and their siblings build requests, `transport.Transport` chooses the server
-and retries, and `transport.Connections` makes one attempt. `transport.judge` has the
-retry rules:
+and retries, and `transport.Connections` makes one attempt. `reads` has the watches, and
+`lookout` moves reads away from a silent server. `transport.judge` has the retry rules:
 
 - a read may be retried on any server;
 - so may a write that was never sent, or was refused as temporarily impossible;

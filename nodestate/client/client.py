@@ -114,7 +114,7 @@ class Client:
         )
         if on_attempt and isinstance(self._connections, _ToldConnections):
             self._connections.on_attempt = on_attempt
-        calls = Transport(
+        self._calls = calls = Transport(
             self._connections,
             split_addresses(addresses),
             retries or Retries(),
@@ -154,6 +154,7 @@ class Client:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
+        await self._calls.lookout.close()
         await self._connections.close()
 
     @property

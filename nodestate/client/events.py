@@ -3,14 +3,15 @@
 from collections.abc import AsyncGenerator
 from typing import Any, Final, Self
 
-import aiohttp
 import msgspec
 
 from nodestate.client.decoding import decode_answer
+from nodestate.client.lookout import Lookout, ServerLeftError
 from nodestate.client.transport import (
     Part,
     Repeat,
     Request,
+    Stream,
     Transport,
     path_of,
     written_out,
@@ -113,6 +114,8 @@ class _Cursor:
                     has_begun = True
                     if happened is not None:
                         yield happened
+            except ServerLeftError:
+                continue
             except UnreachableError:
                 if not has_begun:
                     raise
@@ -128,9 +131,9 @@ class _Cursor:
             repeat=Repeat.HARMLESS,
             timeout_s=SILENCE_S_MAX,
         )
-        async with await self._calls.stream(request) as response:
-            address = self._calls.address
-            async for line in _lines(response):
+        stream = await self._calls.stream(request)
+        async with stream:
+            async for line in _lines(stream, self._calls.lookout):
                 if line.error or (line.gap and self._may_be_elsewhere()):
                     yield None
                     break
@@ -140,7 +143,7 @@ class _Cursor:
                     yield line
                 else:
                     yield None
-            self._calls.move_on(address)
+            self._calls.move_on(stream.address)
 
     def _may_be_elsewhere(self) -> bool:
         """Count a gap; say whether an untried server might have the entries."""
@@ -149,12 +152,16 @@ class _Cursor:
 
 
 async def _lines(
-    response: aiohttp.ClientResponse,
+    stream: Stream, lookout: Lookout
 ) -> AsyncGenerator[EventsStreamed, None]:
     """Yield whole lines, however they arrive."""
     pieces: list[bytes] = []
     byte_count = 0
-    async for piece in response.content.iter_any():
+    while True:
+        async with lookout.waiting_at(stream.address):
+            piece = await stream.response.content.readany()
+        if not piece:
+            return
         *ends, rest = piece.split(b"\n")
         for end in ends:
             yield _decoded(b"".join((*pieces, end)))

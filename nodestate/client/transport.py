@@ -10,8 +10,6 @@ from collections.abc import (
     AsyncIterator,
     Awaitable,
     Callable,
-    Coroutine,
-    Generator,
     Iterator,
     Mapping,
     Sequence,
@@ -19,10 +17,9 @@ from collections.abc import (
 from contextvars import ContextVar
 from datetime import timedelta
 from enum import Enum, StrEnum, auto
-from math import ceil
 from pathlib import Path
 from types import SimpleNamespace, TracebackType
-from typing import Any, BinaryIO, Final, Generic, Self, TypedDict, TypeVar
+from typing import BinaryIO, Final, TypedDict, TypeVar
 from urllib.parse import quote, urlencode, urlsplit
 
 import aiohttp
@@ -35,7 +32,9 @@ from typing_extensions import override
 from yarl import URL
 
 from nodestate.client.decoding import decode_answer
-from nodestate.client.times import Time, in_seconds, time_text
+from nodestate.client.lookout import Lookout, ServerLeftError
+from nodestate.client.reads import NOW, Query, Read, Reading, Watch, written_out  # noqa: F401  importers of 0.4.0
+from nodestate.client.times import in_seconds
 from nodestate.client_tls import reason_of
 from nodestate.clock import Clock, IdSource
 from nodestate.errors import (
@@ -50,7 +49,7 @@ from nodestate.errors import (
 from nodestate.model.encoding import encode_json
 from nodestate.portable import end_when_silent
 from nodestate.wire.history import AT_INDEX_HEADER
-from nodestate.wire.nodes import CLUSTER_HEADER
+from nodestate.wire.nodes import CLUSTER_HEADER, PROBE_HEADER
 from nodestate.wire.work import CURSOR_HEADER, PARTIAL_HEADER
 
 # Requests and replies
@@ -58,58 +57,16 @@ from nodestate.wire.work import CURSOR_HEADER, PARTIAL_HEADER
 DEFAULT_ADDRESS: Final = "http://127.0.0.1:4646"
 REQUEST_TIMEOUT_S: Final = 10.0
 """Timeout without a blocking wait; longer than the servers' timeout for a write."""
-BLOCKING_WAIT_S_DEFAULT: Final = 300.0
 KEEPALIVE_IDLE_S: Final = 10
 KEEPALIVE_INTERVAL_S: Final = 2
 KEEPALIVE_COUNT: Final = 5
 ERROR_TEXT_BYTES_MAX: Final = 4096
 _ADDRESS_RULE: Final = f"must be like {DEFAULT_ADDRESS} or http://[::1]:4646"
-_JITTER_PART: Final = 16  # a server adds up to a sixteenth to a wait
 OK: Final = frozenset({200})
 
 T = TypeVar("T")
 
 
-class Query(msgspec.Struct, frozen=True, kw_only=True):
-    """Blocking and consistency options of a read.
-
-    With `index`, the server waits up to `wait_s` seconds for a newer one. `consistent`
-    sees every acknowledged write. `stale` is answered even without a leader. `at`, as a
-    text RFC 3339, or `at_index` reads nodes, jobs and allocations as they were then.
-    """
-
-    index: int = 0
-    wait_s: float | timedelta = 0.0
-    stale: bool = False
-    consistent: bool = False
-    at: Time = ""
-    at_index: int | None = None
-
-    def parameters(self) -> dict[str, str]:
-        """Return the URL's query parameters."""
-        wait_s = in_seconds(self.wait_s)
-        return written_out(
-            index=max(self.index, 0),
-            wait=f"{ceil(wait_s * 1000)}ms" if wait_s > 0 else "",
-            stale=self.stale,
-            consistent=self.consistent,
-            at=time_text(self.at),
-            at_index="" if self.at_index is None else str(self.at_index),
-        )
-
-    @property
-    def is_past(self) -> bool:
-        return bool(time_text(self.at)) or self.at_index is not None
-
-    def longest_wait_s(self) -> float:
-        """Return how long the server may block, including its jitter."""
-        if self.index <= 0:
-            return 0.0
-        wait_s = in_seconds(self.wait_s) or BLOCKING_WAIT_S_DEFAULT
-        return wait_s + wait_s / _JITTER_PART
-
-
-NOW: Final = Query()
 NO_PAST: Final = "this server cannot read the past: it is of an earlier release"
 WARNING_HEADER: Final = "X-Nodestate-Warning"
 REASON_HEADER: Final = "X-Nodestate-Reason"
@@ -139,26 +96,6 @@ class ListOptions(TypedDict, total=False):
     per_page: int
     next_token: str
     reverse: bool
-
-
-class Read(msgspec.Struct, Generic[T], frozen=True, kw_only=True):
-    """A value with its index, the server's freshness, and the raw body.
-
-    `at_index` is the index that a read of the past was answered at. `warnings` are those
-    of this answer; the client's `on_warning` hears each only once. `cursor` and `is_partial`
-    answer the `since` of `agents.allocations`.
-    """
-
-    value: T
-    body: bytes
-    index: int
-    known_leader: bool
-    last_contact_ms: int
-    next_token: str = ""
-    at_index: int | None = None
-    warnings: tuple[str, ...] = ()
-    cursor: str = ""
-    is_partial: bool = False
 
 
 class Repeat(StrEnum):
@@ -206,6 +143,10 @@ class Reply(msgspec.Struct, frozen=True):
     def is_replayed(self) -> bool:
         """Say whether this is the stored answer for the same idempotency key."""
         return self.headers.get("Idempotency-Replayed") == "true"
+
+    @property
+    def cluster_id(self) -> str:
+        return self.headers.get(CLUSTER_HEADER, "")
 
     def index(self) -> int:
         return int(self.headers.get("X-Nomad-Index", "0"))
@@ -255,15 +196,6 @@ def path_of(*parts: str) -> str:
     return "/v1/" + "/".join(quote(part, safe="") for part in parts)
 
 
-def written_out(**values: object) -> dict[str, str]:
-    """Return query parameters as strings, omitting empty, zero and false ones."""
-    return {
-        name: "true" if value is True else str(value)
-        for name, value in values.items()
-        if value
-    }
-
-
 # One attempt at one server
 
 CONNECT_TIMEOUT_S: Final = 5.0
@@ -279,6 +211,10 @@ _WITHOUT_HEALTH: Final = 'parameter "healthy" has no effect here'
 """A warning of 0.3.0, whose answer is right all the same: every instance counts as healthy."""
 WARNINGS_KEPT_MAX: Final = 256
 """Distinct warnings that a client remembers, so that a loop of requests reports each once."""
+PROBE_TIMEOUT_S: Final = 2.0
+_PROBE: Final = Request(
+    method="GET", path="/v1/agent/health", headers={PROBE_HEADER: "true"}
+)
 
 
 def log_warning(text: str) -> None:
@@ -351,6 +287,7 @@ class Connections:
         self._tracing_session: aiohttp.ClientSession | None = None
         self._once_session: aiohttp.ClientSession | None = None
         self._socket_session: aiohttp.ClientSession | None = None
+        self._probe_session: aiohttp.ClientSession | None = None
 
     def open(self) -> None:
         """Create the pool without connecting."""
@@ -371,6 +308,8 @@ class Connections:
         # aiohttp must repeat neither `Repeat.NEVER` nor a socket, which may run a command.
         for session in (self._once_session, self._socket_session):
             session._retry_connection = False  # noqa: SLF001  it has no public setting
+        # A pool of their own, since waiting reads may hold all other connections.
+        self._probe_session = self._new_session(_Connector(ssl=self._tls or True))
 
     def _new_session(
         self, connector: aiohttp.TCPConnector, *traces: aiohttp.TraceConfig
@@ -389,6 +328,7 @@ class Connections:
             self._tracing_session,
             self._once_session,
             self._socket_session,
+            self._probe_session,
         ):
             if session is not None:
                 await session.close()
@@ -424,7 +364,14 @@ class Connections:
             response = await self._ask(url, request, None, request.timeout_s)
         except (TimeoutError, aiohttp.ClientError) as error:
             raise _failure(request, url, error, request.timeout_s) from error
-        return Stream(request, response, when_broken)
+        return Stream(address, request, response, when_broken)
+
+    async def probe(self, address: str) -> Reply | None:
+        """Return a server's health check, or `None`; `on_attempt` does not hear of it."""
+        with contextlib.suppress(TimeoutError, NodestateError):
+            async with asyncio.timeout(PROBE_TIMEOUT_S):
+                return await Connections.send(self, address, _PROBE)
+        return None
 
     async def socket(
         self, address: str, request: Request
@@ -456,7 +403,7 @@ class Connections:
         body: bytes | BinaryIO | AsyncIterator[bytes] | None,
         silence_s: float,
     ) -> aiohttp.ClientResponse:
-        session = self._session
+        session = self._probe_session if request is _PROBE else self._session
         if request.method in _SENT_AGAIN:
             is_once = request.repeat is Repeat.NEVER
             session = self._once_session if is_once else self._tracing_session
@@ -603,10 +550,12 @@ class Stream:
 
     def __init__(
         self,
+        address: str,
         request: Request,
         response: aiohttp.ClientResponse,
         when_broken: Callable[[], None],
     ) -> None:
+        self.address = address
         self.response = response
         self._request = request
         self._when_broken = when_broken
@@ -654,7 +603,9 @@ def _reason(error: Exception) -> str:
 
 PAUSE_S_MIN: Final = 0.1
 PAUSE_S_MAX: Final = 2.0
+MOVES_PER_SERVER_MAX: Final = 2
 _TEMPORARY_STATUSES: Final = frozenset({429, 502, 503, 504})
+_Waiting = Callable[[str], contextlib.AbstractAsyncContextManager[object]]
 
 
 class Retries(msgspec.Struct, frozen=True, kw_only=True):
@@ -703,128 +654,6 @@ def judge(request: Request, result: Reply | NodestateError, *, in_doubt: bool) -
     return Fate.NOT_DONE if in_doubt else Fate.ANSWERED
 
 
-# Reads and watches
-
-WATCH_WAIT_S: Final = 60.0
-"""Duration of each blocking query of a watch."""
-
-
-class Reading(Coroutine[Any, Any, T]):
-    """A read that is sent when it is awaited.
-
-        node = await client.nodes.read(node_id)            the value
-        read = await client.nodes.read(node_id).answer()   with index, freshness and body
-        async for node in client.nodes.read(node_id).watch():   and each newer one
-
-    It is a coroutine to asyncio, so that a task can be made of it.
-    """
-
-    def __init__(
-        self, ask: Callable[[Query], Awaitable[Read[T]]], query: Query, servers: int
-    ) -> None:
-        """Wrap `ask`; `servers` is the number of addresses it fails over between."""
-        self.ask = ask
-        self._query = query
-        self._servers = servers
-        self._running: Coroutine[Any, Any, T] | None = None
-
-    async def answer(self) -> Read[T]:
-        """Return the value with its index and the server's freshness."""
-        return await self.ask(self._query)
-
-    def watch(self, *, wait_s: float | timedelta = WATCH_WAIT_S) -> "Watch[T]":
-        """Iterate over the current value and each later one.
-
-        With an `index` in the query, only over values newer than that.
-        """
-        return Watch(self.ask, self._query, wait_s=wait_s, servers=self._servers)
-
-    async def _value(self) -> T:
-        return (await self.answer()).value
-
-    @override
-    def __await__(self) -> Generator[Any, None, T]:
-        return self._value().__await__()
-
-    @override
-    def send(self, value: Any) -> Any:
-        return self._begun().send(value)
-
-    @override
-    def throw(
-        self,
-        typ: Any,
-        val: BaseException | object = None,
-        tb: TracebackType | None = None,
-    ) -> Any:
-        if val is None and tb is None:  # Python 3.12 deprecates the other form
-            return self._begun().throw(typ)
-        return self._begun().throw(typ, val, tb)
-
-    @override
-    def close(self) -> None:
-        if self._running is not None:
-            self._running.close()
-
-    def _begun(self) -> Coroutine[Any, Any, T]:
-        if self._running is None:
-            self._running = self._value()
-        return self._running
-
-
-class Watch(Generic[T]):
-    """Yields the current value, then each newer one.
-
-    After an error or cancellation, iterating again resumes at the same index.
-    """
-
-    def __init__(
-        self,
-        ask: Callable[[Query], Awaitable[Read[T]]],
-        query: Query = NOW,
-        *,
-        wait_s: float | timedelta = WATCH_WAIT_S,
-        servers: int = 1,
-    ) -> None:
-        """Start after the query's index; `servers` is the number of addresses."""
-        self.index = query.index
-        self._ask = ask
-        self._query = query
-        self._wait_s = wait_s
-        self._servers = servers
-        self._behind_count = 0
-
-    def __aiter__(self) -> Self:
-        return self
-
-    async def __anext__(self) -> T:
-        """Block until there is a newer value."""
-        while True:
-            read = await self._ask(
-                replace(self._query, index=self.index, wait_s=self._wait_s)
-            )
-            if self._is_newer(read.index):
-                return read.value
-
-    def _is_newer(self, index: int) -> bool:
-        """Say whether an answer is newer than the last, and remember its index.
-
-        A lower index usually comes from a lagging server. After as many in a row as
-        there are servers, assume that the state was replaced, and start over.
-        """
-        if index < self.index:
-            self._behind_count += 1
-            if self._behind_count >= self._servers:
-                self.index = self._behind_count = 0
-            return False
-        self._behind_count = 0
-        if index == self.index and index > 0:
-            return False
-        # Index 0 does not block, and would make a busy loop.
-        self.index = max(index, 1)
-        return True
-
-
 class Transport:
     """Sends requests to the server that last answered, failing over to the next.
 
@@ -849,6 +678,7 @@ class Transport:
         self._clock = clock
         self._ids = ids
         self._turn = 0
+        self.lookout = Lookout(self)
 
     @property
     def address(self) -> str:
@@ -869,13 +699,34 @@ class Transport:
         if from_address == self.address:
             self._turn += 1
 
+    def turn_to(self, address: str) -> None:
+        self._turn = self.addresses.index(address)
+
     async def send(self, request: Request) -> Reply:
         """Send with retries, and return a successful reply.
 
         Raises `ResponseError` for an error status, `UnreachableError` if no server
         answered and nothing was applied, `OutcomeUnknownError` if a write may have been
-        applied or may still be.
+        applied or may still be. A read leaves a silent server for a healthy one.
         """
+        if request.repeat is Repeat.HARMLESS and request.method in {"GET", "HEAD"}:
+            return await self._with_lookout(self._send, request)
+        return await self._send(request, contextlib.nullcontext)
+
+    async def _with_lookout(
+        self, ask: Callable[[Request, _Waiting], Awaitable[T]], request: Request
+    ) -> T:
+        """Ask anew, with all retries, each time that the lookout leaves the server.
+
+        The last time is without the lookout: a large answer may keep each server so busy
+        that it misses its probes, and would never be finished.
+        """
+        for _ in range(MOVES_PER_SERVER_MAX * (len(self.addresses) - 1)):
+            with contextlib.suppress(ServerLeftError):
+                return await ask(request, self.lookout.waiting_at)
+        return await ask(request, contextlib.nullcontext)
+
+    async def _send(self, request: Request, waiting_at: _Waiting) -> Reply:
         if request.repeat is Repeat.KEYED and not request.key:
             # Even a single attempt needs a key: aiohttp repeats some methods by itself,
             # and the caller can use the key to resolve an unknown outcome.
@@ -890,7 +741,8 @@ class Transport:
             address = self.address
             result: Reply | NodestateError
             try:
-                result = await self.connections.send(address, request)
+                async with waiting_at(address):
+                    result = await self.connections.send(address, request)
             except (UnreachableError, OutcomeUnknownError) as error:
                 result = error
             fate = judge(request, result, in_doubt=doubt is not None)
@@ -919,13 +771,17 @@ class Transport:
         Only opening is retried. A later break raises `UnreachableError`, and the next
         request goes to the next server.
         """
+        return await self._with_lookout(self._stream, request)
+
+    async def _stream(self, request: Request, waiting_at: _Waiting) -> Stream:
         ends_at_s = self._clock.monotonic_s() + in_seconds(self._retries.deadline_s)
         last: NodestateError = UnreachableError("no server was asked")
         for attempt in range(1, self.attempts_max + 1):
             address = self.address
             move_on = functools.partial(self.move_on, address)
             try:
-                stream = await self.connections.stream(address, request, move_on)
+                async with waiting_at(address):
+                    stream = await self.connections.stream(address, request, move_on)
                 if stream.response.status in request.answers:
                     return stream
                 async with stream as response:

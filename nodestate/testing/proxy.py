@@ -15,6 +15,7 @@ from http.client import responses
 from typing import Final
 
 from nodestate.config.settings import split_address
+from nodestate.wire.nodes import PROBE_HEADER
 
 PIECE_BYTES: Final = 64 << 10
 HEAD_BYTES_MAX: Final = 2 << 20
@@ -232,7 +233,8 @@ class _Passage:
         """Handle one request, and say whether another can follow."""
         head = await self._reader.readuntil(_HEAD_END)
         line = _REQUEST_LINE.match(head)
-        if line is not None:
+        # When a probe is sent depends on time, so it would shift the count of requests.
+        if line is not None and PROBE_HEADER.encode() not in head:
             method, path, query = (part.decode("latin-1") for part in line.groups())
             self._exchange = Exchange(self._exchange.server, method, path, query)
             fault = await self._choose(self._exchange)

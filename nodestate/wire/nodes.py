@@ -29,6 +29,8 @@ REASON_CHARACTERS_MAX: Final = 512
 CLUSTER_HEADER: Final = "X-Nodestate-Cluster"
 """Names the only cluster that may answer a request; its servers repeat it in the answer."""
 REQUIRE_LEADER_HEADER: Final = "X-Nodestate-Require-Leader"
+PROBE_HEADER: Final = "X-Nodestate-Probe"
+"""Marks the health checks that the client sends by itself, beside a read that waits."""
 
 
 class Amounts(Record, frozen=True, kw_only=True):

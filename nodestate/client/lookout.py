@@ -1,0 +1,95 @@
+"""Probes of the servers at which reads wait, shared by all reads of one client.
+
+A frozen or isolated server looks like one at which nothing changes. Shorter waits would
+show the difference, but each of them ends with the whole answer, which may be huge.
+"""
+
+import asyncio
+from collections import defaultdict
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from nodestate.client.transport import Transport
+
+PROBE_EVERY_S: Final = 1.0
+SEARCH_PAUSE_S: Final = 0.5
+SEARCH_ROUNDS_MAX: Final = 7
+"""With their pauses, the rounds outlast an election."""
+
+
+class ServerLeftError(Exception):
+    """A wait was ended because the client has turned to a better server: ask again."""
+
+
+class Lookout:
+    """Ends the waits at a server that is silent or has no leader, if another is healthy.
+
+    If none is, the waits stay: a wait outlasts a loss of the majority, a new request does not.
+    """
+
+    def __init__(self, calls: "Transport") -> None:
+        self._calls = calls
+        self._waits: defaultdict[str, set[asyncio.Timeout]] = defaultdict(set)
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+
+    @asynccontextmanager
+    async def waiting_at(self, address: str) -> AsyncIterator[None]:
+        """Probe the server while the block runs; raise `ServerLeftError` if it is left."""
+        task = self._tasks.get(address)
+        if len(self._calls.addresses) > 1 and (task is None or task.done()):
+            self._tasks[address] = asyncio.create_task(self._keep_probing(address))
+        wait = asyncio.timeout(None)
+        try:
+            async with wait:
+                self._waits[address].add(wait)
+                yield
+        except TimeoutError:
+            if wait.expired():
+                raise ServerLeftError from None
+            raise
+        finally:
+            self._waits[address].discard(wait)
+
+    async def close(self) -> None:
+        tasks, self._tasks = self._tasks.values(), {}
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _keep_probing(self, address: str) -> None:
+        waits, cluster_id = self._waits[address], ""
+        await self._calls.clock.sleep(PROBE_EVERY_S)
+        while waits:
+            reply = await self._calls.connections.probe(address)
+            cluster_id = cluster_id if reply is None else reply.cluster_id
+            is_bad = reply is None or reply.status >= 500
+            if is_bad and await self.leave(address, cluster_id):
+                for wait in waits:
+                    if not wait.expired():
+                        wait.reschedule(0)
+            await self._calls.clock.sleep(PROBE_EVERY_S)
+
+    async def leave(self, address: str, cluster_id: str) -> bool:
+        """Turn to a healthy server of that cluster; say whether it is not `address`."""
+        turns = dict.fromkeys((address, *self._calls.addresses))
+        for _ in range(SEARCH_ROUNDS_MAX):
+            replies = await asyncio.gather(*map(self._calls.connections.probe, turns))
+            statuses = {
+                one: reply.status
+                for one, reply in zip(turns, replies, strict=True)
+                if reply and not differ(reply.cluster_id, cluster_id)
+            }
+            if healthy := [one for one, status in statuses.items() if status == 200]:
+                self._calls.turn_to(healthy[0])
+                return healthy[0] != address
+            if not statuses:
+                break
+            await self._calls.clock.sleep(SEARCH_PAUSE_S)
+        return False
+
+
+def differ(cluster_id: str, other_id: str) -> bool:
+    """Say whether two clusters are known to differ; old servers and proxies give no id."""
+    return bool(cluster_id and other_id) and cluster_id != other_id

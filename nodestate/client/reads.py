@@ -1,0 +1,207 @@
+"""A read: its options, its answer, and the watch that repeats it."""
+
+from collections.abc import Awaitable, Callable, Coroutine, Generator
+from datetime import timedelta
+from math import ceil
+from types import TracebackType
+from typing import Any, Final, Generic, Self, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+from typing_extensions import override
+
+from nodestate.client.times import Time, in_seconds, time_text
+
+BLOCKING_WAIT_S_DEFAULT: Final = 300.0
+WATCH_WAIT_S: Final = 60.0
+"""Duration of each blocking query of a watch."""
+_JITTER_PART: Final = 16  # a server adds up to a sixteenth to a wait
+
+T = TypeVar("T")
+
+
+def written_out(**values: object) -> dict[str, str]:
+    """Return query parameters as strings, omitting empty, zero and false ones."""
+    return {
+        name: "true" if value is True else str(value)
+        for name, value in values.items()
+        if value
+    }
+
+
+class Query(msgspec.Struct, frozen=True, kw_only=True):
+    """Blocking and consistency options of a read.
+
+    With `index`, the server waits up to `wait_s` seconds for a newer one. `consistent`
+    sees every acknowledged write. `stale` is answered even without a leader. `at`, as a
+    text RFC 3339, or `at_index` reads nodes, jobs and allocations as they were then.
+    """
+
+    index: int = 0
+    wait_s: float | timedelta = 0.0
+    stale: bool = False
+    consistent: bool = False
+    at: Time = ""
+    at_index: int | None = None
+
+    def parameters(self) -> dict[str, str]:
+        """Return the URL's query parameters."""
+        wait_s = in_seconds(self.wait_s)
+        return written_out(
+            index=max(self.index, 0),
+            wait=f"{ceil(wait_s * 1000)}ms" if wait_s > 0 else "",
+            stale=self.stale,
+            consistent=self.consistent,
+            at=time_text(self.at),
+            at_index="" if self.at_index is None else str(self.at_index),
+        )
+
+    @property
+    def is_past(self) -> bool:
+        return bool(time_text(self.at)) or self.at_index is not None
+
+    def longest_wait_s(self) -> float:
+        """Return how long the server may block, including its jitter."""
+        if self.index <= 0:
+            return 0.0
+        wait_s = in_seconds(self.wait_s) or BLOCKING_WAIT_S_DEFAULT
+        return wait_s + wait_s / _JITTER_PART
+
+
+NOW: Final = Query()
+
+
+class Read(msgspec.Struct, Generic[T], frozen=True, kw_only=True):
+    """A value with its index, the server's freshness, and the raw body.
+
+    `at_index` is the index that a read of the past was answered at. `warnings` are those
+    of this answer; the client's `on_warning` hears each only once. `cursor` and `is_partial`
+    answer the `since` of `agents.allocations`.
+    """
+
+    value: T
+    body: bytes
+    index: int
+    known_leader: bool
+    last_contact_ms: int
+    next_token: str = ""
+    at_index: int | None = None
+    warnings: tuple[str, ...] = ()
+    cursor: str = ""
+    is_partial: bool = False
+
+
+class Reading(Coroutine[Any, Any, T]):
+    """A read that is sent when it is awaited.
+
+        node = await client.nodes.read(node_id)            the value
+        read = await client.nodes.read(node_id).answer()   with index, freshness and body
+        async for node in client.nodes.read(node_id).watch():   and each newer one
+
+    It is a coroutine to asyncio, so that a task can be made of it.
+    """
+
+    def __init__(
+        self, ask: Callable[[Query], Awaitable[Read[T]]], query: Query, servers: int
+    ) -> None:
+        """Wrap `ask`; `servers` is the number of addresses it fails over between."""
+        self.ask = ask
+        self._query = query
+        self._servers = servers
+        self._running: Coroutine[Any, Any, T] | None = None
+
+    async def answer(self) -> Read[T]:
+        """Return the value with its index and the server's freshness."""
+        return await self.ask(self._query)
+
+    def watch(self, *, wait_s: float | timedelta = WATCH_WAIT_S) -> "Watch[T]":
+        """Iterate over the current value and each later one.
+
+        With an `index` in the query, only over values newer than that.
+        """
+        return Watch(self.ask, self._query, wait_s=wait_s, servers=self._servers)
+
+    async def _value(self) -> T:
+        return (await self.answer()).value
+
+    @override
+    def __await__(self) -> Generator[Any, None, T]:
+        return self._value().__await__()
+
+    @override
+    def send(self, value: Any) -> Any:
+        return self._begun().send(value)
+
+    @override
+    def throw(
+        self,
+        typ: Any,
+        val: BaseException | object = None,
+        tb: TracebackType | None = None,
+    ) -> Any:
+        if val is None and tb is None:  # Python 3.12 deprecates the other form
+            return self._begun().throw(typ)
+        return self._begun().throw(typ, val, tb)
+
+    @override
+    def close(self) -> None:
+        if self._running is not None:
+            self._running.close()
+
+    def _begun(self) -> Coroutine[Any, Any, T]:
+        if self._running is None:
+            self._running = self._value()
+        return self._running
+
+
+class Watch(Generic[T]):
+    """Yields the current value, then each newer one.
+
+    After an error or cancellation, iterating again resumes at the same index.
+    """
+
+    def __init__(
+        self,
+        ask: Callable[[Query], Awaitable[Read[T]]],
+        query: Query = NOW,
+        *,
+        wait_s: float | timedelta = WATCH_WAIT_S,
+        servers: int = 1,
+    ) -> None:
+        """Start after the query's index; `servers` is the number of addresses."""
+        self.index = query.index
+        self._ask = ask
+        self._query = query
+        self._wait_s = wait_s
+        self._servers = servers
+        self._behind_count = 0
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> T:
+        """Block until there is a newer value."""
+        while True:
+            read = await self._ask(
+                replace(self._query, index=self.index, wait_s=self._wait_s)
+            )
+            if self._is_newer(read.index):
+                return read.value
+
+    def _is_newer(self, index: int) -> bool:
+        """Say whether an answer is newer than the last, and remember its index.
+
+        A lower index usually comes from a lagging server. After as many in a row as
+        there are servers, assume that the state was replaced, and start over.
+        """
+        if index < self.index:
+            self._behind_count += 1
+            if self._behind_count >= self._servers:
+                self.index = self._behind_count = 0
+            return False
+        self._behind_count = 0
+        if index == self.index and index > 0:
+            return False
+        # Index 0 does not block, and would make a busy loop.
+        self.index = max(index, 1)
+        return True

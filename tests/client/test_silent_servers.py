@@ -1,0 +1,148 @@
+"""Watches and streams whose server is frozen or isolated, in virtual time."""
+
+import asyncio
+import time
+from contextlib import ExitStack, contextmanager
+
+import pytest
+
+from nodestate.client import ONCE, SyncClient
+from nodestate.testing import simulated_cluster
+
+BLIND_S_MAX = 10.0
+KINDS = ("watch", "stream")
+
+
+class Loop:
+    """A watch or a stream in the background, which notes when it first saw each name."""
+
+    def __init__(self, tool, kind):
+        self.seen_at_s = {}
+        self._tool = tool
+        self._task = tool.run(self._begin(getattr(self, f"_{kind}")))
+
+    async def _begin(self, run):
+        return asyncio.create_task(run(self._tool.asynchronous))
+
+    async def _watch(self, client):
+        async for nodes in client.nodes.watch():
+            self._note(one.name for one in nodes)
+
+    async def _stream(self, client):
+        async for entry in client.events.stream("Node"):
+            self._note(one.record(dict)["Name"] for one in entry.events)
+
+    def _note(self, names):
+        self.seen_at_s = dict.fromkeys(names, time.monotonic()) | self.seen_at_s
+
+    def sees(self, name, since_s):
+        """Return the seconds from `since_s` until the name is seen, or raise its error."""
+        while name not in self.seen_at_s:
+            if self._task.done():
+                self._task.result()
+            time.sleep(0.1)
+        return self.seen_at_s[name] - since_s
+
+
+@contextmanager
+def looping(urls, kinds=KINDS, **options):
+    with SyncClient(urls, **options) as tool:
+        loops = [Loop(tool, kind) for kind in kinds]
+        try:
+            yield loops
+        finally:
+            tool.run(cancel([one._task for one in loops]))
+
+
+async def cancel(tasks):
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+
+
+def leader_first(cluster):
+    leader = cluster.leader()
+    return sorted(cluster.urls, key=lambda url: url != leader)
+
+
+def blind_s(cluster, loops, since_s, name="new"):
+    cluster.add_node(Name=name)
+    return max(one.sees(name, since_s) for one in loops)
+
+
+@pytest.mark.parametrize("fault", ["pause", "isolate"])
+@pytest.mark.parametrize("is_leader", [True, False])
+def test_a_loop_leaves_a_server_that_fails_during_its_wait(fault, is_leader):
+    with simulated_cluster() as cluster:
+        urls = leader_first(cluster)[:: 1 if is_leader else -1]
+        with looping(urls) as loops:
+            time.sleep(1.1)
+            with getattr(cluster, fault)(urls[0]):
+                assert blind_s(cluster, loops, time.monotonic()) < BLIND_S_MAX
+
+
+@pytest.mark.parametrize("fault", ["pause", "isolate"])
+def test_a_loop_begins_although_its_first_server_has_failed(fault):
+    with (
+        simulated_cluster() as cluster,
+        getattr(cluster, fault)(cluster.url),
+        looping(cluster.urls, retries=ONCE) as loops,
+    ):
+        assert blind_s(cluster, loops, time.monotonic()) < BLIND_S_MAX
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("first", ["pause", "isolate"])
+@pytest.mark.parametrize("second", ["pause", "isolate"])
+def test_a_loop_passes_two_bad_servers_of_five(first, second):
+    with simulated_cluster(5) as cluster:
+        urls = leader_first(cluster)
+        with (
+            looping(urls) as loops,
+            getattr(cluster, second)(urls[1]),
+            getattr(cluster, first)(urls[0]),
+        ):
+            assert blind_s(cluster, loops, time.monotonic()) < BLIND_S_MAX
+
+
+def test_probes_get_through_when_watches_hold_all_connections():
+    with (
+        simulated_cluster() as cluster,
+        looping(cluster.urls, connections_max=2) as loops,
+    ):
+        time.sleep(1)
+        with cluster.pause(cluster.url):
+            assert blind_s(cluster, loops, time.monotonic()) < BLIND_S_MAX
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("retries", [None, ONCE])
+def test_a_watch_lives_through_a_loss_of_the_majority(retries):
+    with simulated_cluster() as cluster:
+        urls = cluster.urls
+        with looping(urls, ["watch"], retries=retries) as loops:
+            time.sleep(1)
+            with ExitStack() as faults:
+                for url in urls[1:]:
+                    faults.enter_context(cluster.kill(url))
+                time.sleep(40)
+
+            assert blind_s(cluster, loops, time.monotonic()) < 1
+
+
+def test_a_loop_with_one_address_waits_for_its_frozen_server():
+    with simulated_cluster(1) as cluster, looping(cluster.urls) as loops:
+        time.sleep(1)
+        with cluster.pause(cluster.url):
+            time.sleep(30)
+
+        assert blind_s(cluster, loops, time.monotonic()) < 1
+
+
+def test_request_faults_neither_hit_nor_count_probes():
+    with simulated_cluster() as cluster, looping(cluster.urls):
+        time.sleep(0.5)
+        with cluster.lose_requests(required=False) as fault:
+            time.sleep(3)
+
+    assert fault.hits == []
