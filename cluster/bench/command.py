@@ -2,7 +2,7 @@
 
 import argparse
 import textwrap
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -18,6 +18,7 @@ from cluster.bench import (
     importing,
     liveness,
     names,
+    node_watchers,
     nomad,
     operations,
     page,
@@ -69,6 +70,8 @@ ALL_PARTS: Final = (*PARTS, "scheduling", "agent", "liveness", *PARTS_IN_ROUNDS)
 DEFAULT_PARTS: Final = tuple(one for one in ALL_PARTS if one != "names")
 """The parts that need no box, and so no root."""
 COMPARABLE: Final = ("loads", "scheduling", "agent", "liveness", *PARTS_IN_ROUNDS)
+TEMPLATES: Final = "templates"
+WATCHERS_STEPS: Final = (TEMPLATES, *node_watchers.STEPS)
 NO_HISTORY: Final = "no-history"
 STARTS: Final = 6
 ROUNDS: Final = 3
@@ -93,7 +96,7 @@ parts (their modules in cluster/bench have the method):
   queue       the rate at which 20,000 dispatched jobs pass through 100 places
   children    the leader's memory after 20,000 collected dispatches
   metrics     the time of /v1/metrics with 10,000 dead children
-  watchers    what 5,000 templates cost the servers during a rolling update
+  watchers    what 5,000 templates cost, and filters and followers of 100,000 nodes
   writes      the rate and the p99 of writes from 1, 64 and 256 clients
   history     the disk that a million changes take, and the time to read them
   dispatch    what one more child costs a real agent that has run thousands
@@ -133,12 +136,18 @@ def add_bench_arguments(command: argparse.ArgumentParser) -> None:
     add(
         "--steps",
         nargs="+",
-        choices=[*STEPS, *liveness.STEPS],
+        choices=[*STEPS, *liveness.STEPS, *WATCHERS_STEPS],
         default=(),
         metavar="STEP",
         help=f"of scheduling: {', '.join(STEPS)}, and those they need (default: all but "
-        f"the last two); of liveness: {', '.join(liveness.STEPS)} (default: all)",
+        f"the last two); of liveness: {', '.join(liveness.STEPS)} (default: all); "
+        f"of watchers: {', '.join(WATCHERS_STEPS)} (default: all)",
     )
+    meaning = (
+        f"sizes of the fleet in liveness (default: {_listed(liveness.FULL.nodes)}) "
+        f"and watchers ({_listed(node_watchers.FULL.nodes)})"
+    )
+    add("--nodes", type=count, nargs="+", metavar="N", help=meaning)
 
     add = command.add_argument_group("the part scheduling").add_argument
     meaning = f"sizes of the fleet, in units of {scheduling.NODES:,} nodes; default: 1"
@@ -149,8 +158,6 @@ def add_bench_arguments(command: argparse.ArgumentParser) -> None:
         command.add_argument_group("the part liveness").add_argument,
         liveness.FULL,
     )
-    meaning = f"sizes of the fleet; default: {' '.join(map(str, full.nodes))}"
-    add("--nodes", type=count, nargs="+", metavar="N", help=meaning)
     meaning = f"time at rest; default: {full.rest_s:g}"
     add("--rest-for", dest="rest_s", type=above_zero, metavar="SECONDS", help=meaning)
     meaning = f"time of the step busy, in whole minutes; default: {full.busy_s:g}"
@@ -159,6 +166,10 @@ def add_bench_arguments(command: argparse.ArgumentParser) -> None:
     add("--busy-nodes", type=count, metavar="N", help=meaning)
     meaning = f"its busy loops; default: {full.busy_loops}"
     add("--busy-loops", type=count, metavar="N", help=meaning)
+
+
+def _listed(numbers: Sequence[int]) -> str:
+    return " ".join(map(str, numbers))
 
 
 def run_bench(options: argparse.Namespace) -> int:
@@ -221,7 +232,10 @@ def _measure(
     elif part in PARTS_IN_ROUNDS:
         starts = options.starts or (1 if options.quick else ROUNDS)
         rounds = Rounds(sides, starts, options.limit, options.quick)
-        PARTS_IN_ROUNDS[part](report, rounds)
+        if part == "watchers":
+            _measure_watchers(report, rounds, options)
+        else:
+            PARTS_IN_ROUNDS[part](report, rounds)
     elif part == "agent":
         starts = options.starts or (1 if options.quick else ROUNDS)
         sizes = idle_tasks.QUICK if options.quick else idle_tasks.FULL
@@ -231,6 +245,18 @@ def _measure(
         comparisons.compare_loads(report, sides, starts=starts)
     else:
         PARTS[part](report, is_quick=options.quick)
+
+
+def _measure_watchers(
+    report: Report, rounds: Rounds, options: argparse.Namespace
+) -> None:
+    steps = {*WATCHERS_STEPS} & {*options.steps} or {*WATCHERS_STEPS}
+    if steps - {TEMPLATES}:
+        sizes = node_watchers.QUICK if options.quick else node_watchers.FULL
+        sizes = sizes._replace(nodes=options.nodes or sizes.nodes)
+        node_watchers.measure_node_watchers(report, rounds, steps, sizes)
+    if TEMPLATES in steps:
+        watchers.measure_watchers(report, rounds)
 
 
 def _liveness_plan(options: argparse.Namespace) -> liveness.Plan:

@@ -175,12 +175,18 @@ class LoadPlan(msgspec.Struct, frozen=True):
         return msgspec.json.decode(output.splitlines()[-1], type=Load)
 
 
+def header_of(head: bytes, name: bytes) -> str:
+    """Return a header of an answer by its name in lower case; empty if there is none."""
+    at = head.lower().find(b"\r\n%b:" % name)
+    if at < 0:
+        return ""
+    return head[at + len(name) + 3 :].partition(b"\r\n")[0].strip().decode()
+
+
 def content_length(head: bytes) -> int:
     """Return the length that an answer's head announces."""
-    for line in head.split(b"\r\n")[1:]:
-        name, _, value = line.partition(b":")
-        if name.lower() == b"content-length":
-            return int(value)
+    if length := header_of(head, b"content-length"):
+        return int(length)
     raise ValueError(f"an answer without a length: {head!r}")
 
 
@@ -249,6 +255,8 @@ class Watcher:
 
     def __init__(self, address: str) -> None:
         self.socket = socket.create_connection(split_address(address), ANSWER_S_MAX)
+        self.head = b""
+        """Of the last answer."""
         self._address = address
         self._is_stream = False
         self._received = b""
@@ -284,6 +292,7 @@ class Watcher:
         head, found, body = self._received.partition(b"\r\n\r\n")
         if not found:
             return False
+        self.head = head
         if head[9:12] != b"200":
             raise ConnectionError(f"a watcher was answered {head[:80]!r}")
         if CHUNKED in head.lower():  # as Nomad sends what is over 2 KB

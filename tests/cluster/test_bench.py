@@ -503,7 +503,7 @@ def test_metrics_without_the_children_give_no_figure():
 def test_watchers_are_measured(measure):
     tiny = {"QUICK_NODES": 6, "INSTANCES": 2, "SETTLE_S": 0.2, "CATCH_UP_S_MAX": 40.0}
 
-    found = measure("watchers", watchers, **tiny)
+    found = measure("watchers", watchers, "--steps=templates", **tiny)
 
     assert found["watchers_update_this"] > 0
     assert found["watchers_answers_this"] > found["watchers_in_vain_this"]

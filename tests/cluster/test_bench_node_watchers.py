@@ -1,0 +1,106 @@
+"""The steps of the part `watchers` about nodes: how arrivals are judged, and a tiny run."""
+
+import pytest
+
+from cluster.__main__ import main
+from cluster.bench import node_watchers, scheduling
+from cluster.bench.cluster import THIS
+from cluster.bench.node_watchers import Change, Follower, Sizes, delays_of
+from cluster.bench.report import Report
+from cluster.bench.rounds import Rounds
+from tests.cluster.test_bench import measure  # noqa: F401  a fixture
+
+LIST = b"HTTP/1.1 200 OK\r\nX-Nomad-Index: 7"
+WHOLE = LIST + b"\r\nX-Nodestate-Cursor: Ab.7"
+PARTIAL = WHOLE + b"\r\nX-Nodestate-Partial: true"
+
+
+def follower_with(*arrivals):
+    follower = Follower("/v1/nodes?", LIST)
+    follower.arrivals += arrivals
+    return follower
+
+
+@pytest.mark.parametrize(("head", "place"), [(LIST, "index=7"), (WHOLE, "since=Ab.7")])
+def test_a_follower_uses_a_cursor_if_it_is_given_one(head, place):
+    request = Follower("/v1/nodes?", head).next_request()
+
+    assert request.path == f"/v1/nodes?{place}&wait=300s"
+
+
+def test_a_whole_list_does_not_pass_for_an_answer_to_a_cursor():
+    follower = follower_with()
+    follower.note(LIST)
+    follower.note(PARTIAL)
+
+    with pytest.raises(ValueError, match="the whole list"):
+        follower.note(WHOLE)
+
+
+def test_a_change_arrives_with_the_first_answer_that_has_its_index_or_a_later_one():
+    changes = [Change(1, 11), Change(2, 10), Change(3, 12)]
+    follower = follower_with((10, 4), (10, 5), (13, 9))
+
+    assert delays_of(changes, [follower], end_s=100) == ([8, 2, 6], 0)
+
+
+def test_a_change_that_did_not_arrive_or_was_not_acknowledged_counts_with_its_age():
+    changes = [Change(1, 10), Change(2, 11), Change(3)]
+    followers = [follower_with((10, 4)), follower_with()]
+
+    assert delays_of(changes, followers, end_s=30) == ([3, 28, 27, 29, 28, 27], 5)
+
+
+def test_growth_is_told_only_from_a_figure_that_is_no_bound():
+    report = Report()
+    report.add("watchers_10_since_this", "10 nodes: since", 2, "ms")
+    report.add("watchers_99_since_this", "99 nodes: since", 3, "ms", bound="over")
+    report.add("watchers_10_repeated_this", "10 nodes: filter", 2, "ms", bound="over")
+    report.add("watchers_99_repeated_this", "99 nodes: filter", 3, "ms")
+
+    node_watchers.report_growth(report, 10, 99)
+
+    assert [(one.name, one.text) for one in report.figures[4:]] == [
+        ("watchers_since_growth", "over 1.5 x")
+    ]
+
+
+def test_nomad_gets_no_fleet_whose_lists_would_fill_the_memory(monkeypatch):
+    played = []
+    monkeypatch.setattr(
+        node_watchers,
+        "measure_in_rounds",
+        lambda _, rounds, __: played.append(list(rounds.sides)),
+    )
+    rounds = Rounds(dict.fromkeys([THIS, "nomad"]), 1, 1.0, is_quick=False)
+
+    node_watchers.measure_node_watchers(Report(), rounds, ["followers"], Sizes())
+
+    assert played == [[THIS, "nomad"], [THIS]]
+
+
+def test_a_fleet_without_enough_nodes_to_write_to_is_refused(capsys):
+    assert main(["bench", "--only", "watchers", "--nodes", "100"]) == 1
+    assert "at least 1064 nodes" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_watchers_of_nodes_are_measured(measure, monkeypatch):  # noqa: F811  the fixture
+    monkeypatch.setattr(scheduling, "REST_S_MAX", 0)
+    tiny = Sizes(
+        nodes=(50,),
+        written_nodes=4,
+        write_passes=1,
+        lookups=3,
+        filters=2,
+        filter_changes=2,
+        followers=3,
+        followed_changes=5,
+    )
+    flags = ("--steps", *node_watchers.STEPS)
+
+    found = measure("watchers", node_watchers, *flags, QUICK=tiny, WRITE_CLIENTS=2)
+
+    for name in ("write_2_p50", "memory", "repeated", "new_name", "followers_p99"):
+        assert found[f"watchers_50_{name}_this"] > 0
+    assert found["watchers_50_followers_missed_this"] == 0
