@@ -175,6 +175,8 @@ class EventBuffer:
         self.missing_index = 0
         self.skipped_index = 0
         """Entries up to here were replaced by a snapshot or a restore, or erased."""
+        self.added_bytes = 0
+        """Of all entries that were ever added."""
         self._lost: dict[type, int] = {}
         self._stored_lost_index = 0
         self._events_max = events_max
@@ -194,6 +196,7 @@ class EventBuffer:
         attribution: Attribution | None = None,
     ) -> None:
         """Remember an entry of so many bytes that was just applied; it has events."""
+        self.added_bytes += byte_count
         if type(events[0]) in _FRESH_STARTS:
             self.skip_to(index)
             return

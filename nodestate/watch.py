@@ -98,6 +98,7 @@ class Watch:
         self._waiters: dict[WatchKey, dict[Waiter, None]] = {}
         self._prefixes: dict[tuple[str, str], dict[Waiter, None]] = {}
         self._waiter_count = 0
+        self.on_wake_all: list[Callable[[], None]] = []
 
     def waiter(self, *keys: WatchKey) -> Waiter:
         """Return a registration to enter; a key of three parts is (table, "^", prefix)."""
@@ -143,6 +144,8 @@ class Watch:
 
     def wake_all(self) -> None:
         """Wake everyone: the state was replaced as a whole."""
+        for callback in self.on_wake_all:
+            callback()
         for waiters in (*self._waiters.values(), *self._prefixes.values()):
             for waiter in waiters:
                 waiter.wake()

@@ -21,6 +21,8 @@ from nodestate.acl.permissions import Identity
 from nodestate.api import request as api_request
 from nodestate.api.connections import Connection
 from nodestate.api.event_lines import EventLines
+from nodestate.api.kept_filters import KeptFilters
+from nodestate.api.list_changes import ListChanges
 from nodestate.api.lists import (
     AllocationCache,
     Lists,
@@ -39,7 +41,8 @@ from nodestate.api.shapes import (
 )
 from nodestate.api.view import Sees, View
 from nodestate.calls.caller import Backend, Caller
-from nodestate.calls.changes import Interest
+from nodestate.calls.change_logs import ChangeLogs
+from nodestate.calls.changes import FIRST_INDEX, Interest
 from nodestate.calls.options import ALL_NAMESPACES, STALE_READ, Query, ReadOptions
 from nodestate.calls.permissions import Need
 from nodestate.calls.problems import Problem, ProblemError, too_many
@@ -98,6 +101,8 @@ class Services(Backend):
         self.http_authority: Callable[[], str] = lambda: ""
         self.bare_read = api_request.bare_read(self.config)
         self.renew_caches()
+        self.change_logs.follow()
+        self.watch.on_wake_all.append(self.change_logs.follow)
         self.event_lines = EventLines()
         self.streams_ended = self.metrics.counter(
             "nodestate_api_event_streams_ended_total",
@@ -136,7 +141,9 @@ class Services(Backend):
         self.nodes: RecordCache[NodeKey] = RecordCache()
         self.jobs: RecordCache[JobKey] = RecordCache()
         self.allocations = AllocationCache()
+        self.change_logs = ChangeLogs(self.view, self.event_buffer)
         self.lists = Lists(self.clock)
+        self.filters = KeptFilters(self.change_logs, self.clock)
 
     def observe_removals(self) -> None:
         """Have the caches told of removed records; an installed snapshot is a new state."""
@@ -628,32 +635,40 @@ async def read_list(
     *,
     sees: Sees | None = None,
     encode: Callable[[Any], bytes] | None = None,
+    more_headers: Callable[[int], bytes] = lambda _: b"",
 ) -> Reply:
     """Answer with a list or a page of it; identical requests share one encoding.
 
-    `sees` and `encode` replace the view's own.
+    `sees` and `encode` replace the view's own. `more_headers` is given the list's own index.
     """
     services, state = call.services, call.services.view.state
     lists, sees = services.lists[view], sees or view.sees
     if options.index:
         watched, *also_watched = lists.watched(state(), selection)
-        await wait_until_past(call, options, watched, view.index, *also_watched)
+        if (selection.filter or selection.look) and options.index >= FIRST_INDEX:
+            seen = replace(selection, sees=sees(call, selection.namespace))
+            changes = ListChanges(view, services.change_logs, seen, options.index)
+            await changes.wait(call, options, watched, *also_watched)
+        else:
+            await wait_until_past(call, options, watched, view.index, *also_watched)
     if (is_seen := sees(call, selection.namespace)) is not None:
         selection = replace(selection, sees=is_seen)
     if encode is None and selection.is_whole() and not call.is_pretty():
         listed = await lists.whole(state(), selection.namespace)
-        headers = read_headers(call, options, listed.index)
+        headers = read_headers(call, options, listed.index) + more_headers(listed.index)
         return Reply(200, JSON_TYPE + headers, listed.body)
     if encode is not None or not selection.is_one_step() or call.is_pretty():
         # Yield first: a hundred requests at once would otherwise each run a slice in one turn.
         await take_turn(services.clock)
+        await services.filters.update(view, selection)
         call.permit_again()
         selection = replace(selection, sees=sees(call, selection.namespace))
 
     async def make() -> tuple[bytes, Body]:
-        index, page = await lists.page(state(), selection)
+        passed = services.filters.passed(view, selection)
+        index, page = await lists.page(state(), selection, passed)
         token = lists.token_of(page.following, selection)
-        headers = call.index_line(index) + next_page_line(token)
+        headers = call.index_line(index) + next_page_line(token) + more_headers(index)
         if encode is None:
             parts = await lists.entries(page.records)
         else:

@@ -40,6 +40,8 @@ STRAY_ENTRIES_MAX: Final = 1000
 """Cached entries of deleted records, beyond which they are cleared out."""
 LISTS_MAX: Final = 4
 """Cached whole lists of one table: one for each namespace, and one of all."""
+PICKED_ROWS_MAX: Final = 4096
+"""So many rows that pass a kept filter are taken out one by one; more, with the whole table."""
 KEPT_BYTES_MAX: Final = 64 << 20
 """Cached single records of one kind; the oldest are evicted first."""
 JOB_BYTES_MAX: Final = 16 << 20
@@ -83,6 +85,9 @@ class Selection(msgspec.Struct, frozen=True):
 
     `token` is the key of the first record, or with `is_by_creation` a creation; empty is
     the first page. `sees` says which rows the caller may see, where that is not all.
+
+    `filter` is the text of `is_wanted`, if that depends on the record alone and the keys that
+    pass are to be kept. `look` gives what the list shows of a row, if a write may leave that equal.
     """
 
     namespace: str = ALL_NAMESPACES
@@ -93,6 +98,8 @@ class Selection(msgspec.Struct, frozen=True):
     is_by_creation: bool = False
     is_wanted: Callable[[Any], bool] | None = None
     sees: IsSeen | None = None
+    filter: str = ""
+    look: Callable[[Any], object] | None = None
 
     def is_whole(self) -> bool:
         """Say whether this is all of the namespace, in the usual order."""
@@ -255,8 +262,7 @@ class TableLists(Generic[R]):
         index = view.index(state)
         if self._copy.index == index:
             return self._copy
-        records = getattr(state, view.table.name)
-        rows = view.rows(state) if view.rows else records
+        records, rows = getattr(state, view.table.name), view.rows_in(state)
         # A `dict` other than the table's may have other keys, too.
         keyed = rows if isinstance(rows, dict) else records
         if order is None or keyed is not records:
@@ -317,17 +323,29 @@ class TableLists(Generic[R]):
         if len(self._kept) > LISTS_MAX:
             del self._kept[next(iter(self._kept))]
 
-    async def page(self, state: State, selection: Selection) -> tuple[int, Page[R]]:
+    async def page(
+        self, state: State, selection: Selection, passed: list[str] | None = None
+    ) -> tuple[int, Page[R]]:
         """Return a page, as of now or later, and its index.
 
-        The table is copied only for a page that takes more than one slice.
+        `passed` are the keys that pass the filter now, if they are known. The table is copied
+        only for a page that takes more than one slice.
         """
         table = self._rows(state)
+        if passed is not None:
+            table = replace(table, keys=passed)
+            selection = replace(selection, is_wanted=None)
         page = next(_steps(table, selection))
-        if page is None:
+        if page is not None:
+            return table.index, page
+        if passed is None:
             table = self.copy(state)
-            page = await _finish(self._clock, _steps(table, selection))
-        return table.index, page
+        elif len(passed) > PICKED_ROWS_MAX:
+            table = replace(self.copy(state), keys=[*passed])
+        else:
+            picked: Rows = {key: table.records[key] for key in passed}
+            table = replace(table, records=picked, keys=[*passed])
+        return table.index, await _finish(self._clock, _steps(table, selection))
 
     async def entries(self, rows: Sequence[R]) -> list[bytes]:
         """Return the entries of many rows, in slices; a cached one costs no call."""

@@ -8,6 +8,7 @@ from nodestate.acl.permissions import Permissions
 from nodestate.acl.policies import Capability
 from nodestate.api.shapes import encode
 from nodestate.calls.caller import Caller
+from nodestate.calls.change_logs import Changed, ChangeLogs
 from nodestate.calls.options import ALL_NAMESPACES
 from nodestate.fsm.state import State
 from nodestate.fsm.tables import Table
@@ -110,7 +111,8 @@ class View(Generic[R]):
     - `may_read` says who may stream or search a namespace. Without it a stream needs a
       management token, and anybody may search the rows that `sees` shows.
     - `rows` is for rows that are more than the table's records, and `also_reads` names the
-      other tables whose change is a change of the list.
+      other tables whose change is a change of the list. `changed_rows` is to such rows what
+      `ChangeLogs.since` is to records.
     """
 
     table: Table[Any, Any]
@@ -121,9 +123,13 @@ class View(Generic[R]):
     may_read: Callable[[Permissions, str], bool] | None = None
     rows: Callable[[State], Rows] | None = None
     also_reads: Callable[[State], tuple[str, ...]] = lambda _: ()
+    changed_rows: Callable[[ChangeLogs, int, int | None], Changed | None] | None = None
     is_keyed_by_namespace: bool = False
     topic: Topic | None = None
     search: Search | None = None
+
+    def rows_in(self, state: State) -> Rows:
+        return self.rows(state) if self.rows else getattr(state, self.table.name)
 
     def index(self, state: State) -> int:
         """Return the index of the entry that last changed the list."""

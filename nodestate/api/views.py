@@ -42,6 +42,7 @@ from nodestate.api.view import (
     seen_with,
 )
 from nodestate.calls.caller import Caller
+from nodestate.calls.change_logs import Changed, ChangeLogs
 from nodestate.calls.options import ALL_NAMESPACES
 from nodestate.calls.permissions import sees_policies
 from nodestate.fsm.capacity import NO_USAGE, Usage
@@ -102,12 +103,36 @@ def _node_row(
     return NodeRow(nodes[key], usages.get(key, NO_USAGE))
 
 
+def _changed_node_rows(
+    logs: ChangeLogs, index: int, count_max: int | None
+) -> Changed | None:
+    state = logs.state()
+    nodes = logs.since(State.nodes.name, index, count_max)
+    allocations = logs.since(State.allocations.name, index, count_max)
+    if nodes is None or allocations is None:
+        return None
+    keys = {one.node_key for pair in allocations.values() for one in pair if one}
+    keys.update(nodes)
+    old_usages = {key: state.usage_of(key) for key in keys}
+    for id_, (old, new) in allocations.items():
+        State.usage_by_node.update(old_usages, id_, new, old)  # backwards
+    changed: Changed = {}
+    for key in keys:
+        old, new = nodes.get(key) or (state.node(key), state.node(key))
+        changed[key] = (
+            old and NodeRow(old, old_usages.get(key, NO_USAGE)),
+            new and NodeRow(new, state.usage_of(key)),
+        )
+    return changed
+
+
 NODES_WITH_USAGE: Final = View[NodeRow](
     State.nodes,
     attrgetter("node.id"),
     lambda row: encode_stub(row.node),
     rows=lambda state: DerivedRows(_node_row, state.nodes, state.usage_by_node),
     also_reads=lambda _: (State.allocations.name,),
+    changed_rows=_changed_node_rows,
 )
 
 NODE_POOLS: Final = View[NodePool](

@@ -336,6 +336,7 @@ class Replica:
         servers = self.peers.servers
         if snapshot is not None:
             self._state = self._store.load_now(snapshot)
+            self._watch.wake_all()
             self._event_file.load_now(snapshot)
             image = decode_image(snapshot.configuration)
             self._formation_state = FormationState(own, servers, image.formation)

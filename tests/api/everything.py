@@ -101,6 +101,7 @@ class Told(NamedTuple):
     answer: Answer
 
 
+NOT_WITH_SINCE = ("since", "per_page", "next_token", "fields")
 LOCKS = ("lock-acquire", "lock-release", "lock-renew", "lock-revoke", "force")
 NODE_SENT = {"Node": node_body(OTHER_ID, Name="beta", DrainStrategy=None)}
 EVENTS = [{"Message": "restarted", "Subsystem": "agent", "Details": {"a": "b"}}]
@@ -234,7 +235,9 @@ def particular_requests(state, allocation):
         Asked("node.conditions", NODE_ID),
         Asked("node.hold", NODE_ID, {"Reason": "disks", "Until": "2200-01-01T00:00:00Z", "Meta": {"a": "b"}}, without=("cas",)),
         Asked("node.read", NODE_ID),
-        Asked("nodes.list"),
+        Asked("nodes.list", without=("since",)),
+        Asked("nodes.list", query={"since": "0"}, without=NOT_WITH_SINCE),
+        Asked("node_pool.nodes", "all", query={"since": "0"}, without=NOT_WITH_SINCE),
         Asked("node.clear_condition", NODE_ID),
         Asked("node.release_hold", NODE_ID, without=("cas",)),
         Asked("node.read", NODE_ID),

@@ -75,7 +75,7 @@ async def test_what_stays_is_not_encoded_again(api, monkeypatch):
 
     await read_everything(api)
     assert [one["ID"] for one in (await api.get("/v1/jobs")).json] == ["stays"]
-    assert len(api.replica.state().observers) <= 2  # the history's is the other
+    assert len(api.replica.state().observers) <= 3  # with history and change logs
 
 
 def test_a_dropped_record_leaves_room():

@@ -24,6 +24,13 @@ from nodestate.api.call import (
     select_page,
     text_reply,
 )
+from nodestate.api.cursors import (
+    CURSOR,
+    PARTIAL,
+    PARTIAL_LINE,
+    cursor_line,
+    encode_removal,
+)
 from nodestate.api.fields import FIELDS, AllocationFields
 from nodestate.api.lists import Selection, encode_parts
 from nodestate.api.past import PastState
@@ -44,7 +51,6 @@ from nodestate.api.route import (
     PREFIX,
     READS,
     WRITES,
-    Header,
     Parameter,
     Route,
     flag,
@@ -78,7 +84,6 @@ from nodestate.model.allocation import (
     legacy_tasks,
 )
 from nodestate.model.command import DeleteEvaluations, MarkAllocations, StartAllocation
-from nodestate.model.encoding import encode_json
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import Job
 from nodestate.model.node import LegacyResources
@@ -89,8 +94,6 @@ from nodestate.query.filters import Filter, compile_filter
 from nodestate.query.paging import parse_record_token
 from nodestate.watch import table_key
 from nodestate.wire.work import (
-    CURSOR_HEADER,
-    PARTIAL_HEADER,
     AllocationStopped,
     AllocationStub,
     EvaluationsCounted,
@@ -128,8 +131,9 @@ async def list_allocations(call: HttpCall) -> Reply:
         namespace=namespace,
         prefix=record_id_prefix(query.get("prefix", ""), ALLOCATION),
         token=parse_record_token(query.get("next_token", "")),
-        is_wanted=_allocation_filter(call, query.get("filter", "")),
+        is_wanted=None,
     )
+    selection = _with_filter(call, selection, query.get("filter", ""))
     shows_resources = request.read_word_flag(query, "resources")
     shows_task_states = not query.get("task_states") or request.read_word_flag(
         query, "task_states"
@@ -137,6 +141,8 @@ async def list_allocations(call: HttpCall) -> Reply:
     encode = None
     if query.get("fields", ""):
         encode = AllocationFields(query["fields"]).encode
+        if selection.filter or selection.is_wanted is None:
+            selection = replace(selection, look=encode)
     elif shows_resources or not shows_task_states:
         encode = partial(
             encode_allocation_stub,
@@ -181,18 +187,19 @@ _LEGACY_FIELDS: Final = {
 }
 
 
-def _allocation_filter(
-    call: HttpCall, expression: str
-) -> Callable[[Allocation], bool] | None:
-    """Compile `?filter`; one that names only stored fields reads the record directly."""
+def _with_filter(call: HttpCall, selection: Selection, expression: str) -> Selection:
+    """Add `?filter`; one that names only stored fields reads the record alone, and is kept."""
     in_full = filter_of(expression, _AllocationFilter)
     if in_full is None:
-        return None
+        return selection
     try:
-        return compile_filter(expression, Allocation).matches
+        stored = compile_filter(expression, Allocation)
     except RequestError:
         state = call.services.view.state
-        return lambda allocation: in_full.matches(_InFull(state(), allocation))
+        return replace(
+            selection, is_wanted=lambda one: in_full.matches(_InFull(state(), one))
+        )
+    return replace(selection, is_wanted=stored.matches, filter=expression)
 
 
 async def list_evaluation_allocations(call: HttpCall) -> Reply:
@@ -229,9 +236,9 @@ async def list_node_allocations(call: HttpCall) -> Reply:
         refuse_former_agent(call, state)
     headers = JSON_TYPE + read_headers(call, options, listed.modify_index)
     if listed.cursor:
-        headers += f"{CURSOR_HEADER}: {listed.cursor}\r\n".encode("ascii")
+        headers += cursor_line(listed.cursor)
     if listed.removed_ids is not None:
-        headers += f"{PARTIAL_HEADER}: true\r\n".encode("ascii")
+        headers += PARTIAL_LINE
     omitted = (COMPLETE, FAILED) if omits_jobs else ()
     # The state may change while the list is sent, so the jobs are picked now.
     jobs = [
@@ -241,7 +248,7 @@ async def list_node_allocations(call: HttpCall) -> Reply:
     bodies = map(call.services.allocations.with_job, allocations, jobs)
     entries = chain(
         (body.plain for body in bodies),
-        (encode_json({"ID": id_, "Removed": True}) for id_ in listed.removed_ids or ()),
+        map(encode_removal, listed.removed_ids or ()),
     )
     parts: list[bytes] = []
     byte_count = 0
@@ -462,14 +469,6 @@ def _wanted(query: Query) -> Callable[[Evaluation], bool] | None:
     return is_wanted
 
 
-CURSOR: Final = Header(
-    CURSOR_HEADER, "The value of `since` for the next read.", is_certain=False
-)
-PARTIAL: Final = Header(
-    PARTIAL_HEADER,
-    "`true` if only changes are listed; a removed allocation has only `ID` and `Removed`.",
-    is_certain=False,
-)
 STATUS_AND_JOB: Final = (
     Parameter("status", "Only evaluations with this status."),
     Parameter("job", "Only evaluations of this job."),

@@ -20,7 +20,7 @@ from nodestate.api.call import (
     written,
 )
 from nodestate.api.endpoints import jobs
-from nodestate.api.endpoints.nodes import NODE_DETAILS, list_nodes, load_nodes
+from nodestate.api.endpoints.nodes import list_nodes, list_of_nodes, load_nodes
 from nodestate.api.past import PastState
 from nodestate.api.replies import Reply
 from nodestate.api.route import (
@@ -59,7 +59,7 @@ from nodestate.model.node import (
 from nodestate.model.outcome import NODE_POOL_NOT_FOUND
 from nodestate.model.text import excerpt
 from nodestate.watch import record_key
-from nodestate.wire.nodes import NodeStub, PoolSchedulerSent, PoolSent, PoolShown
+from nodestate.wire.nodes import PoolSchedulerSent, PoolSent, PoolShown
 from nodestate.wire.work import JobStub
 
 OTHER_POOL: Final = "Node pool name does not match request path"
@@ -232,9 +232,7 @@ ROUTES: Final = (
         "node_pool.nodes",
         list_pool_nodes,
         NODE_READ,
-        list_of(
-            "List the nodes of a pool", list[NodeStub], *NODE_DETAILS, errors=(404,)
-        ),
+        list_of_nodes("List the nodes of a pool", errors=(404,)),
         load=_load_pool_nodes,
     ),
     Route(

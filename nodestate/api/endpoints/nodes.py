@@ -1,7 +1,8 @@
 """Nodes as operators see them."""
 
+from collections.abc import Callable
 from functools import partial
-from typing import Final
+from typing import Any, Final
 from urllib.parse import unquote
 
 from msgspec.structs import replace
@@ -18,8 +19,9 @@ from nodestate.api.call import (
     select_page,
     text_reply,
 )
+from nodestate.api.cursors import CURSOR, PARTIAL, read_since
 from nodestate.api.fields import FIELDS, NodeFields
-from nodestate.api.lists import Selection
+from nodestate.api.lists import RecordCache, Selection
 from nodestate.api.past import PastState
 from nodestate.api.replies import Reply
 from nodestate.api.route import (
@@ -35,9 +37,9 @@ from nodestate.api.route import (
     write_of,
 )
 from nodestate.api.shapes import describe_update, encode, encode_node, encode_stub
+from nodestate.api.view import View
 from nodestate.calls.agents import FORCED_DEADLINE_NS, eligibility_of
 from nodestate.calls.authorization import make_fresh
-from nodestate.calls.options import ReadOptions
 from nodestate.calls.permissions import (
     NODE_READ,
     NODE_READ_OR_AGENT,
@@ -84,6 +86,7 @@ INVALID_FIELDS: Final = f"Failed to parse node list fields: {request.NO_BOOL}"
 INVALID_ENABLE: Final = "invalid enable value"
 NODE_EVENT_SET: Final = "node event must not be set"
 GIVEN_UP_PER_COMMAND_MAX: Final = 512
+ALL_FIELDS: Final = "*"
 
 # Reading one
 
@@ -124,34 +127,40 @@ async def list_nodes(call: HttpCall) -> Reply:
         token=parse_token(query.get("next_token", "")),
         is_wanted=None if wanted is None else wanted.matches,
     )
+    selection = replace(selection, filter=query.get("filter", ""))
     shows_resources = request.read_word_flag(query, "resources", INVALID_FIELDS)
     shows_os = request.read_word_flag(query, "os", INVALID_FIELDS)
-    if query.get("fields", ""):
-        return await _list_fields(call, options, selection, NodeFields(query["fields"]))
-    encode = None
-    if shows_resources or shows_os:
+    view: View[Any] = views.NODES
+    encode: Callable[[Any], bytes] | None = None
+    if query.get("fields", "") == ALL_FIELDS:
+        encode = partial(_encode_in_full, call.services.nodes)
+    elif query.get("fields", ""):
+        view, selection, encode = _with_fields(selection, NodeFields(query["fields"]))
+    elif shows_resources or shows_os:
         encode = partial(
             encode_stub, shows_resources=shows_resources, shows_os=shows_os
         )
-    return await read_list(call, options, views.NODES, selection, encode=encode)
+    if "since" in query:
+        return await read_since(call, options, view, selection, encode)
+    return await read_list(call, options, view, selection, encode=encode)
 
 
-async def _list_fields(
-    call: HttpCall, options: ReadOptions, selection: Selection, fields: NodeFields
-) -> Reply:
+def _encode_in_full(cache: RecordCache[NodeKey], node: Node) -> bytes:
+    return cache.body(node_key(node.id), lambda: encode_node(node), node).plain
+
+
+def _with_fields(
+    selection: Selection, fields: NodeFields
+) -> tuple[View[Any], Selection, Callable[[Any], bytes]]:
     if not fields.has_allocated:
-        return await read_list(
-            call, options, views.NODES, selection, encode=fields.encode
-        )
+        return views.NODES, replace(selection, look=fields.encode), fields.encode
     if (is_wanted := selection.is_wanted) is not None:
         selection = replace(selection, is_wanted=lambda row: is_wanted(row.node))
-    return await read_list(
-        call,
-        options,
-        views.NODES_WITH_USAGE,
-        selection,
-        encode=lambda row: fields.encode(*row),
-    )
+
+    def encode(row: views.NodeRow) -> bytes:
+        return fields.encode(*row)
+
+    return views.NODES_WITH_USAGE, replace(selection, look=encode), encode
 
 
 # Writing
@@ -383,11 +392,19 @@ async def load_node(call: HttpCall, past: PastState) -> None:
     await past.load(State.nodes, {call.node_key()})
 
 
-NODE_DETAILS: Final = (
-    flag("resources", "Show the resources of each node too."),
-    flag("os", "Show the operating system of each node too."),
-    FIELDS,
-)
+def list_of_nodes(summary: str, errors: tuple[int, ...] = ()) -> Operation:
+    operation = list_of(
+        summary,
+        list[NodeStub],
+        flag("resources", "Show the resources of each node too."),
+        flag("os", "Show the operating system of each node too."),
+        FIELDS,
+        Parameter("since", "`0`, or the last answer's cursor to get only changes."),
+        errors=errors,
+    )
+    headers = (*operation.answer_headers, CURSOR, PARTIAL)
+    return replace(operation, answer_headers=headers)
+
 
 ROUTES: Final = (
     Route(
@@ -396,7 +413,7 @@ ROUTES: Final = (
         "nodes.list",
         list_nodes,
         NODE_READ,
-        list_of("List nodes", list[NodeStub], *NODE_DETAILS),
+        list_of_nodes("List nodes"),
         load=load_nodes,
     ),
     Route(

@@ -1,0 +1,124 @@
+"""`?since=`: a list's changes since an earlier answer, from any server.
+
+A cursor is the answer's index, and a digest of the cluster and of what was asked for. Changes
+are known only from the last restore on, so an older cursor gets the whole list by itself.
+"""
+
+import re
+from collections.abc import Callable
+from hashlib import blake2b
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from nodestate.api.call import HttpCall, contact_lines, list_body, read_list
+from nodestate.api.list_changes import ListChanges
+from nodestate.api.lists import Selection, encode_parts
+from nodestate.api.replies import JSON_TYPE, Body, Reply
+from nodestate.api.route import Header
+from nodestate.api.view import View
+from nodestate.calls.options import ReadOptions
+from nodestate.calls.waiting import wait_until_linearizable
+from nodestate.clock import take_turn
+from nodestate.errors import RequestError
+from nodestate.model.encoding import encode_json
+from nodestate.model.text import excerpt
+from nodestate.wire.work import CURSOR_HEADER, PARTIAL_HEADER
+
+FIRST: Final = "0"
+CURSOR: Final = Header(
+    CURSOR_HEADER, "The value of `since` for the next read.", is_certain=False
+)
+PARTIAL: Final = Header(
+    PARTIAL_HEADER,
+    "`true` if only changes are listed; a removed record has only `ID` and `Removed`.",
+    is_certain=False,
+)
+PARTIAL_LINE: Final = f"{PARTIAL_HEADER}: true\r\n".encode("ascii")
+
+_CURSOR: Final = re.compile(r"([0-9]{1,20})\.([0-9a-f]{16})")
+_SHAPING: Final = ("filter", "fields", "prefix", "resources", "os")
+
+
+def cursor_line(cursor: str) -> bytes:
+    return f"{CURSOR_HEADER}: {cursor}\r\n".encode("ascii")
+
+
+def encode_removal(id_: str) -> bytes:
+    return encode_json({"ID": id_, "Removed": True})
+
+
+async def read_since(
+    call: HttpCall,
+    options: ReadOptions,
+    view: View[Any],
+    selection: Selection,
+    encode: Callable[[Any], bytes] | None,
+) -> Reply:
+    """Answer with what has changed since the cursor, or else with the whole list.
+
+    Only for a list that a caller sees either whole or not at all.
+    """
+    services, query = call.services, call.query
+    if (
+        selection.per_page
+        or selection.token
+        or query.get("at")
+        or query.get("at_index")
+    ):
+        raise RequestError(
+            "`since` takes no `per_page`, `next_token`, `at` or `at_index`"
+        )
+    asked = [services.admin.membership().cluster_id, *map(query.get, _SHAPING)]
+    digest = blake2b(ascii(asked).encode(), digest_size=8).hexdigest()
+    index = await _index_of_cursor(call, view, digest)
+    changes = ListChanges(view, services.change_logs, selection, index)
+    if options.index or query.get("wait"):
+        blocking = replace(options, index=call.index_of(index))
+        watched = services.lists[view].watched(services.view.state(), selection)
+        await changes.wait(call, blocking, *watched)
+    await take_turn(services.clock)
+    call.permit_again()
+
+    def cursor_at(index: int) -> bytes:
+        return cursor_line(f"{index}.{digest}")
+
+    rows, index = changes.rows(), view.index(services.view.state())
+    if rows is None:
+        call.query = {**query, "since": FIRST}  # all who start over share one list
+        at_once = replace(options, index=0)
+        return await read_list(
+            call, at_once, view, selection, encode=encode, more_headers=cursor_at
+        )
+    entry = encode or services.lists[view].entry
+
+    async def make() -> tuple[bytes, Body]:
+        shown = await changes.sift(services.clock, rows)
+        listed = [new for _, new in shown if new is not None]
+        parts = await encode_parts(services.clock, listed, entry)
+        # A node may also have registered again with its id in another spelling.
+        gone = {view.id_of(old): None for old, _ in shown if old is not None}
+        for row in listed:
+            gone.pop(view.id_of(row), None)
+        parts += await encode_parts(services.clock, [*gone], encode_removal)
+        return cursor_at(index) + PARTIAL_LINE, await list_body(call, parts)
+
+    headers = JSON_TYPE + call.index_line(index) + contact_lines(services, options)
+    shared = await services.lists.shared.at(lambda: index, call.asked(), make)
+    return Reply(200, headers + shared.headers, shared)
+
+
+async def _index_of_cursor(call: HttpCall, view: View[Any], digest: str) -> int:
+    """Return the cursor's index once it is applied here; -1 if it is not one of this list."""
+    text, state = call.query["since"] or FIRST, call.services.view.state
+    found = _CURSOR.fullmatch(text)
+    if found is None and text != FIRST:
+        raise RequestError(
+            f"`since` is {excerpt(text)}: expected 0, or an answer's {CURSOR_HEADER}"
+        )
+    if found is None or found[2] != digest:
+        return -1
+    index = int(found[1])
+    if index > view.index(state()):
+        await wait_until_linearizable(call.services, deadline_s=call.remaining_s())
+    return index if index <= view.index(state()) else -1

@@ -1,0 +1,116 @@
+"""The keys that pass a filter, kept between reads and brought up to date from the changes.
+
+They depend on the filter alone, so all readers share them: what a caller may see is decided
+afterwards.
+"""
+
+from bisect import bisect_left, bisect_right
+from collections import OrderedDict
+from collections.abc import Callable
+from itertools import islice
+from typing import Any, Final
+
+from nodestate.api.lists import SLICE_NODES, Selection
+from nodestate.api.view import View
+from nodestate.calls.change_logs import ChangeLogs
+from nodestate.clock import Clock, Pace
+
+FILTER_BYTES_MAX: Final = 16 << 20
+"""Two million keys, or 20,000 small answers. The longest unused are dropped."""
+KEY_BYTES: Final = 8
+EMPTY_BYTES: Final = 700
+SPARE_STEPS_MAX: Final = 256
+"""Steps beyond two passes over the table; then writes come faster than they are tested."""
+
+
+class Matches:
+    """The sorted keys that pass one filter at `index` of the table, once `is_complete`.
+
+    Each step is whole and reads the table as it is then, so concurrent readers share the work.
+    """
+
+    def __init__(self) -> None:
+        self.keys: list[str] = []
+        self.index = -1
+        self.byte_count = 0
+        self._scanned_to: str | None = ""
+        self._changed: set[str] = set()
+
+    @property
+    def is_complete(self) -> bool:
+        return self._scanned_to is None and not self._changed
+
+    def step(
+        self, view: View[Any], logs: ChangeLogs, is_wanted: Callable[[Any], bool]
+    ) -> None:
+        """Test some records: those of the first pass, and then those that were written."""
+        state, table = logs.state(), view.table
+        changed = logs.since(table.name, self.index)
+        if changed is None:
+            self.keys, self._scanned_to, self._changed = [], "", set()
+        self._changed.update(changed or ())
+        self.index = state.indexes[table.name]
+        records, rows = getattr(state, table.name), view.rows_in(state)
+        if self._scanned_to is not None:
+            assert table.order is not None, "its keys are sorted"
+            ordered = getattr(state, table.order.name)
+            start = bisect_right(ordered, self._scanned_to)
+            some = ordered[start : start + SLICE_NODES]
+            self.keys += [key for key in some if is_wanted(rows[key])]
+            self._scanned_to = some[-1] if len(some) == SLICE_NODES else None
+            return
+        for key in [*islice(self._changed, SLICE_NODES)]:
+            at = bisect_left(self.keys, key)
+            was_listed = self.keys[at : at + 1] == [key]
+            is_listed = key in records and is_wanted(rows[key])
+            self.keys[at : at + was_listed] = [key] if is_listed else []
+            self._changed.remove(key)
+
+
+class KeptFilters:
+    """The `Matches` of the latest filters, by table and text."""
+
+    def __init__(self, logs: ChangeLogs, clock: Clock) -> None:
+        self._logs = logs
+        self._clock = clock
+        self._kept: OrderedDict[tuple[str, str], Matches] = OrderedDict()
+        self._byte_count = 0
+
+    async def update(self, view: View[Any], selection: Selection) -> None:
+        """Bring a selection's filter up to date, unless a scan is the better way.
+
+        A scan for a part of the list may end early, so such a filter is kept once it recurs.
+        """
+        if not selection.filter or selection.is_wanted is None:
+            return
+        name = view.table.name, selection.filter
+        is_put_off = name not in self._kept and (selection.per_page or selection.prefix)
+        found = self._kept.setdefault(name, Matches())
+        self._kept.move_to_end(name)
+        row_count = view.table.count(self._logs.state())
+        step_count = 2 * row_count // SLICE_NODES + SPARE_STEPS_MAX
+        pace = Pace(self._clock)
+        try:
+            for _ in range(0 if is_put_off else step_count):
+                found.step(view, self._logs, selection.is_wanted)
+                if found.is_complete:
+                    break
+                await pace.pause_if_due()
+        finally:
+            if self._kept.get(name) is found:
+                self._count(found, EMPTY_BYTES + len(selection.filter))
+
+    def passed(self, view: View[Any], selection: Selection) -> list[str] | None:
+        """Return the keys that pass a selection's filter now, `None` if they are not known."""
+        table = view.table.name
+        found = self._kept.get((table, selection.filter))
+        if found is None or found.index != self._logs.state().table_index(table):
+            return None
+        return found.keys if found.is_complete else None
+
+    def _count(self, found: Matches, empty_bytes: int) -> None:
+        self._byte_count -= found.byte_count
+        found.byte_count = empty_bytes + KEY_BYTES * len(found.keys)
+        self._byte_count += found.byte_count
+        while self._byte_count > FILTER_BYTES_MAX:
+            self._byte_count -= self._kept.popitem(last=False)[1].byte_count

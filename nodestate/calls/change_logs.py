@@ -1,0 +1,83 @@
+"""The latest writes to a table, so that a list costs what has changed since an index.
+
+Each server remembers them for itself: those of nodes from its start on, and those of another
+table from the first question on. Equal replicas give equal answers, or cannot tell.
+"""
+
+from collections import deque
+from collections.abc import Mapping
+from typing import Any, Final
+
+from nodestate.event_buffer import EventBuffer
+from nodestate.fsm.state import NODES
+from nodestate.fsm.tables import Change
+from nodestate.ports import StateView
+
+WRITES_MAX: Final = 10_000
+"""Remembered for each table, and one more for every `NODES_PER_WRITE` nodes."""
+NODES_PER_WRITE: Final = 4
+LOG_BYTES_MAX: Final = 32 << 20
+"""A write is forgotten once so much log has followed it. That bounds the replaced records:
+each came with a later entry, or was in the state before."""
+
+Changed = dict[Any, tuple[Any, Any]]
+"""By key, a record as it was and as it is now; `None` stands for no record."""
+
+
+class _TableLog:
+    """All writes after the index `floor`: index, key, replaced record, and bytes of log."""
+
+    def __init__(self, records: Mapping[Any, Any], floor: int) -> None:
+        self.records = records
+        self.floor = floor
+        self.writes: deque[tuple[int, Any, Any, int]] = deque()
+
+
+class ChangeLogs:
+    """Observes the state; call `follow` whenever that may have been replaced."""
+
+    def __init__(self, view: StateView, events: EventBuffer) -> None:
+        self.state = view.state
+        self._events = events
+        self._logs: dict[str, _TableLog] = {}
+
+    def follow(self) -> None:
+        """Begin anew after a restore or an installed snapshot, which tell no observer."""
+        for table in {NODES, *self._logs}:
+            self._log_of(table)
+
+    def since(
+        self, table: str, index: int, count_max: int | None = None
+    ) -> Changed | None:
+        """Return the records written after an index; `None` if unknown, or too many."""
+        log = self._log_of(table)
+        if index < log.floor:
+            return None
+        changed: Changed = {}
+        for count, (write_index, key, before, _) in enumerate(reversed(log.writes)):
+            if write_index <= index:
+                break
+            if count == count_max:
+                return None
+            changed[key] = before, log.records.get(key)
+        return changed
+
+    def _log_of(self, table: str) -> _TableLog:
+        state = self.state()
+        if self._note not in state.observers:
+            state.observers.append(self._note)
+            self._logs.clear()
+        log, records = self._logs.get(table), getattr(state, table)
+        if log is None or log.records is not records:
+            log = self._logs[table] = _TableLog(records, state.indexes[table])
+        return log
+
+    def _note(self, change: Change) -> None:
+        table, key, before, _ = change
+        if (log := self._logs.get(table)) is None:
+            return
+        state, writes, added_bytes = self.state(), log.writes, self._events.added_bytes
+        writes.append((state.indexes[table], key, before, added_bytes))
+        count_max = WRITES_MAX + len(state.nodes) // NODES_PER_WRITE
+        while len(writes) > count_max or added_bytes - writes[0][-1] > LOG_BYTES_MAX:
+            log.floor = writes.popleft()[0]

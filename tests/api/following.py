@@ -1,0 +1,69 @@
+"""A cache of nodes as a tool builds it from `since`, and writes to feed it."""
+
+from urllib.parse import urlencode
+
+from nodestate.fsm.snapshot import StateLoader, encode_pieces
+from tests.build import id_of
+
+RACK_1 = 'Meta.rack == "r1"'
+
+
+def nodes_path(**parameters):
+    return f"/v1/nodes?{urlencode(parameters)}"
+
+
+async def put_node(api, number, rack="r1", **fields):
+    meta = {"rack": rack}
+    return (await api.register(id_of(number), Meta=meta, **fields)).index
+
+
+async def set_closed(api, number, *, is_closed=True):
+    body = {"Eligibility": "ineligible" if is_closed else "eligible"}
+    return await api.put(f"/v1/node/{id_of(number)}/eligibility", body)
+
+
+async def purge(api, number):
+    return await api.put(f"/v1/node/{id_of(number)}/purge")
+
+
+def install_snapshot(api, source):
+    """Give a server another one's state, as a snapshot does."""
+    loader = StateLoader()
+    for piece in filter(None, encode_pieces(source.replica.state().shallow_copy())):
+        loader.feed(piece)
+    api.replica._state = loader.finish()
+    api.replica._index = source.replica.applied_index()
+    api.replica.watch.wake_all()
+
+
+def is_partial(answer):
+    assert answer.status == 200, answer.text
+    return answer.headers.get("x-nodestate-partial") == "true"
+
+
+class Cache:
+    def __init__(self, **parameters):
+        self.parameters = parameters
+        self.cursor = "0"
+        self.entries = {}
+
+    def path(self, **more):
+        return nodes_path(since=self.cursor, **self.parameters, **more)
+
+    def take(self, answer):
+        if not is_partial(answer):
+            self.entries = {}
+        for entry in answer.json:
+            if entry.get("Removed"):
+                del self.entries[entry["ID"]]
+            else:
+                assert self.entries.get(entry["ID"]) != entry
+                self.entries[entry["ID"]] = entry
+        self.cursor = answer.headers["x-nodestate-cursor"]
+        return answer
+
+    async def update(self, api):
+        return self.take(await api.get(self.path()))
+
+    def listed(self):
+        return [self.entries[id_] for id_ in sorted(self.entries)]
