@@ -13,7 +13,7 @@ failover. With `rpc` the nodes use Nomad's RPC, and the clients serve only for p
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from functools import partial
 from types import TracebackType
 from typing import Final, Self, TypeVar
@@ -394,7 +394,8 @@ class AgentFleet:
             if self.spec.shows_life and status is NodeStatus.READY:
                 # They have seconds to open their sockets, which a large fleet cannot at once.
                 self._start(accepted)
-                await self.until_read()
+                with suppress(TimeoutError):  # those that are late go on trying
+                    await self.until_read()
         self._refused_count = len(self.agents) - len(accepted)
         if refusal is not None and not accepted:
             raise refusal

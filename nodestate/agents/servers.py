@@ -58,7 +58,8 @@ class View(Generic[C]):
         self.home = self._preferred = clients[number % len(clients)]
         self.silent: dict[C, float] = {}
         """When each server was left."""
-        self.leave_count, self.back_s = 0, -math.inf
+        self.leave_count = 0
+        self.back_s = -math.inf
         self.is_doubted = asyncio.Event()
         """Set it to have the home probed, and left unless it answers."""
         self._clients, self._given = clients, list(clients)  # learnt ones come and go
@@ -86,7 +87,8 @@ class View(Generic[C]):
 
     def settle(self, home: C) -> None:
         """Make a server that has just answered the home, and move all calls there."""
-        self.home, self.back_s = home, self._clock.monotonic_s()
+        self.home = home
+        self.back_s = self._clock.monotonic_s()
         self.silent.pop(home, None)
         for limit, called in self._calls.items():
             if called is not home and not limit.expired():

@@ -413,3 +413,42 @@ async def test_news_long_after_a_short_stall_of_the_server_is_not_spared(node):
     await node.at(15)
 
     assert await registry.health() == ["unreachable"]
+
+
+@virtual
+async def test_the_first_answer_after_a_long_back_off_spares(node):
+    registry = await knowing_db(node)
+    await node.at(2)
+    look_up, registry.is_down = registry.look_up, True
+
+    async def late(*arguments):
+        await node.at(40)
+        registry.view.settle(registry)
+        await node.at(41 + catalog.BACK_S_MAX)
+        registry.is_down, registry.look_up = False, look_up
+        return await look_up(*arguments)
+
+    registry.look_up = late
+    registry.view.leave(registry)
+    suspect(registry)
+    await node.at(45 + catalog.BACK_S_MAX)
+
+    assert registry.asked[-1]["default.db"] == registry.index
+    assert await registry.health() == ["passing"]
+
+
+@virtual
+async def test_a_short_stall_spares_nothing_in_the_query_after_the_long_one(node):
+    registry = await knowing_db(node)
+    await node.at(2)
+    registry.view.leave(registry)
+    registry.view.settle(registry)
+    await node.at(14)
+    registry.put("default.db", "warning")
+    registry.put("default.db")
+    await node.at(14.2)
+
+    suspect(registry)
+    await node.at(15)
+
+    assert await registry.health() == ["unreachable"]

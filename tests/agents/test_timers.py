@@ -94,3 +94,17 @@ def test_each_change_of_a_template_waits_anew_up_to_the_maximum(wait_max, latest
         file.end_wait()
 
         assert (dues_s, file.due_s) == ([10, 19, latest_s], None)
+
+
+async def test_a_socket_that_speaks_again_marks_the_end_of_the_cut(monkeypatch):
+    monkeypatch.setattr(sockets._Socket, "flush", lambda _: None)
+    server = Flaky(unreachable())
+    view = View([server], 0, Flaky.answer, server.clock, SequentialIds())
+    agent = SimpleNamespace(note_socket=lambda is_open: None)
+    socket = sockets._Socket(agent, view, None, server.clock)
+    await server.clock.step(20)
+    assert not view.has_home
+
+    socket.data_received(b"")
+
+    assert (view.has_home, view.back_s) == (True, server.clock.monotonic_s())

@@ -107,7 +107,8 @@ class Catalog:
         self._index = clock.now_ns() // 1_000_000  # above that of the agent before
         self._fault = ""
         self._watch_s = WATCH_S
-        self._leave_count, self._spared_until_s = 0, 0.0
+        self._leave_count = 0
+        self._spared_until_s = 0.0
         self._left_index = self._back_index = 0
         """The indexes of the answers before and after the node's own cut."""
         self._changed = asyncio.Event()
@@ -320,10 +321,15 @@ class Catalog:
             raise
         share_s = answer.node_count / FLEET_QUERIES_PER_S
         self._watch_s = min(max(WATCH_S, share_s), WATCH_S_MAX)
-        now_s, is_over = self._clock.monotonic_s(), False
+        now_s = self._clock.monotonic_s()
+        is_over = False
         # A query that has outlasted a short cut may bring news from long after it.
-        is_recent = any(not x.has_home or now_s - x.back_s < BACK_S_MAX for x in views)
-        if is_recent and sum(one.leave_count for one in views) != self._leave_count:
+        if all(x.has_home and now_s - x.back_s >= BACK_S_MAX for x in views):
+            is_back = leave_count != self._leave_count
+            leave_count = sum(one.leave_count for one in views)
+        else:
+            is_back = sum(one.leave_count for one in views) != self._leave_count
+        if is_back:
             self._back_index, self._spared_until_s = answer.index, now_s + FOLLOW_S
         elif self._back_index and now_s >= self._spared_until_s and not are_new:
             self._back_index, is_over = 0, True
