@@ -20,9 +20,10 @@ The client bounds every wait, follows no redirect, and imports nothing of the se
 """
 
 from nodestate.client.client import Client
+from nodestate.client.following import FollowedNodes
 from nodestate.client.locks import Lock, LockBusyError, LockLostError
 from nodestate.client.nodes import NodeChangedError
-from nodestate.client.sync import SyncClient, SyncLock
+from nodestate.client.sync import SyncClient, SyncFollowedNodes, SyncLock
 from nodestate.client.transport import (
     DEFAULT_ADDRESS,
     NOW,
@@ -40,6 +41,7 @@ __all__ = [
     "NOW",
     "ONCE",
     "Client",
+    "FollowedNodes",
     "Lock",
     "LockBusyError",
     "LockLostError",
@@ -49,6 +51,7 @@ __all__ = [
     "Reading",
     "Retries",
     "SyncClient",
+    "SyncFollowedNodes",
     "SyncLock",
     "Watch",
     "because",

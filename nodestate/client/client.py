@@ -154,7 +154,7 @@ class Client:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        await self._calls.lookout.close()
+        await self._calls.close()
         await self._connections.close()
 
     @property

@@ -40,6 +40,7 @@ class Lookout:
         task = self._tasks.get(address)
         if len(self._calls.addresses) > 1 and (task is None or task.done()):
             self._tasks[address] = asyncio.create_task(self._keep_probing(address))
+            self._calls.tasks.add(self._tasks[address])
         wait = asyncio.timeout(None)
         try:
             async with wait:
@@ -51,12 +52,6 @@ class Lookout:
             raise
         finally:
             self._waits[address].discard(wait)
-
-    async def close(self) -> None:
-        tasks, self._tasks = self._tasks.values(), {}
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _keep_probing(self, address: str) -> None:
         waits, cluster_id = self._waits[address], ""

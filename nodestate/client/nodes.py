@@ -2,12 +2,14 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
+from math import inf
 from typing import Any, Final, TypeVar, Unpack
 from urllib.parse import quote
 
 import aiohttp
 import msgspec
 
+from nodestate.client.following import FollowedNodes
 from nodestate.client.times import Time, in_nanoseconds, time_text, with_plain_times
 from nodestate.client.transport import (
     NOW,
@@ -132,6 +134,16 @@ class Nodes(Part):
     def watch(self, **options: Unpack[NodeListOptions]) -> Watch[Stubs]:
         """Yield the list now, and again whenever a node has changed."""
         return self.list(**options).watch()
+
+    def follow(
+        self,
+        *,
+        filter: str = "",  # noqa: A002  the API's word
+        prefix: str = "",
+        wait_s: float | timedelta = inf,
+    ) -> FollowedNodes:
+        """Return a context with a cache of whole nodes, which keeps itself up to date."""
+        return FollowedNodes(self._calls, {"filter": filter, "prefix": prefix}, wait_s)
 
     def read(self, node_id: str, query: Query = NOW) -> Reading[Node]:
         """Read one node, by its full id or its name."""

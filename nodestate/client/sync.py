@@ -21,6 +21,7 @@ from typing_extensions import override
 from nodestate.client.acl import Acl
 from nodestate.client.client import Client
 from nodestate.client.events import Events
+from nodestate.client.following import FollowedNodes, NodeMapping
 from nodestate.client.history import History
 from nodestate.client.join_tokens import JoinTokens
 from nodestate.client.locks import Lock
@@ -45,6 +46,7 @@ from nodestate.client.work import (
     Jobs,
     ScalingPolicies,
 )
+from nodestate.model.node import Node
 
 # An event loop in a background thread
 
@@ -406,14 +408,45 @@ class SyncLock:
             raise self._lock.lost_error()
 
 
-def _locking(
-    method: Callable[Concatenate[Any, P], Lock],
-) -> Callable[Concatenate[_SyncPart, P], SyncLock]:
-    """Wrap a method that returns a lock."""
+class SyncFollowedNodes(_SyncPart, NodeMapping):
+    """Whole nodes by id, for `with`. The client's thread keeps them up to date."""
+
+    def __init__(self, loop: LoopThread, followed: FollowedNodes) -> None:
+        super().__init__(followed, loop)
+        self._followed = followed
+
+    changes = _iterating(FollowedNodes.changes)
+    until = _blocking(FollowedNodes.until)
+
+    @property
+    def index(self) -> int:
+        return self._followed.index
+
+    @property
+    def age_s(self) -> float:
+        return self._followed.age_s
+
+    @override
+    def _current(self) -> dict[str, Node]:
+        return self._followed._current()  # noqa: SLF001  of the same base
+
+    def __enter__(self) -> Self:
+        self.loop.run(self._followed.__aenter__())
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self.loop.is_running:
+            self.loop.run(self._followed.__aexit__())
+
+
+def _context(
+    kind: Callable[[LoopThread, Any], T], method: Callable[Concatenate[Any, P], object]
+) -> Callable[Concatenate[_SyncPart, P], T]:
+    """Wrap a method that returns a context; `kind` is the blocking one."""
 
     @functools.wraps(method)
-    def call(part: _SyncPart, /, *args: P.args, **kwargs: P.kwargs) -> SyncLock:
-        return SyncLock(part.loop, method(part.asynchronous, *args, **kwargs))
+    def call(part: _SyncPart, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return kind(part.loop, method(part.asynchronous, *args, **kwargs))
 
     return call
 
@@ -424,6 +457,7 @@ class SyncNodes(_SyncPart):
     list = SyncRead(Nodes.list)
     list_fields = SyncRead(Nodes.list_fields)
     watch = _iterating(Nodes.watch)
+    follow = _context(SyncFollowedNodes, Nodes.follow)
     read = SyncRead(Nodes.read)
     allocations = SyncRead(Nodes.allocations)
     drain = _blocking(Nodes.drain)
@@ -660,7 +694,7 @@ class SyncVariables(_SyncPart):
     read = SyncRead(Variables.read)
     put = _blocking(Variables.put)
     delete = _blocking(Variables.delete)
-    lock = _locking(Variables.lock)
+    lock = _context(SyncLock, Variables.lock)
     acquire_lock = _blocking(Variables.acquire_lock)
     renew_lock = _blocking(Variables.renew_lock)
     release_lock = _blocking(Variables.release_lock)

@@ -21,6 +21,7 @@ from pathlib import Path
 from types import SimpleNamespace, TracebackType
 from typing import BinaryIO, Final, TypedDict, TypeVar
 from urllib.parse import quote, urlencode, urlsplit
+from weakref import WeakSet
 
 import aiohttp
 import msgspec
@@ -679,6 +680,9 @@ class Transport:
         self._ids = ids
         self._turn = 0
         self.lookout = Lookout(self)
+        self.tasks: WeakSet[asyncio.Task[object]] = (
+            WeakSet()
+        )  # they end with the client
 
     @property
     def address(self) -> str:
@@ -698,6 +702,11 @@ class Transport:
         """Switch to the next server, unless a concurrent request already has."""
         if from_address == self.address:
             self._turn += 1
+
+    async def close(self) -> None:
+        for task in self.tasks:
+            task.cancel()
+        await asyncio.gather(*self.tasks, return_exceptions=True)
 
     def turn_to(self, address: str) -> None:
         self._turn = self.addresses.index(address)
