@@ -14,6 +14,7 @@ Each side gets a new cluster for each size, and all requests go to its leader. T
 The load shares the cores with the servers, so watchers only count the bytes of a body.
 """
 
+import asyncio
 import itertools
 import json
 import math
@@ -22,24 +23,32 @@ import time
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing
-from functools import partial
+from contextlib import ExitStack, closing, suppress
+from functools import cache, partial
 from http.client import HTTPConnection
 from statistics import median
 from typing import Final, NamedTuple
 from urllib.parse import urlencode
 
-from cluster.bench.cluster import THIS, BenchCluster, eligibility_writes
+from cluster.bench.cluster import (
+    BATCH_NODES,
+    THIS,
+    BenchCluster,
+    eligibility_writes,
+    registrations,
+)
 from cluster.bench.comparisons import NOMAD
 from cluster.bench.load import (
     ANSWER_S_MAX,
     BUFFER_BYTES,
+    Connections,
     Load,
     LoadPlan,
     Request,
     Watcher,
     header_of,
 )
+from cluster.bench.nomad import NomadCluster
 from cluster.bench.report import Report, clients_text
 from cluster.bench.rounds import Measured, Round, Rounds, measure_in_rounds
 from cluster.bench.scheduling import memory_at_rest_mib
@@ -47,8 +56,11 @@ from cluster.bench.writes import check_history
 from cluster.workload.fleet import make_node, node_id
 from nodestate.local.ending import ClusterError
 
-WHOLE_LIST_NODES_MAX: Final = 10_000
+SMALL_FLEET_MAX: Final = 10_000
 """Nomad, and followers without a cursor, get no larger fleet: their lists would fill the memory."""
+LARGE_ROUNDS_PART: Final = 3
+"""A larger fleet gets a third of the rounds, since it takes long to register."""
+BATCH_ATTEMPTS: Final = 5
 FILTER_CHANGES_PER_S: Final = 5
 FOLLOWED_CHANGES_PER_S: Final = 50
 WRITE_CLIENTS: Final = 64
@@ -106,13 +118,14 @@ def measure_node_watchers(
     if least < sizes.nodes_min:
         raise ClusterError(f"the part watchers needs at least {sizes.nodes_min} nodes")
     for nodes in sizes.nodes:
-        sides = {
-            side: lay_out
-            for side, lay_out in rounds.sides.items()
-            if side != NOMAD or nodes <= WHOLE_LIST_NODES_MAX
-        }
-        play = partial(_play, steps, sizes, nodes)
-        measure_in_rounds(report, rounds._replace(sides=sides), play)
+        its_rounds = rounds
+        if nodes > SMALL_FLEET_MAX:
+            its_rounds = rounds._replace(
+                sides={side: x for side, x in rounds.sides.items() if side != NOMAD},
+                starts=math.ceil(rounds.starts / LARGE_ROUNDS_PART),
+            )
+        measure_in_rounds(report, its_rounds, partial(_play, steps, sizes, nodes))
+        _batches.cache_clear()
     if most > least:
         report_growth(report, least, most)
 
@@ -135,17 +148,44 @@ def _play(
 ) -> Round:
     cluster.use_patient_raft()
     cluster.start()
-    cluster.register(range(nodes))
+    if isinstance(cluster, NomadCluster):
+        cluster.register(range(nodes))
+    else:
+        asyncio.run(_register(cluster, _batches(nodes)))
     found = {}
     for step in (one for one in STEPS if one in steps):
         print(f"    {nodes:,} nodes: {step}", flush=True)
         _until_at_rest(cluster)
+        asyncio.run(cluster.find_leader())
         for name, one in STEPS[step](cluster, sizes, nodes):
             title = f"{nodes:,} nodes: {one.title}"
             found[f"watchers_{nodes}_{name}"] = one._replace(title=title)
     if json.loads(cluster.get(_filtered('Status != "ready"') + "&per_page=1")):
         raise ValueError("a node has gone down")
     return found
+
+
+@cache
+def _batches(nodes: int) -> list[Request]:
+    return registrations(range(nodes), BATCH_NODES)
+
+
+async def _register(cluster: BenchCluster, batches: Sequence[Request]) -> None:
+    """Send through both followers, which then share the parsing and spare the leader."""
+    left = iter(batches)
+
+    async def send_to(address: str) -> None:
+        with closing(Connections(address)) as server:
+            for batch in left:
+                # On a busy machine, a batch can time out while a snapshot is written.
+                for _ in range(BATCH_ATTEMPTS - 1):
+                    with suppress(OSError):
+                        await server.send(batch)
+                        break
+                else:
+                    await server.send(batch)
+
+    await asyncio.gather(*(send_to(one.files.http) for one in cluster.followers))
 
 
 def _until_at_rest(cluster: BenchCluster) -> None:
@@ -385,7 +425,7 @@ def _filters(cluster: BenchCluster, sizes: Sizes, _: int) -> Figures:
 
 def _followers(cluster: BenchCluster, sizes: Sizes, nodes: int) -> Figures:
     head = _head_of(cluster, WHOLE_LIST)
-    if nodes > WHOLE_LIST_NODES_MAX and not header_of(head, CURSOR):
+    if nodes > SMALL_FLEET_MAX and not header_of(head, CURSOR):
         return
     followers = [Follower("/v1/nodes?", head) for _ in range(sizes.followers)]
     # Each write closes another node: writes may overtake each other.

@@ -65,18 +65,18 @@ def test_growth_is_told_only_from_a_figure_that_is_no_bound():
     ]
 
 
-def test_nomad_gets_no_fleet_whose_lists_would_fill_the_memory(monkeypatch):
+def test_a_large_fleet_gets_fewer_rounds_and_no_nomad(monkeypatch):
     played = []
     monkeypatch.setattr(
         node_watchers,
         "measure_in_rounds",
-        lambda _, rounds, __: played.append(list(rounds.sides)),
+        lambda _, rounds, __: played.append((*rounds.sides, rounds.starts)),
     )
-    rounds = Rounds(dict.fromkeys([THIS, "nomad"]), 1, 1.0, is_quick=False)
+    rounds = Rounds(dict.fromkeys([THIS, "nomad"]), 4, 1.0, is_quick=False)
 
     node_watchers.measure_node_watchers(Report(), rounds, ["followers"], Sizes())
 
-    assert played == [[THIS, "nomad"], [THIS]]
+    assert played == [(THIS, "nomad", 4), (THIS, 2)]
 
 
 def test_a_fleet_without_enough_nodes_to_write_to_is_refused(capsys):
@@ -101,6 +101,7 @@ def test_watchers_of_nodes_are_measured(measure, monkeypatch):  # noqa: F811  th
 
     found = measure("watchers", node_watchers, *flags, QUICK=tiny, WRITE_CLIENTS=2)
 
-    for name in ("write_2_p50", "memory", "repeated", "new_name", "followers_p99"):
+    for name in ("write_2_p50", "memory", "repeated", "since", "followers_p99"):
         assert found[f"watchers_50_{name}_this"] > 0
+    assert found["watchers_50_filters_answers_this"] == 0
     assert found["watchers_50_followers_missed_this"] == 0
