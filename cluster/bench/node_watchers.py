@@ -2,7 +2,7 @@
 
 Each side gets a new cluster for each size, and all requests go to its leader. The steps:
 
-- `unwatched`: a fixed number of writes, which fill the servers' memory of changes; then memory.
+- `unwatched`: as many writes as a server remembers, and then its memory.
 - `lookups`: the median time of one read, each after a write.
 - `filters`: processor time while one node changes, without watchers and with watchers whose
   answer stays empty. A server that cannot keep up gives fewer answers, so its cost is capped.
@@ -54,6 +54,7 @@ from cluster.bench.rounds import Measured, Round, Rounds, measure_in_rounds
 from cluster.bench.scheduling import memory_at_rest_mib
 from cluster.bench.writes import check_history
 from cluster.workload.fleet import make_node, node_id
+from nodestate.calls.change_logs import NODES_PER_WRITE, WRITES_MAX
 from nodestate.local.ending import ClusterError
 
 SMALL_FLEET_MAX: Final = 10_000
@@ -79,12 +80,12 @@ GROWING: Final = ("repeated", "since", "new_name", "followers_p99")
 
 
 class Sizes(NamedTuple):
-    """All writes of a round stay below `digest_entries`, so that no step meets a digest."""
+    """`write_share` is of the writes that a server remembers: 1 fills that memory."""
 
     nodes: Sequence[int] = (10_000, 100_000)
     written_nodes: int = 1024
     """A multiple of `WRITE_CLIENTS`, so that each write is a change."""
-    write_passes: int = 8
+    write_share: float = 1.0
     lookups: int = 200
     lookups_s_max: float = 2.0
     filters: int = 20
@@ -102,7 +103,7 @@ FULL: Final = Sizes()
 QUICK: Final = Sizes(
     nodes=(1000,),
     written_nodes=256,
-    write_passes=2,
+    write_share=0.1,
     lookups=20,
     filter_changes=10,
     followed_changes=100,
@@ -321,9 +322,11 @@ def _head_of(cluster: BenchCluster, path: str) -> bytes:
 # The steps
 
 
-def _unwatched(cluster: BenchCluster, sizes: Sizes, _: int) -> Figures:
+def _unwatched(cluster: BenchCluster, sizes: Sizes, nodes: int) -> Figures:
     one_pass = eligibility_writes(FIRST_WRITTEN_NODE, sizes.written_nodes)
-    for clients, passes in ((WRITE_CLIENTS, sizes.write_passes), (1, 1)):
+    remembered = WRITES_MAX + nodes // NODES_PER_WRITE
+    pass_count = math.ceil(sizes.write_share * remembered / len(one_pass))
+    for clients, passes in ((WRITE_CLIENTS, pass_count), (1, 1)):
         before_s = cluster.cpu_s()
         load = cluster.load(LoadPlan(one_pass * passes, clients))
         assert not load.failed, f"{load.failed} writes failed"

@@ -90,7 +90,7 @@ def test_watchers_of_nodes_are_measured(measure, monkeypatch):  # noqa: F811  th
     tiny = Sizes(
         nodes=(50,),
         written_nodes=4,
-        write_passes=1,
+        write_share=0.001,
         lookups=3,
         filters=2,
         filter_changes=2,
