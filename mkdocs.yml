@@ -71,6 +71,7 @@ nav:
   - Integrate:
       - integrate/tools.md
       - integrate/python.md
+      - integrate/controller.md
       - integrate/find-bugs.md
       - integrate/pytest.md
       - integrate/simulated-nodes.md

@@ -13,6 +13,7 @@ command that fails. Three kinds of comments steer that:
 import os
 import re
 import shlex
+import shutil
 import subprocess
 import sys
 from contextlib import ExitStack, contextmanager
@@ -214,6 +215,8 @@ def surroundings_of(page, directory):
 def test_every_command_of_a_page_works(programs, tmp_path, page):
     if not any(is_run for _, is_run in commands_of(page)):
         pytest.skip("none of its commands can be run here")
+    if "\njq " in text_of(page) and not shutil.which("jq"):
+        pytest.skip("needs jq: .ci/programs installs it")
     environment = {
         name: value
         for name, value in os.environ.items()
