@@ -36,8 +36,8 @@ from nodestate.wire.nodes import REASON_CHARACTERS_MAX, DrainSpec, FullNode, Nod
 from nodestate.wire.work import TaskStateShown
 
 # JSON Schemas. A record has one for each direction. Responses have every field except
-# opt-in ones. Requests may omit any field or set it to `null`, and unknown fields are
-# ignored.
+# opt-in ones, and may gain fields in a later release. Requests may omit any field or set it
+# to `null`, and unknown fields are ignored.
 
 REFERENCE: Final = "#/components/schemas/"
 RECEIVED: Final = "Sent"
@@ -69,6 +69,10 @@ class JsonSchemas:
                 return self._union(info)
             case inspect.DictType():
                 values = self._part(info.value_type)
+                if values == ANYTHING:
+                    # Spelt out, this makes openapi-generator wrap each nullable record
+                    # beside it in a type that Go cannot encode again.
+                    return {"type": "object"}
                 return {"type": "object", "additionalProperties": values}
             case inspect.ListType() | inspect.VarTupleType():
                 return {"type": "array", "items": self._part(info.item_type)}
@@ -130,7 +134,7 @@ class JsonSchemas:
                 for field in fields
                 if not _may_be_absent(field.type) and not _is_omitted(cls, field)
             ]
-            schema["additionalProperties"] = False
+            schema["additionalProperties"] = True
         return schema
 
 
@@ -238,6 +242,8 @@ def describe(routes: Iterable[Route]) -> dict[str, Any]:
         for method in route.methods:
             methods[method.lower()] = writer.operation(route, method)
     _complete(sent, received)
+    schemas = {**sent.components, **received.components}
+    _avoid_name_clashes(schemas)
     return {
         "openapi": VERSION,
         "info": {
@@ -249,7 +255,7 @@ def describe(routes: Iterable[Route]) -> dict[str, Any]:
         "servers": [{"url": "/"}],
         "paths": paths,
         "components": {
-            "schemas": {**sent.components, **received.components},
+            "schemas": schemas,
             **shared.parts,
             "securitySchemes": _SECURITY_SCHEMES,
         },
@@ -268,6 +274,18 @@ def _complete(sent: JsonSchemas, received: JsonSchemas) -> None:
     if "FullAllocation" in sent.components:
         properties = sent.components["FullAllocation"]["properties"]
         properties["Job"] = nullable(sent.of(Job))
+
+
+def _avoid_name_clashes(schemas: dict[str, Schema]) -> None:
+    """Keep code generators from giving two fields or two types the same name."""
+    if "DispatchSent" in schemas:
+        # A second spelling of `IdempotencyToken`, which servers still accept.
+        del schemas["DispatchSent"]["properties"]["idempotency_token"]
+    for name, schema in schemas.items():
+        for key, part in schema["properties"].items():
+            # Without a title, the union `Node.Resources` would replace `NodeResources`.
+            if "anyOf" in part and name + key in schemas:
+                part["title"] = f"{name}{key}OrNull"
 
 
 class _Shared:
@@ -390,7 +408,9 @@ class _Writer:
 
 
 def _content(kind: Any, schema_of: Callable[[Any], Schema]) -> dict[str, Any]:
-    return {BYTES: {}} if kind is FILE else {JSON: {"schema": schema_of(kind)}}
+    if kind is FILE:
+        return {BYTES: {"schema": {**TEXT, "format": "binary"}}}
+    return {JSON: {"schema": schema_of(kind)}}
 
 
 def _operation_id(name: str, method: str) -> str:

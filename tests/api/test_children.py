@@ -213,3 +213,13 @@ async def test_what_has_no_effect_in_a_sysbatch_job_is_warned_of(api):
     answer = await submit(api, Type="sysbatch", TaskGroups=[group])
 
     assert answer.json["Warnings"].count("no effect: a sysbatch job") == 2
+
+
+@pytest.mark.parametrize("key", ["IdempotencyToken", "idempotency_token"])
+async def test_a_dispatch_takes_its_token_in_both_spellings(api, key):
+    await submit(api, "print", **PRINT)
+
+    answer = await api.put("/v1/job/print/dispatch", {key: "once"})
+
+    child = await api.get(f"/v1/job/{answer.json['DispatchedJobID']}")
+    assert child.json["DispatchIdempotencyToken"] == "once"

@@ -19,13 +19,14 @@ from nodestate.model.job import JobType
 from nodestate.model.node import Record
 from nodestate.model.text import NO_TIME, Timestamp
 from nodestate.secret import Secret
+from tests.api.closed_document import closed_document
 from tests.api.conftest import NODE_ID, OTHER_ID, UNKNOWN_ID
 from tests.api.everything import ROUTE, Asked, Told, ask_everything
 from tests.api.working import run_job
 from tests.build import group_body
 
 DOCUMENT = describe(ROUTES)
-COMPONENTS = DOCUMENT["components"]
+COMPONENTS = closed_document()["components"]
 PATH = "/v1/openapi.json"
 
 
@@ -303,6 +304,7 @@ def received(kind):
         (None, NULL),
         (list[str], {"type": "array", "items": TEXT}),
         (dict[str, bool], {"type": "object", "additionalProperties": {"type": "boolean"}}),
+        (dict[str, Any], {"type": "object"}),
         (JobType, {"type": "string", "enum": ["service", "batch", "system", "sysbatch"]}),
         (Literal["a", "b"], {"type": "string", "enum": ["a", "b"]}),
         (str | None, {"type": ["string", "null"]}),
@@ -324,7 +326,7 @@ def test_what_is_sent_is_whole_but_for_what_is_asked_for():
     assert schema == {"$ref": "#/components/schemas/Whole"}
     whole = components["Whole"]
     assert set(whole["properties"]) - set(whole["required"]) == {"Extra"}
-    assert whole["additionalProperties"] is False
+    assert whole["additionalProperties"] is True
     assert whole["properties"]["Inner"] == {
         "anyOf": [{"$ref": "#/components/schemas/Inner"}, NULL]
     }

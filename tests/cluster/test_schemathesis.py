@@ -13,11 +13,10 @@ from hypothesis import HealthCheck, Phase, given, seed, settings, strategies as 
 from schemathesis import GenerationMode
 from schemathesis.checks import CHECKS
 
-from nodestate.api.openapi import describe
-from nodestate.api.routes import ROUTES
 from nodestate.calls.problems import NO_LEADER, OUTCOME_UNKNOWN
 from nodestate.local.processes import take_free_ports
 from tests import sweeps
+from tests.api.closed_document import closed_document
 from tests.api.everything import BOOTSTRAP, EVENTS, MANAGER, POLICY, ROLE, TOKEN
 from tests.api.working import DRIVERS, ROOM
 from tests.build import NODE_ID, SECRET_ID, group_body, job_body, node_body
@@ -33,7 +32,7 @@ EXAMPLES_OF_OTHER_SPELLING = 1
 ANSWER_S = 60.0
 FIELDS_DRAWN_MAX = 3
 
-DOCUMENT = describe(ROUTES)
+DOCUMENT = closed_document()
 SCHEMA = schemathesis.openapi.from_dict(DOCUMENT)
 CHECKED = [
     CHECKS.get_one(name)

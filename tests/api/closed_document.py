@@ -1,0 +1,12 @@
+"""The OpenAPI document as our own tests judge by it: an answer has no field that it lacks."""
+
+from nodestate.api.openapi import describe
+from nodestate.api.routes import ROUTES
+
+
+def closed_document():
+    document = describe(ROUTES)
+    for schema in document["components"]["schemas"].values():
+        if schema.get("additionalProperties") is True:
+            schema["additionalProperties"] = False
+    return document
