@@ -98,7 +98,8 @@ async def test_changes_begin_with_the_nodes_that_are_there_and_outlast_a_cancell
             ("c", None, "old"),
         ]
         assert (sorted(nodes), len(nodes), nodes.index) == (["a", "c"], 2, 11)
-        assert servers.open[0][2]["since"] == "c11"
+        _, query, sent = servers.open[0]
+        assert (sent["since"], query.longest_wait_s() >= 1) == ("c11", True)
         assert len(await waiting_in(nodes.changes())) == 2
 
 
@@ -221,6 +222,19 @@ async def test_until_returns_with_a_consistent_answer_of_a_lower_index(index):
         await servers.answer(10, at=1)
 
         assert waiting.result() is None
+
+
+async def test_until_does_not_take_a_failure_for_an_answer():
+    async with following() as (servers, nodes):
+        waiting = asyncio.create_task(nodes.until(11))
+        await settle()
+        servers.open.pop(1)[0].set_exception(UnreachableError("down"))
+        await servers.clock.step(1)
+        assert not waiting.done()
+
+        await servers.answer(11, entry("a"), at=1)
+
+        assert (waiting.result(), list(nodes)) == (None, ["a"])
 
 
 async def test_an_answer_that_was_overtaken_is_dropped():
