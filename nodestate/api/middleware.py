@@ -40,7 +40,7 @@ from nodestate.config.settings import ServerConfig, is_loopback, split_address
 from nodestate.errors import NodestateError
 from nodestate.model.command import AGENT_PREFIX, ANONYMOUS
 from nodestate.model.text import SHOWN_MAX
-from nodestate.wire.nodes import CLUSTER_HEADER
+from nodestate.wire.nodes import CLUSTER_HEADER, INDEX_CLUSTER_HEADER
 
 # Protection against foreign web pages in a browser that can reach this server.
 #
@@ -340,6 +340,7 @@ class Middleware:
         extra_headers = header_lines(services.config.http_response_headers)
         self._extra_headers = extra_headers.encode("ascii")
         self._targets: dict[str, Target] = {}
+        self._known_id = ""
         self._has_acls = services.config.acl_enabled
         self._is_debugging = services.config.log_level == "debug"
         self._latency = services.metrics.timing(
@@ -372,6 +373,9 @@ class Middleware:
             reply = for_page or self._without_route(target.place, target.path)
         else:
             assert query is not None
+            index_of = request.headers.get(INDEX_CLUSTER_HEADER)
+            if index_of and index_of not in {"*", self._own_id()}:
+                query = {**query, "index": "0"}
             call = HttpCall(
                 services,
                 request,
@@ -386,7 +390,7 @@ class Middleware:
             reply = await self._answer(call, route)
             if call.is_replayed:
                 reply.headers += REPLAYED
-            if cluster_id:
+            if cluster_id := cluster_id or (index_of and self._own_id()):
                 reply.headers += f"{CLUSTER_HEADER}: {cluster_id}\r\n".encode()
         if ORIGIN in request.headers:
             self._page.share(request, reply)
@@ -397,8 +401,7 @@ class Middleware:
             reply.headers += _request_id_line(request_id)
         if self._guards.audit is not None:
             await self._guards.record(request, reply, route=route, call=call)
-        now_s = services.clock.now_ns() // NANOSECONDS
-        sent = await send(request, reply, now_s=now_s)
+        sent = await send(request, reply, now_s=services.clock.now_ns() // NANOSECONDS)
         label = NO_ROUTE if route is None else route.name
         if "index=" in target.query_text or type(reply) in _ENDLESS:
             label += WAITING
@@ -412,6 +415,11 @@ class Middleware:
     async def close(self) -> None:
         """Close the audit log, after the last connection has ended."""
         await self._guards.close()
+
+    def _own_id(self) -> str:
+        """Return the id of this cluster: "" until it has formed, then always the same."""
+        self._known_id = self._known_id or self._services.admin.membership().cluster_id
+        return self._known_id
 
     def _problem_with(
         self, request: web.BaseRequest, query: Query | None, cluster_id: str | None

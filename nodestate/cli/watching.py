@@ -13,6 +13,7 @@ import msgspec
 
 from nodestate.cli.session import CommandError, Session
 from nodestate.client import Query, Reading
+from nodestate.client.lookout import differ
 from nodestate.errors import NodestateError, is_temporary
 
 DRAWS_APART_S: Final = 0.25
@@ -30,10 +31,15 @@ Show = Callable[[Session], Awaitable[object]]
 
 
 def next_index(read: Callable[[Query], Reading[Any]]) -> Wait:
-    """Turn a read into a blocking wait for its next index."""
+    """Turn a read into a blocking wait for its next index, which is 0 in a new cluster."""
+    cluster_id = ""
 
     async def wait(index: int) -> int:
-        return (await read(Query(index=index, stale=True)).answer()).index
+        nonlocal cluster_id
+        query = Query(index=index, stale=True, cluster_id=cluster_id)
+        answer = await read(query).answer()
+        cluster_id = answer.cluster_id
+        return 0 if differ(query.cluster_id, cluster_id) else answer.index
 
     return wait
 

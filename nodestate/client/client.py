@@ -42,7 +42,7 @@ from nodestate.client.work import (
 )
 from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.errors import ConfigError, NodestateError
-from nodestate.wire.nodes import CLUSTER_HEADER
+from nodestate.wire.nodes import CLUSTER_HEADER, INDEX_CLUSTER_HEADER
 
 
 class _ToldConnections(Connections):
@@ -95,6 +95,7 @@ class Client:
         `cluster_id`, whatever is not a server of that cluster counts as unreachable.
         """
         headers = {"Accept-Encoding": "gzip" if accept_gzip else "identity"}
+        headers[INDEX_CLUSTER_HEADER] = "*"  # have each answer name its cluster
         if not token.isprintable():
             # Typically a token read from a file with its trailing newline.
             raise ConfigError("token: has a line end or another control character")

@@ -6,10 +6,12 @@ from typing import Any, Final, Self
 import msgspec
 
 from nodestate.client.decoding import decode_answer
-from nodestate.client.lookout import Lookout, ServerLeftError
+from nodestate.client.lookout import Lookout, ServerLeftError, differ
 from nodestate.client.transport import (
+    PAUSE_S_MIN,
     Part,
     Repeat,
+    Reply,
     Request,
     Stream,
     Transport,
@@ -17,7 +19,7 @@ from nodestate.client.transport import (
     written_out,
 )
 from nodestate.errors import ResponseError, UnreachableError
-from nodestate.wire.events import EventsStreamed
+from nodestate.wire.events import EventsStreamed, GapShown
 
 SILENCE_S_MAX: Final = 75.0
 """Servers send a heartbeat every 30 seconds."""
@@ -63,6 +65,7 @@ class EventStream:
     ) -> None:
         parameters: dict[str, Any] = {"topic": topics}
         parameters |= written_out(namespace=namespace, details=details)
+        self._calls = calls
         self._cursor = _Cursor(calls, parameters, index)
         self._following: AsyncGenerator[EventsStreamed, None] | None = None
 
@@ -75,6 +78,9 @@ class EventStream:
         return self
 
     async def __anext__(self) -> EventsStreamed:
+        return await self._calls.outlasting(self._next)
+
+    async def _next(self) -> EventsStreamed:
         if self._following is None:
             self._following = self._cursor.follow()
         try:
@@ -104,6 +110,7 @@ class _Cursor:
         self._calls = calls
         self._parameters = parameters
         self._gap_count = 0
+        self._cluster_id = ""
 
     async def follow(self) -> AsyncGenerator[EventsStreamed, None]:
         """Yield entries, moving to the next server when a connection ends."""
@@ -131,8 +138,19 @@ class _Cursor:
             repeat=Repeat.HARMLESS,
             timeout_s=SILENCE_S_MAX,
         )
-        stream = await self._calls.stream(request)
-        async with stream:
+        stream = await self._calls.stream(request, self._calls.lookout.waiting_at)
+        async with stream as response:
+            head = Reply(response.status, response.headers, b"")
+            if await self._calls.turn_back(head, self._cluster_id, stream.address):
+                await self._calls.clock.sleep(PAUSE_S_MIN)
+                raise ServerLeftError
+            is_other_cluster = differ(head.cluster_id, self._cluster_id)
+            self._cluster_id = head.cluster_id or self._cluster_id
+            if is_other_cluster:
+                wanted_index, self.next_index = self.next_index, head.index() + 1
+                gap = GapShown(wanted_index=wanted_index, next_index=self.next_index)
+                yield EventsStreamed(index=head.index(), gap=gap)
+                return
             async for line in _lines(stream, self._calls.lookout):
                 if line.error or (line.gap and self._may_be_elsewhere()):
                     yield None

@@ -60,14 +60,13 @@ class Lookout:
             reply = await self._calls.connections.probe(address)
             cluster_id = cluster_id if reply is None else reply.cluster_id
             is_bad = reply is None or reply.status >= 500
-            if is_bad and await self.leave(address, cluster_id):
-                for wait in waits:
-                    if not wait.expired():
-                        wait.reschedule(0)
+            if is_bad and await self.find(address, cluster_id) not in {None, address}:
+                while waits:
+                    waits.pop().reschedule(0)
             await self._calls.clock.sleep(PROBE_EVERY_S)
 
-    async def leave(self, address: str, cluster_id: str) -> bool:
-        """Turn to a healthy server of that cluster; say whether it is not `address`."""
+    async def find(self, address: str, cluster_id: str) -> str | None:
+        """Turn the client to a healthy server of that cluster, at best to `address`."""
         turns = dict.fromkeys((address, *self._calls.addresses))
         for _ in range(SEARCH_ROUNDS_MAX):
             replies = await asyncio.gather(*map(self._calls.connections.probe, turns))
@@ -78,11 +77,11 @@ class Lookout:
             }
             if healthy := [one for one, status in statuses.items() if status == 200]:
                 self._calls.turn_to(healthy[0])
-                return healthy[0] != address
-            if not statuses:
+                return healthy[0]
+            if all(status < 500 for status in statuses.values()):  # none is electing
                 break
             await self._calls.clock.sleep(SEARCH_PAUSE_S)
-        return False
+        return None
 
 
 def differ(cluster_id: str, other_id: str) -> bool:

@@ -10,6 +10,7 @@ import msgspec
 from msgspec.structs import replace
 from typing_extensions import override
 
+from nodestate.client.lookout import differ
 from nodestate.client.times import Time, in_seconds, time_text
 
 BLOCKING_WAIT_S_DEFAULT: Final = 300.0
@@ -35,6 +36,7 @@ class Query(msgspec.Struct, frozen=True, kw_only=True):
     With `index`, the server waits up to `wait_s` seconds for a newer one. `consistent`
     sees every acknowledged write. `stale` is answered even without a leader. `at`, as a
     text RFC 3339, or `at_index` reads nodes, jobs and allocations as they were then.
+    `cluster_id` is that of the answer that gave `index`; another cluster does not wait.
     """
 
     index: int = 0
@@ -43,6 +45,7 @@ class Query(msgspec.Struct, frozen=True, kw_only=True):
     consistent: bool = False
     at: Time = ""
     at_index: int | None = None
+    cluster_id: str = ""
 
     def parameters(self) -> dict[str, str]:
         """Return the URL's query parameters."""
@@ -89,6 +92,10 @@ class Read(msgspec.Struct, Generic[T], frozen=True, kw_only=True):
     warnings: tuple[str, ...] = ()
     cursor: str = ""
     is_partial: bool = False
+    cluster_id: str = ""
+
+
+Ask = Callable[[Query], Awaitable[Read[T]]]
 
 
 class Reading(Coroutine[Any, Any, T]):
@@ -102,10 +109,11 @@ class Reading(Coroutine[Any, Any, T]):
     """
 
     def __init__(
-        self, ask: Callable[[Query], Awaitable[Read[T]]], query: Query, servers: int
+        self, ask: Ask[T], query: Query, servers: int, watching: Ask[T] | None = None
     ) -> None:
-        """Wrap `ask`; `servers` is the number of addresses it fails over between."""
+        """Wrap `ask`, and `watching` for watches; `servers` is the number of addresses."""
         self.ask = ask
+        self._watching = watching or ask
         self._query = query
         self._servers = servers
         self._running: Coroutine[Any, Any, T] | None = None
@@ -119,7 +127,7 @@ class Reading(Coroutine[Any, Any, T]):
 
         With an `index` in the query, only over values newer than that.
         """
-        return Watch(self.ask, self._query, wait_s=wait_s, servers=self._servers)
+        return Watch(self._watching, self._query, wait_s=wait_s, servers=self._servers)
 
     async def _value(self) -> T:
         return (await self.answer()).value
@@ -162,7 +170,7 @@ class Watch(Generic[T]):
 
     def __init__(
         self,
-        ask: Callable[[Query], Awaitable[Read[T]]],
+        ask: Ask[T],
         query: Query = NOW,
         *,
         wait_s: float | timedelta = WATCH_WAIT_S,
@@ -180,24 +188,26 @@ class Watch(Generic[T]):
         return self
 
     async def __anext__(self) -> T:
-        """Block until there is a newer value."""
+        """Block until there is a newer value, or one of another cluster."""
         while True:
-            read = await self._ask(
-                replace(self._query, index=self.index, wait_s=self._wait_s)
-            )
-            if self._is_newer(read.index):
+            query = replace(self._query, index=self.index, wait_s=self._wait_s)
+            if self._behind_count >= self._servers:
+                query = replace(query, index=0, stale=False, consistent=True)
+            read = await self._ask(query)
+            self._query = replace(self._query, cluster_id=read.cluster_id)
+            if not query.index or differ(read.cluster_id, query.cluster_id):
+                self.index = 0
+            if self._is_newer(read.index, has_leader=read.known_leader):
                 return read.value
 
-    def _is_newer(self, index: int) -> bool:
+    def _is_newer(self, index: int, *, has_leader: bool) -> bool:
         """Say whether an answer is newer than the last, and remember its index.
 
         A lower index usually comes from a lagging server. After as many in a row as
-        there are servers, assume that the state was replaced, and start over.
+        there are servers, the state may have been replaced: a consistent read decides.
         """
         if index < self.index:
-            self._behind_count += 1
-            if self._behind_count >= self._servers:
-                self.index = self._behind_count = 0
+            self._behind_count += has_leader
             return False
         self._behind_count = 0
         if index == self.index and index > 0:

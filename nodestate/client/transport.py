@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import functools
 import logging
 import socket
 import ssl
@@ -17,6 +16,7 @@ from collections.abc import (
 from contextvars import ContextVar
 from datetime import timedelta
 from enum import Enum, StrEnum, auto
+from functools import lru_cache, partial
 from pathlib import Path
 from types import SimpleNamespace, TracebackType
 from typing import BinaryIO, Final, TypedDict, TypeVar
@@ -33,7 +33,7 @@ from typing_extensions import override
 from yarl import URL
 
 from nodestate.client.decoding import decode_answer
-from nodestate.client.lookout import Lookout, ServerLeftError
+from nodestate.client.lookout import Lookout, ServerLeftError, differ
 from nodestate.client.reads import NOW, Query, Read, Reading, Watch, written_out  # noqa: F401  importers of 0.4.0
 from nodestate.client.times import in_seconds
 from nodestate.client_tls import reason_of
@@ -45,12 +45,13 @@ from nodestate.errors import (
     OutcomeUnknownError,
     ResponseError,
     UnreachableError,
+    is_temporary,
     system_reason,
 )
 from nodestate.model.encoding import encode_json
 from nodestate.portable import end_when_silent
 from nodestate.wire.history import AT_INDEX_HEADER
-from nodestate.wire.nodes import CLUSTER_HEADER, PROBE_HEADER
+from nodestate.wire.nodes import CLUSTER_HEADER, INDEX_CLUSTER_HEADER, PROBE_HEADER
 from nodestate.wire.work import CURSOR_HEADER, PARTIAL_HEADER
 
 # Requests and replies
@@ -279,7 +280,7 @@ class Connections:
     ) -> None:
         self.limit = limit
         self.joined_id = ""
-        self.warn_once = functools.lru_cache(WARNINGS_KEPT_MAX)(on_warning)
+        self.warn_once = lru_cache(WARNINGS_KEPT_MAX)(on_warning)
         self._headers = headers
         self.everywhere = dict(everywhere)
         self._tls = tls
@@ -605,6 +606,7 @@ def _reason(error: Exception) -> str:
 PAUSE_S_MIN: Final = 0.1
 PAUSE_S_MAX: Final = 2.0
 MOVES_PER_SERVER_MAX: Final = 2
+"""Then a read stays: a large answer may keep each server from answering its probes."""
 _TEMPORARY_STATUSES: Final = frozenset({429, 502, 503, 504})
 _Waiting = Callable[[str], contextlib.AbstractAsyncContextManager[object]]
 
@@ -612,11 +614,13 @@ _Waiting = Callable[[str], contextlib.AbstractAsyncContextManager[object]]
 class Retries(msgspec.Struct, frozen=True, kw_only=True):
     """Retry limits: rounds over all servers, and a deadline for starting an attempt.
 
-    Rounds are separated by exponential back-off with jitter.
+    Rounds are separated by exponential back-off with jitter. With `watch_forever`, watches
+    and event streams log such a failure and begin again; a refusal still ends them.
     """
 
     rounds: int = 8
     deadline_s: float | timedelta = 20.0
+    watch_forever: bool = False
 
 
 ONCE: Final = Retries(rounds=1)
@@ -711,29 +715,35 @@ class Transport:
     def turn_to(self, address: str) -> None:
         self._turn = self.addresses.index(address)
 
+    async def turn_back(self, reply: Reply, cluster_id: str, left: str = "") -> bool:
+        """If another cluster has replied, turn to a server of the given one, not `left`."""
+        if not differ(reply.cluster_id, cluster_id):
+            return False
+        return await self.lookout.find(self.address, cluster_id) not in {None, left}
+
+    async def outlasting(self, ask: Callable[..., Awaitable[T]], *args: object) -> T:
+        """Take one step of a watch or stream; with `watch_forever`, through any outage."""
+        while True:
+            try:
+                return await ask(*args)
+            except NodestateError as error:
+                if not (self._retries.watch_forever and is_temporary(error)):
+                    raise
+                log_warning(f"{error}; asking again")
+            await self._clock.sleep(PAUSE_S_MAX * (0.5 + self._ids.jitter()))
+
     async def send(self, request: Request) -> Reply:
         """Send with retries, and return a successful reply.
 
         Raises `ResponseError` for an error status, `UnreachableError` if no server
         answered and nothing was applied, `OutcomeUnknownError` if a write may have been
-        applied or may still be. A read leaves a silent server for a healthy one.
+        applied or may still be. A read starts over when the lookout leaves its server.
         """
         if request.repeat is Repeat.HARMLESS and request.method in {"GET", "HEAD"}:
-            return await self._with_lookout(self._send, request)
+            for _ in range(MOVES_PER_SERVER_MAX * (len(self.addresses) - 1)):
+                with contextlib.suppress(ServerLeftError):
+                    return await self._send(request, self.lookout.waiting_at)
         return await self._send(request, contextlib.nullcontext)
-
-    async def _with_lookout(
-        self, ask: Callable[[Request, _Waiting], Awaitable[T]], request: Request
-    ) -> T:
-        """Ask anew, with all retries, each time that the lookout leaves the server.
-
-        The last time is without the lookout: a large answer may keep each server so busy
-        that it misses its probes, and would never be finished.
-        """
-        for _ in range(MOVES_PER_SERVER_MAX * (len(self.addresses) - 1)):
-            with contextlib.suppress(ServerLeftError):
-                return await ask(request, self.lookout.waiting_at)
-        return await ask(request, contextlib.nullcontext)
 
     async def _send(self, request: Request, waiting_at: _Waiting) -> Reply:
         if request.repeat is Repeat.KEYED and not request.key:
@@ -774,20 +784,19 @@ class Transport:
             raise last
         raise OutcomeUnknownError(str(doubt), idempotency_key=request.key) from doubt
 
-    async def stream(self, request: Request) -> Stream:
+    async def stream(
+        self, request: Request, waiting_at: _Waiting = contextlib.nullcontext
+    ) -> Stream:
         """Open a streaming response at the first server that answers.
 
         Only opening is retried. A later break raises `UnreachableError`, and the next
         request goes to the next server.
         """
-        return await self._with_lookout(self._stream, request)
-
-    async def _stream(self, request: Request, waiting_at: _Waiting) -> Stream:
         ends_at_s = self._clock.monotonic_s() + in_seconds(self._retries.deadline_s)
         last: NodestateError = UnreachableError("no server was asked")
         for attempt in range(1, self.attempts_max + 1):
             address = self.address
-            move_on = functools.partial(self.move_on, address)
+            move_on = partial(self.move_on, address)
             try:
                 async with waiting_at(address):
                     stream = await self.connections.stream(address, request, move_on)
@@ -848,12 +857,17 @@ class Transport:
         async def ask(query: Query) -> Read[T]:
             if self._past.is_past and not query.is_past:
                 query = replace(query, at=self._past.at, at_index=self._past.at_index)
-            reply = await self.ask(
+            index_of = written_out(**{INDEX_CLUSTER_HEADER: query.cluster_id})
+            send = partial(
+                self.ask,
                 path,
                 {**query.parameters(), **(parameters or {})},
-                headers=headers,
+                headers={**index_of, **(headers or {})},
                 wait_s=query.longest_wait_s(),
             )
+            reply = await send()
+            if await self.turn_back(reply, query.cluster_id):
+                reply = await send()
             at_index = reply.headers.get(AT_INDEX_HEADER)
             if query.is_past and at_index is None:  # the answer is today's
                 raise ResponseError(501, NO_PAST)
@@ -872,9 +886,10 @@ class Transport:
                 ),
                 cursor=reply.headers.get(CURSOR_HEADER, ""),
                 is_partial=PARTIAL_HEADER in reply.headers,
+                cluster_id=reply.cluster_id,
             )
 
-        return Reading(ask, query, len(self.addresses))
+        return Reading(ask, query, len(self.addresses), partial(self.outlasting, ask))
 
     def read_later(
         self, prepare: Callable[[], Awaitable[Reading[T]]], query: Query
@@ -887,7 +902,7 @@ class Transport:
             reading = reading or await prepare()
             return await reading.ask(query)
 
-        return Reading(ask, query, len(self.addresses))
+        return Reading(ask, query, len(self.addresses), partial(self.outlasting, ask))
 
     async def ask(
         self,

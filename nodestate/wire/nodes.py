@@ -28,6 +28,8 @@ RPC_VERSION: Final = 1  # what servers of Nomad 0.10.9 say
 REASON_CHARACTERS_MAX: Final = 512
 CLUSTER_HEADER: Final = "X-Nodestate-Cluster"
 """Names the only cluster that may answer a request; its servers repeat it in the answer."""
+INDEX_CLUSTER_HEADER: Final = "X-Nodestate-Index-Cluster"
+"""The cluster of a read's `index`, or `*`. Another does not wait; each names itself."""
 REQUIRE_LEADER_HEADER: Final = "X-Nodestate-Require-Leader"
 PROBE_HEADER: Final = "X-Nodestate-Probe"
 """Marks the health checks that the client sends by itself, beside a read that waits."""

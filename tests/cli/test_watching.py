@@ -9,7 +9,8 @@ import pytest
 from nodestate.cli import watching
 from nodestate.cli.session import CommandError
 from nodestate.cli.terminal import Console
-from nodestate.cli.watching import news, watch
+from nodestate.cli.watching import news, next_index, watch
+from nodestate.client import Client
 from nodestate.errors import UnreachableError
 from tests.cli.conftest import cells
 from tests.cli.test_session import make_session
@@ -162,6 +163,17 @@ async def test_what_will_not_pass_ends_it(scripted, run, words, path):
     assert ran.out.startswith("No ")
     assert "Permission denied" in ran.err
     assert scripted.asked[2].query["index"] == "42"
+
+
+async def test_a_new_cluster_is_shown_although_its_index_is_the_same(scripted):
+    old, new = (Answer([], headers={"X-Nodestate-Cluster": id_}) for id_ in "ab")
+    scripted.on("/v1/nodes", old, old, new)
+    async with Client(scripted.address) as client:
+        wait = next_index(client.nodes.list)
+
+        assert [await wait(index) for index in (0, 42, 42, 0)] == [42, 42, 0, 42]
+
+    assert scripted.asked[1].headers["X-Nodestate-Index-Cluster"] == "a"
 
 
 async def test_one_node_is_watched_with_its_allocations(scripted, run):

@@ -2,12 +2,14 @@
 
 import asyncio
 import time
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 
 import pytest
 
 from nodestate.client import ONCE, SyncClient
-from nodestate.testing import simulated_cluster
+from nodestate.testing import running_cluster, simulated_cluster
+from nodestate.testing.simulated.sockets import HOST
 
 BLIND_S_MAX = 10.0
 KINDS = ("watch", "stream")
@@ -37,9 +39,11 @@ class Loop:
 
     def sees(self, name, since_s):
         """Return the seconds from `since_s` until the name is seen, or raise its error."""
+        ends_at_s = time.monotonic() + 2 * BLIND_S_MAX
         while name not in self.seen_at_s:
             if self._task.done():
                 self._task.result()
+            assert time.monotonic() < ends_at_s
             time.sleep(0.1)
         return self.seen_at_s[name] - since_s
 
@@ -137,6 +141,37 @@ def test_a_loop_with_one_address_waits_for_its_frozen_server():
             time.sleep(30)
 
         assert blind_s(cluster, loops, time.monotonic()) < 1
+
+
+def test_a_large_answer_arrives_although_it_keeps_each_server_from_its_probes():
+    busy_until_s = {2: 0, 3: 0}
+
+    async def serve(port, reader, writer):
+        with closing(writer):
+            if b"/v1/nodes" in await reader.read(4096):
+                busy_until_s[port] = time.monotonic() + 6
+            await asyncio.sleep(busy_until_s[port] - time.monotonic())
+            writer.write(b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n[]")
+
+    with simulated_cluster(1, time_limit_s=30) as cluster:
+        for port in busy_until_s:  # ports of the simulated network
+            cluster.client.run(asyncio.start_server(partial(serve, port), HOST, port))
+        with SyncClient([f"{HOST}:{port}" for port in busy_until_s]) as tool:
+            assert next(tool.nodes.watch()) == []
+
+
+@pytest.mark.slow
+def test_loops_leave_real_servers_that_are_frozen_or_isolated():
+    with running_cluster(3) as cluster:
+        for fault in (cluster.pause, cluster.isolate):
+            urls = leader_first(cluster)
+            with looping(urls) as loops:
+                blind_s(cluster, loops, 0, f"before-{fault.__name__}")
+                with fault(urls[0]):
+                    began_s = time.monotonic()
+                    assert (
+                        blind_s(cluster, loops, began_s, fault.__name__) < BLIND_S_MAX
+                    )
 
 
 def test_request_faults_neither_hit_nor_count_probes():

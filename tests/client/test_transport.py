@@ -8,6 +8,7 @@ import sys
 
 import aiohttp
 import pytest
+from msgspec.structs import replace
 
 from nodestate.client import ONCE, Client, Query, Read, Retries
 from nodestate.client.transport import (
@@ -564,9 +565,11 @@ class Server:
     def __init__(self, *results):
         self.results = list(results)
         self.waited_for = []
+        self.queries = []
 
     async def ask(self, query):
         self.waited_for.append(query.index)
+        self.queries.append(query)
         if not self.results:
             await asyncio.Event().wait()
         result = self.results.pop(0)
@@ -644,6 +647,36 @@ async def test_once_all_servers_are_behind_it_begins_again():
     assert await take(Watch(server.ask, servers=2), 2) == ["at 9", "at 2"]
 
     assert server.waited_for == [0, 9, 9, 0]
+
+
+async def test_a_watch_goes_back_only_to_a_consistent_answer():
+    server = Server(read(9), read(2), read(10), read(11))
+
+    assert await take(Watch(server.ask, Query(stale=True)), 3) == [
+        "at 9",
+        "at 10",
+        "at 11",
+    ]
+
+    modes = [(one.stale, one.consistent) for one in server.queries]
+    assert modes == [(True, False), (True, False), (False, True), (True, False)]
+
+
+async def test_a_server_without_a_leader_never_makes_a_watch_begin_again():
+    lagging = replace(read(2), known_leader=False)
+    server = Server(read(9), lagging, lagging, read(10))
+
+    assert await take(Watch(server.ask), 2) == ["at 9", "at 10"]
+
+    assert server.waited_for == [0, 9, 9, 9]
+
+
+@pytest.mark.parametrize(("first", "second"), [("a", ""), ("", "a"), ("a", "a")])
+async def test_an_answer_without_a_cluster_id_is_of_no_other_cluster(first, second):
+    answers = [(9, first), (9, second), (10, second)]
+    server = Server(*(replace(read(index), cluster_id=id_) for index, id_ in answers))
+
+    assert await take(Watch(server.ask), 2) == ["at 9", "at 10"]
 
 
 async def test_a_watch_goes_on_after_an_error_where_it_was():
