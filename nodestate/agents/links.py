@@ -15,6 +15,7 @@ from nodestate.client import Client, Query
 from nodestate.client.decoding import decode_answer
 from nodestate.client.transport import IS_FOR_ANY_CLUSTER, Reply
 from nodestate.errors import OtherClusterError, ResponseError, is_temporary
+from nodestate.model.fields import without_empties
 from nodestate.model.node import Condition, NodeStatus
 from nodestate.model.service import ServiceInstance
 from nodestate.ports import AgentSocket
@@ -169,8 +170,9 @@ class HttpLink:
     async def look_up(
         self, node: Identity, names: Mapping[str, int], wait_s: float
     ) -> NamesFound:
-        return await self._agents.look_up_services(
-            node.node_id, node.secret_id, names, wait_s
+        look_up = self._agents.look_up_services
+        return without_empties(
+            await look_up(node.node_id, node.secret_id, names, wait_s)
         )
 
     async def conditions(self, node: Identity) -> dict[str, Condition]:
@@ -275,7 +277,7 @@ def _asking_any_cluster(other: OtherClusterError) -> Iterator[None]:
 def _decoded(entry: bytes) -> Assignment:
     """Return an allocation, or else its id and statuses with a `fault`."""
     try:
-        return decode_answer(entry, Assignment)
+        return without_empties(decode_answer(entry, Assignment))
     except _UNDECODABLE as error:
         fields = decode_answer(entry, dict[str, msgspec.Raw])
         plain = {key: fields[key] for key in _PLAIN_KEYS if key in fields}

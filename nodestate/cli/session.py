@@ -20,6 +20,7 @@ from nodestate.client_tls import client_context
 from nodestate.clock import Clock, IdSource
 from nodestate.errors import NodestateError, OutcomeUnknownError
 from nodestate.model.encoding import encode_json
+from nodestate.model.fields import without_empties
 from nodestate.model.text import (
     NANOSECONDS,
     format_rfc3339,
@@ -175,7 +176,7 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
         """
         if self.args.json:
             # Reads are printed as the server sent them.
-            body = getattr(answer, "body", None) or encode_json(answer)
+            body = getattr(answer, "body", None) or encode_json(without_empties(answer))
             if self.has_template:
                 self._render(body, shape)
             else:

@@ -8,21 +8,23 @@ import msgspec
 from msgspec import inspect
 
 from nodestate.model.encoding import from_json_value
+from nodestate.model.fields import records_in, with_empties
 
 T = TypeVar("T")
 
 _type_info: Final[Callable[[Any], inspect.Type]] = cache(inspect.type_info)
+_records_in: Final[Callable[[Any], set[Any]]] = cache(records_in)
 
 
 def decode_answer(body: bytes, kind: type[T]) -> T:
     """Decode JSON as `kind`, or raise one of msgspec's errors."""
     try:
-        return msgspec.json.decode(body, type=kind, dec_hook=from_json_value)
+        value = msgspec.json.decode(body, type=kind, dec_hook=from_json_value)
     except msgspec.ValidationError:
         filled = _without_nulls(msgspec.json.decode(body), _type_info(kind))
-    return msgspec.json.decode(
-        msgspec.json.encode(filled), type=kind, dec_hook=from_json_value
-    )
+        body = msgspec.json.encode(filled)
+        value = msgspec.json.decode(body, type=kind, dec_hook=from_json_value)
+    return with_empties(value) if _records_in(kind) else value
 
 
 def _without_nulls(value: Any, info: inspect.Type) -> Any:

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator
 from functools import cache
-from typing import Any, NamedTuple, TypeVar, cast, get_args
+from typing import Any, NamedTuple, TypeVar, cast, get_args, get_origin
 
 import msgspec
 from msgspec.structs import FieldInfo, fields, replace
@@ -85,3 +85,26 @@ class Rewriter:
             elif any(map(self._is_chosen, inner)):
                 paths.leading_on.append(field.name)
         return paths
+
+
+@cache
+def _collection_in(annotation: Any) -> Any:
+    origins: Iterator[Any] = map(get_origin, types_in(annotation))
+    return next((one for one in origins if one in (tuple, dict)), None)
+
+
+def _is_unset_if_empty(field: FieldInfo) -> bool:
+    # A drain's `missing` is unset if it is not known, and that is not the same as empty.
+    is_unset = field.default is msgspec.UNSET and field.name != "missing"
+    return is_unset and _collection_in(field.type) is not None
+
+
+with_empties: Rewriter = Rewriter(
+    _is_unset_if_empty,
+    lambda field, value: with_empties(value) if value else _collection_in(field.type)(),
+)
+"""Gives records the empty lists and maps that servers leave out, so that users can loop."""
+without_empties: Rewriter = Rewriter(
+    _is_unset_if_empty, lambda _, value: without_empties(value) or msgspec.UNSET
+)
+"""Undoes `with_empties`, for records that are printed or kept as the server sent them."""

@@ -7,6 +7,7 @@ import msgspec
 
 from nodestate.model.encoding import from_json_value
 from nodestate.model.event import Availability
+from nodestate.model.fields import with_empties
 from nodestate.model.node import Record
 from nodestate.model.text import NO_TIME, Timestamp
 from nodestate.wire import MAY_BE_ABSENT
@@ -30,7 +31,9 @@ class StreamedEvent(Record, frozen=True, kw_only=True):
     def record(self, kind: builtins.type[T]) -> T:
         """Decode the changed record, such as a `Node` for the topic `Node`."""
         raw = self.payload[self.topic]
-        return msgspec.json.decode(raw, type=kind, dec_hook=from_json_value)
+        return with_empties(
+            msgspec.json.decode(raw, type=kind, dec_hook=from_json_value)
+        )
 
 
 class EntryDetails(Record, frozen=True, kw_only=True):

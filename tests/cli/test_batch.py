@@ -156,6 +156,7 @@ async def test_what_inspect_writes_is_the_same_job_to_run(job, api):
     await job("run", "-", CLOCK | {"Priority": 60})
 
     written = (await job("inspect", "clock")).out
+    assert "Actions" not in written
     await job("run", "-", written)
 
     now = json.loads((await job("inspect", "-json clock")).out)

@@ -75,6 +75,7 @@ async def test_what_is_shown_as_json_can_be_applied(namespace):
     applied = await namespace("apply", "-", typed=json.dumps(shown | {"Name": "copy"}))
 
     assert applied.err == ""
+    assert "EnabledNetworkModes" not in shown["Capabilities"]
     assert (await namespace("status", "copy")).out == STATUS.replace("ops", "copy")
 
 

@@ -34,6 +34,7 @@ from nodestate.errors import (
     UnreachableError,
 )
 from nodestate.model.allocation import AllocMetric, NodeScore
+from nodestate.model.fields import with_empties
 from nodestate.model.job import Job, Task
 from nodestate.tls.contexts import http_context
 from tests.api.conftest import running_api
@@ -719,7 +720,7 @@ async def test_a_watch_that_is_cancelled_goes_on_where_it_was():
     ],
 )
 def test_null_is_what_is_empty_as_nomads_servers_send_it(kind, body, value):
-    assert Reply(200, {}, body.encode()).decoded(kind) == value
+    assert Reply(200, {}, body.encode()).decoded(kind) == with_empties(value)
 
 
 @pytest.mark.parametrize("body", ["null", '{"Datacenters": null, "Priority": "high"}'])

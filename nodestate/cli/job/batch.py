@@ -40,6 +40,7 @@ from nodestate.errors import RequestError, ResponseError, UnreachableError
 from nodestate.model.allocation import FAILED, LOST, TIMED_OUT
 from nodestate.model.batch import PAYLOAD_BYTES_MAX
 from nodestate.model.encoding import encode_json
+from nodestate.model.fields import without_empties
 from nodestate.model.job import PRIORITY_MAX, GroupSummary, Job, JobStatus, JobType
 from nodestate.model.text import LocalTimestamp, Timestamp
 from nodestate.planning.launches import expected_launch
@@ -188,7 +189,7 @@ async def _inspect(session: Session, client: Client, job: str | None = None) -> 
     if shown is versions[0]:
         shown = await client.jobs.read(job_id)  # a version has no current status
     if not session.wrote_json(shown):
-        session.console.output(as_json(encode_json({"Job": shown})))
+        session.console.output(as_json(encode_json({"Job": without_empties(shown)})))
 
 
 # Parents, in `job run`, `job plan` and `job status`
