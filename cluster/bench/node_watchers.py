@@ -2,7 +2,8 @@
 
 Each side gets a new cluster for each size, and all requests go to its leader. The steps:
 
-- `unwatched`: as many writes as a server remembers, and then its memory.
+- `unwatched`: as many writes as a server remembers, and then its memory. Then nodes register
+  again with a new kernel: the records that they replace share little with the new ones.
 - `lookups`: the median time of one read, each after a write.
 - `filters`: processor time while one node changes, without watchers and with watchers whose
   answer stays empty. A server that cannot keep up gives fewer answers, so its cost is capped.
@@ -29,6 +30,8 @@ from http.client import HTTPConnection
 from statistics import median
 from typing import Final, NamedTuple
 from urllib.parse import urlencode
+
+from msgspec.structs import replace
 
 from cluster.bench.cluster import (
     BATCH_NODES,
@@ -61,7 +64,13 @@ SMALL_FLEET_MAX: Final = 10_000
 """Nomad, and followers without a cursor, get no larger fleet: their lists would fill the memory."""
 LARGE_ROUNDS_PART: Final = 3
 """A larger fleet gets a third of the rounds, since it takes long to register."""
+PATIENT_ELECTIONS: Final = (
+    "election_timeout_s_min = 5.0\nelection_timeout_s_max = 7.0\n"
+)
+"""For a larger fleet: on a busy machine, its new leader is deposed while it starts its timers."""
 BATCH_ATTEMPTS: Final = 5
+KERNELS: Final = ("6.1.0-18-amd64", "6.1.0-21-amd64")
+"""That of the fleet's nodes, and a newer one."""
 FILTER_CHANGES_PER_S: Final = 5
 FOLLOWED_CHANGES_PER_S: Final = 50
 WRITE_CLIENTS: Final = 64
@@ -148,6 +157,9 @@ def _play(
     steps: Collection[str], sizes: Sizes, nodes: int, cluster: BenchCluster
 ) -> Round:
     cluster.use_patient_raft()
+    if nodes > SMALL_FLEET_MAX:
+        for path in (one.config_path for one in cluster.servers):
+            path.write_text(PATIENT_ELECTIONS + path.read_text("utf-8"), "utf-8")
     cluster.start()
     if isinstance(cluster, NomadCluster):
         cluster.register(range(nodes))
@@ -324,8 +336,8 @@ def _head_of(cluster: BenchCluster, path: str) -> bytes:
 
 def _unwatched(cluster: BenchCluster, sizes: Sizes, nodes: int) -> Figures:
     one_pass = eligibility_writes(FIRST_WRITTEN_NODE, sizes.written_nodes)
-    remembered = WRITES_MAX + nodes // NODES_PER_WRITE
-    pass_count = math.ceil(sizes.write_share * remembered / len(one_pass))
+    write_count = sizes.write_share * (WRITES_MAX + nodes // NODES_PER_WRITE)
+    pass_count = math.ceil(write_count / len(one_pass))
     for clients, passes in ((WRITE_CLIENTS, pass_count), (1, 1)):
         before_s = cluster.cpu_s()
         load = cluster.load(LoadPlan(one_pass * passes, clients))
@@ -340,6 +352,14 @@ def _unwatched(cluster: BenchCluster, sizes: Sizes, nodes: int) -> Figures:
     check_history(cluster)
     memory_mib = memory_at_rest_mib(cluster)
     yield "memory", Measured("a server's memory after the writes", memory_mib, "MB")
+    if isinstance(cluster, NomadCluster):
+        return
+    batches = _batches(nodes)[: math.ceil(write_count / BATCH_NODES)]
+    again = [replace(one, body=one.body.replace(*KERNELS)) for one in batches]
+    assert again != batches, "the registrations would change nothing"
+    asyncio.run(_register(cluster, again))
+    title = "a server's memory after nodes have registered again"
+    yield "memory_again", Measured(title, memory_at_rest_mib(cluster), "MB")
 
 
 def _lookups(cluster: BenchCluster, sizes: Sizes, nodes: int) -> Figures:
