@@ -148,6 +148,10 @@ class ClusterAdmin(Protocol):
     `OutcomeUnknownError` if it may still happen.
     """
 
+    @property
+    def cluster_id(self) -> str:
+        """Return the id of this cluster, "" until it has formed."""
+
     def membership(self) -> Membership:
         """Return the members as this server knows them."""
 

@@ -69,7 +69,7 @@ async def read_since(
         raise RequestError(
             "`since` takes no `per_page`, `next_token`, `at` or `at_index`"
         )
-    asked = [services.admin.membership().cluster_id, *map(query.get, _SHAPING)]
+    asked = [services.admin.cluster_id, *map(query.get, _SHAPING)]
     digest = blake2b(ascii(asked).encode(), digest_size=8).hexdigest()
     index = await _index_of_cursor(call, view, digest)
     changes = ListChanges(view, services.change_logs, selection, index)

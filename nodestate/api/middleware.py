@@ -340,7 +340,6 @@ class Middleware:
         extra_headers = header_lines(services.config.http_response_headers)
         self._extra_headers = extra_headers.encode("ascii")
         self._targets: dict[str, Target] = {}
-        self._known_id = ""
         self._has_acls = services.config.acl_enabled
         self._is_debugging = services.config.log_level == "debug"
         self._latency = services.metrics.timing(
@@ -374,7 +373,7 @@ class Middleware:
         else:
             assert query is not None
             index_of = request.headers.get(INDEX_CLUSTER_HEADER)
-            if index_of and index_of not in {"*", self._own_id()}:
+            if index_of and index_of not in {"*", services.admin.cluster_id}:
                 query = {**query, "index": "0"}
             call = HttpCall(
                 services,
@@ -390,7 +389,7 @@ class Middleware:
             reply = await self._answer(call, route)
             if call.is_replayed:
                 reply.headers += REPLAYED
-            if cluster_id := cluster_id or (index_of and self._own_id()):
+            if cluster_id := cluster_id or (index_of and services.admin.cluster_id):
                 reply.headers += f"{CLUSTER_HEADER}: {cluster_id}\r\n".encode()
         if ORIGIN in request.headers:
             self._page.share(request, reply)
@@ -403,7 +402,10 @@ class Middleware:
             await self._guards.record(request, reply, route=route, call=call)
         sent = await send(request, reply, now_s=services.clock.now_ns() // NANOSECONDS)
         label = NO_ROUTE if route is None else route.name
-        if "index=" in target.query_text or type(reply) in _ENDLESS:
+        may_wait = "index=" in target.query_text or (
+            query and "since" in query and "wait" in query
+        )
+        if may_wait or type(reply) in _ENDLESS:
             label += WAITING
         took_s = services.clock.monotonic_s() - started_at_s
         self._latency.observe(took_s, label)
@@ -416,17 +418,12 @@ class Middleware:
         """Close the audit log, after the last connection has ended."""
         await self._guards.close()
 
-    def _own_id(self) -> str:
-        """Return the id of this cluster: "" until it has formed, then always the same."""
-        self._known_id = self._known_id or self._services.admin.membership().cluster_id
-        return self._known_id
-
     def _problem_with(
         self, request: web.BaseRequest, query: Query | None, cluster_id: str | None
     ) -> Problem | None:
         if query is None:
             return TOO_MANY_PARAMETERS
-        if cluster_id and cluster_id != self._services.admin.membership().cluster_id:
+        if cluster_id and cluster_id != self._services.admin.cluster_id:
             return OTHER_CLUSTER
         return self._origins.problem_with(request)
 
@@ -440,7 +437,7 @@ class Middleware:
         if path.endswith(("/action", "/action/")) and "action" not in query:
             place = self._routes.without_action(place)
         is_long = len(request.raw_path) > KEPT_TARGET_LENGTH_MAX
-        if is_long or place.resource is None or "index" in query:
+        if is_long or place.resource is None or query.keys() & {"index", "since"}:
             return Target(path, query_text, place, query)
         route = place.resource.by_method.get(request.method) if query_text else None
         if route and any(

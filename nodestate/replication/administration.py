@@ -235,6 +235,10 @@ class Administration:
 
     # `ClusterAdmin`
 
+    @property
+    def cluster_id(self) -> str:
+        return self._replica.cluster_id
+
     def membership(self) -> Membership:
         """Return the members as this server knows them."""
         engine = self._replica.engine

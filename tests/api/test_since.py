@@ -164,6 +164,16 @@ async def test_a_wait_in_vain_moves_the_cursor_on(api):
     assert cache.cursor != before
 
 
+async def test_a_wait_with_a_cursor_is_not_timed_as_a_slow_read(api):
+    cache = await filled(api)
+    await api.get(cache.path())
+    await api.read_during(cache.path(wait="9s"), lambda: set_closed(api, 1))
+
+    text = (await api.get("/v1/metrics?format=prometheus")).text
+
+    assert 'request_seconds_count{route="nodes.list.waiting"} 1' in text
+
+
 async def test_the_whole_list_does_not_wait(api):
     await put_node(api, 1)
 

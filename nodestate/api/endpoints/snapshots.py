@@ -290,7 +290,7 @@ def _undoes_rotation(state: State, restored: State) -> bool:
 def _describe_if_foreign(call: HttpCall, uploaded: UploadedSnapshot) -> str:
     """Say what another cluster's snapshot has, and what is lost to it; else return ""."""
     services, state = call.services, uploaded.state
-    if uploaded.cluster_id in {"", services.admin.membership().cluster_id}:
+    if uploaded.cluster_id in {"", services.admin.cluster_id}:
         return ""
     text = FOREIGN.format(
         _some([uploaded.cluster_id]), _contents(state), _contents(services.view.state())
