@@ -8,6 +8,7 @@ from functools import partial
 import pytest
 
 from nodestate.client import ONCE, SyncClient
+from nodestate.client.transport import REQUEST_TIMEOUT_S
 from nodestate.testing import running_cluster, simulated_cluster
 from nodestate.testing.simulated.sockets import HOST
 
@@ -158,6 +159,16 @@ def test_a_large_answer_arrives_although_it_keeps_each_server_from_its_probes():
             cluster.client.run(asyncio.start_server(partial(serve, port), HOST, port))
         with SyncClient([f"{HOST}:{port}" for port in busy_until_s]) as tool:
             assert next(tool.nodes.watch()) == []
+
+
+def test_a_write_waits_for_its_frozen_server():
+    with simulated_cluster() as cluster, SyncClient(cluster.urls) as tool:
+        node = cluster.add_node()
+        with cluster.pause(cluster.url):
+            began_s = time.monotonic()
+            tool.nodes.set_eligibility(node.id, "ineligible")
+
+            assert time.monotonic() - began_s >= REQUEST_TIMEOUT_S
 
 
 @pytest.mark.slow
