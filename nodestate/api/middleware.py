@@ -320,6 +320,11 @@ class Target(NamedTuple):
     query: Query | None = NO_QUERY
     quiet_route: Route | None = None
 
+    @property
+    def may_wait(self) -> bool:
+        text = self.query_text
+        return "index=" in text or ("since=" in text and "wait=" in text)
+
 
 @lru_cache(maxsize=1)
 def _routing(region: str) -> tuple[RouteTable, Mapping[str, ParameterCheck]]:
@@ -402,10 +407,7 @@ class Middleware:
             await self._guards.record(request, reply, route=route, call=call)
         sent = await send(request, reply, now_s=services.clock.now_ns() // NANOSECONDS)
         label = NO_ROUTE if route is None else route.name
-        may_wait = "index=" in target.query_text or (
-            query and "since" in query and "wait" in query
-        )
-        if may_wait or type(reply) in _ENDLESS:
+        if target.may_wait or type(reply) in _ENDLESS:
             label += WAITING
         took_s = services.clock.monotonic_s() - started_at_s
         self._latency.observe(took_s, label)
