@@ -7,6 +7,7 @@ a `type`:
 - `run`, once and first: engine, seed, servers, versions, the command that repeats it;
 - `operation`: a read or write of a client, with its call and its return;
 - `watch`: the same for a blocking read;
+- `listing`: an answer to a client that keeps a copy of a list;
 - `variable`: a write, deletion or read of a variable, or a restore of all;
 - `replacement`: a member that was replaced by an empty one;
 - `fault`: an injected fault, and its observed effect;
@@ -117,7 +118,8 @@ class Part(StrEnum):
 
     With `rotations` an operator rotates the root key, and asks to remove keys that are in use.
     `launches` are periodic jobs. `restore` ends the storm: a snapshot is saved, the variables are
-    deleted, each server is emptied in turn, and the snapshot is restored.
+    deleted, each server is emptied in turn, and the snapshot is restored. `followers` keep copies
+    of lists, and are the only part that the simulation has too.
     """
 
     VARIABLES = "variables"
@@ -125,6 +127,7 @@ class Part(StrEnum):
     LAUNCHES = "launches"
     SERVICES = "services"
     RESTORE = "restore"
+    FOLLOWERS = "followers"
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
@@ -203,6 +206,30 @@ class Watch(Record, frozen=True, kw_only=True, tag="watch"):
     knows_leader: bool = True
     last_contact_ms: int = 0
     epoch: int = 0
+
+
+class Listing(Record, frozen=True, kw_only=True, tag="listing"):
+    """One answer about the list `name`, asked for with `since` or else with `index`.
+
+    The client's copy was from `last_server`, at `asked_index`; `seen` describes it after the
+    answer. Only the simulation knows `overdue_index`, which the server had applied well before
+    it answered, and `floor_index`, from which on the server has to know the changes.
+    """
+
+    name: str
+    has_since: bool
+    server: str
+    last_server: str
+    asked_index: int
+    wait_ms: int
+    called_ns: int
+    returned_ns: int
+    index: int
+    seen: str
+    is_partial: bool = False
+    removed_count: int = 0
+    overdue_index: int = 0
+    floor_index: int = NEVER
 
 
 class VariableCall(Record, frozen=True, kw_only=True, tag="variable"):
@@ -312,6 +339,7 @@ AnyRecord = (
     Run
     | Operation
     | Watch
+    | Listing
     | VariableCall
     | Replacement
     | Fault
@@ -330,6 +358,7 @@ class History(msgspec.Struct, kw_only=True, gc=False):
     run: Run = Run(engine="unknown")
     operations: list[Operation] = []
     watches: list[Watch] = []
+    listings: list[Listing] = []
     variables: list[VariableCall] = []
     replacements: list[Replacement] = []
     faults: list[Fault] = []
@@ -346,6 +375,8 @@ class History(msgspec.Struct, kw_only=True, gc=False):
                 self.entries.append(record)
             case Watch():
                 self.watches.append(record)
+            case Listing():
+                self.listings.append(record)
             case VariableCall():
                 self.variables.append(record)
             case Replacement():
@@ -363,6 +394,7 @@ class History(msgspec.Struct, kw_only=True, gc=False):
         yield self.run
         yield from self.operations
         yield from self.watches
+        yield from self.listings
         yield from self.variables
         yield from self.replacements
         yield from self.faults

@@ -28,6 +28,7 @@ from cluster.faults.catalogue import CATALOGUE, CONDITIONS, FaultKind, Value
 from cluster.history import Part
 from cluster.stage import TARGETS, Engine, names_of
 from cluster.workload.operations import Operation, Workload
+from nodestate.calls.change_logs import WRITES_MAX
 from nodestate.config.settings import ServerConfig
 from nodestate.model.versions import LATEST_VERSION
 
@@ -77,6 +78,8 @@ class Environment(
     clock_offset_ms_max: Time = 0
     chunk_bytes: Annotated[int, Meta(ge=1, le=1 << 20)] = 256 << 10
     """The size of the chunks in which a snapshot is sent."""
+    writes_max: Annotated[int, Meta(ge=1, le=WRITES_MAX)] = WRITES_MAX
+    """How many writes to a table a server remembers."""
     state_version: Annotated[int, Meta(ge=0, le=LATEST_VERSION)] = LATEST_VERSION
     """The version that the first leader raises the state to; with jobs, the latest."""
 
@@ -101,7 +104,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     may be below the limits that an operator has. With `has_jobs`, nodes have agents and
     jobs to run. A storm in which fewer than `fault_kinds_min` kinds of fault took
     effect, or fewer than `replacements_min` members were replaced, is inconclusive.
-    `parts` are what else real servers have to do, drawn from the seed.
+    `parts` are what else the servers have to do, drawn from the seed.
     """
 
     name: str

@@ -1,5 +1,6 @@
 """Runs every checker on a history, from simulated or real servers."""
 
+from cluster.checkers.followers import check_followers
 from cluster.checkers.jobs import check_work
 from cluster.checkers.linearizability import STEPS_MAX, check_by_search
 from cluster.checkers.log import check_bodies, check_by_log
@@ -13,7 +14,7 @@ from cluster.checkers.servers import (
 from cluster.checkers.variables import check_variables
 from cluster.checkers.verdicts import Verdict, Wrong, inconclusive, violated
 from cluster.checkers.watches import check_watches
-from cluster.history import LAB_WORKS, History, Operation, Remark, Watch
+from cluster.history import LAB_WORKS, History, Operation, Part, Remark, Watch
 
 
 def check_history(history: History, *, steps_max: int = STEPS_MAX) -> list[Verdict]:
@@ -32,6 +33,8 @@ def check_history(history: History, *, steps_max: int = STEPS_MAX) -> list[Verdi
     verdicts.append(check_by_search(history, steps_max=steps_max))
     if history.watches:
         verdicts += check_watches(history)
+    if Part.FOLLOWERS in history.run.parts:
+        verdicts += check_followers(history)
     verdicts += check_work(history)
     verdicts += check_variables(history)
     verdicts += check_replicas(history)

@@ -5,7 +5,7 @@ each entry, and require that no work is pending at the end.
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 import msgspec
@@ -461,7 +461,10 @@ class Reference:
     """The state that a log leads to, and the events of each entry."""
 
     def __init__(
-        self, bodies: Mapping[int, Body], observer: WorkJudge | None = None
+        self,
+        bodies: Mapping[int, Body],
+        observer: WorkJudge | None = None,
+        on_entry: Callable[[int, State, Sequence[Event]], None] = lambda *_: None,
     ) -> None:
         self.state = state = State()
         self.events: dict[int, Sequence[Event]] = {}
@@ -471,6 +474,7 @@ class Reference:
             before = state if observer is None else state.shallow_copy()
             events = machine.apply(state, index, body.command, body.request()).events
             self.events[index] = events
+            on_entry(index, state, events)
             if observer is not None:
                 observer.observe(Replayed(index, body.command, before, state, events))
 
@@ -495,15 +499,21 @@ _SECRETS: Final = b'"secrets_sha256":'
 _decoder: Final = msgspec.json.Decoder(Command, dec_hook=from_json_value)
 
 
-def check_work(history: History) -> list[Verdict]:
-    """Check jobs and drains; a run without jobs gets no verdicts."""
-    parts, bodies = history.run.parts, {}
+def bodies_of(history: History) -> dict[int, Envelope]:
+    """Return the commands in the log of real servers, by index."""
+    bodies = {}
     for entry in history.entries:
         if entry.command != NO_COMMAND:
             body = _envelope(entry)
             if isinstance(body.command, BeginRestore):
                 break  # the last thing that a storm does; its pieces are redacted
             bodies[entry.index] = body
+    return bodies
+
+
+def check_work(history: History) -> list[Verdict]:
+    """Check jobs and drains; a run without jobs gets no verdicts."""
+    parts, bodies = history.run.parts, bodies_of(history)
     if not any(isinstance(body.command, RegisterJob) for body in bodies.values()):
         reason = "the log has no job"
         return [inconclusive(one, reason) for one in _promises_of(parts)]

@@ -23,15 +23,16 @@ from typing import Final, TypeVar
 import structlog
 from msgspec.structs import replace
 
-from cluster.checkers import raft
+from cluster.checkers import followers, raft
 from cluster.checkers.raft import Trace, Violation
+from cluster.checkers.verdicts import to_text
 from cluster.commands.arguments import above_zero, count, server_counts
 from cluster.commands.report import fault_table, report
 from cluster.commands.shrink import PLAYS_MAX, shrink
 from cluster.faults.catalogue import CATALOGUE
 from cluster.history import History, write_history
 from cluster.scenario import Scenario, ScenarioError, encode_scenario, read_scenario
-from cluster.scenarios.generator import DURATION_MS, SCENARIOS, draw_scenario
+from cluster.scenarios.generator import DURATION_MS, FOLLOWERS, SCENARIOS, draw_scenario
 from cluster.simulation import storm
 from cluster.simulation.storm import Played
 from cluster.stage import Engine
@@ -146,6 +147,9 @@ def run_scenarios(options: argparse.Namespace) -> int:
         _explain(scenario, played)
     if failed:
         print(f"in all: violated, in {len(failed)} of {len(fingerprints)}")
+    elif fingerprints and options.scenario == FOLLOWERS:
+        verdicts = [followers.verdict_on(one, (), counts) for one in followers.COUNTED]
+        print(to_text(verdicts))
     elif fingerprints:
         print(f"in all: every promise held, in {len(fingerprints)} scenarios")
     else:

@@ -10,6 +10,7 @@ from cluster.flaws import (  # noqa: F401  they fill FLAWS
     answers,
     health,
     keys,
+    lists,
     liveness,
     locks,
     raft,

@@ -39,6 +39,7 @@ from cluster.real.stage import LOOK_S, RealStage
 from cluster.scenario import Scenario, Step
 from cluster.stage import WHOLE_S
 from cluster.workload.clients import ATTEMPTS_MAX, Request
+from cluster.workload.followers import following
 from cluster.workload.operations import Workload
 from nodestate import __version__
 from nodestate.local.ending import ClusterError
@@ -162,8 +163,9 @@ async def storm_and_calm(stage: RealStage, scenario: Scenario, player: Player) -
                 group.create_task(
                     stage.variables.change_keys(stage.names, done, scenario.seed)
                 )
-            await player.play(scenario.operations)
-            await player.repeat_unseen()
+            with following(stage, stage.sender.get_list, scenario):
+                await player.play(scenario.operations)
+                await player.repeat_unseen()
             print("healing, and waiting until all agree", file=sys.stderr, flush=True)
             stage.heal()
             if not await stage.allow(stage.is_whole):

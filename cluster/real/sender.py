@@ -25,6 +25,7 @@ from cluster.history import (
 )
 from cluster.workload.clients import KEYLESS, Reply, Request
 from cluster.workload.fleet import make_node, node_id, secret_id
+from cluster.workload.followers import Got
 from cluster.workload.variables import Answered, answer_of
 from nodestate.model.node import ELIGIBLE, INELIGIBLE
 from nodestate.model.outcome import NOT_YET
@@ -116,6 +117,19 @@ class HttpSender:
             reply.headers.get("X-Nomad-KnownLeader", "true") == "true",
             int(reply.headers.get("X-Nomad-LastContact", 0)),
         )
+
+    async def get_list(self, server: str, path: str, query: str) -> Got | None:
+        """Read a list; this is a `workload.followers.Get`."""
+        url, timeout = (
+            f"{self._urls[server]}{path}?{query}",
+            aiohttp.ClientTimeout(ASK_S),
+        )
+        try:
+            async with self._session.get(url, timeout=timeout) as reply:
+                content = await reply.read()
+        except (aiohttp.ClientError, TimeoutError):
+            return None
+        return Got(reply.headers, content) if reply.status == 200 else None
 
     async def send_variable(
         self, server: str, verb: VariableVerb, path: str, body: bytes

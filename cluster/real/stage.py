@@ -106,7 +106,7 @@ class RealStage(Stage):
             stack.push_async_callback(asyncio.to_thread, stop_all, processes)
             self.heal()
             self._session = await stack.enter_async_context(open_session())
-            sender = HttpSender(self._session, self.urls)
+            self.sender = sender = HttpSender(self._session, self.urls)
             self.clients = Clients(sender, self.names, note=self.note, now=self.now)
             self.variables = VariableClients(
                 sender.send_variable, note=self.note, now=self.now

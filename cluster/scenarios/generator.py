@@ -21,6 +21,7 @@ behind within seconds. `SCENARIOS` has the faults of each family. What happens b
   are members replaced and keyrings lost; those two faults never overlap each other.
 - `locks`: contenders acquire and renew locks, and release them, die or stand still. Operators
   rotate keys and restore snapshots, but revoke no lock. `health-locks` adds them to `health`.
+- `followers`: a scenario of one of `FOLLOWED`, with clients that keep copies of lists.
 - `agents`: see `cluster.scenarios.hosts`.
 
 Only the simulation has drains that start first.
@@ -55,6 +56,17 @@ LOCKS: Final = "locks"
 HEALTH_LOCKS: Final = "health-locks"
 AGENTS: Final = "agents"
 SILENCE: Final = "silence"
+FOLLOWERS: Final = "followers"
+FOLLOWED: Final = (
+    "all",
+    "members",
+    "members",
+    "crashes",
+    "links",
+    HEALTH,
+    HEALTH,
+    WORK,
+)
 VERBS: Final = (
     "register",
     "down",
@@ -89,6 +101,8 @@ HOLDS_EVERY: Final = 7
 VARIABLES_EVERY: Final = 6
 """In one seed of this many, of any kinds of faults, clients also use variables, and service
 jobs register services."""
+FOLLOWERS_EVERY: Final = 10
+"""In one seed of this many, of any family without real agents, clients keep copies of lists."""
 FIRST_VARIABLE_OP: Final = 10_000
 FIRST_KEY_OP: Final = 20_000
 VARIABLE_STEPS: Final = (ops.PutVariable,) * 3 + (ops.DeleteVariable, ops.ReadVariable)
@@ -207,6 +221,7 @@ SCENARIOS: Final = {
     "calm": "",
     AGENTS: "",  # `cluster.scenarios.hosts` draws these
     SILENCE: "",  # and `cluster.scenarios.silence` these
+    FOLLOWERS: "",
     WORK: f"{_KILLS} pause cut isolate break|refuse slow slow_disk transfer save_snapshot",
     HEALTH: f"{_KILLS} pause cut isolate slow slow_disk transfer save_snapshot",
     VARIABLES: f"{_KILLS} {_RESTARTS} pause cut isolate break|refuse slow slow_disk"
@@ -389,6 +404,8 @@ def draw_scenario(
         return draw_hosts(seed, server_count)
     if kinds == SILENCE:
         return draw_silence(seed, server_count)
+    if kinds == FOLLOWERS:
+        return _draw_followers(seed, server_count, duration_ms)
     rng = random.Random(f"schedule {seed}")  # noqa: S311  it has to be repeatable
     drawn_count = rng.choice(SERVER_COUNTS)
     count = server_count or drawn_count
@@ -441,6 +458,7 @@ def draw_scenario(
             chunk_bytes=rng.choice((300, 1000, 256 << 10)),
         ),
         has_jobs=has_jobs,
+        parts=(Part.FOLLOWERS,) if seed % FOLLOWERS_EVERY == 7 else (),
         quiet_ms=rng.choice(WORK_QUIET_MS) if has_jobs and kinds != LOCKS else 0,
         settings={
             **(WORK_SETTINGS if has_jobs else SETTINGS),
@@ -459,6 +477,24 @@ def draw_scenario(
     old_version = released[seed // OLD_STATE_EVERY % len(released)]
     environment = replace(scenario.environment, state_version=old_version)
     return replace(scenario, environment=environment)
+
+
+def _draw_followers(seed: int, server_count: int | None, duration_ms: int) -> Scenario:
+    """Add followers to another family, and often cursors that get too old, and an install."""
+    rng = random.Random(f"followers {seed}")  # noqa: S311  it has to be repeatable
+    drawn = draw_scenario(seed, server_count, rng.choice(FOLLOWED), duration_ms)
+    if rng.random() < TROUBLE_SHARE:
+        forgetful = replace(drawn.environment, writes_max=rng.choice((1, 3)))
+        drawn = replace(drawn, environment=forgetful)
+    if rng.random() < TROUBLE_SHARE:
+        at_ms = rng.randrange(drawn.duration_ms // 4, drawn.duration_ms // 2)
+        behind = Step(at_ms=at_ms, fault="isolate", target=FOLLOWER, for_ms=1500)
+        settings = {**drawn.settings, "snapshot_entries": 6, "snapshot_tail_entries": 0}
+        # In small chunks an install would outlast the followers, and a write's deadline.
+        quick = replace(drawn.environment, chunk_bytes=Environment().chunk_bytes)
+        steps = (*drawn.steps, behind)
+        drawn = replace(drawn, steps=steps, settings=settings, environment=quick)
+    return replace(drawn, parts=(Part.FOLLOWERS,))
 
 
 def moves_time_far(scenario: Scenario) -> bool:

@@ -80,6 +80,8 @@ class WatchedReplica(Replica):
     keys: KeyJudge
     seen: Seen
     next_index: int
+    snapshot_index: int
+    """The index at which the state was last loaded from a snapshot."""
     apply_delay: ApplyDelay
 
     def watch_with(
@@ -111,7 +113,8 @@ class WatchedReplica(Replica):
     @override
     def _begin_from(self, snapshot: SnapshotInfo | None, journal: Journal) -> None:
         """Take the next expected index from the snapshot, not from the replica."""
-        self.next_index = 1 if snapshot is None else snapshot.index + 1
+        self.snapshot_index = 0 if snapshot is None else snapshot.index
+        self.next_index = self.snapshot_index + 1
         super()._begin_from(snapshot, journal)
 
     @override
@@ -190,7 +193,7 @@ class WatchedReplica(Replica):
                 f"{self._server_id} goes back from {self.next_index - 1} to {index}",
             )
         super()._adopt(state, index)
-        self.next_index = index + 1
+        self.snapshot_index, self.next_index = index, index + 1
         self._check_served()
         self._on_adopted(state)
         self.judge.count("snapshots installed")

@@ -6,6 +6,7 @@ import secrets
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from hashlib import blake2b
 from itertools import starmap
 from typing import Final
@@ -15,6 +16,7 @@ import msgspec
 
 from cluster.checkers.clocks import TIMELY, untimely
 from cluster.checkers.everything import check_history
+from cluster.checkers.followers import FollowerJudge
 from cluster.checkers.jobs import DRAINS, Reference, WorkJudge, left_behind
 from cluster.checkers.keys import KEYS_KEPT
 from cluster.checkers.locks import check_locks
@@ -36,6 +38,7 @@ from cluster.scenarios.generator import moves_time_far, operations_of
 from cluster.simulation import agent_socket
 from cluster.simulation.consumers import Consumers
 from cluster.simulation.contenders import Contenders
+from cluster.simulation.followers import get_list
 from cluster.simulation.hosts import SimulatedHosts, watched_logs
 from cluster.simulation.jobs import (
     REPORT_ALLOCATIONS_MAX,
@@ -48,9 +51,10 @@ from cluster.simulation.stage import SimulatedStage
 from cluster.simulation.travellers import Traveller
 from cluster.stage import Engine
 from cluster.workload.clients import UNANSWERED, Request
+from cluster.workload.followers import following
 from cluster.workload.operations import AddMachine, RunTasks
 from nodestate.api.endpoints import agents as agent_routes
-from nodestate.calls import agents
+from nodestate.calls import agents, change_logs
 from nodestate.errors import NodestateError
 from nodestate.fsm.snapshot import encode_pieces
 from nodestate.fsm.state import State
@@ -105,6 +109,7 @@ def play(
     with (
         mock.patch.object(secrets, "token_bytes", keys.randbytes),
         mock.patch.object(snapshot_transfer, "CHUNK_BYTES_MAX", chunk_bytes),
+        mock.patch.object(change_logs, "WRITES_MAX", scenario.environment.writes_max),
         mock.patch.object(agents, "ALLOCATIONS_PER_REPORT_MAX", REPORT_ALLOCATIONS_MAX),
         mock.patch.object(rpc_server, "CALL_BYTES_MAX", REPORT_PART_BYTES_MAX),
         mock.patch.object(agent_routes, "web", agent_socket),
@@ -142,11 +147,12 @@ async def _play(
     consumers = Consumers(cluster, scenario.seed, is_idle=has_hosts)
     traveller = Traveller(cluster, scenario.seed)
     contenders = Contenders(stage)
-    await player.play(operations_of(scenario), jobs.take, contenders.take)
-    await stage.calm_down()
-    healed_ns = stage.now()
-    await asyncio.wait([raising], timeout=SETTLE_S_MAX)
-    await _demand_progress(stage)
+    with following(stage, partial(get_list, stage), scenario):
+        await player.play(operations_of(scenario), jobs.take, contenders.take)
+        await stage.calm_down()
+        healed_ns = stage.now()
+        await asyncio.wait([raising], timeout=SETTLE_S_MAX)
+        await _demand_progress(stage)
     await contenders.demand_freedom()
     if scenario.has_jobs and not judge.violations:
         await jobs.demand_rest(scenario.quiet_ms / 1000)
@@ -159,8 +165,10 @@ async def _play(
     await traveller.finish()
 
     bodies = {index: judge.body_at(index) for index in judge.entries}
-    work = WorkJudge()
-    reference = Reference(bodies, work if scenario.has_jobs and not has_hosts else None)
+    work, followers = WorkJudge(), FollowerJudge(stage.history.listings)
+    observer = work if scenario.has_jobs and not has_hosts else None
+    reference = Reference(bodies, observer, followers.observe)
+    _judge_followers(judge, followers)
     _judge_servers(cluster, reference)
     judge.violations += [*consumers.violations(reference.events), *work.violations]
     judge.violations += _judge_rules(work.rules, jobs, reference.state)
@@ -184,6 +192,13 @@ async def _play(
         healed_ns=healed_ns,
     )
     keep(history)
+    return _result(cluster, history, scenario.seed, work.counts + jobs.counts)
+
+
+def _result(
+    cluster: SimulatedCluster, history: History, seed: int, counts: Counter[str]
+) -> Played:
+    judge = cluster.judge
     verdicts = check_history(history, steps_max=SEARCH_STEPS_MAX)
     judge.counts["searches undecided"] = sum(
         "undecided" in one.reason for one in verdicts
@@ -196,9 +211,9 @@ async def _play(
         for verdict in verdicts
         if verdict.first is not None
     ]
-    counts = Counter(_happenings(history)) + judge.counts + work.counts + jobs.counts
+    counts += Counter(_happenings(history)) + judge.counts
     return Played(
-        seed=scenario.seed,
+        seed=seed,
         violations=tuple(dict.fromkeys(violations)),
         counts=dict(sorted(counts.items())),
         entry_count=len(judge.entries),
@@ -336,6 +351,12 @@ def _judge_servers(cluster: SimulatedCluster, reference: Reference) -> None:
         is_level = server.replica.applied_index() == max(judge.entries, default=0)
         if is_level and list(encode_pieces(server.replica.state())) != expected:
             judge.blame(STATE_MACHINE_SAFETY, f"{name} is not in the state of its log")
+
+
+def _judge_followers(judge: Judge, followers: FollowerJudge) -> None:
+    for promise, found in followers.find().items():
+        judge.blame(promise, found[0].what)
+    judge.counts += followers.counts
 
 
 def _judge_rules(

@@ -27,11 +27,13 @@ SHOWN = {piece.exhibit.flaw for piece in read_pieces()}
 DIRECTED = read_directed()
 FIRST_SEEDS = {
     "answers_a_consistent_read_late": 21,
+    "answers_a_cursor_that_is_ahead": 5,
     "believes_a_restored_snapshot": 13,
     "drains_without_pacing": 4,
     "ends_drains_before_agents_report": 4,
     "expects_everybody_at_once_after_an_election": 2,
     "forgets_drains_of_earlier_leaders": 4,
+    "forgets_purges": 5,
     "forgets_the_second_watcher": 18,
     "ignores_health_reports": 4,
     "keeps_the_holds_of_a_deleted_rule": 3,
@@ -42,9 +44,13 @@ FIRST_SEEDS = {
     "promotes_without_keys": 3,
     "refuses_long_reports": 3,
     "takes_what_it_reads_for_news": 8,
+    "trusts_a_cursor_across_a_restore": 31,
+    "trusts_a_cursor_across_a_snapshot": 17,
+    "trusts_a_cursor_that_is_too_old": 8,
     "updates_services_without_a_block_at_once": 9,
     "updates_without_counting_what_is_down": 9,
     "votes_for_shorter_logs": 55,
+    "wakes_for_every_node": 6,
 }
 """Where `scripts/lab mutants` found them. It only saves time: the search goes on from there."""
 BY_CHANCE = {name for name, flaw in FLAWS.items() if flaw.seeds} - SHOWN

@@ -24,6 +24,7 @@ from cluster.scenario import (
 )
 from cluster.scenarios.generator import (
     AGENTS,
+    FOLLOWERS,
     HEALTH,
     HEALTH_LOCKS,
     LOCKS,
@@ -62,7 +63,8 @@ for seed in map(int, sys.argv[1:]):
 @pytest.mark.parametrize(
     "kinds",
     sorted(
-        set(SCENARIOS) - {"all", AGENTS, SILENCE, WORK, HEALTH, LOCKS, HEALTH_LOCKS}
+        set(SCENARIOS)
+        - {"all", AGENTS, SILENCE, FOLLOWERS, WORK, HEALTH, LOCKS, HEALTH_LOCKS}
     ),
 )
 def test_each_kind_of_fault_alone(kinds):

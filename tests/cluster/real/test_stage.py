@@ -22,7 +22,7 @@ SCENARIO = """
 name = "a short storm"
 duration_ms = 2000
 has_jobs = true
-parts = ["variables", "rotations", "launches", "services"]
+parts = ["variables", "rotations", "launches", "services", "followers"]
 workload = { clients = 6, operations_per_s = 150.0, nodes = 12, watchers = 1 }
 steps = [
   { at_ms = 300, fault = "kill", target = "leader", for_ms = 300 },
@@ -51,6 +51,7 @@ async def test_a_short_storm(tmp_path):
     assert {one.result for one in check_work(history)} == {Result.HELD}
     assert any(one.is_last and one.value for one in history.variables)
     assert VariableVerb.ROTATE in {one.verb for one in history.variables}
+    assert any(one.is_partial for one in history.listings)
     assert history.run.healed_ns > 0
     assert [str(one) for one in check_history(history) if one.first] == []
 

@@ -1,0 +1,99 @@
+"""Flaws of `since`, of filtered blocking reads, and of the memory of changes behind both."""
+
+from typing import Any
+
+from msgspec.structs import replace
+
+from cluster.checkers.followers import CACHED, FILTERED, NO_MISS, ONLY_NEWS
+from cluster.flaws.catalogue import Patches, flaw, instead_of
+from cluster.scenarios.generator import FOLLOWERS
+from nodestate.api import cursors
+from nodestate.api.kept_filters import Matches
+from nodestate.api.list_changes import ListChanges
+from nodestate.calls.change_logs import ChangeLogs
+
+
+@flaw(CACHED, FOLLOWERS)
+@instead_of(ChangeLogs, "_note")
+def forgets_purges(real: Any, self: Any, change: Any) -> None:
+    """A purge is not remembered as a change."""
+    if change.after is not None:
+        real(self, change)
+
+
+@flaw(CACHED, FOLLOWERS)
+@instead_of(ListChanges, "_shown")
+def hides_who_leaves_the_filter(
+    real: Any, self: Any, key: str, old: Any, new: Any
+) -> Any:
+    """A node that no longer passes the filter is not reported as removed."""
+    has_left = new is not None and not self.selection.has(new)
+    return None if has_left else real(self, key, old, new)
+
+
+@flaw(CACHED, FOLLOWERS, 200)
+@instead_of(ChangeLogs, "_note")
+def trusts_a_cursor_that_is_too_old(real: Any, self: Any, change: Any) -> None:
+    """A server drops its oldest changes, and answers as if it had them."""
+    floors = {log: log.floor for log in self._logs.values()}
+    real(self, change)
+    for log, floor in floors.items():
+        log.floor = floor
+
+
+def _keep_floor(real: Any, self: Any, table: str, *, is_kept: bool) -> Any:
+    before, log = self._logs.get(table), real(self, table)
+    if before is not None and is_kept:
+        log.floor = before.floor
+    return log
+
+
+@flaw(CACHED, FOLLOWERS, 200)
+@instead_of(ChangeLogs, "_log_of")
+def trusts_a_cursor_across_a_restore(real: Any, self: Any, table: str) -> Any:
+    """A restore counts as an entry that has changed no node."""
+    is_same_state = self._note in self.state().observers
+    return _keep_floor(real, self, table, is_kept=is_same_state)
+
+
+@flaw(CACHED, FOLLOWERS, 200)
+@instead_of(ChangeLogs, "_log_of")
+def trusts_a_cursor_across_a_snapshot(real: Any, self: Any, table: str) -> Any:
+    """The entries that a loaded snapshot skips count as ones that have changed no node."""
+    is_same_state = self._note in self.state().observers
+    return _keep_floor(real, self, table, is_kept=not is_same_state)
+
+
+@flaw(CACHED, FOLLOWERS)
+def answers_a_cursor_that_is_ahead(patch: Patches) -> None:
+    """A server that lags sends a follower its older list."""
+
+    async def mutant(*_: Any, **__: Any) -> None:
+        pass
+
+    patch.put(cursors, "wait_until_linearizable", mutant)
+
+
+@flaw(FILTERED, FOLLOWERS)
+@instead_of(Matches, "step")
+def never_adds_to_a_kept_filter(real: Any, self: Any, *more: Any) -> None:
+    """A kept filter misses the change by which a node begins to pass it."""
+    passed = set(self.keys) if self.is_complete else None
+    real(self, *more)
+    self.keys = [key for key in self.keys if passed is None or key in passed]
+
+
+@flaw(NO_MISS, FOLLOWERS)
+@instead_of(ListChanges, "wait")
+async def wakes_only_for_who_comes_or_goes(real: Any, self: Any, *more: Any) -> None:
+    """A change of a node that stays in the filter ends no wait."""
+    blind = replace(self.selection, look=lambda _: None)
+    await real(ListChanges(self.view, self.logs, blind, self.index), *more)
+
+
+@flaw(ONLY_NEWS, FOLLOWERS)
+@instead_of(ListChanges, "wait")
+async def wakes_for_every_node(real: Any, self: Any, *more: Any) -> None:
+    """A change of a node outside the filter ends the wait."""
+    unfiltered = replace(self.selection, is_wanted=None)
+    await real(ListChanges(self.view, self.logs, unfiltered, self.index), *more)
