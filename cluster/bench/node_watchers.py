@@ -24,7 +24,7 @@ import time
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from functools import cache, partial
 from http.client import HTTPConnection
 from statistics import median
@@ -44,6 +44,7 @@ from cluster.bench.comparisons import NOMAD
 from cluster.bench.load import (
     ANSWER_S_MAX,
     BUFFER_BYTES,
+    LOAD_S_MAX,
     Connections,
     Load,
     LoadPlan,
@@ -64,11 +65,12 @@ SMALL_FLEET_MAX: Final = 10_000
 """Nomad, and followers without a cursor, get no larger fleet: their lists would fill the memory."""
 LARGE_ROUNDS_PART: Final = 3
 """A larger fleet gets a third of the rounds, since it takes long to register."""
-PATIENT_ELECTIONS: Final = (
-    "election_timeout_s_min = 5.0\nelection_timeout_s_max = 7.0\n"
-)
-"""For a larger fleet: on a busy machine, its new leader is deposed while it starts its timers."""
-BATCH_ATTEMPTS: Final = 5
+PATIENT_SETTINGS: Final = {
+    "NODESTATE_ELECTION_TIMEOUT_S_MIN": "5",
+    "NODESTATE_ELECTION_TIMEOUT_S_MAX": "7",
+    "NODESTATE_PROPOSE_TIMEOUT_S": "60",
+}
+"""On a busy machine, a batch can take seconds, and so can a new leader's start of its timers."""
 KERNELS: Final = ("6.1.0-18-amd64", "6.1.0-21-amd64")
 """That of the fleet's nodes, and a newer one."""
 FILTER_CHANGES_PER_S: Final = 5
@@ -156,14 +158,14 @@ def report_growth(report: Report, least: int, most: int) -> None:
 def _play(
     steps: Collection[str], sizes: Sizes, nodes: int, cluster: BenchCluster
 ) -> Round:
-    cluster.use_patient_raft()
-    if nodes > SMALL_FLEET_MAX:
-        for path in (one.config_path for one in cluster.servers):
-            path.write_text(PATIENT_ELECTIONS + path.read_text("utf-8"), "utf-8")
-    cluster.start()
     if isinstance(cluster, NomadCluster):
+        cluster.use_patient_raft()
+        cluster.start()
         cluster.register(range(nodes))
     else:
+        for process in cluster.processes:
+            process.environment = {**process.environment, **PATIENT_SETTINGS}
+        cluster.start()
         asyncio.run(_register(cluster, _batches(nodes)))
     found = {}
     for step in (one for one in STEPS if one in steps):
@@ -190,15 +192,10 @@ async def _register(cluster: BenchCluster, batches: Sequence[Request]) -> None:
     async def send_to(address: str) -> None:
         with closing(Connections(address)) as server:
             for batch in left:
-                # On a busy machine, a batch can time out while a snapshot is written.
-                for _ in range(BATCH_ATTEMPTS - 1):
-                    with suppress(OSError):
-                        await server.send(batch)
-                        break
-                else:
-                    await server.send(batch)
+                await server.send(batch)
 
-    await asyncio.gather(*(send_to(one.files.http) for one in cluster.followers))
+    async with asyncio.timeout(LOAD_S_MAX):
+        await asyncio.gather(*(send_to(one.files.http) for one in cluster.followers))
 
 
 def _until_at_rest(cluster: BenchCluster) -> None:
