@@ -268,6 +268,18 @@ class _SyncPart:
         self.loop = loop
 
 
+def _wrapped(
+    wrap: Callable[[LoopThread, Any], T], method: Callable[Concatenate[Any, P], object]
+) -> Callable[Concatenate[_SyncPart, P], T]:
+    """Return a blocking method, whose result `wrap` makes from the asynchronous one's."""
+
+    @functools.wraps(method)
+    def call(part: _SyncPart, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return wrap(part.loop, method(part.asynchronous, *args, **kwargs))
+
+    return call
+
+
 def _blocking(
     method: Callable[Concatenate[Any, P], Awaitable[T]],
 ) -> Callable[Concatenate[_SyncPart, P], T]:
@@ -284,12 +296,7 @@ def _iterating(
     method: Callable[Concatenate[Any, P], AsyncIterator[T]],
 ) -> Callable[Concatenate[_SyncPart, P], Iterator[T]]:
     """Wrap a method that returns an asynchronous iterator."""
-
-    @functools.wraps(method)
-    def call(part: _SyncPart, /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
-        return Iterating(part.loop, method(part.asynchronous, *args, **kwargs))
-
-    return call
+    return _wrapped(Iterating, method)
 
 
 class SyncRead(Generic[P, T]):
@@ -439,25 +446,13 @@ class SyncFollowedNodes(_SyncPart, NodeMapping):
             self.loop.run(self._followed.__aexit__())
 
 
-def _context(
-    kind: Callable[[LoopThread, Any], T], method: Callable[Concatenate[Any, P], object]
-) -> Callable[Concatenate[_SyncPart, P], T]:
-    """Wrap a method that returns a context; `kind` is the blocking one."""
-
-    @functools.wraps(method)
-    def call(part: _SyncPart, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return kind(part.loop, method(part.asynchronous, *args, **kwargs))
-
-    return call
-
-
 class SyncNodes(_SyncPart):
     """The nodes of a cluster."""
 
     list = SyncRead(Nodes.list)
     list_fields = SyncRead(Nodes.list_fields)
     watch = _iterating(Nodes.watch)
-    follow = _context(SyncFollowedNodes, Nodes.follow)
+    follow = _wrapped(SyncFollowedNodes, Nodes.follow)
     read = SyncRead(Nodes.read)
     allocations = SyncRead(Nodes.allocations)
     drain = _blocking(Nodes.drain)
@@ -694,7 +689,7 @@ class SyncVariables(_SyncPart):
     read = SyncRead(Variables.read)
     put = _blocking(Variables.put)
     delete = _blocking(Variables.delete)
-    lock = _context(SyncLock, Variables.lock)
+    lock = _wrapped(SyncLock, Variables.lock)
     acquire_lock = _blocking(Variables.acquire_lock)
     renew_lock = _blocking(Variables.renew_lock)
     release_lock = _blocking(Variables.release_lock)
