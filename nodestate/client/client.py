@@ -6,8 +6,6 @@ from types import TracebackType
 from typing import Self
 from urllib.parse import quote
 
-from typing_extensions import override
-
 from nodestate.client.acl import Acl
 from nodestate.client.events import Events
 from nodestate.client.history import History
@@ -23,9 +21,8 @@ from nodestate.client.transport import (
     NOW,
     REASON_HEADER,
     Connections,
+    OnAttempt,
     Query,
-    Reply,
-    Request,
     Retries,
     Transport,
     base_address,
@@ -41,25 +38,8 @@ from nodestate.client.work import (
     ScalingPolicies,
 )
 from nodestate.clock import SystemClock, SystemIdSource
-from nodestate.errors import ConfigError, NodestateError
+from nodestate.errors import ConfigError
 from nodestate.wire.nodes import CLUSTER_HEADER, INDEX_CLUSTER_HEADER
-
-
-class _ToldConnections(Connections):
-    """Tells `on_attempt` how each attempt ended: the address, and the error or `None`."""
-
-    on_attempt: Callable[[str, NodestateError | None], None]
-
-    @override
-    async def send(self, address: str, request: Request) -> Reply:
-        try:
-            reply = await super().send(address, request)
-        except NodestateError as error:
-            self.on_attempt(address, error)
-            raise
-        is_answer = reply.status in request.answers
-        self.on_attempt(address, None if is_answer else reply.error())
-        return reply
 
 
 class Client:
@@ -79,7 +59,7 @@ class Client:
         tls_server_name: str = "",
         on_warning: Callable[[str], None] = log_warning,
         reason: str = "",
-        on_attempt: Callable[[str, NodestateError | None], None] | None = None,
+        on_attempt: OnAttempt | None = None,
         stale: bool = False,
         past: Query = NOW,
         cluster_id: str = "",
@@ -105,7 +85,7 @@ class Client:
             headers[CLUSTER_HEADER] = cluster_id
         if reason:
             headers[REASON_HEADER] = quote(reason, errors="replace")
-        self._connections = (_ToldConnections if on_attempt else Connections)(
+        self._connections = Connections(
             headers=headers,
             everywhere=written_out(region=region, namespace=namespace, stale=stale),
             limit=connections_max,
@@ -113,8 +93,6 @@ class Client:
             tls_server_name=tls_server_name,
             on_warning=on_warning,
         )
-        if on_attempt and isinstance(self._connections, _ToldConnections):
-            self._connections.on_attempt = on_attempt
         self._calls = calls = Transport(
             self._connections,
             split_addresses(addresses),
@@ -122,6 +100,7 @@ class Client:
             clock=SystemClock(),
             ids=SystemIdSource(),
             past=past,
+            on_attempt=on_attempt,
         )
         self.addresses = calls.addresses
         self.acl = Acl(calls)

@@ -6,6 +6,7 @@ import logging
 import socket
 import ssl
 from collections.abc import (
+    AsyncGenerator,
     AsyncIterator,
     Awaitable,
     Callable,
@@ -290,6 +291,7 @@ class Connections:
         self._once_session: aiohttp.ClientSession | None = None
         self._socket_session: aiohttp.ClientSession | None = None
         self._probe_session: aiohttp.ClientSession | None = None
+        self._sessions: list[aiohttp.ClientSession] = []
 
     def open(self) -> None:
         """Create the pool without connecting."""
@@ -316,24 +318,19 @@ class Connections:
     def _new_session(
         self, connector: aiohttp.TCPConnector, *traces: aiohttp.TraceConfig
     ) -> aiohttp.ClientSession:
-        return aiohttp.ClientSession(
+        session = aiohttp.ClientSession(
             connector=connector,
             headers=self._headers,
             skip_auto_headers=("Content-Type", "User-Agent"),
             trace_configs=list(traces),
         )
+        self._sessions.append(session)
+        return session
 
     async def close(self) -> None:
         """Close all connections; harmless if there are none."""
-        for session in (
-            self._session,
-            self._tracing_session,
-            self._once_session,
-            self._socket_session,
-            self._probe_session,
-        ):
-            if session is not None:
-                await session.close()
+        while self._sessions:
+            await self._sessions.pop().close()
 
     async def send(self, address: str, request: Request) -> Reply:
         """Send once and return the response, whatever its status.
@@ -369,10 +366,10 @@ class Connections:
         return Stream(address, request, response, when_broken)
 
     async def probe(self, address: str) -> Reply | None:
-        """Return a server's health check, or `None`; `on_attempt` does not hear of it."""
+        """Return a server's health check, or `None` if it gives none in time."""
         with contextlib.suppress(TimeoutError, NodestateError):
             async with asyncio.timeout(PROBE_TIMEOUT_S):
-                return await Connections.send(self, address, _PROBE)
+                return await self.send(address, _PROBE)
         return None
 
     async def socket(
@@ -608,6 +605,7 @@ PAUSE_S_MAX: Final = 2.0
 MOVES_PER_SERVER_MAX: Final = 2
 """Then a read stays: a large answer may keep each server from answering its probes."""
 _TEMPORARY_STATUSES: Final = frozenset({429, 502, 503, 504})
+OnAttempt = Callable[[str, NodestateError | None], None]
 _Waiting = Callable[[str], contextlib.AbstractAsyncContextManager[object]]
 
 
@@ -675,32 +673,24 @@ class Transport:
         clock: Clock,
         ids: IdSource,
         past: Query = NOW,
+        on_attempt: OnAttempt | None = None,
     ) -> None:
         self.connections = connections
         self._past = past
+        self._on_attempt = on_attempt or (lambda _address, _error: None)
         self.addresses = tuple(addresses)
         self._retries = retries
-        self._clock = clock
+        self.clock = clock
         self._ids = ids
         self._turn = 0
         self.lookout = Lookout(self)
-        self.tasks: WeakSet[asyncio.Task[object]] = (
-            WeakSet()
-        )  # they end with the client
+        self.tasks: WeakSet[asyncio.Task[object]] = WeakSet()
+        """Those that end with the client."""
 
     @property
     def address(self) -> str:
         """Return the server that gets the next request."""
         return self.addresses[self._turn % len(self.addresses)]
-
-    @property
-    def clock(self) -> Clock:
-        return self._clock
-
-    @property
-    def attempts_max(self) -> int:
-        """Return how often one request is sent at most."""
-        return self._retries.rounds * len(self.addresses)
 
     def move_on(self, from_address: str) -> None:
         """Switch to the next server, unless a concurrent request already has."""
@@ -730,7 +720,7 @@ class Transport:
                 if not (self._retries.watch_forever and is_temporary(error)):
                     raise
                 log_warning(f"{error}; asking again")
-            await self._clock.sleep(PAUSE_S_MAX * (0.5 + self._ids.jitter()))
+            await self.clock.sleep(PAUSE_S_MAX * (0.5 + self._ids.jitter()))
 
     async def send(self, request: Request) -> Reply:
         """Send with retries, and return a successful reply.
@@ -752,34 +742,29 @@ class Transport:
             key = self._ids.new_id()
             headers = {**request.headers, "Idempotency-Key": key}
             request = replace(request, key=key, headers=headers)
-        ends_at_s = self._clock.monotonic_s() + in_seconds(self._retries.deadline_s)
-        ends_at_s += request.wait_s
         last: NodestateError = UnreachableError("no server was asked")
         doubt: NodestateError | None = None
-        for attempt in range(1, self.attempts_max + 1):
-            address = self.address
-            result: Reply | NodestateError
-            try:
-                async with waiting_at(address):
-                    result = await self.connections.send(address, request)
-            except (UnreachableError, OutcomeUnknownError) as error:
-                result = error
-            fate = judge(request, result, in_doubt=doubt is not None)
-            if isinstance(result, Reply):
-                if fate is Fate.ANSWERED and result.status in request.answers:
+        async with contextlib.aclosing(self._attempts(request)) as attempts:
+            async for address in attempts:
+                result: Reply | NodestateError
+                try:
+                    async with waiting_at(address):
+                        result = await self.connections.send(address, request)
+                except (UnreachableError, OutcomeUnknownError) as error:
+                    result = error
+                if isinstance(result, Reply) and result.status in request.answers:
+                    self._on_attempt(address, None)
                     return result
-                result = result.error()
-            result.address = address
-            if fate is Fate.ANSWERED:
-                raise result
-            last = result
-            if fate is Fate.IN_DOUBT:
-                doubt = doubt or last
-                if not request.key:
-                    break
-            self.move_on(address)
-            if not await self._back_off(attempt, ends_at_s):
-                break
+                last = result.error() if isinstance(result, Reply) else result
+                last.address = address
+                self._on_attempt(address, last)
+                fate = judge(request, result, in_doubt=doubt is not None)
+                if fate is Fate.ANSWERED:
+                    raise last
+                if fate is Fate.IN_DOUBT:
+                    doubt = doubt or last
+                    if not request.key:
+                        break
         if doubt is None:
             raise last
         raise OutcomeUnknownError(str(doubt), idempotency_key=request.key) from doubt
@@ -792,56 +777,57 @@ class Transport:
         Only opening is retried. A later break raises `UnreachableError`, and the next
         request goes to the next server.
         """
-        ends_at_s = self._clock.monotonic_s() + in_seconds(self._retries.deadline_s)
         last: NodestateError = UnreachableError("no server was asked")
-        for attempt in range(1, self.attempts_max + 1):
-            address = self.address
-            move_on = partial(self.move_on, address)
-            try:
-                async with waiting_at(address):
-                    stream = await self.connections.stream(address, request, move_on)
-                if stream.response.status in request.answers:
-                    return stream
-                async with stream as response:
-                    body = await response.read()
-            except UnreachableError as error:
-                last = error
-            else:
-                reply = Reply(response.status, response.headers, body)
-                last = reply.error()
-                if judge(request, reply, in_doubt=False) is Fate.ANSWERED:
-                    raise last
-            self.move_on(address)
-            if not await self._back_off(attempt, ends_at_s):
-                break
+        async with contextlib.aclosing(self._attempts(request)) as attempts:
+            async for address in attempts:
+                move_on = partial(self.move_on, address)
+                try:
+                    async with waiting_at(address):
+                        stream = await self.connections.stream(
+                            address, request, move_on
+                        )
+                    if stream.response.status in request.answers:
+                        return stream
+                    async with stream as response:
+                        body = await response.read()
+                except UnreachableError as error:
+                    last = error
+                else:
+                    reply = Reply(response.status, response.headers, body)
+                    last = reply.error()
+                    if judge(request, reply, in_doubt=False) is Fate.ANSWERED:
+                        break
         raise last
 
     async def socket(self, request: Request) -> aiohttp.ClientWebSocketResponse:
         """Open a WebSocket at the first server that can be reached; the caller closes it."""
-        ends_at_s = self._clock.monotonic_s() + in_seconds(self._retries.deadline_s)
-        attempt = 0
-        while True:
-            address, attempt = self.address, attempt + 1
-            try:
-                return await self.connections.socket(address, request)
-            except UnreachableError:
-                self.move_on(address)
-                is_last = attempt >= self.attempts_max
-                if is_last or not await self._back_off(attempt, ends_at_s):
-                    raise
+        last = UnreachableError("no server was asked")
+        async with contextlib.aclosing(self._attempts(request)) as attempts:
+            async for address in attempts:
+                try:
+                    return await self.connections.socket(address, request)
+                except UnreachableError as error:
+                    last = error
+        raise last
 
-    async def _back_off(self, attempt: int, ends_at_s: float) -> bool:
-        """Say whether there is time for another attempt; back off after a round."""
-        rounds, position = divmod(attempt, len(self.addresses))
-        pause_s = 0.0
-        if position == 0 and attempt < self.attempts_max:
-            pause_s = min(PAUSE_S_MIN * 2 ** (rounds - 1), PAUSE_S_MAX)
-            pause_s *= 0.5 + self._ids.jitter()
-        if self._clock.monotonic_s() + pause_s >= ends_at_s:
-            return False
-        if pause_s > 0:
-            await self._clock.sleep(pause_s)
-        return True
+    async def _attempts(self, request: Request) -> AsyncGenerator[str, None]:
+        """Yield the server for each attempt while there is time; back off after a round."""
+        ends_at_s = self.clock.monotonic_s() + in_seconds(self._retries.deadline_s)
+        ends_at_s += request.wait_s
+        attempts_max = self._retries.rounds * len(self.addresses)
+        for attempt in range(1, attempts_max + 1):
+            address = self.address
+            yield address
+            self.move_on(address)
+            rounds, position = divmod(attempt, len(self.addresses))
+            pause_s = 0.0
+            if position == 0 and attempt < attempts_max:
+                pause_s = min(PAUSE_S_MIN * 2 ** (rounds - 1), PAUSE_S_MAX)
+                pause_s *= 0.5 + self._ids.jitter()
+            if self.clock.monotonic_s() + pause_s >= ends_at_s:
+                return
+            if pause_s > 0:
+                await self.clock.sleep(pause_s)
 
     def read(
         self,
