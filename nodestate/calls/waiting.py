@@ -167,24 +167,6 @@ async def _wait_for_change(
     if services.waiting_count >= limit:
         raise too_many("blocking queries", "watchers_max", limit)
     client = client_of(call)
-    services.waiters.begin(client)
-    services.waiting_count += 1
-    try:
-        await _block(call, options, keys, is_past, is_selective=is_selective)
-    finally:
-        services.waiting_count -= 1
-        services.waiters.end(client)
-
-
-async def _block(
-    call: Caller,
-    options: ReadOptions,
-    keys: tuple[WatchKey, ...],
-    is_past: Callable[[], bool],
-    *,
-    is_selective: bool,
-) -> None:
-    services = call.services
     wait_s = options.wait_s * (1 + services.ids.jitter() / JITTER_PART)
     is_over = False
     watched = dict.fromkeys((*keys, *call.rights_keys()))
@@ -197,10 +179,12 @@ async def _block(
             is_over = True
             waiter.wake()
 
+        services.waiters.begin(client)
+        services.waiting_count += 1
         # Only this one timer ends the wait; wake-ups do not restart it.
         timer = services.clock.call_later(wait_s + TIMER_GRAIN_S, end_wait)
-        call.call_when_gone(waiter.wake)
         try:
+            call.call_when_gone(waiter.wake)
             while True:
                 waiter.rearm()
                 call.permit_if_changed()
@@ -212,5 +196,7 @@ async def _block(
                     raise NoLeaderError(NO_LEADER)
                 await waiter.wait_until_woken()
         finally:
+            services.waiting_count -= 1
+            services.waiters.end(client)
             call.call_when_gone(None)
             timer.cancel()
