@@ -96,7 +96,7 @@ class Watch:
 
     def __init__(self) -> None:
         self._waiters: dict[WatchKey, dict[Waiter, None]] = {}
-        self._prefixes: dict[tuple[str, str], dict[Waiter, None]] = {}
+        self._prefixes: dict[WatchKey, dict[Waiter, None]] = {}
         self._waiter_count = 0
         self.on_wake_all: list[Callable[[], None]] = []
 
@@ -112,24 +112,17 @@ class Watch:
         """Enter a waiter under its keys."""
         self._waiter_count += 1
         for key in keys:
-            if len(key) == 3:
-                self._prefixes.setdefault((key[0], key[2]), {})[waiter] = None
-            else:
-                self._waiters.setdefault(key, {})[waiter] = None
+            by_key = self._prefixes if is_prefix_key(key) else self._waiters
+            by_key.setdefault(key, {})[waiter] = None
 
     def discard(self, waiter: Waiter, keys: tuple[WatchKey, ...]) -> None:
         """Take a waiter out, and leave no empty entry behind."""
         self._waiter_count -= 1
         for key in keys:
-            if len(key) == 3:
-                prefix = (key[0], key[2])
-                self._prefixes[prefix].pop(waiter, None)
-                if not self._prefixes[prefix]:
-                    del self._prefixes[prefix]
-            else:
-                self._waiters[key].pop(waiter, None)
-                if not self._waiters[key]:
-                    del self._waiters[key]
+            by_key = self._prefixes if is_prefix_key(key) else self._waiters
+            by_key[key].pop(waiter, None)
+            if not by_key[key]:
+                del by_key[key]
 
     def wake(self, keys: Iterable[WatchKey]) -> None:
         """Wake the waiters of these keys, and of prefixes of these records; `()` wakes all."""
@@ -152,7 +145,7 @@ class Watch:
 
     def _wake_prefixes(self, table: str, record: str) -> None:
         for length in range(len(record) + 1):
-            for waiter in self._prefixes.get((table, record[:length]), ()):
+            for waiter in self._prefixes.get((table, "^", record[:length]), ()):
                 waiter.touch()
 
 
