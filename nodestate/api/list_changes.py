@@ -5,14 +5,15 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from nodestate.api.lists import Selection, slices
+from nodestate.api.lists import Selection
 from nodestate.api.view import View
 from nodestate.calls.caller import Caller
 from nodestate.calls.change_logs import Changed, ChangeLogs
 from nodestate.calls.options import ReadOptions
 from nodestate.calls.waiting import wait_until_past
-from nodestate.clock import Clock, Pace, take_turn
+from nodestate.clock import Clock, in_slices, take_turn
 from nodestate.fsm.state import State
+from nodestate.planning.steps import mapped
 from nodestate.watch import WatchKey
 
 CHECKED_AT_ONCE_MAX: Final = 8
@@ -50,12 +51,8 @@ class ListChanges:
     async def sift(self, clock: Clock, rows: Changed) -> list[tuple[Any, Any]]:
         """Return the two versions of each row that changes the list, in the list's order."""
         keys = sorted(rows, reverse=self.selection.is_reverse)
-        found: list[tuple[Any, Any]] = []
-        pace = Pace(clock)
-        for piece in slices(len(keys)):
-            found += filter(None, (self._shown(key, *rows[key]) for key in keys[piece]))
-            await pace.pause_if_due()
-        return found
+        work = mapped(lambda key: self._shown(key, *rows[key]), keys)
+        return [pair for pair in await in_slices(work, clock) if pair is not None]
 
     async def wait(
         self, call: Caller, options: ReadOptions, key: WatchKey, *more_keys: WatchKey

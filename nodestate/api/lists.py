@@ -24,11 +24,12 @@ from nodestate.api.shapes import (
 )
 from nodestate.api.view import IsSeen, Rows, View
 from nodestate.calls.options import ALL_NAMESPACES
-from nodestate.clock import Clock, Pace
+from nodestate.clock import Clock, Pace, in_slices
 from nodestate.fsm.indexes import ByCreation
 from nodestate.fsm.state import ALLOCATIONS, State
 from nodestate.model.allocation import Allocation
 from nodestate.model.job import Job, JobKey, JobVersionKey, job_text
+from nodestate.planning.steps import Steps, mapped
 from nodestate.query.paging import positions_from
 from nodestate.watch import WatchKey, prefix_key, table_key
 
@@ -63,12 +64,7 @@ async def encode_parts(
     clock: Clock, records: Sequence[T], encode: Callable[[T], bytes]
 ) -> list[bytes]:
     """Return the JSON of each record, in slices."""
-    parts: list[bytes] = []
-    pace = Pace(clock)
-    for piece in slices(len(records)):
-        parts += map(encode, records[piece])
-        await pace.pause_if_due()
-    return parts
+    return await in_slices(mapped(encode, records), clock)
 
 
 # Which records a list has, and how they are read
@@ -158,8 +154,8 @@ class Page(NamedTuple, Generic[T]):
     following: T | None
 
 
-def _steps(table: SortedRows, selection: Selection) -> Iterator[Page[Any] | None]:
-    """Yield `None` for each step of the work, and the page in the end."""
+def _steps(table: SortedRows, selection: Selection) -> Steps[Page[Any]]:
+    """Return a page; yield between the slices of the search for it."""
     records, per_page = table.records, selection.per_page
     is_by_creation = selection.is_by_creation
     keys = (table.creations or []) if is_by_creation else table.keys
@@ -188,11 +184,10 @@ def _steps(table: SortedRows, selection: Selection) -> Iterator[Page[Any] | None
         found += part if has_all else filter(selection.has, part)
         # One more than the page has: that is where the next one begins.
         if per_page and len(found) > per_page:
-            yield Page(found[:per_page], found[per_page])
-            return
+            return Page(found[:per_page], found[per_page])
         if piece.stop < len(positions):
-            yield None
-    yield Page(found, None)
+            yield
+    return Page(found, None)
 
 
 def _at(keys: Sequence[Any], positions: range) -> Sequence[Any]:
@@ -213,15 +208,6 @@ def _within(table: SortedRows, selection: Selection) -> range | None:
         return None
     end = bisect_left(keys, prefix + _LAST_CHARACTER)
     return range(bisect_left(keys, prefix), end)
-
-
-async def _finish(clock: Clock, steps: Iterator[Page[Any] | None]) -> Page[Any]:
-    pace = Pace(clock)
-    for page in steps:
-        if page is not None:
-            return page
-        await pace.pause_if_due()
-    raise AssertionError("the last step is a page")
 
 
 # The lists of a table
@@ -316,7 +302,7 @@ class TableLists(Generic[R]):
     async def _make(self, state: State, namespace: str) -> None:
         copy = self.copy(state)
         selection = Selection(namespace, is_by_creation=copy.creations is not None)
-        page = await _finish(self._clock, _steps(copy, selection))
+        page = await in_slices(_steps(copy, selection), self._clock)
         parts = await self.entries(page.records)
         self._kept.pop(namespace, None)
         self._kept[namespace] = EncodedList(copy.index, Body(join_list(parts)))
@@ -335,9 +321,10 @@ class TableLists(Generic[R]):
         if passed is not None:
             table = replace(table, keys=passed)
             selection = replace(selection, is_wanted=None)
-        page = next(_steps(table, selection))
-        if page is not None:
-            return table.index, page
+        try:
+            next(_steps(table, selection))
+        except StopIteration as end:
+            return table.index, end.value
         if passed is None:
             table = self.copy(state)
         elif len(passed) > PICKED_ROWS_MAX:
@@ -345,7 +332,7 @@ class TableLists(Generic[R]):
         else:
             picked: Rows = {key: table.records[key] for key in passed}
             table = replace(table, records=picked, keys=[*passed])
-        return table.index, await _finish(self._clock, _steps(table, selection))
+        return table.index, await in_slices(_steps(table, selection), self._clock)
 
     async def entries(self, rows: Sequence[R]) -> list[bytes]:
         """Return the entries of many rows, in slices; a cached one costs no call."""

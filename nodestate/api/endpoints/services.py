@@ -23,7 +23,7 @@ from nodestate.api.call import (
     read_news,
     written,
 )
-from nodestate.api.lists import encode_parts, slices
+from nodestate.api.lists import encode_parts
 from nodestate.api.problems import wrong_method
 from nodestate.api.records import visible
 from nodestate.api.replies import JSON_TYPE, Body, Reply
@@ -63,7 +63,7 @@ from nodestate.calls.permissions import (
 )
 from nodestate.calls.problems import ProblemError, too_large
 from nodestate.calls.waiting import wait_for_news
-from nodestate.clock import Pace
+from nodestate.clock import in_slices
 from nodestate.errors import RequestError
 from nodestate.fsm.keys import (
     allocation_services_key,
@@ -77,7 +77,7 @@ from nodestate.model.job import JobKey
 from nodestate.model.service import ServiceInstance
 from nodestate.model.text import parse_bool
 from nodestate.model.versions import SERVICES_VERSION
-from nodestate.query.filters import Filter
+from nodestate.planning.steps import filtered
 from nodestate.query.paging import parse_per_page
 from nodestate.wire.services import (
     NAMES_MAX,
@@ -172,7 +172,7 @@ async def read_service(call: HttpCall) -> Reply:
             state, namespace, name, first_id, count, shown=shown
         )
         if wanted is not None:
-            found = await _filtered(call, found, wanted)
+            found = await in_slices(filtered(wanted.matches, found), backend.clock)
         if 0 < per_page < len(found):
             headers += next_page_line(f"{namespace}.{found[per_page].id}")
             del found[per_page:]
@@ -184,17 +184,6 @@ async def read_service(call: HttpCall) -> Reply:
     contact = contact_lines(backend, options)
     shared = await backend.lists.shared.at(index, (call.asked(), shown), make)
     return Reply(200, JSON_TYPE + shared.headers + contact, shared)
-
-
-async def _filtered(
-    call: HttpCall, instances: list[ServiceInstance], wanted: Filter
-) -> list[ServiceInstance]:
-    found: list[ServiceInstance] = []
-    pace = Pace(call.services.clock)
-    for piece in slices(len(instances)):
-        found += filter(wanted.matches, instances[piece])
-        await pace.pause_if_due()
-    return found
 
 
 async def list_job_services(call: HttpCall) -> Reply:
