@@ -246,11 +246,7 @@ class HttpCall(Caller):
 
     async def decoded(self, kind: type[T], check: CountCheck | None = None) -> T:
         """Return the body, decoded into a struct."""
-        limit = self.services.config.body_bytes_max
-        self.content = await api_request.read_body(
-            self.request, setting="body_bytes_max", limit=limit
-        )
-        return self.parsed(self.content, kind, check)
+        return self.parsed(await self.body(), kind, check)
 
     def parsed(self, body: bytes, kind: type[T], check: CountCheck | None = None) -> T:
         """Decode a body that was read already, and warn of keys that the struct lacks."""
