@@ -167,7 +167,7 @@ class Backend:
         self.resolver = Resolver()
         self.unasked = UNASKED if self.config.acl_enabled else WITHOUT_ACLS
         self.waiters = WaiterCounts(self.config)
-        self.recent_changes = RecentChanges(self.watch)
+        self.recent_changes = RecentChanges(self.view.state, self.watch)
         self.feeds = Feeds(self.ids)
         self.waiting_count = 0
         self.metrics.gauge(

@@ -7,7 +7,6 @@ Each server remembers these changes for itself, from its first such query on. Fo
 index it cannot tell, and the query is answered: too often is harmless, too seldom is not.
 """
 
-import weakref
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable
@@ -64,10 +63,9 @@ class _TableChanges:
 class RecentChanges:
     """Observes the state, and wakes the readers of `service_names_key`."""
 
-    def __init__(self, watch: Watch) -> None:
+    def __init__(self, state: Callable[[], State], watch: Watch) -> None:
+        self._state = state
         self._watch = watch
-        # Weak, or an installed snapshot would leave the whole old state in memory.
-        self._state: Callable[[], State | None] = lambda: None
         self._services: object = None
         self._tables: dict[str, _TableChanges] = {}
 
@@ -93,8 +91,7 @@ class RecentChanges:
         # wake every reader, so whoever waits brings this up to date.
         if state.services is self._services:
             return
-        if state is not self._state():
-            self._state = weakref.ref(state)
+        if self._note not in state.observers:
             state.observers.append(self._note)
         self._services = state.services
         self._tables = {
@@ -104,8 +101,9 @@ class RecentChanges:
 
     def _note(self, change: Change) -> None:
         table = self._tables.get(change.table)
-        if table is None or (state := self._state()) is None:
+        if table is None:
             return
+        state = self._state()
         index = state.table_index(change.table)
         _, key, before, after = change
         if change.table == VARIABLES:

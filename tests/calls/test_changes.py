@@ -28,7 +28,8 @@ def answers(state):
 @pytest.mark.parametrize("seed", range(3))
 def test_an_answer_that_has_changed_has_news(seed, changes_max, monkeypatch):
     monkeypatch.setattr(changes, "CHANGES_MAX", changes_max)
-    random, state, recent = Random(seed), new_state(), RecentChanges(Watch())
+    random, state = Random(seed), new_state()
+    recent = RecentChanges(lambda: state, Watch())
     recent.has_news(state, NAMES, None, 0)
     given, spared_count = {}, 0
 
