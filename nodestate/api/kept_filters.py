@@ -89,9 +89,11 @@ class KeptFilters:
         self._kept.move_to_end(name)
         row_count = view.table.count(self._logs.state())
         step_count = 2 * row_count // SLICE_NODES + SPARE_STEPS_MAX
+        if is_put_off:
+            step_count = 0
         pace = Pace(self._clock)
         try:
-            for _ in range(0 if is_put_off else step_count):
+            for _ in range(step_count):
                 found.step(view, self._logs, selection.is_wanted)
                 if found.is_complete:
                     break

@@ -59,7 +59,8 @@ class FollowedNodes(NodeMapping):
         self, calls: Transport, chosen: dict[str, str], wait_s: float | timedelta
     ) -> None:
         self.index = 0
-        self._calls, self._wait_s = calls, wait_s
+        self._calls = calls
+        self._wait_s = wait_s
         self._parameters = {**chosen, "fields": "*", "stale": "false", "since": ""}
         self._nodes: dict[str, Node] = {}
         self._current_at_s = 0.0
@@ -110,8 +111,11 @@ class FollowedNodes(NodeMapping):
 
     def _has_ended(self) -> bool:
         """Say whether the block was left; raise the error if one has ended the task."""
-        task = self._task
-        return task is not None and task.done() and (task.cancelled() or task.result())
+        if self._task is None or not self._task.done():
+            return False
+        if not self._task.cancelled():
+            self._task.result()
+        return True
 
     async def _keep_up(self) -> NoReturn:
         while True:
