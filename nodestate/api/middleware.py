@@ -378,7 +378,7 @@ class Middleware:
         else:
             assert query is not None
             index_of = request.headers.get(INDEX_CLUSTER_HEADER)
-            if index_of and index_of not in {"*", services.admin.cluster_id}:
+            if query and index_of and index_of not in {"*", services.admin.cluster_id}:
                 query = {**query, "index": "0"}
             call = HttpCall(
                 services,

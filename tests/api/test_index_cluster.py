@@ -1,0 +1,16 @@
+"""`X-Nodestate-Index-Cluster`: another cluster's index is dropped, and nothing else changes."""
+
+import pytest
+
+from nodestate.errors import NoLeaderError
+
+OTHER = {"X-Nodestate-Index-Cluster": "another"}
+
+
+@pytest.mark.parametrize("query", ["", "?index=99"])
+async def test_a_read_for_another_cluster_is_as_consistent_as_any(make_api, query):
+    api = await make_api(read_consistency="consistent")
+    api.replica.read_errors = [NoLeaderError("No cluster leader")]
+
+    assert (await api.get(f"/v1/nodes{query}", OTHER)).status == 503
+    assert (await api.get(f"/v1/nodes{query}", OTHER)).status == 200
