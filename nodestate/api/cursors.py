@@ -19,7 +19,6 @@ from nodestate.api.route import Header
 from nodestate.api.view import View
 from nodestate.calls.options import ReadOptions
 from nodestate.calls.waiting import wait_until_linearizable
-from nodestate.clock import take_turn
 from nodestate.errors import RequestError
 from nodestate.model.encoding import encode_json
 from nodestate.model.text import excerpt
@@ -77,23 +76,15 @@ async def read_since(
         blocking = replace(options, index=call.index_of(index))
         watched = services.lists[view].watched(services.view.state(), selection)
         await changes.wait(call, blocking, *watched)
-    await take_turn(services.clock)
-    call.permit_again()
+    entry = encode or services.lists[view].entry
 
     def cursor_at(index: int) -> bytes:
         return cursor_line(f"{index}.{digest}")
 
-    rows, index = changes.rows(), view.index(services.view.state())
-    if rows is None:
-        call.query = {**query, "since": FIRST}  # all who start over share one list
-        at_once = replace(options, index=0)
-        return await read_list(
-            call, at_once, view, selection, encode=encode, more_headers=cursor_at
-        )
-    entry = encode or services.lists[view].entry
-
     async def make() -> tuple[bytes, Body]:
-        shown = await changes.sift(services.clock, rows)
+        index, shown = await changes.sift(services.clock)
+        if shown is None:
+            return b"", Body(b"")
         listed = [new for _, new in shown if new is not None]
         parts = await encode_parts(services.clock, listed, entry)
         # A node may also have registered again with its id in another spelling.
@@ -101,11 +92,21 @@ async def read_since(
         for row in listed:
             gone.pop(view.id_of(row), None)
         parts += await encode_parts(services.clock, [*gone], encode_removal)
-        return cursor_at(index) + PARTIAL_LINE, await list_body(call, parts)
+        headers = call.index_line(index) + cursor_at(index) + PARTIAL_LINE
+        return headers, await list_body(call, parts)
 
-    headers = JSON_TYPE + call.index_line(index) + contact_lines(services, options)
-    shared = await services.lists.shared.at(lambda: index, call.asked(), make)
-    return Reply(200, headers + shared.headers, shared)
+    contact = contact_lines(services, options)
+    shared = await services.lists.shared.at(
+        lambda: call.index_of(view.index(services.view.state())), call.asked(), make
+    )
+    call.permit_again()
+    if shared.headers:
+        return Reply(200, JSON_TYPE + shared.headers + contact, shared)
+    call.query = {**query, "since": FIRST}  # all who start over share one list
+    at_once = replace(options, index=0)
+    return await read_list(
+        call, at_once, view, selection, encode=encode, more_headers=cursor_at
+    )
 
 
 async def _index_of_cursor(call: HttpCall, view: View[Any], digest: str) -> int:

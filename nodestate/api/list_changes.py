@@ -1,13 +1,13 @@
 """What the changes of a table mean to one reader of its list, and the wait for any that count."""
 
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
 from nodestate.api.lists import Selection
+from nodestate.api.replies import Body
 from nodestate.api.view import View
-from nodestate.calls.caller import Caller
 from nodestate.calls.change_logs import Changed, ChangeLogs
 from nodestate.calls.options import ReadOptions
 from nodestate.calls.waiting import wait_until_past
@@ -15,6 +15,9 @@ from nodestate.clock import Clock, in_slices, take_turn
 from nodestate.fsm.state import State
 from nodestate.planning.steps import mapped
 from nodestate.watch import WatchKey
+
+if TYPE_CHECKING:
+    from nodestate.api.call import HttpCall
 
 CHECKED_AT_ONCE_MAX: Final = 8
 """Writes that are checked for each waiting reader as they are applied; more, in slices."""
@@ -48,14 +51,19 @@ class ListChanges:
             return old, new
         return None if selection.look(old) == selection.look(new) else (old, new)
 
-    async def sift(self, clock: Clock, rows: Changed) -> list[tuple[Any, Any]]:
-        """Return the two versions of each row that changes the list, in the list's order."""
-        keys = sorted(rows, reverse=self.selection.is_reverse)
-        work = mapped(lambda key: self._shown(key, *rows[key]), keys)
-        return [pair for pair in await in_slices(work, clock) if pair is not None]
+    async def sift(self, clock: Clock) -> tuple[int, list[tuple[Any, Any]] | None]:
+        """Return the list's index, and both versions of each row that changes it, if known."""
+        async with self.logs.sifting:
+            await take_turn(clock)
+            rows, index = self.rows(), self.view.index(self.logs.state())
+            if rows is None:
+                return index, None
+            keys = sorted(rows, reverse=self.selection.is_reverse)
+            work = mapped(lambda key: self._shown(key, *rows[key]), keys)
+            return index, [*filter(None, await in_slices(work, clock))]
 
     async def wait(
-        self, call: Caller, options: ReadOptions, key: WatchKey, *more_keys: WatchKey
+        self, call: "HttpCall", options: ReadOptions, key: WatchKey, *more: WatchKey
     ) -> None:
         """`wait_until_past`, but of the list's changes only those count that the reader sees."""
         clock, is_unsure = call.services.clock, False
@@ -70,15 +78,20 @@ class ListChanges:
             self.index = max(self.index, self.view.index(state))
             return 0
 
+        async def make() -> tuple[bytes, Body]:
+            """Return the index up to which there is no news, or nothing."""
+            index, shown = await self.sift(clock)
+            return b"", Body(b"%d" % index if shown == [] else b"")
+
         while options.wait_s > 0:
             await wait_until_past(
-                call, options, key, index_of_news, *more_keys, is_selective=True
+                call, options, key, index_of_news, *more, is_selective=True
             )
             if not is_unsure:
                 return
-            await take_turn(clock)
-            rows, index = self.rows(), self.view.index(self.logs.state())
-            if rows is None or await self.sift(clock, rows):
+            asked = "no news", call.asked()  # equal readers share the work
+            quiet = await call.services.lists.shared.at(lambda: self.index, asked, make)
+            if not quiet.plain:
                 return
-            self.index = max(self.index, index)
+            self.index = max(self.index, int(quiet.plain))
             options = replace(options, wait_s=end_s - clock.monotonic_s())

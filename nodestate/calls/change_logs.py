@@ -4,12 +4,13 @@ Each server remembers them for itself: those of nodes from its start on, and tho
 table from the first question on. Equal replicas give equal answers, or cannot tell.
 """
 
+import asyncio
 from collections import deque
 from collections.abc import Mapping
 from typing import Any, Final
 
 from nodestate.event_buffer import EventBuffer
-from nodestate.fsm.state import NODES
+from nodestate.fsm.state import ALLOCATIONS, NODES, State
 from nodestate.fsm.tables import Change
 from nodestate.ports import StateView
 
@@ -40,6 +41,8 @@ class ChangeLogs:
         self.state = view.state
         self._events = events
         self._logs: dict[str, _TableLog] = {}
+        self.sifting = asyncio.Lock()
+        """Held while a reader works through many changes: each has its own copy of them."""
 
     def follow(self) -> None:
         """Begin anew after a restore or an installed snapshot, which tell no observer."""
@@ -74,6 +77,8 @@ class ChangeLogs:
 
     def _note(self, change: Change) -> None:
         table, key, before, _ = change
+        if table == State.erasures.name:
+            self._logs.pop(ALLOCATIONS, None)  # filters could probe the erased ones
         if (log := self._logs.get(table)) is None:
             return
         state, writes, added_bytes = self.state(), log.writes, self._events.added_bytes

@@ -214,3 +214,19 @@ async def test_an_erasure_that_is_asked_again_under_its_key_erases_no_more(api):
     assert again.headers["idempotency-replayed"] == "true"
     (erasure,) = api.replica.state().erasures.values()
     assert erasure.modify_index == first.json["Index"] == again.json["Index"]
+
+
+async def test_a_blocking_filter_cannot_probe_erased_allocations(api):
+    await add_node(api)
+    await submit(api)
+    schedule(api)
+    path = "/v1/allocations?filter=JobID%3D%3D{}&wait=1s&index={}".format
+    index = api.replica.state().indexes["allocations"]
+    await api.within(2, api.get(path("other", index)))
+    await purge_all(api, "web")
+
+    assert (await api.put(PATH, {"JobID": "web"})).status == 200
+
+    assert api.services.change_logs.since("allocations", index) is None
+    # A wrong guess is answered as soon as a right one.
+    assert (await api.get(path("other", index))).json == []
