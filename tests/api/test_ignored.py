@@ -267,7 +267,8 @@ async def test_a_request_with_an_index_waits_or_says_that_it_does_not(make_api):
         is_question = ROUTE[asked.name].methods is READS or "index" in declared(
             asked.name
         )
-        if not is_question or asked.name == "events":
+        # With `since`, the cursor says what the reader has, and one without any gets the list.
+        if not is_question or asked.name == "events" or "since" in asked.query:
             await api.ask(method, asked.path({}), asked.body, headers)
             continue
         await api.until_waiting(0)
