@@ -5,7 +5,7 @@ import asyncio
 from collections import OrderedDict
 from collections.abc import AsyncIterator, ItemsView, Iterator, Mapping, ValuesView
 from datetime import timedelta
-from typing import Final, NoReturn, Self
+from typing import Any, Final, NoReturn, Self
 from weakref import WeakSet
 
 from msgspec import Raw, ValidationError
@@ -21,6 +21,8 @@ from nodestate.model.node import Node
 
 WAIT_S: Final = 1.0
 """Of each blocking query: short, because only an answer says how old the cache is."""
+SLACK_S_MAX: Final = 120.0
+"""An answer may take as much longer as the cache is old: it may be a huge whole list."""
 UNTIL_S: Final = 30.0
 TOO_OLD: Final = "this server is too old to follow nodes: upgrade all servers"
 
@@ -63,7 +65,9 @@ class FollowedNodes(NodeMapping):
         self._wait_s = wait_s
         self._parameters = {**chosen, "fields": "*", "stale": "false", "since": ""}
         self._nodes: dict[str, Node] = {}
-        self._current_at_s = 0.0
+        self._current_at_s = -SLACK_S_MAX
+        self._cluster_id = ""
+        self._too_old_count = 0
         self._readers: WeakSet[Changes] = WeakSet()
         self._news = asyncio.Event()
         self._task: asyncio.Task[NoReturn] | None = None
@@ -97,7 +101,7 @@ class FollowedNodes(NodeMapping):
             async with asyncio.timeout(in_seconds(wait_s)):
                 while not 0 < index <= self.index:
                     # A write may change no node, and then no list ever has its index.
-                    index = await self._update(Query(consistent=True))
+                    index = await self._update(consistent=True)
         except TimeoutError:
             text = f"no current list of nodes within {in_seconds(wait_s):g} s"
             raise UnreachableError(text) from None
@@ -119,15 +123,14 @@ class FollowedNodes(NodeMapping):
 
     async def _keep_up(self) -> NoReturn:
         while True:
-            await self._update(Query(index=1, wait_s=WAIT_S))
+            await self._update(index=1, wait_s=WAIT_S)
 
-    async def _update(self, query: Query) -> int:
+    async def _update(self, **options: Any) -> int:
         """Apply one answer, unless another has come first; return its index, 0 without one."""
         sent, asked_at_s = self._parameters, self._calls.clock.monotonic_s()
+        query = Query(cluster_id=self._cluster_id, **options)
         if (read := await self._ask(query, sent)) is None:
             return 0
-        if not read.cursor:
-            raise ResponseError(400, TOO_OLD)
         changed = await self._changed_by(read)
         if sent["since"] != self._parameters["since"]:
             return read.index
@@ -141,21 +144,29 @@ class FollowedNodes(NodeMapping):
                 self._nodes[node_id] = new
         self.index, self._parameters = read.index, {**sent, "since": read.cursor}
         self._current_at_s = asked_at_s - read.last_contact_ms / 1000
+        self._cluster_id = read.cluster_id
         self._news.set()
         return read.index
 
     async def _ask(self, query: Query, sent: dict[str, str]) -> Read[list[Raw]] | None:
         """Raise a refusal; after a failure that may pass, pause and return `None`."""
-        calls = self._calls
+        calls, slack_s = self._calls, min(self.age_s, SLACK_S_MAX)
+        reading = calls.read("/v1/nodes", list[Raw], query, sent, slack_s=slack_s)
         try:
-            return await calls.read("/v1/nodes", list[Raw], query, sent).answer()
+            if (read := await reading.answer()).cursor:
+                return read
+            reason, address = TOO_OLD, calls.address
         except (ResponseError, UnreachableError) as error:
-            if 'unknown field "*"' in str(error):
-                raise ResponseError(400, TOO_OLD) from error
-            if not is_temporary(error):
+            reason = TOO_OLD if 'unknown field "*"' in str(error) else str(error)
+            address = error.address
+            if reason != TOO_OLD and not is_temporary(error):
                 raise
-            calls.connections.warn_once(f"cannot follow the nodes: {error}")
-            calls.move_on(error.address)
+        # During an upgrade another server may be new enough. Once begun, wait for one.
+        self._too_old_count += reason == TOO_OLD
+        if self._task is None and self._too_old_count >= len(calls.addresses):
+            raise ResponseError(400, TOO_OLD)
+        calls.connections.warn_once(f"cannot follow the nodes: {reason}")
+        calls.move_on(address)
         await calls.clock.sleep(WAIT_S)
         return None
 

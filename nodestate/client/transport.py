@@ -837,8 +837,9 @@ class Transport:
         parameters: Mapping[str, str] | None = None,
         *,
         headers: Mapping[str, str] | None = None,
+        slack_s: float = 0.0,
     ) -> Reading[T]:
-        """Return an unsent read of `path`, decoded as `kind`."""
+        """Return an unsent read of `path` as `kind`; `slack_s` adds to its timeout."""
 
         async def ask(query: Query) -> Read[T]:
             if self._past.is_past and not query.is_past:
@@ -849,7 +850,7 @@ class Transport:
                 path,
                 {**query.parameters(), **(parameters or {})},
                 headers={**index_of, **(headers or {})},
-                wait_s=query.longest_wait_s(),
+                wait_s=query.longest_wait_s() + slack_s,
             )
             reply = await send()
             if await self.turn_back(reply, query.cluster_id):

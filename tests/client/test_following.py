@@ -4,7 +4,7 @@ import asyncio
 import gc
 import threading
 import time
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from weakref import WeakSet
 
 import msgspec
@@ -14,6 +14,7 @@ from nodestate.client import ONCE, Client, Read, SyncClient
 from nodestate.client.following import FollowedNodes
 from nodestate.errors import ResponseError, UnreachableError
 from nodestate.testing import simulated_cluster
+from nodestate.testing.simulated.sockets import HOST
 from tests.client.test_sync import scripted  # noqa: F401  a fixture
 from tests.fakes import FakeClock, Uncopied, settle
 from tests.scripted_server import NODE_ID, Answer, node
@@ -28,8 +29,10 @@ class Servers:
         self.clock, self.tasks, self.connections = FakeClock(), WeakSet(), self
         self.open, self.warnings, self.left = [], [], []
         self.warn_once, self.move_on = self.warnings.append, self.left.append
+        self.addresses = ("here",)
 
-    def read(self, path, kind, query, parameters):
+    def read(self, path, kind, query, parameters, *, slack_s):
+        self.slack_s = slack_s
         future = asyncio.get_running_loop().create_future()
         self.open.append((future, query, parameters))
         return type("Reading", (), {"answer": lambda _: future})()
@@ -187,6 +190,28 @@ async def test_a_failure_is_logged_and_tried_again_elsewhere_after_a_pause(error
 
         assert (list(nodes), servers.left) == ([], ["here"])
         assert servers.warnings == [f"cannot follow the nodes: {error}"]
+
+
+async def test_an_answer_may_take_longer_the_longer_none_has_come():
+    async with following() as (servers, nodes):
+        assert servers.slack_s == nodes.age_s == 0
+
+        for silent_s, slack_s in [(20, 21), (1000, 120)]:
+            await servers.clock.step(silent_s)
+            await servers.fail(UnreachableError("no answer"))
+            await servers.clock.step(1)
+
+            assert servers.slack_s == slack_s
+
+
+async def test_a_cache_that_has_begun_outlasts_an_old_server():
+    async with following("a") as (servers, nodes):
+        await servers.fail(ResponseError(400, 'unknown field "*"'))
+        await servers.clock.step(1)
+        await servers.answer(11, entry("b"))
+
+        assert (sorted(nodes), len(servers.left)) == (["a", "b"], 1)
+        assert "upgrade all servers" in servers.warnings[0]
 
 
 async def test_a_refusal_is_raised_by_every_use():
@@ -365,6 +390,55 @@ def test_it_has_whole_nodes_its_own_writes_and_what_a_restore_undoes():
             cluster.rewind()
             assert (late, None) in [next(changes), next(changes)]
             assert dict(nodes) == {inside.id: tool.nodes.read("inside")}
+
+
+def stand_in(cluster, head, body, after_s=0):
+    """Return a server on the simulated network, which gives one answer to everything."""
+
+    async def answer(reader, writer):
+        with closing(writer):
+            await reader.readuntil(b"\r\n\r\n")
+            await asyncio.sleep(after_s)
+            writer.write(f"HTTP/1.1 {head}\r\nConnection: close\r\n\r\n{body}".encode())
+
+    return closing(cluster.client.run(asyncio.start_server(answer, HOST, 1)))
+
+
+STAND_IN = f"{HOST}:1"
+WHOLE = (
+    "200 OK\r\nX-Nomad-Index: 99\r\nX-Nodestate-Cursor: c\r\nX-Nodestate-Cluster: other"
+)
+FOREIGN = '[{"ID": "x", "Name": "foreign"}]'
+
+
+@pytest.mark.parametrize(
+    "old", [("400 Bad Request", 'unknown field "*"'), ("200 OK", "[]")]
+)
+def test_it_begins_at_the_one_server_that_is_new_enough(old):
+    with simulated_cluster(1) as cluster, stand_in(cluster, *old):
+        cluster.add_node(Name="own")
+        with SyncClient([STAND_IN, cluster.url]) as tool, tool.nodes.follow() as nodes:
+            assert names_of(nodes) == ["own"]
+
+
+def test_the_first_list_may_take_longer_than_other_requests():
+    with (
+        simulated_cluster(1) as cluster,
+        stand_in(cluster, WHOLE, FOREIGN, after_s=30),
+        SyncClient(STAND_IN) as tool,
+        tool.nodes.follow(wait_s=60) as nodes,
+    ):
+        assert names_of(nodes) == ["foreign"]
+
+
+def test_it_keeps_to_its_cluster_if_another_answers_at_the_next_address():
+    with simulated_cluster(1) as cluster, stand_in(cluster, WHOLE, FOREIGN):
+        cluster.add_node(Name="own")
+        with SyncClient([cluster.url, STAND_IN]) as tool, tool.nodes.follow() as nodes:
+            with cluster.answer_with(503, times=1):
+                time.sleep(3)
+
+            assert names_of(nodes) == ["own"]
 
 
 def test_closing_the_client_ends_the_task_and_every_reader():
