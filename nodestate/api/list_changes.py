@@ -1,11 +1,12 @@
 """What the changes of a table mean to one reader of its list, and the wait for any that count."""
 
+from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
-from nodestate.api.lists import Selection
+from nodestate.api.lists import SLICE_NODES, Selection
 from nodestate.api.replies import Body
 from nodestate.api.view import View
 from nodestate.calls.change_logs import Changed, ChangeLogs
@@ -53,7 +54,8 @@ class ListChanges:
 
     async def sift(self, clock: Clock) -> tuple[int, list[tuple[Any, Any]] | None]:
         """Return the list's index, and both versions of each row that changes it, if known."""
-        async with self.logs.sifting:
+        is_long = self.rows(SLICE_NODES) is None
+        async with self.logs.sifting if is_long else nullcontext():
             await take_turn(clock)
             rows, index = self.rows(), self.view.index(self.logs.state())
             if rows is None:

@@ -70,3 +70,25 @@ async def test_other_watchers_hold_a_large_entrys_rows_one_at_a_time(api, sifted
     first, second = await readings
     assert (first.index, len(first.json)) == (index, 2)
     assert len(second.json) == len(MANY)
+
+
+async def test_a_few_changes_do_not_queue_behind_many(api):
+    cache = Cache()
+    await cache.update(api)
+    register(api, range(SLICE_NODES))
+
+    async with api.services.change_logs.sifting:
+        reading = asyncio.create_task(cache.update(api))
+        await api.until(reading.done)
+
+    assert len(cache.entries) == SLICE_NODES
+
+
+async def test_a_watcher_of_usage_checks_a_large_entry_later_too(api, sifted):
+    path = nodes_path(fields="Allocated", index=await put_node(api, 1))
+    readings = await waiting_for(api, [path])
+
+    register(api, MANY)
+
+    assert sifted == []
+    assert len((await readings)[0].json) == 1 + len(MANY)

@@ -6,6 +6,7 @@ import pytest
 
 from nodestate.calls import change_logs
 from nodestate.errors import NoLeaderError
+from nodestate.model.text import format_rfc3339
 from tests.api.conftest import NODE_ID, NODE_PATH
 from tests.api.following import (
     RACK_1,
@@ -313,6 +314,14 @@ async def test_pages_the_past_and_bad_filters_are_refused(api, more):
     await put_node(api, 1)
 
     assert (await api.get(nodes_path(since=0, **more))).status == 400
+
+
+async def test_a_time_is_refused_for_the_cursors_sake(api):
+    await put_node(api, 1)
+
+    answer = await api.get(nodes_path(since=0, at=format_rfc3339(api.clock.now_ns())))
+
+    assert (answer.status, answer.text[:16]) == (400, "`since` takes no")
 
 
 async def test_a_cursor_is_no_permission(guarded):
