@@ -209,7 +209,7 @@ class Guards:
     def admit(self, call: HttpCall, route: Route) -> None:
         """Refuse a request over a rate limit, or a write while the enforced audit log fails."""
         problem = self._rates.judge_connection(call.connection())
-        if problem is None:
+        if problem is None and route.name != "agent.health":  # each watcher probes it
             problem = self._rates.judge_client(client_of(call))
         if problem is None and route.takes_audit_line and self.audit is not None:
             problem = self.audit.problem()

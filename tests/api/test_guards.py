@@ -403,6 +403,15 @@ async def test_too_many_requests_are_told_the_setting(make_api):
     assert (await api.get("/v1/nodes")).status == 200
 
 
+async def test_health_checks_neither_use_up_a_clients_rate_nor_fail_by_it(make_api):
+    api = await make_api(requests_per_second_max=0.1)
+    paths = ["/v1/agent/health", "/v1/nodes"] * 2
+
+    statuses = [(await api.get(path)).status for path in paths]
+
+    assert statuses == [200, 200, 200, 429]
+
+
 async def test_a_write_that_comes_too_fast_is_not_done(make_api):
     api = await make_api(requests_per_second_max=0.1)
     await api.get("/v1/nodes")
