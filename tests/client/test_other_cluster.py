@@ -32,7 +32,8 @@ def test_loops_go_on_in_a_new_cluster_whatever_its_index(node_count, caplog):
         for name in ("old0", "old1"):
             cluster.add_node(Name=name)
         watch, stream = tool.nodes.watch(), tool.events.stream("Node")
-        next(watch), next(stream), next(stream)
+        next(watch), next(stream)
+        wanted_index = next(stream).index + 1
         replace_cluster(cluster, node_count)
         began_s, last_index = time.monotonic(), cluster.client.events.last_index()
 
@@ -41,7 +42,7 @@ def test_loops_go_on_in_a_new_cluster_whatever_its_index(node_count, caplog):
         cluster.add_node(Name="later")
 
         assert names == {f"new{number}" for number in range(node_count)}
-        assert gap.next_index == last_index + 1
+        assert (gap.wanted_index, gap.next_index) == (wanted_index, last_index + 1)
         assert next(stream).events[0].record(dict)["Name"] == "later"
         assert len(next(watch)) == node_count + 1
         assert time.monotonic() - began_s < 1

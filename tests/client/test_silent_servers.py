@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from nodestate.client import ONCE, SyncClient
-from nodestate.client.transport import REQUEST_TIMEOUT_S
+from nodestate.client.transport import REQUEST_TIMEOUT_S, Connections
 from nodestate.testing import running_cluster, simulated_cluster
 from nodestate.testing.simulated.sockets import HOST
 
@@ -183,6 +183,24 @@ def test_loops_leave_real_servers_that_are_frozen_or_isolated():
                     assert (
                         blind_s(cluster, loops, began_s, fault.__name__) < BLIND_S_MAX
                     )
+
+
+@pytest.mark.parametrize(("address_count", "probe_count"), [(1, 0), (2, 5)])
+def test_all_loops_of_a_client_share_one_probe_a_second(
+    address_count, probe_count, monkeypatch
+):
+    probed, probe = [], Connections.probe
+
+    def counted(connections, address):
+        probed.append(address)
+        return probe(connections, address)
+
+    with simulated_cluster(1) as cluster:
+        monkeypatch.setattr(Connections, "probe", counted)
+        with looping([cluster.url, f"{HOST}:1"][:address_count], KINDS * 3):
+            time.sleep(5.5)
+
+    assert probed == [cluster.url] * probe_count
 
 
 def test_request_faults_neither_hit_nor_count_probes():
