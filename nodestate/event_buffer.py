@@ -6,7 +6,7 @@ snapshot, and a consumer that asks for them is told of the gap.
 """
 
 from bisect import bisect_left
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Collection, Iterable, Sequence
 from operator import attrgetter
 from typing import Final, NamedTuple
@@ -175,8 +175,8 @@ class EventBuffer:
         self.missing_index = 0
         self.skipped_index = 0
         """Entries up to here were replaced by a snapshot or a restore, or erased."""
-        self.added_bytes = 0
-        """Of all entries that were ever added."""
+        self.added_bytes: Counter[str] = Counter()
+        """Of all entries that were ever added, by the table of their first event."""
         self._lost: dict[type, int] = {}
         self._stored_lost_index = 0
         self._events_max = events_max
@@ -196,10 +196,10 @@ class EventBuffer:
         attribution: Attribution | None = None,
     ) -> None:
         """Remember an entry of so many bytes that was just applied; it has events."""
-        self.added_bytes += byte_count
         if type(events[0]) in _FRESH_STARTS:
             self.skip_to(index)
             return
+        self.added_bytes[events[0].table] += byte_count  # type: ignore[union-attr]  # no restore
         if len(events) >= SIFTED_EVENTS_MIN:
             events = tuple(event for event in events if type(event) not in UNTOLD)
         self._entries.append(Recorded(index, events, byte_count, attribution))

@@ -58,7 +58,7 @@ from cluster.bench.rounds import Measured, Round, Rounds, measure_in_rounds
 from cluster.bench.scheduling import memory_at_rest_mib
 from cluster.bench.writes import check_history
 from cluster.workload.fleet import make_node, node_id
-from nodestate.calls.change_logs import NODES_PER_WRITE, WRITES_MAX
+from nodestate.calls.change_logs import FLEET_NODES, WRITES_MAX
 from nodestate.local.ending import ClusterError
 
 SMALL_FLEET_MAX: Final = 10_000
@@ -333,7 +333,7 @@ def _head_of(cluster: BenchCluster, path: str) -> bytes:
 
 def _unwatched(cluster: BenchCluster, sizes: Sizes, nodes: int) -> Figures:
     one_pass = eligibility_writes(FIRST_WRITTEN_NODE, sizes.written_nodes)
-    write_count = sizes.write_share * (WRITES_MAX + nodes // NODES_PER_WRITE)
+    write_count = sizes.write_share * (WRITES_MAX + WRITES_MAX * nodes // FLEET_NODES)
     pass_count = math.ceil(write_count / len(one_pass))
     for clients, passes in ((WRITE_CLIENTS, pass_count), (1, 1)):
         before_s = cluster.cpu_s()

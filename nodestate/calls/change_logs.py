@@ -15,11 +15,11 @@ from nodestate.fsm.tables import Change
 from nodestate.ports import StateView
 
 WRITES_MAX: Final = 10_000
-"""Remembered for each table, and one more for every `NODES_PER_WRITE` nodes."""
-NODES_PER_WRITE: Final = 4
-LOG_BYTES_MAX: Final = 32 << 20
-"""A write is forgotten once so much log has followed it. That bounds the replaced records:
-each came with a later entry, or was in the state before."""
+LOG_BYTES_MAX: Final = 3 << 20
+"""A write is forgotten once so much log about its table has followed it. That bounds the
+replaced records: each came with a later entry, or was in the state before."""
+FLEET_NODES: Final = 40_000
+"""Both limits grow by as much again with so many nodes."""
 
 Changed = dict[Any, tuple[Any, Any]]
 """By key, a record as it was and as it is now; `None` stands for no record."""
@@ -81,8 +81,10 @@ class ChangeLogs:
             self._logs.pop(ALLOCATIONS, None)  # filters could probe the erased ones
         if (log := self._logs.get(table)) is None:
             return
-        state, writes, added_bytes = self.state(), log.writes, self._events.added_bytes
+        state, writes = self.state(), log.writes
+        added_bytes = self._events.added_bytes[table]
         writes.append((state.indexes[table], key, before, added_bytes))
-        count_max = WRITES_MAX + len(state.nodes) // NODES_PER_WRITE
-        while len(writes) > count_max or added_bytes - writes[0][-1] > LOG_BYTES_MAX:
+        scale = 1 + len(state.nodes) / FLEET_NODES
+        first_bytes = added_bytes - LOG_BYTES_MAX * scale
+        while len(writes) > WRITES_MAX * scale or writes[0][-1] < first_bytes:
             log.floor = writes.popleft()[0]

@@ -130,12 +130,12 @@ class Doubts(LeaderService):
 
 def _suspected_with_most(state: State) -> list[NodeKey]:
     """Return whom earlier leaders suspect, if most nodes were suspected since the first."""
-    up = _up(state)
-    changed_ns = {key: at_ns for key in up if (at_ns := state.nodes[key].verdict_ns)}
-    keys = sorted(filter(state.is_suspected, changed_ns))
-    first_ns = min(map(changed_ns.__getitem__, keys), default=0)
-    count = sum(at_ns >= first_ns for at_ns in changed_ns.values())
-    return keys if _is_most(count, len(up) - count) else []
+    if not (keys := sorted(filter(state.is_suspected, state.unhealthy_keys))):
+        return []
+    times_ns = [state.nodes[key].verdict_ns for key in _up(state)]
+    first_ns = min(state.nodes[key].verdict_ns for key in keys)
+    count = sum(at_ns >= first_ns for at_ns in times_ns)
+    return keys if _is_most(count, len(times_ns) - count) else []
 
 
 def _up(state: State) -> set[NodeKey]:

@@ -20,7 +20,7 @@ from tests.api.following import (
 )
 from tests.api.guarding import DENIED, KINDS, READER, told
 from tests.api.restoring import restore, snapshot_of
-from tests.api.working import add_node, report, run_job, still_waits
+from tests.api.working import add_node, report, run_job, still_waits, submit
 from tests.build import id_of
 from tests.fsm.acls import put_policies
 
@@ -228,7 +228,7 @@ async def test_only_so_many_writes_are_remembered(
     api, monkeypatch, write_count, is_known
 ):
     monkeypatch.setattr(change_logs, "WRITES_MAX", 2)
-    monkeypatch.setattr(change_logs, "NODES_PER_WRITE", 3)
+    monkeypatch.setattr(change_logs, "FLEET_NODES", 6)
     cache = await filled(api)
     for number in range(write_count):
         await set_closed(api, 1, is_closed=number % 2 == 0)
@@ -236,13 +236,15 @@ async def test_only_so_many_writes_are_remembered(
     assert is_partial(await cache.update(api)) is is_known
 
 
-@pytest.mark.parametrize(("byte_count", "is_known"), [(100, True), (99, False)])
+@pytest.mark.parametrize(("byte_count", "is_known"), [(50, True), (49, False)])
 async def test_a_write_is_forgotten_after_so_much_log(
     api, monkeypatch, byte_count, is_known
 ):
     monkeypatch.setattr(change_logs, "LOG_BYTES_MAX", byte_count)
+    monkeypatch.setattr(change_logs, "FLEET_NODES", 3)
     cache = await filled(api)
     await set_closed(api, 1)  # the fake counts 100 bytes for each entry
+    await submit(api)  # which is about another table
     await set_closed(api, 2)
 
     assert is_partial(await cache.update(api)) is is_known
