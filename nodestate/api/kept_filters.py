@@ -99,8 +99,12 @@ class KeptFilters:
                     break
                 await pace.pause_if_due()
         finally:
+            size = EMPTY_BYTES + len(selection.filter) + KEY_BYTES * len(found.keys)
             if self._kept.get(name) is found:
-                self._count(found, EMPTY_BYTES + len(selection.filter))
+                self._byte_count += size - found.byte_count
+                found.byte_count = size
+            while self._byte_count > FILTER_BYTES_MAX:
+                self._byte_count -= self._kept.popitem(last=False)[1].byte_count
 
     def passed(self, view: View[Any], selection: Selection) -> list[str] | None:
         """Return the keys that pass a selection's filter now, `None` if they are not known."""
@@ -109,10 +113,3 @@ class KeptFilters:
         if found is None or found.index != self._logs.state().table_index(table):
             return None
         return found.keys if found.is_complete else None
-
-    def _count(self, found: Matches, empty_bytes: int) -> None:
-        self._byte_count -= found.byte_count
-        found.byte_count = empty_bytes + KEY_BYTES * len(found.keys)
-        self._byte_count += found.byte_count
-        while self._byte_count > FILTER_BYTES_MAX:
-            self._byte_count -= self._kept.popitem(last=False)[1].byte_count

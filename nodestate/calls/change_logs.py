@@ -18,7 +18,7 @@ WRITES_MAX: Final = 10_000
 LOG_BYTES_MAX: Final = 3 << 20
 """A write is forgotten once so much log about its table has followed it. That bounds the
 replaced records: each came with a later entry, or was in the state before."""
-FLEET_NODES: Final = 40_000
+FLEET_NODES: Final = 100_000
 """Both limits grow by as much again with so many nodes."""
 
 Changed = dict[Any, tuple[Any, Any]]

@@ -144,6 +144,7 @@ class Heartbeats(LeaderService):
         self.suspicion = Suspicion(term)
         self.doubts = Doubts(term, self.suspicion)
         self._followed_index = -1
+        self._followed_keys: list[NodeKey] = []
         self._followed_s = self._seen_s - FOLLOW_S
         self._sync_timers()
 
@@ -500,15 +501,17 @@ class Heartbeats(LeaderService):
         if index == self._followed_index or self._seen_s < self._followed_s + FOLLOW_S:
             return
         self._followed_index, self._followed_s = index, self._seen_s
-        # Plain dict lookups, since this visits every node.
+        # This visits every node: so plain dict lookups, and no clean-up without a purge.
         nodes, timed = state.nodes, self._timers.keys()
-        for key in [key for key in timed if key not in nodes]:
-            self._timers.stop(key)
-        for key in self._renewed_at_ns.keys() - nodes.keys():
-            del self._renewed_at_ns[key]
-        self._receipts.keep_only(nodes)
-        self.suspicion.keep_only(nodes)
-        self._silenced = {key for key in self._silenced if key in nodes}
+        if len(timed) > len(nodes) or state.node_keys != self._followed_keys:
+            self._followed_keys = state.node_keys.copy()
+            for key in [key for key in timed if key not in nodes]:
+                self._timers.stop(key)
+            for key in self._renewed_at_ns.keys() - nodes.keys():
+                del self._renewed_at_ns[key]
+            self._receipts.keep_only(nodes)
+            self.suspicion.keep_only(nodes)
+            self._silenced = {key for key in self._silenced if key in nodes}
         untimed = [key for key in nodes if key not in timed]
         fresh = [
             key

@@ -58,8 +58,8 @@ class NodeTimers:
         """Take out the timers whose time is up, the earliest first."""
         tick = floor(now_s / TICK_S)
         due: list[NodeKey] = []
-        for passed in sorted(one for one in self._buckets if one <= tick):
-            due += self._buckets.pop(passed)
+        for passed in range(self._taken_tick + 1, tick + 1):
+            due += self._buckets.pop(passed, ())
         self._taken_tick = max(tick, self._taken_tick)
         for key in due:
             del self._due_ticks[key]
