@@ -432,6 +432,27 @@ class TestTimersFollowTheNodes:
         assert isinstance(command, MissHeartbeats)
         assert len(command.keys) == 1
 
+    async def test_a_purge_is_noticed_beside_a_new_node(self, world, services):
+        world.register(1, 2)
+        await world.clock.step(2)
+
+        world.purge(1)
+        world.register(3)
+        await world.clock.step(2)
+
+        assert world.metrics.gauges[EXPECTED]() == 2
+
+    async def test_a_node_that_came_and_went_between_two_looks(self, world, services):
+        world.register(1)
+        await world.clock.step(2)
+        world.register(2)
+        await start_timers(services, 2)
+
+        world.purge(2)
+        await world.clock.step(2)
+
+        assert world.metrics.gauges[EXPECTED]() == 1
+
     async def test_a_node_purged_since_its_time_was_up(self, world, services, timer):
         world.proposer.errors = [NoLeaderError("gone")]
         await world.clock.step(OWN_S)
