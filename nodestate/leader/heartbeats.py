@@ -501,7 +501,7 @@ class Heartbeats(LeaderService):
         if index == self._followed_index or self._seen_s < self._followed_s + FOLLOW_S:
             return
         self._followed_index, self._followed_s = index, self._seen_s
-        # This visits every node: so plain dict lookups, and no clean-up without a purge.
+        # This visits every node: so plain dict lookups, and no clean-up while the same stay.
         nodes, timed = state.nodes, self._timers.keys()
         if len(timed) > len(nodes) or state.node_keys != self._followed_keys:
             self._followed_keys = state.node_keys.copy()
