@@ -144,8 +144,12 @@ def serve():
         if not message:
             return
         if (parent := os.fork()) == 0:
+            parent = os.getpid()
             if os.fork() != 0:
                 os._exit(0)
+            # A program that ends with its parent must not take this one for it.
+            while os.getppid() == parent:
+                os.sched_yield()
             _become(connection, files, **json.loads(message))
             return
         for file in files:

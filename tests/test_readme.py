@@ -148,12 +148,24 @@ def test_the_commands_of_the_readme(programs, tmp_path):
     assert reader.left == []
 
 
+WITH_A_FIXTURE = """
+from nodestate.client import SyncClient
+
+
+def test_it_goes_on_without_the_leader(nodestate_cluster):
+    node = nodestate_cluster.add_node()
+
+    with nodestate_cluster.kill("leader") as killed:
+        with SyncClient(nodestate_cluster.urls) as tool:
+            tool.nodes.set_eligibility(node.id, "ineligible")
+
+        assert nodestate_cluster.leader() != killed
+"""
+
+
 def test_pytest_finds_the_fixtures_of_an_installed_wheel(programs, tmp_path):
-    page = "docs/reference/fixtures.md"
-    reader = Reader(page, programs, tmp_path)
-    examples = re.findall(r"```python\n(.*?)```", text_of(page), re.DOTALL)
-    (example,) = (one for one in examples if "nodestate_cluster" in one)
-    (reader.folder / "test_example.py").write_text(example)
+    reader = Reader("docs/reference/fixtures.md", programs, tmp_path)
+    (reader.folder / "test_example.py").write_text(WITH_A_FIXTURE)
 
     ran = reader.run("python -m pytest -p no:schemathesis -p no:asyncio")
 

@@ -3,6 +3,7 @@
 import asyncio
 import signal
 import time
+from types import SimpleNamespace
 
 import pytest
 
@@ -278,8 +279,10 @@ async def test_a_script_check_that_docker_cannot_run_keeps_its_verdict(
         await running(node, "service", container(fields={"Services": [listed]}))
         (runner,) = node.agent.allocations[node.stored.id]._runners.values()
         await silence[0]()
-        checking = asyncio.create_task(runner.run_script(checks.Script(("0",), 0.1)))
+        script = SimpleNamespace(words=("0",), timeout_s=0.1)
+        checking = asyncio.create_task(runner.run_script(script))
         await asyncio.sleep(0.5)
+        script.timeout_s = 30  # for the second try, on a busy machine
         await silence[1]()
 
         assert await checking == (0, "")

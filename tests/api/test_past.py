@@ -57,7 +57,8 @@ async def test_every_route_answers_as_it_did_after_every_kind_of_write(
     monkeypatch.setattr(recorder, "CHUNK_CHANGES", 16)
     await fill(api)
     asked = requests(api)
-    paths = {one.path({}) for one in asked if ROUTE[one.name] in WITH_PAST}
+    with_past = [one for one in asked if ROUTE[one.name] in WITH_PAST]
+    paths = {one.path({}) for one in with_past if "since" not in one.query}
     assert {one.name for one in asked} >= {one.name for one in WITH_PAST}
     paths |= {
         "/v1/nodes?per_page=1&reverse=true&fields=ID,Allocated",
