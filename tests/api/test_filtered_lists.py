@@ -5,7 +5,7 @@ from urllib.parse import urlencode
 
 import pytest
 
-from nodestate.api import kept_filters, lists
+from nodestate.api import kept_filters, lists, views
 from nodestate.api.list_changes import CHECKED_AT_ONCE_MAX
 from nodestate.calls import change_logs
 from nodestate.model.command import RegisterNodes, Registration
@@ -62,6 +62,17 @@ async def test_a_repeated_filter_looks_only_at_the_nodes_that_changed(
 
     assert await numbers_in(api, filter=RACK_1, **more) == [7, 401]
     assert sorted(one.id for one in tested) == [id_of(1), id_of(7)]
+
+
+async def test_kept_keys_are_not_used_after_a_write(api):
+    await put_node(api, 1)
+    await numbers_in(api, filter=RACK_1)
+    filters, selection = api.services.filters, lists.Selection(filter=RACK_1)
+    assert filters.passed(views.NODES, selection) == [key(1)]
+
+    await put_node(api, 2)
+
+    assert filters.passed(views.NODES, selection) is None
 
 
 async def test_readers_of_a_new_filter_share_one_pass(api, tested):

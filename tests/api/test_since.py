@@ -353,3 +353,13 @@ async def test_a_later_change_of_policies_neither_hides_nor_feigns_news(guarded)
 
     answer = await guarded.api.read_during(cache.path(wait="9s"), undo, token)
     assert answer.each("Drain") == [False]
+
+
+async def test_a_reader_whose_right_ends_while_it_queues_is_refused(guarded):
+    queue = guarded.api.services.change_logs.sifting
+    async with queue:
+        reading = asyncio.create_task(guarded.get(Cache().path(), READER))
+        await guarded.api.until(lambda: bool(queue._waiters))
+        guarded.apply(put_policies(reading='node { policy = "deny" }'))
+
+    assert told(await reading) == DENIED
