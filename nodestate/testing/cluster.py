@@ -72,7 +72,7 @@ class Cluster(HttpFaults):
         self.client: SyncClient = self.servers.client
         # Not the client's event loop, which a test may close and reopen.
         self._loop = sync.LoopThread(closing=self.servers.close)
-        super().__init__(self._loop.run)
+        super().__init__(self._loop.run, *self.servers.proxies.values())
         self._first_nodes: list[Node] = []
         self._first_index = 1
         self._directory = directory

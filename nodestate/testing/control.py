@@ -40,7 +40,7 @@ _OF_CLUSTER: Final = (
 )
 _FAULTS: Final = (
     "lose_answers", "lose_requests", "answer_with", "slow", "kill", "pause", "isolate",
-    "skew_clock", "silence", "fall_ill",
+    "skew_clock", "silence", "fall_ill", "cut", "stall", "new_index", "stale",
 )  # fmt: skip
 _OF_BROWSERS: Final = ("Origin", "Referer", "Sec-Fetch-Site")
 
@@ -65,6 +65,8 @@ class Control:
         }
 
     def end_all(self) -> None:
+        for fault in tuple(self._cluster.request_faults):  # or `stale` would wait
+            self._cluster.run(self._cluster.end_request_fault(fault))
         for number in reversed([*self._begun]):
             with suppress(AssertionError, NodestateError):
                 self.end(number)

@@ -1,11 +1,12 @@
 """Faults of HTTP requests, as context managers: for a cluster, or any other server."""
 
+import asyncio
 import math
 import warnings
 import weakref
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import timedelta
 from functools import wraps
 from types import TracebackType
@@ -67,8 +68,9 @@ class HttpFaults:
     Where faults overlap, the newest one that matches a request wins.
     """
 
-    def __init__(self, run: Callable[[Awaitable[Any]], Any]) -> None:
+    def __init__(self, run: Callable[[Awaitable[Any]], Any], *proxies: Proxy) -> None:
         self.run = run
+        self._proxies = proxies
         self.request_faults: list[RequestFault] = []
         self.before_request: Callable[[Exchange], Awaitable[None]] | None = None
         self.exchanges: deque[Exchange] = deque(maxlen=EXCHANGES_KEPT_MAX)
@@ -113,6 +115,39 @@ class HttpFaults:
         check_seconds(seconds)
         return self._breaking(which, delay_s=seconds)
 
+    def cut(self) -> AbstractContextManager[RequestFault]:
+        """Close all connections, and new ones at once."""
+        return self._breaking({}, kind="cut", is_due=False)
+
+    def stall(self) -> AbstractContextManager[RequestFault]:
+        """Silence the open watches, and close them when the block ends; new ones work."""
+        return self._breaking({}, kind="stall", is_due=False)
+
+    def new_index(self) -> AbstractContextManager[RequestFault]:
+        """Close open watches, and show another cluster whose indexes are a million higher."""
+        return self._breaking({}, kind="new_index", is_due=False)
+
+    @fault_block
+    def stale(
+        self, seconds: float | timedelta = 10, *, required: bool = True
+    ) -> Iterator[RequestFault]:
+        """At the end, wait for a read with `stale`, and give it its first answer again."""
+        check_seconds(seconds := in_seconds(seconds))
+        with self._breaking(Which(required=required), kind="stale", is_due=False) as it:
+            yield it
+            it.is_due = not it.ended.is_set()
+            self.run(self._spread(it))
+            with suppress(TimeoutError):
+                self.run(asyncio.wait_for(it.ended.wait(), seconds))
+
+    async def _spread(self, fault: RequestFault) -> None:
+        if not self._proxies:
+            raise ValueError(f"{fault.kind}: not with the setting http or TLS")
+        for proxy in self._proxies:
+            proxy.faults = self.request_faults
+            for passage in proxy.passages.values():
+                passage.suffer(fault)
+
     @fault_block
     def _breaking(self, which: Which, **effect: Any) -> Iterator[RequestFault]:
         __tracebackhide__ = True
@@ -124,14 +159,16 @@ class HttpFaults:
             self._seen.clear()
         self.request_faults.append(fault)
         try:
+            if fault.kind:
+                self.run(self._spread(fault))
             yield fault
         finally:
             self.run(self.end_request_fault(fault))
-        if is_required and not fault.hits:
+        if is_required and fault.is_due and not fault.hits:
             seen = ", ".join(tuple(self._seen)) or "none"
             raise AssertionError(
-                f"the fault hit no request of {options or 'any kind'}, so it tested"
-                f" nothing (required=False allows that); the last requests: {seen}"
+                f"the fault hit no request of {options or fault.kind or 'any kind'},"
+                f" so it tested nothing (required=False allows that); the last requests: {seen}"
             )
 
     async def end_request_fault(self, fault: RequestFault) -> None:
@@ -164,7 +201,7 @@ class FaultProxy(HttpFaults):
         self.url = f"http://{front}{parts.path}"
         self._proxy = Proxy(front, back, self._choose)
         self._loop = LoopThread(self._proxy.listen, self._proxy.close)
-        super().__init__(self._loop.run)
+        super().__init__(self._loop.run, self._proxy)
 
     def __enter__(self) -> Self:
         self._loop.start()

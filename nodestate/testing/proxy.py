@@ -1,7 +1,7 @@
 """An HTTP proxy that passes bytes on unchanged, except for requests that a fault hits.
 
 It reads just enough of HTTP/1.1 to find where each request ends. Of answers it reads only
-the status, so blocking queries and endless streams work as they do without it.
+the status (but for `new_index`), so blocking queries and endless streams work as without it.
 """
 
 import asyncio
@@ -13,8 +13,10 @@ from fnmatch import fnmatchcase
 from hashlib import sha256
 from http.client import responses
 from typing import Final
+from urllib.parse import parse_qsl
 
 from nodestate.config.settings import split_address
+from nodestate.testing.indexes import IN_JSON, raised, real_request, shifted_head
 from nodestate.wire.nodes import PROBE_HEADER
 
 PIECE_BYTES: Final = 64 << 10
@@ -34,6 +36,8 @@ _CHUNKED: Final = re.compile(rb"(?im)^transfer-encoding:.*chunked")
 _EXPECT: Final = re.compile(rb"(?im)^expect:[ \t]*100-continue\r\n")
 _UPGRADE: Final = re.compile(rb"(?im)^upgrade:[ \t]*websocket")
 _KEY: Final = re.compile(rb"(?im)^idempotency-key:[ \t]*([!-~]{1,255})[ \t]*\r\n")
+_OK: Final = (b"HTTP/1.0 200", b"HTTP/1.1 200")
+_JSON: Final = re.compile(rb"(?im)^content-type:.*json")
 _BROKEN: Final = (OSError, EOFError, ValueError, asyncio.LimitOverrunError)
 
 
@@ -55,10 +59,17 @@ class RequestFault:
     ended: asyncio.Event = field(default_factory=asyncio.Event, repr=False)
     writes: list[asyncio.Event] = field(default_factory=list, repr=False)
     """One event for each write that was hit, set once the proxy has finished with it."""
+    kind: str = ""
+    """`cut`, `stall`, `new_index` or `stale`: these take no request from other faults."""
+    is_due: bool = True
+    """Whether it is to hit a request: of those kinds only `stale`, at its end."""
+    stalled: list[asyncio.StreamWriter] = field(default_factory=list, repr=False)
+    firsts: dict[str, "Exchange"] = field(default_factory=dict, repr=False)
+    room_bytes: int = HELD_BYTES_MAX
 
     def takes(self, method: str, path: str) -> bool:
         """Say whether the fault hits this request, and count the request."""
-        if self.method is not None and self.method.upper() != method:
+        if self.kind or (self.method is not None and self.method.upper() != method):
             return False
         if not fnmatchcase(path, self.path) or len(self.hits) == self.times:
             return False
@@ -68,9 +79,21 @@ class RequestFault:
         self.hits.append(f"{method} {path}")
         return True
 
+    def keep(self, read: "Exchange", piece: bytes) -> None:
+        """Collect the first good answer to each stale read, while there is room."""
+        if read.is_stale and not read.is_stream and piece.startswith(_OK):
+            self.firsts.setdefault(read.subject, read)
+        if self.firsts.get(read.subject) is read:
+            read.kept += piece
+            self.room_bytes -= len(piece)
+            if self.room_bytes < 0:
+                self.firsts.pop(read.subject).kept.clear()
+
     async def end(self) -> None:
         """Release held requests, and await the writes: none may reach the next test."""
         self.ended.set()
+        for writer in self.stalled:
+            writer.close()
         with suppress(TimeoutError):
             async with asyncio.timeout(ANSWER_S_MAX):
                 for write in self.writes:
@@ -88,6 +111,24 @@ class Exchange:
     status: str = ""
     key_salt: str = ""
     """If set, the server gets another `Idempotency-Key`, which is made of both."""
+    is_connected: Callable[[], bool] = field(default=lambda: False, repr=False)
+    kept: bytearray = field(default_factory=bytearray, repr=False)
+
+    def __post_init__(self) -> None:
+        asked = dict(parse_qsl(self.query[1:], keep_blank_values=True))
+        index, wait = asked.pop("index", "").strip("0"), asked.pop("wait", "")
+        is_blocking = bool(index or (wait and asked.get("since", "").strip("0")))
+        is_read = self.method == "GET"
+        self.is_stream = is_read and self.path.endswith("/v1/event/stream")
+        self.is_watch = self.is_stream or (is_read and is_blocking)
+        self.is_stale = is_read and asked.get("stale", "0") not in {"0", "false"}
+        self.subject = f"{self.method} {self.path} {sorted(asked.items())}"
+
+    @property
+    def is_open(self) -> bool:
+        """Say whether the client waits for the answer, or for more of a stream."""
+        is_streaming = self.is_stream and self.status == "200"
+        return (is_streaming or not self.status) and self.is_connected()
 
     def note_answer(self, piece: bytes) -> None:
         if not self.status and (line := _STATUS_LINE.match(piece)):
@@ -134,13 +175,18 @@ class Proxy:
     """Listens at `front` for the server at `back`; both are `host:port`."""
 
     def __init__(self, front: str, back: str, choose: ChooseFault) -> None:
-        self._name = front
+        self.faults: list[RequestFault] = []
+        self.passages: dict[asyncio.Task[None], _Passage] = {}
+        self.name = front
         self._front = split_address(front)
-        self._back = split_address(back)
-        self._choose = choose
+        self.back = split_address(back)
+        self.choose = choose
         self._listener: asyncio.Server | None = None
         self._opening = asyncio.Lock()
         self._tasks: set[asyncio.Task[None]] = set()
+
+    def having(self, kind: str) -> list[RequestFault]:
+        return [fault for fault in self.faults if fault.kind == kind]
 
     async def listen(self) -> None:
         """Accept connections; safe to call twice."""
@@ -176,15 +222,19 @@ class Proxy:
         while self._listener is None:
             await asyncio.sleep(PROBE_S)
             with suppress(OSError):
-                _, writer = await asyncio.open_connection(*self._back)
+                _, writer = await asyncio.open_connection(*self.back)
                 writer.close()
                 await self.listen()
 
     def _accept(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        passage = _Passage(reader, writer, self._name, self._back, self._choose)
+        if self.having("cut"):
+            writer.close()
+        passage = _Passage(reader, writer, self)
         task = asyncio.create_task(passage.serve())
+        self.passages[task] = passage
+        task.add_done_callback(self.passages.pop)
         # `close` waits for the client to read the rest, and a stopping loop cannot.
         task.add_done_callback(
             lambda _: writer.transport.abort() if task.cancelled() else writer.close()
@@ -200,18 +250,13 @@ class _Passage:
     """A client's connection, and the proxy's matching connection to the server."""
 
     def __init__(
-        self,
-        reader: asyncio.StreamReader,
-        writer: asyncio.StreamWriter,
-        front: str,
-        back: tuple[str, int],
-        choose: ChooseFault,
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, proxy: Proxy
     ) -> None:
-        self._exchange = Exchange(front, "", "", "")
+        self._exchange = Exchange(proxy.name, "", "", "")
         self._reader = reader
         self._writer = writer
-        self._back = back
-        self._choose = choose
+        self._proxy = proxy
+        self._is_stalled = False
         self._server: asyncio.StreamWriter | None = None
         self._answers: asyncio.Task[None] | None = None
 
@@ -219,6 +264,9 @@ class _Passage:
         try:
             with suppress(*_BROKEN):
                 while await self._pass_request():
+                    pass
+            with suppress(OSError):
+                while self._is_stalled and await self._reader.read(PIECE_BYTES):
                     pass
             # The client may have closed only its own direction, and still be reading.
             if self._server is not None and self._answers is not None:
@@ -229,6 +277,32 @@ class _Passage:
         finally:
             self._hang_up_on_server()
 
+    def suffer(self, fault: RequestFault) -> None:
+        """Act on a fault that has begun, or become due."""
+        exchange, first = self._exchange, fault.firsts.get(self._exchange.subject)
+        is_watching = exchange.is_watch and exchange.is_open
+        if fault.kind == "cut" or (fault.kind == "new_index" and is_watching):
+            self._writer.close()
+        elif fault.kind == "stall" and is_watching:
+            self._is_stalled = True
+            fault.stalled.append(self._writer)
+        elif first and fault.is_due and exchange.is_open and not fault.hits:
+            fault.hits.append(f"{exchange.method} {exchange.path}")
+            self._send(bytes(first.kept).replace(b"\n", b"\nConnection: close\r\n", 1))
+            self._writer.close()
+            fault.ended.set()
+
+    def _is_connected(self) -> bool:
+        is_gone = self._reader.at_eof() or self._writer.is_closing()
+        return not (is_gone or self._is_stalled)
+
+    def _send(self, piece: bytes) -> None:
+        if not (self._is_stalled or self._writer.is_closing()):
+            self._exchange.note_answer(piece)
+            self._writer.write(piece)
+            for fault in self._proxy.having("stale"):
+                fault.keep(self._exchange, piece)
+
     async def _pass_request(self) -> bool:
         """Handle one request, and say whether another can follow."""
         head = await self._reader.readuntil(_HEAD_END)
@@ -236,8 +310,13 @@ class _Passage:
         # When a probe is sent depends on time, so it would shift the count of requests.
         if line is not None and PROBE_HEADER.encode() not in head:
             method, path, query = (part.decode("latin-1") for part in line.groups())
-            self._exchange = Exchange(self._exchange.server, method, path, query)
-            fault = await self._choose(self._exchange)
+            self._exchange = Exchange(self._proxy.name, method, path, query)
+            self._exchange.is_connected = self._is_connected
+            fault = await self._proxy.choose(self._exchange)
+            for stale in self._proxy.having("stale"):
+                self.suffer(stale)
+            if self._proxy.having("new_index") and not _UPGRADE.search(head):
+                fault = fault or RequestFault()
             if salt := self._exchange.key_salt.encode():
                 head = _KEY.sub(lambda key: _salted(key[1], salt), head)
             if fault:
@@ -249,8 +328,8 @@ class _Passage:
                 finally:
                     done.set()
         if self._server is None:
-            answers, self._server = await asyncio.open_connection(*self._back)
-            self._answers = asyncio.create_task(self._pass_answers(answers))
+            answers, self._server = await asyncio.open_connection(*self._proxy.back)
+            self._answers = asyncio.create_task(self._pass_answers(answers, False))
         self._server.write(head)
         if line is None or _UPGRADE.search(head):
             await _copy(self._reader, self._server)
@@ -266,32 +345,36 @@ class _Passage:
         self._hang_up_on_server()
         if _EXPECT.search(head):
             self._writer.write(b"HTTP/1.1 100 Continue" + _HEAD_END)
-        request = bytearray(_EXPECT.sub(b"", head))
+        head, body = _EXPECT.sub(b"", head), bytearray()
         async with aclosing(self._body(head)) as pieces:
             async for piece in pieces:
-                request += piece
-                if len(request) > HELD_BYTES_MAX:
+                body += piece
+                if len(body) > HELD_BYTES_MAX:
                     return False
         if fault.delay_s:
             with suppress(TimeoutError):
                 async with asyncio.timeout(fault.delay_s):
                     await fault.ended.wait()
         if fault.is_forwarded:
-            answers, self._server = await asyncio.open_connection(*self._back)
-            self._server.write(request)
-            first = await answers.read(PIECE_BYTES)
+            answers, self._server = await asyncio.open_connection(
+                *self._proxy.back, limit=HELD_BYTES_MAX
+            )
+            is_shifted = bool(self._proxy.having("new_index"))
+            self._server.write(real_request(head, body) if is_shifted else head + body)
+            first = await answers.readline()
             if fault.before_answer is not None:
                 await fault.before_answer()
             if fault.answer is None:
-                self._exchange.note_answer(first)
-                self._writer.write(first)
-                self._answers = asyncio.create_task(self._pass_answers(answers))
+                if is_shifted := is_shifted and bool(self._proxy.having("new_index")):
+                    first += await answers.readuntil(_HEAD_END)
+                self._send(shifted_head(first, head) if is_shifted else first)
+                shifts = is_shifted and bool(_JSON.search(first))
+                self._answers = asyncio.create_task(self._pass_answers(answers, shifts))
                 return True
         answer = fault.answer or b""
         if head.startswith(b"HEAD "):
             answer = b"".join(answer.partition(_HEAD_END)[:2])
-        self._exchange.note_answer(answer)
-        self._writer.write(answer)
+        self._send(answer)
         return False
 
     async def _body(self, head: bytes) -> AsyncGenerator[bytes, None]:
@@ -316,13 +399,15 @@ class _Passage:
                 yield (line := await reader.readuntil(b"\r\n"))
             return
 
-    async def _pass_answers(self, answers: asyncio.StreamReader) -> None:
-        with suppress(OSError):
-            while piece := await answers.read(PIECE_BYTES):
-                self._exchange.note_answer(piece)
-                self._writer.write(piece)
+    async def _pass_answers(self, answers: asyncio.StreamReader, shifts: bool) -> None:
+        read = answers.readline if shifts else lambda: answers.read(PIECE_BYTES)
+        with suppress(*_BROKEN):
+            while piece := await read():
+                is_shifted = shifts and self._proxy.having("new_index")
+                self._send(IN_JSON.sub(raised, piece) if is_shifted else piece)
                 await self._writer.drain()
-        self._writer.close()
+        if not self._is_stalled:
+            self._writer.close()
 
     def _hang_up_on_server(self) -> None:
         if self._answers is not None:

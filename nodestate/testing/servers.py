@@ -54,11 +54,11 @@ class Servers:
         self._poll_s = poll_s
         self._leader = processes[0]
         self._urls = {process: process.files.url for process in processes}
-        self._proxies: dict[ServerProcess, Proxy] = {}
+        self.proxies: dict[ServerProcess, Proxy] = {}
         for process in processes:
             if isinstance(process, SwitchedProcess):
                 self._urls[process] = f"http://{process.back}"
-                self._proxies[process] = Proxy(process.files.http, process.back, choose)
+                self.proxies[process] = Proxy(process.files.http, process.back, choose)
         self.client = SyncClient(tuple(self._urls.values()), token=token)
         self._calls = self.client.asynchronous.nodes._calls  # noqa: SLF001  the client has no public raw request
         self._token = token
@@ -73,7 +73,7 @@ class Servers:
         )
 
     async def close(self) -> None:
-        for proxy in self._proxies.values():
+        for proxy in self.proxies.values():
             await proxy.close()
 
     async def find(self, which: str) -> ServerProcess:
@@ -97,13 +97,13 @@ class Servers:
     async def kill(self, process: ServerProcess) -> None:
         if process.is_running:
             process.kill()
-        if process in self._proxies:
-            await self._proxies[process].refuse_until_back()
+        if process in self.proxies:
+            await self.proxies[process].refuse_until_back()
 
     async def begin(self, fault: ServerFault, process: ServerProcess) -> None:
         if fault.kind == "isolate" and len(self._processes) == 1:
             raise ValueError("a single server has no peers to be isolated from")
-        if fault.kind in {"isolate", "skew_clock"} and process not in self._proxies:
+        if fault.kind in {"isolate", "skew_clock"} and process not in self.proxies:
             raise ValueError(
                 f"{fault.kind}: not with the settings http or http_tls_cert"
             )
@@ -230,8 +230,8 @@ class Servers:
                 await asyncio.sleep(self._poll_s)
             self._leader = healthy[leader]
             for process in healthy.values():
-                if process in self._proxies:
-                    await self._proxies[process].listen()
+                if process in self.proxies:
+                    await self.proxies[process].listen()
 
 
 async def _common_leader(clients: Sequence[Client]) -> str:
