@@ -5,6 +5,7 @@ matter, so a restarted simulator draws the same values.
 """
 
 import hashlib
+from collections.abc import Callable
 from typing import Final
 
 import msgspec
@@ -38,6 +39,8 @@ class Behaviour(msgspec.Struct, frozen=True, kw_only=True):
     crash_rate: float = 0.0
     exit_codes: tuple[int, ...] = (1,)
     speed: float = 1.0
+    delays_drain: Callable[[str, int], bool] | None = None
+    """Says, for a node's id and a time, whether tasks that a drain stops still run."""
 
     def scaled_ns(self, duration_ns: int) -> int:
         """Return how long something takes at this speed."""

@@ -54,6 +54,7 @@ class Phase(StrEnum):
 
 
 _UNDER_WAY: Final = (Phase.STARTING, Phase.RUNNING, Phase.RESTARTING)
+_DELAY_POLL_NS: Final = 50_000_000
 
 
 class TaskMachine(Work):
@@ -178,6 +179,11 @@ class TaskMachine(Work):
         self._enter(Phase.WAITING, due_ns, PENDING)
 
     def _step(self, at_ns: int) -> None:
+        delays, asked = self._behaviour.delays_drain, self.assignment.desired_transition
+        is_drained = self.is_stopping and asked and asked.migrate
+        if is_drained and delays and delays(self.assignment.node_id, at_ns):
+            self._enter(Phase.STOPPING, at_ns + _DELAY_POLL_NS)
+            return
         match self.phase:
             case Phase.WAITING:
                 self._judged_from_ns = self._began_ns = at_ns

@@ -16,7 +16,8 @@ class Agents:
     def __init__(
         self, client: SyncClient, spec: FleetSpec, behaviour: Behaviour, token: str = ""
     ) -> None:
-        self.node_ids = tuple(one.node_id for one in identities(spec))
+        self.secrets = {one.node_id: one.secret_id for one in identities(spec)}
+        self.node_ids = tuple(self.secrets)
         self._client = client
         addresses = client.asynchronous.addresses
         self._fleet = AgentFleet(
@@ -37,7 +38,7 @@ class Agents:
         """Stop the agents, which marks their nodes down; safe to call twice."""
         if self._work is not None:
             self._client.run(self._finish(self._work))
-            self._work = None
+            self._work, self.secrets = None, {}
 
     def silence(self, node_ids: Collection[str]) -> list[str]:
         """Cut agents off until their nodes are down; return those that were not yet."""

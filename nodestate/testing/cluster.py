@@ -1,6 +1,7 @@
 """`Cluster`: a test's handle on its servers, to query, reset and break them."""
 
 import difflib
+from collections import ChainMap
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, suppress
 from datetime import timedelta
@@ -25,7 +26,7 @@ from nodestate.model.node import Node
 from nodestate.model.outcome import NOT_LOCKED
 from nodestate.portable import allow_open_files
 from nodestate.testing.agents import Agents
-from nodestate.testing.faults import HttpFaults, fault_block
+from nodestate.testing.faults import HttpFaults, check_seconds, fault_block
 from nodestate.testing.servers import POLL_S, ServerFault, Servers
 from nodestate.testing.states import CONSISTENT, nodes_now, states_since
 
@@ -80,6 +81,8 @@ class Cluster(HttpFaults):
         """The first checkpoint, and the latest."""
         self._agents: list[Agents] = []
         self._secrets: dict[str, str] = {}
+        self._stop_delay_s = 0.0
+        self._first_stops_ns: dict[str, int] = {}
 
     @property
     def url(self) -> str:
@@ -166,6 +169,7 @@ class Cluster(HttpFaults):
         self._loop.run(self._heal())
 
     async def _heal(self) -> None:
+        self.delay_stops(0)
         for fault in tuple(self.servers.faults):
             await self.servers.end(fault)
         for request_fault in tuple(self.request_faults):
@@ -209,6 +213,7 @@ class Cluster(HttpFaults):
         are_running = all(process.is_running for process in self.processes)
         if self.servers.faults or self.request_faults or not are_running:
             self.heal()
+        self.delay_stops(0)
         self._stop_agents()
         self._free_locks()  # a restore would keep them, even without their variables
         self._first_index = self.client.operator.restore_snapshot(snapshot, force=True)
@@ -307,6 +312,42 @@ class Cluster(HttpFaults):
                 agents.revive(node_ids)
 
     @fault_block
+    def slow_drain(self, seconds: float = 5.0) -> Iterator[None]:
+        """Let simulated tasks that a drain stops run on, `seconds` from their node's first."""
+        check_seconds(seconds)
+        self.delay_stops(seconds)
+        try:
+            yield
+        finally:
+            self.delay_stops(0)
+
+    def delay_stops(self, seconds: float) -> None:
+        """Begin `slow_drain`, or end it with 0; never blocks, so any thread or loop may."""
+        if not self._stop_delay_s:
+            self._first_stops_ns = {}
+        self._stop_delay_s = seconds
+
+    def _delays_drain(self, node_id: str, now_ns: int) -> bool:
+        first_ns = self._first_stops_ns.setdefault(node_id, now_ns)
+        return max(0, now_ns - first_ns) < self._stop_delay_s * 1e9
+
+    def reboot(self, node_id: str) -> None:
+        """Restart the simulated agent of a node, by id or name; a silent one stays so."""
+        try:
+            node = self.client.nodes.read(node_id, CONSISTENT)
+            secret = ChainMap(*(one.secrets for one in self._agents))[node.id]
+            # Heartbeats, since a registration would bring back a node that was just purged.
+            for status in () if node.is_silent else ("initializing", "ready"):
+                self.client.agents.heartbeat(node.id, secret, status)
+        except (KeyError, ResponseError) as error:
+            if (
+                isinstance(error, ResponseError)
+                and error.status != HTTPStatus.NOT_FOUND
+            ):
+                raise
+            raise KeyError(f"{node_id} is no node with a simulated agent") from None
+
+    @fault_block
     def fall_ill(
         self, node_id: str, condition: str = "disk", *, message: str = ""
     ) -> Iterator[None]:
@@ -335,7 +376,8 @@ class Cluster(HttpFaults):
 
     def _start_agents(self, spec: FleetSpec, speed: float) -> Agents:
         allow_open_files(connections_needed(spec) + FILES_SPARE)
-        agents = Agents(self.client, spec, Behaviour(speed=speed), self.token)
+        behaviour = Behaviour(speed=speed, delays_drain=self._delays_drain)
+        agents = Agents(self.client, spec, behaviour, self.token)
         agents.start()
         self._agents.append(agents)
         return agents

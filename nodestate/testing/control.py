@@ -33,6 +33,7 @@ PARENT_POLL_S: Final = 0.2
 _OF_CLUSTER: Final = (
     "add_node",
     "set_status",
+    "reboot",
     "every_state",
     "leader",
     "kill_leader",
@@ -40,7 +41,7 @@ _OF_CLUSTER: Final = (
 )
 _FAULTS: Final = (
     "lose_answers", "lose_requests", "answer_with", "slow", "kill", "pause", "isolate",
-    "skew_clock", "silence", "fall_ill", "cut", "stall", "new_index", "stale",
+    "skew_clock", "silence", "fall_ill", "slow_drain", "cut", "stall", "new_index", "stale",
 )  # fmt: skip
 _OF_BROWSERS: Final = ("Origin", "Referer", "Sec-Fetch-Site")
 
