@@ -15,9 +15,9 @@ Request faults are declared in `faults` and injected by a `proxy`. Server faults
 `servers`, and use signals and `switches`. `schedules` draws both kinds, `simulated`
 runs everything in virtual time, and `relay` breaks TCP connections of any protocol.
 
-`nodestate test` needs no test code. A `testbed` runs a program again and again from one state,
-`search` breaks each of its writes, and `end_states` compares what the runs leave. `control`
-offers the faults over HTTP.
+`nodestate test` needs no test code. A `testbed` starts `programs` again and again from one state,
+with `stubs` on their `PATH`. `runs` and `daemons` play one of the `trials`, `end_states` compares
+what the runs leave, and `search` judges. `control` offers the faults over HTTP.
 """
 
 import contextlib

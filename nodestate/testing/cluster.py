@@ -215,16 +215,16 @@ class Cluster(HttpFaults):
             self.heal()
         self.delay_stops(0)
         self._stop_agents()
-        self._free_locks()  # a restore would keep them, even without their variables
+        self.free_locks()  # a restore would keep them, even without their variables
         self._first_index = self.client.operator.restore_snapshot(snapshot, force=True)
-        self._free_locks()  # those of the checkpoint
+        self.free_locks()  # those of the checkpoint
         self._first_nodes = nodes
         self._loop.run(self.servers.catch_up())
         self.servers.turn_client()
         self._secrets = dict(secrets)
         self._adopt()
 
-    def _free_locks(self) -> None:
+    def free_locks(self) -> None:
         client, variables = self.client.asynchronous, self.client.variables
         namespace, client.namespace = client.namespace, "*"
         try:

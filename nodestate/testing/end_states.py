@@ -7,7 +7,7 @@ import hashlib
 import re
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -22,7 +22,11 @@ STUCK_S: Final = 2.0
 REST_S_MAX: Final = 60.0
 VALUE_SHOWN_MAX: Final = 60
 
+ANY_NODE: Final = "NODE"
+CALL: Final = "call of "
+"""Begins the kind of a call of a stand-in, whose one field is `times`."""
 _CHILD: Final = "child of "
+_CHOSEN: Final = "changed node"
 _SECRET: Final = re.compile(r"^(Items\.|Payload)|\.(Env\.|Config\.auth|EmbeddedTmpl)")
 """Fields whose values a report leaves out."""
 _VARYING: Final = re.compile(
@@ -44,7 +48,7 @@ _OF_ACLS: Final = {"ACL token": "acl/tokens", "ACL role": "acl/roles"}
 Json = dict[str, Any]
 Name = tuple[str, str]
 """A record's kind and name, such as `("node", "web1")`."""
-EndState = dict[Name, dict[str, object]]
+EndState = dict[Name, Json]
 """The fields of each record, by their paths."""
 ReadJson = Callable[[str, Mapping[str, str]], tuple[Any, int]]
 """Returns the answer and the index of a consistent read of a path below `/v1/`."""
@@ -66,7 +70,7 @@ class StateReader:
         began_s = changed_s = clock.monotonic_s()
         seen_index = -1
         while True:
-            state, is_busy = self._look()
+            state, is_busy = self.look()
             now_s = clock.monotonic_s()
             if self._index != seen_index:
                 seen_index, changed_s = self._index, now_s
@@ -75,8 +79,8 @@ class StateReader:
                 return state
             time.sleep(POLL_S)  # no blocking query tells that nothing changes
 
-    def _look(self) -> tuple[EndState, bool]:
-        """Also say whether work is unfinished."""
+    def look(self) -> tuple[EndState, bool]:
+        """Return the state as it is, and whether work is unfinished."""
         state: EndState = {}
         nodes = self._list("nodes", fields=_NODE_FIELDS)
         for node in nodes:
@@ -153,9 +157,21 @@ def _qualified(record: Json, name: str) -> str:
     return name if namespace == "default" else f"{name} in {namespace}"
 
 
+def blurred(text: str) -> str:
+    """Return a text without ids and times."""
+    return _VARYING.sub("…", text)
+
+
+def finder(text: str, words: Iterable[str]) -> re.Pattern[str]:
+    """Return a pattern for the words in a text; `web1` is not in `web10`."""
+    found = sorted((one for one in words if one and one in text), key=len, reverse=True)
+    either = "|".join(map(re.escape, found)) or "(?!)"
+    return re.compile(rf"(?<![^\W_])(?:{either})(?![^\W_])")
+
+
 def _add(state: EndState, kind: str, name: str, record: Json) -> None:
     """Add a record; the second one of a name is `NAME (2)`."""
-    unique = name = _VARYING.sub("…", name)
+    unique = name = blurred(name)
     number = 1
     while (kind, unique) in state:
         number += 1
@@ -169,7 +185,7 @@ def _fields(path: str, value: Any) -> Iterator[tuple[str, object]]:
         is_users = path.endswith(("Meta", "Env", "Items", "Config"))
         for key, part in value.items():
             if is_users or not _ASIDE.fullmatch(key):
-                yield from _fields(f"{path}.{_VARYING.sub('…', key)}".lstrip("."), part)
+                yield from _fields(f"{path}.{blurred(key)}".lstrip("."), part)
     elif isinstance(value, list):
         names = [one.get("Name") if isinstance(one, dict) else None for one in value]
         are_named = all(isinstance(x, str) for x in names) and len(set(names)) == len(
@@ -180,7 +196,7 @@ def _fields(path: str, value: Any) -> Iterator[tuple[str, object]]:
                 f"{path}[{names[number] if are_named else number}]", part
             )
     elif value is not None:
-        yield path, _VARYING.sub("…", value) if isinstance(value, str) else value
+        yield path, blurred(value) if isinstance(value, str) else value
 
 
 def _shown(value: object) -> str:
@@ -198,6 +214,8 @@ class Difference(NamedTuple):
     where: tuple[str, ...]
     found: object
     text: str
+    is_repeat: bool = False
+    """Whether the only difference is that a stand-in was called more often."""
 
 
 def differences(state: EndState, other: EndState) -> list[Difference]:
@@ -207,14 +225,22 @@ def differences(state: EndState, other: EndState) -> list[Difference]:
     for kind in sorted(counts | wanted):
         if counts[kind] != wanted[kind]:
             text = f"{_counted(counts[kind], kind)} in place of {wanted[kind]}"
-            found.append(Difference((kind,), counts[kind], text))
+            is_repeat = kind.startswith(CALL) and counts[kind] > wanted[kind]
+            found.append(Difference((kind,), counts[kind], text, is_repeat))
     for record in sorted(state.keys() | other.keys()):
         label = " ".join(record).rstrip()
+        is_call = record[0].startswith(CALL)
         if record not in other or record not in state:
-            text = f"{label} {'exists' if record in state else 'is missing'}"
+            surplus = "is one too many" if is_call else "exists"
+            text = f"{label} {surplus if record in state else 'is missing'}"
             found.append(Difference(record, record in state, text))
             continue
         fields, others = state[record], other[record]
+        if is_call and fields != others:
+            times, usual = fields["times"], others["times"]
+            text = f"{label} is made {times} times in place of {usual}"
+            found.append(Difference((*record, "times"), times, text, times > usual))
+            continue
         # Top fields first: few differences are told, and those say the most.
         for path in sorted(fields | others, key=lambda one: (one.count("."), one)):
             if (value := fields.get(path)) != others.get(path):
@@ -230,31 +256,98 @@ def _counted(count: int, kind: str) -> str:
         return f"1 {kind}"
     if kind.startswith(_CHILD):
         return f"{count} children of {kind.removeprefix(_CHILD)}"
+    if kind.startswith(CALL):
+        return f"{count} calls of {kind.removeprefix(CALL)}"
     return f"{count} {kind.replace('policy', 'policie')}s"
+
+
+def _anonymous(state: EndState, before: EndState) -> EndState:
+    """Return a state that says how nodes were changed, but not which."""
+    names = {name for kind, name in state | before if kind == "node"}
+
+    def hidden(value: Any) -> Any:
+        is_text = isinstance(value, str)
+        return finder(value, names).sub(ANY_NODE, value) if is_text else value
+
+    result: EndState = {}
+    changes = []
+    for (kind, name), fields in (dict.fromkeys(before) | state).items():
+        was = before.get((kind, name), {})
+        if kind != "node" and fields == was:
+            result[kind, name] = was
+        elif kind != "node" and fields is not None:
+            _add(result, kind, hidden(name), {x: hidden(y) for x, y in fields.items()})
+        elif kind == "node" and fields != was:
+            now = fields or was | {"purged": True}
+            changes.append({x: hidden(y) for x, y in now.items() if y != was.get(x)})
+    for change in sorted(changes, key=lambda one: (sorted(one), str(one))):
+        _add(result, _CHOSEN, "", change)
+    return result
 
 
 class Expectation:
     """The state that runs without faults leave, but for what differs between them anyway."""
 
-    def __init__(self, first: EndState) -> None:
+    def __init__(self, first: EndState, before: EndState | None = None) -> None:
+        self._states = [first]
         self._first = first
+        self._before = before or {}
         self._unsteady: set[tuple[str, ...]] = set()
         self._renamed_kinds: set[str] = set()
         """Those whose records have other names in each run, so that only their count tells."""
+        self.counts_nodes = False
+        """Whether the runs choose their nodes, so that only the number in each state tells."""
         self.ignored: list[str] = []
 
     def learn(self, state: EndState) -> None:
-        for one in self.compared(state, is_whole=True):
-            self._unsteady.add(one.where)
-            self.ignored.append(one.text)
-            if one.found is True and len(one.where) == 2:
-                self._renamed_kinds.add(one.where[0])
+        unseen = [state]
+        self._states.append(state)
+        if self.is_other_choice(state):
+            self._first = _anonymous(self._first, self._before)
+            self.counts_nodes, self._unsteady, unseen = True, set(), self._states
+            self.ignored = ["which nodes the command chooses: they are counted"]
+        for one in unseen:
+            for found in self.compared(one, is_whole=True):
+                self._unsteady.add(found.where)
+                self.ignored.append(found.text)
+                if found.found is True and len(found.where) == 2:
+                    self._renamed_kinds.add(found.where[0])
+
+    def is_other_choice(self, state: EndState) -> bool:
+        """Say whether a state has its changes on other nodes, and they are not counted yet."""
+        if self.counts_nodes or not (named := differences(state, self._first)):
+            return False
+        counted = differences(
+            *(_anonymous(x, self._before) for x in (state, self._first))
+        )
+        return len(counted) < len(named) and all(x.where != (_CHOSEN,) for x in counted)
+
+    def left_behind(self, state: EndState) -> list[str]:
+        """Return what is neither as before nor as after a run without faults."""
+        before = (
+            _anonymous(self._before, self._before)
+            if self.counts_nodes
+            else self._before
+        )
+        changed = {one.where: one for one in differences(self._view(state), before)}
+        left = []
+        for one in self.compared(state):
+            if one.where in changed:
+                left.append(one.text)
+            elif (
+                one.found is True and len(one.where) == 2
+            ):  # it should have been removed
+                left += [x.text for x in changed.values() if x.where[:2] == one.where]
+        return left
+
+    def _view(self, state: EndState) -> EndState:
+        return _anonymous(state, self._before) if self.counts_nodes else state
 
     def compared(self, state: EndState, *, is_whole: bool = False) -> list[Difference]:
         """Return the differences that count; unless `is_whole`, each is told only once."""
         found = [
             one
-            for one in differences(state, self._first)
+            for one in differences(self._view(state), self._first)
             if one.where not in self._unsteady
             and not (
                 one.where[0] in self._renamed_kinds
@@ -266,7 +359,7 @@ class Expectation:
 
 
 def _without_repeats(found: list[Difference]) -> list[Difference]:
-    """Tell children by their count, and other records by their names."""
+    """Report child jobs and chosen nodes as one count, and other records by name."""
     counted = {one.where[0] for one in found if len(one.where) == 1}
     named = {one.where[0] for one in found if len(one.where) == 2}
     return [
@@ -274,7 +367,7 @@ def _without_repeats(found: list[Difference]) -> list[Difference]:
         for one in found
         if (
             len(one.where) != 2 or one.where[0] not in counted
-            if one.where[0].startswith(_CHILD)
+            if one.where[0].startswith((_CHILD, _CHOSEN))
             else len(one.where) != 1 or one.where[0] not in named
         )
     ]

@@ -1,34 +1,32 @@
 """A cluster with simulated nodes that returns to one state, and runs of a program against it."""
 
+import os
 import shutil
-import subprocess
 import tempfile
-import threading
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
-from typing import IO, Any, Final, NamedTuple
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from typing import Any, Final, NamedTuple
 
-from nodestate.clock import SystemClock
-from nodestate.errors import NodestateError, system_reason
 from nodestate.testing import running_cluster
 from nodestate.testing.cluster import Cluster
 from nodestate.testing.end_states import StateReader
+from nodestate.testing.faults import FaultProxy
+from nodestate.testing.programs import CannotJudgeError, Program, Ran, at_the_end
 from nodestate.testing.snapshots import Snapshot
+from nodestate.testing.stubs import Stubs
+from nodestate.testing.switches import SwitchedProcess
 
 SERVERS: Final = 3
 SPEED: Final = 100.0
 """How much faster than real ones tasks run; a snapshot's nodes keep the fixtures' speed."""
 SETTINGS: Final = {"election_timeout_s_min": 0.6, "election_timeout_s_max": 1.2}
 """A busy machine must cause no election of its own: that would be a second fault."""
-OUTPUT_BYTES_MAX: Final = 2048
-"""The end of a program's output, which is kept."""
-OUTPUT_S_MAX: Final = 1.0
-"""The wait for that end: a daemon of the program may keep the pipe open."""
 CLEAN_S_MAX: Final = 600.0
 """For the set-up; also for the check and for a run without faults, by default."""
 FREE_BYTES_MIN: Final = 8 << 20
+FOLDER_VARIABLE: Final = "NODESTATE_TEST_DIR"
+"""Names a folder for the program's own files, which `reset` empties."""
 
-_CLOCK: Final = SystemClock()
 _OF_ANOTHER_CLUSTER: Final = frozenset({
     "TOKEN", "REGION", "NAMESPACE", "CACERT", "CAPATH", "CLIENT_CERT", "CLIENT_KEY",
     "TLS_SERVER_NAME", "HTTP_AUTH",
@@ -36,23 +34,13 @@ _OF_ANOTHER_CLUSTER: Final = frozenset({
 """Variables of the user, after `NOMAD_` or `NODESTATE_`, that the program does not get."""
 
 
-class CannotJudgeError(NodestateError):
-    """The disk is full, or a program cannot be started, or fails without any fault."""
+class Maintenance(NamedTuple):
+    """What has happened to the nodes on the way to a run's end."""
 
-
-class Ran(NamedTuple):
-    """How a program has ended; `exit_code` is `None` if it was killed for its time."""
-
-    exit_code: int | None
-    output: str
-    seconds: float
-
-    @property
-    def ending(self) -> str:
-        if self.exit_code is None:
-            return f"no end after {self.seconds:.0f} s"
-        code = self.exit_code
-        return f"exit {code}" if code >= 0 else f"killed by signal {-code}"
+    closed: int | None
+    """The most nodes that were closed at once; `None` if the events do not tell."""
+    drained: int
+    has_moved_work: bool
 
 
 class Testbed:
@@ -63,19 +51,31 @@ class Testbed:
     ) -> None:
         self.cluster = cluster
         self.states = StateReader(self._read, has_acls=bool(cluster.token))
+        self.stubs = Stubs(cluster, self._read)
         self._node_count = node_count
+        self._folder = cluster.processes[0].files.directory / "files"
+        self._folder.mkdir()
         self._environment = {
             name: text
             for name, text in environment.items()
             if name.partition("_")[0] not in ("NOMAD", "NODESTATE")
             or name.partition("_")[2] not in _OF_ANOTHER_CLUSTER
         }
+        self._environment[FOLDER_VARIABLE] = str(self._folder)
         self._reset_count = 0
+
+    def stubbing(self, names: Sequence[str]) -> AbstractContextManager[None]:
+        """Put stand-ins first on the `PATH` of every program, the set-up too."""
+        if not names:
+            return nullcontext()
+        folder, others = self._folder.with_name("stubs"), self._environment.get("PATH")
+        self._environment["PATH"] = f"{folder}{os.pathsep}{others or os.defpath}"
+        return self.stubs.installed(names, folder)
 
     def set_up(self, words: Sequence[str]) -> None:
         self._add_nodes()
         if words:
-            self.expect_success("the set-up", self.run(words, CLEAN_S_MAX))
+            self.run(words, CLEAN_S_MAX).expect_success("the set-up")
             self.states.at_rest()
         self.cluster.checkpoint()
 
@@ -83,48 +83,44 @@ class Testbed:
         self.cluster.rewind()
         self._add_nodes()
         self.cluster.exchanges.clear()
+        self.stubs.reset()
+        shutil.rmtree(self._folder, ignore_errors=True)
+        self._folder.mkdir(exist_ok=True)
         # Servers remember idempotency keys over a restore, and scripts have fixed ones.
         self._reset_count += 1
         self.cluster.key_salt = str(self._reset_count)
 
     def run(self, words: Sequence[str], limit_s: float, **variables: str) -> Ran:
-        """Run a program with the cluster's addresses; none of its process group outlives it."""
-        began_s, output = _CLOCK.monotonic_s(), bytearray()
-        try:
-            process = subprocess.Popen(  # noqa: S603  running the user's command is the purpose
-                words,
-                env=self._environment | self._addresses() | variables,
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.STDOUT,
-                bufsize=0,
-                start_new_session=True,
-            )
-        except OSError as error:
-            reason = system_reason(error)
-            raise CannotJudgeError(f"cannot start {words[0]}: {reason}") from None
-        reading = threading.Thread(
-            target=_keep_end, args=(process.stdout, output), daemon=True
-        )
-        try:
-            reading.start()
-            with _at_the_end('kill -s KILL -- "-$1"', str(process.pid)):
-                exit_code = process.wait(limit_s)
-        except subprocess.TimeoutExpired:
-            exit_code = None
-        finally:
-            process.kill()
-            process.wait()
-        seconds = _CLOCK.monotonic_s() - began_s
-        reading.join(OUTPUT_S_MAX)
-        return Ran(exit_code, bytes(output).decode(errors="replace").strip(), seconds)
+        return self.start(words, **variables).finish(limit_s)
 
-    @staticmethod
-    def expect_success(what: str, ran: Ran) -> None:
-        if ran.exit_code != 0:
-            raise CannotJudgeError(
-                f"{what} fails without any fault: {ran.ending}\n{ran.output}".rstrip()
-            )
+    def start(
+        self, words: Sequence[str], address: str = "", **variables: str
+    ) -> Program:
+        """Start a program with the cluster's addresses, or with another one."""
+        if address:
+            variables |= {"NOMAD_ADDR": address, "NODESTATE_ADDR": address}
+        return Program(words, self._environment | self._addresses() | variables)
+
+    def other_proxy(self, role: str) -> FaultProxy:
+        """Return another way to the leader or a follower, which no fault hits."""
+        process = self.cluster.run(self.cluster.servers.find(role))
+        assert isinstance(process, SwitchedProcess)
+        proxy = FaultProxy(process.back)
+        proxy.key_salt = self.cluster.key_salt
+        return proxy
+
+    def maintenance(self) -> Maintenance:
+        moved = {"namespace": "*", "filter": "DesiredTransition.Migrate == true"}
+        has_moved_work = bool(self._read("allocations", moved)[0])
+        try:
+            states = self.cluster.every_state()
+        except RuntimeError:
+            return Maintenance(None, int(has_moved_work), has_moved_work)
+        closed = (
+            sum(x.scheduling_eligibility != "eligible" for x in one) for one in states
+        )
+        drained = {node.id for one in states for node in one if node.drain}
+        return Maintenance(max(closed, default=0), len(drained), has_moved_work)
 
     def _addresses(self) -> dict[str, str]:
         """Name the leader first, so that its death hits a program that knows one server."""
@@ -149,23 +145,6 @@ class Testbed:
         return self.cluster.client.run(self.cluster.servers.read(path, parameters))
 
 
-def _keep_end(pipe: IO[bytes], kept: bytearray) -> None:
-    with pipe:
-        while piece := pipe.read(1 << 16):
-            kept[:] = (kept + piece)[-OUTPUT_BYTES_MAX:]
-
-
-def _at_the_end(script: str, argument: str) -> "subprocess.Popen[bytes]":
-    """Run a script when the block ends, or this process does, even by SIGKILL."""
-    return subprocess.Popen(  # noqa: S603  our own scripts
-        ["/bin/sh", "-c", f"read _; {script}", "nodestate: cleans up", argument],
-        stdin=subprocess.PIPE,
-        stdout=subprocess.DEVNULL,
-        stderr=subprocess.DEVNULL,
-        start_new_session=True,
-    )
-
-
 @contextmanager
 def running_testbed(
     node_count: int, snapshot: Snapshot, environment: Mapping[str, str]
@@ -180,5 +159,5 @@ def running_testbed(
         # Go's `CommandContext` ends `-serve` by SIGKILL. A dying server may still write.
         remove = 'rm -rf "$1" || { sleep 1; rm -rf "$1"; }'
         directory = cluster.processes[0].files.directory
-        last.enter_context(_at_the_end(remove, str(directory)))
+        last.enter_context(at_the_end(remove, str(directory)))
         yield Testbed(cluster, node_count, environment)

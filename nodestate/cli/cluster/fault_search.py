@@ -6,7 +6,6 @@ import os
 import re
 import shlex
 import signal
-import textwrap
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -14,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 from xml.etree.ElementTree import Element, SubElement, tostring
 
-from nodestate.cli.flags import Flag, duration, switch
+from nodestate.cli.flags import Flag, duration, repeated, switch
 from nodestate.cli.session import (
     EXIT_FAILED,
     EXIT_OK,
@@ -30,12 +29,16 @@ from nodestate.errors import system_reason
 from nodestate.model.encoding import encode_json
 
 if TYPE_CHECKING:
-    from nodestate.testing.search import Result, Search, Trial
+    from nodestate.testing.search import Result, Search
+    from nodestate.testing.trials import Trial
 
 NODES_DEFAULT: Final = 3
 RUNS_DEFAULT: Final = 200
 OUTPUT_LINES_MAX: Final = 5
-_OF_SEARCH: Final = ("check", "faults", "runs", "replay", "json", "junit")
+_OF_TOOL: Final = ("stub", "again", "meanwhile", "daemon")
+_OF_SEARCH: Final = ("check", "faults", "runs", "replay", "json", "junit", *_OF_TOOL)
+_TRIAL: Final = re.compile(r"(\w+)@(0|[1-9][0-9]{0,8})(?:\.([12]):(/\S*))?")
+_NO_END: Final = "The command still runs. If it is not meant to end, add -daemon"
 _DEFAULT_ADDRESSES: Final = "127.0.0.1:4646,localhost:4646"
 _OF_SHELLS: Final = re.compile(r"[|&;<>]+|.*\$\{?(NOMAD|NODESTATE)_ADDR\b.*")
 _NOT_IN_XML: Final = re.compile("[^\t\n -\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
@@ -53,9 +56,13 @@ _NOT_IN_XML: Final = re.compile("[^\t\n -\ud7ff\ue000-\ufffd\U00010000-\U0010fff
         Flag("check", "<command>", "run after each run; its failure is a finding"),
         Flag("nodes", "<n>", f"simulated nodes (default {NODES_DEFAULT}, or 0 with -snapshot)", kind=int),
         Flag("snapshot", "<file>", "begin with this state, of Nomad or nodestate"),
-        Flag("faults", "<names>", "some of lose_answers,lose_requests,503,504,kill (default all)"),
+        repeated("stub", "stand in for these programs, such as ssh,aws, and judge their calls"),
+        switch("again", "the command may be run again: do so after a crash or an error"),
+        Flag("meanwhile", "<command>", "somebody else, who writes while the command works"),
+        switch("daemon", "the command never ends, and should follow what -meanwhile does"),
+        Flag("faults", "<names>", "only these, such as 503,fail_read; with all, warnings are findings"),
         Flag("runs", "<n>", f"try at most so many faults (default {RUNS_DEFAULT})", kind=int),
-        duration("timeout", "a longer run hangs (default 5 times a clean run, at least 30s)"),
+        duration("timeout", "a longer run hangs, or a daemon is late (default 5 times a clean run, at least 30s)"),
         Flag("replay", "<fault>@<write>", "try only this, and show the requests"),
         switch("json", "write the results as JSON"),
         Flag("junit", "<file>", "also write the results there, as JUnit XML"),
@@ -65,41 +72,49 @@ _NOT_IN_XML: Final = re.compile("[^\t\n -\ud7ff\ue000-\ufffd\U00010000-\U0010fff
 def _test(session: Session) -> int:
     """Find the bugs of a command: run it on a test cluster with faults."""
     parent_pid = os.getppid()
-    from nodestate.testing import control, search, testbed  # noqa: PLC0415  keeps help quick
+    from nodestate.testing import control, runs, search, testbed, trials  # noqa: PLC0415  keeps help quick
 
-    args = session.args
+    args, console = session.args, session.console
     _check_flags(session, control.NODES_MAX)
-    setup, check = _words(session, "setup"), _words(session, "check")
-    faults = dict.fromkeys(args.faults.split(",") if args.faults else search.FAULTS)
+    setup, stubs = _words(session, "setup"), _stubs(session)
+    tool = runs.Tool(
+        command=args.program,
+        check=_words(session, "check"),
+        timeout_s=duration_flag(session, "timeout") / 1e9 or None,
+        meanwhile=_words(session, "meanwhile"),
+        again=args.again,
+        daemon=args.daemon,
+    )
     only = _replayed(session)
-    for name in [only[0]] if only else faults:
-        if name not in search.FAULTS:
-            raise session.refuse(
-                f'No fault "{name}": there are {", ".join(search.FAULTS)}'
-            )
-    timeout_s = duration_flag(session, "timeout") / 1e9 or None
+    named = args.faults.split(",") if args.faults else []
+    faults = _faults(session, [only[0]] if only else named)
+    # A command line of an earlier release keeps its exit code.
+    is_strict = any(getattr(args, one) for one in _OF_TOOL) or any(
+        one not in trials.FAULTS for one in [*named, *(only or ())[:1]]
+    )
     _write_junit(session, [])  # a bad path should not show only after the search
     node_count = (
         NODES_DEFAULT * (not args.snapshot) if args.nodes is None else args.nodes
     )
     # The servers' warnings to the testbed, such as of its checkpoint, are not for the user.
     logging.getLogger("nodestate.client").addHandler(logging.NullHandler())
-    session.console.progress("Starting three servers")
+    console.progress("Starting three servers")
     with (
         _orderly_end(),
         testbed.running_testbed(node_count, args.snapshot, session.environment) as bed,
+        bed.stubbing(stubs),
     ):
         bed.set_up(setup)
         if args.serve:
-            session.console.progress("")
-            asyncio.run(control.serve(bed, parent_pid, session.console.output))
+            console.progress("")
+            asyncio.run(control.serve(bed, parent_pid, console.output))
             return EXIT_OK
-        searching = search.Search(bed, args.program, check, timeout_s)
-        session.console.progress("Running the command twice without faults")
-        searching.learn()
-        trials = [search.Trial(*only)] if only else searching.trials(faults)
-        results = list(_play(session, searching, trials[: args.runs or RUNS_DEFAULT]))
-    return _report(session, searching, results, len(trials))
+        searching = search.Search(bed, tool, is_strict=is_strict)
+        console.progress("Running the command twice without faults")
+        searching.learn(lambda: console.error(_NO_END))
+        planned = [trials.Trial(*only)] if only else searching.trials(faults)
+        results = list(_play(session, searching, planned[: args.runs or RUNS_DEFAULT]))
+    return _report(session, searching, results, len(planned))
 
 
 def _check_flags(session: Session, nodes_max: int) -> None:
@@ -114,7 +129,9 @@ def _check_flags(session: Session, nodes_max: int) -> None:
         raise session.refuse("-runs must be at least 1")
     named = (session.environment.get(x, "") for x in ("NODESTATE_ADDR", "NOMAD_ADDR"))
     addresses = ",".join((*named, _DEFAULT_ADDRESSES)).split(",")
-    typed = " ".join([*args.program, args.setup or "", args.check or ""])
+    typed = " ".join(
+        [*args.program, args.setup or "", args.check or "", args.meanwhile or ""]
+    )
     if any(_is_named(address, typed) for address in addresses):
         raise CommandError(
             "The command has the address of your own cluster in it, and was not run",
@@ -140,13 +157,46 @@ def _words(session: Session, flag: str) -> list[str]:
     return words
 
 
-def _replayed(session: Session) -> tuple[str, int] | None:
+def _stubs(session: Session) -> list[str]:
+    names = [x.strip() for one in session.args.stub or () for x in one.split(",")]
+    for name in names:
+        if not re.fullmatch(r"\w[\w.+-]{0,99}", name):
+            raise session.refuse(f'-stub takes names that the PATH finds, not "{name}"')
+    return names
+
+
+def _faults(session: Session, named: Sequence[str]) -> list[str]:
+    """Return the faults that are named, or all that the flags allow."""
+    from nodestate.testing.trials import FAULTS, OF_DAEMONS  # noqa: PLC0415  keeps help quick
+
+    args = session.args
+    is_fed = args.daemon and args.meanwhile
+    needs = dict.fromkeys((*FAULTS, "slow_drain", "fail_read"), (True, "")) | {
+        "crash": (args.again, "-again"),
+        "meanwhile": (args.meanwhile and not args.daemon, "-meanwhile without -daemon"),
+        **dict.fromkeys(OF_DAEMONS, (is_fed, "-daemon and -meanwhile")),
+        "down": (is_fed and args.again, "-daemon, -meanwhile and -again"),
+    }
+    for name in (one for one in named if one != "all"):
+        if name not in needs:
+            raise session.refuse(f'No fault "{name}": there are {", ".join(needs)}')
+        if not needs[name][0]:
+            raise session.refuse(f'The fault "{name}" needs {needs[name][1]}')
+    if not named or "all" in named:
+        return [name for name, (is_allowed, _) in needs.items() if is_allowed]
+    return [*dict.fromkeys(named)]
+
+
+def _replayed(session: Session) -> tuple[str, int, int, str] | None:
     if session.args.replay is None:
         return None
-    found = re.fullmatch(r"(\w+)@([1-9][0-9]{0,8})", session.args.replay)
-    if found is None:
-        raise session.refuse("-replay is a fault and a write, such as lose_answers@2")
-    return found[1], int(found[2])
+    found = _TRIAL.fullmatch(session.args.replay)
+    fault, write, read, path = found.groups("") if found else ("all", "", "", "")
+    if fault == "all" or (not read if fault == "fail_read" else read or write == "0"):
+        raise session.refuse(
+            "-replay is a fault and a write, such as lose_answers@2 or fail_read@0.1:/v1/nodes"
+        )
+    return fault, int(write), int(read or 0), path
 
 
 @contextmanager
@@ -167,8 +217,13 @@ def _play(
     session: Session, search: "Search", trials: Sequence["Trial"]
 ) -> Iterator["Result"]:
     console = session.console
+    left_s = sum(map(search.estimate_s, trials))
+    console.error(f"{counted(len(trials), 'run')} with faults, in about {left_s:.0f} s")
     for number, trial in enumerate(trials):
-        console.progress(f"{bar(number, len(trials))} {trial.name}")
+        console.progress(
+            f"{bar(number, len(trials))} about {left_s:.0f} s left: {trial.name}"
+        )
+        left_s -= search.estimate_s(trial)
         result = search.play(trial)
         console.error(f"{number + 1}/{len(trials)} {result.verdict}: {result.text}")
         yield result
@@ -182,9 +237,11 @@ def _report(
     if session.args.json:
         report = {
             "Findings": verdicts["finding"],
+            "Warnings": verdicts["warning"],
             "Writes": search.write_count,
             "Untried": trial_count - len(results),
             "Ignored": search.expected.ignored,
+            "NotCompared": [*search.gaps()],
             "Runs": [_as_json(session, one) for one in results],
         }
         session.console.output(as_json(encode_json(report)))
@@ -199,7 +256,9 @@ def _lines(
     session: Session, search: "Search", results: Sequence["Result"], trial_count: int
 ) -> Iterator[str]:
     for one in results:
-        if one.verdict == "finding" or session.args.replay:
+        if one.verdict == "warning":
+            yield f"\nWarning, which -faults all counts: {one.text}\n{_details(session, one)}"
+        elif one.verdict == "finding" or session.args.replay:
             yield f"\n{one.text}\n{_details(session, one)}"
         elif one.verdict == "unrepeated":
             yield f"\nOnce in two tries, so no finding: {one.text}\n{_details(session, one)}"
@@ -213,12 +272,16 @@ def _lines(
     if search.expected.ignored:
         yield "\nIgnored, since runs without faults differ in it:"
         yield from (f"  {text}" for text in search.expected.ignored)
+    if gaps := [*search.gaps()]:
+        yield "\nNot compared:"
+        yield from (f"  {text}" for text in gaps)
     verdicts = Counter(one.verdict for one in results)
-    untried = trial_count - len(results)
+    untried, warnings = trial_count - len(results), verdicts["warning"]
     yield (
         f"\n{counted(verdicts['finding'], 'finding')} in {counted(len(results), 'run')} of "
         f"{counted(search.write_count, 'write')}; the command exited with an error in "
         f"{counted(verdicts['failed'], 'run')}"
+        f"{'; ' + counted(warnings, 'warning') if warnings else ''}"
         f"{f'; -runs left {untried} untried' if untried else ''}"
     )
 
@@ -230,14 +293,20 @@ def _details(session: Session, result: "Result") -> str:
         lines, output = [], output[-OUTPUT_LINES_MAX:]
     lines += [f"output: {one}" for one in output]
     lines.append(f"replay: {_replay_line(session, result)}")
-    return textwrap.indent("\n".join(lines), "  ")
+    # Only the first line of a command of several lines may be indented.
+    return "\n".join(f"  {one}" for one in lines)
 
 
 def _replay_line(session: Session, result: "Result") -> str:
     words = ["nodestate", "test", "-replay", result.trial.name]
-    for flag in ("setup", "check", "nodes", "snapshot", "timeout"):
+    for flag in ("setup", "check", "nodes", "snapshot", "timeout", "meanwhile"):
         if (value := getattr(session.args, flag)) is not None:
             words += f"-{flag}", str(value)
+    words += [f"-{one}" for one in ("again", "daemon") if getattr(session.args, one)]
+    if stubs := _stubs(session):
+        words += "-stub", ",".join(stubs)
+    if result.needs_opt_in:
+        words += "-faults", "all"
     return shlex.join([*words, "--", *session.args.program])
 
 
@@ -265,7 +334,7 @@ def _write_junit(session: Session, results: Sequence["Result"]) -> None:
         case.set("time", f"{one.ran.seconds:.3f}")
         if one.verdict == "finding":
             SubElement(case, "failure", message=one.text).text = _details(session, one)
-        elif one.verdict in ("unreached", "unrepeated"):
+        elif one.verdict in ("unreached", "unrepeated", "warning"):
             SubElement(case, "skipped", message=f"{one.verdict}: {one.text}")
     if not results:
         case = SubElement(suite, "testcase", classname=name, name="search")

@@ -1,0 +1,196 @@
+"""Plays a tool that never ends: keeps it up, gives it something to do, and breaks its view."""
+
+import asyncio
+import time
+from collections import deque
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import ExitStack, suppress
+from typing import Final
+
+from nodestate.testing.end_states import POLL_S
+from nodestate.testing.programs import Program, Ran, now_s
+from nodestate.testing.proxy import Exchange
+from nodestate.testing.runs import HOLD_S_MAX, Played, Tool, run_check
+from nodestate.testing.testbed import CLEAN_S_MAX, Testbed
+from nodestate.testing.trials import OF_DAEMONS, Injector, Trial, is_write
+
+WATCHING_S: Final = 0.5
+"""A tool with an open watch is at rest once it has done nothing new for so long."""
+POLLING_S: Final = 1.5
+"""The same for a tool without one, if it has read since the last change."""
+RESTART_S: Final = 0.2
+
+
+class DaemonRun:
+    """One run. Only `_note` and `_hold` are called on the proxies' event loops."""
+
+    def __init__(
+        self, testbed: Testbed, tool: Tool, trial: Trial | None, seen: Injector
+    ) -> None:
+        self._testbed = testbed
+        self._tool = tool
+        self._trial = trial or Trial("", 0)
+        self._seen = seen
+        self._program: Program | None = None
+        self._endings: list[Ran] = []
+        self._start_at_s = 0.0
+        self._fault = ExitStack()
+        self._held: deque[Future[None]] = deque()
+        self._other_write_count = 0
+        self._recent: list[Exchange] = []
+        """The requests that are open, and the last one."""
+        self._kinds: set[tuple[str, str]] = set()
+        """Methods and paths of the requests since the last change from outside."""
+        self._news: tuple[int, int] | None = None
+        self._news_s = now_s()
+
+    def play(self, limit_s: float, is_done: Callable[..., bool]) -> Played:
+        """Run until `is_done`, which is told of a restart, or until the time is over."""
+        cluster, fault, began_s = self._testbed.cluster, self._trial.fault, now_s()
+        cluster.before_request = self._note
+        if fault == "crash":
+            self._seen.act = self._crash
+        other = None
+        try:
+            with self._fault:
+                if fault == "new_index":
+                    self._fault.enter_context(cluster.new_index())
+                if fault == "stale":
+                    self._fault.enter_context(cluster.stale(seconds=limit_s))
+                self._until(self._is_at_rest, limit_s)
+                if self._tool.meanwhile and self._seen.exchanges:
+                    other = self._run_other()
+                if fault in ("cut", "down"):
+                    self._end_fault()
+                self._until_done(is_done, limit_s)
+                if fault == "stale":
+                    with suppress(AssertionError):  # no stale read has come
+                        self._end_fault()
+                        self._seen.hit = OF_DAEMONS[fault]
+                        self._until_done(is_done, limit_s)
+                self._stop()  # while a stalled watch is still silent
+        finally:
+            self._stop()
+        output = "\n".join(one.output for one in self._endings[-2:] if one.output)
+        is_restarted = len(self._endings) > 1
+        ending = (
+            "the command is started again" if is_restarted else "the command runs on"
+        )
+        ran = Ran(0, output, now_s() - began_s)
+        return Played(ran, ending, is_restarted, other, self._other_write_count)
+
+    def _run_other(self) -> Ran:
+        # Only `kill` takes the leader, and a follower may lag behind the tool's writes.
+        server = "follower" if self._trial.fault == "kill" else "leader"
+        with self._testbed.other_proxy(server) as proxy:
+            proxy.before_request = self._hold
+            other = self._testbed.start(self._tool.meanwhile, address=proxy.url)
+            try:
+                while self._until(lambda: self._held or other.has_ended(), CLEAN_S_MAX):
+                    if not self._held:
+                        break
+                    self._pass_write()
+            finally:
+                ran = other.finish()
+        return ran
+
+    def _pass_write(self) -> None:
+        """Let a write of `-meanwhile` go once the tool is ready for it."""
+        trial, cluster = self._trial, self._testbed.cluster
+        if not (self._seen.hit and trial.fault in ("cut", "stall", "down")):
+            self._until(self._is_at_rest, HOLD_S_MAX)
+        cluster.leader()  # an election is not for `-meanwhile` to meet
+        self._other_write_count += 1
+        if trial.write == self._other_write_count and trial.fault != "stale":
+            self._strike()
+        self._forget_requests()
+        self._held.popleft().set_result(None)
+
+    def _strike(self) -> None:
+        fault, cluster = self._trial.fault, self._testbed.cluster
+        if fault == "cut":
+            self._fault.enter_context(cluster.cut())
+        elif fault == "stall":
+            self._fault.enter_context(cluster.stall())
+        elif fault == "new_index":
+            self._fault.close()
+        elif fault == "down":
+            self._stop()
+            self._start_at_s = float("inf")
+        if fault in OF_DAEMONS:
+            self._seen.hit = OF_DAEMONS[fault].format(self._trial.write)
+
+    def _end_fault(self) -> None:
+        self._start_at_s = 0.0
+        self._fault.close()
+        self._forget_requests()
+
+    def _until_done(self, is_done: Callable[..., bool], limit_s: float) -> None:
+        def has_caught_up() -> bool:
+            if not self._is_at_rest():
+                return False
+            if is_done(is_restarted=bool(self._endings)):
+                checked = run_check(self._testbed, self._tool, 0)
+                if checked is None or checked.exit_code == 0:
+                    return True
+            self._news_s = now_s()  # look again after the next pause
+            return False
+
+        if self._seen.exchanges:
+            self._until(has_caught_up, limit_s)
+
+    def _until(self, is_so: Callable[[], object], limit_s: float) -> bool:
+        """Keep the tool up until something is so, or the time is over."""
+        end_s = now_s() + limit_s
+        while True:
+            if self._program is not None and self._program.has_ended():
+                self._stop()
+                self._start_at_s = now_s() + RESTART_S
+                if not self._trial.fault:
+                    self._endings[-1].expect_success("the command")
+            if self._program is None and now_s() >= self._start_at_s:
+                if self._endings and self._endings[-1].exit_code != 0:
+                    self._testbed.cluster.free_locks()  # as their TTL would
+                    self._forget_requests()
+                self._program = self._testbed.start(self._tool.command)
+            if (is_met := bool(is_so())) or now_s() > end_s:
+                return is_met
+            time.sleep(POLL_S)  # nothing tells that a tool does nothing
+
+    def _stop(self) -> None:
+        if self._program is not None:
+            program, self._program = self._program, None
+            self._endings.append(program.finish())
+
+    def _is_at_rest(self) -> bool:
+        """Say whether the tool has seen all; to repeat a request is to do nothing new."""
+        news = len(self._kinds), len({one.text for one in self._testbed.stubs.calls})
+        if news != self._news:
+            self._news, self._news_s = news, now_s()
+        recent, quiet_s = self._recent, now_s() - self._news_s
+        if not recent or not (recent[-1].is_open or "" < recent[-1].status < "500"):
+            return False
+        if waiting := [one for one in recent if one.is_open]:
+            return all(one.is_watch for one in waiting) and quiet_s >= WATCHING_S
+        return bool(self._kinds) and quiet_s >= POLLING_S
+
+    def _forget_requests(self) -> None:
+        self._kinds, self._news = set(), None
+
+    async def _note(self, exchange: Exchange) -> None:
+        # Renewals come by the clock, and would shift the numbers of the writes.
+        if "lock-renew" not in exchange.query:
+            self._recent = [*(one for one in self._recent if one.is_open), exchange]
+            self._kinds.add((exchange.method, exchange.path))
+            await self._seen.before_request(exchange)
+
+    async def _hold(self, exchange: Exchange) -> None:
+        if is_write(exchange):
+            released: Future[None] = Future()
+            self._held.append(released)
+            await asyncio.wrap_future(released)
+
+    async def _crash(self) -> None:
+        if (program := self._program) is not None:
+            program.crash()

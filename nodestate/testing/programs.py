@@ -1,0 +1,110 @@
+"""A user's program as a process group that does not outlive the test, and how it has ended."""
+
+import os
+import signal
+import subprocess
+import threading
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import IO, Final, NamedTuple
+
+from nodestate.clock import SystemClock
+from nodestate.errors import NodestateError, system_reason
+
+OUTPUT_BYTES_MAX: Final = 2048
+"""The end of a program's output, which is kept."""
+OUTPUT_S_MAX: Final = 1.0
+"""The wait for that end: a daemon of the program may keep the pipe open."""
+
+now_s: Final = SystemClock().monotonic_s
+
+
+class CannotJudgeError(NodestateError):
+    """The disk is full, or a program cannot be started, or fails without any fault."""
+
+
+class Ran(NamedTuple):
+    """How a program has ended; `exit_code` is `None` if it was killed for its time."""
+
+    exit_code: int | None
+    output: str
+    seconds: float
+
+    @property
+    def ending(self) -> str:
+        if self.exit_code is None:
+            return f"no end after {self.seconds:.0f} s"
+        code = self.exit_code
+        return f"exit {code}" if code >= 0 else f"killed by signal {-code}"
+
+    def expect_success(self, what: str) -> None:
+        if self.exit_code != 0:
+            raise CannotJudgeError(
+                f"{what} fails without any fault: {self.ending}\n{self.output}".rstrip()
+            )
+
+
+class Program:
+    """Starts at once; its owner must call `finish`."""
+
+    def __init__(self, words: Sequence[str], environment: Mapping[str, str]) -> None:
+        self._began_s, self._output = now_s(), bytearray()
+        try:
+            self._process = process = subprocess.Popen(  # noqa: S603  running the user's command is the purpose
+                words,
+                env=environment,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                bufsize=0,
+                start_new_session=True,
+            )
+        except OSError as error:
+            reason = system_reason(error)
+            raise CannotJudgeError(f"cannot start {words[0]}: {reason}") from None
+        self._killer = at_the_end('kill -s KILL -- "-$1"', str(process.pid))
+        self._reading = threading.Thread(
+            target=_keep_end, args=(process.stdout, self._output), daemon=True
+        )
+        self._reading.start()
+
+    def has_ended(self, within_s: float = 0) -> bool:
+        with suppress(subprocess.TimeoutExpired):
+            self._process.wait(within_s)
+        return self._process.returncode is not None
+
+    def crash(self) -> None:
+        with suppress(OSError):
+            os.killpg(self._process.pid, signal.SIGKILL)
+
+    def finish(self, limit_s: float = 0) -> Ran:
+        """Wait for the program's end, and then kill all of its process group."""
+        try:
+            with self._killer:
+                exit_code = (
+                    self._process.returncode if self.has_ended(limit_s) else None
+                )
+        finally:
+            self._process.kill()
+            self._process.wait()
+        seconds = now_s() - self._began_s
+        self._reading.join(OUTPUT_S_MAX)
+        output = bytes(self._output).decode(errors="replace").strip()
+        return Ran(exit_code, output, seconds)
+
+
+def _keep_end(pipe: IO[bytes], kept: bytearray) -> None:
+    with pipe:
+        while piece := pipe.read(1 << 16):
+            kept[:] = (kept + piece)[-OUTPUT_BYTES_MAX:]
+
+
+def at_the_end(script: str, argument: str) -> "subprocess.Popen[bytes]":
+    """Run a script when the block ends, or this process does, even by SIGKILL."""
+    return subprocess.Popen(  # noqa: S603  our own scripts
+        ["/bin/sh", "-c", f"read _; {script}", "nodestate: cleans up", argument],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+        start_new_session=True,
+    )

@@ -1,0 +1,139 @@
+"""One run of the tool under test, with or without a fault, and all that is known afterwards."""
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from typing import Final, Literal, NamedTuple
+
+from nodestate.testing.end_states import EndState
+from nodestate.testing.programs import Program, Ran, now_s
+from nodestate.testing.stubs import Call
+from nodestate.testing.testbed import CLEAN_S_MAX, Maintenance, Testbed
+from nodestate.testing.trials import Injector, Trial
+
+HOLD_S_MAX: Final = 10.0
+"""How long a write is held back for `-meanwhile`, which may wait for the tool's lock."""
+EXIT_CODE_VARIABLE: Final = "NODESTATE_TEST_EXIT_CODE"
+
+Order = Literal["alone", "before", "after"]
+"""When `-meanwhile` runs, in a run of a script without faults."""
+
+
+class Tool(NamedTuple):
+    """The command under test, and what the flags of the same names say about it."""
+
+    command: Sequence[str]
+    check: Sequence[str] = ()
+    timeout_s: float | None = None
+    meanwhile: Sequence[str] = ()
+    again: bool = False
+    daemon: bool = False
+
+
+class Played(NamedTuple):
+    """How the programs of a run have ended; `ran` is the tool's last start."""
+
+    ran: Ran
+    ending: str
+    is_restarted: bool = False
+    other: Ran | None = None
+    other_write_count: int = 0
+
+
+class Run(NamedTuple):
+    """All that a verdict rests on; `seconds` include the reset."""
+
+    seen: Injector
+    played: Played
+    state: EndState
+    calls: list[Call]
+    maintenance: Maintenance
+    checked: Ran | None
+    seconds: float
+
+
+def observed_run(
+    testbed: Testbed,
+    tool: Tool,
+    trial: Trial | None,
+    play: Callable[[Injector], Played],
+) -> Run:
+    """Reset the testbed, play a run, and look at what it has left."""
+    cluster, began_s = testbed.cluster, now_s()
+    testbed.reset()
+    seen = Injector(cluster, trial)
+    cluster.before_request = seen.before_request
+    try:
+        played = play(seen)
+    finally:
+        cluster.before_request = None
+        seen.close()
+    cluster.heal()
+    calls, exit_code = [*testbed.stubs.calls], played.ran.exit_code
+    state, maintenance = testbed.states.at_rest(), testbed.maintenance()
+    checked = None if exit_code is None else run_check(testbed, tool, exit_code)
+    return Run(seen, played, state, calls, maintenance, checked, now_s() - began_s)
+
+
+def run_check(testbed: Testbed, tool: Tool, exit_code: int) -> Ran | None:
+    if not tool.check:
+        return None
+    variables = {EXIT_CODE_VARIABLE: str(exit_code)}
+    return testbed.run(tool.check, tool.timeout_s or CLEAN_S_MAX, **variables)
+
+
+class ScriptPlayer:
+    """Plays a tool that ends by itself."""
+
+    def __init__(self, testbed: Testbed, tool: Tool) -> None:
+        self._testbed = testbed
+        self._tool = tool
+        self._hold_s = HOLD_S_MAX
+
+    def play_clean(self, order: Order, limit_s: float) -> Played:
+        """Of two commands, the second may refuse to work, as a second copy would."""
+        testbed, tool = self._testbed, self._tool
+        other = None
+        if order == "before":
+            other = self._run_other()
+            other.expect_success("-meanwhile")
+            self._hold_s = min(HOLD_S_MAX, 1 + 2 * other.seconds)
+            testbed.states.at_rest()
+        ran = testbed.run(tool.command, limit_s)
+        if order == "after":
+            testbed.states.at_rest()
+            other = self._run_other()
+        return Played(ran, ran.ending, other=other)
+
+    def play(self, trial: Trial, seen: Injector, limit_s: float) -> Played:
+        testbed, tool = self._testbed, self._tool
+        others: list[Program] = []
+
+        async def crash() -> None:
+            program.crash()
+
+        async def run_other() -> None:
+            others.append(testbed.start(tool.meanwhile, address=address))
+            await asyncio.to_thread(others[0].has_ended, self._hold_s)
+
+        with ExitStack() as stack:
+            if trial.fault == "meanwhile":
+                address = stack.enter_context(testbed.other_proxy("leader")).url
+                stack.callback(lambda: [one.finish() for one in others])
+                seen.act, limit_s = run_other, limit_s + self._hold_s
+            elif trial.fault == "crash":
+                seen.act = crash
+            program = testbed.start(tool.command)
+            ran = program.finish(limit_s)
+            other = others[0].finish(CLEAN_S_MAX) if others else None
+        if not tool.again or ran.exit_code in (0, None):
+            return Played(ran, ran.ending, other=other)
+        testbed.cluster.free_locks()  # as their TTL would
+        second = testbed.run(tool.command, limit_s)
+        ending = f"{ran.ending}, then run again: {second.ending}"
+        return Played(second, ending, is_restarted=True, other=other)
+
+    def _run_other(self) -> Ran:
+        with self._testbed.other_proxy("leader") as proxy:
+            program = self._testbed.start(self._tool.meanwhile, address=proxy.url)
+            return program.finish(CLEAN_S_MAX)

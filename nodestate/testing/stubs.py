@@ -1,0 +1,133 @@
+"""Stand-ins for programs such as `ssh`: they succeed, and note each call and its nodes' work."""
+
+import os
+import re
+import shlex
+import shutil
+import socketserver
+import sys
+import threading
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from typing_extensions import override
+
+from nodestate.errors import NodestateError
+from nodestate.testing.cluster import Cluster
+from nodestate.testing.end_states import ANY_NODE, Json, ReadJson, blurred, finder
+from nodestate.testing.programs import CannotJudgeError
+
+CALLS_KEPT_MAX: Final = 10_000
+CALL_BYTES_MAX: Final = 4 << 20
+
+_STAND_IN: Final = """
+import os, socket, sys
+with socket.create_connection(("127.0.0.1", int(sys.argv[1]))) as search:
+    search.sendall(b"\\0".join(map(os.fsencode, sys.argv[2:])))
+    search.shutdown(socket.SHUT_WR)
+    search.recv(1)
+"""
+_REBOOTS: Final = re.compile(r"(?i)reboot|restart|reset|cycle|kexec|shutdown.* -r")
+_WORK: Final = (
+    'JobType != "system" and ClientStatus != "complete" and ClientStatus != "failed"'
+)
+"""A system job may stay through a drain. Lost work counts: its node was purged under it."""
+
+
+class Call(NamedTuple):
+    """A call of a stand-in. `text` has a node's name in place of its id or address."""
+
+    program: str
+    text: str
+    shape: str
+    """The same with `ANY_NODE`."""
+    busy_nodes: list[str]
+    is_after_reopening: bool
+    """Whether it names a node that was changed and is open, so that work may arrive."""
+
+
+class Stubs:
+    """Keeps the calls of one run."""
+
+    def __init__(self, cluster: Cluster, read: ReadJson) -> None:
+        self.names: Sequence[str] = ()
+        self.calls: list[Call] = []
+        self._cluster = cluster
+        self._read = read
+        self._first_nodes: dict[str, Json] = {}
+
+    def reset(self) -> None:
+        self.calls = []
+        self._first_nodes = self._nodes() if self.names else {}
+
+    @contextmanager
+    def installed(self, names: Sequence[str], folder: Path) -> Iterator[None]:
+        """Put the stand-ins into a new folder, and take their calls."""
+        take = self._take
+
+        class Handler(socketserver.StreamRequestHandler):
+            @override
+            def handle(self) -> None:
+                take(self.rfile.read(CALL_BYTES_MAX).decode(errors="replace"))
+
+        self.names = names
+        folder.mkdir()
+        with socketserver.ThreadingTCPServer(("127.0.0.1", 0), Handler) as server:
+            server.daemon_threads = True
+            start = [sys.executable, "-ISc", _STAND_IN, str(server.server_address[1])]
+            for name in names:
+                line = shlex.join([*start, name])
+                (folder / name).write_bytes(
+                    os.fsencode(f'#!/bin/sh\nexec {line} "$@"\n')
+                )
+                (folder / name).chmod(0o700)
+                # A shell would pass over the stand-in, and run the real program.
+                if not shutil.which(name, path=str(folder)):
+                    raise CannotJudgeError(
+                        f"no program can run in {folder}: set TMPDIR"
+                    )
+            threading.Thread(target=server.serve_forever, daemon=True).start()
+            try:
+                yield
+            finally:
+                server.shutdown()
+
+    def _take(self, sent: str) -> None:
+        calls = self.calls  # of this run, even if the next one begins meanwhile
+        program, *arguments = sent.split("\0")
+        typed, present = shlex.join(arguments), self._nodes()
+        by_word = {
+            word: node
+            for node in (self._first_nodes | present).values()
+            for word in (node["ID"], node["ID"][:8], node["Address"], node["Name"])
+        }
+        words = finder(typed, by_word)
+        named = {by_word[one]["ID"]: by_word[one] for one in words.findall(typed)}
+        busy = sorted(node["Name"] for node in named.values() if self._is_busy(node))
+        call = Call(
+            program,
+            blurred(words.sub(lambda word: by_word[word[0]]["Name"], typed)),
+            blurred(f"{program} {words.sub(ANY_NODE, typed)}"),
+            busy,
+            any(self._is_reopened(node) for node in named.values()),
+        )
+        if len(calls) < CALLS_KEPT_MAX:
+            calls.append(call)
+        for node in named.values():
+            # A hold is how a tool waits for a restart, whatever its command is called.
+            if _REBOOTS.search(call.shape) or (node.get("Holds") and not busy):
+                with suppress(KeyError, NodestateError):  # purged, or without an agent
+                    self._cluster.reboot(node["ID"])
+
+    def _nodes(self) -> dict[str, Json]:
+        return {one["ID"]: one for one in self._read("nodes", {})[0]}
+
+    def _is_busy(self, node: Json) -> bool:
+        work = f'NodeID == "{node["ID"]}" and {_WORK}'
+        return bool(self._read("allocations", {"namespace": "*", "filter": work})[0])
+
+    def _is_reopened(self, node: Json) -> bool:
+        is_changed = node != self._first_nodes.get(node["ID"])
+        return is_changed and node["SchedulingEligibility"] == "eligible"
