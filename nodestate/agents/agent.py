@@ -122,6 +122,7 @@ class NodeAgent:
         """A node without work becomes ready only after this."""
         self.is_left_to_twin: Callable[[Assignment], bool] = lambda _: False
         """Says which allocations to leave to a second agent of the node, for now."""
+        self.may_rejoin: Callable[[], bool] = lambda: True
         self.was_gone = False
         """Whether the servers have lacked the node since it was last ready."""
         self._is_removed = False
@@ -488,6 +489,8 @@ class NodeAgent:
 
     async def _join_again(self, gone: NodestateError) -> bool:
         """Register a node that is gone, or else drop its work; return whether either was done."""
+        if not self.may_rejoin():
+            return False
         is_certain = _status_of(gone) == 404
         if self._refusal == REGISTER_SECRET_MISMATCH and not is_certain:
             return False  # each attempt would be an entry of the log

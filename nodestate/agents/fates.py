@@ -41,6 +41,7 @@ class Behaviour(msgspec.Struct, frozen=True, kw_only=True):
     speed: float = 1.0
     delays_drain: Callable[[str, int], bool] | None = None
     """Says, for a node's id and a time, whether tasks that a drain stops still run."""
+    rejoins: Callable[[], bool] = lambda: True
 
     def scaled_ns(self, duration_ns: int) -> int:
         """Return how long something takes at this speed."""

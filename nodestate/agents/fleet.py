@@ -137,6 +137,8 @@ class AgentFleet:
             )
             for identity in identities(spec)
         )
+        for agent in self.agents:
+            agent.may_rejoin = behaviour.rejoins
         if spec.shows_life:  # after a failure, all at once would each run out of time
             self._servers.beating = asyncio.Semaphore(CONNECTIONS_SPARE)
         for agent in self.agents if spec.shows_life else ():

@@ -2,6 +2,7 @@
 
 import hashlib
 import uuid
+from ipaddress import IPv4Address
 from typing import Any, Final
 
 import msgspec
@@ -14,6 +15,7 @@ from nodestate.model.node import NodeStatus
 from nodestate.model.text import format_rfc3339
 
 NODES_MAX: Final = 50_000
+FIRST_ADDRESS: Final = IPv4Address("10.0.0.0")
 _MBITS: Final = 1000
 _CPU_CORES: Final = 4
 NOMAD_VERSION: Final = "1.6.3"
@@ -30,6 +32,7 @@ class FleetSpec(msgspec.Struct, frozen=True, kw_only=True):
     node_count: int
     seed: str = "0"
     name_prefix: str = "simulated"
+    first_address: IPv4Address = FIRST_ADDRESS
     datacenters: tuple[str, ...] = ("dc1",)
     classes: tuple[str, ...] = ("",)
     node_pool: str = ""
@@ -93,7 +96,7 @@ def adopted_secret(seed: str, node_id: str) -> str:
 def _identity(spec: FleetSpec, number: int) -> Identity:
     node_id = _uuid(spec.seed, f"node {number}")
     name = f"{spec.name_prefix}-{number:05d}"
-    address = f"10.{number >> 16 & 255}.{number >> 8 & 255}.{number & 255}"
+    address = str(spec.first_address + number)
     node: dict[str, Any] = {
         "ID": node_id,
         "Name": name,

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, suppress
 from datetime import timedelta
 from http import HTTPStatus
+from ipaddress import IPv4Address
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -15,7 +16,7 @@ from nodestate.agents.adoption import adopted_fleet
 from nodestate.agents.devices import parse_device
 from nodestate.agents.fates import Behaviour
 from nodestate.agents.fleet import connections_needed
-from nodestate.agents.identities import FleetSpec, identities
+from nodestate.agents.identities import FIRST_ADDRESS, FleetSpec, identities
 from nodestate.client import SyncClient, sync
 from nodestate.client.times import in_seconds
 from nodestate.clock import SystemClock
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
 
 SPEED: Final = 10.0
 FILES_SPARE: Final = 1024
+TEST_ADDRESS: Final = IPv4Address("198.18.0.1")  # RFC 2544 reserves 198.18.0.0/15
 
 
 class _Checkpoint(NamedTuple):
@@ -81,6 +83,8 @@ class Cluster(HttpFaults):
         """The first checkpoint, and the latest."""
         self._agents: list[Agents] = []
         self._secrets: dict[str, str] = {}
+        self.is_testbed = False
+        """If set, new nodes have no real machine's address, and purged nodes stay away."""
         self._stop_delay_s = 0.0
         self._first_stops_ns: dict[str, int] = {}
 
@@ -248,7 +252,8 @@ class Cluster(HttpFaults):
         use `run_agents`.
         """
         expect_fields(fields)
-        spec = FleetSpec(node_count=1, seed=f"added {len(self._secrets)}{self._salt}")
+        seed = f"added {len(self._secrets)}{self._salt}"
+        spec = FleetSpec(node_count=1, seed=seed, first_address=self._next_address())
         (identity,) = identities(spec)
         node = identity.registration("ready", SystemClock().now_ns())
         # The attribute would promise an agent that reports its allocations' health.
@@ -288,6 +293,7 @@ class Cluster(HttpFaults):
             node_count=count,
             seed=f"agents {len(self._agents)}{self._salt}",
             name_prefix=name_prefix,
+            first_address=self._next_address(),
             devices=tuple(map(parse_device, devices)),
         )
         return self._start_agents(spec, speed)
@@ -374,9 +380,17 @@ class Cluster(HttpFaults):
             secret = self._adoption_secret.reveal()
             self._start_agents(self.client.run(adopted_fleet(addresses, secret)), SPEED)
 
+    def _next_address(self) -> IPv4Address:
+        count = len(self._secrets) + sum(len(one.node_ids) for one in self._agents)
+        return TEST_ADDRESS + count if self.is_testbed else FIRST_ADDRESS
+
     def _start_agents(self, spec: FleetSpec, speed: float) -> Agents:
         allow_open_files(connections_needed(spec) + FILES_SPARE)
-        behaviour = Behaviour(speed=speed, delays_drain=self._delays_drain)
+        behaviour = Behaviour(
+            speed=speed,
+            delays_drain=self._delays_drain,
+            rejoins=lambda: not self.is_testbed,
+        )
         agents = Agents(self.client, spec, behaviour, self.token)
         agents.start()
         self._agents.append(agents)

@@ -50,6 +50,7 @@ class Testbed:
         self, cluster: Cluster, node_count: int, environment: Mapping[str, str]
     ) -> None:
         self.cluster = cluster
+        cluster.is_testbed = True
         self.states = StateReader(self._read, has_acls=bool(cluster.token))
         self.stubs = Stubs(cluster, self._read)
         self._node_count = node_count

@@ -1,0 +1,111 @@
+"""The simulated nodes of `nodestate test`: their addresses, their purge, and a whole roll."""
+
+import os
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from ipaddress import ip_address, ip_network
+from subprocess import PIPE, Popen
+
+import pytest
+
+from nodestate.testing import simulated_cluster
+from nodestate.testing.control import Control
+from nodestate.testing.testbed import running_testbed
+from tests.build import group_body, job_body
+from tests.local.fleets import save_fleet
+
+SHORT_TTL = {"heartbeat_ttl_s_min": 10.0}
+
+
+@pytest.fixture(scope="module")
+def shared():
+    with running_testbed(3, None, os.environ) as testbed:
+        testbed.set_up(())
+        group = group_body(Count=3)
+        testbed.cluster.client.jobs.register(job_body("web", TaskGroups=[group]))
+        testbed.states.at_rest()
+        testbed.cluster.checkpoint()
+        yield testbed
+
+
+@pytest.fixture
+def testbed(shared):
+    shared.reset()
+    return shared
+
+
+def addresses(cluster):
+    return {one.id: one.address for one in cluster.client.nodes.list()}
+
+
+@pytest.mark.slow
+def test_each_node_has_its_own_reserved_address_and_keeps_it(testbed):
+    cluster, methods = testbed.cluster, Control(testbed).methods
+    first = addresses(cluster)
+
+    for _ in range(2):
+        methods["add_node"]()
+        methods["run_agents"](count=2)
+
+    found = set(addresses(cluster).values())
+    assert len(found) == 9
+    assert all(ip_address(one) in ip_network("198.18.0.0/15") for one in found)
+    assert '"10.' not in str(cluster.client.nodes.read(min(first))).replace("'", '"')
+    cluster.client.nodes.purge(min(first))
+    methods["reset"]()
+    assert addresses(cluster) == first
+
+
+def test_the_nodes_of_fixtures_keep_their_released_addresses():
+    with simulated_cluster(1) as cluster:
+        cluster.run_agents(2)
+        assert set(addresses(cluster).values()) == {"10.0.0.0", "10.0.0.1"}
+
+
+@pytest.mark.parametrize("is_testbed", [True, False])
+@pytest.mark.parametrize("is_adopted", [True, False])
+def test_a_purged_node_stays_away_only_in_a_testbed(tmp_path, is_testbed, is_adopted):
+    snapshot = save_fleet(tmp_path / "our.snap") if is_adopted else None
+    with simulated_cluster(1, snapshot=snapshot, settings=SHORT_TTL) as cluster:
+        nodes, cluster.is_testbed = cluster.client.nodes, is_testbed
+        if not is_adopted:
+            cluster.run_agents()
+        node_id = nodes.list(filter='Status == "ready"')[0].id
+
+        nodes.purge(node_id)
+
+        time.sleep(30)
+        assert (node_id not in addresses(cluster)) is is_testbed
+
+
+@pytest.mark.slow
+def test_a_roll_goes_on_after_each_reboot_and_waits_for_slow_drains(testbed):
+    cluster, methods = testbed.cluster, Control(testbed).methods
+    nodes, rebooted = cluster.client.nodes, []
+    words = [sys.executable, "-m", "nodestate", "node", "roll", "-yes"]
+    words += ["-address", cluster.url, "-filter", "Datacenter == dc1"]
+    words += ["-ready-timeout", "20s", "--", "echo", "reboot {}"]
+    methods["slow_drain"](seconds=0.5)
+
+    with Popen(words, stdout=PIPE, text=True) as roll:
+        for line in roll.stdout:
+            if name := line.strip().partition("| reboot ")[2]:
+                work = nodes.allocations(nodes.read(name).id)
+                rebooted.append({one.client_status for one in work})
+                methods["reboot"](node_id=name)
+
+    assert roll.returncode == 0
+    assert rebooted == [{"complete"}] * 3
+    assert {one.scheduling_eligibility for one in nodes.list()} == {"eligible"}
+
+
+@pytest.mark.slow
+def test_nodes_reboot_at_once_from_several_threads(testbed):
+    cluster = testbed.cluster
+    node_ids = list(addresses(cluster))
+
+    with ThreadPoolExecutor(6) as threads:
+        list(threads.map(cluster.reboot, node_ids * 2))
+
+    assert {one.status for one in cluster.client.nodes.list()} == {"ready"}
