@@ -16,12 +16,12 @@ _REAL_ID: Final = re.compile(rb"(?im)^x-nodestate-cluster: (?!other-)")
 _OTHER_ID: Final = re.compile(rb"(?im)^(x-nodestate-(?:index-)?cluster: )other-")
 
 
-def real_request(head: bytes, body: bytes) -> bytes:
+def real_request(head: bytes, body: bytearray) -> bytes:
     """Take the shift off, keeping the body's length; ask for no gzip and no chunks."""
     head = _OTHER_ID.sub(rb"\1", _IN_QUERY.sub(_lowered, head))
     head = re.sub(rb"(?im)^(accept-encoding|connection):.*\n", b"", head)
-    body = IN_JSON.sub(lambda found: _lowered(found).ljust(len(found[0])), body)
-    return head.replace(b" HTTP/1.1\r", b" HTTP/1.0\r", 1) + body
+    sent = IN_JSON.sub(lambda found: _lowered(found).ljust(len(found[0])), body)
+    return head.replace(b" HTTP/1.1\r", b" HTTP/1.0\r", 1) + sent
 
 
 def shifted_head(head: bytes, request: bytes) -> bytes:

@@ -356,9 +356,7 @@ class _Passage:
                 async with asyncio.timeout(fault.delay_s):
                     await fault.ended.wait()
         if fault.is_forwarded:
-            answers, self._server = await asyncio.open_connection(
-                *self._proxy.back, limit=HELD_BYTES_MAX
-            )
+            answers, self._server = await asyncio.open_connection(*self._proxy.back)
             is_shifted = bool(self._proxy.having("new_index"))
             self._server.write(real_request(head, body) if is_shifted else head + body)
             first = await answers.readline()
@@ -400,9 +398,10 @@ class _Passage:
             return
 
     async def _pass_answers(self, answers: asyncio.StreamReader, shifts: bool) -> None:
-        read = answers.readline if shifts else lambda: answers.read(PIECE_BYTES)
-        with suppress(*_BROKEN):
-            while piece := await read():
+        with suppress(OSError):
+            while piece := await answers.read(PIECE_BYTES):
+                while shifts and piece[-1] not in b",]}\n" and not answers.at_eof():
+                    piece += await answers.read(PIECE_BYTES)  # the rest of an index
                 is_shifted = shifts and self._proxy.having("new_index")
                 self._send(IN_JSON.sub(raised, piece) if is_shifted else piece)
                 await self._writer.drain()

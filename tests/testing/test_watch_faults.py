@@ -3,10 +3,14 @@
 import asyncio
 import json
 from contextlib import ExitStack, suppress
+from types import SimpleNamespace
 
 import pytest
 
-from nodestate.testing import FaultProxy, proxy
+from nodestate.client import ONCE, SyncClient
+from nodestate.errors import UnreachableError
+from nodestate.testing import FaultProxy, proxy, simulated_cluster
+from nodestate.testing.control import Control
 from nodestate.testing.faults import HttpFaults
 from nodestate.testing.proxy import Exchange
 
@@ -244,8 +248,10 @@ async def test_new_index_closes_older_watches_and_ends_inside_its_own(wire):
         assert await older.is_closed()
         watch, watch_server = await wire.ask(WATCH)
         stream, stream_server = await wire.stream()
-        stream_server.writer.write(b'{"Index":1}\n{"Ind')
+        stream_server.writer.write(b'{"Index":1}\n')
         assert await stream.reader.readline() == b'{"Index":1000001}\n'
+        stream_server.writer.write(b'{"Ind')
+        await wire.settle()
         stream_server.writer.write(b'ex":2}\n')
         assert await stream.reader.readline() == b'{"Index":1000002}\n'
 
@@ -255,6 +261,14 @@ async def test_new_index_closes_older_watches_and_ends_inside_its_own(wire):
     assert await stream.reader.readline() == b'{"Index":3}\n'
     assert await watch.receive() == b'{"Index":3}'
     assert b"X-Nomad-Index: 3\r" in watch.head
+
+
+async def test_new_index_passes_frames_of_logs_that_have_no_line_end(wire):
+    with wire.faults.new_index():
+        client, server = await wire.stream("/v1/client/fs/logs/a")
+        server.writer.write(b'{"Offset":1}')
+
+        assert await asyncio.wait_for(client.reader.read(99), 5) == b'{"Offset":1}'
 
 
 async def test_request_faults_hit_inside_new_index(wire):
@@ -328,3 +342,34 @@ def test_servers_without_proxies_refuse_the_faults():
         pass
 
     assert faults.request_faults == []
+
+
+def test_a_client_writes_with_cas_inside_new_index_and_its_watch_outlives_it():
+    with simulated_cluster(1) as cluster, SyncClient(cluster.urls) as tool:
+        with cluster.new_index():
+            watch = tool.variables.list.watch()
+            assert next(watch) == []
+            first = tool.variables.put("a", {"k": "1"}, cas=0)
+            second = tool.variables.put("a", {"k": "2"}, cas=first.modify_index)
+            assert next(watch)[0].modify_index == second.modify_index
+
+        assert next(watch)[0].modify_index == second.modify_index - 1_000_000
+
+
+def test_rewind_and_the_control_port_end_the_faults():
+    with (
+        simulated_cluster(1) as cluster,
+        SyncClient(cluster.urls, retries=ONCE) as tool,
+    ):
+        cluster.checkpoint()
+        control = Control(SimpleNamespace(cluster=cluster))
+        for end in (cluster.rewind, control.end_all):
+            for name in ("cut", "stall", "new_index"):
+                control.methods[name]()
+            control.methods["stale"](seconds=10_000)  # longer than the test may take
+            with pytest.raises(UnreachableError):
+                tool.nodes.list()
+
+            end()
+
+            assert tool.nodes.list.answer().index < 1_000_000
