@@ -45,6 +45,7 @@ nav:
   - Start:
       - start/install.md
       - start/quick-start.md
+      - start/break-a-cluster.md
       - start/concepts.md
       - start/which-agent.md
   - Jobs:

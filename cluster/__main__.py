@@ -36,6 +36,7 @@ a cluster to play with, and what to do to it from a second terminal:
   scripts/lab up --links
   scripts/lab status --live
   scripts/lab pause leader            the others elect another one
+  scripts/lab isolate follower
   scripts/lab cut server1 server2
   scripts/lab kill leader
   scripts/lab heal                    all run again, and reach each other

@@ -130,11 +130,15 @@ class MetricsSummary(msgspec.Struct, frozen=True, rename="pascal"):
 
 
 class ServerMetrics(msgspec.Struct, frozen=True, rename="pascal", kw_only=True):
-    """A member of the cluster; without `metrics` if it did not answer."""
+    """A member of the cluster; without `metrics` if it did not answer.
+
+    `fault` is set only under `nodestate up`: `down`, `paused`, `isolated`, or several.
+    """
 
     name: str
     voter: bool = False
     metrics: MetricsSummary | None = None
+    fault: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class MetricsRegistry:

@@ -24,7 +24,7 @@ from importlib import import_module
 from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
-MODULES = ("nodestate", "nodestate.testing.switched_server")
+MODULES = ("nodestate",)
 FORK_SERVERS = 3
 SERVER_NUMBER = re.compile(r"server([2-9])\.toml")
 """It chooses the fork server, so that the servers of a cluster differ in their `hash`."""
@@ -137,7 +137,7 @@ def serve():
     with loading():
         all_commands()
         import_module("nodestate.server")
-        import_module("nodestate.testing.switches")
+        import_module("nodestate.local.switches")
     connection = socket.socket(fileno=os.dup(0))
     while True:
         message, files, _, _ = socket.recv_fds(connection, REQUEST_BYTES_MAX, 3)

@@ -16,7 +16,14 @@ from typing_extensions import override
 
 from cluster.inside.orders import LISTEN_VARIABLE, ORDERS_VARIABLE
 from cluster.real.servers import CHECKOUT
-from nodestate.cli.cluster.up import DEMO_HELP, NODE_HELP, chosen_guests, show_status
+from nodestate.cli.cluster.up import (
+    DEMO_HELP,
+    NODE_HELP,
+    NODES_HELP,
+    chosen_guests,
+    show_status,
+)
+from nodestate.cli.flags import UsageError
 from nodestate.local.cluster import CONFIGS, SIGNALS, LocalCluster, Wording
 from nodestate.local.ending import EXIT_OK, ClusterError
 from nodestate.local.keeper import WATCH_S, Guest, Keeper, shown
@@ -35,8 +42,12 @@ def add_up(add: Add) -> None:
     )
     switch("--fresh", help="start from empty data")
     switch("--node", help=NODE_HELP)
+    switch("--nodes", action="store", type=int, default=0, metavar="N", help=NODES_HELP)
     switch("--demo", help=DEMO_HELP)
     switch("--links", help="put relays between them, for `scripts/lab cut`")
+    switch(
+        "flags", action="store", nargs="*", help="behind --: for the agent of --node"
+    )
 
 
 def add_commands(add: Add) -> None:
@@ -49,7 +60,11 @@ def add_commands(add: Add) -> None:
         command(name, partial(local.send_signal, verb=name), meaning, "server")
     command("restart", local.restart, "stop a server if it runs; start it", "server")
     command("cut", _cut, "cut two servers off from each other", "server", "other")
-    command("heal", local.heal, "end all cuts and pauses, and start killed servers")
+    command("isolate", local.isolate, "cut a server off from all others", "server")
+    switch = command(
+        "heal", local.heal, "end the faults of one server, or all and all cuts"
+    )
+    switch("server", action="store", nargs="?", default="", metavar="SERVER")
 
 
 def _add_command(
@@ -63,7 +78,7 @@ def _add_command(
 
     flag = add(name, run, meaning).add_argument
     for server in servers:
-        flag(server, metavar=server.upper(), help="its name, or `leader`")
+        flag(server, metavar=server.upper(), help="its name, `leader` or `follower`")
     flag(
         "--config",
         action="append",
@@ -86,9 +101,19 @@ def open_cluster(configs: Sequence[Path]) -> LocalCluster:
 
 
 def _up(
-    cluster: LocalCluster, *, fresh: bool, node: bool, demo: bool, links: bool
+    cluster: LocalCluster,
+    *,
+    flags: Sequence[str],
+    fresh: bool,
+    node: bool,
+    nodes: int,
+    demo: bool,
+    links: bool,
 ) -> None:
-    guests = chosen_guests(node=node, demo=demo)
+    try:
+        guests = chosen_guests(flags, node=node, nodes=nodes, demo=demo)
+    except UsageError as error:
+        raise ClusterError(str(error)) from error
     kind = _KeeperWithRelays if links else Keeper
     kind(cluster, guests, outlives_servers=False).run(fresh=fresh)
 

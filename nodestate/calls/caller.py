@@ -139,7 +139,8 @@ class Backend:
 
     `is_in_dispute` says whether no majority of servers has the same state;
     `receive_snapshot` starts receiving a snapshot that a client uploads; `clock_warning`
-    returns how far this machine's clock is off, "" if it is not.
+    returns how far this machine's clock is off, "" if it is not. `fault_of` names what
+    was done to a server of a local cluster.
     """
 
     config: ServerConfig
@@ -160,6 +161,7 @@ class Backend:
     logger: FilteringBoundLogger
     agents: AgentRouter | None = None
     clock_warning: Callable[[], str] = lambda: ""
+    fault_of: Callable[[str], str] = lambda _: ""
     history: History | None = None
     checkups: Checkups | None = None
 

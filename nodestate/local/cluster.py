@@ -12,6 +12,7 @@ import time
 import tomllib
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import cached_property
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -22,9 +23,12 @@ from nodestate.clock import SystemClock
 from nodestate.errors import TextError
 from nodestate.local.ending import ClusterError
 from nodestate.local.probe import (
+    DOWN,
     NO_ANSWER,
     POLL_S,
+    ServerAnswer,
     Standing,
+    ask_leader,
     ask_server,
     ask_standing,
     open_session,
@@ -40,10 +44,14 @@ from nodestate.local.processes import (
     read_server_files,
     take_free_ports,
 )
+from nodestate.local.switches import FAULTS_NAME, SWITCHES_VARIABLE, Switches
 from nodestate.portable import writing_whole
 from nodestate.texts import read_text
 
 LEADER: Final = "leader"
+FOLLOWER: Final = "follower"
+PAUSED: Final = "paused"
+ISOLATED: Final = "isolated"
 CONFIGS: Final = "server*.toml"
 LOCK_NAME: Final = "cluster.lock"
 SECRET_NAME: Final = "rehearsal.token"  # noqa: S105  a file's name
@@ -54,6 +62,7 @@ NODE_STOP_S: Final = 40.0
 """A task has 30 s at most to stop; then its agent tells the servers."""
 KEEPER_STOP_S: Final = NODE_STOP_S + STOP_S + 5.0
 SERVING_S: Final = 60.0
+ELECTION_S_MAX: Final = 10.0
 SIGNALS: Final = {
     "kill": (signal.SIGKILL, "end a server as a power cut would"),
     "pause": (signal.SIGSTOP, "stop a server in its tracks"),
@@ -130,6 +139,9 @@ class LocalCluster:
         self._lock = self.servers[0].data_dir.with_name(LOCK_NAME)
         self.cuts_path = self._lock.with_name("links.json")
         """Exists while the lab has relays between the servers."""
+        self.faults_path = self._lock.with_name(FAULTS_NAME)
+        self.requests_path = self._lock.with_name("cluster.requests")
+        """Exists while the keeper has simulated nodes."""
 
     @property
     def addresses(self) -> str:
@@ -143,6 +155,31 @@ class LocalCluster:
         path = first.directory / SECRET_NAME
         has_acls = tomllib.loads(read_text(first.config_path)).get("acl_enabled")
         return read_text(path).strip() if has_acls and path.exists() else ""
+
+    @cached_property
+    def _switches(self) -> dict[str, Switches]:
+        for files in self.servers:
+            files.data_dir.parent.mkdir(parents=True, exist_ok=True)
+        return {files.name: Switches(switches_path(files)) for files in self.servers}
+
+    def faults(self, pids: Mapping[str, int] | None = None) -> dict[str, list[str]]:
+        """Return the servers that are `down`, `paused` or `isolated`, with these words."""
+        pids = self.pids() if pids is None else pids
+        found = {}
+        for name, switches in self._switches.items():
+            words = [DOWN]
+            with suppress(KeyError, psutil.Error):
+                status = psutil.Process(pids[name]).status()
+                words = [PAUSED] if status == psutil.STATUS_STOPPED else []
+            found[name] = [*words, ISOLATED] if switches.is_isolated else words
+        return {name: words for name, words in found.items() if words}
+
+    def _forget_faults(self) -> None:
+        self.cuts_path.unlink(missing_ok=True)
+        self.faults_path.unlink(missing_ok=True)
+        shutil.rmtree(self.requests_path, ignore_errors=True)
+        for switches in self._switches.values():
+            switches.set(is_isolated=False)
 
     # For the keeper
 
@@ -164,7 +201,7 @@ class LocalCluster:
             lock.write(msgspec.json.encode(holder))
             lock.flush()
             self.check_ports()
-            self.cuts_path.unlink(missing_ok=True)
+            self._forget_faults()
             for files in self.servers:
                 start_request(files).unlink(missing_ok=True)
                 if fresh:
@@ -174,7 +211,7 @@ class LocalCluster:
             try:
                 yield
             finally:
-                self.cuts_path.unlink(missing_ok=True)
+                self._forget_faults()
 
     def check_ports(self) -> None:
         taken = [
@@ -210,20 +247,55 @@ class LocalCluster:
         for name, pid in left_behind.items():
             self.say(f"stopping {name}, process {pid}, left behind")
             self._stop(pid)
-        self.cuts_path.unlink(missing_ok=True)
+        self._forget_faults()
         self.say("stopped" if keeper or left_behind else "not running")
 
     def send_signal(self, server: str, verb: str) -> None:
-        name = self.find(server).name
-        pid = self.pids().get(name)
-        if pid is None:
-            raise ClusterError(f"{name} does not run")
+        """Kill, pause or resume a server, and wait until its process shows it."""
+        if verb == "resume":
+            name = self.find_broken(server, PAUSED).name
+            if PAUSED not in self.faults().get(name, ()):
+                raise self._refusal(f"{name} is not paused")
+        else:
+            name = self._choose_victim(server, PAUSED if verb == "pause" else DOWN)
+        pid, before = self._pid(name), self.faults().get(name)
         os.kill(pid, SIGNALS[verb][0])
+        wait_until(lambda: self.faults().get(name) != before)
         self.say(f"{verb} {name}, process {pid}")
+
+    def isolate(self, server: str) -> None:
+        """Cut a server off from its peers until `heal`, also across its restarts."""
+        if len(self.servers) == 1:
+            raise ClusterError("a single server has no peers to be isolated from")
+        name = self._choose_victim(server, ISOLATED)
+        if SWITCHES_VARIABLE not in psutil.Process(self._pid(name)).environ():
+            raise ClusterError(f"{name} was not started by `{self.wording.up}`")
+        self._switches[name].set(is_isolated=True)
+        self.say(f"isolated {name} from the other servers")
+
+    def _choose_victim(self, server: str, fault: str) -> str:
+        """Return the server's name, and note for `find_broken` what it was called."""
+        files = self.find(server)
+        faults = self.faults().get(files.name, ())
+        if fault in faults:
+            raise ClusterError(f"{files.name} is {fault} already")
+        if not faults:
+            _role_path(files).write_text(server)
+        return files.name
+
+    def _pid(self, name: str) -> int:
+        if pid := self.pids().get(name):
+            return pid
+        raise ClusterError(f"{name} does not run")
+
+    def _refusal(self, reason: str) -> ClusterError:
+        faults = [describe_faults(*pair) for pair in self.faults().items()]
+        return ClusterError("; ".join([reason, *faults]))
 
     def restart(self, server: str) -> None:
         """Start a server, and wait until it answers; alone it may find no leader."""
-        files = self._start(server)
+        files = self.find_broken(server)
+        self._start(files)
 
         async def is_answering() -> bool:
             async with open_session(self.token) as session:
@@ -236,15 +308,16 @@ class LocalCluster:
             if deadline.is_over():
                 raise ClusterError(f"{files.name} {NO_ANSWER} within {SERVING_S:g} s")
             time.sleep(POLL_S)
+        if self._switches[files.name].is_isolated:
+            self.say(f"{files.name} stays isolated until `heal`")
 
-    def _start(self, server: str) -> ServerFiles:
+    def _start(self, files: ServerFiles) -> None:
         """Have the keeper start a server, so that it is stopped with the others."""
         if not self.keeper_pid():
             raise ClusterError(
                 f"these servers were not started by `{self.wording.up}`, so it cannot "
                 "restart them"
             )
-        files = self.find(server)
         old = self.pids().get(files.name)
         # Before the stop: a keeper with no server and no request may exit.
         start_request(files).touch()
@@ -253,7 +326,6 @@ class LocalCluster:
         if not wait_until(lambda: self.pids().get(files.name, old) != old):
             raise ClusterError(f"{files.name} was not started within {STOP_S:g} s")
         self.say(f"started {files.name}, process {self.pids().get(files.name)}")
-        return files
 
     def _expect_running(self, servers: Sequence[ServerFiles]) -> None:
         running = self.pids()
@@ -261,33 +333,42 @@ class LocalCluster:
             if files.name not in running:
                 raise ClusterError(f"{files.name} has ended; see {files.log_path}")
 
-    def heal(self) -> None:
-        """End all faults, and wait until every server serves."""
+    def heal(self, server: str = "") -> None:
+        """End the faults of one server or of all, and wait until the healthy ones serve."""
         running = self.pids()
         if not (running or self.keeper_pid()):
             raise ClusterError(
                 f"no server runs; `{self.wording.up}` starts all of them"
             )
-        for files in self.servers:
-            if files.name not in running:
-                self._start(files.name)
-        if self.cuts_path.exists():
+        chosen = [self.find_broken(server)] if server else self.servers
+        if server and chosen[0].name not in self.faults():
+            raise self._refusal(f"{chosen[0].name} has no fault")
+        for files in chosen:
+            self._switches[files.name].set(is_isolated=False)
+            if files.name in running:
+                os.kill(running[files.name], signal.SIGCONT)
+            else:
+                self._start(files)
+        if self.cuts_path.exists() and not server:
             self.write_cuts([])
-        for pid in running.values():
-            os.kill(pid, signal.SIGCONT)
+        healed = f"healed {chosen[0].name}" if server else "healed"
+        healthy = self._healthy() if server else chosen
+        if 2 * len(healthy) <= len(self.servers):
+            self.say(f"{healed}, but there is no majority yet")
+            return
         try:
-            asyncio.run(self._until_all_serve())
+            asyncio.run(self._until_serving(healthy))
         except TimeoutError as error:
             raise ClusterError(f"not healed: {error}") from error
-        self.say("healed")
+        self.say(healed)
 
-    async def _until_all_serve(self) -> None:
+    async def _until_serving(self, servers: Sequence[ServerFiles]) -> None:
         async with open_session(self.token) as session:
             await wait_for_leader(
                 session,
-                self.servers,
+                servers,
                 within_s=SERVING_S,
-                check=lambda: self._expect_running(self.servers),
+                check=lambda: self._expect_running(servers),
                 pids=lambda: self.pids().values(),
             )
 
@@ -320,31 +401,68 @@ class LocalCluster:
         return holder.pid if holder else 0
 
     def find(self, name: str) -> ServerFiles:
-        """Return the server of this name; `leader` is the one that leads now."""
+        """Return the server of this name, or one without a fault that has this role now."""
         known = {files.name: files for files in self.servers}
         if name in known:
             return known[name]
-        if name != LEADER:
+        if name not in {LEADER, FOLLOWER}:
             names = ", ".join(known)
             raise ClusterError(f"no server is called {name!r}; there are {names}")
-        standings, _ = asyncio.run(self.ask_all())
-        leading = [one for one in standings if one.role == LEADER]
-        if not leading:
-            raise ClusterError("nobody leads at the moment")
-        return self.servers[standings.index(max(leading, key=lambda one: one.term))]
+        leader = asyncio.run(self._wait_for_election())
+        # The last follower: clients and the page ask the first server first.
+        found = [one for one in self._healthy() if (one == leader) == (name == LEADER)]
+        if not found:
+            raise self._refusal(f"there is no {name} at the moment")
+        return found[-1]
+
+    def find_broken(self, name: str, fault: str = "") -> ServerFiles:
+        """As `find`, but a role means the server that got its fault in that role, if any."""
+        broken = {
+            one for one, words in self.faults().items() if not fault or fault in words
+        }
+        for files in self.servers:
+            with suppress(FileNotFoundError):
+                if files.name in broken and _role_path(files).read_text() == name:
+                    return files
+        return self.find(name)
+
+    def _healthy(self) -> list[ServerFiles]:
+        faults = self.faults()
+        return [files for files in self.servers if files.name not in faults]
+
+    async def _wait_for_election(self) -> ServerFiles | None:
+        """Return the leader among the healthy servers; wait only if they are a majority."""
+        healthy = self._healthy()
+        with suppress(TimeoutError):
+            async with open_session() as session, asyncio.timeout(ELECTION_S_MAX):
+                while True:
+                    leader = await ask_leader(session, healthy)
+                    if leader or 2 * len(healthy) <= len(self.servers):
+                        return leader
+                    await asyncio.sleep(POLL_S)
+        return None
 
     async def ask_all(self) -> tuple[list[Standing], list[str]]:
         """Return each server's Raft status, and a line for each that does not serve."""
+        faults = self.faults()
+
+        async def ask(files: ServerFiles) -> tuple[Standing, str]:
+            words = faults.get(files.name, [])
+            standing, answer = Standing(), ServerAnswer(problem=NO_ANSWER)
+            if PAUSED not in words:  # it would only keep us waiting
+                standing, answer = await asyncio.gather(
+                    ask_standing(session, files.url), ask_server(session, files)
+                )
+            role = standing.role
+            if role == DOWN and answer.is_serving:  # ACLs keep the figures from us
+                role = LEADER if answer.leader == files.peer else FOLLOWER
+            standing = msgspec.structs.replace(standing, role=",".join(words) or role)
+            problem = answer.problem or ", ".join(words)
+            return standing, problem and f"{files.name}: {problem}"
+
         async with open_session(self.token) as session:
-            standings, answers = await asyncio.gather(
-                asyncio.gather(*(ask_standing(session, s.url) for s in self.servers)),
-                asyncio.gather(*(ask_server(session, s) for s in self.servers)),
-            )
-        return standings, [
-            f"{files.name}: {answer.problem}"
-            for files, answer in zip(self.servers, answers, strict=True)
-            if answer.problem
-        ]
+            found = await asyncio.gather(*map(ask, self.servers))
+        return [one for one, _ in found], [line for _, line in found if line]
 
     def _stop(self, pid: int) -> None:
         with suppress(ProcessLookupError):
@@ -396,6 +514,18 @@ def _read_holder(lock: Path) -> _Holder | None:
 
 def start_request(files: ServerFiles) -> Path:
     return files.data_dir.with_suffix(".start")
+
+
+def switches_path(files: ServerFiles) -> Path:
+    return files.data_dir.with_suffix(".switches")
+
+
+def _role_path(files: ServerFiles) -> Path:
+    return files.data_dir.with_suffix(".role")
+
+
+def describe_faults(name: str, words: Sequence[str]) -> str:
+    return f"{name} is {' and '.join(words)}"
 
 
 def rpc_address(files: ServerFiles) -> str:

@@ -14,10 +14,9 @@ from typing import Final, NamedTuple
 import msgspec
 
 from nodestate.agents.devices import DeviceSpec
-from nodestate.agents.fleet import AgentFleet, connections_needed
+from nodestate.agents.fleet import AgentFleet
 from nodestate.agents.identities import FleetSpec, Identity, identities
-from nodestate.client import ONCE, Client
-from nodestate.clock import SystemClock, SystemIdSource
+from nodestate.client import Client
 from nodestate.errors import NodestateError
 from nodestate.local.cluster import LocalCluster
 from nodestate.local.demo_jobs import (
@@ -32,9 +31,9 @@ from nodestate.local.demo_jobs import (
 )
 from nodestate.local.ending import ClusterError
 from nodestate.local.keeper import Welcome
+from nodestate.local.simulated import running_fleet
 from nodestate.model.node_rule import Action, Budget, NodeRule, Relapses
 from nodestate.model.text import NANOSECONDS
-from nodestate.portable import allow_open_files
 from nodestate.wire.nodes import DrainSpec
 from nodestate.wire.work import SubmissionSent
 
@@ -45,7 +44,6 @@ STEP_S: Final = 4.0
 """Between the first incidents, so that the page tells them one by one."""
 ROUND_S: Final = 120.0
 """Between two rounds of drains and a deployment; a node is ill for half of each."""
-FILES_SPARE: Final = 256
 RULE: Final = NodeRule(
     name="hot-gpus",
     condition="temperature",
@@ -79,12 +77,9 @@ _CLASSES: Final = (
 async def demo_fleet(cluster: LocalCluster) -> AsyncIterator[Welcome]:
     nodes = demo_nodes()
     spec = FleetSpec(node_count=len(nodes), seed=POOL, nodes=nodes)
-    allow_open_files(connections_needed(spec) + FILES_SPARE)
-    clients = [Client(files.url, retries=ONCE) for files in cluster.servers]
-    fleet = AgentFleet(clients, spec, clock=SystemClock(), ids=SystemIdSource())
     cluster.say(f"starting {len(nodes)} simulated nodes")
     try:
-        async with fleet, Client(cluster.addresses) as client:
+        async with running_fleet(cluster, spec) as (fleet, client):
             for job in JOBS:
                 await run_job(client, job)
             await client.node_rules.put(RULE.name, RULE)

@@ -1,26 +1,44 @@
 """The process of `up`: starts servers and guests, watches them, and stops them all."""
 
 import asyncio
+import os
 import shlex
 import shutil
 import signal
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
 import aiohttp
+import msgspec
 
-from nodestate.local.cluster import SERVING_S, LocalCluster, rpc_address, start_request
+from nodestate.clock import SystemClock
+from nodestate.local.cluster import (
+    SERVING_S,
+    LocalCluster,
+    describe_faults,
+    rpc_address,
+    start_request,
+    switches_path,
+)
 from nodestate.local.ending import ClusterError, call_at_end
-from nodestate.local.probe import ask_server, open_session, wait_for_leader
+from nodestate.local.probe import (
+    DOWN,
+    ask_leader,
+    ask_server,
+    open_session,
+    wait_for_leader,
+)
 from nodestate.local.processes import (
     ServerFiles,
     ServerProcess,
     is_port_free,
     stop_all,
 )
+from nodestate.local.switches import SWITCHES_VARIABLE
+from nodestate.portable import writing_whole
 
 WATCH_S: Final = 0.25
 
@@ -51,7 +69,12 @@ class Keeper:
         self.cluster = cluster
         self._guests = guests
         self._say = cluster.say
-        self._processes = [ServerProcess(files) for files in cluster.servers]
+        self._processes = [
+            ServerProcess(
+                files, {**os.environ, SWITCHES_VARIABLE: str(switches_path(files))}
+            )
+            for files in cluster.servers
+        ]
         self._is_stopping = False
 
     def run(self, *, fresh: bool = False) -> None:
@@ -97,7 +120,7 @@ class Keeper:
                     for guest in self._guests
                 ]
                 self._say(_greeting(self.cluster, leader, welcomes))
-                await self._watch(session)
+                await self._watch(session, _Reporter(self.cluster, leader))
             finally:
                 self._begin_to_stop()
 
@@ -120,16 +143,15 @@ class Keeper:
             if not process.is_running:
                 raise ClusterError(describe_exit(process))
 
-    async def _watch(self, session: aiohttp.ClientSession) -> None:
-        """Do what other terminals ask for, and report servers that end or come back."""
-        running, missed = set(self._processes), set[ServerProcess]()
+    async def _watch(
+        self, session: aiohttp.ClientSession, reporter: "_Reporter"
+    ) -> None:
+        """Do what other terminals ask for, and report what happens to the servers."""
+        running = set(self._processes)
         while running or self._outlives_servers:
             await asyncio.sleep(WATCH_S)
             for process in self._processes:
                 files = process.files
-                if process in missed and (await ask_server(session, files)).is_serving:
-                    missed.remove(process)
-                    self._say(f"{files.name} serves again")
                 if process.is_running:
                     continue
                 if start_request(files).exists() and is_port_free(files.http):
@@ -139,11 +161,59 @@ class Keeper:
                     running.add(process)
                 elif process in running:
                     running.remove(process)
-                    missed.add(process)
                     program = shlex.quote(str(_program_off_path() or "nodestate"))
                     heal = f"{program} local heal -address={files.url}"
-                    self._say(f"{describe_exit(process)}\nto start it again: {heal}")
+                    how = describe_exit(process)
+                    gap = "\n" if "\n" in how else "; "
+                    self._say(f"{how}{gap}to start it again: {heal}")
+            await reporter.look(session, {one.files.name: one.pid for one in running})
         raise ClusterError("no server is left")
+
+
+class _Reporter:
+    """Tells each fault, its end, and each election in a line."""
+
+    def __init__(self, cluster: LocalCluster, leader: ServerFiles) -> None:
+        self._cluster = cluster
+        self._faults: dict[str, list[str]] = {}
+        self._missed: set[str] = set()
+        self._leader: ServerFiles | None = leader
+        self._clock = SystemClock()
+        self._lost_s = 0.0
+
+    async def look(
+        self, session: aiohttp.ClientSession, pids: Mapping[str, int]
+    ) -> None:
+        cluster, now_s = self._cluster, self._clock.monotonic_s()
+        faults = cluster.faults(pids)
+        for name, words in faults.items():
+            if words != self._faults.get(name) and DOWN not in words:
+                cluster.say(describe_faults(name, words))
+        if faults != self._faults:
+            with writing_whole(cluster.faults_path, 0o666, is_synced=False) as file:
+                file.write(msgspec.json.encode(faults))
+        self._faults = faults
+        self._missed.update(faults)
+
+        # The last leader first: at rest, that is the only request.
+        healthy = [one for one in cluster.servers if one.name not in faults]
+        healthy.sort(key=lambda one: one != self._leader)
+        leader = await ask_leader(session, healthy)
+        if self._leader and leader != self._leader:
+            self._lost_s = now_s
+            if self._leader in healthy:
+                cluster.say(f"{self._leader.name} no longer leads")
+        if leader and leader != self._leader:
+            gap_s = now_s - self._lost_s
+            cluster.say(f"{leader.name} leads, after {gap_s:.1f} s without a leader")
+        self._leader = leader
+        for files in healthy if leader else ():
+            if (
+                files.name in self._missed
+                and (await ask_server(session, files)).is_serving
+            ):
+                self._missed.remove(files.name)
+                cluster.say(f"{files.name} serves again")
 
 
 def describe_exit(process: ServerProcess) -> str:

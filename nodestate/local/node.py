@@ -3,7 +3,7 @@
 import asyncio
 import os
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Final
 
@@ -25,9 +25,12 @@ NAME: Final = "local"
 
 @asynccontextmanager
 async def local_node(
-    cluster: LocalCluster, *, docker: bool = False
+    cluster: LocalCluster, flags: Sequence[str], name: str
 ) -> AsyncIterator[Welcome]:
-    """Run this machine's agent; its tasks get addresses on the loopback interface."""
+    """Run this machine's agent; its tasks get addresses on the loopback interface.
+
+    `flags` override those that are given here.
+    """
     first = cluster.servers[0]
     files = msgspec.structs.replace(
         first,
@@ -37,28 +40,28 @@ async def local_node(
     )
     # A token, region or address in the environment is meant for another cluster.
     environment = {
-        name: value
-        for name, value in os.environ.items()
-        if not name.startswith(("NODESTATE_", "NOMAD_"))
+        key: value
+        for key, value in os.environ.items()
+        if not key.startswith(("NODESTATE_", "NOMAD_"))
     }
     agent = ServerProcess(files, environment)
-    cluster.say(f"starting node {NAME}, log {shown(files.log_path)}")
+    cluster.say(f"starting node {name}, log {shown(files.log_path)}")
     agent.start(
         command=(
             *(sys.executable, "-m", "nodestate", "node", "agent", "-raw-exec"),
-            *(["-docker"] if docker else []),
-            f"-name={NAME}",
+            f"-name={name}",
             f"-data-dir={files.data_dir}",
             f"-address={cluster.addresses}",
             f"-network-interface={loopback_interface()}",
+            *flags,
         )
     )
     try:
-        await _until_ready(cluster, agent)
+        await _until_ready(cluster, agent, name)
         reporting = asyncio.create_task(_report_exit(cluster, agent))
         try:
             yield Welcome(
-                f"node {NAME} runs the commands of any job, as you",
+                f"node {name} runs the commands of any job, as you",
                 ("job init web.nomad.hcl", "job run web.nomad.hcl", "job status web"),
             )
         finally:
@@ -68,18 +71,18 @@ async def local_node(
         unmount_secrets(files.data_dir)  # the agent may have been killed
 
 
-async def _until_ready(cluster: LocalCluster, agent: ServerProcess) -> None:
+async def _until_ready(cluster: LocalCluster, agent: ServerProcess, name: str) -> None:
     deadline = StartDeadline(SERVING_S, lambda: [agent.pid])
     async with Client(cluster.addresses) as client:
         while not deadline.is_over():
             if not agent.is_running:
                 raise ClusterError(describe_exit(agent))
             with suppress(NodestateError):
-                for node in await client.nodes.list(filter=f'Name == "{NAME}"'):
-                    if node.status == NodeStatus.READY:
+                for node in await client.nodes.list():
+                    if (node.name, node.status) == (name, NodeStatus.READY):
                         return
             await asyncio.sleep(POLL_S)
-    raise ClusterError(f"node {NAME} is not ready; its log ends:\n{agent.log_tail()}")
+    raise ClusterError(f"node {name} is not ready; its log ends:\n{agent.log_tail()}")
 
 
 async def _report_exit(cluster: LocalCluster, agent: ServerProcess) -> None:

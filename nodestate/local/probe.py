@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Any, Final
 
 import aiohttp
@@ -73,6 +73,18 @@ async def ask_server(
     except aiohttp.ClientError as error:
         return ServerAnswer(problem=f"{NO_ANSWER}: {error}")
     return ServerAnswer(leader, "" if leader else "knows no leader")
+
+
+async def ask_leader(
+    session: aiohttp.ClientSession, servers: Iterable[ServerFiles]
+) -> ServerFiles | None:
+    """Return the first of these servers that says it leads; this needs no token."""
+    for files in servers:
+        with suppress(aiohttp.ClientError, TimeoutError):
+            async with session.get(f"{files.url}/v1/status/leader?stale") as answer:
+                if answer.status == 200 and await answer.json() == files.peer:
+                    return files
+    return None
 
 
 async def wait_for_leader(

@@ -1,38 +1,9 @@
-"""Switches by which a test isolates a running server, or skews its clock."""
+"""A server process whose switches a test can set."""
 
-import mmap
-import sys
-from collections.abc import Mapping, Sequence
-from pathlib import Path
-from typing import Final
-
-from typing_extensions import override
+from collections.abc import Mapping
 
 from nodestate.local.processes import ServerFiles, ServerProcess
-
-SWITCHES_VARIABLE: Final = "TESTING_SWITCHES"
-"""The environment variable that tells a server where its switches are."""
-_BYTES: Final = 16
-
-
-class Switches:
-    """Two numbers in a file that test and server both map, so changes apply at once."""
-
-    def __init__(self, path: Path) -> None:
-        with path.open("a+b") as file:
-            file.truncate(_BYTES)
-            self._numbers = memoryview(mmap.mmap(file.fileno(), _BYTES)).cast("q")
-
-    def set(self, *, is_isolated: bool, skew_ns: int) -> None:
-        self._numbers[0], self._numbers[1] = is_isolated, skew_ns
-
-    @property
-    def is_isolated(self) -> bool:
-        return bool(self._numbers[0])
-
-    @property
-    def skew_ns(self) -> int:
-        return self._numbers[1]
+from nodestate.local.switches import SWITCHES_VARIABLE, Switches
 
 
 class SwitchedProcess(ServerProcess):
@@ -46,14 +17,3 @@ class SwitchedProcess(ServerProcess):
         super().__init__(files, {**environment, **own})
         self.back = back
         self.switches = Switches(path)
-
-    @override
-    def start(
-        self,
-        environment: Mapping[str, str] | None = None,
-        *,
-        command: Sequence[str] = (),
-    ) -> None:
-        _, _, _, *arguments = self.files.command
-        own = [sys.executable, "-m", "nodestate.testing.switched_server", *arguments]
-        super().start(environment, command=command or own)

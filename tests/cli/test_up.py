@@ -70,10 +70,15 @@ def test_doctor_advises_no_systemd(tmp_path, check, told, advised):
         ("-servers=0", "-servers must be 1, 3 or 5"),
         ("-port=64000", "-port must be 0 to 63533"),
         ("-port=-1", "-port must be 0 to 63533"),
+        ("-nodes=-1", "Error: -nodes must be 0 to 50000"),
+        ("-nodes=50001", "Error: -nodes must be 0 to 50000"),
+        ("-nodes=3 -demo", "Error: -demo has its own nodes, and takes no -nodes"),
+        ("-- -name=a", 'Error: "-name=a": only -node takes arguments, behind --'),
+        ("-node 3", 'Error: "3" is no flag of the node\'s agent'),
     ],
 )
 def test_bad_flags_leave_nothing_behind(tmp_path, flag, said):
-    ran = run_command(["up", flag, f"-data-dir={tmp_path / 'new'}"])
+    ran = run_command(["up", f"-data-dir={tmp_path / 'new'}", *flag.split()])
 
     assert (ran.code, ran.err.splitlines()[0]) == (1, said)
     assert list(tmp_path.iterdir()) == []
@@ -115,14 +120,17 @@ def test_without_a_cluster_nothing_is_killed():
 @pytest.mark.slow
 @pytest.mark.unforked
 def test_a_lone_server_is_healed_and_no_process_outlives_a_killed_up(tmp_path):
-    with running_up(tmp_path, "-servers=1", "-node", "-data-dir=kept") as up:
+    of_agent = "--", "-name", "mine", "-meta=rack=r1"
+    with running_up(tmp_path, "-servers=1", "-node", "-data-dir=kept", *of_agent) as up:
         address = f"-address={up.addresses}"
         with SyncClient(up.addresses) as client:
+            (node,) = client.nodes.list(filter='Meta.rack == "r1"')
+            assert node.name == "mine"
             client.jobs.register(SLEEPER)
         until(lambda: "sleep" in {one.name() for one in up.descendants()})
 
         assert (
-            "no rehearsal"
+            "no simulated nodes"
             in run_command(["local", "silence", "-filter=x", address]).err
         )
 
@@ -160,6 +168,7 @@ def test_a_lone_server_is_healed_and_no_process_outlives_a_killed_up(tmp_path):
     [
         ([f"-from={OF_NOMAD}", "-node"], "A rehearsal takes neither -node nor -demo"),
         ([f"-from={OF_NOMAD}", "-demo"], "A rehearsal takes neither -node nor -demo"),
+        ([f"-from={OF_NOMAD}", "-nodes=1"], "nor -nodes"),
         (["-from="], "-from needs the name of a snapshot file"),
         ([f"-from={__file__}"], "neither a snapshot of Nomad nor one of nodestate"),
     ],
@@ -209,7 +218,7 @@ def test_a_rehearsal_loses_a_datacenter_is_kept_and_has_no_secret(tmp_path):
         )
         assert [one.status for one in client.nodes.list()] == ["down"]
         missed = run_command(["local", "revive", "-filter=Name == other", address])
-        assert (missed.code, "no node of the snapshot" in missed.err) == (1, True)
+        assert (missed.code, "no simulated node" in missed.err) == (1, True)
 
     content = all_bytes(tmp_path)  # with the output
     assert b"nomad/jobs/usesvar" in content

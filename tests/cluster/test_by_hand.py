@@ -92,6 +92,12 @@ def test_a_cluster_is_cut_killed_and_healed_and_ctrl_c_stops_all(terminal):
     do("heal")
     until(terminal.is_well)
 
+    deposed = do("isolate", "leader").split()[1]
+    until(lambda: f"{deposed} is isolated" in terminal.output())
+    until(lambda: f"{deposed}: not healthy" in do("status", code=1))
+    assert do("heal", "leader") == f"healed {deposed}\n"
+    until(lambda: f"{deposed} serves again" in terminal.output())
+
     do("kill", "server2")
     until(lambda: "to start it again: " in terminal.output())
     assert "server2 was killed by SIGKILL" in terminal.output()
@@ -99,7 +105,7 @@ def test_a_cluster_is_cut_killed_and_healed_and_ctrl_c_stops_all(terminal):
     advice = terminal.output().partition("to start it again: ")[2].splitlines()[0]
     assert shlex.split(advice)[1:3] == ["local", "heal"]
     assert "started server2" in subprocess.check_output(shlex.split(advice), text=True)
-    until(lambda: "server2 serves again" in terminal.output())
+    until(lambda: "server2 serves again" in terminal.output().partition(advice)[2])
 
     do("pause", "server3")
     up.send_signal(signal.SIGINT)

@@ -164,6 +164,20 @@ def test_all_holds_are_in_one_list_below_the_progress_of_rolls(server, page):
     expect(page.get_by_text("A roll has stopped: new kernel")).to_be_visible()
 
 
+def test_a_server_of_a_local_cluster_is_shown_with_its_fault(server, page):
+    answering = {"Gauges": [], "Samples": []}
+    servers = [
+        {"Name": "server1", "Metrics": answering, "Fault": "isolated"},
+        {"Name": "server2", "Metrics": None, "Fault": "paused"},
+        {"Name": "server3", "Metrics": None},
+    ]
+    page.route("**/v1/metrics/servers*", lambda route: route.fulfill(json=servers))
+    page.goto(f"{server.url}/ui/servers")
+
+    notes = page.locator(".lane .is-down")
+    expect(notes).to_have_text(["isolated", "paused", "does not answer"])
+
+
 def test_each_server_has_its_address_release_and_certificates(server, page):
     page.goto(f"{server.url}/ui/servers")
     address = server.url.removeprefix("http://")

@@ -157,7 +157,10 @@ def _run_server(
     # Imported late: help, completion and usage errors do not need the server.
     with loading():
         from nodestate import server  # noqa: PLC0415  see above
+        from nodestate.local import switches  # noqa: PLC0415  see above
 
+    if path := os.environ.get(switches.SWITCHES_VARIABLE):
+        switches.obey_switches(vars(server), Path(path))
     return server.run(config, greet)
 
 

@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import psutil
 
+from nodestate.agents.identities import NODES_MAX
+from nodestate.cli.catalog import all_commands
 from nodestate.cli.flags import Flag, switch
 from nodestate.cli.session import (
     EXIT_FAILED,
@@ -25,6 +27,7 @@ from nodestate.cli.terminal import bar, columns, counted, shell_quoted
 from nodestate.client import DEFAULT_ADDRESS
 from nodestate.local.cluster import (
     CONFIGS,
+    FOLLOWER,
     LEADER,
     PORT_STEP,
     SECRET_NAME,
@@ -36,15 +39,11 @@ from nodestate.local.cluster import (
 from nodestate.local.demo import demo_fleet
 from nodestate.local.ending import ClusterError
 from nodestate.local.keeper import Guest, Keeper
-from nodestate.local.node import local_node
-from nodestate.local.probe import DOWN, Standing
+from nodestate.local.node import NAME, local_node
+from nodestate.local.probe import Standing
 from nodestate.local.processes import ServerFiles
-from nodestate.local.rehearsal import (
-    adopted_nodes,
-    is_rehearsal,
-    set_silence,
-    write_secret,
-)
+from nodestate.local.rehearsal import adopted_nodes, is_rehearsal, write_secret
+from nodestate.local.simulated import set_silence, simulated_nodes
 
 if TYPE_CHECKING:
     from nodestate.takeover.rehearsal import Rehearsal
@@ -55,6 +54,7 @@ PORT_MAX: Final = 65_535
 LIVE_S: Final = 1.0
 HEADINGS: Final = "SERVER ROLE TERM COMMIT APPLIED LAG DIGEST MEMORY ADDRESS"
 NODE_HELP: Final = "make this machine a node: jobs can then run any command here"
+NODES_HELP: Final = "add this many simulated nodes, which only pretend to run tasks"
 DEMO_HELP: Final = "add 300 simulated nodes with jobs, GPUs, drains and a dead rack"
 _CLEAR: Final = "\x1b[H\x1b[J"
 
@@ -73,6 +73,7 @@ _CLEAR: Final = "\x1b[H\x1b[J"
         ),
         switch("node", NODE_HELP),
         switch("docker", "with -node: also run docker tasks, at DOCKER_HOST"),
+        Flag("nodes", "<n>", NODES_HELP, default=0, kind=int),
         switch("demo", DEMO_HELP),
         Flag(
             "from",
@@ -89,12 +90,14 @@ _CLEAR: Final = "\x1b[H\x1b[J"
         ),
     ],
 )
-def _up(session: Session) -> None:
+def _up(session: Session, *flags: Annotated[str, "[-- <flags of node agent>]"]) -> None:
     """Run a cluster on this machine until it is interrupted."""
     args = session.args
     if args.docker and not args.node:
         raise session.refuse("-docker needs -node")
     with _cluster_errors(), ExitStack() as stack:
+        flags = ("-docker", *flags) if args.docker else flags
+        guests = chosen_guests(flags, node=args.node, nodes=args.nodes, demo=args.demo)
         name = args.data_dir or stack.enter_context(
             tempfile.TemporaryDirectory(prefix="nodestate-up-")
         )
@@ -108,25 +111,42 @@ def _up(session: Session) -> None:
             configs = _found_cluster(session, directory)
         cluster = LocalCluster(configs, directory, session.console.output)
         _check_same_cluster(session, cluster)
-        guests = chosen_guests(node=args.node, demo=args.demo, docker=args.docker)
         if is_rehearsal(directory):
             guests = [adopted_nodes]
         Keeper(cluster, guests, outlives_servers=True).run()
 
 
-def chosen_guests(*, node: bool, demo: bool, docker: bool = False) -> list[Guest]:
-    agent: Guest = partial(local_node, docker=docker)
-    return [guest for guest, is_on in ((agent, node), (demo_fleet, demo)) if is_on]
+def chosen_guests(
+    flags: Sequence[str], *, node: bool, nodes: int, demo: bool
+) -> list[Guest]:
+    """Return what runs beside the servers; `flags` are for the node's agent."""
+    if flags and not node:
+        raise ClusterError(f'"{flags[0]}": only -node takes arguments, behind --')
+    if not 0 <= nodes <= NODES_MAX:
+        raise ClusterError(f"-nodes must be 0 to {NODES_MAX}")
+    if nodes and demo:
+        raise ClusterError("-demo has its own nodes, and takes no -nodes")
+    guests: list[Guest] = []
+    if node:
+        given = all_commands("node")["node agent"].parser().parse(flags)
+        if given.arguments:
+            raise ClusterError(
+                f'"{given.arguments[0]}" is no flag of the node\'s agent'
+            )
+        guests.append(partial(local_node, flags=flags, name=given.name or NAME))
+    if nodes:
+        guests.append(partial(simulated_nodes, count=nodes))
+    return [*guests, demo_fleet] if demo else guests
 
 
 def _check_rehearsal(session: Session, directory: Path) -> None:
     args, snapshot = session.args, vars(session.args)["from"]
     if snapshot == "":
         raise session.refuse("-from needs the name of a snapshot file")
-    if (snapshot or is_rehearsal(directory)) and (args.node or args.demo):
+    if (snapshot or is_rehearsal(directory)) and (args.node or args.demo or args.nodes):
         raise session.refuse(
-            "A rehearsal takes neither -node nor -demo: it has only the snapshot's "
-            "nodes, and none of its tasks may really run"
+            "A rehearsal takes neither -node nor -demo nor -nodes: it has only the "
+            "snapshot's nodes, and none of its tasks may really run"
         )
     if snapshot and (any(directory.glob(CONFIGS)) or _has_data(directory)):
         raise CommandError(
@@ -223,7 +243,8 @@ def _cluster_errors() -> Iterator[None]:
 
 # `local …`
 
-_Server = Annotated[str, f"<server|{LEADER}>"]
+_Server = Annotated[str, f"<server|{LEADER}|{FOLLOWER}>"]
+_AnyServer = Annotated[str, f"[<server|{LEADER}|{FOLLOWER}>]"]
 _FILTER_EXAMPLE: Final = """-filter 'Datacenter == "dc2"'"""
 
 
@@ -276,11 +297,11 @@ def to_table(
     commit_index = max(one.commit_index for one in standings)
     rows = [HEADINGS.split()]
     for files, one in zip(servers, standings, strict=True):
-        role = {LEADER: "leads", "follower": "follows"}.get(one.role, one.role)
+        role = {LEADER: "leads", FOLLOWER: "follows"}.get(one.role, one.role)
         lag = commit_index - one.applied_index
         digest = f"{one.digest}@{one.digest_index}" if one.digest else "-"
         progress = [one.term, one.commit_index, one.applied_index, lag, digest]
-        cells = ["-" if role == DOWN else str(cell) for cell in progress]
+        cells = [str(cell) if one.applied_index else "-" for cell in progress]
         memory = "-"
         with suppress(KeyError, psutil.Error):  # it may have just ended
             memory = f"{psutil.Process(pids[files.name]).memory_info().rss >> 20} MiB"
@@ -288,11 +309,23 @@ def to_table(
     return columns(rows)
 
 
-@command("local status", does="read", asks="nobody", flags=[_ADDRESS_FLAG])
+@command(
+    "local status",
+    does="read",
+    asks="nobody",
+    flags=[switch("live", "again every second"), _ADDRESS_FLAG],
+)
 def _status(session: Session) -> int:
-    """Say which server of 'nodestate up' leads."""
+    """Say which server of 'nodestate up' leads, and which have a fault."""
     with _running(session) as cluster:
-        return show_status(cluster)
+        return show_status(cluster, live=session.args.live)
+
+
+@command("local isolate", LEADER, does="destroy", asks="nobody", flags=[_ADDRESS_FLAG])
+def _isolate(session: Session, server: _Server) -> None:
+    """Cut a server off from the others; clients still reach it."""
+    with _running(session) as cluster:
+        cluster.isolate(server)
 
 
 @command("local kill", LEADER, does="destroy", asks="nobody", flags=[_ADDRESS_FLAG])
@@ -324,33 +357,34 @@ def _restart(session: Session, server: _Server) -> None:
 
 
 @command("local heal", does="write", asks="nobody", flags=[_ADDRESS_FLAG])
-def _heal(session: Session) -> None:
-    """Start killed servers, and resume paused ones."""
+def _heal(session: Session, server: _AnyServer = "") -> None:
+    """Start, resume and reconnect one server, or all."""
     with _running(session) as cluster:
-        cluster.heal()
+        cluster.heal(server)
 
 
 @command(
     "local silence", _FILTER_EXAMPLE, does="destroy", asks="nobody", flags=_FILTER_FLAGS
 )
-def _silence(session: Session) -> None:
-    """Cut off simulated agents of a rehearsal: their nodes go down."""
-    _set_silence(session, is_silencing=True)
+def _silence(session: Session, node: str = "") -> None:
+    """Cut off simulated nodes, by name, ID or filter: they go down."""
+    _set_silence(session, node, is_silencing=True)
 
 
 @command(
     "local revive", _FILTER_EXAMPLE, does="write", asks="nobody", flags=_FILTER_FLAGS
 )
-def _revive(session: Session) -> None:
-    """Bring silent agents of a rehearsal back."""
-    _set_silence(session, is_silencing=False)
+def _revive(session: Session, node: str = "") -> None:
+    """Bring silent simulated nodes back."""
+    _set_silence(session, node, is_silencing=False)
 
 
-def _set_silence(session: Session, *, is_silencing: bool) -> None:
-    if not (session.args.filter or "").strip():
-        raise session.refuse("-filter must say which nodes")
+def _set_silence(session: Session, node: str, *, is_silencing: bool) -> None:
+    expression = (session.args.filter or "").strip()
+    if not (node or expression):
+        raise session.refuse("A node's name or -filter must say which nodes")
     with _running(session) as cluster:
-        set_silence(cluster, session.args.filter, is_silencing=is_silencing)
+        set_silence(cluster, node, expression, is_silencing=is_silencing)
 
 
 @command("local down", does="destroy", asks="nobody", flags=[_ADDRESS_FLAG])

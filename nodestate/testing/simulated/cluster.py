@@ -25,6 +25,7 @@ from nodestate.local.processes import (
     Setting,
     take_free_ports,
 )
+from nodestate.local.switches import SwitchedClock, SwitchedNetwork
 from nodestate.logs import LogFeed
 from nodestate.testing.cluster import Cluster
 from nodestate.testing.faults import check_count, check_seconds
@@ -40,7 +41,6 @@ from nodestate.testing.simulated.ports import (
 )
 from nodestate.testing.simulated.sockets import HOST, MACHINE, SocketLoop
 from nodestate.testing.snapshots import Snapshot, lay_out_from
-from nodestate.testing.switched_server import SwitchedClock, SwitchedNetwork
 from nodestate.testing.switches import SwitchedProcess
 
 TIME_LIMIT_S: Final = 600.0

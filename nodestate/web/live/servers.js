@@ -59,7 +59,7 @@ async function readServers() {
   return servers;
 }
 
-function toServer({ Name: name, Voter: isVoter, Metrics: metrics }) {
+function toServer({ Name: name, Voter: isVoter, Metrics: metrics, Fault: fault }) {
   const find = (kind, suffix) =>
     metrics?.[kind].find((one) => one.Name === `${PREFIX}${suffix}`);
   const gauge = (name) => find("Gauges", name)?.Value ?? 0;
@@ -67,6 +67,7 @@ function toServer({ Name: name, Voter: isVoter, Metrics: metrics }) {
   return {
     name,
     isVoter,
+    fault,
     answers: Boolean(metrics),
     leads: gauge("is_leader") === 1,
     term: gauge("term"),
@@ -93,6 +94,6 @@ function toSample(servers) {
 export function roleIn(sample, name) {
   const server = sample.servers.find((one) => one.name === name);
   if (!server) return "unknown";
-  if (!server.answers) return "silent";
+  if (!server.answers || server.fault) return "silent";
   return sample.leader === name ? "leads" : "follows";
 }

@@ -207,7 +207,7 @@ function ServerLane({ server, sample, slices }) {
   const note = {
     leads: `leads, term ${server.term}`,
     follows: server.isVoter ? "follows" : "catches up, no vote yet",
-    silent: html`<span class="is-down">does not answer</span>`,
+    silent: html`<span class="is-down">${server.fault || "does not answer"}</span>`,
   }[roleIn(sample, server.name)];
   const figures = [
     [number(Math.max(0, sample.commitIndex - server.appliedIndex)), "entries behind"],

@@ -114,6 +114,7 @@ async def list_server_metrics(call: HttpCall) -> Reply:
                 name=member.server_id,
                 voter=member.is_voter,
                 metrics=metrics,
+                fault=services.fault_of(member.server_id) or msgspec.UNSET,
             )
             for member, metrics in zip(members, found, strict=True)
         ]

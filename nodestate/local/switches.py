@@ -1,20 +1,46 @@
-"""`python -m nodestate.testing.switched_server agent …`: a server that obeys `Switches`.
+"""Switches by which a test or a terminal isolates a running server, or skews its clock.
 
 Isolation happens in the server, not in a relay: with Raft's heartbeats going through the
 test's process, a busy test or a debugger would cause elections.
 """
 
-import os
-import runpy
+import mmap
 from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
-from nodestate import server
-from nodestate.clock import Clock, SystemClock
+import msgspec
+
+from nodestate.clock import Clock
 from nodestate.ports import Connection, ConnectionHandler, Listener, Network
-from nodestate.replication.network import SystemNetwork
-from nodestate.testing.switches import SWITCHES_VARIABLE, Switches
+
+SWITCHES_VARIABLE: Final = "TESTING_SWITCHES"
+"""The environment variable that tells a server where its switches are."""
+FAULTS_NAME: Final = "faults.json"
+"""Beside the switches: the faults of all servers, as the keeper last saw them."""
+_BYTES: Final = 16
+
+
+class Switches:
+    """Two numbers in a file that the server maps too, so changes apply at once."""
+
+    def __init__(self, path: Path) -> None:
+        with path.open("a+b") as file:
+            file.truncate(_BYTES)
+            self._numbers = memoryview(mmap.mmap(file.fileno(), _BYTES)).cast("q")
+
+    def set(self, *, is_isolated: bool, skew_ns: int = 0) -> None:
+        self._numbers[0], self._numbers[1] = is_isolated, skew_ns
+
+    @property
+    def is_isolated(self) -> bool:
+        return bool(self._numbers[0])
+
+    @property
+    def skew_ns(self) -> int:
+        return self._numbers[1]
 
 
 class SwitchedClock:
@@ -85,16 +111,22 @@ class _Switched:
             self._connection.write(data)
 
 
-def main() -> None:
-    switches = Switches(Path(os.environ[SWITCHES_VARIABLE]))
-    vars(server).update(
-        SystemClock=lambda: SwitchedClock(SystemClock(), switches),
+def obey_switches(parts: dict[str, Any], path: Path) -> None:
+    """Wrap the classes that a server is built from; `parts` is `vars(nodestate.server)`."""
+    switches = Switches(path)
+    clock, network = parts["SystemClock"], parts["SystemNetwork"]
+    parts.update(
+        SystemClock=lambda: SwitchedClock(clock(), switches),
         SystemNetwork=lambda *args, **kwargs: SwitchedNetwork(
-            SystemNetwork(*args, **kwargs), switches
+            network(*args, **kwargs), switches
         ),
+        Services=partial(parts["Services"], fault_of=partial(_fault_of, path)),
     )
-    runpy.run_module("nodestate", run_name="__main__")
 
 
-if __name__ == "__main__":
-    main()
+def _fault_of(path: Path, name: str) -> str:
+    with suppress(FileNotFoundError):
+        text = path.with_name(FAULTS_NAME).read_bytes()
+        faults = msgspec.json.decode(text, type=dict[str, list[str]])
+        return ", ".join(faults.get(name, ()))
+    return ""

@@ -1,0 +1,155 @@
+"""The simulated nodes of `up`, and silencing them from a terminal.
+
+A terminal leaves a request as a file beside the data directories, and the keeper puts its
+answer next to it. Which nodes are silent is in no file.
+"""
+
+import asyncio
+import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from nodestate.agents.fleet import SETTLED_S_MAX, AgentFleet, connections_needed
+from nodestate.agents.identities import FleetSpec
+from nodestate.client import ONCE, Client, Query, Retries
+from nodestate.clock import SystemClock, SystemIdSource
+from nodestate.errors import NodestateError
+from nodestate.local.cluster import LocalCluster, wait_until
+from nodestate.local.ending import ClusterError
+from nodestate.local.keeper import WATCH_S, Welcome
+from nodestate.portable import allow_open_files, writing_whole
+
+FILES_SPARE: Final = 256
+ANSWER_S_MAX: Final = 3 * SETTLED_S_MAX
+_PATIENT: Final = Retries(rounds=20, deadline_s=SETTLED_S_MAX / 2)
+"""The replacements for a lost datacenter keep the servers and this process busy."""
+
+
+class _Request(msgspec.Struct, frozen=True):
+    node: str
+    filter: str
+    is_silencing: bool
+
+
+class _Answer(msgspec.Struct, frozen=True):
+    text: str
+    has_failed: bool = False
+
+
+# In the keeper
+
+
+@asynccontextmanager
+async def running_fleet(
+    cluster: LocalCluster, spec: FleetSpec, token: str = ""
+) -> AsyncIterator[tuple[AgentFleet, Client]]:
+    """Run the nodes, and silence or revive them as terminals ask; at most once per keeper."""
+    allow_open_files(connections_needed(spec) + FILES_SPARE)
+    clients = [Client(one.url, token=token, retries=ONCE) for one in cluster.servers]
+    fleet = AgentFleet(clients, spec, clock=SystemClock(), ids=SystemIdSource())
+    client = Client(cluster.addresses, token=token, retries=_PATIENT)
+    async with fleet, client:
+        cluster.requests_path.mkdir()
+        serving = asyncio.create_task(_serve(cluster, client, fleet))
+        try:
+            yield fleet, client
+        finally:
+            serving.cancel()
+
+
+@asynccontextmanager
+async def simulated_nodes(cluster: LocalCluster, count: int) -> AsyncIterator[Welcome]:
+    """`up -nodes`: idle nodes in the default pool."""
+    try:
+        async with running_fleet(cluster, FleetSpec(node_count=count, seed="up")) as (
+            fleet,
+            _,
+        ):
+            name = fleet.agents[0].identity.name
+            yield Welcome(
+                f"simulated nodes: {count}; no task really runs on them",
+                ("node status", f"local silence {name}", f"local revive {name}"),
+            )
+    except NodestateError as error:
+        raise ClusterError(f"the simulated nodes cannot start: {error}") from error
+
+
+async def _serve(cluster: LocalCluster, client: Client, fleet: AgentFleet) -> None:
+    while True:
+        await asyncio.sleep(WATCH_S)
+        for path in sorted(cluster.requests_path.glob("*.request")):
+            try:
+                request = msgspec.json.decode(path.read_bytes(), type=_Request)
+                path.unlink()
+            except FileNotFoundError:
+                continue  # its terminal has given up
+            answer = await _carry_out(request, client, fleet)
+            if not answer.has_failed:
+                cluster.say(answer.text)
+            _put(path.with_suffix(".answer"), answer)
+
+
+async def _carry_out(request: _Request, client: Client, fleet: AgentFleet) -> _Answer:
+    try:
+        listed = await client.nodes.list(Query(consistent=True), filter=request.filter)
+        named = {
+            one.id
+            for one in listed
+            if request.node in {"", one.name, one.id, one.id[:8]}
+        }
+        node_ids = named & {one.node_id for one in fleet.agents}
+        if not node_ids:
+            return _Answer("no simulated node matches", has_failed=True)
+        act = fleet.silence if request.is_silencing else fleet.revive
+        changed = await act(node_ids)
+    except (NodestateError, TimeoutError) as error:
+        return _Answer(
+            str(error) or "the servers have not noticed yet", has_failed=True
+        )
+    done, were = ("silenced", "silent") if request.is_silencing else ("revived", "up")
+    text = f"{done} {len(changed)} of {len(fleet.agents)} nodes"
+    if changed and request.node:
+        text += f": {request.node}"
+    if other_count := len(node_ids) - len(changed):
+        text += f"; {other_count} {were} already"
+    return _Answer(text)
+
+
+# In another terminal
+
+
+def set_silence(
+    cluster: LocalCluster, node: str, expression: str, *, is_silencing: bool
+) -> None:
+    """Have the keeper silence or revive the nodes that match, and wait until it is done."""
+    if not cluster.requests_path.exists():
+        raise ClusterError(
+            "this cluster has no simulated nodes: `up` starts some with -nodes, -demo or -from"
+        )
+    request = cluster.requests_path / f"{SystemClock().now_ns()}-{os.getpid()}.request"
+    answer_path = request.with_suffix(".answer")
+    try:
+        _put(request, _Request(node, expression, is_silencing))
+        wait_until(
+            lambda: answer_path.exists() or not cluster.keeper_pid(), ANSWER_S_MAX
+        )
+        answer = msgspec.json.decode(answer_path.read_bytes(), type=_Answer)
+    except FileNotFoundError:
+        raise ClusterError(
+            "the simulated agents do not answer: is `up` ready?"
+        ) from None
+    finally:
+        request.unlink(missing_ok=True)
+        answer_path.unlink(missing_ok=True)
+    if answer.has_failed:
+        raise ClusterError(answer.text)
+    cluster.say(answer.text)
+
+
+def _put(path: Path, message: _Request | _Answer) -> None:
+    with writing_whole(path, 0o666, is_synced=False) as file:
+        file.write(msgspec.json.encode(message))

@@ -1,0 +1,153 @@
+"""What a second terminal does to servers, with sleeping processes in their place."""
+
+import subprocess
+from contextlib import ExitStack
+
+import psutil
+import pytest
+
+from nodestate.local import cluster as local
+from nodestate.local.cluster import LocalCluster, write_configs
+from nodestate.local.ending import ClusterError
+from nodestate.local.processes import tied_group
+from nodestate.local.switches import SWITCHES_VARIABLE
+from tests.waiting import until
+
+
+class Pretended(LocalCluster):
+    """The first server without a fault leads, and servers serve as soon as they run."""
+
+    def __init__(self, directory, stack, count, *, is_kept=True):
+        self.said = []
+        configs = write_configs(directory, count, 4646, has_rpc=False)
+        super().__init__(configs, directory, self.said.append)
+        self._stack = stack
+        self._environment = {SWITCHES_VARIABLE: "set"} if is_kept else {}
+        self._children = {}
+        for files in self.servers:
+            self._start(files)
+
+    def pids(self):
+        return {
+            name: one.pid for name, one in self._children.items() if one.poll() is None
+        }
+
+    def _start(self, files):
+        child = subprocess.Popen(
+            ["/bin/sleep", "600"], env=self._environment, process_group=tied_group()
+        )
+        self._stack.callback(self._stack.enter_context(child).kill)
+        until(lambda: psutil.Process(child.pid).cmdline()[:1] == ["/bin/sleep"])
+        self._children[files.name] = child
+
+    async def _until_serving(self, servers):
+        self.awaited = [one.name for one in servers]
+
+
+@pytest.fixture
+def pretend(tmp_path, monkeypatch):
+    async def first(_, servers):
+        return next(iter(servers), None)
+
+    monkeypatch.setattr(local, "ask_leader", first)
+    monkeypatch.setattr(local, "POLL_S", 0.001)
+    with ExitStack() as stack:
+        yield lambda count=3, **options: Pretended(tmp_path, stack, count, **options)
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_a_role_resumes_the_server_that_was_paused_in_it(pretend, role):
+    cluster = pretend(5)
+    cluster.send_signal("leader", "pause")
+    cluster.send_signal("follower", "pause")
+    assert cluster.faults() == {"server1": ["paused"], "server5": ["paused"]}
+
+    cluster.send_signal(role, "resume")
+
+    assert [*cluster.faults()] == ["server5" if role == "leader" else "server1"]
+
+
+def test_resume_passes_over_a_former_leader_with_another_fault(pretend):
+    cluster = pretend(5)
+    cluster.isolate("leader")
+    cluster.send_signal("leader", "pause")
+
+    cluster.send_signal("leader", "resume")
+
+    assert cluster.faults() == {"server1": ["isolated"]}
+
+
+def test_a_role_heals_all_faults_of_its_server_and_no_other(pretend):
+    cluster = pretend(5)
+    cluster.isolate("leader")
+    cluster.send_signal("server1", "kill")
+    cluster.send_signal("follower", "pause")
+    assert cluster.faults()["server1"] == ["down", "isolated"]
+
+    cluster.heal("leader")
+
+    assert cluster.faults() == {"server5": ["paused"]}
+    assert cluster.awaited == ["server1", "server2", "server3", "server4"]
+    assert cluster.said[-1] == "healed server1"
+
+
+def test_healing_one_server_of_a_minority_waits_for_no_leader(pretend):
+    cluster = pretend()
+    for name in cluster.pids():
+        cluster.isolate(name)
+
+    cluster.heal("server2")
+
+    assert not hasattr(cluster, "awaited")
+    assert "no majority" in cluster.said[-1]
+
+
+def test_a_role_that_was_not_broken_means_the_server_that_has_it_now(pretend):
+    cluster = pretend()
+    cluster.send_signal("leader", "kill")
+    assert cluster.find_broken("leader").name == "server1"
+    cluster.heal()
+    cluster.send_signal("server1", "kill")
+
+    assert cluster.find_broken("leader").name == "server2"
+
+
+@pytest.mark.parametrize(
+    ("act", "said"),
+    [
+        (lambda one: one.send_signal("leader", "resume"), "server3 is not paused; server1 is paused"),
+        (lambda one: one.send_signal("server1", "pause"), "server1 is paused already"),
+        (lambda one: one.isolate("server2"), "server2 is isolated already"),
+        (lambda one: one.heal("leader"), "server3 has no fault; server1 is paused; server2 is"),
+        (lambda one: one.isolate("follower"), "no follower"),
+    ],
+)  # fmt: skip
+def test_a_command_that_would_do_nothing_fails(pretend, act, said):
+    cluster = pretend()
+    cluster.send_signal("server1", "pause")
+    cluster.isolate("server2")
+
+    with pytest.raises(ClusterError, match=said):
+        act(cluster)
+
+
+def test_a_lone_server_cannot_be_isolated(pretend):
+    with pytest.raises(ClusterError, match="no peers"):
+        pretend(1).isolate("leader")
+
+
+def test_a_server_that_was_started_by_hand_cannot_be_isolated(pretend):
+    with pytest.raises(ClusterError, match="not started by `nodestate up`"):
+        pretend(is_kept=False).isolate("server1")
+
+
+def test_isolation_does_not_outlive_its_keeper(pretend, monkeypatch):
+    cluster = pretend()
+    monkeypatch.setattr(cluster, "check_ports", lambda: None)
+    cluster.isolate("server1")
+
+    with cluster.kept(fresh=False):
+        assert cluster.faults() == {}
+        cluster.isolate("server2")
+
+    assert cluster.faults() == {}
