@@ -37,7 +37,7 @@ def reader(lists):
 
 
 def look(**lists):
-    return reader(lists)._look()
+    return reader(lists).look()
 
 
 def state(**lists):

@@ -12,8 +12,11 @@ from xml.etree import ElementTree
 import psutil
 import pytest
 
-from nodestate.testing.search import FAULTS, Search, Trial
-from nodestate.testing.testbed import CannotJudgeError, running_testbed
+from nodestate.testing.programs import CannotJudgeError
+from nodestate.testing.runs import Tool
+from nodestate.testing.search import Search
+from nodestate.testing.testbed import running_testbed
+from nodestate.testing.trials import FAULTS, Trial
 from tests.cli.conftest import run_command
 from tests.local.running import is_alive
 from tests.waiting import until
@@ -67,7 +70,7 @@ def shell(script):
 
 
 def learnt(testbed, script, check="", timeout_s=None):
-    search = Search(testbed, shell(script), shell(check), timeout_s)
+    search = Search(testbed, Tool(shell(script), shell(check), timeout_s))
     search.learn()
     return search
 
@@ -135,10 +138,11 @@ def test_a_check_judges_also_a_command_that_failed(testbed):
     assert result.text.endswith("exit 22, and the check fails (exit 1): code 22")
 
 
-def test_a_hang_is_a_finding_and_leaves_no_process(testbed, tmp_path):
+def test_a_hang_is_a_finding_and_leaves_no_process(testbed, tmp_path, monkeypatch):
     pids = tmp_path / "pids"
-    search = learnt(testbed, f"{CLOSE} || {{ sleep 300 & echo $! >>{pids}; wait; }}")
-    search._limit_s = 1.5
+    script = f"{CLOSE} || {{ sleep 300 & echo $! >>{pids}; wait; }}"
+    monkeypatch.setattr("nodestate.testing.search.HANG_S_MIN", 1.5)
+    search = learnt(testbed, script)
 
     result = search.play(Trial("503", 1))
 
@@ -172,13 +176,20 @@ def test_a_finding_that_does_not_come_again_is_none(testbed, tmp_path):
     [
         ("echo why; exit 3", "", "the command fails without any fault: exit 3\nwhy"),
         (CLOSE, "false", "the check fails without any fault"),
-        ("curl $NOMAD_ADDR/v1/nodes", "", "sent no write"),
-        ("api job/web/plan -d {}; true", "", "sent no write"),
     ],
 )
 def test_without_a_clean_run_there_is_no_judgement(testbed, script, check, said):
     with pytest.raises(CannotJudgeError, match=said):
         learnt(testbed, script, check)
+
+
+@pytest.mark.parametrize(
+    "script", ["curl $NOMAD_ADDR/v1/nodes", "api job/web/plan -d {}; true"]
+)
+def test_a_command_without_a_write_gets_only_failed_reads(testbed, script):
+    search = learnt(testbed, script)
+
+    assert [one.fault for one in search.trials([*FAULTS, "fail_read"])] == ["fail_read"]
 
 
 def test_the_users_token_is_not_passed_on_and_no_proxy_is_asked(testbed):
@@ -257,7 +268,7 @@ def test_a_correct_script_has_no_finding(testbed, attempt):
 def test_our_own_commands_have_no_finding(testbed, tmp_path, words):
     file = tmp_path / "new.hcl"
     file.write_text(f'job "new" {{\n{JOBS["web"]}\n}}')
-    search = Search(testbed, [*NODESTATE, *words.format(file=file).split()], [], None)
+    search = Search(testbed, Tool([*NODESTATE, *words.format(file=file).split()]))
     search.learn()
 
     results = [search.play(one) for one in search.trials(FAULTS)]

@@ -1,6 +1,5 @@
 """How the search judges a program, on a testbed that has no servers and starts no process."""
 
-import asyncio
 import json
 from contextlib import nullcontext
 from xml.etree import ElementTree
@@ -8,65 +7,13 @@ from xml.etree import ElementTree
 import pytest
 
 from nodestate.testing import testbed
-from nodestate.testing.proxy import Exchange
-from nodestate.testing.search import FAULTS, Result, Search, Trial
-from nodestate.testing.testbed import CannotJudgeError, Ran
+from nodestate.testing.programs import CannotJudgeError, Ran
+from nodestate.testing.search import Result
+from nodestate.testing.trials import FAULTS, Trial
 from tests.cli.conftest import run_command
+from tests.testing.fake_testbed import SECOND_REFUSED, Bed
 
 HIT = "request 2, PUT /v1/var/b, answered 503"
-SECOND_REFUSED = Trial("503", 2)
-
-
-class Bed:
-    """Runs Python functions as programs; the cluster's state is `records`."""
-
-    expect_success = staticmethod(testbed.Testbed.expect_success)
-
-    def __init__(self, program, check=None, timeout_s=None, seconds=1.0):
-        self.cluster = self.states = self
-        self.before_request = None
-        self.request_faults, self.faults_met, self.limits_s = [], [], []
-        self.seconds, self.run_count = seconds, 0
-        self.search = Search(self, [program], [check] if check else [], timeout_s)
-
-    def play(self, trial=SECOND_REFUSED):
-        self.search.learn()
-        return self.search.play(trial)
-
-    def set_up(self, words):
-        pass
-
-    def reset(self):
-        self.records = {("variable", name): {"N": 0} for name in "abcde"}
-
-    def heal(self):
-        self.request_faults.clear()
-
-    def at_rest(self):
-        return {name: dict(fields) for name, fields in self.records.items()}
-
-    def run(self, words, limit_s, **variables):
-        self.limits_s.append(limit_s)
-        self.run_count += not variables  # only the check gets any
-        program = careless if words[0] == "careless" else words[0]
-        return Ran(program(self, **variables), "first\nlast", self.seconds)
-
-    def send(self, method, path):
-        """Return the fault that hits the request, if any."""
-        exchange = Exchange("s", method, path, "")
-        asyncio.run(self.before_request(exchange))
-        if not self.request_faults:
-            exchange.status = "200"
-            return None
-        self.faults_met.append(self.request_faults.pop())
-        return self.faults_met[-1]
-
-    def add(self, names, amount=1):
-        """Add to variables with one write, and say whether that was acknowledged."""
-        fault = self.send("PUT", f"/v1/var/{names}")
-        for name in names if fault is None or fault.is_forwarded else "":
-            self.records["variable", name]["N"] += amount
-        return fault is None
 
 
 def gives_up(bed):
@@ -246,14 +193,11 @@ def test_a_run_with_a_fault_gets_five_times_as_long_or_30_s(
     ("program", "check", "reason"),
     [
         (lambda _: 0, None, "the command sent no request to NOMAD_ADDR"),
-        (lambda bed: bed.send("GET", "/") or 0, None, "the command sent no write to"),
         (lambda _: 2, None, "the command fails without any fault: exit 2\nfirst\nlast"),
         (retries, lambda _bed, **_: -9, "the check fails .*: killed by signal 9"),
     ],
 )
-def test_a_program_that_fails_or_writes_nothing_is_not_run_again(
-    program, check, reason
-):
+def test_a_program_that_fails_or_sends_nothing_is_not_run_again(program, check, reason):
     bed = Bed(program, check)
 
     with pytest.raises(CannotJudgeError, match=f"^{reason}"):
@@ -276,7 +220,9 @@ IGNORED = "variable e has N 2 in place of 1"
 
 @pytest.fixture
 def report(monkeypatch):
-    monkeypatch.setattr(testbed, "running_testbed", lambda *_: nullcontext(Bed(None)))
+    bed = Bed(None)
+    bed.named["careless"] = careless
+    monkeypatch.setattr(testbed, "running_testbed", lambda *_: nullcontext(bed))
     return lambda *flags: run_command(
         ["test", *flags, "-nodes=1", "--", "careless", "a b"]
     )
@@ -301,7 +247,11 @@ def test_the_report_has_findings_with_their_replay_and_what_was_left_or_ignored(
         "1 finding in 2 runs of 2 writes; the command exited with an error in 1 run; "
         "-runs left 2 untried",
     ]
-    assert ran.err.splitlines() == [f"1/2 finding: {FOUND}", f"2/2 failed: {FAILED}"]
+    assert ran.err.splitlines() == [
+        "2 runs with faults, in about 0 s",
+        f"1/2 finding: {FOUND}",
+        f"2/2 failed: {FAILED}",
+    ]
 
 
 def test_a_replay_shows_the_requests_and_fails_if_it_hits_nothing(report):
@@ -323,6 +273,8 @@ def test_the_report_as_json_and_as_junit_has_every_run(report, tmp_path):
     keys = "Write", "Verdict", "Text", "ExitCode", "LeftBehind"
     assert json.loads(ran.out) == {
         "Findings": 1,
+        "Warnings": 0,
+        "NotCompared": [],
         "Writes": 2,
         "Untried": 0,
         "Ignored": [IGNORED],

@@ -1,0 +1,195 @@
+"""A testbed without servers and processes, whose programs are Python functions."""
+
+import asyncio
+from contextlib import nullcontext
+from types import SimpleNamespace
+
+from nodestate.testing.programs import Ran
+from nodestate.testing.proxy import Exchange
+from nodestate.testing.runs import Tool
+from nodestate.testing.search import Search
+from nodestate.testing.stubs import Call
+from nodestate.testing.testbed import Maintenance
+from nodestate.testing.trials import Trial
+
+SECOND_REFUSED = Trial("503", 2)
+NODES = ("n1", "n2", "n3")
+
+
+class _KilledError(Exception):
+    pass
+
+
+class _Program:
+    """Runs when somebody waits for it."""
+
+    def __init__(self, bed, function, address, variables):
+        self._bed, self._function, self._variables = bed, function, variables
+        self._address, self._ran, self._is_killed = address, None, False
+
+    def has_ended(self, within_s=0):
+        bed = self._bed
+        if self._ran is None:
+            outer, bed.running = bed.running, self
+            try:
+                code = self._function(bed, **self._variables)
+            except _KilledError:
+                code = -9
+            bed.running, self._ran = outer, Ran(code, "first\nlast", bed.seconds)
+        return True
+
+    def crash(self):
+        self._is_killed = True
+
+    def finish(self, limit_s=0):
+        self._bed.limits_s.append(limit_s)
+        self.has_ended()
+        return self._ran
+
+    def send(self, exchange):
+        bed = self._bed
+        if not self._address:
+            asyncio.run(bed.before_request(exchange))
+        if self._address or not bed.request_faults:
+            exchange.status = "200"
+            return None
+        bed.faults_met.append(fault := bed.request_faults.pop())
+        if fault.before_answer is not None:
+            asyncio.run(fault.before_answer())
+        return fault
+
+    def go_on(self):
+        if self._is_killed:
+            raise _KilledError
+
+
+class Bed:
+    """The cluster's state is `records`; `named` has the functions of a command line."""
+
+    def __init__(
+        self, program, check=None, timeout_s=None, seconds=1.0, *, meanwhile=None, **how
+    ):
+        self.cluster = self.states = self.stubs = self.servers = self
+        self.before_request = self.running = None
+        self.request_faults, self.faults_met, self.limits_s = [], [], []
+        self.seconds, self.run_count, self.freed_count = seconds, 0, 0
+        self.names, self.named = how.pop("stubs", ()), {}
+        self.has_events = self.has_work = True
+        tool = Tool(
+            [program],
+            [check] if check else [],
+            timeout_s,
+            [meanwhile] if meanwhile else [],
+            again=how.pop("again", False),
+            daemon=how.pop("daemon", False),
+        )
+        self.search = Search(self, tool, **how)
+
+    def play(self, trial=SECOND_REFUSED):
+        self.search.learn()
+        return self.search.play(trial)
+
+    # What the search uses
+
+    def set_up(self, words):
+        pass
+
+    def stubbing(self, names):
+        self.names = names
+        return nullcontext()
+
+    def reset(self):
+        self.records = {("variable", name): {"N": 0} for name in "abcde"}
+        self.records |= {("node", name): {"Closed": False} for name in NODES}
+        self.calls, self.closed_max, self.drained, self.stop_delay_s = [], 0, set(), 0
+
+    def heal(self):
+        self.request_faults.clear()
+
+    def at_rest(self):
+        return {name: dict(fields) for name, fields in self.records.items()}
+
+    def look(self):
+        return self.at_rest(), False
+
+    def maintenance(self):
+        closed = self.closed_max if self.has_events else None
+        return Maintenance(closed, len(self.drained), self.has_work)
+
+    def delay_stops(self, seconds):
+        self.stop_delay_s = seconds
+
+    def free_locks(self):
+        self.freed_count += 1
+
+    async def find(self, *_):
+        pass
+
+    begin = end = find
+
+    def other_proxy(self, role):
+        return nullcontext(SimpleNamespace(url="other"))
+
+    def start(self, words, address="", **variables):
+        self.run_count += not (address or variables)  # only the check gets variables
+        return _Program(self, self.named.get(words[0], words[0]), address, variables)
+
+    def run(self, words, limit_s, **variables):
+        return self.start(words, **variables).finish(limit_s)
+
+    # What programs use
+
+    def send(self, method, path):
+        """Return the fault that hits the request, if any."""
+        return self.running.send(Exchange("s", method, path, ""))
+
+    def read(self, path="/v1/nodes"):
+        return self.send("GET", path) is None
+
+    def write(self, path, change):
+        """Say whether the write was acknowledged."""
+        fault = self.send("PUT", path)
+        if fault is None or fault.is_forwarded:
+            change()
+        nodes = [x for (kind, _), x in self.records.items() if kind == "node"]
+        self.closed_max = max(self.closed_max, sum(one["Closed"] for one in nodes))
+        self.running.go_on()
+        return fault is None
+
+    def add(self, names, amount=1):
+        """Add to variables with one write."""
+
+        def change():
+            for name in names:
+                self.records["variable", name]["N"] += amount
+
+        return self.write(f"/v1/var/{names}", change)
+
+    def value(self, name):
+        return self.records["variable", name]["N"]
+
+    def close(self, node, closed=True):
+        fields = self.records["node", node]
+        path = f"/v1/node/{node}/eligibility"
+        return self.write(path, lambda: fields.update(Closed=closed))
+
+    def open(self, node):
+        return self.close(node, False)
+
+    def drain(self, node):
+        def change():
+            self.records["node", node]["Closed"] = True
+            self.drained.add(node)
+
+        return self.write(f"/v1/node/{node}/drain", change)
+
+    def purge(self, node):
+        path = f"/v1/node/{node}/purge"
+        return self.write(path, lambda: self.records.pop(("node", node), None))
+
+    def call(self, line, *, busy=False, reopened=False):
+        """Call a stand-in, for the node that the line names."""
+        program, _, text = line.partition(" ")
+        nodes = [one for one in line.split() if one in NODES]
+        shape = " ".join("NODE" if one in NODES else one for one in line.split())
+        self.calls.append(Call(program, text, shape, nodes if busy else [], reopened))
