@@ -97,10 +97,8 @@ class Testbed:
     def start(
         self, words: Sequence[str], address: str = "", **variables: str
     ) -> Program:
-        """Start a program with the cluster's addresses, or with another one."""
-        if address:
-            variables |= {"NOMAD_ADDR": address, "NODESTATE_ADDR": address}
-        return Program(words, self._environment | self._addresses() | variables)
+        """Start a program; only with another `address` is that safe on the proxies' loop."""
+        return Program(words, self._environment | self._addresses(address) | variables)
 
     def other_proxy(self, role: str) -> FaultProxy:
         """Return another way to the leader or a follower, which no fault hits."""
@@ -123,12 +121,12 @@ class Testbed:
         drained = {node.id for one in states for node in one if node.drain}
         return Maintenance(max(closed, default=0), len(drained), has_moved_work)
 
-    def _addresses(self) -> dict[str, str]:
+    def _addresses(self, other: str) -> dict[str, str]:
         """Name the leader first, so that its death hits a program that knows one server."""
-        cluster, leader = self.cluster, self.cluster.leader()
+        cluster, first = self.cluster, other or self.cluster.leader()
         variables = {
-            "NOMAD_ADDR": leader,
-            "NODESTATE_ADDR": ",".join(dict.fromkeys((leader, *cluster.urls))),
+            "NOMAD_ADDR": first,
+            "NODESTATE_ADDR": other or ",".join(dict.fromkeys((first, *cluster.urls))),
         }
         known = self._environment
         others = known.get("no_proxy") or known.get("NO_PROXY")

@@ -57,6 +57,16 @@ def test_each_node_has_its_own_reserved_address_and_keeps_it(testbed):
     assert addresses(cluster) == first
 
 
+@pytest.mark.slow
+def test_a_start_with_an_address_does_not_wait_for_the_proxies(testbed, monkeypatch):
+    """`-meanwhile` is started on their event loop, which would wait for itself."""
+    monkeypatch.setattr(testbed.cluster, "leader", lambda: pytest.fail("a deadlock"))
+
+    program = testbed.start(["sh", "-c", "echo $NOMAD_ADDR $NODESTATE_ADDR"], "other")
+
+    assert program.finish(60).output == "other other"
+
+
 def test_the_nodes_of_fixtures_keep_their_released_addresses():
     with simulated_cluster(1) as cluster:
         cluster.run_agents(2)
