@@ -8,12 +8,13 @@ from concurrent.futures import Future
 from contextlib import ExitStack, suppress
 from typing import Final
 
-from nodestate.testing.end_states import POLL_S
+from nodestate.testing.end_states import POLL_S, Expectation
 from nodestate.testing.programs import Program, Ran, now_s
 from nodestate.testing.proxy import Exchange
-from nodestate.testing.runs import HOLD_S_MAX, Played, Tool, run_check
+from nodestate.testing.runs import HOLD_S_MAX, Played, Tool, ending_of_other, run_check
+from nodestate.testing.stubs import as_records
 from nodestate.testing.testbed import CLEAN_S_MAX, Testbed
-from nodestate.testing.trials import OF_DAEMONS, Injector, Trial, is_write
+from nodestate.testing.trials import OF_DAEMONS, OF_REQUESTS, Injector, Trial, is_write
 
 WATCHING_S: Final = 0.5
 """A tool with an open watch is at rest once it has done nothing new for so long."""
@@ -45,8 +46,8 @@ class DaemonRun:
         self._news: tuple[int, int] | None = None
         self._news_s = now_s()
 
-    def play(self, limit_s: float, is_done: Callable[..., bool]) -> Played:
-        """Run until `is_done`, which is told of a restart, or until the time is over."""
+    def play(self, expected: Expectation | None, limit_s: float) -> Played:
+        """Run until the state is as expected, or the time is over."""
         cluster, fault, began_s = self._testbed.cluster, self._trial.fault, now_s()
         cluster.before_request = self._note
         if fault == "crash":
@@ -63,20 +64,19 @@ class DaemonRun:
                     other = self._run_other()
                 if fault in ("cut", "down"):
                     self._end_fault()
-                self._until_done(is_done, limit_s)
+                is_in_time = self._until_done(expected, limit_s)
                 if fault == "stale":
                     with suppress(AssertionError):  # no stale read has come
                         self._end_fault()
                         self._seen.hit = OF_DAEMONS[fault]
-                        self._until_done(is_done, limit_s)
+                        is_in_time = self._until_done(expected, limit_s)
                 self._stop()  # while a stalled watch is still silent
         finally:
             self._stop()
         output = "\n".join(one.output for one in self._endings[-2:] if one.output)
         is_restarted = len(self._endings) > 1
-        ending = (
-            "the command is started again" if is_restarted else "the command runs on"
-        )
+        ending = f"the command {'restarts and runs' if is_restarted else 'runs on'}"
+        ending += ("" if is_in_time else f" for {limit_s:g} s") + ending_of_other(other)
         ran = Ran(0, output, now_s() - began_s)
         return Played(ran, ending, is_restarted, other, self._other_write_count)
 
@@ -97,10 +97,10 @@ class DaemonRun:
 
     def _pass_write(self) -> None:
         """Let a write of `-meanwhile` go once the tool is ready for it."""
-        trial, cluster = self._trial, self._testbed.cluster
+        trial = self._trial
+        self._testbed.cluster.leader()  # `-meanwhile` is to meet no election
         if not (self._seen.hit and trial.fault in ("cut", "stall", "down")):
             self._until(self._is_at_rest, HOLD_S_MAX)
-        cluster.leader()  # an election is not for `-meanwhile` to meet
         self._other_write_count += 1
         if trial.write == self._other_write_count and trial.fault != "stale":
             self._strike()
@@ -126,19 +126,20 @@ class DaemonRun:
         self._fault.close()
         self._forget_requests()
 
-    def _until_done(self, is_done: Callable[..., bool], limit_s: float) -> None:
+    def _until_done(self, expected: Expectation | None, limit_s: float) -> bool:
         def has_caught_up() -> bool:
-            if not self._is_at_rest():
+            is_due = self._trial.fault in OF_REQUESTS and not self._seen.hit
+            if expected is None or is_due or not self._is_at_rest():
                 return False
-            if is_done(is_restarted=bool(self._endings)):
-                checked = run_check(self._testbed, self._tool, 0)
-                if checked is None or checked.exit_code == 0:
-                    return True
-            self._news_s = now_s()  # look again after the next pause
-            return False
+            self._news_s = now_s()  # else look again after the next pause
+            state = testbed.states.look()[0] | as_records(testbed.stubs.calls)
+            if expected.compared(state, may_repeat=bool(self._endings)):
+                return False
+            checked = run_check(testbed, self._tool, 0)
+            return checked is None or checked.exit_code == 0
 
-        if self._seen.exchanges:
-            self._until(has_caught_up, limit_s)
+        testbed = self._testbed
+        return not self._seen.exchanges or self._until(has_caught_up, limit_s)
 
     def _until(self, is_so: Callable[[], object], limit_s: float) -> bool:
         """Keep the tool up until something is so, or the time is over."""

@@ -224,7 +224,7 @@ def differences(state: EndState, other: EndState) -> list[Difference]:
     counts, wanted = (Counter(kind for kind, _ in one) for one in (state, other))
     for kind in sorted(counts | wanted):
         if counts[kind] != wanted[kind]:
-            text = f"{_counted(counts[kind], kind)} in place of {wanted[kind]}"
+            text = f"{counted(counts[kind], kind)} in place of {wanted[kind]}"
             is_repeat = kind.startswith(CALL) and counts[kind] > wanted[kind]
             found.append(Difference((kind,), counts[kind], text, is_repeat))
     for record in sorted(state.keys() | other.keys()):
@@ -251,7 +251,7 @@ def differences(state: EndState, other: EndState) -> list[Difference]:
     return found
 
 
-def _counted(count: int, kind: str) -> str:
+def counted(count: int, kind: str) -> str:
     if count == 1:
         return f"1 {kind}"
     if kind.startswith(_CHILD):
@@ -307,7 +307,7 @@ class Expectation:
             self.counts_nodes, self._unsteady, unseen = True, set(), self._states
             self.ignored = ["which nodes the command chooses: they are counted"]
         for one in unseen:
-            for found in self.compared(one, is_whole=True):
+            for found in self._unexpected(one):
                 self._unsteady.add(found.where)
                 self.ignored.append(found.text)
                 if found.found is True and len(found.where) == 2:
@@ -317,19 +317,15 @@ class Expectation:
         """Say whether a state has its changes on other nodes, and they are not counted yet."""
         if self.counts_nodes or not (named := differences(state, self._first)):
             return False
-        counted = differences(
+        unnamed = differences(
             *(_anonymous(x, self._before) for x in (state, self._first))
         )
-        return len(counted) < len(named) and all(x.where != (_CHOSEN,) for x in counted)
+        return len(unnamed) < len(named) and all(x.where != (_CHOSEN,) for x in unnamed)
 
     def left_behind(self, state: EndState) -> list[str]:
         """Return what is neither as before nor as after a run without faults."""
-        before = (
-            _anonymous(self._before, self._before)
-            if self.counts_nodes
-            else self._before
-        )
-        changed = {one.where: one for one in differences(self._view(state), before)}
+        found = differences(self._view(state), self._view(self._before))
+        changed = {one.where: one for one in found}
         left = []
         for one in self.compared(state):
             if one.where in changed:
@@ -343,9 +339,15 @@ class Expectation:
     def _view(self, state: EndState) -> EndState:
         return _anonymous(state, self._before) if self.counts_nodes else state
 
-    def compared(self, state: EndState, *, is_whole: bool = False) -> list[Difference]:
-        """Return the differences that count; unless `is_whole`, each is told only once."""
-        found = [
+    def compared(
+        self, state: EndState, *, may_repeat: bool = False
+    ) -> list[Difference]:
+        """Return the differences that count, each told only once."""
+        found = _without_repeats(self._unexpected(state))
+        return [one for one in found if not (may_repeat and one.is_repeat)]
+
+    def _unexpected(self, state: EndState) -> list[Difference]:
+        return [
             one
             for one in differences(self._view(state), self._first)
             if one.where not in self._unsteady
@@ -355,18 +357,17 @@ class Expectation:
                 and len(one.where) == 2
             )
         ]
-        return found if is_whole else _without_repeats(found)
 
 
 def _without_repeats(found: list[Difference]) -> list[Difference]:
     """Report child jobs and chosen nodes as one count, and other records by name."""
-    counted = {one.where[0] for one in found if len(one.where) == 1}
+    by_count = {one.where[0] for one in found if len(one.where) == 1}
     named = {one.where[0] for one in found if len(one.where) == 2}
     return [
         one
         for one in found
         if (
-            len(one.where) != 2 or one.where[0] not in counted
+            len(one.where) != 2 or one.where[0] not in by_count
             if one.where[0].startswith((_CHILD, _CHOSEN))
             else len(one.where) != 1 or one.where[0] not in named
         )

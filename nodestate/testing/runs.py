@@ -7,7 +7,7 @@ from typing import Final, Literal, NamedTuple
 
 from nodestate.testing.end_states import EndState
 from nodestate.testing.programs import Program, Ran, now_s
-from nodestate.testing.stubs import Call
+from nodestate.testing.stubs import Call, as_records
 from nodestate.testing.testbed import CLEAN_S_MAX, Maintenance, Testbed
 from nodestate.testing.trials import Injector, Trial
 
@@ -38,6 +38,16 @@ class Played(NamedTuple):
     is_restarted: bool = False
     other: Ran | None = None
     other_write_count: int = 0
+
+    @property
+    def is_hung(self) -> bool:
+        return any(one and one.exit_code is None for one in (self.ran, self.other))
+
+    @property
+    def owes_state(self) -> bool:
+        """A tool that is run again must reach the clean state, whatever it says."""
+        has_other_failed = self.other and self.other.exit_code
+        return (self.ran.exit_code == 0 or self.is_restarted) and not has_other_failed
 
 
 class Run(NamedTuple):
@@ -70,7 +80,8 @@ def observed_run(
         seen.close()
     cluster.heal()
     calls, exit_code = [*testbed.stubs.calls], played.ran.exit_code
-    state, maintenance = testbed.states.at_rest(), testbed.maintenance()
+    state = testbed.states.at_rest() | as_records(calls)
+    maintenance = testbed.maintenance()
     checked = None if exit_code is None else run_check(testbed, tool, exit_code)
     return Run(seen, played, state, calls, maintenance, checked, now_s() - began_s)
 
@@ -80,6 +91,10 @@ def run_check(testbed: Testbed, tool: Tool, exit_code: int) -> Ran | None:
         return None
     variables = {EXIT_CODE_VARIABLE: str(exit_code)}
     return testbed.run(tool.check, tool.timeout_s or CLEAN_S_MAX, **variables)
+
+
+def ending_of_other(other: Ran | None) -> str:
+    return f" (-meanwhile: {other.ending})" if other and other.exit_code != 0 else ""
 
 
 class ScriptPlayer:
@@ -126,12 +141,12 @@ class ScriptPlayer:
             program = testbed.start(tool.command)
             ran = program.finish(limit_s)
             other = others[0].finish(CLEAN_S_MAX) if others else None
-        if not tool.again or ran.exit_code in (0, None):
-            return Played(ran, ran.ending, other=other)
-        testbed.cluster.free_locks()  # as their TTL would
-        second = testbed.run(tool.command, limit_s)
-        ending = f"{ran.ending}, then run again: {second.ending}"
-        return Played(second, ending, is_restarted=True, other=other)
+        ending = ran.ending
+        if is_restarted := tool.again and ran.exit_code not in (0, None):
+            testbed.cluster.free_locks()  # as their TTL would
+            ran = testbed.run(tool.command, limit_s)
+            ending += f", then run again: {ran.ending}"
+        return Played(ran, ending + ending_of_other(other), is_restarted, other)
 
     def _run_other(self) -> Ran:
         with self._testbed.other_proxy("leader") as proxy:

@@ -2,26 +2,32 @@
 
 import os
 import threading
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from typing import Final, Literal, NamedTuple
 
 from nodestate.testing.daemons import DaemonRun
-from nodestate.testing.end_states import CALL, EndState, Expectation
+from nodestate.testing.end_states import EndState, Expectation, counted
 from nodestate.testing.programs import CannotJudgeError, Ran
 from nodestate.testing.runs import Order, Played, Run, ScriptPlayer, Tool, observed_run
-from nodestate.testing.stubs import Call
 from nodestate.testing.testbed import CLEAN_S_MAX, Testbed
 from nodestate.testing.trials import FAULTS, OF_DAEMONS, SLOW_DRAIN_S, Injector, Trial
 
 HANG_S_MIN: Final = 30.0
 HANG_FACTOR: Final = 5
 """By default a run hangs if it takes so many times as long as without faults."""
+STALL_S: Final = 90.0
+"""By default for a daemon whose watch is silent, which it notices only after the watch's wait."""
+DAEMON_WRITES_MAX: Final = 10
+"""Of a daemon's first run, which is long and may be full of writes by the clock."""
 HINT_AFTER_S: Final = 15.0
 ELECTION_S: Final = 2.0
 CHOICE_RUNS_MAX: Final = 12
 """So many runs without faults must choose the same nodes before another choice is a finding."""
 DIFFERENCES_TOLD_MAX: Final = 3
+
+_ALONE: Final[tuple[Order, ...]] = ("alone",)
+_BOTH_ORDERS: Final[tuple[Order, ...]] = ("before", "after")
 
 Verdict = Literal["passed", "failed", "finding", "warning", "unrepeated", "unreached"]
 """The program "failed" if it said so itself. An "unrepeated" finding did not come again."""
@@ -41,24 +47,6 @@ class Result(NamedTuple):
     """Whether a replay of this fault would only warn of the harm, unless told otherwise."""
 
 
-class _Clean:
-    """The runs without faults, for one order of tool and `-meanwhile`."""
-
-    def __init__(self, first: Run, before: EndState) -> None:
-        self.runs = [first]
-        self.expected = Expectation(_with_calls(first.state, first.calls), before)
-
-    def learn(self, run: Run) -> None:
-        self.runs.append(run)
-        self.expected.learn(_with_calls(run.state, run.calls))
-
-    def differences(
-        self, state: EndState, calls: Sequence[Call], *, is_restarted: bool
-    ) -> dict[object, str]:
-        found = self.expected.compared(_with_calls(state, calls))
-        return {x.where: x.text for x in found if not (x.is_repeat and is_restarted)}
-
-
 class Search:
     """The runs of one tool; `learn` comes first."""
 
@@ -69,7 +57,8 @@ class Search:
         self._player = ScriptPlayer(testbed, tool)
         self._limit_s = tool.timeout_s or (HANG_S_MIN if tool.daemon else CLEAN_S_MAX)
         self._before: EndState = {}
-        self._clean: dict[Order, _Clean] = {}
+        self._clean: dict[Order, list[Run]] = {}
+        self._expected: dict[Order, Expectation] = {}
         self._confirmed: set[object] = set()
         """Harms of runs with faults that a clean run after them did not have."""
         self._changed_files: list[str] = []
@@ -77,7 +66,7 @@ class Search:
 
     @property
     def expected(self) -> Expectation:
-        return self._clean["alone"].expected
+        return self._expected["alone"]
 
     def learn(self, on_long_run: Callable[[], None] = lambda: None) -> None:
         """Run the command twice without faults, or raise `CannotJudgeError`."""
@@ -96,10 +85,11 @@ class Search:
                 "the command sent no request to NOMAD_ADDR or NODESTATE_ADDR"
             )
         runs = first, self._learn("alone")
-        if self._tool.daemon:  # whose first run lasts longer than any other
-            self.write_count = runs[1].seen.write_count
-            return
         self.write_count = max(one.seen.write_count for one in runs)
+        if self._tool.daemon:
+            most = max(runs[1].seen.write_count, DAEMON_WRITES_MAX)
+            self.write_count = min(self.write_count, most)
+            return
         if self._tool.meanwhile:
             self._learn("before")
             self._learn("after")
@@ -111,7 +101,7 @@ class Search:
 
     def estimate_s(self, trial: Trial) -> float:
         """Guess how long a trial takes if it finds nothing."""
-        run = self._clean["alone"].runs[1]
+        run = self._clean["alone"][1]
         slow_s = SLOW_DRAIN_S * run.maintenance.drained
         more_s = {"kill": ELECTION_S, "slow_drain": slow_s, "fail_read": slow_s / 3}
         return run.seconds + more_s.get(trial.fault, 0)
@@ -126,21 +116,20 @@ class Search:
 
     def gaps(self) -> Iterator[str]:
         """Yield what the search could not compare, beside what clean runs differ in."""
-        runs, stubs = self._clean["alone"].runs, self._testbed.stubs.names
+        runs, stubs = self._clean["alone"], self._testbed.stubs.names
         calls = [call for run in runs for call in run.calls]
+        done = [run.maintenance for run in runs]
         if not (calls or self.write_count or self._tool.check):
             yield "what the command is for: it makes no write, and calls no -stub"
-        elif not stubs and runs[0].maintenance.closed:
+        elif not stubs and done[0].closed:
             yield "what the command does to the machines: there is no -stub"
         for name in sorted({*stubs} - {one.program for one in calls}):
             yield f"calls of {name}: no run without faults found it on the PATH"
         for shape in sorted({one.shape for one in calls if one.busy_nodes}):
             yield f"whether `{shape}` comes too early: work runs there even without faults"
-        if any(
-            x.maintenance.drained and not x.maintenance.has_moved_work for x in runs
-        ):
+        if any(one.drained and not one.has_moved_work for one in done):
             yield "waiting for a drain: no drained node had work, so add some in -setup"
-        if any(one.maintenance.closed is None for one in runs):
+        if any(one.closed is None for one in done):
             yield "how many nodes are closed at once: the servers kept too few events"
         if self._tool.daemon and not runs[0].played.other_write_count:
             yield "how the command follows changes: no -meanwhile makes any"
@@ -148,7 +137,7 @@ class Search:
             yield f"files, which are not reset between runs: {', '.join(self._changed_files)}"
 
     def _trials(self, fault: str) -> list[Trial]:
-        runs = self._clean["alone"].runs
+        runs = self._clean["alone"]
         if fault == "fail_read":
             reads = runs[0].seen.reads | runs[1].seen.reads
             return [
@@ -171,45 +160,32 @@ class Search:
     def _judge(self, trial: Trial) -> Result:
         run = self._run(trial)
         seen, played, checked = run.seen, run.played, run.checked
-        ran, other = played.ran, played.other
         slow = ", with slow drains" if trial.read and run.maintenance.drained else ""
         text = f"{seen.hit or trial.name}{slow}: {played.ending}"
-        result = Result(
-            trial, "passed", text, ran, [x.text() for x in seen.exchanges], []
-        )
+        requests = [one.text() for one in seen.exchanges]
+        result = Result(trial, "passed", text, played.ran, requests, [])
         if not seen.hit:
             why = (
-                "the read did not come"
+                "without that read"
                 if trial.read
                 else f"after only {seen.write_count} writes"
             )
             return result._replace(verdict="unreached", text=f"{text}, {why}")
-        if other is not None and other.exit_code != 0:
-            text += f" (-meanwhile: {other.ending})"
-        is_hung = ran.exit_code is None or (
-            other is not None and other.exit_code is None
-        )
-        # A tool that is run again must reach the clean state, whatever it says.
-        is_owed = (ran.exit_code == 0 or played.is_restarted) and not (
-            other and other.exit_code
-        )
-        early, found = ([], []) if is_hung else self._harms(trial, run, is_owed=is_owed)
+        early, found = ([], []) if played.is_hung else self._harms(trial, run)
         if harms := early + found:
             more = len(harms) - DIFFERENCES_TOLD_MAX
             harms[DIFFERENCES_TOLD_MAX:] = [f"and {more} more"] if more > 0 else []
             text += f", but {'; '.join(harms)}"
-        is_wrong = is_hung or bool(found)
+        is_wrong = played.is_hung or bool(found)
         if not is_wrong and checked is not None and checked.exit_code != 0:
             said = "".join(f": {one}" for one in checked.output.splitlines()[-1:])
-            text, is_wrong = (
-                f"{text}, and the check fails ({checked.ending}){said}",
-                True,
-            )
-        if ran.exit_code and not is_wrong:
-            left = self.expected.left_behind(_with_calls(run.state, run.calls))
+            text += f", and the check fails ({checked.ending}){said}"
+            is_wrong = True
+        if played.ran.exit_code and not is_wrong:
+            left = self.expected.left_behind(run.state)
             result = result._replace(verdict="failed", left_behind=left)
         if not (is_wrong or early):
-            return result._replace(text=text)
+            return result
         is_basic = trial.fault in FAULTS
         counts = self._is_strict or (is_basic and is_wrong)
         return result._replace(
@@ -218,36 +194,25 @@ class Search:
             needs_opt_in=is_basic and not is_wrong,
         )
 
-    def _harms(
-        self, trial: Trial, run: Run, *, is_owed: bool
-    ) -> tuple[list[str], list[str]]:
+    def _harms(self, trial: Trial, run: Run) -> tuple[list[str], list[str]]:
         """Return the harms on the way, and those of the end state.
 
         More clean runs are asked first: two may agree by chance, as on a node that they choose.
         """
-        orders: Sequence[Order] = (
-            ("before", "after") if trial.fault == "meanwhile" else ("alone",)
-        )
-        cleans = [self._clean[one] for one in orders]
-        state = _with_calls(run.state, run.calls)
+        orders = _BOTH_ORDERS if trial.fault == "meanwhile" else _ALONE
         while True:
-            early = _harms_on_the_way(
-                run, [one for clean in cleans for one in clean.runs]
-            )
-            each = [
-                one.differences(
-                    run.state, run.calls, is_restarted=run.played.is_restarted
-                )
-                for one in cleans
-            ]
-            found = min(each, key=len) if is_owed else {}
-            places = {(orders, one) for one in early | found}
-            may_choose = bool(found) and any(
-                len(one.runs) < CHOICE_RUNS_MAX and one.expected.is_other_choice(state)
-                for one in cleans
-            )
-            if places <= self._confirmed and not may_choose:
-                return [*early.values()], [*found.values()]
+            clean = [one for order in orders for one in self._clean[order]]
+            early = _harms_on_the_way(run, clean)
+            expected = [self._expected[order] for order in orders]
+            may_repeat = run.played.is_restarted
+            each = (x.compared(run.state, may_repeat=may_repeat) for x in expected)
+            found = min(each, key=len) if run.played.owes_state else []
+            places = {(orders, key) for key in [*early, *(one.where for one in found)]}
+            may_choose = found and any(x.is_other_choice(run.state) for x in expected)
+            if places <= self._confirmed and not (
+                may_choose and len(clean) < CHOICE_RUNS_MAX
+            ):
+                return [*early.values()], [one.text for one in found]
             self._confirmed |= places
             for order in orders:
                 self._learn(order)
@@ -260,33 +225,29 @@ class Search:
             run.played.other.expect_success("-meanwhile")
         if run.checked is not None:
             run.checked.expect_success("the check")
-        if order in self._clean:
-            self._clean[order].learn(run)
+        if order in self._expected:
+            self._expected[order].learn(run.state)
         else:
-            self._clean[order] = _Clean(run, self._before)
+            self._expected[order] = Expectation(run.state, self._before)
+        self._clean.setdefault(order, []).append(run)
         return run
 
     def _run(self, trial: Trial | None, order: Order = "alone") -> Run:
-        testbed, limit_s, clean = self._testbed, self._limit_s, self._clean.get("alone")
-        if clean and trial and trial.fault in ("slow_drain", "fail_read"):
-            limit_s += SLOW_DRAIN_S * clean.runs[0].maintenance.drained
-
-        def is_done(*, is_restarted: bool) -> bool:
-            state, calls = testbed.states.look()[0], testbed.stubs.calls
-            return bool(
-                clean and not clean.differences(state, calls, is_restarted=is_restarted)
-            )
+        testbed, tool, limit_s = self._testbed, self._tool, self._limit_s
+        if trial and trial.fault in ("slow_drain", "fail_read"):
+            limit_s += SLOW_DRAIN_S * self._clean["alone"][0].maintenance.drained
+        if trial and trial.fault == "stall":
+            limit_s = tool.timeout_s or STALL_S
 
         def play(seen: Injector) -> Played:
-            if self._tool.daemon:
-                return DaemonRun(testbed, self._tool, trial, seen).play(
-                    limit_s, is_done
-                )
+            if tool.daemon:
+                daemon = DaemonRun(testbed, tool, trial, seen)
+                return daemon.play(self._expected.get("alone"), limit_s)
             if trial is None:
                 return self._player.play_clean(order, limit_s)
             return self._player.play(trial, seen, limit_s)
 
-        return observed_run(testbed, self._tool, trial, play)
+        return observed_run(testbed, tool, trial, play)
 
 
 def _harms_on_the_way(run: Run, clean: Sequence[Run]) -> dict[object, str]:
@@ -305,22 +266,13 @@ def _harms_on_the_way(run: Run, clean: Sequence[Run]) -> dict[object, str]:
             harms.setdefault(call.shape, text)
     closed, usual = run.maintenance.closed or 0, [x.maintenance.closed for x in clean]
     if None not in usual and closed > (most := max(x or 0 for x in usual)):
-        harms["closed"] = f"the nodes closed at once are {closed} in place of {most}"
+        harms["closed"] = f"{counted(closed, 'closed node')} at once in place of {most}"
     return harms
-
-
-def _with_calls(state: EndState, calls: Iterable[Call]) -> EndState:
-    counts = Counter((CALL + one.program, one.text) for one in calls)
-    return state | {name: {"times": count} for name, count in counts.items()}
 
 
 def _files() -> set[tuple[str, int]]:
     """Return the entries of the working directory, each with the time of its last change."""
-    try:
-        with os.scandir() as entries:
-            kept = (one for one in entries if one.name != "__pycache__")
-            return {
-                (one.name, one.stat(follow_symlinks=False).st_mtime_ns) for one in kept
-            }
-    except OSError:
-        return set()
+    with suppress(OSError), os.scandir() as entries:
+        kept = (one for one in entries if one.name != "__pycache__")
+        return {(x.name, x.stat(follow_symlinks=False).st_mtime_ns) for x in kept}
+    return set()

@@ -7,7 +7,8 @@ import shutil
 import socketserver
 import sys
 import threading
-from collections.abc import Iterator, Sequence
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -16,7 +17,15 @@ from typing_extensions import override
 
 from nodestate.errors import NodestateError
 from nodestate.testing.cluster import Cluster
-from nodestate.testing.end_states import ANY_NODE, Json, ReadJson, blurred, finder
+from nodestate.testing.end_states import (
+    ANY_NODE,
+    CALL,
+    EndState,
+    Json,
+    ReadJson,
+    blurred,
+    finder,
+)
 from nodestate.testing.programs import CannotJudgeError
 
 CALLS_KEPT_MAX: Final = 10_000
@@ -46,6 +55,11 @@ class Call(NamedTuple):
     busy_nodes: list[str]
     is_after_reopening: bool
     """Whether it names a node that was changed and is open, so that work may arrive."""
+
+
+def as_records(calls: Iterable[Call]) -> EndState:
+    counts = Counter((CALL + one.program, one.text) for one in calls)
+    return {name: {"times": count} for name, count in counts.items()}
 
 
 class Stubs:
