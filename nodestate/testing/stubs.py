@@ -39,9 +39,7 @@ with socket.create_connection(("127.0.0.1", int(sys.argv[1]))) as search:
     search.recv(1)
 """
 _REBOOTS: Final = re.compile(r"(?i)reboot|restart|reset|cycle|kexec|shutdown.* -r")
-_WORK: Final = (
-    'JobType != "system" and ClientStatus != "complete" and ClientStatus != "failed"'
-)
+_WORK: Final = 'JobType not matches "^sys" and ClientStatus != "complete" and ClientStatus != "failed"'
 """A system job may stay through a drain. Lost work counts: its node was purged under it."""
 
 
