@@ -14,7 +14,6 @@ from nodestate.model.node import NodeKey
 from nodestate.model.outcome import Accepted
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.guard import of_node
-from nodestate.watch import WatchKey, table_key
 
 NODES_PER_COMMAND_MAX: Final = 256
 REST_S: Final = 0.5
@@ -25,10 +24,7 @@ class ConditionExpiry(LeaderService):
     """A pass reads only the earliest ends, from an index of the state."""
 
     name = "conditions"
-
-    @override
-    def watched(self) -> tuple[WatchKey, ...]:
-        return (table_key(NODES),)
+    tables: tuple[str, ...] = (NODES,)
 
     @override
     async def look(self) -> float | None:

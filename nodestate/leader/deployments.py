@@ -18,7 +18,6 @@ from nodestate.model.text import NANOSECONDS
 from nodestate.planning.deployments import plan_deployments
 from nodestate.planning.drains import in_batches
 from nodestate.planning.guard import of_owner
-from nodestate.watch import WatchKey, table_key
 
 DEPLOYMENTS_PER_COMMAND_MAX: Final = 16
 """Every server takes a census of each when it applies the entry."""
@@ -39,10 +38,10 @@ class DeploymentWatcher(LeaderService):
         self._is_idle = True
 
     @override
-    def watched(self) -> tuple[WatchKey, ...]:
+    def watched_tables(self) -> tuple[str, ...]:
         if self._term.view.state().active_deployment_ids:
-            return tuple(map(table_key, (DEPLOYMENTS, ALLOCATIONS, EVALUATIONS)))
-        return (table_key(DEPLOYMENTS),)
+            return DEPLOYMENTS, ALLOCATIONS, EVALUATIONS
+        return (DEPLOYMENTS,)
 
     @override
     async def look(self) -> float | None:

@@ -20,7 +20,6 @@ from nodestate.planning.drains import (
 )
 from nodestate.planning.guard import of_node, of_owner
 from nodestate.ports import Metrics
-from nodestate.watch import WatchKey, table_key
 
 REST_S_MIN: Final = 0.02
 REST_SHARE: Final = 20
@@ -46,6 +45,7 @@ class Drainer(LeaderService):
     """The drains of one term."""
 
     name = "drainer"
+    tables: tuple[str, ...] = (NODES, ALLOCATIONS, JOBS)
 
     def __init__(self, term: LeaderTerm, metrics: DrainMetrics) -> None:
         super().__init__(term)
@@ -58,10 +58,6 @@ class Drainer(LeaderService):
             await super().run()
         finally:
             self._waiting.close()
-
-    @override
-    def watched(self) -> tuple[WatchKey, ...]:
-        return table_key(NODES), table_key(ALLOCATIONS), table_key(JOBS)
 
     @override
     async def look(self) -> float | None:

@@ -13,7 +13,6 @@ from nodestate.model.node import Hold, NodeKey
 from nodestate.model.outcome import Accepted
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.guard import of_node
-from nodestate.watch import WatchKey, table_key
 
 NODES_PER_COMMAND_MAX: Final = 256
 REST_S: Final = 0.5
@@ -24,14 +23,11 @@ class HoldExpiry(LeaderService):
     """The ends are in the nodes' records, so a new leader ends what the last one did not."""
 
     name = "holds"
+    tables: tuple[str, ...] = (NODES,)
 
     def __init__(self, term: LeaderTerm) -> None:
         super().__init__(term)
         self._began_ns = term.clock.now_ns()
-
-    @override
-    def watched(self) -> tuple[WatchKey, ...]:
-        return (table_key(NODES),)
 
     @override
     async def look(self) -> float | None:

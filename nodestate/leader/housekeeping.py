@@ -49,7 +49,6 @@ from nodestate.model.versions import DEPLOYMENTS_VERSION, LATEST_VERSION
 from nodestate.planning.garbage import ANY_AGE, Ages, Sweep, plan_garbage
 from nodestate.planning.guard import Subject, of_owner
 from nodestate.ports import Metrics
-from nodestate.watch import WatchKey, table_key
 
 REST_S_MIN: Final = 0.02
 """The minimum pause between two batches; a slow batch is followed by an equal pause."""
@@ -425,15 +424,12 @@ class VersionRaiser(LeaderService):
     """
 
     name = "version"
+    tables: tuple[str, ...] = (SETTINGS,)
 
     def __init__(self, term: LeaderTerm, known_version: Callable[[], int]) -> None:
         super().__init__(term)
         self._known_version = known_version
         self._looks = Backoff(LOOK_S_MIN, LOOK_S_MAX)
-
-    @override
-    def watched(self) -> tuple[WatchKey, ...]:
-        return (table_key(SETTINGS),)
 
     @override
     async def look(self) -> float:

@@ -24,7 +24,6 @@ from nodestate.model.text import NANOSECONDS
 from nodestate.planning.guard import Guard, Subject, of_job
 from nodestate.planning.launches import LAUNCHER, NO_TIME_LEFT, next_launch
 from nodestate.planning.steps import Steps
-from nodestate.watch import WatchKey, table_key
 
 LAUNCHES_PER_COMMAND_MAX: Final = 32
 """Every server makes a job and an evaluation for each when it applies the entry."""
@@ -129,14 +128,11 @@ class Launcher(LeaderService):
     """The periodic jobs of one term."""
 
     name = LAUNCHER
+    tables: tuple[str, ...] = (LAUNCH_CURSORS,)
 
     def __init__(self, term: LeaderTerm) -> None:
         super().__init__(term)
         self._timetable = Timetable(self._guard)
-
-    @override
-    def watched(self) -> tuple[WatchKey, ...]:
-        return (table_key(LAUNCH_CURSORS),)
 
     @override
     async def look(self) -> float | None:

@@ -11,7 +11,6 @@ from nodestate.model.command import SERVER, ExpireLocks
 from nodestate.model.outcome import Accepted
 from nodestate.model.text import NANOSECONDS
 from nodestate.model.variable import VariableKey
-from nodestate.watch import WatchKey, table_key
 
 TTLS_KEPT: Final = 2
 """Nomad's Go package renews after 0.7 of a TTL, and works on while it retries for another."""
@@ -30,14 +29,11 @@ class LockExpiry(LeaderService):
     """
 
     name = "locks"
+    tables: tuple[str, ...] = (VARIABLES,)
 
     def __init__(self, term: LeaderTerm) -> None:
         super().__init__(term)
         self._ends_s: dict[_Renewal, float] = {}
-
-    @override
-    def watched(self) -> tuple[WatchKey, ...]:
-        return (table_key(VARIABLES),)
 
     @override
     async def look(self) -> float | None:

@@ -30,7 +30,6 @@ from nodestate.planning.node_rules import (
 )
 from nodestate.planning.observers import StateObserver
 from nodestate.planning.steps import Steps, filtered
-from nodestate.watch import WatchKey, table_key
 
 RULES: Final = State.node_rules.name
 STEPS_AT_ONCE_MAX: Final = 16
@@ -163,13 +162,13 @@ class RuleKeeper(LeaderService):
             self._memory.close()
 
     @override
-    def watched(self) -> tuple[WatchKey, ...]:
+    def watched_tables(self) -> tuple[str, ...]:
         state, tables = self._term.view.state(), [RULES]
         if state.node_rules:
             tables += NODES, State.rule_cases.name, State.rule_budgets.name
         if state.rule_cases and any(one.dispatch for one in state.node_rules.values()):
             tables.append(JOBS)
-        return tuple(map(table_key, tables))
+        return tuple(tables)
 
     @override
     async def look(self) -> float | None:

@@ -15,7 +15,6 @@ from nodestate.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 from nodestate.model.command import SERVER, Rekeyed, RekeyVariables
 from nodestate.model.outcome import Accepted
 from nodestate.model.variable import Variable
-from nodestate.watch import WatchKey, table_key
 
 VARIABLES_PER_COMMAND_MAX: Final = 128
 BYTES_PER_COMMAND_MAX: Final = 256 << 10
@@ -32,14 +31,11 @@ class Rekeyer(LeaderService):
     """
 
     name = "rekeying"
+    tables: tuple[str, ...] = (_ROOT_KEYS,)
 
     def __init__(self, term: LeaderTerm, keyring: Keyring) -> None:
         super().__init__(term)
         self._keyring = keyring
-
-    @override
-    def watched(self) -> tuple[WatchKey, ...]:
-        return (table_key(_ROOT_KEYS),)
 
     @override
     async def look(self) -> float | None:

@@ -22,7 +22,6 @@ from nodestate.model.node_rule import Step, case_key
 from nodestate.model.outcome import Accepted
 from nodestate.planning.fleet import is_ready
 from nodestate.planning.room import Room, find_room
-from nodestate.watch import WatchKey, table_key
 
 RETRY_S_MIN: Final = 1.0
 RETRY_S_MAX: Final = 60.0
@@ -66,8 +65,8 @@ class RuleDrains(LeaderService):
             self._wanted[key] = one
 
     @override
-    def watched(self) -> tuple[WatchKey, ...]:
-        return tuple(map(table_key, _ROOM_TABLES)) if self._wanted else ()
+    def watched_tables(self) -> tuple[str, ...]:
+        return _ROOM_TABLES if self._wanted else ()
 
     @override
     async def look(self) -> float | None:

@@ -65,7 +65,6 @@ from nodestate.planning.scheduling import (
 from nodestate.planning.vacancies import Endings, find_vacancies
 from nodestate.planning.views import JobViews
 from nodestate.ports import Metrics
-from nodestate.watch import WatchKey, table_key
 
 WORKER: Final = "worker"
 """The name of `work` among the leader's services."""
@@ -164,11 +163,10 @@ class Scheduler(LeaderService):
             self._ended_waits.close()
 
     @override
-    def watched(self) -> tuple[WatchKey, ...]:
-        always = table_key(EVALUATIONS), table_key(SETTINGS)
+    def watched_tables(self) -> tuple[str, ...]:
         if len(self._blocked):
-            return *always, table_key(NODES), table_key(ALLOCATIONS)
-        return always
+            return EVALUATIONS, SETTINGS, NODES, ALLOCATIONS
+        return EVALUATIONS, SETTINGS
 
     @override
     async def look(self) -> float | None:

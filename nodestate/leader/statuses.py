@@ -14,7 +14,6 @@ from nodestate.model.set_aside import SET_ASIDE, described, reasons_in
 from nodestate.model.versions import SET_ASIDE_VERSION
 from nodestate.planning.guard import Subject
 from nodestate.planning.steps import filtered
-from nodestate.watch import WatchKey, table_key
 
 REST_S: Final = 0.5
 """The pause after a pass, while anything is set aside."""
@@ -25,15 +24,12 @@ class StatusWriter(LeaderService):
     """Writes and clears the reasons, and tells the services which records are due again."""
 
     name = STATUSES
+    tables: tuple[str, ...] = (SETTINGS,)  # a restore wakes every waiter
 
     def __init__(self, term: LeaderTerm) -> None:
         super().__init__(term)
         self._scanned: object = None
         self._described: dict[Subject, None] = {}  # whose status may have a reason
-
-    @override
-    def watched(self) -> tuple[WatchKey, ...]:
-        return (table_key(SETTINGS),)  # a restore wakes every waiter
 
     @override
     async def look(self) -> float | None:

@@ -13,7 +13,6 @@ from nodestate.model.node import NodeKey
 from nodestate.model.versions import CONDITIONS_VERSION
 from nodestate.planning.guard import of_node
 from nodestate.planning.symptoms import ChangedNodes, diagnose
-from nodestate.watch import WatchKey, table_key
 
 REST_S_MIN: Final = 0.5
 REST_S_MAX: Final = 5.0
@@ -25,6 +24,7 @@ class SymptomWatcher(LeaderService):
     """Examines all nodes once in a term, and then those that change."""
 
     name = "symptoms"
+    tables: tuple[str, ...] = (NODES, ALLOCATIONS, SETTINGS)
 
     def __init__(self, term: LeaderTerm) -> None:
         super().__init__(term)
@@ -38,10 +38,6 @@ class SymptomWatcher(LeaderService):
             await super().run()
         finally:
             self._changed.close()
-
-    @override
-    def watched(self) -> tuple[WatchKey, ...]:
-        return tuple(map(table_key, (NODES, ALLOCATIONS, SETTINGS)))
 
     @override
     async def look(self) -> float | None:

@@ -15,7 +15,7 @@ from nodestate.model.outcome import NotAnswered, Outcome
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.guard import Subject
 from nodestate.ports import Counter, Proposer, StateView
-from nodestate.watch import Waiter, Watch, WatchKey
+from nodestate.watch import Waiter, Watch, table_key
 
 IDLE_S_MAX: Final = 60.0
 """The rest of a service that has nothing to do, unless it is woken."""
@@ -98,6 +98,8 @@ class LeaderService:
 
     name: ClassVar[str]
     """As logs, metrics and statuses show it."""
+    tables: tuple[str, ...] = ()
+    """The tables whose change starts another pass."""
 
     def __init__(self, term: LeaderTerm) -> None:
         self._term = term
@@ -132,9 +134,9 @@ class LeaderService:
         """Return the delay before the first pass."""
         return 0.0
 
-    def watched(self) -> tuple[WatchKey, ...]:
-        """Return the keys whose change starts another pass."""
-        return ()
+    def watched_tables(self) -> tuple[str, ...]:
+        """Return `tables`, unless the service chooses them anew for each pass."""
+        return self.tables
 
     async def look(self) -> float | None:
         """Do one pass; return the seconds until the next, or `None` to retry with back-off."""
@@ -144,7 +146,8 @@ class LeaderService:
         first_rest_s = 0.0 if self._guard.has_raised else self.first_look_s()
         while True:
             # Watch before reading, so that no change is missed.
-            with self._term.watch.waiter(*self.watched()) as self._waiter:
+            keys = map(table_key, self.watched_tables())
+            with self._term.watch.waiter(*keys) as self._waiter:
                 self._retried = self._guard.begin_retries()
                 rest_s = first_rest_s or await self.look()
                 if rest_s and not first_rest_s:
