@@ -53,11 +53,8 @@ class Drainer(LeaderService):
         self._waiting = WaitingDrains(self._guard)
 
     @override
-    async def run(self) -> None:
-        try:
-            await super().run()
-        finally:
-            self._waiting.close()
+    def clean_up(self) -> None:
+        self._waiting.close()
 
     @override
     async def look(self) -> float | None:

@@ -136,12 +136,9 @@ class GarbageCollector(LeaderService):
         return max(0.0, self._due_s - clock.monotonic_s())
 
     @override
-    async def run(self) -> None:
-        try:
-            await super().run()
-        finally:
-            for demand in self._demands:
-                demand.settle(NotAnswered(TERM_OVER, may_apply=False))
+    def clean_up(self) -> None:
+        for demand in self._demands:
+            demand.settle(NotAnswered(TERM_OVER, may_apply=False))
 
     async def collect_now(self, question: CollectNow) -> CollectedAnswer | NotAnswered:
         """Force a collection, and wait up to `ANSWER_S_MAX` for its end."""

@@ -155,11 +155,8 @@ class RuleKeeper(LeaderService):
         self._memory = _NodeMemory(self._guard, self.trusted_now_ns)
 
     @override
-    async def run(self) -> None:
-        try:
-            await super().run()
-        finally:
-            self._memory.close()
+    def clean_up(self) -> None:
+        self._memory.close()
 
     @override
     def watched_tables(self) -> tuple[str, ...]:

@@ -154,13 +154,10 @@ class Scheduler(LeaderService):
     # Following the state
 
     @override
-    async def run(self) -> None:
-        try:
-            await super().run()
-        finally:
-            self._rosters.close()
-            self._endings.close()
-            self._ended_waits.close()
+    def clean_up(self) -> None:
+        self._rosters.close()
+        self._endings.close()
+        self._ended_waits.close()
 
     @override
     def watched_tables(self) -> tuple[str, ...]:

@@ -33,11 +33,8 @@ class SymptomWatcher(LeaderService):
         self._review_s = 0.0
 
     @override
-    async def run(self) -> None:
-        try:
-            await super().run()
-        finally:
-            self._changed.close()
+    def clean_up(self) -> None:
+        self._changed.close()
 
     @override
     async def look(self) -> float | None:

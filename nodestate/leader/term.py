@@ -142,25 +142,31 @@ class LeaderService:
         """Do one pass; return the seconds until the next, or `None` to retry with back-off."""
         raise NotImplementedError
 
+    def clean_up(self) -> None:
+        """Let go of what the service holds; `run` ends with the term, or by an error."""
+
     async def run(self) -> None:
-        first_rest_s = 0.0 if self._guard.has_raised else self.first_look_s()
-        while True:
-            # Watch before reading, so that no change is missed.
-            keys = map(table_key, self.watched_tables())
-            with self._term.watch.waiter(*keys) as self._waiter:
-                self._retried = self._guard.begin_retries()
-                rest_s = first_rest_s or await self.look()
-                if rest_s and not first_rest_s:
-                    self._guard.end_retries()
-                first_rest_s = 0.0
-                self._guard.note_pass(is_stalled=rest_s is None)
-                if rest_s is None:
-                    self._failure_count += 1
-                    await self._term.pause(self._failure_count)
-                    continue
-                self._failure_count = 0
-                if rest_s > 0:
-                    await self.rest(rest_s)
+        try:
+            first_rest_s = 0.0 if self._guard.has_raised else self.first_look_s()
+            while True:
+                # Watch before reading, so that no change is missed.
+                keys = map(table_key, self.watched_tables())
+                with self._term.watch.waiter(*keys) as self._waiter:
+                    self._retried = self._guard.begin_retries()
+                    rest_s = first_rest_s or await self.look()
+                    if rest_s and not first_rest_s:
+                        self._guard.end_retries()
+                    first_rest_s = 0.0
+                    self._guard.note_pass(is_stalled=rest_s is None)
+                    if rest_s is None:
+                        self._failure_count += 1
+                        await self._term.pause(self._failure_count)
+                        continue
+                    self._failure_count = 0
+                    if rest_s > 0:
+                        await self.rest(rest_s)
+        finally:
+            self.clean_up()
 
     async def rest(self, rest_s: float) -> None:
         """Wait until woken, at most `rest_s`."""
