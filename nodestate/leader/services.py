@@ -122,12 +122,12 @@ class LeaderServices:
         metrics.gauge(
             "nodestate_leader_evaluations_open",
             "Evaluations that the scheduler has yet to finish; 0 on a server that does not lead.",
-            self._evaluation_count,
+            lambda: self._scheduler.evaluation_count() if self._scheduler else 0,
         )
         metrics.gauge(
             "nodestate_leader_evaluations_blocked",
             "Evaluations that wait for room; 0 on a server that does not lead.",
-            self._blocked_count,
+            lambda: self._scheduler.blocked_count() if self._scheduler else 0,
         )
         metrics.gauge(
             "nodestate_leader_rules_suspended",
@@ -137,7 +137,7 @@ class LeaderServices:
         metrics.gauge(
             "nodestate_leader_heartbeats_expected",
             "Nodes that have a heartbeat timer; 0 on a server that does not lead.",
-            self._timer_count,
+            lambda: self._heartbeats.timer_count() if self._heartbeats else 0,
         )
 
     async def run(self) -> None:
@@ -248,17 +248,14 @@ class LeaderServices:
                     group.create_task(_supervise(term, name, run), name=name)
                     for name, run in loops
                 ]
-                await self._wait_until_over()
+                while self._is_term_on():
+                    self._is_changed.clear()
+                    await self._is_changed.wait()
                 for task in tasks:
                     task.cancel()
         finally:
             self._term = self._heartbeats = self._scheduler = self._collector = None
         term.logger.info("leader services stopped")
-
-    async def _wait_until_over(self) -> None:
-        while self._is_term_on():
-            self._is_changed.clear()
-            await self._is_changed.wait()
 
     def _is_term_on(self) -> bool:
         leadership = self._leadership
@@ -271,18 +268,9 @@ class LeaderServices:
         guards = {} if self._term is None else self._term.guards
         return tuple(filter(None, (guards[name].trouble() for name in sorted(guards))))
 
-    def _evaluation_count(self) -> int:
-        return self._scheduler.evaluation_count() if self._scheduler is not None else 0
-
-    def _blocked_count(self) -> int:
-        return self._scheduler.blocked_count() if self._scheduler is not None else 0
-
     def _suspended_count(self) -> int:
         rules = () if self._term is None else self._view.state().node_rules.values()
         return sum(one.standing is Standing.SUSPENDED for one in rules)
-
-    def _timer_count(self) -> int:
-        return self._heartbeats.timer_count() if self._heartbeats is not None else 0
 
 
 async def _supervise(
