@@ -298,29 +298,15 @@ def _canonical(text: str) -> str:
 # Write
 
 
-async def create_token(call: HttpCall) -> Reply:
-    """Answer `PUT /v1/acl/token`; an existing accessor makes it an update."""
+async def write_token(call: HttpCall) -> Reply:
+    """Answer `PUT /v1/acl/token[/:accessor]`; an existing accessor makes it an update."""
     check_enabled(call)
     sent = await call.decoded(
         TokenSent, partial(rules.check_link_count, "token", "roles")
     )
     await call.prepare_write()
-    return await _write_token(call, sent)
-
-
-async def update_token(call: HttpCall) -> Reply:
-    """Answer `PUT /v1/acl/token/:accessor`."""
-    check_enabled(call)
-    sent = await call.decoded(
-        TokenSent, partial(rules.check_link_count, "token", "roles")
-    )
-    await call.prepare_write()
-    if _canonical(sent.accessor_id) != _canonical(call.id_text):
+    if call.id_text and _canonical(sent.accessor_id) != _canonical(call.id_text):
         raise RequestError(OTHER_TOKEN)
-    return await _write_token(call, sent)
-
-
-async def _write_token(call: HttpCall, sent: TokenSent) -> Reply:
     now_ns = call.services.clock.now_ns()
     command = UpsertTokens(at_ns=now_ns, tokens=(_token_write(call, sent, now_ns),))
     accepted = await call.propose(command)
@@ -717,29 +703,15 @@ def _is_visible(state: State, identity: Identity, id_: str) -> bool:
 # Write
 
 
-async def create_role(call: HttpCall) -> Reply:
-    """Answer `PUT /v1/acl/role`; an existing id makes it an update."""
+async def write_role(call: HttpCall) -> Reply:
+    """Answer `PUT /v1/acl/role[/:id]`; an existing id makes it an update."""
     check_enabled(call)
     sent = await call.decoded(
         RoleSent, partial(rules.check_link_count, "role", "policies")
     )
     await call.prepare_write()
-    return await _write_role(call, sent)
-
-
-async def update_role(call: HttpCall) -> Reply:
-    """Answer `PUT /v1/acl/role/:id`."""
-    check_enabled(call)
-    sent = await call.decoded(
-        RoleSent, partial(rules.check_link_count, "role", "policies")
-    )
-    await call.prepare_write()
-    if sent.id.lower() != call.id_text.lower():
+    if call.id_text and sent.id.lower() != call.id_text.lower():
         raise RequestError(OTHER_ROLE)
-    return await _write_role(call, sent)
-
-
-async def _write_role(call: HttpCall, sent: RoleSent) -> Reply:
     services = call.services
     role = ACLRole(
         id=_id_of(sent.id) or services.ids.new_id(),
@@ -856,7 +828,7 @@ ROUTES: Final = (
         WRITES,
         "/v1/acl/token",
         "acl.token_create",
-        create_token,
+        write_token,
         MANAGEMENT,
         write_of("Make a token", TokenAnswer, body=TokenSent),
     ),
@@ -882,7 +854,7 @@ ROUTES: Final = (
         WRITES,
         "/v1/acl/token/:id",
         "acl.token_update",
-        update_token,
+        write_token,
         MANAGEMENT,
         write_of("Change a token", TokenAnswer, body=TokenSent),
     ),
@@ -906,7 +878,7 @@ ROUTES: Final = (
         WRITES,
         "/v1/acl/role",
         "acl.role_create",
-        create_role,
+        write_role,
         MANAGEMENT,
         write_of("Make a role", ACLRole, body=RoleSent),
     ),
@@ -932,7 +904,7 @@ ROUTES: Final = (
         WRITES,
         "/v1/acl/role/:id",
         "acl.role_update",
-        update_role,
+        write_role,
         MANAGEMENT,
         write_of("Change a role", ACLRole, body=RoleSent),
     ),
