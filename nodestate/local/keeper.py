@@ -201,8 +201,8 @@ class _Reporter:
         leader = await ask_leader(session, healthy)
         if self._leader and leader != self._leader:
             self._lost_s = now_s
-            if self._leader in healthy:
-                cluster.say(f"{self._leader.name} no longer leads")
+            if self._leader in healthy and len(healthy) <= len(faults):
+                cluster.say(f"{self._leader.name} steps down: it has no majority")
         if leader and leader != self._leader:
             gap_s = now_s - self._lost_s
             cluster.say(f"{leader.name} leads, after {gap_s:.1f} s without a leader")

@@ -116,7 +116,7 @@ async def _carry_out(request: _Request, client: Client, fleet: AgentFleet) -> _A
         text += f": {request.node}"
     if other_count := len(node_ids) - len(changed):
         text += f"; {other_count} {were} already"
-    return _Answer(text)
+    return _Answer(text, has_failed=bool(request.node and not changed))
 
 
 # In another terminal

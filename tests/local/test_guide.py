@@ -68,6 +68,7 @@ def test_the_page_shows_a_partition_a_refused_write_and_the_healing(up):
 
     for command, expected in ((silence, "down"), (revive, "ready")):
         assert run(up, command) in up.output()
+        assert "already" in run(up, f"{command} # exits with 1")
         consistent = f"{read} -filter 'Status == {expected}'"
         until(lambda asked=consistent: "simulated-00002" in run(up, asked))
 

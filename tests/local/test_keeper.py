@@ -1,6 +1,15 @@
 """What `nodestate up` tells its user to type."""
 
+import itertools
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from nodestate.local import keeper
+from nodestate.local.cluster import LocalCluster, write_configs
 from nodestate.local.keeper import _program_off_path
+from nodestate.local.probe import ServerAnswer
 
 
 def test_a_link_on_the_path_counts_as_the_program(tmp_path, monkeypatch):
@@ -15,3 +24,46 @@ def test_a_link_on_the_path_counts_as_the_program(tmp_path, monkeypatch):
     link.symlink_to(program)
 
     assert _program_off_path() is None
+
+
+PAUSED, ISOLATED = ["paused"], ["isolated"]
+
+
+@pytest.mark.parametrize(
+    ("looks", "told"),
+    [
+        ([({}, 1), ({}, 1)], []),
+        (
+            [({1: PAUSED}, 0), ({1: PAUSED}, 0), ({1: PAUSED}, 2), ({}, 2), ({}, 2)],
+            ["server1 is paused", "server2 leads, after 2.0 s without a leader", "server1 serves again"],
+        ),
+        (
+            [({2: ISOLATED, 3: ISOLATED}, 1), ({2: ISOLATED, 3: ISOLATED}, 0)],
+            ["server2 is isolated", "server3 is isolated", "server1 steps down: it has no majority"],
+        ),
+        ([({1: PAUSED, 2: ["down"]}, 0)], ["server1 is paused"]),
+        # A killed server stops answering before its process is seen to end.
+        ([({}, 0), ({1: ["down"]}, 3)], ["server3 leads, after 1.0 s without a leader"]),
+    ],
+)  # fmt: skip
+async def test_each_fault_and_each_election_is_told_once(
+    tmp_path, monkeypatch, looks, told
+):
+    said = []
+    configs = write_configs(tmp_path, 3, 4646, has_rpc=False)
+    cluster = LocalCluster(configs, tmp_path, said.append)
+    cluster.faults_path.parent.mkdir()
+    seconds = itertools.count()
+    clock = SimpleNamespace(monotonic_s=lambda: next(seconds))
+    monkeypatch.setattr(keeper, "SystemClock", lambda: clock)
+    monkeypatch.setattr(keeper, "ask_server", AsyncMock(return_value=ServerAnswer()))
+    reporter = keeper._Reporter(cluster, cluster.servers[0])
+
+    for faults, leader in looks:
+        named = {f"server{number}": words for number, words in faults.items()}
+        monkeypatch.setattr(cluster, "faults", Mock(return_value=named))
+        files = [None, *cluster.servers][leader]
+        monkeypatch.setattr(keeper, "ask_leader", AsyncMock(return_value=files))
+        await reporter.look(None, {})
+
+    assert said == told
