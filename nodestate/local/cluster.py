@@ -454,7 +454,8 @@ class LocalCluster:
                     ask_standing(session, files.url), ask_server(session, files)
                 )
             role = standing.role
-            if role == DOWN and answer.is_serving:  # ACLs keep the figures from us
+            # With ACLs, only a token gets the Raft status.
+            if role == DOWN and not answer.problem.startswith(NO_ANSWER):
                 role = LEADER if answer.leader == files.peer else FOLLOWER
             standing = msgspec.structs.replace(standing, role=",".join(words) or role)
             problem = answer.problem or ", ".join(words)

@@ -2,6 +2,7 @@
 
 import subprocess
 from contextlib import ExitStack
+from unittest.mock import AsyncMock
 
 import psutil
 import pytest
@@ -9,6 +10,7 @@ import pytest
 from nodestate.local import cluster as local
 from nodestate.local.cluster import LocalCluster, write_configs
 from nodestate.local.ending import ClusterError
+from nodestate.local.probe import NO_ANSWER, ServerAnswer, Standing
 from nodestate.local.processes import tied_group
 from nodestate.local.switches import SWITCHES_VARIABLE
 from tests.waiting import until
@@ -151,3 +153,20 @@ def test_isolation_does_not_outlive_its_keeper(pretend, monkeypatch):
         cluster.isolate("server2")
 
     assert cluster.faults() == {}
+
+
+async def test_a_server_whose_acls_hide_its_status_is_not_called_down(
+    pretend, monkeypatch
+):
+    cluster = pretend()
+    answers = [
+        ServerAnswer(cluster.servers[0].peer),
+        ServerAnswer(problem="knows no leader"),
+        ServerAnswer(problem=f"{NO_ANSWER} within 2 s"),
+    ]
+    monkeypatch.setattr(local, "ask_standing", AsyncMock(return_value=Standing()))
+    monkeypatch.setattr(local, "ask_server", AsyncMock(side_effect=answers))
+
+    standings, _ = await cluster.ask_all()
+
+    assert [one.role for one in standings] == ["leader", "follower", "down"]
