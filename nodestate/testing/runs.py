@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Sequence
+from concurrent.futures import Future
 from contextlib import ExitStack
 from typing import Final, Literal, NamedTuple
 
@@ -123,12 +124,17 @@ class ScriptPlayer:
     def play(self, trial: Trial, seen: Injector, limit_s: float) -> Played:
         testbed, tool = self._testbed, self._tool
         others: list[Program] = []
+        program: Future[Program] = (
+            Future()
+        )  # its first write may come before its handle
 
         async def crash() -> None:
-            program.crash()
+            (await asyncio.wrap_future(program)).crash()
 
         async def run_other() -> None:
-            others.append(testbed.start(tool.meanwhile, address=address))
+            others.append(
+                await asyncio.to_thread(testbed.start, tool.meanwhile, address)
+            )
             await asyncio.to_thread(others[0].has_ended, self._hold_s)
 
         with ExitStack() as stack:
@@ -138,8 +144,8 @@ class ScriptPlayer:
                 seen.act, limit_s = run_other, limit_s + self._hold_s
             elif trial.fault == "crash":
                 seen.act = crash
-            program = testbed.start(tool.command)
-            ran = program.finish(limit_s)
+            program.set_result(testbed.start(tool.command))
+            ran = program.result().finish(limit_s)
             other = others[0].finish(CLEAN_S_MAX) if others else None
         ending = ran.ending
         if is_restarted := tool.again and ran.exit_code not in (0, None):
