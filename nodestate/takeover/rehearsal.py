@@ -5,12 +5,14 @@ Nodes keep their ids, status and drains, and get a new secret and the attribute 
 """
 
 import asyncio
+import re
 import secrets
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from nodestate.agents.identities import adopted_secret
@@ -18,6 +20,7 @@ from nodestate.calls.keyring import KEY_BYTES, Cipher
 from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.config.sources import load_config
 from nodestate.fsm.state import State
+from nodestate.fsm.tables import Table
 from nodestate.jobspec.agent_support import ADOPTED
 from nodestate.model.acl import (
     MANAGEMENT,
@@ -39,6 +42,10 @@ PLACEHOLDER: Final = {"placeholder": "a rehearsal keeps no values"}
 GRACE_S: Final = 120.0
 """One machine plays a whole fleet, and no node is to go down because it is busy."""
 TOKEN_NAME: Final = "Rehearsal Token"  # noqa: S105  a name
+
+_ADDRESS: Final = re.compile(
+    r"\b\d{1,3}(?:\.\d{1,3}){3}\b|^(?=.*::|(?:.*:){7})[0-9a-f:]+(?=/|$)"
+)
 
 
 class Rehearsal(NamedTuple):
@@ -93,6 +100,30 @@ def read_rehearsal(
     for region, _ in Counter(job.region for job in state.jobs.values()).most_common(1):
         settings["region"] = region
     return Rehearsal(replace(read, state=state, root_keys=root_keys), secret, settings)
+
+
+def reserve_addresses(state: State) -> None:
+    """Replace each IP address of the machines by one of 198.19.0.0/16, which leads nowhere."""
+    numbers: dict[str, int] = {}
+
+    def reserved(found: re.Match[str]) -> str:
+        number = numbers.setdefault(found[0], len(numbers) + 1)
+        return f"198.19.{number >> 8 & 255}.{number & 255}"
+
+    def changed(value: Any) -> Any:
+        if isinstance(value, Struct):
+            fields = value.__struct_fields__
+            return replace(value, **{x: changed(getattr(value, x)) for x in fields})
+        if isinstance(value, dict):
+            return {x: y if "version" in x else changed(y) for x, y in value.items()}
+        if type(value) in (list, tuple):
+            return type(value)(map(changed, value))
+        return _ADDRESS.sub(reserved, value) if type(value) is str else value
+
+    tables: list[Table[Any, Any]] = [State.nodes, State.allocations, State.services]
+    for table in tables:
+        for key, record in list(getattr(state, table.name).items()):
+            state.put_at(table, key, changed(record))
 
 
 def _remove_secrets(state: State) -> None:

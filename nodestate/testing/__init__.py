@@ -84,17 +84,20 @@ def running_cluster(
     *,
     settings: Mapping[str, Setting] | None = None,
     snapshot: Snapshot = None,
+    hides_addresses: bool = False,
 ) -> "Iterator[Cluster]":
     """Run `count` servers until the block ends, or this process does.
 
     `settings` are those of a server's configuration file. `NODESTATE_*` variables of
     this process do not reach the servers. With a `snapshot` file, Nomad's or ours, they
-    begin with its state, and simulated agents adopt its nodes.
+    begin with its state, and simulated agents adopt its nodes; `hides_addresses` gives
+    those nodes reserved IP addresses.
     """
     with tempfile.TemporaryDirectory(prefix="nodestate-") as name:
         directory = Path(name)
+        quick = {**QUICK, **(settings or {})}
         servers, rehearsal = lay_out_from(
-            snapshot, directory, count, {**QUICK, **(settings or {})}
+            snapshot, directory, count, quick, hides_addresses=hides_addresses
         )
         processes = _processes_of(servers, settings or {})
         try:

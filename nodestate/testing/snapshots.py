@@ -20,18 +20,22 @@ def lay_out_from(
     count: int,
     settings: Mapping[str, Setting],
     ports: Sequence[int] = (),
+    *,
+    hides_addresses: bool = False,
 ) -> "tuple[list[ServerFiles], Rehearsal | None]":
     """Do as `lay_out`; with a snapshot, also write the first server's data directory."""
     if snapshot is None:
         return lay_out(directory, count=count, settings=settings, ports=ports), None
     # Imported late: it brings in the server's code, which other tests do not need.
-    from nodestate.takeover.rehearsal import read_rehearsal  # noqa: PLC0415
+    from nodestate.takeover import rehearsal as rehearsals  # noqa: PLC0415
 
     has_acls = bool(settings["acl_enabled"]) if "acl_enabled" in settings else None
     try:
-        rehearsal = read_rehearsal(Path(snapshot), has_acls=has_acls)
+        rehearsal = rehearsals.read_rehearsal(Path(snapshot), has_acls=has_acls)
     except SnapshotError as error:
         raise SnapshotError(f"{snapshot}: {error}") from None
+    if hides_addresses:
+        rehearsals.reserve_addresses(rehearsal.imported.state)
     settings = {**rehearsal.settings, **settings}
     servers = lay_out(directory, count=count, settings=settings, ports=ports)
     rehearsal.seed(servers[0].config_path, servers[0].data_dir)

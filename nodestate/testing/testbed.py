@@ -153,7 +153,9 @@ def running_testbed(
         raise CannotJudgeError(f"{folder} is full: make room, or set TMPDIR")
     with (
         ExitStack() as last,
-        running_cluster(SERVERS, settings=SETTINGS, snapshot=snapshot) as cluster,
+        running_cluster(
+            SERVERS, settings=SETTINGS, snapshot=snapshot, hides_addresses=True
+        ) as cluster,
     ):
         # Go's `CommandContext` ends `-serve` by SIGKILL. A dying server may still write.
         remove = 'rm -rf "$1" || { sleep 1; rm -rf "$1"; }'

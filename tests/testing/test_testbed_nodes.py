@@ -1,6 +1,7 @@
 """The simulated nodes of `nodestate test`: their addresses, their purge, and a whole roll."""
 
 import os
+import re
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -8,12 +9,15 @@ from ipaddress import ip_address, ip_network
 from subprocess import PIPE, Popen
 
 import pytest
+from msgspec.structs import replace
 
+from nodestate.fsm.state import State
+from nodestate.takeover.rehearsal import read_rehearsal, reserve_addresses
 from nodestate.testing import simulated_cluster
 from nodestate.testing.control import Control
 from nodestate.testing.testbed import running_testbed
 from tests.build import group_body, job_body
-from tests.local.fleets import save_fleet
+from tests.local.fleets import OF_NOMAD, save_fleet
 
 SHORT_TTL = {"heartbeat_ttl_s_min": 10.0}
 
@@ -119,3 +123,33 @@ def test_nodes_reboot_at_once_from_several_threads(testbed):
         list(threads.map(cluster.reboot, node_ids * 2))
 
     assert {one.status for one in cluster.client.nodes.list()} == {"ready"}
+
+
+def test_no_real_address_of_a_snapshot_stays_in_nodes_allocations_or_services():
+    def found(state):
+        tables = state.nodes, state.allocations, state.services
+        text = repr([list(table.values()) for table in tables])
+        return set(re.findall(r"\b\d{1,3}(?:\.\d{1,3}){3}\b", text))
+
+    state = read_rehearsal(OF_NOMAD).imported.state
+    key, node = next(iter(state.nodes.items()))
+    meta = {"bmc": "10.9.8.7:623", "same": "10.9.8.7", "v6": "fd00::7", "word": "abc"}
+    state.put_at(State.nodes, key, replace(node, meta=meta | {"version": "1.2.3.4"}))
+    count = len(found(state)) + 1  # less the version, and plus two of IPv6
+
+    reserve_addresses(state)
+
+    reserved = {x for x in found(state) if ip_address(x) in ip_network("198.19.0.0/16")}
+    assert (found(state) - reserved, len(reserved)) == ({"1.2.3.4"}, count)
+    meta = state.nodes[key].meta
+    assert (meta["bmc"], meta["word"]) == (f"{meta['same']}:623", "abc")
+    assert meta["v6"] in reserved - {meta["same"]}
+
+
+@pytest.mark.slow
+def test_the_nodes_of_a_snapshot_have_reserved_addresses():
+    with running_testbed(0, OF_NOMAD, os.environ) as testbed:
+        nodes = testbed.cluster.client.nodes
+        attributes = [nodes.read(one.id).attributes for one in nodes.list()]
+
+    assert {one["unique.network.ip-address"][:7] for one in attributes} == {"198.19."}
