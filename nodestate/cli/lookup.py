@@ -65,16 +65,6 @@ async def enter_variable_namespace(client: Client, path: str) -> None:
         enter_namespace(client, having, f'Variable "{path}"')
 
 
-def with_namespaces(
-    session: Session, rows: list[list[str]], records: Sequence[Allocation | Deployment]
-) -> list[list[str]]:
-    """Add a last column to the table of these records, if all namespaces are listed."""
-    if not session.is_in_all_namespaces:
-        return rows
-    cells = ["Namespace", *(one.namespace for one in records)]
-    return [[*row, cell] for row, cell in zip(rows, cells, strict=True)]
-
-
 # Nodes
 
 
@@ -255,7 +245,7 @@ def job_table(stubs: Sequence[JobStub], *, with_namespace: bool) -> str:
         ]
         for stub in sorted(stubs, key=lambda each: (each.id, each.namespace))
     ]
-    return columns(rows if with_namespace else [[id_, *rest] for id_, _, *rest in rows])
+    return columns(rows, without=[] if with_namespace else ["Namespace"])
 
 
 async def children_of(client: Client, job_id: str) -> list[JobStub]:

@@ -12,7 +12,7 @@ import re
 import select
 import shutil
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final, TextIO
 from unicodedata import combining, east_asian_width
@@ -332,9 +332,16 @@ _CLOCK: Final = (("h", 3600), ("m", 60), ("s", 1))
 
 
 def columns(
-    rows: Sequence[Sequence[str]], *, glue: str = "  ", empty: str = NONE
+    rows: Sequence[Sequence[str]],
+    *,
+    glue: str = "  ",
+    empty: str = NONE,
+    without: Collection[str] = (),
 ) -> str:
-    """Align the columns of a table; the last one is not padded."""
+    """Align a table's columns but those `without` names; the last one is not padded."""
+    if without:
+        kept = [n for n, heading in enumerate(rows[0]) if heading not in without]
+        rows = [[row[n] for n in kept] for row in rows]
     cleaned = [[_clean(cell) or empty for cell in row] for row in rows]
     widths: list[int] = []
     for row in cleaned:

@@ -64,8 +64,8 @@ async def _members(session: Session, client: Client) -> int:
         ]
         session.wrote_json(shown)
         return 0
-    is_verbose = args.verbose or args.detailed
-    console.output(columns(_rows(members, leaders, verbose=is_verbose), empty=""))
+    without = [] if args.verbose or args.detailed else ["Protocol", "Tags"]
+    console.output(columns(_rows(members, leaders), empty="", without=without))
     if complaint:
         console.output("")
         console.error(f"Error determining leaders: {complaint}")
@@ -92,23 +92,16 @@ def _is_leader(member: Member, leaders: dict[str, str]) -> bool:
     return leaders.get(member.tags.get("region", "")) == address
 
 
-def _rows(
-    members: list[Member], leaders: dict[str, str], *, verbose: bool
-) -> list[list[str]]:
-    header = ["Name", "Address", "Port", "Status", "Leader"]
-    header += ["Protocol"] if verbose else []
-    header += ["Raft Version", "Build", "Datacenter", "Region"]
-    header += ["Tags"] if verbose else []
-    rows = [header]
+def _rows(members: list[Member], leaders: dict[str, str]) -> list[list[str]]:
+    rows = [["Name", "Address", "Port", "Status", "Leader", "Protocol"]]
+    rows[0] += ["Raft Version", "Build", "Datacenter", "Region", "Tags"]
     for member in members:
         row = [member.name, member.addr, str(member.port), member.status]
-        row.append(yes_no(_is_leader(member, leaders)))
-        row += [str(member.protocol_cur)] if verbose else []
+        row += [yes_no(_is_leader(member, leaders)), str(member.protocol_cur)]
         row += [
             member.tags.get(tag, "") for tag in ("raft_vsn", "build", "dc", "region")
         ]
-        if verbose:
-            row.append(",".join(f"{k}={v}" for k, v in sorted(member.tags.items())))
+        row.append(",".join(f"{k}={v}" for k, v in sorted(member.tags.items())))
         rows.append(row)
     return rows
 

@@ -8,7 +8,7 @@ from typing import Final
 from nodestate.cli.flags import Flag, boolean, repeated, switch
 from nodestate.cli.job.failures import TaskFailures
 from nodestate.cli.job.work import MONITOR_FLAGS, follow_evaluations
-from nodestate.cli.lookup import find_by_id, find_job_id, with_namespaces
+from nodestate.cli.lookup import find_by_id, find_job_id
 from nodestate.cli.session import (
     EXIT_FAILED,
     EXIT_OK,
@@ -53,7 +53,7 @@ def _table(session: Session, deployments: Sequence[Deployment]) -> str:
     ordered = sorted(
         deployments, key=lambda each: (-each.create_index, -each.job_version)
     )
-    rows = [["ID", "Job ID", "Job Version", "Status", "Description"]]
+    rows = [["ID", "Job ID", "Job Version", "Status", "Description", "Namespace"]]
     rows += [
         [
             _id(session, each),
@@ -61,10 +61,11 @@ def _table(session: Session, deployments: Sequence[Deployment]) -> str:
             str(each.job_version),
             each.status,
             each.status_description,
+            each.namespace,
         ]
         for each in ordered
     ]
-    return columns(with_namespaces(session, rows, ordered))
+    return columns(rows, without=[] if session.is_in_all_namespaces else ["Namespace"])
 
 
 def _id(session: Session, deployment: Deployment) -> str:

@@ -36,8 +36,8 @@ from nodestate.cli.job.work import (
     MONITOR_FLAGS,
     addresses_of,
     allocation_table,
+    evaluation_table,
     failure_report,
-    failures_text,
     follow,
     newest_first,
 )
@@ -417,7 +417,8 @@ async def _show_job(session: Session, client: Client, named: str) -> None:
     console.output(_summary_table(summary))
     if args.evals or args.verbose:
         console.heading("Evaluations")
-        console.output(_evaluation_table(session, evaluations))
+        without = "Job ID", "Namespace", "Node ID"
+        console.output(evaluation_table(session, evaluations, without=without))
     await _show_failure(session, client, evaluations, job)
     with failing("Error querying latest job deployment"):
         latest = await client.jobs.deployment(job_id)
@@ -504,33 +505,20 @@ def _summary_table(summary: JobSummary) -> str:
     return columns(rows)
 
 
-def _evaluation_table(session: Session, evaluations: Sequence[Evaluation]) -> str:
-    rows = [["ID", "Priority", "Triggered By", "Status", "Placement Failures"]]
-    rows += [
-        [
-            short_id(each.id, verbose=session.args.verbose),
-            str(each.priority),
-            each.triggered_by,
-            each.status,
-            failures_text(each),
-        ]
-        for each in _newest_first(evaluations)
-    ]
-    return columns(rows)
-
-
-def _newest_first(evaluations: Sequence[Evaluation]) -> list[Evaluation]:
-    return sorted(
-        evaluations, key=lambda each: (-each.create_index, -each.create_time, each.id)
-    )
-
-
 async def _show_failure(
     session: Session, client: Client, evaluations: Sequence[Evaluation], job: Job
 ) -> None:
     """Print the latest placement failures, if they still hold."""
     # A blocked evaluation is written again when it has placed a part of its work.
-    by_change = sorted(_newest_first(evaluations), key=lambda each: -each.modify_index)
+    by_change = sorted(
+        evaluations,
+        key=lambda one: (
+            -one.modify_index,
+            -one.create_index,
+            -one.create_time,
+            one.id,
+        ),
+    )
     if not any(each.is_blocked for each in evaluations):
         if job.stop or not job.type.runs_on_every_node:
             return

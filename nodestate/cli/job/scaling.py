@@ -43,9 +43,9 @@ async def _events(session: Session, client: Client, job: str) -> None:
         ]
         for name, event in sorted(events, key=lambda one: -one[1].create_index)
     ]
-    if not session.args.verbose:
-        rows = [[*row[:3], row[-1]] for row in rows]
-    session.console.output(columns(rows) if events else "No events found")
+    without = [] if session.args.verbose else ["Error", "Message", "Eval ID"]
+    table = columns(rows, without=without)
+    session.console.output(table if events else "No events found")
 
 
 @command(

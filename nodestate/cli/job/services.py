@@ -33,9 +33,8 @@ async def _list(session: Session, client: Client) -> None:
         for one in read.value
         for service in one.services
     ]
-    if not session.is_in_all_namespaces:
-        rows = [[name, tags] for name, _, tags in rows]
-    session.console.output(columns(rows) if read.value else _NONE)
+    without = [] if session.is_in_all_namespaces else ["Namespace"]
+    session.console.output(columns(rows, without=without) if read.value else _NONE)
 
 
 async def _enter_namespace(client: Client, name: str) -> None:
@@ -83,9 +82,8 @@ async def _info(session: Session, client: Client, service: str) -> None:
     else:
         titles = ["Job ID", "Address", "Tags", "Node ID", "Alloc ID", "Health"]
         rows = [titles, *map(_row, instances)]
-        if not any(one.health for one in instances):
-            rows = [row[:-1] for row in rows]
-        session.console.output(columns(rows))
+        without = [] if any(one.health for one in instances) else ["Health"]
+        session.console.output(columns(rows, without=without))
     if read.next_token:
         session.console.output(
             "\nResults have been paginated. To get the next page, add: "

@@ -9,7 +9,7 @@ import msgspec
 
 from nodestate.cli.flags import Flag, switch
 from nodestate.cli.job.shortages import has_no_nodes, node_shortage
-from nodestate.cli.lookup import find_by_id, with_namespaces
+from nodestate.cli.lookup import find_by_id
 from nodestate.cli.session import (
     EXIT_FAILED,
     EXIT_OK,
@@ -62,24 +62,36 @@ def when(session: Session, ns: int) -> str:
     return age(ns, session.clock.now_ns())
 
 
-def allocation_table(session: Session, allocations: Sequence[Allocation]) -> str:
-    """Return allocations as a table, the newest first."""
+def allocation_table(
+    session: Session, allocations: Sequence[Allocation], *, with_jobs: bool = False
+) -> str:
+    """Return allocations as a table, the newest first; `with_jobs` names their jobs."""
     if not allocations:
         return "No allocations placed"
     verbose = session.args.verbose
-    rows = [["ID", *(["Eval ID"] if verbose else []), "Node ID"]]
-    rows[0] += [*(["Node Name"] if verbose else []), "Task Group", "Version"]
-    rows[0] += ["Desired", "Status", "Created", "Modified"]
-    for each in newest_first(allocations):
-        row = [short_id(each.id, verbose=verbose)]
-        row += [each.eval_id] if verbose else []
-        row += [short_id(each.node_id, verbose=verbose)]
-        row += [each.node_name] if verbose else []
-        row += [each.task_group, str(each.version)]
-        row += [each.desired_status, each.client_status]
-        row += [when(session, each.create_time), when(session, each.modify_time)]
-        rows.append(row)
-    return columns(rows)
+    rows = [["ID", "Eval ID", "Node ID", "Node Name", "Job ID", "Task Group"]]
+    rows[0] += ["Version", "Desired", "Status", "Created", "Modified", "Namespace"]
+    rows += [
+        [
+            short_id(each.id, verbose=verbose),
+            each.eval_id,
+            short_id(each.node_id, verbose=verbose),
+            each.node_name,
+            each.job_id,
+            each.task_group,
+            str(each.version),
+            each.desired_status,
+            each.client_status,
+            when(session, each.create_time),
+            when(session, each.modify_time),
+            each.namespace,
+        ]
+        for each in newest_first(allocations)
+    ]
+    without = [] if verbose and not with_jobs else ["Eval ID", "Node Name"]
+    without += [] if with_jobs else ["Job ID"]
+    without += [] if with_jobs and session.is_in_all_namespaces else ["Namespace"]
+    return columns(rows, without=without)
 
 
 def newest_first(allocations: Iterable[Allocation]) -> list[Allocation]:
@@ -391,31 +403,9 @@ async def _status(
     else:
         listed = await client.allocations.list().answer()
         if not session.wrote_json(listed, "newest first"):
-            session.console.output(_table(session, listed.value))
-
-
-def _table(session: Session, allocations: Sequence[Allocation]) -> str:
-    """Format allocations of several jobs, with a Job ID column."""
-    if not allocations:
-        return "No allocations placed"
-    verbose, ordered = session.args.verbose, newest_first(allocations)
-    rows = [["ID", "Node ID", "Job ID", "Task Group", "Version"]]
-    rows[0] += ["Desired", "Status", "Created", "Modified"]
-    rows += [
-        [
-            short_id(each.id, verbose=verbose),
-            short_id(each.node_id, verbose=verbose),
-            each.job_id,
-            each.task_group,
-            str(each.version),
-            each.desired_status,
-            each.client_status,
-            when(session, each.create_time),
-            when(session, each.modify_time),
-        ]
-        for each in ordered
-    ]
-    return columns(with_namespaces(session, rows, ordered))
+            session.console.output(
+                allocation_table(session, listed.value, with_jobs=True)
+            )
 
 
 async def find_allocation(
@@ -704,7 +694,7 @@ async def _find_evaluation(
         client,
         named,
         lambda prefix: client.evaluations.list(prefix=prefix),
-        lambda matching: _evaluation_table(session, matching),
+        lambda matching: evaluation_table(session, matching),
         noun="evaluation",
         listed_by="eval list",
     )
@@ -728,7 +718,7 @@ def _evaluation_basics(
         ("Namespace", evaluation.namespace),
         ("Node ID", short_id(evaluation.node_id, verbose=verbose)),
         ("Priority", str(evaluation.priority)),
-        ("Placement Failures", failures_text(evaluation)),
+        ("Placement Failures", _failures_text(evaluation)),
     ]
     if verbose:
         rows += [
@@ -739,7 +729,7 @@ def _evaluation_basics(
     return [(name, text) for name, text in rows if text or name != "Node ID"]
 
 
-def failures_text(evaluation: Evaluation) -> str:
+def _failures_text(evaluation: Evaluation) -> str:
     """Return the cell of the Placement Failures column."""
     if evaluation.is_blocked or not evaluation.is_terminal:
         return _IN_PROGRESS
@@ -776,7 +766,7 @@ async def _list_evaluations(session: Session, client: Client) -> None:
         return
     found = listed.value
     none = "No evals match the filter" if args.filter else "No evals found"
-    console.output(_evaluation_table(session, found) if found else none)
+    console.output(evaluation_table(session, found) if found else none)
     if listed.next_token:
         console.output(_next_page(session, listed.next_token))
 
@@ -794,7 +784,9 @@ def _next_page(session: Session, token: str) -> str:
     )
 
 
-def _evaluation_table(session: Session, evaluations: Sequence[Evaluation]) -> str:
+def evaluation_table(
+    session: Session, evaluations: Sequence[Evaluation], *, without: Sequence[str] = ()
+) -> str:
     verbose = session.args.verbose
     rows = [["ID", "Priority", "Triggered By", "Job ID", "Namespace", "Node ID"]]
     rows[0] += ["Status", "Placement Failures"]
@@ -807,10 +799,10 @@ def _evaluation_table(session: Session, evaluations: Sequence[Evaluation]) -> st
             each.namespace,
             short_id(each.node_id, verbose=verbose),
             each.status,
-            failures_text(each),
+            _failures_text(each),
         ]
         for each in sorted(
             evaluations, key=lambda one: (-one.create_index, -one.create_time, one.id)
         )
     ]
-    return columns(rows)
+    return columns(rows, without=without)
