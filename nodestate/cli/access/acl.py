@@ -1,17 +1,16 @@
 """`acl`: policies, roles and tokens."""
 
 import argparse
-from collections.abc import Sequence
 from typing import Annotated, Final
 
 from msgspec.structs import astuple
 
 from nodestate.cli.flags import Flag, duration, repeated, switch
 from nodestate.cli.session import CommandError, Session, command, failing
-from nodestate.cli.terminal import NONE, Console, columns, go_time, pairs, yes_no
+from nodestate.cli.terminal import NONE, columns, go_time, pairs, yes_no
 from nodestate.client import Client
 from nodestate.client.acl import RoleSpec, Token, TokenSpec
-from nodestate.model.acl import CLIENT, ACLPolicy, ACLRole, JobACL, PolicyLink, RoleLink
+from nodestate.model.acl import CLIENT, ACLRole, JobACL, PolicyLink, RoleLink
 from nodestate.model.job import DEFAULT_NAMESPACE
 
 # Output, in Nomad's format.
@@ -45,55 +44,12 @@ def show_token(session: Session, token: Token) -> None:
     console.output(f"\nRoles\n{columns(links) if token.roles else NONE}")
 
 
-def show_tokens(console: Console, tokens: Sequence[Token], now_ns: int) -> None:
-    if not tokens:
-        return
-    rows = [["Name", "Type", "Global", "Accessor ID", "Expired"]]
-    rows += [
-        [
-            token.name,
-            token.type,
-            yes_no(token.is_global),
-            token.accessor_id,
-            yes_no(token.is_expired(now_ns)),
-        ]
-        for token in tokens
-    ]
-    console.output(columns(rows))
-
-
-def show_policy(session: Session, policy: ACLPolicy) -> None:
-    console = session.console
-    rows = [
-        ("Name", policy.name),
-        ("Description", policy.description),
-        ("CreateIndex", str(policy.create_index)),
-        ("ModifyIndex", str(policy.modify_index)),
-    ]
-    console.output(pairs(rows))
-    if (scope := policy.job_acl) is not None:
-        console.heading("Associated Workload")
-        names = ("Namespace", "JobID", "Group", "Task")
-        console.output(pairs([*zip(names, astuple(scope), strict=True)]))
-    console.heading("Rules")
-    console.output(f"\n{printable(policy.rules)}")
-
-
 def printable(text: str) -> str:
     """Replace control characters, so that a policy cannot send terminal escapes."""
     return "".join(
         letter if letter.isprintable() or letter in "\n\t" else "\ufffd"
         for letter in text
     )
-
-
-def show_policies(console: Console, policies: Sequence[ACLPolicy]) -> None:
-    if not policies:
-        console.output("No policies found")
-        return
-    rows = [["Name", "Description"]]
-    rows += [[policy.name, policy.description] for policy in policies]
-    console.output(columns(rows))
 
 
 def show_role(session: Session, role: ACLRole) -> None:
@@ -108,17 +64,6 @@ def show_role(session: Session, role: ACLRole) -> None:
         ("Modify Index", str(role.modify_index)),
     ]
     session.console.output(pairs(rows))
-
-
-def show_roles(console: Console, roles: Sequence[ACLRole]) -> None:
-    if not roles:
-        console.output("No ACL roles found")
-        return
-    rows = [["ID", "Name", "Description", "Policies"]]
-    rows += [
-        [role.id, role.name, role.description, _policies_of(role)] for role in roles
-    ]
-    console.output(columns(rows))
 
 
 def _policies_of(role: ACLRole) -> str:
@@ -231,8 +176,21 @@ async def _self(session: Session, client: Client) -> None:
 async def _list_tokens(session: Session, client: Client) -> None:
     """List the tokens, without their secrets."""
     read = await client.acl.tokens().answer()
-    if not session.wrote_json(read):
-        show_tokens(session.console, read.value, session.clock.now_ns())
+    if session.wrote_json(read) or not read.value:
+        return
+    now_ns = session.clock.now_ns()
+    rows = [["Name", "Type", "Global", "Accessor ID", "Expired"]]
+    rows += [
+        [
+            token.name,
+            token.type,
+            yes_no(token.is_global),
+            token.accessor_id,
+            yes_no(token.is_expired(now_ns)),
+        ]
+        for token in read.value
+    ]
+    session.console.output(columns(rows))
 
 
 @command(
@@ -320,8 +278,11 @@ async def _apply(session: Session, client: Client, name: str, path: str) -> None
 async def _list_policies(session: Session, client: Client) -> None:
     """List the policies that your token may see."""
     read = await client.acl.policies().answer()
-    if not session.wrote_json(read):
-        show_policies(session.console, read.value)
+    if session.wrote_json(read):
+        return
+    rows = [["Name", "Description"]]
+    rows += [[policy.name, policy.description] for policy in read.value]
+    session.console.output(columns(rows) if read.value else "No policies found")
 
 
 @command(
@@ -334,8 +295,22 @@ async def _list_policies(session: Session, client: Client) -> None:
 async def _show_policy(session: Session, client: Client, name: str) -> None:
     """Show a policy and its rules."""
     read = await client.acl.policy(name).answer()
-    if not session.wrote_json(read):
-        show_policy(session, read.value)
+    if session.wrote_json(read):
+        return
+    console, policy = session.console, read.value
+    rows = [
+        ("Name", policy.name),
+        ("Description", policy.description),
+        ("CreateIndex", str(policy.create_index)),
+        ("ModifyIndex", str(policy.modify_index)),
+    ]
+    console.output(pairs(rows))
+    if (scope := policy.job_acl) is not None:
+        console.heading("Associated Workload")
+        names = ("Namespace", "JobID", "Group", "Task")
+        console.output(pairs([*zip(names, astuple(scope), strict=True)]))
+    console.heading("Rules")
+    console.output(f"\n{printable(policy.rules)}")
 
 
 @command(
@@ -393,8 +368,13 @@ def _links(names: list[str]) -> list[PolicyLink]:
 async def _list_roles(session: Session, client: Client) -> None:
     """List the roles that your token may see."""
     read = await client.acl.roles().answer()
-    if not session.wrote_json(read):
-        show_roles(session.console, read.value)
+    if session.wrote_json(read):
+        return
+    rows = [["ID", "Name", "Description", "Policies"]]
+    rows += [
+        [one.id, one.name, one.description, _policies_of(one)] for one in read.value
+    ]
+    session.console.output(columns(rows) if read.value else "No ACL roles found")
 
 
 @command(

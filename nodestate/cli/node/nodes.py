@@ -597,11 +597,14 @@ async def _evaluate(session: Session, client: Client, node: str) -> None:
     """Create evaluations for the jobs that concern a node."""
     found = await find_node(client, node)
     written = await client.nodes.evaluate(found.value.id)
+    if session.args.json:
+        session.console.output(as_json(encode_json(written)))
+        return
     lines = [f'Node "{found.value.id}" evaluated']
     lines += [f'Created eval ID: "{eval_id}"' for eval_id in written.eval_ids or ()]
     if not written.eval_ids:
         lines.append("Nothing on it needs an evaluation")
-    _report(session, written, "\n".join(lines))
+    session.console.output("\n".join(lines))
 
 
 @command("node give-up", "f7476465", does="destroy", failing="Error giving up nodes")
@@ -639,8 +642,3 @@ async def _purge(session: Session, client: Client, *nodes: NodeName) -> None:
         lambda node: client.nodes.purge(node.id, reason=reason, cas=session.args.cas),
         "purged",
     )
-
-
-def _report(session: Session, written: NodeWritten, text: str) -> None:
-    is_json = session.args.json
-    session.console.output(as_json(encode_json(written)) if is_json else text)
