@@ -144,34 +144,35 @@ class _Piece(NamedTuple):
 class _Stream:
     """One direction of a relayed connection."""
 
-    def __init__(self, source: asyncio.Transport, sink: asyncio.Transport) -> None:
+    def __init__(
+        self,
+        source: asyncio.Transport,
+        sink: asyncio.Transport,
+        link: Link,
+        *,
+        has_messages: bool,
+    ) -> None:
         self._source = source
         self._sink = sink
-        self._link: Link | None = None
-        self._messages: _Messages | None = None
+        self._link = link
+        self._messages = _Messages() if has_messages else None
         self._pieces: deque[_Piece] = deque()
         self._kept_bytes = 0
         self._last_due_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
         self._loop = asyncio.get_running_loop()
-
-    def join(self, link: Link, *, has_messages: bool) -> None:
-        """Attach the stream to a link, whose faults apply from now on."""
-        self._link = link
-        self._messages = _Messages() if has_messages else None
         link.add(self)
 
     def take(self, data: bytes) -> None:
         """Forward bytes from the source, subject to the link's faults."""
         link = self._link
-        assert link is not None
         if self._messages is not None:
             chunk_count = self._messages.feed(data)
             link.chunk_count += chunk_count
             if chunk_count and link.cut_at_chunk:
                 link.cut_at_chunk = max(0, link.cut_at_chunk - chunk_count)
                 if not link.cut_at_chunk:
-                    self._cut_short(link, data)
+                    self._cut_short(data)
                     return
         if self._sink.is_closing():
             return
@@ -179,26 +180,22 @@ class _Stream:
             self._sink.write(data)
             return
         link.affected_count += 1
-        step = max(1, int(link.bytes_per_s * THROTTLED_S)) or len(data)
+        step = max(1, int(link.bytes_per_s * THROTTLED_S))
         size = step if link.bytes_per_s else len(data)
         for start in range(0, len(data), size):
-            self._keep(link, data[start : start + size])
+            self._keep(data[start : start + size])
         if self._kept_bytes > KEPT_BYTES_MAX and not self._source.is_closing():
             self._source.pause_reading()
         self.pump()
 
     def end(self) -> None:
         """Close the sink, after delivering all bytes in flight."""
-        if self._link is None:
-            self._sink.close()
-            return
-        self._keep(self._link, b"")
+        self._keep(b"")
         self.pump()
 
     def pump(self) -> None:
         """Deliver the pieces that are due, and set a timer for the rest."""
         link = self._link
-        assert link is not None
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -215,7 +212,7 @@ class _Stream:
                 return
             self._pieces.popleft()
             self._kept_bytes -= len(piece.data)
-            self._deliver(link, piece.data)
+            self._deliver(piece.data)
         if not self._source.is_closing():
             self._source.resume_reading()
 
@@ -233,8 +230,7 @@ class _Stream:
         self._pieces.clear()
         if self._timer is not None:
             self._timer.cancel()
-        if self._link is not None:
-            self._link.remove(self)
+        self._link.remove(self)
         _reset(self._source)
         _reset(self._sink)
 
@@ -242,27 +238,27 @@ class _Stream:
         """Reset the source; the sink is closed after the bytes in flight."""
         _reset(self._source)
 
-    def _keep(self, link: Link, data: bytes) -> None:
+    def _keep(self, data: bytes) -> None:
         now_s = self._loop.time()
-        due_s = link.due_s(now_s, len(data))
+        due_s = self._link.due_s(now_s, len(data))
         self._last_due_s = max(self._last_due_s, due_s)
         self._pieces.append(_Piece(now_s, self._last_due_s, data))
         self._kept_bytes += len(data)
 
-    def _deliver(self, link: Link, data: bytes) -> None:
+    def _deliver(self, data: bytes) -> None:
         if self._sink.is_closing():
-            link.remove(self)
+            self._link.remove(self)
         elif data:
             self._sink.write(data)
         else:
-            link.remove(self)
+            self._link.remove(self)
             self._sink.close()
 
-    def _cut_short(self, link: Link, data: bytes) -> None:
+    def _cut_short(self, data: bytes) -> None:
         """Deliver half of `data`, then end the connection."""
-        link.affected_count += 1
+        self._link.affected_count += 1
         self._sink.write(data[: len(data) // 2])
-        link.remove(self)
+        self._link.remove(self)
         self._sink.close()
         _reset(self._source)
 
@@ -423,10 +419,10 @@ class Relay:
             return
         assert far.transport is not None
         self._ends.add(far)
-        outward = _Stream(near.transport, far.transport)
-        inward = _Stream(far.transport, near.transport)
-        outward.join(there, has_messages=self._has_messages)
-        inward.join(back, has_messages=False)
+        outward = _Stream(
+            near.transport, far.transport, there, has_messages=self._has_messages
+        )
+        inward = _Stream(far.transport, near.transport, back, has_messages=False)
         near.incoming = far.outgoing = outward
         far.incoming = near.outgoing = inward
         near.transport.resume_reading()
