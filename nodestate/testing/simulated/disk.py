@@ -86,15 +86,12 @@ class MemoryDisk:
 
     async def discard_file(self, name: str) -> None:
         """Remove a file after a delay; a crash before the directory sync may undo it."""
-        power_cycle = self.power_cycle
-        await self.delay()
-        self.check_power(power_cycle)
+        await self._wait()
         self.check("remove", name)
         content = self._contents.pop(name, None)
         if content is not None:
             self._replaced.setdefault(name, content)
-        await self.delay()
-        self.check_power(power_cycle)
+        await self._wait()
         self.sync_name(name)
 
     def create_file(self, name: str, bytes_allocated: int) -> "MemoryFile":
@@ -105,9 +102,7 @@ class MemoryDisk:
 
     async def prepare_file(self, name: str, bytes_allocated: int) -> "MemoryFile":
         """Create a file after a delay; a crash during the delay leaves no file."""
-        power_cycle = self.power_cycle
-        await self.delay()
-        self.check_power(power_cycle)
+        await self._wait()
         return self.create_file(name, bytes_allocated)
 
     def open_file(self, name: str) -> "MemoryFile":
@@ -128,17 +123,19 @@ class MemoryDisk:
         return StagedMemoryFile(self, name)
 
     async def read_piece(self, name: str, offset: int, length: int) -> bytes:
-        power_cycle = self.power_cycle
-        await self.delay()
-        self.check_power(power_cycle)
+        await self._wait()
         return self.open_file(name).read(offset, length)
 
     async def compute(self, work: Callable[[], T]) -> T:
         """Run `work` after a delay, as a real disk runs it on a thread."""
+        await self._wait()
+        return work()
+
+    async def _wait(self) -> None:
+        """Wait for the delay; fail if the calling server is killed meanwhile."""
         power_cycle = self.power_cycle
         await self.delay()
         self.check_power(power_cycle)
-        return work()
 
     def rename_over(self, name: str, data: bytes) -> None:
         """Rename a synced file to `name`; a power cut before `sync_name` may undo it."""

@@ -4,6 +4,7 @@ import asyncio
 import random  # noqa: TID251  seeded
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
+from uuid import UUID
 
 from nodestate.clock import Timer
 from nodestate.testing.simulated.loop import START_NS, Process
@@ -44,10 +45,7 @@ class SeededIds:
 
     def new_id(self) -> str:
         """Return an id that looks like a UUID."""
-        digits = f"{self._rng.getrandbits(128):032x}"
-        return "-".join(
-            (digits[:8], digits[8:12], digits[12:16], digits[16:20], digits[20:])
-        )
+        return str(UUID(int=self._rng.getrandbits(128)))
 
     def new_seed(self) -> bytes:
         return self._rng.randbytes(16)
