@@ -400,17 +400,8 @@ async def _read_deployments(call: HttpCall) -> tuple[State, JobKey, bytes]:
 TOKEN_CHARACTERS_MAX: Final = 1024
 
 
-async def list_jobs(call: HttpCall) -> Reply:
-    """Answer `GET /v1/jobs`."""
-    return await _list(call, LIST_JOBS)
-
-
-async def list_jobs_of_pool(call: HttpCall, node_pool: str) -> Reply:
-    """List the readable jobs of a node pool."""
-    return await _list(call, READ_JOB, node_pool)
-
-
-async def _list(call: HttpCall, capability: Capability, node_pool: str = "") -> Reply:
+async def list_jobs(call: HttpCall, node_pool: str = "") -> Reply:
+    """Answer `GET /v1/jobs`, or list the readable jobs of a node pool."""
     options, query = call.read_options(), call.query
     namespace = request.read_namespace(query, may_be_all=True)
     wanted = filter_of(query.get("filter", ""), Job)
@@ -445,7 +436,7 @@ async def _list(call: HttpCall, capability: Capability, node_pool: str = "") -> 
         options,
         views.JOBS,
         selection,
-        sees=seen_with(capability),
+        sees=seen_with(READ_JOB if node_pool else LIST_JOBS),
         encode=encode_with_meta if shows_meta else None,
     )
 

@@ -108,7 +108,7 @@ async def list_pool_nodes(call: HttpCall) -> Reply:
 async def list_pool_jobs(call: HttpCall) -> Reply:
     """Answer `GET /v1/node/pool/:name/jobs`: the list of jobs that name this pool."""
     await _check_there(call)
-    return await jobs.list_jobs_of_pool(call, call.id_text)
+    return await jobs.list_jobs(call, call.id_text)
 
 
 async def _check_there(call: HttpCall) -> None:
