@@ -687,17 +687,13 @@ def _check_role_visible(
     state: State, identity: Identity, find: Callable[[State], ACLRole | None]
 ) -> None:
     """Refuse a role that is not the caller's, whether it is there or not."""
-    role = find(state)
-    if not _is_visible(state, identity, "" if role is None else role.id):
-        raise denied()
-
-
-def _is_visible(state: State, identity: Identity, id_: str) -> bool:
     if identity.token.is_management:
-        return True
-    token = token_now(state, identity)
+        return
+    role, token = find(state), token_now(state, identity)
+    id_ = "" if role is None else role.id
     links = () if token is None else token.roles or ()
-    return any(link.id == id_ for link in links)
+    if not any(link.id == id_ for link in links):
+        raise denied()
 
 
 # Write

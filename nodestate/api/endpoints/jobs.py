@@ -655,13 +655,9 @@ def _check_volumes(call: HttpCall, job: Job) -> None:
         for name, volume in group.volumes.items():
             only_reads = volume.read_only and name not in bidirectional
             wanted = MOUNT_READONLY if only_reads else MOUNT_READWRITE
-            may_mount = permissions.allows_host_volume(volume.source, wanted)
-            if not may_mount and only_reads:
-                # Read-write permission includes read-only mounts.
-                may_mount = permissions.allows_host_volume(
-                    volume.source, MOUNT_READWRITE
-                )
-            if not may_mount:
+            allows = partial(permissions.allows_host_volume, volume.source)
+            # Read-write permission includes read-only mounts.
+            if not (allows(wanted) or allows(MOUNT_READWRITE)):
                 raise PermissionDeniedError(wanted)
 
 
