@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncGenerator, Iterable, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from typing import Any, Final
 
 from nodestate.config.settings import is_loopback
@@ -97,25 +97,21 @@ class Router:
 
     async def call(self, key: NodeKey, method: str, body: Message) -> Message:
         stream, body = await self._open(key, body)
-        try:
+        with closing(stream):
             await stream.write(CALLS)
             return await MessageStream(stream).call(method, body)
-        finally:
-            stream.close()
 
     async def call_for_list(
         self, key: NodeKey, method: str, body: Message, list_key: str
     ) -> AsyncGenerator[list[Any], None]:
         stream, body = await self._open(key, body)
-        try:
+        with closing(stream):
             await stream.write(CALLS)
             async for part in MessageStream(stream).call_in_parts(
                 method, body, list_key
             ):
                 if isinstance(entries := part.get(list_key), list) and entries:
                     yield entries
-        finally:
-            stream.close()
 
     async def open(self, key: NodeKey, method: str, body: Message) -> MessageStream:
         stream, body = await self._open(key, body)

@@ -9,7 +9,7 @@ reading are done by the disk's thread.
 
 import gc
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from functools import partial
 from hashlib import sha256
 from typing import Final
@@ -282,12 +282,9 @@ class SnapshotStore:
         return info
 
     def _read_info(self, name: str) -> SnapshotInfo:
-        file = self._disk.open_file(name)
-        try:
+        with closing(self._disk.open_file(name)) as file:
             meta = decode_opening(file.read(0, OPENING_BYTES_MAX))
             byte_count = file.size()
-        finally:
-            file.close()
         info = _info(meta, byte_count)
         if info.name != name:
             raise SnapshotError(

@@ -9,7 +9,7 @@ import os
 import shutil
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -102,12 +102,9 @@ def _aside(directory: Path) -> Iterator[SystemDisk]:
             tempfile.mkdtemp(prefix=f"{directory.name}.import-", dir=directory.parent)
         )
         staged.chmod(DIRECTORY_MODE)
-        disk = SystemDisk(staged)
-        try:
+        with closing(SystemDisk(staged)) as disk:
             disk.lock()
             yield disk
-        finally:
-            disk.close()
         staged.rename(directory)  # fails if a server has made the directory meanwhile
     except BaseException:
         if staged is not None:
@@ -132,10 +129,8 @@ def _in_place(directory: Path, config: ServerConfig) -> Iterator[SystemDisk]:
         disk.close()
         raise
     try:
-        try:
+        with closing(disk):
             yield disk
-        finally:
-            disk.close()
         if os.geteuid() == 0:  # the directory was made for the server's user
             for file in set(directory.iterdir()) - before:
                 os.chown(file, owner.st_uid, owner.st_gid)
@@ -187,11 +182,8 @@ async def _write(disk: SystemDisk, config: ServerConfig, imported: Imported) -> 
         if journal.durable_position() == journal.position():
             raise _DurableError
 
-    try:
-        with suppress(_DurableError):
-            await journal.run(stop_when_durable)
-    finally:
-        journal.close()
+    with closing(journal), suppress(_DurableError):
+        await journal.run(stop_when_durable)
     disk.replace_file(IDENTITY_FILE, encode_identity(own))
 
 
