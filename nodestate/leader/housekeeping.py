@@ -454,24 +454,18 @@ def no_file(_: str) -> None:
     """Read no file: for a server without a data directory."""
 
 
-class ResetFile:
-    """The file with which an operator allows another ACL bootstrap.
+def read_reset_file(read_file: ReadFile) -> ResetFileAnswer:
+    """Return the number with which an operator allows another ACL bootstrap, else 0.
 
     After losing every management token, write the reset index from the bootstrap error into
     `acl-bootstrap-reset` in the leader's data directory. It is read for each bootstrap.
     """
-
-    def __init__(self, read_file: ReadFile) -> None:
-        self._read_file = read_file
-
-    def answer(self) -> ResetFileAnswer:
-        """Return the number in the file, 0 where there is none."""
-        try:
-            content = self._read_file(RESET_FILE)
-        except JournalError:
-            # An unreadable file of the operator's is no reason to stop the server.
-            content = None
-        return ResetFileAnswer(parse_reset_index(content))
+    try:
+        content = read_file(RESET_FILE)
+    except JournalError:
+        # An unreadable file of the operator's is no reason to stop the server.
+        content = None
+    return ResetFileAnswer(parse_reset_index(content))
 
 
 def parse_reset_index(content: bytes | None) -> int:

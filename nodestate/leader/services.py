@@ -20,11 +20,11 @@ from nodestate.leader.housekeeping import (
     GarbageMetrics,
     KeyExpiry,
     PolicyReview,
-    ResetFile,
     RestoreExpiry,
     TokenExpiry,
     VersionRaiser,
     no_file,
+    read_reset_file,
 )
 from nodestate.leader.launcher import Launcher
 from nodestate.leader.locks import LockExpiry
@@ -87,7 +87,7 @@ class LeaderServices:
         self._config = config
         self._keyring = keyring
         self._known_version = known_version
-        self._reset_file = ResetFile(read_file)
+        self._read_file = read_file
         self._proposer = proposer
         self._view = view
         self._leadership = leadership
@@ -190,7 +190,7 @@ class LeaderServices:
             case CollectNow():
                 return await collector.collect_now(asked)
             case ReadResetFile():
-                return self._reset_file.answer()
+                return read_reset_file(self._read_file)
             case ReadTroubles():
                 return TroublesAnswer(self._troubles())
 

@@ -10,9 +10,9 @@ from nodestate.errors import JournalError, NoLeaderError, RequestError
 from nodestate.leader.guard import SERVICE_FAILED
 from nodestate.leader.housekeeping import (
     RESET_FILE,
-    ResetFile,
     no_file,
     parse_reset_index,
+    read_reset_file,
 )
 from nodestate.leader.services import NOT_LEADER
 from nodestate.leader.term import PAUSE_S_MAX, PAUSE_S_MIN, LeaderService
@@ -311,18 +311,17 @@ def test_only_a_number_is_one(content, index):
 
 def test_the_file_is_read_each_time():
     files = {RESET_FILE: b"1\n"}
-    reset_file = ResetFile(files.get)
 
-    assert reset_file.answer() == ResetFileAnswer(1)
+    assert read_reset_file(files.get) == ResetFileAnswer(1)
 
     files[RESET_FILE] = b"2\n"
 
-    assert reset_file.answer() == ResetFileAnswer(2)
+    assert read_reset_file(files.get) == ResetFileAnswer(2)
 
 
 def test_a_file_that_cannot_be_read_asks_for_nothing():
     def fail(name):
         raise JournalError(f"{name}: is a directory")
 
-    assert ResetFile(fail).answer() == ResetFileAnswer(0)
-    assert ResetFile(no_file).answer() == ResetFileAnswer(0)
+    assert read_reset_file(fail) == ResetFileAnswer(0)
+    assert read_reset_file(no_file) == ResetFileAnswer(0)
