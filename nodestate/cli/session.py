@@ -123,6 +123,11 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
         except OSError as error:
             raise CommandError(f"{path}: cannot be read: {error.strerror}") from error
 
+    def with_args(self, **values: object) -> "Session":
+        """Return a copy in which these flags have other values."""
+        args = argparse.Namespace(**{**vars(self.args), **values})
+        return msgspec.structs.replace(self, args=args)
+
     def client(self, cluster_id: str = "") -> "Client":
         """Return a client for the servers that flags or environment name.
 

@@ -11,8 +11,6 @@ from importlib.resources import files
 from pathlib import Path
 from typing import Annotated, Any, Final
 
-import msgspec
-
 from nodestate.cli.flags import Flag, boolean, key_values, repeated, switch
 from nodestate.cli.job.batch import (
     as_stored,
@@ -198,8 +196,7 @@ def client_for(session: Session, job: Mapping[str, Any]) -> Client:
         for name in ("Namespace", "Region")
         if isinstance(job.get(name), str) and job[name]
     }
-    args = argparse.Namespace(**{**vars(session.args), **named})
-    return msgspec.structs.replace(session, args=args).client()
+    return session.with_args(**named).client()
 
 
 def _unusable(path: str, reason: str) -> CommandError:

@@ -184,8 +184,7 @@ def _with(session: Session, **flags: object) -> Session:
         for flag in flags
     }
     return replace(
-        session,
-        args=argparse.Namespace(**{**vars(session.args), **flags}),
+        session.with_args(**flags),
         environment={
             name: text
             for name, text in session.environment.items()

@@ -1,6 +1,5 @@
 """`node agent`: make this machine a node."""
 
-import argparse
 import asyncio
 import signal
 import sys
@@ -8,7 +7,6 @@ from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 
 import structlog
-from msgspec.structs import replace
 
 from nodestate import systemd
 from nodestate.agents.host.directory import open_directory
@@ -219,11 +217,8 @@ class _Links:
     async def to(self, address: str, cluster_id: str = "") -> HttpLink:
         """Raise `ConfigError` for a bad address, or if a file for TLS cannot be read."""
         if (address, cluster_id) not in self._links:
-            args = argparse.Namespace(
-                **{**vars(self._session.args), "address": address}
-            )
             try:
-                client = replace(self._session, args=args).client(cluster_id)
+                client = self._session.with_args(address=address).client(cluster_id)
             except CommandError as error:
                 raise ConfigError(str(error)) from error
             client.allow_connections(AGENT_CONNECTIONS_MAX)

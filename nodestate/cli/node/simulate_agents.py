@@ -320,11 +320,8 @@ def _say(session: Session, text: str) -> None:
 def client_for_each_server(session: Session) -> list[Client]:
     """Return one client for each of the comma-separated addresses."""
     text = session.setting("address", "ADDR", DEFAULT_ADDRESS)
-    clients: list[Client] = []
-    for address in _names(text) or (text,):
-        args = argparse.Namespace(**{**vars(session.args), "address": address})
-        clients.append(msgspec.structs.replace(session, args=args).client())
-    return clients
+    addresses = _names(text) or (text,)
+    return [session.with_args(address=one).client() for one in addresses]
 
 
 def _rpc_links(session: Session) -> list[RpcLink]:
