@@ -6,8 +6,7 @@ import contextlib
 import gc
 import signal
 import sys
-from collections.abc import AsyncIterator, Coroutine
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 import uvloop
@@ -166,12 +165,15 @@ async def _run(session: Session, fleet: AgentFleet) -> int:
                 await begun.enter_async_context(fleet)
             finally:
                 awaiting.cancel()
-            async with _in_background(
-                _warn_of_real_nodes(session),
-                _show(session, fleet),
-                _lose(session, fleet),
-            ):
+            async with asyncio.TaskGroup() as group:
+                beside = [
+                    group.create_task(_warn_of_real_nodes(session)),
+                    group.create_task(_show(session, fleet)),
+                    group.create_task(_lose(session, fleet)),
+                ]
                 await _until_told_to_stop(vars(args)["for"])
+                for task in beside:
+                    task.cancel()
             counts = fleet.counts()
             if args.leave:
                 await fleet.leave()
@@ -187,16 +189,6 @@ async def _run(session: Session, fleet: AgentFleet) -> int:
         summary = {"Seconds": ran_s, **msgspec.json.decode(encode_json(counts))}
         session.console.output(as_json(msgspec.json.encode(summary)))
     return EXIT_FAILED if counts.nodes_refused else EXIT_OK
-
-
-@contextlib.asynccontextmanager
-async def _in_background(*coroutines: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
-    """Run coroutines in the background until the context exits."""
-    async with asyncio.TaskGroup() as group:
-        tasks = [group.create_task(one) for one in coroutines]
-        yield
-        for task in tasks:
-            task.cancel()
 
 
 async def _report_registration_errors(session: Session, fleet: AgentFleet) -> None:
