@@ -63,9 +63,7 @@ async def watch(session: Session, show: Show, waits: Sequence[Wait]) -> int:
                 group.create_task(view.follow(wait, index))
             group.create_task(view.draw())
     except* CommandError as failures:
-        failure = failures.exceptions[0]
-        assert isinstance(failure, CommandError)
-        ended = failure
+        ended = failures.exceptions[0]
     else:
         raise AssertionError("a watch ends by an error only")
     raise ended

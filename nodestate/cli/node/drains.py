@@ -209,9 +209,7 @@ async def monitor(session: Session, client: Client, node_id: str, index: int) ->
                 _watch_progress(session, client, node_id, index)
             )
     except* CommandError as failures:
-        failure = failures.exceptions[0]
-        assert isinstance(failure, CommandError)
-        ended = failure
+        ended = failures.exceptions[0]
     else:
         if is_empty.result():
             say(session, f'All allocations on node "{node_id}" have stopped')
