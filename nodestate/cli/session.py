@@ -27,7 +27,7 @@ from nodestate.model.text import (
     parse_bool,
     parse_duration_ns,
 )
-from nodestate.texts import FILE_BYTES_MAX, read_text
+from nodestate.texts import FILE_BYTES_MAX, decode_text, read_text
 
 if TYPE_CHECKING:
     from nodestate.client import Client, Query
@@ -110,7 +110,8 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
     def read_text(self, path: str, *, bytes_max: int = FILE_BYTES_MAX) -> str:
         """Read a file, or standard input for `-`. Raises `TextError`."""
         if path == STANDARD_INPUT:
-            return self.console.read_all(bytes_max=bytes_max)
+            content = self.console.read_bytes(bytes_max + 1)
+            return decode_text(content, "standard input", bytes_max=bytes_max)
         return read_text(Path(path), bytes_max=bytes_max)
 
     def read_bytes(self, path: str, count_max: int) -> bytes:

@@ -18,7 +18,6 @@ from typing import Final, TextIO
 from unicodedata import combining, east_asian_width
 
 from nodestate.model.text import NANOSECONDS, format_rfc3339
-from nodestate.texts import decode_text
 
 BAR_WIDTH: Final = 24
 PIPED_ANSWER_S_MAX: Final = 5.0
@@ -150,7 +149,9 @@ class Console:
 
     def output(self, text: str) -> None:
         text = _printable(text)
-        self._above(self._out, _coloured(text) if self._has_colour else text)
+        if self._has_colour:
+            text = _STATUS.sub(lambda one: f"{_COLOURS[one[1]]}{one[1]}{_PLAIN}", text)
+        self._above(self._out, text)
 
     def exactly(self, text: str, end: str = "") -> None:
         """Write a value for another program, unchanged; on a terminal, as any output."""
@@ -224,11 +225,6 @@ class Console:
                 return bool(poll.poll(PIPED_ANSWER_S_MAX * 1000))
         return True
 
-    def read_all(self, *, bytes_max: int) -> str:
-        """Read standard input as text. Raises `TextError`."""
-        content = self.read_bytes(bytes_max + 1)
-        return decode_text(content, "standard input", bytes_max=bytes_max)
-
     def read_bytes(self, count_max: int) -> bytes:
         return self._source.buffer.read(count_max)
 
@@ -262,13 +258,23 @@ class Console:
         return Recorder(has_colour=self._has_colour and self.is_live)
 
     @contextlib.contextmanager
-    def screen(self) -> Iterator["Screen"]:
-        """Switch to the terminal's alternate screen for this context."""
+    def screen(self) -> Iterator[Callable[[Sequence[str]], None]]:
+        """Switch to the terminal's alternate screen; yield a function that redraws it."""
         print(_OTHER_SCREEN, file=self._out, end="", flush=True)
         try:
-            yield Screen(self._out)
+            yield self._draw_screen
         finally:
             print(_OWN_SCREEN, file=self._out, end="", flush=True)
+
+    def _draw_screen(self, lines: Sequence[str]) -> None:
+        """Draw the lines that fit, and count the rest."""
+        width, height = shutil.get_terminal_size()
+        shown = [cut(line, width) for line in lines]
+        if len(shown) > height:
+            shown[height - 1 :] = [f"… {len(shown) - height + 1} more lines"[:width]]
+        text = f"{_CLEAR_LINE_END}\r\n".join(shown)
+        print(f"{_TO_TOP}{text}{_CLEAR_LINE_END}{_CLEAR_BELOW}", file=self._out, end="")
+        self._out.flush()
 
 
 class Recorder(Console):
@@ -280,23 +286,6 @@ class Recorder(Console):
 
     def text(self) -> str:
         return self._kept.getvalue()
-
-
-class Screen:
-    """A full-screen view that is redrawn in place."""
-
-    def __init__(self, out: TextIO) -> None:
-        self._out = out
-
-    def draw(self, lines: Sequence[str]) -> None:
-        """Draw the lines that fit, and count the rest."""
-        width, height = shutil.get_terminal_size()
-        shown = [cut(line, width) for line in lines]
-        if len(shown) > height:
-            shown[height - 1 :] = [f"… {len(shown) - height + 1} more lines"[:width]]
-        text = f"{_CLEAR_LINE_END}\r\n".join(shown)
-        print(f"{_TO_TOP}{text}{_CLEAR_LINE_END}{_CLEAR_BELOW}", file=self._out, end="")
-        self._out.flush()
 
 
 def cut(line: str, width: int) -> str:
@@ -314,10 +303,6 @@ def bar(done: int, total: int) -> str:
     part = min(done / total, 1.0) if total else 1.0
     filled = int(part * BAR_WIDTH)
     return f"[{'=' * filled}{' ' * (BAR_WIDTH - filled)}] {int(part * 100):3d} %"
-
-
-def _coloured(text: str) -> str:
-    return _STATUS.sub(lambda found: f"{_COLOURS[found[1]]}{found[1]}{_PLAIN}", text)
 
 
 # Formatting: tables, ids, sizes and times

@@ -111,7 +111,7 @@ class _View:
             await self._write_lines()
 
     async def _draw_screen(self) -> None:
-        with self._session.console.screen() as screen:
+        with self._session.console.screen() as draw:
             while True:
                 state = (
                     f"no answer: {self._last_error}"
@@ -119,7 +119,7 @@ class _View:
                     else "Ctrl-C ends"
                 )
                 title = f"{self._as_of}  nodestate {self._session.command}  ({state})"
-                screen.draw([title, "", *self._text.rstrip("\n").split("\n")])
+                draw([title, "", *self._text.rstrip("\n").split("\n")])
                 await self._next()
 
     async def _write_lines(self) -> None:

@@ -90,8 +90,8 @@ def test_a_screen_shows_what_fits_and_gives_the_terminal_back(narrow):
     console = Console(out, io.StringIO(), io.StringIO())
 
     def draw_until_interrupted():
-        with console.screen() as screen:
-            screen.draw(["a", "b" * 30, "c", "d"])
+        with console.screen() as draw:
+            draw(["a", "b" * 30, "c", "d"])
             raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
