@@ -519,10 +519,6 @@ SELF: Final = "self"
 """The name that stands for the caller's own policies."""
 
 
-def policies_index(state: State) -> int:
-    return state.table_index(ACL_POLICIES)
-
-
 # Read
 
 
@@ -560,9 +556,8 @@ async def read_policy(call: HttpCall) -> Reply:
         token = None if identity.token.is_management else token_now(state, identity)
         names = [] if token is None else policy_names(state, token)
         stubs = [policy_stub(state.acl_policies[name]) for name in names]
-        return call.json(
-            stubs, headers=read_headers(call, options, policies_index(state))
-        )
+        headers = read_headers(call, options, state.table_index(ACL_POLICIES))
+        return call.json(stubs, headers=headers)
     _check_visible(services.view.state(), call.identity(), name)
     state, headers = await api_call.read(
         call,

@@ -24,10 +24,6 @@ async def _no_delay() -> None:
     await asyncio.sleep(0)
 
 
-def _tell_nobody(name: str, durable: bytearray) -> None:
-    del name, durable
-
-
 class MemoryDisk:
     """One server's data directory; it outlives the server that uses it.
 
@@ -45,7 +41,7 @@ class MemoryDisk:
     ) -> None:
         self.page_bytes = page_bytes
         self.delay = delay
-        self.on_sync: Callable[[str, bytearray], None] = _tell_nobody
+        self.on_sync: Callable[[str, bytearray], None] = lambda *_: None
         self.failing: dict[str, int] = {}
         self.bytes_free: int | None = None
         self.sync_count = 0
