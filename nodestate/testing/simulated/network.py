@@ -110,8 +110,7 @@ class SimulatedNetwork:
             end.flush()
         dialling, self._dialling = self._dialling, []
         for future in dialling:
-            if not future.done():
-                future.set_result(None)
+            _finish(future)
 
     def settles_at_s(self) -> float:
         """Return when everything in flight will have arrived."""
