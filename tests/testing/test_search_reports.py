@@ -1,0 +1,221 @@
+"""Exit codes, warnings, hints and replay lines of `nodestate test`; without servers."""
+
+import json
+import os
+import shlex
+import subprocess
+import threading
+from contextlib import nullcontext
+from xml.etree import ElementTree
+
+import pytest
+
+from nodestate.testing import testbed
+from tests.cli.conftest import run_command
+from tests.testing.fake_testbed import Bed
+
+WARNING = "Warning, which -faults all counts: "
+
+
+def closes_two(bed):
+    """After a failure, has two nodes closed for a moment."""
+    if not bed.close("n1"):
+        for write, node in (bed.close, "n1"), (bed.close, "n2"), (bed.open, "n2"):
+            write(node)
+    return 0
+
+
+def misreads(bed):
+    if bed.read("/v1/node/0123abcd"):
+        _ = bed.close("n1") or bed.close("n1")
+    return 0
+
+
+PROGRAMS = {
+    "closes_two": closes_two,
+    "misreads": misreads,
+    "ignores": lambda bed: bed.add("a") * 0,
+    "reads": lambda bed: bed.read() * 0,
+    "true": lambda *_, **__: 0,
+}
+
+
+@pytest.fixture
+def bed(monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    bed = Bed(None)
+    bed.named |= PROGRAMS
+    monkeypatch.setattr(testbed, "running_testbed", lambda *_: nullcontext(bed))
+    return bed
+
+
+@pytest.fixture
+def search(bed):
+    return lambda line, *words: run_command(["test", *shlex.split(line), *words])
+
+
+def replay_line(ran):
+    """Return the last one, which may have several lines."""
+    return ran.out.rpartition("  replay: ")[2].rpartition("\n\n")[0].split("\n\nNot")[0]
+
+
+@pytest.mark.parametrize(
+    ("line", "code"),
+    [
+        ("-- closes_two", 0),
+        ("-faults 503 -- closes_two", 0),
+        ("-replay 503@1 -- closes_two", 0),
+        ("-check true -timeout 9s -- closes_two", 0),
+        ("-faults all -- closes_two", 1),
+        ("-faults 503,slow_drain -- closes_two", 1),
+        ("-replay 503@1 -faults all -- closes_two", 1),
+        ("-faults 503 -stub ssh -- closes_two", 1),
+        ("-faults 503 -again -- closes_two", 1),
+        ("-faults 503 -meanwhile true -- closes_two", 1),
+        ("-- misreads", 0),
+        ("-faults fail_read -- misreads", 1),
+        ("-faults all -- misreads", 1),
+        ("-replay fail_read@0.1:/v1/node/* -- misreads", 1),
+        ("-- ignores", 1),
+    ],
+)
+def test_a_newer_kind_of_finding_is_a_warning_until_it_is_asked_for(search, line, code):
+    ran = search(line)
+
+    assert (ran.code, WARNING in ran.out) == (code, not code), ran
+
+
+def test_a_warning_has_its_details_and_is_counted(search):
+    ran = search("-faults 503 -- closes_two")
+
+    assert ran.out.strip().splitlines() == [
+        f"{WARNING}request 1, PUT /v1/node/n1/eligibility, answered 503: exit 0, "
+        "but the nodes closed at once are 2 in place of 1",
+        "  output: first",
+        "  output: last",
+        "  replay: nodestate test -replay 503@1 -faults all -- closes_two",
+        "",
+        "Not compared:",
+        "  what the command does to the machines: there is no -stub",
+        "",
+        "0 findings in 1 run of 1 write; the command exited with an error in 0 runs; "
+        "1 warning",
+    ]
+
+
+def test_json_and_junit_tell_a_warning_from_a_finding(search, tmp_path):
+    ran = search("-json -junit out.xml -- misreads")
+
+    report = json.loads(ran.out)
+    assert (report["Findings"], report["Warnings"]) == (0, 1)
+    assert report["NotCompared"] == [
+        "what the command does to the machines: there is no -stub"
+    ]
+    last = report["Runs"][-1]
+    assert (last["Fault"], last["Verdict"]) == ("fail_read", "warning")
+    suite = ElementTree.parse(tmp_path / "out.xml").getroot()
+    assert [suite.get(x) for x in ("tests", "failures", "skipped")] == ["6", "0", "1"]
+    skipped = suite.find("testcase[@name='fail_read@0.1:/v1/node/*']/skipped")
+    assert skipped.get("message") == f"warning: {last['Text']}"
+
+
+@pytest.mark.parametrize(
+    ("flags", "more"),
+    [
+        ("", []),
+        ("-faults all", []),
+        ("-again", ["crash"]),
+        ("-meanwhile true", ["meanwhile"]),
+    ],
+)
+def test_the_flags_decide_which_faults_are_played(search, flags, more):
+    runs = json.loads(search(f"-json {flags} -- misreads").out)["Runs"]
+
+    of_writes = ["lose_answers", "lose_requests", "503", "504", "kill"]
+    assert [one["Fault"] for one in runs] == [*of_writes, "fail_read", *more]
+
+
+def test_only_the_named_faults_are_played_and_each_once(search):
+    ran = search("-json -again -faults 504,fail_read,504 -- misreads")
+
+    assert [x["Fault"] for x in json.loads(ran.out)["Runs"]] == ["504", "fail_read"]
+
+
+@pytest.mark.parametrize(("flags", "code"), [("", 0), ("-faults 503", 2)])
+def test_a_command_needs_no_write_unless_only_writes_are_to_fail(search, flags, code):
+    ran = search(f"{flags} -- reads")
+
+    assert (ran.code, "it makes no write" in ran.out) == (code, True), ran
+
+
+@pytest.mark.parametrize("program", ["closes_two", "misreads", "ignores"])
+def test_a_replay_line_gives_a_finding_even_of_a_warning(search, program):
+    found = search(f"-- {program}")
+
+    again = search(replay_line(found).removeprefix("nodestate test"))
+
+    assert again.code == 1, again
+    assert again.out.strip().splitlines()[0] in found.out
+
+
+def test_a_replay_line_has_each_flag_that_shapes_a_run(search):
+    kept = "-setup 'true a' -check 'true b' -nodes 0 -timeout 9s -meanwhile 'true c' -again"
+    others = "-stub ssh -stub aws,gcloud -faults 503 -runs 5 -junit out.xml"
+
+    ran = search(f"{kept} {others} -- ignores -x")
+
+    assert replay_line(ran) == (
+        f"nodestate test -replay 503@1 {kept} -stub ssh,aws,gcloud -- ignores -x"
+    )
+
+
+@pytest.mark.parametrize(
+    "script",
+    ["cat <<END\n$HOME 'a'\nEND\n", "if x:\n\ty()\n\n  z('ä')", "a \\\n  b"],
+)
+def test_a_shell_gets_a_command_of_several_lines_back_unchanged(search, script):
+    setup = shlex.join(["sh", "-c", script])
+    ran = search("-faults 503 -setup", setup, "--", "ignores", script)
+    echo = "nodestate() { printf '%s\\0' \"$@\"; }\n"
+
+    words = subprocess.check_output(["sh", "-c", echo + replay_line(ran)])
+
+    assert os.fsdecode(words).split("\0")[3:-1] == [
+        *("-setup", setup, "--", "ignores", script)
+    ]
+
+
+@pytest.mark.parametrize(
+    ("trial", "code"),
+    [
+        ("lose_answers@1", 0),
+        ("lose_requests@1", 1),
+        ("503@1", 1),
+        ("504@1", 0),
+        ("kill@1", 0),
+    ],
+)
+def test_released_replay_lines_keep_their_exit_codes(search, trial, code):
+    ran = search(f"-replay {trial} -setup true -check true -nodes 1 -- ignores")
+
+    assert (ran.code, "1/1 " in ran.err) == (code, True), ran
+
+
+def test_a_long_first_run_gets_the_hint_while_it_runs(bed, monkeypatch):
+    monkeypatch.setattr("nodestate.testing.search.HINT_AFTER_S", 0)
+    hinted = threading.Event()
+
+    Bed(lambda bed: hinted.wait(60) and bed.read() - 1).search.learn(hinted.set)
+
+    assert hinted.is_set()
+
+
+@pytest.mark.parametrize(("code", "has_hint"), [(None, True), (3, False), (0, False)])
+def test_a_first_run_that_is_ended_by_a_short_timeout_gets_the_hint_too(
+    bed, search, code, has_hint
+):
+    bed.named["loops"] = lambda bed: bed.read() and code
+
+    ran = search("-timeout 5s -- loops")
+
+    assert ("add -daemon" in ran.err + ran.hint) is has_hint, ran
