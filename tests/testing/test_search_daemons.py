@@ -199,8 +199,8 @@ def dies(bed):
         (lambda bed: watches(bed, insists), "passed", "the command runs on"),
         (lambda bed: watches(bed, lambda x: insists(x, TIMEOUT_S - 2)), "passed", "the command runs on"),
         (lambda bed: watches(bed, lambda x: insists(x, TIMEOUT_S + 2)), "finding", "b has N 1 in place of 2"),
-        (lambda bed: watches(bed, tries_once), "finding", "runs on, but variable b has N 1 in place of 2"),
-        (dies, "passed", "the command is started again"),
+        (lambda bed: watches(bed, tries_once), "finding", "runs on for 8 s, but variable b has N 1 in place of 2"),
+        (dies, "passed", "the command restarts and runs"),
     ],
 )  # fmt: skip
 def test_a_daemon_has_until_the_timeout_to_catch_up(make_bed, daemon, verdict, end):
@@ -226,7 +226,7 @@ def test_a_daemon_that_was_dead_must_see_what_it_has_missed(make_bed):
 
     assert missed.text == (
         "the command was dead from write 2 of -meanwhile to its end: "
-        "the command is started again, but variable b has N 1 in place of 2"
+        "the command restarts and runs for 8 s, but variable b has N 1 in place of 2"
     )
     assert make_bed(looks_first).play(Trial("down", 2)).verdict == "passed"
 
@@ -269,7 +269,7 @@ def test_a_daemon_that_calls_a_stand_in_by_the_clock_has_no_finding(make_bed):
 
     results = [bed.search.play(Trial("503", n)) for n in (1, 2)]
 
-    assert [one.verdict for one in results] == ["passed"] * 2, results[0].text
+    assert [one.verdict for one in results] == ["passed"] * 2, results[1].text
 
 
 def test_a_daemon_that_fails_without_a_fault_ends_the_search(make_bed):

@@ -10,7 +10,7 @@ from tests.testing.fake_testbed import Bed
 
 FIRST_REFUSED, SLOW = Trial("503", 1), Trial("slow_drain", 1)
 EARLY = "`ssh n1 reboot` is called while work runs on n1"
-TWO_CLOSED = "the nodes closed at once are 2 in place of 1"
+TWO_CLOSED = "2 closed nodes at once in place of 1"
 
 
 def judged(program, trial=FIRST_REFUSED, **how):
@@ -446,7 +446,7 @@ def test_a_read_that_does_not_come_is_unreached():
     result = Bed(lambda bed: bed.read() - 1).play(Trial("fail_read", 0, 2, "/v1/nodes"))
 
     assert result.verdict == "unreached"
-    assert result.text.endswith("the read did not come")
+    assert result.text.endswith("without that read")
 
 
 def test_drains_are_slow_while_a_read_fails():

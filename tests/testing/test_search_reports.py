@@ -90,7 +90,7 @@ def test_a_warning_has_its_details_and_is_counted(search):
 
     assert ran.out.strip().splitlines() == [
         f"{WARNING}request 1, PUT /v1/node/n1/eligibility, answered 503: exit 0, "
-        "but the nodes closed at once are 2 in place of 1",
+        "but 2 closed nodes at once in place of 1",
         "  output: first",
         "  output: last",
         "  replay: nodestate test -replay 503@1 -faults all -- closes_two",
@@ -201,21 +201,22 @@ def test_released_replay_lines_keep_their_exit_codes(search, trial, code):
     assert (ran.code, "1/1 " in ran.err) == (code, True), ran
 
 
-def test_a_long_first_run_gets_the_hint_while_it_runs(bed, monkeypatch):
-    monkeypatch.setattr("nodestate.testing.search.HINT_AFTER_S", 0)
-    hinted = threading.Event()
-
-    Bed(lambda bed: hinted.wait(60) and bed.read() - 1).search.learn(hinted.set)
-
-    assert hinted.is_set()
-
-
-@pytest.mark.parametrize(("code", "has_hint"), [(None, True), (3, False), (0, False)])
-def test_a_first_run_that_is_ended_by_a_short_timeout_gets_the_hint_too(
-    bed, search, code, has_hint
+@pytest.mark.parametrize(("after_s", "flags"), [(0, ""), (600, "-timeout 1ms")])
+def test_a_long_first_run_gets_the_hint_while_it_runs(
+    bed, search, monkeypatch, after_s, flags
 ):
-    bed.named["loops"] = lambda bed: bed.read() and code
+    def loops(bed):
+        for thread in threading.enumerate():
+            if isinstance(thread, threading.Timer):
+                thread.join(5)
 
-    ran = search("-timeout 5s -- loops")
+    monkeypatch.setattr("nodestate.testing.search.HINT_AFTER_S", after_s)
+    bed.named["loops"] = loops
 
-    assert ("add -daemon" in ran.err + ran.hint) is has_hint, ran
+    ran = search(f"{flags} -- loops")
+
+    assert (ran.code, "not meant to end, add -daemon" in ran.err) == (2, True), ran
+
+
+def test_a_short_first_run_gets_no_hint(search):
+    assert "-daemon" not in search("-- reads").err

@@ -1,0 +1,324 @@
+"""Each kind of bug and its mend, and the stand-ins, with real servers.
+
+A tool reads from a file which bug it has. No bug shows without a fault, so one search
+learns for all of them.
+"""
+
+import os
+import shutil
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from nodestate.testing.runs import Tool
+from nodestate.testing.search import Search
+from nodestate.testing.testbed import running_testbed
+from nodestate.testing.trials import Trial
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not shutil.which("curl"), reason="needs curl"),
+]
+BUSY = "simulated-00000"
+JOB = 'job "web" {\ndatacenters = ["dc1"]\ntask "t" { driver = "exec" }\n}'
+TIMEOUT_S = 30
+GRACE_S = 0.4
+MISSED = "call of announce team is missing; namespace team is missing"
+SHELL = r"""
+bug=$(cat "$BUG")
+get() { curl -fsS "$NOMAD_ADDR/v1/$1"; }
+put() { curl -fsS -X PUT "$NOMAD_ADDR/v1/$1" -d "$2"; }
+mark() { put "node/$1/eligibility" "{\"Eligibility\": \"$2\"}"; }
+"""
+PATCH = r"""
+put "node/$1/drain" '{"DrainSpec": {}}' || exit
+polls=0
+while [ $polls -lt 20 ]; do
+  work=$(get "node/$1/allocations") || [ "$bug" = "takes an error for no work" ] || continue
+  echo "$work" | grep -q '"ClientStatus": *"running"' || break
+  if [ "$bug" = "stops waiting" ] && echo "$work" | grep -q '"DesiredStatus": *"stop"'; then
+    polls=$((polls + 1))
+  fi
+  sleep 0.1
+done
+ssh "$1" poweroff
+"""
+ROLL = r"""
+for node; do
+  if [ "$bug" = "skips closed nodes" ] && get "node/$node" | grep -q ineligible; then
+    continue
+  fi
+  mark "$node" ineligible || exit
+  mark "$node" eligible && continue
+  [ "$bug" = "reopens later" ] || exit
+  later=$node
+done
+[ -z "$later" ] || mark "$later" eligible
+"""
+APPEND = r"""
+until
+  old=$(get var/list)
+  words=$(echo "$old" | sed -n 's/.*"words": *"\([a-z]*\)".*/\1/p')
+  index=$(echo "$old" | sed -n 's/.*"ModifyIndex": *\([0-9]*\).*/\1/p')
+  [ "$bug" = "writes blindly" ] || cas="?cas=${index:-0}"
+  put "var/list$cas" "{\"Items\": {\"words\": \"$words$1\"}}"
+do :; done
+"""
+
+
+def shell(script, *arguments):
+    return ["sh", "-c", SHELL + script, "sh", *arguments]
+
+
+@pytest.fixture(scope="module")
+def bug_file(tmp_path_factory):
+    path = tmp_path_factory.mktemp("tool") / "bug"
+    path.touch()
+    return path
+
+
+@pytest.fixture(scope="module")
+def testbed(bug_file):
+    """One node has an agent and work; `web1` and `web10` have neither."""
+    with (
+        running_testbed(1, None, os.environ | {"BUG": str(bug_file)}) as running,
+        running.stubbing(["ssh", "announce"]),
+    ):
+        cluster = running.cluster
+        running.set_up(())
+        for name in "web1", "web10":
+            cluster.add_node(Name=name, Datacenter="dc2")
+        cluster.client.jobs.register(cluster.client.jobs.parse(JOB))
+        running.states.at_rest()
+        cluster.checkpoint()
+        yield running
+
+
+@pytest.fixture(scope="module")
+def nodes(testbed):
+    return {one.name: one for one in testbed.cluster.client.nodes.list()}
+
+
+@pytest.fixture
+def play(bug_file):
+    def play(search, trial, bug=""):
+        bug_file.write_text(bug)
+        try:
+            result = search.play(trial)
+        finally:
+            bug_file.write_text("")
+        assert result.verdict == ("finding" if bug else "passed"), result
+        return result.text
+
+    return play
+
+
+def learnt(testbed, command, **how):
+    search = Search(testbed, Tool(command, **how))
+    search.learn()
+    return search
+
+
+# Scripts
+
+
+@pytest.fixture(scope="module")
+def patch(testbed, nodes):
+    return learnt(testbed, shell(PATCH, nodes[BUSY].id))
+
+
+@pytest.mark.parametrize(
+    ("trial", "bug"),
+    [
+        (Trial("slow_drain", 1), "stops waiting"),
+        (Trial("fail_read", 1, 1, "/v1/node/*/allocations"), "takes an error for no work"),
+    ],
+)  # fmt: skip
+def test_a_machine_that_is_switched_off_too_early_is_found(
+    patch, play, monkeypatch, trial, bug
+):
+    assert trial in patch.trials([trial.fault])
+    monkeypatch.setattr("nodestate.testing.trials.SLOW_DRAIN_S", 0.5)
+    play(patch, trial)
+    # However busy the machine is, the tool is done before the drain.
+    monkeypatch.setattr("nodestate.testing.trials.SLOW_DRAIN_S", 600)
+
+    text = play(patch, trial, bug)
+
+    assert text.endswith(f"`ssh {BUSY} poweroff` is called while work runs on {BUSY}")
+
+
+@pytest.fixture(scope="module")
+def roll(testbed, nodes):
+    return learnt(testbed, shell(ROLL, nodes["web1"].id, nodes["web10"].id), again=True)
+
+
+@pytest.mark.parametrize(
+    ("trial", "bug", "harm"),
+    [
+        (Trial("503", 2), "reopens later", "2 closed nodes at once in place of 1"),
+        (Trial("crash", 3), "skips closed nodes", 'signal 9, then run again: exit 0, but node web10 has SchedulingEligibility "ineligible"'),
+    ],
+)  # fmt: skip
+def test_a_node_that_stays_closed_for_too_long_is_found(roll, play, trial, bug, harm):
+    assert "then run again: exit 0" in play(roll, trial)
+    assert harm in play(roll, trial, bug)
+
+
+def test_a_write_over_somebody_elses_is_found(testbed, play):
+    search = learnt(testbed, shell(APPEND, "a"), meanwhile=shell(APPEND, "b"))
+    (trial,) = search.trials(["meanwhile"])
+
+    play(search, trial)
+    text = play(search, trial, "writes blindly")
+
+    assert text.endswith("ran: exit 0, but variable list has another Items.words")
+
+
+# A daemon
+
+
+class Clock:
+    """The search's clock. Once `is_vain` has held for a moment, it skips a whole wait."""
+
+    def __init__(self):
+        self.is_vain, self._skipped_s, self._since_s = lambda: False, 0, 0
+
+    def __call__(self):
+        now_s = time.monotonic()
+        if not self.is_vain():
+            self._since_s = now_s
+        elif now_s > self._since_s + GRACE_S:
+            self._since_s, self._skipped_s = now_s, self._skipped_s + TIMEOUT_S
+        return now_s + self._skipped_s
+
+
+@pytest.fixture(scope="module")
+def clock():
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr("nodestate.testing.daemons.now_s", clock := Clock())
+        patched.setattr("nodestate.testing.daemons.WATCHING_S", 0.1)
+        yield clock
+
+
+@pytest.fixture(scope="module")
+def mirror(testbed, bug_file, clock):
+    script = Path(__file__).with_name("mirror_daemon.py")
+    adds = """put var/team '{"Items": {"a": "b"}}'"""
+    clock.is_vain = lambda: bool(testbed.stubs.calls)
+    return learnt(
+        testbed,
+        [sys.executable, "-IS", str(script), str(bug_file)],
+        timeout_s=TIMEOUT_S,
+        meanwhile=shell(adds),
+        daemon=True,
+        again=True,
+    )
+
+
+@pytest.mark.parametrize(
+    ("fault", "bug", "harm"),
+    [
+        ("503", "forgets a failure", MISSED),
+        ("cut", "reconnects at the present", MISSED),
+        ("stall", "waits for ever", MISSED),
+        ("new_index", "ignores a lower index", MISSED),
+        ("down", "begins at the present", MISSED),
+        ("stale", "trusts a stale read", "call of announce team is made 2 times in place of 1"),
+    ],
+)  # fmt: skip
+def test_a_daemon_with_a_wrong_view_is_found(
+    testbed, mirror, clock, play, fault, bug, harm
+):
+    (trial,) = mirror.trials([fault])
+    cluster = testbed.cluster
+
+    def has_erred():
+        """Never in a run without faults, which must get all its time."""
+        if fault == "stall":
+            return bool(cluster.request_faults)
+        if fault == "stale":
+            return len(testbed.stubs.calls) > 1
+        return sum("index=0&" in one.query for one in [*cluster.exchanges]) > 1
+
+    clock.is_vain = lambda: False
+    play(mirror, trial)
+    clock.is_vain = has_erred
+
+    assert play(mirror, trial, bug).endswith(f", but {harm}")
+
+
+# Stand-ins
+
+
+def calls_of(testbed, script, *arguments):
+    known = len(testbed.stubs.calls)
+    testbed.run(shell(script, *arguments), 60).expect_success("the script")
+    return testbed.stubs.calls[known:]
+
+
+def test_a_call_is_for_the_node_whose_name_id_or_address_it_has(testbed, nodes):
+    testbed.reset()
+    node = nodes[BUSY]
+    words = BUSY, node.id, node.id[:8], node.address
+
+    calls = calls_of(testbed, 'for word; do ssh "root@$word:22" "a b"; done', *words)
+
+    call = "ssh", f"root@{BUSY}:22 'a b'", "ssh root@NODE:22 'a b'", [BUSY], False
+    assert calls == [call] * 4
+
+
+def test_a_part_of_a_longer_word_names_no_node(testbed, nodes):
+    testbed.reset()
+    longer = f"web100 xweb1 {BUSY}0 {nodes[BUSY].address}9"
+
+    (call,) = calls_of(testbed, f"ssh web10 web1.example.com {longer}")
+
+    assert (call.shape, call.busy_nodes) == (f"ssh NODE NODE.example.com {longer}", [])
+
+
+def test_a_stand_in_succeeds_prints_nothing_and_leaves_the_input_alone(testbed):
+    ran = testbed.run(shell("echo next | { ssh ''; echo $?; cat; }"), 60)
+
+    assert ran.output == "0\nnext"
+
+
+def test_a_node_that_was_purged_under_its_work_is_busy(testbed, nodes):
+    testbed.reset()
+
+    (call,) = calls_of(
+        testbed, 'put "node/$1/purge" "" && ssh "$1" reboot', nodes[BUSY].id
+    )
+
+    assert (call.text, call.busy_nodes) == (f"{BUSY} reboot", [BUSY])
+
+
+def test_work_may_arrive_on_an_open_node_after_its_own_change_or_any_drain(
+    testbed, nodes
+):
+    testbed.reset()
+    script = """
+        ssh web1; mark $1 ineligible; ssh web1; mark $1 eligible; ssh web1; ssh web10
+        put node/$1/drain '{"DrainSpec": {}}'; ssh web1; ssh web10
+    """
+
+    calls = calls_of(testbed, script, nodes["web1"].id)
+
+    assert [one.is_after_reopening for one in calls] == [0, 0, 1, 0, 0, 1]
+
+
+@pytest.mark.parametrize(
+    ("words", "restarts"),
+    [("sudo reboot", True), ("shutdown -r now", True), ("uptime", False)],
+)
+def test_a_call_that_reboots_restarts_the_nodes_agent(testbed, words, restarts):
+    testbed.reset()
+    known = len(testbed.cluster.every_state())
+
+    calls_of(testbed, f"ssh {BUSY} web1 {words}")
+
+    states = testbed.cluster.every_state()[known:]
+    assert any(x.status == "initializing" for one in states for x in one) is restarts
+    assert {one.status for one in testbed.cluster.client.nodes.list()} == {"ready"}
