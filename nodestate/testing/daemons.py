@@ -64,7 +64,11 @@ class DaemonRun:
                     other = self._run_other()
                 if fault in ("cut", "down"):
                     self._end_fault()
+                fed_s = now_s()
                 is_in_time = self._until_done(expected, limit_s)
+                # Calls by the clock match the first run's for a moment: let them differ.
+                if expected and is_in_time and not fault:
+                    self._until(lambda: False, now_s() - fed_s)
                 if fault == "stale":
                     with suppress(AssertionError):  # no stale read has come
                         self._end_fault()

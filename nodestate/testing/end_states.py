@@ -328,7 +328,8 @@ class Expectation:
         changed = {one.where: one for one in found}
         left = []
         for one in self.compared(state):
-            if one.where in changed:
+            is_of_new_record = one.where[:2] in changed and one.found is not None
+            if one.where in changed or is_of_new_record:
                 left.append(one.text)
             elif (
                 one.found is True and len(one.where) == 2

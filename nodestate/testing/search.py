@@ -72,7 +72,8 @@ class Search:
         """Run the command twice without faults, or raise `CannotJudgeError`."""
         self._testbed.reset()
         self._before = self._testbed.states.at_rest()
-        files, hint = _files(), threading.Timer(HINT_AFTER_S, on_long_run)
+        hint_s = min(HINT_AFTER_S, self._limit_s)
+        files, hint = _files(), threading.Timer(hint_s, on_long_run)
         if not self._tool.daemon:
             hint.start()
         try:
@@ -254,12 +255,12 @@ def _harms_on_the_way(run: Run, clean: Sequence[Run]) -> dict[object, str]:
     """Return what is wrong whatever the exit code and the end state, by a key for each."""
     harms: dict[object, str] = {}
     calls = [call for one in clean for call in one.calls]
+    steady = set.intersection(*({x.shape for x in one.calls} for one in clean))
+    varying = [one for one in calls if one.shape not in steady]
     for call in (one for one in run.calls if one.busy_nodes):
-        # A call that only this run makes may be its cry for help, unless all calls vary.
+        # A call that only this run makes may be its cry for help, unless calls vary.
         alike = [one for one in calls if one.shape == call.shape]
-        others = [one for one in calls if one.program == call.program]
-        if not alike and len({one.shape for one in others}) == len(others):
-            alike = others
+        alike = alike or [one for one in varying if one.program == call.program]
         if alike and not any(one.busy_nodes or one.is_after_reopening for one in alike):
             nodes = ", ".join(call.busy_nodes)
             text = f"`{call.program} {call.text}` is called while work runs on {nodes}"

@@ -52,7 +52,7 @@ class Call(NamedTuple):
     """The same with `ANY_NODE`."""
     busy_nodes: list[str]
     is_after_reopening: bool
-    """Whether it names a node that was changed and is open, so that work may arrive."""
+    """Whether it names a node that is open after its change or any drain: work may arrive."""
 
 
 def as_records(calls: Iterable[Call]) -> EndState:
@@ -123,7 +123,7 @@ class Stubs:
             blurred(words.sub(lambda word: by_word[word[0]]["Name"], typed)),
             blurred(f"{program} {words.sub(ANY_NODE, typed)}"),
             busy,
-            any(self._is_reopened(node) for node in named.values()),
+            any(self._may_get_work(node, present) for node in named.values()),
         )
         if len(calls) < CALLS_KEPT_MAX:
             calls.append(call)
@@ -140,6 +140,7 @@ class Stubs:
         work = f'NodeID == "{node["ID"]}" and {_WORK}'
         return bool(self._read("allocations", {"namespace": "*", "filter": work})[0])
 
-    def _is_reopened(self, node: Json) -> bool:
-        is_changed = node != self._first_nodes.get(node["ID"])
-        return is_changed and node["SchedulingEligibility"] == "eligible"
+    def _may_get_work(self, node: Json, present: dict[str, Json]) -> bool:
+        changed = [x for x in present.values() if x != self._first_nodes.get(x["ID"])]
+        is_stirred = any(one is node or one["LastDrain"] for one in changed)
+        return is_stirred and node["SchedulingEligibility"] == "eligible"

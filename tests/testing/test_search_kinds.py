@@ -5,6 +5,7 @@ learns for all of them.
 """
 
 import os
+import re
 import shutil
 import sys
 import time
@@ -25,6 +26,7 @@ BUSY = "simulated-00000"
 JOB = 'job "web" {\ndatacenters = ["dc1"]\ntask "t" { driver = "exec" }\n}'
 TIMEOUT_S = 30
 GRACE_S = 0.4
+REPEATED = "call of announce team is made 2 times in place of 1"
 MISSED = "call of announce team is missing; namespace team is missing"
 SHELL = r"""
 bug=$(cat "$BUG")
@@ -87,9 +89,9 @@ def testbed(bug_file):
         running.stubbing(["ssh", "announce"]),
     ):
         cluster = running.cluster
-        running.set_up(())
         for name in "web1", "web10":
             cluster.add_node(Name=name, Datacenter="dc2")
+        running.set_up(())
         cluster.client.jobs.register(cluster.client.jobs.parse(JOB))
         running.states.at_rest()
         cluster.checkpoint()
@@ -159,7 +161,7 @@ def roll(testbed, nodes):
     ("trial", "bug", "harm"),
     [
         (Trial("503", 2), "reopens later", "2 closed nodes at once in place of 1"),
-        (Trial("crash", 3), "skips closed nodes", 'signal 9, then run again: exit 0, but node web10 has SchedulingEligibility "ineligible"'),
+        (Trial("crash", 1), "skips closed nodes", 'node web1 has SchedulingEligibility "ineligible"'),
     ],
 )  # fmt: skip
 def test_a_node_that_stays_closed_for_too_long_is_found(roll, play, trial, bug, harm):
@@ -219,19 +221,17 @@ def mirror(testbed, bug_file, clock):
 
 
 @pytest.mark.parametrize(
-    ("fault", "bug", "harm"),
+    ("fault", "bug"),
     [
-        ("503", "forgets a failure", MISSED),
-        ("cut", "reconnects at the present", MISSED),
-        ("stall", "waits for ever", MISSED),
-        ("new_index", "ignores a lower index", MISSED),
-        ("down", "begins at the present", MISSED),
-        ("stale", "trusts a stale read", "call of announce team is made 2 times in place of 1"),
+        ("503", "forgets a failure"),
+        ("cut", "reconnects at the present"),
+        ("stall", "waits for ever"),
+        ("new_index", "ignores a lower index"),
+        ("down", "begins at the present"),
+        ("stale", "trusts a stale read"),
     ],
 )  # fmt: skip
-def test_a_daemon_with_a_wrong_view_is_found(
-    testbed, mirror, clock, play, fault, bug, harm
-):
+def test_a_daemon_with_a_wrong_view_is_found(testbed, mirror, clock, play, fault, bug):
     (trial,) = mirror.trials([fault])
     cluster = testbed.cluster
 
@@ -239,6 +239,8 @@ def test_a_daemon_with_a_wrong_view_is_found(
         """Never in a run without faults, which must get all its time."""
         if fault == "stall":
             return bool(cluster.request_faults)
+        if fault == "new_index":
+            return any(re.search(r"index=\d{7}", x.query) for x in [*cluster.exchanges])
         if fault == "stale":
             return len(testbed.stubs.calls) > 1
         return sum("index=0&" in one.query for one in [*cluster.exchanges]) > 1
@@ -247,6 +249,7 @@ def test_a_daemon_with_a_wrong_view_is_found(
     play(mirror, trial)
     clock.is_vain = has_erred
 
+    harm = REPEATED if fault == "stale" else MISSED
     assert play(mirror, trial, bug).endswith(f", but {harm}")
 
 
