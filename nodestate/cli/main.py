@@ -270,9 +270,8 @@ def _overview(names: Iterable[str]) -> str:
         )
         for noun, each in verbs.items()
     ]
-    hint = "-help behind a noun or a command says more, as in 'nodestate node -help'."
     short = f"Short forms: {', '.join(SHORT_FORMS)}."
-    return "\n".join([*lines, short, hint]).replace(_NO_BREAK, " ")
+    return "\n".join([*lines, short]).replace(_NO_BREAK, " ")
 
 
 def _without_command(arguments: Sequence[str], console: Console) -> int:
@@ -288,8 +287,9 @@ def _without_command(arguments: Sequence[str], console: Console) -> int:
     if reason := why_absent(words):
         console.error(reason)
         return EXIT_OK if is_help else EXIT_USAGE
-    text = _overview(commands) if is_all else f"\n{_synopses(listed)}"
-    usage = f"Usage: nodestate <command> [options]\n{text}"
+    hint = "; -help behind a noun or command says more"
+    text = f"{hint}\n{_overview(commands)}" if is_all else f"\n\n{_synopses(listed)}"
+    usage = f"Usage: nodestate <command> [options]{text}"
     if is_help:
         console.output(usage)
         return EXIT_OK

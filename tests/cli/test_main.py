@@ -97,7 +97,7 @@ def test_without_a_command_the_commands_are_listed(words, first):
     ran = run_command(words)
 
     assert (ran.code, ran.out) == (2, "")
-    assert ran.err.splitlines()[0] == first
+    assert ran.err.splitlines()[0].partition("; -help")[0] == first
     assert "drain" in ran.err
 
 
