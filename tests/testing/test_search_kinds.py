@@ -325,3 +325,20 @@ def test_a_call_that_reboots_restarts_the_nodes_agent(testbed, words, restarts):
     states = testbed.cluster.every_state()[known:]
     assert any(x.status == "initializing" for one in states for x in one) is restarts
     assert {one.status for one in testbed.cluster.client.nodes.list()} == {"ready"}
+
+
+def test_any_call_restarts_a_held_node_once_it_is_empty(testbed, nodes):
+    testbed.reset()
+    cluster, node_id = testbed.cluster, nodes[BUSY].id
+    cluster.client.nodes.hold(node_id, "patch")
+    known = len(cluster.every_state())
+
+    def has_restarted():
+        calls_of(testbed, f"ssh {BUSY} upgrade")
+        states = cluster.every_state()[known:]
+        return any(x.status == "initializing" for one in states for x in one)
+
+    assert not has_restarted()
+    cluster.client.jobs.stop("web")
+    testbed.states.at_rest()
+    assert has_restarted()
