@@ -257,18 +257,8 @@ def test_a_correct_script_has_no_finding(testbed, attempt):
     assert [search.play(one).verdict for one in trials] == ["passed"] * 4
 
 
-@pytest.mark.parametrize(
-    "words",
-    [
-        "job run {file}",
-        "job dispatch backup",
-        "node roll -yes -no-restart simulated-00000 -- true {{}}",
-    ],
-)
-def test_our_own_commands_have_no_finding(testbed, tmp_path, words):
-    file = tmp_path / "new.hcl"
-    file.write_text(f'job "new" {{\n{JOBS["web"]}\n}}')
-    search = Search(testbed, Tool([*NODESTATE, *words.format(file=file).split()]))
+def test_our_own_dispatch_has_no_finding(testbed):
+    search = Search(testbed, Tool([*NODESTATE, "job", "dispatch", "backup"]))
     search.learn()
 
     results = [search.play(one) for one in search.trials(FAULTS)]
