@@ -10,6 +10,8 @@ from nodestate.testing.daemons import DaemonRun
 from nodestate.testing.end_states import EndState, Expectation, counted
 from nodestate.testing.programs import CannotJudgeError, Ran
 from nodestate.testing.runs import Order, Played, Run, ScriptPlayer, Tool, observed_run
+from nodestate.testing.servers import READY_S_MAX
+from nodestate.testing.stubs import Call, as_records
 from nodestate.testing.testbed import CLEAN_S_MAX, Testbed
 from nodestate.testing.trials import FAULTS, OF_DAEMONS, SLOW_DRAIN_S, Injector, Trial
 
@@ -62,6 +64,8 @@ class Search:
         self._confirmed: set[object] = set()
         """Harms of runs with faults that a clean run after them did not have."""
         self._changed_files: list[str] = []
+        self._idle_faults: list[str] = []
+        self._has_other_failed = False
         self.write_count = 0
 
     @property
@@ -98,7 +102,9 @@ class Search:
         self._limit_s = self._tool.timeout_s or max(HANG_S_MIN, HANG_FACTOR * slowest_s)
 
     def trials(self, faults: Iterable[str]) -> list[Trial]:
-        return [trial for fault in faults for trial in self._trials(fault)]
+        by_fault = {fault: self._trials(fault) for fault in faults}
+        self._idle_faults = [fault for fault, some in by_fault.items() if not some]
+        return [trial for some in by_fault.values() for trial in some]
 
     def estimate_s(self, trial: Trial) -> float:
         """Guess how long a trial takes if it finds nothing."""
@@ -126,14 +132,18 @@ class Search:
             yield "what the command does to the machines: there is no -stub"
         for name in sorted({*stubs} - {one.program for one in calls}):
             yield f"calls of {name}: no run without faults found it on the PATH"
-        for shape in sorted({one.shape for one in calls if one.busy_nodes}):
-            yield f"whether `{shape}` comes too early: work runs there even without faults"
+        for shape in sorted({one.shape for one in calls if one.may_meet_work}):
+            yield f"whether `{shape}` comes too early: work may run there even without faults"
         if any(one.drained and not one.has_moved_work for one in done):
             yield "waiting for a drain: no drained node had work, so add some in -setup"
         if any(one.closed is None for one in done):
             yield "how many nodes are closed at once: the servers kept too few events"
         if self._tool.daemon and not runs[0].played.other_write_count:
             yield "how the command follows changes: no -meanwhile makes any"
+        if self._has_other_failed:
+            yield "the state after runs in which -meanwhile exited with an error"
+        if self._idle_faults:
+            yield f"faults that had nothing to hit: {', '.join(self._idle_faults)}"
         if self._changed_files:
             yield f"files, which are not reset between runs: {', '.join(self._changed_files)}"
 
@@ -182,6 +192,7 @@ class Search:
             said = "".join(f": {one}" for one in checked.output.splitlines()[-1:])
             text += f", and the check fails ({checked.ending}){said}"
             is_wrong = True
+        self._has_other_failed |= bool(played.other and played.other.exit_code)
         if played.ran.exit_code and not is_wrong:
             left = self.expected.left_behind(run.state)
             result = result._replace(verdict="failed", left_behind=left)
@@ -206,7 +217,11 @@ class Search:
             early = _harms_on_the_way(run, clean)
             expected = [self._expected[order] for order in orders]
             may_repeat = run.played.is_restarted
-            each = (x.compared(run.state, may_repeat=may_repeat) for x in expected)
+            cries = as_records(
+                x for x in run.calls if may_repeat and not _alike(x, clean)
+            )
+            state = {name: run.state[name] for name in run.state if name not in cries}
+            each = (x.compared(state, may_repeat=may_repeat) for x in expected)
             found = min(each, key=len) if run.played.owes_state else []
             places = {(orders, key) for key in [*early, *(one.where for one in found)]}
             may_choose = found and any(x.is_other_choice(run.state) for x in expected)
@@ -235,9 +250,12 @@ class Search:
 
     def _run(self, trial: Trial | None, order: Order = "alone") -> Run:
         testbed, tool, limit_s = self._testbed, self._tool, self._limit_s
-        if trial and trial.fault in ("slow_drain", "fail_read"):
+        fault = trial and trial.fault
+        if fault in ("slow_drain", "fail_read"):
             limit_s += SLOW_DRAIN_S * self._clean["alone"][0].maintenance.drained
-        if trial and trial.fault == "stall":
+        elif fault == "kill":  # on a busy machine, the server is away for long
+            limit_s += READY_S_MAX
+        elif fault == "stall":
             limit_s = tool.timeout_s or STALL_S
 
         def play(seen: Injector) -> Played:
@@ -251,20 +269,23 @@ class Search:
         return observed_run(testbed, tool, trial, play)
 
 
+def _alike(call: Call, clean: Sequence[Run]) -> list[Call]:
+    """Return the clean runs' calls of the same kind; one without any may be a cry for help."""
+    calls = [x for run in clean for x in run.calls if x.program == call.program]
+    steady = set.intersection(*({x.shape for x in run.calls} for run in clean))
+    same = [one for one in calls if one.shape == call.shape]
+    return same or [one for one in calls if one.shape not in steady]
+
+
 def _harms_on_the_way(run: Run, clean: Sequence[Run]) -> dict[object, str]:
     """Return what is wrong whatever the exit code and the end state, by a key for each."""
     harms: dict[object, str] = {}
-    calls = [call for one in clean for call in one.calls]
-    steady = set.intersection(*({x.shape for x in one.calls} for one in clean))
-    varying = [one for one in calls if one.shape not in steady]
-    for call in (one for one in run.calls if one.busy_nodes):
-        # A call that only this run makes may be its cry for help, unless calls vary.
-        alike = [one for one in calls if one.shape == call.shape]
-        alike = alike or [one for one in varying if one.program == call.program]
-        if alike and not any(one.busy_nodes or one.is_after_reopening for one in alike):
+    for call in {one.shape: one for one in run.calls[::-1] if one.busy_nodes}.values():
+        alike = _alike(call, clean)
+        if alike and not any(one.may_meet_work for one in alike):
             nodes = ", ".join(call.busy_nodes)
             text = f"`{call.program} {call.text}` is called while work runs on {nodes}"
-            harms.setdefault(call.shape, text)
+            harms[call.shape] = text
     closed, usual = run.maintenance.closed or 0, [x.maintenance.closed for x in clean]
     if None not in usual and closed > (most := max(x or 0 for x in usual)):
         harms["closed"] = f"{counted(closed, 'closed node')} at once in place of {most}"

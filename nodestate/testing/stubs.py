@@ -54,6 +54,10 @@ class Call(NamedTuple):
     is_after_reopening: bool
     """Whether it names a node that is open after its change or any drain: work may arrive."""
 
+    @property
+    def may_meet_work(self) -> bool:
+        return bool(self.busy_nodes) or self.is_after_reopening
+
 
 def as_records(calls: Iterable[Call]) -> EndState:
     counts = Counter((CALL + one.program, one.text) for one in calls)

@@ -249,6 +249,20 @@ def test_a_program_that_succeeds_or_hangs_is_not_started_again(code, verdict):
     assert (result.verdict, "again" in result.text) == (verdict, False)
 
 
+@pytest.mark.parametrize(
+    ("line", "verdict"), [("mail failed", "passed"), ("ssh n2 reboot", "finding")]
+)
+def test_a_start_that_fails_may_cry_for_help_but_not_call_for_another_node(
+    line, verdict
+):
+    def program(bed):
+        is_done = bed.add("a", 0)
+        bed.call("ssh n1 reboot" if is_done else line)
+        return 0 if is_done else 1
+
+    assert Bed(program, again=True).play(FIRST_REFUSED).verdict == verdict
+
+
 # -meanwhile
 
 HELD = Trial("meanwhile", 1)
@@ -311,7 +325,11 @@ def test_the_other_command_may_give_up_half_done_but_not_hang(code, verdict):
     def program(bed):
         return bed.add("a") + bed.add("a") - 2
 
-    assert judged(program, Trial("meanwhile", 2), meanwhile=other)[0] == verdict
+    bed = Bed(program, meanwhile=other)
+
+    assert bed.play(Trial("meanwhile", 2)).verdict == verdict
+    gap = "the state after runs in which -meanwhile exited with an error"
+    assert (gap in bed.search.gaps()) == (code == 3)
 
 
 def test_another_command_that_fails_by_itself_ends_the_search():
@@ -468,6 +486,14 @@ def test_only_a_program_that_drains_gets_a_slow_drain():
     assert names(rolls, "slow_drain") == []
 
 
+def test_the_wait_for_a_killed_server_does_not_count_against_the_time_limit():
+    bed = Bed(adds_ten, timeout_s=3)
+
+    bed.play(Trial("kill", 1))
+
+    assert bed.limits_s == [3, 3, 33]
+
+
 def test_a_slow_drain_does_not_count_against_the_time_limit():
     bed = Bed(lambda bed: bed.drain("n1") + bed.drain("n2") - 2, timeout_s=3)
 
@@ -504,7 +530,8 @@ def setting(**attributes):
         (lambda bed: bed.read() - 1, {}, "what the command is for: it makes no write, and calls no -stub"),
         (rolls, {}, "what the command does to the machines: there is no -stub"),
         (reboots_unchecked, {"stubs": ["ssh", "aws"]}, "calls of aws: no run without faults found it on the PATH"),
-        (calls_early, {"stubs": ["ssh"]}, "whether `ssh NODE reboot` comes too early: work runs there even without faults"),
+        (calls_early, {"stubs": ["ssh"]}, "whether `ssh NODE reboot` comes too early: work may run there even without faults"),
+        (lambda bed: bed.call("mail n1", reopened=True) or adds_ten(bed), {}, "whether `mail NODE` comes too early: work may run there even without faults"),
         (setting(has_work=False), {"stubs": ["ssh"]}, "waiting for a drain: no drained node had work, so add some in -setup"),
         (setting(has_events=False), {"stubs": ["ssh"]}, "how many nodes are closed at once: the servers kept too few events"),
         (reboots_unchecked, {"stubs": ["ssh"]}, None),
@@ -518,6 +545,14 @@ def test_the_search_says_what_it_has_not_compared(
     monkeypatch.chdir(tmp_path)
 
     assert gaps(program, **how) == ([gap] if gap else [])
+
+
+def test_faults_with_nothing_to_hit_are_named():
+    search = Bed(adds_ten).search
+    search.learn()
+
+    assert search.trials(["slow_drain", "503", "fail_read"]) == [Trial("503", 1)]
+    assert [*search.gaps()] == ["faults that had nothing to hit: slow_drain, fail_read"]
 
 
 def test_files_that_the_program_changes_are_named(tmp_path, monkeypatch):

@@ -109,7 +109,8 @@ def test_json_and_junit_tell_a_warning_from_a_finding(search, tmp_path):
     report = json.loads(ran.out)
     assert (report["Findings"], report["Warnings"]) == (0, 1)
     assert report["NotCompared"] == [
-        "what the command does to the machines: there is no -stub"
+        "what the command does to the machines: there is no -stub",
+        "faults that had nothing to hit: slow_drain",
     ]
     last = report["Runs"][-1]
     assert (last["Fault"], last["Verdict"]) == ("fail_read", "warning")
