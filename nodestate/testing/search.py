@@ -24,6 +24,7 @@ DAEMON_WRITES_MAX: Final = 10
 """Of a daemon's first run, which is long and may be full of writes by the clock."""
 HINT_AFTER_S: Final = 15.0
 ELECTION_S: Final = 2.0
+RETRY_S: Final = 0.5
 CHOICE_RUNS_MAX: Final = 12
 """So many runs without faults must choose the same nodes before another choice is a finding."""
 DIFFERENCES_TOLD_MAX: Final = 3
@@ -111,7 +112,7 @@ class Search:
         run = self._clean["alone"][1]
         slow_s = SLOW_DRAIN_S * run.maintenance.drained
         more_s = {"kill": ELECTION_S, "slow_drain": slow_s, "fail_read": slow_s / 3}
-        return run.seconds + more_s.get(trial.fault, 0)
+        return run.seconds + more_s.get(trial.fault, RETRY_S)
 
     def play(self, trial: Trial) -> Result:
         """Play a trial; a finding counts only if it comes again."""

@@ -1,6 +1,7 @@
 """How the search judges a program, on a testbed that has no servers and starts no process."""
 
 import json
+import re
 from contextlib import nullcontext
 from xml.etree import ElementTree
 
@@ -247,8 +248,9 @@ def test_the_report_has_findings_with_their_replay_and_what_was_left_or_ignored(
         "1 finding in 2 runs of 2 writes; the command exited with an error in 1 run; "
         "-runs left 2 untried",
     ]
-    assert ran.err.splitlines() == [
-        "2 runs with faults, in about 0 s",
+    estimate, *progress = ran.err.splitlines()
+    assert re.fullmatch(r"2 runs with faults, in about [1-9]\d* s", estimate)
+    assert progress == [
         f"1/2 finding: {FOUND}",
         f"2/2 failed: {FAILED}",
     ]

@@ -25,6 +25,7 @@ from nodestate.cli.session import (
     duration_flag,
 )
 from nodestate.cli.terminal import bar, counted
+from nodestate.clock import SystemClock
 from nodestate.errors import system_reason
 from nodestate.model.encoding import encode_json
 
@@ -216,16 +217,17 @@ def _orderly_end() -> Iterator[None]:
 def _play(
     session: Session, search: "Search", trials: Sequence["Trial"]
 ) -> Iterator["Result"]:
-    console = session.console
-    left_s = sum(map(search.estimate_s, trials))
-    console.error(f"{counted(len(trials), 'run')} with faults, in about {left_s:.0f} s")
+    console, clock = session.console, SystemClock()
+    began_s, count = clock.monotonic_s(), len(trials)
+    whole_s, done_s = sum(map(search.estimate_s, trials)), 0.0
+    console.error(f"{counted(count, 'run')} with faults, in about {whole_s:.0f} s")
     for number, trial in enumerate(trials):
-        console.progress(
-            f"{bar(number, len(trials))} about {left_s:.0f} s left: {trial.name}"
-        )
-        left_s -= search.estimate_s(trial)
+        pace = (clock.monotonic_s() - began_s) / done_s if done_s else 1
+        left = f"about {pace * (whole_s - done_s):.0f} s left"
+        console.progress(f"{bar(number, count)} {left}: {trial.name}")
+        done_s += search.estimate_s(trial)
         result = search.play(trial)
-        console.error(f"{number + 1}/{len(trials)} {result.verdict}: {result.text}")
+        console.error(f"{number + 1}/{count} {result.verdict}: {result.text}")
         yield result
 
 
