@@ -43,8 +43,9 @@ GRACE_S: Final = 120.0
 """One machine plays a whole fleet, and no node is to go down because it is busy."""
 TOKEN_NAME: Final = "Rehearsal Token"  # noqa: S105  a name
 
+_IPV6: Final = r"(?=[0-9a-f:]*::|(?:[0-9a-f]+:){7})[0-9a-f:]+"
 _ADDRESS: Final = re.compile(
-    r"\b\d{1,3}(?:\.\d{1,3}){3}\b|^(?=.*::|(?:.*:){7})[0-9a-f:]+(?=/|$)"
+    r"\b\d{1,3}(?:\.\d{1,3}){3}\b" + rf"|^{_IPV6}(?=/|$)|\[{_IPV6}\]"
 )
 
 
@@ -107,7 +108,7 @@ def reserve_addresses(state: State) -> None:
     numbers: dict[str, int] = {}
 
     def reserved(found: re.Match[str]) -> str:
-        number = numbers.setdefault(found[0], len(numbers) + 1)
+        number = numbers.setdefault(found[0].strip("[]"), len(numbers) + 1)
         return f"198.19.{number >> 8 & 255}.{number & 255}"
 
     def changed(value: Any) -> Any:

@@ -134,7 +134,8 @@ def test_no_real_address_of_a_snapshot_stays_in_nodes_allocations_or_services():
     state = read_rehearsal(OF_NOMAD).imported.state
     key, node = next(iter(state.nodes.items()))
     meta = {"bmc": "10.9.8.7:623", "same": "10.9.8.7", "v6": "fd00::7", "word": "abc"}
-    state.put_at(State.nodes, key, replace(node, meta=meta | {"version": "1.2.3.4"}))
+    meta |= {"version": "1.2.3.4", "url": "http://[fd00::7]:80/", "list": "[abc] a::b"}
+    state.put_at(State.nodes, key, replace(node, meta=meta))
     count = len(found(state)) + 1  # less the version, and plus two of IPv6
 
     reserve_addresses(state)
@@ -144,6 +145,7 @@ def test_no_real_address_of_a_snapshot_stays_in_nodes_allocations_or_services():
     meta = state.nodes[key].meta
     assert (meta["bmc"], meta["word"]) == (f"{meta['same']}:623", "abc")
     assert meta["v6"] in reserved - {meta["same"]}
+    assert (meta["url"], meta["list"]) == (f"http://{meta['v6']}:80/", "[abc] a::b")
 
 
 @pytest.mark.slow
