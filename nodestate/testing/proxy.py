@@ -60,11 +60,13 @@ class RequestFault:
     writes: list[asyncio.Event] = field(default_factory=list, repr=False)
     """One event for each write that was hit, set once the proxy has finished with it."""
     kind: str = ""
-    """`cut`, `stall`, `new_index` or `stale`: these take no request from other faults."""
+    """`cut`, `stall`, `new_index` or `stale`: see `_Passage.suffer`. None `takes` requests."""
     is_due: bool = True
     """Whether it is to hit a request: of those kinds only `stale`, at its end."""
     stalled: list[asyncio.StreamWriter] = field(default_factory=list, repr=False)
+    """For `stall`: the clients that get nothing more."""
     firsts: dict[str, "Exchange"] = field(default_factory=dict, repr=False)
+    """For `stale`: the first read of each subject; their answers share `room_bytes`."""
     room_bytes: int = HELD_BYTES_MAX
 
     def takes(self, method: str, path: str) -> bool:
@@ -332,7 +334,9 @@ class _Passage:
             self._answers = asyncio.create_task(self._pass_answers(answers, False))
         self._server.write(head)
         if line is None or _UPGRADE.search(head):
-            await _copy(self._reader, self._server)
+            while piece := await self._reader.read(PIECE_BYTES):
+                self._server.write(piece)
+                await self._server.drain()
             return False
         async with aclosing(self._body(head)) as pieces:
             async for piece in pieces:
@@ -363,7 +367,9 @@ class _Passage:
             if fault.before_answer is not None:
                 await fault.before_answer()
             if fault.answer is None:
-                if is_shifted := is_shifted and bool(self._proxy.having("new_index")):
+                # The fault may have ended while the server waited.
+                is_shifted &= bool(self._proxy.having("new_index"))
+                if is_shifted:
                     first += await answers.readuntil(_HEAD_END)
                 self._send(shifted_head(first, head) if is_shifted else first)
                 shifts = is_shifted and bool(_JSON.search(first))
@@ -418,9 +424,3 @@ class _Passage:
 
 def _salted(key: bytes, salt: bytes) -> bytes:
     return b"Idempotency-Key: %s\r\n" % sha256(salt + b" " + key).hexdigest().encode()
-
-
-async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    while piece := await reader.read(PIECE_BYTES):
-        writer.write(piece)
-        await writer.drain()
